@@ -52,6 +52,7 @@ RULES: dict[str, Rule] = {
     ),
     "num_registers": between(0, 1024),
     "positions": one_of("learned", "rope"),
+    "predictor": one_of("attention", "warp"),
     "target_network": one_of(*TARGET_NETWORKS),
 }
 """What each value has to be by itself."""
@@ -83,6 +84,7 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         midway_depth: Self-attention blocks in the midway path of one level.
         midway_heads: Attention heads of a midway block.
         backward_heads: Attention heads of a backward layer.
+        predictor: `"attention"`, the paper's dynamics, or `"warp"`, those of `models.warping` for a frozen encoder.
         predictor_depth: Self-attention blocks in the forward predictor of one level; all but the first are gated.
         predictor_heads: Attention heads of a predictor block.
         backward: Whether backward layers refine both frames' tokens from coarse to fine. Without, the encoder's
@@ -134,6 +136,7 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         midway_depth: int = 4,
         midway_heads: int = 3,
         backward_heads: int = 6,
+        predictor: str = "attention",
         predictor_depth: int = 4,
         predictor_heads: int = 6,
         backward: bool = True,
@@ -217,6 +220,12 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
                 f"(early), got {shown(self.levels)}"
             )
         head = None if self.flow_head is None else FlowHeadConfig.of(self.flow_head)
+        fits = self.encoder and self.motion_dim == 4 and (self.num_motion_tokens**0.5).is_integer() and not self.gating
+        if self.predictor == "warp" and (not fits or (head is not None and getattr(head, "dynamics", True))):
+            raise ValueError(
+                "predictor 'warp' needs a frozen encoder, motion_dim 4, a square num_motion_tokens and gating false; "
+                "no flow head can read it"
+            )
         reads_decoder = getattr(head, "reads", None) == "decoder"
         if reads_decoder and self.pair_decoder is None:
             raise ValueError("flow_head.reads is 'decoder', and there is no pair_decoder; give both, or neither")

@@ -92,7 +92,7 @@ class Motion(NetworkOutput):
         source: Backward (top-down refined) features v of the source frame, each (B, 1+N, D), CLS first.
         target: Backward features of the target frame, each (B, 1+N, D).
         predicted: Predicted target features, each (B, 1+N, D).
-        target_context: Target tokens after the top midway path, (B, 1+N, Dm).
+        target_context: Target tokens after the top midway path, (B, 1+N, Dm); of warping dynamics the encoder's last.
     """
 
     levels: tuple[int, ...]

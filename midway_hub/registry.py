@@ -14,6 +14,7 @@ IMAGENET_STD = (0.229, 0.224, 0.225)
 
 DEFAULT_MODEL = "midway_pico"
 FLOW_MODEL = "midway_pico_fast"  # the default where people wait for flow
+MOTION_MODEL = "midway_dinov2_small"  # shows correspondence in its place
 
 PAPER = "Hoang & Ren, arXiv 2510.05558"
 _AUTHORS_REPO = "agentic-learning-ai-lab/Midway-Network"

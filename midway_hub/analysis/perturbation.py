@@ -37,6 +37,8 @@ def perturbation_heatmaps(
     that token's tangent, averaged over draws. All patches share the draws. These are orthogonal, and so tell more than
     independent ones, the more so the narrower the network is.
 
+    A warping predictor turns no direction, so cosines say nothing: its score is the share of r that it carries there.
+
     Args:
         motion: What the network inferred for one pair of frames: `net.infer_motion(source, target)` with a batch of 1.
         tokens: Source patches, row by row from 0 (the CLS token does not count); default: all.
@@ -53,6 +55,8 @@ def perturbation_heatmaps(
         ValueError: A level, token or number is out of range, the motion is not of one pair, or heatmaps are not finite.
     """
     tokens, index = _checked(motion, tokens, level, draws=draws, chunk=chunk)
+    if net.config.predictor == "warp":
+        return _carried(net, motion, index, tokens)
     directions = random_directions(draws, motion.source[index].shape[-1], seed=seed)
     cosines = _summed(
         net, motion, index, tokens, directions, lambda along, length: along / length.clamp_min(TINY), chunk, progress
@@ -91,6 +95,8 @@ def jacobian_heatmaps(
     if measure not in ("alignment", "gain"):
         raise ValueError(f"measure must be 'alignment' or 'gain', got {measure!r}")
     tokens, index = _checked(motion, tokens, level, draws=1, chunk=chunk)
+    if net.config.predictor == "warp":
+        return _carried(net, motion, index, tokens)
     dim = motion.source[index].shape[-1]
     trace, square = _summed(
         net,
@@ -150,6 +156,10 @@ def _summed(
             sums = sums + scores.unflatten(0, (len(some), len(few))).sum(dim=1)
         found.append(sums)
     return torch.cat(found)
+
+
+def _carried(net: MidwayNetwork, motion: Motion, index: int, tokens: Sequence[int]) -> Tensor:
+    return _finished(net.dynamics.transport(_widened(motion.latents[index]), motion.grid)[0, list(tokens)], motion)
 
 
 def _finished(scores: Tensor, motion: Motion) -> Tensor:

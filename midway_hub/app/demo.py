@@ -55,7 +55,7 @@ def run_demo(
         net = MidwayNetwork.from_pretrained(model, device=device)
         clip = VideoClip(path, path.name)
         figures.choose_moment(net, clip)
-        sections = _Sections(net, clip, out, draws, progress).all(frames)
+        sections = _Sections(net, clip, out, draws, progress).all(model, frames)
         report = net.load_report
         count = sum(parameter.numel() for parameter in net.parameters()) / 1e6
         digests = ", ".join(f"{name} sha256 {digest}" for name, digest in report.sha256.items()) if report else ""
@@ -88,12 +88,12 @@ class _Sections:
         self.numbers = figures.film_numbers(clip, clip.source, clip.gap)
         self.target = clip.source + clip.far
 
-    def all(self, frames: int) -> dict[str, Markup]:
+    def all(self, model: str, frames: int) -> dict[str, Markup]:
         """Return those that the network has the parts for."""
         found = {"Optical flow": self.flow()} if self.net.has_flow_head else {}
         found["Point tracks"] = self.tracks()
         if self.net.config.dynamics:
-            found["Correspondence"] = self.correspondence()
+            found["Correspondence"] = self.correspondence(*figures.for_correspondence(model, self.net))
         found["Features"] = self.features(frames)
         head = self.net.segmentation_head.config if self.net.has_segmentation_head else None
         if head is not None and not are_of_worlds(head.classes):
@@ -121,15 +121,15 @@ class _Sections:
         caption = figures.track_film(self.net, self.clip, self.numbers, points, out, progress=self.progress)
         return self._section("Point tracks", f"{caption} A faint cross marks a lost point.", ["tracks.mp4"])
 
-    def correspondence(self) -> Markup:
+    def correspondence(self, model: str, net: MidwayNetwork) -> Markup:
         source, target = self.clip.frames([self.clip.source, self.target])
         points = figures.corners(source, target, grid=(2, 2))
-        rows, top = figures.correspondence(figures.Pair(self.net, [source, target], self.draws), points, self.progress)
+        rows, top = figures.correspondence(figures.Pair(net, [source, target], self.draws), points, self.progress)
         names = [self._save(strip(panels), f"correspondence_{number}.png") for number, panels in enumerate(rows)]
         apart = self.clip.times[self.target] - self.clip.times[self.clip.source]
         caption = (
             f"Where patches of one frame are {apart:.2f} s later: how strongly the prediction of every target patch "
-            "responds when the features of the query patch are perturbed."
+            f"responds when the features of the query patch are perturbed. By {model}."
         )
         scale = self._save(scale_bar(f"{top:.2f}"), "scale.png")
         return self._section("Correspondence", caption, names, scale, f"colour scale from 0 to {top:.2f}")

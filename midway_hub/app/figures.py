@@ -30,6 +30,7 @@ from midway_hub.media.video.writer import write_video
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.outputs import Motion
+from midway_hub.registry import FLOW_MODEL, MOTION_MODEL
 
 Place = tuple[float, float]  # A point as shares of a frame's width and height, from the top left
 Panels = list[tuple[str, Image.Image]]  # pictures with captions
@@ -181,6 +182,16 @@ def write_film(out: Path, pictures: Iterable[np.ndarray], clip: Clip, numbers: r
 
 
 # -- correspondence ----------------------------------------------------------------------------------------------------
+def for_correspondence(name: str, net: MidwayNetwork, *, offline: bool = False) -> tuple[str, MidwayNetwork]:
+    """Return the network to ask, and its name: the default one's own dynamics fail on real footage."""
+    if name == FLOW_MODEL:
+        try:
+            return MOTION_MODEL, MidwayNetwork.from_pretrained(MOTION_MODEL, device=net.device, local_files_only=offline)
+        except OSError:
+            name += f", which knows synthetic scenes alone: the encoder of {MOTION_MODEL} could not be downloaded"
+    return name, net
+
+
 class Pair:
     """A source and a target frame of one size, and `patches`, which cover them.
 

@@ -10,6 +10,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import Any, TypeVar
 from uuid import uuid4
@@ -19,7 +20,7 @@ import torch
 from torch import nn
 
 from midway_hub.app.clips import Clip, Limits, Uploads, VideoClip
-from midway_hub.app.figures import Pair, Place, choose_moment
+from midway_hub.app.figures import Pair, Place, choose_moment, for_correspondence
 from midway_hub.app.html import escape, jpeg
 from midway_hub.apply.tracks import DEFAULT_LOOK
 from midway_hub.apply.writing import Progress
@@ -157,6 +158,12 @@ class Model:
 
     name: str
     net: MidwayNetwork
+    offline: bool = False
+
+    @cached_property
+    def for_correspondence(self) -> Model:
+        name, net = for_correspondence(self.name, self.net, offline=self.offline)
+        return Model(name, net if net is self.net else stoppable(net))
 
     @property
     def warning(self) -> str | None:
@@ -208,7 +215,7 @@ class Models:
 
     def _load(self, name: str) -> Model:
         net = MidwayNetwork.from_pretrained(name, device=self.device, local_files_only=self._offline)
-        return Model(name, stoppable(net))
+        return Model(name, stoppable(net), self._offline)
 
 
 # -- users -------------------------------------------------------------------------------------------------------------
@@ -291,9 +298,10 @@ class Session:
 
     def pair(self) -> tuple[Pair, int]:
         """Return the source and target frame for correspondence, and the target's number."""
+        net = self.model.for_correspondence.net  # may download, so outside of the lock
         with self.lock:
             target = min(self.source + self.far, len(self.clip) - 1)
-            return Pair(self.model.net, list(self.clip.frames([self.source, target]))), target
+            return Pair(net, list(self.clip.frames([self.source, target]))), target
 
     def _open(self, clip: Clip, film: Path | None) -> None:
         self.works.stop(but=UPLOAD)

@@ -253,8 +253,8 @@ def _player(out: Path, words: str) -> str:
 def correspondence(session: Session, progress: Progress) -> str:
     pair, target = session.pair()
     (panels,), top = figures.correspondence(pair, [session.place], progress)
-    words = f"From frame {session.source} to frame {target}."
-    return html.status(words) + html.grid(panels) + html.heat_bar(top, "Response (mean cosine similarity)")
+    words = f"From frame {session.source} to frame {target}. By {session.model.for_correspondence.name}."
+    return html.status(words) + html.grid(panels) + html.heat_bar(top, "Response")
 
 
 def features(session: Session, progress: Progress, count: float) -> str:

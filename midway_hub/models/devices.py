@@ -114,7 +114,7 @@ def blocks(net: MidwayNetwork) -> Iterator[nn.Module]:
     """Yield the transformer blocks of encoders and dynamics; not those of another library's encoder."""
     for name in ("student", "teacher"):
         yield from getattr(getattr(net, name, None), "blocks", ())
-    if net.config.dynamics:
+    if net.config.dynamics and net.config.predictor == "attention":
         for level in net.dynamics.levels.values():
             yield from chain(level.midway, level.backward, level.backward_ema, level.predictor, level.gates)
 

@@ -166,7 +166,7 @@ class Dynamics(nn.Module):
                 higher = found[int(name)] = level.refine_target(target[int(name)], higher)
         return found
 
-    def predict(self, source: Mapping[int, Tensor], latents: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+    def predict(self, source: Mapping[int, Tensor], latents: tuple[Tensor, ...], grid: object = None) -> tuple[Tensor, ...]:
         """Apply motion latents (one (B, M, Dm) per level) to a source frame; returns one (B, 1+N, D) per level."""
         backward_source = source[self.top]
         predictions = []

@@ -33,6 +33,7 @@ from midway_hub.models.heads import (
 )
 from midway_hub.models.pretrained import MidwayPreTrainedModel
 from midway_hub.models.segmentation import SegmentationHead, segment_frames
+from midway_hub.models.warping import WarpDynamics
 from midway_hub.outputs import ClipOutput, Features, FlowOutput, Motion, SegmentationOutput
 from midway_hub.processing._tensors import check_pair, normalise_layers
 
@@ -68,7 +69,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
         if not config.has_one_encoder:
             self.teacher = MidwayEncoder(config)
         if config.dynamics:
-            self.dynamics = Dynamics(config)
+            self.dynamics: Any = WarpDynamics(config) if config.predictor == "warp" else Dynamics(config)
         if config.pair_decoder is not None:
             self.pair_decoder = PairDecoder(PairDecoderConfig.of(config.pair_decoder), config)
         if config.flow_head is not None:
@@ -139,7 +140,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
         """
         dynamics = self._require_dynamics()
         source = self._checked(source, "source")
-        return dynamics.predict(self._tapped(source, "student"), self._latents_for(source, motion))
+        return dynamics.predict(self._tapped(source, "student"), self._latents_for(source, motion), self._grid(source))
 
     def forward(self, pixel_values: Tensor) -> ClipOutput:
         """Encode images, or encode clips and infer the motion of their consecutive frames; each is encoded once per

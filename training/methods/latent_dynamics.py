@@ -21,7 +21,7 @@ from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, HubMethod, register
 from midway_hub.training.methods.initial import InitialSettings, initialise_dynamics
 from midway_hub.training.methods.losses import prediction_loss
-from midway_hub.training.methods.midway import predict_other_frames
+from midway_hub.training.methods.midway import other_frame, predict_other_frames
 from midway_hub.training.methods.optimization import DecaySchedule, TeacherSettings
 
 FRAMES = "frames"  # group of views; tokens of a block that come in its place are called `frames/BLOCK`
@@ -63,6 +63,13 @@ class LatentDynamicsSettings(DecaySchedule, TeacherSettings):
     """Share of the patch grid's area that a step predicts, somewhere else in every micro-batch and the same for all of
     its pairs. Midway's own crops are 0.2 to 0.4 of a frame; less area takes less time."""
 
+    position_rate: float = Field(50.0, ge=0)
+    """For `model.predictor=warp`: factor of the learning rate of the positions that are taken off tokens."""
+
+    smoothness: float = Field(0.06, ge=0)
+    """For `model.predictor=warp`: weight of the total variation of displacements. Without it, plain regions learn to
+    stretch over what comes into view."""
+
 
 class LatentDynamicsNetwork(nn.Module):
     """The dynamics, and the encoder that they stand on.
@@ -84,8 +91,15 @@ class LatentDynamicsNetwork(nn.Module):
         self.model.student.hold(encoder)
         self.blocks, self.grid = (*config.levels, config.depth - 1), (size[0] // patch, size[1] // patch)
         self.window = windowed(self.grid, settings.window)
-        nn.init.normal_(self.model.dynamics.motion_tokens, std=settings.motion_token_std)
-        initialise_dynamics(self.model, settings.initial)
+        self.position_rate, self.smoothness = settings.position_rate, settings.smoothness
+        if config.predictor == "attention":
+            nn.init.normal_(self.model.dynamics.motion_tokens, std=settings.motion_token_std)
+            initialise_dynamics(self.model, settings.initial)
+        elif settings.window < 1:
+            raise ValueError("model.predictor=warp learns the positions of whole frames: set method.window=1")
+
+    def lr_scale(self, name: str) -> float:
+        return self.position_rate if ".positions." in name else 1.0
 
     def follows(self) -> dict[nn.Module, nn.Module]:
         return self.model.target_side()
@@ -111,13 +125,31 @@ class LatentDynamicsNetwork(nn.Module):
         if FRAMES in batch:
             seen = self.see(batch[FRAMES].flatten(0, 1))
         else:
-            dtype = self.model.dynamics.motion_tokens.dtype
-            seen = {block: batch[f"{FRAMES}/{block}"].flatten(0, 1).to(dtype) for block in self.blocks}
+            seen = {block: batch[f"{FRAMES}/{block}"].flatten(0, 1).to(self.model.dtype) for block in self.blocks}
+        if self.model.config.predictor == "warp":
+            return self._warp(seen)
         if self.window != self.grid:
             room = (whole - part for whole, part in zip(self.grid, self.window, strict=True))
             top, left = (int(torch.randint(free + 1, ())) for free in room)
             seen = {block: self._cut(tokens, top, left) for block, tokens in seen.items()}
         return predict_other_frames(self.model.dynamics, seen, seen, self.window)
+
+    def _warp(self, seen: Mapping[int, Tensor]) -> StepOutput:
+        """Fit positions by least squares, and predict what is left of the other frame's tokens, at unit length."""
+        dynamics = self.model.dynamics
+        contents = dynamics.contents(seen, self.grid)
+        output = StepOutput({"positions": sum(contents[k].square().mean() / seen[k].var() for k in contents)}, {})
+        source = {block: content.detach() for block, content in contents.items()}
+        latents = dynamics.latents(source, {block: other_frame(each) for block, each in source.items()}, self.grid)
+        for level, motion in zip(self.model.config.levels, latents, strict=True):
+            unit = nn.functional.normalize(source[level], dim=2)
+            predicted, target = dynamics.transport(motion, self.grid).mT @ unit, other_frame(unit)
+            output.losses[f"dynamics_{level}"] = (predicted - target).square().sum(2).mean()
+            output.diagnostics[f"copy_error_{level}"] = (unit - target).square().sum(2).mean()
+            moved = motion[..., :2].unflatten(1, dynamics.lattice)
+            rough = moved.diff(dim=1).abs().sum() + moved.diff(dim=2).abs().sum()
+            output.losses[f"smoothness_{level}"] = self.smoothness * rough / moved.numel()
+        return output
 
     def _cut(self, tokens: Tensor, top: int, left: int) -> Tensor:
         """Keep the CLS token and the patches of the window at a place of the grid."""

@@ -92,7 +92,7 @@ def predict_other_frames(
         For every level the loss `dynamics_<block>`, and as a diagnostic `copy_error_<block>`, that of predicting that
         nothing moves.
     """
-    target = {block: _other_frame(tokens) for block, tokens in seen.items()}
+    target = {block: other_frame(tokens) for block, tokens in seen.items()}
     motion, output = dynamics(source, target, grid), StepOutput({}, {})
     for level, predicted in zip(motion.levels, motion.predicted, strict=True):
         output.losses[f"dynamics_{level}"] = prediction_loss(predicted, target[level])
@@ -100,6 +100,6 @@ def predict_other_frames(
     return output
 
 
-def _other_frame(tokens: Tensor) -> Tensor:
+def other_frame(tokens: Tensor) -> Tensor:
     """Swap the two frames of every pair in tokens (2B, 1+N, D): x, y, x, y, ... becomes y, x, y, x, ..."""
     return tokens.unflatten(0, (-1, 2)).flip(1).flatten(0, 1)

@@ -47,13 +47,13 @@ class FlowField:
             raise ValueError(f"flow must be real numbers, got {flow.dtype}")
         with np.errstate(over="ignore"):  # what float32 cannot hold becomes infinite, and so unknown
             flow = flow.astype(np.float32)
-        known = np.isfinite(flow).all(axis=2)
+        known = np.isfinite(flow[..., 0]) & np.isfinite(flow[..., 1])
         if valid is not None:
             valid = np.asarray(valid)
             if valid.shape != known.shape:
                 raise ValueError(f"valid has shape {valid.shape}, wanted that of the flow, {known.shape}")
             known &= valid != 0
-        return cls(np.where(known[..., None], flow, np.float32(0)), known)
+        return cls(flow if known.all() else np.where(known[..., None], flow, np.float32(0)), known)
 
     def with_unknown(self, value: float) -> np.ndarray:
         """Return the flow, (H, W, 2) float32, with `value` where it is not known."""

@@ -4,7 +4,6 @@ import math
 from collections.abc import Sequence
 
 import numpy as np
-import torch
 from PIL import Image, ImageDraw, ImageFont
 
 from midway_hub.media.drawing import INK, PAPER, heat_colours, scale_bar
@@ -13,6 +12,13 @@ from midway_hub.media.flow.formats import FlowField
 UNKNOWN_GREY = 128
 ARROW = (255, 255, 255)
 SMOOTH = 3  # arrows are drawn this much larger and then reduced, which smooths their edges
+
+# The wheel goes from red by yellow, green, cyan, blue and magenta to red. A table is far quicker than torchvision.
+HUES = 54 * 128
+_INKS = [
+    np.interp(np.linspace(0, 54, HUES + 1), (0, 15, 21, 25, 36, 49, 55), 255 - 255 * np.array(full)).astype(np.float32)
+    for full in ((1, 1, 0, 0, 0, 1, 1), (0, 1, 1, 1, 0, 0, 0), (0, 0, 0, 1, 1, 1, 0))
+]
 
 Point = tuple[float, float]
 Arrow = tuple[Point, Point]
@@ -24,18 +30,12 @@ def flow_picture(flow: np.ndarray, *, valid: np.ndarray | None = None, largest: 
     Flow that is not `valid` (H, W), or not finite, is grey. `largest` is the length in pixels of the full colours,
     which longer flow gets too; default: the longest there is.
     """
-    from torchvision.utils import flow_to_image
-
     field = FlowField.of(flow, valid)
     largest = longest_flow(field) if largest is None else _positive("largest", largest)
-    # In parts of the maximum, since torchvision squares in float32; and just below it, since rounding beyond it would
-    # wrap around to the wrong colour.
-    within = field.flow / np.maximum(lengths(field), largest)[..., None] * (1 - 1e-6)
-    # torchvision scales by the longest vector: one more row holds what that shall be.
-    reference = np.full((1, *within.shape[1:]), (1, 0))
-    padded = torch.from_numpy(np.concatenate([within, reference]).astype(np.float32)).movedim(-1, 0)
-    colours = flow_to_image(padded).movedim(0, -1).numpy()[:-1]
-    return Image.fromarray(np.where(field.valid[..., None], colours, np.uint8(UNKNOWN_GREY)))
+    strength = (np.minimum(lengths(field), largest) / largest).astype(np.float32)
+    hue = ((np.arctan2(-field.flow[..., 1], -field.flow[..., 0]) / np.pi + 1) * (HUES / 2) + 0.5).astype(np.intp)
+    channels = (np.where(field.valid, 255 - strength * ink.take(hue), UNKNOWN_GREY) for ink in _INKS)
+    return Image.merge("RGB", [Image.fromarray(channel.astype(np.uint8)) for channel in channels])
 
 
 def flow_wheel(largest: float, *, size: int = 160) -> Image.Image:

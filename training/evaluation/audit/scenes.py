@@ -248,7 +248,7 @@ class Observer:
         """Yield the numbers of a level; frames are source, target, and the lender's target."""
         (source, still), (_, target), (_, lenders) = map(self.encoded, frames)
         own, itself = (dynamics(source, seen, self.grid(frames[0])).predicted for seen in (target, still))
-        with_lent, with_strange = dynamics.predict(source, lent), dynamics.predict(source, strange)
+        with_lent, with_strange = (dynamics.predict(source, each, self.grid(frames[0])) for each in (lent, strange))
         for number, level in enumerate(self.levels):
             pairs = {
                 "own": (own[number], target[level]),

@@ -1,0 +1,149 @@
+"""Dynamics whose forward predictor warps features: not the paper's, but minutes of training on a frozen encoder do.
+
+The paper's transformers have to learn that patches are compared and carried. Here both are built in: the midway path
+lets patches vote on displacements, and the predictor splats the source's patches to where the motion tokens say. The
+tokens lie on a square lattice over the frame. Each is a displacement in patches (x, y), a strength and a spread.
+"""
+
+import math
+from collections.abc import Mapping
+
+import torch
+import torch.nn.functional as F
+from timm.layers.mlp import Mlp
+from torch import Tensor, nn
+
+from midway_hub.config import MidwayConfig
+from midway_hub.models.encoder import resize_position_embedding
+from midway_hub.models.layers import Head, grid_places
+from midway_hub.outputs import Motion
+
+Grid = tuple[int, int]
+Tokens = Mapping[int, Tensor]
+REACH = 7  # patches that are searched to every side
+MATCH, GROUP = 80, 16  # channels of a descriptor that find a patch in the other frame, and its object in its own
+
+
+class Voting(nn.Module):
+    """The midway path of a level: a patch's own matches, its object's and the whole frame's decide how it moves."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.log_scales = nn.Parameter(torch.zeros(3))
+        self.trust, self.finish = Mlp(4, 32, 5), Mlp(6, 32, 4)
+
+    def forward(self, source: Tensor, target: Tensor, above: Tensor, grid: Grid) -> Tensor:
+        """Map descriptors (B, N, C), and displacements (B, N, 2) of the level above, to motion (B, N, 4)."""
+        places = grid_places(grid, source.device).flip(1)
+        shifts = grid_places((2 * REACH + 1,) * 2, source.device).flip(1) - REACH
+        x, y = (places[:, None] + shifts).unbind(2)
+        inside = (x >= 0) & (x < grid[1]) & (y >= 0) & (y < grid[0])
+        places, shifts = places.to(source.dtype), shifts.to(source.dtype)
+        parts = source[..., :MATCH], target[..., :MATCH], source[..., MATCH:]
+        ours, theirs, group = (F.normalize(part, dim=2) for part in parts)
+        sharpness, likeness, nearness = self.log_scales.exp()
+
+        matches = (10 * sharpness * ours @ theirs.mT).softmax(2)
+        own = matches.gather(2, ((y * grid[1] + x) * inside).expand(len(ours), -1, -1)) * inside  # (B, N, shifts)
+        together = (2 * likeness * group @ group.mT - 1.5 * nearness * _distances(places, places)).softmax(2)
+        near = together @ own
+        votes = torch.stack([own, near, together @ (together @ near), own.mean(1, keepdim=True).expand_as(own)], 2)
+        sure = (votes.detach().amax(3) + 1e-3).log() / 2 + 1
+        trust, inertia = self.trust(sure).exp().split([4, 1], 2)
+        evidence = (0.7 * trust[:, :, None] @ (votes + 3e-3).log()).squeeze(2)
+        shares = (evidence - 0.2 * inertia * _distances(above, shifts)).softmax(2)
+
+        moved = shares @ shifts
+        variance = (shares @ shifts.square() - moved.square()).sum(2, keepdim=True).relu()
+        change = (moved.detach() - above).norm(dim=2, keepdim=True)
+        cues = torch.cat([sure, (variance + 0.1).log(), change.log1p()], 2)
+        shape, voice, smoothing = self.finish(cues).split([2, 1, 1], 2)
+        voice = voice.sigmoid() + 1e-3
+        common = together @ (voice * moved) / (together @ voice)
+        return torch.cat([moved + smoothing.sigmoid() * (common - moved), shape], 2)
+
+
+class WarpDynamics(Head):
+    """Has the calls of `Dynamics`. There are no backward layers, no gates, and no side of the target's own."""
+
+    def __init__(self, config: MidwayConfig) -> None:
+        super().__init__()
+        self.top, self.stored_grid = config.depth - 1, config.grid_size
+        self.lattice = (math.isqrt(config.num_motion_tokens),) * 2
+        blocks, dim = [str(block) for block in (self.top, *config.levels)], config.embed_dim
+        self.positions = nn.ParameterDict({block: torch.zeros(1, 1 + config.grid_size**2, dim) for block in blocks})
+        self.describe = nn.ModuleDict({block: nn.Linear(dim, MATCH + GROUP, bias=False) for block in blocks})
+        self.levels = nn.ModuleDict({str(level): Voting() for level in config.levels})
+
+    def initialise_module(self, module: nn.Module) -> None:
+        if isinstance(module, nn.Linear):
+            nn.init.normal_(module.weight, std=0.2)
+        elif isinstance(module, Voting):
+            for parameter in (module.log_scales, *module.trust.fc2.parameters(), *module.finish.fc2.parameters()):
+                nn.init.zeros_(parameter)
+
+    def target_side(self) -> dict[nn.Module, nn.Module]:
+        return {}
+
+    def contents(self, tokens: Tokens, grid: Grid) -> dict[int, Tensor]:
+        """Return what moves of tokens (B, 1+N, D): patches (B, N, D) without the frame's mean and their positions.
+
+        Position is up to half of the variance of DINOv2's tokens, and draws every comparison towards no motion.
+        """
+        found = {}
+        for block, table in self.positions.items():
+            patches = (tokens[int(block)] - resize_position_embedding(table, self.stored_grid, grid))[:, 1:]
+            found[int(block)] = patches - patches.mean(1, keepdim=True)
+        return found
+
+    def latents(self, source: Tokens, target: Tokens, grid: Grid) -> tuple[Tensor, ...]:
+        """Infer motion tokens (B, M, 4) of every level from the `contents` of both frames."""
+
+        def described(block: int) -> Tensor:
+            both = torch.stack([source[block], target[block]])
+            return self.describe[str(block)](F.layer_norm(both, both.shape[-1:]))
+
+        descriptors, found = described(self.top), []
+        motion = torch.zeros_like(descriptors[0])
+        for name, level in self.levels.items():
+            descriptors = descriptors + described(int(name))
+            motion = level(*descriptors, motion[..., :2].detach(), grid)
+            found.append(_resampled(motion, grid, self.lattice))
+        return tuple(found)
+
+    def transport(self, latents: Tensor, grid: Grid) -> Tensor:
+        """Return the share (B, N, N) of each source patch that motion tokens carry to each target patch."""
+        x, y, strength, spread = _resampled(latents, self.lattice, grid).split(1, 2)
+        row, column = grid_places(grid, latents.device).split(1, 1)
+        rows, columns = (torch.arange(side, device=latents.device) for side in grid)
+        width = 1.4 * spread.tanh().exp()
+        # Student's bell: a Gaussian's tails underflow, and a patch that leaves the frame would have no peak.
+        down, across = ((1 + (off / width).square()) ** -4 for off in (rows - row - y, columns - column - x))
+        peak = (strength + 1).sigmoid() / width.square().clamp_min(1)  # a patch hands on no more than about itself
+        return ((peak * down)[..., None] * across[:, :, None]).flatten(2)
+
+    def predict(self, source: Tokens, latents: tuple[Tensor, ...], grid: Grid) -> tuple[Tensor, ...]:
+        contents = self.contents(source, grid)
+        return tuple(
+            source[level] + F.pad(self.transport(motion, grid).mT @ contents[level] - contents[level], (0, 0, 1, 0))
+            for level, motion in zip(map(int, self.levels), latents, strict=True)
+        )
+
+    def backward_features(self, target: Tokens) -> dict[int, Tensor]:
+        return {int(name): target[int(name)] for name in self.levels}
+
+    def forward(self, source: Tokens, target: Tokens, grid: Grid) -> Motion:
+        levels = tuple(map(int, self.levels))
+        latents = self.latents(self.contents(source, grid), self.contents(target, grid), grid)
+        ours, theirs = (tuple(tokens[level] for level in levels) for tokens in (source, target))
+        return Motion(levels, grid, latents, ours, theirs, self.predict(source, latents, grid), target[self.top])
+
+
+def _distances(points: Tensor, others: Tensor) -> Tensor:
+    """Return the distances (..., n, m) of points (..., n, 2) from others (m, 2), in any precision."""
+    return ((points[..., :1] - others[:, 0]).square() + (points[..., 1:] - others[:, 1]).square()).sqrt()
+
+
+def _resampled(values: Tensor, grid: Grid, wanted: Grid) -> Tensor:
+    """Bring values (B, h·w, C) to another grid over the same frame."""
+    return F.interpolate(values.mT.unflatten(2, grid), wanted, mode="bilinear").flatten(2).mT
