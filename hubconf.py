@@ -93,6 +93,11 @@ midway_pico_untrained = _entry(
     _partial(_network, "midway_pico_untrained"),
     summary="Small Midway Network of seeded random numbers that ships with the code, for trying the code out.",
 )
+midway_dinov2_small = _entry(
+    "midway_dinov2_small",
+    _partial(_network, "midway_dinov2_small"),
+    summary="Dynamics for correspondence on real footage; they ship with the code, and fetch DINOv2-small.",
+)
 midway_vits_flow = _entry(
     "midway_vits_flow",
     _partial(_with_head, "flow", "vits"),

@@ -1,6 +1,6 @@
 """Time of the bundled checkpoints' flow over that of OpenCV's DIS, in one run, and their memory.
 
-    python benchmarks/flow_build.py [--threads 1] [--busy] [--video VIDEO] [--before FOLDER]
+    python benchmarks/flow_build.py [--threads 1] [--busy] [--video VIDEO] [--pairs FOLDER] [--before FOLDER]
 
 From frames of uint8 to flow in numpy, as `midway-hub flow` does. Runs are interleaved; the figure is the median.
 """
@@ -12,6 +12,7 @@ import multiprocessing
 import tempfile
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -28,12 +29,15 @@ from rich.table import Table
 
 from midway_hub import MidwayNetwork
 from midway_hub.app.demo import sample_clip
-from midway_hub.apply import clip_flow, write_video_flow
+from midway_hub.apply import clip_flow, flow_between, write_video_flow
 from midway_hub.media.video import open_video
 from midway_hub.models.flow_peers import FlowPeer, make_peer
 from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL
+from midway_hub.training.data.flow import PhotographedFlow, build_flow_dataset
+from midway_hub.training.data.flow.files import FlowSample
 
 PAIR, LARGE = (480, 640), (720, 1280)
+SHARES = (1, 0.85, 0.7, 0.5)
 
 
 def clip(size: tuple[int, int], frames: int) -> list[np.ndarray]:
@@ -56,6 +60,25 @@ def table(cases: dict[str, Callable[[], object]], rounds: int, title: str, frame
     first = next(iter(taken.values()))
     for name, seconds in taken.items():
         found.add_row(name, f"{1000 * seconds / frames:.0f}", f"{frames / seconds:.1f}", f"{seconds / first:.2f}")
+    return found
+
+
+def curve(net: MidwayNetwork, dis: FlowPeer, samples: Sequence[FlowSample], rounds: int) -> Table:
+    """Error against time, as frames are seen smaller. In a clip each frame is encoded once for two pairs."""
+    frames, cpu = clip(PAIR, 7), torch.device("cpu")
+    cases = {str(share): partial(run, net, size=round(share * PAIR[0])) for share in SHARES}
+    cases["DIS"] = lambda some: [dis(*pair) for pair in pairwise(some)]
+    times = [
+        medians({k: partial(case, some) for k, case in cases.items()}, rounds, cpu) for some in (frames[:2], frames)
+    ]
+    found = Table("size", "time over DIS, pair", "clip", *(each.name for each in samples), title="end-point error")
+    for name in cases:
+        errors = []
+        for each in samples:
+            size = None if name == "DIS" else round(float(name) * min(each.valid.shape))
+            flow = flow_between(net if size else dis, [each.first, each.second], size=size)
+            errors.append(np.linalg.norm(flow - each.flow, axis=2)[each.valid].mean())
+        found.add_row(name, *(f"{value:.2f}" for value in (*(t[name] / t["DIS"] for t in times), *errors)))
     return found
 
 
@@ -85,6 +108,7 @@ def main() -> None:
     parser.add_argument("--before", default=DEFAULT_MODEL, help="a checkpoint to compare with")
     parser.add_argument("--busy", action="store_true", help="another process takes a core meanwhile")
     parser.add_argument("--video", help="also time this one from file to file")
+    parser.add_argument("--pairs", type=Path, help="pairs with true flow: also show error against time")
     parser.add_argument("--rounds", type=int, default=11, help="timed runs of every case")
     parser.add_argument("--threads", type=int, default=2, help="CPU threads")
     arguments = parser.parse_args()
@@ -102,6 +126,9 @@ def main() -> None:
     cases[f"{arguments.model} --size half"] = partial(run, net, frames, size="half")
     cases[arguments.before] = partial(run, MidwayNetwork.from_pretrained(arguments.before), frames)
     console.print(table(cases, arguments.rounds, f"a pair of 480×640, {arguments.threads} threads", 1))
+    if arguments.pairs:
+        samples = [*PhotographedFlow(), *build_flow_dataset("folder", arguments.pairs)]
+        console.print(curve(net, both["OpenCV DIS"], samples, arguments.rounds))
     if arguments.video:
         with tempfile.TemporaryDirectory() as folder, open_video(arguments.video) as video:
             write = partial(write_video_flow, video=arguments.video, out=f"{folder}/flow.mp4")

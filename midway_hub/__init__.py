@@ -6,6 +6,7 @@ is imported, transformers' Auto classes know `model_type: "midway"`.
 
 import gc
 import os
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -64,11 +65,16 @@ def __getattr__(name: str) -> Any:
 
 def _import(module: str) -> Any:
     """Import with the garbage collector paused: torch, timm and transformers make many objects and no garbage."""
+    if module in sys.modules:
+        return import_module(module)
     collects = gc.isenabled()
     gc.disable()
     try:
         return import_module(module)
     finally:
+        if not gc.get_freeze_count():  # into the oldest generation, without being searched on the way
+            gc.freeze()
+            gc.unfreeze()
         if collects:
             gc.enable()
 

@@ -194,6 +194,17 @@ _ALL = (
         **_OURS,
         trained=False,
     ),
+    RegistryEntry(
+        name=MOTION_MODEL,
+        summary="Warping dynamics for correspondence on real footage; inside the package, but fetches DINOv2-small.",
+        task=("features", "motion"),
+        architecture={"encoder": "dinov2_small", "embed_dim": 384, "patch_size": 14, "predictor": "warp"}
+        | {"num_motion_tokens": 256, "motion_dim": 4, "midway_heads": 1, "backward": False, "gating": False},
+        sha256="9810468fac1d539cd6afb235a0028f278687b92909c067ee70ef1aca2ca7c02f",
+        parameters={"dynamics": 544_260},
+        torch_hub=MOTION_MODEL,
+        **_OURS,
+    ),
 )
 _ENTRIES: dict[str, RegistryEntry] = {entry.name: entry for entry in _ALL}
 

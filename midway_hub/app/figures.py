@@ -45,7 +45,7 @@ def choose_moment(net: MidwayNetwork, clip: Clip) -> None:
     """Set a clip's first frame and gaps, so that motion is visible and within the network's reach.
 
     Flow is shown between neighbouring frames, or up to 0.2 s apart where these differ by less than 1% of the short
-    side; correspondence at a displacement of about 6%, at most 0.4 s apart.
+    side; correspondence at a displacement of about 20%, at most 0.4 s apart.
     """
     if not isinstance(clip, VideoClip):
         return
@@ -56,7 +56,7 @@ def choose_moment(net: MidwayNetwork, clip: Clip) -> None:
         frames = [reduced(frame, 240) for frame in clip.frames(range(clip.source, clip.source + 2))]
         (estimate,) = clip_flow(net, frames)
         moved = max(common_length(estimate.flow) / min(frames[0].size), 1e-4)
-        near, far = min(near, math.ceil(0.01 / moved)), min(far, math.ceil(0.06 / moved))
+        near, far = min(near, math.ceil(0.01 / moved)), min(far, math.ceil(0.2 / moved))
     clip.gap, clip.far = near, far
     if near > 1:
         clip.source = clip.liveliest(FILM_FRAMES * near + 1)
@@ -186,7 +186,7 @@ def for_correspondence(name: str, net: MidwayNetwork, *, offline: bool = False) 
     """Return the network to ask, and its name: the default one's own dynamics fail on real footage."""
     if name == FLOW_MODEL:
         try:
-            return MOTION_MODEL, MidwayNetwork.from_pretrained(MOTION_MODEL, device=net.device, local_files_only=offline)
+            return MOTION_MODEL, MidwayNetwork.from_pretrained(MOTION_MODEL, local_files_only=offline).to(net.device)
         except OSError:
             name += f", which knows synthetic scenes alone: the encoder of {MOTION_MODEL} could not be downloaded"
     return name, net

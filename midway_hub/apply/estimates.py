@@ -1,16 +1,17 @@
 """Features, motion, flow and classes of frames in memory: of pairs, of clips, and of streams as a camera gives them."""
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
-from itertools import chain, pairwise, tee
+from itertools import chain, islice, pairwise, tee
 from typing import Any, Literal
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub.apply.frames import as_pixels
+from midway_hub.apply.frames import ahead, as_pixels
 from midway_hub.models.correlation.head import STRIDE
 from midway_hub.models.correlation.sampling import occluded, places, warp
 from midway_hub.models.flow import Tile, flow_window
@@ -87,6 +88,32 @@ def clip_flow(
     return _peer_flow(net, frames, both)
 
 
+def flow_ahead(
+    net: MidwayNetwork | FlowPeer, frames: Iterable[np.ndarray], **options: Any
+) -> Generator[tuple[np.ndarray, FlowEstimate]]:
+    """Yield frames with their `clip_flow`, which other threads compute ahead.
+
+    Where pairs do not depend on each other, two halves of a CPU take a few each: small maps are hard to share.
+    """
+    (shown, seen), threads = tee(frames), torch.get_num_threads()
+    on_cpu = isinstance(net, MidwayNetwork) and net.device.type == "cpu" and threads > 1
+    if not on_cpu or getattr(getattr(net, "flow_head", None), "warm_starts", True):
+        yield from ahead(zip(shown, clip_flow(net, seen, **options), strict=False))
+        return
+    alike = _of_one_size(seen, lambda frame: frame.shape[:2])
+    pool, waiting, some = ThreadPoolExecutor(2), deque[Future](), [*islice(alike, 1)]
+    torch.set_num_threads(threads // 2)  # new threads inherit it
+    try:
+        while len(some := [*some[-1:], *islice(alike, 4)]) > 1 or waiting:
+            if len(some) > 1:
+                waiting.append(pool.submit(list, clip_flow(net, some, **options)))
+            if len(some) == 1 or len(waiting) > 2:
+                yield from ((next(shown), estimate) for estimate in waiting.popleft().result())
+    finally:
+        pool.shutdown(cancel_futures=True)
+        torch.set_num_threads(threads)
+
+
 def check_flow_options(net: MidwayNetwork | FlowPeer, *, both: bool = False, **options: Any) -> None:
     """Refuse options that `clip_flow` refuses, before any frame is read."""
     if isinstance(net, MidwayNetwork):
@@ -104,12 +131,14 @@ def _network_flow(
     if first is None:
         return
     processor = _processor(net, None)
-    geometry = processor([first]).geometry
-    short_side = flow_size(net, geometry.sizes[0], size, tile)
-    if short_side != min(geometry.sizes[0]):
+    inputs = processor([first])
+    short_side = flow_size(net, inputs.geometry.sizes[0], size, tile)
+    if short_side != min(inputs.geometry.sizes[0]):
         processor = _processor(net, short_side)
-        geometry = processor([first]).geometry
-    seen, shown = tee(_model_inputs(net, processor, geometry, chain([first], coming)))
+        inputs = processor([first])
+    geometry = inputs.geometry
+    alike = _of_one_size(chain([inputs], (processor([frame]) for frame in coming)), lambda each: each.geometry.sizes[0])
+    seen, shown = tee(each["pixel_values"].to(net.device) for each in alike)
     placement, reach = geometry.placements[0], flow_reach(net, tile, short_side)
     outputs = net.flow_of_clip(seen, tile=tile, **options)
     for (source, target), output in zip(pairwise(shown), outputs, strict=True):
@@ -136,18 +165,16 @@ def with_backward(estimate: FlowEstimate, backward: np.ndarray) -> FlowEstimate:
     return replace(estimate, backward=backward, occluded=occluded(forward, back)[0].numpy())
 
 
-def _model_inputs(
-    net: MidwayNetwork, processor: MidwayImageProcessor, geometry: Geometry, frames: Iterable[Any]
-) -> Iterator[Tensor]:
+def _of_one_size(frames: Iterable[Any], size: Callable[[Any], Sequence[int]]) -> Iterator[Any]:
+    first: Sequence[int] = ()
     for number, frame in enumerate(frames):
-        inputs = processor([frame])
-        _check_size(number, inputs.geometry, geometry)
-        yield inputs["pixel_values"].to(net.device)
+        _check_size(number, size(frame), first := first or size(frame))
+        yield frame
 
 
-def _check_size(number: int, geometry: Geometry, first: Geometry) -> None:
-    if geometry != first:
-        now, before = (f"{height}×{width}" for height, width in (geometry.sizes[0], first.sizes[0]))
+def _check_size(number: int, size: Sequence[int], first: Sequence[int]) -> None:
+    if size != first:
+        now, before = (f"{height}×{width}" for height, width in (size, first))
         raise ValueError(f"the frames must be of one size (height×width): frame {number} is {now}, the first {before}")
 
 
@@ -337,7 +364,7 @@ class MotionStream:
         """
         inputs = self.processor([frame])
         self._geometry = self._geometry or inputs.geometry
-        _check_size(self.number, inputs.geometry, self._geometry)
+        _check_size(self.number, inputs.geometry.sizes[0], self._geometry.sizes[0])
         pixels = inputs["pixel_values"].to(self.net.device)
         features, motion = self._pairs.push(pixels) if self.net.config.dynamics else (self.net.encode(pixels), None)
         self._frames.append(frame)

@@ -5,7 +5,7 @@ import math
 import statistics
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from itertools import groupby, tee
@@ -15,7 +15,7 @@ from typing import Any, Literal
 import numpy as np
 from PIL import Image
 
-from midway_hub.apply.estimates import FlowEstimate, check_flow_options, clip_flow
+from midway_hub.apply.estimates import FlowEstimate, check_flow_options, clip_flow, flow_ahead
 from midway_hub.apply.frames import Clip, ahead, as_pixels, load_pair, open_frames
 from midway_hub.apply.runner import network_request, say_unshared
 from midway_hub.apply.sources import RECORD, FlowSource
@@ -235,15 +235,16 @@ def write_video_flow(
     if estimation.get("both"):
         raise ValueError(f"flow back and occlusions are files of their own, {out} is one video: name a folder")
     look = replace(look, beside=look.beside is not False)
-    with open_frames(video, every=every, reader=reader) as clip:
+    with (
+        open_frames(video, every=every, reader=reader) as clip,
+        closing(flow_ahead(net, clip.frames(), **estimation)) as flows,
+    ):
         total = count_pairs(clip, video, every)
-        shown, seen = tee(clip.frames())
-        flows = clip_flow(net, seen, **estimation)
         scale, beyond, reach = ColourScale(look.largest), 0, None
 
         def pictures() -> Iterator[np.ndarray]:
             nonlocal reach, beyond
-            for frame, estimate in ahead(zip(shown, flows, strict=False)):
+            for frame, estimate in flows:
                 reach, beyond = estimate.reach, beyond + estimate.out_of_reach
                 yield np.asarray(look.picture(estimate.flow, scale.of(estimate.flow), frame))
 

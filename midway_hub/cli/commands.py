@@ -348,5 +348,6 @@ def _pass_on(context: typer.Context, name: str | None = None) -> None:
 def main() -> None:
     """Run the command line."""
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # read by torch, which then asks Linux for large pages
+    gc.set_threshold(100_000)  # imports make a million objects that stay
     atexit.register(gc.freeze)  # else the collector searches all that torch imported once more, for a second
     console.run(app)

@@ -1,6 +1,6 @@
 """Dynamics between two frames (paper section 3.2): midway path, backward layers and gated forward predictors."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
 import torch
@@ -166,7 +166,9 @@ class Dynamics(nn.Module):
                 higher = found[int(name)] = level.refine_target(target[int(name)], higher)
         return found
 
-    def predict(self, source: Mapping[int, Tensor], latents: tuple[Tensor, ...], grid: object = None) -> tuple[Tensor, ...]:
+    def predict(
+        self, source: Mapping[int, Tensor], latents: Sequence[Tensor], grid: object = None
+    ) -> tuple[Tensor, ...]:
         """Apply motion latents (one (B, M, Dm) per level) to a source frame; returns one (B, 1+N, D) per level."""
         backward_source = source[self.top]
         predictions = []

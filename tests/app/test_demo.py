@@ -20,6 +20,7 @@ def page(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(figures, "FILM_SIDE", 128)
         patch.setattr(figures.film_numbers, "__defaults__", (3,))
+        patch.setattr(figures, "MOTION_MODEL", "midway_pico")  # which downloads nothing
         path = run_demo(out=out, frames=2, progress=lambda *step: seen.append(step))
     return path, seen
 
@@ -34,6 +35,17 @@ def test_the_page_opens_on_flow_and_shows_every_file_it_made(page):
     assert {"flow.mp4", "tracks.mp4", "correspondence_0.png", "features_1.png", "scale.png"} <= shown
     assert all('alt="' in tag for tag in re.findall(r"<img[^>]+>", html))
     assert html.count("<video") == html.count("autoplay loop muted") == 2
+
+
+def test_the_default_network_leaves_correspondence_to_another_where_that_can_be_had(tiny_net, tmp_path, monkeypatch):
+    assert figures.for_correspondence("mine", tiny_net) == ("mine", tiny_net)
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
+    name, net = figures.for_correspondence("midway_pico_fast", tiny_net, offline=True)
+    assert net is tiny_net
+    assert "the encoder of midway_dinov2_small could not be downloaded" in name
+    monkeypatch.setattr(figures, "MOTION_MODEL", "midway_pico")
+    name, net = figures.for_correspondence("midway_pico_fast", tiny_net)
+    assert net.load_report.source == f"registry name {name}" == "registry name midway_pico"
 
 
 @pytest.mark.whole

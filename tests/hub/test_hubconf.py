@@ -22,7 +22,7 @@ def test_every_entry_of_the_contract_is_there_and_documented():
     hubconf = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(hubconf)
     entries = {name: entry for name, entry in vars(hubconf).items() if callable(entry) and not name.startswith("_")}
-    names = "pico pico_fast pico_synthetic pico_untrained processor vitb vits vits_flow vits_seg vits_wt"
+    names = "dinov2_small pico pico_fast pico_synthetic pico_untrained processor vitb vits vits_flow vits_seg vits_wt"
     assert sorted(entries) == [f"midway_{name}" for name in names.split()]
     for entry in entries.values():
         assert all(part in entry.__doc__ for part in ("Args:", "Returns:", "Examples:"))

@@ -98,8 +98,11 @@ class LatentDynamicsNetwork(nn.Module):
         elif settings.window < 1:
             raise ValueError("model.predictor=warp learns the positions of whole frames: set method.window=1")
 
+    def owner(self, name: str) -> str:
+        return "positions" if ".positions." in name else "dynamics"
+
     def lr_scale(self, name: str) -> float:
-        return self.position_rate if ".positions." in name else 1.0
+        return self.position_rate if self.owner(name) == "positions" else 1.0
 
     def follows(self) -> dict[nn.Module, nn.Module]:
         return self.model.target_side()
@@ -209,6 +212,9 @@ class LatentDynamics(HubMethod):
         side = (self.numbers.window * size[0] * size[1]) ** 0.5
         config = standing_on(encoder, keywords, side=round(side))
         return LatentDynamicsNetwork(config, encoder, self.numbers, size)
+
+    def group_decay(self, group: str, scheduled: float) -> float:
+        return 0.0 if group.startswith("positions") else scheduled  # they are means, which decay would falsify
 
     def check_features(self, said: Mapping[str, Any]) -> None:
         network, encoder = self.network, FrozenEncoderConfig.of(self.network.model.config.encoder)
