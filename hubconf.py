@@ -3,8 +3,6 @@
 Every entry imports what it needs when it is called, and needs the base dependencies alone.
 """
 
-from functools import partial as _partial  # torch.hub lists what has no underscore
-
 dependencies = ["torch", "timm", "transformers", "huggingface_hub", "safetensors"]
 
 _DOC = """{summary}
@@ -20,96 +18,42 @@ _DOC = """{summary}
 
     Examples:
         >>> net = torch.hub.load("org/midway", "{name}")
-        >>> net.{example}
+        >>> net.encode(frame).last
+        >>> net.infer_motion(frame, next_frame).latents[0]
     """
 
 
-def _network(name, pretrained, **kwargs):
-    from midway_hub import MidwayConfig, MidwayNetwork
-    from midway_hub.registry import get_entry
+def _entry(name, summary, checkpoint=None, *, head=None):
+    """Make the entry of a registered checkpoint, or of the first ViT-S that has a head."""
 
-    if pretrained:
-        return MidwayNetwork.from_pretrained(name, **kwargs)
-    return MidwayNetwork(MidwayConfig(**{**get_entry(name).architecture, **kwargs}))
-
-
-def _with_head(task, size, pretrained, **kwargs):
-    from midway_hub import list_models
-    from midway_hub.models.network import MissingHeadError
-
-    names = list_models(f"*{size}*", task=task)
-    if not names:
-        have = ", ".join(list_models(task=task)) or "none yet"
-        raise MissingHeadError(
-            f"no {size} checkpoint with a {task} head is published; checkpoints that have one: {have}"
-        )
-    return _network(names[0], pretrained, **kwargs)
-
-
-def _entry(name, load, *, summary, example="encode(torch.randn(1, 3, 224, 224)).last"):
     def entry(pretrained=True, **kwargs):
-        return load(pretrained, **kwargs)
+        from midway_hub import MidwayConfig, MidwayNetwork, list_models
+        from midway_hub.models.network import MissingHeadError
+        from midway_hub.registry import get_entry
+
+        names = list_models("*vits*", task=head) if head else [checkpoint or name]
+        if not names:
+            have = ", ".join(list_models(task=head))
+            raise MissingHeadError(f"no vits checkpoint with a {head} head is published; these have one: {have}")
+        if pretrained:
+            return MidwayNetwork.from_pretrained(names[0], **kwargs)
+        return MidwayNetwork(MidwayConfig(**{**get_entry(names[0]).architecture, **kwargs}))
 
     entry.__name__ = entry.__qualname__ = name
-    entry.__doc__ = _DOC.format(name=name, summary=summary, example=example)
+    entry.__doc__ = _DOC.format(name=name, summary=summary)
     return entry
 
 
-midway_vits = _entry(
-    "midway_vits",
-    _partial(_network, "midway_vits_bdd100k"),
-    summary="ViT-S/16 Midway Network, pretrained on BDD100K (300 epochs; weights of the paper's authors, CC-BY-4.0).",
-    example="infer_motion(frame, next_frame).latents[0]",
-)
-midway_vitb = _entry(
-    "midway_vitb",
-    _partial(_network, "midway_vitb_bdd100k"),
-    summary="ViT-B/16 Midway Network, pretrained on BDD100K (300 epochs; weights of the paper's authors, CC-BY-4.0).",
-)
-midway_vits_wt = _entry(
-    "midway_vits_wt",
-    _partial(_network, "midway_vits_wtvenice"),
-    summary="ViT-S/16 Midway Network, pretrained on Walking Tours Venice (100 epochs; authors' weights, CC-BY-4.0).",
-)
-midway_pico = _entry(
-    "midway_pico",
-    _partial(_network, "midway_pico"),
-    summary="Very small Midway Network with flow and segmentation heads that ships with the code and loads offline.",
-    example="flow(torch.randn(1, 3, 96, 128), torch.randn(1, 3, 96, 128)).flow",
-)
-midway_pico_fast = _entry(
-    "midway_pico_fast",
-    _partial(_network, "midway_pico_fast"),
-    summary="`midway_pico` with a faster flow head and no segmentation head; ships with the code and loads offline.",
-    example="flow(torch.randn(1, 3, 96, 128), torch.randn(1, 3, 96, 128)).flow",
-)
-midway_pico_synthetic = _entry(
-    "midway_pico_synthetic",
-    _partial(_network, "midway_pico_synthetic"),
-    summary="Tiny Midway Network with flow and segmentation heads, the predecessor of `midway_pico`.",
-)
-midway_pico_untrained = _entry(
-    "midway_pico_untrained",
-    _partial(_network, "midway_pico_untrained"),
-    summary="Small Midway Network of seeded random numbers that ships with the code, for trying the code out.",
-)
-midway_dinov2_small = _entry(
-    "midway_dinov2_small",
-    _partial(_network, "midway_dinov2_small"),
-    summary="Dynamics for correspondence on real footage; they ship with the code, and fetch DINOv2-small.",
-)
-midway_vits_flow = _entry(
-    "midway_vits_flow",
-    _partial(_with_head, "flow", "vits"),
-    summary="ViT-S/16 Midway Network with an optical flow head; none is published yet, and a MissingHeadError says so.",
-    example="flow(frame, next_frame).flow",
-)
-midway_vits_seg = _entry(
-    "midway_vits_seg",
-    _partial(_with_head, "segmentation", "vits"),
-    summary="ViT-S/16 Midway Network with a segmentation head; none is published yet, and a MissingHeadError says so.",
-    example="segment(frame).logits",
-)
+midway_vits = _entry("midway_vits", "The authors' ViT-S/16, pretrained on BDD100K (CC-BY-4.0).", "midway_vits_bdd100k")
+midway_vitb = _entry("midway_vitb", "The authors' ViT-B/16, pretrained on BDD100K (CC-BY-4.0).", "midway_vitb_bdd100k")
+midway_vits_wt = _entry("midway_vits_wt", "The authors' ViT-S/16 of Walking Tours (CC-BY-4.0).", "midway_vits_wtvenice")
+midway_pico = _entry("midway_pico", "A very small network with flow and segmentation heads; loads offline.")
+midway_pico_fast = _entry("midway_pico_fast", "`midway_pico` with a faster flow head and no other; loads offline.")
+midway_pico_synthetic = _entry("midway_pico_synthetic", "The predecessor of `midway_pico`; loads offline.")
+midway_pico_untrained = _entry("midway_pico_untrained", "Seeded random numbers, for trying the code out.")
+midway_dinov2_small = _entry("midway_dinov2_small", "Correspondence on real footage; fetches DINOv2-small.")
+midway_vits_flow = _entry("midway_vits_flow", "ViT-S/16 with a flow head; none is published yet.", head="flow")
+midway_vits_seg = _entry("midway_vits_seg", "ViT-S/16 that segments; none is published yet.", head="segmentation")
 
 
 def midway_processor(checkpoint=None, **kwargs):

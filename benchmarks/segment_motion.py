@@ -20,7 +20,7 @@ from midway_hub.models.motion_segmenter import MotionSegmenter
 from midway_hub.training.data.flow_provider import FlowProviderSettings, open_flow_provider
 from midway_hub.training.data.synthetic import held_out_seeds
 from midway_hub.training.evaluation.motion import SegmenterMasks, ThresholdedFlow, WorldVideos, evaluate_motion
-from midway_hub.training.runs.segmenting_motion import SegmentingMotion, load_motion_config
+from midway_hub.training.runs.segmenting_motion import SegmentingMotion
 
 RECIPE = "small/segment_motion"
 
@@ -36,7 +36,7 @@ def main() -> None:
     console, rows = Console(width=140), {}
     for seed in arguments.seeds:
         run_dir, begun = folder(arguments.out, "masks", seed), time.process_time()
-        config = load_motion_config(RECIPE, [f"seed={seed}", "data.workers=0", *arguments.set])
+        config = SegmentingMotion.load(RECIPE, [f"seed={seed}", "data.workers=0", *arguments.set])
         if not (run_dir / "export").is_dir():
             SegmentingMotion(config, run_dir).carry_out()
         trained = time.process_time() - begun

@@ -5,6 +5,7 @@ import fnmatch
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from importlib.resources import files
 from pathlib import Path
 from typing import Any
@@ -114,74 +115,61 @@ _OURS: dict[str, Any] = {
     "licence_url": "https://www.apache.org/licenses/LICENSE-2.0",
     "citation": "midway_hub",
 }
+_released = partial(RegistryEntry, task=("features", "motion"), repo_id=_AUTHORS_REPO)
+_pico = partial(RegistryEntry, architecture=_SYNTHETIC, input_size=(3, 64, 64), **_OURS)
 
 _ALL = (
-    RegistryEntry(
+    _released(
         name="midway_vits_bdd100k",
         summary="The authors' ViT-S/16, pretrained on BDD100K dash-cam videos.",
-        task=("features", "motion"),
         architecture=_VITS,
-        repo_id=_AUTHORS_REPO,
         filename="midway-bdd-vit-s-ep300.pth",
         datasets=("bdd100k",),
         parameters={"encoder": 21_665_664, "dynamics": 36_600_000},
         torch_hub="midway_vits",
     ),
-    RegistryEntry(
+    _released(
         name="midway_vitb_bdd100k",
         summary="The authors' ViT-B/16, pretrained on BDD100K dash-cam videos.",
-        task=("features", "motion"),
         architecture=_VITB,
-        repo_id=_AUTHORS_REPO,
         filename="midway-bdd-vit-b-ep300.pth",
         datasets=("bdd100k",),
         parameters={"encoder": 85_798_656, "dynamics (motion width 192)": 129_722_304},
         torch_hub="midway_vitb",
     ),
-    RegistryEntry(
+    _released(
         name="midway_vits_wtvenice",
         summary="The authors' ViT-S/16, pretrained on the Venice video of Walking Tours.",
-        task=("features", "motion"),
         architecture=_VITS,
-        repo_id=_AUTHORS_REPO,
         filename="midway-wt-venice-vit-s-ep100.pth",
         datasets=("walking-tours-venice",),
         parameters={"encoder": 21_665_664, "dynamics": 36_600_000},
         torch_hub="midway_vits_wt",
     ),
-    RegistryEntry(
+    _pico(
         name="midway_pico",
         summary="A small network with flow and segmentation heads, trained on synthetic scenes; inside the package.",
         task=("features", "motion", "flow", "segmentation"),
-        architecture=_SYNTHETIC,
         sha256="5cda3da58a8a616a09184df3ecc167ee843b334e9b1fe741273e31ee735614fa",
         parameters={"encoder": 166_656, "dynamics": 349_248, "flow head": 1_249_096, "segmentation head": 1_097_897},
         torch_hub="midway_pico",
-        input_size=(3, 64, 64),
-        **_OURS,
     ),
-    RegistryEntry(
+    _pico(
         name="midway_pico_fast",
         summary="`midway_pico`'s encoder and dynamics with a small, fast flow head; inside the package.",
         task=("features", "motion", "flow"),
-        architecture=_SYNTHETIC,
         sha256="9e187a98178d04fdc7f26454fe4ee686c8d77b74e2a28735ecea6fab5476cfd5",
         parameters={"encoder": 166_656, "dynamics": 349_248, "flow head": 92_890},
         torch_hub="midway_pico_fast",
-        input_size=(3, 64, 64),
-        **_OURS,
     ),
-    RegistryEntry(
+    _pico(
         name="midway_pico_synthetic",
         summary="A tiny network with flow and segmentation heads, trained on synthetic scenes; inside the package. "
         "`midway_pico` is its successor.",
         task=("features", "motion", "flow", "segmentation"),
-        architecture=_SYNTHETIC,
         sha256="b130b6193767983cbfbf65f30dd12d87e1ac4037f97ef31400f5bfa580c1ad5c",
         parameters={"encoder": 166_656, "dynamics": 349_248, "flow head": 215_667, "segmentation head": 522_633},
         torch_hub="midway_pico_synthetic",
-        input_size=(3, 64, 64),
-        **_OURS,
     ),
     RegistryEntry(
         name="midway_pico_untrained",

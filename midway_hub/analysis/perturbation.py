@@ -195,9 +195,6 @@ def _checked(
     return tokens, motion.levels.index(level)
 
 
-# A network without its gating units: what they do to the predictions, all else being equal.
-
-
 def without_gates(net: MidwayNetwork) -> MidwayNetwork:
     """Return a network that computes with the same weights, but whose forward predictors have no gating units.
 

@@ -141,7 +141,7 @@ def load_pair(images: Sequence[str | Path]) -> list[Tensor]:
 
 def as_pixels(frame: Tensor) -> np.ndarray:
     """Turn a frame (3, H, W) in [0, 1] into (H, W, 3) uint8."""
-    return (frame.movedim(0, -1).numpy() * 255).round().astype(np.uint8)
+    return (frame.movedim(0, -1).numpy() * 255).round().astype(np.uint8, order="C")
 
 
 def ahead(items: Iterable[T], count: int = 2) -> Iterator[T]:

@@ -142,7 +142,7 @@ def _check(net: MidwayNetwork, part: str, size: tuple[int, int] | None, form: st
         raise ValueError(f"size must be multiples of the patch size {patch}, from {MIN_PATCHES * patch} on, got {size}")
     pooled = part == "segmentation" and net.segmentation_head.config.name == "upernet" and form != "torch-export"
     refused = part == "motion" and form == "openvino"  # its compiler has no matrix product for dynamic sizes
-    if size is None and (recurrent or pooled or refused):
+    if size is None and (recurrent or pooled or refused or (part == "motion" and net.config.predictor == "warp")):
         raise ValueError(f"{part} of this checkpoint can be exported to {form} for one size only, such as 480x640")
 
 

@@ -9,7 +9,7 @@ from midway_hub import MidwayNetwork
 from midway_hub.apply import clip_flow, flow_between
 from midway_hub.apply.estimates import flow_ahead
 from midway_hub.models.correlation.layers import local_correlation
-from midway_hub.models.correlation.pyramid import SHARPNESS, soft_peak, window_correlation
+from midway_hub.models.correlation.pyramid import SHARPNESS, soft_peak
 from midway_hub.models.flow_peers import DIS
 from midway_hub.training.data.flow import PhotographedFlow
 
@@ -31,8 +31,8 @@ def noise(*shape):
 @pytest.mark.parametrize(("size", "radius"), [((8, 12), 2), ((5, 7), 3), ((1, 2), 1)])
 def test_tiles_give_the_correlations_that_shifts_give(size, radius):
     source, target = noise(2, 2, 4, *size).double()
-    expected = 2 * local_correlation(source, target, radius)
-    torch.testing.assert_close(window_correlation(source, target, radius), expected)
+    windows = F.unfold(target, 2 * radius + 1, padding=radius).view(2, 4, -1, *size)
+    torch.testing.assert_close(local_correlation(source, target, radius), (source[:, :, None] * windows).sum(1) / 2)
 
 
 def test_the_soft_peak_is_the_mean_place_under_a_softmax():

@@ -25,7 +25,7 @@ from midway_hub.training.data.views.draw import ViewSettings
 from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, HubMethod, hub_network, register
 from midway_hub.training.methods.dino import Dino, DinoNetwork, DinoSettings
-from midway_hub.training.methods.losses import at_least_float32, dino_loss, exactly
+from midway_hub.training.methods.losses import at_least_float32, dino_loss, exactly, prediction_loss
 from midway_hub.training.methods.optimization import AdamWSettings, TeacherSettings
 
 # The transformer of DynaMo's inverse and forward models: causal, as in GPT (Cui et al. 2024, appendix B).
@@ -277,8 +277,7 @@ def frame_token(tokens: Tensor, which: Token) -> Tensor:
 
 def token_loss(predicted: Tensor, target: Tensor) -> Tensor:
     """Mean of 1 − cos over tokens (..., D) (DynaMo, equation 2); between 0 and 2."""
-    cosine = F.cosine_similarity(at_least_float32(predicted), at_least_float32(target), dim=-1)
-    return (1 - cosine).mean()
+    return prediction_loss(predicted, target) / 2
 
 
 def covariance_loss(embeddings: Tensor) -> Tensor:

@@ -147,10 +147,6 @@ def read_chain(name: str) -> Chain:
     return validate(Chain, read_recipe(name, kind="chain"), "the chain cannot be run")
 
 
-def list_chains() -> dict[str, str]:
-    return {name: " ".join(read_chain(name).description.split()) for name in list_recipes("chain")}
-
-
 def reproduce(
     chain: Chain,
     out: Path,

@@ -1,6 +1,6 @@
 """Runs that learn to segment from motion: configuration, derived numbers, the run, measurements during it."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from statistics import fmean
 from typing import Any, ClassVar, Literal, cast
@@ -79,11 +79,6 @@ class MotionConfig(Configuration):
 
     evaluation: MotionEvaluation = MotionEvaluation()
     """Measurements while training."""
-
-
-def load_motion_config(recipe: str | Path, overrides: Sequence[str] = ()) -> MotionConfig:
-    """Read a recipe of kind `segment_motion` and lay dotted overrides over it; see `TrainingRun.load`."""
-    return SegmentingMotion.load(recipe, overrides)
 
 
 def make_motion_plan(config: MotionConfig, *, items: int, world_size: int) -> Plan:

@@ -19,7 +19,7 @@ from torch import Tensor
 from midway_hub._console import stop_signals
 from midway_hub.analysis.tracking import checked_points, grid_points
 from midway_hub.analysis.tracks import TrackedFrame, Tracks, checked_inside, checked_tracks_file
-from midway_hub.apply.frames import open_frames
+from midway_hub.apply.frames import as_pixels, open_frames
 from midway_hub.apply.tracks import DEFAULT_LOOK, TrackLook
 from midway_hub.apply.writing import Progress, check_places, no_progress
 from midway_hub.explore.fitting import field as fields
@@ -419,7 +419,7 @@ def _flow_of(flow: MidwayNetwork | FlowPeer) -> fields.FlowOf:
     """Adapt an estimator to frames in [0, 1]."""
     if not isinstance(flow, MidwayNetwork):
         return lambda first, second, start: torch.stack(
-            [torch.from_numpy(flow(_bytes(one), _bytes(other))) for one, other in zip(first, second, strict=True)]
+            [torch.from_numpy(flow(*map(as_pixels, pair))) for pair in zip(first, second, strict=True)]
         )
     flow.require_flow_head()
     takes_initial = flow.flow_head.config.kind != "dpt"
@@ -431,10 +431,6 @@ def _flow_of(flow: MidwayNetwork | FlowPeer) -> fields.FlowOf:
         return flow.flow(*pair, **initial).flow
 
     return estimate
-
-
-def _bytes(frame: Tensor) -> np.ndarray:
-    return np.ascontiguousarray((255 * frame).round().byte().movedim(0, -1).numpy())
 
 
 def _alike(net: MidwayNetwork, least: float) -> fields.Alike:

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from midway_hub.models.correlation.sampling import upsample_convex, warp
 from midway_hub.models.heads import CorrelationHeadConfig
+from midway_hub.models.tiling import round_up
 
 SMALL = 1024  # places of a map below which torch normalises channels one by one
 
@@ -204,14 +205,29 @@ def pooled(maps: Tensor, levels: int) -> list[Tensor]:
     return found
 
 
-def local_correlation(source: Tensor, target: Tensor, radius: int) -> Tensor:
+TILE = 4  # side of the squares of places that one matrix product serves
+
+
+def local_correlation(source: Tensor, target: Tensor, radius: int, *, scaled: bool = True) -> Tensor:
     """Correlate every place of (B, C, h, w) with a window of the target, warped to the source, at the same place
     (PWC-Net's cost volume): (B, (2r + 1)^2, h, w), scaled by 1 / sqrt(C)."""
-    height, width = source.shape[-2:]
-    padded, side = F.pad(target, (radius,) * 4), 2 * radius + 1
-    shifts = [(y, x) for y in range(side) for x in range(side)]
-    found = [(source * padded[:, :, y : y + height, x : x + width]).sum(1) for y, x in shifts]
-    return torch.stack(found, -1).permute(0, 3, 1, 2) * source.shape[1] ** -0.5
+    batch, channels, height, width = source.shape
+    rows, columns = round_up((height, width), TILE)
+
+    def squares(down: int, across: int, side: int, step: int) -> Tensor:
+        cells = torch.arange(down * across, device=source.device).view(down, across)
+        return cells.unfold(0, side, step).unfold(1, side, step).reshape(-1, side**2)
+
+    def tiles(maps: Tensor, margin: int) -> Tensor:
+        maps = F.pad(maps.permute(0, 2, 3, 1), (0, 0, margin, margin + columns - width, margin, margin + rows - height))
+        cells = squares(maps.shape[1], maps.shape[2], TILE + 2 * margin, TILE)
+        return maps.flatten(1, 2).index_select(1, cells.flatten()).view(-1, cells.shape[1], channels)
+
+    products = tiles(source, 0) @ tiles(target, radius).mT.to(source.dtype)
+    windows = squares(TILE + 2 * radius, TILE + 2 * radius, 2 * radius + 1, 1).expand(len(products), -1, -1)
+    found = products.gather(2, windows).view(batch, rows // TILE, columns // TILE, TILE, TILE, -1).transpose(2, 3)
+    found = found * channels**-0.5 if scaled else found
+    return found.reshape(batch, rows, columns, -1)[:, :height, :width].permute(0, 3, 1, 2)
 
 
 MASK_SCALE = 0.25  # of upsampling weights, which otherwise learn too fast (RAFT)

@@ -10,7 +10,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from midway_hub.models.correlation.head import FlowSequence, RecurrentHead, SeenFrame, unit
-from midway_hub.models.correlation.layers import by_place
+from midway_hub.models.correlation.layers import by_place, local_correlation
 from midway_hub.models.correlation.sampling import doubled, halved, lucas_kanade, resize_flow, upsample_convex, warp
 from midway_hub.models.heads import PyramidHeadConfig
 from midway_hub.models.tiling import pad_to, round_up
@@ -19,7 +19,6 @@ from midway_hub.outputs import Motion
 COARSEST = 40  # pixels of the short side at which halving ends
 NEIGHBOURS = ((0, 0), (0, -2), (0, 2), (-2, 0), (2, 0), (-4, -4), (-4, 4), (4, -4), (4, 4))  # rows, columns of cells
 SHARPNESS = 20.0  # inverse temperature of cosines in a window
-TILE = 4
 
 
 class PyramidHead(RecurrentHead):
@@ -130,7 +129,7 @@ class Search(nn.Module):
         The match needs a loss of its own: else its gate closes before the features have learned to match.
         """
         fixed, (height, width) = flow.detach(), flow.shape[-2:]
-        volume = window_correlation(source.match, warp(target.match, fixed), self.radius)
+        volume = local_correlation(source.match, warp(target.match, fixed), self.radius, scaled=False)
         best = soft_peak(volume, self.radius)
         around = F.pad(fixed, (1,) * 4, mode="replicate")
         left, right = around[..., 1:-1, :-2], around[..., 1:-1, 2:]
@@ -148,26 +147,6 @@ class Search(nn.Module):
         residual, gates = self.change(hidden).float().contiguous().split([2, 3], 1)
         trusted = 1.5 * (gates / 4 - 1).sigmoid()[:, :, None] * steps
         return fixed + best, flow + 0.02 * residual + trusted.sum(1), hidden
-
-
-def window_correlation(source: Tensor, target: Tensor, radius: int) -> Tensor:
-    """`local_correlation`, unscaled, by one matrix product per tile of cells: fewer operations, above all backward."""
-    batch, channels, height, width = source.shape
-    rows, columns = round_up((height, width), TILE)
-
-    def squares(down: int, across: int, side: int, step: int) -> Tensor:
-        cells = torch.arange(down * across, device=source.device).view(down, across)
-        return cells.unfold(0, side, step).unfold(1, side, step).reshape(-1, side**2)
-
-    def tiles(maps: Tensor, margin: int) -> Tensor:
-        maps = F.pad(maps.permute(0, 2, 3, 1), (0, 0, margin, margin + columns - width, margin, margin + rows - height))
-        cells = squares(maps.shape[1], maps.shape[2], TILE + 2 * margin, TILE)
-        return maps.flatten(1, 2).index_select(1, cells.flatten()).view(-1, cells.shape[1], channels)
-
-    products = tiles(source, 0) @ tiles(target, radius).mT
-    windows = squares(TILE + 2 * radius, TILE + 2 * radius, 2 * radius + 1, 1).expand(len(products), -1, -1)
-    found = products.gather(2, windows).view(batch, rows // TILE, columns // TILE, TILE, TILE, -1).transpose(2, 3)
-    return found.reshape(batch, rows, columns, -1)[:, :height, :width].permute(0, 3, 1, 2)
 
 
 def soft_peak(volume: Tensor, radius: int) -> Tensor:

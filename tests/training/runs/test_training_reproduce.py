@@ -8,8 +8,9 @@ import yaml
 from training_runs import command
 
 from midway_hub import MidwayNetwork
+from midway_hub.training.recipes import list_recipes
 from midway_hub.training.recipes.configuration import ConfigError
-from midway_hub.training.runs.chain import list_chains, read_chain
+from midway_hub.training.runs.chain import read_chain
 
 TINY = ("engine.checkpoint_every_steps=1", "data.workers=0", "data.world={size: [32, 32], textures: {tiles: 4}}")
 CHAIN = {
@@ -89,7 +90,7 @@ def test_a_chain_that_is_not_well_made_says_why(tmp_path, change, message):
 def test_every_chain_of_the_package_has_recipes_that_load_at_every_scale():
     from midway_hub.training.runs.run import kind
 
-    for name in list_chains():
+    for name in list_recipes("chain"):
         chain = read_chain(name)
         for stage in chain.stages:
             for scale in (None, *chain.scales()):

@@ -11,7 +11,7 @@ from training_runs import command
 
 from midway_hub.models.motion_segmenter import MotionSegmenter
 from midway_hub.training.engine.protocol import RunLength
-from midway_hub.training.runs.segmenting_motion import load_motion_config
+from midway_hub.training.runs.segmenting_motion import SegmentingMotion
 from midway_hub.training.tasks.motion import MotionNetwork, MotionSettings
 
 SMALL = (
@@ -90,7 +90,7 @@ def test_videos_are_learned_from_by_an_estimator_of_flow(pretrained, tmp_path):
 
 
 def test_the_papers_recipe_has_the_papers_numbers():
-    config = load_motion_config("paper/segment_motion_davis", ["data.path=/data"])
+    config = SegmentingMotion.load("paper/segment_motion_davis", ["data.path=/data"])
     assert (config.data.size, config.data.flow_size) == ((128, 224), (480, 854))
     assert (config.task.weight, config.task.largest_flow, config.task.decoder.queries) == (0.03, 20, 4)
     assert (config.start.weights, config.steps) == ("timm:vit_base_patch8_224.dino", 20_000)
