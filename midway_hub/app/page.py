@@ -27,7 +27,8 @@ class Controls:
     def __init__(self, context: Context, models: Models, options: PageOptions, start: Session) -> None:
         self.context, self.models, self.options = context, models, options
         names = list(dict.fromkeys([options.model, *list_models()]))
-        choices = [(f"{name} ({_licence(name)})", name) for name in names]
+        licences = {name: get_entry(name).licence for name in list_models()}
+        choices = [(f"{name} ({licences.get(name, 'licence unknown')})", name) for name in names]
         limits = options.limits
         with gr.Row():
             self.source = gr.Slider(
@@ -124,10 +125,6 @@ class Controls:
 
     def _failed(self, error: BaseException) -> tuple[Any, ...]:
         return html.error(error), *(gr.skip() for _ in self.shown[1:])
-
-
-def _licence(name: str) -> str:
-    return get_entry(name).licence if name in list_models() else "licence unknown"
 
 
 def _warning(model: Model) -> str:

@@ -106,7 +106,7 @@ def flow_ahead(
     try:
         while len(some := [*some[-1:], *islice(alike, 4)]) > 1 or waiting:
             if len(some) > 1:
-                waiting.append(pool.submit(list, clip_flow(net, some, **options)))
+                waiting.append(pool.submit(lambda flows: [*flows], clip_flow(net, some, **options)))
             if len(some) == 1 or len(waiting) > 2:
                 yield from ((next(shown), estimate) for estimate in waiting.popleft().result())
     finally:
@@ -130,11 +130,11 @@ def _network_flow(
     first = next(coming, None)
     if first is None:
         return
-    processor = _processor(net, None)
+    processor = net.image_processor.with_short_side(None, multiple=1)  # the network pads frames itself
     inputs = processor([first])
     short_side = flow_size(net, inputs.geometry.sizes[0], size, tile)
     if short_side != min(inputs.geometry.sizes[0]):
-        processor = _processor(net, short_side)
+        processor = processor.with_short_side(short_side)
         inputs = processor([first])
     geometry = inputs.geometry
     alike = _of_one_size(chain([inputs], (processor([frame]) for frame in coming)), lambda each: each.geometry.sizes[0])
@@ -176,11 +176,6 @@ def _check_size(number: int, size: Sequence[int], first: Sequence[int]) -> None:
     if size != first:
         now, before = (f"{height}×{width}" for height, width in (size, first))
         raise ValueError(f"the frames must be of one size (height×width): frame {number} is {now}, the first {before}")
-
-
-def _processor(net: MidwayNetwork, size: int | None) -> MidwayImageProcessor:
-    """Fit frames to the short side that is wanted, if any; the network pads them itself."""
-    return net.image_processor.with_short_side(size, multiple=1)
 
 
 # -- the size that a flow head sees best, and the largest displacement that it finds there -----------------------------
@@ -258,7 +253,7 @@ def labels_of(
     `size` is the short side in pixels that the network sees it at, by default its own. `slide` and errors are those of
     `MidwayNetwork.segment`.
     """
-    processor = _processor(net, size)
+    processor = net.image_processor.with_short_side(size, multiple=1)
     inputs = processor([frame])
     labels = net.segment(inputs["pixel_values"].to(net.device), slide=slide).labels
     return processor.undo(labels.to(torch.uint8), inputs.geometry, mode="nearest", fill=255)[0].cpu().numpy()

@@ -15,25 +15,11 @@ from typing import Any, Literal
 import numpy as np
 from PIL import Image
 
+from midway_hub.apply import writing
 from midway_hub.apply.estimates import FlowEstimate, check_flow_options, clip_flow, flow_ahead
 from midway_hub.apply.frames import Clip, ahead, as_pixels, load_pair, open_frames
 from midway_hub.apply.runner import network_request, say_unshared
 from midway_hub.apply.sources import RECORD, FlowSource
-from midway_hub.apply.writing import (
-    LOOK,
-    PICTURE_SUFFIXES,
-    Progress,
-    check_places,
-    checked_picture,
-    claim_folder,
-    fingerprint_files,
-    folder_of_one_run,
-    no_progress,
-    noting_failure,
-    output_folder,
-    save_picture,
-    write_json,
-)
 from midway_hub.media.drawing import PAPER, inset
 from midway_hub.media.files import read_json
 from midway_hub.media.flow import FLOW_SUFFIXES, draw_arrows, flow_picture, flow_wheel, read_flow, write_flow
@@ -188,8 +174,8 @@ def write_pair_flow(
     """
     as_numbers = _holds_numbers(Path(out), kitti=kitti)
     beside = _both_files(Path(out)) if estimation.get("both") else []
-    check_places(images, (out, picture, *beside))
-    files = {Path(out): as_numbers} | ({} if picture is None else {checked_picture(picture): False})
+    writing.check_places(images, (out, picture, *beside))
+    files = {Path(out): as_numbers} | ({} if picture is None else {writing.checked_picture(picture): False})
     frames = load_pair(images)
     (estimate,) = clip_flow(net, frames, **estimation)
     largest, lengths = look.largest or common_scale([estimate.flow]), vector_lengths(estimate.flow)
@@ -215,7 +201,7 @@ def write_video_flow(
     every: int = 1,
     reader: str = "auto",
     look: FlowLook = DEFAULT_LOOK,
-    progress: Progress = no_progress,
+    progress: writing.Progress = writing.no_progress,
     **estimation: Any,
 ) -> dict[str, Any]:
     """Write the flow of a video as a video of colours, in one pass: frames are read and encoded once.
@@ -231,7 +217,7 @@ def write_video_flow(
         ValueError: Another ending, fewer than two frames; and as `clip_flow`.
     """
     check_video_ending(Path(out))
-    check_places([video], [out])
+    writing.check_places([video], [out])
     if estimation.get("both"):
         raise ValueError(f"flow back and occlusions are files of their own, {out} is one video: name a folder")
     look = replace(look, beside=look.beside is not False)
@@ -282,10 +268,10 @@ def _holds_numbers(out: Path, *, kitti: bool) -> bool:
     suffix = out.suffix.lower()
     if kitti and suffix != ".png":
         raise ValueError(f"KITTI's 16-bit flow is a .png, got {out}")
-    if suffix in PICTURE_SUFFIXES:
+    if suffix in writing.PICTURE_SUFFIXES:
         return kitti
     if suffix not in FLOW_SUFFIXES:
-        known = dict.fromkeys((*FLOW_SUFFIXES, *PICTURE_SUFFIXES))
+        known = dict.fromkeys((*FLOW_SUFFIXES, *writing.PICTURE_SUFFIXES))
         raise ValueError(f"flow between images is written as {' '.join(known)}, got {out}")
     return True
 
@@ -308,20 +294,23 @@ def _write_files(
         if numbers:
             write_flow(path, estimate.flow)
         else:
-            save_picture(look.picture(estimate.flow, largest, frame), path)
+            writing.save_picture(look.picture(estimate.flow, largest, frame), path)
     if estimate.backward is not None and estimate.occluded is not None:
         if any(files.values()):
             write_flow(both[0], estimate.backward)
         else:
-            save_picture(look.colours(estimate.backward, largest), both[0])
-        save_picture(Image.fromarray(np.where(estimate.occluded, 255, 0).astype(np.uint8)), both[1])
+            writing.save_picture(look.colours(estimate.backward, largest), both[0])
+        writing.save_picture(Image.fromarray(np.where(estimate.occluded, 255, 0).astype(np.uint8)), both[1])
 
 
 # -- folders -----------------------------------------------------------------------------------------------------------
 
 COLOURS, KITTI = "colours.json", "kitti"
 LATER = ("updates", "both")  # options that folders of before had none of: they are noted where they are used
-FORMATS = (*dict.fromkeys(suffix[1:] for suffix in (*FLOW_SUFFIXES, *PICTURE_SUFFIXES) if suffix != ".jpeg"), KITTI)
+FORMATS = (
+    *dict.fromkeys(suffix[1:] for suffix in (*FLOW_SUFFIXES, *writing.PICTURE_SUFFIXES) if suffix != ".jpeg"),
+    KITTI,
+)
 
 
 @dataclass
@@ -362,7 +351,7 @@ def write_flow_folder(
     reader: str = "auto",
     look: FlowLook = DEFAULT_LOOK,
     overwrite: bool = False,
-    progress: Progress = no_progress,
+    progress: writing.Progress = writing.no_progress,
     **estimation: Any,
 ) -> FlowFolder:
     """Write the flow of every pair of frames as a file of its own: OUT/NAME/00000.flo; of one source, OUT/00000.flo.
@@ -390,20 +379,20 @@ def write_flow_folder(
     check_flow_options(net, **estimation)
     say_unshared()
     suffixes = _suffixes(formats)
-    folder = output_folder(out)
+    folder = writing.output_folder(out)
     for source in sources:
         place = folder / source.name
         if any(file.parent.resolve() == place.resolve() for file in source.files):
             raise ValueError(f"{place} cannot be written into: it is what is read; choose another folder")
-    made_of = {source.name: fingerprint_files(source.files) for source in sources}
+    made_of = {source.name: writing.fingerprint_files(source.files) for source in sources}
     request = _request(net, suffixes, every, look, estimation)
-    claim_folder(folder, RECORD, made_of, request, overwrite=overwrite)
+    writing.claim_folder(folder, RECORD, made_of, request, overwrite=overwrite)
     result = FlowFolder(folder)
     for source in sources:
         name = source.name or (source.clip.name if source.clip else "pairs")
         style = replace(look, legend=look.legend and "corner")
         work = _Work(net, source, folder / source.name, suffixes, style, overwrite, estimation, result)
-        with noting_failure(result.failed, name):
+        with writing.noting_failure(result.failed, name):
             work.run(every, reader, lambda done, total, name=name: progress(name, done, total))  # type: ignore[misc]
     return result
 
@@ -425,7 +414,7 @@ def _suffixes(formats: Sequence[str]) -> dict[str, bool]:
         suffix = ".png" if form == KITTI else f".{form}"
         if suffix in suffixes:
             raise ValueError(f"formats {', '.join(formats)} would write two files NAME{suffix}; take one of them")
-        suffixes[suffix] = form == KITTI or suffix not in PICTURE_SUFFIXES
+        suffixes[suffix] = form == KITTI or suffix not in writing.PICTURE_SUFFIXES
     if not suffixes:
         raise ValueError(f"name at least one format of {', '.join(FORMATS)}")
     return suffixes
@@ -435,7 +424,9 @@ def _request(
     net: MidwayNetwork | FlowPeer, suffixes: Mapping[str, bool], every: int, look: FlowLook, asked: Mapping[str, Any]
 ) -> dict[str, Any]:
     """What the files depend on beside their frames; further formats may be added later."""
-    drawn = {} if all(suffixes.values()) else {LOOK: [look.largest, look.arrows, look.legend, bool(look.beside)]}
+    drawn = (
+        {} if all(suffixes.values()) else {writing.LOOK: [look.largest, look.arrows, look.legend, bool(look.beside)]}
+    )
     asked = {"size": "default", "tile": "default", "overlap": None, **asked}
     asked = {name: value for name, value in asked.items() if name not in LATER or value not in (None, False)}
     estimator = network_request(net) if isinstance(net, MidwayNetwork) else {"estimator": dict(net.settings)}
@@ -479,7 +470,7 @@ class _Work:
         if doubled := [name for name, count in times.items() if count > 1]:
             raise ValueError(f"{self.source}: two frames would write {doubled[0]}; rename them, or leave out --both")
         self.folder.parent.mkdir(parents=True, exist_ok=True)
-        folder_of_one_run(self.folder, times, self.suffixes)
+        writing.folder_of_one_run(self.folder, times, self.suffixes)
         missing = [number for number, name in enumerate(names) if self.overwrite or not self._is_whole(name)]
         done = len(names) - len(missing)
         self.result.skipped += done
@@ -497,7 +488,7 @@ class _Work:
         """Estimate pairs of a list, each on a scale of its own."""
         for number in numbers:
             images = self.source.pairs[number]
-            with noting_failure(self.result.failed, f"{images[0]} and {images[1]}"):
+            with writing.noting_failure(self.result.failed, f"{images[0]} and {images[1]}"):
                 frames = load_pair(images)
                 (estimate,) = clip_flow(self.net, frames, **self.estimation)
                 yield number, as_pixels(frames[0]), estimate, self.look.largest or common_scale([estimate.flow])
@@ -515,7 +506,7 @@ class _Work:
             largest = scale.of(estimate.flow)
             if draws and largest > before:
                 before = steps[clip.names[number]] = largest
-                write_json(place, {name: steps[name] for name in clip.names if name in steps})
+                writing.write_json(place, {name: steps[name] for name in clip.names if name in steps})
             yield number, frame, estimate, largest
 
     def _files(self, name: str) -> tuple[dict[Path, bool], dict[Path, bool]]:

@@ -17,24 +17,11 @@ from midway_hub.analysis.propagation_protocols import (
     object_palette,
     overlay_objects,
 )
+from midway_hub.apply import writing
 from midway_hub.apply.estimates import labels_of
 from midway_hub.apply.frames import as_pixels, open_frames
 from midway_hub.apply.runner import network_request, say_unshared
 from midway_hub.apply.sources import Source
-from midway_hub.apply.writing import (
-    LOOK,
-    SAMPLES,
-    Progress,
-    check_places,
-    checked_picture,
-    claim_folder,
-    fingerprint_files,
-    folder_of_one_run,
-    no_progress,
-    noting_failure,
-    output_folder,
-    save_picture,
-)
 from midway_hub.media.drawing import inset
 from midway_hub.media.files import no_empty_folder
 from midway_hub.media.labels import (
@@ -104,16 +91,16 @@ def write_image_labels(
     Returns:
         What was written, the share of every class, and what users must know of the classes, if anything.
     """
-    place = checked_picture(out)
+    place = writing.checked_picture(out)
     if labels_out is not None and Path(labels_out).suffix.lower() != ".png":
         raise ValueError(f"label maps are written as .png, which keeps every number, got {labels_out}")
-    check_places([image], (out, labels_out))
+    writing.check_places([image], (out, labels_out))
     frame = load_frame(image, name="image")
     labels = labels_of(net, frame, **estimation)
     head = net.segmentation_head.config
-    save_picture(look.picture(as_pixels(frame), labels, head.palette, _legend(head, [labels])), place)
+    writing.save_picture(look.picture(as_pixels(frame), labels, head.palette, _legend(head, [labels])), place)
     if labels_out is not None:
-        save_picture(label_map(labels, head.palette), Path(labels_out))
+        writing.save_picture(label_map(labels, head.palette), Path(labels_out))
     return {
         "out": str(out),
         "labels": None if labels_out is None else str(labels_out),
@@ -133,7 +120,7 @@ def write_video_labels(
     every: int = 1,
     reader: str = "auto",
     look: LabelLook = DEFAULT_LOOK,
-    progress: Progress = no_progress,
+    progress: writing.Progress = writing.no_progress,
     **estimation: Any,
 ) -> dict[str, Any]:
     """Write the classes of a video as colours over its frames; what is not described is as for `write_image_labels`.
@@ -148,14 +135,14 @@ def write_video_labels(
         ValueError: Another ending, a folder with maps of another run; and as `labels_of`.
     """
     folder = None if labels_out is None else Path(labels_out)
-    check_places([video], (out, labels_out))
+    writing.check_places([video], (out, labels_out))
     with no_empty_folder(folder or Path(out).parent), open_frames(video, every=every, reader=reader) as clip:
         if folder is not None:
-            folder_of_one_run(folder, (f"{number:06d}.png" for number in clip.indices))
+            writing.folder_of_one_run(folder, (f"{number:06d}.png" for number in clip.indices))
         total, known = len(clip.indices), dict[int, np.ndarray]()
-        for number, frame in clip.sample_frames(SAMPLES):
+        for number, frame in clip.sample_frames(writing.SAMPLES):
             known[number] = labels_of(net, frame, **estimation)
-            progress("legend", len(known), min(SAMPLES, total))
+            progress("legend", len(known), min(writing.SAMPLES, total))
         head = net.segmentation_head.config
         legend = _legend(head, [*known.values()])
 
@@ -163,7 +150,7 @@ def write_video_labels(
             for number, frame in zip(clip.indices, clip.frames(), strict=True):
                 labels = known.pop(number) if number in known else labels_of(net, frame, **estimation)
                 if folder is not None:
-                    save_picture(label_map(labels, head.palette), folder / f"{number:06d}.png")
+                    writing.save_picture(label_map(labels, head.palette), folder / f"{number:06d}.png")
                 yield np.asarray(look.picture(frame, labels, head.palette, legend))
 
         done = clip.write(out, pictures(), lambda done: progress("classes", done, total))
@@ -219,7 +206,7 @@ def write_label_folder(
     reader: str = "auto",
     look: LabelLook = DEFAULT_LOOK,
     overwrite: bool = False,
-    progress: Progress = no_progress,
+    progress: writing.Progress = writing.no_progress,
     **estimation: Any,
 ) -> LabelFolder:
     """Write the classes of every image as OUT/NAME.png and of every video as OUT/NAME.mp4.
@@ -241,13 +228,13 @@ def write_label_folder(
     """
     net.require_segmentation_head()
     say_unshared()
-    folder = output_folder(out)
-    maps = None if labels_out is None else output_folder(labels_out)
+    folder = writing.output_folder(out)
+    maps = None if labels_out is None else writing.output_folder(labels_out)
     places = _places(sources, folder, maps)
-    request = {**network_request(net), "every": every, LOOK: [look.opacity, look.legend, look.beside]}
+    request = {**network_request(net), "every": every, writing.LOOK: [look.opacity, look.legend, look.beside]}
     request |= {"size": None, "slide": "default", **estimation}
-    made_of = {source.name: fingerprint_files(source.paths) for source in sources}
-    claim_folder(folder, RECORD, made_of, request, overwrite=overwrite)
+    made_of = {source.name: writing.fingerprint_files(source.paths) for source in sources}
+    writing.claim_folder(folder, RECORD, made_of, request, overwrite=overwrite)
     result = LabelFolder(folder, maps)
     for done, (source, (picture, labels)) in enumerate(zip(sources, places, strict=True)):
         progress("files", done, len(sources))
@@ -255,7 +242,7 @@ def write_label_folder(
         if not overwrite and all(place.exists() for place in written):
             result.skipped.append(source.name)
             continue
-        with noting_failure(result.failed, source.name):
+        with writing.noting_failure(result.failed, source.name):
             for place in written:
                 place.parent.mkdir(parents=True, exist_ok=True)
             options = {"labels_out": labels, "look": look, **estimation}
@@ -304,7 +291,7 @@ def write_propagated(
     reader: str = "auto",
     look: LabelLook = DEFAULT_LOOK,
     device: torch.device | str = "cpu",
-    progress: Progress = no_progress,
+    progress: writing.Progress = writing.no_progress,
 ) -> dict[str, Any]:
     """Follow the objects of one frame through a video, and write them as colours over it.
 
@@ -332,14 +319,14 @@ def write_propagated(
         if video.suffix and not video.is_dir():
             raise ValueError(f"-o must be an .mp4, or a folder for {OVERLAY} and {MAPS}/, got {out}")
         video, maps = video / OVERLAY, video / MAPS
-    check_places((source, labels), [out])
+    writing.check_places((source, labels), [out])
     font_size, lines = _room(first_labels.shape)
     shown = ids[: max(1, min(LISTED, lines))]
     legend = class_legend(object_legend_names(ids), object_palette(), shown, font_size=font_size)
     with no_empty_folder(maps or video.parent), open_frames(source, start=start, every=every, reader=reader) as clip:
         if maps is not None:
             maps.parent.mkdir(exist_ok=True)
-            folder_of_one_run(maps, (f"{name}.png" for name in clip.names))
+            writing.folder_of_one_run(maps, (f"{name}.png" for name in clip.names))
         ahead, behind = tee(clip.frames())
         followed = propagate_labels(encode, ahead, first_labels, protocol, device=device)
         last = first_labels
@@ -348,7 +335,7 @@ def write_propagated(
             nonlocal last
             for name, frame, last in zip(clip.names, behind, followed, strict=True):
                 if maps is not None:
-                    save_picture(label_map(last, object_palette()), maps / f"{name}.png")
+                    writing.save_picture(label_map(last, object_palette()), maps / f"{name}.png")
                 drawn = overlay_objects(frame, last, opacity=look.opacity)
                 yield np.asarray(inset(drawn, legend) if look.legend else drawn)
 

@@ -18,16 +18,7 @@ from midway_hub.analysis.tracking import PatchPlaces, checked_points
 from midway_hub.apply.estimates import FramePairs
 from midway_hub.apply.frames import as_pixels, load_pair, open_frames
 from midway_hub.apply.writing import Progress, check_places, checked_picture, no_progress, save_picture
-from midway_hub.media.drawing import (
-    captioned_sheet,
-    mark_box,
-    mark_ring,
-    overlay_heat,
-    plotted,
-    scale_bar,
-    stacked,
-    strip,
-)
+from midway_hub.media import drawing
 from midway_hub.media.video import open_video
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import load_frame
@@ -203,18 +194,18 @@ def perturbation_picture(
     rows = []
     for query in queries:
         x, y = query.at
-        panels = [(f"{names[0]}: query at {x:g}, {y:g}", mark_box(frames[0], query.box))]
+        panels = [(f"{names[0]}: query at {x:g}, {y:g}", drawing.mark_box(frames[0], query.box))]
         radius = (query.box[2] - query.box[0] + query.box[3] - query.box[1]) / 3
         for answer in query.answers:
-            response = mark_ring(overlay_heat(frames[1], answer.heatmap, top=top), answer.peak, radius)
+            response = drawing.mark_ring(drawing.overlay_heat(frames[1], answer.heatmap, top=top), answer.peak, radius)
             moved = "moved {:+.0f}, {:+.0f} px".format(*answer.displacement)
             panels.append((f"level {answer.level}: {moved}, confidence {answer.confidence:.2f}", response))
-        rows.append(strip(panels, width=PANEL_WIDTH))
+        rows.append(drawing.strip(panels, width=PANEL_WIDTH))
     text = [
         f"Response of {names[1]} to the marked patch (cosine alignment, {how}); the ring is at the peak.",
         "Confidence: 1 if the response to the peak leads back to the patch, 0.37 if it misses by a patch.",
     ]
-    return captioned_sheet(stacked(rows), text, legend=scale_bar(f"{top:.2f}"))
+    return drawing.captioned_sheet(drawing.stacked(rows), text, legend=drawing.scale_bar(f"{top:.2f}"))
 
 
 # -- principal components of features ----------------------------------------------------------------------------------
@@ -285,18 +276,20 @@ class FeatureLook:
         shown = [(caption, image), (f"features of block {self.layer}", self.colours(found))]
         if found.attention is not None:
             heads = self._own_size(found.attention, found.geometry).numpy()
-            shown.append(("attention, mean of heads", overlay_heat(image, heads.mean(axis=0), top=self._top)))
-            shown += [(f"head {n}", overlay_heat(image, head, top=self._top)) for n, head in enumerate(heads, start=1)]
+            shown.append(("attention, mean of heads", drawing.overlay_heat(image, heads.mean(axis=0), top=self._top)))
+            shown += [
+                (f"head {n}", drawing.overlay_heat(image, head, top=self._top)) for n, head in enumerate(heads, start=1)
+            ]
         rows = [shown[start : start + PANELS_IN_A_ROW] for start in range(0, len(shown), PANELS_IN_A_ROW)]
-        return stacked([strip(row, width=PANEL_WIDTH) for row in rows])
+        return drawing.stacked([drawing.strip(row, width=PANEL_WIDTH) for row in rows])
 
     def explained(self, picture: Image.Image) -> Image.Image:
         """Write below a picture what its colours mean."""
         text = ["Colours: the first three principal components as red, green, blue; one basis for all frames."]
         if not self._attention:
-            return captioned_sheet(picture, text)
+            return drawing.captioned_sheet(picture, text)
         text.append("Heat: share of the CLS token's attention that a patch gets in the last block.")
-        return captioned_sheet(picture, text, legend=scale_bar(f"{self._top:.2g} and more"))
+        return drawing.captioned_sheet(picture, text, legend=drawing.scale_bar(f"{self._top:.2g} and more"))
 
     def _own_size(self, maps: Tensor, geometry: Geometry) -> Tensor:
         """Bring maps (C, h, w) to the frame's size, (C, H, W), patches staying visible."""
@@ -323,7 +316,7 @@ def write_image_features(
     progress("features", len(images), len(images))
     facts = shown.settle(found)
     named = zip(pictures, found, (Path(path).name for path in images), strict=True)
-    save_picture(shown.explained(stacked([shown.panels(*each) for each in named])), place)
+    save_picture(shown.explained(drawing.stacked([shown.panels(*each) for each in named])), place)
     return {"out": str(out), "images": len(images), **facts}
 
 
@@ -442,7 +435,7 @@ def _trajectory_plots(paths: dict[int, MotionPath], nearest: dict[int, Tensor], 
                 way.annotate(name, (x[moment], y[moment]), (8, 8), textcoords="offset points", color="red")
             matrix.scatter([times[b]], [times[a]], **ring)
     text = f"a, b: the two moments at least {APART:g} s apart that move most alike; ringed on the right, too."
-    return captioned_sheet(plotted(figure), [text])
+    return drawing.captioned_sheet(drawing.plotted(figure), [text])
 
 
 def _path_facts(level: int, path: MotionPath, nearest: list[int]) -> dict[str, Any]:

@@ -8,19 +8,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal, TypeVar
 
+from midway_hub.media import finding
 from midway_hub.media.files import refuse_irregular
-from midway_hub.media.finding import (
-    HEIF_SUFFIXES,
-    IMAGE_SUFFIXES,
-    LIST_SUFFIX,
-    VIDEO_SUFFIXES,
-    count_endings,
-    files_below,
-    files_in,
-    kind_of,
-    natural_path_key,
-    read_list,
-)
 
 RECORD = "flow.json"  # marks folders that flow was written into: a search for clips skips them
 
@@ -55,7 +44,7 @@ class FlowSource:
 
     @property
     def files(self) -> list[Path]:
-        return sorted(files_in(self.clip)) if self.clip and self.clip.is_dir() else [*self.paths]
+        return sorted(finding.files_in(self.clip)) if self.clip and self.clip.is_dir() else [*self.paths]
 
     def __str__(self) -> str:
         return str(self.clip) if self.clip else f"{len(self.pairs)} pairs of images"
@@ -70,7 +59,7 @@ class LeftOut:
     comments: int = 0  # lines of lists that were skipped as comments
 
     def __str__(self) -> str:
-        files = f"left out {sum(self.files.values())} files ({count_endings(self.files)})" if self.files else ""
+        files = f"left out {sum(self.files.values())} files ({finding.count_endings(self.files)})" if self.files else ""
         lines = f"passed over {self.comments} lines of lists as comments" if self.comments else ""
         return "; ".join(filter(None, (files, lines)))
 
@@ -105,16 +94,18 @@ def find_sources(inputs: StrPath | Sequence[StrPath], *, kinds: Sequence[Kind] =
     """
     paths = _paths(inputs)
     if not paths:
-        raise ValueError(f"no inputs; pass {_wanted(kinds)}, folders of them, or a {LIST_SUFFIX} list")
+        raise ValueError(f"no inputs; pass {_wanted(kinds)}, folders of them, or a {finding.LIST_SUFFIX} list")
     items: list[Source] = []
     left_out, comments = Counter[str](), 0
     for path in paths:
         if path.is_dir():
             files = _files(path)
-            found = [Source((file,), name, kind) for name, file in files if (kind := kind_of(file)) and kind in kinds]
-            others = Counter(file.suffix.lower() for _, file in files if kind_of(file) not in kinds)
+            found = [
+                Source((file,), name, kind) for name, file in files if (kind := finding.kind_of(file)) and kind in kinds
+            ]
+            others = Counter(file.suffix.lower() for _, file in files if finding.kind_of(file) not in kinds)
             if not found:
-                held = f"; it holds {count_endings(others)}" if others else ""
+                held = f"; it holds {finding.count_endings(others)}" if others else ""
                 raise ValueError(f"folder {path} holds no {_wanted(kinds)} ({len(files)} other files){held}")
             left_out += others
         elif _is_list(path):
@@ -145,7 +136,7 @@ def find_flow_sources(inputs: StrPath | Sequence[StrPath]) -> list[FlowSource]:
         FileNotFoundError: An input, or an entry of a list, does not exist.
         ValueError: Anything else, nothing in a folder or a list, or two sources of one name.
     """
-    wanted = f"flow takes exactly two images, videos, folders of frames, or {LIST_SUFFIX} lists of these"
+    wanted = f"flow takes exactly two images, videos, folders of frames, or {finding.LIST_SUFFIX} lists of these"
     paths = _paths(inputs)
     if pair := _pair(paths, wanted):
         return [FlowSource("", pairs=(pair,))]
@@ -168,31 +159,34 @@ def _paths(inputs: StrPath | Sequence[StrPath]) -> list[Path]:
 
 
 def _is_list(path: Path) -> bool:
-    return path.suffix.lower() == LIST_SUFFIX and path.exists()
+    return path.suffix.lower() == finding.LIST_SUFFIX and path.exists()
 
 
 def _files(folder: Path, *, links_last: bool = False) -> list[tuple[str, Path]]:
     """Return name and path of all files below a folder, in natural order."""
-    found = ((path.relative_to(folder).as_posix(), path) for path in files_below(folder, links_last=links_last))
-    return sorted(found, key=lambda item: natural_path_key(item[0]))
+    found = ((path.relative_to(folder).as_posix(), path) for path in finding.files_below(folder, links_last=links_last))
+    return sorted(found, key=lambda item: finding.natural_path_key(item[0]))
 
 
 def _file(path: Path, name: str, kinds: Sequence[Kind], *, where: str = "") -> Source:
     if not path.exists():
         raise FileNotFoundError(f"{where}there is no file {path}")
     refuse_irregular(path)
-    kind = kind_of(path)
+    kind = finding.kind_of(path)
     if path.is_dir() or kind is None or kind not in kinds:
-        usual = [*(IMAGE_SUFFIXES[:7] if "image" in kinds else ()), *(VIDEO_SUFFIXES[:7] if "video" in kinds else ())]
+        usual = [
+            *(finding.IMAGE_SUFFIXES[:7] if "image" in kinds else ()),
+            *(finding.VIDEO_SUFFIXES[:7] if "video" in kinds else ()),
+        ]
         seen = "a folder" if path.is_dir() else f"of type {path.suffix!r}"
-        advice = "; `pip install pillow-heif` for such pictures" if path.suffix.lower() in HEIF_SUFFIXES else ""
+        advice = "; `pip install pillow-heif` for such pictures" if path.suffix.lower() in finding.HEIF_SUFFIXES else ""
         raise ValueError(f"{where}{path} is {seen}; wanted {_wanted(kinds)} ({' '.join(usual)}, ...){advice}")
     return Source((path,), name, kind)
 
 
 def _pair(paths: Sequence[Path], wanted: str) -> tuple[Path, Path] | None:
     """Return the two images that are given; None where there is no image among the inputs."""
-    images = [path for path in paths if kind_of(path) == "image" and not path.is_dir()]
+    images = [path for path in paths if finding.kind_of(path) == "image" and not path.is_dir()]
     if not images:
         return None
     if len(images) != 2 or len(paths) != 2:
@@ -206,9 +200,9 @@ def _clips_below(folder: Path) -> list[FlowSource]:
     files = _files(folder, links_last=True)  # so that links, which were not always followed, rename nothing
     written = {path.parent for _, path in files if path.name == RECORD} - {folder}
     files = [(name, path) for name, path in files if written.isdisjoint(path.parents)]
-    frames = Counter(path.parent for _, path in files if kind_of(path) == "image")
+    frames = Counter(path.parent for _, path in files if finding.kind_of(path) == "image")
     clips = [(place.relative_to(folder).as_posix(), place) for place, count in frames.items() if count > 1]
-    clips += [(name, path) for name, path in files if kind_of(path) == "video"]
+    clips += [(name, path) for name, path in files if finding.kind_of(path) == "video"]
     if not clips:
         raise ValueError(f"folder {folder} holds no videos and no folder of two images or more")
     return [FlowSource(folder.resolve().name if name == "." else name, path) for name, path in clips]
@@ -216,7 +210,7 @@ def _clips_below(folder: Path) -> list[FlowSource]:
 
 def _in_list(listing: Path, kinds: Sequence[Kind]) -> tuple[list[Source], int]:
     """Find the files in a list, and how many of its lines are comments."""
-    lines, comments = read_list(listing)
+    lines, comments = finding.read_list(listing)
     found = []
     for number, (text,) in lines:
         written, path = Path(text), listing.parent / text
@@ -232,11 +226,11 @@ def _in_list(listing: Path, kinds: Sequence[Kind]) -> tuple[list[Source], int]:
 def _flow_in_list(listing: Path) -> list[FlowSource]:
     """Find the pairs of images in a list, which are one source, and its clips."""
     pairs, clips = [], []
-    for number, written in read_list(listing, columns=2)[0]:
+    for number, written in finding.read_list(listing, columns=2)[0]:
         paths = [listing.parent / text for text in written]
         if missing := [path for path in paths if not path.exists()]:
             raise FileNotFoundError(f"{listing}, line {number}: there is no file {missing[0]}")
-        kinds = ["folder" if path.is_dir() else kind_of(path) for path in paths]
+        kinds = ["folder" if path.is_dir() else finding.kind_of(path) for path in paths]
         if kinds == ["image", "image"]:
             pairs.append((paths[0], paths[1]))
         elif kinds in (["video"], ["folder"]):

@@ -14,16 +14,7 @@ from math import prod
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from huggingface_hub import (
-    CommitOperationAdd,
-    CommitOperationDelete,
-    HfApi,
-    ModelCard,
-    ModelCardData,
-    constants,
-    errors,
-    hf_hub_download,
-)
+import huggingface_hub
 
 from midway_hub._version import __version__
 from midway_hub.config import MidwayConfig
@@ -136,7 +127,7 @@ def made_from(name: str, licence: str, citation: str | None) -> str:
 
 def card_header(**fields: Any) -> str:
     """Return the YAML header of a card, and the line that says it was generated."""
-    data = ModelCardData(library_name="midway_hub", pipeline_tag="image-feature-extraction", **fields)
+    data = huggingface_hub.ModelCardData(library_name="midway_hub", pipeline_tag="image-feature-extraction", **fields)
     return f"---\n{data.to_yaml()}\n---\n{MARKER}"
 
 
@@ -217,7 +208,7 @@ def _by_card(card: Path | None, name: str, repo_id: str | None = None) -> Origin
     if card is None or not card.is_file():
         return Origin(name, repo_id)
     text = card.read_text(encoding="utf-8", errors="replace")
-    said: dict[str, Any] = ModelCard(text, ignore_metadata_errors=True).data.to_dict()
+    said: dict[str, Any] = huggingface_hub.ModelCard(text, ignore_metadata_errors=True).data.to_dict()
     bases = said.get("base_model") or []
     for base in [bases] if isinstance(bases, str) else bases:
         for known in of_repository(base):
@@ -367,7 +358,7 @@ def push_folder(
     weights = weight_files(directory)
     index = [] if weights[0].name == WEIGHTS else [INDEX]  # one beside a single file is of older weights
     others = [directory / name for name in (CONFIG, *index, PREPROCESSOR, CONVERSION, HEADS)]
-    api = HfApi(token=token, library_name="midway_hub", library_version=__version__)
+    api = huggingface_hub.HfApi(token=token, library_name="midway_hub", library_version=__version__)
     try:
         api.create_repo(repo_id, private=private, exist_ok=True)
         if revision is not None and not create_pr:
@@ -380,12 +371,15 @@ def push_folder(
             stale = [name for name in there if _WEIGHTS.fullmatch(name) and name not in names]
             commit = api.create_commit(
                 repo_id,
-                [*(CommitOperationAdd(p.name, str(p)) for p in uploads), *map(CommitOperationDelete, stale)],
+                [
+                    *(huggingface_hub.CommitOperationAdd(p.name, str(p)) for p in uploads),
+                    *map(huggingface_hub.CommitOperationDelete, stale),
+                ],
                 commit_message=commit_message,
                 revision=revision,
                 create_pr=create_pr,
             )
-    except errors.HfHubHTTPError as error:
+    except huggingface_hub.errors.HfHubHTTPError as error:
         status = error.response.status_code
         if status not in (401, 403):
             raise
@@ -393,8 +387,8 @@ def push_folder(
             f"May not write to {repo_id!r} (HTTP {status}). Log in with `hf auth login`, or pass a token= that has "
             "write access."
         ) from error
-    except (errors.HTTPError, ConnectionError) as error:
-        raise WeightsUnavailableError(f"{constants.ENDPOINT} could not be reached: {error}") from error
+    except (huggingface_hub.errors.HTTPError, ConnectionError) as error:
+        raise WeightsUnavailableError(f"{huggingface_hub.constants.ENDPOINT} could not be reached: {error}") from error
     return str(commit.pr_url or commit.commit_url)
 
 
@@ -405,8 +399,10 @@ def _card_to_push(
     if is_handwritten(directory / CARD):
         return [directory / CARD]
     try:
-        there = hf_hub_download(repo_id, CARD, revision=revision, token=token, cache_dir=folder / "there")
-    except errors.EntryNotFoundError:
+        there = huggingface_hub.hf_hub_download(
+            repo_id, CARD, revision=revision, token=token, cache_dir=folder / "there"
+        )
+    except huggingface_hub.errors.EntryNotFoundError:
         there = None
     if there is not None and is_handwritten(Path(there)):
         logger.info("the card of %s was written by hand and is kept", repo_id)

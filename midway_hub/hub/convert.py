@@ -18,18 +18,7 @@ from torch import Tensor
 
 from midway_hub._version import __version__
 from midway_hub.config import MidwayConfig
-from midway_hub.hub.authors import (
-    CENTRE,
-    TENSOR_ENTRIES,
-    TRAINING_STATE,
-    expected_shapes,
-    head_name,
-    is_trained,
-    our_name,
-    read_architecture,
-    read_training,
-    their_name,
-)
+from midway_hub.hub import authors
 from midway_hub.hub.pickles import ConversionError, Inert, UnsafePickleError, load_checkpoint
 from midway_hub.hub.weight_files import CONFIG, CONVERSION, HEADS, PREPROCESSOR, WEIGHTS
 from midway_hub.media.files import refuse_irregular, safetensors_header, shown, sync, whole_file, write_json
@@ -112,7 +101,7 @@ def convert_checkpoint(
     sizes = {name: tensor.numel() for name, tensor in plan.tensors.items()}
     parts = {
         "encoder": [size for name, size in sizes.items() if name.startswith("student.")],
-        "dynamics": [size for name, size in sizes.items() if name.startswith("dynamics.") and is_trained(name)],
+        "dynamics": [size for name, size in sizes.items() if name.startswith("dynamics.") and authors.is_trained(name)],
         "stored": list(sizes.values()),
     }
     with _published(folder, overwrite=overwrite) as staging:
@@ -127,7 +116,7 @@ def convert_checkpoint(
             parameters={name: sum(counts) for name, counts in parts.items()},
             tensors=dict(sorted(tensors.items())),
             source=origin,
-            training=read_training(checkpoint),
+            training=authors.read_training(checkpoint),
             seconds=time.perf_counter() - started,
             kept_heads={theirs: name for theirs, (name, _) in plan.dino.items()} if dino else {},
         )
@@ -173,14 +162,14 @@ def _planned(source: Path, checkpoint: Any) -> _Plan:
 def _plan(checkpoint: Any) -> _Plan:
     entries = _tensor_entries(checkpoint)
     shared = list(entries) == ["teacher"]
-    dropped = {entry: reason for entry, reason in TRAINING_STATE.items() if entry in checkpoint}
+    dropped = {entry: reason for entry, reason in authors.TRAINING_STATE.items() if entry in checkpoint}
     unknown = [(str(entry), "entry") for entry in checkpoint if entry not in (*entries, *dropped)]
     tensors: dict[str, Tensor] = {}
     mapped: dict[str, str] = {}
     dino: dict[str, tuple[str, Tensor]] = {}
     for entry, key, value in ((entry, key, value) for entry, state in entries.items() for key, value in state.items()):
         theirs, bare = f"{entry}.{key}", str(key).removeprefix("module.")
-        name, head = our_name(entry, bare, shared=shared), head_name(entry, bare)
+        name, head = authors.our_name(entry, bare, shared=shared), authors.head_name(entry, bare)
         if head is not None:
             dropped[theirs] = "DINO projection head, used in pretraining only"
             if _is_floating(value):
@@ -196,7 +185,7 @@ def _plan(checkpoint: Any) -> _Plan:
     loss = checkpoint.get("dino_loss")
     centre = loss.get("center") if isinstance(loss, dict) else None
     if dino and _is_floating(centre) and centre.ndim == 2 and len(centre) == 1:
-        dino["dino_loss.center"] = CENTRE, centre[0]
+        dino["dino_loss.center"] = authors.CENTRE, centre[0]
     config, heads = _check(tensors, mapped, unknown, checkpoint.get("args"), shared)
     return _Plan(config, heads, tensors, mapped, dropped, dino)
 
@@ -207,12 +196,12 @@ def _check(
     """Read the architecture and check that the tensors are exactly those of a network of that architecture."""
     shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
     try:
-        config, heads = read_architecture(shapes, args, shared=shared)
+        config, heads = authors.read_architecture(shapes, args, shared=shared)
     except ConversionError as error:
         raise ConversionError("\n".join([*_listing("unknown keys", unknown), str(error)])) from error
-    wanted = expected_shapes(config)
+    wanted = authors.expected_shapes(config)
     extra = [(theirs, "") for theirs, name in mapped.items() if name not in wanted]
-    missing = [(their_name(name, shared=shared), "") for name in wanted if name not in shapes]
+    missing = [(authors.their_name(name, shared=shared), "") for name in wanted if name not in shapes]
     wrong = [
         (theirs, f"{shapes[name]}, wanted {wanted[name]}")
         for theirs, name in mapped.items()
@@ -232,11 +221,11 @@ def _check(
 
 
 def _tensor_entries(checkpoint: Any) -> dict[str, dict[Any, Any]]:
-    wanted = f"wanted a dictionary with the entries {', '.join(TENSOR_ENTRIES)}, or with teacher alone"
+    wanted = f"wanted a dictionary with the entries {', '.join(authors.TENSOR_ENTRIES)}, or with teacher alone"
     if not isinstance(checkpoint, dict):
         raise ConversionError(f"it holds {_kind(checkpoint)}; {wanted}")
-    entries = {entry: checkpoint[entry] for entry in TENSOR_ENTRIES if entry in checkpoint}
-    if list(entries) not in (["teacher"], list(TENSOR_ENTRIES)):
+    entries = {entry: checkpoint[entry] for entry in authors.TENSOR_ENTRIES if entry in checkpoint}
+    if list(entries) not in (["teacher"], list(authors.TENSOR_ENTRIES)):
         seen = ", ".join(shown(key, 40)[1:-1] for key in list(checkpoint)[:20] if isinstance(key, str))
         raise ConversionError(f"it has the entries {seen or '(none)'}; {wanted}")
     for entry, state in entries.items():

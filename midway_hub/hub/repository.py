@@ -13,6 +13,7 @@ from typing import Any
 from huggingface_hub import HfApi, constants, hf_hub_download, try_to_load_from_cache
 
 from midway_hub._version import __version__
+from midway_hub.hub import weight_files
 from midway_hub.hub.network import (
     CorruptWeightsError,
     MissingFromRepositoryError,
@@ -22,18 +23,6 @@ from midway_hub.hub.network import (
     limited_waits,
     plain_errors,
     watched,
-)
-from midway_hub.hub.weight_files import (
-    CONFIG,
-    CONVERSION,
-    INDEX,
-    PREPROCESSOR,
-    WEIGHTS,
-    check_model_type,
-    is_pickle,
-    read_header,
-    read_object,
-    shard_names,
 )
 from midway_hub.media.files import whole_file
 from midway_hub.registry import of_repository
@@ -104,7 +93,7 @@ class Repository:
         path = Path(downloaded)
         try:
             if path.suffix == ".safetensors":
-                read_header(path)
+                weight_files.read_header(path)
             expected = self._published_digest(path, filename) or sha256
             if expected and (seen := digest(path, self.root, git=len(expected) == 40)) != expected:
                 raise CorruptWeightsError(
@@ -137,23 +126,25 @@ class Repository:
         those of `fetch`, and a ValueError where it is another kind of model.
         """
         prefix = f"{folder}/" if folder else ""
-        config = self.fetch(prefix + CONFIG)
-        check_model_type(read_object(config), str(config))
+        config = self.fetch(prefix + weight_files.CONFIG)
+        weight_files.check_model_type(weight_files.read_object(config), str(config))
         here = replace(self, revision=commit_of(config))
-        for name in (PREPROCESSOR, CONVERSION, *extras):
+        for name in (weight_files.PREPROCESSOR, weight_files.CONVERSION, *extras):
             here._fetch_if_there(prefix + name)
         if weights:
             here._fetch_weights(prefix)
         return config.parent
 
     def _fetch_weights(self, prefix: str) -> None:
-        single, index = self._cached(prefix + WEIGHTS), self._cached(prefix + INDEX)
-        if (isinstance(single, str) or not isinstance(index, str)) and self.fetch_if_published(prefix + WEIGHTS):
+        single, index = self._cached(prefix + weight_files.WEIGHTS), self._cached(prefix + weight_files.INDEX)
+        if (isinstance(single, str) or not isinstance(index, str)) and self.fetch_if_published(
+            prefix + weight_files.WEIGHTS
+        ):
             return
-        found = self.fetch_if_published(prefix + INDEX)
+        found = self.fetch_if_published(prefix + weight_files.INDEX)
         if found is None:
             raise MissingFromRepositoryError(self._no_safetensors())
-        for name in shard_names(found):
+        for name in weight_files.shard_names(found):
             self.fetch(prefix + name)
 
     def _fetch_if_there(self, filename: str) -> None:
@@ -163,7 +154,7 @@ class Repository:
         try:
             self.fetch_if_published(filename)
         except (WeightsNotFoundError, WeightsUnavailableError) as error:
-            if filename.endswith(PREPROCESSOR):
+            if filename.endswith(weight_files.PREPROCESSOR):
                 logger.warning(
                     "whether Hub repository %r says how its frames are normalised (%s) cannot be seen (%s); ImageNet's "
                     "mean and standard deviation are taken",
@@ -175,14 +166,14 @@ class Repository:
         return try_to_load_from_cache(self.repo_id, filename, cache_dir=self.hub_cache, revision=self.revision)
 
     def _no_safetensors(self) -> str:
-        message = f"Hub repository {self.repo_id!r} has neither {WEIGHTS} nor {INDEX}."
+        message = f"Hub repository {self.repo_id!r} has neither {weight_files.WEIGHTS} nor {weight_files.INDEX}."
         names = of_repository(self.repo_id)
         if names:
             return f"{message} Its weights are loaded by name: {', '.join(map(repr, names))}."
         with contextlib.suppress(Exception), limited_waits(0):  # the list is a courtesy: the error is the missing file
             held = HfApi(token=self.token).list_repo_files(self.repo_id, revision=self.revision)
             message += f" It holds: {', '.join(held[:12])}{', ...' if len(held) > 12 else ''}."
-            for pickle in filter(is_pickle, held):
+            for pickle in filter(weight_files.is_pickle, held):
                 return (
                     f"{message} Pickled files are not loaded from a repository: if you trust {pickle}, download it and "
                     f"run `midway-hub convert {pickle} OUT`."

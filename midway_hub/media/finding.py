@@ -355,7 +355,7 @@ def _of_one_form(names: list[str], rows: list[list[str]], texts: list[str]) -> l
     if not varying:
         _refuse_doubles(names, columns[0])
         return [Series(names[0], tuple(names), tuple(columns[0]), tuple(columns[0]), decimals[0])]
-    counting = [place for place in varying if _increases(columns[place])]
+    counting = [place for place in varying if all(a < b for a, b in pairwise(columns[place]))]
     if counting:
         ends = counting[0], counting[-1]
         return [_counted(names, rows, ends, texts, decimals[ends[1]])]
@@ -422,10 +422,6 @@ def _refuse_doubles(names: Sequence[str], numbers: Sequence[Any]) -> None:
         if count > 1:
             same = [name for name, other in zip(names, numbers, strict=True) if other == number]
             raise ValueError(f"frames are doubled: {' and '.join(same[:2])} have one number; take one kind of them")
-
-
-def _increases(numbers: Sequence[int]) -> bool:
-    return all(earlier < later for earlier, later in pairwise(numbers))
 
 
 def _split(name: str) -> tuple[str, str]:

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from midway_hub import registry
 from midway_hub.config import MidwayConfig
+from midway_hub.models import heads
 from midway_hub.models.correlation.estimation import CorrelationFlow, Encode, checked_updates
 from midway_hub.models.correlation.head import CorrelationHead, FlowSequence, RaftHead, RecurrentHead
 from midway_hub.models.correlation.pyramid import PyramidHead
@@ -22,15 +23,6 @@ from midway_hub.models.dynamics import Dynamics
 from midway_hub.models.encoder import MidwayEncoder
 from midway_hub.models.flow import FlowHead, PairDecoder, Tile, check_overlap, estimate_flow, flow_window
 from midway_hub.models.foreign import FrozenEncoder, load_foreign, standing_on
-from midway_hub.models.heads import (
-    AnyFlowHeadConfig,
-    CorrelationHeadConfig,
-    FlowHeadConfig,
-    PairDecoderConfig,
-    PyramidHeadConfig,
-    RaftHeadConfig,
-    SegmentationHeadConfig,
-)
 from midway_hub.models.pretrained import MidwayPreTrainedModel
 from midway_hub.models.segmentation import SegmentationHead, segment_frames
 from midway_hub.models.warping import WarpDynamics
@@ -71,12 +63,12 @@ class MidwayNetwork(MidwayPreTrainedModel):
         if config.dynamics:
             self.dynamics: Any = WarpDynamics(config) if config.predictor == "warp" else Dynamics(config)
         if config.pair_decoder is not None:
-            self.pair_decoder = PairDecoder(PairDecoderConfig.of(config.pair_decoder), config)
+            self.pair_decoder = PairDecoder(heads.PairDecoderConfig.of(config.pair_decoder), config)
         if config.flow_head is not None:
-            head = FlowHeadConfig.of(config.flow_head)
+            head = heads.FlowHeadConfig.of(config.flow_head)
             self.flow_head: FlowHead | RecurrentHead = _flow_head(head, config)
         if config.segmentation_head is not None:
-            self.segmentation_head = SegmentationHead(SegmentationHeadConfig.of(config.segmentation_head), config)
+            self.segmentation_head = SegmentationHead(heads.SegmentationHeadConfig.of(config.segmentation_head), config)
         self.post_init()
         self.copy_source_to_target()
         self.freeze_ema()
@@ -155,9 +147,8 @@ class MidwayNetwork(MidwayPreTrainedModel):
         """
         frames = self._checked(pixel_values, "pixel_values", axes=(4, 5))
         if frames.ndim == 4:
-            last = self.config.depth - 1
-            (tokens,) = self.encoder("teacher").tokens(frames, (last,))
-            return self._output(tokens, frames)
+            tokens = self.encoder("teacher").tokens(frames, (self.config.depth - 1,))
+            return ClipOutput(features=self._features(tokens, frames, "tokens"))
         return self._clip_output(frames)
 
     # What timm and DINOv2 call it
@@ -618,10 +609,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
         target = {block: _drop_frame(tokens, batch, 0) for block, tokens in teacher.items()}
         motion = dynamics(source, target, self._grid(clips))
         motion = motion.map(lambda tensor: tensor.unflatten(0, (batch, frames - 1)))
-        return self._output(teacher[self.config.depth - 1], clips, motion)
-
-    def _output(self, tokens: Tensor, frames: Tensor, motion: Motion | None = None) -> ClipOutput:
-        return ClipOutput(features=self._features([tokens], frames, "tokens"), motion=motion)
+        return ClipOutput(features=self._features([teacher[self.config.depth - 1]], clips, "tokens"), motion=motion)
 
     def _features(self, tokens: Sequence[Tensor], images: Tensor, output_format: OutputFormat) -> Features:
         grid, leading = self._grid(images), images.shape[:-3]
@@ -668,12 +656,12 @@ def _drop_frame(tokens: Tensor, batch: int, frame: Literal[0, -1]) -> Tensor:
     return (clips[:, 1:] if frame == 0 else clips[:, :-1]).flatten(0, 1)
 
 
-def _flow_head(head: AnyFlowHeadConfig, network: MidwayConfig) -> FlowHead | RecurrentHead:
-    if isinstance(head, CorrelationHeadConfig):
+def _flow_head(head: heads.AnyFlowHeadConfig, network: MidwayConfig) -> FlowHead | RecurrentHead:
+    if isinstance(head, heads.CorrelationHeadConfig):
         return CorrelationHead(head, network)
-    if isinstance(head, RaftHeadConfig):
+    if isinstance(head, heads.RaftHeadConfig):
         return RaftHead(head)
-    if isinstance(head, PyramidHeadConfig):
+    if isinstance(head, heads.PyramidHeadConfig):
         return PyramidHead(head)
-    assert isinstance(head, FlowHeadConfig)
+    assert isinstance(head, heads.FlowHeadConfig)
     return FlowHead(head, network)

@@ -77,7 +77,7 @@ def place(source: Size, fit: str, size: Size | None, multiple: int) -> tuple[Pla
         kept = size if fit == "crop" else resized
         placement = Placement(source, resized, ((resized[0] - kept[0]) // 2, (resized[1] - kept[1]) // 2), kept)
     height, width = placement.kept if fit == "shortest" else size
-    return placement, (_round_up(height, multiple), _round_up(width, multiple))
+    return placement, (height + -height % multiple, width + -width % multiple)
 
 
 def to_model(frames: Tensor, placement: Placement, model_size: Size, resample: str) -> Tensor:
@@ -113,10 +113,6 @@ def by(size: Size) -> str:
 
 def _scaled(size: Size, factor: float) -> Size:
     return max(1, round(size[0] * factor)), max(1, round(size[1] * factor))
-
-
-def _round_up(length: int, multiple: int) -> int:
-    return -(-length // multiple) * multiple
 
 
 def _interpolate(images: Tensor, size: Size, mode: str) -> Tensor:

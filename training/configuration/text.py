@@ -17,15 +17,7 @@ from typing import Any
 
 import yaml
 
-from midway_hub.training.configuration.settings import (
-    Settings,
-    is_optional,
-    is_path,
-    is_text,
-    respelled,
-    spelled,
-    type_at,
-)
+from midway_hub.training.configuration import settings
 
 _TAG = "tag:yaml.org,2002:"
 _INT = re.compile(r"(?:[-+]?[0-9]+|0o[0-7]+|0x[0-9a-fA-F]+)\Z")
@@ -171,20 +163,22 @@ class ConfigError(ValueError):
     """A configuration that cannot be run; the message names every key, what it holds and what it should."""
 
 
-def overridden(values: Mapping[str, Any], overrides: Sequence[str], root: type[Settings] | None) -> dict[str, Any]:
+def overridden(
+    values: Mapping[str, Any], overrides: Sequence[str], root: type[settings.Settings] | None
+) -> dict[str, Any]:
     """Lay overrides over a copy of plain data: keys are taken out first, and a later value wins.
 
     `root` are the settings that the data will become, which say where a value is text; None: nowhere. A ConfigError
     says that an override cannot be read, or names what is not there.
     """
-    changed = respelled(values)
+    changed = settings.respelled(values)
     for override in overrides:
         if override.startswith("~"):
             _remove(changed, override[1:])
     for override in overrides:
         if not override.startswith("~"):
             key, equals, text = override.partition("=")
-            path = [spelled(part) for part in key.strip().split(".")]
+            path = [settings.spelled(part) for part in key.strip().split(".")]
             if not equals or not all(part.strip() for part in path):
                 raise ConfigError(
                     f"{override!r} is not an override; write section.key=value, e.g. engine.precision=bf16"
@@ -205,12 +199,12 @@ def merged(under: Mapping[str, Any], over: Mapping[str, Any]) -> dict[str, Any]:
     return result
 
 
-def _read(path: Sequence[str], text: str, root: type[Settings] | None, values: Mapping[str, Any]) -> Any:
-    annotation = None if root is None else type_at(root, path, values)
-    if is_text(annotation):
-        if is_path(annotation) and Path(text).exists():
+def _read(path: Sequence[str], text: str, root: type[settings.Settings] | None, values: Mapping[str, Any]) -> Any:
+    annotation = None if root is None else settings.type_at(root, path, values)
+    if settings.is_text(annotation):
+        if settings.is_path(annotation) and Path(text).exists():
             return text
-        return None if text == "null" and is_optional(annotation) else _unquoted(text)
+        return None if text == "null" and settings.is_optional(annotation) else _unquoted(text)
     try:
         return parse_yaml(text, repr(text)) if text.lstrip()[:1] in ("[", "{", '"', "'") else parse_scalar(text)
     except YamlError as error:
@@ -243,7 +237,7 @@ def _assign(values: dict[str, Any], path: Sequence[str], value: Any) -> None:
 
 
 def _remove(values: dict[str, Any], path: str) -> None:
-    *sections, key = map(spelled, path.split("."))
+    *sections, key = map(settings.spelled, path.split("."))
     parent: Any = values
     for name in sections:
         parent = parent.get(name) if isinstance(parent, dict) else None

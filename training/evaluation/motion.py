@@ -10,17 +10,7 @@ import numpy as np
 import torch
 from PIL import Image
 
-from midway_hub.explore.motion_masks import (
-    SHORT_SIDE,
-    FlowBetween,
-    Moves,
-    adapted,
-    mark,
-    moving_sides,
-    overlay_moving,
-    seen_size,
-    sides_of,
-)
+from midway_hub.explore import motion_masks
 from midway_hub.hub.verify import weights_digest
 from midway_hub.media.drawing import strip
 from midway_hub.models.heads import IGNORE
@@ -123,7 +113,7 @@ def open_moving_videos(name: str, root: Path) -> SequenceSet:
     return MOVING[name](root)
 
 
-def flow_teller(video: MovingVideo, provider: FlowProvider | None) -> FlowBetween:
+def flow_teller(video: MovingVideo, provider: FlowProvider | None) -> motion_masks.FlowBetween:
     """Return the source of a video's flow: the provider, or by default the video itself."""
     kept: dict[int, torch.Tensor] = {}
 
@@ -152,7 +142,7 @@ class MaskMaker(Protocol):
     name: str  # in tables
     settings: dict[str, Any]  # everything that its masks depend on, JSON-able
 
-    def __call__(self, video: MovingVideo, flow: FlowBetween) -> Iterator[tuple[int, np.ndarray]]:
+    def __call__(self, video: MovingVideo, flow: motion_masks.FlowBetween) -> Iterator[tuple[int, np.ndarray]]:
         """Yield index and mask (H, W) bool of every frame with ground truth."""
         ...
 
@@ -172,7 +162,7 @@ class SegmenterMasks:
         net: MotionSegmenter,
         *,
         name: str = "masks",
-        short_side: int = SHORT_SIDE,
+        short_side: int = motion_masks.SHORT_SIDE,
         merge: Literal["motion", "looks"] = "motion",
         steps: int = 0,
         lr: float = 1e-4,
@@ -189,19 +179,19 @@ class SegmenterMasks:
             "adaptation": {"steps": steps, "lr": lr} if steps else None,
         }
 
-    def __call__(self, video: MovingVideo, flow: FlowBetween) -> Iterator[tuple[int, np.ndarray]]:
+    def __call__(self, video: MovingVideo, flow: motion_masks.FlowBetween) -> Iterator[tuple[int, np.ndarray]]:
         numbers = list(video.numbers)
         first = video.frame(numbers[0])
         frame = (first.shape[0], first.shape[1])
-        size = seen_size(frame, self._side, self.net.patch_size)
+        size = motion_masks.seen_size(frame, self._side, self.net.patch_size)
         net, merged, frames = self.net, None, None
         if self._merge == "motion" or self._steps:
             frames = [video.frame(number) for number in range(len(video))]
-            moves = Moves.gathered(net, frames, flow, size)
-            net = adapted(net, moves, steps=self._steps, lr=self._lr)
-            merged = sides_of(net, moves) if self._merge == "motion" else None
-        marked = [mark(net, frames[number] if frames else video.frame(number), size) for number in numbers]
-        for number, each, side in zip(numbers, marked, moving_sides(marked, merged), strict=True):
+            moves = motion_masks.Moves.gathered(net, frames, flow, size)
+            net = motion_masks.adapted(net, moves, steps=self._steps, lr=self._lr)
+            merged = motion_masks.sides_of(net, moves) if self._merge == "motion" else None
+        marked = [motion_masks.mark(net, frames[number] if frames else video.frame(number), size) for number in numbers]
+        for number, each, side in zip(numbers, marked, motion_masks.moving_sides(marked, merged), strict=True):
             yield number, each.moving(side, frame)
 
 
@@ -217,7 +207,7 @@ class ThresholdedFlow:
         self.name = "flow less its median, thresholded" if relative else "flow, thresholded"
         self.settings = {"kind": "Otsu's threshold", "relative": relative}
 
-    def __call__(self, video: MovingVideo, flow: FlowBetween) -> Iterator[tuple[int, np.ndarray]]:
+    def __call__(self, video: MovingVideo, flow: motion_masks.FlowBetween) -> Iterator[tuple[int, np.ndarray]]:
         for number in video.numbers:
             found = flow(number, number + 1 if number + 1 < len(video) else number - 1)
             if self._relative:
@@ -318,7 +308,10 @@ def measure_video(
         if number == counted[len(counted) // 2]:
             frame = video.frame(number)
             named = f"{video.name}, frame {number}"
-            panels = (named, overlay_moving(frame, truth == 1)), (maker.name, overlay_moving(frame, found))
+            panels = (
+                (named, motion_masks.overlay_moving(frame, truth == 1)),
+                (maker.name, motion_masks.overlay_moving(frame, found)),
+            )
     if panels is None:
         raise ValueError(f"{video.name} has no mask of a frame after the first; there is nothing to measure")
     scores = np.array(pairs)

@@ -13,18 +13,7 @@ from midway_hub.models.heads import FrozenEncoderConfig
 from midway_hub.training.configuration.settings import Oddities
 from midway_hub.training.data.needs import Needs, Views
 from midway_hub.training.engine.protocol import RunLength, Trainable
-from midway_hub.training.methods.optimization import (
-    FROM_THE_START,
-    MATRICES,
-    Continued,
-    MethodSettings,
-    clip_per_tensor,
-    clip_together,
-    layer_scales,
-    owned_parameters,
-    parameter_groups,
-    scale_of,
-)
+from midway_hub.training.methods import optimization
 from midway_hub.training.methods.teachers import MovingAverage
 
 Architecture = MidwayConfig | Mapping[str, Any]
@@ -65,18 +54,18 @@ class Method(Trainable):
     """
 
     name: ClassVar[str]
-    settings: ClassVar[type[MethodSettings]]
+    settings: ClassVar[type[optimization.MethodSettings]]
     views: ClassVar[type[Views]]
     oddities: ClassVar[type[Oddities]] = Oddities
     unit: ClassVar[str] = "pairs"
     dynamics: ClassVar[bool] = False
     shares_batch_norm: ClassVar[bool] = True
     formulas: ClassVar[Mapping[str, Callable[..., Any]]] = {}
-    numbers: MethodSettings
+    numbers: optimization.MethodSettings
 
     def __init__(
         self,
-        settings: MethodSettings | Mapping[str, Any] | None,
+        settings: optimization.MethodSettings | Mapping[str, Any] | None,
         model: Architecture,
         run_length: RunLength,
         compat: Oddities | None = None,
@@ -91,9 +80,9 @@ class Method(Trainable):
         self.peak_learning_rate = self.numbers.peak_learning_rate(lr_batch_size or run_length.batch_size)
         self.warmup_steps = self.numbers.warmup_steps(run_length)
         self.network = self.make_network(model)
-        self._owned = owned_parameters(self.network)
+        self._owned = optimization.owned_parameters(self.network)
         self.teacher = self._average(self.follows())
-        self.continued = FROM_THE_START
+        self.continued = optimization.FROM_THE_START
 
     @classmethod
     def check_architecture(cls, model: Mapping[str, Any]) -> None:
@@ -156,8 +145,8 @@ class Method(Trainable):
         """
         names = self._names()
         inside = names[self.readable]
-        scales = {} if layer_decay == 1 else layer_scales(self.readable, layer_decay)
-        self.continued = Continued(
+        scales = {} if layer_decay == 1 else optimization.layer_scales(self.readable, layer_decay)
+        self.continued = optimization.Continued(
             new=frozenset(new),
             alone=alone if new else 0,
             rising=self.warmup_steps,
@@ -182,14 +171,16 @@ class Method(Trainable):
     # -- the step, as the engine calls it --------------------------------------------------------------------------
 
     def make_optimizer(self) -> Optimizer:
-        return self.numbers.make_optimizer(parameter_groups(self.network, self.continued), self.peak_learning_rate)
+        return self.numbers.make_optimizer(
+            optimization.parameter_groups(self.network, self.continued), self.peak_learning_rate
+        )
 
     def schedule(self, optimizer: Optimizer, step: int) -> dict[str, float]:
         values = self.values(step)
         for group in optimizer.param_groups:
             share = self.continued.share(group["name"], step)
-            group["lr"] = values["learning_rate"] * scale_of(group["name"]) * share
-            if MATRICES in group["name"]:
+            group["lr"] = values["learning_rate"] * optimization.scale_of(group["name"]) * share
+            if optimization.MATRICES in group["name"]:
                 group["weight_decay"] = self.group_decay(group["name"], values["weight_decay"])
         return values
 
@@ -198,7 +189,7 @@ class Method(Trainable):
         for owner, _, parameter in self._owned:
             if parameter.grad is not None:
                 gradients.setdefault(owner, []).append(parameter.grad)
-        clip = clip_per_tensor if self.numbers.clips == "tensor" else clip_together
+        clip = optimization.clip_per_tensor if self.numbers.clips == "tensor" else optimization.clip_together
         measured = {}
         for owner, tensors in gradients.items():
             found = clip(tensors, self.numbers.clip if self.is_clipped(owner) else None)
@@ -304,7 +295,9 @@ def register(method: M) -> M:
     if said != method.name:
         raise ValueError(f"method {method.name} has settings of the name {said!r}; make its default the method's own")
     for name, field in method.settings.model_fields.items():  # a changed default keeps its base's description
-        bases = [base.model_fields for base in method.settings.__mro__[1:] if issubclass(base, MethodSettings)]
+        bases = [
+            base.model_fields for base in method.settings.__mro__[1:] if issubclass(base, optimization.MethodSettings)
+        ]
         found = [fields[name].description for fields in bases if name in fields]
         field.description = field.description or next(filter(None, found), None)
     METHODS[method.name] = method
@@ -326,7 +319,7 @@ def method_class(name: object) -> type[Method]:
 
 def make_method(
     name: str,
-    settings: MethodSettings | Mapping[str, Any] | None,
+    settings: optimization.MethodSettings | Mapping[str, Any] | None,
     model: Architecture,
     run_length: RunLength,
     compat: Oddities | None = None,

@@ -93,7 +93,7 @@ def _one_block(mask: Tensor, left: int, generator: torch.Generator | None) -> bo
         h, w = round(math.sqrt(area * aspect)), round(math.sqrt(area / aspect))
         if not (0 < h <= height and 0 < w <= width):
             continue
-        top, side = _whole(height - h, generator), _whole(width - w, generator)
+        top, side = (int(torch.randint(room + 1, (), generator=generator)) for room in (height - h, width - w))
         block = mask[top : top + h, side : side + w]
         if 0 < int((~block).sum()) <= left:
             block[:] = True
@@ -103,10 +103,6 @@ def _one_block(mask: Tensor, left: int, generator: torch.Generator | None) -> bo
 
 def _uniform(low: float, high: float, generator: torch.Generator | None) -> float:
     return low + (high - low) * torch.rand((), generator=generator).item()
-
-
-def _whole(most: int, generator: torch.Generator | None) -> int:
-    return int(torch.randint(most + 1, (), generator=generator).item())
 
 
 KOLEO_EPSILON = 1e-8

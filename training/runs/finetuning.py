@@ -20,16 +20,7 @@ from midway_hub.training.evaluation.segmentation import segmentation_probe
 from midway_hub.training.methods.backbone import synchronise_batch_norm
 from midway_hub.training.recipes.configuration import validate
 from midway_hub.training.runs.run import TrainingRun
-from midway_hub.training.tasks.base import (
-    HeadName,
-    Task,
-    headed,
-    inherit,
-    inherited_keys,
-    meta_network,
-    starting_network,
-    trained_by,
-)
+from midway_hub.training.tasks import base
 from midway_hub.training.tasks.config import (
     EVALUATION,
     AnyConfig,
@@ -70,7 +61,7 @@ class Finetuning(TrainingRun[AnyConfig]):
 
     def on_open(self) -> None:
         super().on_open()
-        model = cast(Task, self.trainable).network.model
+        model = cast(base.Task, self.trainable).network.model
         model.image_processor.save_pretrained(self.directory)
         replace_text(self.directory / ARCHITECTURE, model.config.to_json_string(use_diff=False))
 
@@ -112,16 +103,16 @@ class SegmentationFinetuning(Finetuning):
     kind, settings = "segmentation", SegmentationConfig
 
 
-def build_task(config: AnyConfig, run_length: RunLength, *, model: MidwayNetwork | None = None) -> Task:
+def build_task(config: AnyConfig, run_length: RunLength, *, model: MidwayNetwork | None = None) -> base.Task:
     """Make what is trained, drawn from the run's seed; `model` is its network where it is there already."""
     which, head = head_of(config)
-    made = model or starting_network(config.start, head, which=which, seed=config.seed, named=config.task.head)
+    made = model or base.starting_network(config.start, head, which=which, seed=config.seed, named=config.task.head)
     if isinstance(config, FlowConfig):
         return FlowTask(made, config.task, run_length, freeze=config.start.freeze)
     return SegmentationTask(made, config.task, run_length, freeze=config.start.freeze)
 
 
-def head_of(config: AnyConfig) -> tuple[HeadName, HeadConfig]:
+def head_of(config: AnyConfig) -> tuple[base.HeadName, HeadConfig]:
     """Return the head that a run trains: what a network calls it, and what it is made of."""
     if isinstance(config, FlowConfig):
         return "flow_head", FlowHeadConfig.of({**config.task.head, "tile": config.data.example_size()})
@@ -140,11 +131,11 @@ def what_is_kept(config: AnyConfig) -> Iterator[Derived]:
         return
     old = MidwayConfig.from_pretrained(found.directory)
     old.target_network = "shared"
-    new = headed(old, start, head, which, config.task.head)
-    for part, text in inherit(meta_network(old), meta_network(new), start, which).described().items():
+    new = base.headed(old, start, head, which, config.task.head)
+    for part, text in base.inherit(base.meta_network(old), base.meta_network(new), start, which).described().items():
         yield Derived(f"weights of the {part}", text, "start.weights: what fits by name, shape and meaning")
     if getattr(old, which) is not None:
-        for key in inherited_keys(new, which):
+        for key in base.inherited_keys(new, which):
             why = "as asked for" if key in config.task.head else "as in the checkpoint"
             yield Derived(f"task.head.{key}", getattr(new, which)[key], why)
 
@@ -156,7 +147,7 @@ def _restored(config: AnyConfig, run_dir: Path) -> MidwayNetwork:
     model.image_processor = read_processor(
         processor if processor.is_file() else None, patch_size=model.config.patch_size
     )
-    return trained_by(model, config.start, head_of(config)[0])
+    return base.trained_by(model, config.start, head_of(config)[0])
 
 
 class Evaluating:
@@ -176,7 +167,7 @@ class Evaluating:
     def __call__(self, trainable: Trainable) -> dict[str, float]:
         """Measure what is being trained; of several data sets each by its name, and the mean as if of one."""
         self._probes = self._probes or {name: self._open(name) for name in self._names}
-        model = cast(Task, trainable).network.model
+        model = cast(base.Task, trainable).network.model
         found = {name: probe(model) for name, probe in self._probes.items()}
         means = {number: fmean(each[number] for each in found.values()) for number in next(iter(found.values()))}
         if len(found) == 1:

@@ -13,17 +13,8 @@ from midway_hub.media.video import available_readers
 from midway_hub.models.devices import checked_device, choose_device
 from midway_hub.models.heads import FrozenEncoderConfig
 from midway_hub.training.configuration.text import ConfigError
+from midway_hub.training.data import features
 from midway_hub.training.data.clip import ClipSource
-from midway_hub.training.data.features import (
-    Dtype,
-    FeatureFacts,
-    Forecast,
-    Writer,
-    Written,
-    forecast_features,
-    need_room,
-    write_features,
-)
 from midway_hub.training.data.flow_provider import FlowAsked
 from midway_hub.training.data.loader import ReplaySettings
 from midway_hub.training.data.sources.videos import find_videos
@@ -115,15 +106,15 @@ class FeatureCache:
         *,
         every: int = 1,
         fps: float | None = None,
-        dtype: Dtype = "float16",
+        dtype: features.Dtype = "float16",
         batch: int = 32,
         device: str | None = None,
         processes: int | None = None,
     ) -> None:
         if config.data.source != "videos" or not isinstance(config.data.path, Path):
             raise ConfigError(f"features are of videos: set data.source=videos and data.path, got {config.data.source}")
-        if dtype not in get_args(Dtype):
-            raise ConfigError(f"features are kept as {' or '.join(get_args(Dtype))}, got {dtype!r}")
+        if dtype not in get_args(features.Dtype):
+            raise ConfigError(f"features are kept as {' or '.join(get_args(features.Dtype))}, got {dtype!r}")
         if fps is not None and every != 1:
             raise ConfigError(f"every={every} and fps={fps:g} both thin frames out; give one of them")
         network = make_trainable(config, make_plan(config, items=1, world_size=1))[0].network
@@ -139,7 +130,7 @@ class FeatureCache:
             return network.see(normalise_views({FRAMES: views.to(place)})[FRAMES])
 
         encoder = FrozenEncoderConfig.of(model.encoder)
-        facts = FeatureFacts(
+        facts = features.FeatureFacts(
             encoder=str(encoder),
             encoder_sha256=str(encoder.sha256),
             blocks=tuple(sorted(network.blocks)),
@@ -150,18 +141,20 @@ class FeatureCache:
             every=every,
             fps=fps,
         )
-        self.writer = Writer(facts, config.needs, encode, batch, config.data.reader)
+        self.writer = features.Writer(facts, config.needs, encode, batch, config.data.reader)
 
-    def forecast(self) -> Forecast:
-        return forecast_features(self.videos, self.folder, self.writer, processes=self.processes)
+    def forecast(self) -> features.Forecast:
+        return features.forecast_features(self.videos, self.folder, self.writer, processes=self.processes)
 
-    def write(self, forecast: Forecast, progress: Callable[[int], None] = lambda frames: None) -> Written:
+    def write(
+        self, forecast: features.Forecast, progress: Callable[[int], None] = lambda frames: None
+    ) -> features.Written:
         """Compute what is missing of this process's share; see `write_features`.
 
         Raises:
             FeaturesError: The folder holds something else, or the disk has no room for the features.
         """
-        need_room(forecast, self.folder)
-        return write_features(
+        features.need_room(forecast, self.folder)
+        return features.write_features(
             self.videos, self.folder, self.writer, rank=self.rank, world_size=self.processes, progress=progress
         )

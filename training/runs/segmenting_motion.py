@@ -22,13 +22,7 @@ from midway_hub.training.data.synthetic import held_out_seeds
 from midway_hub.training.engine.files import replace_text
 from midway_hub.training.engine.processes import processes_wanted
 from midway_hub.training.engine.protocol import Derived, Plan, RunLength, share_of_step
-from midway_hub.training.evaluation.motion import (
-    MovingVideos,
-    SegmenterMasks,
-    WorldVideos,
-    measure_video,
-    open_moving_videos,
-)
+from midway_hub.training.evaluation import motion
 from midway_hub.training.recipes.configuration import Configuration, validate
 from midway_hub.training.runs.finetuning import ARCHITECTURE, Evaluating
 from midway_hub.training.runs.run import READING_CLIPS, SHARDS, VIDEO_INDEX, TrainingRun
@@ -153,18 +147,18 @@ class SegmentingMotion(TrainingRun[MotionConfig]):
     def _open(self, name: str) -> Callable[[Any], dict[str, float]]:
         """Return what measures J, from 0 to 1, on a data set of videos with masks."""
         evaluation, size = self.config.evaluation, min(self.config.data.size)
-        videos: MovingVideos
+        videos: motion.MovingVideos
         if name == "world":
-            videos = WorldVideos(self.config.data.world, held_out_seeds(evaluation.limit), frames=TAKEN)
+            videos = motion.WorldVideos(self.config.data.world, held_out_seeds(evaluation.limit), frames=TAKEN)
         elif evaluation.root is None:
             raise ConfigError(f"evaluation.dataset={name} needs evaluation.root: the folder it lies in")
         else:
-            videos = open_moving_videos(name, evaluation.root)
+            videos = motion.open_moving_videos(name, evaluation.root)
 
         def measure(model: Any) -> dict[str, float]:
-            masks = SegmenterMasks(model, short_side=size, merge="motion" if name == "world" else "looks")
+            masks = motion.SegmenterMasks(model, short_side=size, merge="motion" if name == "world" else "looks")
             chosen = range(min(evaluation.limit, len(videos)))
-            return {"motion/j": fmean(measure_video(videos[number], masks)[0]["j"] for number in chosen)}
+            return {"motion/j": fmean(motion.measure_video(videos[number], masks)[0]["j"] for number in chosen)}
 
         return measure
 

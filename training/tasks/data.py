@@ -15,19 +15,7 @@ from midway_hub.media.drawing import strip
 from midway_hub.media.flow import flow_picture
 from midway_hub.processing import IMAGENET, Normalisation
 from midway_hub.training.configuration.settings import KeywordsOf, Settings
-from midway_hub.training.data.flow import (
-    FlowAugment,
-    FlowDataset,
-    FlowMixSettings,
-    FlowPart,
-    FlowSample,
-    PhotographedFlow,
-    WorldFlow,
-    augment_flow,
-    build_flow_dataset,
-    build_flow_mix,
-    check_flow_datasets,
-)
+from midway_hub.training.data import flow
 from midway_hub.training.data.sampler import generator
 from midway_hub.training.data.segmentation import (
     SEGMENTATION_DATASETS,
@@ -152,7 +140,7 @@ class FlowData(TaskData):
     gap: GapSettings = GapSettings(frames=(1, 2))
     """For `videos`: distance of the two frames."""
 
-    parts: tuple[FlowPart, ...] = ()
+    parts: tuple[flow.FlowPart, ...] = ()
     """For `files`: the data sets, and how often each of their pairs counts."""
 
     roots: dict[str, Path] = Field(default_factory=dict)
@@ -161,7 +149,7 @@ class FlowData(TaskData):
     crop: tuple[int, int] = (320, 384)
     """Height and width of a training crop in pixels; synthetic scenes are made at their own size."""
 
-    augment: FlowAugment = FlowAugment()
+    augment: flow.FlowAugment = flow.FlowAugment()
     """Resizing, flips and colours, for `files`."""
 
     max_missing: float = Field(0.0, ge=0)
@@ -204,23 +192,23 @@ class FlowData(TaskData):
             family = part.name.split("/")[0]
             if part.root is None and family not in self.roots:
                 raise ConfigError(f"{part.name}: no folder is given; add data.roots.{family}=FOLDER")
-        mixed = build_flow_mix(FlowMixSettings(parts=self.parts, roots=self.roots))
-        check_flow_datasets([mixed], allowed=self.max_missing)
+        mixed = flow.build_flow_mix(flow.FlowMixSettings(parts=self.parts, roots=self.roots))
+        flow.check_flow_datasets([mixed], allowed=self.max_missing)
         return FlowExamples(mixed, self.augment, self.crop)
 
     def example_size(self) -> tuple[int, int]:
         return self.world.size if self.source == "world" else self.crop
 
-    def held_out(self, name: str, root: Path | None, limit: int) -> FlowDataset:
+    def held_out(self, name: str, root: Path | None, limit: int) -> flow.FlowDataset:
         """Open what is measured on during training: held-out synthetic scenes, or a data set by its name."""
         if name == "world":
-            return WorldFlow(self.world, held_out_seeds(limit))
-        if name == PhotographedFlow.name:
-            return PhotographedFlow()
+            return flow.WorldFlow(self.world, held_out_seeds(limit))
+        if name == flow.PhotographedFlow.name:
+            return flow.PhotographedFlow()
         folder = root or self.roots.get(name.split("/")[0])
         if folder is None:
             raise ConfigError(f"evaluation.dataset={name} needs evaluation.root: the folder it lies in")
-        return build_flow_dataset(name, folder)
+        return flow.build_flow_dataset(name, folder)
 
     def _panels(self, example: Example) -> list[tuple[str, Image.Image]]:
         panels = [(name, _picture(example[name])) for name in ("source", "target")]
@@ -235,7 +223,7 @@ class FlowExamples:
     Every turn of a video draws another pair; `crop` is the height and width of an example.
     """
 
-    def __init__(self, pairs: FlowDataset | VideoSource, augment: FlowAugment, crop: tuple[int, int]) -> None:
+    def __init__(self, pairs: flow.FlowDataset | VideoSource, augment: flow.FlowAugment, crop: tuple[int, int]) -> None:
         self.pairs, self.augment, self.crop = pairs, augment, crop
 
     def __len__(self) -> int:
@@ -246,10 +234,10 @@ class FlowExamples:
             (clip,) = self.pairs.clips(index, 1, generator)
             size = clip.first.shape[:2]
             nowhere = np.zeros(size, bool)
-            sample = FlowSample(clip.first, clip.second, np.zeros((*size, 2), np.float32), nowhere, clip.name)
+            sample = flow.FlowSample(clip.first, clip.second, np.zeros((*size, 2), np.float32), nowhere, clip.name)
         else:
             sample = self.pairs[index]
-        sample = augment_flow(sample, self.augment, self.crop, generator)
+        sample = flow.augment_flow(sample, self.augment, self.crop, generator)
         frames = {"source": _channels_first(sample.first), "target": _channels_first(sample.second)}
         if isinstance(self.pairs, VideoSource):
             return frames

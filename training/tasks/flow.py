@@ -16,17 +16,11 @@ from torch.optim import Optimizer
 
 from midway_hub import MidwayNetwork
 from midway_hub.explore.flow_losses import cut_border, estimate_losses, self_supervision, visibility
+from midway_hub.models import heads
 from midway_hub.models.correlation import FlowSequence
 from midway_hub.models.correlation.head import STRIDE
 from midway_hub.models.correlation.sampling import resize_flow
 from midway_hub.models.flow import bounded_scale
-from midway_hub.models.heads import (
-    MOST_UPDATES,
-    CorrelationHeadConfig,
-    FlowHeadConfig,
-    PyramidHeadConfig,
-    RaftHeadConfig,
-)
 from midway_hub.models.tiling import pad_to, round_up
 from midway_hub.outputs import Motion
 from midway_hub.processing import Normalisation
@@ -96,10 +90,10 @@ class FlowSettings(Settings):
     head: Annotated[
         dict[str, Any],
         KeywordsOf(
-            (FlowHeadConfig, CorrelationHeadConfig, PyramidHeadConfig, RaftHeadConfig),
+            (heads.FlowHeadConfig, heads.CorrelationHeadConfig, heads.PyramidHeadConfig, heads.RaftHeadConfig),
             "head",
             without={"tile": "it is the crop that training uses, data.crop"},
-            check=lambda **keywords: FlowHeadConfig.of(keywords),
+            check=lambda **keywords: heads.FlowHeadConfig.of(keywords),
         ),
     ] = Field(default_factory=dict)
     """The head: keyword arguments of `FlowHeadConfig`, or with `kind` of `CorrelationHeadConfig` (`correlation`),
@@ -120,7 +114,7 @@ class FlowSettings(Settings):
     not trained by it. Without it (the paper's 0) the predictor serves flow alone, and soon carries no patches: peaks of
     a perturbation then stay where the patch was."""
 
-    updates: int | None = Field(None, ge=1, le=MOST_UPDATES)
+    updates: int | None = Field(None, ge=1, le=heads.MOST_UPDATES)
     """Updates of a correlation head in training; null: as its configuration says."""
 
     octaves: int = Field(0, ge=0, le=4)

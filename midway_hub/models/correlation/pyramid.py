@@ -5,6 +5,8 @@ serves any size. A step does what classical estimators do, and learns only how f
 neighbours' flow (PatchMatch), search a window around the best (a cost volume), and take a Lucas-Kanade step.
 """
 
+from typing import Any
+
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
@@ -14,7 +16,6 @@ from midway_hub.models.correlation.layers import by_place, local_correlation
 from midway_hub.models.correlation.sampling import doubled, halved, lucas_kanade, resize_flow, upsample_convex, warp
 from midway_hub.models.heads import PyramidHeadConfig
 from midway_hub.models.tiling import pad_to, round_up
-from midway_hub.outputs import Motion
 
 COARSEST = 40  # pixels of the short side at which halving ends
 NEIGHBOURS = ((0, 0), (0, -2), (0, 2), (-2, 0), (2, 0), (-4, -4), (-4, 4), (4, -4), (4, 4))  # rows, columns of cells
@@ -48,16 +49,7 @@ class PyramidHead(RecurrentHead):
         return SeenFrame(grey, unit(self.match(maps).float()), self.context(maps), coarser)
 
     def forward(
-        self,
-        source: SeenFrame,
-        target: SeenFrame,
-        motion: Motion | None,
-        proj: nn.Module | None,
-        *,
-        updates: int,
-        initial: Tensor | None = None,
-        last_alone: bool = False,
-        followed: bool = False,
+        self, source: SeenFrame, target: SeenFrame, *_: Any, updates: int, initial: Tensor | None = None, **__: Any
     ) -> FlowSequence:
         levels, estimates = [(source, target, 1)], []
         while source.coarser and target.coarser:
@@ -69,7 +61,7 @@ class PyramidHead(RecurrentHead):
             if ours.coarser:
                 height, width = ours.match.shape[-2:]
                 flow, hidden = (doubled(maps)[..., :height, :width] for maps in (2 * flow, hidden))
-            for _ in range(steps):
+            for _step in range(steps):
                 chosen, hidden = self.propagate(ours, theirs, flow.detach(), normed(hidden) + ours.context)
                 matched, flow, hidden = self.search(ours, theirs, chosen, hidden)
                 estimates += [chosen, matched, flow]

@@ -20,15 +20,7 @@ from typing import IO, Any
 import numpy as np
 
 from midway_hub.media.video import FrameReader
-from midway_hub.training.data.packs.layout import (
-    ROW,
-    PackedVideo,
-    PackError,
-    PackFolder,
-    PackSettings,
-    StoredFile,
-    packed_size,
-)
+from midway_hub.training.data.packs import layout
 
 _BLOCK = tarfile.BLOCKSIZE
 _TICK = Fraction(1, 90000)
@@ -42,7 +34,7 @@ class DamagedFrameError(RuntimeError):
 class _Writer:
     """Shared by the writers of both forms."""
 
-    def __init__(self, folder: PackFolder, shard: int, settings: PackSettings) -> None:
+    def __init__(self, folder: layout.PackFolder, shard: int, settings: layout.PackSettings) -> None:
         self._folder, self._shard, self._settings = folder, shard, settings
         self._part = folder.parts / f"{shard:05d}.{os.getpid()}"
 
@@ -52,15 +44,15 @@ class _Writer:
 
     def _entry(
         self, file: str, rows: np.ndarray, first_row: int, extradata: str = ""
-    ) -> tuple[PackedVideo, np.ndarray]:
+    ) -> tuple[layout.PackedVideo, np.ndarray]:
         span = (first_row, first_row + len(rows))
-        return PackedVideo(self._name, file, span, self._run, *self._size, extradata), rows
+        return layout.PackedVideo(self._name, file, span, self._run, *self._size, extradata), rows
 
 
 class JpegTarWriter(_Writer):
     """Writes the videos of a shard, one after the other, into one tar file."""
 
-    def __init__(self, folder: PackFolder, shard: int, settings: PackSettings) -> None:
+    def __init__(self, folder: layout.PackFolder, shard: int, settings: layout.PackSettings) -> None:
         super().__init__(folder, shard, settings)
         self._file = self._part.open("wb")
         self._start = 0
@@ -79,17 +71,17 @@ class JpegTarWriter(_Writer):
         self._file.write(data + bytes(-len(data) % _BLOCK))
         return len(data)
 
-    def end(self, first_row: int) -> tuple[PackedVideo, np.ndarray]:
+    def end(self, first_row: int) -> tuple[layout.PackedVideo, np.ndarray]:
         """Finish the video; returns its entry and its rows, which follow `first_row` rows of the shard."""
         self._start = self._file.tell()
-        return self._entry(self._folder.file_of(self._shard, "tar"), np.array(self._rows, ROW), first_row)
+        return self._entry(self._folder.file_of(self._shard, "tar"), np.array(self._rows, layout.ROW), first_row)
 
     def discard(self) -> None:
         """Forget what was added since the last `end`."""
         self._file.seek(self._start)
         self._file.truncate()
 
-    def finish(self) -> dict[str, StoredFile]:
+    def finish(self) -> dict[str, layout.StoredFile]:
         """Move the shard's files to their places; returns them by name."""
         self._file.write(bytes(2 * _BLOCK))
         self._file.write(bytes(-self._file.tell() % tarfile.RECORDSIZE))
@@ -105,7 +97,7 @@ class JpegTarWriter(_Writer):
 class ShortGopWriter(_Writer):
     """Writes each video into an MP4 of its own, `videos/NAME.mp4`, with the original's times."""
 
-    def __init__(self, folder: PackFolder, shard: int, settings: PackSettings) -> None:
+    def __init__(self, folder: layout.PackFolder, shard: int, settings: layout.PackSettings) -> None:
         super().__init__(folder, shard, settings)
         self._part.mkdir()
         self._done: dict[str, Path] = {}
@@ -128,7 +120,7 @@ class ShortGopWriter(_Writer):
         self._frames.append((number, seconds))
         return self._mux(frame)
 
-    def end(self, first_row: int) -> tuple[PackedVideo, np.ndarray]:
+    def end(self, first_row: int) -> tuple[layout.PackedVideo, np.ndarray]:
         self._mux(None)
         self._container.close()
         self._container = None
@@ -141,7 +133,7 @@ class ShortGopWriter(_Writer):
         self.close()
         (self._part / f"{len(self._done)}.mp4").unlink(missing_ok=True)
 
-    def finish(self) -> dict[str, StoredFile]:
+    def finish(self) -> dict[str, layout.StoredFile]:
         return {name: self._folder.publish(part, name) for name, part in self._done.items()}
 
     def close(self) -> None:
@@ -157,12 +149,12 @@ class ShortGopWriter(_Writer):
 
 
 def stored_frames(
-    reader: FrameReader, numbers: np.ndarray, settings: PackSettings
+    reader: FrameReader, numbers: np.ndarray, settings: layout.PackSettings
 ) -> Iterator[tuple[np.ndarray, int, float]]:
     """Decode frames in order; yields each at its packed size with its number and time, or raises a VideoError."""
     from PIL import Image
 
-    size = packed_size(reader.width, reader.height, settings)
+    size = layout.packed_size(reader.width, reader.height, settings)
     for start in range(0, len(numbers), _BATCH):
         batch = numbers[start : start + _BATCH]
         for number, picture in zip(batch.tolist(), reader.get_frames(batch), strict=True):
@@ -172,7 +164,7 @@ def stored_frames(
 
 
 def read_frame(
-    file: IO[bytes], video: PackedVideo, rows: np.ndarray, settings: PackSettings, position: int
+    file: IO[bytes], video: layout.PackedVideo, rows: np.ndarray, settings: layout.PackSettings, position: int
 ) -> np.ndarray:
     """Decode frame `position` of a packed video, (H, W, 3) uint8 RGB, from the bytes that it needs."""
     needed = rows[position - position % key_interval(settings) : position + 1]
@@ -183,7 +175,7 @@ def read_frame(
         raise DamagedFrameError(f"frame {rows['number'][position]} of {video.name} {error}") from error
 
 
-def key_interval(settings: PackSettings) -> int:
+def key_interval(settings: layout.PackSettings) -> int:
     """Return the frames from one that can be decoded alone to the next."""
     return settings.gop if settings.form == "h264" else 1
 
@@ -252,7 +244,7 @@ def _torchvision_decoder() -> Callable[[bytes], np.ndarray] | None:
 # H.264
 
 
-def _add_stream(container: Any, size: tuple[int, int], settings: PackSettings) -> Any:
+def _add_stream(container: Any, size: tuple[int, int], settings: layout.PackSettings) -> Any:
     """Add an H.264 stream that is cheap to decode from any of its key frames."""
     options = {
         "crf": str(settings.crf),
@@ -277,7 +269,7 @@ def _rows_of(path: Path, frames: list[tuple[int, float]], gop: int) -> tuple[np.
         times = [p.pts * p.time_base for p in packets]
         keys = [place for place, packet in enumerate(packets) if packet.is_keyframe]
         if times != sorted(times) or len(packets) != len(frames) or keys != list(range(0, len(frames), gop)):
-            raise PackError(
+            raise layout.PackError(
                 f"x264 made {len(packets)} packets with key frames at {keys[:5]} of {len(frames)} frames, wanted one "
                 f"every {gop}: this build of PyAV cannot make the form h264; use form=jpeg"
             )
@@ -285,7 +277,7 @@ def _rows_of(path: Path, frames: list[tuple[int, float]], gop: int) -> tuple[np.
             (number, seconds, packet.pos, packet.size, zlib.crc32(bytes(packet)))
             for (number, seconds), packet in zip(frames, packets, strict=True)
         ]
-    return np.array(rows, ROW), extradata.hex()
+    return np.array(rows, layout.ROW), extradata.hex()
 
 
 def _decode_gop(parts: Sequence[bytes], extradata: str) -> np.ndarray:

@@ -20,17 +20,8 @@ from filelock import FileLock
 from huggingface_hub import constants
 
 from midway_hub.hub.network import downloads
+from midway_hub.media import finding
 from midway_hub.media.files import read_json, whole_file
-from midway_hub.media.finding import (
-    LIST_SUFFIX,
-    SPLITS,
-    VIDEO_SUFFIXES,
-    files_below,
-    find_splits,
-    natural_path_key,
-    one_series,
-    read_list,
-)
 from midway_hub.training.data.clip import Clip, SampleError
 from midway_hub.training.data.dataset import exceeds
 from midway_hub.training.data.needs import PAIR, Frames
@@ -157,7 +148,7 @@ class ShardSource:
     ) -> list[Clip]:
         files = [member.name.rpartition("/")[2] for member in sample.members]
         try:
-            places = places_of(one_series(files), self._clock.frame_times)
+            places = places_of(finding.one_series(files), self._clock.frame_times)
         except ValueError as error:
             raise SampleError(name, str(error), always=True) from None
 
@@ -287,12 +278,12 @@ def _shards_at(place: str, *, must_exist: bool = False) -> list[str]:
         return _shards_among(list_folder(place), redacted(place))
     path = Path(place).expanduser()
     if path.is_dir():
-        return _shards_among([str(file.absolute()) for file in files_below(path)], str(path))
+        return _shards_among([str(file.absolute()) for file in finding.files_below(path)], str(path))
     if must_exist and not path.exists():
         raise FileNotFoundError(f"data.path: there is no {path} (looked for {path.absolute()})")
-    if path.suffix.lower() != LIST_SUFFIX:
+    if path.suffix.lower() != finding.LIST_SUFFIX:
         return [str(path.absolute())]
-    lines, _ = read_list(path)
+    lines, _ = finding.read_list(path)
     listed = [line if is_url(line) else str(path.parent / line) for _, (line,) in lines]
     return [shard for pattern in listed for one in _expand_braces(pattern) for shard in _shards_at(one)]
 
@@ -303,7 +294,7 @@ def _shards_among(files: Iterable[str], folder: str) -> list[str]:
     if not shards:
         seen = sorted({PurePosixPath(path_of(file)).suffix or "without extension" for file in files})
         raise ValueError(f"folder {folder} holds no shards (.tar); it holds {', '.join(seen[:6]) or 'nothing'}")
-    return sorted(shards, key=natural_path_key)
+    return sorted(shards, key=finding.natural_path_key)
 
 
 # Data sets of the Hugging Face Hub
@@ -330,10 +321,10 @@ def find_dataset_files(place: str, split: str, subset: str | None = None) -> lis
     except ValueError as error:
         raise ValueError(f"data set {redacted(place)}: {_line(error)}; data.subset says which") from None
     files = {str(name): [str(file) for file in found] for name, found in (builder.config.data_files or {}).items()}
-    split = split if split in files else find_splits(files).get(SPLITS.get(split.lower(), ""), split)
+    split = split if split in files else finding.find_splits(files).get(finding.SPLITS.get(split.lower(), ""), split)
     if split not in files:
         raise ValueError(f"data set {place} has no split {split!r}; data.split is one of: {', '.join(files) or 'none'}")
-    readable = (PARQUET, TAR, *VIDEO_SUFFIXES)
+    readable = (PARQUET, TAR, *finding.VIDEO_SUFFIXES)
     found = [file for file in files[split] if file.lower().endswith(readable) and not file.lower().endswith(COMPRESSED)]
     if not found:
         seen = sorted({Path(file).suffix or "without extension" for file in files[split]})

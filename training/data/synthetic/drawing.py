@@ -138,7 +138,7 @@ class Motion:
         angle = self.spin[:, None] * layer[..., 0]
         cosine, sine = np.cos(angle)[..., None] * size, np.sin(angle)[..., None] * size
         u, v = self.axes[:, None, ..., 0], self.axes[:, None, ..., 1]
-        u_length, v_length = _length(u), _length(v)
+        u_length, v_length = (np.sqrt((axis**2).sum(axis=-1, keepdims=True)) for axis in (u, v))
         u_unit, v_unit = u / u_length, v / v_length
         place = self.origin[:, None] + self.shift[:, None] * layer - (self.camera_shift[:, None] * camera)[:, :, None]
         columns = np.stack(
@@ -148,10 +148,6 @@ class Motion:
         focal = self.focal[:, None] * np.exp(self.camera_zoom[:, None] * passed)
         seen[..., :2, :] *= focal[:, :, None, None, None]
         return seen
-
-
-def _length(vectors: np.ndarray) -> np.ndarray:
-    return np.sqrt((vectors**2).sum(axis=-1, keepdims=True))
 
 
 def rotation(angles: np.ndarray) -> np.ndarray:

@@ -57,7 +57,8 @@ def silhouettes(device: torch.device) -> Silhouettes:
     angles = _angles(np.arange(DIRECTIONS) * 4 / DIRECTIONS)
     radii = np.stack([OUTLINES[shape](angles, generator) for shape in SHAPES for _ in range(VARIANTS)])
     radii /= radii.max(axis=1, keepdims=True)
-    slope = (np.roll(radii, -1, 1) - np.roll(radii, 1, 1)) / _steps(angles) / radii
+    turned = (np.roll(angles, -1) - np.roll(angles, 1)) % (2 * np.pi)
+    slope = (np.roll(radii, -1, 1) - np.roll(radii, 1, 1)) / turned / radii
     hole = np.full((len(SHAPES), VARIANTS), -1.0)
     hole[SHAPES.index("ring")] = generator.uniform(0.45, 0.7, VARIANTS)
     tables = (radii, 1 / np.sqrt(1 + slope**2), hole)
@@ -69,10 +70,6 @@ def _angles(diamond: np.ndarray) -> np.ndarray:
     y = np.select([diamond < 1, diamond < 3], [diamond, 2 - diamond], diamond - 4)
     x = (1 - np.abs(y)) * np.where((diamond < 1) | (diamond > 3), 1, -1)
     return np.unwrap(np.arctan2(y, x))
-
-
-def _steps(angles: np.ndarray) -> np.ndarray:
-    return (np.roll(angles, -1) - np.roll(angles, 1)) % (2 * np.pi)
 
 
 def _ellipse(angles: np.ndarray, generator: np.random.Generator) -> np.ndarray:

@@ -19,15 +19,7 @@ from midway_hub.app.pages import embed, facts, folded, html, page, table
 from midway_hub.media.drawing import stacked, strip
 from midway_hub.media.files import need_empty, no_empty_folder
 from midway_hub.training.engine.files import replace_text
-from midway_hub.training.evaluation.audit.measure import (
-    Audit,
-    Behaviour,
-    LevelAudit,
-    Progress,
-    Seen,
-    audit_network,
-    contrast_of,
-)
+from midway_hub.training.evaluation.audit import measure
 from midway_hub.training.evaluation.audit.scenes import Observer, Scenes
 from midway_hub.training.evaluation.loop import Rows, dumped, plain, shown
 
@@ -63,7 +55,7 @@ class Verdict:
         return f"carries {' and '.join(carried)}" if carried else "says nothing"
 
 
-def judge(found: LevelAudit, ungated: LevelAudit | None = None) -> Verdict:
+def judge(found: measure.LevelAudit, ungated: measure.LevelAudit | None = None) -> Verdict:
     """Say what the numbers of a level mean; `ungated` are those of the same level without gates."""
     motion = max(found.told, found.followed) >= MOTION
     picture = max(found.picture, found.worlds.pull) >= PICTURE
@@ -72,7 +64,7 @@ def judge(found: LevelAudit, ungated: LevelAudit | None = None) -> Verdict:
     return Verdict(found.level, motion, picture, tuple(_reasons(found, ungated)), weak)
 
 
-def _reasons(found: LevelAudit, ungated: LevelAudit | None) -> Iterator[str]:
+def _reasons(found: measure.LevelAudit, ungated: measure.LevelAudit | None) -> Iterator[str]:
     worlds = found.worlds
     yield f"A linear probe of the latents explains {share(found.told)} of the motion in held-out synthetic scenes."
     yield f"It explains {share(found.picture)} of the colour layout of the target frame."
@@ -109,7 +101,7 @@ def _reasons(found: LevelAudit, ungated: LevelAudit | None) -> Iterator[str]:
         yield f"On the videos, predictions {_beside_no_motion(found.videos)}."
 
 
-def _beside_no_motion(behaviour: Behaviour) -> str:
+def _beside_no_motion(behaviour: measure.Behaviour) -> str:
     if math.isnan(behaviour.better):
         return "cannot be judged: nothing moves"
     if behaviour.better >= HELPS:
@@ -138,7 +130,7 @@ class Line:
     motion: str  # what it would be of latents that carry motion alone
     picture: str  # what it would be of those that carry a picture of the target alone
 
-    def of(self, found: LevelAudit) -> float:
+    def of(self, found: measure.LevelAudit) -> float:
         return getattr(found if hasattr(found, self.attribute) else found.worlds, self.attribute)
 
 
@@ -167,7 +159,7 @@ TAKEN = (
 """How the numbers of `LINES` are taken."""
 
 
-def motion_table(audit: Audit, level: int) -> Rows:
+def motion_table(audit: measure.Audit, level: int) -> Rows:
     """Return how much of every component of motion, length and look is read off the latents of a level."""
     gated, *others = versions(audit, level)
     header = ["R² of motion", "latents", *(["without gates"] if others else []), "shuffled pairs", "source alone"]
@@ -181,7 +173,7 @@ def motion_table(audit: Audit, level: int) -> Rows:
     return Rows(f"Level {level}: R² of a linear probe of the latents, on held-out synthetic scenes", header, rows)
 
 
-def carried_table(audit: Audit, level: int) -> Rows:
+def carried_table(audit: measure.Audit, level: int) -> Rows:
     """Return what tells motion from a picture, beside what either alone would give."""
     gated, *others = versions(audit, level)
     films = [] if gated.videos is None else [gated.videos]
@@ -199,7 +191,7 @@ def carried_table(audit: Audit, level: int) -> Rows:
     return Rows(f"Level {level}: motion or a picture", ["", *columns, "motion alone", "picture alone"], rows)
 
 
-def versions(audit: Audit, level: int) -> list[LevelAudit]:
+def versions(audit: measure.Audit, level: int) -> list[measure.LevelAudit]:
     """Return the numbers of a level, with gates first where it has any."""
     return [found for found in audit.levels if found.level == level]
 
@@ -251,12 +243,14 @@ def picture(frame: Tensor) -> Image.Image:
 def most_telling(scenes: Scenes, patch_size: int, count: int) -> list[int]:
     """Return the numbers of scenes that show most: both pictures have much to see, and move by a patch or more."""
     assert scenes.motion is not None
-    least = torch.minimum(*(contrast_of(frames[:, 0], patch_size) for frames in (scenes.frames, scenes.subjects)))
+    least = torch.minimum(
+        *(measure.contrast_of(frames[:, 0], patch_size) for frames in (scenes.frames, scenes.subjects))
+    )
     length = scenes.motion[:, -1].norm(dim=1) / patch_size
     return (least * length.clamp(max=1)).argsort(descending=True)[:count].tolist()
 
 
-def motion_plots(found: LevelAudit) -> Image.Image:
+def motion_plots(found: measure.LevelAudit) -> Image.Image:
     """Plot the motion that was read off the latents of a level against the true one, a plot per component."""
     from matplotlib.figure import Figure
 
@@ -297,13 +291,13 @@ OTHER_MOMENTS = "Lender and stranger are other moments of the videos."
 
 
 def write_audit(
-    net: MidwayNetwork, out: Path, *, progress: Progress = lambda what, done, total: None, **options: Any
-) -> tuple[Audit, tuple[Verdict, ...]]:
+    net: MidwayNetwork, out: Path, *, progress: measure.Progress = lambda what, done, total: None, **options: Any
+) -> tuple[measure.Audit, tuple[Verdict, ...]]:
     """Audit a network as `audit_network` does, and write index.html and results.json into a new or empty folder."""
     need_empty(out)
     with no_empty_folder(out):
         out.mkdir(parents=True, exist_ok=True)
-        audit, seen = audit_network(net, progress=progress, **options)
+        audit, seen = measure.audit_network(net, progress=progress, **options)
         verdicts = tuple(judge(*versions(audit, level)) for level in net.config.levels)
         sections = {}
         for number, verdict in enumerate(verdicts):
@@ -323,7 +317,7 @@ def write_audit(
     return audit, verdicts
 
 
-def results(audit: Audit, verdicts: Sequence[Verdict], *, points: bool = False) -> dict[str, Any]:
+def results(audit: measure.Audit, verdicts: Sequence[Verdict], *, points: bool = False) -> dict[str, Any]:
     """Return an audit as JSON-able data, with or without the points of its plots."""
     found = plain(audit)
     for level in () if points else found["levels"]:
@@ -331,7 +325,9 @@ def results(audit: Audit, verdicts: Sequence[Verdict], *, points: bool = False) 
     return {"verdicts": {str(each.level): str(each) for each in verdicts}, "said": plain(list(verdicts)), **found}
 
 
-def _level(net: MidwayNetwork, audit: Audit, seen: Seen, number: int, verdict: Verdict) -> Iterator[Markup]:
+def _level(
+    net: MidwayNetwork, audit: measure.Audit, seen: measure.Seen, number: int, verdict: Verdict
+) -> Iterator[Markup]:
     yield html(_LEVEL, verdict=verdict, weak=weak_words(verdict))
     yield _table(carried_table(audit, verdict.level))
     taken = [(line.name, how) for line, how in zip(LINES, TAKEN, strict=True)]

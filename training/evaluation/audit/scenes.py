@@ -19,15 +19,7 @@ from midway_hub.media.video import open_video
 from midway_hub.models.dynamics import Dynamics
 from midway_hub.outputs import TensorRecord
 from midway_hub.processing._tensors import need_finite
-from midway_hub.training.data.synthetic import (
-    CLEAR,
-    STILL,
-    MotionSettings,
-    TextureSettings,
-    WorldSettings,
-    render_alike,
-    render_moments,
-)
+from midway_hub.training.data import synthetic
 from midway_hub.training.data.views.transforms import normalise
 from midway_hub.training.evaluation.pretraining import prediction_error
 
@@ -74,14 +66,14 @@ class Kind:
 
     name: str
     components: tuple[str, ...]  # of their motion, in pixels; rotation and zoom as seen half a side from the middle
-    motion: MotionSettings
+    motion: synthetic.MotionSettings
     objects: int
     measure: Callable[[Tensor], Tensor]  # flow (B, 2, H, W) to the components (B, C)
 
-    def settings(self, size: int, textures: TextureSettings) -> WorldSettings:
-        plain = {"ground_probability": 0, "wall_probability": 0, "tilt": 0, "effects": CLEAR}
+    def settings(self, size: int, textures: synthetic.TextureSettings) -> synthetic.WorldSettings:
+        plain = {"ground_probability": 0, "wall_probability": 0, "tilt": 0, "effects": synthetic.CLEAR}
         count, radius = (self.objects, self.objects), (0.25, 0.4)
-        return WorldSettings(
+        return synthetic.WorldSettings(
             size=(size, size), objects=count, object_radius=radius, textures=textures, motion=self.motion, **plain
         )
 
@@ -104,9 +96,9 @@ def object_motion(flow: Tensor) -> Tensor:
     return (flow.double() * moves).sum(dim=(2, 3)) / moves.sum(dim=(2, 3)).clamp_min(1)
 
 
-def _moving(**motion: float) -> MotionSettings:
+def _moving(**motion: float) -> synthetic.MotionSettings:
     always = {"displacement": (0.05, 0.4), "still_camera": 0.0, "still_object": 0.0}
-    return STILL.model_copy(update={**always, **motion})
+    return synthetic.STILL.model_copy(update={**always, **motion})
 
 
 CAMERA = Kind(
@@ -121,13 +113,13 @@ KINDS = (CAMERA, OBJECT)
 
 
 def render_scenes(
-    kind: Kind, settings: WorldSettings, seeds: Sequence[int], looks: Sequence[int] | None = None
+    kind: Kind, settings: synthetic.WorldSettings, seeds: Sequence[int], looks: Sequence[int] | None = None
 ) -> Scenes:
     """Render scenes of a kind; with `looks`, others beside them that look like the scenes of those seeds."""
     if looks is None:
-        worlds, others = render_moments(settings, seeds, 3, flow=STEPS), None
+        worlds, others = synthetic.render_moments(settings, seeds, 3, flow=STEPS), None
     else:
-        worlds, others = render_alike(settings, seeds, looks, 3, flow=STEPS)
+        worlds, others = synthetic.render_alike(settings, seeds, looks, 3, flow=STEPS)
     return Scenes(worlds.frames, others, torch.stack([kind.measure(worlds.flow[step][0]) for step in STEPS], dim=1))
 
 
