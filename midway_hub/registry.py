@@ -188,7 +188,7 @@ _ALL = (
         task=("features", "motion"),
         architecture={"encoder": "dinov2_small", "embed_dim": 384, "patch_size": 14, "predictor": "warp"}
         | {"num_motion_tokens": 256, "motion_dim": 4, "midway_heads": 1, "backward": False, "gating": False},
-        sha256="9810468fac1d539cd6afb235a0028f278687b92909c067ee70ef1aca2ca7c02f",
+        sha256="122578ca0b7de2e686e92377290eabe443b72103c92ce5eba5ff828ae3e65400",
         parameters={"dynamics": 544_260},
         torch_hub=MOTION_MODEL,
         **_OURS,

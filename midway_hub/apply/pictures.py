@@ -164,6 +164,7 @@ def write_perturbation(
     check_places([], [out])
     queries = query_points(net, frames, points, level=level, draws=draws, exact=exact, size=size, progress=progress)
     how = "whole Jacobian" if exact else f"{draws} random directions"
+    how = "the share that is carried there" if net.config.predictor == "warp" else how
     save_picture(perturbation_picture(frames, queries, names=names, how=how), place)
     found = [
         {
@@ -202,7 +203,7 @@ def perturbation_picture(
             panels.append((f"level {answer.level}: {moved}, confidence {answer.confidence:.2f}", response))
         rows.append(drawing.strip(panels, width=PANEL_WIDTH))
     text = [
-        f"Response of {names[1]} to the marked patch (cosine alignment, {how}); the ring is at the peak.",
+        f"Response of {names[1]} to the marked patch (by {how}); the ring is at the peak.",
         "Confidence: 1 if the response to the peak leads back to the patch, 0.37 if it misses by a patch.",
     ]
     return drawing.captioned_sheet(drawing.stacked(rows), text, legend=drawing.scale_bar(f"{top:.2f}"))

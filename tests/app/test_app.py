@@ -100,7 +100,7 @@ def textures(shifts, size=(96, 128)):
     return [picture[:, 200 + x : 200 + x + size[1]] for x in shifts]
 
 
-@pytest.mark.parametrize(("speed", "gap", "far"), [(4, 1, (1, 3)), (0, 2, (4, 4))])
+@pytest.mark.parametrize(("speed", "gap", "far"), [(8, 1, (3, 3)), (0, 2, (4, 4))])
 def test_neighbouring_frames_are_shown_unless_motion_is_too_slow_to_see(pico, tmp_path, speed, gap, far):
     write_video(tmp_path / "clip.mp4", textures([speed * n for n in range(30)]), fps=10)
     clip = VideoClip(tmp_path / "clip.mp4", "clip")

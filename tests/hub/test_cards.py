@@ -117,7 +117,7 @@ def test_the_numbers_of_parameters_are_those_of_the_network(name: str) -> None:
     followers = {id(weight) for copy in net.dynamics.target_side() for weight in copy.parameters()}
     encoder = sum(weight.numel() for weight in net.encoder("student").parameters())
     dynamics = sum(weight.numel() for weight in net.dynamics.parameters() if id(weight) not in followers)
-    assert list(entry.parameters.values())[:2] == [encoder, dynamics]
+    assert list(entry.parameters.values())[:2] == ([dynamics] if net.config.encoder else [encoder, dynamics])
 
 
 def test_the_numbers_of_parameters_of_bundled_heads_are_those_of_the_network() -> None:

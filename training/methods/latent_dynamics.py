@@ -66,9 +66,9 @@ class LatentDynamicsSettings(DecaySchedule, TeacherSettings):
     position_rate: float = Field(50.0, ge=0)
     """For `model.predictor=warp`: factor of the learning rate of the positions that are taken off tokens."""
 
-    smoothness: float = Field(0.06, ge=0)
+    smoothness: float = Field(0.015, ge=0)
     """For `model.predictor=warp`: weight of the total variation of displacements. Without it, plain regions learn to
-    stretch over what comes into view."""
+    stretch over what comes into view; with much, small objects move with their background."""
 
 
 class LatentDynamicsNetwork(nn.Module):

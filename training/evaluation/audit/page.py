@@ -217,7 +217,7 @@ def lent_row(observer: Observer, scenes: Scenes, drawn: Tensor | None, level: in
         each.to(observer.net.device, observer.net.dtype) for each in observer.latents(pairs, [(0, 1)])[gates][0, 1]
     ]
     seen = observer.encoded(source.expand(3, -1, -1, -1))[0]
-    predicted = observer.dynamics[gates].predict(seen, tuple(latents))[level][:, 1:].float()
+    predicted = observer.dynamics[gates].predict(seen, tuple(latents), observer.grid(source))[level][:, 1:].float()
     nearest = (F.normalize(predicted, dim=-1) @ F.normalize(features).T).argmax(dim=-1).cpu()
     cut = F.unfold(bank.float(), patch, stride=patch).transpose(1, 2).flatten(0, 1)
     own, with_lent, with_strange = F.fold(cut[nearest].mT, source.shape[1:], patch, stride=patch)
