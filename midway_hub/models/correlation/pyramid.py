@@ -35,7 +35,7 @@ class PyramidHead(RecurrentHead):
         self.mix = nn.Conv2d(dim, dim, 3, padding=1)
         self.match, self.context = nn.Conv2d(dim, config.match_dim, 1, bias=False), nn.Conv2d(dim, dim, 1)
         self.propagate, self.search = Propagation(dim), Search(dim, config.radius)
-        self.weights, self.scale = nn.Conv2d(dim, 9 * 4, 1), nn.Conv2d(dim, 1, 1)
+        self.weights, self.scale = Readout(dim, 9 * 4), Readout(dim, 1)
 
     def see(self, frames: Tensor, tokens: Tensor | None) -> SeenFrame:
         half = halved(frames)
@@ -65,8 +65,19 @@ class PyramidHead(RecurrentHead):
                 chosen, hidden = self.propagate(ours, theirs, flow.detach(), normed(hidden) + ours.context)
                 matched, flow, hidden = self.search(ours, theirs, chosen, hidden)
                 estimates += [chosen, matched, flow]
-        fine = torch.cat([2 * upsample_convex(flow, self.weights(hidden), 2), doubled(self.scale(hidden).float())], 1)
+        fine = torch.cat([2 * upsample_convex(flow, self.weights(hidden), 2), doubled(self.scale(hidden))], 1)
         return FlowSequence(tuple(estimates), (doubled(fine),), hidden)
+
+
+class Readout(nn.Conv2d):
+    """A 1x1 convolution to a few planes in fp32. On a CPU a matrix product makes them in a third of the time."""
+
+    def __init__(self, dim: int, planes: int) -> None:
+        super().__init__(dim, planes, 1)
+
+    def forward(self, maps: Tensor) -> Tensor:
+        weight = self.weight.flatten(1).expand(len(maps), -1, -1)
+        return torch.baddbmm(self.bias[:, None], weight, maps.flatten(2)).float().unflatten(2, maps.shape[2:])
 
 
 class Propagation(nn.Module):
@@ -75,14 +86,14 @@ class Propagation(nn.Module):
     def __init__(self, dim: int) -> None:
         super().__init__()
         count = len(NEIGHBOURS) + 1
-        self.describe = nn.Conv2d(dim, 2, 1)  # how sure a cell is, and a number that cells of one surface share
+        self.describe = Readout(dim, 2)  # how sure a cell is, and a number that cells of one surface share
         self.read = nn.Conv2d(4 * count, dim, 1)
         self.mix = nn.Conv2d(dim, dim, 3, padding=1)
-        self.choose = nn.Conv2d(dim, count + 4, 1)
+        self.choose = Readout(dim, count + 4)
 
     def forward(self, source: SeenFrame, target: SeenFrame, flow: Tensor, hidden: Tensor) -> tuple[Tensor, Tensor]:
         """Map flow (B, 2, h, w) in cells and the state (B, C, h, w) to new ones."""
-        flows, described = neighbours(flow), neighbours(self.describe(hidden).float().contiguous())
+        flows, described = neighbours(flow), neighbours(self.describe(hidden))
         with torch.no_grad():  # on 8 channels: ten warps of all of them cost too much
             ours, theirs = (unit(seen.match[:, :8].contiguous()) for seen in (source, target))
             warped = warp(theirs[:, None].expand(-1, flows.shape[1], -1, -1, -1).flatten(0, 1), flows.flatten(0, 1))
@@ -92,7 +103,7 @@ class Propagation(nn.Module):
         cues = torch.stack([4 * (cost - cost[:, :1]), distance, sure, (surface - surface[:, :1]).abs()], 1)
         hidden = hidden + self.read(by_place(cues.flatten(1, 2)).to(hidden.dtype))
         hidden = hidden + self.mix(hidden.relu()).relu_()
-        logits, trust = self.choose(hidden).float().contiguous().split([flows.shape[1], 4], 1)
+        logits, trust = self.choose(hidden).split([flows.shape[1], 4], 1)
         shares = (logits + (cues * (trust[:, :, None] - 1)).sum(1)).softmax(1)
         return (shares[:, :, None] * flows).sum(1), hidden
 
@@ -113,7 +124,7 @@ class Search(nn.Module):
             nn.Conv2d(2 * dim, dim, 1),
         )
         self.mix = nn.Conv2d(dim, dim, 3, padding=1)
-        self.change = nn.Conv2d(dim, 5, 1)
+        self.change = Readout(dim, 5)
 
     def forward(self, source: SeenFrame, target: SeenFrame, flow: Tensor, hidden: Tensor) -> tuple[Tensor, ...]:
         """Return the best match alone, then new flow (B, 2, h, w) in cells and state (B, C, h, w).
@@ -136,7 +147,7 @@ class Search(nn.Module):
         hidden = hidden + self.read(2 * volume.to(hidden.dtype)) + self.read_steps(2 * told)
         hidden = hidden + doubled(self.wide(hidden.relu()))[..., :height, :width]
         hidden = hidden + self.mix(hidden.relu()).relu_()
-        residual, gates = self.change(hidden).float().contiguous().split([2, 3], 1)
+        residual, gates = self.change(hidden).split([2, 3], 1)
         trusted = 1.5 * (gates / 4 - 1).sigmoid()[:, :, None] * steps
         return fixed + best, flow + 0.02 * residual + trusted.sum(1), hidden
 

@@ -35,15 +35,14 @@ def upsample_convex(flow: Tensor, weights: Tensor, factor: int) -> Tensor:
 
     Weights are (B, 9 * factor^2, h, w) before the softmax; the result is in fine cells and fp32.
     """
-    batch, channels, height, width = flow.shape
-    shares = weights.float().permute(0, 2, 3, 1).reshape(batch, height, width, 1, 9, factor**2).softmax(4)
-    padded = F.pad(factor * flow.float(), (1, 1, 1, 1), mode="replicate").permute(0, 2, 3, 1)[..., None]
+    height, width = flow.shape[-2:]
+    shares = weights.float().contiguous().unflatten(1, (9, 1, factor**2)).softmax(1)
+    padded = F.pad(factor * flow.float().contiguous(), (1, 1, 1, 1), mode="replicate")[:, :, None]
     fine = padded.new_zeros(())
-    for place, share in enumerate(shares.unbind(4)):  # one by one: all nine at once are too much for a CPU's cache
+    for place, share in enumerate(shares.unbind(1)):  # one by one: all nine at once are too much for a CPU's cache
         y, x = divmod(place, 3)
-        fine = torch.addcmul(fine, share, padded[:, y : y + height, x : x + width])
-    fine = fine.view(batch, height, width, channels, factor, factor).permute(0, 3, 1, 4, 2, 5)
-    return fine.reshape(batch, channels, factor * height, factor * width)
+        fine = torch.addcmul(fine, share, padded[..., y : y + height, x : x + width])
+    return F.pixel_shuffle(fine.flatten(1, 2), factor)
 
 
 def resize_flow(flow: Tensor, size: tuple[int, int]) -> Tensor:
