@@ -129,7 +129,7 @@ def training(options: Options) -> Result:
         changes += f" steps=1000 data.augment=device data.workers={min(8, os.cpu_count() or 1)}"
     else:
         changes += " steps=2 data.augment=device data.workers=0 data.pairs_per_visit=1 engine.precision=fp32"
-    outcome = Pretraining(Pretraining.load("paper/bdd_vits", [*changes.split(), f"data.path={pack}"]), run).carry_out()
+    outcome = Pretraining(Pretraining.load("paper/bdd_vits", [*changes.split(), f"data.path={pack}"]), run).run()
     if outcome is not None and outcome.state != "finished":
         raise SystemExit(f"training is {outcome.state}")
     lines = (run / "metrics.jsonl").read_text().splitlines()

@@ -38,7 +38,7 @@ def main() -> None:
         run_dir, begun = folder(arguments.out, "masks", seed), time.process_time()
         config = SegmentingMotion.load(RECIPE, [f"seed={seed}", "data.workers=0", *arguments.set])
         if not (run_dir / "export").is_dir():
-            SegmentingMotion(config, run_dir).carry_out()
+            SegmentingMotion(config, run_dir).run()
         trained = time.process_time() - begun
         net, size = MotionSegmenter.from_pretrained(run_dir / "export"), min(config.data.size)
         worlds = WorldVideos(config.data.world, held_out_seeds(arguments.worlds, FIRST), frames=4)

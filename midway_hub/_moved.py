@@ -81,7 +81,6 @@ WAS: dict[str, str] = {
     "media.labels": "class_notes label_maps label_pictures",
     "media.picture_files": "picture_files",
     "media.video": "video",
-    "media.video.choose": "video.index_cache",
     "media.video.container": "video.{filters,integrity,scan}",
     "media.video.other_readers": "video.{decord_reader,still_reader,torchcodec_reader}",
     "media.video.pyav_reader": "video.pyav_decoder",

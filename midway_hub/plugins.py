@@ -1,4 +1,4 @@
-"""Plugins: modules that register methods, data sets or checkpoints when they are imported."""
+"""Optional parts: hints to install extras, and plugins that register methods, data sets or checkpoints."""
 
 import os
 import sys

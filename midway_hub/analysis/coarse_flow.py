@@ -148,7 +148,7 @@ def coarse_flow(
 def calibrated_flow(
     heatmaps: Tensor, still: Tensor, *, patch_size: int = 16, temperature: float = 0.1, radius: int | None = 1
 ) -> Tensor:
-    """Read motion of less than a patch: how far a patch is felt from where it is felt when nothing moves.
+    """Read motion of less than a patch: how far a patch's response lies from its response to a still pair.
 
     What lies around a patch draws its heatmap to one side even if all stands still. That is measured, with the source
     frame as its own target (`still`), and taken off.

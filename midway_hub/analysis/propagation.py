@@ -72,7 +72,7 @@ Encoder = Callable[[Tensor], Tensor]
 
 @dataclass(frozen=True)
 class FrameEncoder:
-    """Turns frames into features, and says how frames are made for it."""
+    """Turns frames into features, and knows their preprocessing."""
 
     encode: Encoder  # normalised frames (1, 3, H, W) to features (1, D, h, w)
     normalisation: Normalisation = IMAGENET  # by what its frames are normalised

@@ -69,7 +69,7 @@ class _Compared:
 
     @property
     def note(self) -> str:
-        """Say where motion was probably out of reach; usually empty."""
+        """Say where motion was probably too large; usually empty."""
         return reach_notes(self._beyond, len(self.seconds), self._reach).get("note", "")
 
     def facts(self) -> dict[str, float]:
@@ -114,7 +114,7 @@ def compare_pair(
 
     Returns:
         What was written, and of every estimator its median seconds a pair, mean flow and mean distance to the first
-        one's; a `note` where motion was probably out of reach of one.
+        one's; a `note` where motion was probably too large for one.
     """
     picture = checked_picture(out)
     check_places(images, (out,))

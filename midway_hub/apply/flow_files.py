@@ -252,14 +252,13 @@ def _reach_facts(reach: float | None, beyond: int, pairs: int, *notes: str) -> d
 
 
 def reach_notes(beyond: int, pairs: int, reach: float, *notes: str) -> dict[str, str]:
-    """Make the `note` of what users should know: of how many pairs the motion was probably out of reach, and more."""
+    """Make the `note` of what users should know: of how many pairs the motion was probably too large, and more."""
     said = [note for note in notes if note]
     if beyond:
         which = "this pair" if pairs == 1 else f"{beyond} of {pairs} pairs"
         said.append(
-            f"motion was probably out of reach in {which}, and the flow there is wrong: at this size the network finds "
-            f"motion of up to about {reach:.0f} pixels; a smaller size (--size) reaches further, and so do frames that "
-            "are nearer to each other in time"
+            f"motion was probably too large in {which}, and the flow there is wrong: at this size the network finds "
+            f"motion of up to about {reach:.0f} pixels; use a smaller --size, or frames that are closer in time"
         )
     return {"note": "; ".join(said)} if said else {}
 
@@ -321,7 +320,7 @@ class FlowFolder:
     done: int = 0  # pairs estimated by this run
     skipped: int = 0  # pairs whose files were there, and whole
     failed: dict[str, str] = field(default_factory=dict)  # why the rest of a source, by its name, has no files
-    beyond: int = 0  # pairs of this run whose motion was probably out of reach
+    beyond: int = 0  # pairs of this run whose motion was probably too large
     reach: float | None = None  # largest displacement that can be found, in pixels of the last frames
     # what users should know of single sources, such as that a video is cut off
     notes: list[str] = field(default_factory=list)

@@ -60,7 +60,7 @@ class LeftOut:
 
     def __str__(self) -> str:
         files = f"left out {sum(self.files.values())} files ({finding.count_endings(self.files)})" if self.files else ""
-        lines = f"passed over {self.comments} lines of lists as comments" if self.comments else ""
+        lines = f"skipped {self.comments} comment lines in lists" if self.comments else ""
         return "; ".join(filter(None, (files, lines)))
 
 

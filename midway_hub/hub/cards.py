@@ -194,7 +194,7 @@ def origin_of(
         return _registered(released) if released else _by_card(folder / CARD, found.name)
     try:
         card = found.fetch_if_published(CARD)
-    except WeightsError:  # the weights are in the cache, and the Hub is out of reach
+    except WeightsError:  # the weights are in the cache, and the Hub is unreachable
         card = None
     return _by_card(card, found.repo_id, repo_id=found.repo_id)
 

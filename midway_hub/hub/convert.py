@@ -274,7 +274,7 @@ def _record(report: ConversionReport) -> dict[str, Any]:
 
 
 def _preprocessor(patch_size: int) -> dict[str, Any]:
-    """How frames are made for a network that knows ImageNet's normalisation, as `MidwayImageProcessor` writes it."""
+    """Preprocessing with ImageNet's normalisation, as `MidwayImageProcessor` writes it."""
     return {
         "fit": "pad",
         "image_mean": IMAGENET_MEAN,

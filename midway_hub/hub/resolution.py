@@ -1,4 +1,4 @@
-"""The way from a name or path to checked local files: weights, pretraining heads, and how frames are made."""
+"""Resolve a name or path to checked local files: weights, pretraining heads and preprocessing."""
 
 from __future__ import annotations
 
@@ -469,7 +469,7 @@ def _checked_heads(folder: Path) -> Path | None:
     return folder / HEADS
 
 
-# How frames are made, found without the weights
+# Preprocessing, found without the weights
 
 
 @dataclass(frozen=True)
@@ -491,7 +491,7 @@ def resolve_preprocessor(
     local_files_only: bool = False,
     token: str | bool | None = None,
 ) -> Preprocessor:
-    """Find how frames are made for a checkpoint, fetching no weights.
+    """Find a checkpoint's preprocessing, fetching no weights.
 
     Frames of a registered checkpoint are normalised as the registry says, so that nothing is fetched for it at all.
     Arguments and errors are those of `resolve`; a processor's own folder or `.json` file will do, too.

@@ -215,13 +215,13 @@ def _not_numbers(path: str | Path, mode: str) -> LabelMapError:
 WORLD_PLANES = ("background", "ground", "wall")
 WORLD_SHAPES = ("ellipse", "box", "triangle", "star", "ring", "blob")
 WORLD_CLASSES = (*WORLD_PLANES, *WORLD_SHAPES)
-"""Classes of the synthetic worlds: the planes and flat shapes that a computer puts a scene together from."""
+"""Classes of the synthetic scenes: the planes and flat shapes that a computer puts a scene together from."""
 
-WORLD_HEADING = "classes of synthetic worlds"
+WORLD_HEADING = "classes of synthetic scenes"
 
 
 def are_of_worlds(classes: Sequence[str]) -> bool:
-    """Return whether these are the classes of the synthetic worlds, which no real scene has."""
+    """Return whether these are the classes of the synthetic scenes, which no real scene has."""
     return tuple(classes) == WORLD_CLASSES
 
 
@@ -230,7 +230,7 @@ def classes_note(classes: Sequence[str]) -> str | None:
     if not are_of_worlds(classes):
         return None
     return (
-        f"These are the classes of synthetic worlds: planes ({', '.join(WORLD_PLANES)}) and flat shapes "
+        f"These are the classes of synthetic scenes: planes ({', '.join(WORLD_PLANES)}) and flat shapes "
         f"({', '.join(WORLD_SHAPES)}) that a computer puts scenes together from. The model was taught no class of real "
         "scenes: over a street they say what looks alike to it, not what it is."
     )

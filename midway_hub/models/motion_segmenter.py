@@ -141,7 +141,7 @@ class MotionSegmenter(PreTrainedModel):
 
     @property
     def image_processor(self) -> MidwayImageProcessor:
-        """How frames are made for it."""
+        """Its preprocessing."""
         mean, std = self.config.image_mean, self.config.image_std
         return MidwayImageProcessor(multiple=self.patch_size, image_mean=mean, image_std=std)
 

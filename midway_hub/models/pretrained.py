@@ -87,10 +87,10 @@ class MidwayPreTrainedModel(PreTrainedModel):
 
     @property
     def image_processor(self) -> MidwayImageProcessor:
-        """How frames are made for this network: as its checkpoint says, by ImageNet's normalisation where it does not.
+        """The checkpoint's preprocessing; where it has none, `default_processor`'s.
 
-        `net.image_processor.with_short_side(224)` does the same for frames at another size. A network that is trained
-        on frames made otherwise is told so by setting it; `save_pretrained` keeps it.
+        `net.image_processor.with_short_side(224)` does the same for frames at another size. Set it where a network was
+        trained with other preprocessing; `save_pretrained` keeps it.
         """
         return self._image_processor or default_processor(self.config)
 
@@ -240,7 +240,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
         raise ValueError(f"{source} is another library's encoder, which MidwayNetwork loads; its own has the backbone")
 
     def save_pretrained(self, save_directory: str | Path, **kwargs: Any) -> None:
-        """Write weights, configuration, and how frames are made for the network (`preprocessor_config.json`).
+        """Write weights, configuration, and preprocessing (`preprocessor_config.json`).
 
         A network that nothing is known of but ImageNet's default leaves a processor alone that is there already.
         Keywords are those of transformers (`max_shard_size`, ...).
@@ -277,7 +277,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
 
 
 def default_processor(config: MidwayConfig) -> MidwayImageProcessor:
-    """Return how frames are made for a network that does not say, which is as a foreign encoder was trained on them."""
+    """Return the preprocessing of a checkpoint without its own: a foreign encoder's normalisation, else ImageNet's."""
     if config.encoder is None:
         return MidwayImageProcessor(multiple=config.patch_size)
     own = FrozenEncoderConfig.of(config.encoder)

@@ -324,10 +324,10 @@ def test_the_note_is_a_field_of_json_and_a_line_of_stderr(tmp_path, lost, pico, 
     command = ["flow", str(tmp_path / "0.png"), str(tmp_path / "1.png"), "-o", str(tmp_path / "out.flo")]
     facts = json.loads(CliRunner().invoke(app, [*command, "--json"]).stdout)
     assert facts["reach"] == 20.0
-    assert facts["note"].startswith("motion was probably out of reach in this pair")
+    assert facts["note"].startswith("motion was probably too large in this pair")
     ran = CliRunner().invoke(app, command)
-    assert "note: motion was probably out of reach" in ran.stderr
-    assert "out of reach" not in ran.stdout
+    assert "note: motion was probably too large" in ran.stderr
+    assert "too large" not in ran.stdout
     monkeypatch.setattr("midway_hub.cli.options.load_network", lambda model, **options: pico)
     near = [*command[:-1], str(tmp_path / "near.flo"), "--json"]
     assert "note" not in json.loads(CliRunner().invoke(app, near).stdout)

@@ -146,7 +146,7 @@ def test_a_line_that_is_a_file_is_that_file_also_where_it_begins_with_a_hash(tmp
     found = find_sources(tmp_path / "list.txt")
     assert names(found) == HASHES
     assert found.left_out.comments == 3
-    assert str(found.left_out) == "passed over 3 lines of lists as comments"
+    assert str(found.left_out) == "skipped 3 comment lines in lists"
 
 
 @pytest.mark.parametrize("name", [" a.mp4", "'a.mp4", '"a".mp4', "~a.mp4", "a\u2028b.mp4", "a\x0cb.mp4"])

@@ -12,10 +12,9 @@ import numpy as np
 import pytest
 from video_clips import numbers_of, write_clip
 
-from midway_hub.media.video import READERS, VideoError, available_readers, open_video
-from midway_hub.media.video import choose as index_cache
-from midway_hub.media.video.choose import cached_index
+from midway_hub.media.video import READERS, VideoError, available_readers, index_cache, open_video
 from midway_hub.media.video.container import index_video
+from midway_hub.media.video.index_cache import cached_index
 from midway_hub.training.data.settings import GapSettings
 from midway_hub.training.data.sources.videos import VideoSource
 from midway_hub.training.runs import pretraining
@@ -254,7 +253,7 @@ def test_where_lists_cannot_be_kept_videos_open_as_ever_and_it_is_said_once(clip
     for _ in range(3):
         with open_video(clip, index_cache=kept) as reader:
             assert numbers_of(reader.get_frames([7])) == [7]
-    assert caplog.text.count("lists of frames cannot be kept in") == 1
+    assert caplog.text.count("frame indexes cannot be kept in") == 1
 
 
 def test_failures_are_not_kept(tmp_path, kept):

@@ -25,7 +25,7 @@ Json = Annotated[bool, typer.Option("--json", help="Print one JSON document inst
 Options = Annotated[
     list[str] | None,
     typer.Option(
-        "--set", "-s", help="Of the data set: -s encoding=train_ids; of worlds: -s objects=[1,2].", show_default=False
+        "--set", "-s", help="Of the data set: -s encoding=train_ids; of scenes: -s objects=[1,2].", show_default=False
     ),
 ]
 

@@ -103,7 +103,7 @@ def cache_features(
     for name, reason in written.failed:
         console.warning(f"{name}: {reason}")
     if written.failed:
-        console.warning(f"training does without these; to try one again, delete its files in {out} and run this again")
+        console.warning(f"training skips these; to try one again, delete its files in {out} and run this again")
 
 
 @command(app, panel="Data")

@@ -71,7 +71,7 @@ def _trains(kind: str, text: str) -> None:
         if dry_run:
             _show_plan(run.forecast(config), as_json=as_json)
         else:
-            _carry_out(run(config, run_dir or Path("runs") / recipe.replace("/", "-").removesuffix(".yaml")))
+            _run_and_report(run(config, run_dir or Path("runs") / recipe.replace("/", "-").removesuffix(".yaml")))
 
     start.__doc__ = text
     command(app, panel="Train", name=kind)(start)
@@ -134,7 +134,7 @@ def resume(run_dir: RunDir, overrides: Overrides = None) -> None:
     config = run.load_stored(run_dir, overrides or ())
     if longer := lengthened(run.load_stored(run_dir), config):
         console.say(longer)
-    _carry_out(run(config, run_dir, longer=longer is not None))
+    _run_and_report(run(config, run_dir, longer=longer is not None))
 
 
 @command(app, panel="Train")
@@ -173,8 +173,8 @@ def trace(recipe: Recipe, overrides: Overrides = None) -> None:
     console.say(trace_run(load_config(recipe, overrides or ())))
 
 
-def _carry_out(run: TrainingRun) -> None:
-    outcome = run.carry_out()
+def _run_and_report(run: TrainingRun) -> None:
+    outcome = run.run()
     if outcome is None:  # not the first process
         return
     console.say(f"{outcome.state} at step {outcome.step}: {run.directory}")

@@ -51,7 +51,7 @@ class TooManyRejectedError(RuntimeError):
 class Quarantine:
     """Collects what this process could not read, each file once, and stops the run above a share of the items.
 
-    What was out of reach counts for one pass: else shards that have long been back would end a long run.
+    What was unreachable counts for one pass: else shards that have long been back would end a long run.
     """
 
     def __init__(self, items: int, max_rejected: float) -> None:

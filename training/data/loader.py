@@ -166,7 +166,7 @@ class ClipBatches:
     """The engine's `Batches`: every micro-batch is a pure function of its number, whoever reads it.
 
     A flow provider that `finish` asks runs on `device`, one in a reading process on the CPU. The file `misses` records
-    what was out of reach, so that a resumed run skips it again. Errors say that the method needs flow and there is no
+    what was unreachable, so that a resumed run skips it again. Errors say that the method needs flow and there is no
     provider, or that the visits of a step cannot be shared by the processes and micro-batches.
     """
 

@@ -73,7 +73,7 @@ class Checkpoints:
         return checkpoint_steps(self._run.directory)
 
     def save(self, checkpoint: Checkpoint) -> None:
-        """Write a checkpoint beside its place, read it back, move it there, then let go of older ones.
+        """Write a checkpoint atomically, verify it, then prune older ones.
 
         Where it does not fit, what was written of it is gone and the checkpoints before are untouched.
         """

@@ -26,7 +26,7 @@ _log = logging.getLogger("midway_hub")
 class Outcome:
     """How a run ended."""
 
-    state: Literal["finished", "interrupted"]  # `finished`, or `interrupted` by a signal and ready to go on
+    state: Literal["finished", "interrupted"]  # `finished`, or `interrupted` by a signal and ready to resume
     step: int  # optimizer steps done
     checkpoint: Path  # folder of the last checkpoint
     exit_code: int  # what the process should exit with: 75 from the first process of an interrupted run, else 0
@@ -35,8 +35,9 @@ class Outcome:
 def train(run: Run) -> Outcome:
     """Train from the beginning, or resume where the run directory's last whole checkpoint is.
 
-    Every process calls this. Resuming is exact: the weights are those of a run that was never stopped, bit by bit, on
-    the same hardware, versions and number of processes.
+    Every process calls this. Resuming is exact: the weights are those of a run that was never stopped, bit for bit, on
+    the same hardware, versions and number of processes (on GPUs with `engine.deterministic`). After SIGTERM or Ctrl+C
+    the step is finished and saved. After SIGKILL, partial checkpoints and metrics past the last whole one are dropped.
 
     Raises:
         RunDirectoryInUseError: Another job runs in the directory.

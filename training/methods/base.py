@@ -23,7 +23,7 @@ class Method(Trainable):
     """A pretraining method: it trains a network, which `self.network` holds.
 
     A method is one file: its settings, its views, its network (an `nn.Module` whose forward maps a batch to losses),
-    and what follows a step. `register` makes it known by its `name`; nothing else has to be told of it.
+    and what follows a step. Decorate it with `register`, and import it in `methods/__init__.py` or as a plugin.
 
     The network may have, beside its forward: `follows()`, the moving averages and what they follow; `after_update()`
     and `after_rejection()`, called once per step that was taken or not; `owner(name)` and `lr_scale(name)`, which sort
@@ -230,7 +230,7 @@ class Method(Trainable):
 
 
 class HubMethod(Method):
-    """A method whose network holds one of the hub, `network.model`: what probes read and what is exported."""
+    """A method whose network wraps a `MidwayNetwork`, `network.model`: what probes read and what is exported."""
 
     @property
     def readable(self) -> nn.Module:

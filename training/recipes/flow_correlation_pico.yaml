@@ -1,4 +1,4 @@
-# The first stage of midway_pico's flow: small frames, simple worlds; encoder and dynamics learn along with the head.
+# The first stage of midway_pico's flow: small frames, simple scenes; encoder and dynamics learn along with the head.
 kind: flow
 description: first flow finetuning of the network that comes with the package, with a correlation head, for one GPU
 steps: 12000

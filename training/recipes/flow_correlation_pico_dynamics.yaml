@@ -1,4 +1,4 @@
-# The third stage of midway_pico's flow: the dynamics learn again, beside the head, what flow on rich worlds took from
+# The third stage of midway_pico's flow: the dynamics learn again, beside the head, what flow on rich scenes took from
 # them. The encoder stays as it is. Planes and large motions, at the size that the dynamics were pretrained at.
 kind: flow
 base: flow_correlation_pico
@@ -14,7 +14,7 @@ data:
               motion: {displacement: [0.5, 0.5], background_shift: 0.25, camera_shift: 0.0, camera_forward: 0.0,
                        camera_turn: 0.0, camera_roll: 0.0, camera_zoom: 0.0, still_camera: 1.0},
               effects: {shading: 0.0, blur_probability: 0.0, lighting_probability: 0.0, noise_probability: 0.0}}
-    - weight: 1               # rich worlds of the same textures, and of natural ones
+    - weight: 1               # rich scenes of the same textures, and of natural ones
       world: {objects: [1, 4], motion: {displacement: [0.1, 0.5], background_shift: 0.25, object_shift: 0.35}}
     - weight: 1
       world: {objects: [1, 4], textures: {sharpness: [0.55, 1.0], recolor: 1.0,

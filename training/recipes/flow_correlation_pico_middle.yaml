@@ -1,8 +1,8 @@
-# The second stage of midway_pico's flow: the head alone, on worlds of every kind in one batch. From here on encoder and
+# The second stage of midway_pico's flow: the head alone, on scenes of every kind in one batch. From here on encoder and
 # dynamics stay as they are, so that peaks, tracks and a segmentation head keep what they read.
 kind: flow
 base: flow_correlation_pico
-description: second flow finetuning of the network that comes with the package, the head alone, on mixed worlds
+description: second flow finetuning of the network that comes with the package, the head alone, on mixed scenes
 start: {freeze: true}
 data:
   mixture:

@@ -1,6 +1,6 @@
-# Flow for the network of synthetic_small, on the same worlds: start.weights=FOLDER of its export.
+# Flow for the network of synthetic_small, on the same scenes: start.weights=FOLDER of its export.
 kind: flow
-description: flow finetuning of a small network on small synthetic worlds, minutes on two CPU cores
+description: flow finetuning of a small network on small synthetic scenes, minutes on two CPU cores
 steps: 2000
 start:
   model:

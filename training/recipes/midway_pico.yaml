@@ -1,7 +1,7 @@
 # Everything that makes midway_pico. `--scale cpu` is what the package comes with, some three hours on two cores with bfloat16.
 # `--scale gpu` is the full one: a larger network, larger scenes, batches and runs.
 kind: chain
-description: the small checkpoint with encoder, dynamics, correlation flow head and segmentation head, from synthetic worlds alone
+description: the small checkpoint with encoder, dynamics, correlation flow head and segmentation head, from synthetic scenes alone
 license: apache-2.0
 stages:
   - name: pretrain

@@ -1,7 +1,7 @@
 # Everything that makes midway_pico_synthetic. `--scale cpu` takes one core a hundred minutes, and is what the package
-# comes with: a smaller network (8x8 patches of 8 pixels), smaller worlds, batches and runs.
+# comes with: a smaller network (8x8 patches of 8 pixels), smaller scenes, batches and runs.
 kind: chain
-description: the small checkpoint with encoder, dynamics, flow head and segmentation head, from synthetic worlds alone
+description: the small checkpoint with encoder, dynamics, flow head and segmentation head, from synthetic scenes alone
 license: apache-2.0
 stages:
   - name: pretrain

@@ -1,6 +1,6 @@
 # What a linear layer reads off a small network's frozen features: start.weights=FOLDER of a pretraining's export.
 kind: segmentation
-description: linear segmentation readout of a small network on synthetic worlds, minutes on two CPU cores
+description: linear segmentation readout of a small network on synthetic scenes, minutes on two CPU cores
 steps: 600
 start:
   freeze: true

@@ -1,4 +1,4 @@
-# Everything once, in under three minutes on two CPU cores: a tiny network, synthetic worlds, checkpoints, probes, report,
+# Everything once, in under three minutes on two CPU cores: a tiny network, synthetic scenes, checkpoints, probes, report,
 # export. On real clips: pretrain smoke data.source=videos data.path=FOLDER
 description: the whole chain on two CPU cores in minutes; it is not meant to learn
 steps: 30

@@ -1,6 +1,6 @@
-# A small network on the simplest of worlds, for two CPU cores: what benchmarks/learning.py trains and compares. A world is
+# A small network on the simplest of scenes, for two CPU cores: what benchmarks/learning.py trains and compares. A scene is
 # one textured plane that moves by up to a quarter of the frame along each axis.
-description: a small network on small synthetic worlds, minutes on two CPU cores
+description: a small network on small synthetic scenes, minutes on two CPU cores
 steps: 5000
 method:
   name: midway
@@ -22,7 +22,7 @@ data:
   visits_per_step: 4
   epoch_pairs: 800
   workers: 0
-  augment: device             # worlds and views a batch at a time
+  augment: device             # scenes and views a batch at a time
   world:
     size: [32, 32]
     objects: [0, 0]

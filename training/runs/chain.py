@@ -199,7 +199,7 @@ def _run(
     if stage.start is not None:
         chosen.append(f"start.weights={out / stage.start / 'export'}")
     progress(stage, "started")
-    outcome = run(run.load(stage.recipe, chosen), run_dir).carry_out()
+    outcome = run(run.load(stage.recipe, chosen), run_dir).run()
     if outcome is not None:
         progress(stage, outcome.state)
     return outcome

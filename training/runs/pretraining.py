@@ -129,7 +129,7 @@ def pretrain(config: RunConfig, run_dir: Path, *, longer: bool = False) -> Outco
 
     Returns how the run ended; None in every process but the first.
     """
-    return Pretraining(config, run_dir, longer=longer).carry_out()
+    return Pretraining(config, run_dir, longer=longer).run()
 
 
 class Parts(NamedTuple):
@@ -184,7 +184,7 @@ def build_parts(
 ) -> Parts:
     """Open the data and make everything that a run needs, for this process of all.
 
-    The run's `directory` keeps lists of frames and of shards, and what was out of reach; `begun` is what it started
+    The run's `directory` keeps lists of frames and of shards, and what was unreachable; `begun` is what it started
     from, where it has a checkpoint of its own.
 
     Raises:

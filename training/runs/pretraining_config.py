@@ -54,7 +54,7 @@ class RunConfig(Configuration):
     """Measurements while training."""
 
     compat: SerializeAsAny[Oddities] = Field(default_factory=dict, validate_default=True)  # type: ignore[arg-type]
-    """The oddities of the method's released code."""
+    """The quirks of the method's released code."""
 
     @field_validator("method", mode="before")
     @classmethod

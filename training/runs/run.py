@@ -50,7 +50,7 @@ _OTHER_RECIPES = {"init": "chain.InitConfig", "chain": "chain.Chain"}
 VIDEO_INDEX = "video_index"
 """Folder of a run's directory that keeps the videos' lists of frames; it may be deleted at any time."""
 
-SHARDS = "shards"  # folder of a run's directory that keeps which shards it began with, and what was out of reach since
+SHARDS = "shards"  # folder of a run's directory that keeps which shards it began with, and what was unreachable since
 
 READING_CLIPS = (
     *("data.workers", "data.prefetch", "data.start_method", "data.max_rejected"),
@@ -145,7 +145,7 @@ class TrainingRun(Run, Generic[C]):
             "pin_memory": fabric.device.type == "cuda",
         }
 
-    def carry_out(self) -> Outcome | None:
+    def run(self) -> Outcome | None:
         """Train from the start or from the last whole checkpoint, then write report and weights; see `train`.
 
         Returns how the run ended; None in every process but the first.

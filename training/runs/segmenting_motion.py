@@ -51,7 +51,7 @@ class MotionEvaluation(EvaluationSettings):
     lowest: ClassVar[dict[str, bool]] = {"motion/j": False}
 
     dataset: str | tuple[str, ...] = "world"
-    """Videos with masks: `davis2016/val`, `stv2`, `fbms`, `folder`; `world`: clips of held-out synthetic worlds."""
+    """Videos with masks: `davis2016/val`, `stv2`, `fbms`, `folder`; `world`: clips of held-out synthetic scenes."""
 
     limit: int = Field(default=16, ge=1)
     """Videos, the first of each data set."""

@@ -1,4 +1,4 @@
-"""Fit a motion field to one video, resumable bit by bit, and track any point through all frames (OmniMotion)."""
+"""Fit a motion field to one video, with exact resume, and track any point through all frames (OmniMotion)."""
 
 import contextlib
 import hashlib

@@ -1,4 +1,4 @@
-"""Reading with decord and torchcodec, each frame checked by its time, and stills as videos of one frame."""
+"""Readers other than PyAV: decord, torchcodec, and stills as videos of one frame."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ SEEKABLE_FORMATS = ("mov,mp4,m4a,3gp,3g2,mj2", "matroska,webm")
 """Containers that store what exact seeking needs; in others decord and torchcodec were seen to return other frames."""
 
 
-def peculiarity(index: VideoIndex) -> str | None:
-    """What about the pictures of a file neither torchcodec nor decord gets right, None if nothing."""
+def unsupported_reason(index: VideoIndex) -> str | None:
+    """Say what both torchcodec and decord get wrong in this file, if anything."""
     if index.mirrored:
         return "it does not mirror pictures as the display matrix asks"
     if index.codec == "h264" and "444" in index.pixel_format:
@@ -58,7 +58,7 @@ class TorchCodecReader(FrameReader):
     def refusal(index: VideoIndex) -> str | None:
         if index.packets is None or index.format not in SEEKABLE_FORMATS:
             return f"it does not find frames exactly in a file of format {index.format!r}"
-        return peculiarity(index)
+        return unsupported_reason(index)
 
     def _read(self, indices: Sequence[int]) -> np.ndarray:
         try:
@@ -119,7 +119,7 @@ class DecordReader(FrameReader):
             return "it ignores edit lists, and this file's hides some of its pictures"
         if packets.leading.any() or not index.only_idr:
             return "it loses frames around key frames that do not reset the decoder (open GOP), which this file has"
-        return peculiarity(index)
+        return unsupported_reason(index)
 
     def _read(self, indices: Sequence[int]) -> np.ndarray:
         import decord

@@ -229,7 +229,7 @@ def test_what_is_left_out_of_folders_and_lists_is_said(clips, tmp_path, caplog):
     assert "left out 1 files (1 .md)" in caplog.text
     (tmp_path / "videos.txt").write_text(f"# first\n# second\n{clips / 'a.mov'}\n")
     VideoSource(tmp_path / "videos.txt", FRAMES)
-    assert "videos.txt: passed over 2 lines of lists as comments" in caplog.text
+    assert "videos.txt: skipped 2 comment lines in lists" in caplog.text
 
 
 def test_videos_of_a_folder_keep_the_order_that_earlier_runs_were_begun_with(clips, tmp_path):

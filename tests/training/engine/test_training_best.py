@@ -183,7 +183,7 @@ def flow_run(tmp_path_factory):
         "task.optimization={lr: 5.0e-2, warmup_epochs: null, warmup_steps: 0}",
     ]
     config = load_task_config("flow", "flow_synthetic_small", options)
-    kind("flow")(config, folder / "run").carry_out()
+    kind("flow")(config, folder / "run").run()
     return folder / "run"
 
 

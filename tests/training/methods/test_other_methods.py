@@ -941,7 +941,7 @@ def test_crocos_flow_is_read_off_its_own_decoder(tmp_path):
     options = [f"start.weights={tmp_path / 'croco' / 'export'}", "data.batch_size=2", "steps=2", *small]
     options += ["evaluation.every_steps=2", "evaluation.limit=2"]
     trained = flow.load("small/flow", [*options, "task.head.reads=decoder"])
-    flow(trained, tmp_path / "flow").carry_out()
+    flow(trained, tmp_path / "flow").run()
     network = MidwayNetwork.from_pretrained(tmp_path / "flow" / "export")
     assert network.flow_reads_decoder
     assert not network.config.dynamics

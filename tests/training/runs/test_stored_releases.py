@@ -28,7 +28,7 @@ def stored(request, tmp_path, monkeypatch) -> Path:
 
 def resume(run: Path, *overrides: str):
     found = kind(kind_of_run(run))
-    return found(found.load_stored(run, overrides), run).carry_out()
+    return found(found.load_stored(run, overrides), run).run()
 
 
 def losses(file: Path) -> list[float]:

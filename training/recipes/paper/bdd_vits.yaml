@@ -1,6 +1,6 @@
 # ViT-S on BDD100K, as the released weights were made (paper appendix B; 2 x A100, 66 h by the authors).
 # Needs data.path: the folder of BDD100K's training videos, or a pack of it with data.source=pack.
-description: Midway, ViT-S, BDD100K, 300 epochs, with the released recipe's oddities
+description: Midway, ViT-S, BDD100K, 300 epochs, with the released recipe's quirks
 epochs: 300
 method:
   name: midway

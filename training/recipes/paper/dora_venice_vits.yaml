@@ -1,4 +1,4 @@
-# DoRA on the Venice video of Walking Tours, with the released code's oddities: 8 frames that are 60 frames apart. In the
+# DoRA on the Venice video of Walking Tours, with the released code's quirks: 8 frames that are 60 frames apart. In the
 # paper an epoch takes every start frame once; here the starts of a pass are drawn, and epoch_pairs says how many there are.
 # Needs data.path: the folder of the video's frames, and data.epoch_pairs: its frames less 480.
 description: DoRA, ViT-S, Walking Tours Venice, 100 epochs

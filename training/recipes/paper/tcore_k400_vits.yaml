@@ -1,4 +1,4 @@
-# T-CoRe on Kinetics-400, about 20 decoded frames a video, with the released code's oddities: ViT-S with 4 registers. An
+# T-CoRe on Kinetics-400, about 20 decoded frames a video, with the released code's quirks: ViT-S with 4 registers. An
 # "epoch" is 936 steps of 256 clips.
 # Needs data.path: a folder with one folder of frames per video.
 description: T-CoRe, ViT-S, Kinetics-400, 400 epochs of 936 steps

@@ -4,7 +4,7 @@
 # Batch: the released recipe's 20 pairs on each of the 4 GPUs that the paper reports are 80 pairs a step; the paper's
 # Table 8 says 200 for every full run. Which of them ran is not known; the paper's: data.visits_per_step=200.
 base: paper/bdd_vits
-description: Midway, ViT-S, Walking Tours Venice, 100 epochs of 80 pairs a step (Table 8 says 200), with the released recipe's oddities
+description: Midway, ViT-S, Walking Tours Venice, 100 epochs of 80 pairs a step (Table 8 says 200), with the released recipe's quirks
 epochs: 100
 data:
   source: frames

@@ -2,7 +2,7 @@
 # a frame tells the way within a pixel or two only. It reads frames alone, not the untrained network's dynamics.
 kind: flow
 base: small/flow_correlation
-description: flow learned from frames alone, on synthetic worlds, about ten minutes on a CPU core
+description: flow learned from frames alone, on synthetic scenes, about ten minutes on a CPU core
 steps: 1200
 data: {batch_size: 8, epoch_examples: 800}
 task:

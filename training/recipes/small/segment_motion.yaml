@@ -1,4 +1,4 @@
-# Segmentation from motion alone, small: the encoder that comes with the package learns to mark what moves in worlds of one
+# Segmentation from motion alone, small: the encoder that comes with the package learns to mark what moves in scenes of one
 # or two moving things, before a moving camera. It is told how
 # pixels move, and never where things are.
 kind: segment_motion

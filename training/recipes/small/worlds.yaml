@@ -1,6 +1,6 @@
-# What the small recipes share: worlds of textured things that move, and a small ViT. Not to be run by itself: a method's
+# What the small recipes share: scenes of textured things that move, and a small ViT. Not to be run by itself: a method's
 # own numbers are in its recipe.
-description: the worlds and the encoder that the small recipes share
+description: the scenes and the encoder that the small recipes share
 steps: 400
 method: {name: dino}
 # What follows the heads are sizes of dynamics: of Midway's, and of those that flow finetuning adds to the others.
