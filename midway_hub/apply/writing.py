@@ -12,13 +12,12 @@ from typing import Any
 import torch
 from PIL import Image
 
-from midway_hub.media.files import need_folder, read_json, whole_file, write_json
+from midway_hub.media.files import need_folder, read_json, some_of, whole_file, write_json
 from midway_hub.media.finding import entries
 from midway_hub.media.video import VideoError
 
 logger = logging.getLogger("midway_hub")
 
-NAMED = 3
 PICTURE_SUFFIXES = (".png", ".jpg", ".jpeg", ".webp")
 SAMPLES = 6  # frames of a video that are looked at before it is written, to find one scale or one legend for all of it
 LOOK = "look"  # the part of a request that concerns pictures alone: a run that draws none has no such part
@@ -78,7 +77,7 @@ def folder_of_one_run(folder: Path, names: Iterable[str], endings: Iterable[str]
     there = [path.name for path in folder.iterdir()] if folder.is_dir() else []
     others = sorted(n for n in there if n not in names and n[0] != "." and Path(n).suffix.lower() in endings)
     if others:
-        shown = ", ".join(others[:NAMED]) + (", ..." if len(others) > NAMED else "")
+        shown = some_of(others, 3)
         raise ValueError(
             f"folder {folder} holds {len(others)} files that this run would not write over ({shown}) and that would be "
             "taken for its own; delete them, or choose another folder"

@@ -2,7 +2,6 @@
 
 import contextlib
 import hashlib
-import json
 import logging
 import os
 import re
@@ -24,7 +23,7 @@ from midway_hub.hub.network import (
     plain_errors,
     watched,
 )
-from midway_hub.media.files import whole_file
+from midway_hub.media.files import read_json, write_json
 from midway_hub.registry import of_repository
 
 logger = logging.getLogger("midway_hub")
@@ -251,9 +250,8 @@ def hash_file(path: Path, *, git: bool = False) -> str:
 
 def read_note(path: Path) -> dict[str, Any]:
     """Read one of the cache's own notes; empty if it is missing or damaged."""
-    with contextlib.suppress(OSError, ValueError, RecursionError):
-        content = json.loads(path.read_text(encoding="utf-8"))
-        return content if isinstance(content, dict) else {}
+    with contextlib.suppress(OSError, ValueError):
+        return read_json(path, "")
     return {}
 
 
@@ -261,8 +259,7 @@ def write_note(path: Path, content: dict[str, Any]) -> None:
     """Write one of the cache's own notes, whole or not at all; a cache that cannot be written is left as it is."""
     with contextlib.suppress(OSError):
         path.parent.mkdir(parents=True, exist_ok=True)
-        with whole_file(path) as beside:
-            beside.write_text(json.dumps(content), encoding="utf-8")
+        write_json(path, content)
 
 
 def _state(path: Path) -> dict[str, Any]:

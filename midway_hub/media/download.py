@@ -22,7 +22,7 @@ from urllib3.exceptions import HTTPError, ProtocolError
 from urllib3.exceptions import TimeoutError as SocketTimeout
 
 from midway_hub._progress import download_watcher
-from midway_hub.media.files import fitting, whole_file
+from midway_hub.media.files import fitting, write_json
 from midway_hub.media.finding import kind_of
 
 logger = logging.getLogger("midway_hub")
@@ -337,8 +337,7 @@ class _Copy:
 
     def write(self, folder: Path) -> None:
         """Store it beside the copy."""
-        with whole_file(folder / "about.json") as beside:
-            beside.write_text(json.dumps(asdict(self)), encoding="utf-8")
+        write_json(folder / "about.json", asdict(self))
 
 
 def _adopt(incoming: Path, folder: Path, url: str) -> str:

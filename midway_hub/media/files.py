@@ -189,7 +189,8 @@ def whole_file(path: Path) -> Iterator[Path]:
 def write_json(path: Path, value: Mapping[str, Any]) -> None:
     """Write a JSON file that is whole or not there."""
     with whole_file(path) as beside:
-        beside.write_text(json.dumps(value, indent=4, ensure_ascii=False) + "\n", encoding="utf-8")
+        # File names that are no UTF-8 hold surrogates, whose backslash escapes are JSON's, too.
+        beside.write_text(json.dumps(value, indent=4, ensure_ascii=False) + "\n", "utf-8", "backslashreplace")
 
 
 # Values from files of strangers, written so that they fit into a message.

@@ -7,7 +7,7 @@ import pytest
 from PIL import Image
 
 from midway_hub.apply.writing import save_picture
-from midway_hub.media.files import fitting, whole_file
+from midway_hub.media.files import fitting, read_json, whole_file, write_json
 from midway_hub.media.flow import read_flow, write_flow
 from midway_hub.training.evaluation.loop import picture_file
 
@@ -77,3 +77,9 @@ def test_pictures_of_items_have_names_that_fit(tmp_path, name):
     file.write_bytes(b"")
     assert file.name.startswith("000007_")
     assert file.suffix == ".png"
+
+
+def test_a_name_that_is_no_utf8_comes_back_from_a_json_record(tmp_path):
+    record = {"sources": [os.fsdecode(b"caf\xe9.mp4"), "Straße.mp4"]}
+    write_json(tmp_path / "record.json", record)
+    assert read_json(tmp_path / "record.json", "") == record

@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from midway_hub.media.files import read_json, shown, whole_file
+from midway_hub.media.files import read_json, shown, write_json
 from midway_hub.media.finding import entries
 from midway_hub.training.engine.files import differences
 
@@ -21,8 +21,7 @@ def claim(folder: Path, record: str, request: Mapping[str, Any], error: type[Exc
         others = entries(folder)
         if others and not place.is_file():  # by now, another process may have written it
             raise error(f"{folder} holds {others[0].name} and no {record}; choose a new folder")
-        with whole_file(place) as beside:
-            beside.write_text(json.dumps(wanted, indent=1) + "\n", encoding="utf-8")
+        write_json(place, wanted)
     if found := changes(read_json(place, "choose another folder, or delete that one"), wanted):
         raise error(f"{folder} was filled otherwise: {found}; choose another folder, or delete that one")
 

@@ -40,6 +40,10 @@ def replace_text(path: Path, text: str) -> None:
         raise as_disk_full(error, path.parent) from error
 
 
+def replace_json(path: Path, value: Any) -> None:
+    replace_text(path, json.dumps(value, indent=2) + "\n")
+
+
 def as_disk_full(error: OSError, folder: Path) -> OSError:
     """Return the error, as a `DiskFullError` that says what to do if that is what it means."""
     if error.errno not in _NO_SPACE or isinstance(error, DiskFullError):

@@ -30,7 +30,7 @@ from midway_hub.doctor import versions_of
 from midway_hub.media.files import DamagedFileError, damaged, need_keys, read_json, sync
 from midway_hub.training.configuration.text import YamlError, dump_yaml, read_yaml
 from midway_hub.training.engine.checkpoint import MANIFEST, Checkpoints, checkpoint_steps
-from midway_hub.training.engine.files import differences, refuse_changes, replace_text
+from midway_hub.training.engine.files import differences, refuse_changes, replace_json, replace_text
 from midway_hub.training.engine.protocol import Run
 
 CONFIG = "config.yaml"
@@ -71,7 +71,7 @@ class RunDirectory:
             if before != self.config:
                 replace_text(self._config, dump_yaml(self.config))
             if not self._data.exists():
-                replace_text(self._data, json.dumps({"fingerprint": fingerprint, "rejected": []}, indent=2))
+                replace_json(self._data, {"fingerprint": fingerprint, "rejected": []})
             self.record = RunRecord(self.path / "run.json")
             for reason in wrong:
                 self.record.incident("damaged checkpoint", step or 0, {"reason": reason, "went_on_from": step or 0})
@@ -90,7 +90,7 @@ class RunDirectory:
         known, found = ({(e["file"], e["reason"]) for e in entries} for entries in (data["rejected"], rejected))
         if not found <= known:
             data["rejected"] = [{"file": file, "reason": reason} for file, reason in sorted(found | known)]
-            replace_text(self._data, json.dumps(data, indent=2))
+            replace_json(self._data, data)
 
     def _read_data(self) -> dict[str, Any]:
         remedy = (
@@ -280,7 +280,7 @@ class RunRecord:
         self.heartbeat(step)
 
     def _write(self) -> None:
-        replace_text(self._path, json.dumps(self.facts, indent=2))
+        replace_json(self._path, self.facts)
 
 
 def versions() -> dict[str, str | None]:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
-import json
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,7 +24,7 @@ from midway_hub.models.encoders import ConvConfig, ConvNetwork
 from midway_hub.models.heads import FrozenEncoderConfig
 from midway_hub.processing import IMAGENET, Normalisation
 from midway_hub.training.configuration.text import ConfigError
-from midway_hub.training.engine.files import replace_text
+from midway_hub.training.engine.files import replace_json
 from midway_hub.training.engine.protocol import Derived
 from midway_hub.training.methods import METHODS, Method
 from midway_hub.training.methods.backbone import BackboneMethod
@@ -70,7 +69,7 @@ class WarmStart:
     told: tuple[Derived, ...]  # what is taken over and what is not, to read
 
     def write(self, run_dir: Path) -> None:
-        replace_text(run_dir / START, json.dumps(dataclasses.asdict(self), indent=2) + "\n")
+        replace_json(run_dir / START, dataclasses.asdict(self))
 
     @classmethod
     def read(cls, run_dir: Path) -> WarmStart:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import hashlib
-import json
 import logging
 import re
 from collections.abc import Iterable, Iterator, Sequence
@@ -21,7 +20,7 @@ from huggingface_hub import constants
 
 from midway_hub.hub.network import downloads
 from midway_hub.media import finding
-from midway_hub.media.files import read_json, whole_file
+from midway_hub.media.files import read_json, write_json
 from midway_hub.training.data.clip import Clip, SampleError
 from midway_hub.training.data.dataset import exceeds
 from midway_hub.training.data.needs import PAIR, Frames
@@ -186,9 +185,7 @@ def inspect_shards(
             found = _inspect_all(addresses, reader, max_missing)
             places = {address: place for place, address in enumerate(addresses)}  # addresses may change, or be secret
             shards = [[places[shard.address], *shard[1:]] for shard in found.shards]
-            with whole_file(record) as beside:
-                text = json.dumps({"names": names, "shards": shards, "missing": found.missing}, indent=1)
-                beside.write_text(text + "\n", encoding="utf-8")
+            write_json(record, {"names": names, "shards": shards, "missing": found.missing})
             return found
     remedy = "remove it to go on with the shards that are there now"
     said = read_json(record, remedy, keys=("names", "shards", "missing"))
