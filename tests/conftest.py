@@ -1,6 +1,11 @@
 """Fixtures shared by all tests."""
 
+import functools
+import gc
+import io
 import os
+import pickle
+import re
 import signal
 from pathlib import Path
 
@@ -16,6 +21,17 @@ ROOT = TESTS.parent
 MODULES = os.pathsep.join([str(TESTS), str(TESTS / "support")])
 """Where other processes find what tests share, for their PYTHONPATH."""
 SHARED = ROOT.parent / "shared"
+
+
+def pytest_configure() -> None:
+    re._MAXCACHE = 8192  # transformers compiles a pattern per weight on loading, and tiny networks have more than 512
+    gc.disable()  # imports and collection make millions of objects that stay; searching them took a tenth of the time
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()
+    gc.set_threshold(20_000)
+    gc.enable()
 
 
 @pytest.fixture(scope="session")
@@ -59,11 +75,27 @@ def tiny_net():
 
 def make_tiny_net(**changes):
     """Build a tiny network whose every weight is random, zero-initialised ones and EMA copies included."""
+    net, generator = pickle.loads(_pickled_tiny_net(pickle.dumps(changes)))
+    torch.set_rng_state(generator)
+    return net
+
+
+@functools.lru_cache(maxsize=32)
+def _pickled_tiny_net(changes: bytes) -> bytes:
     from midway_hub import MidwayConfig, MidwayNetwork
 
     torch.manual_seed(0)
-    net = MidwayNetwork(MidwayConfig(**{**TINY, **changes}))
+    net = MidwayNetwork(MidwayConfig(**TINY | pickle.loads(changes)))
     with torch.no_grad():
         for parameter in net.parameters():
             parameter.add_(0.05 * torch.randn_like(parameter))
-    return net.eval()
+    file = io.BytesIO()
+    _TensorsAsArrays(file).dump((net.eval(), torch.get_rng_state()))
+    return file.getvalue()
+
+
+class _TensorsAsArrays(pickle.Pickler):
+    """Torch's own pickles of many small tensors load as slowly as the network is built."""
+
+    def reducer_override(self, value):
+        return (torch.tensor, (value.numpy(),)) if type(value) is torch.Tensor else NotImplemented

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any
 import huggingface_hub
 
 from midway_hub._version import __version__
-from midway_hub.config import MidwayConfig
 from midway_hub.hub.network import (
     WeightsAccessError,
     WeightsError,
@@ -44,6 +43,8 @@ from midway_hub.registry import RegistryEntry, get_entry, list_models, of_file, 
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
+
+    from midway_hub.config import MidwayConfig
 
 logger = logging.getLogger("midway_hub")
 
@@ -250,6 +251,8 @@ def describe(found: Path | Repository, cache_dir: Path | None = None) -> Descrip
 
     Of a repository, weights are described if they are cached. Errors are those of `resolve`.
     """
+    from midway_hub.config import MidwayConfig  # imports torch, which resolving and downloading do without
+
     if isinstance(found, Repository):
         folder = found.fetch_checkpoint(weights=False, extras=(CARD,))
         source, commit = f"Hub repo {found.repo_id}", commit_of(folder)

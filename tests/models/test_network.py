@@ -37,7 +37,8 @@ def close(a, b, **tolerance):
 
 
 def test_dynamics_have_the_published_number_of_parameters():
-    net = MidwayNetwork(MidwayConfig())
+    with torch.device("meta"):
+        net = MidwayNetwork(MidwayConfig())
     trainable = sum(p.numel() for p in net.dynamics.parameters() if p.requires_grad)
     assert round(trainable / 1e6, 2) == 36.60
 

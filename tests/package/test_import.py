@@ -18,9 +18,10 @@ def test_importing_the_package_brings_in_nothing_heavy():
     assert run(f"import sys, midway_hub; print([m for m in {heavy} if m in sys.modules])") == "[]"
 
 
-def test_listing_models_needs_neither_torch_nor_transformers():
+@pytest.mark.parametrize("call", ["list_models()", "hub.resolve('midway_pico')"])
+def test_listing_and_fetching_models_needs_neither_torch_nor_transformers(call):
     heavy = ("torch", "transformers")
-    code = f"import sys, midway_hub; midway_hub.list_models(); print([m for m in {heavy} if m in sys.modules])"
+    code = f"import sys, midway_hub.hub; midway_hub.{call}; print([m for m in {heavy} if m in sys.modules])"
     assert run(code) == "[]"
 
 

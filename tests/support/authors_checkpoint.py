@@ -22,12 +22,13 @@ import torch
 Shape = tuple[int, ...]
 WIDTHS = {"vit_small": 384, "vit_base": 768}
 PARTS = ("student", "teacher", "motion_loss")
+_GENERATOR = np.random.RandomState()
 
 
 def named_input(name: str, shape: Shape) -> torch.Tensor:
     """Draw the standard normal tensor of a name: `frame_a`, `frame_b`, `img(96, 96)`, ..."""
-    generator = np.random.RandomState(zlib.crc32(name.encode()))
-    return torch.from_numpy(generator.standard_normal(size=shape).astype("float32"))
+    _GENERATOR.seed(zlib.crc32(name.encode()))  # making a new one takes longer than drawing a small tensor
+    return torch.from_numpy(_GENERATOR.standard_normal(size=shape).astype("float32"))
 
 
 def named_tensor(name: str, shape: Shape) -> torch.Tensor:

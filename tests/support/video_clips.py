@@ -9,13 +9,13 @@ import numpy as np
 
 WIDTH, HEIGHT = 128, 96
 BITS, COLUMNS, BLOCK, PITCH, MARGIN = 12, 4, 24, 28, 8
+TEXTURE = np.random.default_rng(0).integers(60, 120, (HEIGHT, 4 * WIDTH, 3), dtype=np.uint8)
 
 
 def numbered_frame(number: int) -> np.ndarray:
     """A moving texture under twelve black or white blocks that spell the number in binary; (96, 128, 3) uint8."""
-    texture = np.random.default_rng(0).integers(60, 120, (HEIGHT, 4 * WIDTH, 3), dtype=np.uint8)
     left = 3 * number % (3 * WIDTH)
-    frame = texture[:, left : left + WIDTH].copy()
+    frame = TEXTURE[:, left : left + WIDTH].copy()
     for bit in range(BITS):
         frame[_block(bit)] = 255 if number >> bit & 1 else 0
     return frame
