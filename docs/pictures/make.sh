@@ -8,7 +8,7 @@ clip=$(python -c 'from midway_hub.app.demo import sample_clip; print(sample_clip
 work=$(mktemp -d) && trap 'rm -rf "$work"' EXIT
 cd "$work"
 
-midway-hub perturb "$clip" --pair 0,6 --at 640,440 --at 200,300 --draws 16 -o correspondence.png
+midway-hub perturb "$clip" --pair 0,30 --at 1100,450 --at 930,270 -m midway_dinov2_small -o correspondence.png
 midway-hub fit-video "$clip" --frames 24 -o fitted
 midway-hub track "$clip" --from fitted --grid 12 -o tracks.mp4
 midway-hub flow "$clip"

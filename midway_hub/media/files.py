@@ -188,9 +188,9 @@ def whole_file(path: Path) -> Iterator[Path]:
 
 def write_json(path: Path, value: Mapping[str, Any]) -> None:
     """Write a JSON file that is whole or not there."""
+    text = json.dumps(value, indent=4, ensure_ascii=False) + "\n"
     with whole_file(path) as beside:
-        # File names that are no UTF-8 hold surrogates, whose backslash escapes are JSON's, too.
-        beside.write_text(json.dumps(value, indent=4, ensure_ascii=False) + "\n", "utf-8", "backslashreplace")
+        beside.write_text(text, encoding="utf-8", errors="backslashreplace")  # file names may hold surrogates
 
 
 # Values from files of strangers, written so that they fit into a message.
