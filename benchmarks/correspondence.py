@@ -6,6 +6,11 @@ Every patch goes to its heatmap's peak at the finest level. End-point errors are
 scenes with textures cut from the clips, Middlebury's motorcycle, and PAIRS/pairs.txt. Clips are named with pixels of an
 object, as for tracks_on_objects.py, whose model-labelled masks tell how many patches stay on it, and off it, over half
 a second. Masks and pictures are kept in `--out`. Use clips of other sources than the networks learned from.
+
+docs/numbers.md is of 360-pixel excerpts from GitHub repositories, which are not ours to pass on. showlab/Tune-A-Video:
+car_turn:325,195 surfing:185,190;200,240 snowboard:300,170;290,260. lixirui142/VidToMe: dog_garden:90,110;205,160
+flamingo:185,130 breakdance:110,210;125,130. rehg-lab/RAVE: truck_race:245,180. TIGER-AI-Lab/AnyV2V:
+ballet:230,230;235,190. nvidia-cosmos/cosmos-transfer1: cat_leash:140,285. DAMO-NLP-SG/Video-LLaMA: skate_dog:200,280.
 """
 
 import argparse

@@ -1,40 +1,40 @@
-"""How long a newcomer waits for the first flow: a fresh process, beside one that imports torch and does nothing else.
+"""How long a fresh process takes to its first flow, beside one that imports the libraries and does nothing else.
 
     python benchmarks/first_flow.py
 
-Loads the bundled checkpoint, decodes two frames of the bundled clip and estimates flow, as `midway-hub demo` does.
+The libraries are the floor: `MidwayNetwork` is a model of transformers, and its encoder one of timm.
 """
-
-from __future__ import annotations
 
 import statistics
 import subprocess
 import sys
-import time
 
+LOAD = 'from midway_hub import MidwayNetwork, open_video; net = MidwayNetwork.from_pretrained("midway_pico_fast")'
 FLOW = """
-from midway_hub import MidwayNetwork, open_video
 from midway_hub.app.demo import sample_clip
 from midway_hub.apply import flow_between
-net = MidwayNetwork.from_pretrained("midway_pico_fast")
 flow_between(net, open_video(sample_clip()).get_frames([13, 23]))
 """
+LIBRARIES = "torch, timm and transformers"
+CASES = {
+    "torch": "import gc; gc.disable(); import torch",
+    LIBRARIES: "import gc; gc.disable(); import timm; from transformers import PreTrainedModel",
+    "the network, loaded": LOAD,
+    "and flow of two frames of 720p": LOAD + FLOW,
+}
 
 
-def seconds(code: str, repeats: int = 3) -> float:
-    """Return the median time of a fresh process that runs the code."""
-    taken = []
-    for _ in range(repeats):
-        start = time.perf_counter()
-        subprocess.run([sys.executable, "-c", code], check=True, stderr=subprocess.DEVNULL)
-        taken.append(time.perf_counter() - start)
-    return statistics.median(taken)
+def seconds(code: str) -> float:
+    """Return how long a fresh process takes over the code."""
+    timed = f"import time; start = time.perf_counter()\n{code}\nprint(time.perf_counter() - start)"
+    return float(subprocess.run([sys.executable, "-c", timed], check=True, capture_output=True).stdout)
 
 
 def main() -> None:
-    torch_alone, first_flow = seconds("import torch"), seconds(FLOW)
-    print(f"import torch       {torch_alone:5.1f} s")
-    print(f"load and flow      {first_flow:5.1f} s   {first_flow / torch_alone:.1f} times that")
+    rounds = [{name: seconds(code) for name, code in CASES.items()} for _ in range(3)]
+    taken = {name: statistics.median(each[name] for each in rounds) for name in CASES}
+    for name, value in taken.items():
+        print(f"{name:<32} {value:5.1f} s   {value / taken[LIBRARIES]:.2f} times the libraries")
 
 
 if __name__ == "__main__":

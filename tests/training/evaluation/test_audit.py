@@ -52,7 +52,7 @@ class Constructed(nn.Module):
         found = (self.apply_to(source[1], latents),)
         return Motion((1,), grid, (latents,), (source[1],), (target[1],), found, target[1])
 
-    def predict(self, source, latents):
+    def predict(self, source, latents, grid):
         return (self.apply_to(source[1], latents[0]),)
 
 
