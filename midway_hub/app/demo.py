@@ -129,7 +129,7 @@ class _Sections:
         apart = self.clip.times[self.target] - self.clip.times[self.clip.source]
         caption = (
             f"Where patches of one frame are {apart:.2f} s later: how strongly the prediction of every target patch "
-            f"responds when the features of the query patch are perturbed. By {model}."
+            f"responds when the query patch is perturbed. A ring marks the peak; faint means uncertain. By {model}."
         )
         scale = self._save(scale_bar(f"{top:.2f}"), "scale.png")
         return self._section("Correspondence", caption, names, scale, f"colour scale from 0 to {top:.2f}")

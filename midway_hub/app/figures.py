@@ -23,7 +23,7 @@ from midway_hub.apply.flow_files import FlowLook, common_length, common_scale, s
 from midway_hub.apply.pictures import FeatureLook
 from midway_hub.apply.tracks import DEFAULT_LOOK
 from midway_hub.apply.writing import Progress, no_progress
-from midway_hub.media.drawing import mark_box, overlay_heat
+from midway_hub.media.drawing import mark_box, mark_ring, overlay_heat
 from midway_hub.media.flow import draw_arrows
 from midway_hub.media.labels import most_common, overlay_labels
 from midway_hub.media.video.writer import write_video
@@ -261,7 +261,8 @@ def correspondence(pair: Pair, places: Sequence[Place], progress: Progress = no_
             ((x, y),) = pair.patches.to_points(pair.patches.centres(maps[number].argmax()[None]))
             end = {0: ", coarse", len(responses) - 1: ", fine"}.get(order, "") if len(responses) > 1 else ""
             caption = f"response at level {level}{end}: peak at {x:.0f}, {y:.0f}"
-            panels.append((caption, overlay_heat(pair.frames[1], large[level][number], top=top)))
+            heat = overlay_heat(pair.frames[1], large[level][number], top=top)
+            panels.append((caption, mark_ring(heat, (x, y), (box[2] - box[0]) * 2 / 3)))
         found.append(panels)
     return found, top
 
