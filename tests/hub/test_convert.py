@@ -644,6 +644,7 @@ def killed_conversion(source: Path, out: Path, function: str, call: int, **optio
     ("function", "call"),
     [("torch.isfinite", 1), ("torch.isfinite", 300), ("os.fsync", 1), ("os.fsync", 4), ("Path.rename", 1)],
 )
+@pytest.mark.whole
 def test_killed_conversion_shows_nothing_and_the_next_run_succeeds(function: str, call: int, tiny: Path) -> None:
     out = tiny.parent / "out"
     killed_conversion(tiny, out, function, call)
@@ -655,6 +656,7 @@ def test_killed_conversion_shows_nothing_and_the_next_run_succeeds(function: str
 
 
 @pytest.mark.parametrize("call", [1, 2])
+@pytest.mark.whole
 def test_killed_overwriting_loses_no_checkpoint(call: int, tiny: Path) -> None:
     out = tiny.parent / "out"
     convert_checkpoint(tiny, out)

@@ -250,6 +250,7 @@ def test_a_hub_that_asks_to_wait_for_long_is_not_waited_for(
 
 
 @pytest.mark.parametrize("encoder", ["transformers:org/busy", "timm:hf-hub:org/busy"])
+@pytest.mark.whole
 def test_encoders_of_other_libraries_do_not_wait_for_long_either(hub: Hub, process: Client, encoder: str) -> None:
     hub.put("org/busy", TINY)
     hub.faults.status["org/busy"] = (503, {"Retry-After": "86400"})

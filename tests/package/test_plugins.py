@@ -38,6 +38,7 @@ def test_the_command_line_knows_a_data_set_and_a_method_of_ones_own(tmp_path):
     assert planned.returncode == 0, planned.stdout + planned.stderr
 
 
+@pytest.mark.whole
 def test_doors_to_training_leave_every_word_as_it_is():
     command = [
         sys.executable,

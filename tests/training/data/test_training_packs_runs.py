@@ -278,6 +278,7 @@ def test_a_folder_that_is_no_pack_is_named(tmp_path):
         verify(tmp_path)
 
 
+@pytest.mark.whole
 def test_a_process_that_dies_is_reported_with_what_it_worked_on(tmp_path):
     from midway_hub.training.data.packs.packing import run_tasks
 

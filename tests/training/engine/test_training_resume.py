@@ -104,6 +104,7 @@ def test_a_signal_to_one_process_stops_all_at_the_same_step(tmp_path):
     assert final_state(job) == whole_run(tmp_path, 2)
 
 
+@pytest.mark.whole
 def test_a_second_signal_ends_at_once(tmp_path):
     job = job_in(tmp_path / "stopped", seconds_per_step=5.0)
     started = Started(job)

@@ -60,6 +60,7 @@ def test_a_network_gives_what_it_gave(stored):
     torch.testing.assert_close(flow, load_file("networks/outputs.safetensors")["flow.flow"], rtol=1e-3, atol=2e-3)
 
 
+@pytest.mark.whole
 def test_an_evaluation_is_taken_up_by_the_same_command(stored):
     command = "evaluate flow --dataset world --world-size 64x64 --worlds 2 -m networks/flow -o evaluations/flow"
     lines = Path("evaluations/flow/per_pair.jsonl")

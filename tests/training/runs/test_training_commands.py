@@ -37,6 +37,7 @@ def test_pretraining_leaves_weights_that_load(run_dir):
     assert net.infer_motion(frame, frame).levels == (4, 2, 1)
 
 
+@pytest.mark.whole
 def test_a_run_leaves_what_its_page_needs(run_dir):
     assert (run_dir / "report.html").stat().st_size > 10_000
     assert {entry["name"] for entry in json.loads((run_dir / "derived.json").read_text())} >= {
@@ -159,6 +160,7 @@ def test_export_writes_half_precision_with_a_licence(run_dir, tmp_path):
     assert "license: cc0-1.0" in (tmp_path / "net" / "README.md").read_text()
 
 
+@pytest.mark.whole
 def test_report_writes_where_it_is_told(run_dir, tmp_path):
     code, _, _ = command("report", run_dir, "--out", tmp_path / "page.html")
     assert code == 0

@@ -114,6 +114,7 @@ def test_local_job_saves_itself_before_its_time_is_up(tmp_path):
     assert list((run / "checkpoints").glob("step_*"))
 
 
+@pytest.mark.whole
 def test_signal_reaches_the_training_itself(tmp_path):
     script = (
         "import os, sys\n"
