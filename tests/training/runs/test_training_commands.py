@@ -47,6 +47,7 @@ def test_a_run_leaves_what_its_page_needs(run_dir):
     assert len(list((run_dir / "samples").iterdir())) == 3
 
 
+@pytest.mark.whole
 def test_probes_are_logged_with_the_losses(run_dir):
     lines = [json.loads(line) for line in (run_dir / "metrics.jsonl").read_text().splitlines()]
     assert all("dino" in line for line in lines if line.get("loss"))
@@ -64,6 +65,7 @@ def test_the_same_command_on_a_finished_run_changes_nothing(run_dir):
     assert (run_dir / "export" / "model.safetensors").stat().st_mtime_ns == before
 
 
+@pytest.mark.whole
 def test_resume_refuses_what_would_change_what_is_learned(run_dir):
     code, _, err = command("resume", run_dir, "method.base_lr=1")
     assert code == 1
@@ -91,6 +93,7 @@ def test_resume_goes_on_for_longer_and_keeps_what_was_exported(run_dir, tmp_path
 
 
 @pytest.mark.parametrize("content", [b"", b"\0" * 100, b"a: [", b"a: 1\na: 2\n"])
+@pytest.mark.whole
 def test_resume_of_a_run_with_a_damaged_configuration_is_one_line(run_dir, tmp_path, content):
     shutil.copytree(run_dir, tmp_path / "run")
     (tmp_path / "run" / "config.yaml").write_bytes(content)
