@@ -164,8 +164,10 @@ def write_perturbation(
     check_places([], [out])
     queries = query_points(net, frames, points, level=level, draws=draws, exact=exact, size=size, progress=progress)
     how = "whole Jacobian" if exact else f"{draws} random directions"
-    how = "the share that is carried there" if net.config.predictor == "warp" else how
-    save_picture(perturbation_picture(frames, queries, names=names, how=how), place)
+    score = f"cosine alignment, {how}"
+    if net.config.predictor == "warp":
+        how = score = "the share that is carried there"
+    save_picture(perturbation_picture(frames, queries, names=names, how=score), place)
     found = [
         {
             "at": list(query.at),

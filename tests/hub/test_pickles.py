@@ -264,13 +264,13 @@ def test_random_damage_never_escapes_as_another_error(tmp_path: Path) -> None:
     value = {"a": torch.ones(3), "n": argparse.Namespace(arch="vit_small"), "l": [np.float64(1), np.arange(3)]}
     data = pickle.dumps({**value, "a": None}, 2)
     generator = np.random.RandomState(0)
-    for number in range(1000):
+    for _ in range(1000):
         damaged = bytearray(data)
         for position in generator.randint(0, len(data), size=3):
             damaged[position] = generator.randint(256)
-        (tmp_path / f"{number}.pkl").write_bytes(damaged)
+        (tmp_path / "a.pkl").write_bytes(damaged)
         with contextlib.suppress(ConversionError):
-            load_pickle(tmp_path / f"{number}.pkl")
+            load_pickle(tmp_path / "a.pkl")
 
 
 def script() -> bytes:

@@ -66,12 +66,12 @@ def _trains(kind: str, text: str) -> None:
     ) -> None:
         from midway_hub.training.runs import run as runs
 
-        run = runs.kind(kind)
-        config = run.load(recipe, overrides or ())
+        run_class = runs.kind(kind)
+        config = run_class.load(recipe, overrides or ())
         if dry_run:
-            _show_plan(run.forecast(config), as_json=as_json)
+            _show_plan(run_class.forecast(config), as_json=as_json)
         else:
-            _run_and_report(run(config, run_dir or Path("runs") / recipe.replace("/", "-").removesuffix(".yaml")))
+            _run_and_report(run_class(config, run_dir or Path("runs") / recipe.replace("/", "-").removesuffix(".yaml")))
 
     start.__doc__ = text
     command(app, panel="Train", name=kind)(start)

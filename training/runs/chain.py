@@ -191,7 +191,7 @@ def reproduce(
 def _run(
     stage: Stage, out: Path, scale: str | None, overrides: Sequence[str], progress: Callable[[Stage, str], None]
 ) -> Outcome | None:
-    run_dir, run = out / stage.name, kind(stage.kind)
+    run_dir, run_class = out / stage.name, kind(stage.kind)
     if (run_dir / "export").is_dir():
         progress(stage, "kept")
         return None
@@ -199,7 +199,7 @@ def _run(
     if stage.start is not None:
         chosen.append(f"start.weights={out / stage.start / 'export'}")
     progress(stage, "started")
-    outcome = run(run.load(stage.recipe, chosen), run_dir).run()
+    outcome = run_class(run_class.load(stage.recipe, chosen), run_dir).run()
     if outcome is not None:
         progress(stage, outcome.state)
     return outcome

@@ -31,6 +31,7 @@ def cached_index(path: Path, stream: int | None, folder: Path) -> VideoIndex:
     """Return `index_video`'s result, from a folder that threads, processes and machines may share.
 
     An entry is used only if its hash is right and the file (size, mtime, ctime), this format and PyAV are unchanged.
+    Where the folder cannot be written, videos are scanned as without one.
     """
     stamp = _stamp(path, stream)
     name = hashlib.sha256(f"{path.absolute()}\n{stream}".encode(errors="surrogateescape")).hexdigest()
