@@ -116,8 +116,11 @@ _REAL: dict[str, Callable[..., Any]] = {
 _PYTHON_2 = {"__builtin__": "builtins", "copy_reg": "copyreg", "_operator": "operator"}
 
 
-class Unpickler(pickle.Unpickler):
-    """Python's own, in which no name leads to anything but what `_REAL` lists."""
+class Unpickler(pickle._Unpickler):
+    """Python's own, in which no name leads to anything but what `_REAL` lists.
+
+    Not the one in C, whose memo is an array: a single damaged index has it clear gigabytes of memory.
+    """
 
     def find_class(self, module: str, name: str) -> Any:
         """Return what stands for a class or function; nothing is imported."""

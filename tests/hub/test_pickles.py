@@ -260,6 +260,16 @@ def test_a_damaged_tensor_is_noticed_by_its_checksum(tmp_path: Path) -> None:
         load_checkpoint(file)
 
 
+def test_a_damaged_memo_index_takes_no_memory(tmp_path: Path) -> None:
+    (tmp_path / "a.pkl").write_bytes(pickle.EMPTY_LIST + pickle.LONG_BINPUT + struct.pack("<I", 2**26) + pickle.STOP)
+    tracemalloc.start()
+    try:
+        assert load_pickle(tmp_path / "a.pkl") == []
+        assert tracemalloc.get_traced_memory()[1] < 2**24
+    finally:
+        tracemalloc.stop()
+
+
 def test_random_damage_never_escapes_as_another_error(tmp_path: Path) -> None:
     value = {"a": torch.ones(3), "n": argparse.Namespace(arch="vit_small"), "l": [np.float64(1), np.arange(3)]}
     data = pickle.dumps({**value, "a": None}, 2)
