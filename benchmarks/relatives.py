@@ -43,9 +43,9 @@ from torch.utils.flop_counter import FlopCounterMode
 from midway_hub import MidwayNetwork, load_encoder
 from midway_hub.analysis.propagation import propagate_maps
 from midway_hub.analysis.propagation_protocols import adjusted, find_protocol
+from midway_hub.media.files import write_text
 from midway_hub.training.data.synthetic import held_out_seeds, render_clip, render_pairs
 from midway_hub.training.data.views.transforms import normalise
-from midway_hub.training.engine.files import replace_text
 from midway_hub.training.evaluation.pretraining import (
     CoarseFlowProbe,
     DenseProbe,
@@ -106,7 +106,7 @@ class Results:
         """Keep what was measured."""
         with self._lock:
             known = self._read() | {key: found}
-            replace_text(self._file, json.dumps(dict(sorted(known.items())), indent=1) + "\n")
+            write_text(self._file, json.dumps(dict(sorted(known.items())), indent=1) + "\n")
 
     def _read(self) -> dict[str, Numbers]:
         return json.loads(self._file.read_text(encoding="utf-8")) if self._file.is_file() else {}

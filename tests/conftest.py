@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 import torch
+import typer.testing
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # So shells start what runs in the background, and the processes that tests interrupt would inherit it.
@@ -25,6 +26,7 @@ SHARED = ROOT.parent / "shared"
 
 def pytest_configure() -> None:
     re._MAXCACHE = 8192  # transformers compiles a pattern per weight on loading, and tiny networks have more than 512
+    typer.testing._get_command = functools.cache(typer.main.get_command)  # else all commands are built for every call
     gc.disable()  # imports and collection make millions of objects that stay; searching them took a tenth of the time
 
 
@@ -50,12 +52,14 @@ def sample_videos(shared: Path) -> Path:
 
 @pytest.fixture(autouse=True)
 def _seeded() -> None:
-    torch.manual_seed(0)
+    # Without a GPU, `torch.manual_seed` records the whole call stack for later: milliseconds, thousands of times.
+    (torch.manual_seed if torch.cuda.is_available() else torch.default_generator.manual_seed)(0)
 
 
 TINY = {
     "embed_dim": 48,
-    "depth": 12,
+    "depth": 4,
+    "levels": (2, 1, 0),
     "num_heads": 4,
     "motion_dim": 24,
     "midway_depth": 1,
@@ -65,12 +69,23 @@ TINY = {
     "predictor_heads": 4,
     "image_size": 64,
 }
+DEEP = {"depth": 12, "levels": (8, 5, 2)}
+"""The paper's blocks, for tests of layers and levels. Making, saving and loading take twice as long with them."""
 
 
 @pytest.fixture
 def tiny_net():
     """A random network small enough for any test, with a student and a teacher that differ."""
     return make_tiny_net()
+
+
+@pytest.fixture
+def deep_net():
+    return make_deep_net()
+
+
+def make_deep_net(**changes):
+    return make_tiny_net(**DEEP | changes)
 
 
 def make_tiny_net(**changes):

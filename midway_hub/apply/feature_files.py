@@ -20,7 +20,7 @@ from typing import IO, Any, Literal, Self, get_args
 import numpy as np
 
 from midway_hub.apply.sources import StrPath
-from midway_hub.media.files import safetensors_header, sync, whole_file
+from midway_hub.media.files import publish, safetensors_header, whole_file
 from midway_hub.media.finding import files_below
 
 logger = logging.getLogger("midway_hub")
@@ -92,11 +92,8 @@ class Spool:
             assembled = self._working / "assembled"
             with assembled.open("xb") as file:
                 getattr(self, f"_write_{format}")(file, metadata)
-                file.flush()
-                os.fsync(file.fileno())
             path.parent.mkdir(parents=True, exist_ok=True)
-            assembled.replace(path)
-            sync(path.parent)
+            publish(assembled, path)
 
     def _shape(self, name: str) -> tuple[int, ...]:
         return (self._rows[name], *self._row[name][0])

@@ -399,7 +399,7 @@ def write_flow_folder(
 def begun_with(folder: Path, networks: Iterable[MidwayNetwork]) -> MidwayNetwork | None:
     """Return the network that made a folder's flow, if any of them did: defaults change, folders go on as begun."""
     with suppress(OSError, ValueError):  # no record yet, or a damaged one, which writing reports
-        request = read_json(folder / RECORD, "", keys=("request",))["request"]
+        request = read_json(folder / RECORD, keys=("request",))["request"]
         return next((net for net in networks if network_request(net).items() <= request.items()), None)
     return None
 
@@ -497,7 +497,7 @@ class _Work:
         place, draws = self.folder / COLOURS, not all(self.suffixes.values())
         steps: dict[str, float] = {}
         with suppress(OSError, ValueError):  # none yet, or damaged: then the scale starts anew
-            steps = {} if self.overwrite else read_json(place, "")
+            steps = {} if self.overwrite else read_json(place)
         before = max((steps[name] for name in clip.names[: numbers.start] if name in steps), default=0.0)
         scale = ColourScale(self.look.largest, start=before)
         shown, seen = tee(clip.frames(numbers.start, numbers.stop))

@@ -20,9 +20,9 @@ from midway_hub._version import __version__
 from midway_hub.apply.feature_files import FORMATS, Format, Spool, StorageError, read_metadata, remove_leftovers
 from midway_hub.apply.frames import open_inputs
 from midway_hub.apply.sources import LeftOut, Source, Sources, StrPath
-from midway_hub.apply.writing import OutputExistsError, changes, output_folder
+from midway_hub.apply.writing import OutputExistsError, output_folder
 from midway_hub.hub.verify import weights_digest
-from midway_hub.media.files import fitting, no_empty_folder
+from midway_hub.media.files import changes, fitting, no_empty_folder
 from midway_hub.media.video import READERS, VideoError
 from midway_hub.models.devices import choose_device, whole_number
 from midway_hub.models.network import MidwayNetwork
@@ -149,27 +149,12 @@ def _fingerprint(request: Mapping[str, Any]) -> str:
     return hashlib.sha256(json.dumps(request, sort_keys=True).encode()).hexdigest()
 
 
-def _differences(output: Path, request: Mapping[str, Any]) -> list[str]:
+def _differences(output: Path, request: Mapping[str, Any]) -> str:
     """Say in what an existing output differs from a request; nothing where it is whole and was made by the same."""
     try:
-        held = read_metadata(output)
-        if held.get("fingerprint") == _fingerprint(request):
-            return []
-        before = _flat(json.loads(held["request"]))
+        return changes(json.loads(read_metadata(output)["request"]), request)
     except (ValueError, KeyError) as error:
-        return [f"it is damaged, or no extracted file ({error})"]
-    return changes(before, _flat(json.loads(json.dumps(request))))
-
-
-def _flat(value: Any, name: str = "") -> dict[str, Any]:
-    """Flatten nested objects into one, names joined by dots, so that differences show at their innermost name."""
-    if not isinstance(value, dict):
-        return {name: value}
-    return {
-        inner: part
-        for key, held in value.items()
-        for inner, part in _flat(held, f"{name}.{key}" if name else key).items()
-    }
+        return f"it is damaged, or no extracted file ({error})"
 
 
 # -- running -----------------------------------------------------------------------------------------------------------
@@ -291,10 +276,10 @@ def make_plan(
         seen = [{"bytes": stat.st_size, "modified_ns": stat.st_mtime_ns} for stat in map(Path.stat, source.paths)]
         whole_request = {**request, "source": seen}
         exists = output.exists()
-        found = _differences(output, whole_request) if exists else []
+        found = _differences(output, whole_request) if exists else ""
         tasks.append(Task(source, output, whole_request, finished=exists and not found))
         if found:
-            conflicts.append(f"  {output}: {'; '.join(found)}")
+            conflicts.append(f"  {output}: {found}")
     if conflicts and not overwrite:
         hidden = len(conflicts) - SHOWN_CONFLICTS
         listed = "\n".join(conflicts[:SHOWN_CONFLICTS]) + (f"\n  ... and {hidden} more" if hidden > 0 else "")

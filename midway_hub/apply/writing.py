@@ -1,7 +1,6 @@
 """Output files and folders: checks before any work, pictures, and records of what a folder was made from."""
 
 import hashlib
-import json
 import logging
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
@@ -12,7 +11,7 @@ from typing import Any
 import torch
 from PIL import Image
 
-from midway_hub.media.files import need_folder, read_json, some_of, whole_file, write_json
+from midway_hub.media.files import changes, need_folder, read_json, some_of, whole_file, write_json
 from midway_hub.media.finding import entries
 from midway_hub.media.video import VideoError
 
@@ -115,31 +114,39 @@ def claim_folder(
     Raises:
         OutputExistsError: What it holds was made otherwise, of other files, or by something else.
     """
-    path, made_of = folder / record, dict(made_of)
-    request = json.loads(json.dumps(request))
-    if not overwrite and path.exists():
-        held = read_json(path, f"how the files beside it were made is lost; {ADVICE}", keys=("request", "sources"))
+    held = None if overwrite else read_record(folder, record, OutputExistsError, ADVICE, keys=("request", "sources"))
+    if held is not None:
         before, known = held["request"], held["sources"]
-        same = {name for name in {*before, *request} if before.get(name) == request.get(name)}
-        drawn_once = {LOOK} - (before.keys() & request.keys())
+        drawn = {LOOK: before.get(LOOK, request.get(LOOK))}
+        differing = [changes(before | drawn, {**drawn, **request})]
         changed = [name for name, found in made_of.items() if known.get(name, found) != found]
-        differing = changes(before, request, but=same | drawn_once)
         differing += [f"the files of {name or 'its source'} have changed" for name in changed]
-        if differing:
-            raise OutputExistsError(f"{folder} holds what was made otherwise: {'; '.join(differing)}; {ADVICE}")
+        if said := "; ".join(filter(None, differing)):
+            raise OutputExistsError(f"{folder} holds what was made otherwise: {said}; {ADVICE}")
         request, made_of = {**before, **request}, {**known, **made_of}
-    elif not overwrite and (others := entries(folder)):
-        raise OutputExistsError(f"{folder} holds {others[0].name} and no {record}, so something else made it; {ADVICE}")
-    write_json(path, {"request": request, "sources": made_of})
+    write_json(folder / record, {"request": dict(request), "sources": dict(made_of)})
 
 
-def changes(before: Mapping[str, Any], now: Mapping[str, Any], *, but: Iterable[str] = ()) -> list[str]:
-    """Say in which of its entries a request differs from an earlier one."""
-    return [
-        f"{name} was {before.get(name, 'unset')!r}, now {now.get(name, 'unset')!r}"
-        for name in sorted({*before, *now} - {*but})
-        if before.get(name, "unset") != now.get(name, "unset")
-    ]
+def claim(folder: Path, record: str, request: Mapping[str, Any], error: type[Exception] = ValueError) -> None:
+    """Do as `claim_folder` for a cache that processes share: its record is the request, and is written once."""
+    folder.mkdir(parents=True, exist_ok=True)
+    advice = "choose another folder, or delete that one"
+    if read_record(folder, record, error, advice) is None:
+        write_json(folder / record, request)
+    if found := changes(read_json(folder / record, advice), request):
+        raise error(f"{folder} holds what was made otherwise: {found}; {advice}")
+
+
+def read_record(
+    folder: Path, record: str, error: type[Exception], advice: str, keys: Iterable[str] = ()
+) -> dict[str, Any] | None:
+    """Read how the files in a folder were made; None for an empty one. One with files and no record is refused."""
+    others = entries(folder)  # listed first: another process writes its record before its files
+    if (folder / record).exists():
+        return read_json(folder / record, f"how the files beside it were made is lost; {advice}", keys=keys)
+    if others:
+        raise error(f"{folder} holds {others[0].name} and no {record}, so something else made it; {advice}")
+    return None
 
 
 def fingerprint_files(files: Iterable[Path]) -> str:

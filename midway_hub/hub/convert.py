@@ -4,7 +4,6 @@ import hashlib
 import logging
 import os
 import re
-import secrets
 import shutil
 import time
 from collections.abc import Iterable, Iterator, Mapping
@@ -21,7 +20,7 @@ from midway_hub.config import MidwayConfig
 from midway_hub.hub import authors
 from midway_hub.hub.pickles import ConversionError, Inert, UnsafePickleError, load_checkpoint
 from midway_hub.hub.weight_files import CONFIG, CONVERSION, HEADS, PREPROCESSOR, WEIGHTS
-from midway_hub.media.files import refuse_irregular, safetensors_header, shown, sync, whole_file, write_json
+from midway_hub.media.files import refuse_irregular, safetensors_header, shown, whole_file, whole_folder, write_json
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
 
 __all__ = ["ConversionError", "ConversionReport", "UnsafePickleError", "convert_checkpoint"]
@@ -342,29 +341,12 @@ def _published(folder: Path, *, overwrite: bool) -> Iterator[Path]:
     """
     folder = Path(os.path.realpath(folder))
     _check_destination(folder, overwrite=overwrite)
-    staging = folder.with_name(f".{folder.name}.{secrets.token_hex(4)}.partial")
-    old = staging.with_suffix(".old")
     try:
-        staging.mkdir(parents=True)
-        yield staging
-        there = list(folder.iterdir()) if folder.is_dir() else []
-        for path in there:
-            is_weights = path.name.endswith((".safetensors", ".safetensors.index.json"))
-            if not is_weights and not (staging / path.name).exists():
-                shutil.copy2(path, staging / path.name)
-        for path in (*staging.iterdir(), staging):
-            sync(path)
-        if there:
-            folder.rename(old)
-        try:
-            staging.rename(folder)
-        except BaseException:
-            if there:
-                old.rename(folder)
-            raise
-        sync(folder.parent)
-        shutil.rmtree(old, ignore_errors=True)
+        with whole_folder(folder) as staging:
+            yield staging
+            for path in folder.iterdir() if folder.is_dir() else ():
+                is_weights = path.name.endswith((".safetensors", ".safetensors.index.json"))
+                if not is_weights and not (staging / path.name).exists():
+                    shutil.copy2(path, staging / path.name)
     except OSError as error:
         raise ConversionError(f"converting into {folder} failed and left nothing there: {error}") from error
-    finally:
-        shutil.rmtree(staging, ignore_errors=True)

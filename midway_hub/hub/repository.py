@@ -1,7 +1,6 @@
 """Files of Hub repositories: fetched through huggingface_hub's cache, and compared with what was published."""
 
 import contextlib
-import hashlib
 import logging
 import os
 import re
@@ -23,7 +22,7 @@ from midway_hub.hub.network import (
     plain_errors,
     watched,
 )
-from midway_hub.media.files import read_json, write_json
+from midway_hub.hub.weight_files import digest, forget, own_cache, remembered
 from midway_hub.registry import of_repository
 
 logger = logging.getLogger("midway_hub")
@@ -206,66 +205,3 @@ class Repository:
 def commit_of(path: Path) -> str:
     """Read from a cached file's or folder's place which commit it belongs to."""
     return next(inner.name for inner in (path, *path.parents) if inner.parent.name == "snapshots")
-
-
-# Notes of the cache. Files are hashed once: a digest is remembered until the file's size or time stamp changes.
-
-
-def own_cache(cache_dir: str | os.PathLike[str] | None) -> Path:
-    """Return where this package keeps what is its own beside the Hub's cache, or the user's; it need not exist."""
-    return Path(constants.HF_ASSETS_CACHE if cache_dir is None else cache_dir).expanduser().absolute() / "midway_hub"
-
-
-def digest(path: Path, root: Path, *, git: bool = False) -> str:
-    """Return a file's sha256, or the id that git gives it; `root` is what `own_cache` returns, and may be read-only."""
-    real, note, kind = Path(os.path.realpath(path)), _note(path, root), "git" if git else "sha256"
-    kept, before = read_note(note), _state(real)
-    if kept.get("file") != before:
-        kept = {"file": before}
-    if kind not in kept:
-        kept[kind] = hash_file(real, git=git)
-        if _state(real) == before:
-            write_note(note, kept)
-    return str(kept[kind])
-
-
-def remembered(path: Path, root: Path) -> str | None:
-    """Return the digest that a file had when it was last hashed, whatever it holds now."""
-    kept = read_note(_note(path, root))
-    return kept.get("sha256") or kept.get("git")
-
-
-def forget(path: Path, root: Path) -> None:
-    with contextlib.suppress(OSError):
-        _note(path, root).unlink()
-
-
-def hash_file(path: Path, *, git: bool = False) -> str:
-    with path.open("rb") as file:
-        if not git:
-            return hashlib.file_digest(file, "sha256").hexdigest()
-        content = file.read()
-    return hashlib.sha1(f"blob {len(content)}\0".encode() + content, usedforsecurity=False).hexdigest()
-
-
-def read_note(path: Path) -> dict[str, Any]:
-    """Read one of the cache's own notes; empty if it is missing or damaged."""
-    with contextlib.suppress(OSError, ValueError):
-        return read_json(path, "")
-    return {}
-
-
-def write_note(path: Path, content: dict[str, Any]) -> None:
-    """Write one of the cache's own notes, whole or not at all; a cache that cannot be written is left as it is."""
-    with contextlib.suppress(OSError):
-        path.parent.mkdir(parents=True, exist_ok=True)
-        write_json(path, content)
-
-
-def _state(path: Path) -> dict[str, Any]:
-    stat = path.stat()
-    return {"path": str(path), "size": stat.st_size, "mtime_ns": stat.st_mtime_ns}
-
-
-def _note(path: Path, root: Path) -> Path:
-    return root / "digests" / f"{hashlib.sha256(os.path.realpath(path).encode()).hexdigest()[:32]}.json"

@@ -12,6 +12,7 @@ import os
 import re
 import shutil
 import tempfile
+from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -26,16 +27,7 @@ from midway_hub.hub.network import (
     WeightsUnavailableError,
     limited_waits,
 )
-from midway_hub.hub.repository import (
-    Repository,
-    commit_of,
-    digest,
-    forget,
-    own_cache,
-    read_note,
-    remembered,
-    write_note,
-)
+from midway_hub.hub.repository import Repository, commit_of
 from midway_hub.hub.weight_files import (
     CONFIG,
     CONVERSION,
@@ -47,13 +39,24 @@ from midway_hub.hub.weight_files import (
     check_directory,
     check_model_type,
     check_safetensors,
+    digest,
+    forget,
     is_pickle,
-    parse_object,
+    own_cache,
+    read_note,
     read_object,
-    shapes_of,
+    remembered,
     weight_files,
+    write_note,
 )
-from midway_hub.media.files import refuse_irregular
+from midway_hub.media.files import (
+    DamagedFileError,
+    parse_json,
+    refuse_irregular,
+    remove_partials,
+    whole_file,
+    write_text,
+)
 from midway_hub.models.heads import FOLDER_OF_TIMMS, FrozenEncoderConfig
 from midway_hub.plugins import REINSTALL
 from midway_hub.registry import (
@@ -87,6 +90,13 @@ class Resolved:
     converted: bool = False  # whether the weights were converted from the authors' `.pth`
     shapes: dict[str, Shape] = field(default_factory=dict, repr=False)  # shape of every tensor by its name
 
+    @classmethod
+    def of(cls, directory: Path, root: Path, source: str, name: str, commit: str | None = None) -> Resolved:
+        """Check a checkpoint folder and hash its weights; `root` is `own_cache`, where hashes are remembered."""
+        shapes = check_directory(directory)
+        sha256 = {path.name: digest(path, root) for path in weight_files(directory)}
+        return cls(directory, source, name, commit, sha256, shapes=shapes)
+
 
 def resolve(
     name_or_path: str | os.PathLike[str],
@@ -115,18 +125,16 @@ def resolve(
         ValueError: The arguments contradict each other, or the weights are another model's or a pickle.
     """
     found, root = locate(name_or_path, revision, cache_dir, local_files_only, token), own_cache(cache_dir)
-    commit, converted = None, False
-    if isinstance(found, Path):
-        directory = open_local(found, root)
-        source, name = f"{'directory' if found.is_dir() else 'file'} {found}", found.name
-    elif isinstance(found, Repository):
+    if isinstance(found, Registered):
+        return found.open()
+    if isinstance(found, Repository):
         directory = found.fetch_checkpoint()
-        source, name, commit = f"Hub repo {found.repo_id}", found.repo_id, commit_of(directory)
-    else:
-        directory, commit, converted = found.open()
-        source, name = f"registry name {found.entry.name}", found.entry.name
-    sha256 = {path.name: digest(path, root) for path in weight_files(directory)}
-    return Resolved(directory, source, name, commit, sha256, converted, shapes_of(directory))
+        return Resolved.of(directory, root, f"Hub repo {found.repo_id}", found.repo_id, commit_of(directory))
+    with _left_alone():
+        directory = found if found.is_dir() else _open_file(found, root)
+        if found.is_dir() and found.name in list_models():
+            logger.info("loading the directory %s, not the registry's %s", found.absolute(), found.name)
+        return Resolved.of(directory, root, f"{'directory' if found.is_dir() else 'file'} {found}", found.name)
 
 
 def resolve_heads(
@@ -221,26 +229,20 @@ def missing_path(path: Path) -> WeightsNotFoundError:
 # The user's own files, which are never changed or removed
 
 
-def open_local(path: Path, root: Path) -> Path:
-    """Check a folder or a single safetensors file, and return a folder that transformers can load; errors are
-    `resolve`'s.
-
-    The configuration of a file is a `config.json` beside it, or JSON under `config` in its metadata. A file that is not
-    called `model.safetensors` is linked in `root`, see `own_cache`, or, where nothing can be written there, in a
-    temporary folder that this process removes when it ends.
-    """
+@contextlib.contextmanager
+def _left_alone() -> Iterator[None]:
     try:
-        if not path.is_dir():
-            return _open_file(path, root)
-        if path.name in list_models():
-            logger.info("loading the directory %s, not the registry's %s", path.absolute(), path.name)
-        check_directory(path)
-        return path
-    except CorruptWeightsError as error:
+        yield
+    except (CorruptWeightsError, DamagedFileError) as error:
         raise CorruptWeightsError(f"{error} This file is yours and was left alone: copy or save it again.") from error
 
 
 def _open_file(path: Path, root: Path) -> Path:
+    """Check a single safetensors file, and return a folder that transformers can load it from.
+
+    Its configuration is a `config.json` beside it, or JSON under `config` in its metadata. A file that is not called
+    `model.safetensors` is linked in `root`, or, where that is read-only, in a folder that goes when the process ends.
+    """
     refuse_irregular(path)
     if is_pickle(path.name):
         raise ValueError(
@@ -257,7 +259,7 @@ def _open_file(path: Path, root: Path) -> Path:
         config, where = read_object(beside), str(beside)
     elif "config" in metadata:
         where = f"The 'config' in the metadata of {path}"
-        config = parse_object(metadata["config"], where)
+        config = parse_json(metadata["config"].encode(), where)
     else:
         raise WeightsNotFoundError(
             f"{path} has no configuration: there is no {CONFIG} beside it, and its metadata has no 'config'. "
@@ -281,15 +283,12 @@ def _staged(folder: Path, path: Path, config: str) -> Path:
     if weights.exists() and weights.samefile(path) and described.read_text(encoding="utf-8") == config:
         return folder
     folder.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=folder) as temporary:
-        link, written = Path(temporary) / WEIGHTS, Path(temporary) / CONFIG
+    write_text(described, config)
+    with whole_file(weights, durable=False) as link:
         with contextlib.suppress(OSError, NotImplementedError):
             link.symlink_to(path)
         if not link.exists():
             shutil.copyfile(path, link)
-        written.write_text(config, encoding="utf-8")
-        written.replace(described)
-        link.replace(weights)
     return folder
 
 
@@ -313,7 +312,7 @@ class Registered:
     def __init__(self, entry: RegistryEntry, repository: Repository) -> None:
         if entry.bundled and repository.revision is not None:
             raise ValueError(f"{entry.name!r} is inside the package and has no revision {repository.revision!r}.")
-        self.entry, self.root = entry, repository.root
+        self.entry, self.root, self._source = entry, repository.root, f"registry name {entry.name}"
         self.overridden = repository.revision is not None
         self._kept_path = self.root / "commits" / f"{entry.name}.json"
         kept = read_note(self._kept_path)
@@ -323,10 +322,10 @@ class Registered:
         self._filename = str(entry.filename)
         self._sha256 = entry.sha256 if not self.overridden or revision == entry.revision else None
 
-    def open(self) -> tuple[Path, str | None, bool]:
-        """Get the weights; return their folder, the commit, and whether they were converted."""
+    def open(self) -> Resolved:
+        """Get the weights, and check them."""
         if self.entry.bundled:
-            return self._bundled(), None, False
+            return self._bundled()
         ready = self._already_converted(str(self.repository.revision)) if self.repository.is_commit else None
         if ready is not None:
             folder, commit, converted = ready, str(self.repository.revision), True
@@ -340,16 +339,16 @@ class Registered:
             else:
                 of = {"repo_id": self.entry.repo_id, "filename": self.entry.filename, "commit": commit}
                 write_note(self._kept_path, of)
-        return folder, commit, converted
+        return replace(Resolved.of(folder, self.root, self._source, self.entry.name, commit), converted=converted)
 
     def open_heads(self) -> Path | None:
         """Get what pretraining trained beside the network: out of the authors' file, once, where that was converted."""
         if self.entry.bundled:
             return _checked_heads(bundled_folder(self.entry))
-        folder, commit, converted = self.open()
-        repository = replace(self.repository, revision=commit)
-        if not converted:
-            snapshot = next(parent for parent in (folder, *folder.parents) if parent.name == commit)
+        weights = self.open()
+        folder, repository = weights.directory, replace(self.repository, revision=weights.commit)
+        if not weights.converted:
+            snapshot = next(parent for parent in (folder, *folder.parents) if parent.name == weights.commit)
             return repository.fetch_if_published((folder / HEADS).relative_to(snapshot).as_posix())
         with WeakFileLock(folder.with_suffix(".lock")):
             if (there := _checked_heads(folder)) is not None:
@@ -360,7 +359,7 @@ class Registered:
             logger.info("converting the pretraining heads of %s, once, in %s", self._filename, folder)
             return convert_heads(source, folder)
 
-    def _bundled(self) -> Path:
+    def _bundled(self) -> Resolved:
         directory = bundled_folder(self.entry)
         again = f"Reinstall the package: {REINSTALL}."
         if not directory.is_dir():
@@ -368,16 +367,15 @@ class Registered:
                 f"The weights of {self.entry.name!r} are missing from the package ({directory}). {again}"
             )
         try:
-            check_directory(directory)
+            resolved = Resolved.of(directory, self.root, self._source, self.entry.name)
         except CorruptWeightsError as error:
             raise CorruptWeightsError(f"{error} {again}") from error
-        seen = digest(directory / WEIGHTS, self.root)
-        if self.entry.sha256 not in (None, seen):
+        if self.entry.sha256 not in (None, seen := resolved.sha256[WEIGHTS]):
             raise CorruptWeightsError(
                 f"{directory / WEIGHTS} is not what the registry pins: sha256 {seen}, expected {self.entry.sha256}. "
                 f"{again}"
             )
-        return directory
+        return resolved
 
     def _published(self) -> Path | None:
         if not is_pickle(self._filename):
@@ -410,8 +408,7 @@ class Registered:
             if self._already_converted(commit) is None:
                 from midway_hub.hub.convert import convert_checkpoint
 
-                for leftover in folder.parent.glob(f".{commit}.*"):  # of a conversion that was killed
-                    shutil.rmtree(leftover, ignore_errors=True)
+                remove_partials(folder.parent, f".{commit}.*")
                 logger.info("converting %s to safetensors, once, in %s", self._filename, folder)
                 convert_checkpoint(source, folder)
                 digest(folder / WEIGHTS, self.root)
@@ -501,7 +498,7 @@ def resolve_preprocessor(
         if not found.entry.bundled and not found.overridden:
             patch_size = found.entry.architecture.get("patch_size", PATCH_SIZE)
             return Preprocessor(None, patch_size, found.entry.mean, found.entry.std)
-        found = found.open()[0]
+        found = found.open().directory
     if isinstance(found, Repository):
         file = found.fetch_if_published(PREPROCESSOR)
         here = found if file is None else replace(found, revision=commit_of(file))

@@ -1,16 +1,19 @@
-"""The files of a checkpoint folder: what they are called, and whether they are whole."""
+"""The files of a checkpoint folder: their names, whether they are whole, and their checksums."""
 
-import json
+import contextlib
+import hashlib
+import os
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from huggingface_hub import constants
 from safetensors import SafetensorError, safe_open
 
 from midway_hub.hub.network import CorruptWeightsError, WeightsNotFoundError
-from midway_hub.media.files import refuse_irregular, shown
+from midway_hub.media.files import DamagedFileError, read_json, refuse_irregular, shown, write_json
 
 CONFIG = "config.json"
 PREPROCESSOR = "preprocessor_config.json"
@@ -19,7 +22,7 @@ CARD = "README.md"
 WEIGHTS = "model.safetensors"
 INDEX = "model.safetensors.index.json"
 HEADS = "heads.safetensors"
-"""What pretraining trained beside the network, for runs that go on from it; no network loads it."""
+"""What pretraining trained beside the network, for runs that start from it; no network loads it."""
 MODEL_TYPE = "midway"
 
 _PICKLES = (".pth", ".pt", ".bin", ".ckpt", ".pkl")
@@ -98,7 +101,7 @@ def shard_names(index: Path) -> list[str]:
 
 
 def check_directory(directory: Path) -> dict[str, Shape]:
-    """Check that a folder holds a whole checkpoint of this package.
+    """Check that a folder holds a whole checkpoint of this package, and return the shapes of its tensors by name.
 
     Raises:
         WeightsNotFoundError: The configuration, the weights or a shard is missing; the message names it.
@@ -132,27 +135,15 @@ def check_model_type(config: Mapping[str, Any], where: str) -> None:
 
 def stored_type(folder: str | Path) -> str | None:
     """Return what kind of model a folder holds, by its configuration; None where there is none."""
-    try:
-        return json.loads((Path(folder) / CONFIG).read_text(encoding="utf-8")).get("model_type")
-    except (OSError, ValueError, AttributeError):
-        return None
+    return read_note(Path(folder) / CONFIG).get("model_type")
 
 
 def read_object(path: Path) -> dict[str, Any]:
     """Read a JSON object that belongs to a checkpoint; a CorruptWeightsError says that it is none."""
-    refuse_irregular(path)
-    return parse_object(path.read_bytes(), f"{path} ({path.stat().st_size} bytes)")
-
-
-def parse_object(text: str | bytes, where: str) -> dict[str, Any]:
-    """Parse a JSON object, which lies at `where`; a CorruptWeightsError says that it is none."""
     try:
-        content = json.loads(text)
-    except (ValueError, RecursionError) as error:
-        raise CorruptWeightsError(f"{where} is not valid JSON: {error}.") from error
-    if not isinstance(content, dict):
-        raise CorruptWeightsError(f"{where} holds a JSON {type(content).__name__}, expected an object.")
-    return content
+        return read_json(path)
+    except DamagedFileError as error:
+        raise CorruptWeightsError(str(error)) from None
 
 
 def is_pickle(name: str) -> bool:
@@ -166,3 +157,66 @@ def _advice(directory: Path, held: list[str]) -> str:
         if name.endswith(".safetensors"):
             return f" To load {name}, pass that file: {directory / name}."
     return f" It holds: {', '.join(held)}."
+
+
+# Notes of the cache. Files are hashed once: a digest is remembered until the file's size or time stamp changes.
+
+
+def own_cache(cache_dir: str | os.PathLike[str] | None) -> Path:
+    """Return where this package keeps what is its own beside the Hub's cache, or the user's; it need not exist."""
+    return Path(constants.HF_ASSETS_CACHE if cache_dir is None else cache_dir).expanduser().absolute() / "midway_hub"
+
+
+def digest(path: Path, root: Path, *, git: bool = False) -> str:
+    """Return a file's sha256, or the id that git gives it; `root` is what `own_cache` returns, and may be read-only."""
+    real, note, kind = Path(os.path.realpath(path)), _note(path, root), "git" if git else "sha256"
+    kept, before = read_note(note), _state(real)
+    if kept.get("file") != before:
+        kept = {"file": before}
+    if kind not in kept:
+        kept[kind] = hash_file(real, git=git)
+        if _state(real) == before:
+            write_note(note, kept)
+    return str(kept[kind])
+
+
+def remembered(path: Path, root: Path) -> str | None:
+    """Return the digest that a file had when it was last hashed, whatever it holds now."""
+    kept = read_note(_note(path, root))
+    return kept.get("sha256") or kept.get("git")
+
+
+def forget(path: Path, root: Path) -> None:
+    with contextlib.suppress(OSError):
+        _note(path, root).unlink()
+
+
+def hash_file(path: Path, *, git: bool = False) -> str:
+    with path.open("rb") as file:
+        if not git:
+            return hashlib.file_digest(file, "sha256").hexdigest()
+        content = file.read()
+    return hashlib.sha1(f"blob {len(content)}\0".encode() + content, usedforsecurity=False).hexdigest()
+
+
+def read_note(path: Path) -> dict[str, Any]:
+    """Read a JSON object that may be done without, such as a note of the cache; empty if it is missing or damaged."""
+    with contextlib.suppress(OSError, ValueError):
+        return read_json(path)
+    return {}
+
+
+def write_note(path: Path, content: dict[str, Any]) -> None:
+    """Write one of the cache's own notes, whole or not at all; a cache that cannot be written is left as it is."""
+    with contextlib.suppress(OSError):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        write_json(path, content)
+
+
+def _state(path: Path) -> dict[str, Any]:
+    stat = path.stat()
+    return {"path": str(path), "size": stat.st_size, "mtime_ns": stat.st_mtime_ns}
+
+
+def _note(path: Path, root: Path) -> Path:
+    return root / "digests" / f"{hashlib.sha256(os.path.realpath(path).encode()).hexdigest()[:32]}.json"

@@ -1,11 +1,14 @@
-"""Writing files whole, reading back what was written, and names that fit a file system."""
+"""Atomic writes, JSON records and how two of them differ, and names that fit a file system."""
 
+import errno
 import hashlib
 import json
 import os
+import secrets
+import shutil
 import stat
-import threading
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -15,21 +18,26 @@ class DamagedFileError(ValueError):
     """A file is not as it was written, as after a power cut; the message names it and says what to do."""
 
 
-def read_json(path: Path, remedy: str, *, keys: Iterable[str] = ()) -> dict[str, Any]:
+def read_json(path: Path, remedy: str = "", *, keys: Iterable[str] = ()) -> dict[str, Any]:
     """Read a JSON object that has these keys; `remedy` says what to do when it is damaged, and ends the error.
 
     Raises:
         DamagedFileError: It holds no JSON object, or one without a key.
     """
-    raw = path.read_bytes()
+    refuse_irregular(path)
+    return parse_json(path.read_bytes(), path, remedy, keys)
+
+
+def parse_json(raw: bytes, place: Path | str, remedy: str = "", keys: Iterable[str] = ()) -> dict[str, Any]:
+    """Parse what `read_json` reads; errors call it by its `place`."""
     try:
-        value = json.loads(raw.decode())
+        value = json.loads(raw)
     except (ValueError, RecursionError) as error:
-        raise damaged(path, _what_is_wrong(raw, error), remedy) from None
-    return need_keys(value, path, remedy, keys)
+        raise damaged(place, _what_is_wrong(raw, error), remedy) from None
+    return need_keys(value, place, remedy, keys)
 
 
-def need_keys(value: Any, path: Path, remedy: str, keys: Iterable[str] = ()) -> dict[str, Any]:
+def need_keys(value: Any, path: Path | str, remedy: str, keys: Iterable[str] = ()) -> dict[str, Any]:
     """Return what a file holds, if that is a mapping with these keys; a DamagedFileError says that it is none."""
     if not isinstance(value, dict):
         seen = "nothing" if value is None else f"a {type(value).__name__}"
@@ -40,8 +48,8 @@ def need_keys(value: Any, path: Path, remedy: str, keys: Iterable[str] = ()) -> 
     return value
 
 
-def damaged(path: Path, seen: str, remedy: str) -> DamagedFileError:
-    return DamagedFileError(f"{path} is damaged: {seen}; {remedy}")
+def damaged(path: Path | str, seen: str, remedy: str) -> DamagedFileError:
+    return DamagedFileError(f"{path} is damaged: {seen}" + (f"; {remedy}" if remedy else "."))
 
 
 def _what_is_wrong(raw: bytes, error: Exception) -> str:
@@ -49,8 +57,8 @@ def _what_is_wrong(raw: bytes, error: Exception) -> str:
         return "it is empty"
     if not raw.strip(b"\0"):
         return f"it is {len(raw)} zero bytes"
-    if isinstance(error, UnicodeDecodeError):
-        return f"byte {error.start} is no UTF-8 text"
+    if raw.startswith((b"\xff", b"\xfe")) or isinstance(error, UnicodeDecodeError):
+        return f"byte {getattr(error, 'start', 0)} is no UTF-8 text"
     if isinstance(error, json.JSONDecodeError):
         return f"line {error.lineno}, column {error.colno}: {error.msg}"
     return "it is nested too deeply"
@@ -133,11 +141,30 @@ def _limit(folder: Path) -> int:
         return USUAL_LIMIT
 
 
-# What is written survives a crash of the machine.
+# Atomic writes: a reader, or a crash of the machine, sees the old content or the new.
+
+
+class DiskFullError(OSError):
+    """The disk is full, or a quota or size limit is reached."""
+
+
+@contextmanager
+def explain_full_disk(folder: Path) -> Iterator[None]:
+    """Turn an error that means a lack of space in `folder` into a `DiskFullError` that says what to do."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG) or isinstance(error, DiskFullError):
+            raise
+        raise DiskFullError(
+            error.errno,
+            f"{error.strerror}: {folder} has {shutil.disk_usage(folder).free / 2**20:.0f} MiB free. Free space there "
+            "(or raise the quota or file size limit) and run the same command again",
+        ) from error
 
 
 def sync(path: Path) -> None:
-    """Have the operating system write a file, or the names in a folder, to the disk before going on."""
+    """Flush a file, or the names in a folder, to the disk."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -169,36 +196,118 @@ def no_empty_folder(path: Path) -> Iterator[None]:
                 folder.rmdir()
 
 
+def publish(partial: Path, path: Path) -> None:
+    """Give a finished file or folder its name, once it is on the disk."""
+    sync(partial)
+    partial.replace(path)
+    sync(path.parent)
+
+
 @contextmanager
-def whole_file(path: Path) -> Iterator[Path]:
-    """Yield a path beside `path`, of the same ending, to write to; it takes that name when the block ends well, or is
-    deleted. Raises a FileNotFoundError where there is no folder for it.
+def whole_file(path: Path, *, durable: bool = True) -> Iterator[Path]:
+    """Yield a hidden path of the same ending to write to; it replaces `path` if the block succeeds, else it is deleted.
+
+    Files of a cache that notices damage need not be `durable`, that is, flushed to the disk.
     """
     need_folder(path)
-    ours = f"{os.getpid()}-{threading.get_ident():x}"  # no other thread or process writes there
-    beside = path.with_name(fitting(f".{path.stem}", f".{ours}.partial{path.suffix}", path.parent))
+    partial = path.with_name(fitting(f".{path.stem}", f".{secrets.token_hex(4)}.partial{path.suffix}", path.parent))
     try:
-        yield beside
-        sync(beside)
-        beside.replace(path)
-        sync(path.parent)
+        with explain_full_disk(path.parent):
+            yield partial
+            (publish if durable else Path.replace)(partial, path)
     finally:
-        beside.unlink(missing_ok=True)
+        partial.unlink(missing_ok=True)
 
 
-def write_json(path: Path, value: Mapping[str, Any]) -> None:
-    """Write a JSON file that is whole or not there."""
-    text = json.dumps(value, indent=4, ensure_ascii=False) + "\n"
-    with whole_file(path) as beside:
-        beside.write_text(text, encoding="utf-8", errors="backslashreplace")  # file names may hold surrogates
+@contextmanager
+def whole_folder(path: Path) -> Iterator[Path]:
+    """Yield a hidden folder to write files into; it replaces `path` if the block succeeds, else it is deleted."""
+    path = Path(os.path.realpath(path))  # a link to a folder stays one
+    partial = path.with_name(f".{path.name}.{secrets.token_hex(4)}.partial")
+    old = partial.with_suffix(".old")
+    try:
+        with explain_full_disk(path.parent):
+            partial.mkdir(parents=True)
+            yield partial
+            for file in partial.iterdir():
+                sync(file)
+            if path.exists():
+                path.rename(old)
+            publish(partial, path)
+    finally:
+        if old.exists() and not path.exists():
+            old.rename(path)
+        for folder in (partial, old):
+            shutil.rmtree(folder, ignore_errors=True)
+
+
+def remove_partials(folder: Path, name: str = ".*", *, older_than: float | None = None) -> None:
+    """Delete what killed processes left of `whole_file` and `whole_folder`, by the pattern that its name starts with.
+
+    The caller owns the folder, or spares files of other writers by their age in seconds.
+    """
+    for path in folder.glob(f"{name}.partial*"):
+        with suppress(OSError):  # another process may have deleted it
+            if older_than is None or time.time() - path.stat().st_mtime > older_than:
+                shutil.rmtree(path) if path.is_dir() else path.unlink()
+
+
+def write_text(path: Path, text: str) -> None:
+    """Write a text file atomically."""
+    with whole_file(path) as partial:
+        partial.write_text(text, encoding="utf-8", errors="backslashreplace")  # file names may hold surrogates
+
+
+def write_json(path: Path, value: Any) -> None:
+    """Write a JSON file atomically."""
+    write_text(path, json.dumps(value, indent=2, ensure_ascii=False) + "\n")
+
+
+def delete_oldest(files: Iterable[Path], room: int, *, spare: Callable[[Path], bool] = lambda path: False) -> int:
+    """Delete the least recently used files until all take no more than `room` bytes; return what they take then.
+
+    Those that `spare` names stay.
+    """
+    seen = []
+    for path in files:
+        with suppress(OSError):  # another process may have deleted it
+            found = path.stat()
+            seen.append((found.st_mtime_ns, found.st_size, path))
+    held = sum(size for _, size, _ in seen)
+    for _, size, path in sorted(seen):
+        if held <= room:
+            break
+        if not spare(path):
+            path.unlink(missing_ok=True)
+            held -= size
+    return held
+
+
+# Whether a request is the one that a record was written for
+
+
+def differences(old: Any, new: Any, key: str = "") -> dict[str, tuple[Any, Any]]:
+    """Return the dotted keys whose values differ, each with the old and the new one (None where there is none)."""
+    if isinstance(old, Mapping) and isinstance(new, Mapping):
+        found: dict[str, tuple[Any, Any]] = {}
+        for name in [*old, *(name for name in new if name not in old)]:
+            found |= differences(old.get(name), new.get(name), f"{key}.{name}" if key else str(name))
+        return found
+    return {} if old == new else {key: (old, new)}
+
+
+def changes(record: Mapping[str, Any], request: Mapping[str, Any]) -> str:
+    """Say how a request differs from the record of an earlier one, key by key; empty where they are the same."""
+    found = differences(record, json.loads(json.dumps(request))).items()
+    return some_of([f"{key} was {shown(old, 70)}, now {shown(new, 70)}" for key, (old, new) in found], 8, "; ")
 
 
 # Values from files of strangers, written so that they fit into a message.
 
 
-def some_of(names: Sequence[str], most: int = 5) -> str:
+def some_of(names: Sequence[str], most: int = 5, separator: str = ", ") -> str:
     """Join the first names, and say how many more there are."""
-    return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
+    return separator.join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
 
 
 def shown(value: object, limit: int = 60) -> str:

@@ -9,7 +9,7 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor
 
-from midway_hub.hub.repository import hash_file
+from midway_hub.hub.weight_files import hash_file
 from midway_hub.media.files import refuse_irregular
 from midway_hub.models.devices import checked_device
 from midway_hub.models.tiling import pad_to, round_up

@@ -70,7 +70,8 @@ class MidwayNetwork(MidwayPreTrainedModel):
         if config.segmentation_head is not None:
             self.segmentation_head = SegmentationHead(heads.SegmentationHeadConfig.of(config.segmentation_head), config)
         self.post_init()
-        self.copy_source_to_target()
+        if self.device.type != "meta":  # where weights are about to be loaded
+            self.copy_source_to_target()
         self.freeze_ema()
 
     # -- what it computes ------------------------------------------------------------------------------------------

@@ -115,7 +115,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
         Heads draw their own.
         """
         for head in self.children():
-            if isinstance(head, Head) and head.holds(module):
+            if isinstance(head, Head) and module in head.modules():
                 head.initialise_module(module)
                 return
         std = self.config.initializer_range
@@ -187,7 +187,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
         dtype = best_precision(place) if precision == "best" else precision
         if is_encoder(pretrained_model_name_or_path):
             source = str(pretrained_model_name_or_path) + (f"@{revision}" if revision else "")
-            model = cls._of_encoder(source, kwargs, access)
+            model = cls._of_encoder(source, kwargs, access).eval()
             if dtype != "auto":
                 model = model.to(getattr(torch, dtype) if isinstance(dtype, str) else dtype)
             said = FrozenEncoderConfig.of(model.config.encoder)
@@ -198,15 +198,10 @@ class MidwayPreTrainedModel(PreTrainedModel):
             resolved = hub.resolve(pretrained_model_name_or_path, revision=revision, **access)
             config, kwargs = _configuration(resolved.directory, kwargs)
             config.check_numbers()
-            processor = read_processor(
-                hub.beside(resolved.directory, pretrained_model_name_or_path),
-                patch_size=config.patch_size,
-                normalisation=default_processor(config).normalisation,
-            )
+            file = hub.beside(resolved.directory, pretrained_model_name_or_path)
+            processor = read_processor(file, patch_size=config.patch_size) if file else default_processor(config)
             kwargs.setdefault("use_safetensors", True)
-            stored = StoredWeights(resolved.shapes, resolved.source, strict)
-            stored.check_blocks(config)
-            with quiet_loading(), stored.expected():
+            with quiet_loading(), StoredWeights(resolved.shapes, resolved.source, strict).expected(config):
                 model, info = super().from_pretrained(
                     str(resolved.directory),
                     *model_args,
@@ -232,7 +227,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
             unexpected=tuple(sorted(info["unexpected_keys"])),
             seconds=time.perf_counter() - started,
         )
-        return model.eval()
+        return model
 
     @classmethod
     def _of_encoder(cls, source: str, keywords: Mapping[str, Any], access: Mapping[str, Any]) -> Self:
@@ -331,20 +326,20 @@ class StoredWeights:
     strict: bool
 
     @contextmanager
-    def expected(self) -> Iterator[None]:
-        """Compare every network that is made in this block, which transformers makes without memory at first."""
+    def expected(self, config: MidwayConfig) -> Iterator[None]:
+        """Check the network that is made in this block, which transformers first makes without memory.
+
+        Another number of blocks is refused at once: making a thousand takes seconds.
+        """
+        for name, prefix in BLOCKS.items() if self.strict else ():
+            held, said = count_blocks(self.shapes, prefix), getattr(config, name)
+            if held not in (0, said):
+                raise _mismatch(self.source, [f"  {name} is {said}; the file has {held} blocks"])
         before = _loading.set(self)
         try:
             yield
         finally:
             _loading.reset(before)
-
-    def check_blocks(self, config: MidwayConfig) -> None:
-        """Refuse a network of another number of blocks before it is made, which for a thousand takes seconds."""
-        for name, prefix in BLOCKS.items() if self.strict else ():
-            held, said = count_blocks(self.shapes, prefix), getattr(config, name)
-            if held not in (0, said):
-                raise _mismatch(self.source, [f"  {name} is {said}; the file has {held} blocks"])
 
     def check(self, model: PreTrainedModel) -> None:
         """Refuse a network that the weights do not fit.
@@ -370,10 +365,8 @@ def contradictions(
     """Say how a configuration contradicts the shapes of weights, by name, without taking memory for either."""
     from transformers import AutoModel  # which knows the whole network, that this module is a part of
 
-    stored = StoredWeights(shapes, "the file", strict)
     try:
-        stored.check_blocks(config)
-        with torch.device("meta"), stored.expected():
+        with torch.device("meta"), StoredWeights(shapes, "the file", strict).expected(config):
             _ = MidwayBackbone(config) if encoder_alone else AutoModel.from_config(config)
     except WeightsMismatchError as error:
         return str(error).splitlines()
@@ -382,13 +375,10 @@ def contradictions(
 
 def check_keys(info: Mapping[str, Any], *, source: str, strict: bool) -> None:
     """Refuse weights that do not fit the architecture, by transformers' loading information; see `StoredWeights`."""
-    problems = []
-    if strict:
-        problems += [_listed("missing from the file", info["missing_keys"])]
-        problems += [_listed("unexpected in the file", info["unexpected_keys"])]
     shapes = [f"{key}: file {tuple(seen)}, network {tuple(want)}" for key, seen, want in info["mismatched_keys"]]
-    problems = list(filter(None, [*problems, _listed("of another shape", shapes)]))
-    if problems:
+    names = {"missing from the file": info["missing_keys"], "unexpected in the file": info["unexpected_keys"]}
+    wrong = {**(names if strict else {}), "of another shape": shapes}
+    if problems := [_listed(what, keys) for what, keys in wrong.items() if keys]:
         raise _mismatch(source, problems)
 
 
@@ -403,8 +393,6 @@ def _mismatch(source: str, problems: list[str]) -> WeightsMismatchError:
 
 def _listed(what: str, keys: Iterable[str]) -> str:
     keys = sorted(keys, key=lambda key: (key.count("."), key))  # the shortest names tell most
-    if not keys:
-        return ""
     more = f"\n    ... and {len(keys) - SHOWN_KEYS} more" if len(keys) > SHOWN_KEYS else ""
     return f"  {len(keys)} {what}:\n    " + "\n    ".join(keys[:SHOWN_KEYS]) + more
 

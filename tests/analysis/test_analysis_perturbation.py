@@ -3,7 +3,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from conftest import make_tiny_net
+from conftest import make_deep_net
 from torch import nn
 
 from midway_hub.analysis import tangents
@@ -24,7 +24,7 @@ WIDTH = 16
 def make_net(**changes):
     """A network so narrow that a few directions are enough for its predictors to be linearised."""
     sizes = {"embed_dim": WIDTH, "num_heads": 2, "backward_heads": 2, "predictor_heads": 2, "predictor_depth": 4}
-    return make_tiny_net(**{**sizes, **changes})
+    return make_deep_net(**{**sizes, **changes})
 
 
 def frames(seed: int) -> torch.Tensor:

@@ -1,6 +1,6 @@
 import pytest
 import torch
-from conftest import make_tiny_net
+from conftest import make_deep_net, make_tiny_net
 
 from midway_hub.analysis.pca import cls_attention
 
@@ -31,7 +31,7 @@ def by_hand(net, images, block, network):
 
 @pytest.mark.parametrize(("block", "network"), [(-1, "teacher"), (4, "student"), (0, "teacher")])
 def test_attention_is_softmax_of_queries_and_keys(block, network):
-    net, images = make_tiny_net().double(), frames(2, dtype=torch.double)
+    net, images = make_deep_net().double(), frames(2, dtype=torch.double)
     found = cls_attention(net, images, block=block, network=network)
     expected = by_hand(net, images, block % 12, network)
     assert found.shape == (2, 4, 3, 4)
@@ -64,4 +64,4 @@ def test_looking_leaves_nothing_behind_even_when_it_fails():
 
 def test_a_block_that_does_not_exist_is_refused():
     with pytest.raises(ValueError, match=r"layers \[12\] do not exist: the encoder has blocks 0 to 11"):
-        cls_attention(make_tiny_net(), frames(1), block=12)
+        cls_attention(make_deep_net(), frames(1), block=12)

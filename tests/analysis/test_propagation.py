@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from conftest import make_tiny_net
+from conftest import make_deep_net
 from picture_bytes import write_png
 from PIL import Image
 from typer.testing import CliRunner
@@ -314,11 +314,11 @@ def test_the_first_frame_is_given_back_or_read_off_the_patch_grid_as_the_protoco
 
 
 @pytest.mark.parametrize("size", [(67, 101), (33, 200), (16, 16), (121, 50)])
-def test_frames_of_any_size_get_labels_of_that_size(size, tiny_net):
+def test_frames_of_any_size_get_labels_of_that_size(size, deep_net):
     labels = half_and_half(*size)
     frames = [np.random.default_rng(n).integers(0, 256, (*size, 3), dtype=np.uint8) for n in range(2)]
     small = replace(DINO, size=FrameSize("short", 64, 32))
-    for found in propagate_labels(network_features(tiny_net), frames, labels, small):
+    for found in propagate_labels(network_features(deep_net), frames, labels, small):
         assert found.shape == size
         assert found.dtype == np.uint8
 
@@ -375,7 +375,7 @@ def test_any_model_of_timms_propagates():
 
 @pytest.fixture(scope="module")
 def net():
-    return make_tiny_net()
+    return make_deep_net()
 
 
 def test_features_are_those_of_the_encoder_and_block_that_are_asked_for(net):
@@ -409,7 +409,7 @@ def test_features_that_do_not_exist_are_refused(net, source, layer, wanted):
 
 def test_backward_features_of_an_encoder_alone_are_refused():
     with pytest.raises(ValueError, match="encoder alone"):
-        network_features(make_tiny_net(dynamics=False), "backward")
+        network_features(make_deep_net(dynamics=False), "backward")
 
 
 # -- keypoints ---------------------------------------------------------------------------------------------------------

@@ -5,7 +5,7 @@ import weakref
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
+from conftest import make_deep_net
 
 from midway_hub.analysis import tracking
 from midway_hub.analysis import tracking as rules
@@ -32,7 +32,7 @@ class Shifting(DynamicsLevel):
 
 def net_for_shift(shift, **changes):
     """A network that predicts one shift, and whose features do not know where in the frame a patch is."""
-    net = make_tiny_net(**changes)
+    net = make_deep_net(**changes)
     net.dynamics.levels["2"].__class__ = Shifting
     net.dynamics.levels["2"].across, net.dynamics.levels["2"].down = shift
     with torch.no_grad():
@@ -81,7 +81,7 @@ def test_the_dynamics_decide_where_all_patches_look_alike():
 def test_points_of_a_still_video_stay(method, refine):
     frames = [noise(1, (67, 101))] * 3
     points = grid_points((67, 101), 5)
-    steps = list(track_points(make_tiny_net(), frames, points, method=method, refine=refine, top=96, size=48))
+    steps = list(track_points(make_deep_net(), frames, points, method=method, refine=refine, top=96, size=48))
     np.testing.assert_allclose(positions(steps), np.broadcast_to(points, (3, *points.shape)), atol=1e-4)
 
 
@@ -89,7 +89,7 @@ def test_points_of_a_still_video_stay(method, refine):
 def test_frames_of_any_size_are_tracked_within_their_pixels(size):
     frames = [noise(seed, (67, 101)) for seed in range(3)]
     corners = [(0, 0), (100, 0), (0, 66), (100, 66)]
-    moved = positions(track_points(make_tiny_net(), frames, corners, size=size, draws=2, when_lost="ignore"))
+    moved = positions(track_points(make_deep_net(), frames, corners, size=size, draws=2, when_lost="ignore"))
     np.testing.assert_allclose(moved[0], corners, atol=1e-4)
     assert moved.min() >= 0
     assert (moved.max(axis=(0, 1)) <= (100, 66)).all()
@@ -128,14 +128,14 @@ def count_encodings(net) -> dict[str, int]:
     ],
 )
 def test_each_frame_is_encoded_once_per_network(target_network, method, expected):
-    net = make_tiny_net(target_network=target_network)
+    net = make_deep_net(target_network=target_network)
     counts, ignoring = count_encodings(net), {"size": None, "when_lost": "ignore"}
     list(track_points(net, [noise(seed) for seed in range(5)], [(20, 20)], method=method, draws=1, **ignoring))
     assert counts == expected
 
 
 def test_streaming_equals_making_every_pair_anew():
-    net, frames, points = make_tiny_net(), [noise(seed) for seed in range(4)], [(5, 5), (40, 20), (60, 40)]
+    net, frames, points = make_deep_net(), [noise(seed) for seed in range(4)], [(5, 5), (40, 20), (60, 40)]
     options = {"draws": 3, "seed": 7, "top": 4, "level": 5, "when_lost": "ignore"}
     found = positions(track_points(net, frames, points, size=None, **options))
 
@@ -165,7 +165,7 @@ def test_frames_are_taken_one_by_one():
             taken.append(len(taken))
             yield noise(len(taken))
 
-    steps = track_points(make_tiny_net(), endless(), [(20, 20)], method="similarity", size=None)
+    steps = track_points(make_deep_net(), endless(), [(20, 20)], method="similarity", size=None)
     assert taken == []
     assert [next(steps).number for _ in range(3)] == [0, 1, 2]
     assert taken == [0, 1, 2]
@@ -182,7 +182,7 @@ def test_what_is_held_does_not_grow_with_the_video(monkeypatch):
 
     monkeypatch.setattr(tracking, "EncodedFrame", Watched)
     frames = (noise(seed) for seed in range(40))
-    for step in track_points(make_tiny_net(), frames, [(8, 8), (40, 40)], method="similarity", size=None):
+    for step in track_points(make_deep_net(), frames, [(8, 8), (40, 40)], method="similarity", size=None):
         assert len(alive) <= 2
         if step.number in (9, 39):
             tensors[step.number] = sum(type(item) is torch.Tensor for item in gc.get_objects())
@@ -190,7 +190,7 @@ def test_what_is_held_does_not_grow_with_the_video(monkeypatch):
 
 
 def test_the_same_seed_gives_the_same_tracks_and_another_one_others():
-    net, frames = make_tiny_net(), [noise(seed) for seed in range(4)]
+    net, frames = make_deep_net(), [noise(seed) for seed in range(4)]
 
     def tracked(seed):
         points = grid_points(SIZE, 4)
@@ -219,7 +219,7 @@ def scripted(monkeypatch):
         made.clear()
         scenes[:] = [[ord(letter) for letter in text.replace(" ", "")] for text in texts]
         frames = [noise(0)] * len(texts)
-        return list(track_points(make_tiny_net(), frames, points, method="similarity", size=None, **options))
+        return list(track_points(make_deep_net(), frames, points, method="similarity", size=None, **options))
 
     return track
 
@@ -340,7 +340,7 @@ def test_refined_points_follow_a_motion_of_less_than_a_patch(monkeypatch, speed)
     for refine in (False, True):
         made.clear()
         frames = [noise(0, (96, 128))] * 8
-        moved = positions(track_points(make_tiny_net(), frames, start, method="similarity", size=None, refine=refine))
+        moved = positions(track_points(make_deep_net(), frames, start, method="similarity", size=None, refine=refine))
         truth = np.array(start) + np.array([16 * speed, 0]) * np.arange(8)[:, None, None]
         errors[refine] = np.abs(moved - truth)[-1].max()
     assert errors[False] == pytest.approx(7 * 16 * speed)  # whole patches do not move at all
@@ -351,7 +351,7 @@ def test_refined_points_follow_a_motion_of_less_than_a_patch(monkeypatch, speed)
 
 
 def some_tracks() -> Tracks:
-    steps = track_points(make_tiny_net(), [noise(seed) for seed in range(3)], [(3, 4), (50, 40.5)], draws=1, size=None)
+    steps = track_points(make_deep_net(), [noise(seed) for seed in range(3)], [(3, 4), (50, 40.5)], draws=1, size=None)
     return Tracks.collect(steps, every=4, about={"video": "clip.mp4", "options": {"draws": 1, "level": None}})
 
 
@@ -409,7 +409,7 @@ def test_arrays_that_do_not_fit_are_no_tracks():
 )
 def test_points_that_are_none_of_the_frame_are_refused(points, message):
     with pytest.raises(ValueError, match=message):
-        list(track_points(make_tiny_net(), [noise(0)], points, method="similarity", size=None))
+        list(track_points(make_deep_net(), [noise(0)], points, method="similarity", size=None))
 
 
 @pytest.mark.parametrize(
@@ -425,11 +425,11 @@ def test_points_that_are_none_of_the_frame_are_refused(points, message):
 )
 def test_options_that_make_no_sense_are_refused_before_a_frame_is_read(options, message):
     with pytest.raises(ValueError, match=message):
-        track_points(make_tiny_net(), iter(()), [(1, 1)], **options)
+        track_points(make_deep_net(), iter(()), [(1, 1)], **options)
 
 
 def test_an_encoder_alone_tracks_by_similarity_only():
-    net = make_tiny_net(dynamics=False)
+    net = make_deep_net(dynamics=False)
     with pytest.raises(ValueError, match="it can track points by method='similarity'"):
         track_points(net, [noise(0)], [(1, 1)])
     assert len(list(track_points(net, [noise(0), noise(1)], [(1, 1)], method="similarity", size=None))) == 2
@@ -437,8 +437,8 @@ def test_an_encoder_alone_tracks_by_similarity_only():
 
 def test_a_video_without_frames_or_of_changing_size_is_refused():
     with pytest.raises(ValueError, match="there are no frames to track points in"):
-        list(track_points(make_tiny_net(), [], [(1, 1)]))
-    changing = track_points(make_tiny_net(), [noise(0), noise(0, (48, 80))], [(1, 1)], size=None)
+        list(track_points(make_deep_net(), [], [(1, 1)]))
+    changing = track_points(make_deep_net(), [noise(0), noise(0, (48, 80))], [(1, 1)], size=None)
     next(changing)
     with pytest.raises(ValueError, match=r"frame 1 is 48×80 pixels \(height×width\), the first 48×64"):
         next(changing)
@@ -479,4 +479,4 @@ def test_by_features_the_way_back_is_that_of_features(scripted):
 
 def test_a_negative_distance_is_refused():
     with pytest.raises(ValueError, match="occluded_beyond must be at least 0 patches, got -1"):
-        track_points(make_tiny_net(), [noise(0)], [(3, 3)], occluded_beyond=-1)
+        track_points(make_deep_net(), [noise(0)], [(3, 3)], occluded_beyond=-1)

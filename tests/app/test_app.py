@@ -11,7 +11,7 @@ import av
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
+from conftest import make_deep_net, make_tiny_net
 from PIL import Image
 from typer.testing import CliRunner
 
@@ -568,7 +568,7 @@ def test_only_classes_of_real_scenes_are_shown(session, with_heads, pico):
     ],
 )
 def test_only_ends_of_several_levels_are_called_coarse_and_fine(tabs, session, levels, named):
-    session.use(Model("/some/folder", make_tiny_net(levels=levels)))
+    session.use(Model("/some/folder", make_deep_net(levels=levels)))
     html = tabs.correspondence(session, no_progress)
     assert all(words in html for words in named)
     assert ("coarse:" in html, "fine:" in html) == (len(levels) > 1, len(levels) > 1)

@@ -4,6 +4,7 @@ import json
 import os
 import re
 import time
+from importlib.util import find_spec
 from urllib.parse import urlsplit
 
 import numpy as np
@@ -13,7 +14,6 @@ from served_page import CHROMIUM, FLAGS, serving
 
 from midway_hub.media.video.writer import write_video
 
-pytest.importorskip("gradio", reason="the page needs the extra `app`")
 playwright = pytest.importorskip("playwright.sync_api", reason="driving a browser needs playwright")
 
 PATIENCE = 240_000
@@ -21,6 +21,7 @@ RESULT = "img, video"
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.skipif(find_spec("gradio") is None, reason="the page needs the extra `app`"),
     pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium: apt-get install chromium"),
 ]
 

@@ -4,6 +4,7 @@ import re
 import sys
 import time
 import zipfile
+from importlib.util import find_spec
 from pathlib import Path
 
 import numpy as np
@@ -15,7 +16,6 @@ from midway_hub.analysis.tracks import Tracks
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
 
-pytest.importorskip("gradio", reason="the page needs the extra `app`")
 playwright = pytest.importorskip("playwright.sync_api", reason="driving a browser needs playwright")
 
 PATIENCE = 120_000
@@ -24,6 +24,7 @@ WEBCAM = ("--use-fake-ui-for-media-stream", "--use-fake-device-for-media-stream"
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.skipif(find_spec("gradio") is None, reason="the page needs the extra `app`"),
     pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium: apt-get install chromium"),
 ]
 

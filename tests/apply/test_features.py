@@ -62,10 +62,10 @@ def clip(tmp_path) -> Path:
     return make_video(tmp_path / "clip.mp4")
 
 
-def test_features_of_a_video_are_those_of_its_frames_encoded_at_once(tiny_net, clip, tmp_path):
-    found = extract(tiny_net, clip, tmp_path / "out", layers=[2, -4], batch=3)
+def test_features_of_a_video_are_those_of_its_frames_encoded_at_once(deep_net, clip, tmp_path):
+    found = extract(deep_net, clip, tmp_path / "out", layers=[2, -4], batch=3)
     with torch.inference_mode():
-        features = tiny_net.encode(MidwayImageProcessor()(decode(clip))["pixel_values"], layers=[2, 8])
+        features = deep_net.encode(MidwayImageProcessor()(decode(clip))["pixel_values"], layers=[2, 8])
     assert found["last"].shape == (7, 48, 4, 6)
     assert_same(
         found,
@@ -92,9 +92,9 @@ def test_batch_size_changes_nothing(tiny_net, clip, tmp_path, batch):
     assert_same(extract(tiny_net, clip, tmp_path / "more", batch=batch), one)
 
 
-def test_safetensors_and_npz_hold_the_same(tiny_net, clip, tmp_path):
-    one = extract(tiny_net, clip, tmp_path, format="safetensors", layers=[5])
-    other = extract(tiny_net, clip, tmp_path, format="npz", layers=[5])
+def test_safetensors_and_npz_hold_the_same(deep_net, clip, tmp_path):
+    one = extract(deep_net, clip, tmp_path, format="safetensors", layers=[5])
+    other = extract(deep_net, clip, tmp_path, format="npz", layers=[5])
     assert_same(other, one)
     held = [read_metadata(tmp_path / f"clip.mp4.{format}") for format in ("safetensors", "npz")]
     assert held[0] == held[1]
@@ -117,10 +117,10 @@ def test_tokens_are_the_class_token_and_the_grid(tiny_net, clip, tmp_path):
     np.testing.assert_allclose(patches, grid["last"], rtol=1e-5, atol=1e-6)
 
 
-def test_only_what_is_asked_for_is_stored(tiny_net, clip, tmp_path):
+def test_only_what_is_asked_for_is_stored(deep_net, clip, tmp_path):
     times = {"timestamps", "frame_indices"}
-    assert extract(tiny_net, clip, tmp_path / "cls", keep=["cls"]).keys() == {"cls"} | times
-    assert extract(tiny_net, clip, tmp_path / "one", keep=[], layers=[11, -1]).keys() == {"layer_11"} | times
+    assert extract(deep_net, clip, tmp_path / "cls", keep=["cls"]).keys() == {"cls"} | times
+    assert extract(deep_net, clip, tmp_path / "one", keep=[], layers=[11, -1]).keys() == {"layer_11"} | times
 
 
 def test_student_and_teacher_give_their_own_features(tiny_net, clip, tmp_path):
@@ -159,8 +159,8 @@ def test_an_image_is_one_frame_at_time_zero(tiny_net, tmp_path):
     )
 
 
-def test_an_output_says_what_it_was_made_from_and_how(tiny_net, clip, tmp_path):
-    extract(tiny_net, clip, tmp_path, layers=[2, -1], every=2, reader="pyav", **SMALL)
+def test_an_output_says_what_it_was_made_from_and_how(deep_net, clip, tmp_path):
+    extract(deep_net, clip, tmp_path, layers=[2, -1], every=2, reader="pyav", **SMALL)
     held = read_metadata(tmp_path / "clip.mp4.safetensors")
     assert {name: held[name] for name in ("kind", "network", "dtype", "output_format", "every", "reader", "model")} == {
         "kind": "features",
@@ -220,11 +220,11 @@ def test_progress_counts_files_and_frames(tiny_net, clip, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["udacity_highway_720p.mp4", "derived_vfr_cockatoo.mp4", "rotation_90.mov"])
-def test_real_clips_give_the_same_whatever_the_reader_and_batch(tiny_net, sample_videos, tmp_path, name):
+def test_real_clips_give_the_same_whatever_the_reader_and_batch(deep_net, sample_videos, tmp_path, name):
     pytest.importorskip("decord")
     options = {"every": 9, "layers": [5], **SMALL}
-    pyav = extract(tiny_net, sample_videos / name, tmp_path / "pyav", reader="pyav", batch=1, **options)
-    decord = extract(tiny_net, sample_videos / name, tmp_path / "decord", reader="decord", batch=8, **options)
+    pyav = extract(deep_net, sample_videos / name, tmp_path / "pyav", reader="pyav", batch=1, **options)
+    decord = extract(deep_net, sample_videos / name, tmp_path / "decord", reader="decord", batch=8, **options)
     assert_same(decord, pyav)
 
 

@@ -5,7 +5,7 @@ import json
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
+from conftest import make_deep_net, make_tiny_net
 from PIL import Image
 from safetensors.numpy import load_file
 from test_features import assert_same, decode, make_video
@@ -33,7 +33,7 @@ def clip(tmp_path):
 @pytest.mark.parametrize("batch", [1, 3, 8])
 @pytest.mark.parametrize("target_network", ["ema", "shared"])
 def test_motion_of_a_video_is_that_of_its_pairs_one_by_one(clip, tmp_path, batch, target_network):
-    net = make_tiny_net(target_network=target_network)
+    net = make_deep_net(target_network=target_network)
     (written,) = extract_motion(net, clip, tmp_path / "out", every=2, batch=batch).done
     wanted = {
         **pairwise(net, decode(clip)[::2]),

@@ -78,13 +78,14 @@ def test_the_same_weights_loaded_again_ask_for_the_same(videos, tmp_path):
     assert len(extract_features(make_tiny_net(), videos, tmp_path / "out").skipped) == 3
 
 
-def test_an_output_made_otherwise_is_an_error_that_lists_what_differs_before_any_work(tiny_net, videos, tmp_path):
-    extract_features(tiny_net, videos / "b.mp4", tmp_path / "out", every=2, layers=[5])
+def test_an_output_made_otherwise_is_an_error_that_lists_what_differs_before_any_work(deep_net, videos, tmp_path):
+    extract_features(deep_net, videos / "b.mp4", tmp_path / "out", every=2, layers=[5])
     with pytest.raises(OutputExistsError) as caught:
-        extract_features(tiny_net, videos, tmp_path / "out", layers=[2], **SMALL)
+        extract_features(deep_net, videos, tmp_path / "out", layers=[2], **SMALL)
     message = str(caught.value)
     assert "1 of 3 outputs exist and were made otherwise" in message
-    assert "out/b.mp4.safetensors: every was 2, now 1; layers was [5], now [2]; processor.fit was 'pad'" in message
+    differences = message.partition("out/b.mp4.safetensors: ")[2].splitlines()[0].split("; ")
+    assert {"every was 2, now 1", "layers was [5], now [2]", "processor.fit was 'pad', now 'resize'"} <= {*differences}
     assert "overwrite=True" in message
     assert files(tmp_path / "out") == outputs("b.mp4")
 
@@ -218,9 +219,9 @@ def test_a_file_where_the_output_folder_should_be_is_named(tiny_net, videos, tmp
         ({"rank": 2, "world_size": 2}, "rank must be between 0 and world_size - 1, got rank 2 of world_size 2"),
     ],
 )
-def test_an_option_out_of_range_is_refused_before_anything_is_made(tiny_net, videos, tmp_path, options, message):
+def test_an_option_out_of_range_is_refused_before_anything_is_made(deep_net, videos, tmp_path, options, message):
     with pytest.raises(ValueError, match=message):
-        extract_features(tiny_net, videos, tmp_path / "out", **options)
+        extract_features(deep_net, videos, tmp_path / "out", **options)
     assert not (tmp_path / "out").exists() or files(tmp_path / "out") == []
 
 

@@ -92,8 +92,8 @@ def test_ctrl_c_is_the_way_to_end_and_the_video_is_whole(film, tmp_path):
         (["FILM", "-o", "x.mp4"], "-o is for --headless"),
         (["missing.mp4"], "missing.mp4"),
         (["FILM", "--headless", "-o", "x.mp4", "--seconds", "0"], "--seconds must be above 0, got 0"),
-        (["FILM", "--no-open", "--method", "magic"], "got 'magic'"),
-        (["FILM", "--no-open", "--compare", "./no/such"], "no/such"),
+        pytest.param(["FILM", "--no-open", "--method", "magic"], "got 'magic'", marks=pytest.mark.whole),
+        pytest.param(["FILM", "--no-open", "--compare", "./no/such"], "no/such", marks=pytest.mark.whole),
     ],
 )
 def test_what_cannot_be_done_is_said_in_a_sentence(film, tmp_path, monkeypatch, arguments, says):

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
+from conftest import make_deep_net
 from PIL import Image
 from typer.testing import CliRunner
 from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
@@ -45,7 +45,7 @@ class Shifting(DynamicsLevel):
 
 
 def net_of(kind):
-    net = make_tiny_net(**NARROW)
+    net = make_deep_net(**NARROW)
     for level in net.dynamics.levels.values():
         level.__class__ = kind
     return net
@@ -131,7 +131,7 @@ def test_on_resized_frames_places_stay_those_of_the_frames():
 
 
 def test_heatmaps_are_those_of_the_analysis(images):
-    net = make_tiny_net(**NARROW)
+    net = make_deep_net(**NARROW)
     (touch,) = touch_points(net, read_pair(images), [(20, 40)], level=5, draws=3)
     source, target = MidwayImageProcessor()([Image.open(path) for path in images])["pixel_values"].split(1)
     expected = perturbation_heatmaps(net, net.infer_motion(source, target), [9], level=5, draws=3)[0]
@@ -222,7 +222,7 @@ def test_the_marks_and_the_heat_are_where_the_touch_and_the_peak_are():
 
 
 def test_frames_of_a_video_are_picked_by_number(tmp_path, model, clip):
-    net = model(make_tiny_net(**NARROW))
+    net = model(make_deep_net(**NARROW))
     arguments = ("--at", "3,20", "--size", 32, "--draws", 1, "--level", 2, "-o", tmp_path / "out.png")
     found = facts_of("perturb", clip, "--pair", "2,7", *arguments)["points"][0]["levels"][0]
     with open_video(clip) as video:
@@ -250,13 +250,13 @@ def test_without_json_a_table_says_where_every_level_felt_it(tmp_path, model, im
     ],
 )
 def test_perturb_says_what_is_wrong(tmp_path, model, images, arguments, message):
-    model(make_tiny_net(**NARROW))
+    model(make_deep_net(**NARROW))
     assert message in error_of("perturb", *images, *arguments, "-o", tmp_path / "out.png")
     assert not (tmp_path / "out.png").exists()
 
 
 def test_two_images_must_be_of_one_size(tmp_path, model, images):
-    model(make_tiny_net(**NARROW))
+    model(make_deep_net(**NARROW))
     Image.new("RGB", (32, 48)).save(tmp_path / "other.png")
     message = error_of("perturb", images[0], tmp_path / "other.png", "--at", "1,1", "-o", tmp_path / "out.png")
     assert "must be of one size (height×width)" in message
@@ -264,21 +264,21 @@ def test_two_images_must_be_of_one_size(tmp_path, model, images):
 
 
 def test_frames_that_a_video_does_not_have_are_refused(tmp_path, model, clip):
-    model(make_tiny_net(**NARROW))
+    model(make_deep_net(**NARROW))
     out = ("--at", "1,1", "-o", tmp_path / "out.png")
     assert "has frames 0 to 8, got the pair (3, 9)" in error_of("perturb", clip, "--pair", "3,9", *out)
     assert "--pair must be two frame numbers, such as 0,5; got '3'" in error_of("perturb", clip, "--pair", "3", *out)
 
 
 def test_a_picture_is_no_place_for_a_video(tmp_path, model, images):
-    model(make_tiny_net(**NARROW))
+    model(make_deep_net(**NARROW))
     assert "pictures are written as .png" in error_of(
         "perturb", *images, "--size", 0, "--at", "1,1", "-o", tmp_path / "out.mp4"
     )
 
 
 def test_results_do_not_replace_what_is_read(model, images):
-    model(make_tiny_net(**NARROW))
+    model(make_deep_net(**NARROW))
     before = images[0].read_bytes()
     assert "it is what is read" in error_of("perturb", *images, "--size", 0, "--at", "1,1", "-o", images[0])
     assert "it is what is read" in error_of("pca", *images, "-o", images[0])
@@ -289,7 +289,7 @@ def test_results_do_not_replace_what_is_read(model, images):
 
 
 def test_images_share_one_basis(tmp_path, model, images):
-    model(make_tiny_net(**NARROW))
+    model(make_deep_net(**NARROW))
     Image.open(images[0]).save(tmp_path / "again.png")
     facts = facts_of("pca", *images, tmp_path / "again.png", "--layer", 3, "-o", tmp_path / "out.png")
     assert (facts["images"], facts["layer"], len(facts["explained"])) == (3, 3, 3)
@@ -302,7 +302,7 @@ def test_images_share_one_basis(tmp_path, model, images):
 
 
 def test_colours_are_those_of_the_layer_at_the_frames_size(images):
-    net = make_tiny_net(**NARROW)
+    net = make_deep_net(**NARROW)
     look = FeatureLook(net, layer=2)
     found = look.read(Image.open(images[0]))
     pixels = MidwayImageProcessor()([Image.open(images[0])])["pixel_values"]
@@ -311,7 +311,7 @@ def test_colours_are_those_of_the_layer_at_the_frames_size(images):
 
 
 def test_identical_frames_have_identical_colours_throughout_a_clip(model):
-    look = FeatureLook(model(make_tiny_net(**NARROW)), attention=True)
+    look = FeatureLook(model(make_deep_net(**NARROW)), attention=True)
     still, other = (Image.fromarray(numbered_frame(number)) for number in (0, 30))
     look.settle([look.read(still), look.read(other)])
     drawn = [np.asarray(look.panels(frame, look.read(frame), "x")) for frame in (still, other, still)]
@@ -320,7 +320,7 @@ def test_identical_frames_have_identical_colours_throughout_a_clip(model):
 
 
 def test_attention_adds_a_panel_per_head_on_one_scale(tmp_path, model, images):
-    model(make_tiny_net(**NARROW))
+    model(make_deep_net(**NARROW))
     facts = facts_of("pca", images[0], "--attention", "-o", tmp_path / "out.png")
     assert 0 < facts["attention_scale"] < 1
     with Image.open(tmp_path / "out.png") as picture:
@@ -329,7 +329,7 @@ def test_attention_adds_a_panel_per_head_on_one_scale(tmp_path, model, images):
 
 
 def test_a_video_becomes_a_video_of_as_many_frames(tmp_path, model, clip):
-    model(make_tiny_net(**NARROW))
+    model(make_deep_net(**NARROW))
     facts = facts_of("pca", clip, "--every", 4, "--size", 32, "-o", tmp_path / "out.mp4")
     assert (facts["frames"], facts["fps"]) == (3, 3)
     with open_video(tmp_path / "out.mp4") as video:
@@ -339,7 +339,7 @@ def test_a_video_becomes_a_video_of_as_many_frames(tmp_path, model, clip):
 
 
 def test_pca_says_what_is_wrong(tmp_path, model, images, clip):
-    model(make_tiny_net(**NARROW))
+    model(make_deep_net(**NARROW))
     out = tmp_path / "out.png"
     assert "layer 12 does not exist: the encoder has blocks 0 to 11" in error_of(
         "pca", images[0], "--layer", 12, "-o", out
@@ -352,7 +352,7 @@ def test_pca_says_what_is_wrong(tmp_path, model, images, clip):
 
 
 def test_trajectories_are_those_of_the_videos_latents(tmp_path, model, clip):
-    net = model(make_tiny_net(**NARROW))
+    net = model(make_deep_net(**NARROW))
     facts = facts_of("trajectories", clip, "--size", 32, "--every", 2, "-o", tmp_path / "out.png")
     assert [moment["frames"] for moment in facts["moments"]] == [[0, 2], [2, 4], [4, 6], [6, 8]]
     assert facts["moments"][1]["seconds"] == pytest.approx([2 / 12, 4 / 12], abs=1e-3)
@@ -370,7 +370,7 @@ def test_trajectories_are_those_of_the_videos_latents(tmp_path, model, clip):
 
 
 def test_too_short_a_video_has_no_trajectory(tmp_path, model, clip):
-    model(make_tiny_net(**NARROW))
+    model(make_deep_net(**NARROW))
     message = error_of("trajectories", clip, "--every", 5, "-o", tmp_path / "out.png")
     assert "gives 2 frames; a trajectory needs at least 3" in message
 
@@ -379,7 +379,7 @@ def test_too_short_a_video_has_no_trajectory(tmp_path, model, clip):
 
 
 def test_a_video_without_motion_has_a_trajectory_too(tmp_path, model):
-    model(make_tiny_net(**NARROW))
+    model(make_deep_net(**NARROW))
     write_video(tmp_path / "still.gif", [numbered_frame(0)] * 4, fps=5)
     facts = facts_of("trajectories", tmp_path / "still.gif", "--size", 32, "-o", tmp_path / "out.png")
     assert np.ptp([level["points"] for level in facts["levels"]]) < 1e-3

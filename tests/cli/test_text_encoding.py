@@ -39,7 +39,7 @@ def _by_locale(call: ast.Call) -> bool:
     if "encoding" in keywords or None in keywords:
         return False
     if name in ("read_text", "write_text"):
-        return True
+        return isinstance(call.func, ast.Attribute)  # a method of paths; the package's own function writes UTF-8
     if name in ("run", "Popen", "check_output") and {"text", "universal_newlines"} & keywords:
         return True
     if name != "open":

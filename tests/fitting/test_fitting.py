@@ -212,7 +212,7 @@ def test_the_commands_fit_and_track(tmp_path):
     assert "pass either points or a grid of them, got both" in ran.output
     ran = run.invoke(app, [*fit, "--steps", "4"])
     assert ran.exit_code != 0
-    assert "holds a fit with another steps" in " ".join(ran.output.split())
+    assert "holds another fit: steps was" in " ".join(ran.output.split())
 
 
 @pytest.mark.parametrize(

@@ -259,6 +259,7 @@ def test_encoders_of_other_libraries_do_not_wait_for_long_either(hub: Hub, proce
     assert "WeightsUnavailableError" in caught.value.kinds
 
 
+@pytest.mark.whole
 def test_the_licence_of_another_librarys_encoder_is_said_once(hub: Hub, process: Client, tmp_path: Path) -> None:
     sizes = {"hidden_size": 12, "num_hidden_layers": 1, "num_attention_heads": 1, "patch_size": 14, "image_size": 28}
     Dinov2Model(Dinov2Config(**sizes)).save_pretrained(tmp_path / "dinov2")
@@ -426,6 +427,7 @@ def test_a_shard_that_the_cache_lost_is_named_when_offline(hub: Hub, cache: Cach
     cache.resolve("org/big")
 
 
+@pytest.mark.whole
 def test_two_processes_at_once_both_succeed(hub: Hub, tmp_path: Path) -> None:
     hub.put("org/tiny", TINY)
     clients = [Client(hub.url, tmp_path / "home") for _ in range(2)]

@@ -68,9 +68,9 @@ def test_a_damaged_file_is_reported_with_its_size_and_left_alone(tmp_path: Path,
 @pytest.mark.parametrize("text", [b"{", b"[1]", b"\xff", b"[" * 50_000])
 def test_damaged_json_is_reported_wherever_it_is(tmp_path: Path, text: bytes) -> None:
     config = write(tmp_path / "config", {**TINY, "config.json": text})
-    with pytest.raises(CorruptWeightsError, match=r"config\.json .* JSON.*yours and was left alone"):
+    with pytest.raises(CorruptWeightsError, match=r"config\.json is damaged: .*yours and was left alone"):
         resolve(config)
-    with pytest.raises(CorruptWeightsError, match=r"index\.json .* JSON"):
+    with pytest.raises(CorruptWeightsError, match=r"index\.json is damaged"):
         resolve(write(tmp_path / "index", {**sharded(), "model.safetensors.index.json": text}))
 
 
@@ -198,7 +198,7 @@ def test_a_damaged_file_of_the_user_is_reported_and_left_alone(tmp_path: Path) -
 
 def test_a_damaged_configuration_is_reported(tmp_path: Path) -> None:
     folder = write(tmp_path / "net", {**TINY, "config.json": b'{"model_type": '})
-    with pytest.raises(CorruptWeightsError, match=r"config\.json \(15 bytes\) is not valid JSON"):
+    with pytest.raises(CorruptWeightsError, match=r"config\.json is damaged: line 1, column 16"):
         resolve(folder)
 
 

@@ -2,7 +2,7 @@ import shutil
 
 import pytest
 import torch
-from conftest import make_tiny_net
+from conftest import make_deep_net, make_tiny_net
 from safetensors.torch import load_file, save_file
 
 from midway_hub import MidwayNetwork
@@ -72,7 +72,7 @@ def test_without_stored_outputs_there_is_nothing_to_compare(saved):
 
 def test_outputs_of_another_network_are_told_apart(saved, tmp_path):
     other = tmp_path / "other"
-    make_tiny_net(levels=(9, 4)).save_pretrained(other)
+    make_deep_net(levels=(9, 4)).save_pretrained(other)
     shutil.copy(saved / GOLDEN, other)
     checks = {check.name: check for check in verify(other)}
     assert "outputs of another network" in checks["golden outputs"].detail

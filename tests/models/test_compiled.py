@@ -37,6 +37,7 @@ def net() -> MidwayNetwork:
 
 
 @torch.no_grad()
+@pytest.mark.whole
 def test_translated_blocks_compute_the_same_and_can_be_looked_into(net):
     graphs = []
     traced = compiled(net, backend=lambda graph, _: graphs.append(graph) or graph.forward)
@@ -59,6 +60,7 @@ def test_copies_and_saved_weights_know_nothing_of_it(net, tmp_path):
     assert all(map(torch.equal, again.state_dict().values(), net.state_dict().values()))
 
 
+@pytest.mark.whole
 def test_commands_compile_what_they_load_where_they_are_told_to():
     where = {"dtype": "float32", "device": "cpu", "offline": True}
     for told in (False, True):

@@ -7,7 +7,7 @@ import weakref
 
 import pytest
 import torch
-from conftest import TINY, make_tiny_net
+from conftest import DEEP, TINY, make_tiny_net
 from torch import nn
 from torch._dynamo.testing import CompileCounterWithBackend
 
@@ -142,8 +142,8 @@ def test_flow_of_a_bfloat16_head_is_finer_than_bfloat16(how):
 # -- what it reads -------------------------------------------------------------------------------------------------
 
 
-def test_the_inputs_come_in_the_papers_order(net):
-    source, target = pair(32, 48)
+def test_the_inputs_come_in_the_papers_order():
+    net, (source, target) = flow_net(**DEEP), pair(32, 48)
     motion = net.infer_motion(source, target)
     tokens = net.encode(source, output_format="tokens", network="student").last
     inputs = net.flow_head.inputs(tokens, motion, net.dynamics.motion_proj)
@@ -400,7 +400,7 @@ def without_gradient(net):
 
 
 def test_gradients_reach_all_of_a_shared_network_but_what_no_prediction_reads():
-    idle = without_gradient(flow_net(target_network="shared"))
+    idle = without_gradient(flow_net(**DEEP, target_network="shared"))
     assert all(name.startswith("dynamics.levels.2.backward_ema.") for name in idle)
 
 
@@ -474,7 +474,7 @@ def test_a_network_is_saved_and_loaded_with_its_head(tmp_path):
     assert loaded.has_flow_head
     assert loaded.flow_head.config == FlowHeadConfig.of(HEAD)
     assert loaded.state_dict().keys() == net.state_dict().keys()
-    assert all(torch.equal(loaded.state_dict()[key], value) for key, value in net.state_dict().items())
+    torch.testing.assert_close(loaded.state_dict(), net.state_dict(), rtol=0, atol=0)
     torch.testing.assert_close(loaded.flow(*pair(40, 50)).flow, net.flow(*pair(40, 50)).flow)
 
 

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 import torch
 import torch.nn.functional as F
-from conftest import ROOT, TINY, make_tiny_net
+from conftest import DEEP, ROOT, TINY, make_deep_net, make_tiny_net
 from safetensors.torch import load_file, save_file
 from torch._dynamo.testing import CompileCounterWithBackend
 from torch.utils.checkpoint import checkpoint
@@ -44,7 +44,7 @@ def test_dynamics_have_the_published_number_of_parameters():
 
 
 def test_the_ema_side_is_not_trainable_and_starts_equal():
-    net = MidwayNetwork(MidwayConfig(**TINY))
+    net = MidwayNetwork(MidwayConfig(**TINY | DEEP))
     assert not any(p.requires_grad for p in net.teacher.parameters())
     assert torch.equal(net.teacher.pos_embed, net.student.pos_embed)
     level = net.dynamics.levels["8"]
@@ -74,12 +74,12 @@ def test_tokens_and_grid_hold_the_same_numbers(tiny_net):
     torch.testing.assert_close(tokens.last[:, 1 + 4 * 1 + 2], grid.last[:, :, 1, 2])
 
 
-def test_a_clip_is_encoded_like_its_frames(tiny_net):
+def test_a_clip_is_encoded_like_its_frames(deep_net):
     clip = frames(2, 3, 3, 32, 48)
-    features = tiny_net.encode(clip, layers=[5])
+    features = deep_net.encode(clip, layers=[5])
     assert features.last.shape == (2, 3, 48, 2, 3)
-    close(features.last[1, 2], tiny_net.encode(clip[1, 2:3]).last[0])
-    close(features.layers[0][0, 1], tiny_net.encode(clip[0, 1:2], layers=[5]).layers[0][0])
+    close(features.last[1, 2], deep_net.encode(clip[1, 2:3]).last[0])
+    close(features.layers[0][0, 1], deep_net.encode(clip[0, 1:2], layers=[5]).layers[0][0])
 
 
 def test_student_and_teacher_are_different_networks(tiny_net):
@@ -97,8 +97,8 @@ def test_gradients_reach_the_frames_and_the_student(tiny_net):
 # -- motion --------------------------------------------------------------------------------------------------------
 
 
-def test_motion_comes_level_by_level(tiny_net):
-    motion = tiny_net.infer_motion(frames(2, 3, 32, 48), frames(2, 3, 32, 48, seed=2))
+def test_motion_comes_level_by_level(deep_net):
+    motion = deep_net.infer_motion(frames(2, 3, 32, 48), frames(2, 3, 32, 48, seed=2))
     assert motion.levels == (8, 5, 2)
     assert motion.grid == (2, 3)
     assert [x.shape for x in motion.latents] == [(2, 10, 24)] * 3
@@ -179,15 +179,15 @@ def test_outputs_survive_pickling_copying_and_moving(tiny_net):
 
 
 @pytest.mark.parametrize("reshape", [False, True])
-def test_intermediate_layers_are_those_of_encode(tiny_net, reshape):
+def test_intermediate_layers_are_those_of_encode(deep_net, reshape):
     images = frames(2, 3, 32, 48)
-    wanted = tiny_net.encode(images, layers=[10, 11], output_format="grid" if reshape else "tokens")
-    found = tiny_net.get_intermediate_layers(images, 2, reshape=reshape)
+    wanted = deep_net.encode(images, layers=[10, 11], output_format="grid" if reshape else "tokens")
+    found = deep_net.get_intermediate_layers(images, 2, reshape=reshape)
     assert len(found) == 2
     for layer, want in zip(found, wanted.layers, strict=True):
         close(layer, want if reshape else want[:, 1:])
-    (patches, cls), _ = tiny_net.get_intermediate_layers(images, [-1, 0], return_class_token=True)
-    close(patches, tiny_net.encode(images, output_format="tokens").last[:, 1:])
+    (patches, cls), _ = deep_net.get_intermediate_layers(images, [-1, 0], return_class_token=True)
+    close(patches, deep_net.encode(images, output_format="tokens").last[:, 1:])
     close(cls, wanted.cls)
 
 
@@ -200,9 +200,9 @@ def test_intermediate_layers_are_those_of_encode(tiny_net, reshape):
         ({"norm": False}, "final norm"),
     ],
 )
-def test_intermediate_layers_that_do_not_exist_are_refused(tiny_net, arguments, message):
+def test_intermediate_layers_that_do_not_exist_are_refused(deep_net, arguments, message):
     with pytest.raises(ValueError, match=message):
-        tiny_net.get_intermediate_layers(frames(1, 3, 32, 32), **arguments)
+        deep_net.get_intermediate_layers(frames(1, 3, 32, 32), **arguments)
 
 
 def test_features_come_by_the_names_that_timm_has(tiny_net):
@@ -277,14 +277,14 @@ def test_a_shared_network_trains_both_sides():
     assert all(p.requires_grad for p in net.parameters())
 
 
-def test_sharing_keeps_the_chosen_encoder_and_the_dynamics(tiny_net):
-    shared = tiny_net.with_shared_encoder("teacher")
+def test_sharing_keeps_the_chosen_encoder_and_the_dynamics(deep_net):
+    shared = deep_net.with_shared_encoder("teacher")
     images = frames(1, 3, 48, 48)
     assert shared.config.target_network == "shared"
-    assert tiny_net.config.target_network == "ema"
-    torch.testing.assert_close(shared.encode(images).last, tiny_net.encode(images).last)
+    assert deep_net.config.target_network == "ema"
+    torch.testing.assert_close(shared.encode(images).last, deep_net.encode(images).last)
     assert torch.equal(
-        shared.dynamics.levels["5"].gates[0].mlp.fc2.weight, tiny_net.dynamics.levels["5"].gates[0].mlp.fc2.weight
+        shared.dynamics.levels["5"].gates[0].mlp.fc2.weight, deep_net.dynamics.levels["5"].gates[0].mlp.fc2.weight
     )
     assert not any(key.startswith("teacher") for key in shared.state_dict())
 
@@ -367,8 +367,8 @@ def test_an_encoder_alone_encodes_and_says_it_has_no_motion():
         net.infer_motion(frames(1, 3, 32, 32), frames(1, 3, 32, 32))
 
 
-def test_outputs_move_and_detach_as_a_whole(tiny_net):
-    output = tiny_net(frames(1, 2, 3, 32, 32))
+def test_outputs_move_and_detach_as_a_whole(deep_net):
+    output = deep_net(frames(1, 2, 3, 32, 32))
     moved = output.detach().cpu().to(dtype=torch.float64)
     assert moved.motion.latents[1].dtype == torch.float64
     assert moved.features.last.dtype == torch.float64
@@ -538,9 +538,9 @@ def test_encode_refuses_what_is_no_tensor(tiny_net):
         ({"network": "target"}, "network must be 'student' or 'teacher', got 'target'"),
     ],
 )
-def test_encode_refuses_unknown_options(tiny_net, arguments, message):
+def test_encode_refuses_unknown_options(deep_net, arguments, message):
     with pytest.raises(ValueError) as error:
-        tiny_net.encode(GOOD, **arguments)
+        deep_net.encode(GOOD, **arguments)
     assert message in str(error.value)
 
 
@@ -592,7 +592,7 @@ TWO_FRAMES = (frames(2, 3, 32, 48), frames(2, 3, 32, 48, seed=2))
 
 @pytest.mark.parametrize("ablation", ABLATIONS, ids=str)
 def test_an_ablated_network_is_saved_loaded_and_predicts_what_it_inferred(tmp_path, ablation):
-    net = make_tiny_net(**ablation)
+    net = make_deep_net(**ablation)
     net.save_pretrained(tmp_path)
     loaded = MidwayNetwork.from_pretrained(tmp_path)
     motion = loaded.infer_motion(*TWO_FRAMES)
@@ -602,7 +602,7 @@ def test_an_ablated_network_is_saved_loaded_and_predicts_what_it_inferred(tmp_pa
 
 
 def test_without_backward_layers_the_encoders_tokens_are_used():
-    net = make_tiny_net(backward=False)
+    net = make_deep_net(backward=False)
     motion = net.infer_motion(*TWO_FRAMES)
     assert not any(".backward" in key for key in net.state_dict())
     for network, image, refined in (("student", 0, motion.source), ("teacher", 1, motion.target)):
@@ -613,7 +613,7 @@ def test_without_backward_layers_the_encoders_tokens_are_used():
 
 @pytest.mark.parametrize("refinement", [True, False])
 def test_without_refinement_no_level_hears_of_the_motion_above(refinement):
-    net = make_tiny_net(refinement=refinement)
+    net = make_deep_net(refinement=refinement)
     before = net.infer_motion(*TWO_FRAMES).latents
     with torch.no_grad():
         for parameter in net.dynamics.levels["8"].parameters():
@@ -649,7 +649,7 @@ def test_without_gating_a_gate_is_open():
 
 @pytest.mark.parametrize("ablation", ABLATIONS, ids=str)
 def test_every_ema_copy_of_an_ablated_network_follows_a_module(ablation):
-    net = MidwayNetwork(MidwayConfig(**{**TINY, **ablation}))
+    net = MidwayNetwork(MidwayConfig(**{**TINY, **DEEP, **ablation}))
     frozen = {id(p) for p in net.parameters() if not p.requires_grad}
     assert frozen == {id(p) for copied in net.target_side() for p in copied.parameters()}
     for copied, followed in net.target_side().items():
@@ -666,7 +666,7 @@ def test_saved_weights_come_back_equal(tmp_path, target_network):
     loaded = MidwayNetwork.from_pretrained(tmp_path)
     assert not loaded.training
     assert loaded.state_dict().keys() == net.state_dict().keys()
-    assert all(torch.equal(loaded.state_dict()[key], value) for key, value in net.state_dict().items())
+    torch.testing.assert_close(loaded.state_dict(), net.state_dict(), rtol=0, atol=0)
     assert {k for k, p in loaded.named_parameters() if p.requires_grad} == {
         k for k, p in net.named_parameters() if p.requires_grad
     }
@@ -711,8 +711,8 @@ def test_best_is_the_precision_that_the_device_is_fastest_in(tmp_path, tiny_net,
     assert examine()["would_use"]["precision"] == devices.explain_precision(devices.choose_device())
 
 
-def test_weights_of_another_architecture_are_refused_key_by_key(tmp_path, tiny_net):
-    tiny_net.save_pretrained(tmp_path)
+def test_weights_of_another_architecture_are_refused_key_by_key(tmp_path, deep_net):
+    deep_net.save_pretrained(tmp_path)
     config = json.loads((tmp_path / "config.json").read_text())
     (tmp_path / "config.json").write_text(json.dumps({**config, "levels": [8, 5, 1], "motion_dim": 48}))
     with pytest.raises(ValueError) as error:
@@ -755,10 +755,10 @@ def edited(folder, net, **changes):
     ids=str,
 )
 def test_a_configuration_that_contradicts_its_weights_is_refused_before_it_takes_memory(
-    tmp_path, tiny_net, wrong, message
+    tmp_path, deep_net, wrong, message
 ):
     with pytest.raises(ValueError) as error:
-        MidwayNetwork.from_pretrained(edited(tmp_path, tiny_net, **wrong))
+        MidwayNetwork.from_pretrained(edited(tmp_path, deep_net, **wrong))
     assert message in str(error.value)
     assert "correct config.json or fetch it again" in str(error.value)
 
@@ -783,9 +783,9 @@ def test_a_configuration_is_compared_with_shapes_alone(tiny_net):
     ],
     ids=str,
 )
-def test_absurd_configurations_are_refused_at_every_door(tmp_path, tiny_net, door, wrong, message):
+def test_absurd_configurations_are_refused_at_every_door(tmp_path, deep_net, door, wrong, message):
     with pytest.raises(ValueError, match=message):
-        door.from_pretrained(edited(tmp_path, tiny_net, **wrong))
+        door.from_pretrained(edited(tmp_path, deep_net, **wrong))
 
 
 def test_an_error_in_a_configuration_names_its_place(tmp_path, tiny_net):

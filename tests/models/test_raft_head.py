@@ -54,7 +54,7 @@ def test_it_is_saved_and_loaded(net, tmp_path):
     net.save_pretrained(tmp_path)
     again = MidwayNetwork.from_pretrained(tmp_path)
     assert again.flow_head.config == RaftHeadConfig(**HEAD)
-    assert all(torch.equal(value, net.state_dict()[name]) for name, value in again.state_dict().items())
+    torch.testing.assert_close(again.state_dict(), net.state_dict(), rtol=0, atol=0)
 
 
 def test_numbers_that_do_not_work_are_refused():

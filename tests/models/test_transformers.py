@@ -5,7 +5,7 @@ import textwrap
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
+from conftest import make_deep_net
 from PIL import Image
 from transformers import (
     AutoBackbone,
@@ -22,7 +22,7 @@ from midway_hub import MidwayBackbone, MidwayConfig, MidwayImageProcessor, Midwa
 
 @pytest.fixture
 def saved(tmp_path):
-    net = make_tiny_net()
+    net = make_deep_net()
     net.save_pretrained(tmp_path)
     MidwayImageProcessor().save_pretrained(tmp_path)
     return net, tmp_path
@@ -78,7 +78,7 @@ def test_the_feature_extraction_pipeline_runs(saved, batch_size):
 
 
 def test_the_backbone_of_a_shared_network_is_its_one_encoder(tmp_path):
-    net = make_tiny_net(target_network="shared")
+    net = make_deep_net(target_network="shared")
     net.save_pretrained(tmp_path)
     images = torch.randn(1, 3, 32, 32)
     backbone = MidwayBackbone.from_pretrained(tmp_path).eval()

@@ -294,6 +294,7 @@ def test_evaluations_and_the_page_normalise_as_the_checkpoint_says(seen, net, lo
     assert_black(seen)
 
 
+@pytest.mark.whole
 def test_the_demo_normalises_as_the_checkpoint_says(seen, folder, black, tmp_path):
     run_demo(black / "clip.mp4", out=tmp_path, model=str(folder), frames=2)
     assert_black(seen)
@@ -381,8 +382,8 @@ def test_a_repository_whose_processor_cannot_be_seen_is_not_taken_for_one_withou
             '{"image_processor_type": "ViTImageProcessor", "image_mean": [0.5]}',
             r"is 'ViTImageProcessor', wanted 'Midway",
         ),
-        ('{"image_mean": [0.5, 0.5, 0.5]', "is not valid JSON"),
-        ("[0.5, 0.5, 0.5]", "holds a JSON list, expected an object"),
+        ('{"image_mean": [0.5, 0.5, 0.5]', "is damaged: line 1, column 31"),
+        ("[0.5, 0.5, 0.5]", "it holds a list, no mapping"),
     ],
 )
 def test_what_is_no_normalisation_is_refused_by_file_key_and_value(tiny_folder, text, says):

@@ -116,6 +116,7 @@ def test_the_command_names_moments_and_draws_them(world, indexed, tmp_path):
     assert picture.stat().st_size > 10_000
 
 
+@pytest.mark.whole
 def test_an_encoder_of_another_library_searches_by_looks(world, tmp_path):
     clip, name = world / "pan left-0.mp4", "timm:test_vit@untrained"
     told("index", clip, world / "zoom in-1.mp4", "-o", tmp_path / "i", "--model", name, "--device", "cpu")
@@ -304,6 +305,7 @@ def test_farthest_first_takes_one_of_each_kind_and_ends_at_near_duplicates():
     assert likeness.tolist() == [1] * 7
 
 
+@pytest.mark.whole
 def test_a_curated_list_has_neither_copies_nor_stills_and_is_what_training_reads(world, indexed, tmp_path):
     listing = tmp_path / "list.txt"
     facts = told("curate", indexed, "--keep", 0.5, "-o", listing, "--picture", tmp_path / "kept.png")

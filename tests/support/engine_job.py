@@ -26,7 +26,6 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
 from midway_hub.training.data.loader import start_worker
-from midway_hub.training.engine import files
 from midway_hub.training.engine.loop import Outcome, train
 from midway_hub.training.engine.processes import make_fabric
 from midway_hub.training.engine.protocol import Run, RunLength, StepOutput, Trainable
@@ -229,19 +228,18 @@ def run(job: Job, *, probes: Any = (), keep: Any = None, may_change: tuple[str, 
 
 
 def _die_while_writing(number: int) -> None:
-    from midway_hub.training.engine import checkpoint
+    """Have the process killed halfway through the n-th file that it writes into checkpoints."""
+    count, write = 0, Path.write_bytes
 
-    count = 0
-
-    def write_half(path: Path, data: bytes) -> None:
+    def write_half(path: Path, data: bytes) -> int:
         nonlocal count
-        count += 1
+        count += "checkpoints" in path.parts
         if count == number:
-            path.write_bytes(bytes(data[: len(data) // 2]))
+            write(path, bytes(data[: len(data) // 2]))
             os.kill(os.getpid(), signal.SIGKILL)
-        files.write_bytes(path, data)
+        return write(path, data)
 
-    checkpoint.write_bytes = write_half
+    Path.write_bytes = write_half
 
 
 def child(job: Job, environment: dict[str, str], errors: str) -> None:

@@ -202,7 +202,7 @@ def _answer(request: dict[str, Any], lines: list[str], hashed: list[str]) -> dic
 
 
 def _serve() -> None:
-    from midway_hub.hub import repository
+    from midway_hub.hub import weight_files
 
     lines: list[str] = []
     hashed: list[str] = []
@@ -210,13 +210,13 @@ def _serve() -> None:
     handler.emit = lambda record: lines.append(f"{record.levelname}: {record.getMessage()}")  # type: ignore[method-assign]
     logging.getLogger("midway_hub").addHandler(handler)
     logging.getLogger("midway_hub").setLevel(logging.INFO)
-    really_hash = repository.hash_file
+    really_hash = weight_files.hash_file
 
     def counted(path: Path, **options: Any) -> str:
         hashed.append(str(path))
         return really_hash(path, **options)
 
-    repository.hash_file = counted
+    weight_files.hash_file = counted
     for line in sys.stdin:
         sys.stdout.write(json.dumps(_answer(json.loads(line), lines, hashed), default=str) + "\n")
         sys.stdout.flush()

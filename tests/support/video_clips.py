@@ -36,6 +36,9 @@ def _block(bit: int) -> tuple[slice, slice]:
     return slice(top, top + BLOCK), slice(left, left + BLOCK)
 
 
+_ENCODED: dict[str, bytes] = {}  # many tests start from the same few clips
+
+
 def write_clip(
     path: Path,
     frames: int = 60,
@@ -49,6 +52,11 @@ def write_clip(
     first: int = 0,
 ) -> Path:
     """Encode numbered frames from `first` on; `times` are their presentation times in frames of `rate`."""
+    times = list(range(frames) if times is None else times)
+    key = repr((path.suffix, frames, codec, options, times, pixel_format, rate, muxer, first))
+    if key in _ENCODED:
+        path.write_bytes(_ENCODED[key])
+        return path
     with av.open(str(path), "w", options=muxer or {}) as container:
         stream = container.add_stream(codec, rate=rate, options=options or {})
         stream.width, stream.height, stream.pix_fmt = WIDTH, HEIGHT, pixel_format
@@ -56,10 +64,11 @@ def write_clip(
         stream.codec_context.thread_count = 1
         for number in range(frames):
             frame = av.VideoFrame.from_ndarray(numbered_frame(first + number), format="rgb24")
-            frame.pts = times[number] if times is not None else number
+            frame.pts = times[number]
             frame.time_base = Fraction(1, rate)
             container.mux(stream.encode(frame))
         container.mux(stream.encode(None))
+    _ENCODED[key] = path.read_bytes()
     return path
 
 
@@ -86,7 +95,7 @@ def packet_places(path: Path) -> list[tuple[int, int, bool]]:
 def thumbnails(frames: Iterable[np.ndarray], size: int) -> Iterator[np.ndarray]:
     """Mean grey of size x size parts of RGB frames, as (size, size) uint16 in 256ths of a level."""
     for frame in frames:
-        grey = frame.mean(axis=2)
+        grey = (frame[..., 0].astype(np.uint16) + frame[..., 1] + frame[..., 2]) / 3
         rows, columns = (np.linspace(0, n, size + 1).astype(int) for n in grey.shape)
         sums = np.add.reduceat(np.add.reduceat(grey, rows[:-1], axis=0), columns[:-1], axis=1)
         yield np.round(256 * sums / np.outer(np.diff(rows), np.diff(columns))).astype(np.uint16)

@@ -40,7 +40,7 @@ def frames_and_errors(reader: FrameReader, numbers) -> tuple[dict[int, np.ndarra
 
 def assert_only_right_frames(frames: dict[int, np.ndarray], clean: Path) -> None:
     with open_video(clean, num_threads=1) as reader:
-        wrong = [n for n, frame in frames.items() if not np.array_equal(frame, reader.get_frames([n])[0])]
+        wrong = [n for n in sorted(frames) if not np.array_equal(frames[n], reader.get_frames([n])[0])]
     assert wrong == []
 
 

@@ -26,9 +26,9 @@ import safetensors.torch
 import torch
 from torch import Tensor, nn
 
-from midway_hub.media.files import read_json, sync
-from midway_hub.training.engine.files import as_disk_full, differences, refuse_changes, write_bytes
+from midway_hub.media.files import differences, read_json, remove_partials, whole_folder
 from midway_hub.training.engine.protocol import Keep, Run
+from midway_hub.training.engine.settings import refuse_changes
 
 _log = logging.getLogger("midway_hub")
 _NAME = re.compile(r"step_(\d+)")
@@ -77,26 +77,19 @@ class Checkpoints:
 
         Where it does not fit, what was written of it is gone and the checkpoints before are untouched.
         """
-        self.folder.mkdir(parents=True, exist_ok=True)
-        place = self.path(checkpoint.step)
-        beside = place.with_name(f".{place.name}.partial")
-        shutil.rmtree(beside, ignore_errors=True)
-        try:
-            beside.mkdir()
-            self._write(beside, checkpoint)
-            verify(beside)
-            if place.exists():
-                self._discard(place)
-            beside.rename(place)
-            sync(self.folder)
-        except OSError as error:
-            raise as_disk_full(error, self.folder) from error
-        finally:
-            shutil.rmtree(beside, ignore_errors=True)
+        with whole_folder(self.path(checkpoint.step)) as folder:
+            files = {}
+            for name, data in _serialised(checkpoint):
+                (folder / name).write_bytes(data)
+                files[name] = {"bytes": len(data), "sha256": hashlib.sha256(data).hexdigest()}
+            manifest = {"format": 1, "step": checkpoint.step, "config": self._config, "files": files}
+            (folder / MANIFEST).write_bytes(json.dumps(manifest, indent=2).encode())
+            verify(folder)
         keep_last, keep_every = self._run.engine.keep_last, self._run.engine.keep_every_steps
         for step in self.steps()[:-keep_last]:
             if not (keep_every and step % keep_every == 0):
-                self._discard(self.path(step))
+                # Renamed first: a crash midway must not leave something that looks like a checkpoint.
+                shutil.rmtree(self.path(step).rename(self.folder / f".step_{step}.partial"), ignore_errors=True)
 
     def find_last(self) -> tuple[int | None, list[str]]:
         """Return the newest step whose checkpoint is whole, and what was found wrong with newer ones.
@@ -126,8 +119,7 @@ class Checkpoints:
                     f"no checkpoint in {self.folder} is whole: {'; '.join(wrong)}. Bring one back from a backup, or "
                     "remove the folder to start from the beginning"
                 )
-        for leftover in [*self.folder.glob(".step_*.partial"), *self.folder.glob(".step_*.discarded")]:
-            shutil.rmtree(leftover, ignore_errors=True)
+        remove_partials(self.folder)
         return step, wrong
 
     def load(self, step: int) -> Checkpoint:
@@ -143,22 +135,6 @@ class Checkpoints:
             ranks=[safetensors.torch.load_file(path) for path in ranks],
             best=safetensors.torch.load_file(best) if best.exists() else {},
         )
-
-    def _write(self, folder: Path, checkpoint: Checkpoint) -> None:
-        files = {}
-        for name, data in _serialised(checkpoint):
-            write_bytes(folder / name, data)
-            files[name] = {"bytes": len(data), "sha256": hashlib.sha256(data).hexdigest()}
-        manifest = {"format": 1, "step": checkpoint.step, "config": self._config, "files": files}
-        write_bytes(folder / MANIFEST, json.dumps(manifest, indent=2).encode())
-        sync(folder)
-
-    def _discard(self, place: Path) -> None:
-        """Remove a checkpoint; a crash midway must not leave something that looks like one."""
-        gone = place.with_name(f".{place.name}.discarded")
-        shutil.rmtree(gone, ignore_errors=True)
-        place.rename(gone)
-        shutil.rmtree(gone, ignore_errors=True)
 
 
 def verify(folder: Path) -> dict[str, Any]:

@@ -27,11 +27,21 @@ from typing import Any, Literal
 import torch
 
 from midway_hub.doctor import versions_of
-from midway_hub.media.files import DamagedFileError, damaged, need_keys, read_json, sync
+from midway_hub.media.files import (
+    DamagedFileError,
+    damaged,
+    differences,
+    need_keys,
+    read_json,
+    remove_partials,
+    sync,
+    write_json,
+    write_text,
+)
 from midway_hub.training.configuration.text import YamlError, dump_yaml, read_yaml
 from midway_hub.training.engine.checkpoint import MANIFEST, Checkpoints, checkpoint_steps
-from midway_hub.training.engine.files import differences, refuse_changes, replace_json, replace_text
 from midway_hub.training.engine.protocol import Run
+from midway_hub.training.engine.settings import refuse_changes
 
 CONFIG = "config.yaml"
 _PACKAGES = ("midway-hub", "torch", "lightning-fabric", "numpy", "transformers", "timm", "safetensors")
@@ -68,10 +78,11 @@ class RunDirectory:
             self._check_data(fingerprint)
             step, wrong = self.checkpoints.find_last()
             self._lock.sign()
+            remove_partials(self.path)
             if before != self.config:
-                replace_text(self._config, dump_yaml(self.config))
+                write_text(self._config, dump_yaml(self.config))
             if not self._data.exists():
-                replace_json(self._data, {"fingerprint": fingerprint, "rejected": []})
+                write_json(self._data, {"fingerprint": fingerprint, "rejected": []})
             self.record = RunRecord(self.path / "run.json")
             for reason in wrong:
                 self.record.incident("damaged checkpoint", step or 0, {"reason": reason, "went_on_from": step or 0})
@@ -90,7 +101,7 @@ class RunDirectory:
         known, found = ({(e["file"], e["reason"]) for e in entries} for entries in (data["rejected"], rejected))
         if not found <= known:
             data["rejected"] = [{"file": file, "reason": reason} for file, reason in sorted(found | known)]
-            replace_json(self._data, data)
+            write_json(self._data, data)
 
     def _read_data(self) -> dict[str, Any]:
         remedy = (
@@ -280,7 +291,7 @@ class RunRecord:
         self.heartbeat(step)
 
     def _write(self) -> None:
-        replace_json(self._path, self.facts)
+        write_json(self._path, self.facts)
 
 
 def versions() -> dict[str, str | None]:

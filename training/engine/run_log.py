@@ -15,9 +15,8 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from midway_hub._console import ERR
 from midway_hub._progress import Lines, duration
-from midway_hub.media.files import sync
+from midway_hub.media.files import explain_full_disk, sync
 from midway_hub.plugins import how_to_install
-from midway_hub.training.engine.files import as_disk_full
 from midway_hub.training.engine.protocol import Run, RunLength
 from midway_hub.training.engine.run_directory import RunDirectory
 from midway_hub.training.engine.settings import EngineSettings
@@ -126,10 +125,8 @@ class JsonLines:
     def write(self, step: int, values: Mapping[str, float]) -> None:
         """Append a line; raises a `DiskFullError` where there is no room for it."""
         line = {"step": step} | {name: value if math.isfinite(value) else None for name, value in values.items()}
-        try:
+        with explain_full_disk(self._path.parent):
             self._file.write(json.dumps(line).encode() + b"\n")
-        except OSError as error:
-            raise as_disk_full(error, self._path.parent) from error
 
     def sync(self) -> None:
         sync(self._path)

@@ -1,9 +1,13 @@
-"""How a run is carried out: hardware, precision, checkpoints, logs and when to give up."""
+"""How a run is carried out: hardware, precision, checkpoints, logs and when to give up; what resuming may change."""
 
-from typing import Literal
+import json
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any, Literal
 
 from pydantic import NonNegativeInt, PositiveFloat, PositiveInt
 
+from midway_hub.media.files import differences
 from midway_hub.training.configuration.settings import Settings
 
 
@@ -85,3 +89,41 @@ MAY_CHANGE = tuple(
 )
 """Keys of the configuration that a resumed run may change: they do not say what is computed. With another hardware or
 number of processes a run resumes from the same weights and samples, but sums round differently."""
+
+
+class ConfigurationChangedError(ValueError):
+    """A run directory is asked to resume with another configuration, or with other data."""
+
+
+def refuse_changes(
+    differing: Mapping[str, tuple[Any, Any]], may_change: Iterable[str] = (), *, what: str, where: Path
+) -> None:
+    """Raise a `ConfigurationChangedError` that lists what changed, but for what is at or below a key that may.
+
+    The engine's keys that do not say what is computed may always.
+    An item of a list is found at its number: `data.parts.0.root`.
+    """
+    changed = _essential(differing, (*MAY_CHANGE, *may_change))
+    if not changed:
+        return
+    lines = "\n".join(f"  {key}: {_shown(old)} -> {_shown(new)}" for key, (old, new) in changed.items())
+    raise ConfigurationChangedError(
+        f"{where} holds a run of another {what} (there -> asked for now):\n{lines}\n"
+        "Take these values back to resume it, or give the new ones a run directory of their own"
+    )
+
+
+def _essential(differing: Mapping[str, tuple[Any, Any]], free: tuple[str, ...]) -> dict[str, tuple[Any, Any]]:
+    def may_change(key: str, old: Any, new: Any) -> bool:
+        if any(key == name or key.startswith(f"{name}.") for name in free):
+            return True
+        if not (isinstance(old, list) and isinstance(new, list) and len(old) == len(new)):
+            return False
+        return not _essential(differences(dict(enumerate(old)), dict(enumerate(new)), key), free)
+
+    return {key: values for key, values in differing.items() if not may_change(key, *values)}
+
+
+def _shown(value: Any) -> str:
+    text = json.dumps(value)
+    return text if len(text) <= 200 else f"{text[:200]}..."

@@ -15,12 +15,11 @@ from torch import Tensor
 
 from midway_hub import MidwayImageProcessor, MidwayNetwork
 from midway_hub.hub.verify import describe_network
-from midway_hub.media.files import whole_file
+from midway_hub.media.files import whole_file, write_json
 from midway_hub.media.finding import SPLITS, files_below, find_splits, folders, kind_of, split_folder
 from midway_hub.processing import load_frame
-from midway_hub.training.engine.files import replace_text
 from midway_hub.training.engine.run_directory import versions
-from midway_hub.training.evaluation.loop import RESULTS, Progress, Rows, dumped, plain, shown
+from midway_hub.training.evaluation.loop import RESULTS, Progress, Rows, plain, shown
 from midway_hub.training.evaluation.pretraining import knn_predict
 
 Kind = Literal["cls", "mean", "both"]
@@ -320,7 +319,7 @@ def evaluate_classification(
         settings={**encoder.settings, "neighbours": neighbors, "penalty": penalty},
     )
     if out is not None:
-        replace_text(out / RESULTS, dumped({**plain(result), "versions": versions()}))
+        write_json(out / RESULTS, {**plain(result), "versions": versions()})
     return result
 
 

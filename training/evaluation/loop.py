@@ -13,16 +13,14 @@ from PIL import Image
 from torch import Tensor
 
 from midway_hub import MidwayNetwork
-from midway_hub.media.files import damaged, fitting, need_keys, read_json
+from midway_hub.media.files import changes, damaged, fitting, need_keys, read_json, write_json, write_text
 from midway_hub.processing import IMAGENET
 from midway_hub.processing._tensors import frame_tensor
 from midway_hub.training.data.settings import comparable
 from midway_hub.training.data.views.transforms import normalise
-from midway_hub.training.engine.files import differences, replace_text
 from midway_hub.training.engine.run_directory import versions
 
 CONFIGURATION, RESULTS = "configuration.json", "results.json"
-SHOWN = 8
 _AGAIN = "remove the folder, or give another one, to measure anew"
 
 BEFORE = {"image_mean": [*IMAGENET.mean], "image_std": [*IMAGENET.std]}
@@ -261,7 +259,7 @@ class EvaluationRecord:
         """Write results and package versions atomically."""
         if self.folder is not None:
             found = {"protocol": self.protocol, "versions": versions(), **results}
-            replace_text(self.folder / RESULTS, dumped(found))
+            write_json(self.folder / RESULTS, plain(found))
 
     def _agree(self, file: Path) -> None:
         """Check the configuration against the folder's, and store the union."""
@@ -272,14 +270,12 @@ class EvaluationRecord:
         shared = {name: settings for name, settings in self.measured.items() if name in before["measured"]}
         old = {"protocol": before["protocol"], **{name: before["measured"][name] for name in shared}}
         now = {"protocol": self.protocol, **shared}
-        differing = differences(comparable(with_newer_keys(old, now)), comparable(now))
-        found = [f"{key}: {there!r} in the folder, {asked!r} now" for key, (there, asked) in differing.items()]
-        if found:
-            more = [f"and {len(found) - SHOWN} more"] if len(found) > SHOWN else []
-            trouble = f"{file.parent} holds an evaluation of another configuration; use another folder:"
-            raise RecordMismatchError("\n  ".join([trouble, *found[:SHOWN], *more]))
+        if found := changes(comparable(with_newer_keys(old, now)), comparable(now)):
+            raise RecordMismatchError(
+                f"{file.parent} holds an evaluation of another configuration: {found}; use another folder"
+            )
         file.parent.mkdir(parents=True, exist_ok=True)
-        replace_text(file, dumped({"protocol": self.protocol, "measured": {**before["measured"], **self.measured}}))
+        write_json(file, {"protocol": self.protocol, "measured": {**before["measured"], **self.measured}})
 
     @staticmethod
     def _read(items: Path) -> Iterator[dict[str, Any]]:
@@ -287,7 +283,7 @@ class EvaluationRecord:
         text = items.read_text(encoding="utf-8") if items.is_file() else ""
         whole = text[: text.rfind("\n") + 1]
         if whole != text:
-            replace_text(items, whole)
+            write_text(items, whole)
         for number, line in enumerate(whole.splitlines(), 1):
             try:
                 found = json.loads(line)
@@ -310,11 +306,6 @@ def with_newer_keys(old: Any, now: Any) -> Any:
     then = BEFORE | {key: now.get(key) for key in UNCHANGED}
     newer = {key: then[key] for key in now if key in then and key not in old}
     return newer | {key: with_newer_keys(value, now.get(key)) for key, value in old.items()}
-
-
-def dumped(value: Any) -> str:
-    """Return strict, readable JSON."""
-    return json.dumps(plain(value), indent=2, allow_nan=False) + "\n"
 
 
 def plain(value: Any) -> Any:

@@ -1,5 +1,7 @@
 """Recipes: YAML files that say how weights are made, by name."""
 
+import copy
+import functools
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -17,10 +19,9 @@ def list_recipes(kind: str | None = None) -> list[str]:
 
 def load_recipe(name: str) -> dict[str, Any]:
     """Read a recipe of the package as it is written; a ValueError names near ones, or all, where there is none."""
-    found = _found()
-    if name not in found:
-        raise ValueError(f"unknown recipe {name!r}{did_you_mean(name, sorted(found))}")
-    return parse_yaml(found[name].read_text(encoding="utf-8"), f"recipe {name}")
+    if name not in _found():
+        raise ValueError(f"unknown recipe {name!r}{did_you_mean(name, sorted(_found()))}")
+    return copy.deepcopy(_parsed(name))
 
 
 def read_recipe(recipe: str | Path, *, kind: str = "pretrain") -> dict[str, Any]:
@@ -57,6 +58,12 @@ def _read(recipe: str | Path) -> dict[str, Any]:
     return dict(respelled(values))
 
 
+@functools.cache
+def _parsed(name: str) -> dict[str, Any]:
+    return parse_yaml(_found()[name].read_text(encoding="utf-8"), f"recipe {name}")
+
+
+@functools.cache
 def _found() -> dict[str, Path]:
     folder = Path(__file__).parent
     return {file.relative_to(folder).with_suffix("").as_posix(): file for file in folder.rglob("*.yaml")}

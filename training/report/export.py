@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import glob
 import hashlib
 import json
 import logging
 import math
 import shlex
-import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal
@@ -22,10 +22,9 @@ from midway_hub.hub.cards import CARD, card_header, encoder_note, made_from, mar
 from midway_hub.hub.verify import GOLDEN, save_golden
 from midway_hub.hub.verify import verify as verify_network
 from midway_hub.hub.weight_files import HEADS
-from midway_hub.media.files import need_empty, read_json, sync
+from midway_hub.media.files import differences, need_empty, read_json, remove_partials, whole_folder
 from midway_hub.models.encoders import load_encoder
 from midway_hub.training.engine.checkpoint import BEST, CheckpointError, checkpoint_steps, verify
-from midway_hub.training.engine.files import differences
 from midway_hub.training.engine.protocol import Trainable
 from midway_hub.training.recipes.configuration import Configuration
 from midway_hub.training.report.record import RunRecord, flatten, read_run
@@ -95,21 +94,13 @@ def export_run(
     step = kept["step"] if kept else int(checkpoint.name.removeprefix("step_"))
     trainable = build(record.config)
     trained = finish(_restored(trainable, checkpoint / (BEST if kept else "network.safetensors"), record.directory))
-    beside = out.with_name(f".{out.name}.partial")
-    shutil.rmtree(beside, ignore_errors=True)
-    beside.mkdir(parents=True)
-    try:
-        _write(trained, trainable.heads(), beside, getattr(torch, dtype))
+    remove_partials(out.parent, f".{glob.escape(out.name)}.*")
+    with whole_folder(out) as folder:
+        _write(trained, trainable.heads(), folder, getattr(torch, dtype))
         command = command or command_of(record, load)
-        write_card(beside, record, step=step, licence=licence, name=name or out.name, command=command, best=kept)
-        _check(beside)
-        for path in (*beside.iterdir(), beside):
-            sync(path)
-        if out.exists():
-            out.rmdir()
-        beside.rename(out)
-    finally:
-        shutil.rmtree(beside, ignore_errors=True)
+        write_card(folder, record, step=step, licence=licence, name=name or out.name, command=command, best=kept)
+        _check(folder)
+        need_empty(out)
     _log.info("step %d of %s is in %s", step, record.directory, out)
     return out
 

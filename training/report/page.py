@@ -15,8 +15,8 @@ import numpy as np
 from markupsafe import Markup, escape
 
 from midway_hub.app.pages import Picture, embed, facts, folded, html, page, table
+from midway_hub.media.files import write_text
 from midway_hub.media.finding import natural_key
-from midway_hub.training.engine.files import replace_text
 from midway_hub.training.report.record import RunRecord, flatten, read_run
 
 REPORT, SAMPLES = "report.html", "samples"
@@ -75,7 +75,7 @@ def write_report(
     name, state = record.directory.resolve().name, record.run.get("state", "unknown")
     about = {"name": name, "state": state, "look": _LOOKS.get(state, "bad"), "record": record}
     top = html(_TOP, facts=facts(_facts(record)), warnings=_warnings(record), **about)
-    replace_text(path, page(name, top, sections, made=f"from {record.directory}"))
+    write_text(path, page(name, top, sections, made=f"from {record.directory}"))
     return path
 
 

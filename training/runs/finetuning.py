@@ -9,10 +9,9 @@ from typing import Any, cast
 from midway_hub import MidwayConfig, MidwayNetwork, hub
 from midway_hub.hub.network import WeightsNotFoundError
 from midway_hub.hub.weight_files import PREPROCESSOR
-from midway_hub.media.files import read_json
+from midway_hub.media.files import read_json, write_text
 from midway_hub.models.heads import FlowHeadConfig, HeadConfig
 from midway_hub.processing import read_processor
-from midway_hub.training.engine.files import replace_text
 from midway_hub.training.engine.processes import processes_wanted
 from midway_hub.training.engine.protocol import Derived, Plan, RunLength, Trainable
 from midway_hub.training.evaluation.flow import flow_probe
@@ -63,7 +62,7 @@ class Finetuning(TrainingRun[AnyConfig]):
         super().on_open()
         model = cast(base.Task, self.trainable).network.model
         model.image_processor.save_pretrained(self.directory)
-        replace_text(self.directory / ARCHITECTURE, model.config.to_json_string(use_diff=False))
+        write_text(self.directory / ARCHITECTURE, model.config.to_json_string(use_diff=False))
 
     def derived(self) -> Sequence[Derived]:
         return (*self.plan.derived, *what_is_kept(self.config))

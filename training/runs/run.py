@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any, ClassVar, Generic, TypeVar
 
 from midway_hub.hub import WeightsNotFoundError, origin_of
+from midway_hub.media.files import write_json
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.settings import comparable
 from midway_hub.training.engine.checkpoint import BEST
-from midway_hub.training.engine.files import replace_json
 from midway_hub.training.engine.loop import Outcome, train
 from midway_hub.training.engine.processes import make_fabric
 from midway_hub.training.engine.protocol import Derived, Plan, Run, Trainable
@@ -187,7 +187,7 @@ class TrainingRun(Run, Generic[C]):
         """Write what only the start knows: derived numbers, whose weights it begins with, pictures of a few samples."""
         if self.longer:
             set_export_aside(self.directory)
-        replace_json(self.directory / "derived.json", [dataclasses.asdict(number) for number in self.derived()])
+        write_json(self.directory / "derived.json", [dataclasses.asdict(number) for number in self.derived()])
         write_origin(self.directory, self.config.start)  # type: ignore[attr-defined]  # every kind has one
         if not (self.directory / "samples").exists():
             (self.directory / "samples").mkdir()
@@ -199,7 +199,7 @@ def write_origin(run_dir: Path, start: WeightsSettings) -> None:
     if start.weights is None or (run_dir / ORIGIN).exists():
         return
     with contextlib.suppress(WeightsNotFoundError):  # a run that has checkpoints of its own needs them no more
-        replace_json(run_dir / ORIGIN, dataclasses.asdict(origin_of(start.weights, revision=start.revision)))
+        write_json(run_dir / ORIGIN, dataclasses.asdict(origin_of(start.weights, revision=start.revision)))
 
 
 def last_values(run_dir: Path, prefix: str) -> dict[str, float]:

@@ -12,14 +12,13 @@ from pydantic import Field
 
 from midway_hub.explore.motion_masks import segmenter_folder
 from midway_hub.media.drawing import strip
-from midway_hub.media.files import read_json
+from midway_hub.media.files import read_json, write_text
 from midway_hub.media.flow import flow_picture
 from midway_hub.models.motion_segmenter import ENCODER, MotionSegmenter, MotionSegmenterConfig, is_segmenter
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data.clip import ClipSource, SampleError
 from midway_hub.training.data.sources import build_source
 from midway_hub.training.data.synthetic import held_out_seeds
-from midway_hub.training.engine.files import replace_text
 from midway_hub.training.engine.processes import processes_wanted
 from midway_hub.training.engine.protocol import Derived, Plan, RunLength, share_of_step
 from midway_hub.training.evaluation import motion
@@ -129,7 +128,7 @@ class SegmentingMotion(TrainingRun[MotionConfig]):
     def on_open(self) -> None:
         super().on_open()
         model = cast(MotionTask, self.trainable).network.model
-        replace_text(self.directory / ARCHITECTURE, model.config.to_json_string(use_diff=False))
+        write_text(self.directory / ARCHITECTURE, model.config.to_json_string(use_diff=False))
 
     def save_samples(self, folder: Path) -> None:
         """Write the second frame of a few clips, and the flow that leads out of it."""

@@ -18,13 +18,12 @@ from torch import Tensor, nn
 
 from midway_hub import MidwayNetwork, hub, load_encoder
 from midway_hub.hub.verify import weights_digest
-from midway_hub.media.files import read_json
+from midway_hub.media.files import read_json, write_json
 from midway_hub.models.encoder import resize_position_embedding
 from midway_hub.models.encoders import ConvConfig, ConvNetwork
 from midway_hub.models.heads import FrozenEncoderConfig
 from midway_hub.processing import IMAGENET, Normalisation
 from midway_hub.training.configuration.text import ConfigError
-from midway_hub.training.engine.files import replace_json
 from midway_hub.training.engine.protocol import Derived
 from midway_hub.training.methods import METHODS, Method
 from midway_hub.training.methods.backbone import BackboneMethod
@@ -69,7 +68,7 @@ class WarmStart:
     told: tuple[Derived, ...]  # what is taken over and what is not, to read
 
     def write(self, run_dir: Path) -> None:
-        replace_json(run_dir / START, dataclasses.asdict(self))
+        write_json(run_dir / START, dataclasses.asdict(self))
 
     @classmethod
     def read(cls, run_dir: Path) -> WarmStart:

@@ -2,7 +2,6 @@
 
 import contextlib
 import hashlib
-import json
 import math
 import shutil
 from collections.abc import Callable, Iterator, Sequence
@@ -24,7 +23,7 @@ from midway_hub.apply.tracks import DEFAULT_LOOK, TrackLook
 from midway_hub.apply.writing import Progress, check_places, no_progress
 from midway_hub.explore.fitting import field as fields
 from midway_hub.explore.fitting.field import DEPTH, FieldConfig, MotionField, Points, Ray, Sampler, to_pixels, to_unit
-from midway_hub.media.files import damaged, need_folder, read_json, whole_file, write_json
+from midway_hub.media.files import changes, damaged, need_folder, read_json, whole_file, write_json
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.correlation.sampling import warp
 from midway_hub.models.flow_peers import FlowPeer
@@ -396,15 +395,13 @@ def fit_frames(
 
 def _claim(folder: Path, settings: FitSettings, about: dict[str, Any]) -> None:
     """Record what a folder is the fit of, or check that it is the same."""
-    wanted = json.loads(json.dumps({"settings": asdict(settings), **about}))
     if not (folder / RECORD).is_file():
-        write_json(folder / RECORD, wanted)
+        write_json(folder / RECORD, {"settings": asdict(settings), **about})
         return
-    there, now = ({**facts.pop("settings", {}), **facts} for facts in (read_json(folder / RECORD, AGAIN), wanted))
-    if other := [name for name, value in now.items() if there.get(name) != value]:
-        raise ValueError(
-            f"{folder} holds a fit with another {', '.join(other)}; name another, or the same options to go on"
-        )
+    held, request = read_json(folder / RECORD, AGAIN), asdict(settings) | about
+    held |= held.get("settings", {})
+    if found := changes({name: held.get(name) for name in request}, request):
+        raise ValueError(f"{folder} holds another fit: {found}; name another folder, or the same options to resume")
 
 
 def _identity(flow: MidwayNetwork | FlowPeer) -> Any:

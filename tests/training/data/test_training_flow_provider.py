@@ -412,9 +412,7 @@ def test_damaged_files_are_computed_anew(tmp_path, damage):
 
 def test_the_cache_of_another_provider_is_refused_with_what_differs(tmp_path):
     CachedFlow(Counting(), tmp_path / "c", 10**6)
-    with pytest.raises(
-        ValueError, match=r"filled otherwise: provider\.kind is 'counting' there, 'dis' here; choose another"
-    ):
+    with pytest.raises(ValueError, match=r"made otherwise: provider\.kind was 'counting', now 'dis'; choose another"):
         CachedFlow(Counting("dis"), tmp_path / "c", 10**6)
     (tmp_path / "c" / "provider.json").write_text("{")
     with pytest.raises(ValueError, match=r"provider\.json is damaged"):
@@ -423,7 +421,7 @@ def test_the_cache_of_another_provider_is_refused_with_what_differs(tmp_path):
 
 def test_a_folder_of_other_things_is_refused(tmp_path):
     (tmp_path / "photo.jpg").touch()
-    with pytest.raises(ValueError, match=r"holds photo\.jpg and no provider\.json; choose a new folder"):
+    with pytest.raises(ValueError, match=r"holds photo\.jpg and no provider\.json, .*; choose another folder"):
         CachedFlow(Counting(), tmp_path, 10**6)
     with pytest.raises(ValueError, match="at least 1 byte, got 0"):
         CachedFlow(Counting(), tmp_path / "c", 0)
@@ -505,7 +503,7 @@ def test_processes_share_a_folder(tmp_path, share):
         process.join(60)
     assert [process.exitcode for process in working] == [0] * 4
     assert all(hits + misses == 24 and damaged == 0 for hits, misses, damaged in found)
-    assert not list((tmp_path / "c").rglob("*.partial"))
+    assert not list((tmp_path / "c").rglob("*.partial*"))
     if share == 1.0:
         assert len(kept(tmp_path / "c")) == 12
     assert all(read_flow(path).valid.all() for path in kept(tmp_path / "c"))
@@ -517,7 +515,7 @@ def test_settings_open_a_provider_with_its_cache(tmp_path):
     assert torch.equal(provider(first, second), provider(first, second))
     assert (provider.hits, provider.misses, provider.limit_bytes) == (1, 1, 2**29)
     assert provider.fingerprint() != provider.provider.fingerprint()
-    with pytest.raises(ValueError, match="updates is None there, 2 here"):
+    with pytest.raises(ValueError, match="updates was None, now 2"):
         opened("midway:midway_pico", updates=2, cache=tmp_path / "c")
 
 

@@ -121,7 +121,7 @@ def test_a_run_killed_while_writing_a_checkpoint_goes_on_from_the_one_before(tmp
     wanted = whole_run(tmp_path)
     job = job_in(tmp_path / "killed", kill_writing_checkpoint=file)
     assert Started(job).wait() == [-signal.SIGKILL]
-    assert (tmp_path / "killed/checkpoints/.step_8.partial").exists()
+    assert list((tmp_path / "killed/checkpoints").glob(".step_8.*.partial"))
     assert Started(replace(job, kill_writing_checkpoint=None)).wait() == [0]
     assert final_state(job) == wanted
     assert [resume["step"] for resume in job.record()["resumes"]] == [4]
@@ -177,6 +177,7 @@ def test_a_checkpoint_of_another_recipe_is_refused_key_by_key(tmp_path):
         run(job_in(tmp_path / "run", steps=4))
 
 
+@pytest.mark.whole
 def test_a_file_size_limit_keeps_the_last_good_checkpoint_and_says_what_to_do(tmp_path):
     run(job_in(tmp_path / "small", steps=4, width=400))
     size = (tmp_path / "small/checkpoints/step_4/network.safetensors").stat().st_size
@@ -191,6 +192,7 @@ def test_a_file_size_limit_keeps_the_last_good_checkpoint_and_says_what_to_do(tm
     assert Started(replace(job, kill_at_step=None)).wait() == [0]
 
 
+@pytest.mark.whole
 def test_a_full_disk_keeps_the_last_good_checkpoint_and_the_run_goes_on_with_room(tmp_path):
     disk = tmp_path / "disk"
     disk.mkdir()
@@ -210,6 +212,7 @@ def test_a_full_disk_keeps_the_last_good_checkpoint_and_the_run_goes_on_with_roo
         subprocess.run(["umount", str(disk)], check=True)
 
 
+@pytest.mark.whole
 def test_when_a_process_dies_the_other_one_ends_with_an_error(tmp_path):
     job = job_in(tmp_path / "run", kill_at_step=6, kill_rank=1, engine={"process_timeout_minutes": 0.2})
     started = Started(job, 2)

@@ -9,8 +9,7 @@ import pytest
 import yaml
 from engine_job import Job, Started, no_process_stays, run, wait_for_step  # noqa: F401
 
-from midway_hub.media.files import DamagedFileError
-from midway_hub.training.engine.files import differences, replace_text
+from midway_hub.media.files import DamagedFileError, differences, write_text
 from midway_hub.training.engine.run_directory import RunRecord, drop_lines_after
 from midway_hub.training.engine.settings import MAY_CHANGE, EngineSettings
 
@@ -34,6 +33,7 @@ def test_a_second_job_in_the_same_directory_is_refused_by_the_name_of_the_first(
     first.wait()
 
 
+@pytest.mark.whole
 def test_the_lock_of_a_killed_job_is_no_obstacle(tmp_path, job):
     assert Started(replace(job, kill_at_step=3)).wait() == [-signal.SIGKILL]
     assert (tmp_path / "run/lock").exists()
@@ -82,6 +82,7 @@ def test_other_data_are_refused(tmp_path, job):
         run(job)
 
 
+@pytest.mark.whole
 def test_files_that_could_not_be_read_are_listed_once_with_the_reason(tmp_path, job):
     assert Started(job, 2).wait() == [0, 0]
     rejected = json.loads((tmp_path / "run/data.json").read_text())["rejected"]
@@ -142,15 +143,14 @@ def test_lines_after_the_checkpoint_and_half_a_line_are_cut_off(tmp_path, tail):
 
 def test_a_file_that_cannot_be_replaced_keeps_its_content(tmp_path, monkeypatch):
     path = tmp_path / "run.json"
-    replace_text(path, "old")
+    write_text(path, "old")
 
-    def fail(path, data):
-        path.write_bytes(data[:1])
+    def fail(path):
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr("midway_hub.training.engine.files.write_bytes", fail)
+    monkeypatch.setattr("midway_hub.media.files.sync", fail)
     with pytest.raises(OSError, match=r"No space left on device.*MiB free"):
-        replace_text(path, "new")
+        write_text(path, "new")
     assert path.read_text() == "old"
     assert [file.name for file in tmp_path.iterdir()] == ["run.json"]
 

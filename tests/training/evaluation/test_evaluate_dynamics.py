@@ -6,7 +6,7 @@ import math
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
+from conftest import make_deep_net
 from evaluation_sets import InMemory, flow_sample, shifted_pairs
 from PIL import Image
 from typer.testing import CliRunner
@@ -46,7 +46,7 @@ class Permuting(DynamicsLevel):
 
 
 def permuting_net():
-    net = make_tiny_net(**NARROW)
+    net = make_deep_net(**NARROW)
     for level in net.dynamics.levels.values():
         level.__class__ = Permuting
     return net
@@ -113,7 +113,7 @@ def test_zero_motion_errs_by_the_length_of_the_motion():
 
 def test_matching_finds_patches_that_moved_by_whole_patches():
     """Features of an encoder without blocks and positions depend on nothing but the patch."""
-    net = make_tiny_net(**NARROW)
+    net = make_deep_net(**NARROW)
     for encoder in (net.student, net.teacher):
         encoder.blocks = torch.nn.ModuleList()
         with torch.no_grad():
@@ -132,7 +132,7 @@ def test_matching_finds_patches_that_moved_by_whole_patches():
 
 
 def test_without_gates_heatmaps_equal_those_of_a_config_without_gating_and_the_same_weights():
-    net, plain = make_tiny_net(**NARROW), make_tiny_net(**NARROW, gating=False)
+    net, plain = make_deep_net(**NARROW), make_deep_net(**NARROW, gating=False)
     plain.load_state_dict({key: value for key, value in net.state_dict().items() if ".gates." not in key})
     frames = torch.randn(2, 1, 3, *SIZE)
     ungated, gated = without_gates(net), {}
@@ -146,7 +146,7 @@ def test_without_gates_heatmaps_equal_those_of_a_config_without_gating_and_the_s
 
 
 def test_every_gate_at_one_is_what_without_gates_computes():
-    net = make_tiny_net(**NARROW).double()
+    net = make_deep_net(**NARROW).double()
     frames = torch.randn(2, 1, 3, *SIZE, dtype=torch.double)
     ungated = without_gates(net).infer_motion(*frames)
     for level in net.dynamics.levels.values():
@@ -157,7 +157,7 @@ def test_every_gate_at_one_is_what_without_gates_computes():
 
 
 def test_removing_gates_leaves_the_network_as_it_was_and_copies_no_weights():
-    net = make_tiny_net(**NARROW)
+    net = make_deep_net(**NARROW)
     ungated = without_gates(net)
     assert net.config.gating
     assert not ungated.config.gating
@@ -169,15 +169,15 @@ def test_removing_gates_leaves_the_network_as_it_was_and_copies_no_weights():
 
 def test_an_encoder_alone_has_no_gates():
     with pytest.raises(ValueError, match="encoder alone"):
-        without_gates(make_tiny_net(**NARROW, dynamics=False))
+        without_gates(make_deep_net(**NARROW, dynamics=False))
     with pytest.raises(ValueError, match="only its features can be matched"):
-        Perturbation(make_tiny_net(**NARROW, dynamics=False))
+        Perturbation(make_deep_net(**NARROW, dynamics=False))
 
 
 def test_gates_that_are_not_there_cannot_be_on():
     with pytest.raises(ValueError, match="has no gating units that could be on; measure it with gates off"):
-        Perturbation(make_tiny_net(**NARROW, gating=False))
-    assert Perturbation(make_tiny_net(**NARROW, gating=False), gates=False).settings["gates"] == "none"
+        Perturbation(make_deep_net(**NARROW, gating=False))
+    assert Perturbation(make_deep_net(**NARROW, gating=False), gates=False).settings["gates"] == "none"
 
 
 # -- the truth at patches ----------------------------------------------------------------------------------------------
@@ -275,7 +275,7 @@ def pairs(count=4):
 
 
 def test_results_hold_every_way_region_and_setting(tmp_path):
-    net = make_tiny_net(**NARROW)
+    net = make_deep_net(**NARROW)
     readers = [Perturbation(net, draws=2, seed=5), Perturbation(net, gates=False, draws=2), Matching(net), StandStill()]
     evaluate_dynamics(InMemory([permuted_pair()]), readers, out=tmp_path)
     stored = json.loads((tmp_path / "results.json").read_text())
@@ -305,9 +305,9 @@ def test_an_interrupted_evaluation_goes_on_where_it_was(tmp_path):
 
 def test_other_settings_in_the_folder_are_refused_with_the_difference(tmp_path):
     evaluate_dynamics(pairs(1), [Fixed(draws=8)], out=tmp_path)
-    with pytest.raises(RecordMismatchError, match=r"fixed\.draws: 8 in the folder, 16 now"):
+    with pytest.raises(RecordMismatchError, match=r"fixed\.draws was 8, now 16"):
         evaluate_dynamics(pairs(1), [Fixed(draws=16)], out=tmp_path)
-    with pytest.raises(RecordMismatchError, match=r"protocol\.short_side: None in the folder, 32 now"):
+    with pytest.raises(RecordMismatchError, match=r"protocol\.short_side was None, now 32"):
         evaluate_dynamics(pairs(1), [Fixed(draws=8)], out=tmp_path, short_side=32)
 
 
@@ -333,7 +333,7 @@ def test_a_picture_shows_truth_and_reading_in_the_same_colours_and_what_does_not
 
 
 def test_tables_have_a_row_per_way_and_name_gates_and_levels():
-    net = make_tiny_net(**NARROW)
+    net = make_deep_net(**NARROW)
     readers = [Perturbation(net, gates=gates, draws=1) for gates in (True, False)]
     result = evaluate_dynamics(InMemory([permuted_pair()]), [*readers, Matching(net), StandStill()])
     labels = [row[0] for row in dynamics_tables(result)[0].rows]
@@ -349,7 +349,7 @@ LAST_LABELS = ["features peak", "features soft", "zero motion"]
 
 def test_tables_name_networks_where_there_are_several_and_dash_what_does_not_count():
     nothing = flow_sample(np.zeros((*SIZE, 2)), valid=np.zeros(SIZE, bool))
-    net = make_tiny_net(**NARROW)
+    net = make_deep_net(**NARROW)
     result = evaluate_dynamics(InMemory([nothing]), [Matching(net, model="a"), Matching(net, model="b"), StandStill()])
     scores, regions = dynamics_tables(result)
     assert [row[0] for row in regions.rows][::2] == ["a: features peak", "b: features peak", "zero motion"]
@@ -411,7 +411,7 @@ def command(*arguments):
 @pytest.fixture(scope="module")
 def checkpoint(tmp_path_factory):
     folder = tmp_path_factory.mktemp("checkpoints") / "dynamics"
-    make_tiny_net(**NARROW).save_pretrained(folder)
+    make_deep_net(**NARROW).save_pretrained(folder)
     return folder
 
 
@@ -463,7 +463,7 @@ def test_the_command_says_what_is_wrong_on_one_line(arguments, message):
 
 
 def test_a_network_without_gating_units_is_measured_as_it_is(tmp_path):
-    make_tiny_net(**NARROW, gating=False).save_pretrained(tmp_path / "plain")
+    make_deep_net(**NARROW, gating=False).save_pretrained(tmp_path / "plain")
     code, out, err = command(*WORLDS, "-m", tmp_path / "plain", "--draws", 1, "--limit", 1, "--json")
     assert code == 0, err
     assert "has no gating units" in " ".join(err.split())

@@ -134,13 +134,13 @@ def test_an_estimator_can_be_added_to_a_folder_later(tmp_path):
 
 def test_other_settings_under_the_same_name_are_refused_with_the_difference(tmp_path):
     evaluate_flow(pairs(), [Constant(tile=[320, 384], overlap=0.7)], out=tmp_path)
-    with pytest.raises(RecordMismatchError, match=r"constant\.overlap: 0\.7 in the folder, 0\.9 now"):
+    with pytest.raises(RecordMismatchError, match=r"constant\.overlap was 0\.7, now 0\.9"):
         evaluate_flow(pairs(), [Constant(tile=[320, 384], overlap=0.9)], out=tmp_path)
 
 
 def test_another_data_set_in_the_folder_is_refused_with_the_difference(tmp_path):
     evaluate_flow(pairs(4), [Constant()], out=tmp_path)
-    with pytest.raises(RecordMismatchError, match=r"protocol\.data\.pairs: 4 in the folder, 3 now"):
+    with pytest.raises(RecordMismatchError, match=r"protocol\.data\.pairs was 4, now 3"):
         evaluate_flow(pairs(3), [Constant()], out=tmp_path)
 
 

@@ -238,14 +238,14 @@ def test_joints_that_move_away_are_not_found(placed, jhmdb):
 
 
 def test_the_folder_holds_numbers_with_the_protocol_and_everything_else_they_depend_on(net, davis, tmp_path):
-    encoder = network_encoder(net, name="tiny", features="backward", layer=5)
+    encoder = network_encoder(net, name="tiny", features="backward", layer=1)
     result = evaluate_propagation(encoder, davis_sequences(davis), PROTOCOL, out=tmp_path / "out")
     written = json.loads((tmp_path / "out/results.json").read_text())
     protocol = written["protocol"]["propagation"]
     assert written["propagation"] == protocol
     assert (protocol["name"], protocol["top_k"], protocol["temperature"], protocol["context"]) == ("dino", 5, 0.1, 7)
     assert protocol["size"] == {"rule": "exact", "pixels": [64, 96], "multiple": 64}
-    assert (written["settings"]["features"], written["settings"]["layer"]) == ("backward", 5)
+    assert (written["settings"]["features"], written["settings"]["layer"]) == ("backward", 1)
     assert len(written["settings"]["sha256"]) == 64
     assert written["numbers"]["jf_mean"] == result.numbers.jf_mean
     assert written["protocol"]["data"]["sequences"] == 2
@@ -290,7 +290,7 @@ def test_an_interrupted_evaluation_goes_on_where_it_was(net, davis, tmp_path):
 def test_another_protocol_in_the_folder_is_refused_with_the_difference(placed, davis, tmp_path):
     data = davis_sequences(davis)
     evaluate_propagation(placed, data, PROTOCOL, out=tmp_path / "out")
-    with pytest.raises(RecordMismatchError, match=r"top_k: 5 in the folder, 7 now"):
+    with pytest.raises(RecordMismatchError, match=r"top_k was 5, now 7"):
         evaluate_propagation(placed, data, replace(PROTOCOL, top_k=7), out=tmp_path / "out")
 
 

@@ -134,7 +134,7 @@ def test_an_interrupted_evaluation_goes_on_where_it_was(net, tmp_path):
 
 def test_another_configuration_in_the_folder_is_refused_with_the_difference(net, tmp_path):
     evaluate_segmentation(net, pictures(), out=tmp_path)
-    with pytest.raises(RecordMismatchError, match=r"network\.slide: None in the folder, \[48, 16\] now"):
+    with pytest.raises(RecordMismatchError, match=r"network\.slide was None, now \[48, 16\]"):
         evaluate_segmentation(net, pictures(), slide=(48, 16), out=tmp_path)
 
 

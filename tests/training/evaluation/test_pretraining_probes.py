@@ -4,7 +4,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
+from conftest import make_deep_net, make_tiny_net
 from PIL import Image
 from pydantic import ValidationError
 
@@ -120,7 +120,7 @@ def test_matching_pixels_finds_the_motion_of_noise_exactly(pairs):
 
 
 def test_every_level_has_its_own_coarse_flow_scores(pairs):
-    found = CoarseFlowProbe(pairs, perturbation_pairs=2, draws=1)(make_tiny_net())
+    found = CoarseFlowProbe(pairs, perturbation_pairs=2, draws=1)(make_deep_net())
     for level in (8, 5, 2):
         for number in ("epe", "hit_0.5", "hit_1", "hit_2", "epe_over_zero"):
             assert math.isfinite(found[f"coarse_flow/level_{level}/{number}"])
@@ -134,7 +134,7 @@ def test_perturbation_peaks_that_follow_the_motion_score_zero_error(pairs):
             grid = source[:, 1:].unflatten(1, (4, 5)).roll(1, dims=2)
             return torch.cat([source[:, :1], grid.flatten(1, 2)], dim=1)
 
-    net = make_tiny_net()
+    net = make_deep_net()
     motions = [net.infer_motion(pair.source, pair.target) for pair in pairs.batches(1, torch.device("cpu"))]
     net.dynamics.levels["5"] = MovesRight()
     remembered = iter(motions)
@@ -149,7 +149,7 @@ def test_perturbation_peaks_that_follow_the_motion_score_zero_error(pairs):
 
 @torch.no_grad()
 def test_prediction_errors_agree_with_the_cosine_formula(pairs):
-    net = make_tiny_net()
+    net = make_deep_net()
     found = PredictionProbe(pairs, batch_size=2)(net)
     motion = net.infer_motion(pairs.source, pairs.target)
     source, target = (

@@ -129,6 +129,7 @@ def encode_a_share(rank, port, folder):
     dist.destroy_process_group()
 
 
+@pytest.mark.whole
 def test_pictures_are_encoded_beside_those_of_other_processes_and_come_back_in_their_order(tmp_path):
     context, port = engine_job._context(), engine_job._free_port()
     processes = [context.Process(target=encode_a_share, args=(rank, port, str(tmp_path))) for rank in range(2)]

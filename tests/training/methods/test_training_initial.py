@@ -16,6 +16,7 @@ from midway_hub.training.methods.initial import (
 )
 from midway_hub.training.runs.pretraining_config import load_config
 
+SMALL_HEAD = {"name": "midway", "head": {"hidden": 16, "bottleneck": 8, "prototypes": 16}}
 LINE = RunLength(steps=10, steps_per_epoch=5, batch_size=4, visits_per_step=2)
 
 
@@ -113,9 +114,9 @@ def test_the_teacher_starts_with_the_same_positions():
 def test_methods_start_as_the_paper_says_unless_told_otherwise():
     model = {"image_size": 32, "embed_dim": 32, "depth": 3, "num_heads": 2, "levels": [1], "motion_dim": 16,
              "midway_heads": 2, "backward_heads": 2, "predictor_heads": 2}  # fmt: skip
-    plain = Midway(None, model, LINE).network.model.dynamics
+    plain = Midway(SMALL_HEAD, model, LINE).network.model.dynamics
     assert not plain.position_embedding.any()
-    told = Midway({"name": "midway", "initial": {"matching_std": 0.25, "position_amplitude": 0.7}}, model, LINE)
+    told = Midway({**SMALL_HEAD, "initial": {"matching_std": 0.25, "position_amplitude": 0.7}}, model, LINE)
     dynamics = told.network.model.dynamics
     assert dynamics.position_embedding.any()
     assert torch.equal(dynamics.source_embed.weight, dynamics.target_embed.weight)
@@ -128,13 +129,13 @@ def test_patches_start_to_be_embedded_as_by_torch_s_convolution(patch, channels)
              "num_heads": 2, "levels": [0], "motion_dim": 16, "midway_heads": 2, "backward_heads": 2,
              "predictor_heads": 2}  # fmt: skip
     torch.manual_seed(0)
-    released = Midway(None, model, LINE).network.model
+    released = Midway(SMALL_HEAD, model, LINE).network.model
     bound = (channels * patch**2) ** -0.5
     for values in (released.student.patch_embed.proj.weight, released.student.patch_embed.proj.bias):
         assert 0.9 * bound < values.abs().max().item() <= bound
         assert values.std().item() == pytest.approx(bound / 3**0.5, rel=0.15)
     assert torch.equal(released.teacher.patch_embed.proj.bias, released.student.patch_embed.proj.bias)
-    told = Midway({"name": "midway", "initial": {"patch_embedding": "normal"}}, model, LINE).network.model
+    told = Midway({**SMALL_HEAD, "initial": {"patch_embedding": "normal"}}, model, LINE).network.model
     assert not told.student.patch_embed.proj.bias.any()
     assert told.student.patch_embed.proj.weight.std().item() == pytest.approx(0.02, rel=0.1)
 

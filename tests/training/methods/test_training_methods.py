@@ -398,7 +398,7 @@ def test_every_ablation_trains_a_step_without_an_unused_parameter(model):
     take_step(method, method.make_optimizer(), 0, views())
     trainable = dict(p for p in method.network.named_parameters() if p[1].requires_grad)
     assert [name for name, p in trainable.items() if p.grad is None] == []
-    assert [name for name in trainable if torch.equal(before[name], method.network.state_dict()[name])] == []
+    assert [name for name, p in trainable.items() if torch.equal(before[name], p)] == []
     method.network(views())  # and goes on
 
 

@@ -15,6 +15,8 @@ from midway_hub.training.report import write_report
 from midway_hub.training.report.page import Curve, Plot, draw, plots_of, running_mean
 from midway_hub.training.report.record import read_run
 
+FEW = [{"step": 10, "dynamics_8": 1.5}, {"step": 20, "dynamics_8": 1.0}]  # every plot takes its time to draw
+
 
 class Balanced(HTMLParser):
     """Fails on tags that are not closed in order; collects what is read aloud and what is fetched."""
@@ -85,7 +87,7 @@ def test_page_says_what_the_run_says(tmp_path):
 
 
 def test_derived_numbers_are_shown_with_their_reasons(tmp_path):
-    run = write_run(tmp_path / "run")
+    run = write_run(tmp_path / "run", lines=FEW)
     (run / "derived.json").write_text(json.dumps([{"name": "steps", "value": 100, "reason": "2 epochs x 50"}]))
     text = " ".join(read(write_report(run)).text)
     assert "Derived numbers" in text
@@ -101,7 +103,7 @@ def test_run_that_logged_nothing_has_a_page(tmp_path):
 
 
 def test_half_a_line_and_a_broken_file_are_named_not_raised(tmp_path):
-    run = write_run(tmp_path / "run")
+    run = write_run(tmp_path / "run", lines=FEW)
     with (run / "metrics.jsonl").open("a") as lines:
         lines.write('{"step": 11')
     (run / "run.json").write_text('{"state": "runn')
@@ -132,7 +134,7 @@ def test_run_without_a_sign_of_life_is_said_to_be_silent(tmp_path):
     def page(minutes):
         beat = (datetime.now(UTC) - timedelta(minutes=minutes)).isoformat("T", "seconds")
         run = {**RUN, "state": "running", "heartbeat": {"time": beat, "step": 50}}
-        return " ".join(read(write_report(write_run(tmp_path / str(minutes), run=run))).text)
+        return " ".join(read(write_report(write_run(tmp_path / str(minutes), run=run, lines=[]))).text)
 
     assert "no sign of life for 30 minutes" in page(30)
     assert "no sign of life" not in page(1)
@@ -201,7 +203,7 @@ def test_running_mean_weighs_by_distance():
 
 
 def test_page_is_written_elsewhere_if_asked_and_replaces_an_older_one(tmp_path):
-    run, out = write_run(tmp_path / "run"), tmp_path / "page.html"
+    run, out = write_run(tmp_path / "run", lines=FEW), tmp_path / "page.html"
     out.write_text("old")
     assert write_report(run, out=out) == out
     assert "finished" in out.read_text()

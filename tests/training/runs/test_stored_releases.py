@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 from midway_hub import MidwayNetwork
 from midway_hub.training.__main__ import app
-from midway_hub.training.engine.files import ConfigurationChangedError
+from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.runs.run import kind, kind_of_run
 
 STORED = TESTS / "data" / "stored"

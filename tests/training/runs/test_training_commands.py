@@ -145,6 +145,7 @@ def test_a_dry_run_speaks_json():
     assert numbers["pairs per step"] == 8
 
 
+@pytest.mark.whole
 def test_trace_prints_a_step_as_a_reading_map():
     code, out, err = command("trace", "smoke")
     assert code == 0, err

@@ -17,7 +17,7 @@ from midway_hub.models.encoders import ConvConfig, ConvNetwork
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.registry import bundled_folder, get_entry
 from midway_hub.training.configuration.text import ConfigError
-from midway_hub.training.engine.files import ConfigurationChangedError
+from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.methods import METHODS
 from midway_hub.training.methods.backbone import BackboneMethod
 from midway_hub.training.report.record import read_run

@@ -34,8 +34,8 @@ PICTURES = {"image": torch.randn(2, 3, 32, 48), "labels": torch.randint(0, 3, (2
 
 
 def make_tiny_net(**changes):
-    """Build a tiny network of few blocks, which is soon saved and loaded."""
-    return make_net(**{"depth": 4, "levels": (2, 1), "predictor_depth": 1, **changes})
+    """Build a tiny network of two levels, which is soon saved and loaded."""
+    return make_net(**{"levels": (2, 1), "predictor_depth": 1, **changes})
 
 
 def saved(tmp_path, **changes):

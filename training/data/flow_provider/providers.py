@@ -4,25 +4,24 @@ import hashlib
 import json
 import logging
 import os
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol
-from uuid import uuid4
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from midway_hub import MidwayNetwork
+from midway_hub.apply.writing import claim
 from midway_hub.hub.verify import describe_network
+from midway_hub.media.files import delete_oldest, remove_partials, whole_file
 from midway_hub.media.finding import kind_of
 from midway_hub.media.flow import FLOW_SUFFIXES, FlowField, FlowFileError, read_flow
 from midway_hub.models.devices import checked_device
 from midway_hub.models.flow import DEFAULT_OVERLAP, flow_window
 from midway_hub.models.flow_peers import RAFT, FlowPeer, padded_frames
-from midway_hub.training.data.folders import claim, delete_oldest
 from midway_hub.training.data.views.transforms import normalise
 
 logger = logging.getLogger("midway_hub")
@@ -205,7 +204,7 @@ class FilesFlow:
 
 RECORD = "provider.json"
 FORMAT = 1  # version of the files; to be raised with every change of them
-SUFFIX, PARTIAL = ".npz", ".partial"
+SUFFIX = ".npz"
 LOOKS = 64
 """How often the folder is listed while a process fills it once: only then does it see what others wrote, and frees as
 much as it may write until the next time."""
@@ -282,16 +281,11 @@ class CachedFlow:
     def _keep(self, path: Path, flow: np.ndarray) -> np.ndarray:
         with np.errstate(over="ignore"):
             half = flow.astype(np.float16)
-        beside = path.with_name(f".{uuid4().hex}{PARTIAL}")
         try:
             path.parent.mkdir(exist_ok=True)
-            try:
-                with beside.open("xb") as file:
-                    np.savez(file, flow=half)
-                    self._written += file.tell()
-                beside.replace(path)
-            finally:
-                beside.unlink(missing_ok=True)
+            with whole_file(path, durable=False) as partial, partial.open("xb") as file:
+                np.savez(file, flow=half)
+                self._written += file.tell()
             if self._written >= self.limit_bytes // LOOKS:
                 self._make_room()
         except OSError as error:
@@ -301,9 +295,6 @@ class CachedFlow:
         return FlowField.of(half).with_unknown(np.nan)
 
     def _make_room(self) -> None:
-        for left in self.folder.glob(f"*/*{PARTIAL}"):  # of processes that ended
-            with suppress(OSError):  # another process may have deleted it
-                if time.time() - left.stat().st_mtime > ABANDONED:
-                    left.unlink()
-        delete_oldest(self.folder.glob(f"*/*{SUFFIX}"), self.limit_bytes - self.limit_bytes // LOOKS)
+        remove_partials(self.folder, "*/.*", older_than=ABANDONED)
+        delete_oldest(self.folder.glob(f"*/[!.]*{SUFFIX}"), self.limit_bytes - self.limit_bytes // LOOKS)
         self._written = 0

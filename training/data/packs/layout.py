@@ -19,7 +19,7 @@ from typing import IO, Any, Literal, Self, TypeVar
 import numpy as np
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
-from midway_hub.media.files import sync
+from midway_hub.media.files import publish
 from midway_hub.training.configuration.settings import Settings
 
 FACTS = "pack.json"
@@ -255,11 +255,9 @@ class PackFolder:
 
     def publish(self, part: Path, name: str) -> StoredFile:
         """Move a finished part to its place, once it is surely on the disk."""
-        sync(part)
         stored, target = StoredFile.of(part), self.path / name
         target.parent.mkdir(parents=True, exist_ok=True)
-        part.replace(target)
-        sync(target.parent)
+        publish(part, target)
         return stored
 
     def write(self, name: str, data: bytes) -> StoredFile:

@@ -23,10 +23,9 @@ from filelock import FileLock, Timeout
 
 from midway_hub._version import __version__
 from midway_hub.apply.sources import StrPath, find_sources
-from midway_hub.media.files import no_empty_folder
+from midway_hub.media.files import changes, no_empty_folder
 from midway_hub.media.finding import entries
 from midway_hub.media.video import VideoError, open_video
-from midway_hub.training.data.folders import changes
 from midway_hub.training.data.packs.forecast import Forecast, check_room, forecast_files, free_bytes, usable_cores
 from midway_hub.training.data.packs.forms import WRITERS, ShardWriter, stored_frames
 from midway_hub.training.data.packs.layout import (

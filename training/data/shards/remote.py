@@ -17,9 +17,9 @@ from filelock import FileLock, Timeout
 
 from midway_hub.hub.network import limited_waits
 from midway_hub.media.download import PASSING, asked_to_wait
+from midway_hub.media.files import delete_oldest
 from midway_hub.plugins import explained
 from midway_hub.training.data.clip import SampleError
-from midway_hub.training.data.folders import delete_oldest
 from midway_hub.training.data.shards.addresses import PIPE, expanded, redacted
 
 logger = logging.getLogger("midway_hub")

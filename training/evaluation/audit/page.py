@@ -17,11 +17,10 @@ from torch import Tensor
 from midway_hub import MidwayNetwork
 from midway_hub.app.pages import embed, facts, folded, html, page, table
 from midway_hub.media.drawing import stacked, strip
-from midway_hub.media.files import need_empty, no_empty_folder
-from midway_hub.training.engine.files import replace_text
+from midway_hub.media.files import need_empty, no_empty_folder, write_json, write_text
 from midway_hub.training.evaluation.audit import measure
 from midway_hub.training.evaluation.audit.scenes import Observer, Scenes
-from midway_hub.training.evaluation.loop import Rows, dumped, plain, shown
+from midway_hub.training.evaluation.loop import Rows, plain, shown
 
 PAGE, RESULTS = "index.html", "results.json"
 PANEL, ROWS = 150, 3
@@ -304,7 +303,7 @@ def write_audit(
             progress("drawing", number, len(verdicts))
             sections[f"Level {verdict.level}"] = Markup().join(_level(net, audit, seen, number, verdict))
         progress("drawing", len(verdicts), len(verdicts))
-        replace_text(out / RESULTS, dumped(results(audit, verdicts, points=True)))
+        write_json(out / RESULTS, plain(results(audit, verdicts, points=True)))
         about = {
             "weights": audit.network["weights"],
             "sha256": audit.network["sha256"][:12],
@@ -313,7 +312,7 @@ def write_audit(
             "videos": ", ".join(Path(name).name for name in audit.videos["names"]) or "none",
         }
         top, made = html(_TOP, audit=audit, verdicts=verdicts) + facts(about), f"by midway-hub audit {audit.model}"
-        replace_text(out / PAGE, page(f"Audit of {audit.model}", top, sections, made=made))
+        write_text(out / PAGE, page(f"Audit of {audit.model}", top, sections, made=made))
     return audit, verdicts
 
 
