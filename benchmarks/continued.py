@@ -2,8 +2,8 @@
 
     python benchmarks/continued.py --out runs/continued CLIP CLIP          # beside the bundled highway clip
 
-Trains on the first half of every clip, from every seed: `continued` goes on from midway_pico by the recipe
-`continue_pico`, `from scratch` draws the same network anew and trains it for equal steps, at the rate and with the
+Trains on the first half of every clip, from every seed: `continued` continues from midway_pico by the recipe
+`continue_pico`, `from scratch` draws the same network again and trains it for equal steps, at the rate and with the
 first weights that midway_pico itself began with. Measured on pairs of frames of the second halves, which no run sees.
 
 The dense prediction error 2 - 2·cos is made small by features that say little, so two more numbers stand beside it:
@@ -15,7 +15,7 @@ The dense prediction error 2 - 2·cos is made small by features that say little,
   leaves unexplained on the second ones. Collapsed features would leave all of it, 1.
 
 Frames are small and a step has two pairs, so that it takes minutes. Runs that are there are kept, so a stopped
-benchmark goes on.
+benchmark continues.
 """
 
 from __future__ import annotations

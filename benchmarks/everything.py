@@ -84,7 +84,7 @@ def measured(command: list[str]) -> tuple[str, bool]:
 
 
 def main() -> None:
-    """Run all in turn, and write the file anew after each."""
+    """Run all in turn, and write the file again after each."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--against", metavar="REV", help="also measure an earlier build: a commit, tag or branch")
     parser.add_argument("--only", nargs="+", choices=COMMANDS, default=list(COMMANDS))

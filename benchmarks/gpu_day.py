@@ -191,7 +191,7 @@ def main() -> None:
         print(f"{time.monotonic() - started:4.0f} s  {name}: {result if result.exists() else 'not done'}", flush=True)
         missing += [] if result.exists() else [name]
     if missing:
-        raise SystemExit(f"missing: {', '.join(missing)}; logs are in {log.parent}, and the same command goes on")
+        raise SystemExit(f"missing: {', '.join(missing)}; logs are in {log.parent}, and the same command resumes")
 
 
 if __name__ == "__main__":

@@ -12,6 +12,7 @@ import tempfile
 import threading
 from collections.abc import Callable
 from pathlib import Path
+from traceback import walk_stack
 from types import FrameType
 from typing import Any
 
@@ -24,15 +25,21 @@ from midway_hub.training.__main__ import main as training
 
 ROOT = Path(midway_hub.__file__).resolve().parents[1]
 CLIP = ROOT / "midway_hub" / "samples" / "highway.mp4"
+STEP = "one pretraining step, from the command"
 
 
-def measure(journey: Callable[[], Any]) -> tuple[int, int]:
-    """Count the functions of the package that a call runs, and their files."""
+def measure(journey: Callable[[], Any], within: str | None = None) -> tuple[int, int]:
+    """Count the functions of the package that a call runs, and their files; or one of them, its callers and callees."""
     passed: set[tuple[str, str]] = set()
+    counting = within is None
 
     def note(frame: FrameType, event: str, _: Any) -> None:
+        nonlocal counting
         code = frame.f_code
-        if event == "call" and not code.co_name.startswith("<"):
+        if code.co_qualname == within and event in ("call", "return"):
+            counting = event == "call"
+            passed.update((caller.f_code.co_filename, caller.f_code.co_qualname) for caller, _ in walk_stack(frame))
+        if counting and event == "call" and not code.co_name.startswith("<"):
             passed.add((code.co_filename, code.co_qualname))
 
     threading.setprofile(note)
@@ -65,12 +72,13 @@ def main() -> None:
             'MidwayNetwork.from_pretrained("midway_pico")': lambda: MidwayNetwork.from_pretrained("midway_pico"),
             "net.infer_motion(a, b)": lambda: net.infer_motion(frame, frame),
             "flow of a video": lambda: write_video_flow(net, CLIP, f"{folder}/flow.mp4"),
-            "one pretraining step, from the command": lambda: pretrain(tempfile.mkdtemp(dir=folder)),
+            STEP: lambda: pretrain(tempfile.mkdtemp(dir=folder)),
+            "a whole run, with probes, report and export": lambda: pretrain(tempfile.mkdtemp(dir=folder)),
         }
         print(f"{'journey':<46} functions  files")
         for name, journey in journeys.items():
             journey()  # imports, and fills caches
-            functions, files = measure(journey)
+            functions, files = measure(journey, "OptimizerStep.take" if name == STEP else None)
             print(f"{name:<46} {functions:9}  {files:5}")
 
 

@@ -5,7 +5,7 @@
 Trains `synthetic_small` with `midway` and with `dino` from every seed, for equal steps, and measures on held-out
 worlds: the dense prediction's error (against the untrained network's, against saying that nothing moves, and with
 another pair's motion latents), and coarse flow (perturbation peaks, and nearest-feature matching on either method's
-features) as a share of the error of standing still. Runs that are there are kept, so a stopped benchmark goes on.
+features) as a share of the error of standing still. Runs that are there are kept, so a stopped benchmark continues.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ Flow: the chain's first flow stage, for equal steps and from every seed (of the 
 network), from the chain's pretraining and from an untrained network of the same architecture and first weights; and
 how well perturbation peaks of its dynamics tell motion after it, on worlds of the pretraining's kind.
 Classes: one linear layer on all blocks of an untrained encoder, and the chain's head on it, beside the chain's own. All
-are measured on held-out worlds. Runs that are there are kept, so a stopped benchmark goes on.
+are measured on held-out worlds. Runs that are there are kept, so a stopped benchmark continues.
 """
 
 from __future__ import annotations

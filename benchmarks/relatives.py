@@ -13,8 +13,8 @@ compute`, for as many steps as cost what the dearest method's do by torch's FLOP
 - propagation: labels of a clip's first frame carried to its last frames by features (mean J of patches, in per cent)
 - a step: FLOPs, seconds on one thread, and peak memory of the process
 
-`untrained` is the encoder that all begin with. Runs that are there are kept, so a stopped benchmark goes on; the table
-is printed of those that are done with `--table`.
+`untrained` is the encoder that all begin with. Runs that are there are kept, so a stopped benchmark continues; the
+table is printed of those that are done with `--table`.
 
 All of it is hours of work. What is measured goes into a file of results (`--results`), which is kept with the code:
 runs that it has are not done again, so that the table can be filled in parts and by several machines.

@@ -94,7 +94,7 @@ def choice(net: MidwayNetwork, appearances: int, size: int, folder: Path) -> Tab
     rows = []
     for share in (0.001, 0.01, 0.03, 0.1, 0.3, 1.0, 100.0):
         building.WHITENING = share
-        index, named = indexed(net, folder)  # describes once, and lays out anew
+        index, named = indexed(net, folder)  # describes once, and lays out again
         rows.append((f"{share:g}", index.motion, named))
     return precisions("evened out down to", rows)
 

@@ -5,7 +5,7 @@
 
 Every run is the recipe `small/flow_unsupervised` from one seed. Numbers are mean end-point errors as a share of that of
 saying that nothing moves, on held-out worlds that no run measured itself on; `hidden` are those of the pixels that the
-target does not show. Runs that are there are kept, so a stopped benchmark goes on.
+target does not show. Runs that are there are kept, so a stopped benchmark continues.
 """
 
 from __future__ import annotations

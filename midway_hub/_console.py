@@ -77,7 +77,7 @@ def command(
             except typer.Exit:  # a RuntimeError of typer's own
                 raise
             except KeyboardInterrupt:
-                error("interrupted; what is finished is kept, run the same command to go on")
+                error("interrupted; what is finished is kept, run the same command to resume")
                 raise typer.Exit(130) from None
             except (OSError, ValueError, TypeError, RuntimeError, ImportError) as problem:
                 if os.environ.get("MIDWAY_HUB_DEBUG"):

@@ -94,7 +94,7 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
             encoder block, nothing of the level above. (The paper's Table 3, row 9, does not define this in words.)
         gating: Whether gating units scale the residuals of the forward predictor (paper Table 3).
         encoder: Another library's encoder for both frames, in place of the network's own (keywords of
-            `FrozenEncoderConfig`, or its name). It is frozen, and its weights are no part of this network's.
+            `FrozenEncoderConfig`, or its name). It is frozen, and its weights are not part of this network's.
             `embed_dim`, `depth` and `patch_size` say what it has.
         target_network: `"ema"` keeps two encoders (student for source frames, teacher for target frames and plain
             features); `"shared"` keeps one, as finetuned checkpoints do.
@@ -265,6 +265,18 @@ def checked_precision(value: Any, *, name: str = "dtype") -> str:
     if text not in PRECISIONS:
         raise ValueError(f"{name} must be one of {', '.join(PRECISIONS)}, got {shown(value)}")
     return text
+
+
+def normalise_layers(layers: Sequence[int] | None, depth: int) -> tuple[int, ...]:
+    """Turn block indices, negatives allowed, into indices from 0; None asks for none, a ValueError refuses others."""
+    if layers is None:
+        return ()
+    if isinstance(layers, int) or not all(isinstance(layer, int) for layer in layers):
+        raise ValueError(f"layers must be a sequence of block indices such as [2, 5, 8, -1], got {layers!r}")
+    wrong = [layer for layer in layers if not -depth <= layer < depth]
+    if wrong:
+        raise ValueError(f"layers {wrong} do not exist: the encoder has blocks 0 to {depth - 1} (or -{depth} to -1)")
+    return tuple(layer % depth for layer in layers)
 
 
 def _blocks(levels: Sequence[Any], depth: Any) -> list[Any]:

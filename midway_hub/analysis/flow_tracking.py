@@ -26,7 +26,7 @@ AROUND = 8  # pixels between places whose flow a lost point may share
 CANDIDATES = 3  # places of the most similar features that are looked at
 EVERY = 5  # frames from one search in the whole frame to the next
 SHRUNK, LEAST = 2, 64
-"""How much smaller frames are for flow, whose errors alignment mends, and their least short side in pixels."""
+"""How much smaller frames are for flow, whose errors alignment repairs, and their least short side in pixels."""
 SLOPE, OFFSET = 0.01, 1.0  # flows agree whose difference is at most 1 pixel, and a tenth of their own length
 STEPS, RIDGE, FARTHEST = 3, 2e-3, 3.0
 """Gauss-Newton steps of an alignment, what keeps patches without texture in place, and how many pixels it may go."""
@@ -83,7 +83,7 @@ class FlowTracker:
 
     @torch.inference_mode()
     def step(self, frame: Any) -> None:
-        """Go on to the next frame, given as for `MidwayImageProcessor`.
+        """Advance to the next frame, given as for `MidwayImageProcessor`.
 
         Raises:
             ValueError: It is of another size than those before.

@@ -173,7 +173,7 @@ def propagate_labels(
         (H, W) uint8 labels of each frame, at its own size; the numbers are among those of the first frame.
 
     Raises:
-        ValueError: Labels that are no labels or of another size than the frames, frames of changing size, features of
+        ValueError: Labels that are invalid or of another size than the frames, frames of changing size, features of
             the wrong shape or that are not finite.
     """
     labels, ids = _checked_labels(first_labels)

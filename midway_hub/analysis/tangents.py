@@ -194,7 +194,7 @@ class GateMap:
 
 
 # The forward predictor's derivative at one point, made ready for very many directions.
-# `torch.func.jvp` runs the predictor anew for every direction. Here all that depends on the point alone is worked
+# `torch.func.jvp` runs the predictor again for every direction. Here all that depends on the point alone is worked
 # out once. What a block does to a token by itself (gate, query, MLP with LayerNorm and residual) is composed into
 # one D×D matrix per token; only what passes between tokens, through their keys and values, is left to be done per
 # direction.

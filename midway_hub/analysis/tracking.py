@@ -322,7 +322,7 @@ class Tracker:
 
     @torch.no_grad()
     def step(self, frame: EncodedFrame, places: PatchPlaces) -> None:
-        """Go on to the next frame; a ValueError refuses one of another size."""
+        """Advance to the next frame; a ValueError refuses one of another size."""
         if places != self.places:
             (height, width), (was_height, was_width) = places.size, self.places.size
             raise ValueError(

@@ -69,21 +69,21 @@ class Tracks:
         need_finite(self.positions, "a track")
         need_finite(self.confidence, "a track's confidence")
         header: dict[str, Any] = {"format": FORMAT, "about": dict(self.about)}
-        with whole_file(path) as beside:
+        with whole_file(path) as partial:
             if path.suffix.lower() == ".json":
                 points = [
                     {name: getattr(self, name)[:, point].tolist() for name in COLUMNS}
                     for point in range(self.lost.shape[1])
                 ]
                 document = {**header, "frames": self.frames.tolist(), "points": points}
-                beside.write_text(json.dumps(document, allow_nan=False), encoding="utf-8")
+                partial.write_text(json.dumps(document, allow_nan=False), encoding="utf-8")
             else:
                 arrays = {name: getattr(self, name) for name in (*COLUMNS, "frames")}
-                np.savez_compressed(beside, allow_pickle=False, header=np.array(json.dumps(header)), **arrays)
+                np.savez_compressed(partial, allow_pickle=False, header=np.array(json.dumps(header)), **arrays)
 
     @classmethod
     def load(cls, path: str | Path) -> Self:
-        """Read what `save` wrote; a ValueError says that it is no such file."""
+        """Read what `save` wrote; a ValueError refuses other files."""
         path = checked_tracks_file(path)
         refuse_irregular(path)
         try:

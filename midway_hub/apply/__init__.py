@@ -39,7 +39,7 @@ _NAMES = {
     "tracks": "TrackLook point_colours write_video_tracks",
 }
 _HOME = {name: module for module, names in _NAMES.items() for name in names.split()}
-__all__ = sorted(_HOME)
+__all__: list[str] = sorted(_HOME)
 
 
 def __getattr__(name: str) -> Any:

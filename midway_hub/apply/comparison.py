@@ -11,7 +11,7 @@ import numpy as np
 from PIL import Image
 
 from midway_hub.apply.estimates import clip_flow, drained
-from midway_hub.apply.flow_files import ColourScale, common_scale, count_pairs, reach_notes, vector_lengths
+from midway_hub.apply.flow_files import ColourScale, common_scale, count_pairs, motion_notes, vector_lengths
 from midway_hub.apply.frames import as_pixels, load_pair, open_frames
 from midway_hub.apply.writing import Progress, check_places, checked_picture, no_progress, save_picture
 from midway_hub.media.drawing import strip
@@ -70,7 +70,7 @@ class _Compared:
     @property
     def note(self) -> str:
         """Say where motion was probably too large; usually empty."""
-        return reach_notes(self._beyond, len(self.seconds), self._reach).get("note", "")
+        return motion_notes(self._beyond, len(self.seconds), self._reach).get("note", "")
 
     def facts(self) -> dict[str, float]:
         """Return the median seconds of a pair, and the mean length of its flow and its mean distance to the first's."""
@@ -102,7 +102,7 @@ def _drawn(
 
 def _facts(compared: Mapping[str, _Compared], note: str = "") -> dict[str, Any]:
     notes = [note, *(f"{name}: {each.note}" for name, each in compared.items() if each.note)]
-    return {"compared": {name: each.facts() for name, each in compared.items()}, **reach_notes(0, 0, 0.0, *notes)}
+    return {"compared": {name: each.facts() for name, each in compared.items()}, **motion_notes(0, 0, 0.0, *notes)}
 
 
 def compare_pair(

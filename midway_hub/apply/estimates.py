@@ -36,7 +36,7 @@ class FlowEstimate:
     flow: np.ndarray  # (H, W, 2) float32 in pixels of the frames, x to the right, then y downwards
     # largest displacement in pixels of the frames that this network can find at this size; None: not known
     reach: float | None
-    out_of_reach: bool  # whether motion was probably larger, see `is_out_of_reach`
+    out_of_reach: bool  # whether motion was probably larger, see `motion_too_large`
     backward: np.ndarray | None = None  # (H, W, 2) float32, the flow back, where both were asked for
     # (H, W) bool, pixels that are occluded in the other frame, by the disagreement of both
     occluded: np.ndarray | None = None
@@ -139,7 +139,7 @@ def _network_flow(
     geometry = inputs.geometry
     alike = _of_one_size(chain([inputs], (processor([frame]) for frame in coming)), lambda each: each.geometry.sizes[0])
     seen, shown = tee(each["pixel_values"].to(net.device) for each in alike)
-    placement, reach = geometry.placements[0], flow_reach(net, tile, short_side)
+    placement, reach = geometry.placements[0], max_displacement(net, tile, short_side)
     outputs = net.flow_of_clip(seen, tile=tile, **options)
     for (source, target), output in zip(pairwise(shown), outputs, strict=True):
         flow, *backward = (
@@ -147,7 +147,7 @@ def _network_flow(
             for each in (output.flow, output.backward)
             if each is not None
         )
-        beyond = is_out_of_reach(source, target, output.flow, reach)
+        beyond = motion_too_large(source, target, output.flow, reach)
         estimate = FlowEstimate(flow, reach * min(placement.source) / min(placement.resized), beyond)
         yield with_backward(estimate, *backward) if backward else estimate
 
@@ -205,7 +205,7 @@ def flow_size(net: MidwayNetwork, frame: tuple[int, int], size: FlowSize = "defa
     return min(LARGEST if window is None else WINDOWS * min(window), LARGEST, *frame)
 
 
-def flow_reach(net: MidwayNetwork, tile: Tile = "default", side: int | None = None) -> float:
+def max_displacement(net: MidwayNetwork, tile: Tile = "default", side: int | None = None) -> float:
     """Return the largest displacement that can be found, in pixels of what the network sees.
 
     Heads that see whole frames learnt from crops, which serve as their windows here; a correlation head finds motion of
@@ -219,12 +219,12 @@ def flow_reach(net: MidwayNetwork, tile: Tile = "default", side: int | None = No
     return REACH * min(flow_window(tile, head, net.config.patch_size) or head.tile)
 
 
-def is_out_of_reach(source: Tensor, target: Tensor, flow: Tensor, reach: float) -> bool:
+def motion_too_large(source: Tensor, target: Tensor, flow: Tensor, reach: float) -> bool:
     """Tell whether motion was probably too large for an estimate to be right.
 
-    That is so where a tenth of the frame moves about as far as can be found (`reach`, from `flow_reach`), and warping
-    the target back along the flow leaves most of what differs between the frames. Both are (1, 3, H, W) as the network
-    saw them, and the flow (1, 2, H, W) is in its pixels.
+    That is so where a tenth of the frame moves about as far as can be found (`reach`, from `max_displacement`), and
+    warping the target back along the flow leaves most of what differs between the frames. Both are (1, 3, H, W) as the
+    network saw them, and the flow (1, 2, H, W) is in its pixels.
     """
     source, target, flow = source.float(), target.float(), flow.float()
     if (lengths(flow) > NEAR * reach).float().mean() < MUCH:
@@ -355,7 +355,7 @@ class MotionStream:
     def push(self, frame: Any) -> Seen:
         """Take the next frame, as for `load_frame`, and return its features, and motion and flow from the frame before.
 
-        A ValueError refuses one of another size than those before; `reset` starts anew.
+        A ValueError refuses one of another size than those before; `reset` starts from scratch.
         """
         inputs = self.processor([frame])
         self._geometry = self._geometry or inputs.geometry

@@ -186,7 +186,7 @@ def _storage(folder: Path) -> Iterator[None]:
         raise StorageError(
             error.errno,
             f"could not write to {folder}: {error.strerror or error}. Finished files are whole; "
-            f"make room or choose another folder, and run again to go on",
+            f"make room or choose another folder, and run again to resume",
         ) from error
 
 
@@ -244,12 +244,12 @@ class FeatureTable:
     def save(self, path: StrPath) -> Path:
         """Write the table: an .npz (arrays by name), or a .csv that spreadsheets and pandas read."""
         path = table_path(path)
-        with whole_file(path) as beside:
+        with whole_file(path) as partial:
             if path.suffix == ".npz":
-                with beside.open("wb") as file:
+                with partial.open("wb") as file:
                     np.savez(file, **{**vars(self), "sources": np.array(self.sources)})
             else:
-                with beside.open("w", newline="", encoding="utf-8") as file:
+                with partial.open("w", newline="", encoding="utf-8") as file:
                     csv.writer(file).writerows(self._lines())
         return path
 

@@ -16,9 +16,9 @@ from midway_hub.apply.feature_files import Format
 from midway_hub.apply.frames import Frames, open_frames
 from midway_hub.apply.runner import Extraction, Progress, Rows, Settings, run
 from midway_hub.apply.sources import StrPath, find_motion_sources, find_sources
+from midway_hub.config import normalise_layers
 from midway_hub.models.network import MidwayNetwork, Network, OutputFormat
 from midway_hub.processing import MidwayImageProcessor
-from midway_hub.processing._tensors import normalise_layers
 
 KEEPABLE = ("last", "cls")
 MEASURED = 448
@@ -61,16 +61,16 @@ def extract_features(
         every: Of a video, take every k-th frame, from the first.
         processor: What turns frames into model input; default: as the checkpoint says, which is each frame at its own
             size, padded to whole patches, unless it was saved with another fit.
-        overwrite: Whether outputs that were made otherwise are made anew; else they are an error.
+        overwrite: Whether outputs that were made differently are remade; else they are an error.
         rank: Number of this process of `world_size`; default: the environment's RANK and WORLD_SIZE.
 
     Returns:
         What this process did. A source that cannot be read, or whose features are not finite, is in `failed` with the
-        reason, and the others go on.
+        reason, and the others continue.
 
     Raises:
         ValueError: An option is out of range, or as `find_sources`.
-        OutputExistsError: Outputs exist that were made otherwise; found before any work.
+        OutputExistsError: Outputs exist that were made differently; found before any work.
         StorageError: An output cannot be written, as on a full disk.
     """
     wanted = tuple(dict.fromkeys(normalise_layers(layers, net.config.depth)))

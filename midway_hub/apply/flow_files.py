@@ -189,7 +189,7 @@ def write_pair_flow(
         "width": lengths.shape[1],
         "mean_flow": round(float(lengths.mean()), 3),
         "longest_flow": round(float(lengths.max()), 3),
-        **_reach_facts(estimate.reach, int(estimate.out_of_reach), 1),
+        **_motion_facts(estimate.reach, int(estimate.out_of_reach), 1),
     }
 
 
@@ -236,7 +236,7 @@ def write_video_flow(
 
         done = clip.write(out, pictures(), lambda done: progress("flow", done, total))
     facts = {"out": str(out), "pairs": done, "fps": round(clip.fps, 3), **scale.facts()}
-    return {**facts, **_reach_facts(reach, beyond, done, clip.note)}
+    return {**facts, **_motion_facts(reach, beyond, done, clip.note)}
 
 
 def count_pairs(clip: Clip, source: object, every: int) -> int:
@@ -246,12 +246,12 @@ def count_pairs(clip: Clip, source: object, every: int) -> int:
     return len(clip.names) - 1
 
 
-def _reach_facts(reach: float | None, beyond: int, pairs: int, *notes: str) -> dict[str, Any]:
+def _motion_facts(reach: float | None, beyond: int, pairs: int, *notes: str) -> dict[str, Any]:
     known = {} if reach is None else {"reach": round(reach, 1)}
-    return {**known, **reach_notes(beyond, pairs, reach or 0.0, *notes)}
+    return {**known, **motion_notes(beyond, pairs, reach or 0.0, *notes)}
 
 
-def reach_notes(beyond: int, pairs: int, reach: float, *notes: str) -> dict[str, str]:
+def motion_notes(beyond: int, pairs: int, reach: float, *notes: str) -> dict[str, str]:
     """Make the `note` of what users should know: of how many pairs the motion was probably too large, and more."""
     said = [note for note in notes if note]
     if beyond:
@@ -336,7 +336,7 @@ class FlowFolder:
             "finished_before": self.skipped,
             "failed": self.failed,
             "reach": None if self.reach is None else round(self.reach, 1),
-            **reach_notes(self.beyond, self.done, self.reach or 0.0, *self.notes),
+            **motion_notes(self.beyond, self.done, self.reach or 0.0, *self.notes),
         }
 
 
@@ -357,23 +357,23 @@ def write_flow_folder(
 
     Files are named after the first frame: by its number in a video, by its own name in a folder of frames; pairs of a
     list by their place in it. Files that are whole are kept, so that the same call resumes a run that was stopped;
-    there, a correlation head starts anew. `flow.json` says what the files were made of and how, and refuses others;
-    `colours.json` keeps the scale of a clip's pictures by frame. With `both`, 00000_backward.flo holds the flow back,
-    and 00000_occluded.png is white where this frame is occluded in the next.
+    there, a correlation head starts from scratch. `flow.json` says what the files were made of and how, and refuses
+    others; `colours.json` keeps the scale of a clip's pictures by frame. With `both`, 00000_backward.flo holds the flow
+    back, and 00000_occluded.png is white where this frame is occluded in the next.
 
     Args:
         sources: From `find_flow_sources`.
         formats: Of `FORMATS`, any number: files of numbers, pictures, or `"kitti"` (16-bit .png of numbers).
-        overwrite: Whether to make everything anew, whatever is there.
+        overwrite: Whether to remake everything, whatever is there.
         progress: Called with the name of a source, how many of its pairs are done, and how many there are.
         **estimation: As for `write_video_flow`; so are other arguments.
 
     Returns:
-        What was done. Where a source fails, the others go on.
+        What was done. Where a source fails, the others continue.
 
     Raises:
         ValueError: An unknown format, two of one ending, or an option that `net` does not take.
-        OutputExistsError: The folder holds files that were made otherwise, or of something else.
+        OutputExistsError: The folder holds files that were made differently, or of something else.
     """
     check_flow_options(net, **estimation)
     say_unshared()
@@ -493,10 +493,10 @@ class _Work:
                 yield number, as_pixels(frames[0]), estimate, self.look.largest or common_scale([estimate.flow])
 
     def _flow_of_clip(self, clip: Clip, numbers: range) -> Iterator[Estimated]:
-        """Estimate consecutive pairs, whose scale goes on from the pairs before them."""
+        """Estimate consecutive pairs, whose scale continues from the pairs before them."""
         place, draws = self.folder / COLOURS, not all(self.suffixes.values())
         steps: dict[str, float] = {}
-        with suppress(OSError, ValueError):  # none yet, or damaged: then the scale starts anew
+        with suppress(OSError, ValueError):  # none yet, or damaged: then the scale starts from scratch
             steps = {} if self.overwrite else read_json(place)
         before = max((steps[name] for name in clip.names[: numbers.start] if name in steps), default=0.0)
         scale = ColourScale(self.look.largest, start=before)
@@ -530,6 +530,6 @@ def _is_whole(path: Path, numbers: bool) -> bool:
             with Image.open(path) as picture:
                 picture.load()
     except (OSError, ValueError, SyntaxError) as error:
-        logger.info("%s is damaged and made anew: %s", path, error)
+        logger.info("%s is damaged and remade: %s", path, error)
         return False
     return True

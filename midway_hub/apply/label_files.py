@@ -217,14 +217,14 @@ def write_label_folder(
     Args:
         sources: From `find_sources`.
         labels_out: Folder for label maps, if any: NAME.png of an image, NAME/000000.png of a video.
-        overwrite: Whether to make everything anew, whatever is there.
+        overwrite: Whether to remake everything, whatever is there.
 
     Returns:
-        What was done. Where a source fails, the others go on.
+        What was done. Where a source fails, the others continue.
 
     Raises:
         ValueError: Two sources of one name, or a folder that is read from.
-        OutputExistsError: The folder holds files that were made otherwise, or of something else.
+        OutputExistsError: The folder holds files that were made differently, or of something else.
     """
     net.require_segmentation_head()
     say_unshared()

@@ -55,7 +55,7 @@ class Episodes:
         from pyarrow import parquet
 
         if not (root / INFO).is_file():
-            raise ValueError(f"{root} is no LeRobot data set: it has no {INFO}")
+            raise ValueError(f"{root} is not a LeRobot data set: it has no {INFO}")
         info = read_json(root / INFO, REMEDY, keys=("codebase_version", "features", "data_path", "video_path"))
         if not str(info["codebase_version"]).startswith("v3."):
             raise ValueError(f"{root} is of format {info['codebase_version']}, wanted v3.0: lerobot converts it")
@@ -111,7 +111,7 @@ def extract_lerobot(
     overwrite: bool = False,
     progress: Callable[[Progress], None] | None = None,
 ) -> Extraction:
-    """Write a LeRobot data set (v3.0) anew with features and latent actions of every frame; it loads as any does.
+    """Write a LeRobot data set (v3.0) again with features and latent actions of every frame; it loads as any does.
 
     New columns, of every camera: `latent_action`, the motion latents of the finest level from a frame to the one `gap`
     frames later, (M·Dm,); near an episode's end to its last frame. `features`, the frame's CLS token, (D,). Where there
@@ -141,7 +141,7 @@ def extract_lerobot(
 
 
 def _add_columns(job: _Columns, settings: Settings, task: Task, folder: Path, report: Callable[..., None]) -> Written:
-    """Write one parquet file anew, with more columns."""
+    """Write one parquet file again, with more columns."""
     import pyarrow as pa
     from pyarrow import parquet
 
@@ -172,8 +172,8 @@ def _add_columns(job: _Columns, settings: Settings, task: Task, folder: Path, re
     if HUGGING_FACE in metadata:
         metadata[HUGGING_FACE] = _declared(metadata[HUGGING_FACE], added)
     task.output.parent.mkdir(parents=True, exist_ok=True)
-    with whole_file(task.output) as beside:
-        _write_like(held, table.replace_schema_metadata(metadata), beside)
+    with whole_file(task.output) as partial:
+        _write_like(held, table.replace_schema_metadata(metadata), partial)
     return Written(task.source, task.output, len(table))
 
 
@@ -267,10 +267,10 @@ def _bring(path: Path, place: Path, *, link: bool) -> None:
     if place.exists() and place.stat().st_size == path.stat().st_size:
         return
     place.parent.mkdir(parents=True, exist_ok=True)
-    with whole_file(place) as beside:
+    with whole_file(place) as partial:
         try:
             if not link:
                 raise OSError("to be copied")
-            os.link(path, beside)
+            os.link(path, partial)
         except OSError:
-            shutil.copyfile(path, beside)
+            shutil.copyfile(path, partial)

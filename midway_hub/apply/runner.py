@@ -268,7 +268,7 @@ def make_plan(
     """Give every source its output, and find all conflicts before any work.
 
     Raises:
-        OutputExistsError: Outputs were made otherwise; each is named with what differs.
+        OutputExistsError: Outputs were made differently; each is named with what differs.
     """
     tasks, conflicts = [], []
     for source in sources.items:
@@ -284,8 +284,8 @@ def make_plan(
         hidden = len(conflicts) - SHOWN_CONFLICTS
         listed = "\n".join(conflicts[:SHOWN_CONFLICTS]) + (f"\n  ... and {hidden} more" if hidden > 0 else "")
         raise OutputExistsError(
-            f"{len(conflicts)} of {len(tasks)} outputs exist and were made otherwise:\n{listed}\n"
-            f"Choose another output folder, or make these anew with overwrite=True (--overwrite)"
+            f"{len(conflicts)} of {len(tasks)} outputs exist and are of another request:\n{listed}\n"
+            f"Choose another output folder, or remake these with overwrite=True (--overwrite)"
         )
     return tasks
 

@@ -194,7 +194,7 @@ def write_video_tracks(
         clip = Clip(opened, every)
         height, width = opened.height, opened.width
         start = checked_points(points) if grid is None else grid_points((height, width), grid)
-        seen, shown = tee(clip.frames())  # holds the frame at hand alone: both go on by one at a time
+        seen, shown = tee(clip.frames())  # holds the frame at hand alone: both advance one frame at a time
         tracked = track_points(net, seen, start, size=size, encoder=encoder, **asdict(chosen))
         steps: list[TrackedFrame] = []
 

@@ -20,7 +20,7 @@ logger = logging.getLogger("midway_hub")
 PICTURE_SUFFIXES = (".png", ".jpg", ".jpeg", ".webp")
 SAMPLES = 6  # frames of a video that are looked at before it is written, to find one scale or one legend for all of it
 LOOK = "look"  # the part of a request that concerns pictures alone: a run that draws none has no such part
-ADVICE = "choose another output folder, or make everything anew with overwrite=True (--overwrite)"
+ADVICE = "choose another output folder, or remake everything with overwrite=True (--overwrite)"
 
 Progress = Callable[[str, int, int], None]
 """Called with what is being done, how much of it is done, and how much there is."""
@@ -97,8 +97,8 @@ def checked_picture(path: str | Path) -> Path:
 
 def save_picture(picture: Image.Image, path: Path) -> None:
     """Write a picture that is whole or not there."""
-    with whole_file(path) as beside:
-        picture.save(beside)
+    with whole_file(path) as partial:
+        picture.save(partial)
 
 
 # -- folders that a later run continues --------------------------------------------------------------------------------
@@ -112,7 +112,7 @@ def claim_folder(
     `made_of` is a fingerprint of the inputs by name; `request`, as plain data, is what the files depend on beside that.
 
     Raises:
-        OutputExistsError: What it holds was made otherwise, of other files, or by something else.
+        OutputExistsError: What it holds was made differently, of other files, or by something else.
     """
     held = None if overwrite else read_record(folder, record, OutputExistsError, ADVICE, keys=("request", "sources"))
     if held is not None:
@@ -122,7 +122,7 @@ def claim_folder(
         changed = [name for name, found in made_of.items() if known.get(name, found) != found]
         differing += [f"the files of {name or 'its source'} have changed" for name in changed]
         if said := "; ".join(filter(None, differing)):
-            raise OutputExistsError(f"{folder} holds what was made otherwise: {said}; {ADVICE}")
+            raise OutputExistsError(f"{folder} holds results of another request: {said}; {ADVICE}")
         request, made_of = {**before, **request}, {**known, **made_of}
     write_json(folder / record, {"request": dict(request), "sources": dict(made_of)})
 
@@ -134,7 +134,7 @@ def claim(folder: Path, record: str, request: Mapping[str, Any], error: type[Exc
     if read_record(folder, record, error, advice) is None:
         write_json(folder / record, request)
     if found := changes(read_json(folder / record, advice), request):
-        raise error(f"{folder} holds what was made otherwise: {found}; {advice}")
+        raise error(f"{folder} holds results of another request: {found}; {advice}")
 
 
 def read_record(
@@ -159,7 +159,7 @@ def fingerprint_files(files: Iterable[Path]) -> str:
 
 @contextmanager
 def noting_failure(failed: MutableMapping[str, str], name: str) -> Iterator[None]:
-    """Note in `failed` why a source cannot be worked on, so that the others go on; what cannot be written is raised."""
+    """Note in `failed` why a source cannot be processed, so that the others continue; write errors are raised."""
     try:
         yield
     except (VideoError, ValueError, torch.OutOfMemoryError, FileNotFoundError, Image.UnidentifiedImageError) as error:

@@ -117,8 +117,8 @@ def write_list(videos: list[str], path: Path) -> None:
         raise ValueError(f"a list of videos is a .txt file, got {path}")
     if broken := [video for video in videos if "\n" in video or "\r" in video]:
         raise ValueError(f"{broken[0]!r} has a line break in its name, which no list can hold; rename it")
-    with whole_file(path) as beside:
-        beside.write_text("".join(f"{video}\n" for video in videos), encoding="utf-8")
+    with whole_file(path) as partial:
+        partial.write_text("".join(f"{video}\n" for video in videos), encoding="utf-8")
 
 
 def _videos(index: MomentIndex) -> tuple[Tensor, list[Judged]]:

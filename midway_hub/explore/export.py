@@ -104,19 +104,19 @@ def export_part(
     )
     files = [out, out.with_suffix(".bin")] if form == "openvino" else [out]
     weights = whole_file(files[-1]) if len(files) > 1 else nullcontext()
-    with torch.no_grad(), warnings.catch_warnings(), whole_file(out) as beside, weights:
+    with torch.no_grad(), warnings.catch_warnings(), whole_file(out) as partial, weights:
         warnings.simplefilter("ignore")  # of torch's own code
         progress("exporting", 0, 3)
         program = _program(module, patch, size)
         progress("exporting", 1, 3)
         if form == "torch-export":
-            torch.export.save(program, beside, extra_files={KEY: about.to_json()})
+            torch.export.save(program, partial, extra_files={KEY: about.to_json()})
         else:
-            (_write_onnx if form == "onnx" else _write_openvino)(program, about, beside)
+            (_write_onnx if form == "onnx" else _write_openvino)(program, about, partial)
         if int8:
-            _quantize(beside)
+            _quantize(partial)
         progress("exporting", 2, 3)
-        off = _difference(module, beside, patch, size)
+        off = _difference(module, partial, patch, size)
         if not off <= (TOLERANCE_INT8 if int8 else TOLERANCE):
             why = "8 bits are too coarse for this part" if int8 else f"{form} computes something else than torch"
             raise ValueError(f"{why}: off by {off:.2g} of the largest value")

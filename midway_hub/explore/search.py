@@ -386,8 +386,8 @@ def _write_table(folder: Path, model: str) -> None:
         "looks_centre": centre,
     }
     about = {"videos": videos, "model": model, "request": record["request"]}
-    with whole_file(folder / TABLE) as beside:
-        save_file(table, beside, {name: json.dumps(value) for name, value in about.items()})
+    with whole_file(folder / TABLE) as partial:
+        save_file(table, partial, {name: json.dumps(value) for name, value in about.items()})
 
 
 def _columns(parts: Iterable[Path], name: str) -> Iterator[Tensor]:
@@ -451,7 +451,7 @@ def search(
     if network_digest(net) != asked["network_sha256"]:
         raise ValueError(
             f"the index was made with other weights than these, of what was {index.about['model']} then: name those "
-            "that made it (--model), or make the index anew"
+            "that made it (--model), or remake the index"
         )
     windows = WindowSettings(asked["length"], asked["step"], asked["apart"])
     processor = MidwayImageProcessor.from_dict(asked["processor"])

@@ -253,7 +253,7 @@ def describe(found: Path | Repository, cache_dir: Path | None = None) -> Descrip
 
     Of a repository, weights are described if they are cached. Errors are those of `resolve`.
     """
-    from midway_hub.config import MidwayConfig  # imports torch, which resolving and downloading do without
+    from midway_hub.config import MidwayConfig  # imports torch, which resolving and downloading do not need
 
     if isinstance(found, Repository):
         folder = found.fetch_checkpoint(weights=False, extras=(CARD,))
@@ -348,7 +348,7 @@ def push_folder(
     Raises:
         WeightsAccessError: The token may not write there.
         WeightsUnavailableError: The Hub cannot be reached.
-        ValueError: It stands on a frozen encoder that lies on this machine alone.
+        ValueError: It stands on a frozen encoder that exists only on this machine.
     """
     directory = Path(directory)
     if not directory.is_dir():
@@ -357,7 +357,7 @@ def push_folder(
     encoder = read_object(directory / CONFIG).get("encoder")
     if encoder and lies_here(named := FrozenEncoderConfig.of(encoder)):
         raise ValueError(
-            f"this network stands on the encoder {named}, which lies on this machine alone: publish that first, and "
+            f"this network stands on the encoder {named}, which exists only on this machine: publish that first, and "
             "write its name on the Hub into encoder.source of config.json. Its hash tells that it is the same"
         )
     weights = weight_files(directory)

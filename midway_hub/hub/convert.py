@@ -75,15 +75,15 @@ def convert_checkpoint(
     Args:
         out_dir: Folder for `config.json`, `preprocessor_config.json`, `model.safetensors` and `conversion.json`. It
             must be empty or not exist.
-        overwrite: Replace a converted checkpoint in `out_dir`; files there that are not written anew stay, old weights
+        overwrite: Replace a converted checkpoint in `out_dir`; files there that are not rewritten stay, old weights
             do not.
         keep_heads: Write the DINO head and the centre of its answers, too, into `heads.safetensors`, for pretraining
-            that goes on from there.
+            that continues from there.
 
     Raises:
         UnsafePickleError: The checkpoint asks to run something; the message names it, and nothing was run.
-        ConversionError: The file is no checkpoint or damaged, its keys or shapes are not those of a Midway Network, a
-            tensor holds NaN or infinity, `out_dir` cannot be written, or there is no DINO head to keep.
+        ConversionError: The file is not a checkpoint or damaged, its keys or shapes are not those of a Midway Network,
+            a tensor holds NaN or infinity, `out_dir` cannot be written, or there is no DINO head to keep.
     """
     started = time.perf_counter()
     source, folder = Path(source_pth).expanduser(), Path(out_dir).expanduser()
@@ -133,8 +133,8 @@ def convert_heads(source_pth: str | os.PathLike[str], folder: Path) -> Path | No
     dino = dict(_planned(source, load_checkpoint(source)).dino.values())
     if not dino:
         return None
-    with whole_file(folder / HEADS) as beside:
-        _write_tensors(beside, dino, _origin(source, dino.values()))
+    with whole_file(folder / HEADS) as partial:
+        _write_tensors(partial, dino, _origin(source, dino.values()))
     return folder / HEADS
 
 
@@ -336,7 +336,7 @@ def _check_destination(folder: Path, *, overwrite: bool) -> None:
 def _published(folder: Path, *, overwrite: bool) -> Iterator[Path]:
     """Yield a hidden folder beside `folder` that takes its place when the block ends without an error.
 
-    Of a checkpoint that is there, weights and what the block writes anew are replaced; other files, such as a
+    Of a checkpoint that is there, weights and what the block writes again are replaced; other files, such as a
     README.md, stay. What a killed run leaves (`.NAME.*.partial`) is never read and may be deleted.
     """
     folder = Path(os.path.realpath(folder))

@@ -95,7 +95,7 @@ def plain_errors(repo_id: str, filename: str, revision: str | None, cache_dir: P
         if "Consistency check failed" in str(error):
             raise CorruptWeightsError(
                 f"The download of {what} was cut short: {str(error).splitlines()[0]} Nothing was kept; run the same "
-                "call again to download it anew."
+                "call again to download it again."
             ) from error
         if isinstance(error, OSError) and error.errno is not None:
             raise WeightsError(error.errno, f"{error.strerror} while storing {what}", error.filename) from error
@@ -223,7 +223,7 @@ def _refuse(request: Any) -> None:
         raise errors.OfflineModeIsEnabled(f"{request.url} is not asked: what is cached is all that is wanted")
 
 
-class Reach:
+class Connectivity:
     """Whether there is a connection to the Hub, asked once per load.
 
     huggingface_hub tries a server that cannot be reached six times for every file that is not cached, and waits in
@@ -253,7 +253,7 @@ def hub_answers(token: str | bool | None = None) -> bool:
     if constants.HF_HUB_OFFLINE:
         return False
     try:
-        Reach().need("timm/vit_small_patch16_224", "config.json", None, token)
+        Connectivity().need("timm/vit_small_patch16_224", "config.json", None, token)
     except errors.LocalEntryNotFoundError:
         return False
     return True

@@ -77,7 +77,7 @@ class Inert(metaclass=_Named):
     add = append
 
 
-# Constructors of plain values: files that hold them are no danger.
+# Constructors of plain values: files that hold them are harmless.
 _HARMLESS = re.compile(
     r"builtins\.(bytearray|complex|x?range|slice|type|reduce)|(collections|datetime|decimal|fractions|uuid)\.\w+"
     r"|pathlib(\._local)?\.\w*Path|operator\.(getitem|or_)|functools\.reduce|types\.GenericAlias|torch\.(device|Size)"

@@ -13,9 +13,9 @@ from huggingface_hub import HfApi, constants, hf_hub_download, try_to_load_from_
 from midway_hub._version import __version__
 from midway_hub.hub import weight_files
 from midway_hub.hub.network import (
+    Connectivity,
     CorruptWeightsError,
     MissingFromRepositoryError,
-    Reach,
     WeightsNotFoundError,
     WeightsUnavailableError,
     limited_waits,
@@ -35,7 +35,7 @@ _DIGEST = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")  # git's id of a small file, 
 class Repository:
     """One revision (None: `main`) of one Hub repository, as one cache sees it (None: the Hub's own).
 
-    `reach` is what this load has seen of the Hub; copies for other revisions share it.
+    `connectivity` is what this load has seen of the Hub; copies for other revisions share it.
     """
 
     repo_id: str
@@ -43,7 +43,7 @@ class Repository:
     cache_dir: Path | None = None
     local_files_only: bool = False
     token: str | bool | None = None
-    reach: Reach = field(default_factory=Reach, compare=False, repr=False)
+    connectivity: Connectivity = field(default_factory=Connectivity, compare=False, repr=False)
 
     @property
     def offline(self) -> str:
@@ -72,11 +72,11 @@ class Repository:
 
         Raises:
             WeightsError: The file could not be had; the message says why and what to do.
-            CorruptWeightsError: It is damaged. It was removed, so that the next call downloads it anew.
+            CorruptWeightsError: It is damaged. It was removed, so that the next call downloads it again.
         """
         with plain_errors(self.repo_id, filename, self.revision, self.hub_cache, offline=self.offline):
             if not self.offline and not isinstance(self._cached(filename), str):
-                self.reach.need(self.repo_id, filename, self.revision, self.token)
+                self.connectivity.need(self.repo_id, filename, self.revision, self.token)
             downloaded = hf_hub_download(
                 self.repo_id,
                 filename,
@@ -101,7 +101,7 @@ class Repository:
         except CorruptWeightsError as error:
             self._discard(path)
             raise CorruptWeightsError(
-                f"{error} The damaged file was removed from the cache; run the same call again to download it anew."
+                f"{error} The damaged file was removed from the cache; run the same call again to download it again."
             ) from error
         if sha256 is not None and (seen := digest(path, self.root)) != sha256:
             raise CorruptWeightsError(

@@ -180,9 +180,13 @@ def locate(
         raise ValueError(f"{name_or_path!r} ends in '@' without a revision. Write {name + '@main'!r}, or no '@'.")
     if at and revision not in (None, written):
         raise ValueError(f"Two revisions are given, {written!r} in {name_or_path!r} and revision={revision!r}.")
-    cache = None if cache_dir is None else Path(cache_dir)
-    repository = Repository(name, written or revision, cache, local_files_only, token)
-    return repository if name.count("/") == 1 else Registered(get_entry(name), repository)
+    entry, revision = None if name.count("/") == 1 else get_entry(name), written or revision
+    if entry is not None and entry.bundled:
+        if revision is not None:
+            raise ValueError(f"{name!r} is inside the package and has no revision {revision!r}.")
+        return Bundled(entry, own_cache(cache_dir))
+    repository = Repository(name, revision, None if cache_dir is None else Path(cache_dir), local_files_only, token)
+    return repository if entry is None else Published(entry, repository)
 
 
 def as_path(name_or_path: str | os.PathLike[str]) -> Path | None:
@@ -299,20 +303,48 @@ def _temporary_root() -> Path:
     return root
 
 
-# Registered checkpoints: inside the package, published as safetensors, or the authors' .pth, converted once
+# Registered checkpoints
 
 
-class Registered:
-    """A registered checkpoint, on its way to checked files.
+@dataclass(frozen=True)
+class Bundled:
+    """A registered checkpoint inside the package; `root` is `own_cache`."""
+
+    entry: RegistryEntry
+    root: Path
+
+    def open(self) -> Resolved:
+        """Check the weights."""
+        directory = bundled_folder(self.entry)
+        again = f"Reinstall the package: {REINSTALL}."
+        if not directory.is_dir():
+            raise WeightsNotFoundError(
+                f"The weights of {self.entry.name!r} are missing from the package ({directory}). {again}"
+            )
+        try:
+            resolved = Resolved.of(directory, self.root, f"registry name {self.entry.name}", self.entry.name)
+        except CorruptWeightsError as error:
+            raise CorruptWeightsError(f"{error} {again}") from error
+        if self.entry.sha256 not in (None, seen := resolved.sha256[WEIGHTS]):
+            raise CorruptWeightsError(
+                f"{directory / WEIGHTS} is not what the registry pins: sha256 {seen}, expected {self.entry.sha256}. "
+                f"{again}"
+            )
+        return resolved
+
+    def open_heads(self) -> Path | None:
+        return _checked_heads(bundled_folder(self.entry))
+
+
+class Published:
+    """A registered checkpoint on the Hub, as safetensors or as the authors' `.pth`, which is converted once.
 
     An entry without a pinned revision is trusted on first use: the commit that a cache resolves first is kept in it, so
     that a repository that moves on does not change what a name means. A revision in `repository` overrides both.
     """
 
     def __init__(self, entry: RegistryEntry, repository: Repository) -> None:
-        if entry.bundled and repository.revision is not None:
-            raise ValueError(f"{entry.name!r} is inside the package and has no revision {repository.revision!r}.")
-        self.entry, self.root, self._source = entry, repository.root, f"registry name {entry.name}"
+        self.entry, self.root = entry, repository.root
         self.overridden = repository.revision is not None
         self._kept_path = self.root / "commits" / f"{entry.name}.json"
         kept = read_note(self._kept_path)
@@ -324,8 +356,6 @@ class Registered:
 
     def open(self) -> Resolved:
         """Get the weights, and check them."""
-        if self.entry.bundled:
-            return self._bundled()
         ready = self._already_converted(str(self.repository.revision)) if self.repository.is_commit else None
         if ready is not None:
             folder, commit, converted = ready, str(self.repository.revision), True
@@ -339,12 +369,11 @@ class Registered:
             else:
                 of = {"repo_id": self.entry.repo_id, "filename": self.entry.filename, "commit": commit}
                 write_note(self._kept_path, of)
-        return replace(Resolved.of(folder, self.root, self._source, self.entry.name, commit), converted=converted)
+        name = self.entry.name
+        return replace(Resolved.of(folder, self.root, f"registry name {name}", name, commit), converted=converted)
 
     def open_heads(self) -> Path | None:
         """Get what pretraining trained beside the network: out of the authors' file, once, where that was converted."""
-        if self.entry.bundled:
-            return _checked_heads(bundled_folder(self.entry))
         weights = self.open()
         folder, repository = weights.directory, replace(self.repository, revision=weights.commit)
         if not weights.converted:
@@ -358,24 +387,6 @@ class Registered:
             source = repository.fetch(self._filename, sha256=self._sha256)
             logger.info("converting the pretraining heads of %s, once, in %s", self._filename, folder)
             return convert_heads(source, folder)
-
-    def _bundled(self) -> Resolved:
-        directory = bundled_folder(self.entry)
-        again = f"Reinstall the package: {REINSTALL}."
-        if not directory.is_dir():
-            raise WeightsNotFoundError(
-                f"The weights of {self.entry.name!r} are missing from the package ({directory}). {again}"
-            )
-        try:
-            resolved = Resolved.of(directory, self.root, self._source, self.entry.name)
-        except CorruptWeightsError as error:
-            raise CorruptWeightsError(f"{error} {again}") from error
-        if self.entry.sha256 not in (None, seen := resolved.sha256[WEIGHTS]):
-            raise CorruptWeightsError(
-                f"{directory / WEIGHTS} is not what the registry pins: sha256 {seen}, expected {self.entry.sha256}. "
-                f"{again}"
-            )
-        return resolved
 
     def _published(self) -> Path | None:
         if not is_pickle(self._filename):
@@ -459,6 +470,9 @@ class Registered:
             return get_hf_file_metadata(url, token=self.repository.token, timeout=_NEWS_TIMEOUT)
 
 
+Registered = Bundled | Published
+
+
 def _checked_heads(folder: Path) -> Path | None:
     if not (folder / HEADS).is_file():
         return None
@@ -495,7 +509,7 @@ def resolve_preprocessor(
     """
     found = locate(name_or_path, revision, cache_dir, local_files_only, token)
     if isinstance(found, Registered):
-        if not found.entry.bundled and not found.overridden:
+        if isinstance(found, Published) and not found.overridden:
             patch_size = found.entry.architecture.get("patch_size", PATCH_SIZE)
             return Preprocessor(None, patch_size, found.entry.mean, found.entry.std)
         found = found.open().directory
@@ -516,8 +530,8 @@ def resolve_preprocessor(
     elif file is None and values is None:
         held = ", ".join(sorted(path.name for path in folder.iterdir())) or "nothing"
         raise WeightsNotFoundError(
-            f"{folder} has neither {PREPROCESSOR} nor {CONFIG}, so it is no saved processor and no saved network. It "
-            f"holds: {held}."
+            f"{folder} has neither {PREPROCESSOR} nor {CONFIG}, so it is neither a saved processor nor a saved "
+            f"network. It holds: {held}."
         )
     return Preprocessor(file, _patch_size(values))
 

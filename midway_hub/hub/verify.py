@@ -131,7 +131,7 @@ def describe_network(network: MidwayNetwork) -> dict[str, Any]:
 
 @torch.no_grad()
 def weights_digest(module: nn.Module, about: str = "") -> str:
-    """Return the sha256 of a text, and of all names and values: equal for equal weights, wherever they lie."""
+    """Return the sha256 of a text, and of all names and values: equal for equal weights, wherever they are."""
     digest = hashlib.sha256(about.encode())
     for name, value in sorted(module.state_dict().items()):
         digest.update(f"{name} {tuple(value.shape)} {value.dtype}".encode())

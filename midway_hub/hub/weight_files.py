@@ -53,7 +53,7 @@ def read_header(path: str | Path) -> Header:
             raise CorruptWeightsError(f"{path} is a Git LFS pointer, not the file it points to. Run `git lfs pull`.")
     try:
         with safe_open(path, framework="np") as file:
-            parts = {name: file.get_slice(name) for name in file.keys()}  # noqa: SIM118  # it is no mapping
+            parts = {name: file.get_slice(name) for name in file.keys()}  # noqa: SIM118  # it is not a mapping
             shapes = {name: tuple(part.get_shape()) for name, part in parts.items()}
             return Header(file.metadata() or {}, shapes, {name: part.get_dtype() for name, part in parts.items()})
     except (SafetensorError, ValueError) as error:

@@ -211,7 +211,7 @@ def _follow(
         if target is None:
             return response
         response.close()
-        session.close()  # connect anew: the server may be about to close the connection that it kept
+        session.close()  # reconnect: the server may be about to close the connection that it kept
         url = urljoin(url, target)
     raise FetchError(f"{start} redirects more than {MAX_REDIRECTS} times, at last to {without_secrets(url)}")
 
@@ -347,7 +347,7 @@ def _adopt(incoming: Path, folder: Path, url: str) -> str:
     name = UNSAFE.sub("_", PurePosixPath(unquote(urlsplit(url).path)).name) or "download"
     named = kind_of(name)
     if found is None and named is None:
-        raise FetchError(f"{without_secrets(url)} is no image and no video that its first bytes or its name tell")
+        raise FetchError(f"{without_secrets(url)} is neither an image nor a video, by its first bytes and by its name")
     right = found is None or named == (kind_of(name + found.suffix) or "image")
     name = fitting(name, "" if right or found is None else found.suffix, folder)
     if not (folder / name).is_file() or not filecmp.cmp(incoming, folder / name, shallow=False):

@@ -58,7 +58,7 @@ def _what_is_wrong(raw: bytes, error: Exception) -> str:
     if not raw.strip(b"\0"):
         return f"it is {len(raw)} zero bytes"
     if raw.startswith((b"\xff", b"\xfe")) or isinstance(error, UnicodeDecodeError):
-        return f"byte {getattr(error, 'start', 0)} is no UTF-8 text"
+        return f"byte {getattr(error, 'start', 0)} is not UTF-8 text"
     if isinstance(error, json.JSONDecodeError):
         return f"line {error.lineno}, column {error.colno}: {error.msg}"
     return "it is nested too deeply"

@@ -1,7 +1,7 @@
 """Which of a user's files count, the lists that name them, and the splits that hold them: one rule for all who search.
 
 Hidden files do not count, nor what systems, network drives and archivers leave beside the data (`@eaDir`, `__MACOSX`,
-`Thumbs.db`). Links to folders are followed. What cannot be read is named in a warning, and the rest goes on.
+`Thumbs.db`). Links to folders are followed. What cannot be read is named in a warning, and the rest continues.
 """
 
 import logging
@@ -194,7 +194,7 @@ def read_lines(file: Path) -> list[str]:
     """Return the lines of a text in UTF-8 or UTF-16, with or without a byte order mark, of any line ends.
 
     Raises:
-        ValueError: It is no such text.
+        ValueError: The text is of another form.
     """
     refuse_irregular(file)
     data = file.read_bytes()

@@ -94,7 +94,7 @@ def read_binary_mask(path: str | Path) -> np.ndarray:
 
 
 def object_numbers(labels: np.ndarray, path: str | Path) -> list[int]:
-    """Return which objects a first frame's label map (H, W) uint8 holds, and refuse what is no such map.
+    """Return which objects a first frame's label map (H, W) uint8 holds, and refuse anything else.
 
     0 is the background, 255 unknown, what is between them objects.
 

@@ -135,7 +135,7 @@ class MidwayEncoder(VisionTransformer):
             One (B, 1+N, D) per entry of `layers`, CLS first, through the final norm.
 
         Raises:
-            ValueError: H or W is no multiple of the patch size.
+            ValueError: H or W is not a multiple of the patch size.
         """
         if not torch.jit.is_tracing():
             check_size(images.shape[-2], images.shape[-1], name="images", multiple=self.patch_embed.patch_size[0])

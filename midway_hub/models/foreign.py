@@ -1,6 +1,6 @@
 """Encoders of timm, transformers and this package behind one call: tokens after any block, the CLS token first.
 
-A network can stand on one: it is read there, and is no part of the network's weights.
+A network can stand on one: it is read there, and is not part of the network's weights.
 """
 
 from __future__ import annotations
@@ -172,7 +172,7 @@ class FrozenEncoder(nn.Module):
         super().__init__()
         assert config.encoder is not None
         self.config, self._network = FrozenEncoderConfig.of(config.encoder), config
-        # Empty: it tells, as that of other encoders does, where the network lies and in which precision.
+        # Empty: it tells, as that of other encoders does, where the network is and in which precision.
         self.register_buffer("cls_token", torch.zeros(1, 1, 0), persistent=False)
         self._held: list[ForeignEncoder] = []  # in a list, where torch does not look for weights
 

@@ -11,7 +11,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from transformers import PreTrainedConfig, PreTrainedModel
 
-from midway_hub.config import MidwayConfig
+from midway_hub.config import MidwayConfig, normalise_layers
 from midway_hub.hub.weight_files import stored_type
 from midway_hub.models.encoder import MidwayEncoder
 from midway_hub.models.foreign import check_timm_name, load_timm
@@ -20,7 +20,7 @@ from midway_hub.models.layers import recorded
 from midway_hub.models.pretrained import align, check_keys, quiet_loading, without_bars
 from midway_hub.outputs import Features
 from midway_hub.processing import MidwayImageProcessor, Normalisation
-from midway_hub.processing._tensors import check_values, normalise_layers
+from midway_hub.processing._tensors import check_values
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
 
 TIMM = "timm"

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from midway_hub import registry
-from midway_hub.config import MidwayConfig
+from midway_hub.config import MidwayConfig, normalise_layers
 from midway_hub.models import heads
 from midway_hub.models.correlation.estimation import CorrelationFlow, Encode, checked_updates
 from midway_hub.models.correlation.head import CorrelationHead, FlowSequence, RaftHead, RecurrentHead
@@ -27,7 +27,7 @@ from midway_hub.models.pretrained import MidwayPreTrainedModel
 from midway_hub.models.segmentation import SegmentationHead, segment_frames
 from midway_hub.models.warping import WarpDynamics
 from midway_hub.outputs import ClipOutput, Features, FlowOutput, Motion, SegmentationOutput
-from midway_hub.processing._tensors import check_pair, normalise_layers
+from midway_hub.processing._tensors import check_pair
 
 Network = Literal["student", "teacher"]
 OutputFormat = Literal["grid", "tokens"]
@@ -42,7 +42,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
 
     `student` encodes source frames, `teacher` (its moving average) target frames and plain features. With
     `config.target_network == "shared"` one encoder, stored as `student`, does both; so does another library's, which
-    `config.encoder` names and which is no part of these weights.
+    `config.encoder` names and which is not part of these weights.
 
     Examples:
         >>> net = MidwayNetwork.from_pretrained("midway_pico")
@@ -291,7 +291,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
         What is kept is one frame, however long the clip. Nothing here has gradients. Options are those of `flow`, and:
 
         Args:
-            warm_start: Start a correlation head's updates from the flow before, carried on, rather than anew.
+            warm_start: Start a correlation head's updates from the flow before, carried on, rather than from scratch.
             encode: With a correlation head, does what `dynamics_tokens` does in its place, for callers that also need
                 the tokens.
         """

@@ -73,7 +73,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
 
     @property
     def device(self) -> torch.device:
-        """Where the network lies, also one that has no weights of its own."""
+        """Where the network is, also one that has no weights of its own."""
         return self._token.device
 
     @property

@@ -186,20 +186,8 @@ def check_pair(source: Tensor, target: Tensor) -> None:
             raise ValueError(f"source and target must agree in {what}, got {first} and {second}")
 
 
-def normalise_layers(layers: Sequence[int] | None, depth: int) -> tuple[int, ...]:
-    """Turn block indices, negatives allowed, into indices from 0; None asks for none, a ValueError refuses others."""
-    if layers is None:
-        return ()
-    if isinstance(layers, int) or not all(isinstance(layer, int) for layer in layers):
-        raise ValueError(f"layers must be a sequence of block indices such as [2, 5, 8, -1], got {layers!r}")
-    wrong = [layer for layer in layers if not -depth <= layer < depth]
-    if wrong:
-        raise ValueError(f"layers {wrong} do not exist: the encoder has blocks 0 to {depth - 1} (or -{depth} to -1)")
-    return tuple(layer % depth for layer in layers)
-
-
 def check_size(height: int, width: int, *, name: str, multiple: int) -> None:
-    """Refuse frames of a height or width that is no multiple of the patch size."""
+    """Refuse frames of a height or width that is not a multiple of the patch size."""
     if height % multiple or width % multiple:
         below = [max(multiple, side // multiple * multiple) for side in (height, width)]
         above = [-(-side // multiple) * multiple for side in (height, width)]

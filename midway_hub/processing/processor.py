@@ -31,7 +31,7 @@ class MidwayInputs(BatchFeature):
 
     Attributes:
         pixel_values: (B, 3, H, W) for images, (B, T, 3, H, W) for clips; float32, normalised.
-        geometry: What `MidwayImageProcessor.undo` needs. It is no model input, so `**inputs` leaves it out; `.to()`,
+        geometry: What `MidwayImageProcessor.undo` needs. It is not a model input, so `**inputs` leaves it out; `.to()`,
             copies and pickles keep it.
     """
 
@@ -126,7 +126,7 @@ class MidwayImageProcessor(BaseImageProcessor):
         Args:
             pretrained_model_name_or_path: As for `MidwayNetwork.from_pretrained`, like the other arguments; or a
                 processor's own `.json` file.
-            force_download: Fetch a Hub repo's file anew.
+            force_download: Fetch a Hub repo's file again.
             **kwargs: Settings that override the checkpoint's (`fit`, `size`, ...), and what transformers passes.
         """
         from midway_hub.hub.resolution import resolve_preprocessor
@@ -336,7 +336,7 @@ def read_processor(
         processor = MidwayImageProcessor(**values)
     except (TypeError, ValueError) as error:
         raise ValueError(
-            f"{file}: {error}. Mend the file, or write another: MidwayImageProcessor(image_mean=..., image_std=...)"
+            f"{file}: {error}. Fix the file, or write another: MidwayImageProcessor(image_mean=..., image_std=...)"
             f".save_pretrained(FOLDER)"
         ) from error
     if patch_size is not None and ("multiple" not in values or processor.multiple % patch_size):

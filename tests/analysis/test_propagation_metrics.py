@@ -293,7 +293,7 @@ def test_a_cut_off_file_is_broken(matlab_file):
 @pytest.mark.parametrize("content", [b"", b"\x89HDF\r\n", b"MATLAB 4" + bytes(200)])
 def test_files_of_other_versions_are_refused(tmp_path, content):
     (tmp_path / "joints.mat").write_bytes(content)
-    with pytest.raises(SampleError, match="no MATLAB file of version 5"):
+    with pytest.raises(SampleError, match="not a MATLAB file of version 5"):
         read_mat_array(tmp_path / "joints.mat", "pos_img")
 
 

@@ -432,7 +432,7 @@ def test_a_network_ends_between_layers_for_the_one_whose_work_was_stopped_alone(
             work.stop()
             assert another.submit(net.encode, frames).result() is not None
             net.encode(frames)
-            pytest.fail("it went on")
+            pytest.fail("it continued")
 
     with ThreadPoolExecutor(1) as another, pytest.raises(StoppedError):
         encode(another)
@@ -541,7 +541,7 @@ def test_flow_of_dis_needs_no_flow_head(tabs, session, tiny_net):
 
 
 def test_motion_beyond_the_networks_reach_is_told(pico, monkeypatch):
-    monkeypatch.setattr("midway_hub.apply.estimates.is_out_of_reach", lambda *_: True)
+    monkeypatch.setattr("midway_hub.apply.estimates.motion_too_large", lambda *_: True)
     _, words = figures.flow_pictures(pico, [Image.fromarray(frame) for frame in textures([0, 4, 8])])
     assert "The motion in 2 of 2 steps exceeds what the model resolves" in words
 
@@ -629,7 +629,7 @@ def test_every_computation_ends_at_the_next_layer_and_leaves_no_file(tabs, with_
     def begin():
         with with_heads.work(kind) as work:
             compute(tabs, kind, with_heads, work.watched(stop))
-            pytest.fail("it went on to its end")
+            pytest.fail("it continued to its end")
 
     with pytest.raises(StoppedError):
         begin()

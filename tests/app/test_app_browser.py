@@ -341,7 +341,7 @@ def test_stopping_the_server_ends_work_and_deletes_every_file(browser, tmp_path)
         done = tmp_path / "passes"
         begin(page, "tracks", lambda: done.stat().st_size if done.exists() else 0)
         stopped = time.monotonic()
-    assert time.monotonic() - stopped < 30  # tracks would go on for minutes
+    assert time.monotonic() - stopped < 30  # tracks would continue for minutes
     page.close()
 
 

@@ -15,7 +15,7 @@ from midway_hub import MidwayNetwork
 from midway_hub.app import figures
 from midway_hub.app.demo import sample_clip
 from midway_hub.apply import clip_flow, flow_between, write_pair_flow, write_video_flow
-from midway_hub.apply.estimates import flow_reach, flow_size, is_out_of_reach
+from midway_hub.apply.estimates import flow_size, max_displacement, motion_too_large
 from midway_hub.apply.flow_files import ColourScale, FlowLook, moving_length, step_above
 from midway_hub.cli import app
 from midway_hub.media.video import open_video
@@ -277,14 +277,14 @@ def lost():
 @pytest.mark.parametrize("pixels", [12, 24, 40])
 def test_motion_within_reach_is_told_at_the_frames_own_size(pico, pixels):
     (estimate,) = clip_flow(pico, shifted(pixels))
-    assert estimate.reach == flow_reach(pico) > 2 * pixels
+    assert estimate.reach == max_displacement(pico) > 2 * pixels
     assert not estimate.out_of_reach
     assert np.median(np.hypot(estimate.flow[..., 0] - pixels, estimate.flow[..., 1])) < 0.5
 
 
 @pytest.mark.whole
 def test_motion_beyond_reach_is_noted(lost):
-    assert flow_reach(lost) == 8
+    assert max_displacement(lost) == 8
     (estimate,) = clip_flow(lost, shifted(60))
     assert estimate.reach == 8 * 320 / 128  # two windows of 64 to the short side
     assert np.allclose(estimate.flow, [25, 0], atol=0.1)
@@ -295,7 +295,7 @@ def test_motion_beyond_reach_is_noted(lost):
 def test_a_smaller_size_reaches_further(lost, pico):
     near, far = (next(clip_flow(lost, shifted(60), size=size)) for size in (128, 64))
     assert far.reach == 2 * near.reach
-    assert next(clip_flow(pico, shifted(60), size="half")).reach == pytest.approx(2 * flow_reach(pico), rel=0.02)
+    assert next(clip_flow(pico, shifted(60), size="half")).reach == pytest.approx(2 * max_displacement(pico), rel=0.02)
 
 
 @pytest.mark.whole
@@ -311,9 +311,9 @@ def test_flow_that_explains_the_frames_is_in_reach_however_long():
     source, target = tall[..., 30:130], tall[..., 10:110]  # what was at x is at x + 20
     flow = torch.zeros(1, 2, 40, 100)
     flow[:, 0] = 20
-    assert not is_out_of_reach(source, target, flow, reach=8)
-    assert is_out_of_reach(source, target, -flow, reach=8)
-    assert not is_out_of_reach(source, target, 0.1 * flow, reach=8)
+    assert not motion_too_large(source, target, flow, reach=8)
+    assert motion_too_large(source, target, -flow, reach=8)
+    assert not motion_too_large(source, target, 0.1 * flow, reach=8)
 
 
 @pytest.mark.whole

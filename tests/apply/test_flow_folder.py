@@ -59,8 +59,8 @@ def frames_of(clip):
 def counting(monkeypatch):
     """Note every pair that flow is estimated of."""
     counted = []
-    through = estimates.is_out_of_reach
-    monkeypatch.setattr(estimates, "is_out_of_reach", lambda *tensors: (counted.append(1), through(*tensors))[1])
+    through = estimates.motion_too_large
+    monkeypatch.setattr(estimates, "motion_too_large", lambda *tensors: (counted.append(1), through(*tensors))[1])
     return counted
 
 
@@ -169,7 +169,7 @@ def test_a_clip_that_fails_is_named_and_the_others_are_written(tmp_path, run, cl
     assert "must be of one size" in facts["failed"]["odd"]
 
 
-# -- going on ------------------------------------------------------------------------------------------------------
+# -- continuing ------------------------------------------------------------------------------------------------------
 
 
 def test_a_second_run_finds_everything_done_and_says_so(tmp_path, run, clip, monkeypatch):

@@ -484,7 +484,7 @@ def test_what_is_not_flow_in_an_archive_is_not_read(tmp_path, flow):
 @pytest.mark.parametrize("data", [b"no array", b"", b"\x93NUMPY\x03\0", b"\x93NUMPY\x02\0\xff\xff\xff\xff{"])
 def test_members_that_are_no_arrays_are_named(tmp_path, data):
     (tmp_path / "a.npz").write_bytes(npz_of(flow=data))
-    with pytest.raises(FlowFileError, match=r"its member flow\.npy is no array"):
+    with pytest.raises(FlowFileError, match=r"its member flow\.npy is not an array"):
         read_flow(tmp_path / "a.npz")
 
 
@@ -571,9 +571,9 @@ def test_a_flo5_of_which_a_part_was_never_written_is_refused(tmp_path):
         (lambda h5py, file: h5py.SoftLink("/nowhere"), "is a link to '/nowhere', which this file does not hold"),
         (lambda h5py, file: h5py.SoftLink("/flow"), "is a link to '/flow'"),
         (lambda h5py, file: h5py.ExternalLink("other.h5", "/flow"), "link to '/flow' of another file, other.h5; give"),
-        (lambda h5py, file: file.create_group("group"), "no data set of numbers"),
-        (lambda h5py, file: h5py.Empty("f4"), "no data set of numbers"),
-        (lambda h5py, file: 3.0, "no data set of numbers"),
+        (lambda h5py, file: file.create_group("group"), "not a data set of numbers"),
+        (lambda h5py, file: h5py.Empty("f4"), "not a data set of numbers"),
+        (lambda h5py, file: 3.0, "not a data set of numbers"),
         (lambda h5py, file: np.zeros((2, 3, 2), dtype="S3"), "wanted real numbers"),
     ],
 )

@@ -163,7 +163,7 @@ def test_without_its_video_an_episode_is_reported_and_the_data_set_stays_unfinis
 
 
 def test_what_is_no_such_data_set_is_refused(net, dataset, tmp_path):
-    with pytest.raises(ValueError, match=r"is no LeRobot data set: it has no meta.info\.json"):
+    with pytest.raises(ValueError, match=r"is not a LeRobot data set: it has no meta.info\.json"):
         extract_lerobot(net, tmp_path, tmp_path.parent / "out")
     with pytest.raises(ValueError, match=r"is of format v2\.1, wanted v3\.0"):
         extract_lerobot(net, make_dataset(tmp_path / "old", version="v2.1"), tmp_path / "out")

@@ -51,7 +51,7 @@ def saved_model(net, tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def frames(tmp_path_factory):
-    """Two frames of a size that is no multiple of anything."""
+    """Two frames of a size that is not a multiple of anything."""
     folder = tmp_path_factory.mktemp("frames")
     for number in (0, 4):
         Image.fromarray(numbered_frame(number)[:67, :101]).save(folder / f"{number}.png")

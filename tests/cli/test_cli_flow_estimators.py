@@ -114,7 +114,7 @@ def test_a_folder_holds_both_and_a_second_run_makes_nothing_anew(folder, tmp_pat
     (tmp_path / "out/1_occluded.png").unlink()
     again = json.loads(run(*command)[1])
     assert (again["pairs"], again["finished_before"]) == (1, 1)
-    assert run(*command[:-3], "flo", "--updates", "5")[0] != 0  # made otherwise
+    assert run(*command[:-3], "flo", "--updates", "5")[0] != 0  # made differently
 
 
 @pytest.mark.whole

@@ -6,6 +6,7 @@ import hashlib
 import json
 import os
 import resource
+import shutil
 import signal
 import subprocess
 import sys
@@ -38,10 +39,15 @@ def names_in(folder: Path) -> list[str]:
     return sorted(path.name for path in folder.iterdir())
 
 
+@pytest.fixture(scope="module")
+def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    build_authors_checkpoint(path := tmp_path_factory.mktemp("built") / "authors.pth", **TINY)
+    return path
+
+
 @pytest.fixture
-def tiny(tmp_path: Path) -> Path:
-    build_authors_checkpoint(tmp_path / "authors.pth", **TINY)
-    return tmp_path / "authors.pth"
+def tiny(built: Path, tmp_path: Path) -> Path:
+    return Path(shutil.copy(built, tmp_path))
 
 
 # What is converted.

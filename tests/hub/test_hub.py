@@ -209,7 +209,7 @@ def test_a_load_that_found_no_hub_does_not_look_for_it_again(monkeypatch: pytest
         raise type(kind, (Exception,), {})("no route")
 
     monkeypatch.setattr(network, "get_hf_file_metadata", fail)
-    once = network.Reach()
+    once = network.Connectivity()
     for name in ("config.json", WEIGHTS):
         with pytest.raises(errors.LocalEntryNotFoundError) as caught:
             once.need("org/tiny", name, None, None)
@@ -223,7 +223,7 @@ def test_a_hub_that_answers_badly_is_left_to_who_downloads(monkeypatch: pytest.M
         raise type(kind, (Exception,), {})("later")
 
     monkeypatch.setattr(network, "get_hf_file_metadata", fail)
-    network.Reach().need("org/tiny", "config.json", None, None)
+    network.Connectivity().need("org/tiny", "config.json", None, None)
 
 
 @pytest.mark.parametrize(

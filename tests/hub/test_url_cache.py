@@ -246,7 +246,7 @@ def test_a_copy_is_named_by_its_address_and_by_what_it_is(
         ("page", "text/html", b"<html>log in", "is a web page"),
         ("state", "application/json", b"{}", "is application/json; wanted video or image"),
         ("list.m3u8", "application/vnd.apple.mpegurl", b"#EXTM3U\n", "is application/vnd.apple.mpegurl; wanted"),
-        ("data", "application/octet-stream", bytes(range(256)) * 3, "no image and no video that its first bytes or"),
+        ("data", "application/octet-stream", bytes(range(256)) * 3, "neither an image nor a video, by its first bytes"),
     ],
 )
 def test_what_is_no_picture_and_no_video_is_refused_and_not_kept(

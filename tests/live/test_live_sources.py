@@ -150,7 +150,7 @@ def test_broken_frames_of_a_camera_are_left_out(tmp_path):
 
 @pytest.mark.whole
 def test_a_camera_that_falls_silent_is_told(monkeypatch):
-    monkeypatch.setattr(sources, "PATIENCE", 2.0)
+    monkeypatch.setattr(sources, "TIMEOUT", 2.0)
     file = io.BytesIO()
     Image.new("RGB", (64, 48)).save(file, "JPEG")
     with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor() as pool:

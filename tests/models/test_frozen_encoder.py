@@ -170,7 +170,7 @@ def test_a_saved_network_names_its_encoder_and_holds_none_of_it(saved, folders):
 
 
 def test_what_others_could_not_load_is_not_published(saved):
-    with pytest.raises(ValueError, match=r"dinov2, which lies on this machine alone: publish that first"):
+    with pytest.raises(ValueError, match=r"dinov2, which exists only on this machine: publish that first"):
         push_folder(saved, "me/motion")
 
 

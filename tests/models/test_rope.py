@@ -1,4 +1,4 @@
-"""Encoders with rotary positions and registers: what the options do, against formulas written down anew."""
+"""Encoders with rotary positions and registers: what the options do, against formulas written down again."""
 
 import pytest
 import torch

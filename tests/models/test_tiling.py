@@ -204,7 +204,7 @@ def test_never_more_windows_go_through_than_are_allowed(batch, at_once, sizes):
 
 
 def test_gradients_do_not_keep_what_was_computed_within_windows():
-    """The way there keeps the frames' share alone; the way back predicts anew and gives the same gradients."""
+    """The way there keeps the frames' share alone; the way back predicts again and gives the same gradients."""
     layer = torch.nn.Conv2d(3, 64, 1)
     calls = []
 

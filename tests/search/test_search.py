@@ -262,7 +262,7 @@ def test_videos_that_are_gone_are_found_until_the_index_is_made_again_and_never_
 def test_another_checkpoint_is_refused_by_index_and_by_search(net, tmp_path):
     clip, other = write_clip(tmp_path / "clip.mp4", 20, rate=10), make_tiny_net(depth=3, levels=(1,), motion_dim=12)
     build_index(net, clip, tmp_path / "index", model="mine")
-    with pytest.raises(OutputExistsError, match="made otherwise: network_sha256 was"):
+    with pytest.raises(OutputExistsError, match="another request: network_sha256 was"):
         build_index(other, clip, tmp_path / "index")
     with pytest.raises(ValueError, match="made with other weights than these, of what was mine then"):
         search(MomentIndex.open(tmp_path / "index"), lambda name: other, clip)
@@ -355,7 +355,7 @@ def test_bad_input_is_a_sentence(world, indexed, tmp_path):
     clip, out = world / "tilt up-0.mp4", tmp_path / "out.png"
     for arguments, sentence in (
         (("index", tmp_path / "empty", "-o", tmp_path / "i"), "holds no videos (0 other files)"),
-        (("index", clip, "-o", indexed, "--step", 0.5), "holds what was made otherwise: step was 1.0, now 0.5"),
+        (("index", clip, "-o", indexed, "--step", 0.5), "holds results of another request: step was 1.0, now 0.5"),
         (("index", clip, "-o", tmp_path / "i", "--apart", 3), "are too far apart for windows of 2 s"),
         (("search", indexed, "--like", f"{clip}@9", "-o", out), "there is no frame at 9.0 s, the video lasts 2.000 s"),
         (("search", indexed, "--like", f"{clip}@noon", "-o", out), "what follows the @ is a time"),

@@ -247,7 +247,7 @@ def child(job: Job, environment: dict[str, str], errors: str) -> None:
     os.environ.update(environment)
     os.dup2(os.open(errors, os.O_WRONLY | os.O_CREAT | os.O_TRUNC), 2)
     torch.set_num_threads(1)
-    # By the method inherited from `_context`, loader workers would each import torch anew.
+    # By the method inherited from `_context`, loader workers would each import torch again.
     multiprocessing.set_start_method(job.worker_method, force=True)
     outcome, _ = run(job)
     sys.exit(outcome.exit_code)

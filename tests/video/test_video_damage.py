@@ -182,7 +182,7 @@ def test_a_file_cut_within_its_sound_has_all_its_frames(tmp_path, caplog):
 
 
 def test_frames_lost_inside_a_matroska_file_do_not_shift_the_others(tmp_path):
-    """Its demuxer looks for the next cluster and goes on; the numbers of the frames there could not be known."""
+    """Its demuxer looks for the next cluster and continues; the numbers of the frames there could not be known."""
     clean = write_clip(tmp_path / "clean.mkv", options=NO_B_FRAMES, muxer={"cluster_time_limit": "200"})
     offset, size, _ = packet_places(clean)[20]
     damaged = overwrite(clean, tmp_path / "damaged.mkv", offset - 8, size)

@@ -1,4 +1,4 @@
-"""Lists of frames that are kept in a folder: taken where they hold, made anew where anything has changed."""
+"""Lists of frames that are kept in a folder: taken where they hold, remade where anything has changed."""
 
 import dataclasses
 import multiprocessing

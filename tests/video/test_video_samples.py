@@ -142,7 +142,7 @@ def test_the_default_stream_is_the_one_that_ffmpeg_picks_and_another_can_be_chos
         assert (best.width, best.height, len(best)) == (480, 270, 390)
         assert (first.width, first.height, len(first)) == (320, 180, 325)
     with pytest.raises(
-        VideoError, match=r"stream 1 is no video stream; the video streams are 0 \(320x180\), 3 \(480x270\)"
+        VideoError, match=r"stream 1 is not a video stream; the video streams are 0 \(320x180\), 3 \(480x270\)"
     ):
         open_video(path, stream=1)
 

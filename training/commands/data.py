@@ -75,7 +75,7 @@ def cache_features(
     """Compute a frozen encoder's features of whole videos once, for training that needs neither pixels nor encoder.
 
     The recipe is one of latent_dynamics, with data.source=videos data.path=VIDEOS. Several processes share the work
-    (torchrun), and the same command goes on where one was stopped. Then train with data.source=features data.path=OUT.
+    (torchrun), and the same command resumes it. Then train with data.source=features data.path=OUT.
     """
     from midway_hub.training.runs.preparation import FeatureCache
     from midway_hub.training.runs.pretraining_config import load_config
@@ -108,7 +108,7 @@ def cache_features(
 
 @command(app, panel="Data")
 def walking_tours(
-    folder: Annotated[Path | None, typer.Argument(help="Where the videos lie; without it: what to get.")] = None,
+    folder: Annotated[Path | None, typer.Argument(help="Where the videos are; without it: what to get.")] = None,
 ) -> None:
     """Say which Walking Tours videos to get and how to name them, or check those that are there. Downloads nothing."""
     from midway_hub.training.data import walking_tours as tours

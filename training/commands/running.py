@@ -122,7 +122,7 @@ _trains(
 
 @command(app, panel="Train")
 def resume(run_dir: RunDir, overrides: Overrides = None) -> None:
-    """Go on with a run of any kind from its last whole checkpoint: the weights become those of a run never stopped.
+    """Resume a run of any kind from its last whole checkpoint: the weights become those of a run never stopped.
 
     Only what does not say what is learned may be overridden, e.g. engine.log_every or data.workers; and steps=N (or
     epochs=N) makes a run longer.
@@ -146,7 +146,7 @@ def reproduce(
 ) -> None:
     """Make a checkpoint from nothing: pretraining, then heads, to an exported, verified network with a card.
 
-    Stop it any time; the same command goes on where it was. Overrides hold for every stage.
+    Stop it any time; the same command resumes it. Overrides hold for every stage.
 
     Example: reproduce midway_pico --scale cpu
     """
@@ -185,7 +185,7 @@ def _run_and_report(run: TrainingRun) -> None:
                 console.say(f"  {name:8} {text}")
         console.say(f"  weights  {run.directory / 'export'}\n  report   {run.directory / 'report.html'}")
     else:
-        console.say(f"  go on with: python -m midway_hub.training resume {run.directory}")
+        console.say(f"  resume with: python -m midway_hub.training resume {run.directory}")
     if outcome.exit_code:
         raise typer.Exit(outcome.exit_code)
 
@@ -204,7 +204,7 @@ def _show_plan(plan: Plan, *, as_json: bool) -> None:
 
 @command(app, panel="Results")
 def report(run_dir: RunDir, out: Annotated[Path | None, typer.Option("--out", "-o", help="Where to.")] = None) -> None:
-    """Write the page of a run: curves, sample crops, incidents. Works while the run is going on."""
+    """Write the page of a run: curves, sample crops, incidents. Works while the run is running."""
     from midway_hub.training.report import write_report
 
     console.say(str(write_report(run_dir, out=out)))
@@ -248,7 +248,7 @@ def submit(
     cluster: Annotated[str, typer.Option(help="slurm, or local for processes on this machine.")] = "slurm",
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the sbatch script only.")] = False,
 ) -> None:
-    """Hand a run of any kind to Slurm: saved before its time is up, queued again, going on where it was."""
+    """Hand a run of any kind to Slurm: saved before its time is up, queued again, and resumed."""
     from midway_hub.training.recipes import kind_of
     from midway_hub.training.runs import submit as jobs
     from midway_hub.training.runs.run import kind

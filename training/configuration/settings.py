@@ -44,7 +44,7 @@ _log = logging.getLogger("midway_hub")
 class Settings(BaseModel):
     """A section of the configuration. Each room defines its own beside the code that reads it.
 
-    Numbers are finite, a truth value is no number, and `~` at the start of a path is the home folder.
+    Numbers are finite, a truth value is not a number, and `~` at the start of a path is the home folder.
 
     A new field whose default changes results declares what the code did before there was one, so that an interrupted
     run resumes as it began: `key: T = Field(new, json_schema_extra={"before": old})`. Values without the key get `old`
@@ -79,7 +79,7 @@ class Settings(BaseModel):
     def _is_of_its_kind(cls, value: Any, info: ValidationInfo) -> Any:
         annotation = cls.model_fields[info.field_name or ""].annotation
         if _holds_truth(value) and is_number(annotation):
-            raise ValueError("a truth value is no number")
+            raise ValueError("a truth value is not a number")
         if isinstance(value, str) and not value.strip() and is_path(annotation):
             raise ValueError("the path is empty; write . for the folder that you are in")
         return value

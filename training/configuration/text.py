@@ -6,7 +6,7 @@ YAML has one reading, that of YAML 1.2's core schema. Numbers are `12`, `0x1f`, 
 aliases of aliases do not multiply without end.
 
 `section.key=value` is laid over plain data, `~section.key` takes a key out. What stands after `=` is text, as it was
-typed, where the key holds text: a path, a name, a pattern; quotes around all of it are no part of it. Elsewhere it is
+typed, where the key holds text: a path, a name, a pattern; quotes around all of it are not part of it. Elsewhere it is
 YAML if it begins with `[`, `{` or a quote; else a number, a truth value, `null`, or text.
 """
 
@@ -35,7 +35,7 @@ _MOST_VALUES = 1_000_000  # with every alias written out
 
 
 class YamlError(ValueError):
-    """Text that is no YAML, or holds a key twice; the message says where."""
+    """Text that is not valid YAML, or holds a key twice; the message says where."""
 
 
 class _RefusedError(yaml.YAMLError):
@@ -49,16 +49,18 @@ def parse_yaml(text: str, where: str) -> Any:
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         place = "" if mark is None else f" in line {mark.line + 1}, column {mark.column + 1}"
-        raise YamlError(f"{where} is no YAML{place}: {error.problem or error.context}{_advice(error)}") from None
+        raise YamlError(f"{where} is not valid YAML{place}: {error.problem or error.context}{_advice(error)}") from None
     except yaml.reader.ReaderError as error:
         seen = f"the character {chr(error.character)!r}" if isinstance(error.character, int) else "bytes"
-        raise YamlError(f"{where} is no YAML: {seen} at position {error.position} is not allowed in text") from None
+        raise YamlError(
+            f"{where} is not valid YAML: {seen} at position {error.position} is not allowed in text"
+        ) from None
     except _RefusedError as error:
         raise YamlError(f"{where}: {error}") from None
     except (ValueError, OverflowError) as error:  # such as a number of more digits than Python reads
-        raise YamlError(f"{where} is no YAML that can be read: {error}") from None
+        raise YamlError(f"{where} is not valid YAML: {error}") from None
     except (LookupError, TypeError, AttributeError):  # PyYAML's, of `!!bool maybe` and `!!timestamp noon`
-        raise YamlError(f"{where} is no YAML that can be read: a value is not what its !!tag says") from None
+        raise YamlError(f"{where} is not valid YAML: a value is not what its !!tag says") from None
     except RecursionError:
         raise YamlError(f"{where} is nested too deeply to be read") from None
 
@@ -68,11 +70,11 @@ def read_yaml(path: Path) -> Any:
     try:
         return parse_yaml(path.read_text(encoding="utf-8-sig"), str(path))
     except UnicodeDecodeError as error:
-        raise YamlError(f"{path} is no UTF-8 text (byte {error.start}); save it as UTF-8") from None
+        raise YamlError(f"{path} is not UTF-8 text (byte {error.start}); save it as UTF-8") from None
 
 
 def parse_scalar(text: str) -> Any:
-    """Read what is no list or mapping: a number, a truth value, nothing, or else the text as it is."""
+    """Read what is not a list or mapping: a number, a truth value, nothing, or else the text as it is."""
     stripped = text.strip()
     candidates = _Loader.yaml_implicit_resolvers.get(stripped[:1], [])
     tag = next((tag.removeprefix(_TAG) for tag, pattern in candidates if pattern.match(stripped)), "merge")

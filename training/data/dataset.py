@@ -68,7 +68,7 @@ class Quarantine:
         if exceeds(rejected, self._items, self._max_rejected):
             raise TooManyRejectedError(
                 f"{rejected} of {self._items} items of the data cannot be read, more than the share "
-                f"data.max_rejected={self._max_rejected:g}; mend or remove them, or allow more:\n{self.listed()}"
+                f"data.max_rejected={self._max_rejected:g}; fix or remove them, or allow more:\n{self.listed()}"
             )
 
     def records(self) -> list[dict[str, str]]:

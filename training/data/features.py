@@ -46,7 +46,7 @@ SHARD_BYTES = 2**28  # approximate size of a file, which is lost when a process 
 PIXELS = 4  # side of a patch in the small pictures
 OPEN = 256  # files that a process keeps open
 SHARED_FROM = 16  # videos per process from which processes share videos; fewer are shared file by file
-REMEDY = "delete it and run the same cache-features command again, which goes on where it stopped"
+REMEDY = "delete it and run the same cache-features command again, which resumes"
 
 Dtype = Literal["float16", "float32"]
 Encode = Callable[[Tensor], Mapping[int, Tensor]]
@@ -93,7 +93,7 @@ def read_facts(folder: Path) -> tuple[FeatureFacts, list[str]]:
         raise FeaturesError(f"{folder} holds no features ({RECORD} is missing); the command cache-features makes them")
     said = read_json(record, REMEDY, keys=("facts", "videos"))
     if not isinstance(said["facts"], dict) or said["facts"].get("format") != FORMAT:
-        raise FeaturesError(f"{record} is of another version of this package (wanted: {FORMAT}); compute it anew")
+        raise FeaturesError(f"{record} is of another version of this package (wanted: {FORMAT}); recompute it")
     values: dict[str, Any] = {k: tuple(v) if isinstance(v, list) else v for k, v in said["facts"].items()}
     try:
         return FeatureFacts(**values), [str(name) for name in said["videos"]]
@@ -147,7 +147,7 @@ class FeatureSource:
         if missing:
             raise FeaturesError(
                 f"the features in {path} are not finished: {len(missing)} of {len(self.videos)} videos are missing, "
-                f"first {missing[0]}; run the same cache-features command again, it goes on where it stopped"
+                f"first {missing[0]}; run the same cache-features command again, it resumes"
             )
         self._shards = [found[video] for video in self.videos]
         self._rows = [[_count_frames(shard) for shard in shards] for shards in self._shards]
@@ -214,7 +214,7 @@ def _open(path: Path) -> Any:
 
 @lru_cache(OPEN)
 def _opened(path: Path, modified: int) -> Any:
-    """Map a file into memory; one that was written anew since is another."""
+    """Map a file into memory; one that was rewritten since is another."""
     return safe_open(path, framework="np")
 
 

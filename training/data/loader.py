@@ -89,7 +89,7 @@ def read_micro_batches(
 
 
 def start_worker(worker: int) -> None:
-    """Let a reading process go on until its parent ends it or is gone.
+    """Let a reading process run until its parent ends it or is gone.
 
     A Ctrl-C and a scheduler's SIGTERM reach every process of the run. A reading process that died of it would take the
     training process with it, which is about to save. A SIGTERM from the training process itself ends it at once, and

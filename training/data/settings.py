@@ -27,7 +27,7 @@ def _shown(place: Path | str) -> str:
 
 
 Place = Annotated[Path | str, BeforeValidator(_path_or_address), PlainSerializer(_shown, return_type=str)]
-"""Where data lie: a path, or an address as text, which is stored without its secrets."""
+"""Where data are: a path, or an address as text, which is stored without its secrets."""
 
 
 def check_place(section: str, source: str, path: Path | str | None) -> None:
@@ -37,7 +37,7 @@ def check_place(section: str, source: str, path: Path | str | None) -> None:
             f"{section}.path is {_shown(path)}, but {section}.source=synthetic reads no files; set {section}.source too"
         )
     if source != "synthetic" and path is None:
-        raise ValueError(f"{section}.source={source} needs {section}.path: where the {source} lie")
+        raise ValueError(f"{section}.source={source} needs {section}.path: where the {source} are")
     if isinstance(path, str) and source not in _REMOTE:
         raise ValueError(
             f"{section}.path is the address {redacted(path)}, and {section}.source={source} reads files; addresses are "
@@ -198,7 +198,7 @@ PLACE = "folder"  # where files of flow lay, as earlier releases wrote it
 
 
 def comparable(fingerprint: Mapping[str, Any]) -> dict[str, Any]:
-    """Reduce a fingerprint to what identifies the data, whichever release wrote it and wherever they lie.
+    """Reduce a fingerprint to what identifies the data, whichever release wrote it and wherever they are.
 
     Settings of synthetic scenes get the keys that were added later.
     """

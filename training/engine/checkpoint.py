@@ -131,7 +131,7 @@ class Checkpoints:
             step=step,
             network=safetensors.torch.load_file(place / "network.safetensors"),
             optimizer=torch.load(place / "optimizer.pt", map_location="cpu", weights_only=True),
-            engine=read_json(place / "engine.json", "remove this checkpoint: the run goes on from the one before"),
+            engine=read_json(place / "engine.json", "remove this checkpoint: the run resumes from the one before"),
             ranks=[safetensors.torch.load_file(path) for path in ranks],
             best=safetensors.torch.load_file(best) if best.exists() else {},
         )
@@ -144,7 +144,7 @@ def verify(folder: Path) -> dict[str, Any]:
         CheckpointError: The manifest or a file is missing, too short, or has changed.
     """
     try:
-        remedy = "the run goes on from the checkpoint before, if there is one"
+        remedy = "the run resumes from the checkpoint before, if there is one"
         manifest = read_json(folder / MANIFEST, remedy, keys=("files", "config"))
         files = {name: (int(wanted["bytes"]), str(wanted["sha256"])) for name, wanted in manifest["files"].items()}
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:

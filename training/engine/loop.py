@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from midway_hub.training.engine.checkpoint import Best, Checkpoint
-from midway_hub.training.engine.processes import EXIT_CODE, Interrupt, Together
+from midway_hub.training.engine.processes import EXIT_CODE, Collectives, Interrupt
 from midway_hub.training.engine.protocol import Probe, Run, Trainable
 from midway_hub.training.engine.run_directory import RunDirectory, device_name
 from midway_hub.training.engine.run_log import RunLog, check_writers
@@ -48,16 +48,16 @@ def train(run: Run) -> Outcome:
         RankZeroError: In the other processes, whatever the first one failed with.
     """
     check_writers(run.engine)
-    together = Together(run.fabric, run.engine)
+    collectives = Collectives(run.fabric, run.engine)
     directory, fingerprint = RunDirectory(run), run.batches.fingerprint()
-    done = together.on_rank_zero(lambda: directory.open(fingerprint), patient=True)
+    done = collectives.on_rank_zero(lambda: directory.open(fingerprint), slow=True)
     with contextlib.ExitStack() as cleanup:
         cleanup.callback(directory.close)
-        together.on_rank_zero(run.on_open, patient=True)
+        collectives.on_rank_zero(run.on_open, slow=True)
         interrupt = cleanup.enter_context(Interrupt())
-        loop = _Loop(run, directory, together, done)
+        loop = _Loop(run, directory, collectives, done)
         try:
-            return loop.go(interrupt, cleanup)
+            return loop.start(interrupt, cleanup)
         except BaseException as error:
             if run.fabric.is_global_zero:
                 with contextlib.suppress(OSError):
@@ -73,11 +73,11 @@ class _Loop:
 
     log: RunLog  # in the first process only
 
-    def __init__(self, run: Run, directory: RunDirectory, together: Together, done: int) -> None:
-        self.run, self.directory, self.together, self.done = run, directory, together, done
+    def __init__(self, run: Run, directory: RunDirectory, collectives: Collectives, done: int) -> None:
+        self.run, self.directory, self.collectives, self.done = run, directory, collectives, done
         self.best = Best(run.keep) if run.keep else None
 
-    def go(self, interrupt: Interrupt, cleanup: contextlib.ExitStack) -> Outcome:
+    def start(self, interrupt: Interrupt, cleanup: contextlib.ExitStack) -> Outcome:
         """Set everything up as it was after `done` steps, and train on."""
         run, settings, checkpoints = self.run, self.run.engine, self.directory.checkpoints
         self.stepper = OptimizerStep(run)
@@ -89,8 +89,8 @@ class _Loop:
         if self.done >= run.run_length.steps:
             return self._end("finished")
         self.stepper.wrap(settings.compile)  # after the weights are loaded, so that every process starts from the same
-        devices = self.together.gather(device_name(run.fabric.device))
-        self.together.on_rank_zero(lambda: self._open_log(devices, cleanup))
+        devices = self.collectives.gather(device_name(run.fabric.device))
+        self.collectives.on_rank_zero(lambda: self._open_log(devices, cleanup))
         feed = Feed(run.batches, self.done * settings.accumulate, run.run_length.steps * settings.accumulate)
         cleanup.callback(feed.close)
         self._load_random_state(last)  # right before the next step, since setting up may draw
@@ -109,7 +109,7 @@ class _Loop:
                 step,
                 feed,
                 stop=interrupt.requested is not None,
-                save=self.together.rank == 0 and minutes is not None and age > 60 * minutes,
+                save=self.collectives.rank == 0 and minutes is not None and age > 60 * minutes,
                 read=last or (step + 1) % settings.log_every == 0,
             )
             self.done = step + 1
@@ -122,7 +122,7 @@ class _Loop:
             if due := [probe for probe in self.run.probes if self.done % probe.every == 0]:
                 self._probe(due)
             if last or record.save or record.stop or (every is not None and self.done % every == 0):
-                self.together.on_rank_zero(lambda: self.log.sync())
+                self.collectives.on_rank_zero(lambda: self.log.sync())
                 self._save()
             if record.stop and not last:
                 return "interrupted"
@@ -138,7 +138,7 @@ class _Loop:
 
     def _log_means(self, record: Step, means: dict[str, float], feed: Feed) -> None:
         waited, feed.waited = feed.waited, 0.0
-        self.together.on_rank_zero(lambda: self.log.means(self.done, means, record.rates, waited))
+        self.collectives.on_rank_zero(lambda: self.log.means(self.done, means, record.rates, waited))
 
     def _probe(self, due: list[Probe]) -> None:
         def measure() -> None:
@@ -150,27 +150,27 @@ class _Loop:
             for error in errors:
                 self.directory.record.incident("probe failed", self.done, {"reason": error})
 
-        self.together.on_rank_zero(measure, patient=True)
+        self.collectives.on_rank_zero(measure, slow=True)
 
     def _keep_incident(self, record: Step) -> None:
         """Note a step that was not taken, keep its batch if it is one of the first, and stop if there were too many."""
-        run, together = self.run, self.together
+        run, collectives = self.run, self.collectives
         bad = sorted(name for name, value in record.values.items() if not torch.isfinite(value))
         folder = self.directory.incidents / f"step_{self.done}"
         others = [path for path in self.directory.incidents.glob("step_*") if path != folder]
         kept = None
         if len(others) < run.engine.saved_incidents and ("loss" in bad or record.loss_finite):
             finished = [run.batches.finish(batch, run.fabric.device) for batch in record.micro_batches]
-            kept = _save_incident(folder, together.rank, finished, record.random_state)
-        ranks: list[dict[str, Any]] = together.gather({"not_finite": bad, "kept": kept})
-        together.on_rank_zero(lambda: self.directory.record.incident("not finite", self.done, {"ranks": ranks}))
+            kept = _save_incident(folder, collectives.rank, finished, record.random_state)
+        ranks: list[dict[str, Any]] = collectives.gather({"not_finite": bad, "kept": kept})
+        collectives.on_rank_zero(lambda: self.directory.record.incident("not finite", self.done, {"ranks": ranks}))
         what = "; ".join(f"process {rank}: {', '.join(found['not_finite'])}" for rank, found in enumerate(ranks))
         if run.fabric.is_global_zero:
             _log.warning("step %d was not taken; not finite in %s", self.done, what)
         self.guard.stop_if_hopeless(f"At step {self.done}, not finite in {what}; see {self.directory.incidents}")
 
     def _end(self, state: Literal["finished", "interrupted"]) -> Outcome:
-        self.together.on_rank_zero(lambda: self.directory.record.end(state, self.done))
+        self.collectives.on_rank_zero(lambda: self.directory.record.end(state, self.done))
         code = EXIT_CODE if state == "interrupted" and self.run.fabric.is_global_zero else 0
         return Outcome(state, self.done, self.directory.checkpoints.path(self.done), code)
 
@@ -180,10 +180,10 @@ class _Loop:
         """Write a checkpoint unless there is one of this step; every process calls this."""
         if self.saved_step == self.done:
             return
-        stepper, together = self.stepper, self.together
+        stepper, collectives = self.stepper, self.collectives
         generators = _prefixed("random.", RandomState.capture(self.run.fabric.device).tensors())
-        ranks = together.gather(generators | _prefixed("mean.", stepper.averages.state()))
-        rejected = [entry for found in together.gather(self.run.batches.rejected()) for entry in found]
+        ranks = collectives.gather(generators | _prefixed("mean.", stepper.averages.state()))
+        rejected = [entry for found in collectives.gather(self.run.batches.rejected()) for entry in found]
 
         def write() -> None:
             self.directory.write_rejected(rejected)
@@ -200,7 +200,7 @@ class _Loop:
                 )
             )
 
-        together.on_rank_zero(write, patient=True)
+        collectives.on_rank_zero(write, slow=True)
         self.saved_step, self.saved_time = self.done, time.monotonic()
 
     def _load_weights(self, last: Checkpoint) -> None:
@@ -213,7 +213,7 @@ class _Loop:
             self.stepper.scaler.load_state_dict(last.engine["scaler"])
 
     def _load_random_state(self, last: Checkpoint | None) -> None:
-        rank, size, seed = self.together.rank, self.together.size, self.run.seed
+        rank, size, seed = self.collectives.rank, self.collectives.size, self.run.seed
         seeded_as = 0 if self.run.alike else rank
         if last is None:
             seed_all(seed, seeded_as)
@@ -223,7 +223,7 @@ class _Loop:
         else:
             seed_all(seed + last.step, seeded_as)
             _log.warning(
-                "%d processes go on from a checkpoint of %d: weights and samples are the same, dropout is drawn anew",
+                "%d processes resume from a checkpoint of %d: weights and samples are the same, dropout is drawn again",
                 size,
                 len(last.ranks),
             )
@@ -256,7 +256,7 @@ def run_probes(
                 try:
                     measured = probe(trainable)
                 except Exception as error:
-                    _log.exception("probe %s failed; training goes on", probe.name)
+                    _log.exception("probe %s failed; training continues", probe.name)
                     errors.append(f"{probe.name}: {type(error).__name__}: {error}")
                     continue
                 values |= {f"{probe.name}/{key}": float(value) for key, value in measured.items()}

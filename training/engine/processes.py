@@ -33,7 +33,7 @@ T = TypeVar("T")
 
 EXIT_CODE = 75
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1)
-_PATIENCE = timedelta(days=2)
+_SLOW_TIMEOUT = timedelta(days=2)
 
 _log = logging.getLogger("midway_hub")
 
@@ -122,7 +122,7 @@ def _size(settings: EngineSettings, accelerator: str) -> tuple[int, int]:
     )
 
 
-class Together:
+class Collectives:
     """What processes do in step over the CPU; with a single process each call is just done.
 
     One that died is noticed at once, as its connections close; one that hangs after the timeout.
@@ -132,12 +132,12 @@ class Together:
         self.rank, self.size = fabric.global_rank, fabric.world_size
         timeout = timedelta(minutes=settings.process_timeout_minutes)
         self._group = dist.new_group(backend="gloo", timeout=timeout) if self.size > 1 else None
-        self._patient_group = dist.new_group(backend="gloo", timeout=_PATIENCE) if self.size > 1 else None
+        self._slow_group = dist.new_group(backend="gloo", timeout=_SLOW_TIMEOUT) if self.size > 1 else None
 
-    def on_rank_zero(self, task: Callable[[], T], *, patient: bool = False) -> T:
+    def on_rank_zero(self, task: Callable[[], T], *, slow: bool = False) -> T:
         """Run a task in the first process only, and return its (small) result in all.
 
-        A `patient` one may take longer than the timeout: two days. What it raises there is a `RankZeroError` in others.
+        A `slow` one may take longer than the timeout: two days. What it raises there is a `RankZeroError` in others.
         """
         if self.size == 1:
             return task()
@@ -148,7 +148,7 @@ class Together:
                 box[0] = task()
             except Exception as error:
                 failure, box[1] = error, f"{type(error).__name__}: {error}"
-        dist.broadcast_object_list(box, src=0, group=self._patient_group if patient else self._group)
+        dist.broadcast_object_list(box, src=0, group=self._slow_group if slow else self._group)
         if failure is not None:
             raise failure
         if box[1] is not None:

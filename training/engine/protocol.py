@@ -190,7 +190,7 @@ class Run:
     """What the engine trains, on what, and where. Every process has one; the kinds of runs fill it in."""
 
     directory: Path  # where everything is written
-    engine: EngineSettings  # how the run is carried out
+    engine: EngineSettings  # how the run is executed
     fabric: Fabric  # from `make_fabric(engine)`
     trainable: Trainable  # what is trained; its network ends up with the last weights, on the device
     batches: Batches  # where micro-batches come from
@@ -215,7 +215,7 @@ class Run:
         return values
 
     def comparable(self, fingerprint: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Do the same for the fingerprint of the data, and leave out where they lie."""
+        """Do the same for the fingerprint of the data, and leave out where they are."""
         return fingerprint
 
     def on_open(self) -> None:

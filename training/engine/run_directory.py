@@ -105,7 +105,7 @@ class RunDirectory:
 
     def _read_data(self) -> dict[str, Any]:
         remedy = (
-            "remove it to go on: it is written anew, without the check that the data are those that the run began with"
+            "remove it to resume: it is rewritten, without the check that the data are those that the run began with"
         )
         return read_json(self._data, remedy, keys=("fingerprint", "rejected"))
 
@@ -127,7 +127,7 @@ class RunDirectory:
 
 
 def read_config(file: Path) -> dict[str, Any]:
-    """Read the `config.yaml` of a run; raises a `DamagedFileError` where it is no configuration."""
+    """Read the `config.yaml` of a run; raises a `DamagedFileError` where it is not a configuration."""
     remedy = "remove it: the run resumes by the configuration that its last checkpoint holds"
     try:
         found = read_yaml(file)
@@ -140,7 +140,7 @@ def stored_config(path: Path) -> dict[str, Any]:
     """Read the configuration of a run: its `config.yaml` or, where that is gone, that of its last checkpoint.
 
     Raises:
-        DamagedFileError: It is no configuration.
+        DamagedFileError: It is not a configuration.
         FileNotFoundError: The directory has neither.
     """
     steps = checkpoint_steps(path)
@@ -235,7 +235,7 @@ class Lock:
 
 
 class RunRecord:
-    """The content of `run.json`, written anew, whole, with every change.
+    """The content of `run.json`, rewritten, whole, with every change.
 
     `state` is running, finished, interrupted (it will be resumed) or failed (`error` says why); a run whose process was
     killed says running, with a heartbeat that has stopped.
@@ -251,7 +251,7 @@ class RunRecord:
                 facts = read_json(path, anew, keys=self.facts)
                 for name in ("resumes", "incidents"):
                     if not isinstance(facts[name], list):
-                        raise damaged(path, f"its {name} are no list", anew)
+                        raise damaged(path, f"its {name} are not a list", anew)
                 self.facts = facts
             except DamagedFileError as error:
                 _log.warning("%s", error)

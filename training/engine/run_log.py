@@ -26,7 +26,7 @@ _CLOSE = 0.01
 
 
 class RunLog:
-    """What the first process writes and shows while a run goes on; `done` are the optimizer steps done before."""
+    """What the first process writes and shows during a run; `done` are the optimizer steps done before."""
 
     def __init__(self, run: Run, directory: RunDirectory, done: int) -> None:
         settings, self._record, self._run_length = run.engine, directory.record, run.run_length

@@ -1,4 +1,4 @@
-"""How a run is carried out: hardware, precision, checkpoints, logs and when to give up; what resuming may change."""
+"""How a run is executed: hardware, precision, checkpoints, logs and when to give up; what resuming may change."""
 
 import json
 from collections.abc import Iterable, Mapping
@@ -32,7 +32,7 @@ class EngineSettings(Settings):
 
     accumulate: PositiveInt = 1
     """Micro-batches per optimizer step and process. Their gradients' mean is that of the whole batch where nothing is
-    drawn or measured per micro-batch: drop path and dropout are drawn anew for each, and BatchNorm (in UperNet) takes
+    drawn or measured per micro-batch: drop path and dropout are drawn again for each, and BatchNorm (in UperNet) takes
     each one's own mean and variance."""
 
     compile: bool | Literal["default", "reduce-overhead", "max-autotune", "max-autotune-no-cudagraphs"] = False

@@ -214,7 +214,7 @@ class Averages:
         return vector
 
     def unpack(self, numbers: list[float]) -> dict[str, float]:
-        """Return the means that a `packed` vector, read, stands for, and start anew."""
+        """Return the means that a `packed` vector, read, stands for, and start from scratch."""
         totals: dict[str, list[float]] = {}
         for names in self._sums:
             *sums, count = numbers[: len(names) + 1]

@@ -174,8 +174,8 @@ def picture_features(
             parts.append(torch.cat(found))
             if file is not None:
                 file.parent.mkdir(parents=True, exist_ok=True)
-                with whole_file(file) as beside:
-                    np.save(beside, parts[-1].numpy(), allow_pickle=False)
+                with whole_file(file) as partial:
+                    np.save(partial, parts[-1].numpy(), allow_pickle=False)
         progress("pictures", start + len(some), len(pictures))
     return torch.cat(parts)
 
@@ -291,7 +291,7 @@ def evaluate_classification(
 
     Args:
         neighbors: k; at most the number of training pictures counts.
-        out: Folder for results.json and features/, from which an interrupted evaluation goes on.
+        out: Folder for results.json and features/, from which an interrupted evaluation resumes.
 
     Raises:
         ValueError: A picture cannot be read, features are not finite, or fewer than one neighbour.

@@ -194,7 +194,7 @@ def read_mat_array(path: str | Path, name: str) -> np.ndarray:
         raise SampleError(str(path), "there is no such file", always=True)
     with Path(path).open("rb") as file:
         if not file.read(128).startswith(b"MATLAB 5.0"):
-            reason = "is no MATLAB file of version 5; save it in MATLAB by save(..., '-v7')"
+            reason = "is not a MATLAB file of version 5; save it in MATLAB by save(..., '-v7')"
             raise SampleError(str(path), reason, always=True)
     try:
         found = loadmat(path, variable_names=[name]).get(name)

@@ -21,7 +21,7 @@ from midway_hub.training.data.views.transforms import normalise
 from midway_hub.training.engine.run_directory import versions
 
 CONFIGURATION, RESULTS = "configuration.json", "results.json"
-_AGAIN = "remove the folder, or give another one, to measure anew"
+_AGAIN = "remove the folder, or give another one, to measure again"
 
 BEFORE = {"image_mean": [*IMAGENET.mean], "image_std": [*IMAGENET.std]}
 """Values of keys that earlier releases did not write."""
@@ -289,7 +289,7 @@ class EvaluationRecord:
                 found = json.loads(line)
                 found["measured"], found["index"]
             except (ValueError, KeyError, TypeError, RecursionError):
-                raise damaged(items, f"line {number} is no measurement", _AGAIN) from None
+                raise damaged(items, f"line {number} is not a measurement", _AGAIN) from None
             yield found
 
 

@@ -234,7 +234,7 @@ class MotionScores:
     """Numbers of one maker of masks, in percent: means over videos of J."""
 
     j: float  # the assignment of the two sides to object and background chosen once per video
-    j_by_frame: float  # chosen anew in every frame, as in the paper
+    j_by_frame: float  # chosen again in every frame, as in the paper
     j_unaided: float  # without a choice: as the masks say what moves
 
 

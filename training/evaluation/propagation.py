@@ -118,7 +118,7 @@ def module_encoder(module: nn.Module, *, name: str, layer: int = -1) -> Measured
 
     Raises:
         ValueError: It is in training mode, has no `forward_intermediates` or `pretrained_cfg`, takes no RGB frames, or
-            its `pretrained_cfg` normalises by something that is no mean and standard deviation.
+            its `pretrained_cfg` normalises by something that is not a mean and standard deviation.
     """
     config: Any = getattr(module, "pretrained_cfg", None)
     if not hasattr(module, "forward_intermediates") or not config or module.training:
@@ -249,8 +249,8 @@ def measure_joints(video: Propagation) -> dict[str, Any]:
     truth = truth[: len(frames)]
     found = np.stack(list(propagate_keypoints(encoder.encode, frames, truth[0], video.protocol, device=encoder.device)))
     if video.folder is not None:
-        with whole_file(video.folder / "joints.npy") as beside:
-            np.save(beside, found.astype(np.float32))
+        with whole_file(video.folder / "joints.npy") as partial:
+            np.save(partial, found.astype(np.float32))
     for number, joints in enumerate(found):
         video.show(number, len(found), joints, draw_keypoints)
     return {"frames": len(frames), "distances": normalised_distances(found, truth)}

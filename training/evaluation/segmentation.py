@@ -78,7 +78,7 @@ class SegmentationMeter:
             wrong = np.unique(values[(values < 0) | (values >= size)]).tolist()
             if wrong:
                 raise ValueError(
-                    f"{name}: the {what} holds {', '.join(map(str, wrong[:5]))}, which is no class: there are 0 to "
+                    f"{name}: the {what} holds {', '.join(map(str, wrong[:5]))}, which is not a class: there are 0 to "
                     f"{size - 1}, and {IGNORE} for what does not count in the truth"
                 )
         self._confusion += np.bincount(right * size + found, minlength=size * size).reshape(size, size)

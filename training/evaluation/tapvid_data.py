@@ -89,7 +89,7 @@ class PickledVideos:
         parts = self._read(file)[name]
         points, occluded = (parts[key] for key in KEYS[1:])
         if not all(isinstance(each, np.ndarray) and each.dtype.kind in "biuf" for each in (points, occluded)):
-            raise SampleError(name, "its points or occluded are no arrays of numbers", always=True)
+            raise SampleError(name, "its points or occluded are not arrays of numbers", always=True)
         return PointVideo(name, _frames_of(parts["video"], name), points, occluded.astype(bool))
 
     def missing(self) -> list[str]:
@@ -118,7 +118,7 @@ class _Pictures(Sequence[np.ndarray]):
             with Image.open(io.BytesIO(stored.encode("latin-1") if isinstance(stored, str) else stored)) as image:
                 return upright_pixels(image, title)
         except (OSError, TypeError, ValueError) as error:  # an unknown kind of file, or a damaged one
-            raise SampleError(self._name, f"{title} is no picture: {error}", always=True) from error
+            raise SampleError(self._name, f"{title} is not a picture: {error}", always=True) from error
 
 
 def _videos_of(file: Path) -> dict[str, Mapping[str, Any]]:
@@ -137,7 +137,7 @@ def _videos_of(file: Path) -> dict[str, Mapping[str, Any]]:
         videos[name if isinstance(name, str) else f"{file.stem} {_text(name)}"] = texts
     if not videos:
         raise ValueError(
-            f"{file} is no pickle of TAP-Vid: wanted a dictionary or a list of videos, each with {', '.join(KEYS)}"
+            f"{file} is not a pickle of TAP-Vid: wanted a dictionary or a list of videos, each with {', '.join(KEYS)}"
         )
     return videos
 
@@ -197,5 +197,5 @@ def write_world_pickle(videos: WorldVideos, out: Path, *, progress: Progress = l
         video = videos[done]
         held[video.name] = {"video": np.asarray(video.frames), "points": video.points, "occluded": video.occluded}
     progress("clips", len(videos), len(videos))
-    with whole_file(out) as beside, beside.open("wb") as file:
+    with whole_file(out) as partial, partial.open("wb") as file:
         pickle.dump(held, file, protocol=4)

@@ -216,7 +216,7 @@ class FitTracker:
 
     Args:
         size: Short side in pixels that frames are fitted at.
-        folder: Where fits are kept, so that one that was interrupted goes on; None: nowhere.
+        folder: Where fits are kept, so that one that was interrupted resumes; None: nowhere.
     """
 
     def __init__(

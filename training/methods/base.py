@@ -28,7 +28,7 @@ class Method(Trainable):
     The network may have, beside its forward: `follows()`, the moving averages and what they follow; `after_update()`
     and `after_rejection()`, called once per step that was taken or not; `owner(name)` and `lr_scale(name)`, which sort
     parameters; `averages_buffers = False` where averages keep buffers of their own; `of_the_run`, the prefixes of
-    tensors that a run which goes on from the weights begins anew, such as queues.
+    tensors that a run which continues from the weights begins from scratch, such as queues.
 
     Args:
         settings: The method's numbers: an instance of the class attribute `settings`, or keywords for one.
@@ -47,7 +47,7 @@ class Method(Trainable):
         formulas: What computes every loss, by the beginning of its name, for reading maps.
         numbers: Its settings, as they were chosen.
         network: What is trained.
-        continued: What it goes on from; see `go_on`.
+        continued: What it continues from; see `go_on`.
 
     Raises:
         ValueError: Settings or architecture do not suit the method.
@@ -128,7 +128,7 @@ class Method(Trainable):
     def _average(self, follows: Mapping[nn.Module, nn.Module]) -> MovingAverage:
         return MovingAverage(follows, buffers=getattr(self.network, "averages_buffers", True))
 
-    # -- going on from a checkpoint --------------------------------------------------------------------------------
+    # -- continuing from a checkpoint --------------------------------------------------------------------------------
 
     @classmethod
     def fitted(cls, model: Mapping[str, Any], name: str) -> dict[str, Any]:
@@ -139,7 +139,7 @@ class Method(Trainable):
         """Train on, with the weights that the network has been given; before an optimizer is made.
 
         Args:
-            new: Names of the trainable parameters that start anew.
+            new: Names of the trainable parameters that start from scratch.
             alone: Optimizer steps in which they alone are trained; averages of the others rest as well.
             layer_decay: Learning rate of an encoder's block as a share of the next one's.
         """

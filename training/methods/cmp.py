@@ -66,7 +66,7 @@ def _grid(height: int, width: int, ratio: float) -> list[tuple[int, int]]:
 
 
 def _filled(flow: np.ndarray, valid: np.ndarray) -> np.ndarray:
-    """Give pixels that are not valid the flow of the nearest that is, so that their border is no motion edge."""
+    """Give pixels that are not valid the flow of the nearest that is, so that their border is not a motion edge."""
     if valid.all() or not valid.any():
         return flow
     rows, columns = ndimage.distance_transform_edt(~valid, return_distances=False, return_indices=True)
@@ -120,7 +120,7 @@ class CmpCompat(Oddities):
     """What CMP's released code does otherwise."""
 
     initial_gain: bool = False
-    """After building, all convolutions are drawn anew, normal with Xavier's deviation times 0.02, and BatchNorm's
+    """After building, all convolutions are drawn again, normal with Xavier's deviation times 0.02, and BatchNorm's
     weights around 1: other rules have no effect."""
 
     occluded_pixels_count: bool = False

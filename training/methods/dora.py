@@ -101,7 +101,7 @@ class DoraSettings(LastLayerSettings):
     name: str = "dora"
     min_lr: float = Field(1e-5, ge=0)
     objects: int = Field(3, ge=1)
-    """Heads of the last block whose attention gives an object each; drawn anew for every clip."""
+    """Heads of the last block whose attention gives an object each; drawn again for every clip."""
 
     sinkhorn_iterations: int = Field(30, ge=1)
     """Rounds that balance the assignment of patches to objects."""

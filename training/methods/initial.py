@@ -24,7 +24,7 @@ class EncoderInitial(Settings):
 
     position_amplitude: float = Field(0.0, ge=0)
     """Position embeddings of encoder and dynamics start as sines and cosines of this amplitude, as in MAE and CroCo,
-    and go on being learned; the dynamics', unless `matching_std` sets them. 0: as in the paper, small random numbers
+    and are learned further; the dynamics', unless `matching_std` sets them. 0: as in the paper, small random numbers
     in the encoder and zeros in the dynamics."""
 
     patch_embedding: Literal["convolution", "normal"] = Field("convolution", json_schema_extra={"before": "normal"})

@@ -75,7 +75,7 @@ class LatentDynamicsNetwork(nn.Module):
     """The dynamics, and the encoder that they stand on.
 
     Args:
-        encoder: The encoder, which is no part of the weights.
+        encoder: The encoder, which is not part of the weights.
     """
 
     of_the_run = ("_extra_state",)
@@ -229,5 +229,5 @@ class LatentDynamics(HubMethod):
             raise ValueError(
                 f"the features in data.path are of blocks {sorted(said['blocks'])} of frames of {height}×{width} "
                 f"pixels (height×width), and this run reads blocks {sorted(network.blocks)} of {rows}×{columns}; set "
-                "model.levels and views.size to what is there, or compute features anew"
+                "model.levels and views.size to what is there, or recompute features"
             )

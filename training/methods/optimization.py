@@ -144,7 +144,7 @@ class SgdSettings(MethodSettings):
     """Numbers of SGD with momentum."""
 
     momentum: float = Field(0.9, ge=0, lt=1)
-    """Share of the last update that goes on."""
+    """Share of the last update that is kept."""
 
     milestones: tuple[float, ...] = ()
     """Shares of the run after which the learning rate is a tenth of what it was; none: a cosine to `min_lr`."""
@@ -282,7 +282,7 @@ class Muon(AdamW):
 class Continued:
     """How the learning rate of pretraining from a checkpoint differs from that of a run from random weights."""
 
-    new: frozenset[str] = frozenset()  # names of the parameters that start anew
+    new: frozenset[str] = frozenset()  # names of the parameters that start from scratch
     alone: int = 0  # optimizer steps in which they alone are trained; 0 where there are none
     rising: int = 0  # steps in which the others' learning rate then rises to theirs
     scales: Mapping[str, float] = field(default_factory=dict)  # factors of the rate by parameter, where they are not 1
@@ -310,8 +310,8 @@ def parameter_groups(network: nn.Module, continued: Continued = FROM_THE_START) 
 
     Returns:
         `OWNER_matrices` and `OWNER_vectors` for every owner, as far as they are not empty, those of another rate apart
-        (`OWNER_matrices_x0.81`), and those that start anew beside trained ones (`OWNER_matrices_new`); each with
-        `name`, `params`, and a `weight_decay` of 0.
+        (`OWNER_matrices_x0.81`), and those that start from scratch beside trained ones (`OWNER_matrices_new`); each
+        with `name`, `params`, and a `weight_decay` of 0.
     """
     owned, lr_scale = owned_parameters(network), getattr(network, "lr_scale", lambda name: 1.0)
     owners = dict.fromkeys(owner for owner, _, _ in owned)

@@ -78,7 +78,7 @@ class Configuration(Settings):
 def read_values(
     recipe: str | Path, overrides: Sequence[str], *, kind: str, root: type[Configuration]
 ) -> dict[str, Any]:
-    """Read a recipe of a kind, by name or path (a saved `config.yaml` too), and lay dotted overrides over it.
+    """Read a recipe of a kind, by name or path (a saved `config.yaml` too), and apply dotted overrides.
 
     `~section.key` takes a key of the recipe out, as in Hydra: the other method that a run names may not know it. `root`
     is what the values will become. Errors say that there is no such recipe, or that overrides cannot be read.
@@ -132,7 +132,7 @@ def as_begun(now: S, then: S) -> S:
 
 
 def places(value: Any, key: str = "") -> Iterator[str]:
-    """Yield the dotted keys of settings that are paths: where something lies, not what it is."""
+    """Yield the dotted keys of settings that are paths: where something is, not what it is."""
     inner: Iterable[tuple[Any, Any]] = ()
     if isinstance(value, Settings):
         fields = type(value).model_fields
@@ -155,10 +155,10 @@ def lengthened(old: Configuration, new: Configuration) -> str | None:
             counted = "epochs" if old.steps is None else "steps"
             raise ConfigError(f"the length of the run is counted in {counted}; make it longer with {counted}=N")
         if now < before:
-            raise ConfigError(f"the run is {before} {key} long; it can go on for longer, not stop at {key}={now}")
+            raise ConfigError(f"the run is {before} {key} long; it can continue for longer, not stop at {key}={now}")
         return (
             f"{key}: {before} -> {now}. Schedules end at the new length from here on: the weights become those of "
-            f"a run of {before} {key} that went on, not those of one that was of {now} from the start"
+            f"a run of {before} {key} that continued, not those of one that was of {now} from the start"
         )
     return None
 
@@ -195,7 +195,7 @@ def _explain(path: Sequence[str], detail: Mapping[str, Any], values: Any, root: 
     return f"{where}: {message}, got {seen!r}{remedy}"
 
 
-# A recipe as it will be carried out
+# A recipe as it will run
 
 
 def shown(root: type[Settings], values: Mapping[str, Any]) -> str:

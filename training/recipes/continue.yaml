@@ -1,6 +1,6 @@
-# Going on from released weights on videos of one's own, with a GPU:
+# Continuing from released weights on videos of one's own, with a GPU:
 #   pretrain continue data.path=FOLDER start.weights=midway_vitb_bdd100k
-description: go on from the released ViT-S (or another checkpoint) on your own videos, a thousand steps on one GPU
+description: continue from the released ViT-S (or another checkpoint) on your own videos, a thousand steps on one GPU
 steps: 1000
 start:
   weights: midway_vits_bdd100k

@@ -1,6 +1,6 @@
-# Going on from midway_pico on videos of one's own, a quarter of an hour on two CPU cores:
+# Continuing from midway_pico on videos of one's own, a quarter of an hour on two CPU cores:
 #   pretrain continue_pico data.path=FOLDER
-description: go on from midway_pico on your own videos, minutes on two CPU cores
+description: continue from midway_pico on your own videos, minutes on two CPU cores
 steps: 300
 start: {weights: midway_pico}
 method:

@@ -1,4 +1,4 @@
-# Any folder of videos: data.path=FOLDER. To go on from flow that works: start.weights=midway_pico; `midway-hub adapt-flow` does that
+# Any folder of videos: data.path=FOLDER. To continue from flow that works: start.weights=midway_pico; `midway-hub adapt-flow` does that
 # to one video in minutes.
 kind: flow
 base: flow_correlation_pico

@@ -60,11 +60,11 @@ def export_run(
 ) -> Path:
     """Write a run's weights as a network of the hub, with processor, golden outputs and a card.
 
-    What pretraining trained beside the network is written into a file of its own, `heads.safetensors`: runs that go on
-    from the weights take it up, and nothing else needs it.
+    What pretraining trained beside the network is written into a file of its own, `heads.safetensors`: runs that
+    continue from the weights take it up, and nothing else needs it.
 
     The folder is made beside its place, loaded strictly, its outputs compared, and only then moved there. The run may
-    still be going on: nothing of it is changed.
+    still be running: nothing of it is changed.
 
     Args:
         out: Folder to write; it must not hold anything yet.
@@ -106,7 +106,7 @@ def export_run(
 
 
 def set_export_aside(run_dir: Path) -> None:
-    """Give what a run exported the name of its step, `export_step_N`, before the run goes on for longer."""
+    """Give what a run exported the name of its step, `export_step_N`, before the run continues for longer."""
     export, steps = run_dir / "export", checkpoint_steps(run_dir)
     if export.exists() and steps:
         aside = run_dir / f"export_step_{steps[-1]}"
@@ -289,7 +289,7 @@ def _what_it_is(record: RunRecord) -> str:
     kind, weights = record.config.get("kind", "pretrain"), record.setting("start", "weights")
     name = f"`{Path(weights).name or weights}`" if weights else None
     if kind == "pretrain":
-        onwards = f", going on from {name}" if name else ""
+        onwards = f", continuing from {name}" if name else ""
         return f"A network pretrained on video without labels, with `{record.setting('method', 'name')}`{onwards}"
     if kind == "segment_motion":
         start = name or "an untrained encoder"
@@ -332,7 +332,7 @@ def _measured(record: RunRecord, step: int, command: str) -> str:
 def command_of(record: RunRecord, load: LoadRecipe | None = None) -> str:
     """Put together the command that makes a run again: its recipe, and every setting in which the run differs.
 
-    Where the data lies is left for the reader to fill in. Without `load`, or where there is no such recipe any more,
+    Where the data is is left for the reader to fill in. Without `load`, or where there is no such recipe any more,
     the command is that of the run's own `config.yaml`.
     """
     command = ["python", "-m", "midway_hub.training", record.config.get("kind", "pretrain")]

@@ -20,7 +20,7 @@ from midway_hub.media.finding import natural_key
 from midway_hub.training.report.record import RunRecord, flatten, read_run
 
 REPORT, SAMPLES = "report.html", "samples"
-SILENT_AFTER = 600.0  # seconds without a heartbeat after which a run that is said to go on counts as silent
+SILENT_AFTER = 600.0  # seconds without a heartbeat after which a run that is marked as running counts as silent
 
 _LOOKS = {"finished": "good", "running": "", "interrupted": ""}
 _TOP = """
@@ -46,7 +46,7 @@ _PLOTS = """
 def write_report(
     run_dir: str | Path, *, sheets: Mapping[str, Picture] | None = None, out: str | Path | None = None
 ) -> Path:
-    """Write the page of a run; it may still be going on, have crashed, or have logged nothing yet.
+    """Write the page of a run; it may still be running, have crashed, or have logged nothing yet.
 
     Args:
         sheets: Pictures by caption, shown before those under `samples/` of the run directory.
@@ -96,8 +96,8 @@ def _warnings(record: RunRecord) -> Iterator[str]:
         silent = time.time() - datetime.fromisoformat(run["heartbeat"]["time"]).timestamp()
         if silent > SILENT_AFTER:
             yield (
-                f"The run says that it goes on, but gave no sign of life for {silent / 60:.0f} minutes before this "
-                "page was written. If its process is gone, `resume` goes on from its last checkpoint."
+                f"The run is marked as running, but gave no sign of life for {silent / 60:.0f} minutes before this "
+                "page was written. If its process is gone, `resume` continues from its last checkpoint."
             )
     if count := run.get("incident_count", len(run.get("incidents", ()))):
         yield f"Incidents: {count}. See below."

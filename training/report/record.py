@@ -77,7 +77,7 @@ class RunRecord:
             facts["dynamics"] = self.setting("start", "dynamics")
             facts["encoder for both frames"] = self.setting("start", "encoder")
         elif start := run.get("start"):
-            facts["goes on from"] = f"{start.get('weights')}, sha256 {start.get('sha256')}"
+            facts["starts from"] = f"{start.get('weights')}, sha256 {start.get('sha256')}"
             said = {number["name"]: number["value"] for number in self.derived}
             facts |= {name: value for name, value in said.items() if name.startswith(("weights of", "left out"))}
         if changes := run.get("lengths"):
@@ -98,7 +98,7 @@ class RunRecord:
 
 
 def read_run(run_dir: str | Path) -> RunRecord:
-    """Read the directory of a run that goes on, ended, or crashed while it wrote.
+    """Read the directory of a run that is running, has ended, or crashed while it wrote.
 
     A damaged or missing file is named in `unreadable`, not raised.
 

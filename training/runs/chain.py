@@ -66,7 +66,7 @@ def initialise(recipe: str, out: Path) -> MidwayNetwork:
 def _untrained(recipe: str) -> MidwayNetwork:
     found = kind_of(recipe)
     if found == "init":
-        wanted = validate(InitConfig, read_recipe(recipe, kind=found), "the recipe cannot be carried out")
+        wanted = validate(InitConfig, read_recipe(recipe, kind=found), "the recipe cannot be run")
         torch.manual_seed(wanted.seed)
         net = MidwayNetwork(MidwayConfig(**get_entry(wanted.model).architecture)).eval()
         return net.to(getattr(torch, wanted.dtype))

@@ -119,7 +119,7 @@ def head_of(config: AnyConfig) -> tuple[base.HeadName, HeadConfig]:
 
 
 def what_is_kept(config: AnyConfig) -> Iterator[Derived]:
-    """Tell what of the checkpoint a run goes on with, as far as that can be known without a download."""
+    """Tell what of the checkpoint a run continues with, as far as that can be known without a download."""
     start, (which, head) = config.start, head_of(config)
     if start.weights is None:
         return
@@ -141,7 +141,7 @@ def what_is_kept(config: AnyConfig) -> Iterator[Derived]:
 
 def _restored(config: AnyConfig, run_dir: Path) -> MidwayNetwork:
     """Make the network of a run that has begun, for weights to be loaded into."""
-    architecture = read_json(run_dir / ARCHITECTURE, "resume the run: that writes it anew")
+    architecture = read_json(run_dir / ARCHITECTURE, "resume the run: that rewrites it")
     model, processor = MidwayNetwork(MidwayConfig.from_dict(architecture)), run_dir / PREPROCESSOR
     model.image_processor = read_processor(
         processor if processor.is_file() else None, patch_size=model.config.patch_size

@@ -95,7 +95,7 @@ class Pretraining(TrainingRun[RunConfig]):
             found |= run_probes([probe], self.trainable, self.fabric.device)[0]
         ratios = [value for name, value in found.items() if name.endswith("error_over_trivial")]
         if ratios:
-            verdict = "it has learned how things move" if min(ratios) < 1 else "it has not learned how things move"
+            verdict = "it predicts how things move" if min(ratios) < 1 else "it does not predict how things move"
             told.append(f"{verdict}: its prediction error is {min(ratios):.2f} of that of copying the first frame")
         if (right := found.get("dense/linear/accuracy")) is not None:
             guess = found["dense/majority/accuracy"]

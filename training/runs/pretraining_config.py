@@ -35,11 +35,11 @@ class RunConfig(Configuration):
     """Pretraining method: `name` and its own numbers."""
 
     start: ContinuedSettings = ContinuedSettings()
-    """The checkpoint that pretraining goes on from, if it does."""
+    """The checkpoint that pretraining continues from, if it does."""
 
     model: MethodArchitecture = Field(default_factory=dict)
     """Architecture: keyword arguments of `MidwayConfig`; for methods that take a convolutional encoder instead, `timm`,
-    its name there, and `output_stride`. A checkpoint to go on from brings its own."""
+    its name there, and `output_stride`. A checkpoint to continue from brings its own."""
 
     data: DataSettings = DataSettings()
     """Where frame pairs come from."""
@@ -103,7 +103,7 @@ class RunConfig(Configuration):
 
 
 def load_config(recipe: str | Path, overrides: Sequence[str] = ()) -> RunConfig:
-    """Read a pretraining recipe, by name or path (a saved `config.yaml` too), and lay `section.key=value` over it.
+    """Read a pretraining recipe, by name or path (a saved `config.yaml` too), and apply `section.key=value`.
 
     Raises:
         ConfigError: An unknown or mistyped key, a wrong type or an impossible number; all of them are listed.

@@ -119,7 +119,7 @@ class TrainingRun(Run, Generic[C]):
 
     @classmethod
     def load(cls, recipe: str | Path, overrides: Sequence[str] = ()) -> C:
-        """Read a recipe by name or path, such as a saved `config.yaml`, and lay dotted overrides over it.
+        """Read a recipe by name or path, such as a saved `config.yaml`, and apply dotted overrides.
 
         Raises:
             ConfigError: An unknown or mistyped key, a wrong type or an impossible number; all of them are listed.
@@ -128,7 +128,7 @@ class TrainingRun(Run, Generic[C]):
 
     @classmethod
     def load_stored(cls, directory: Path, overrides: Sequence[str] = ()) -> C:
-        """Read the configuration of a run, and lay dotted overrides over it."""
+        """Read the configuration of a run, and apply dotted overrides."""
         values = completed(stored_config(directory), cls.settings)
         return validate(cls.settings, overridden(values, overrides, cls.settings))  # type: ignore[return-value]
 
@@ -224,7 +224,7 @@ def kind_of_run(run_dir: str | Path) -> str:
         return str(stored_config(Path(run_dir)).get("kind", "pretrain"))
     except FileNotFoundError:
         raise FileNotFoundError(
-            f"{run_dir} is no run directory: it has no config.yaml; start one with `pretrain`"
+            f"{run_dir} is not a run directory: it has no config.yaml; start one with `pretrain`"
         ) from None
 
 

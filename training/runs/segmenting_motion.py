@@ -150,7 +150,7 @@ class SegmentingMotion(TrainingRun[MotionConfig]):
         if name == "world":
             videos = motion.WorldVideos(self.config.data.world, held_out_seeds(evaluation.limit), frames=TAKEN)
         elif evaluation.root is None:
-            raise ConfigError(f"evaluation.dataset={name} needs evaluation.root: the folder it lies in")
+            raise ConfigError(f"evaluation.dataset={name} needs evaluation.root: the folder that holds it")
         else:
             videos = motion.open_moving_videos(name, evaluation.root)
 
@@ -197,5 +197,5 @@ def starting_segmenter(config: MotionConfig) -> MotionSegmenter:
 
 
 def _restored(run_dir: Path) -> MotionSegmenter:
-    architecture = read_json(run_dir / ARCHITECTURE, "resume the run: that writes it anew")
+    architecture = read_json(run_dir / ARCHITECTURE, "resume the run: that rewrites it")
     return MotionSegmenter(MotionSegmenterConfig.from_dict(architecture))

@@ -63,7 +63,7 @@ class WarmStart:
 
     identity: dict[str, Any]  # where the weights came from, and their sha256
     architecture: dict[str, Any]  # what the method's network is made of
-    new: tuple[str, ...]  # names of the trainable parameters that start anew
+    new: tuple[str, ...]  # names of the trainable parameters that start from scratch
     alone: int  # optimizer steps in which they alone are trained
     told: tuple[Derived, ...]  # what is taken over and what is not, to read
 
@@ -73,7 +73,9 @@ class WarmStart:
     @classmethod
     def read(cls, run_dir: Path) -> WarmStart:
         keys = [field.name for field in dataclasses.fields(cls)]
-        found = read_json(run_dir / START, "bring it back from a backup, or start anew in another folder", keys=keys)
+        found = read_json(
+            run_dir / START, "bring it back from a backup, or start from scratch in another folder", keys=keys
+        )
         told = tuple(Derived(**line) for line in found["told"])
         return cls(found["identity"], found["architecture"], tuple(found["new"]), found["alone"], told)
 
@@ -127,7 +129,7 @@ def open_checkpoint(start: ContinuedSettings, *, local_files_only: bool = False)
 
 
 def architecture_from(checkpoint: Checkpoint, config: RunConfig) -> dict[str, Any]:
-    """Return the architecture that a checkpoint's weights go on in: its own, but for what `model` may say otherwise.
+    """Return the architecture that a checkpoint's weights continue in: its own, but for what `model` may say otherwise.
 
     Raises:
         ConfigError: The method cannot train such an encoder, or `model` contradicts it.
@@ -139,7 +141,7 @@ def architecture_from(checkpoint: Checkpoint, config: RunConfig) -> dict[str, An
             others = ", ".join(sorted(name for name, each in METHODS.items() if issubclass(each, BackboneMethod)))
             raise ConfigError(
                 f"start.weights={checkpoint.name} is a convolutional encoder ({found.timm}) and has nothing to give "
-                f"method {method.name}, which trains a ViT; it can go on with {others}"
+                f"method {method.name}, which trains a ViT; it can continue with {others}"
             )
         there = {"timm": found.timm, "output_stride": found.output_stride}
     else:
@@ -162,7 +164,9 @@ def architecture_from(checkpoint: Checkpoint, config: RunConfig) -> dict[str, An
     try:
         method.check_architecture(architecture)
     except ValueError as error:
-        raise ConfigError(f"method {method.name} cannot go on from start.weights={checkpoint.name}: {error}") from error
+        raise ConfigError(
+            f"method {method.name} cannot continue from start.weights={checkpoint.name}: {error}"
+        ) from error
     return architecture
 
 
@@ -184,7 +188,7 @@ def _encoder(checkpoint: Checkpoint, config: RunConfig) -> dict[str, Any]:
 
 def _told(checkpoint: Checkpoint, method: Method, found: Inherited, config: RunConfig, alone: int) -> Iterator[Derived]:
     start, identity, own = config.start, checkpoint.identity, method.encoder_names()[0]
-    yield Derived("goes on from", checkpoint.name, f"start.weights: {identity['weights']}, sha256 {identity['sha256']}")
+    yield Derived("starts from", checkpoint.name, f"start.weights: {identity['weights']}, sha256 {identity['sha256']}")
     for part, text in found.described(own).items():
         yield Derived(f"weights of the {part}", text, "start.weights: a part is taken as a whole or not at all")
     here, there = ({n.split(".")[0] for n in net.state_dict()} for net in (method.readable, checkpoint.network))
@@ -192,7 +196,9 @@ def _told(checkpoint: Checkpoint, method: Method, found: Inherited, config: RunC
     if others := sorted(there - here - {"teacher"} - frozen):
         names = ", ".join(name.replace("_", " ") for name in others)
         yield Derived("left out of the checkpoint", names, f"method {method.name} does not train it")
-    yield Derived("steps of new parts alone", alone, "start.head_warmup_steps" if alone else "nothing starts anew")
+    yield Derived(
+        "steps of new parts alone", alone, "start.head_warmup_steps" if alone else "nothing starts from scratch"
+    )
     if start.layer_decay != 1:
         yield Derived("learning rate of a block", f"{start.layer_decay:g} of the next one's", "start.layer_decay")
 
@@ -203,8 +209,8 @@ def _told(checkpoint: Checkpoint, method: Method, found: Inherited, config: RunC
 def load_weights(method: Method, checkpoint: Checkpoint, start: ContinuedSettings) -> Inherited:
     """Lay a checkpoint's weights into a method's network, part by part: each is taken as a whole or not at all.
 
-    Returns the network's tensors by where they come from; those that every run begins anew, such as queues, are left
-    out. Raises a `ConfigError` where a head of the checkpoint has other sizes than the method gives it.
+    Returns the network's tensors by where they come from; those that every run begins from scratch, such as queues, are
+    left out. Raises a `ConfigError` where a head of the checkpoint has other sizes than the method gives it.
     """
     own, wanted = method.encoder_names()[0], method.network.state_dict()
     there = {own + name: value for name, value in state_for(method.readable, checkpoint.network).items()}
@@ -295,6 +301,6 @@ def _why_new(
             raise ConfigError(
                 f"the {part.replace('_', ' ')} of start.weights={checkpoint.name} has other sizes than the method's "
                 f"({name} is {shape_text(there[name])} there, {shape_text(tensor)} here): give method.* the sizes that "
-                "it was trained with, or begin anew with start.heads=reinitialised"
+                "it was trained with, or begin from scratch with start.heads=reinitialised"
             )
     return None

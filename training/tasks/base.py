@@ -72,18 +72,18 @@ class WeightsSettings(Settings):
 
 
 class ContinuedSettings(WeightsSettings):
-    """Which weights pretraining goes on from, and how gently."""
+    """Which weights pretraining continues from, and how gently."""
 
     heads: Literal["pretrained", "reinitialised"] = "pretrained"
-    """`pretrained` goes on with the method's own heads where the checkpoint has them, in a `heads.safetensors` as runs
-    export it and `convert --keep-heads` writes it; `reinitialised` starts them anew."""
+    """`pretrained` continues with the method's own heads where the checkpoint has them, in a `heads.safetensors` as
+    runs export it and `convert --keep-heads` writes it; `reinitialised` starts them from scratch."""
 
     dynamics: Literal["pretrained", "reinitialised"] = "pretrained"
-    """`reinitialised` starts the dynamics anew, of the sizes that `model` says."""
+    """`reinitialised` starts the dynamics from scratch, of the sizes that `model` says."""
 
     head_warmup_steps: int | None = Field(None, ge=0)
-    """Optimizer steps from the start in which only heads (and dynamics) that start anew are trained, so that they do
-    not spoil the rest; null: a tenth of the run, at most 1000. Where nothing starts anew there are none."""
+    """Optimizer steps from the start in which only heads (and dynamics) that start from scratch are trained, so that
+    they do not spoil the rest; null: a tenth of the run, at most 1000. Without such parts there are none."""
 
     layer_decay: float = Field(1.0, gt=0, le=1)
     """What the learning rate of an encoder's block is of that of the block after it; 1 trains all at the same rate."""
@@ -126,7 +126,7 @@ def starting_network(
 ) -> MidwayNetwork:
     """Make the network that a task trains: one encoder for both frames, and a head.
 
-    What the checkpoint's head has goes on being trained as far as it fits; see `inherit`. Where the whole network is
+    What the checkpoint's head has is trained further as far as it fits; see `inherit`. Where the whole network is
     trained, a head for the other task would no longer fit its features, and is left out.
 
     Args:
@@ -178,8 +178,8 @@ def headed(
     """Return the architecture that a task trains: that of a checkpoint with the wanted head.
 
     Sizes of a head that the checkpoint has, and whether it sees frames through windows, stay the checkpoint's where
-    `named` does not say that others were asked for: other sizes would start it anew, and the same weights give other
-    results with other windows.
+    `named` does not say that others were asked for: other sizes would start it from scratch, and the same weights give
+    other results with other windows.
 
     Raises:
         ValueError: The checkpoint has no dynamics to read flow off, and new ones are not asked for.
@@ -220,7 +220,7 @@ class Inherited:
     """Tensors of a network by where they come from."""
 
     kept: tuple[str, ...]  # names of those that are the checkpoint's
-    fresh: Mapping[str, str]  # why each of the others starts anew, by name
+    fresh: Mapping[str, str]  # why each of the others starts from scratch, by name
 
     def described(self, inside: str = "") -> dict[str, str]:
         """Return a line for every part of the network: encoder, dynamics, heads.
@@ -284,9 +284,9 @@ def _line(kept: int, fresh: Mapping[str, str]) -> str:
     for name, why in fresh.items():
         reasons.setdefault(why, []).append(name)
     if not kept and len(reasons) == 1:
-        return f"all {len(fresh)} tensors start anew: {next(iter(reasons))}"
+        return f"all {len(fresh)} tensors start from scratch: {next(iter(reasons))}"
     told = "; ".join(f"{some_of(names, 3)} ({why})" for why, names in reasons.items())
-    return f"{kept} tensors are the checkpoint's, {len(fresh)} start anew: {told}"
+    return f"{kept} tensors are the checkpoint's, {len(fresh)} start from scratch: {told}"
 
 
 # Training

@@ -131,7 +131,7 @@ AnyConfig: TypeAlias = FlowConfig | SegmentationConfig
 
 
 def load_task_config(kind: str, recipe: str | Path, overrides: Sequence[str] = ()) -> AnyConfig:
-    """Read a recipe of kind `flow` or `segmentation` and lay dotted overrides over it; see `validate`."""
+    """Read a recipe of kind `flow` or `segmentation` and apply dotted overrides; see `validate`."""
     root: type[AnyConfig] = FlowConfig if kind == "flow" else SegmentationConfig
     return validate(root, read_values(recipe, overrides, kind=kind, root=root))
 

@@ -207,7 +207,7 @@ class FlowData(TaskData):
             return flow.PhotographedFlow()
         folder = root or self.roots.get(name.split("/")[0])
         if folder is None:
-            raise ConfigError(f"evaluation.dataset={name} needs evaluation.root: the folder it lies in")
+            raise ConfigError(f"evaluation.dataset={name} needs evaluation.root: the folder that holds it")
         return flow.build_flow_dataset(name, folder)
 
     def _panels(self, example: Example) -> list[tuple[str, Image.Image]]:
@@ -305,7 +305,7 @@ class SegmentationData(TaskData):
     """Folder of the data set."""
 
     options: Annotated[dict[str, Any], KeywordsOf(FolderLayout, "options")] = Field(default_factory=dict)
-    """Where a data set's files lie and what their labels mean, where that is not the published way (`FolderLayout`)."""
+    """Where a data set's files are and what their labels mean, where that is not the published way (`FolderLayout`)."""
 
     pipeline: SegmentationPipeline = SegmentationPipeline()
     """Resizing, crops and colours, for `files`."""
@@ -360,7 +360,7 @@ class SegmentationData(TaskData):
 
     def _open(self, name: str, root: Path | None, section: str) -> SegmentationDataset:
         if root is None:
-            raise ConfigError(f"{section}.dataset={name} needs {section}.root: the folder it lies in")
+            raise ConfigError(f"{section}.dataset={name} needs {section}.root: the folder that holds it")
         return build_segmentation_dataset(name, root, **self.options)
 
 

@@ -221,11 +221,11 @@ def all_flows(
         flow, marks = folder / f"{gap:04d}_flow.npy", folder / f"{gap:04d}_trusted.npy"
         if not marks.is_file():
             both = _of_gap(frames, flow_of, gap, known.flows[-1] if known.flows else None)
-            with whole_file(flow) as beside:
-                np.save(beside, both.half().numpy())
+            with whole_file(flow) as partial:
+                np.save(partial, both.half().numpy())
             reliable = _trusted(frames, both, gap, within, alike if gap >= 3 else None)
-            with whole_file(marks) as beside:
-                np.save(beside, reliable.numpy())
+            with whole_file(marks) as partial:
+                np.save(partial, reliable.numpy())
         known.flows.append(np.load(flow, mmap_mode="r"))
         known.trusted.append(np.load(marks, mmap_mode="r"))
     progress("flow between frames", reach, reach)

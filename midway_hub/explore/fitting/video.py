@@ -159,8 +159,8 @@ class Fit:
             "step": self.step,
             "error": self.error,
         }
-        with whole_file(self._path) as beside:
-            torch.save(state, beside)
+        with whole_file(self._path) as partial:
+            torch.save(state, partial)
 
     def _resume(self) -> None:
         try:
@@ -383,11 +383,11 @@ def fit_frames(
     ended = fit.run(progress, preview)
     facts |= {"steps": fit.step, "off_the_flow_by_pixels": round(fit.error, 3)}
     if not ended:
-        return {**facts, "note": f"stopped at step {fit.step}; the same command goes on"}
+        return {**facts, "note": f"stopped at step {fit.step}; the same command resumes"}
     from safetensors.torch import save_file
 
-    with whole_file(folder / WEIGHTS) as beside:
-        save_file({name: value.detach().cpu().contiguous() for name, value in fit.field.state_dict().items()}, beside)
+    with whole_file(folder / WEIGHTS) as partial:
+        save_file({name: value.detach().cpu().contiguous() for name, value in fit.field.state_dict().items()}, partial)
     (folder / STATE).unlink()  # far larger than the field
     shutil.rmtree(folder / FLOW)
     return facts

@@ -26,7 +26,7 @@ ASKED_FOR: tuple[dict[str, str], ...] = ({"video_size": "640x480", "framerate": 
 """Modes to try in turn, since not every camera has every size."""
 REASONS = {errno.EBUSY: "another program uses it", errno.EACCES: "you may not read it", errno.ENODEV: "it is gone"}
 TAKEN_WITHIN = 1.0
-PATIENCE = 15.0  # timeout in seconds for every frame of a camera
+TIMEOUT = 15.0  # timeout in seconds for every frame of a camera
 
 
 @dataclass(frozen=True)
@@ -89,10 +89,10 @@ class ThreadedSource(FrameSource):
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._read, args=(frames,), name=f"frames of {name}", daemon=True)
         self._thread.start()
-        self._first = super().take(PATIENCE)
+        self._first = super().take(TIMEOUT)
         if self._first is None and not self._ended:
             self.close()
-            raise TimeoutError(f"{name} gave no frame within {PATIENCE:g} s")
+            raise TimeoutError(f"{name} gave no frame within {TIMEOUT:g} s")
 
     def take(self, timeout: float | None = None) -> Arrived | None:
         if self._stopped.is_set():
@@ -103,7 +103,7 @@ class ThreadedSource(FrameSource):
     def close(self) -> None:
         self._stopped.set()
         self.end()
-        self._thread.join(PATIENCE)
+        self._thread.join(TIMEOUT)
 
     def _read(self, frames: Frames) -> None:
         try:
@@ -198,7 +198,7 @@ def _opened(name: str, address: str, kind: str | None) -> Any:
         raise FileNotFoundError(f"there is no {name}; this machine has: {there}")
     for options in ASKED_FOR if kind else ({},):
         try:
-            return av.open(address, format=kind, options=options, timeout=PATIENCE)
+            return av.open(address, format=kind, options=options, timeout=TIMEOUT)
         except av.error.FFmpegError as error:
             trouble = error
             if error.errno in REASONS:
@@ -222,7 +222,7 @@ def _decoded(name: str, container: Any) -> Iterator[Any]:
 
 def _reason(trouble: Any) -> str:
     silent = isinstance(trouble, av.error.ExitError)
-    return f"nothing came for {PATIENCE:g} s" if silent else REASONS.get(trouble.errno, trouble.strerror)
+    return f"nothing came for {TIMEOUT:g} s" if silent else REASONS.get(trouble.errno, trouble.strerror)
 
 
 class SharedSource:

@@ -37,7 +37,7 @@ class FlowField:
     def of(cls, flow: np.ndarray, valid: np.ndarray | None = None) -> Self:
         """Make a field of numbers (H, W, 2) of any type, of which those that are not finite are not known.
 
-        Where `valid` (H, W) is 0 they are not, either. A ValueError refuses other shapes, and what is no number.
+        Where `valid` (H, W) is 0 they are not, either. A ValueError refuses other shapes, and what is not a number.
         """
         flow = np.asarray(flow)
         if flow.ndim != 3 or flow.shape[2] != 2 or 0 in flow.shape:
@@ -146,7 +146,7 @@ def _dataset(file: Any, h5py: ModuleType) -> Any:
             "write the file again with the numbers in it"
         ) from None
     if not isinstance(found, h5py.Dataset) or not found.shape:
-        raise ValueError(f"its {DATASET!r} is no data set of numbers but {found}")
+        raise ValueError(f"its {DATASET!r} is not a data set of numbers but {found}")
     if found.is_virtual or found.external:
         raise ValueError(f"the numbers of its {DATASET!r} lie in other files; write it again with the numbers in it")
     if found.dtype.kind not in "fiu":
@@ -334,7 +334,7 @@ def _member(archive: zipfile.ZipFile, info: zipfile.ZipInfo) -> np.ndarray:
         try:
             return _read_array(file, info.compress_size, packed=packed)
         except ValueError as error:
-            raise ValueError(f"its member {info.filename} is no array, or a damaged one: {error}") from None
+            raise ValueError(f"its member {info.filename} is not an array, or a damaged one: {error}") from None
 
 
 def _read_array(file: IO[bytes], held: int, *, packed: bool = False) -> np.ndarray:
@@ -461,8 +461,8 @@ def write_flow(path: str | os.PathLike[str], flow: np.ndarray, valid: np.ndarray
         data = encode(FlowField.of(flow, valid))
     except ValueError as error:
         raise FlowFileError(f"{path}: {error}") from error
-    with whole_file(path) as beside:
-        beside.write_bytes(data)
+    with whole_file(path) as partial:
+        partial.write_bytes(data)
 
 
 def _format_of(path: Path) -> tuple[Callable[[bytes], FlowField], Callable[[FlowField], bytes]]:

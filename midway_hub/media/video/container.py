@@ -355,7 +355,7 @@ def _pick_stream(container: InputContainer, stream: int | None, path: Path) -> V
         video = next((s for s in streams if s.index == stream), None)
         if video is None:
             known = ", ".join(f"{s.index} ({s.width}x{s.height})" for s in streams)
-            raise VideoError(f"{path}: stream {stream} is no video stream; the video streams are {known}")
+            raise VideoError(f"{path}: stream {stream} is not a video stream; the video streams are {known}")
     if video.codec_context is None:
         raise VideoError(f"{path}: video stream {video.index} is in a codec that this build of PyAV cannot decode")
     return video

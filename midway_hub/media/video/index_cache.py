@@ -91,8 +91,8 @@ def _write(place: Path, index: VideoIndex, stamp: dict[str, Any]) -> None:
     np.savez_compressed(body, facts=np.frombuffer(json.dumps(facts).encode(), np.uint8), **arrays)
     try:
         place.parent.mkdir(parents=True, exist_ok=True)
-        with whole_file(place) as beside:
-            beside.write_bytes(_digest(body.getvalue()) + body.getvalue())
+        with whole_file(place) as partial:
+            partial.write_bytes(_digest(body.getvalue()) + body.getvalue())
     except OSError as error:
         _say_once(str(place.parent.parent), str(error))
 

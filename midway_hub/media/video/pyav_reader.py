@@ -283,7 +283,7 @@ class _Run:
         self._ended = False
 
     def can_reach(self, number: int, entry: int) -> bool:
-        """Whether going on leads to a frame, and sooner than starting at its own entry point."""
+        """Whether continuing leads to a frame, and sooner than starting at its own entry point."""
         return bool(self._reached <= self._index.pts[number] and self._entry <= entry <= self._fed)
 
     def frame(self, number: int) -> VideoFrame:
@@ -322,7 +322,7 @@ class _Run:
 class _Health:
     """Which pictures behind an entry point are sound."""
 
-    # tick of the first picture that comes out, behind the last if none does: where a key frame is no full picture
+    # tick of the first picture that comes out, behind the last if none does: where a key frame is not a full picture
     # (intra refresh), a decoder needs some more to recover
     start: int
     end: int  # place in decode order behind the last packet that belongs to the entry point
@@ -338,7 +338,7 @@ def _inspect(decoder: Decoder, index: VideoIndex, entry: int) -> _Health:
     ordinals = {int(pts[i]): entry + int(i) for i in np.flatnonzero(np.isin(pts, index.decoded_pts))}
     bad: dict[int, str] = {}
     seen: set[int] = set()
-    # Feeding goes on behind the end until all pictures are out: those that a flush forces out may not have recovered.
+    # Feeding continues behind the end until all pictures are out: those that a flush forces out may not have recovered.
     for step in decoder.decode(entry, end + _MOST_DELAYED):
         if step.error and not step.leading and step.ordinal < end:
             bad[step.ordinal] = step.error

@@ -102,7 +102,7 @@ class FrameReader(ABC):
             (n, height, width, 3) uint8, RGB.
 
         Raises:
-            TypeError: A number is no integer.
+            TypeError: A number is not an integer.
             IndexError: A number lies outside the video.
             VideoError: A frame cannot be decoded, or lies behind the point where the file was cut off.
         """

@@ -39,7 +39,7 @@ def write_video(
     What is made of a video's frames is written by `midway_hub.apply.frames.Clip.write`, which knows their times.
 
     H.264 and VP9 halve the colours' resolution, so odd sides are padded by one pixel, right and bottom, that repeats
-    the edge. A .gif keeps sides and edges, and shows 256 colours, chosen anew for every frame;
+    the edge. A .gif keeps sides and edges, and shows 256 colours, chosen again for every frame;
     it goes without frames that the next one follows within two hundredths of a second.
 
     Args:
@@ -66,8 +66,8 @@ def write_video(
         raise ValueError(f"crf must be a whole number from 0 to 51, got {crf!r}")
     if shown_at is not None and not callable(shown_at) and _are_even(shown_at, fps):
         shown_at = None
-    with whole_file(path) as beside:
-        return _encode(beside, frames, Fraction(fps).limit_denominator(100_000), crf, progress, shown_at)
+    with whole_file(path) as partial:
+        return _encode(partial, frames, Fraction(fps).limit_denominator(100_000), crf, progress, shown_at)
 
 
 def check_video_ending(path: Path) -> None:

@@ -242,7 +242,7 @@ def next_start(source: FrameOctaves, target: FrameOctaves, flow: Tensor) -> Tens
 
 
 def carried_on(flow: Tensor) -> Tensor:
-    """Guess the next flow of a clip, (B, 2, H, W): what is at a place now came along the flow, and goes on so."""
+    """Guess the next flow of a clip, (B, 2, H, W): what is at a place now came along the flow, and keeps moving so."""
     return warp(flow, -flow, outside="border")
 
 

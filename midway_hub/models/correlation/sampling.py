@@ -75,7 +75,7 @@ def occluded(flow: Tensor, backward: Tensor, *, slope: float = SLOPE, offset: fl
 
 REACH = 2  # cells of 2x2 pixels to each side of a window that flow is taken to be constant in; a power of 2
 RIDGE = 3e-3  # keeps flow where a window shows no texture; of squared differences of normalised frames
-MOST = 0.25  # pixels that a step goes at most: flow that is farther off is for the network to mend
+MOST = 0.25  # pixels that a step goes at most: flow that is farther off is for the network to fix
 WORTH = 0.05  # share of the difference between the frames that a step has to take away to be taken in full
 TINY = 1e-6  # keeps frames that do not differ at all from being divided by their difference
 

@@ -252,13 +252,13 @@ def test_a_number_is_the_same_in_a_file_and_as_an_override(tmp_path, written, va
         ("model.mlp_ratio=wide", r"model\.mlp_ratio: .*number.*got 'wide'"),
         ("model.initializer_range=.nan", r"model\.initializer_range: .*finite"),
         ("model.mlp_ratio=.inf", r"model\.mlp_ratio: .*finite"),
-        ("model.depth=true", r"model\.depth: a truth value is no number"),
-        ("model.levels=[true]", r"model\.levels: a truth value is no number"),
+        ("model.depth=true", r"model\.depth: a truth value is not a number"),
+        ("model.levels=[true]", r"model\.levels: a truth value is not a number"),
         ("model.levels=[a]", r"model\.levels\.0: .*integer.*got 'a'"),
         ("model.depth=2.5", r"model\.depth: .*integer.*got 2\.5"),
         ("model.gating=3", r"model\.gating: .*boolean"),
         ("model.dynamics=false", r"leave dynamics out of the model"),
-        ("steps=true", r"steps: a truth value is no number"),
+        ("steps=true", r"steps: a truth value is not a number"),
         ("method.base_lr=.inf", r"method\.base_lr: .*finite"),
         ("steps.x=1", r"steps\.x lies below steps, which is 30 and no section"),
         ("model..depth=1", r"is not an override"),
@@ -348,7 +348,7 @@ def test_a_run_may_become_longer_in_what_it_is_counted_in_and_never_shorter():
     old = load_config("smoke")
     assert lengthened(old, load_config("smoke", ["engine.log_every=1"])) is None
     assert lengthened(old, load_config("smoke", ["steps=60"])).startswith("steps: 30 -> 60")
-    with pytest.raises(ConfigError, match="30 steps long; it can go on for longer, not stop at steps=7"):
+    with pytest.raises(ConfigError, match="30 steps long; it can continue for longer, not stop at steps=7"):
         lengthened(old, load_config("smoke", ["steps=7"]))
     with pytest.raises(ConfigError, match=r"counted in steps; make it longer with steps=N"):
         lengthened(old, load_config("smoke", ["steps=null", "epochs=2"]))

@@ -70,10 +70,10 @@ def test_a_merged_mapping_may_be_overridden():
     ("content", "wanted"),
     [
         (b"\0" * 100, r"the character '\\x00' at position 0"),
-        (b"a: [1,\nb", "is no YAML in line 2"),
+        (b"a: [1,\nb", "is not valid YAML in line 2"),
         (b"a: *nobody", "undefined alias"),
         (b"a: !thing 1", "'!thing'"),
-        (b"a: \xff", r"no UTF-8 text \(byte 3\)"),
+        (b"a: \xff", r"not UTF-8 text \(byte 3\)"),
         (b"[" * 5000, "nested too deeply"),
         (b"a: " + b"9" * 5000, "digits"),
     ],
@@ -133,9 +133,9 @@ def test_aliases_that_do_not_multiply_are_what_they_stand_for():
         ("a:\n\tb: 1\n", "indented with spaces"),
         ("a: !!bool maybe\n", "not what its !!tag says"),
         ("a: !!timestamp noon\n", "not what its !!tag says"),
-        ("a: !!int twelve\n", "that can be read: .*twelve"),
+        ("a: !!int twelve\n", ": .*twelve"),
     ],
 )
 def test_what_yaml_takes_for_something_else_is_a_sentence_that_says_what_to_do(text, wanted):
-    with pytest.raises(YamlError, match=f"mine.yaml is no YAML.*{wanted}"):
+    with pytest.raises(YamlError, match=f"mine.yaml is not valid YAML.*{wanted}"):
         parse_yaml(text, "mine.yaml")

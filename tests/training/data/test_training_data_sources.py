@@ -503,7 +503,7 @@ def test_settings_choose_the_source(clips, decoded):
 
 
 def test_a_folder_that_is_no_pack_is_refused(clips):
-    with pytest.raises(PackError, match="is no pack"):
+    with pytest.raises(PackError, match="is not a pack"):
         build_source(DataSettings(source="pack", path=clips))
 
 

@@ -1,4 +1,4 @@
-"""Packing goes on where it was stopped, wherever that was, and makes what an undisturbed run makes."""
+"""Packing continues where it was stopped, wherever that was, and makes what an undisturbed run makes."""
 
 import json
 import re
@@ -167,7 +167,7 @@ def test_a_clip_of_one_frame_is_left_out_with_the_reason(tmp_path):
             {},
             r"videos\.day/plain\.mp4 was \d+, now None; videos\.trimmed\.mp4 was .*; videos\.uneven\.mkv was",
         ),
-        ("", "notes", {}, r"is no pack and holds other files \(mine.txt\)"),
+        ("", "notes", {}, r"is not a pack and holds other files \(mine.txt\)"),
         ("", "CLIPS/pack", {}, "which is searched for videos; choose another folder"),
     ],
 )
@@ -271,7 +271,7 @@ def test_an_index_that_does_not_fit_its_tar_file_is_found(packed):
 
 
 def test_a_folder_that_is_no_pack_is_named(tmp_path):
-    with pytest.raises(PackError, match=r"is no pack: it has no pack\.json"):
+    with pytest.raises(PackError, match=r"is not a pack: it has no pack\.json"):
         PackSource(tmp_path, GAP)
     (tmp_path / "pack.json").write_text("{}")
     with pytest.raises(PackError, match=r"pack.json is damaged \(layout Field required\)"):
@@ -282,5 +282,5 @@ def test_a_folder_that_is_no_pack_is_named(tmp_path):
 def test_a_process_that_dies_is_reported_with_what_it_worked_on(tmp_path):
     from midway_hub.training.data.packs.packing import run_tasks
 
-    with pytest.raises(PackError, match=r"worked on 7 died with exit code -9 .* run again to go on"):
+    with pytest.raises(PackError, match=r"worked on 7 died with exit code -9 .* run again to resume"):
         list(run_tasks(die_at_seven, [7, 8], processes=2))

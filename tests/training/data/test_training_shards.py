@@ -1,4 +1,4 @@
-"""Shards: what is in them, wherever they lie, whatever goes wrong; and that they give the samples that files give."""
+"""Shards: what is in them, wherever they are, whatever goes wrong; and that they give the samples that files give."""
 
 import pickle
 import socket
@@ -323,7 +323,7 @@ def test_a_pack_behind_a_url_gives_what_its_folder_gives(tmp_path, opened):
             assert numbers(far) == numbers(PackSource(tmp_path / form, GapSettings(**GAP)))
             order = far.order(np.random.default_rng(0))
             assert sorted(order) == [0, 1, 2]
-        with pytest.raises(RuntimeError, match=r"http://.*/videos is no pack: it has no pack.json"):
+        with pytest.raises(RuntimeError, match=r"http://.*/videos is not a pack: it has no pack.json"):
             opened(f"{server.url}/videos", source="pack")
 
 

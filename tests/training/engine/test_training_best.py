@@ -1,4 +1,4 @@
-"""The best weights of a run: which they are, that they go on with it, and that they are what is exported."""
+"""The best weights of a run: which they are, that they continue with it, and that they are what is exported."""
 
 import json
 import math
@@ -94,7 +94,7 @@ def test_a_run_that_was_stopped_ends_with_the_best_of_one_that_was_not(job, lowe
     with pytest.raises(Stopped):
         run(job, probes=[Interrupted()], keep=keep)
     again = Scored()
-    again.step = 8  # it goes on from the checkpoint at 9
+    again.step = 8  # it continues from the checkpoint at 9
     run(job, probes=[again], keep=keep)
     assert kept(job)[0] == kept(whole)[0]
     assert kept(job)[1].read_bytes() == kept(whole)[1].read_bytes()

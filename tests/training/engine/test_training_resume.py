@@ -241,7 +241,7 @@ def test_a_run_goes_on_with_another_number_of_processes_and_the_same_samples(tmp
     job = job_in(tmp_path / "run", dropout=0.0, kill_at_step=13)
     assert Started(job, 2).wait()[0] == -signal.SIGKILL
     run(replace(job, kill_at_step=None))
-    assert "1 processes go on from a checkpoint of 2" in caplog.text
+    assert "1 processes resume from a checkpoint of 2" in caplog.text
     for name, value in whole.weights().items():
         torch.testing.assert_close(job.weights()[name], value, rtol=1e-4, atol=1e-5)
 

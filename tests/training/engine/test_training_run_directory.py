@@ -178,10 +178,10 @@ def test_differences_name_dotted_keys_new_and_gone_ones_too():
         ("data.json", b'{"fingerprint": {"items"', "line 1, column 25"),
         ("data.json", b"[]", "it holds a list, no mapping"),
         ("data.json", b"{}", "it has no 'fingerprint' and no 'rejected'"),
-        ("data.json", b"\xff\xfe", "byte 0 is no UTF-8 text"),
+        ("data.json", b"\xff\xfe", "byte 0 is not UTF-8 text"),
         ("config.yaml", b"", "it holds nothing, no mapping"),
         ("config.yaml", b"\0" * 200, r"the character '\x00' at position 0"),
-        ("config.yaml", b"model: {width: 16", "is no YAML in line 1"),
+        ("config.yaml", b"model: {width: 16", "is not valid YAML in line 1"),
         ("config.yaml", b"- 1\n", "it holds a list, no mapping"),
     ],
 )

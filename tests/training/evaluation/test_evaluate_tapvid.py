@@ -282,11 +282,11 @@ def replaced(**parts):
     [
         (
             {"a": 1},
-            r"mine\.pkl is no pickle of TAP-Vid: wanted a dictionary or a list of videos, each with video, points",
+            r"mine\.pkl is not a pickle of TAP-Vid: wanted a dictionary or a list of videos, each with video, points",
         ),
-        ([], "is no pickle of TAP-Vid"),
-        ("text", "is no pickle of TAP-Vid"),
-        ([{"video": 1, "points": 2}], "is no pickle of TAP-Vid"),
+        ([], "is not a pickle of TAP-Vid"),
+        ("text", "is not a pickle of TAP-Vid"),
+        ([{"video": 1, "points": 2}], "is not a pickle of TAP-Vid"),
     ],
 )
 def test_a_pickle_of_something_else_is_refused(tmp_path, held, message):
@@ -302,8 +302,8 @@ def test_a_pickle_of_something_else_is_refused(tmp_path, held, message):
             r"video is an array \(12, 9, 9\) of uint8; wanted \(T, H, W, 3\)",
         ),
         (replaced(video=7), "video is int; wanted"),
-        (replaced(points=[1, 2]), "its points or occluded are no arrays of numbers"),
-        (replaced(points=np.full((3, 12, 2), b"1")), "its points or occluded are no arrays of numbers"),
+        (replaced(points=[1, 2]), "its points or occluded are not arrays of numbers"),
+        (replaced(points=np.full((3, 12, 2), b"1")), "its points or occluded are not arrays of numbers"),
         (replaced(points=np.full((3, 12, 2), np.nan)), "visible points lie outside the frame, x and y from nan"),
         (replaced(points=np.zeros((3, 11, 2))), r"points are \(3, 11, 2\) and occluded \(3, 12\); wanted \(N, 12, 2\)"),
         (replaced(points=np.full((3, 12, 2), 40.0)), "lie outside the frame, x and y from 40 to 40; wanted shares"),
@@ -322,7 +322,7 @@ def test_a_video_that_is_none_says_what_is_wrong(tmp_path, held, message):
 
 def test_a_frame_that_is_no_picture_is_named(tmp_path):
     found = PickledVideos("pickle", write(tmp_path / "mine.pkl", {"cat": replaced(video=[b"no picture" * 9] * 12)}))
-    with pytest.raises(SampleError, match="cat: frame 2 is no picture"):
+    with pytest.raises(SampleError, match="cat: frame 2 is not a picture"):
         found[0].frames[2]
 
 

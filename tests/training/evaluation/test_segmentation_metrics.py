@@ -105,7 +105,7 @@ def test_counts_of_another_number_of_classes_do_not_merge():
 
 @pytest.mark.parametrize(("labels", "truth", "what"), [([[4]], [[0]], "prediction"), ([[0]], [[7]], "truth")])
 def test_a_number_that_is_no_class_is_an_error_that_names_it(labels, truth, what):
-    with pytest.raises(ValueError, match=rf"picture 7: the {what} holds [47], which is no class: there are 0 to 3"):
+    with pytest.raises(ValueError, match=rf"picture 7: the {what} holds [47], which is not a class: there are 0 to 3"):
         SegmentationMeter(CLASSES).update(np.array(labels), np.array(truth), name="picture 7")
 
 

@@ -399,7 +399,7 @@ def test_every_ablation_trains_a_step_without_an_unused_parameter(model):
     trainable = dict(p for p in method.network.named_parameters() if p[1].requires_grad)
     assert [name for name, p in trainable.items() if p.grad is None] == []
     assert [name for name, p in trainable.items() if torch.equal(before[name], p)] == []
-    method.network(views())  # and goes on
+    method.network(views())  # and continues
 
 
 def test_the_two_frame_dino_trains_a_step_without_an_unused_parameter():

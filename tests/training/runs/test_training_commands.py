@@ -126,7 +126,7 @@ def test_a_recipe_is_shown_with_what_its_keys_mean(tmp_path):
 def test_resume_of_a_folder_that_is_no_run_says_so(tmp_path):
     code, _, err = command("resume", tmp_path)
     assert code == 1
-    assert "is no run directory" in err
+    assert "is not a run directory" in err
     assert "pretrain" in err
 
 

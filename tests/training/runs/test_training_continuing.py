@@ -1,4 +1,4 @@
-"""Pretraining that goes on from a checkpoint: what is taken over, what starts anew, and what a resumed run needs."""
+"""Pretraining from a checkpoint: what is taken over, what starts from scratch, and what a resumed run needs."""
 
 import shutil
 from itertools import pairwise
@@ -71,7 +71,7 @@ def test_every_method_goes_on_from_a_released_network(name):
     names = {module: name for name, module in method.network.named_modules()}
     alike = [(a, s) for a, s in method.follows().items() if "dynamics" not in names[a]]  # the checkpoint has its own
     assert all(torch.equal(*pair) for a, s in alike for pair in zip(a.parameters(), s.parameters(), strict=True))
-    assert bool(method.continued.new) is not frozen  # dynamics alone have no heads to start anew
+    assert bool(method.continued.new) is not frozen  # dynamics alone have no heads to start from scratch
     batch = parts.batches.finish(next(iter(parts.batches.iterate(0, 1))), torch.device("cpu"))
     assert all(loss.isfinite() for loss in method.network.train()(batch).losses.values())
 
@@ -132,7 +132,7 @@ def test_other_sizes_of_pictures_and_other_normalisation_leave_features_as_they_
 def test_it_says_beforehand_what_is_taken_over_and_what_starts_anew():
     lines = told(smoke(PICO, "steps=300"))
     assert lines["weights of the encoder"] == "all 42 tensors are the checkpoint's"
-    assert lines["weights of the student head"] == "all 8 tensors start anew: the checkpoint has none"
+    assert lines["weights of the student head"] == "all 8 tensors start from scratch: the checkpoint has none"
     assert lines["left out of the checkpoint"] == "flow head, segmentation head"
     assert lines["steps of new parts alone"] == "30"
 
@@ -140,7 +140,7 @@ def test_it_says_beforehand_what_is_taken_over_and_what_starts_anew():
 def test_an_encoder_alone_gets_new_dynamics(tmp_path):
     MidwayNetwork(MidwayConfig(embed_dim=48, depth=4, num_heads=6, dynamics=False)).save_pretrained(tmp_path)
     config = smoke(f"start.weights={tmp_path}", "views.dense_size=64")
-    assert told(config)["weights of the dynamics"].endswith("start anew: the checkpoint has none")
+    assert told(config)["weights of the dynamics"].endswith("start from scratch: the checkpoint has none")
     assert method_of(config).readable.config.levels == [2, 1, 0]
 
 
@@ -187,7 +187,7 @@ def test_a_run_that_has_begun_needs_its_start_no_more(tmp_path):
     record = read_run(tmp_path / "run")
     assert len(record.run["start"]["sha256"]) == 64
     assert "model.safetensors" in record.run["start"]["files"]
-    assert "goes on from" in (tmp_path / "run" / "report.html").read_text()
+    assert "starts from" in (tmp_path / "run" / "report.html").read_text()
     card = (tmp_path / "run" / "export" / "README.md").read_text()
     assert record.run["start"]["sha256"] in card
     assert "all 42 tensors are the checkpoint's" in card
@@ -209,7 +209,7 @@ def test_a_runs_export_holds_its_heads_in_a_file_of_their_own(tmp_path):
     with pytest.raises(ConfigError, match=r"student head .* has other sizes .* 32x128 there, 16x128 here.*reinit"):
         method_of(smoke(f"start.weights={export}", "method.head.bottleneck=16"))
     fresh = smoke(f"start.weights={export}", "method.head.bottleneck=16", "start.heads=reinitialised")
-    assert told(fresh)["weights of the student head"] == "all 8 tensors start anew: start.heads=reinitialised"
+    assert told(fresh)["weights of the student head"] == "all 8 tensors start from scratch: start.heads=reinitialised"
 
 
 def test_released_heads_that_a_conversion_kept_give_what_they_gave(tmp_path):

@@ -91,7 +91,7 @@ def test_shards_that_are_not_there_are_one_sentence(tmp_path):
 
 @pytest.mark.slow
 def test_runs_on_faulty_shards_end_say_what_is_missing_and_resume_bit_by_bit(tmp_path):
-    """One from a web server, and one from a bucket that is killed and goes on: both come to the same weights."""
+    """One from a web server, and one from a bucket that is killed and continues: both come to the same weights."""
     shards = write_shards(tmp_path / "shards", 6, 4)
     with serving(shards, **faults()) as web:
         said = finish(tmp_path / "web", *training(f"{web.url}/{{00..05}}.tar", f"data.cache={tmp_path / 'one'}"))
@@ -101,7 +101,7 @@ def test_runs_on_faulty_shards_end_say_what_is_missing_and_resume_bit_by_bit(tmp
         asked = (tmp_path / "s3", *training("s3://bucket/{00..05}.tar", f"data.cache={tmp_path / 'other'}"))
         environment = {"AWS_ENDPOINT_URL": s3.url, **keys}
         kill_after(8, *asked, **environment)
-        s3.status.clear()  # what was missing is back, and the run goes on without it as it began
+        s3.status.clear()  # what was missing is back, and the run continues without it as it began
         finish(*asked, **environment)
     for run in (tmp_path / "web", tmp_path / "s3"):
         rejected = json.loads((run / "data.json").read_text())["rejected"]

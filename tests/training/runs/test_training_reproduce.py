@@ -1,4 +1,4 @@
-"""A chain of runs makes one checkpoint, and goes on where it was."""
+"""A chain of runs makes one checkpoint, and continues where it was."""
 
 import json
 

@@ -163,7 +163,7 @@ def test_a_head_of_the_other_kind_starts_anew(saved, tmp_path, caplog):
     found = network(str(tmp_path / "dpt"), TILED, named=tuple(CORRELATION))
     assert found.flow_head.config.kind == "correlation"
     assert "flow head: all" in caplog.text
-    assert "start anew" in caplog.text
+    assert "start from scratch" in caplog.text
 
 
 @pytest.mark.whole

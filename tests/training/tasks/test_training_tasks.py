@@ -140,7 +140,7 @@ def test_of_a_flow_head_of_another_width_what_fits_goes_on_and_the_rest_is_named
     assert fits != set(before)
     assert all(torch.equal(again[name], before[name]) for name in fits)
     (line,) = (message for message in caplog.messages if message.startswith("flow head"))
-    assert f"{len(fits)} tensors are the checkpoint's, {len(before) - len(fits)} start anew: " in line
+    assert f"{len(fits)} tensors are the checkpoint's, {len(before) - len(fits)} start from scratch: " in line
     assert "the checkpoint's is 8" in line
 
 
@@ -235,7 +235,7 @@ def test_a_dry_run_tells_what_is_kept_as_the_run_itself_does(tmp_path):
     rows = told[tmp_path / "again"]
     assert rows["weights of the encoder"].startswith("all ")
     assert rows["weights of the dynamics"].startswith("all ")
-    assert " start anew: flow_head." in rows["weights of the flow head"]
+    assert " start from scratch: flow_head." in rows["weights of the flow head"]
     assert told["nobody/has_this"]["kept of the checkpoint"] == "known once it is here"
 
 

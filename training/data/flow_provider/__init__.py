@@ -78,7 +78,7 @@ class FlowProviderSettings(Settings):
 
     cache: Path | None = None
     """Folder that keeps what was computed, in 16 bits, for this run and others; several processes may share it. null:
-    computed anew every time."""
+    recomputed every time."""
 
     cache_gib: float = Field(default=20.0, gt=0)
     """Size that the cache may have; what was not used for longest goes first."""

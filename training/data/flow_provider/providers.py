@@ -216,7 +216,7 @@ class CachedFlow:
 
     Answers are rounded to float16 whether they were there or not, so that a run sees the same numbers either way: 1/64
     pixel at a length of 32. What float16 cannot hold is unknown. Files are `.npz` of `flow`, as
-    `midway_hub.media.flow.read_flow` reads them; their checksum tells damage, and damaged ones are computed anew.
+    `midway_hub.media.flow.read_flow` reads them; their checksum tells damage, and damaged ones are recomputed.
 
     A folder serves one provider; a ValueError refuses that of another one. Its least recently used files go when all
     take more than `limit_bytes`; where several processes write, each may be a 64th part beyond.

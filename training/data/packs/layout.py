@@ -28,7 +28,7 @@ ROW = np.dtype([("number", "<i8"), ("seconds", "<f8"), ("offset", "<i8"), ("leng
 """A stored frame: its number and time in the original, and place and checksum of its bytes in the file."""
 _ONLY_IN = {"jpeg": ("jpeg_quality",), "h264": ("crf", "gop")}
 _CHANGE_NOTHING = ("processes", "max_rejected")
-_MENDED = "run the command pack again: it makes this shard anew"
+_MENDED = "run the command pack again: it remakes this shard"
 
 
 class PackError(RuntimeError):
@@ -214,7 +214,7 @@ class PackFolder:
         try:
             facts = self._record(PackFacts, FACTS, "pack again into an empty folder")
         except (FileNotFoundError, NotADirectoryError):
-            raise PackError(f"{self.name} is no pack: it has no {FACTS}; make one with the command pack") from None
+            raise PackError(f"{self.name} is not a pack: it has no {FACTS}; make one with the command pack") from None
         if facts.layout != LAYOUT:
             seen = f"{self.name}/{FACTS} has layout {facts.layout}, this version reads {LAYOUT}"
             raise PackError(f"{seen}; pack the videos again")

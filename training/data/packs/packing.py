@@ -127,7 +127,7 @@ def pack(
                     shown = "\n".join(f"  {rejected.file}: {rejected.reason}" for rejected in done.rejected[:_SHOWN])
                     raise PackError(
                         f"{len(done.rejected)} of {done.files_total} videos cannot be read, more than max_rejected="
-                        f"{settings.max_rejected:g} allows; mend or remove them, or allow more and run again:\n{shown}"
+                        f"{settings.max_rejected:g} allows; fix or remove them, or allow more and run again:\n{shown}"
                     )
     return PackReport(
         folder=folder.path,
@@ -189,14 +189,14 @@ def _begin(folder: PackFolder, files: list[tuple[str, str]], settings: PackSetti
         before, now = facts.settings | {"videos": dict(facts.videos)}, settings.content() | {"videos": dict(described)}
         if changed := changes(before, now):
             raise PackError(
-                f"{folder.path} holds a pack made otherwise: {changed}. Go on with what it was begun with, or choose "
-                "another folder"
+                f"{folder.path} holds a pack of other settings or videos: {changed}. Resume with the original ones, "
+                "or choose another folder"
             )
         check_room(folder.path, facts.bytes_expected, free_bytes(folder.path), PackError, _SMALLER)
         return facts
     if others := [entry.name for entry in entries(folder.path)]:
         shown = ", ".join(others[:_SHOWN])
-        raise PackError(f"{folder.path} is no pack and holds other files ({shown}); choose another")
+        raise PackError(f"{folder.path} is not a pack and holds other files ({shown}); choose another")
     expected = forecast_files(files, folder.path, settings)
     logger.info("packing %s", expected.text)
     check_room(folder.path, expected.bytes, expected.free, PackError, _SMALLER)
@@ -267,7 +267,7 @@ def make_shard(task: ShardTask) -> Iterator[Step]:
     except OSError as error:
         raise PackError(
             f"the pack could not be written: {error.strerror or error}. Finished shards are safe: make room, and run "
-            f"again to go on"
+            f"again to resume"
         ) from error
 
 
@@ -280,7 +280,7 @@ def _pack_video(
         try:
             reader = open_video(path, reader=settings.reader, num_threads=1)
         except OSError as error:
-            raise PackError(f"{path} can no longer be read: {error}; bring it back and run again to go on") from error
+            raise PackError(f"{path} can no longer be read: {error}; bring it back and run again to resume") from error
         with reader:
             kept = frames_to_keep(reader.timestamps, settings)
             if kept.size < 2:
@@ -346,7 +346,7 @@ def run_tasks(work: Callable[[Task], Iterator[Result]], tasks: Sequence[Task], p
                     raise PackError(
                         f"the process that worked on {task} died with exit code {process.exitcode} (-9: killed, often "
                         f"for want of memory; -11: the video decoder crashed). What is finished is safe; run again to "
-                        f"go on, with fewer processes if memory is short"
+                        f"resume, with fewer processes if memory is short"
                     ) from None
                 if kind == "error":
                     raise value

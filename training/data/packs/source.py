@@ -38,14 +38,14 @@ if TYPE_CHECKING:
 
 _DECODED = 2  # frames of each video that `verify` decodes
 _AT_ONCE = 16
-_REMEDY = "find all damage with verify; packing again with the same settings mends it"
+_REMEDY = "find all damage with verify; packing again with the same settings repairs it"
 
 
 class PackSource:
     """Clips from a finished pack; the gap goes by the frame numbers and times of the originals.
 
     A pack of all frames gives the clips that a `VideoSource` of the originals gives for the same generator. A PackError
-    says that it is no pack, not finished, damaged, or holds no video.
+    says that it is not a pack, not finished, damaged, or holds no video.
     """
 
     def __init__(
@@ -60,7 +60,7 @@ class PackSource:
         if missing := [number for number in range(facts.shards) if not self._folder.is_finished(number)]:
             raise PackError(
                 f"pack {self._folder.name} is not finished: {len(missing)} of {facts.shards} shards are missing (the "
-                f"first is {missing[0]}); run the same pack command again, it goes on where it stopped"
+                f"first is {missing[0]}); run the same pack command again, it resumes"
             )
         digest = hashlib.sha256()
         for number in range(facts.shards):

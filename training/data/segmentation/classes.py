@@ -26,7 +26,9 @@ class ClassList:
 
     def __post_init__(self) -> None:
         if not 2 <= len(self.names) <= IGNORE:
-            raise ValueError(f"a segmentation has 2 to {IGNORE} classes ({IGNORE} is no class), got {len(self.names)}")
+            raise ValueError(
+                f"a segmentation has 2 to {IGNORE} classes ({IGNORE} is not a class), got {len(self.names)}"
+            )
         twice = sorted({name for name in self.names if self.names.count(name) > 1})
         if twice:
             raise ValueError(f"classes have names of their own, but {', '.join(twice)} is there more than once")
@@ -129,7 +131,7 @@ LAST_LABEL_ID = 33
 
 
 class LabelError(ValueError):
-    """A label map holds values that are no class."""
+    """A label map holds values that are not classes."""
 
 
 @dataclass(frozen=True)
@@ -142,7 +144,7 @@ class Encoding:
     coloured: bool = False  # whether files are colour images rather than one number per pixel
 
     def __call__(self, raw: np.ndarray) -> np.ndarray:
-        """Return class numbers (H, W) uint8, 255 for ignored pixels; a LabelError names values that are no class."""
+        """Return class numbers (H, W) uint8, 255 for ignored pixels; a LabelError names values that are not classes."""
         values = self.values(raw)
         known = np.array(sorted(self.meaning))
         labels = np.array([self.meaning[value] for value in known], dtype=np.uint8)
@@ -179,14 +181,16 @@ class Encoding:
         return red << 16 | green << 8 | blue
 
     def explain(self, unknown: Collection[int]) -> str:
-        """Guess why a label map holds values that are no class, and say what to do."""
+        """Guess why a label map holds values that are not classes, and say what to do."""
         if self.coloured:
             return "every colour must be the palette's; a picture that was resized, blended or saved as JPEG has others"
         if self.name == "cityscapes_label_ids":
             return "label ids are 0 to 33; is this an instance map (*_instanceIds.png)?"
         count, first = self.classes, int(self.name == "zero_is_ignored")
         if set(unknown) == {254}:
-            return "254 is left of 255 where 1 was subtracted from every label: ignore=[254], or encode the labels anew"
+            return (
+                "254 is left of 255 where 1 was subtracted from every label: ignore=[254], or encode the labels again"
+            )
         if first == 0 and set(unknown) == {count}:
             return (
                 f"the {count} classes are 0 to {count - 1}, so these labels look one too high: if 0 is 'other' in "

@@ -193,7 +193,7 @@ def _expected(name: str, folder: Path, suffixes: Sequence[str]) -> str:
 
 
 class FolderLayout(Settings):
-    """Where a data set's files lie below its root, and what their labels mean."""
+    """Where a data set's files are below its root, and what their labels mean."""
 
     description: str = "pictures and label maps of one's own"
     """What it is."""

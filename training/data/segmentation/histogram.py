@@ -23,7 +23,7 @@ class ValueCount:
     """How often a value occurs in the label maps."""
 
     value: str  # as in the files: a number, or `#rrggbb`
-    label: int | None  # class number, 255 if the value is ignored, None if it is no class
+    label: int | None  # class number, 255 if the value is ignored, None if it is not a class
     name: str  # of the class
     pixels: int  # how many have it
     share: float  # of all pixels

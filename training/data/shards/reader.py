@@ -127,7 +127,7 @@ def samples_of(members: Iterable[Member]) -> list[Sample]:
             folders.setdefault(its[0].name.rpartition("/")[0], []).append(its[0])
     for folder, its in folders.items():
         by_name = {_name(member): member for member in its}
-        with suppress(ValueError):  # without an order they are no video
+        with suppress(ValueError):  # without an order they are not a video
             series = [one for one in series_of(by_name)[0] if len(one.names) > 1]
             for one in series:
                 name = folder if folder and len(series) == 1 else f"{folder}/{one.form}".lstrip("/")
@@ -213,7 +213,7 @@ class ShardReader:
         else:
             listing = self._list(shard)
             data = json.dumps(listing).encode()
-            with suppress(ShardError):  # no room: it is made anew
+            with suppress(ShardError):  # no room: it is remade
                 self.cache.opened(key, shard.name, len(data), lambda file, _: file.write(data)).close()
         if shard.samples not in (0, len(listing.samples)):
             held = f"it holds {len(listing.samples)} videos, and held {shard.samples}"
@@ -343,4 +343,4 @@ def _parquet(file: IO[bytes], name: str) -> ParquetFile:
     try:
         return ParquetFile(file)
     except ArrowInvalid as error:
-        raise ShardError(name, f"is no Parquet file: {error}", always=True) from None
+        raise ShardError(name, f"is not a Parquet file: {error}", always=True) from None

@@ -268,7 +268,7 @@ class ShardCache:
         return file
 
     def drop(self, key: str) -> None:
-        """Delete a file; whoever has it open may go on reading."""
+        """Delete a file; whoever has it open can still read it."""
         self._path(key, WHOLE).unlink(missing_ok=True)
 
     def forget_failures(self) -> None:

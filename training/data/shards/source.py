@@ -187,7 +187,7 @@ def inspect_shards(
             shards = [[places[shard.address], *shard[1:]] for shard in found.shards]
             write_json(record, {"names": names, "shards": shards, "missing": found.missing})
             return found
-    remedy = "remove it to go on with the shards that are there now"
+    remedy = "remove it to continue with the shards that are there now"
     said = read_json(record, remedy, keys=("names", "shards", "missing"))
     if names != said["names"]:
         others = sorted(set(names) ^ set(said["names"])) or names
@@ -217,7 +217,7 @@ def _inspect_all(addresses: Sequence[str], reader: ShardReader, max_missing: flo
                     shown = "".join(f"\n  {each}" for each in [*missing.values()][:_LISTED])
                     raise ValueError(
                         f"{len(missing)} of {len(addresses)} shards and perhaps more are missing or hold no videos, "
-                        f"which is above the share data.max_rejected={max_missing:g}; mend or leave them out, or allow "
+                        f"which is above the share data.max_rejected={max_missing:g}; fix or leave them out, or allow "
                         f"more:{shown}"
                     ) from None
     shards = tuple(found[address] for address in addresses if address in found)

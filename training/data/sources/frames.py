@@ -72,7 +72,7 @@ def _videos_of(path: Path, folder: str, names: list[str]) -> Iterator[FrameFolde
 
 @dataclass(frozen=True)
 class Places:
-    """Where the frames of a video lie."""
+    """Where the frames of a video are."""
 
     frames: np.ndarray  # (n,) int64 frame numbers
     seconds: np.ndarray | None = None  # (n,) float64, times from the first one; None where names tell none
@@ -109,7 +109,7 @@ def places_of(series: Series, unit: TimeUnit | None = None) -> Places:
     jumps = np.where(steps >= CUT * usual, np.ceil(steps / usual), 1).astype(np.int64)
     cuts = int((jumps > 1).sum())
     cut = f", {cuts} of them taken for cuts" if cuts else ""
-    remark = f"its numbers go on in steps of {least:.6g} to {steps.max():.6g}{cut}"
+    remark = f"its numbers rise in steps of {least:.6g} to {steps.max():.6g}{cut}"
     return Places(np.concatenate([[0], np.cumsum(jumps)]), seconds, 0, remark)
 
 
@@ -134,7 +134,7 @@ class Clock:
         return float(least * scale), float(most * scale)
 
     def axis(self, places: Places) -> np.ndarray:
-        """Return where the frames of a video lie, in the unit that gaps are measured in."""
+        """Return where the frames of a video are, in the unit that gaps are measured in."""
         return places.seconds if self.timed and places.seconds is not None else places.frames
 
     def seconds(self, places: Places, first: int, second: int) -> float:

@@ -139,7 +139,7 @@ class Mixture:
         """Apply each share's differences to a base; without shares there is the base alone.
 
         Raises:
-            ValueError: Differences that are no valid settings, or frames of another size.
+            ValueError: Differences that are not valid settings, or frames of another size.
         """
         if not shares:
             return cls((base,), (1.0,))

@@ -80,7 +80,7 @@ def normalise_views(views: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Normalise views by ImageNet's mean and standard deviation, on the device they are on.
 
     Views are (..., 3, h, w) RGB in grey levels 0 to 255, by group; entries with a slash in their name, as
-    `GROUP/affine` and `flow/0/1`, are no images and stay as they are.
+    `GROUP/affine` and `flow/0/1`, are not images and stay as they are.
     """
     return {name: found if "/" in name else normalise(found) for name, found in views.items()}
 

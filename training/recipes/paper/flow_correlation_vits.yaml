@@ -1,6 +1,6 @@
-# Not the paper's: its mixture and start, with a correlation head instead of the DPT. The head starts anew and learns at
+# Not the paper's: its mixture and start, with a correlation head instead of the DPT. The head starts from scratch and learns at
 # RAFT's rate (Teed and Deng 2020), the rest at the paper's. Crops are matched at their own size, larger frames at half of
-# theirs (`first: coarse`), which is about that of the crops. Say where the data lies as for paper/flow_vits.
+# theirs (`first: coarse`), which is about that of the crops. Say where the data is as for paper/flow_vits.
 kind: flow
 base: paper/flow_mixture
 description: optical flow as paper/flow_vits, by a recurrent correlation head on encoder and dynamics
