@@ -3,7 +3,7 @@
 import logging
 import warnings
 from collections.abc import Sequence
-from contextlib import nullcontext
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +15,7 @@ from torch.export import Dim, ExportedProgram
 
 from midway_hub.apply.writing import Progress, no_progress
 from midway_hub.explore.exported import KEY, About, format_of, load
-from midway_hub.media.files import whole_file
+from midway_hub.media.files import publish, whole_file
 from midway_hub.models.correlation.head import RecurrentHead
 from midway_hub.models.network import MidwayNetwork
 
@@ -103,8 +103,8 @@ def export_part(
         classes=tuple(net.segmentation_head.config.classes) if part == "segmentation" else (),
     )
     files = [out, out.with_suffix(".bin")] if form == "openvino" else [out]
-    weights = whole_file(files[-1]) if len(files) > 1 else nullcontext()
-    with torch.no_grad(), warnings.catch_warnings(), whole_file(out) as partial, weights:
+    with torch.no_grad(), warnings.catch_warnings(), whole_file(out) as partial, ExitStack() as cleanup:
+        cleanup.callback((weights := partial.with_suffix(".bin")).unlink, missing_ok=True)  # OpenVINO's second file
         warnings.simplefilter("ignore")  # of torch's own code
         progress("exporting", 0, 3)
         program = _program(module, patch, size)
@@ -120,6 +120,8 @@ def export_part(
         if not off <= (TOLERANCE_INT8 if int8 else TOLERANCE):
             why = "8 bits are too coarse for this part" if int8 else f"{form} computes something else than torch"
             raise ValueError(f"{why}: off by {off:.2g} of the largest value")
+        if form == "openvino":
+            publish(weights, files[1])
         progress("exporting", 3, 3)
     return {
         "out": str(out),

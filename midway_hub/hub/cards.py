@@ -25,7 +25,7 @@ from midway_hub.hub.network import (
     limited_waits,
 )
 from midway_hub.hub.repository import Repository, commit_of
-from midway_hub.hub.resolution import Registered, lies_here, locate, resolve
+from midway_hub.hub.resolution import Registered, lies_here, locate, open_local
 from midway_hub.hub.weight_files import (
     CARD,
     CONFIG,
@@ -34,7 +34,7 @@ from midway_hub.hub.weight_files import (
     INDEX,
     PREPROCESSOR,
     WEIGHTS,
-    check_directory,
+    own_cache,
     read_header,
     read_note,
     read_object,
@@ -259,7 +259,7 @@ def describe(found: Path | Repository, cache_dir: Path | None = None) -> Descrip
         folder = found.fetch_checkpoint(weights=False, extras=(CARD,))
         source, commit = f"Hub repo {found.repo_id}", commit_of(folder)
     else:
-        folder = resolve(found, cache_dir=cache_dir).directory
+        folder = open_local(found, own_cache(cache_dir)).directory
         source, commit = f"{'folder' if found.is_dir() else 'file'} {found}", None
     small = {name: read_object(folder / name) for name in (PREPROCESSOR, CONVERSION) if (folder / name).is_file()}
     return Description(
@@ -353,7 +353,7 @@ def push_folder(
     directory = Path(directory)
     if not directory.is_dir():
         raise NotADirectoryError(f"{directory} is not a folder. Save the network first: net.save_pretrained(folder).")
-    check_directory(directory)
+    open_local(directory, own_cache(None))
     encoder = read_object(directory / CONFIG).get("encoder")
     if encoder and lies_here(named := FrozenEncoderConfig.of(encoder)):
         raise ValueError(

@@ -95,7 +95,7 @@ def plain_errors(repo_id: str, filename: str, revision: str | None, cache_dir: P
         if "Consistency check failed" in str(error):
             raise CorruptWeightsError(
                 f"The download of {what} was cut short: {str(error).splitlines()[0]} Nothing was kept; run the same "
-                "call again to download it again."
+                "call again to download it."
             ) from error
         if isinstance(error, OSError) and error.errno is not None:
             raise WeightsError(error.errno, f"{error.strerror} while storing {what}", error.filename) from error

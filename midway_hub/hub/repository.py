@@ -101,7 +101,7 @@ class Repository:
         except CorruptWeightsError as error:
             self._discard(path)
             raise CorruptWeightsError(
-                f"{error} The damaged file was removed from the cache; run the same call again to download it again."
+                f"{error} The damaged file was removed from the cache; run the same call again to download it."
             ) from error
         if sha256 is not None and (seen := digest(path, self.root)) != sha256:
             raise CorruptWeightsError(

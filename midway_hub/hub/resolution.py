@@ -12,7 +12,6 @@ import os
 import re
 import shutil
 import tempfile
-from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -46,6 +45,7 @@ from midway_hub.hub.weight_files import (
     read_note,
     read_object,
     remembered,
+    shapes_of,
     weight_files,
     write_note,
 )
@@ -90,12 +90,9 @@ class Resolved:
     converted: bool = False  # whether the weights were converted from the authors' `.pth`
     shapes: dict[str, Shape] = field(default_factory=dict, repr=False)  # shape of every tensor by its name
 
-    @classmethod
-    def of(cls, directory: Path, root: Path, source: str, name: str, commit: str | None = None) -> Resolved:
-        """Check a checkpoint folder and hash its weights; `root` is `own_cache`, where hashes are remembered."""
-        shapes = check_directory(directory)
-        sha256 = {path.name: digest(path, root) for path in weight_files(directory)}
-        return cls(directory, source, name, commit, sha256, shapes=shapes)
+    def hashed(self, root: Path) -> Resolved:
+        """Fill in `sha256`; `root` is `own_cache`, where hashes are remembered."""
+        return replace(self, sha256={path.name: digest(path, root) for path in weight_files(self.directory)})
 
 
 def resolve(
@@ -127,14 +124,10 @@ def resolve(
     found, root = locate(name_or_path, revision, cache_dir, local_files_only, token), own_cache(cache_dir)
     if isinstance(found, Registered):
         return found.open()
-    if isinstance(found, Repository):
-        directory = found.fetch_checkpoint()
-        return Resolved.of(directory, root, f"Hub repo {found.repo_id}", found.repo_id, commit_of(directory))
-    with _left_alone():
-        directory = found if found.is_dir() else _open_file(found, root)
-        if found.is_dir() and found.name in list_models():
-            logger.info("loading the directory %s, not the registry's %s", found.absolute(), found.name)
-        return Resolved.of(directory, root, f"{'directory' if found.is_dir() else 'file'} {found}", found.name)
+    if isinstance(found, Path):
+        return open_local(found, root).hashed(root)
+    folder, name = found.fetch_checkpoint(), found.repo_id
+    return Resolved(folder, f"Hub repo {name}", name, commit_of(folder), {}, False, shapes_of(folder)).hashed(root)
 
 
 def resolve_heads(
@@ -233,10 +226,13 @@ def missing_path(path: Path) -> WeightsNotFoundError:
 # The user's own files, which are never changed or removed
 
 
-@contextlib.contextmanager
-def _left_alone() -> Iterator[None]:
+def open_local(path: Path, root: Path) -> Resolved:
+    """Check a folder or a single safetensors file without hashing it; errors are those of `resolve`."""
+    if path.is_dir() and path.name in list_models():
+        logger.info("loading the directory %s, not the registry's %s", path.absolute(), path.name)
     try:
-        yield
+        folder, kind = (path, "directory") if path.is_dir() else (_open_file(path, root), "file")
+        return Resolved(folder, f"{kind} {path}", path.name, None, {}, shapes=check_directory(folder))
     except (CorruptWeightsError, DamagedFileError) as error:
         raise CorruptWeightsError(f"{error} This file is yours and was left alone: copy or save it again.") from error
 
@@ -315,16 +311,15 @@ class Bundled:
 
     def open(self) -> Resolved:
         """Check the weights."""
-        directory = bundled_folder(self.entry)
+        directory, name = bundled_folder(self.entry), self.entry.name
         again = f"Reinstall the package: {REINSTALL}."
         if not directory.is_dir():
-            raise WeightsNotFoundError(
-                f"The weights of {self.entry.name!r} are missing from the package ({directory}). {again}"
-            )
+            raise WeightsNotFoundError(f"The weights of {name!r} are missing from the package ({directory}). {again}")
         try:
-            resolved = Resolved.of(directory, self.root, f"registry name {self.entry.name}", self.entry.name)
+            shapes = check_directory(directory)
         except CorruptWeightsError as error:
             raise CorruptWeightsError(f"{error} {again}") from error
+        resolved = Resolved(directory, f"registry name {name}", name, None, {}, shapes=shapes).hashed(self.root)
         if self.entry.sha256 not in (None, seen := resolved.sha256[WEIGHTS]):
             raise CorruptWeightsError(
                 f"{directory / WEIGHTS} is not what the registry pins: sha256 {seen}, expected {self.entry.sha256}. "
@@ -369,8 +364,8 @@ class Published:
             else:
                 of = {"repo_id": self.entry.repo_id, "filename": self.entry.filename, "commit": commit}
                 write_note(self._kept_path, of)
-        name = self.entry.name
-        return replace(Resolved.of(folder, self.root, f"registry name {name}", name, commit), converted=converted)
+        name, shapes = self.entry.name, shapes_of(folder)
+        return Resolved(folder, f"registry name {name}", name, commit, {}, converted, shapes).hashed(self.root)
 
     def open_heads(self) -> Path | None:
         """Get what pretraining trained beside the network: out of the authors' file, once, where that was converted."""

@@ -623,6 +623,9 @@ def test_disk_that_is_full_is_a_clear_error_and_leaves_nothing(tiny: Path, full_
     assert names_in(tiny.parent) == ["authors.pth"]
 
 
+LAST_REPLACE = 3  # two JSON files get their names before the folder does
+
+
 def killed_conversion(source: Path, out: Path, function: str, call: int, **options: Any) -> None:
     """Convert in a child process that kills itself (-9) just before the given call of a function."""
     child = os.fork()
@@ -648,7 +651,7 @@ def killed_conversion(source: Path, out: Path, function: str, call: int, **optio
 
 @pytest.mark.parametrize(
     ("function", "call"),
-    [("torch.isfinite", 1), ("torch.isfinite", 300), ("os.fsync", 1), ("os.fsync", 4), ("Path.rename", 1)],
+    [("torch.isfinite", 1), ("torch.isfinite", 300), ("os.fsync", 1), ("os.fsync", 4), ("Path.replace", LAST_REPLACE)],
 )
 @pytest.mark.whole
 def test_killed_conversion_shows_nothing_and_the_next_run_succeeds(function: str, call: int, tiny: Path) -> None:
@@ -661,12 +664,12 @@ def test_killed_conversion_shows_nothing_and_the_next_run_succeeds(function: str
     MidwayNetwork(MidwayConfig.from_pretrained(out)).load_state_dict(load_file(out / "model.safetensors"))
 
 
-@pytest.mark.parametrize("call", [1, 2])
+@pytest.mark.parametrize("function", ["Path.rename", "Path.replace"], ids=["setting the old aside", "publishing"])
 @pytest.mark.whole
-def test_killed_overwriting_loses_no_checkpoint(call: int, tiny: Path) -> None:
+def test_killed_overwriting_loses_no_checkpoint(function: str, tiny: Path) -> None:
     out = tiny.parent / "out"
     convert_checkpoint(tiny, out)
-    killed_conversion(tiny, out, "Path.rename", call, overwrite=True)
+    killed_conversion(tiny, out, function, 1 if function == "Path.rename" else LAST_REPLACE, overwrite=True)
     kept = [folder for folder in tiny.parent.iterdir() if folder.is_dir() and (folder / "config.json").exists()]
     assert all(names_in(folder) == FILES for folder in kept)
     assert out in kept or any(folder.suffix == ".old" for folder in kept)

@@ -1,13 +1,25 @@
 """Names that are made from other names, none longer than the file system takes."""
 
+import errno
 import os
+from contextlib import nullcontext
+from pathlib import Path
 
 import numpy as np
 import pytest
 from PIL import Image
 
 from midway_hub.apply.writing import save_picture
-from midway_hub.media.files import fitting, read_json, whole_file, write_json
+from midway_hub.media.files import (
+    DiskFullError,
+    changes,
+    fitting,
+    read_json,
+    remove_partials,
+    whole_file,
+    whole_folder,
+    write_json,
+)
 from midway_hub.media.flow import read_flow, write_flow
 from midway_hub.training.evaluation.loop import picture_file
 
@@ -83,3 +95,41 @@ def test_a_name_that_is_no_utf8_comes_back_from_a_json_record(tmp_path):
     record = {"sources": [os.fsdecode(b"caf\xe9.mp4"), "Straße.mp4"]}
     write_json(tmp_path / "record.json", record)
     assert read_json(tmp_path / "record.json", "") == record
+
+
+@pytest.mark.parametrize("fails", [None, "writing", "renaming"])
+def test_a_folder_is_replaced_whole_or_stays_as_it_was(tmp_path, monkeypatch, fails):
+    def full(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    def replace():
+        with whole_folder(tmp_path / "out") as folder:
+            (folder / "new").touch()
+            if fails == "writing":
+                full()
+
+    (tmp_path / "out").mkdir()
+    (tmp_path / "out" / "old").touch()
+    if fails == "renaming":
+        monkeypatch.setattr(Path, "replace", full)
+    with pytest.raises(DiskFullError, match="MiB free") if fails else nullcontext():
+        replace()
+    assert sorted(path.name for path in tmp_path.rglob("*")) == ["old" if fails else "new", "out"]
+
+
+def test_only_unfinished_files_and_folders_are_removed_as_leftovers(tmp_path):
+    (tmp_path / ".export.0a1b2c3d.partial").mkdir()
+    for name in (".export.0a1b2c3d.partial/weights", ".run.0a1b2c3d.partial.json", "mine.partial", ".hidden"):
+        (tmp_path / name).touch()
+    remove_partials(tmp_path, older_than=60)
+    assert len([*tmp_path.iterdir()]) == 4
+    remove_partials(tmp_path)
+    assert sorted(path.name for path in tmp_path.iterdir()) == [".hidden", "mine.partial"]
+
+
+def test_a_request_is_compared_with_a_record_as_json_would_store_it():
+    assert changes({"tile": [32, 32], "head": {"width": 8}}, {"tile": (32, 32), "head": {"width": 8}}) == ""
+    assert changes({"head": {"width": 8}, "gone": 1}, {"head": {"width": 9}}) == (
+        "head.width was 8, now 9; gone was 1, now None"
+    )
+    assert changes({}, dict.fromkeys("abcdefghij", 1)).endswith("h was None, now 1 and 2 more")

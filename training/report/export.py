@@ -332,7 +332,7 @@ def _measured(record: RunRecord, step: int, command: str) -> str:
 def command_of(record: RunRecord, load: LoadRecipe | None = None) -> str:
     """Put together the command that makes a run again: its recipe, and every setting in which the run differs.
 
-    Where the data is is left for the reader to fill in. Without `load`, or where there is no such recipe any more,
+    The place of the data is left for the reader to fill in. Without `load`, or where there is no such recipe any more,
     the command is that of the run's own `config.yaml`.
     """
     command = ["python", "-m", "midway_hub.training", record.config.get("kind", "pretrain")]

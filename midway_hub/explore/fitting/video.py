@@ -399,7 +399,7 @@ def _claim(folder: Path, settings: FitSettings, about: dict[str, Any]) -> None:
         write_json(folder / RECORD, {"settings": asdict(settings), **about})
         return
     held, request = read_json(folder / RECORD, AGAIN), asdict(settings) | about
-    held |= held.get("settings", {})
+    held = held.get("settings", {}) | held
     if found := changes({name: held.get(name) for name in request}, request):
         raise ValueError(f"{folder} holds another fit: {found}; name another folder, or the same options to resume")
 
