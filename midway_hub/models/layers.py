@@ -25,6 +25,9 @@ class Head(nn.Module):
         if hasattr(module, "reset_parameters"):
             module.reset_parameters()
 
+    def holds(self, module: nn.Module) -> bool:
+        return any(module is part for part in self.modules())
+
 
 @contextmanager
 def recorded(parts: Mapping[int, nn.Module], take: Callable[[Any], Tensor]) -> Iterator[dict[int, Tensor]]:

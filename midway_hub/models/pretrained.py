@@ -115,7 +115,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
         Heads draw their own.
         """
         for head in self.children():
-            if isinstance(head, Head) and module in head.modules():
+            if isinstance(head, Head) and head.holds(module):
                 head.initialise_module(module)
                 return
         std = self.config.initializer_range
