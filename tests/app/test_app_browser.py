@@ -78,6 +78,7 @@ def slide(page, name="Source frame"):
 
 def open_tab(page, name):
     """Open a tab, which may be behind the button that holds what a narrow page has no room for."""
+    page.get_by_role("tab").first.wait_for()
     tab = page.get_by_role("tab", name=name)
     if tab.count() and tab.first.is_visible():
         tab.first.click()

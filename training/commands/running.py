@@ -204,7 +204,7 @@ def _show_plan(plan: Plan, *, as_json: bool) -> None:
 
 @command(app, panel="Results")
 def report(run_dir: RunDir, out: Annotated[Path | None, typer.Option("--out", "-o", help="Where to.")] = None) -> None:
-    """Write the page of a run: curves, sample crops, incidents. Works while the run is running."""
+    """Write the page of a run: curves, sample crops, incidents. Works during a run."""
     from midway_hub.training.report import write_report
 
     console.say(str(write_report(run_dir, out=out)))

@@ -64,7 +64,7 @@ def export_run(
     continue from the weights take it up, and nothing else needs it.
 
     The folder is made beside its place, loaded strictly, its outputs compared, and only then moved there. The run may
-    still be running: nothing of it is changed.
+    still be training: nothing of it is changed.
 
     Args:
         out: Folder to write; it must not hold anything yet.

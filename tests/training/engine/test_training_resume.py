@@ -1,4 +1,4 @@
-"""Runs that are killed, stopped, damaged or out of disk, in real processes: they go on as if nothing had happened."""
+"""Runs that are killed, stopped, damaged or out of disk, in real processes: they resume as if nothing had happened."""
 
 import json
 import os
@@ -12,9 +12,12 @@ from pathlib import Path
 
 import pytest
 import torch
+from conftest import MODULES
 from engine_job import Job, Started, command, no_process_stays, run, wait_for_step  # noqa: F401
 
 ENGINE = {"checkpoint_every_steps": 4, "log_every": 3, "heartbeat_seconds": 1e-6}
+
+ENVIRONMENT = os.environ | {"PYTHONPATH": MODULES}
 
 
 def job_in(folder: Path, **changes) -> Job:
@@ -251,14 +254,14 @@ def test_a_run_goes_on_with_another_number_of_processes_and_the_same_samples(tmp
 def test_two_processes_started_by_torchrun_or_by_the_command_itself_train_the_same(tmp_path, launcher):
     wanted = whole_run(tmp_path, 2)
     job = job_in(tmp_path / "run", engine={} if launcher else {"devices": 2})
-    subprocess.run([sys.executable, *launcher, *command(job)], check=True, timeout=120)
+    subprocess.run([sys.executable, *launcher, *command(job)], env=ENVIRONMENT, check=True, timeout=120)
     assert final_state(job) == wanted
 
 
 @pytest.mark.slow
 def test_a_signal_to_the_command_stops_the_processes_it_started_and_exits_with_75(tmp_path):
     job = job_in(tmp_path / "run", seconds_per_step=0.05, engine={"devices": 2})
-    process = subprocess.Popen([sys.executable, *command(job)])
+    process = subprocess.Popen([sys.executable, *command(job)], env=ENVIRONMENT)
     wait_for_step(tmp_path / "run", 2)
     process.send_signal(signal.SIGTERM)
     assert process.wait(60) == 75

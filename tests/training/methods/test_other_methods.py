@@ -956,4 +956,4 @@ def test_crocos_flow_is_read_off_its_own_decoder(tmp_path):
     moved = network.pair_decoder.blocks[0].query.weight - pretrained.pair_decoder.blocks[0].query.weight
     assert moved.abs().max() < 0.05  # it began with the pretrained one
     with pytest.raises(ValueError, match=r"task\.head\.reads=decoder: .* has none; croco trains one"):
-        flow.run(flow.load("small/flow", [*options[1:], "task.head.reads=decoder"]), tmp_path / "none")
+        flow(flow.load("small/flow", [*options[1:], "task.head.reads=decoder"]), tmp_path / "none").run()

@@ -1,4 +1,4 @@
-"""Every method in processes of its own: killed and gone on with, and shared by two processes."""
+"""Every method in processes of its own: killed and resumed, and shared by two processes."""
 
 import os
 import signal
@@ -16,18 +16,19 @@ from midway_hub.training.methods import METHODS
 pytestmark = pytest.mark.slow
 NAMES = sorted(METHODS)
 TINY = (
-    *("model.embed_dim=48", "model.depth=3", "model.num_heads=4", "model.levels=[1]", "model.motion_dim=16"),
+    *("model.levels=[1]", "model.motion_dim=16"),
     *("data.visits_per_step=2", "data.pairs_per_visit=2", "data.world.size=[48,64]"),
     *("data.world.textures.tiles=4", "data.world.textures.tile_size=64", "engine.log_every=1", "engine.progress=false"),
 )
-OWN = {"densecl": ["method.queue=64"]}
+ENCODER = ("model.embed_dim=48", "model.depth=3", "model.num_heads=4")
+OWN = {"densecl": [*ENCODER, "method.queue=64"], "latent_dynamics": []}  # which stands on a frozen encoder
 MEET_IN_A_BATCH = ("dora", "tcore", "poodle", "cmp")
 """Methods whose samples meet within a micro-batch (thresholds, masks), or whose network draws (sub-crops, guides), each
 process for itself: two are not one."""
 
 
 def start(name, run_dir, *overrides):
-    command = [sys.executable, "-m", "midway_hub.training", "pretrain", f"small/{name}", *TINY, *OWN.get(name, ())]
+    command = [sys.executable, "-m", "midway_hub.training", "pretrain", f"small/{name}", *TINY, *OWN.get(name, ENCODER)]
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     return subprocess.Popen(
         [*command, *overrides, "--run-dir", str(run_dir)],
@@ -75,6 +76,6 @@ def test_two_processes_learn_what_one_does(name, tmp_path):
     finish(start(name, tmp_path / "two", *options, "engine.devices=2"))
     one, two = weights(tmp_path / "one", 3), weights(tmp_path / "two", 3)
     states = [key for key in one if any(word in key for word in ("centre", "queue", "running_mean"))]
-    assert states or name in ("croco", "dynamo_window")
+    assert states or name in ("croco", "dynamo_window", "latent_dynamics")
     for key in states:
         torch.testing.assert_close(one[key].float(), two[key].float(), rtol=5e-2, atol=5e-3)
