@@ -4,7 +4,7 @@
     python benchmarks/augmentation.py --device cuda --video clip.mp4    # batched on the GPU, frames of a real video
 
 All cases make the 22 views of the paper's recipe from the same frames, in one run; the figure is the median of rounds
-in an order drawn again. `CPU path` is what a loader's worker does, in one thread, draws included. `batched` gets frames
+in random order. `CPU path` is what a loader's worker does, in one thread, draws included. `batched` gets frames
 in the memory of the host and draws made beforehand, as from a worker, and its transfer to the device is counted. The
 peer is the same recipe written as torchvision v2 transforms, one pipeline per kind of view.
 """

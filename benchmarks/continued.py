@@ -3,7 +3,7 @@
     python benchmarks/continued.py --out runs/continued CLIP CLIP          # beside the bundled highway clip
 
 Trains on the first half of every clip, from every seed: `continued` continues from midway_pico by the recipe
-`continue_pico`, `from scratch` draws the same network again and trains it for equal steps, at the rate and with the
+`continue_pico`, `from scratch` initialises the same network and trains it for equal steps, at the rate and with the
 first weights that midway_pico itself began with. Measured on pairs of frames of the second halves, which no run sees.
 
 The dense prediction error 2 - 2·cos is made small by features that say little, so two more numbers stand beside it:

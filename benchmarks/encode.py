@@ -49,7 +49,7 @@ def medians(
     *,
     warm_up: bool = True,
 ) -> dict[str, float]:
-    """Median seconds of each case; all run in turn `rounds` times, in an order drawn again, as each marks the next."""
+    """Median seconds of each case; all run in turn `rounds` times, in random order, as each marks the next."""
     seconds: dict[str, list[float]] = {name: [] for name in cases}
     order = random.Random(0)
     for round_index in range(-warm_up, rounds):

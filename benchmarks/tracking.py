@@ -3,8 +3,8 @@
     python benchmarks/tracking.py                        # pico and ViT-S, 224×224, on CPU
     python benchmarks/tracking.py --device cuda --across 8
 
-`track_points` encodes a frame once per network and keeps it for the next pair. What it is compared with starts it from
-scratch on every two frames, from where the points are: the tracks are the same (checked), the frames are encoded twice.
+`track_points` encodes a frame once per network and keeps it for the next pair. What it is compared with restarts it
+on every two frames, from where the points are: the tracks are the same (checked), the frames are encoded twice.
 Frames are noise that moves; both run in the same process, in turn, and the figure is the median.
 """
 

@@ -70,7 +70,7 @@ TINY = {
     "image_size": 64,
 }
 DEEP = {"depth": 12, "levels": (8, 5, 2)}
-"""The paper's blocks, for tests of layers and levels. Making, saving and loading take twice as long with them."""
+"""The paper's blocks, for tests of layers and levels. Making, saving and loading take longer with them."""
 
 
 @pytest.fixture

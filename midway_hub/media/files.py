@@ -57,8 +57,10 @@ def _what_is_wrong(raw: bytes, error: Exception) -> str:
         return "it is empty"
     if not raw.strip(b"\0"):
         return f"it is {len(raw)} zero bytes"
-    if raw.startswith((b"\xff", b"\xfe")) or isinstance(error, UnicodeDecodeError):
-        return f"byte {getattr(error, 'start', 0)} is not UTF-8 text"
+    if isinstance(error, UnicodeDecodeError):
+        return f"byte {error.start} is not UTF-8 text"
+    if raw.startswith((b"\xff", b"\xfe")):  # which json decodes as UTF-16 or UTF-32
+        return "byte 0 is not UTF-8 text"
     if isinstance(error, json.JSONDecodeError):
         return f"line {error.lineno}, column {error.colno}: {error.msg}"
     return "it is nested too deeply"

@@ -1,4 +1,4 @@
-"""Encoders with rotary positions and registers: what the options do, against formulas written down again."""
+"""Encoders with rotary positions and registers: what the options do, against formulas written independently."""
 
 import pytest
 import torch

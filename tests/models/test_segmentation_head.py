@@ -19,7 +19,6 @@ PALETTE = ((128, 64, 128), (70, 130, 180), (107, 142, 35))
 LINEAR = {"name": "linear", "classes": CLASSES, "palette": PALETTE}
 BACKWARD = {**LINEAR, "features": "backward", "layers": (2, 0)}
 UPERNET = {**LINEAR, "name": "upernet", "layers": (0, 1, 2, 3), "channels": 16, "dropout": 0.1}
-SHALLOW = {"depth": 4, "levels": (2, 1, 0), "midway_depth": 1, "predictor_depth": 2}
 BOTH = pytest.mark.parametrize("head", [LINEAR, BACKWARD, UPERNET], ids=["linear", "backward", "upernet"])
 
 
@@ -32,7 +31,7 @@ def close(a, b, **tolerance):
 
 
 def tiny_net_with(head: dict, **network) -> MidwayNetwork:
-    return make_tiny_net(segmentation_head=head, **{**SHALLOW, **network})
+    return make_tiny_net(segmentation_head=head, **network)
 
 
 def head_of(values: dict, **network) -> SegmentationHead:
@@ -149,7 +148,7 @@ def test_the_auxiliary_head_reads_the_third_map_and_has_mmsegs_size():
 def test_heads_start_as_in_mmsegmentation_inside_a_network_as_well():
     torch.manual_seed(0)
     layout = {**UPERNET, "channels": 64, "neck": "lateral"}
-    head = MidwayNetwork(MidwayConfig(**{**TINY, **SHALLOW}, segmentation_head=layout)).segmentation_head
+    head = MidwayNetwork(MidwayConfig(**TINY, segmentation_head=layout)).segmentation_head
     classifier = head.decoder.classifier
     assert classifier.weight.std().item() == pytest.approx(0.01, rel=0.2)
     assert not classifier.bias.any()
@@ -375,7 +374,7 @@ def test_a_head_survives_saving_and_loading(head, target_network, tmp_path):
 
 @BOTH
 def test_a_head_added_to_a_checkpoint_without_one_starts_fresh(head, tmp_path):
-    make_tiny_net(**SHALLOW).save_pretrained(tmp_path)
+    make_tiny_net().save_pretrained(tmp_path)
     torch.manual_seed(0)
     net = MidwayNetwork.from_pretrained(tmp_path, segmentation_head=head, strict=False)
     missing = {key for key in net.state_dict() if key.startswith("segmentation_head.")}

@@ -175,7 +175,7 @@ class Watcher:
             if follows and self.has_flow and (flow or (points and self.method == "flow")):
                 moved = self._flow_to(seen)
             else:
-                self._flows = None  # flow starts from scratch from the previous frame when it is needed again
+                self._flows = None  # flow restarts from the previous frame when it is needed again
             if isinstance(self._follower, CarriedAlong):
                 self._follower.flow = moved
             self._follower.step(encoded, places)

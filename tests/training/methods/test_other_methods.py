@@ -1,4 +1,4 @@
-"""Losses and modules of other methods, each against a formula rewritten or a case worked out by hand."""
+"""Losses and modules of other methods, each against a formula written independently or a case worked out by hand."""
 
 import math
 
