@@ -15,7 +15,7 @@ from typer import Argument, Option
 
 from midway_hub import _console as console
 from midway_hub._version import __version__
-from midway_hub.cli import analysis, exploring, files
+from midway_hub.cli import analysis, exploring, files, tracking
 from midway_hub.cli.options import CacheDir, Device, FlowNetwork, Json, Model, Name, Offline, Revision
 from midway_hub.registry import FLOW_MODEL
 
@@ -126,7 +126,7 @@ def doctor(as_json: Json = False) -> None:
 # -- commands of other modules -----------------------------------------------------------------------------------------
 _PANELS = {
     "Images and videos": (
-        *(files.flow, files.track, files.features, files.motion, files.segment, files.propagate),
+        *(files.flow, tracking.track, files.features, files.motion, files.segment, files.propagate),
         exploring.segment_motion,
     ),
     "Inside the network": (analysis.perturb, analysis.pca, analysis.trajectories, analysis.audit),
