@@ -22,6 +22,14 @@ def complete_name(incomplete: str) -> list[str]:
     return [name for name in (*list_models(), *ENCODERS) if name.startswith(incomplete)]
 
 
+# Upper limits of numeric options, for `Option(max=...)`: `--help` states them, and larger values are refused before
+# anything is loaded. They catch slips of the keyboard; whether a smaller value fits in memory depends on the machine.
+MAX_SIDE = 8192  # pixels, of an input or a drawing
+MAX_BATCH = 4096  # frames
+MAX_DRAWS = 1024  # random perturbations per heatmap
+MAX_GRID = 256  # points across a frame
+MAX_COUNT = 1_000_000  # anything else that is counted: frames, steps, results
+
 CHECKPOINT = "registry name (see `midway-hub list`), Hub repo `owner/name[@revision]`, folder or .safetensors file"
 Name = Annotated[str, Argument(autocompletion=complete_name, help=f"A checkpoint: {CHECKPOINT}.")]
 ENCODER = "Features alone: also dinov2_small, timm:NAME, transformers:ID."
@@ -33,9 +41,11 @@ Device = Annotated[str | None, Option(help="cpu, cuda, cuda:1, mps; default: the
 Offline = Annotated[bool, Option("--offline", help="Use cached files only; make no requests.")]
 CacheDir = Annotated[Path | None, Option(help="Where downloads are kept; default: the Hugging Face cache.")]
 Revision = Annotated[str | None, Option(help="Branch, tag or commit of the Hub repo.")]
-Every = Annotated[int, Option(help="Frame stride: take every k-th frame of a video.")]
+Every = Annotated[int, Option(max=MAX_COUNT, help="Frame stride: take every k-th frame of a video.")]
 Reader = Annotated[str, Option(help="Video reader: auto, decord, pyav or torchcodec.")]
-Size = Annotated[int | None, Option(help="Resize frames to this short side in pixels; default: no resizing.")]
+Size = Annotated[
+    int | None, Option(max=MAX_SIDE, help="Resize frames to this short side in pixels; default: no resizing.")
+]
 Dtype = Annotated[
     str, Option(help="Precision of the weights: float32, bfloat16, float16, or best for the device's fastest.")
 ]
@@ -49,7 +59,7 @@ SlideText = Annotated[
 ]
 Legend = Annotated[bool, Option("--legend/--no-legend", help="Draw a legend of the colours in a corner.")]
 Overwrite = Annotated[bool, Option("--overwrite", help="Replace results that were made with other options.")]
-Batch = Annotated[int, Option(help="Batch size in frames.")]
+Batch = Annotated[int, Option(max=MAX_BATCH, help="Batch size in frames.")]
 
 INPUT_SIDE = 224
 
@@ -128,8 +138,10 @@ def slide_of(text: str) -> tuple[int, int] | Literal["default"] | None:
 def size_of(text: str, wanted: str) -> tuple[int, int]:
     """Parse two integers separated by `x` or a comma; `wanted` begins the error message."""
     sides = text.lower().replace("x", ",").split(",")
-    if len(sides) != 2 or not all(side.isdigit() for side in sides):
+    if len(sides) != 2 or not all(side.isdecimal() for side in sides):
         raise ValueError(f"{wanted}; got {text!r}")
+    if max(map(int, sides)) > MAX_SIDE:
+        raise ValueError(f"{wanted}, with at most {MAX_SIDE} pixels a side; got {text!r}")
     return int(sides[0]), int(sides[1])
 
 
