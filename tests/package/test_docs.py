@@ -10,8 +10,8 @@ import pytest
 from conftest import ROOT
 
 from midway_hub import registry
-from midway_hub.training.data import flow as datasets
 from midway_hub.training.data.flow import FLOW_DATASETS
+from midway_hub.training.data.flow import registry as datasets
 from midway_hub.training.methods import METHODS
 
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md", *sorted((ROOT / "docs").glob("*.md"))]

@@ -10,8 +10,8 @@ from test_docs import python_blocks
 
 from midway_hub import list_models, registry
 from midway_hub.registry import get_entry, register_checkpoint
-from midway_hub.training.data import flow as datasets
 from midway_hub.training.data.flow import FLOW_DATASETS, FlowSet, register_flow_dataset
+from midway_hub.training.data.flow import registry as datasets
 
 METHOD, _, DATA_SET, _, CHECKPOINT = python_blocks(ROOT / "docs" / "extending.md")
 

@@ -1,0 +1,66 @@
+"""Flow datasets that need no download: a stereo pair of scikit-image, and synthetic scenes."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from midway_hub.training.data.flow.files import FlowSample
+from midway_hub.training.data.synthetic import WorldSource, render_pairs
+from midway_hub.training.data.synthetic.source import SceneSet
+
+
+class PhotographedFlow:
+    """A `FlowDataset` of one pair: the motorcycle of Middlebury's stereo benchmark of 2014 (Scharstein et al.).
+
+    scikit-image includes it at a quarter of its size, 500x741, with the disparities that structured light gave: a
+    still scene, seen from two places, 7 to 60 pixels apart. It tells whether flow trained on synthetic scenes holds for
+    photographs where no data set is at hand.
+    """
+
+    name = "motorcycle"
+    sparse = False
+
+    def __len__(self) -> int:
+        return 1
+
+    def __getitem__(self, index: int) -> FlowSample:
+        if index != 0:
+            raise IndexError(f"there is pair 0 alone, got {index}")
+        from skimage.data import stereo_motorcycle
+
+        left, right, disparity = stereo_motorcycle()
+        valid = np.isfinite(disparity) & (disparity > 0)
+        flow = np.zeros((*disparity.shape, 2), np.float32)
+        flow[..., 0] = np.where(valid, -disparity, 0)
+        return FlowSample(left, right, flow, valid, name=self.name)
+
+    def missing(self) -> list[str]:
+        return []
+
+    def fingerprint(self) -> Mapping[str, Any]:
+        return {"name": self.name, "pairs": 1}
+
+
+class WorldFlow(SceneSet):
+    """A `FlowDataset` of synthetic scenes, whose flow is known everywhere, at occluded pixels too."""
+
+    sparse = False
+
+    def __getitem__(self, index: int) -> FlowSample:
+        if not 0 <= index < len(self):
+            raise IndexError(f"there are pairs 0 to {len(self) - 1}, got {index}")
+        seed = int(self.seeds[index])
+        pairs = render_pairs(self.settings, [seed])
+        first, second, flow = (
+            np.ascontiguousarray(part[0].permute(1, 2, 0).numpy()) for part in (pairs.first, pairs.second, pairs.flow)
+        )
+        occluded = pairs.occluded[0].numpy()
+        return FlowSample(first, second, flow, np.ones_like(occluded), name=f"world {seed}", occluded=occluded)
+
+    def fingerprint(self) -> Mapping[str, Any]:
+        seeds: Any = [int(seed) for seed in self.seeds]
+        if isinstance(self.seeds, range):
+            seeds = {name: getattr(self.seeds, name) for name in ("start", "stop", "step")}
+        source = WorldSource(self.settings, length=len(self)).fingerprint()
+        return {**source, "name": self.name, "pairs": len(self), "seeds": seeds}

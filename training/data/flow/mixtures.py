@@ -1,0 +1,173 @@
+"""Mixtures of flow datasets, and the check that their files exist."""
+
+import logging
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Any, NamedTuple
+
+import numpy as np
+from pydantic import AfterValidator, Field, field_validator
+
+from midway_hub.media.files import some_of
+from midway_hub.training.configuration.settings import Settings
+from midway_hub.training.data.flow.files import FlowDataset, FlowSample
+from midway_hub.training.data.flow.registry import FLOW_DATASETS, build_flow_dataset, check_flow_name
+
+logger = logging.getLogger("midway_hub")
+
+
+class FlowPart(Settings):
+    """A data set of a mixture."""
+
+    name: Annotated[str, AfterValidator(check_flow_name)]
+    """One of `FLOW_DATASETS`, such as `sintel/subtrain/clean`."""
+
+    repeat: int = Field(default=1, ge=1)
+    """How often each of its pairs counts."""
+
+    root: Path | None = None
+    """Its folder; default: that of `roots`."""
+
+    options: dict[str, Any] = Field(default_factory=dict)
+    """What its reader takes, such as `cameras`."""
+
+
+PAPER_MIX = tuple(
+    FlowPart(name=name, repeat=repeat)
+    for name, repeat in (
+        ("sintel/subtrain/clean", 40),
+        ("sintel/subtrain/final", 40),
+        ("things/train/clean", 4),
+        ("things/train/final", 4),
+        ("chairs/train", 4),
+        ("tartanair/train", 1),
+    )
+)
+"""The mixture of the paper's main tables (CroCo v2's): 793,052 entries."""
+ABLATION_MIX = tuple(FlowPart(name=name) for name in ("chairs/train", "things/train/clean", "things/train/final"))
+"""The smaller mixture of the paper's ablations: FlyingChairs and FlyingThings3D; their weights are not published."""
+
+
+class FlowMixSettings(Settings):
+    """A mixture of flow data sets."""
+
+    parts: tuple[FlowPart, ...] = Field(default=PAPER_MIX, min_length=1)
+    """The data sets and how often each counts."""
+
+    roots: dict[str, Path] = Field(default_factory=dict)
+    """Folder of each data set by the first part of its name: chairs, things, sintel, tartanair, ..."""
+
+    @field_validator("roots")
+    @classmethod
+    def _known(cls, value: dict[str, Path]) -> dict[str, Path]:
+        known = list(dict.fromkeys(name.split("/")[0] for name in FLOW_DATASETS))
+        unknown = sorted(set(value) - set(known))
+        if unknown:
+            raise ValueError(f"roots has {', '.join(unknown)}; there are {', '.join(known)}")
+        return value
+
+    def root_of(self, part: FlowPart) -> Path:
+        """Return the folder of a part, or raise a ValueError if none is given."""
+        family = part.name.split("/")[0]
+        root = part.root or self.roots.get(family)
+        if root is None:
+            raise ValueError(f"{part.name}: no folder is given; set roots.{family} to where it is")
+        return root
+
+
+class PartCount(NamedTuple):
+    """What a data set contributes to a mixture: `pairs`, each `repeat` times."""
+
+    name: str
+    pairs: int
+    repeat: int
+
+    @property
+    def entries(self) -> int:
+        return self.pairs * self.repeat
+
+
+class MixedFlow:
+    """A `FlowDataset` of several: all of the first, as often as it counts, then all of the second, and so on.
+
+    Its `counts` say what each part contributes. A ValueError refuses empty parts, and a mixture without any.
+    """
+
+    def __init__(self, parts: Sequence[tuple[FlowDataset, int]], *, name: str = "mixture") -> None:
+        self.name, self.parts = name, tuple(parts)
+        self.sparse = any(dataset.sparse for dataset, _ in self.parts)  # each sample says so itself
+        self.counts = [PartCount(dataset.name, len(dataset), repeat) for dataset, repeat in self.parts]
+        for part in self.counts or [PartCount("a mixture without parts", 0, 1)]:
+            if part.entries < 1:
+                raise ValueError(f"{part.name} has {part.pairs} pairs, {part.repeat} times each; wanted at least one")
+        self._ends = np.cumsum([part.entries for part in self.counts])
+
+    def __len__(self) -> int:
+        return int(self._ends[-1])
+
+    def locate(self, index: int) -> tuple[FlowDataset, int]:
+        """Return the data set of an entry, and its number there."""
+        if not 0 <= index < len(self):
+            raise IndexError(f"there are entries 0 to {len(self) - 1}, got {index}")
+        part = int(np.searchsorted(self._ends, index, side="right"))
+        dataset = self.parts[part][0]
+        return dataset, (index - int(self._ends[part])) % len(dataset)  # counted from its end
+
+    def __getitem__(self, index: int) -> FlowSample:
+        dataset, number = self.locate(index)
+        return dataset[number]
+
+    def missing(self) -> list[str]:
+        return list(dict.fromkeys(file for dataset, _ in self.parts for file in dataset.missing()))
+
+    def fingerprint(self) -> Mapping[str, Any]:
+        parts = [{**dataset.fingerprint(), "repeat": repeat} for dataset, repeat in self.parts]
+        return {"name": self.name, "pairs": len(self), "parts": parts}
+
+
+def build_flow_mix(settings: FlowMixSettings) -> MixedFlow:
+    """List the pairs of a mixture for training, without their occlusions; errors as for `build_flow_dataset`."""
+    parts = []
+    for part in settings.parts:
+        options = {"occlusions": False, **part.options}
+        parts.append((build_flow_dataset(part.name, settings.root_of(part), **options), part.repeat))
+    return MixedFlow(parts)
+
+
+@dataclass(frozen=True)
+class FlowCheck:
+    """Which files of a data set exist."""
+
+    name: str
+    pairs: int  # those with missing files included
+    missing: tuple[str, ...]
+    expected: int | None = None  # pairs of the published data set, where that is known
+
+    def __str__(self) -> str:
+        if not self.missing:
+            return f"{self.name}: {self.pairs} pairs, all files are there"
+        return f"{self.name}: {self.pairs} pairs, {len(self.missing)} files are missing: {some_of(self.missing, 3)}"
+
+
+def check_flow_datasets(datasets: Iterable[FlowDataset], *, allowed: float = 0.0) -> list[FlowCheck]:
+    """Count and name missing files of data sets, and of each part of mixtures; warn of unpublished numbers of pairs.
+
+    More than `allowed` per pair are a FileNotFoundError; pairs with missing files raise a `SampleError` later.
+    """
+    checks = []
+    for dataset in datasets:
+        for part in [part for part, _ in dataset.parts] if isinstance(dataset, MixedFlow) else [dataset]:
+            checks.append(FlowCheck(part.name, len(part), tuple(part.missing()), getattr(part, "expected", None)))
+    for check in checks:
+        logger.log(logging.WARNING if check.missing else logging.INFO, "%s", check)
+        if check.expected not in (None, check.pairs) and not check.missing:
+            compared = f"{check.pairs} pairs are complete, but {check.expected} are published"
+            logger.warning("%s: %s; numbers will not compare with others'", check.name, compared)
+    if any(len(check.missing) > allowed * check.pairs for check in checks):
+        found = "\n".join(f"  {check}" for check in checks if check.missing)
+        raise FileNotFoundError(
+            f"flow data sets are not complete (allowed are {allowed:g} missing files per pair):\n{found}\n"
+            "unpack their archives again, or allow more"
+        )
+    return checks
