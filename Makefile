@@ -45,7 +45,7 @@ test-lowest:  ## a part of the tests with the oldest dependencies that pyproject
 	OMP_NUM_THREADS=1 $(LOWEST)/bin/python -m pytest -q -m 'not (slow or whole)' $(LOWEST_TESTS)
 
 bench: $(READY)  ## speed beside peers, into benchmarks/results/machines; AGAINST=REV adds an earlier build
-	$(BIN)/python benchmarks/everything.py $(if $(AGAINST),--against $(AGAINST))
+	$(BIN)/python benchmarks/speed/everything.py $(if $(AGAINST),--against $(AGAINST))
 
 docs: $(READY)  ## the site, in site/: open site/index.html
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --quiet --strict -f docs/site/mkdocs.yml

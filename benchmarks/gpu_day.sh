@@ -3,4 +3,4 @@
 set -eu
 root=$(cd "$(dirname "$0")/.." && pwd)
 [ -n "${PYTHON:-}" ] || make --silent -C "$root" .venv/.ready
-exec "${PYTHON:-$root/.venv/bin/python}" "$root/benchmarks/gpu_day.py" "$@"
+exec "${PYTHON:-$root/.venv/bin/python}" "$root/benchmarks/speed/gpu_day.py" "$@"

@@ -181,7 +181,7 @@ def _check_size(number: int, size: Sequence[int], first: Sequence[int]) -> None:
 # -- the size that a flow head sees best, and the largest displacement that it finds there -----------------------------
 
 WINDOWS = 2
-"""Of a head that looks through windows, along the short side; `benchmarks/flow_size.py` measures what it is worth."""
+"""Of a head that looks through windows, along the short side."""
 LARGEST = 384
 """Short side in pixels of the frames that flow heads are trained on, or a little more (paper, App. B.4: 320)."""
 LEAST_HALF = 64

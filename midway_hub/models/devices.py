@@ -21,7 +21,7 @@ CPU_BFLOAT16 = {"avx512_bf16", "amx_bf16", "bf16"}  # names of x86's and Arm's c
 RUN_IN = ("float32", "bfloat16", "float16", "best")
 """Precisions that commands and evaluations run networks in; `best` is `best_precision`."""
 BFLOAT16_KEEPS = 0.9999
-"""Least cosine similarity of a ViT-S's patch tokens in bfloat16 to those in float32 (`benchmarks/exported.py`)."""
+"""Least cosine similarity of a ViT-S's patch tokens in bfloat16 to those in float32."""
 
 
 def choose_device(device: str | torch.device | None = None) -> torch.device:

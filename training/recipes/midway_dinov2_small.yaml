@@ -1,5 +1,5 @@
 # Makes midway_dinov2_small; its card names the videos.
-#   python benchmarks/mixed_clips.py VIDEOS --out clips
+#   python benchmarks/quality/mixed_clips.py VIDEOS --out clips
 #   cache-features midway_dinov2_small data.source=videos data.path=clips -o features
 #   pretrain midway_dinov2_small data.source=features data.path=features
 description: warping dynamics on frozen DINOv2-small, minutes on one CPU core

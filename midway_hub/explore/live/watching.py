@@ -85,7 +85,7 @@ def _sampled(maps: Tensor, at: Tensor, grid: tuple[int, int]) -> Tensor:
 
 
 LiveMethod = Literal["flow", "similarity", "dynamics"]
-SHORT_SIDE = 128  # default short side in pixels of the input: `benchmarks/live.py` measures others
+SHORT_SIDE = 128  # default short side in pixels of the input
 UPDATES = 4  # maximum iterations of a recurrent flow head, which starts from the previous flow
 DRAWS = 4
 MULTIPLE = 16  # input sides are multiples of it, and so of every network's patches

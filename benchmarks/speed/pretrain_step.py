@@ -1,8 +1,8 @@
 """Speed and memory of a pretraining step, against a plain implementation of the same step in the same run.
 
-    python benchmarks/pretrain_step.py                                              # a small model on CPU
-    python benchmarks/pretrain_step.py --device cuda --model vits --batch 50 --precision bf16 --compile
-    python benchmarks/pretrain_step.py --before CHECKOUT/.venv/bin/python           # beside an earlier build's step
+    python benchmarks/speed/pretrain_step.py                                              # a small model on CPU
+    python benchmarks/speed/pretrain_step.py --device cuda --model vits --batch 50 --precision bf16 --compile
+    python benchmarks/speed/pretrain_step.py --before CHECKOUT/.venv/bin/python           # beside an earlier build
 
 The plain step gives the same losses (checked before anything is timed) and is written as one would first write it:
 softmax attention by hand, every crop and every direction through the networks on its own, one cross-entropy after the

@@ -1,7 +1,7 @@
 """What an audit finds in three networks with one encoder: trained, untrained, and one that copies its target.
 
-    PYTHONPATH=tests/support python benchmarks/audit.py             # midway_pico; a few minutes on one core
-    PYTHONPATH=tests/support python benchmarks/audit.py --steps 600 --worlds 192
+    PYTHONPATH=tests/support python benchmarks/quality/audit.py             # midway_pico; a few minutes on one core
+    PYTHONPATH=tests/support python benchmarks/quality/audit.py --steps 600 --worlds 192
 
 The other two are made here, see `tests/support/audit_networks.py`. It prints a table in Markdown for every level, with
 gates, and leaves the page of every network in `--out`.

@@ -1,7 +1,7 @@
 """Dynamics on a frozen encoder's kept features against pixel pretraining of the same size, in the same run.
 
-    python benchmarks/frozen_dynamics.py                        # ViT-S/16, frames of 224 pixels, one thread
-    python benchmarks/frozen_dynamics.py --device cuda --pairs 64 --videos FOLDER
+    python benchmarks/speed/frozen_dynamics.py                        # ViT-S/16, frames of 224 pixels, one thread
+    python benchmarks/speed/frozen_dynamics.py --device cuda --pairs 64 --videos FOLDER
 
 Both take whole steps, from reading to the optimizer: `midway` trains a ViT-S and its dynamics on views of the videos,
 `latent_dynamics` the same dynamics on features of a frozen timm ViT-S (random weights: what it costs does not depend on

@@ -1,6 +1,6 @@
 """What a small network learns on synthetic worlds: Midway against its own start and against two-frame DINO.
 
-    python benchmarks/learning.py --out runs/learning --seeds 0 1 2 --jobs 2
+    python benchmarks/quality/learning.py --out runs/learning --seeds 0 1 2 --jobs 2
 
 Trains `synthetic_small` with `midway` and with `dino` from every seed, for equal steps, and measures on held-out
 worlds: the dense prediction's error (against the untrained network's, against saying that nothing moves, and with

@@ -1,6 +1,6 @@
 """Do heatmaps of dynamics find where patches go better than standing still, and than their encoder's nearest features?
 
-    python benchmarks/correspondence.py car.mp4:325,195 'dog.mp4:90,130;210,170' --pairs PAIRS -m midway_dinov2_small
+    python benchmarks/quality/correspondence.py car.mp4:325,195 'dog.mp4:90,130;210,170' --pairs PAIRS -m MODEL
 
 Every patch goes to its heatmap's peak at the finest level. End-point errors are in pixels of the frames, on held-out
 scenes with textures cut from the clips, Middlebury's motorcycle, and PAIRS/pairs.txt. Clips are named with pixels of an

@@ -1,7 +1,7 @@
 """This build beside an earlier one: the same calls on the same inputs, each build in a process of its own, in turn.
 
-    python benchmarks/builds.py --against 07b7551             # a commit, tag or branch of this repository
-    python benchmarks/builds.py --against v0.1.0 --cases encode track --rounds 5
+    python benchmarks/speed/builds.py --against 07b7551             # a commit, tag or branch of this repository
+    python benchmarks/speed/builds.py --against v0.1.0 --cases encode track --rounds 5
 
 Both run in this environment; the earlier build's files are taken out of the repository into a temporary folder.
 Weights are random but for the flow, which is the bundled checkpoint's of each build. What a build cannot do is left
@@ -25,7 +25,7 @@ from other_process import OtherProcess, serve
 from rich.console import Console
 from rich.table import Table
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 
 
 def _images(*shape: int) -> torch.Tensor:

@@ -1,7 +1,7 @@
 """Frame pairs per second that become views: on the CPU, batched on a device, and by plain torchvision transforms.
 
-    python benchmarks/augmentation.py                                   # one CPU core, 720p
-    python benchmarks/augmentation.py --device cuda --video clip.mp4    # batched on the GPU, frames of a real video
+    python benchmarks/speed/augmentation.py                                   # one CPU core, 720p
+    python benchmarks/speed/augmentation.py --device cuda --video clip.mp4    # batched on the GPU, on real frames
 
 All cases make the 22 views of the paper's recipe from the same frames, in one run; the figure is the median of rounds
 in random order. `CPU path` is what a loader's worker does, in one thread, draws included. `batched` gets frames

@@ -1,9 +1,9 @@
 """Features of a long video, against decoding alone, computing alone, and plain loops with timm, in one run.
 
-    python benchmarks/long_video.py                          # a made clip of 720p, 600 frames
-    python benchmarks/long_video.py --frames 36000 --every 30 --rounds 1      # twenty minutes
-    python benchmarks/long_video.py --frames 20400 --memory 500
-    python benchmarks/long_video.py --video holiday.mp4 --device cuda
+    python benchmarks/speed/long_video.py                          # a made clip of 720p, 600 frames
+    python benchmarks/speed/long_video.py --frames 36000 --every 30 --rounds 1      # twenty minutes
+    python benchmarks/speed/long_video.py --frames 20400 --memory 500
+    python benchmarks/speed/long_video.py --video holiday.mp4 --device cuda
 
 `features` decodes the next frames while a batch is computed, so that it comes near the slower of the two wherever
 these do not want the same cores. All see frames at 224 pixels. The plain loops read by PyAV and, where it is installed,

@@ -1,8 +1,8 @@
 """Speed and memory of whole-frame flow over resolution, as ratios against torchvision's RAFT in the same run.
 
-    python benchmarks/flow.py                            # fp32 on CPU; 1080p takes minutes and several GiB
-    python benchmarks/flow.py --sizes 436x1024
-    python benchmarks/flow.py --device cuda              # adds bf16 and torch.compile
+    python benchmarks/speed/flow.py                            # fp32 on CPU; 1080p takes minutes and several GiB
+    python benchmarks/speed/flow.py --sizes 436x1024
+    python benchmarks/speed/flow.py --device cuda              # adds bf16 and torch.compile
 
 A ViT-S network with a flow head of CroCo v2's sizes, and one with the correlation head of paper/flow_correlation_vits
 and 12 updates, against `raft_large` and `raft_small` with 12 updates; all weights are random. Frames are padded and

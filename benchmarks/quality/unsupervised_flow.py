@@ -1,7 +1,7 @@
 """What flow learns from frames alone, with and without leaving out what the target hides.
 
-    python benchmarks/unsupervised_flow.py --out runs/unsupervised
-    python benchmarks/unsupervised_flow.py --head '{kind: raft_small, updates: 4}' --out runs/unsupervised_raft
+    python benchmarks/quality/unsupervised_flow.py --out runs/unsupervised
+    python benchmarks/quality/unsupervised_flow.py --head '{kind: raft_small, updates: 4}' --out runs/unsupervised_raft
 
 Every run is the recipe `small/flow_unsupervised` from one seed. Numbers are mean end-point errors as a share of that of
 saying that nothing moves, on held-out worlds that no run measured itself on; `hidden` are those of the pixels that the

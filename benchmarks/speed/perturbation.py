@@ -1,8 +1,8 @@
 """Speed of all perturbation heatmaps of a pair at one level, against the loop that makes one jvp per patch and draw.
 
-    python benchmarks/perturbation.py                       # ViT-S, 224×224: 196 patches, on CPU
-    python benchmarks/perturbation.py --model pico
-    python benchmarks/perturbation.py --device cuda --model base --draws 16
+    python benchmarks/speed/perturbation.py                       # ViT-S, 224×224: 196 patches, on CPU
+    python benchmarks/speed/perturbation.py --model pico
+    python benchmarks/speed/perturbation.py --device cuda --model base --draws 16
 
 The loop would take minutes, so some of its jvps are timed, before and after the heatmaps are made, and the median is
 scaled to all of them; the heatmaps are timed whole, preparation included. Both run in the same process.

@@ -1,7 +1,7 @@
 """Speed and memory of `encode` and of clips, as ratios against peers measured in the same run.
 
-    python benchmarks/encode.py                 # fp32 on CPU
-    python benchmarks/encode.py --device cuda   # adds bf16 and torch.compile
+    python benchmarks/speed/encode.py                 # fp32 on CPU
+    python benchmarks/speed/encode.py --device cuda   # adds bf16 and torch.compile
 
 Peers: timm's own ViT-S without our wrapper, the same network with softmax attention written out, and, for clips, the
 encodings and the dynamics timed one by one. Runs are interleaved, so that a busy moment hits all alike; the figure is

@@ -1,6 +1,6 @@
 """What some hundred steps of continued pretraining are worth on one's own videos.
 
-    python benchmarks/continued.py --out runs/continued CLIP CLIP          # beside the bundled highway clip
+    python benchmarks/quality/continued.py --out runs/continued CLIP CLIP          # beside the sample clip
 
 Trains on the first half of every clip, from every seed: `continued` continues from midway_pico by the recipe
 `continue_pico`, `from scratch` initialises the same network and trains it for equal steps, at the rate and with the
@@ -136,7 +136,7 @@ def train(name: str, seed: int, out: Path, steps: int) -> Path:
 def main() -> None:
     """Train, measure, print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("clips", nargs="*", type=Path, help="videos beside the bundled highway clip")
+    parser.add_argument("clips", nargs="*", type=Path, help="videos beside the sample clip")
     parser.add_argument("--out", type=Path, default=Path("runs/continued"))
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
     parser.add_argument("--steps", type=int, default=300)

@@ -1,7 +1,7 @@
 """What training is worth to the bundled network: the same heads from its weights and from an untrained network.
 
     python -m midway_hub.training reproduce midway_pico --scale cpu --out runs/pico
-    python benchmarks/pretraining_matters.py --chain runs/pico --scale cpu --steps 1000 --seeds 0 1 2
+    python benchmarks/quality/pretraining_matters.py --chain runs/pico --scale cpu --steps 1000 --seeds 0 1 2
 
 Flow: the chain's first flow stage, for equal steps and from every seed (of the data's order, the head and the untrained
 network), from the chain's pretraining and from an untrained network of the same architecture and first weights; and

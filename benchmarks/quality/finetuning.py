@@ -1,7 +1,7 @@
 """What pretraining is worth to a small network: flow and linear segmentation, on held-out synthetic worlds.
 
-    python benchmarks/learning.py --out runs/learning --seeds 0 1 2
-    python benchmarks/finetuning.py --pretrained runs/learning --out runs/finetuning --seeds 0 1 2
+    python benchmarks/quality/learning.py --out runs/learning --seeds 0 1 2
+    python benchmarks/quality/finetuning.py --pretrained runs/learning --out runs/finetuning --seeds 0 1 2
 
 From every seed's pretrained network, `flow_synthetic_small` is finetuned for equal steps with the pretrained dynamics
 and with new ones on the same encoder (the paper's "enc. only"), and `segmentation_synthetic_small` reads classes off
@@ -80,7 +80,7 @@ def held_out(count: int) -> range:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--pretrained", type=Path, default=Path("runs/learning"), help="from benchmarks/learning.py")
+    parser.add_argument("--pretrained", type=Path, default=Path("runs/learning"), help="the --out of learning.py")
     parser.add_argument("--out", type=Path, default=Path("runs/finetuning"), help="where runs are kept")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
     parser.add_argument("--jobs", type=int, default=2, help="runs at a time, one thread each")

@@ -1,6 +1,6 @@
 """How fast pretraining gets its frame pairs: from packs, and exactly decoded from the originals, as ratios to decord.
 
-    python benchmarks/pretrain_data.py [CLIP] [--seconds 40] [--rounds 3] [--augment]
+    python benchmarks/speed/pretrain_data.py [CLIP] [--seconds 40] [--rounds 3] [--augment]
 
 A visit opens a clip and takes five random pairs, 15 to 30 frames apart, as training does. Pairs per second of *CPU
 time*, so per core and whatever else the machine does; everything runs on one thread. Originals and packs take turns.
@@ -16,7 +16,6 @@ import tempfile
 import time
 from collections.abc import Callable
 from fractions import Fraction
-from importlib.resources import files
 from itertools import cycle, islice
 from pathlib import Path
 
@@ -24,6 +23,7 @@ import av
 import numpy as np
 import torch
 
+from midway_hub.app.demo import sample_clip
 from midway_hub.media.video import available_readers, open_video
 from midway_hub.training.data.clip import Clip, ClipSource
 from midway_hub.training.data.packs import PackSettings, PackSource, pack
@@ -58,7 +58,7 @@ def main() -> None:
 
 def make_clip(path: Path, seconds: float) -> Path:
     """Encode the bundled clip, to and fro, with few key frames, as cameras do."""
-    with open_video(files("midway_hub.samples") / "highway.mp4") as reader:
+    with open_video(sample_clip()) as reader:
         frames = reader.get_frames(range(len(reader)))
     order = [*range(len(frames)), *range(len(frames) - 2, 0, -1)]
     with av.open(str(path), "w") as container:

@@ -1,6 +1,6 @@
 """Short clips for dynamics on a frozen encoder: rendered scenes, and as many cuts of real footage.
 
-    python benchmarks/mixed_clips.py VIDEOS --out runs/clips
+    python benchmarks/quality/mixed_clips.py VIDEOS --out runs/clips
 
 A clip is four frames of 224×224. Scenes have photographic textures and move by half a patch to a third of the frame.
 Most footage is of a still camera, so three cuts in four pan and zoom across it. Clips that are there are kept.

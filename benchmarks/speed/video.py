@@ -1,6 +1,6 @@
 """How fast the installed video readers reach random pairs of frames, as ratios to PyAV in the same run.
 
-    python benchmarks/video.py FOLDER [--pairs 10] [--rounds 3] [--threads 1]
+    python benchmarks/speed/video.py FOLDER [--pairs 10] [--rounds 3] [--threads 1]
 
 For every video: the reader that "auto" takes, how long it takes to open, and the pairs per second of every reader that
 is exact for the file, over those of PyAV. A reader stands idle (closed) while another is measured; they take turns, so

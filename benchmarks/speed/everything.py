@@ -1,8 +1,8 @@
-"""The speed benchmarks that take minutes, into one file for this machine: `make bench`.
+"""The speed benchmarks that take minutes, written to benchmarks/results/machines/NAME.md: `make bench`.
 
-    python benchmarks/everything.py                          # benchmarks/results/machines/NAME.md, in about 15 minutes
-    python benchmarks/everything.py --against v0.1.0         # with the build of an earlier commit, tag or branch
-    python benchmarks/everything.py --only encode exported
+    python benchmarks/speed/everything.py                          # about 15 minutes
+    python benchmarks/speed/everything.py --against v0.1.0         # with the build of an earlier commit, tag or branch
+    python benchmarks/speed/everything.py --only encode exported
 
 Every benchmark is a command of its own, which the file names, so that each can be run again at length. Ratios are of
 peers in the same run; let the machine do nothing else.
@@ -56,7 +56,7 @@ def heading(against: str | None) -> str:
     commit = subprocess.run(
         ["git", "describe", "--always", "--dirty"], cwd=HERE, capture_output=True, text=True, check=False
     ).stdout.strip()
-    command = "python benchmarks/everything.py" + (f" --against {against}" if against else "")
+    command = "python benchmarks/speed/everything.py" + (f" --against {against}" if against else "")
     return (
         f"# {processor()}\n\n`{command}`, commit {commit or 'unknown'}: {torch.get_num_threads()} threads, "
         f"{' and '.join(gpus) or 'no GPU'}, Python {platform.python_version()}, {', '.join(versions)}.\n"
@@ -79,7 +79,7 @@ def measured(command: list[str]) -> tuple[str, bool]:
     except subprocess.TimeoutExpired:
         well, text = False, f"stopped after {LIMIT} seconds"
     minutes = (time.perf_counter() - started) / 60
-    said = f"`python benchmarks/{' '.join(command)}`, {minutes:.1f} minutes" + ("" if well else ", failed")
+    said = f"`python benchmarks/speed/{' '.join(command)}`, {minutes:.1f} minutes" + ("" if well else ", failed")
     return f"\n{said}:\n\n```\n{text.strip()}\n```\n", well
 
 
@@ -91,7 +91,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path, help="the file; default: one named after the CPU")
     wanted = parser.parse_args()
     name = re.sub(r"[^a-z0-9]+", "_", f"{processor()} {torch.get_num_threads()} threads".lower()).strip("_")
-    out = wanted.out or HERE / "results" / "machines" / f"{name}.md"
+    out = wanted.out or HERE.parent / "results" / "machines" / f"{name}.md"
     commands = [COMMANDS[each] for each in wanted.only]
     if wanted.against:
         commands.append(["builds.py", "--against", wanted.against, "--rounds", "2"])

@@ -1,8 +1,8 @@
 """Whether a search by motion finds motion, a search by looks finds looks, and how long it takes.
 
-    python benchmarks/search.py                          # both
-    python benchmarks/search.py --appearances 4 --windows 0       # fewer worlds, no timing
-    python benchmarks/search.py --choose --windows 0     # what `EVENED` was chosen by, on other worlds
+    python benchmarks/quality/search.py                          # both
+    python benchmarks/quality/search.py --appearances 4 --windows 0       # fewer worlds, no timing
+    python benchmarks/quality/search.py --choose --windows 0     # what `EVENED` was chosen by, on other worlds
 
 Clips of known camera motions are rendered for worlds of different looks, written as videos, indexed by `build_index`,
 and every one is searched for among the others. Precision at 5: the share of the first five that have the same motion,

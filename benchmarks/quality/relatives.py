@@ -1,7 +1,7 @@
 """Every pretraining method on the same synthetic worlds: what its features are good for, and what a step costs.
 
-    python benchmarks/relatives.py --out runs/relatives --seeds 0 1 2 --jobs 2                  # equal pairs
-    python benchmarks/relatives.py --out runs/relatives --seeds 0 1 2 --jobs 2 --equal compute  # equal FLOPs
+    python benchmarks/quality/relatives.py --out runs/relatives --seeds 0 1 2 --jobs 2                  # equal pairs
+    python benchmarks/quality/relatives.py --out runs/relatives --seeds 0 1 2 --jobs 2 --equal compute  # equal FLOPs
 
 Trains every method's recipe `small/METHOD` from every seed, for equal steps of equally many clips or, with `--equal
 compute`, for as many steps as cost what the dearest method's do by torch's FLOP counter. Measured on held-out worlds:
@@ -69,7 +69,7 @@ COLUMNS = {
     "flow": "flow / still ↓",
     "propagation": "propagation J % ↑",
 }
-RESULTS = Path(__file__).parent / "results" / "relatives_cpu.json"
+RESULTS = Path(__file__).parents[1] / "results" / "relatives_cpu.json"
 CLIPS, CLIP_FRAMES = 16, 8
 LAST = 3
 

@@ -1,6 +1,6 @@
 """How fast pairs come from shards behind a server, as a ratio to the same shards as local files.
 
-    python benchmarks/remote_data.py [--latency 50] [--shards 8] [--videos 8] [--rounds 3] [--workers 1]
+    python benchmarks/speed/remote_data.py [--latency 50] [--shards 8] [--videos 8] [--rounds 3] [--workers 1]
 
 A loopback HTTP server in a process of its own waits `--latency` milliseconds before every answer. One pass over the
 shards is read as training reads it: by reading processes, two shards mixed, the next ones fetched ahead. `far` starts
@@ -16,7 +16,6 @@ import tarfile
 import tempfile
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from importlib.resources import files
 from multiprocessing import get_context
 from pathlib import Path
 
@@ -25,6 +24,7 @@ import numpy as np
 import torch
 from PIL import Image
 
+from midway_hub.app.demo import sample_clip
 from midway_hub.media.video import open_video
 from midway_hub.training.data.loader import ClipBatches
 from midway_hub.training.data.settings import DataSettings
@@ -64,7 +64,7 @@ def main() -> None:
 
 def write_shards(folder: Path, shards: int, videos: int) -> int:
     """Write tar shards of the bundled clip at 180 pixels, again and again; returns the bytes of one."""
-    with open_video(files("midway_hub.samples") / "highway.mp4") as reader:
+    with open_video(sample_clip()) as reader:
         frames = reader.get_frames(range(min(60, len(reader))))
     clip = io.BytesIO()
     with av.open(clip, "w", format="mp4") as container:

@@ -1,6 +1,6 @@
 """Masks learned from motion alone against thresholded flow, on held-out worlds of one or two moving things.
 
-    python benchmarks/segment_motion.py --out runs/segment_motion --seeds 0 1 2
+    python benchmarks/quality/segment_motion.py --out runs/segment_motion --seeds 0 1 2
 
 Every seed trains `small/segment_motion`, or takes the run as it is if it is there. J is region similarity under the
 better assignment of two sides to object and background, mean over worlds; 1 is best. Thresholds are Otsu's, of every

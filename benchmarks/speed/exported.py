@@ -1,6 +1,6 @@
 """Speed of an exported ViT-S encoder, and of the network in bfloat16, as ratios against timm's in the same run.
 
-    python benchmarks/exported.py                   # batches of 8 frames of 224x224, on the CPU
+    python benchmarks/speed/exported.py                   # batches of 8 frames of 224x224, on the CPU
 
 Everything computes in float32 but what says bfloat16, and `OpenVINO, free`, which chooses itself. How far features are
 from the network's in float32 stands beside the speed.

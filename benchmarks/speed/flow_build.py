@@ -1,6 +1,6 @@
 """Time of the bundled checkpoints' flow over that of OpenCV's DIS, in one run, and their memory.
 
-    python benchmarks/flow_build.py [--threads 1] [--busy] [--video VIDEO] [--pairs FOLDER] [--before FOLDER]
+    python benchmarks/speed/flow_build.py [--threads 1] [--busy] [--video VIDEO] [--pairs FOLDER] [--before FOLDER]
 
 From frames of uint8 to flow in numpy, as `midway-hub flow` does. Runs are interleaved; the figure is the median.
 """

@@ -1,7 +1,7 @@
 """How the time of `encode` and of clips grows: with the frame's size, the batch, the clip's length, and processes.
 
-    python benchmarks/scaling.py
-    python benchmarks/scaling.py --device cuda --only size batch clip --dtype bfloat16
+    python benchmarks/speed/scaling.py
+    python benchmarks/speed/scaling.py --device cuda --only size batch clip --dtype bfloat16
 
 ViT-S with random weights; timm's own ViT-S runs in turn with it where it can do the same.
 """
