@@ -29,8 +29,9 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from midway_hub import MidwayNetwork
-from midway_hub.explore import search as building
-from midway_hub.explore.search import (
+from midway_hub.media.video.writer import write_video
+from midway_hub.retrieval import search as building
+from midway_hub.retrieval.search import (
     LOOKS_AXES,
     MOTION_AXES,
     TABLE,
@@ -40,7 +41,6 @@ from midway_hub.explore.search import (
     unit,
     usual_processor,
 )
-from midway_hub.media.video.writer import write_video
 from midway_hub.training.data.synthetic import WorldSettings, held_out_seeds
 from midway_hub.training.data.synthetic.scenes import KNOWN_MOTIONS, render_known_motion
 

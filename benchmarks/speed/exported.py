@@ -18,8 +18,8 @@ from encode import medians, network, timm_vit
 from rich.console import Console
 from rich.table import Table
 
-from midway_hub.explore.export import export_part
-from midway_hub.explore.exported import load
+from midway_hub.export.runtime import load
+from midway_hub.export.writing import export_part
 
 
 def main() -> None:

@@ -27,7 +27,7 @@ REFERENCE = {
         *("midway_hub.analysis.perturbation", "midway_hub.analysis.tracking"),
         "midway_hub.analysis.propagation",
     ),
-    "Exported parts": ("midway_hub.explore.exported", "midway_hub.explore.export"),
+    "Exported parts": ("midway_hub.export.runtime", "midway_hub.export.writing"),
     "Training": ("midway_hub.training.methods.base", "midway_hub.training.data.needs"),
 }
 """Pages of the reference, and whose docstrings are on them."""

@@ -7,7 +7,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub.processing._tensors import need_finite
+from midway_hub.processing.validation import need_finite
 
 
 def matching_heatmaps(source: Tensor, target: Tensor) -> Tensor:

@@ -13,7 +13,7 @@ from midway_hub.models.devices import as_written
 from midway_hub.models.encoder import MidwayEncoder
 from midway_hub.models.layers import rotated
 from midway_hub.models.network import MidwayNetwork, Network
-from midway_hub.processing._tensors import need_finite
+from midway_hub.processing.validation import need_finite
 
 MOST_VALUES = 1_000_000
 """Rows that colour scales are found on at most; torch.quantile takes no more than 16 times as many."""

@@ -20,8 +20,8 @@ from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.analysis.tracks import TrackedFrame, checked_inside
 from midway_hub.models.correlation.estimation import Encode
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.processing._tensors import need_finite
 from midway_hub.processing.geometry import Geometry, Placement
+from midway_hub.processing.validation import need_finite
 
 Method = Literal["flow", "dynamics", "similarity"]
 WhenLost = Literal["search", "stop", "ignore"]

@@ -9,7 +9,7 @@ from typing import Any, Self
 import numpy as np
 
 from midway_hub.media.files import refuse_irregular, whole_file
-from midway_hub.processing._tensors import need_finite
+from midway_hub.processing.validation import need_finite
 
 FORMAT = "midway-hub tracks 1"
 COLUMNS = {"positions": np.float32, "confidence": np.float32, "lost": np.bool_}

@@ -24,9 +24,9 @@ from midway_hub.app.figures import Pair, Place, choose_moment, for_correspondenc
 from midway_hub.app.html import escape, jpeg
 from midway_hub.apply.tracks import DEFAULT_LOOK
 from midway_hub.apply.writing import Progress
-from midway_hub.explore.live import FrameSource, Live, PushedFrames, Recent, View, Watcher
-from midway_hub.explore.live.recording import RecentScale, aligned, tinted
-from midway_hub.explore.live.watching import SHORT_SIDE, LiveMethod
+from midway_hub.live import FrameSource, Live, PushedFrames, Recent, View, Watcher
+from midway_hub.live.recording import RecentScale, aligned, tinted
+from midway_hub.live.watching import SHORT_SIDE, LiveMethod
 from midway_hub.media.labels import are_of_worlds
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import FLOW_MODEL, get_entry, list_models

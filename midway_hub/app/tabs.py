@@ -20,8 +20,8 @@ from midway_hub.app.session import LiveOptions, Model, Models, Session, Sessions
 from midway_hub.apply.estimates import FlowEstimate
 from midway_hub.apply.tracks import DEFAULT_LOOK
 from midway_hub.apply.writing import Progress
-from midway_hub.explore.live import FrameSource, PushedFrames, Watcher, play_video
-from midway_hub.explore.live.recording import KEPT_SECONDS
+from midway_hub.live import FrameSource, PushedFrames, Watcher, play_video
+from midway_hub.live.recording import KEPT_SECONDS
 from midway_hub.models.flow_peers import is_peer, make_peer
 from midway_hub.registry import list_models
 

@@ -20,7 +20,7 @@ from midway_hub.models.heads import RecurrentHeadConfig
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.outputs import Features, Motion
 from midway_hub.processing import Geometry, MidwayImageProcessor, load_frame
-from midway_hub.processing._tensors import lengths
+from midway_hub.processing.validation import lengths
 
 FlowSize = int | Literal["default", "half"] | None
 """Short side in pixels that a network sees frames at, `"default"` for what suits its flow head, `"half"` for half of

@@ -27,7 +27,7 @@ from midway_hub.media.finding import files_below
 from midway_hub.media.video import FrameReader, open_video
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
-from midway_hub.processing._tensors import need_finite
+from midway_hub.processing.validation import need_finite
 
 INFO, STATS, EPISODES = Path("meta/info.json"), Path("meta/stats.json"), Path("meta/episodes")
 REMEDY = "fetch the data set again"

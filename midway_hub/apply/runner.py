@@ -27,7 +27,7 @@ from midway_hub.media.video import READERS, VideoError
 from midway_hub.models.devices import choose_device, whole_number
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
-from midway_hub.processing._tensors import need_finite
+from midway_hub.processing.validation import need_finite
 
 logger = logging.getLogger("midway_hub")
 

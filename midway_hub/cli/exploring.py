@@ -1,4 +1,4 @@
-"""Commands of the programs in `midway_hub.explore`: search, live view, fitted videos, motion masks, adaptation."""
+"""Commands for search, the live view, fitted videos, motion masks, adaptation and export."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from midway_hub.app.session import PageOptions
-    from midway_hub.explore.live import FrameSource
+    from midway_hub.live import FrameSource
 
 Video = Annotated[str, Argument(help="A video, a folder of frames, or an http(s) URL.")]
 
@@ -46,7 +46,7 @@ def index(
 
     Run it again after an interruption, or with more videos: what is finished is kept.
     """
-    from midway_hub.explore.search import MomentIndex, WindowSettings, build_index
+    from midway_hub.retrieval.search import MomentIndex, WindowSettings, build_index
 
     options: dict[str, Any] = {"windows": WindowSettings(length, step, apart), "batch": batch, "overwrite": overwrite}
     files, loaded = opt.fetched(inputs), net.load()
@@ -90,8 +90,8 @@ def search(
     Example: midway-hub search INDEX --like clip.mp4@12.5 --by motion
     """
     from midway_hub.apply.writing import check_places, checked_picture, save_picture
-    from midway_hub.explore.search import MomentIndex, clip_and_time, moment_name, moment_rows
-    from midway_hub.explore.search import search as find
+    from midway_hub.retrieval.search import MomentIndex, clip_and_time, moment_name, moment_rows
+    from midway_hub.retrieval.search import search as find
 
     place = checked_picture(out)
     clip, at = clip_and_time(like)
@@ -137,9 +137,9 @@ def curate(
     Then: python -m midway_hub.training pretrain RECIPE data.source=videos data.path=LIST
     """
     from midway_hub.apply.writing import check_places, checked_picture, save_picture
-    from midway_hub.explore.curation import curate as select
-    from midway_hub.explore.curation import cut_out, write_list
-    from midway_hub.explore.search import MomentIndex, curated_sheet
+    from midway_hub.retrieval.curation import curate as select
+    from midway_hub.retrieval.curation import cut_out, write_list
+    from midway_hub.retrieval.search import MomentIndex, curated_sheet
 
     place = checked_picture(picture or out.with_suffix(".jpg"))
     check_places([], [out, place])
@@ -202,7 +202,7 @@ def live(
 
     Example: midway-hub live --camera 0
     """
-    from midway_hub.explore.live import SharedSource, open_camera, play_video
+    from midway_hub.live import SharedSource, open_camera, play_video
 
     if video is not None and camera is not None:
         raise ValueError(f"name a video or a camera, not both: got {video} and --camera {camera}")
@@ -252,8 +252,8 @@ def _headless(
     written: dict[str, Any],
     **look: Any,
 ) -> dict[str, Any]:
-    from midway_hub.explore.live import Live, Watcher, write_live
-    from midway_hub.explore.live.recording import check_written
+    from midway_hub.live import Live, Watcher, write_live
+    from midway_hub.live.recording import check_written
 
     if source is None:
         raise ValueError("--headless needs something to look at: a video, or --camera 0")
@@ -297,7 +297,7 @@ def fit_video(
 
     Then: midway-hub track VIDEO --from FOLDER. The folder's preview.mp4 shows the current state.
     """
-    from midway_hub.explore import fitting
+    from midway_hub import fitting
 
     net = runtime.estimator(flow)
     settings = fitting.FitSettings(steps=steps, seed=seed)
@@ -336,7 +336,7 @@ def segment_motion(
     Masks are predicted from single frames and trained to explain the optical flow; explained.png shows how much of it.
     """
     from midway_hub.apply import choose_device
-    from midway_hub.explore.motion_masks import load_segmenter, write_moving
+    from midway_hub.motion_masks import load_segmenter, write_moving
 
     (source,) = opt.fetched([video])
     net = load_segmenter(model).to(choose_device(runtime.device))
@@ -369,7 +369,7 @@ def adapt_flow(
 
     A fifth of the pairs is held out; weights are saved only if the photometric error on these falls.
     """
-    from midway_hub.explore import adaptation
+    from midway_hub import adaptation
 
     (source,) = opt.fetched([video])
     loaded = net.load()
@@ -409,11 +409,11 @@ def export(
 ) -> None:
     """Export a part of a network to ONNX, OpenVINO or torch.export, and compare its outputs with PyTorch.
 
-    Python runs it with midway_hub.explore.exported.load(FILE), without torch for the first two.
+    Python runs it with midway_hub.export.runtime.load(FILE), without torch for the first two.
 
     Examples: export midway_vits_bdd100k; export -o flow.onnx --part flow --size 480x640
     """
-    from midway_hub.explore.exported import FORMATS, format_of
+    from midway_hub.export.runtime import FORMATS, format_of
 
     if format is not None and format not in FORMATS:
         raise ValueError(f"--format must be one of {', '.join(FORMATS)}, got {format!r}")
@@ -421,7 +421,7 @@ def export(
     if format not in (None, format_of(place)):
         raise ValueError(f"{place} ends as a file of {format_of(place)} does, and --format says {format}")
     sides = None if size is None else opt.size_of(size, "--size must be HEIGHTxWIDTH in pixels, such as 480x640")
-    from midway_hub.explore.export import export_part
+    from midway_hub.export.writing import export_part
 
     net = opt.load_network(model, dtype="float32", device="cpu", offline=offline)
     with console.step_bars() as bars:

@@ -58,7 +58,7 @@ def track(
         "look": TrackLook(trail=trail),
     }
     if fitted is not None:
-        from midway_hub.explore.fitting import write_fitted_tracks
+        from midway_hub.fitting import write_fitted_tracks
 
         console.facts(write_fitted_tracks(fitted, opt.fetched([video])[0], place, **options), as_json=as_json)
         return

@@ -1,7 +1,7 @@
 """From a registry name, Hub repository, folder or file to verified local files; and back to the Hub."""
 
 from midway_hub.hub.cards import Origin, origin_of, push_folder, push_to_hub, write_model_card
-from midway_hub.hub.network import (
+from midway_hub.hub.connection import (
     CorruptWeightsError,
     WeightsAccessError,
     WeightsError,

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import huggingface_hub
 
 from midway_hub._version import __version__
-from midway_hub.hub.network import (
+from midway_hub.hub.connection import (
     WeightsAccessError,
     WeightsError,
     WeightsNotFoundError,

@@ -12,7 +12,7 @@ from huggingface_hub import HfApi, constants, hf_hub_download, try_to_load_from_
 
 from midway_hub._version import __version__
 from midway_hub.hub import weight_files
-from midway_hub.hub.network import (
+from midway_hub.hub.connection import (
     Connectivity,
     CorruptWeightsError,
     MissingFromRepositoryError,

@@ -19,7 +19,7 @@ from typing import Any
 from huggingface_hub import HfFileMetadata, get_hf_file_metadata, hf_hub_url
 from huggingface_hub.utils import WeakFileLock
 
-from midway_hub.hub.network import (
+from midway_hub.hub.connection import (
     CorruptWeightsError,
     WeightsError,
     WeightsNotFoundError,

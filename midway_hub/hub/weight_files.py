@@ -12,7 +12,7 @@ from typing import Any
 from huggingface_hub import constants
 from safetensors import SafetensorError, safe_open
 
-from midway_hub.hub.network import CorruptWeightsError, WeightsNotFoundError
+from midway_hub.hub.connection import CorruptWeightsError, WeightsNotFoundError
 from midway_hub.media.files import DamagedFileError, read_json, refuse_irregular, shown, write_json
 
 CONFIG = "config.json"

@@ -40,7 +40,7 @@ def read_picture(source: str | os.PathLike[str] | bytes, name: str = "picture") 
         return pixels
     if pixels.dtype == np.uint16:
         return np.rint(pixels / (_FULL / 255)).astype(np.uint8)[..., None].repeat(3, axis=2)
-    from midway_hub.processing._tensors import pixels_from_array
+    from midway_hub.processing.arrays import pixels_from_array
 
     return (pixels_from_array(pixels, title).movedim(0, -1).numpy() * 255).round().astype(np.uint8)
 

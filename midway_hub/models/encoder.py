@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from midway_hub.config import MidwayConfig
 from midway_hub.models.layers import RopeBlock, grid_places, rotation
-from midway_hub.processing._tensors import check_size, sizes_are_free
+from midway_hub.processing.validation import check_size, sizes_are_free
 
 REGISTER_STD = 1e-6  # of the normal that register tokens start from, as in DINOv2
 A = -0.75  # of torch's bicubic kernel

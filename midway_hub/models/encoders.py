@@ -17,7 +17,7 @@ from midway_hub.models.motion_segmenter import MotionSegmenter, MotionSegmenterC
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.outputs import Features
 from midway_hub.processing import IMAGENET
-from midway_hub.processing._tensors import check_values
+from midway_hub.processing.validation import check_values
 
 OUTPUT_STRIDES = (8, 16, 32)
 

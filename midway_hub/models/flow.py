@@ -13,7 +13,7 @@ from midway_hub.models.heads import AnyFlowHeadConfig, FlowHeadConfig, PairDecod
 from midway_hub.models.layers import Head, RopeAttention, grid_places, rotated, rotation
 from midway_hub.models.tiling import Size, overlapping_windows, pad_to, predict_in_windows, round_up
 from midway_hub.outputs import FlowOutput, Motion
-from midway_hub.processing._tensors import need_finite, sizes_are_free
+from midway_hub.processing.validation import need_finite, sizes_are_free
 
 DEFAULT_OVERLAP = 0.5
 

@@ -14,7 +14,7 @@ from midway_hub.media.files import refuse_irregular
 from midway_hub.models.devices import checked_device
 from midway_hub.models.tiling import pad_to, round_up
 from midway_hub.plugins import how_to_install
-from midway_hub.processing._tensors import frame_tensor
+from midway_hub.processing.arrays import frame_tensor
 
 DIS_PRESETS = ("ultrafast", "fast", "medium")
 RAFT_SIZES = ("large", "small")

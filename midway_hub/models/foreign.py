@@ -24,7 +24,7 @@ from torch import Tensor, nn
 
 from midway_hub.config import MidwayConfig
 from midway_hub.hub.cards import origin_of
-from midway_hub.hub.network import (
+from midway_hub.hub.connection import (
     CorruptWeightsError,
     WeightsError,
     WeightsUnavailableError,
@@ -39,7 +39,7 @@ from midway_hub.models.heads import UNTRAINED, FrozenEncoderConfig
 from midway_hub.models.layers import recorded
 from midway_hub.models.pretrained import MidwayBackbone, quiet_loading
 from midway_hub.processing import IMAGENET, Normalisation
-from midway_hub.processing._tensors import check_size
+from midway_hub.processing.validation import check_size
 
 __all__ = [
     "UNTRAINED",

@@ -20,7 +20,7 @@ from midway_hub.models.layers import recorded
 from midway_hub.models.pretrained import align, check_keys, quiet_loading, without_bars
 from midway_hub.outputs import Features
 from midway_hub.processing import MidwayImageProcessor, Normalisation
-from midway_hub.processing._tensors import check_values
+from midway_hub.processing.validation import check_values
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
 
 TIMM = "timm"

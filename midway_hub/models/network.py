@@ -27,7 +27,7 @@ from midway_hub.models.pretrained import MidwayPreTrainedModel
 from midway_hub.models.segmentation import SegmentationHead, segment_frames
 from midway_hub.models.warping import WarpDynamics
 from midway_hub.outputs import ClipOutput, Features, FlowOutput, Motion, SegmentationOutput
-from midway_hub.processing._tensors import check_pair
+from midway_hub.processing.validation import check_pair
 
 Network = Literal["student", "teacher"]
 OutputFormat = Literal["grid", "tokens"]

@@ -30,7 +30,7 @@ from midway_hub.models.encoder import REGISTER_STD, MidwayEncoder
 from midway_hub.models.heads import FrozenEncoderConfig
 from midway_hub.models.layers import Head
 from midway_hub.processing import MidwayImageProcessor, read_processor
-from midway_hub.processing._tensors import check_frames, check_weights
+from midway_hub.processing.validation import check_frames, check_weights
 from midway_hub.registry import is_encoder
 
 SHOWN_KEYS = 12

@@ -14,7 +14,7 @@ from midway_hub.models.heads import SegmentationHeadConfig
 from midway_hub.models.layers import Head
 from midway_hub.models.tiling import pad_to, predict_in_windows, round_up, stepped_windows
 from midway_hub.outputs import SegmentationOutput
-from midway_hub.processing._tensors import need_finite
+from midway_hub.processing.validation import need_finite
 
 FRAMES_AT_ONCE = 8  # windows, over all frames of a batch, that go through the network together in sliding inference
 LEAST_GRID = 2  # patches that a frame needs along each side before a neck can halve its grid

@@ -12,9 +12,9 @@ Values: uint8 is 0..255, uint16 is 0..65535, floats are in [0, 1] already. Grey 
 `PIL.Image.convert("RGB")` does and training data was read; composite first where that matters.
 """
 
-from midway_hub.processing._tensors import IMAGENET, Normalisation
 from midway_hub.processing.frames import load_clips, load_frame, load_frames
 from midway_hub.processing.geometry import Geometry, Placement
+from midway_hub.processing.normalisation import IMAGENET, Normalisation
 from midway_hub.processing.processor import MidwayImageProcessor, MidwayInputs, read_processor, register_image_processor
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
 

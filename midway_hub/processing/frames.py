@@ -9,7 +9,8 @@ from PIL import Image
 from torch import Tensor
 
 from midway_hub.media.picture_files import opened_picture, upright_pixels
-from midway_hub.processing._tensors import check_dense_tensor, layout, pixels_from_array
+from midway_hub.processing.arrays import layout, pixels_from_array
+from midway_hub.processing.validation import check_dense_tensor
 
 ACCEPTED = "a path, an http(s) URL, a PIL image, a numpy array (H, W, 3), a torch tensor (3, H, W), or lists of them"
 

@@ -16,9 +16,10 @@ from torch import Tensor
 from transformers.image_processing_utils import BaseImageProcessor, BatchFeature
 
 from midway_hub.outputs import FlowOutput
-from midway_hub.processing._tensors import FLOATS, IMAGENET, Normalisation, check_dense_tensor
 from midway_hub.processing.frames import load_clips, load_frames, nesting, stack
 from midway_hub.processing.geometry import FITS, UNDO_MODES, Geometry, Placement, Size, by, from_model, place, to_model
+from midway_hub.processing.normalisation import IMAGENET, Normalisation
+from midway_hub.processing.validation import FLOATS, check_dense_tensor
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
 
 RESAMPLES = ("bicubic", "bilinear")

@@ -11,8 +11,8 @@ from PIL import Image
 from typer.testing import CliRunner
 
 from midway_hub import MidwayNetwork
+from midway_hub.adaptation import NotBetterError, adapt_flow, census_distance, photometric, smoothness
 from midway_hub.cli import app
-from midway_hub.explore.adaptation import NotBetterError, adapt_flow, census_distance, photometric, smoothness
 from midway_hub.registry import DEFAULT_MODEL
 from midway_hub.training.data.synthetic import CLEAR, TextureSettings, WorldSettings, render_clip
 

@@ -13,9 +13,9 @@ from small_heads import CORRELATION
 from typer.testing import CliRunner
 
 from midway_hub.cli import app
-from midway_hub.explore import export
-from midway_hub.explore.export import export_part
-from midway_hub.explore.exported import load
+from midway_hub.export import writing as export
+from midway_hub.export.runtime import load
+from midway_hub.export.writing import export_part
 
 pytestmark = pytest.mark.whole  # every test runs whole commands or processes
 
@@ -85,7 +85,7 @@ def test_it_runs_without_torch(encoders, tmp_path):
 import sys
 sys.modules["torch"] = None
 import numpy as np
-from midway_hub.explore.exported import load
+from midway_hub.export.runtime import load
 for ending in ("onnx", "xml"):
     print(load(f"{sys.argv[1]}/encoder.{ending}")(np.zeros((80, 96, 3), np.uint8))["last"].shape)
 """

@@ -16,9 +16,9 @@ from small_heads import CORRELATION
 from typer.testing import CliRunner
 
 from midway_hub.cli.commands import app
-from midway_hub.explore.fitting import FitSettings, FittedVideo, fit_frames
-from midway_hub.explore.fitting.field import FieldConfig, MotionField, Sampler, all_flows, contracted
-from midway_hub.explore.fitting.video import STATE, Fit, to_pixels, to_unit
+from midway_hub.fitting import FitSettings, FittedVideo, fit_frames
+from midway_hub.fitting.field import FieldConfig, MotionField, Sampler, all_flows, contracted
+from midway_hub.fitting.video import STATE, Fit, to_pixels, to_unit
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.flow_peers import DIS
 from midway_hub.training.evaluation.tapvid import Queries
@@ -150,7 +150,7 @@ KILLED = """
 import sys
 from test_fitting import SMALL, moving
 from dataclasses import replace
-from midway_hub.explore.fitting import fit_frames
+from midway_hub.fitting import fit_frames
 from midway_hub.models.flow_peers import DIS
 fit_frames(DIS(), moving(), sys.argv[1], settings=replace(SMALL, steps=2000), size=48)
 """

@@ -14,8 +14,8 @@ from huggingface_hub import errors, get_session
 from huggingface_hub.errors import HfHubHTTPError
 from transformers import Dinov2Config, Dinov2Model
 
-from midway_hub.hub import network
-from midway_hub.hub.network import _count, limited_waits
+from midway_hub.hub import connection
+from midway_hub.hub.connection import _count, limited_waits
 
 pytest_plugins = ["hub_fixtures"]
 
@@ -208,8 +208,8 @@ def test_a_load_that_found_no_hub_does_not_look_for_it_again(monkeypatch: pytest
         asked.append(url)
         raise type(kind, (Exception,), {})("no route")
 
-    monkeypatch.setattr(network, "get_hf_file_metadata", fail)
-    once = network.Connectivity()
+    monkeypatch.setattr(connection, "get_hf_file_metadata", fail)
+    once = connection.Connectivity()
     for name in ("config.json", WEIGHTS):
         with pytest.raises(errors.LocalEntryNotFoundError) as caught:
             once.need("org/tiny", name, None, None)
@@ -222,8 +222,8 @@ def test_a_hub_that_answers_badly_is_left_to_who_downloads(monkeypatch: pytest.M
     def fail(url: str, **_: object) -> None:
         raise type(kind, (Exception,), {})("later")
 
-    monkeypatch.setattr(network, "get_hf_file_metadata", fail)
-    network.Connectivity().need("org/tiny", "config.json", None, None)
+    monkeypatch.setattr(connection, "get_hf_file_metadata", fail)
+    connection.Connectivity().need("org/tiny", "config.json", None, None)
 
 
 @pytest.mark.parametrize(

@@ -11,10 +11,10 @@ from conftest import make_tiny_net
 
 from midway_hub import MidwayNetwork, open_video
 from midway_hub.analysis.tracks import TrackedFrame, Tracks
-from midway_hub.explore.live import Live, Recent, Watched, Watcher, write_live
-from midway_hub.explore.live.recording import RecentScale, aligned, tinted
-from midway_hub.explore.live.sources import Arrived
-from midway_hub.explore.live.watching import carried
+from midway_hub.live import Live, Recent, Watched, Watcher, write_live
+from midway_hub.live.recording import RecentScale, aligned, tinted
+from midway_hub.live.sources import Arrived
+from midway_hub.live.watching import carried
 from midway_hub.models.flow_peers import make_peer
 from midway_hub.registry import DEFAULT_MODEL
 

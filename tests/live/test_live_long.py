@@ -18,7 +18,7 @@ from PIL import Image
 
 from midway_hub import MidwayNetwork, open_video
 from midway_hub.app.session import LiveSession
-from midway_hub.explore.live import Live, Watcher, play_video, write_live
+from midway_hub.live import Live, Watcher, play_video, write_live
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.flow_peers import make_peer
 from midway_hub.registry import DEFAULT_MODEL
@@ -101,7 +101,7 @@ def test_memory_is_steady_without_a_browser(film, tmp_path):
 
 def test_a_process_may_end_while_a_frame_is_looked_at(film):
     script = (
-        "from midway_hub.explore.live import *; from midway_hub import MidwayNetwork;"
+        "from midway_hub.live import *; from midway_hub import MidwayNetwork;"
         f"watcher = Watcher(MidwayNetwork.from_pretrained({DEFAULT_MODEL!r}), 'pico');"
         f"live = Live(play_video({str(film)!r}, loop=True), [watcher]); live.take(); live.take()"
     )

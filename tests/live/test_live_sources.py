@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from midway_hub.explore.live import PushedFrames, SharedSource, open_camera, play_video, sources
+from midway_hub.live import PushedFrames, SharedSource, open_camera, play_video, sources
 from midway_hub.media.video.writer import write_video
 
 

@@ -18,7 +18,7 @@ from midway_hub.analysis.perturbation import jacobian_heatmaps, perturbation_hea
 from midway_hub.analysis.tracks import Tracks
 from midway_hub.apply import flow_between, labels_of
 from midway_hub.cli import app
-from midway_hub.processing._tensors import need_finite
+from midway_hub.processing.validation import need_finite
 from midway_hub.training.__main__ import app as training_app
 from midway_hub.training.data.synthetic import CLASSES as WORLD_CLASSES
 from midway_hub.training.data.synthetic import PALETTE as WORLD_PALETTE

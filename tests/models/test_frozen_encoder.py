@@ -30,7 +30,7 @@ from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.app.demo import sample_clip
 from midway_hub.hub import push_folder
 from midway_hub.hub.cards import write_model_card
-from midway_hub.hub.network import CorruptWeightsError, WeightsError, cache_alone
+from midway_hub.hub.connection import CorruptWeightsError, WeightsError, cache_alone
 from midway_hub.hub.verify import verify
 from midway_hub.models.foreign import load_foreign, standing_on
 from midway_hub.models.heads import FrozenEncoderConfig

@@ -17,12 +17,12 @@ from transformers.utils import logging as hf_logging
 
 from midway_hub import ClipOutput, MidwayBackbone, MidwayConfig, MidwayImageProcessor, MidwayNetwork
 from midway_hub.doctor import examine
-from midway_hub.explore.motion_masks import load_segmenter
 from midway_hub.models import devices
 from midway_hub.models.blocks import GatingUnit
 from midway_hub.models.encoders import ConvConfig, ConvNetwork
 from midway_hub.models.network import MissingHeadError
 from midway_hub.models.pretrained import contradictions
+from midway_hub.motion_masks import load_segmenter
 
 
 def frames(*shape: int, seed: int = 1) -> torch.Tensor:

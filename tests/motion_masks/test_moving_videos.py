@@ -9,7 +9,8 @@ from PIL import Image
 from typer.testing import CliRunner
 
 from midway_hub.cli.commands import app
-from midway_hub.explore.motion_masks import (
+from midway_hub.models.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
+from midway_hub.motion_masks import (
     Moves,
     NothingMovesError,
     adapted,
@@ -18,7 +19,6 @@ from midway_hub.explore.motion_masks import (
     sides_by_motion,
     two_sides,
 )
-from midway_hub.models.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
 
 SIZE, SIDE, STEP = (48, 64), 16, 2
 ENCODER = {"image_size": 32, "patch_size": 8, "embed_dim": 16, "depth": 1, "num_heads": 2}

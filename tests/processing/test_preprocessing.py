@@ -25,7 +25,7 @@ from midway_hub.app.demo import run_demo
 from midway_hub.app.figures import Pair, features
 from midway_hub.apply import extract_features
 from midway_hub.cli import app
-from midway_hub.hub.network import WeightsUnavailableError
+from midway_hub.hub.connection import WeightsUnavailableError
 from midway_hub.hub.repository import Repository
 from midway_hub.hub.verify import describe_network
 from midway_hub.media.video.writer import write_video

@@ -19,8 +19,11 @@ from midway_hub import MidwayNetwork
 from midway_hub.app.demo import sample_clip
 from midway_hub.apply import OutputExistsError, find_sources
 from midway_hub.cli import app
-from midway_hub.explore.curation import curate, farthest_first
-from midway_hub.explore.search import (
+from midway_hub.media.drawing import strip
+from midway_hub.media.video import open_video
+from midway_hub.media.video.writer import write_video
+from midway_hub.retrieval.curation import curate, farthest_first
+from midway_hub.retrieval.search import (
     STILL,
     TABLE,
     Described,
@@ -35,9 +38,6 @@ from midway_hub.explore.search import (
     unit,
     usual_processor,
 )
-from midway_hub.media.drawing import strip
-from midway_hub.media.video import open_video
-from midway_hub.media.video.writer import write_video
 from midway_hub.training.data.packs import PackSettings, pack
 from midway_hub.training.data.settings import GapSettings
 from midway_hub.training.data.sources.videos import VideoSource
@@ -272,7 +272,7 @@ KILLED = """
 import os, signal, sys
 sys.path[:0] = sys.argv[3:]
 from conftest import make_tiny_net
-from midway_hub.explore.search import build_index
+from midway_hub.retrieval.search import build_index
 def die(progress):
     if progress.file == 2:
         os.kill(os.getpid(), signal.SIGKILL)

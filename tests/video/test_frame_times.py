@@ -12,10 +12,10 @@ from midway_hub.apply import write_video_flow, write_video_labels, write_video_t
 from midway_hub.apply.comparison import compare_video
 from midway_hub.apply.label_files import write_propagated
 from midway_hub.apply.pictures import write_video_features
-from midway_hub.explore.curation import Judged, cut_out
-from midway_hub.explore.motion_masks import load_segmenter, write_moving
 from midway_hub.media.video import open_video
 from midway_hub.models.flow_peers import make_peer
+from midway_hub.motion_masks import load_segmenter, write_moving
+from midway_hub.retrieval.curation import Judged, cut_out
 
 TICKS = [0, 1, 2, 15, 60, 75, 90]
 """When frames are shown, in thirtieths of a second."""

@@ -307,7 +307,7 @@ def segment_motion(
     --flow raft_large
     """
     from midway_hub.apply import choose_device
-    from midway_hub.explore.motion_masks import BUNDLED, load_segmenter
+    from midway_hub.motion_masks import BUNDLED, load_segmenter
     from midway_hub.training.data.flow_provider import FlowProviderSettings, open_flow_provider
     from midway_hub.training.evaluation import motion
 
@@ -450,7 +450,7 @@ def _trackers(
     models: list[str], wanted: str, rule: TrackOptions, place: Place, measuring: Options, *, short_side: int | None
 ) -> list[PointTracker]:
     """Return the trackers that each network supports, then baselines."""
-    from midway_hub.explore.fitting import FitSettings
+    from midway_hub.fitting import FitSettings
     from midway_hub.training.evaluation import trackers
 
     kinds, out = words_of(wanted), measuring.get("out")

@@ -29,7 +29,7 @@ from midway_hub.apply.feature_files import Spool, StorageError, remove_leftovers
 from midway_hub.apply.writing import claim
 from midway_hub.media.files import fitting, no_empty_folder, read_json
 from midway_hub.media.video import FrameReader, VideoError, open_video
-from midway_hub.processing._tensors import need_finite
+from midway_hub.processing.validation import need_finite
 from midway_hub.training.data.clip import Clip, SampleError, choose_frames, make_clips, too_short
 from midway_hub.training.data.needs import PAIR, Frames, Needs
 from midway_hub.training.data.packs.forecast import HEADERS, Forecast, check_room, free_bytes, read_headers

@@ -28,8 +28,8 @@ from midway_hub.hub.verify import describe_network
 from midway_hub.media.drawing import INK, PAPER, strip
 from midway_hub.media.flow import flow_picture, flow_wheel
 from midway_hub.processing import MidwayImageProcessor
-from midway_hub.processing._tensors import need_finite
 from midway_hub.processing.geometry import Geometry
+from midway_hub.processing.validation import need_finite
 from midway_hub.training.data.flow.files import FlowDataset, FlowSample
 from midway_hub.training.evaluation.loop import Lines, Options, Rows, by_name, evaluate, part, shown
 

@@ -19,7 +19,7 @@ from midway_hub.media.flow import error_picture, flow_picture
 from midway_hub.models.flow import DEFAULT_OVERLAP, Tile, flow_window
 from midway_hub.models.flow_peers import PEERS, FlowPeer, is_peer, make_peer
 from midway_hub.models.network import MissingHeadError
-from midway_hub.processing._tensors import need_finite
+from midway_hub.processing.validation import need_finite
 from midway_hub.training.data.flow.files import FlowDataset, FlowSample
 from midway_hub.training.evaluation.loop import (
     HeadProbe,

@@ -15,7 +15,7 @@ from torch import Tensor
 from midway_hub import MidwayNetwork
 from midway_hub.media.files import changes, damaged, fitting, need_keys, read_json, write_json, write_text
 from midway_hub.processing import IMAGENET
-from midway_hub.processing._tensors import frame_tensor
+from midway_hub.processing.arrays import frame_tensor
 from midway_hub.training.data.settings import comparable
 from midway_hub.training.data.views.transforms import normalise
 from midway_hub.training.engine.run_directory import versions

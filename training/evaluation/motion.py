@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from PIL import Image
 
-from midway_hub.explore import motion_masks
+from midway_hub import motion_masks
 from midway_hub.hub.verify import weights_digest
 from midway_hub.media.drawing import strip
 from midway_hub.models.heads import IGNORE

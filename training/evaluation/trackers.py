@@ -18,7 +18,7 @@ from midway_hub import MidwayNetwork
 from midway_hub.analysis import flow_tracking
 from midway_hub.analysis.tracking import EncodedFrame, PatchPlaces, Tracker, TrackOptions
 from midway_hub.apply.estimates import clip_flow
-from midway_hub.explore.fitting import FitSettings, FittedVideo, fit_frames
+from midway_hub.fitting import FitSettings, FittedVideo, fit_frames
 from midway_hub.hub.verify import describe_network
 from midway_hub.models.correlation.sampling import occluded
 from midway_hub.plugins import how_to_install

@@ -11,7 +11,7 @@ from pydantic import Field
 from scipy import ndimage
 from torch import Tensor, nn
 
-from midway_hub.processing._tensors import lengths
+from midway_hub.processing.validation import lengths
 from midway_hub.training.configuration.settings import Oddities
 from midway_hub.training.data.needs import Crops, Frames, Needs, Positive, ShareRange, Views, ViewSize
 from midway_hub.training.engine.protocol import StepOutput

@@ -15,7 +15,7 @@ from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.models.foreign import ForeignEncoder, FrozenEncoder, load_foreign, standing_on
 from midway_hub.models.heads import FrozenEncoderConfig
 from midway_hub.processing import IMAGENET
-from midway_hub.processing._tensors import check_size
+from midway_hub.processing.validation import check_size
 from midway_hub.training.data.needs import PAIR, Crops, Needs, Share, Views, ViewSize
 from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, HubMethod, register

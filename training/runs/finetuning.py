@@ -7,7 +7,7 @@ from statistics import fmean
 from typing import Any, cast
 
 from midway_hub import MidwayConfig, MidwayNetwork, hub
-from midway_hub.hub.network import WeightsNotFoundError
+from midway_hub.hub.connection import WeightsNotFoundError
 from midway_hub.hub.weight_files import PREPROCESSOR
 from midway_hub.media.files import read_json, write_text
 from midway_hub.models.heads import FlowHeadConfig, HeadConfig

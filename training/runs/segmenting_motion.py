@@ -10,11 +10,11 @@ import torch
 from PIL import Image
 from pydantic import Field
 
-from midway_hub.explore.motion_masks import segmenter_folder
 from midway_hub.media.drawing import strip
 from midway_hub.media.files import read_json, write_text
 from midway_hub.media.flow import flow_picture
 from midway_hub.models.motion_segmenter import ENCODER, MotionSegmenter, MotionSegmenterConfig, is_segmenter
+from midway_hub.motion_masks import segmenter_folder
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data.clip import ClipSource, SampleError
 from midway_hub.training.data.sources import build_source

@@ -15,16 +15,16 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from midway_hub import MidwayNetwork
-from midway_hub.explore.flow_losses import cut_border, estimate_losses, self_supervision, visibility
 from midway_hub.models import heads
 from midway_hub.models.correlation import FlowSequence
 from midway_hub.models.correlation.head import STRIDE
 from midway_hub.models.correlation.sampling import resize_flow
 from midway_hub.models.flow import bounded_scale
+from midway_hub.models.flow_losses import cut_border, estimate_losses, self_supervision, visibility
 from midway_hub.models.tiling import pad_to, round_up
 from midway_hub.outputs import Motion
 from midway_hub.processing import Normalisation
-from midway_hub.processing._tensors import lengths
+from midway_hub.processing.validation import lengths
 from midway_hub.training.configuration.settings import KeywordsOf, Settings
 from midway_hub.training.data.views.transforms import normalise, turn_hue
 from midway_hub.training.engine.protocol import RunLength, StepOutput

@@ -9,8 +9,8 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from midway_hub.explore.motion_masks import RIDGE, left_of_flow
 from midway_hub.models.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
+from midway_hub.motion_masks import RIDGE, left_of_flow
 from midway_hub.processing import IMAGENET, Normalisation
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.clip import ClipSource

@@ -17,7 +17,7 @@ from midway_hub.models.flow import bounded_scale
 from midway_hub.models.heads import MOST_UPDATES, RecurrentHeadConfig, between
 from midway_hub.models.tiling import Size, pad_to, round_up
 from midway_hub.outputs import FlowOutput, Motion
-from midway_hub.processing._tensors import need_finite
+from midway_hub.processing.validation import need_finite
 
 if TYPE_CHECKING:
     from midway_hub.models.network import MidwayNetwork

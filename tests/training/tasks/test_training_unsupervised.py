@@ -10,9 +10,9 @@ from small_heads import CORRELATION
 from test_training_finetuning import SMALL
 from training_runs import command
 
+from midway_hub.adaptation import photometric
 from midway_hub.app.demo import sample_clip
-from midway_hub.explore.adaptation import photometric
-from midway_hub.explore.flow_losses import cut_border, photometric_at_scales, range_map, self_supervision, visibility
+from midway_hub.models.flow_losses import cut_border, photometric_at_scales, range_map, self_supervision, visibility
 from midway_hub.models.heads import FlowHeadConfig
 from midway_hub.processing import IMAGENET
 from midway_hub.training.engine.protocol import RunLength

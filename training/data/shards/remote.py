@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 from filelock import FileLock, Timeout
 
-from midway_hub.hub.network import limited_waits
+from midway_hub.hub.connection import limited_waits
 from midway_hub.media.download import PASSING, asked_to_wait
 from midway_hub.media.files import delete_oldest
 from midway_hub.plugins import explained

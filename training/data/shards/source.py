@@ -18,7 +18,7 @@ import numpy as np
 from filelock import FileLock
 from huggingface_hub import constants
 
-from midway_hub.hub.network import downloads
+from midway_hub.hub.connection import downloads
 from midway_hub.media import finding
 from midway_hub.media.files import read_json, write_json
 from midway_hub.training.data.clip import Clip, SampleError

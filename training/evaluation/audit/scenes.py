@@ -18,7 +18,7 @@ from midway_hub.media.picture_files import read_picture
 from midway_hub.media.video import open_video
 from midway_hub.models.dynamics import Dynamics
 from midway_hub.outputs import TensorRecord
-from midway_hub.processing._tensors import need_finite
+from midway_hub.processing.validation import need_finite
 from midway_hub.training.data import synthetic
 from midway_hub.training.data.views.transforms import normalise
 from midway_hub.training.evaluation.pretraining import prediction_error

@@ -27,7 +27,7 @@ from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.motion_segmenter import MotionSegmenter, is_segmenter, masks_of
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
-from midway_hub.processing._tensors import lengths
+from midway_hub.processing.validation import lengths
 
 logger = logging.getLogger("midway_hub")
 

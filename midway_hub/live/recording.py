@@ -16,7 +16,7 @@ from midway_hub.analysis.tracks import TrackedFrame, Tracks, checked_tracks_file
 from midway_hub.apply.flow_files import common_length, step_above
 from midway_hub.apply.tracks import DEFAULT_LOOK, TrackLook
 from midway_hub.apply.writing import Progress, check_places, no_progress
-from midway_hub.explore.live.watching import Live, View, Watched
+from midway_hub.live.watching import Live, View, Watched
 from midway_hub.media.flow import flow_picture
 from midway_hub.media.video.writer import check_video_ending, write_video
 

@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 
 from midway_hub.apply.writing import Progress, no_progress
-from midway_hub.explore.search import STILL, MomentIndex, unit
 from midway_hub.media.files import whole_file
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
+from midway_hub.retrieval.search import STILL, MomentIndex, unit
 
 DUPLICATE = 0.95  # cosine similarity from which two videos count as near-duplicates
 CUT = 0.1  # tolerance in seconds when a moment is cut at whole frames

@@ -30,7 +30,7 @@ from midway_hub.media.files import damaged, no_empty_folder, read_json, whole_fi
 from midway_hub.media.video import VideoError, open_video
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
-from midway_hub.processing._tensors import need_finite
+from midway_hub.processing.validation import need_finite
 
 # -- windows of a video ------------------------------------------------------------------------------------------------
 STILL = 0.006

@@ -16,13 +16,13 @@ from torch import Tensor
 from midway_hub.apply.flow_files import common_scale
 from midway_hub.apply.frames import as_pixels, open_frames
 from midway_hub.apply.writing import Progress, no_progress
-from midway_hub.explore.flow_losses import census_distance, estimate_losses, photometric, smoothness
 from midway_hub.media.drawing import strip
 from midway_hub.media.files import need_empty, need_folder, write_json
 from midway_hub.media.flow import flow_picture
 from midway_hub.models.correlation.estimation import halvings
 from midway_hub.models.correlation.head import STRIDE, RecurrentHead
 from midway_hub.models.correlation.sampling import occluded, resize_flow
+from midway_hub.models.flow_losses import census_distance, estimate_losses, photometric, smoothness
 from midway_hub.models.network import MidwayNetwork
 
 RECORD, PICTURE = "adaptation.json", "adaptation.png"

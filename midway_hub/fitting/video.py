@@ -21,8 +21,8 @@ from midway_hub.analysis.tracks import TrackedFrame, Tracks, checked_inside, che
 from midway_hub.apply.frames import as_pixels, open_frames
 from midway_hub.apply.tracks import DEFAULT_LOOK, TrackLook
 from midway_hub.apply.writing import Progress, check_places, no_progress
-from midway_hub.explore.fitting import field as fields
-from midway_hub.explore.fitting.field import DEPTH, FieldConfig, MotionField, Points, Ray, Sampler, to_pixels, to_unit
+from midway_hub.fitting import field as fields
+from midway_hub.fitting.field import DEPTH, FieldConfig, MotionField, Points, Ray, Sampler, to_pixels, to_unit
 from midway_hub.media.files import changes, damaged, need_folder, read_json, whole_file, write_json
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.correlation.sampling import warp

@@ -17,7 +17,7 @@ from torch import Tensor
 from midway_hub.analysis.tracking import EncodedFrame, Method, PatchPlaces, Tracker, TrackOptions
 from midway_hub.analysis.tracks import TrackedFrame, checked_inside
 from midway_hub.apply.estimates import drained
-from midway_hub.explore.live.sources import Arrived, FrameSource
+from midway_hub.live.sources import Arrived, FrameSource
 from midway_hub.models.correlation.estimation import Network, encoder_size, resized
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.heads import RecurrentHeadConfig

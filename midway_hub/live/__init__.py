@@ -1,8 +1,8 @@
 """Tracks and optical flow of a camera or a video in real time."""
 
-from midway_hub.explore.live.recording import Recent, write_live
-from midway_hub.explore.live.sources import FrameSource, PushedFrames, SharedSource, open_camera, play_video
-from midway_hub.explore.live.watching import Live, View, Watched, Watcher
+from midway_hub.live.recording import Recent, write_live
+from midway_hub.live.sources import FrameSource, PushedFrames, SharedSource, open_camera, play_video
+from midway_hub.live.watching import Live, View, Watched, Watcher
 
 __all__ = [
     "FrameSource",

@@ -1,67 +1,13 @@
-"""What tensors must be before anything is computed with them, and results before anything is made of them.
-
-Each error says what was seen, what was wanted, and what to do.
-"""
-
-from __future__ import annotations
+"""Validation of the tensors that go into a network, and of the results that come out."""
 
 import math
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Callable, Sequence
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
-
-
-@dataclass(frozen=True)
-class Normalisation:
-    """What is subtracted from pixels in [0, 1] and what they are divided by; the default is ImageNet's."""
-
-    mean: tuple[float, float, float] = IMAGENET_MEAN  # mean, per RGB channel
-    std: tuple[float, float, float] = IMAGENET_STD  # standard deviation, per RGB channel
-
-    @classmethod
-    def of_transformers(cls, said: Mapping[str, Any]) -> Normalisation:
-        """Return what an image processor of transformers does to pixels, in terms of pixels in [0, 1].
-
-        `said` is its `to_dict()`: steps that are switched off there do nothing, whatever numbers they have. A
-        ValueError refuses a mean or standard deviation that is neither one number nor three.
-        """
-        rescaled = said.get("do_rescale", True)
-        white = 255 * said.get("rescale_factor", 1 / 255) if rescaled else 255.0
-        normalised = said.get("do_normalize", True) and said.get("image_mean") is not None
-        mean, std = (said["image_mean"], said["image_std"]) if normalised else (0.0, 1.0)
-        if rescaled and (said.get("offset") or said.get("rescale_offset")):  # 0..2 becomes -1..1
-            mean = np.add(mean, 1)
-        both = ((np.broadcast_to(values, 3) / white).round(9).tolist() for values in (mean, std))
-        (red, green, blue), (red_std, green_std, blue_std) = both
-        return cls((red, green, blue), (red_std, green_std, blue_std))
-
-    def __call__(self, pixels: Tensor) -> Tensor:
-        """Normalise frames (..., 3, H, W) in [0, 1], on the device and in the precision that they have."""
-        mean, std = (pixels.new_tensor(values).view(3, 1, 1) for values in (self.mean, self.std))
-        return (pixels - mean).div_(std)
-
-    def undo(self, frames: Tensor) -> Tensor:
-        """Return normalised frames (..., 3, H, W) as they were, about [0, 1]."""
-        mean, std = (frames.new_tensor(values).view(3, 1, 1) for values in (self.mean, self.std))
-        return frames * std + mean
-
-    @property
-    def largest(self) -> float:
-        """How far from 0 the values of a normalised frame may lie."""
-        return max(max(abs(mean), abs(1 - mean)) / std for mean, std in zip(self.mean, self.std, strict=True))
-
-    def to_dict(self) -> dict[str, list[float]]:
-        """Return the numbers under the names that processors give them, JSON-able."""
-        return {"image_mean": list(self.mean), "image_std": list(self.std)}
-
-
-IMAGENET = Normalisation()
+from midway_hub.processing.normalisation import Normalisation
 
 FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)  # types of number that networks compute with
 
@@ -214,93 +160,3 @@ def check_values(frames: Tensor, name: str, normalisation: Callable[[], Normalis
             f"{name} must be normalised, and holds values from {low:.3g} to {high:.3g}; frames that are normalised for "
             f"this network lie within {usual:.3g} of 0. {PROCESSOR_HINT}"
         )
-
-
-_CHANNELS = (1, 3, 4)
-
-_FULL_SCALE = {torch.uint8: 255, torch.uint16: 65535}
-
-_NUMPY_TYPES = (np.uint8, np.uint16, np.float16, np.float32, np.float64)
-
-_TOLERANCE = 1e-4
-
-
-def pixels_from_array(array: np.ndarray | Tensor, name: str) -> Tensor:
-    """Read an array or tensor (H, W), (..., H, W, C) or (..., C, H, W) as RGB; errors call it `name`.
-
-    Returns:
-        (..., 3, H, W) float32 in [0, 1], contiguous, on the tensor's device. A float tensor keeps its gradient.
-    """
-    shape = tuple(array.shape)
-    if 0 in shape:
-        raise ValueError(f"{name} is empty: shape {shape}")
-    channels_last = _is_channels_last(array, name)
-    pixels = _as_tensor(array, name)
-    if pixels.ndim == 2:
-        pixels = pixels[None]
-    elif channels_last:
-        pixels = pixels.movedim(-1, -3)
-    if pixels.shape[-3] == 4:
-        pixels = pixels.narrow(-3, 0, 3)
-    pixels = _to_unit(pixels, name)
-    return pixels.expand(*pixels.shape[:-3], 3, *pixels.shape[-2:]).contiguous()
-
-
-def _is_channels_last(array: np.ndarray | Tensor, name: str) -> bool:
-    if array.ndim == 2:
-        return False
-    by_custom = isinstance(array, np.ndarray)
-    there, elsewhere = (array.shape[-1], array.shape[-3])[:: 1 if by_custom else -1]
-    if there in _CHANNELS:
-        return by_custom
-    if elsewhere == 3:
-        return not by_custom
-    raise ValueError(
-        f"{name} has shape {tuple(array.shape)}: {there} channels where 1, 3 or 4 are wanted; "
-        f"{'a numpy array' if by_custom else 'a tensor'} holds "
-        f"{layout(array)}. A stack of grey frames needs a channel axis of 1"
-    )
-
-
-def layout(array: np.ndarray | Tensor) -> str:
-    """The shapes of one frame that are customary for this kind of array."""
-    return "(H, W) or (H, W, C)" if isinstance(array, np.ndarray) else "(H, W) or (C, H, W)"
-
-
-def _as_tensor(array: np.ndarray | Tensor, name: str) -> Tensor:
-    if isinstance(array, np.ndarray):
-        native = array.dtype.newbyteorder("=")
-        if native in _NUMPY_TYPES:
-            return torch.from_numpy(np.require(array.astype(native, copy=False), requirements=["C", "W"]))
-    elif array.dtype in (*_FULL_SCALE, *FLOATS):
-        return array
-    raise ValueError(
-        f"{name} is of dtype {array.dtype}; wanted uint8 (0..255), uint16 (0..65535) or floats in [0, 1]. "
-        f"Whole numbers 0..255 of another type: convert them to uint8"
-    )
-
-
-def _to_unit(pixels: Tensor, name: str) -> Tensor:
-    full = _FULL_SCALE.get(pixels.dtype)
-    pixels = pixels.to(torch.float32, memory_format=torch.contiguous_format)
-    if full is not None:
-        return pixels.div_(full)
-    values = pixels.detach()
-    if not (finite := torch.isfinite(values)).all():
-        raise ValueError(f"{name} holds {int((~finite).sum())} values that are NaN or infinite of {values.numel()}")
-    low, high = (float(bound) for bound in torch.aminmax(values))
-    if low < -_TOLERANCE or high > 1 + _TOLERANCE:
-        advice = "Clamp or rescale them"
-        if low >= 0 and 2 < high <= 255:
-            advice = "They look like 0..255: divide by 255, or pass uint8"
-        elif low < -0.5:
-            advice = "They look normalised already: pass pixels, or hand the tensor to the network itself"
-        raise ValueError(f"{name} holds floats from {low:.4g} to {high:.4g}; wanted [0, 1]. {advice}")
-    return pixels
-
-
-def frame_tensor(frame: np.ndarray, device: torch.device | str = "cpu") -> Tensor:
-    """Turn a frame (H, W, 3) uint8 into (1, 3, H, W) uint8 on a device; a ValueError says that it is another array."""
-    if frame.ndim != 3 or frame.shape[2] != 3 or frame.dtype != np.uint8:
-        raise ValueError(f"a frame must be (H, W, 3) uint8 RGB, got {frame.shape} {frame.dtype}")
-    return torch.from_numpy(np.array(frame)).to(device).permute(2, 0, 1)[None]

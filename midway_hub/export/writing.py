@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.export import Dim, ExportedProgram
 
 from midway_hub.apply.writing import Progress, no_progress
-from midway_hub.explore.exported import KEY, About, format_of, load
+from midway_hub.export.runtime import KEY, About, format_of, load
 from midway_hub.media.files import publish, whole_file
 from midway_hub.models.correlation.head import RecurrentHead
 from midway_hub.models.network import MidwayNetwork
@@ -75,7 +75,7 @@ def export_part(
     source: str = "",
     progress: Progress = no_progress,
 ) -> dict[str, Any]:
-    """Export a part of a network for `midway_hub.explore.exported.load`; its outputs are checked first.
+    """Export a part of a network for `midway_hub.export.runtime.load`; its outputs are checked first.
 
     Args:
         net: The network, in eval mode, on the CPU, in float32.

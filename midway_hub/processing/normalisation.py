@@ -1,0 +1,59 @@
+"""The mean and standard deviation that frames are normalised with."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+
+from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
+
+
+@dataclass(frozen=True)
+class Normalisation:
+    """What is subtracted from pixels in [0, 1] and what they are divided by; the default is ImageNet's."""
+
+    mean: tuple[float, float, float] = IMAGENET_MEAN  # mean, per RGB channel
+    std: tuple[float, float, float] = IMAGENET_STD  # standard deviation, per RGB channel
+
+    @classmethod
+    def of_transformers(cls, said: Mapping[str, Any]) -> Normalisation:
+        """Return what an image processor of transformers does to pixels, in terms of pixels in [0, 1].
+
+        `said` is its `to_dict()`: steps that are switched off there do nothing, whatever numbers they have. A
+        ValueError refuses a mean or standard deviation that is neither one number nor three.
+        """
+        rescaled = said.get("do_rescale", True)
+        white = 255 * said.get("rescale_factor", 1 / 255) if rescaled else 255.0
+        normalised = said.get("do_normalize", True) and said.get("image_mean") is not None
+        mean, std = (said["image_mean"], said["image_std"]) if normalised else (0.0, 1.0)
+        if rescaled and (said.get("offset") or said.get("rescale_offset")):  # 0..2 becomes -1..1
+            mean = np.add(mean, 1)
+        both = ((np.broadcast_to(values, 3) / white).round(9).tolist() for values in (mean, std))
+        (red, green, blue), (red_std, green_std, blue_std) = both
+        return cls((red, green, blue), (red_std, green_std, blue_std))
+
+    def __call__(self, pixels: Tensor) -> Tensor:
+        """Normalise frames (..., 3, H, W) in [0, 1], on the device and in the precision that they have."""
+        mean, std = (pixels.new_tensor(values).view(3, 1, 1) for values in (self.mean, self.std))
+        return (pixels - mean).div_(std)
+
+    def undo(self, frames: Tensor) -> Tensor:
+        """Return normalised frames (..., 3, H, W) as they were, about [0, 1]."""
+        mean, std = (frames.new_tensor(values).view(3, 1, 1) for values in (self.mean, self.std))
+        return frames * std + mean
+
+    @property
+    def largest(self) -> float:
+        """How far from 0 the values of a normalised frame may lie."""
+        return max(max(abs(mean), abs(1 - mean)) / std for mean, std in zip(self.mean, self.std, strict=True))
+
+    def to_dict(self) -> dict[str, list[float]]:
+        """Return the numbers under the names that processors give them, JSON-able."""
+        return {"image_mean": list(self.mean), "image_std": list(self.std)}
+
+
+IMAGENET = Normalisation()
