@@ -1,7 +1,7 @@
 """Speed of tracking points through a video, against encoding both frames of every pair again.
 
-    python benchmarks/tracking.py                        # pico and ViT-S, 224×224, on CPU
-    python benchmarks/tracking.py --device cuda --across 8
+    python benchmarks/speed/tracking.py                        # pico and ViT-S, 224×224, on CPU
+    python benchmarks/speed/tracking.py --device cuda --across 8
 
 `track_points` encodes a frame once per network and keeps it for the next pair. What it is compared with restarts it
 on every two frames, from where the points are: the tracks are the same (checked), the frames are encoded twice.

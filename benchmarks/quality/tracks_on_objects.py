@@ -1,6 +1,6 @@
 """Do points stay on their object? Tracks on real clips, against masks of one object in some of the frames.
 
-    python benchmarks/tracks_on_objects.py car.mp4:325,195 dog.mp4:90,130;210,170 --every 4 --out runs/masks
+    python benchmarks/quality/tracks_on_objects.py car.mp4:325,195 --every 4 --out runs/masks
 
 Every clip is named with pixels of the object in its first frame, from which SAM 2.1 (tiny, of transformers) makes the
 masks: they are model-labelled, and kept in `--out`. Points start on a grid. On the object: how many of those that began
