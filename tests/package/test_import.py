@@ -50,6 +50,6 @@ def test_modules_do_not_import_each_other_in_circles():
         name = ".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__")
         imports = [node for node in ast.parse(path.read_bytes()).body if isinstance(node, ast.ImportFrom)]
         graph[name] = [(node.module, f"{node.module}.{alias.name}") for node in imports for alias in node.names]
-    assert 200 < len(graph) <= 280
+    assert {"midway_hub.cli.commands", "midway_hub.training.engine.loop"} <= graph.keys()
     needs = {name: {inner if inner in graph else outer for outer, inner in found} for name, found in graph.items()}
     TopologicalSorter(needs).prepare()  # raises a CycleError that names the circle
