@@ -1,3 +1,7 @@
+import subprocess
+import sys
+from itertools import product
+
 import av
 import numpy as np
 import pytest
@@ -72,6 +76,49 @@ def test_a_gif_shows_the_same_frames_at_their_rate(tmp_path, fps, duration):
             seen = np.asarray(picture.convert("RGB"))
             assert np.abs(seen.astype(int) - frame).mean() < 8
             assert numbers_of([seen]) == [number]
+
+
+@pytest.mark.parametrize(
+    ("fps", "extension"),
+    [*product([1 / 3600, 1000, 2000, 30_000.123], ["mp4", "webm"]), (1_000_000, "mp4")],  # WebM is read up to 30,000
+)
+def test_any_frame_rate_is_kept_and_gives_distinct_timestamps(tmp_path, fps, extension):
+    path = tmp_path / f"clip.{extension}"
+    write_video(path, [numbered_frame(number) for number in range(12)], fps=fps)
+    with open_video(path) as video:
+        assert video.timestamps == pytest.approx(np.arange(12) / fps, rel=1e-3)
+        assert numbers_of(video.get_frames([11, 0, 5])) == [11, 0, 5]
+        assert [video.index_at(seconds) for seconds in video.timestamps] == list(range(12))
+
+
+def test_uneven_times_below_a_millisecond_are_kept(tmp_path):
+    times = np.array([0, 1, 2, 6, 7, 10]) / 5000
+    write_video(tmp_path / "clip.mp4", [numbered_frame(number) for number in range(5)], fps=2500, shown_at=times)
+    with open_video(tmp_path / "clip.mp4") as video:
+        assert video.timestamps == pytest.approx(times[:-1])
+
+
+def test_a_gif_of_a_fast_clip_drops_frames_and_says_so(tmp_path, caplog):
+    write_video(tmp_path / "clip.gif", [numbered_frame(number) for number in range(8)], fps=100)
+    assert "100" in caplog.text
+    with open_video(tmp_path / "clip.gif") as video:
+        assert numbers_of(video.get_frames(range(len(video)))) == [0, 2, 4, 6]
+
+
+def test_a_forked_worker_writes_a_video_after_its_parent_did(tmp_path):
+    code = """
+import multiprocessing
+import numpy as np
+from midway_hub.media.video.writer import write_video
+
+def job(name):
+    return write_video(name, np.zeros((3, 128, 160, 3), np.uint8), fps=10)
+
+job("first.mp4")
+with multiprocessing.get_context("fork").Pool(1) as pool:
+    assert pool.apply_async(job, ("second.mp4",)).get(60) == 3
+"""
+    subprocess.run([sys.executable, "-c", code], cwd=tmp_path, check=True)
 
 
 UNEVEN = [0, 0.04, 0.08, 0.5, 2, 2.04, 5, 8]
@@ -161,10 +208,10 @@ def test_what_is_no_frame_is_refused(tmp_path, wrong):
 @pytest.mark.parametrize(
     ("name", "options", "message"),
     [
-        ("clip.avi", {"fps": 5}, "written as .mp4 .webm .gif, got the ending '.avi'"),
+        ("clip.avi", {"fps": 5}, "'.avi'"),
         ("clip.mp4", {"fps": 0}, "fps must be above 0"),
         ("clip.mp4", {"fps": float("nan")}, "fps must be above 0"),
-        ("clip.gif", {"fps": 60}, "at most 50 frames a second, got 60"),
+        ("clip.mp4", {"fps": float("inf")}, "got inf"),
         ("clip.mp4", {"fps": 5, "crf": 52}, "crf must be"),
     ],
 )

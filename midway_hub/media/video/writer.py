@@ -1,5 +1,7 @@
 """Writing a video: H.264 in an .mp4 that plays everywhere, VP9 in a .webm, or a .gif."""
 
+import logging
+import math
 import os
 from collections.abc import Callable, Iterable, Sequence
 from fractions import Fraction
@@ -8,17 +10,21 @@ from typing import Any
 
 import av
 import numpy as np
-from av.video.reformatter import ColorRange, Colorspace
+from av.video.reformatter import ColorRange, Colorspace, VideoReformatter
 
 from midway_hub.media.files import whole_file
 from midway_hub.media.video.container import FilterGraph
 from midway_hub.media.video.reader import VideoError
 
+logger = logging.getLogger("midway_hub")
+
 CODEC = "libx264"
 CODECS = {".mp4": CODEC, ".webm": "libvpx-vp9", ".gif": "gif"}
 VIDEO_ENDINGS = tuple(CODECS)
 GIF_CLOCK, GIF_FPS = 100, 50  # a .gif counts hundredths of a second, and players slow down what is faster than two
-UNEVEN_CLOCK = 1000  # parts of a second that frames which come unevenly are shown at
+UNEVEN_CLOCK = 1000  # ticks per second, at least, for unevenly spaced frames
+TICKS_PER_FRAME = 10  # and at least that many per average frame
+MAX_FPS = 10**8  # FFmpeg's clocks are ratios of 32-bit integers
 EVEN = 0.002  # seconds that frames of a constant rate may be off it: some containers round times to milliseconds
 
 ShownAt = Callable[[int], float] | Sequence[float] | np.ndarray
@@ -58,28 +64,39 @@ def write_video(
     """
     path = Path(path)
     check_video_ending(path)
-    if not 0 < fps < 1000:
-        raise ValueError(f"fps must be above 0 and below 1000, got {fps}")
+    if not 0 < fps <= MAX_FPS:
+        raise ValueError(f"fps must be above 0 and at most {MAX_FPS:,}, got {fps}")
     if path.suffix.lower() == ".gif" and fps > GIF_FPS:
-        raise ValueError(f"{path}: a .gif shows at most {GIF_FPS} frames a second, got {fps:g}; take every other frame")
+        logger.warning("%s: a .gif shows at most %d of the %g frames per second; .mp4 keeps all", path, GIF_FPS, fps)
     if isinstance(crf, bool) or not isinstance(crf, int) or not 0 <= crf <= 51:
         raise ValueError(f"crf must be a whole number from 0 to 51, got {crf!r}")
     if shown_at is not None and not callable(shown_at) and _are_even(shown_at, fps):
         shown_at = None
     with whole_file(path) as partial:
-        return _encode(partial, frames, Fraction(fps).limit_denominator(100_000), crf, progress, shown_at)
+        return _encode(partial, frames, _as_ratio(fps), crf, progress, shown_at)
 
 
 def check_video_ending(path: Path) -> None:
     """Raise a ValueError for a path that `write_video` has no format for."""
     if path.suffix.lower() not in VIDEO_ENDINGS:
-        raise ValueError(f"{path}: videos are written as {' '.join(VIDEO_ENDINGS)}, got the ending {path.suffix!r}")
+        raise ValueError(f"{path}: unsupported extension {path.suffix!r} for a video; use {', '.join(VIDEO_ENDINGS)}")
+
+
+def _as_ratio(fps: float) -> Fraction:
+    """Return a frame rate as a ratio whose terms fit into 32 bits."""
+    largest_denominator = min(max(100_000, math.ceil(1 / fps)), int(MAX_FPS / fps))
+    return Fraction(fps).limit_denominator(largest_denominator)
+
+
+def _uneven_clock(rate: Fraction) -> Fraction:
+    """Return the seconds per tick for unevenly spaced frames of an average rate."""
+    return Fraction(1, max(UNEVEN_CLOCK, 10 ** math.ceil(math.log10(TICKS_PER_FRAME * rate))))
 
 
 def _are_even(times: Sequence[float] | np.ndarray, fps: float) -> bool:
     """Whether frames come at a constant rate; the last one may go early, as where every other frame is left out."""
     off = np.abs(np.subtract(times, times[0]) - np.arange(len(times)) / fps)
-    return bool(off[:-1].max(initial=0) <= EVEN and off[-1] < 1 / fps)
+    return bool(off[:-1].max(initial=0) <= min(EVEN, 0.5 / fps) and off[-1] < 1 / fps)
 
 
 def _encode(
@@ -109,7 +126,7 @@ def _encode(
                     if suffix == ".gif"
                     else _stream(container, rate, crf, shape, even=shown_at is None)
                 )
-                convert = _palette_of_each() if suffix == ".gif" else _yuv
+                convert = _palette_of_each() if suffix == ".gif" else _yuv_converter()
                 clock = stream.codec_context.time_base
             shown, *gone = (round(Fraction(seconds) / clock) for seconds in _span(done, rate, shown_at))
             if suffix != ".gif" or not done or shown >= last + GIF_CLOCK // GIF_FPS:
@@ -146,7 +163,7 @@ def _stream(container: Any, rate: Fraction, crf: int, shape: tuple[int, ...], *,
     stream = _added(container, codec, rate, options)
     stream.height, stream.width, stream.pix_fmt = shape[0] + shape[0] % 2, shape[1] + shape[1] % 2, "yuv420p"
     context = stream.codec_context
-    context.time_base = 1 / rate if even else Fraction(1, UNEVEN_CLOCK)
+    context.time_base = 1 / rate if even else _uneven_clock(rate)
     context.colorspace = context.color_primaries = context.color_trc = BT709
     context.color_range = ColorRange.MPEG
     return stream
@@ -168,9 +185,17 @@ def _added(container: Any, codec: str, rate: Fraction, options: dict[str, str]) 
         ) from None
 
 
-def _yuv(frame: np.ndarray) -> av.VideoFrame:
-    picture = av.VideoFrame.from_ndarray(_even(frame), format="rgb24")
-    return picture.reformat(format="yuv420p", dst_colorspace=Colorspace.ITU709, dst_color_range=ColorRange.MPEG)
+def _yuv_converter() -> Callable[[np.ndarray], av.VideoFrame]:
+    """Make a converter to YUV whose threads end with it; PyAV's shared one lives on, and hangs in a forked child."""
+    reformatter = VideoReformatter()
+
+    def convert(frame: np.ndarray) -> av.VideoFrame:
+        picture = av.VideoFrame.from_ndarray(_even(frame), format="rgb24")
+        return reformatter.reformat(
+            picture, format="yuv420p", dst_colorspace=Colorspace.ITU709, dst_color_range=ColorRange.MPEG
+        )
+
+    return convert
 
 
 def _palette_of_each() -> Callable[[np.ndarray], av.VideoFrame]:
