@@ -21,6 +21,7 @@ from pathlib import Path, PurePath
 from typing import Any, Literal
 
 from midway_hub.media.files import refuse_irregular
+from midway_hub.media.tiff import TIFF_SUFFIXES, is_tiff_stack
 
 logger = logging.getLogger("midway_hub")
 Kind = Literal["image", "video"]
@@ -53,9 +54,16 @@ _SHOWN, _SHOWN_ENDINGS = 10, 6
 
 
 def kind_of(path: str | PurePath) -> Kind | None:
-    """Tell a picture from a video by its ending; None for anything else."""
+    """Tell an image from a video by its extension; None for anything else. A multi-page TIFF file is a video."""
     suffix = PurePath(path).suffix.lower()
-    return "image" if suffix in IMAGE_SUFFIXES else "video" if suffix in VIDEO_SUFFIXES else None
+    if suffix in IMAGE_SUFFIXES:
+        return "video" if suffix in TIFF_SUFFIXES and is_tiff_stack(Path(path)) else "image"
+    return "video" if suffix in VIDEO_SUFFIXES else None
+
+
+def is_clip(path: str | PurePath) -> bool:
+    """Return whether a path names a clip for `open_video`: a video, a folder of frames or a multi-page TIFF."""
+    return Path(path).is_dir() or kind_of(path) == "video"
 
 
 def count_endings(endings: Mapping[str, int]) -> str:
@@ -171,7 +179,9 @@ _REMARK, _ESCAPE = re.compile(r"\s+#"), re.compile(r"\\(?=[\s()&'])")
 Line = tuple[int, list[str]]  # number of a line of a list, from 1, and the paths in it, without what surrounds them
 
 
-def read_list(listing: Path, *, columns: int = 1, root: Path | None = None) -> tuple[list[Line], int]:
+def read_list(
+    listing: Path, *, columns: int = 1, root: Path | None = None, until_missing: bool = False
+) -> tuple[list[Line], int]:
     """Read a list of files as people and systems write them: a path per line, or several.
 
     What exists is taken to the letter. Else quotes and blanks around a path, and a comment behind it, are left out, and
@@ -180,14 +190,25 @@ def read_list(listing: Path, *, columns: int = 1, root: Path | None = None) -> t
     Args:
         columns: Paths that a line usually has; several are parted by tabs, or by blanks outside of quotes.
         root: What the paths are relative to; default: the list's own folder. `~` is the home folder.
+        until_missing: Stop after the first line with a path that does not exist, for callers that refuse such a list.
 
     Returns:
         The lines in order, and how many comments were skipped. Paths may not exist.
     """
     folder = listing.parent if root is None else root
-    texts = [(number, text) for number, text in enumerate(read_lines(listing), start=1) if text.strip()]
-    lines = [(number, paths) for number, text in texts if (paths := [*_paths_of(folder, text, columns)])]
-    return lines, len(texts) - len(lines)
+    lines: list[Line] = []
+    comments = 0
+    for number, text in enumerate(read_lines(listing), start=1):
+        if not text.strip():
+            continue
+        paths = [*_paths_of(folder, text, columns)]
+        if paths:
+            lines.append((number, paths))
+        else:
+            comments += 1
+        if until_missing and not all(os.access(folder / path, os.F_OK) for path in paths):
+            break
+    return lines, comments
 
 
 def read_lines(file: Path) -> list[str]:

@@ -141,6 +141,15 @@ def _full_scale(pixels: np.ndarray, image: Image.Image) -> np.ndarray:
     return _FULL - pixels if tags.get(_PHOTOMETRIC) == _WHITE_IS_ZERO else pixels
 
 
+def check_pixel_count(image: Image.Image, name: str) -> None:
+    """Raise a ValueError for an image of more pixels than `PIL.Image.MAX_IMAGE_PIXELS`, before it is decoded."""
+    if Image.MAX_IMAGE_PIXELS is not None and image.width * image.height > Image.MAX_IMAGE_PIXELS:
+        raise ValueError(
+            f"{name} is {image.height}×{image.width} pixels, more than PIL.Image.MAX_IMAGE_PIXELS = "
+            f"{Image.MAX_IMAGE_PIXELS:,}; raise that limit if the file is to be trusted"
+        )
+
+
 def _checked(file: IO[bytes], name: str) -> Image.Image:
     try:
         image = Image.open(file)
@@ -157,11 +166,7 @@ def _checked(file: IO[bytes], name: str) -> Image.Image:
         raise ValueError(f"{name} is damaged or cut short: {error}") from None
     if image.format == "EPS":
         raise ValueError(f"{name} is a PostScript drawing; render it to PNG first")
-    if Image.MAX_IMAGE_PIXELS is not None and image.width * image.height > Image.MAX_IMAGE_PIXELS:
-        raise ValueError(
-            f"{name} is {image.height}×{image.width} pixels, more than PIL.Image.MAX_IMAGE_PIXELS = "
-            f"{Image.MAX_IMAGE_PIXELS:,}; raise that limit if the file is to be trusted"
-        )
+    check_pixel_count(image, name)
     # Phones write JPEGs that hold a preview or a depth map as a second picture (MPO): the first is the photograph.
     if getattr(image, "is_animated", False) and image.format != "MPO":
         raise ValueError(

@@ -233,3 +233,9 @@ def test_splits_without_one_to_train_on_are_named(tmp_path):
     make(tmp_path, "test/cat/0.png", "valid/cat/0.png")
     with pytest.raises(ValueError, match="holds test and valid; wanted a split to train and one to test on"):
         read_pictures(tmp_path)
+
+
+def test_reading_a_list_can_stop_at_the_first_missing_file(tmp_path):
+    (tmp_path / "a.png").touch()
+    (tmp_path / "list.txt").write_text("a.png\n# comment\nb.png\nc.png\n")
+    assert read_list(tmp_path / "list.txt", until_missing=True) == ([(1, ["a.png"]), (3, ["b.png"])], 1)

@@ -235,8 +235,8 @@ def test_a_missing_file_is_not_found(tmp_path):
         open_video(tmp_path / "gone.mp4")
 
 
-def test_a_folder_is_no_video(tmp_path):
-    with pytest.raises(VideoError, match="is a directory or device"):
+def test_an_empty_folder_is_no_video(tmp_path):
+    with pytest.raises(VideoError, match=tmp_path.name):
         open_video(tmp_path)
 
 

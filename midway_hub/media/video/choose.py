@@ -1,18 +1,21 @@
-"""Opening a video, and which reader does it."""
+"""Opening a clip: the one place that decides what a clip is, and which reader reads it."""
 
 import difflib
 import importlib
 import logging
 import os
+from collections.abc import Sequence
 from importlib import metadata
 from pathlib import Path
 from typing import Any
 
+from midway_hub.media.tiff import is_tiff_stack
 from midway_hub.media.video.container import index_video
+from midway_hub.media.video.images import ImageFilesReader, TiffStackReader, numbered_pictures, open_files
 from midway_hub.media.video.index_cache import cached_index
-from midway_hub.media.video.other_readers import DecordReader, StillReader, TorchCodecReader
+from midway_hub.media.video.other_readers import DecordReader, TorchCodecReader
 from midway_hub.media.video.pyav_reader import PyAVReader
-from midway_hub.media.video.reader import FrameReader, VideoError
+from midway_hub.media.video.reader import FrameReader, VideoError, VideoIndex
 
 logger = logging.getLogger("midway_hub")
 
@@ -26,21 +29,31 @@ def open_video(
     stream: int | None = None,
     num_threads: int = 0,
     index_cache: str | os.PathLike[str] | None = None,
+    stretch: bool = False,
 ) -> FrameReader:
-    """Open a video for frame-exact reading; use the result as a context manager. A picture is a video of one frame.
+    """Open a clip for frame-exact reading: a video file, a folder of frames, a multi-page TIFF or a single image.
+
+    The frames of a folder are its images in the order of the numbers in their names. Folders and TIFFs have 24 frames
+    per second and are always read with Pillow.
 
     `"auto"` is PyAV: it is exact on every file tried, and reports corrupt frames. decord and torchcodec conceal them,
     so they are used only when asked for, and are refused for files that they are known to misread.
 
     Args:
+        path: The file or folder.
         reader: "auto", "pyav", "decord" or "torchcodec".
         stream: Index of a video stream within the container; None for the one that FFmpeg picks.
         num_threads: Decoding threads, 0 for the decoder's choice; 1 is best where many processes read.
         index_cache: Folder that caches the frame index; without it, the whole file is scanned whenever it is opened.
+        stretch: Map the range of values that the clip uses to the full scale, for thermal and microscopy footage. The
+            range is measured once, on frames spread over the clip, so that brightness does not flicker.
+
+    Returns:
+        The reader; use it as a context manager.
 
     Raises:
         FileNotFoundError: There is no such file.
-        ValueError: There is no such reader, or `num_threads` is negative.
+        ValueError: There is no such reader, `num_threads` is negative, or a folder's images are not one clip.
         VideoError: The file cannot be opened, has no such stream, or the reader asked for is missing or would be wrong.
     """
     if reader != "auto" and reader not in READERS:
@@ -49,13 +62,48 @@ def open_video(
         raise ValueError(f"unknown reader {reader!r}, the readers are 'auto', {', '.join(map(repr, READERS))}{hint}")
     if isinstance(num_threads, bool) or not isinstance(num_threads, int) or num_threads < 0:
         raise ValueError(f"num_threads must be 0 (automatic) or a positive integer, got {num_threads!r}")
-    index = (
-        index_video(Path(path), stream) if index_cache is None else cached_index(Path(path), stream, Path(index_cache))
-    )
+
+    place = Path(path)
+    video: FrameReader
+    if place.is_dir():
+        video = open_files(place, numbered_pictures(place))
+    elif is_tiff_stack(place):
+        video = TiffStackReader(place)
+    else:
+        index = index_video(place, stream) if index_cache is None else cached_index(place, stream, Path(index_cache))
+        video = _open_indexed(index, reader, num_threads)
+    if video.index.cut and (video.index.packets is not None or isinstance(video, TiffStackReader)):
+        logger.warning("%s: only the first %d frames can be read: %s", path, len(video), video.index.cut)
+    video.stretch = stretch
+    return video
+
+
+def open_images(files: Sequence[str | os.PathLike[str]], *, stretch: bool = False) -> FrameReader:
+    """Open image files of one size as the frames of a clip, in the order given.
+
+    Args:
+        files: At least one image file.
+        stretch: As for `open_video`.
+
+    Returns:
+        The reader; use it as a context manager.
+
+    Raises:
+        FileNotFoundError: The first file does not exist.
+        ValueError: There are no files, or the first is not an image.
+    """
+    paths = [Path(file) for file in files]
+    if not paths:
+        raise ValueError("a clip needs at least one image, got none")
+    video = open_files(paths[0], paths)
+    video.stretch = stretch
+    return video
+
+
+def _open_indexed(index: VideoIndex, reader: str, num_threads: int) -> FrameReader:
+    path = index.path
     if index.still and reader in ("auto", PyAVReader.name):
-        return StillReader(index, num_threads=num_threads)
-    if index.cut and index.packets is not None:
-        logger.warning("%s: only the first %d frames can be read: %s", path, len(index), index.cut)
+        return ImageFilesReader(index, [path])
     if reader == "auto":
         return PyAVReader(index, num_threads=num_threads)
     asked = READERS[reader]

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from midway_hub.media.video.other_readers import index_still
+from midway_hub.media.video.images import index_still
 from midway_hub.media.video.reader import NO_TIME, Packets, VideoError, VideoIndex, ticks
 
 if TYPE_CHECKING:
@@ -269,7 +269,7 @@ def index_video(path: Path, stream: int | None = None) -> VideoIndex:
     with open_container(path) as container:
         video = _pick_stream(container, stream, path)
         if container.format.name.endswith(_PICTURES):
-            still = index_still(path, video, packets=_count_packets(path, video.index))
+            still = index_still(path, packets=_count_packets(path, video.index))
             if still is not None:
                 return still
         missing, broken_at = check_container(path)
@@ -281,6 +281,11 @@ def index_video(path: Path, stream: int | None = None) -> VideoIndex:
         cut = _why_cut(video, scan, missing)
         if cut and packets is not None:
             times = times[: _contiguous(times, packets)]
+        time_base = Fraction(video.time_base.numerator, video.time_base.denominator)  # PyAV 19: a class of its own
+        start_time = 0.0 if packets is None else _start_time(container, video, int(times[0]) * time_base)
+        end = int(times[-1]) + _last_duration(times, video, scan)
+        if packets is None and (rate := _rate_above_clock(video)):
+            time_base, times, end = 1 / rate, np.arange(len(times), dtype=np.int64), len(times)
         return VideoIndex(
             path=path,
             stream=video.index,
@@ -289,14 +294,33 @@ def index_video(path: Path, stream: int | None = None) -> VideoIndex:
             codec=video.codec_context.codec.canonical_name,
             pixel_format=scan.first_frame.format.name,
             **_geometry(scan.first_frame, video.codec_context.codec.canonical_name),
-            time_base=Fraction(video.time_base.numerator, video.time_base.denominator),  # PyAV 19: a class of its own
+            time_base=time_base,
             pts=times,
-            end=int(times[-1]) + _last_duration(times, video, scan),
+            end=end,
             packets=packets,
             only_idr=scan.only_idr,
             announced=video.frames - sum(row[4] for row in scan.rows) if video.frames else None,
             cut=cut,
+            start_time=start_time,
         )
+
+
+def _start_time(container: InputContainer, video: VideoStream, first_frame: Fraction) -> float:
+    """Seconds by which the first frame, shown at `first_frame` seconds, follows the start of the earliest stream."""
+    starts = [
+        stream.start_time * Fraction(stream.time_base.numerator, stream.time_base.denominator)
+        for stream in (video, *container.streams.audio)
+        if stream.start_time is not None
+    ]
+    return float(first_frame - min([first_frame, *starts]))
+
+
+def _rate_above_clock(video: VideoStream) -> Fraction | None:
+    """The frame rate, if the container's clock is too coarse for it: Matroska and WebM count milliseconds."""
+    rate = video.average_rate or video.guessed_rate
+    if not rate or rate * video.time_base <= 1:
+        return None
+    return Fraction(rate.numerator, rate.denominator)
 
 
 @contextmanager

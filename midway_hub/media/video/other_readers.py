@@ -1,20 +1,13 @@
-"""Readers other than PyAV: decord, torchcodec, and stills as videos of one frame."""
+"""Readers other than PyAV: decord and torchcodec."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from fractions import Fraction
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
-from midway_hub.media.picture_files import opened_picture, read_picture, upright_size
-from midway_hub.media.video.reader import STILL, FrameReader, VideoError, VideoIndex
-
-if TYPE_CHECKING:
-    from av.video.stream import VideoStream
-
+from midway_hub.media.video.reader import FrameReader, VideoError, VideoIndex
 
 SEEKABLE_FORMATS = ("mov,mp4,m4a,3gp,3g2,mj2", "matroska,webm")
 """Containers that store what exact seeking needs; in others decord and torchcodec were seen to return other frames."""
@@ -148,59 +141,3 @@ def _as_array(frames: Any) -> np.ndarray:
     """
     convert = getattr(frames, "asnumpy", None) or getattr(frames, "numpy", None)
     return np.asarray(frames if convert is None else convert())
-
-
-# A single picture, read as a video of one frame by the package's one reader of stills.
-
-
-class StillReader(FrameReader):
-    """Reading with Pillow: turned upright as EXIF says, 16 bits scaled, grey, palettes and profiles as everywhere."""
-
-    name = "pillow"
-    package = "PIL"
-    reports_damage = True
-
-    def __init__(self, index: VideoIndex, *, num_threads: int) -> None:
-        self._describe(index, num_threads)
-
-    @staticmethod
-    def refusal(index: VideoIndex) -> str | None:
-        return None if index.still else "it reads single pictures only"
-
-    def _read(self, indices: Sequence[int]) -> list[np.ndarray]:
-        try:
-            return [read_picture(self.path) for _ in indices]
-        except ValueError as error:
-            raise VideoError(f"{self.path}: frame 0 cannot be decoded: {error}") from error
-
-    def _release(self) -> None:
-        """Nothing is held open."""
-
-
-def index_still(path: Path, video: VideoStream, packets: int) -> VideoIndex | None:
-    """List the one frame of a file in which FFmpeg sees `packets` pictures; None where Pillow sees no single one."""
-    try:
-        with opened_picture(path, "picture") as (image, _):
-            if packets > 1 and image.format != "MPO":  # a photograph with previews behind it
-                return None
-            width, height = upright_size(image)
-    except ValueError:
-        return None
-    return VideoIndex(
-        path=path,
-        stream=video.index,
-        is_default_stream=True,
-        format=STILL,
-        codec=video.codec_context.codec.canonical_name,
-        pixel_format=video.codec_context.pix_fmt or "",
-        width=width,
-        height=height,
-        matrix=(1, 0, 0, 1),
-        time_base=Fraction(1, 25),
-        pts=np.zeros(1, np.int64),
-        end=1,
-        packets=None,
-        only_idr=True,
-        announced=None,
-        cut=None,
-    )

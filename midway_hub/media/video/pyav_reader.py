@@ -158,14 +158,15 @@ class Decoder:
 
 
 class RGBConverter:
-    """Pictures as displayed, in RGB, by the filter that the ffmpeg command uses."""
+    """Pictures as displayed, in RGB or another pixel format, by the filter that the ffmpeg command uses."""
 
-    def __init__(self, index: VideoIndex) -> None:
+    def __init__(self, index: VideoIndex, pixel_format: str = "rgb24") -> None:
         self._index = index
+        self._pixel_format = pixel_format
         self._graphs: dict[tuple, FilterGraph] = {}
 
     def __call__(self, frame: VideoFrame) -> np.ndarray:
-        """The picture as (height, width, 3) uint8, as displayed."""
+        """The picture as (height, width, 3) uint8, or (height, width) uint16 for 16-bit grey, as displayed."""
         picture = self._graph(frame)(frame).to_ndarray()
         a, b, c, d = self._index.matrix
         return picture[::d, ::a] if a else picture.swapaxes(0, 1)[::b, ::c]
@@ -175,10 +176,12 @@ class RGBConverter:
         if key not in self._graphs:
             width, height = self._index.width, self._index.height
             stored = f"{width}:{height}" if self._index.matrix[0] else f"{height}:{width}"
-            self._graphs = {key: FilterGraph.chain(frame, self._index.time_base, scale=stored, format="rgb24")}
+            graph = FilterGraph.chain(frame, self._index.time_base, scale=stored, format=self._pixel_format)
+            self._graphs = {key: graph}
         return self._graphs[key]
 
 
+_DEEP_GREY = ("gray9", "gray10", "gray12", "gray14", "gray16")  # how the names of these pixel formats begin
 _MOST_DELAYED = 32  # packets after which the picture of one is surely out (no codec reorders by more than 16)
 
 
@@ -196,6 +199,8 @@ class PyAVReader(FrameReader):
         self._run: _Run | None = None
         self._health: dict[int, _Health] = {}
         self._to_rgb = RGBConverter(index)
+        deep = index.pixel_format.startswith(_DEEP_GREY)
+        self._to_full_depth = RGBConverter(index, "gray16le") if deep else self._to_rgb
 
     @staticmethod
     def refusal(index: VideoIndex) -> str | None:
@@ -203,6 +208,9 @@ class PyAVReader(FrameReader):
 
     def _read(self, indices: Sequence[int]) -> Iterator[np.ndarray]:
         return (self._to_rgb(self._frame(number)) for number in indices)
+
+    def _read_full_depth(self, indices: Sequence[int]) -> Iterator[np.ndarray]:
+        return (self._to_full_depth(self._frame(number)) for number in indices)
 
     def _release(self) -> None:
         self._run = None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import functools
+import logging
 import math
 import operator
 import os
@@ -12,6 +13,7 @@ import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass
 from fractions import Fraction
 from functools import cached_property
@@ -19,6 +21,12 @@ from pathlib import Path
 from typing import ClassVar
 
 import numpy as np
+
+from midway_hub.media.video.depth import NARROW_RANGE, as_uint8, to_unit_range, value_range
+
+logger = logging.getLogger("midway_hub")
+
+RANGE_SAMPLES = 16  # frames, spread over a clip, on which its range of values is measured
 
 _open_readers: weakref.WeakSet[FrameReader] = weakref.WeakSet()
 
@@ -36,7 +44,7 @@ def _never_free_in_forked_children() -> None:
 
 
 class FrameReader(ABC):
-    """Frame-exact random access to one video stream.
+    """Frame-exact random access to a clip: one video stream, a folder of frames or a multi-page TIFF.
 
     Frames are numbered in the order in which they are shown, as FFmpeg's own decode of the whole file numbers them:
     what an edit list cuts away, and leading pictures that cannot be decoded, are not counted.
@@ -57,6 +65,9 @@ class FrameReader(ABC):
         duration: Seconds from the start of the first frame to the end of the last.
         rotation: Degrees clockwise, 0, 90, 180 or 270, by which the stored pictures were turned for display.
         timestamps: (len,) seconds since the first frame, strictly increasing.
+        start_time: Seconds by which the first frame follows the start of the file, as where the sound starts earlier.
+            Add it to `timestamps` for the times that a player shows.
+        stretch: Whether the clip's range of values is mapped to the full scale.
     """
 
     name: ClassVar[str]
@@ -69,6 +80,9 @@ class FrameReader(ABC):
         self.path = index.path
         self.width, self.height, self.rotation = index.width, index.height, index.rotation
         self.timestamps = index.timestamps
+        self.start_time = index.start_time
+        self.stretch = False
+        self._range: tuple[float, float] | None = None
         self.duration = index.duration
         self.fps = len(index) / index.duration
         self._pid: int | None = os.getpid()
@@ -83,7 +97,11 @@ class FrameReader(ABC):
 
     @abstractmethod
     def _read(self, indices: Sequence[int]) -> Iterable[np.ndarray]:
-        """Decode frames of strictly increasing numbers, each (height, width, 3) uint8."""
+        """Decode frames of strictly increasing numbers, each (height, width, 3) uint8 or as in `_read_full_depth`."""
+
+    def _read_full_depth(self, indices: Sequence[int]) -> Iterable[np.ndarray]:
+        """Decode frames like `_read`, but grey frames of more than 8 bits as (height, width) in their own type."""
+        return self._read(indices)
 
     @abstractmethod
     def _release(self) -> None:
@@ -92,14 +110,19 @@ class FrameReader(ABC):
     def __len__(self) -> int:
         return len(self.index)
 
-    def get_frames(self, indices: Sequence[int] | np.ndarray) -> np.ndarray:
+    def frame_name(self, number: int) -> str:
+        """Return the name for files that are made from a frame: its file's stem in a folder, else its number."""
+        return f"{number:05d}"
+
+    def get_frames(self, indices: Sequence[int] | np.ndarray, *, full_depth: bool = False) -> np.ndarray:
         """Decode exactly the frames asked for, in the order asked for.
 
         Args:
             indices: Frame numbers in any order; repeats allowed, negatives count from the end.
+            full_depth: Keep the precision of frames of more than 8 bits: 16-bit and float images, and grey video.
 
         Returns:
-            (n, height, width, 3) uint8, RGB.
+            (n, height, width, 3) uint8, RGB. With `full_depth`, float32 in [0, 1] if frames have more than 8 bits.
 
         Raises:
             TypeError: A number is not an integer.
@@ -110,7 +133,7 @@ class FrameReader(ABC):
         if not isinstance(indices, Iterable):
             raise TypeError(f"indices must be a sequence of frame numbers, got {indices!r}: write [{indices!r}]")
         wanted = np.array([self._position(i) for i in indices], dtype=np.int64)
-        frames = np.empty((len(wanted), self.height, self.width, 3), np.uint8)
+        frames = np.zeros((len(wanted), self.height, self.width, 3), np.uint8)
         places: dict[int, list[int]] = {}
         for place, number in enumerate(wanted.tolist()):
             places.setdefault(number, []).append(place)
@@ -119,13 +142,57 @@ class FrameReader(ABC):
             self._check_usable()  # while this waited, it may have been closed
             self._busy = True
             try:
-                for number, frame in zip(numbers, self._read(numbers) if numbers else (), strict=True):
-                    frames[places[number]] = frame
+                for number, frame in zip(numbers, self._converted(numbers, full_depth), strict=True):
+                    if frame.dtype != np.uint8 and frames.dtype == np.uint8:
+                        frames = to_unit_range(frames)
+                    frames[places[number]] = frame if frame.dtype == frames.dtype else to_unit_range(frame)
             finally:
                 self._busy = False
                 if self._pid is None:  # closed meanwhile, by what was cleaned up in this very thread
                     self._release()
         return frames
+
+    def _converted(self, numbers: Sequence[int], full_depth: bool) -> Iterator[np.ndarray]:
+        """Yield frames (height, width, 3 or 1), stretched if asked for: uint8, or float32 to keep their depth."""
+        if not numbers:
+            return
+        stretch = self._measure_range() if self.stretch else None
+        read = self._read_full_depth if full_depth or self.stretch else self._read
+        deep = False
+        for number, pixels in zip(numbers, read(numbers), strict=True):
+            if pixels.dtype == np.uint8 and stretch is None:
+                yield pixels
+                continue
+            try:
+                values = to_unit_range(np.atleast_3d(pixels), stretch)
+            except ValueError as error:
+                raise FrameValueError(f"{self.path}: frame {number} cannot be read: {error}") from None
+            deep = full_depth and pixels.dtype != np.uint8
+            yield values if deep else as_uint8(values)
+        if deep and self._range is None:
+            self._warn_of_narrow_range()
+
+    def _measure_range(self) -> tuple[float, float]:
+        if self._range is None:
+            numbers = np.unique(np.linspace(0, len(self) - 1, RANGE_SAMPLES).round().astype(int))
+            self._range = value_range(self._decodable(numbers.tolist()))
+        return self._range
+
+    def _decodable(self, numbers: Sequence[int]) -> Iterator[np.ndarray]:
+        """Yield frames at full depth; a damaged one is skipped, and reported only when a caller asks for it."""
+        for number in numbers:
+            with suppress(VideoError):
+                yield from self._read_full_depth([number])
+
+    def _warn_of_narrow_range(self) -> None:
+        low, high = self._measure_range()
+        if high - low < NARROW_RANGE:
+            logger.warning(
+                "%s: the frames use a narrow range, %.2g%% of the full scale, and look almost uniform to a network; "
+                "use --stretch (stretch=True in Python) to stretch it",
+                self.path,
+                100 * (high - low),
+            )
 
     def index_at(self, seconds: float) -> int:
         """Number of the frame that is on screen at a time.
@@ -133,31 +200,38 @@ class FrameReader(ABC):
         Args:
             seconds: Seconds since the first frame, from 0 up to `duration`.
 
+        Returns:
+            The frame's number.
+
         Raises:
             ValueError: The time lies outside the video.
         """
         if not (math.isfinite(seconds) and 0 <= seconds <= self.duration):
             raise ValueError(f"{self.path}: there is no frame at {seconds} s, the video lasts {self.duration:.3f} s")
-        # Half a microsecond, so that 0.1 + 0.2 finds the frame of 0.3; no frame is that short.
-        return int(np.searchsorted(self.timestamps, seconds + 5e-7, side="right")) - 1
+        slack = min(5e-7, 0.01 / self.fps)  # so that 0.1 + 0.2 finds the frame of 0.3
+        return int(np.searchsorted(self.timestamps, seconds + slack, side="right")) - 1
 
     def iterate(
-        self, start: int = 0, stop: int | None = None, step: int = 1, batch: int = 8
+        self, start: int = 0, stop: int | None = None, step: int = 1, batch: int = 8, *, full_depth: bool = False
     ) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         """Stream frames in order, each decoded once, the next batch while the one before is worked on.
 
         Args:
             start, stop, step: As in a slice; `step` is at least 1.
             batch: Frames per batch.
+            full_depth: As for `get_frames`.
 
         Yields:
             (n,) int64 frame numbers and (n, height, width, 3) uint8 frames, n at most `batch`. Two batches are in
             memory. What else is asked of the reader meanwhile waits for the batch that is being decoded.
+
+        Raises:
+            ValueError: `step` or `batch` is below 1.
         """
         if step < 1 or batch < 1:
             raise ValueError(f"step and batch must be at least 1, got step={step} and batch={batch}")
         numbers = np.arange(*slice(start, stop, step).indices(len(self)), dtype=np.int64)
-        return self._read_ahead([numbers[at : at + batch] for at in range(0, len(numbers), batch)])
+        return self._read_ahead([numbers[at : at + batch] for at in range(0, len(numbers), batch)], full_depth)
 
     def close(self) -> None:
         """Release the file and the decoder; closing twice is fine."""
@@ -179,23 +253,23 @@ class FrameReader(ABC):
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.path.name}: {len(self)} frames of {self.width}x{self.height}>"
 
-    def _read_ahead(self, batches: Sequence[np.ndarray]) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-        coming = self._read_beside(batches[0]) if batches else None
+    def _read_ahead(self, batches: Sequence[np.ndarray], full_depth: bool) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+        coming = self._read_beside(batches[0], full_depth) if batches else None
         for number, batch in enumerate(batches, start=1):
             assert coming is not None
             self._check_usable()  # in a forked child nobody would ever answer
             frames = coming.result()
             if number < len(batches):
-                coming = self._read_beside(batches[number])
+                coming = self._read_beside(batches[number], full_depth)
             yield batch, frames
 
-    def _read_beside(self, batch: np.ndarray) -> Future[np.ndarray]:
+    def _read_beside(self, batch: np.ndarray, full_depth: bool) -> Future[np.ndarray]:
         """Decode in a thread; a plain one, as pools take no more work once the main thread is done."""
         coming: Future[np.ndarray] = Future()
 
         def read() -> None:
             try:
-                coming.set_result(self.get_frames(batch))
+                coming.set_result(self.get_frames(batch, full_depth=full_depth))
             except BaseException as error:
                 coming.set_exception(error)
 
@@ -235,8 +309,13 @@ class VideoError(RuntimeError):
     """A video cannot be opened, or a frame of it cannot be decoded; the message names file, frame and reason."""
 
 
+class FrameValueError(VideoError, ValueError):
+    """Images do not form a clip, or a frame has a size or values that the clip cannot have."""
+
+
 NO_TIME = -(1 << 63)  # the time of a packet that has none
 STILL = "still"  # the format of a file that is a single picture
+IMAGES = "images"  # the format of a folder of frames or a TIFF stack
 
 
 def ticks(time: int | None) -> int:
@@ -271,7 +350,7 @@ class VideoIndex:
     path: Path  # the file
     stream: int  # index of the video stream within the container
     is_default_stream: bool  # it is the one that FFmpeg picks
-    format: str  # FFmpeg's name of the container format, or `STILL`
+    format: str  # FFmpeg's name of the container format, `STILL` or `IMAGES`
     codec: str  # FFmpeg's name of the codec
     pixel_format: str  # FFmpeg's name of the stored pictures' format
     # pixels as displayed
@@ -287,6 +366,7 @@ class VideoIndex:
     only_idr: bool  # every key frame resets the decoder (H.264; True for other codecs)
     announced: int | None  # frames that the container announces; None where it does not say
     cut: str | None  # why frames are missing at the end; None for a whole file
+    start_time: float = 0.0  # seconds from the start of the file's earliest stream to the first frame
 
     def __len__(self) -> int:
         return len(self.pts)

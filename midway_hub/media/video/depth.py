@@ -1,0 +1,54 @@
+"""Frames of more than 8 bits: their range of values, and conversion between them and 8-bit frames."""
+
+from collections.abc import Iterable
+
+import numpy as np
+
+NARROW_RANGE = 0.25  # share of the full scale below which a clip's range of values counts as narrow
+OUTLIERS = 1e-4  # share of the pixels at each end that does not count for the range: hot and dead pixels
+
+_FULL_SCALE = {np.dtype(np.uint8): 255, np.dtype(np.uint16): 65535}
+_TOLERANCE = 1e-4  # by which floats may leave [0, 1], as in `load_frame`
+
+
+def as_float(pixels: np.ndarray) -> np.ndarray:
+    """Return pixels as float32: uint8 and uint16 scaled to [0, 1], other types as stored."""
+    return pixels.astype(np.float32) / np.float32(_FULL_SCALE.get(pixels.dtype, 1))
+
+
+def as_uint8(frames: np.ndarray) -> np.ndarray:
+    """Round frames of floats in [0, 1] to uint8, for drawing; uint8 frames are returned unchanged."""
+    return frames if frames.dtype == np.uint8 else np.rint(frames * 255).astype(np.uint8)
+
+
+def value_range(frames: Iterable[np.ndarray]) -> tuple[float, float]:
+    """Return the lowest and highest value of some frames on the scale of `as_float`, ignoring outliers."""
+    finite = (values[np.isfinite(values)] for values in map(as_float, frames))
+    bounds = [np.quantile(values, [OUTLIERS, 1 - OUTLIERS], method="nearest") for values in finite if values.size]
+    if not bounds:
+        return 0.0, 1.0
+    return float(np.min(bounds)), float(np.max(bounds))
+
+
+def to_unit_range(pixels: np.ndarray, stretch: tuple[float, float] | None = None) -> np.ndarray:
+    """Convert pixels to float32 in [0, 1].
+
+    Args:
+        pixels: An array of any shape.
+        stretch: The values, on the scale of `as_float`, that become 0 and 1; values beyond them are clipped.
+
+    Raises:
+        ValueError: Values are not finite, or they lie outside [0, 1] and are not stretched.
+    """
+    values = as_float(pixels)
+    if not np.isfinite(values).all():
+        raise ValueError("it contains values that are NaN or infinite")
+    if stretch is not None:
+        low, high = stretch
+        values = (values - low) / (high - low or 1.0)
+    elif values.min() < -_TOLERANCE or values.max() > 1 + _TOLERANCE:
+        raise ValueError(
+            f"its {pixels.dtype} values range from {values.min():.4g} to {values.max():.4g}, outside [0, 1]; "
+            "use --stretch (stretch=True in Python)"
+        )
+    return values.clip(0, 1)
