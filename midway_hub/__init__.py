@@ -5,7 +5,6 @@ is imported, transformers' Auto classes know `model_type: "midway"`.
 """
 
 import gc
-import os
 import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
@@ -83,9 +82,5 @@ def __dir__() -> list[str]:
     return sorted({*globals(), *_HOME})
 
 
-# After every operation torch's threads spin for milliseconds. Where another process holds a core, they take the time
-# of the thread that they wait for. GNU OpenMP reads this once, when torch is imported.
-if "OMP_WAIT_POLICY" not in os.environ:
-    os.environ.setdefault("GOMP_SPINCOUNT", "1000")
 _transformers.register_when_loaded()
 _moved.serve_old_names()

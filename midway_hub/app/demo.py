@@ -1,7 +1,6 @@
 """`midway-hub demo`: a page about a clip, with its optical flow, point tracks, correspondence and features."""
 
 import time
-from importlib.resources import files
 from pathlib import Path
 
 from markupsafe import Markup
@@ -15,6 +14,7 @@ from midway_hub.media.files import no_empty_folder
 from midway_hub.media.labels import are_of_worlds, class_legend
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import FLOW_MODEL, get_entry, list_models
+from midway_hub.samples import sample_clip
 
 _SECTION = """
 <p>{{ caption }}</p>
@@ -25,11 +25,6 @@ _SECTION = """
 {% endfor %}
 """
 _TOP = '<h1>{{ title }}</h1>{% if warning %}<p class="warning" role="note">{{ warning }}</p>{% endif %}'
-
-
-def sample_clip() -> Path:
-    """Return the bundled clip: 1.5 s of a highway from a dash-cam (udacity/CarND-Vehicle-Detection, MIT)."""
-    return Path(str(files("midway_hub.samples") / "highway.mp4"))
 
 
 def run_demo(

@@ -9,12 +9,12 @@ import gradio as gr
 
 from midway_hub.app import html, tabs
 from midway_hub.app.clips import VideoClip
-from midway_hub.app.demo import sample_clip
 from midway_hub.app.figures import choose_moment
 from midway_hub.app.session import UPLOAD, Model, Models, PageOptions, Session, Sessions, StoppedError
 from midway_hub.app.tabs import Context, steps
 from midway_hub.apply.writing import no_progress
 from midway_hub.registry import get_entry, list_models
+from midway_hub.samples import sample_clip
 
 TITLE = "Midway Network"
 INTRO = "Optical flow, point tracks, correspondence and features of a video, from one network."
@@ -148,7 +148,7 @@ def build_page(options: PageOptions, folder: Path) -> tuple[gr.Blocks, Sessions]
     """
     models = Models(options.device, offline=options.offline, default=options.model)
     first = models.load(options.model)
-    bundled = VideoClip(Path(shutil.copy(sample_clip(), folder)), "highway.mp4, the sample clip")
+    bundled = VideoClip(Path(shutil.copy(sample_clip(), folder)), "bikes.mp4, the sample clip")
     choose_moment(first.net, bundled)
     sessions = Sessions(bundled, lambda: models.load(options.model), folder, options.limits)
     start = sessions.of("start")

@@ -177,7 +177,7 @@ def test_an_upload_beyond_the_limit_shows_a_message(page, tmp_path):
 def _uploaded(folder):
     """Files with something in them, but for the sample clip."""
     files = [path for path in folder.rglob("*") if path.is_file()]
-    return [path for path in files if path.stat().st_size and path.name not in ("highway.mp4", "seconds", "passes")]
+    return [path for path in files if path.stat().st_size and path.name not in ("bikes.mp4", "seconds", "passes")]
 
 
 def load(page, name):
