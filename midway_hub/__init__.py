@@ -17,9 +17,9 @@ if TYPE_CHECKING:
     from midway_hub.apply.estimates import MotionStream
     from midway_hub.config import MidwayConfig
     from midway_hub.media.video import open_video
+    from midway_hub.models.backbone import MidwayBackbone
     from midway_hub.models.encoders import load_encoder
     from midway_hub.models.network import MidwayNetwork
-    from midway_hub.models.pretrained import MidwayBackbone
     from midway_hub.outputs import ClipOutput, Features, FlowOutput, Motion, SegmentationOutput
     from midway_hub.processing import MidwayImageProcessor
     from midway_hub.registry import list_models
@@ -30,7 +30,7 @@ _NAMES = {
     "media.video": "open_video",
     "models.encoders": "load_encoder",
     "models.network": "MidwayNetwork",
-    "models.pretrained": "MidwayBackbone",
+    "models.backbone": "MidwayBackbone",
     "outputs": "ClipOutput Features FlowOutput Motion SegmentationOutput",
     "processing": "MidwayImageProcessor",
     "registry": "list_models",

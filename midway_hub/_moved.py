@@ -90,7 +90,7 @@ WAS: dict[str, str] = {
     "models.foreign": "models.frozen",
     "models.heads": "frozen_encoder heads",
     "models.layers": "models.rope",
-    "models.pretrained": "models.backbone sizes",
+    "models.pretrained": "sizes",
     "models.segmentation": "models.upernet",
     "motion_masks": (
         "explore.motion_masks motion_masks.{adapting,files,fits,loading,merging,pictures,segmenting} "

@@ -24,8 +24,8 @@ def _register_config(auto: ModuleType) -> None:
 
 def _register_models(auto: ModuleType) -> None:
     from midway_hub.config import MidwayConfig
+    from midway_hub.models.backbone import MidwayBackbone
     from midway_hub.models.network import MidwayNetwork
-    from midway_hub.models.pretrained import MidwayBackbone
 
     auto.AutoModel.register(MidwayConfig, MidwayNetwork, exist_ok=True)
     auto.AutoBackbone.register(MidwayConfig, MidwayBackbone, exist_ok=True)

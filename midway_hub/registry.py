@@ -2,9 +2,11 @@
 
 import difflib
 import fnmatch
+import json
+import os
 import re
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib.resources import files
 from pathlib import Path
@@ -16,6 +18,11 @@ IMAGENET_STD = (0.229, 0.224, 0.225)
 DEFAULT_MODEL = "midway_pico"
 FLOW_MODEL = "midway_pico_fast"  # the default where people wait for flow
 MOTION_MODEL = "midway_dinov2_small"  # shows correspondence in its place
+MOTION_SEGMENTER = "motion_segmenter_pico"  # bundled, but no `MidwayNetwork`, and so without an entry
+
+TASKS = ("features", "motion", "flow", "segmentation")
+HEAD_TASKS = ("flow", "segmentation")  # the tasks that a head does
+FLOW_BASELINES = ("dis", "raft_large", "raft_small")  # flow estimators of other libraries, beside `ptlflow:NAME`
 
 PAPER = "Hoang & Ren, arXiv 2510.05558"
 _AUTHORS_REPO = "agentic-learning-ai-lab/Midway-Network"
@@ -28,7 +35,13 @@ _CITATION = (
 
 @dataclass(frozen=True)
 class Reported:
-    """A number that a publication reports."""
+    """A number that a publication reports.
+
+    Attributes:
+        task: Benchmark and metric.
+        value: The number, as it is printed there.
+        source: Where it is printed, such as "Table 1".
+    """
 
     task: str
     value: str
@@ -37,15 +50,65 @@ class Reported:
 
 @dataclass(frozen=True)
 class Measured:
-    """A number that was measured, with the command that prints it again."""
+    """A number that was measured.
+
+    Attributes:
+        value: The number, as text.
+        command: The command that prints it again.
+    """
 
     value: str
     command: str
 
 
 @dataclass(frozen=True)
+class HeadSource:
+    """Where to take a head from, and how to configure it.
+
+    Attributes:
+        name: Registry name, Hub repository or folder, of a saved head or of a whole checkpoint.
+        task: Which head to take, `"flow"` or `"segmentation"`; None: all that the source has.
+        settings: Values of the head's configuration to override, such as `{"updates": 4}`. They may change neither the
+            shapes of its weights nor the features that it reads.
+    """
+
+    name: str | os.PathLike[str]
+    task: str | None = None
+    settings: Mapping[str, Any] = field(default_factory=dict)
+
+    def tasks(self, available: Sequence[str]) -> tuple[str, ...]:
+        """Choose among the heads that the source has.
+
+        Args:
+            available: The tasks of its heads.
+
+        Returns:
+            The tasks of the heads to take.
+
+        Raises:
+            ValueError: The source has no such head, or `settings` are given for more than one.
+        """
+        if self.task not in (None, *HEAD_TASKS):
+            raise ValueError(f"task must be one of {', '.join(HEAD_TASKS)}, got {self.task!r}")
+        if not isinstance(self.settings, Mapping):
+            raise ValueError(f"settings must be a dict such as {{'updates': 4}}, got {self.settings!r}")
+
+        tasks = tuple(task for task in HEAD_TASKS if task in available and self.task in (None, task))
+        if not tasks:
+            others = ", ".join(list_models(task=self.task or "flow"))
+            wanted = "head" if self.task is None else f"{self.task} head"
+            raise ValueError(f"{self.name} has no {wanted}. These have one: {others}.")
+        if self.settings and len(tasks) > 1:
+            raise ValueError(f"{self.name} has heads for {' and '.join(tasks)}; say with task= which settings are for.")
+        return tasks
+
+
+@dataclass(frozen=True)
 class RegistryEntry:
-    """One named checkpoint. `recipe` and what follows `trained` are for the card of one that comes without its own."""
+    """One named checkpoint or head; `compose` makes the entry of a checkpoint that consists of others.
+
+    `recipe`, `limits`, `pictures`, `measured` and `reported` fill the card of an entry that comes without one.
+    """
 
     name: str  # what `from_pretrained` takes
     summary: str  # one sentence of what it is
@@ -71,13 +134,14 @@ class RegistryEntry:
     pictures: Mapping[str, str] = field(default_factory=dict)  # captions by address
     measured: Mapping[str, Measured] = field(default_factory=dict)  # numbers that were measured, by what they are
     reported: tuple[Reported, ...] = ()  # numbers that a publication reports
+    head_only: bool = False  # whether it is a head alone, as `save_head` writes it, for `attach_head` and `compose`
+    base: str | None = None  # of a composition: the checkpoint that gives encoder, dynamics and the other heads
+    heads: tuple[HeadSource, ...] = ()  # of a composition: the heads that are attached to `base`, each with its task
 
 
 class UnknownModelError(ValueError):
     """A name that is not in the registry; the message lists close ones."""
 
-
-TASKS = ("features", "motion", "flow", "segmentation")
 
 _VITS = {"embed_dim": 384, "num_heads": 6, "motion_dim": 192, "target_network": "ema"}
 _VITB = {"embed_dim": 768, "num_heads": 12, "motion_dim": 192, "target_network": "ema"}
@@ -116,9 +180,10 @@ _OURS: dict[str, Any] = {
     "citation": "midway_hub",
 }
 _released = partial(RegistryEntry, task=("features", "motion"), repo_id=_AUTHORS_REPO)
+_head = partial(RegistryEntry, architecture={}, head_only=True, **_OURS)
 _pico = partial(RegistryEntry, architecture=_SYNTHETIC, input_size=(3, 64, 64), **_OURS)
 
-_ALL = (
+_STORED = (
     _released(
         name="midway_vits_bdd100k",
         summary="The authors' ViT-S/16, pretrained on BDD100K dash-cam videos.",
@@ -194,7 +259,7 @@ _ALL = (
         **_OURS,
     ),
 )
-_ENTRIES: dict[str, RegistryEntry] = {entry.name: entry for entry in _ALL}
+_ENTRIES: dict[str, RegistryEntry] = {entry.name: entry for entry in _STORED}
 
 ENCODERS = {
     "dinov2_small": "transformers:facebook/dinov2-small",
@@ -206,37 +271,125 @@ ENCODERS = {
 }
 """Short names of encoders of other libraries, each fetched from its own publisher under its own licence."""
 
+_TIMM_NAME = re.compile(r"[a-z0-9]+_\w*patch\d+")  # how timm names vision transformers
+
 
 def list_models(pattern: str = "*", task: str | None = None) -> list[str]:
-    """List the registered names, in the registry's order.
+    """List the registered checkpoints.
 
     Args:
         pattern: Shell pattern that a name must match, such as `"*vits*"`.
         task: Keep the checkpoints that can do this: one of `TASKS`.
+
+    Returns:
+        Names that `MidwayNetwork.from_pretrained` takes, in the registry's order.
+
+    Raises:
+        TypeError: The pattern is not a string.
+        ValueError: The task is unknown.
     """
+    return [entry.name for entry in _matching(pattern, task) if not entry.head_only]
+
+
+def list_heads(pattern: str = "*", task: str | None = None) -> list[str]:
+    """List the registered heads that are stored without a network.
+
+    Args:
+        pattern: Shell pattern that a name must match.
+        task: Keep the heads that do this: one of `TASKS`.
+
+    Returns:
+        Names that `MidwayNetwork.attach_head` takes. It also takes those of checkpoints that have a head.
+
+    Raises:
+        TypeError: The pattern is not a string.
+        ValueError: The task is unknown.
+    """
+    return [entry.name for entry in _matching(pattern, task) if entry.head_only]
+
+
+def _matching(pattern: str, task: str | None) -> list[RegistryEntry]:
     if not isinstance(pattern, str):
         raise TypeError(f"pattern must be a string such as '*vits*', got {type(pattern).__name__}")
     if task is not None and task not in TASKS:
         raise ValueError(f"task must be one of {', '.join(TASKS)}, got {task!r}")
-    return [
-        name
-        for name, entry in _ENTRIES.items()
-        if fnmatch.fnmatchcase(name, pattern) and (task is None or task in entry.task)
-    ]
+    entries = [entry for entry in _ENTRIES.values() if fnmatch.fnmatchcase(entry.name, pattern)]
+    return [entry for entry in entries if task is None or task in entry.task]
 
 
 def register_checkpoint(entry: RegistryEntry) -> RegistryEntry:
-    """Make a checkpoint known by a name, beside the package's own: `from_pretrained(entry.name)` fetches its weights.
+    """Make a checkpoint or head known by a name, beside the package's own.
+
+    Args:
+        entry: What it is, and where its weights are: in a Hub repository, or in other entries (`compose`).
+
+    Returns:
+        The entry.
 
     Raises:
-        ValueError: Another one has that name, or the entry does not say where its weights are.
+        ValueError: Another entry has that name, or this one does not say where its weights are.
     """
     if _ENTRIES.get(entry.name, entry) != entry:
         raise ValueError(f"there is a checkpoint {entry.name!r} already; choose another name")
-    if entry.bundled or entry.repo_id is None:
+    if entry.base is None and (entry.bundled or entry.repo_id is None):
         raise ValueError(f"{entry.name}: weights of others come from a Hugging Face repository; give repo_id")
     _ENTRIES[entry.name] = entry
     return entry
+
+
+def compose(name: str, summary: str, *, base: str, heads: Sequence[str | HeadSource], **fields: Any) -> RegistryEntry:
+    """Make the entry of a checkpoint that is a registered one with registered heads attached; it stores no weights.
+
+    Args:
+        name: The new name.
+        summary: One sentence of what it is.
+        base: The checkpoint that gives encoder, dynamics, preprocessing, and the heads that are not replaced.
+        heads: Registered heads, or checkpoints to take heads from.
+        **fields: Fields of `RegistryEntry` that differ from those of `base`, such as `licence` or `limits`.
+
+    Returns:
+        An entry for `register_checkpoint`.
+
+    Raises:
+        ValueError: A name is not registered, `base` is a head, a source lacks the head, or two heads have one task.
+    """
+    network = get_entry(base)
+    if network.head_only:
+        raise ValueError(f"base must be a checkpoint, got the head {base!r}")
+
+    # One source per task, so that nothing is left to be found out from the files.
+    sources: dict[str, HeadSource] = {}
+    parameters = dict(network.parameters)
+    bundled = network.bundled
+    for head in heads:
+        source = head if isinstance(head, HeadSource) else HeadSource(head)
+        part = get_entry(str(source.name))
+        bundled = bundled and part.bundled
+        for task in source.tasks(part.task):
+            if task in sources:
+                raise ValueError(f"{name} gets two {task} heads, from {sources[task].name} and {source.name}")
+            sources[task] = replace(source, task=task)
+            parameters.pop(f"{task} head", None)
+            parameters |= {key: count for key, count in part.parameters.items() if key == f"{task} head"}
+
+    composed = replace(
+        network,
+        name=name,
+        summary=summary,
+        task=tuple(task for task in TASKS if task in network.task or task in sources),
+        repo_id=None,
+        filename=None,
+        revision=None,
+        sha256=None,
+        bundled=bundled,
+        parameters=parameters,
+        torch_hub=name,
+        measured={},
+        reported=(),
+        base=base,
+        heads=tuple(sources.values()),
+    )
+    return replace(composed, **fields)
 
 
 def is_name(text: object) -> bool:
@@ -252,33 +405,85 @@ def is_encoder(text: object) -> bool:
     return text.partition("@")[0] in ENCODERS or text.startswith(("timm:", "transformers:"))
 
 
+def is_flow_baseline(text: str) -> bool:
+    """Return whether this names another library's flow estimator: `dis`, `raft_small[=FILE]`, `ptlflow:NAME`, ..."""
+    return text.partition("=")[0] in FLOW_BASELINES or text.startswith("ptlflow:")
+
+
 def get_entry(name: str) -> RegistryEntry:
-    """Look a registered checkpoint up; an UnknownModelError lists the names that are close to one that there is not."""
+    """Look up a registered checkpoint or head.
+
+    Args:
+        name: Its name, as in `list_models()` or `list_heads()`.
+
+    Returns:
+        Its entry.
+
+    Raises:
+        UnknownModelError: There is no such name; the message says what to type instead.
+    """
     if name not in _ENTRIES:
         raise UnknownModelError(f"There is no checkpoint named {name!r}. {suggest(name)}")
     return _ENTRIES[name]
 
 
 def bundled_folder(entry: RegistryEntry) -> Path:
-    """Return where the package holds a bundled checkpoint, whether or not it is there."""
+    """Return the folder of an entry's files inside the package, whether or not it exists."""
     return Path(str(files("midway_hub.weights"))) / entry.name
 
 
+def config_of(entry: RegistryEntry) -> dict[str, Any]:
+    """Return an entry's `config.json`, as far as it is known without a download."""
+    if entry.base is not None:
+        return {**config_of(get_entry(entry.base)), **head_configs(entry)}
+    if entry.bundled:
+        config: dict[str, Any] = json.loads((bundled_folder(entry) / "config.json").read_text(encoding="utf-8"))
+        return config
+    return {"model_type": "midway", **entry.architecture}
+
+
+def head_configs(entry: RegistryEntry) -> dict[str, Any]:
+    """Return the configurations of a composition's heads as keywords of `MidwayConfig`, as far as they are known."""
+    configs = {}
+    for head in entry.heads:
+        key = f"{head.task}_head"
+        if stored := config_of(get_entry(str(head.name))).get(key):
+            configs[key] = {**stored, **head.settings}
+    return configs
+
+
 def suggest(name: str) -> str:
-    """Say in a sentence or two which registered name may have been meant."""
+    """Say what to type instead of a name that is not registered."""
     if is_encoder(name):
         return f"It is another library's encoder, {ENCODERS.get(name, name)}; MidwayNetwork.from_pretrained loads it."
-    by_letters = {_letters(known): known for known in (*_ENTRIES, *ENCODERS)}
+    if is_flow_baseline(name):
+        return "It is a flow baseline, which only `midway-hub flow` (--model, --compare) and --flow take."
+    if name == MOTION_SEGMENTER:
+        return "It is a motion segmenter, which only `midway-hub segment-motion` takes."
+
+    # Compare without case and punctuation; a short name of an encoder also goes by its repository's name.
+    known = {_letters(each): each for each in (*_ENTRIES, *ENCODERS, *FLOW_BASELINES)}
+    known |= {_letters(source.rpartition("/")[2]): short for short, source in ENCODERS.items()}
     letters = _letters(name)
-    if letters in by_letters:
-        return f"It is spelt {by_letters[letters]!r}: small letters, joined by underscores."
-    close = [by_letters[found] for found in difflib.get_close_matches(letters, by_letters, n=3, cutoff=0.6)]
-    close += [known for known in _ENTRIES if _letters(known).startswith(letters[:24]) and known not in close]
-    meant = f"Did you mean {' or '.join(map(repr, close))}? " if close and letters else ""
+    if letters in known:
+        return f"Did you mean {known[letters]!r}?"
+
+    close = difflib.get_close_matches(letters, known, n=3, cutoff=0.6)
+    close += [each for each in known if letters and each.startswith(letters)]
+    guesses = list(dict.fromkeys(known[each] for each in close))
+    if _TIMM_NAME.match(name):
+        guesses.insert(0, f"timm:{name}")
+    question = f"Did you mean {' or '.join(map(repr, guesses))}? " if guesses else ""
     return (
-        f"{meant}Registered names: {', '.join(_ENTRIES)}; encoders of other libraries: {', '.join(ENCODERS)}, "
-        "timm:NAME, transformers:ID. A Hub repository is written 'owner/name'."
+        f"{question}Registered names: {', '.join(_ENTRIES)}; encoders of other libraries: {', '.join(ENCODERS)}, "
+        f"timm:NAME, transformers:ID; flow baselines: {', '.join(FLOW_BASELINES)}, ptlflow:NAME. A Hub repository is "
+        "written 'owner/name'."
     )
+
+
+def encoder_of_repository(repo_id: str) -> str | None:
+    """Return the short name of the external encoder that a Hub repository (`"owner/name"`) contains, if it has one."""
+    return next((short for short, source in ENCODERS.items() if source == f"transformers:{repo_id.lower()}"), None)
 
 
 def of_repository(repo_id: str) -> list[str]:
@@ -295,4 +500,20 @@ def _letters(name: str) -> str:
     return re.sub(r"[^a-z0-9]+", "", name.lower())
 
 
-__all__ = ["TASKS", "Measured", "RegistryEntry", "Reported", "UnknownModelError", "get_entry", "list_models"]
+_COMPOSED: tuple[RegistryEntry, ...] = ()
+_ENTRIES |= {entry.name: entry for entry in _COMPOSED}
+_ALL = (*_STORED, *_COMPOSED)
+
+__all__ = [
+    "TASKS",
+    "HeadSource",
+    "Measured",
+    "RegistryEntry",
+    "Reported",
+    "UnknownModelError",
+    "compose",
+    "get_entry",
+    "list_heads",
+    "list_models",
+    "register_checkpoint",
+]

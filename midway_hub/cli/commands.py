@@ -259,13 +259,12 @@ def excerpt(card: str) -> str:
 
 @_checkpoint
 def download(name: Name, revision: Revision = None, cache_dir: CacheDir = None, as_json: Json = False) -> None:
-    """Download a checkpoint for offline use, verify it, and convert it if necessary."""
-    from midway_hub.hub import resolve
+    """Download and verify all that a model needs for offline use. Takes every name that --model takes."""
+    from midway_hub.hub.prefetch import prefetch
 
     with console.download_lines():
-        found = resolve(name, revision=revision, cache_dir=cache_dir)
-    facts = {key: getattr(found, key) for key in ("source", "directory", "commit", "sha256", "converted")}
-    console.facts({**facts, "directory": str(found.directory)}, as_json=as_json)
+        facts = prefetch(name, revision=revision, cache_dir=cache_dir)
+    console.facts(facts, as_json=as_json)
 
 
 @_checkpoint
@@ -296,12 +295,17 @@ def convert(
 
 @_checkpoint
 def verify(
-    name: Name, revision: Revision = None, cache_dir: CacheDir = None, offline: Offline = False, as_json: Json = False
+    name: Name,
+    revision: Revision = None,
+    cache_dir: CacheDir = None,
+    offline: Offline = False,
+    as_json: Json = False,
+    device: Annotated[str, Option(help="Where to run the network: cpu, cuda, cuda:1, mps.")] = "cpu",
 ) -> None:
     """Test a checkpoint on this machine: checksum, keys, finite weights, any frame size, reference outputs."""
     from midway_hub.hub.verify import verify as run_checks
 
-    checks = run_checks(name, revision=revision, cache_dir=cache_dir, local_files_only=offline)
+    checks = run_checks(name, revision=revision, cache_dir=cache_dir, local_files_only=offline, device=device)
     if as_json:
         console.print_json([asdict(check) for check in checks])
     else:

@@ -12,8 +12,10 @@ from huggingface_hub.utils import hf_raise_for_status, tqdm
 
 from midway_hub._progress import download_watcher
 from midway_hub.media.download import PASSING, asked_to_wait
+from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL
 
 LONGEST_WAIT = 30.0  # seconds that all waits for the Hub may take together, in one download or in loading one encoder
+REFUSALS = (401, 403)  # HTTP statuses
 _UNREACHED = {"ConnectError", "ConnectTimeout", "ProxyError"}  # of the HTTP library that huggingface_hub happens to use
 
 
@@ -108,6 +110,7 @@ def downloads(what: str) -> Iterator[None]:
 
     Raises:
         WeightsUnavailableError: The Hub asked for more, and it could not be loaded without; the message says for what.
+        WeightsAccessError: The Hub, or something in front of it, refused the request.
     """
     with limited_waits() as waits:
         try:
@@ -115,17 +118,41 @@ def downloads(what: str) -> Iterator[None]:
         except Exception as error:
             if waits.refused:
                 raise _busy(f"{what} cannot be loaded", waits.refused) from error
+            if (response := _refusal_behind(error)) is not None:
+                raise _refused(what, response, "its repository") from error
             raise
 
 
 def _http_error(error: errors.HfHubHTTPError, repo_id: str, what: str) -> WeightsError:
-    status = error.response.status_code
-    if status in (401, 403):
-        return WeightsAccessError(
-            f"The Hub refused {what} (HTTP {status}). The token is wrong, has expired, or may not read {repo_id!r}: "
-            "log in with `hf auth login` or pass another token=."
-        )
+    if error.response.status_code in REFUSALS:
+        return _refused(what, error.response, repr(repo_id))
     return _busy(f"{what} is not cached", _told(error.response))
+
+
+def _refused(what: str, response: Any, repository: str) -> WeightsAccessError:
+    """Explain HTTP 401 or 403; a token is blamed only if one was sent."""
+    if "authorization" in response.request.headers:
+        cause = (
+            f"The token is wrong, has expired, or may not read {repository}: log in with `hf auth login` or pass "
+            "another token=."
+        )
+    else:
+        cause = "No token was sent: if the repository is private or gated, log in with `hf auth login`."
+    return WeightsAccessError(
+        f"The Hub refused {what} (HTTP {response.status_code}). {cause} If it is public, a proxy or firewall may block "
+        f"{constants.ENDPOINT}: set HF_ENDPOINT to a mirror, or run `midway-hub download NAME` on another machine, "
+        "copy its Hugging Face cache (HF_HOME) here, and use --offline. Bundled checkpoints need no download: "
+        f"{DEFAULT_MODEL}, {FLOW_MODEL}."
+    )
+
+
+def _refusal_behind(error: BaseException | None) -> Any:
+    """Return the HTTP 401 or 403 response that caused another library's error, unless the Hub gave a reason for it."""
+    while error is not None:
+        if type(error) is errors.HfHubHTTPError and error.response.status_code in REFUSALS:
+            return error.response
+        error = error.__cause__
+    return None
 
 
 def _busy(what: str, answered: str) -> WeightsUnavailableError:

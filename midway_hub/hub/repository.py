@@ -125,7 +125,7 @@ class Repository:
         """
         prefix = f"{folder}/" if folder else ""
         config = self.fetch(prefix + weight_files.CONFIG)
-        weight_files.check_model_type(weight_files.read_object(config), str(config))
+        weight_files.check_model_type(weight_files.read_object(config), str(config), self.repo_id)
         here = replace(self, revision=commit_of(config))
         for name in (weight_files.PREPROCESSOR, weight_files.CONVERSION, *extras):
             here._fetch_if_there(prefix + name)

@@ -30,6 +30,7 @@ from midway_hub.hub.repository import Repository, commit_of
 from midway_hub.hub.weight_files import (
     CONFIG,
     CONVERSION,
+    HEAD_TYPE,
     HEADS,
     MODEL_TYPE,
     PREPROCESSOR,
@@ -46,6 +47,7 @@ from midway_hub.hub.weight_files import (
     read_object,
     remembered,
     shapes_of,
+    stored_type,
     weight_files,
     write_note,
 )
@@ -64,6 +66,7 @@ from midway_hub.registry import (
     IMAGENET_STD,
     RegistryEntry,
     bundled_folder,
+    encoder_of_repository,
     get_entry,
     list_models,
     of_file,
@@ -103,7 +106,7 @@ def resolve(
     local_files_only: bool = False,
     token: str | bool | None = None,
 ) -> Resolved:
-    """Find weights, download them if need be, and check them. What was checked once is not hashed again.
+    """Find a checkpoint, download it if necessary, and verify it. What was verified once is not hashed again.
 
     Args:
         name_or_path: Registry name, `"owner/name"` of a Hub repository, either with `@revision`, a folder, or a
@@ -113,21 +116,55 @@ def resolve(
         local_files_only: Whether to rule the network out, as `HF_HUB_OFFLINE=1` does.
         token: Access token of the Hub; by default the stored one.
 
+    Returns:
+        The local folder, which transformers can load, with its source and checksums.
+
     Raises:
         WeightsNotFoundError: There is no such path, repository, revision or file, or it is not cached while offline.
         CorruptWeightsError: A file is damaged. If it was in a cache it was removed, so that the next call recovers.
         WeightsAccessError: The repository is private or gated.
         WeightsUnavailableError: The Hub cannot be reached.
         UnknownModelError: There is no such name; close ones are listed.
-        ValueError: The arguments contradict each other, or the weights are another model's or a pickle.
+        ValueError: The arguments contradict each other, or the weights are a head's, another model's or a pickle.
     """
-    found, root = locate(name_or_path, revision, cache_dir, local_files_only, token), own_cache(cache_dir)
-    if isinstance(found, Registered):
-        return found.open()
-    if isinstance(found, Path):
-        return open_local(found, root).hashed(root)
-    folder, name = found.fetch_checkpoint(), found.repo_id
-    return Resolved(folder, f"Hub repo {name}", name, commit_of(folder), {}, False, shapes_of(folder)).hashed(root)
+    resolved = resolve_part(
+        name_or_path, revision=revision, cache_dir=cache_dir, local_files_only=local_files_only, token=token
+    )
+    if stored_type(resolved.directory) == HEAD_TYPE:
+        raise ValueError(
+            f"{name_or_path} is a head without a network. Attach it to one: "
+            f"MidwayNetwork.from_pretrained(CHECKPOINT, heads=[{os.fspath(name_or_path)!r}]). "
+            "save_pretrained(FOLDER) then writes a checkpoint for --model."
+        )
+    return resolved
+
+
+def resolve_part(
+    name_or_path: str | os.PathLike[str],
+    *,
+    revision: str | None = None,
+    cache_dir: str | os.PathLike[str] | None = None,
+    local_files_only: bool = False,
+    token: str | bool | None = None,
+) -> Resolved:
+    """Do what `resolve` does, for a checkpoint or for a head that was saved alone."""
+    location = locate(name_or_path, revision, cache_dir, local_files_only, token)
+    root = own_cache(cache_dir)
+    if isinstance(location, Registered):
+        return location.open()
+    if isinstance(location, Path):
+        return open_local(location, root).hashed(root)
+
+    folder = location.fetch_checkpoint()
+    resolved = Resolved(
+        directory=folder,
+        source=f"Hub repo {location.repo_id}",
+        name=location.repo_id,
+        commit=commit_of(folder),
+        sha256={},
+        shapes=shapes_of(folder),
+    )
+    return resolved.hashed(root)
 
 
 def resolve_heads(
@@ -173,7 +210,12 @@ def locate(
         raise ValueError(f"{name_or_path!r} ends in '@' without a revision. Write {name + '@main'!r}, or no '@'.")
     if at and revision not in (None, written):
         raise ValueError(f"Two revisions are given, {written!r} in {name_or_path!r} and revision={revision!r}.")
-    entry, revision = None if name.count("/") == 1 else get_entry(name), written or revision
+    revision = written or revision
+    if short := encoder_of_repository(name):
+        raise ValueError(
+            f"{name!r} is an encoder of transformers, not a Midway Network. Write {short!r} or 'transformers:{name}'."
+        )
+    entry = None if name.count("/") == 1 else get_entry(name)
     if entry is not None and entry.bundled:
         if revision is not None:
             raise ValueError(f"{name!r} is inside the package and has no revision {revision!r}.")
@@ -265,7 +307,7 @@ def _open_file(path: Path, root: Path) -> Path:
             f"{path} has no configuration: there is no {CONFIG} beside it, and its metadata has no 'config'. "
             f"Put the {CONFIG} of its network into {path.parent}."
         )
-    check_model_type(config, where)
+    check_model_type(config, where, path.parent)
     if beside.is_file() and path.name == WEIGHTS:
         return path.parent
     path, text = path.absolute(), json.dumps(config)

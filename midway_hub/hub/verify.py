@@ -3,6 +3,7 @@
 import hashlib
 import zlib
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -20,7 +21,10 @@ GOLDEN = "golden.safetensors"
 
 SIZES = ((224, 224), (96, 160))  # heights and widths in pixels, rounded up to whole patches
 
-RTOL, ATOL = 1e-3, 1e-4
+POOLED = 4  # side of the grid that flow and logits are averaged to; on the CPU, as MPS pools only sizes that divide
+
+RTOL = 1e-3
+ATOL = 1e-4
 
 
 @dataclass(frozen=True)
@@ -43,15 +47,19 @@ def named_input(name: str, shape: tuple[int, ...]) -> Tensor:
 def golden_outputs(net: MidwayNetwork) -> dict[str, Tensor]:
     """Compute a few small outputs of a float32 network on named inputs, at the native and at another size.
 
+    Args:
+        net: The network, on any device.
+
     Returns:
-        CLS tokens (1, D) and the first and last patch (1, 2, D) per size; latents (1, M, Dm) and predictions per level;
-        flow (1, 2, 4, 4) and logits (1, K, 4, 4) of the heads that there are, means over a sixteenth of the frame.
+        On the CPU: CLS tokens (1, D) and the first and last patch (1, 2, D) per size; latents (1, M, Dm) and
+        predictions per level; pooled flow (1, 2, 4, 4) and logits (1, K, 4, 4) of the heads that there are.
     """
     outputs = {}
     patch = net.config.patch_size
     for height, width in (tuple(-(-side // patch) * patch for side in size) for size in SIZES):
         size = f"{height}x{width}"
-        source, target = (named_input(f"{name}_{size}", (1, 3, height, width)) for name in ("source", "target"))
+        source = named_input(f"source_{size}", (1, 3, height, width)).to(net.device)
+        target = named_input(f"target_{size}", (1, 3, height, width)).to(net.device)
         features = net.encode(source, output_format="tokens")
         outputs[f"{size}.cls"] = features.cls
         outputs[f"{size}.patches"] = features.last[:, [1, -1]]
@@ -61,10 +69,10 @@ def golden_outputs(net: MidwayNetwork) -> dict[str, Tensor]:
                 outputs[f"{size}.level{level}.latents"] = latents
                 outputs[f"{size}.level{level}.predicted"] = predicted[:, [0, 1, -1]]
         if net.has_flow_head:
-            outputs[f"{size}.flow"] = F.adaptive_avg_pool2d(net.flow(source, target).flow, 4)
+            outputs[f"{size}.flow"] = F.adaptive_avg_pool2d(net.flow(source, target).flow.cpu(), POOLED)
         if net.has_segmentation_head:
-            outputs[f"{size}.logits"] = F.adaptive_avg_pool2d(net.segment(source).logits, 4)
-    return {name: output.contiguous() for name, output in outputs.items()}
+            outputs[f"{size}.logits"] = F.adaptive_avg_pool2d(net.segment(source).logits.cpu(), POOLED)
+    return {name: output.cpu().contiguous() for name, output in outputs.items()}
 
 
 def save_golden(net: MidwayNetwork, directory: Path) -> None:
@@ -73,9 +81,38 @@ def save_golden(net: MidwayNetwork, directory: Path) -> None:
 
 
 def verify(name_or_path: str | Path, **kwargs: Any) -> list[Check]:
-    """Load a checkpoint, given as to `MidwayNetwork.from_pretrained`, whose errors are raised, and check it."""
+    """Load a checkpoint and test it on this machine.
+
+    Args:
+        name_or_path: As for `MidwayNetwork.from_pretrained`.
+        **kwargs: For `MidwayNetwork.from_pretrained`, such as `device` and `local_files_only`.
+
+    Returns:
+        The checks, passed or not.
+
+    Raises:
+        OSError: As `MidwayNetwork.from_pretrained` does.
+        ValueError: Likewise.
+    """
     net = MidwayNetwork.from_pretrained(name_or_path, **kwargs)
-    return list(_checks(net))
+    with _without_tf32():
+        return list(_checks(net))
+
+
+@contextmanager
+def _without_tf32() -> Iterator[None]:
+    """Have cuDNN convolve in float32: by default it rounds to TF32, which is coarser than the tolerance."""
+    cudnn = torch.backends.cudnn
+    if hasattr(cudnn, "conv"):  # since torch 2.9, which raises if the older switch is read after this one was set
+        backend, switch, off = cudnn.conv, "fp32_precision", "ieee"
+    else:
+        backend, switch, off = cudnn, "allow_tf32", False
+    before = getattr(backend, switch)
+    setattr(backend, switch, off)
+    try:
+        yield
+    finally:
+        setattr(backend, switch, before)
 
 
 def _checks(net: MidwayNetwork) -> Iterator[Check]:
@@ -97,7 +134,7 @@ def _check_any_size(net: MidwayNetwork) -> Check:
     height, width = 101, 67
     processor = net.image_processor.with_short_side(None)
     inputs = processor(named_input("odd", (1, 3, height, width)).sigmoid())
-    features = net.encode(inputs["pixel_values"]).last
+    features = net.encode(inputs["pixel_values"].to(net.device)).last
     finite = bool(torch.isfinite(features).all())
     return Check("odd size", finite, f"a {height}×{width} frame gives {tuple(features.shape)}")
 
@@ -110,7 +147,7 @@ def _check_golden(net: MidwayNetwork, path: Path) -> Check:
         return Check("golden outputs", False, f"{path} holds outputs of another network")
     worst = max(float((computed[name] - stored[name]).abs().max()) for name in stored)
     passed = all(torch.allclose(computed[name], stored[name], rtol=RTOL, atol=ATOL) for name in stored)
-    return Check("golden outputs", passed, f"{len(stored)} tensors, largest difference {worst:.1e}")
+    return Check("golden outputs", passed, f"{len(stored)} tensors, largest difference {worst:.1e} on {net.device}")
 
 
 def describe_network(network: MidwayNetwork) -> dict[str, Any]:

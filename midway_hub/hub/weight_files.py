@@ -24,6 +24,9 @@ INDEX = "model.safetensors.index.json"
 HEADS = "heads.safetensors"
 """What pretraining trained beside the network, for runs that start from it; no network loads it."""
 MODEL_TYPE = "midway"
+HEAD_TYPE = "midway_head"  # `model_type` of a head that is saved alone
+OTHER_MODEL_TYPES = {"midway_conv": "a convolutional encoder", "midway_motion_segmenter": "a motion segmenter"}
+"""What else this package saves, which `load_encoder` loads."""
 
 _PICKLES = (".pth", ".pt", ".bin", ".ckpt", ".pkl")
 
@@ -114,7 +117,7 @@ def check_directory(directory: Path) -> dict[str, Shape]:
             f"{directory} has no {CONFIG}, so it is not a saved MidwayNetwork. It holds: "
             f"{', '.join(held) or 'nothing'}."
         )
-    check_model_type(read_object(directory / CONFIG), str(directory / CONFIG))
+    check_model_type(read_object(directory / CONFIG), str(directory / CONFIG), directory)
     files = weight_files(directory)
     if not files:
         raise WeightsNotFoundError(f"{directory} has neither {WEIGHTS} nor {INDEX}.{_advice(directory, held)}")
@@ -124,13 +127,31 @@ def check_directory(directory: Path) -> dict[str, Shape]:
     return {name: shape for path in files for name, shape in read_header(path).shapes.items()}
 
 
-def check_model_type(config: Mapping[str, Any], where: str) -> None:
-    """Raise a ValueError where a configuration, which lies at `where`, is another model's."""
-    seen = config.get("model_type")
-    if seen == MODEL_TYPE:
+def check_model_type(config: Mapping[str, Any], where: str, source: Path | str) -> None:
+    """Refuse a configuration that is neither a Midway Network's nor a head's.
+
+    Args:
+        config: The contents of a `config.json`.
+        where: Where it was read, for the message.
+        source: The model's folder, or its Hub repository as a string.
+
+    Raises:
+        ValueError: It is another model's; the message says how to load that.
+    """
+    model_type = config.get("model_type")
+    if model_type in (MODEL_TYPE, HEAD_TYPE):
         return
-    hint = " Convolutional encoders are loaded by midway_hub.load_encoder." if seen == "midway_conv" else ""
-    raise ValueError(f"{where} describes a model of type {shown(seen)}; MidwayNetwork loads {MODEL_TYPE!r} only.{hint}")
+
+    if "pretrained_cfg" in config:
+        name = f"timm:{'local-dir' if isinstance(source, Path) else 'hf-hub'}:{source}"
+        advice = f"It is a timm model; to use it as an encoder, write {name!r}."
+    elif not isinstance(model_type, str):
+        advice = "Pass the folder that save_pretrained() wrote."
+    elif model_type in OTHER_MODEL_TYPES:
+        advice = f"It is {OTHER_MODEL_TYPES[model_type]}, which midway_hub.load_encoder loads."
+    else:
+        advice = f"To use a vision transformer of transformers as an encoder, write {f'transformers:{source}'!r}."
+    raise ValueError(f"{where} describes a model of type {shown(model_type)}, not {MODEL_TYPE!r}. {advice}")
 
 
 def stored_type(folder: str | Path) -> str | None:

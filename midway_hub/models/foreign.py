@@ -35,9 +35,10 @@ from midway_hub.hub.connection import (
 from midway_hub.hub.repository import commit_of
 from midway_hub.hub.resolution import lies_here, looks_like_path, missing_path
 from midway_hub.hub.weight_files import CONFIG, own_cache, read_note, write_note
+from midway_hub.models.backbone import MidwayBackbone
 from midway_hub.models.heads import UNTRAINED, FrozenEncoderConfig
 from midway_hub.models.layers import recorded
-from midway_hub.models.pretrained import MidwayBackbone, quiet_loading
+from midway_hub.models.pretrained import quiet_loading
 from midway_hub.processing import IMAGENET, Normalisation
 from midway_hub.processing.validation import check_size
 

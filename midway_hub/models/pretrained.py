@@ -17,11 +17,9 @@ from huggingface_hub.utils import are_progress_bars_disabled, enable_progress_ba
 from safetensors.torch import save_file
 from torch import Tensor, nn
 from transformers import PreTrainedModel
-from transformers.backbone_utils import BackboneMixin
-from transformers.modeling_outputs import BackboneOutput
 from transformers.utils import logging as hf_logging
 
-from midway_hub import hub
+from midway_hub import hub, registry
 from midway_hub.config import MidwayConfig, checked_precision
 from midway_hub.hub.weight_files import PREPROCESSOR, WEIGHTS, Shape, count_blocks
 from midway_hub.models.devices import best_precision, checked_device, choose_device, explain_precision
@@ -29,9 +27,8 @@ from midway_hub.models.dynamics import Dynamics
 from midway_hub.models.encoder import REGISTER_STD, MidwayEncoder
 from midway_hub.models.heads import FrozenEncoderConfig
 from midway_hub.models.layers import Head
-from midway_hub.processing import MidwayImageProcessor, read_processor
+from midway_hub.processing import MidwayImageProcessor, Normalisation, read_processor
 from midway_hub.processing.validation import check_frames, check_weights
-from midway_hub.registry import is_encoder
 
 SHOWN_KEYS = 12
 
@@ -185,7 +182,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
         access = {"cache_dir": cache_dir, "local_files_only": local_files_only, "token": kwargs.pop("token", None)}
         kwargs.pop("output_loading_info", None)
         dtype = best_precision(place) if precision == "best" else precision
-        if is_encoder(pretrained_model_name_or_path):
+        if registry.is_encoder(pretrained_model_name_or_path):
             source = str(pretrained_model_name_or_path) + (f"@{revision}" if revision else "")
             model = cls._of_encoder(source, kwargs, access).eval()
             if dtype != "auto":
@@ -266,6 +263,37 @@ class MidwayPreTrainedModel(PreTrainedModel):
             normalisation=lambda: self.image_processor.normalisation,
         )
         return frames.to(weights.dtype)
+
+    def head_pixels(self, task: str, frames: Tensor) -> Tensor:
+        """Convert frames from the network's normalisation to the one that a head was trained with.
+
+        They differ only where a pixel-only head of another network was attached.
+
+        Args:
+            task: `"flow"` or `"segmentation"`.
+            frames: (..., 3, H, W), normalised as `image_processor` does.
+
+        Returns:
+            Frames of the same shape; the very tensor where the two normalisations agree.
+        """
+        trained_with = (getattr(self.config, "head_normalisation", None) or {}).get(task)
+        if trained_with is None:
+            return frames
+        return Normalisation.of_transformers(trained_with)(self.image_processor.normalisation.undo(frames))
+
+    def _head_hint(self, task: str) -> str:
+        """Say what to type to get a head that this network lacks."""
+        names = registry.list_models(task=task)
+        listed = f"checkpoints in the registry that have one: {', '.join(names)}"
+        if task == "flow":
+            return (
+                f'{listed}. Add one with net.attach_head("{registry.FLOW_MODEL}"); on the command line, use '
+                f"--model {registry.FLOW_MODEL}"
+            )
+        return (
+            f'{listed}. Load one with MidwayNetwork.from_pretrained("{names[0]}") or --model {names[0]}; add a head '
+            f'that was trained on this encoder with net.attach_head("FOLDER")'
+        )
 
     def _weights_loaded(self, **access: Any) -> None:
         """Set up what loading leaves as transformers wants it; `access` is how to get weights from elsewhere."""
@@ -363,11 +391,11 @@ def contradictions(
     config: MidwayConfig, shapes: Mapping[str, Shape], *, encoder_alone: bool = False, strict: bool = True
 ) -> list[str]:
     """Say how a configuration contradicts the shapes of weights, by name, without taking memory for either."""
-    from transformers import AutoModel  # which knows the whole network, that this module is a part of
+    from transformers import AutoBackbone, AutoModel  # they know the subclasses, which import this module
 
     try:
         with torch.device("meta"), StoredWeights(shapes, "the file", strict).expected(config):
-            _ = MidwayBackbone(config) if encoder_alone else AutoModel.from_config(config)
+            (AutoBackbone if encoder_alone else AutoModel).from_config(config)
     except WeightsMismatchError as error:
         return str(error).splitlines()
     return []
@@ -437,59 +465,3 @@ def without_bars() -> Iterator[None]:
     finally:
         if bars:
             hf_logging.enable_progress_bar()
-
-
-class MidwayBackbone(BackboneMixin, MidwayPreTrainedModel):
-    """Feature maps of chosen encoder blocks: `config.out_features` ("stage1" is the first block) or `out_indices`.
-
-    It holds one encoder, the teacher (the student where the target network is shared), under the name it has in a
-    `MidwayNetwork` checkpoint, so that it loads from one.
-    """
-
-    has_attentions = False
-    _keys_to_ignore_on_load_unexpected = [r"^(student|teacher|dynamics|flow_head|segmentation_head)\."]  # noqa: RUF012
-
-    @classmethod
-    def _from_config(cls, config: MidwayConfig, **kwargs: Any) -> MidwayBackbone:
-        """Make a backbone in the precision of what it becomes a part of, not in the one that its weights are stored in.
-
-        A head is made in torch's default precision, which transformers sets to that of the whole.
-        """
-        if "torch_dtype" not in kwargs:
-            kwargs.setdefault("dtype", torch.get_default_dtype())
-        return super()._from_config(config, **kwargs)
-
-    def __init__(self, config: MidwayConfig) -> None:
-        super().__init__(config)
-        if "stem" in self.out_features:
-            raise ValueError("the stem has no feature map of its own; out_features start at 'stage1', out_indices at 1")
-        if config.encoder is not None:
-            raise ValueError(
-                f"the encoder {config.encoder['source']} is not in this checkpoint; its own library has the backbone"
-            )
-        self.num_features = [config.embed_dim] * (config.depth + 1)
-        encoder = MidwayEncoder(config, drop_path_rate=config.drop_path_rate)
-        setattr(self, "student" if config.target_network == "shared" else "teacher", encoder)
-        self.post_init()
-
-    @property
-    def encoder(self) -> MidwayEncoder:
-        """The encoder that the feature maps come from."""
-        return self.student if self.config.target_network == "shared" else self.teacher
-
-    def forward(self, pixel_values: Tensor, output_hidden_states: bool | None = None, **_: object) -> BackboneOutput:
-        """Compute feature maps of images (B, 3, H, W), normalised; H and W multiples of the patch size.
-
-        Returns:
-            `feature_maps`: one (B, D, h, w) per out feature, through the final norm; `hidden_states`, where they are
-            asked for: the tokens (B, 1+N, D) of every block.
-        """
-        config, frames = self.config, self._checked(pixel_values, "pixel_values")
-        grid = tuple(side // config.patch_size for side in frames.shape[-2:])
-        wanted = [index % (config.depth + 1) - 1 for index in self.out_indices]  # stage 1 is block 0
-        blocks = list(range(config.depth)) if output_hidden_states else wanted
-        tokens = dict(zip(blocks, self.encoder.tokens(frames, blocks), strict=True))
-        return BackboneOutput(
-            feature_maps=tuple(tokens[block][:, 1:].transpose(1, 2).unflatten(2, grid) for block in wanted),
-            hidden_states=tuple(tokens.values()) if output_hidden_states else None,
-        )

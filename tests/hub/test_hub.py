@@ -141,6 +141,23 @@ def test_a_token_without_access_is_refused_as_such(hub: Hub, cache: Cache, statu
     assert f"The Hub refused config.json of Hub repository 'org/tiny' at revision 'main' (HTTP {status})" in str(error)
 
 
+def test_a_refusal_without_a_token_blames_none_and_offers_other_ways(hub: Hub, cache: Cache) -> None:
+    hub.put("org/tiny", TINY)
+    hub.faults.status["org/tiny"] = (403, {})
+    anonymous = cache.refused("org/tiny")
+    assert "PermissionError" in anonymous.kinds
+    assert "token is wrong" not in anonymous.message
+    assert all(advice in anonymous.message for advice in ("HTTP 403", "HF_ENDPOINT", "midway-hub download"))
+    assert "token is wrong" in cache.refused("org/tiny", token="hf_wrong").message
+
+
+@pytest.mark.whole
+def test_a_refused_external_encoder_gets_the_same_advice(hub: Hub, cache: Cache) -> None:
+    hub.faults.status["org/encoder"] = (403, {})
+    with pytest.raises(RemoteError, match=r"HTTP 403.*No token was sent.*HF_ENDPOINT"):
+        cache.process.call("load_encoder", "transformers:org/encoder")
+
+
 @pytest.mark.slow  # the client tries for half a minute
 def test_a_hub_that_is_down_is_reported_unless_the_weights_are_cached(
     hub: Hub, cache: Cache, closed: str, tmp_path: Path
@@ -301,6 +318,14 @@ def test_another_models_repository_is_refused_before_its_weights_are_downloaded(
     hub.put("org/bert", {**TINY, "config.json": b'{"model_type": "bert"}'})
     assert "model of type 'bert'" in cache.refused("org/bert").message
     assert hub.bodies(WEIGHTS) == 0
+
+
+def test_an_encoder_without_its_prefix_is_told_what_to_write(hub: Hub, cache: Cache) -> None:
+    hub.put("org/vit", {"config.json": b'{"model_type": "vit"}'})
+    hub.put("org/timm", {"config.json": b'{"architecture": "vit_tiny_patch16_224", "pretrained_cfg": {}}'})
+    assert "'transformers:org/vit'" in cache.refused("org/vit").message
+    assert "'timm:hf-hub:org/timm'" in cache.refused("org/timm").message
+    assert "'dinov2_small'" in cache.refused("facebook/dinov2-small", local_files_only=True).message
 
 
 def test_processor_settings_come_along(hub: Hub, cache: Cache) -> None:

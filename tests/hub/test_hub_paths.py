@@ -204,7 +204,7 @@ def test_a_damaged_configuration_is_reported(tmp_path: Path) -> None:
 
 def test_another_models_folder_is_refused(tmp_path: Path) -> None:
     folder = write(tmp_path / "net", {**TINY, "config.json": b'{"model_type": "bert"}'})
-    with pytest.raises(ValueError, match="model of type 'bert'"):
+    with pytest.raises(ValueError, match=f"model of type 'bert'.*'transformers:{folder}'"):
         resolve(folder)
 
 

@@ -96,7 +96,7 @@ def test_a_misspelt_name_lists_close_ones() -> None:
 
 
 def test_a_name_in_another_spelling_is_corrected() -> None:
-    with pytest.raises(UnknownModelError, match="It is spelt 'midway_vitb_bdd100k'"):
+    with pytest.raises(UnknownModelError, match=r"Did you mean 'midway_vitb_bdd100k'\?$"):
         get_entry("Midway-ViTB-BDD100K")
 
 
@@ -105,6 +105,25 @@ def test_a_name_that_is_only_begun_lists_its_endings() -> None:
         get_entry("midway_vits")
     assert "'midway_vits_bdd100k'" in str(caught.value)
     assert "'midway_vits_wtvenice'" in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("name", "advice"),
+    [
+        ("raft", "Did you mean .*'raft_small'"),
+        ("RAFT-small", r"Did you mean 'raft_small'\?$"),
+        ("raft_small", "flow baseline.*midway-hub flow"),
+        ("ptlflow:pwcnet", "flow baseline"),
+        ("dinov2", "Did you mean .*'dinov2_small'"),
+        ("dinov2-small", r"Did you mean 'dinov2_small'\?$"),
+        ("siglip-base-patch16-224", r"Did you mean 'siglip_base'\?$"),
+        ("vit_small_patch14_dinov2", "Did you mean 'timm:vit_small_patch14_dinov2'"),
+        ("motion_segmenter_pico", "segment-motion"),
+    ],
+)
+def test_a_name_of_another_kind_of_model_says_what_to_type(name: str, advice: str) -> None:
+    with pytest.raises(UnknownModelError, match=advice):
+        get_entry(name)
 
 
 def test_a_name_like_none_lists_all() -> None:

@@ -12,10 +12,10 @@ from torch import nn
 from torch._dynamo.testing import CompileCounterWithBackend
 
 from midway_hub import MidwayConfig, MidwayNetwork
+from midway_hub.models.backbone import MidwayBackbone
 from midway_hub.models.flow import DPT, FlowHead, confidence, estimate_flow
 from midway_hub.models.heads import FlowHeadConfig
 from midway_hub.models.network import MissingHeadError
-from midway_hub.models.pretrained import MidwayBackbone
 
 HEAD = {"layer_dims": [8, 12, 16, 24], "feature_dim": 16, "last_dim": 8, "tile": [64, 96]}
 RESIDUAL_UNIT_PARAMETERS = 2 * (256 * 256 * 9 + 256)

@@ -177,6 +177,13 @@ def load_encoder(source: str) -> None:
     load_foreign(source)
 
 
+def prefetch(name: str, cache_dir: str) -> dict[str, Any]:
+    """Do what `midway-hub download` does."""
+    from midway_hub.hub.prefetch import prefetch
+
+    return prefetch(name, cache_dir=Path(cache_dir))
+
+
 def describe(name: str, **kwargs: Any) -> dict[str, Any]:
     """Say what a checkpoint is."""
     from midway_hub.hub.cards import describe
