@@ -1,19 +1,40 @@
-"""Real videos, frame by frame against what the ffmpeg command decodes of them."""
+"""Real videos, frame by frame against a plain decode from their start, and against the ffmpeg command."""
 
+import functools
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
+import av
 import numpy as np
 import pytest
-from make_video_reference import OUTPUT, ffmpeg_frames, ffmpeg_times
+from ffmpeg_command import ffmpeg_frames, ffmpeg_times
 from video_clips import thumbnails
 
 from midway_hub.media.video import READERS, FrameReader, VideoError, available_readers, open_video
 
-REFERENCE = np.load(OUTPUT)
-CLIPS = sorted({key.split("/")[0] for key in REFERENCE.files})
+FRAME_COUNTS = {
+    "bigbuckbunny_720p.mp4": 132,
+    "cockatoo_720p.mp4": 280,
+    "cockatoo_720p_yuv444.mp4": 280,
+    "derived_rot90_udacity.mov": 38,
+    "derived_trimcopy_cockatoo.mp4": 102,
+    "derived_truncated_faststart_udacity.mp4": 13,
+    "derived_vfr_cockatoo.mp4": 203,
+    "dog_mpeg4.mp4": 150,
+    "nasa_13013_multistream.mp4#0": 325,
+    "nasa_13013_multistream.mp4": 390,
+    "pancake.mkv": 310,
+    "pattern_av1.mkv": 125,
+    "pattern_h264_10bit.mp4": 30,
+    "rotation_0.mov": 3,
+    "rotation_90.mov": 3,
+    "udacity_highway_720p.mp4": 38,
+    "unordered_pts.mov": 4,
+}
+"""What the ffmpeg command (5.1) decodes; `#N` names a stream."""
 DAMAGED = "corrupted_720p.mp4"
-SOUND = [clip for clip in CLIPS if clip != DAMAGED]
+SOUND = list(FRAME_COUNTS)
 REFUSED = {
     "decord": {
         "cockatoo_720p_yuv444.mp4": "4:4:4",
@@ -39,9 +60,25 @@ def skip_without(reader: str) -> None:
         pytest.skip(f"{reader}: {state}")
 
 
-def assert_frames_are(numbers, frames: np.ndarray, clip: str) -> None:
+@functools.cache
+def decode_from_start(videos: Path, clip: str) -> tuple[np.ndarray, np.ndarray]:
+    """Return the time and an 8×8 thumbnail of every frame, decoded in order, without seeking and without our reader."""
+    name, _, stream = clip.partition("#")
+    times, small = [], []
+    with av.open(str(videos / name)) as container:
+        video = container.streams[int(stream)] if stream else container.streams.best("video")
+        for packet in container.demux(video):
+            with suppress(av.InvalidDataError):  # in the damaged and the truncated file
+                for frame in packet.decode():
+                    times.append(frame.time)
+                    upright = np.rot90(frame.to_ndarray(format="rgb24"), frame.rotation // 90)
+                    small += thumbnails([upright], 8)
+    return np.array(times), np.stack(small)
+
+
+def assert_frames_are(numbers, frames: np.ndarray, videos: Path, clip: str) -> None:
     """Each frame is at most a level from its own reference thumbnail, and no other thumbnail is nearer."""
-    reference = REFERENCE[f"{clip}/thumbnails"].astype(float) / 256
+    reference = decode_from_start(videos, clip)[1].astype(float) / 256
     found = np.stack(list(thumbnails(frames, reference.shape[1]))).astype(float) / 256
     for number, thumbnail in zip(numbers, found, strict=True):
         distances = np.abs(reference - thumbnail).mean(axis=(1, 2))
@@ -54,9 +91,9 @@ def assert_frames_are(numbers, frames: np.ndarray, clip: str) -> None:
 
 @pytest.mark.parametrize("clip", SOUND)
 def test_a_video_has_the_frames_and_times_that_ffmpeg_puts_out(sample_videos, clip):
-    times = REFERENCE[f"{clip}/times"]
+    times, _ = decode_from_start(sample_videos, clip)
     with open_clip(sample_videos, clip, num_threads=1) as reader:
-        assert len(reader) == len(times)
+        assert len(reader) == len(times) == FRAME_COUNTS[clip]
         np.testing.assert_allclose(reader.timestamps, times - times[0], atol=1e-3)
         assert (np.diff(reader.timestamps) > 0).all()
         assert reader.fps == pytest.approx(len(times) / reader.duration)
@@ -74,7 +111,7 @@ def test_every_reader_returns_exactly_the_frames_asked_for(sample_videos, name, 
         frames = reader.get_frames(numbers)
         assert frames.shape == (10, reader.height, reader.width, 3)
         assert frames.dtype == np.uint8
-        assert_frames_are(numbers, frames, clip)
+        assert_frames_are(numbers, frames, sample_videos, clip)
 
 
 @pytest.mark.slow
@@ -84,7 +121,7 @@ def test_streaming_a_video_gives_every_frame_in_order(sample_videos, clip, threa
     with open_clip(sample_videos, clip, num_threads=threads) as reader:
         seen = []
         for numbers, frames in reader.iterate(batch=16):
-            assert_frames_are(numbers, frames, clip)
+            assert_frames_are(numbers, frames, sample_videos, clip)
             seen.extend(numbers.tolist())
         assert seen == list(range(len(reader)))
 
@@ -114,12 +151,12 @@ def test_the_automatic_choice_reports_damage(sample_videos):
 
 
 def test_a_damaged_video_gives_its_sound_frames_and_an_error_for_each_other(sample_videos):
-    times = REFERENCE[f"{DAMAGED}/times"]
+    times, _ = decode_from_start(sample_videos, DAMAGED)
     with open_clip(sample_videos, DAMAGED, num_threads=1) as reader:
         assert len(reader) == 50
         for number in range(29):
             (place,) = np.flatnonzero(np.isclose(times, reader.timestamps[number]))
-            assert_frames_are([int(place)], reader.get_frames([number]), DAMAGED)
+            assert_frames_are([int(place)], reader.get_frames([number]), sample_videos, DAMAGED)
         for number in range(29, 50):  # the file has no second key frame
             with pytest.raises(
                 VideoError, match=rf"corrupted_720p\.mp4: frame {number} cannot be decoded: damaged from packet 29 on"
@@ -150,7 +187,7 @@ def test_the_default_stream_is_the_one_that_ffmpeg_picks_and_another_can_be_chos
 def test_a_decoder_that_starts_inside_knows_who_encoded_the_video(sample_videos):
     """Only the first packet names the version of x264, whose 4:4:4 streams have to be decoded in another way."""
     with open_video(sample_videos / "cockatoo_720p_yuv444.mp4", num_threads=1) as reader:
-        assert_frames_are([94], reader.get_frames([94]), "cockatoo_720p_yuv444.mp4")
+        assert_frames_are([94], reader.get_frames([94]), sample_videos, "cockatoo_720p_yuv444.mp4")
 
 
 def test_a_variable_frame_rate_is_averaged(sample_videos):
