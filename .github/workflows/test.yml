@@ -3,6 +3,8 @@ name: test
 on:
   push: {branches: [main]}
   pull_request:
+  schedule: [{cron: "17 3 * * 1"}]  # Mondays
+  workflow_dispatch:
 permissions: {contents: read}
 jobs:
   test:
@@ -18,7 +20,16 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with: {python-version: "${{ matrix.python }}"}
-      - run: make test PYTHON=python LEAVE_OUT=slow
+      - run: PYTHON=python .ci/run
+  all:  # the slow tests too, with the newest dependencies
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with: {python-version: "3.13"}
+      - run: make test-all PYTHON=python
   lowest:  # the oldest dependencies that pyproject.toml admits
     runs-on: ubuntu-latest
     timeout-minutes: 60
