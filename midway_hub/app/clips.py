@@ -13,7 +13,8 @@ from PIL import Image
 from midway_hub.apply.writing import Progress
 from midway_hub.media.finding import kind_of
 from midway_hub.media.picture_files import read_picture
-from midway_hub.media.video import VideoError, open_video
+from midway_hub.media.tiff import is_tiff_stack
+from midway_hub.media.video import VideoError, open_images, open_video
 from midway_hub.media.video.writer import write_video
 
 SHORT_SIDE = 720  # larger frames are reduced to this short side in pixels
@@ -35,14 +36,21 @@ class Clip:
         source: First frame to show.
         gap: Frames from one to the next for optical flow.
         far: Frames to a target for correspondence.
+        stretched: Frames of more than 8 bits use a narrow range, which is stretched to show them.
     """
 
     source, gap, far = 0, 1, 1
+    stretched = False
 
     def __init__(self, name: str, times: Sequence[float], own_size: tuple[int, int]) -> None:
         self.name, self.times, self.own_size = name, times, own_size
         scale = min(1.0, SHORT_SIDE / min(own_size))
         self.size = (max(1, round(own_size[0] * scale)), max(1, round(own_size[1] * scale)))
+
+    @property
+    def remark(self) -> str:
+        """What to append to a description of the clip."""
+        return "; its narrow range of values is stretched" if self.stretched else ""
 
     def __len__(self) -> int:
         return len(self.times) - 1
@@ -56,7 +64,7 @@ class Clip:
 
 
 class VideoClip(Clip):
-    """A video file, which every call opens, since a reader belongs to one thread."""
+    """A video, a folder of frames or a TIFF stack, which every call opens, since a reader belongs to one thread."""
 
     def __init__(self, path: Path, name: str) -> None:
         with open_video(path) as video:
@@ -64,11 +72,11 @@ class VideoClip(Clip):
                 raise ValueError(f"{name} has {len(video)} frame; motion needs at least 2")
             times = [*map(float, video.timestamps), video.duration]
             super().__init__(name, times, (video.width, video.height))
-            self.fps = video.fps
+            self.fps, self.stretched = video.fps, video.has_narrow_range()
         self.path = path
 
     def frames(self, numbers: Sequence[int]) -> Iterator[Image.Image]:
-        with open_video(self.path) as video:
+        with open_video(self.path, stretch=self.stretched) as video:
             if isinstance(numbers, range):
                 batches = (some for _, some in video.iterate(numbers.start, numbers.stop, numbers.step, batch=4))
             else:
@@ -100,7 +108,9 @@ class FramePair(Clip):
             )
             raise ValueError(f"the two frames must be of one size (width×height), got {seen}; resize one of them")
         super().__init__(" → ".join(names), (0.0, 1.0, 2.0), images[0].size)
-        self._images = [self._reduced(np.asarray(image)) for image in images]
+        with open_images(paths) as pair:
+            self.stretched = pair.stretch = pair.has_narrow_range()
+            self._images = [self._reduced(frame) for frame in pair.get_frames([0, 1])]
 
     def frames(self, numbers: Sequence[int]) -> Iterator[Image.Image]:
         return (self._images[number] for number in numbers)
@@ -156,7 +166,9 @@ class Uploads:
         size = sum(path.stat().st_size for path in paths) / 1e6
         if size > self.limits.megabytes:
             raise ValueError(f"{', '.join(names)}: {size:.0f} MB; at most {self.limits.megabytes:g} MB are taken")
-        pictures = [kind_of(name) == "image" for name in names]
+        pictures = [
+            kind_of(name) == "image" and not is_tiff_stack(path) for name, path in zip(names, paths, strict=True)
+        ]
         if len(paths) == 2 and all(pictures):
             return _checked(FramePair(paths, names)), None
         if len(paths) != 1 or any(pictures):
@@ -182,12 +194,9 @@ def _checked(clip: Clip) -> Clip:
 
 def playable(clip: VideoClip, progress: Progress) -> Path:
     """Return a file that browsers play: the clip's own, renamed, or a small copy beside it."""
-    with av.open(str(clip.path)) as container:
-        stream = container.streams.video[0].codec_context
-        kind = PLAYED.get(stream.name)
-        if stream.pix_fmt == "yuv420p" and kind in container.format.name.split(","):
-            clip.path = clip.path.rename(clip.path.with_suffix(f".{kind}"))
-            return clip.path
+    if kind := _played_container(clip.path):
+        clip.path = clip.path.rename(clip.path.with_suffix(f".{kind}"))
+        return clip.path
     scale = min(1.0, PREVIEW_SIDE / min(clip.size))
     size, out = (round(clip.size[0] * scale), round(clip.size[1] * scale)), clip.path.with_name("plays.mp4")
     small = (np.asarray(frame.resize(size)) for frame in clip.frames(range(len(clip))))
@@ -196,3 +205,13 @@ def playable(clip: VideoClip, progress: Progress) -> Path:
         out, small, fps=clip.fps, shown_at=clip.times, progress=lambda done: progress("copy to play", done, count)
     )
     return out
+
+
+def _played_container(path: Path) -> str | None:
+    """Return the extension under which browsers play a file as it is, if they do."""
+    if is_tiff_stack(path):
+        return None
+    with av.open(str(path)) as container:
+        stream = container.streams.video[0].codec_context
+        kind = PLAYED.get(stream.name)
+        return kind if stream.pix_fmt == "yuv420p" and kind in container.format.name.split(",") else None

@@ -16,6 +16,8 @@ from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import FLOW_MODEL, get_entry, list_models
 from midway_hub.samples import sample_clip
 
+MAX_FEATURE_FRAMES = 100
+
 _SECTION = """
 <p>{{ caption }}</p>
 {% if scale %}<p><img src="{{ scale }}" alt="{{ scale_says }}"></p>{% endif %}
@@ -37,13 +39,27 @@ def run_demo(
     draws: int = figures.DRAWS,
     progress: Progress = no_progress,
 ) -> Path:
-    """Run a network on a clip, by default the bundled one, and write a page that shows the results into a folder.
+    """Run a network on a clip, and write a page that shows the results.
 
-    Features are shown of so many `frames`, at least 2; `draws` is how many random directions perturb each patch whose
-    correspondence is shown.
+    Args:
+        video: A video, a folder of frames or a multi-page TIFF; default: the sample clip.
+        out: Folder for the page, its videos and its images.
+        model: The checkpoint.
+        device: Where it runs.
+        frames: Number of frames whose features are shown, from 2 to 100.
+        draws: Random directions that perturb each patch whose correspondence is shown.
+        progress: Called with the name of each step and how much of it is done.
+
+    Returns:
+        The path of `index.html`.
+
+    Raises:
+        ValueError: `frames` is out of range, or the clip has fewer than two frames.
     """
     if frames < 2:
         raise ValueError(f"frames must be at least 2, got {frames}")
+    if frames > MAX_FEATURE_FRAMES:
+        raise ValueError(f"frames must be at most {MAX_FEATURE_FRAMES}, got {frames}")
     with no_empty_folder(out):
         started, path = time.perf_counter(), video or sample_clip()
         out.mkdir(parents=True, exist_ok=True)
@@ -54,13 +70,11 @@ def run_demo(
         report = net.load_report
         count = sum(parameter.numel() for parameter in net.parameters()) / 1e6
         digests = ", ".join(f"{name} sha256 {digest}" for name, digest in report.sha256.items()) if report else ""
+        width, height = clip.own_size
         facts = [
             ("model", f"{model} ({count:.1f} M parameters)"),
             ("weights", digests),
-            (
-                "video",
-                f"{path.name}, {clip.own_size[0]}×{clip.own_size[1]}, {len(clip)} frames, {clip.times[-1]:.2f} s",
-            ),
+            ("video", f"{path.name}, {width}×{height}, {len(clip)} frames, {clip.times[-1]:.2f} s{clip.remark}"),
             ("computed on", f"{net.device} in {time.perf_counter() - started:.1f} s"),
             ("command", f"midway-hub demo {path.name} --model {model}"),
         ]

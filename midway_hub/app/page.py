@@ -134,8 +134,8 @@ def _warning(model: Model) -> str:
 def _film(session: Session) -> str:
     clip, (width, height) = session.clip, session.clip.own_size
     if session.film is None:
-        return html.grid([(f"{clip.name}: two frames of {width}×{height}", next(clip.frames([0])))])
-    facts = f"{clip.name}: {len(clip)} frames of {width}×{height}, {clip.times[-1]:.2f} s"
+        return html.grid([(f"{clip.name}: two frames of {width}×{height}{clip.remark}", next(clip.frames([0])))])
+    facts = f"{clip.name}: {len(clip)} frames of {width}×{height}, {clip.times[-1]:.2f} s{clip.remark}"
     player = html.video(session.film, f"The clip, {facts}")
     return f'<div class="mw-film">{player}<span class="mw-caption">{html.escape(facts)}</span></div>'
 

@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from midway_hub._device_lock import device_lock
 from midway_hub.app.clips import Clip, Limits, Uploads, VideoClip
 from midway_hub.app.figures import Pair, Place, choose_moment, for_correspondence
 from midway_hub.app.html import escape, jpeg
@@ -214,8 +215,9 @@ class Models:
         return loading.result()
 
     def _load(self, name: str) -> Model:
-        net = MidwayNetwork.from_pretrained(name, device=self.device, local_files_only=self._offline)
-        return Model(name, stoppable(net), self._offline)
+        net = MidwayNetwork.from_pretrained(name, device="cpu", local_files_only=self._offline)
+        with device_lock(self.device):
+            return Model(name, stoppable(net.to(self.device)), self._offline)
 
 
 # -- users -------------------------------------------------------------------------------------------------------------
@@ -243,7 +245,8 @@ class Session:
     def work(self, kind: str) -> Iterator[Work]:
         """Run a computation, see `Works.begin`; its files are deleted if the user leaves meanwhile."""
         try:
-            with self.works.begin(kind) as work:
+            with self.works.begin(kind) as work, device_lock(self.model.net.device):
+                work.check()  # it may have been cancelled while it waited for the device
                 yield work
         finally:
             if self.works.closed:

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
 
 TIFF_SUFFIXES = (".tif", ".tiff")
 
+_BYTE_ORDERS = (b"II", b"MM")  # how a TIFF file begins
 _NEW_SUBFILE_TYPE = 254  # TIFF 6.0, section 8
 _THUMBNAIL_OR_MASK = 0b101  # bits of that tag
 
@@ -28,15 +29,16 @@ def frame_pages(image: Image.Image) -> Iterator[int]:
 
 
 def is_tiff_stack(path: Path) -> bool:
-    """Return whether a path is a TIFF file with at least two frames; only the first headers are read."""
-    if path.suffix.lower() not in TIFF_SUFFIXES:
-        return False
+    """Return whether a file, whatever its name, is a TIFF with at least two frames; only headers are read."""
     from PIL import Image
 
     try:
         if not path.is_file():
             return False
-        with Image.open(path, formats=["TIFF"]) as image:
-            return len([*islice(frame_pages(image), 2)]) == 2
+        with path.open("rb") as file:
+            if file.read(2) not in _BYTE_ORDERS:
+                return False
+            with Image.open(file, formats=["TIFF"]) as image:
+                return len([*islice(frame_pages(image), 2)]) == 2
     except Exception:  # Pillow raises anything for a damaged file; whoever reads it reports that
         return False

@@ -15,6 +15,7 @@ from conftest import make_deep_net, make_tiny_net
 from PIL import Image
 from typer.testing import CliRunner
 
+from midway_hub._device_lock import device_lock
 from midway_hub.app import figures, server
 from midway_hub.app.clips import Clip, FramePair, Limits, Uploads, VideoClip
 from midway_hub.app.figures import Pair, choose_moment, film_numbers
@@ -706,3 +707,28 @@ def test_only_users_of_this_machine_may_name_any_model(monkeypatch, arguments, a
     assert result.exit_code == 0, result.output
     assert seen.options.any_model is alone
     assert seen.share is ("--share" in arguments)
+
+
+def test_an_uploaded_tiff_stack_is_a_clip_and_its_narrow_range_is_stretched(uploads, tmp_path):
+    first, *rest = (Image.fromarray(frame[..., 0].astype(np.uint16) + 7000) for frame in make_frames(4))
+    first.save(tmp_path / "stack.tif", save_all=True, append_images=rest)
+    clip, film = uploads.take([tmp_path / "stack.tif"], no_progress)
+    assert (len(clip), clip.stretched, film.suffix) == (4, True, ".mp4")
+    assert np.ptp(np.asarray(next(clip.frames([2])))) > 250
+
+
+@pytest.mark.parametrize(("device", "exclusive"), [("mps:0", True), ("cuda:0", False), ("cpu", False)])
+def test_work_has_an_mps_device_to_itself(video, uploads, device, exclusive):
+    model = Model("name", types.SimpleNamespace(device=torch.device(device)))
+    session = Session(VideoClip(video(), "clip"), model, uploads)
+
+    def lock_is_free():
+        lock = device_lock("mps")
+        if free := lock.acquire(blocking=False):
+            lock.release()
+        return free
+
+    with ThreadPoolExecutor(1) as other_thread:
+        with session.work("flow"):
+            assert other_thread.submit(lock_is_free).result() != exclusive
+        assert other_thread.submit(lock_is_free).result()

@@ -172,6 +172,15 @@ class FrameReader(ABC):
         if deep and self._range is None:
             self._warn_of_narrow_range()
 
+    def has_narrow_range(self) -> bool:
+        """Return whether frames have more than 8 bits and use so few of their values that they should be stretched."""
+        with self._decoding:
+            self._check_usable()
+            if all(first.dtype == np.uint8 for first in self._decodable([0])):
+                return False
+            low, high = self._measure_range()
+        return high - low < NARROW_RANGE
+
     def _measure_range(self) -> tuple[float, float]:
         if self._range is None:
             numbers = np.unique(np.linspace(0, len(self) - 1, RANGE_SAMPLES).round().astype(int))
