@@ -20,7 +20,10 @@ REFERENCE = {
     "What it returns": tuple(
         f"midway_hub.{name}" for name in ("Features", "Motion", "ClipOutput", "FlowOutput", "SegmentationOutput")
     ),
-    "Frames and videos": ("midway_hub.MidwayImageProcessor", "midway_hub.open_video", "midway_hub.MotionStream"),
+    "Frames and videos": (
+        *("midway_hub.MidwayImageProcessor", "midway_hub.open_video", "midway_hub.media.video.FrameReader"),
+        *("midway_hub.MotionStream", "midway_hub.samples.sample_clip"),
+    ),
     "Checkpoints": ("midway_hub.list_models", "midway_hub.load_encoder", "midway_hub.registry"),
     "Features of many videos": ("midway_hub.apply", "midway_hub.load_features"),
     "Seeing motion": (

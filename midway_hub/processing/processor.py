@@ -81,6 +81,10 @@ class MidwayImageProcessor(BaseImageProcessor):
         image_std: Standard deviation that is divided by, per RGB channel.
         resample: "bicubic" or "bilinear", antialiased, without aligned corners, clamped to [0, 1].
         **kwargs: Only what transformers writes into `preprocessor_config.json` beside these.
+
+    Raises:
+        TypeError: An argument is unknown.
+        ValueError: A value is out of range, or `size` does not go with `fit`.
     """
 
     model_input_names = ["pixel_values"]  # noqa: RUF012
@@ -125,10 +129,17 @@ class MidwayImageProcessor(BaseImageProcessor):
         patch size where the file names none, or one that is not made of whole patches.
 
         Args:
-            pretrained_model_name_or_path: As for `MidwayNetwork.from_pretrained`, like the other arguments; or a
-                processor's own `.json` file.
+            pretrained_model_name_or_path: As for `MidwayNetwork.from_pretrained`; or a processor's own `.json` file.
+            cache_dir, local_files_only, token, revision: As for `MidwayNetwork.from_pretrained`.
             force_download: Fetch a Hub repo's file again.
             **kwargs: Settings that override the checkpoint's (`fit`, `size`, ...), and what transformers passes.
+
+        Returns:
+            The processor.
+
+        Raises:
+            OSError: The checkpoint does not exist or cannot be fetched.
+            ValueError: Its `preprocessor_config.json` is invalid or belongs to another processor.
         """
         from midway_hub.hub.resolution import resolve_preprocessor
 
@@ -145,11 +156,22 @@ class MidwayImageProcessor(BaseImageProcessor):
 
     @property
     def normalisation(self) -> Normalisation:
+        """The mean and standard deviation, as a callable."""
         return Normalisation(self.image_mean, self.image_std)
 
     def with_short_side(self, size: int | None, *, multiple: int | None = None) -> MidwayImageProcessor:
-        """Return a processor that normalises and resamples as this one does, for frames whose short side becomes
-        `size` pixels, the aspect ratio kept; None: as they are."""
+        """Make a processor that resizes frames to a short side, keeping their aspect ratio.
+
+        Args:
+            size: The short side in pixels; None keeps the original size.
+            multiple: Number that both sides are padded to a multiple of; default: this processor's.
+
+        Returns:
+            A new processor with the normalisation and resampling of this one.
+
+        Raises:
+            ValueError: `size` or `multiple` is not a positive integer.
+        """
         return MidwayImageProcessor(
             fit="pad" if size is None else "shortest",
             size=size,
@@ -170,8 +192,18 @@ class MidwayImageProcessor(BaseImageProcessor):
         - a list of frames, an array (B, H, W, C), a tensor (B, C, H, W): a batch of images;
         - a list of lists or stacks, an array (B, T, H, W, C), a tensor (B, T, C, H, W): a batch of clips.
 
-        A list of frames that is one clip, or a batch of clips, is passed by name, as `clips=`. Errors are those of
-        `load_frame`, and a ValueError for frames that cannot be one batch.
+        Args:
+            images: Frames, nested as above.
+            clips: Instead of `images`: a list of frames that is one clip, or a batch of clips.
+            return_tensors: Only "pt".
+
+        Returns:
+            `pixel_values`, (B, 3, H, W) or (B, T, 3, H, W), and the `geometry` that `undo` needs.
+
+        Raises:
+            OSError: A file or URL cannot be read.
+            TypeError: A frame is of an unsupported type.
+            ValueError: A frame is damaged or has an unsupported shape or range, or the frames cannot form one batch.
         """
         return self.preprocess(images, clips=clips, return_tensors=return_tensors)
 
@@ -235,6 +267,10 @@ class MidwayImageProcessor(BaseImageProcessor):
         Returns:
             (B, ..., H, W) at the frames' own size; a list of (..., H, W) where the frames of the batch differ in size.
             Of a `FlowOutput` another one, or a list of one per pair, each with B = 1.
+
+        Raises:
+            TypeError: `dense` or `geometry` is of another type.
+            ValueError: The shape does not match `geometry`, or the dtype does not allow `mode` or `fill`.
         """
         if isinstance(dense, FlowOutput):
             return self._undo_flow_output(dense, geometry, mode, fill)
@@ -248,7 +284,16 @@ class MidwayImageProcessor(BaseImageProcessor):
     ) -> Tensor | list[Tensor]:
         """Bring optical flow back to the frames' own size, its vectors rescaled to the frames' own pixels.
 
-        Arguments and errors are those of `undo`; flow is (B, ..., 2, h, w) in pixels of the model input.
+        Args:
+            flow: (B, ..., 2, h, w) in pixels of the model input.
+            geometry, mode, fill: As for `undo`.
+
+        Returns:
+            (B, ..., 2, H, W), or a list of (..., 2, H, W) where the frames of the batch differ in size.
+
+        Raises:
+            TypeError: As for `undo`.
+            ValueError: As for `undo`, or `flow` does not have two channels.
         """
         _check_dense(flow, geometry, mode, fill)
         if flow.ndim < 4 or flow.shape[-3] != 2:
@@ -278,7 +323,17 @@ class MidwayImageProcessor(BaseImageProcessor):
         ]
 
     def describe(self, size: Sequence[int] | None = None) -> str:
-        """Say in plain English what happens to a frame of (height, width) pixels, or to any."""
+        """Describe in plain English what happens to frames.
+
+        Args:
+            size: (height, width) of a frame in pixels, to give the numbers for it.
+
+        Returns:
+            A few sentences.
+
+        Raises:
+            ValueError: `size` is not two positive integers.
+        """
         sentences = [_fit_in_words(self.fit, self.size, self.multiple, self.resample)]
         if size is not None:
             sentences.append(_placement_in_words(*place(_pair("size", size), self.fit, self._target(), self.multiple)))
