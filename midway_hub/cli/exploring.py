@@ -21,7 +21,10 @@ if TYPE_CHECKING:
     from midway_hub.app.session import PageOptions
     from midway_hub.live import FrameSource
 
-Video = Annotated[str, Argument(help="A video, a folder of frames, or an http(s) URL.")]
+Video = Annotated[str, Argument(help="A video, a folder of frames, a multi-page TIFF, or an http(s) URL.")]
+Seed = Annotated[int, Option(max=2**32 - 1, help="Random seed.")]
+MAX_PORT = 65535
+MAX_RESULTS = 300  # rows of the search's image; a JPEG is at most 65,535 pixels high
 
 # -- search and curation -----------------------------------------------------------------------------------------------
 Index = Annotated[Path, Argument(help="Folder that `midway-hub index` made.")]
@@ -75,7 +78,7 @@ def search(
     index: Index,
     like: Annotated[str, Option(help="Query: a clip, or a moment: CLIP@12.5, CLIP@1:05.")],
     by: Annotated[str, Option(help="motion, looks (appearance) or both.")] = "motion",
-    count: Annotated[int, Option(help="Number of moments to return.")] = 10,
+    count: Annotated[int, Option(max=MAX_RESULTS, help="Number of moments to return.")] = 10,
     out: Annotated[Path, Option("--out", "-o", help="Picture of the results, a row of frames per moment.")] = Path(
         "moments.jpg"
     ),
@@ -181,14 +184,14 @@ def live(
         str | None,
         Option(help="Track by flow (the default), similarity (of features) or dynamics (the paper's rule, slow)."),
     ] = None,
-    size: Annotated[int, Option(help="Short side in pixels of the input: smaller is faster.")] = 128,
+    size: Annotated[int, Option(max=opt.MAX_SIDE, help="Short side in pixels of the input: smaller is faster.")] = 128,
     flow: Annotated[bool, Option("--flow/--no-flow", help="Colour moving regions by their flow.")] = True,
     headless: Annotated[bool, Option("--headless", help="No browser: write to -o until the end or Ctrl+C.")] = False,
     out: Annotated[Path | None, Option("--out", "-o", help="Headless: an annotated video, .mp4 or .webm.")] = None,
     tracks: Annotated[Path | None, Option(help="Headless: the tracks as numbers, .npz or .json.")] = None,
     points: Annotated[str | None, Option(help="Headless: query points 'X,Y;X,Y' in pixels of the first frame.")] = None,
     seconds: Annotated[float | None, Option(help="Headless: stop after so many seconds.")] = None,
-    port: Annotated[int, Option(help="Port of the page, which only this machine can open.")] = 7860,
+    port: Annotated[int, Option(max=MAX_PORT, help="Port of the page, which only this machine can open.")] = 7860,
     open_: Annotated[bool, Option("--open/--no-open", help="Open the page in the browser.")] = True,
     reader: opt.Reader = "auto",
     *,
@@ -281,13 +284,15 @@ def _headless(
 def fit_video(
     video: Video,
     out: Annotated[Path, Option("--out", "-o", help="Folder of the fit; the same command resumes it.")],
-    frames: Annotated[int, Option(help="Maximum number of frames; flow is estimated between all pairs.")] = 48,
+    frames: Annotated[
+        int, Option(max=opt.MAX_COUNT, help="Maximum number of frames; flow is estimated between all pairs.")
+    ] = 48,
     start: Annotated[int, Option(help="First frame.")] = 0,
     every: opt.Every = 1,
-    size: Annotated[int, Option(help="Short side in pixels that frames are fitted at.")] = 96,
-    steps: Annotated[int, Option(help="Optimization steps.")] = 4000,
+    size: Annotated[int, Option(max=opt.MAX_SIDE, help="Short side in pixels that frames are fitted at.")] = 96,
+    steps: Annotated[int, Option(max=opt.MAX_COUNT, help="Optimization steps.")] = 4000,
     flow: Annotated[str, Option(help="Flow estimator: a checkpoint, dis, raft_small, ...")] = DEFAULT_MODEL,
-    seed: Annotated[int, Option(help="Random seed.")] = 0,
+    seed: Seed = 0,
     reader: opt.Reader = "auto",
     *,
     runtime: opt.Runtime,
@@ -320,12 +325,14 @@ def segment_motion(
             help="A segmenter trained by `segment_motion`; or any ViT of the hub or timm:NAME, trained here.",
         ),
     ] = "motion_segmenter_pico",
-    steps: Annotated[int, Option(help="Steps of test-time adaptation to this video's flow; 0: none.")] = 100,
+    steps: Annotated[
+        int, Option(max=opt.MAX_COUNT, help="Steps of test-time adaptation to this video's flow; 0: none.")
+    ] = 100,
     lr: Annotated[float, Option(help="Their learning rate; for large encoders 1e-4.")] = 2e-3,
     flow: Annotated[str, Option(help="Flow estimator: a checkpoint, dis, raft_small, ...")] = DEFAULT_MODEL,
-    size: Annotated[int, Option(help="Short side in pixels of the segmenter's input.")] = 128,
+    size: Annotated[int, Option(max=opt.MAX_SIDE, help="Short side in pixels of the segmenter's input.")] = 128,
     every: opt.Every = 1,
-    seed: Annotated[int, Option(help="Random seed.")] = 0,
+    seed: Seed = 0,
     reader: opt.Reader = "auto",
     *,
     runtime: opt.Runtime,
@@ -354,12 +361,14 @@ def adapt_flow(
     video: Video,
     out: Annotated[Path, Option("--out", "-o", help="Output folder, new or empty.")],
     minutes: Annotated[float, Option(help="Training time; Ctrl+C ends it with the best weights so far.")] = 3.0,
-    steps: Annotated[int | None, Option(help="Number of steps instead of minutes.")] = None,
-    every: Annotated[int, Option(help="Frames from the first of a pair to the second.")] = 1,
-    size: Annotated[int | None, Option(help="Short side in pixels; default: own, at most 384.")] = None,
+    steps: Annotated[int | None, Option(max=opt.MAX_COUNT, help="Number of steps instead of minutes.")] = None,
+    every: Annotated[int, Option(max=opt.MAX_COUNT, help="Frames from the first of a pair to the second.")] = 1,
+    size: Annotated[
+        int | None, Option(max=opt.MAX_SIDE, help="Short side in pixels; default: own, at most 384.")
+    ] = None,
     lr: Annotated[float, Option(help="Learning rate.")] = 5e-5,
     smooth: Annotated[float, Option(help="Weight of the smoothness loss.")] = 2.0,
-    seed: Annotated[int, Option(help="Random seed.")] = 0,
+    seed: Seed = 0,
     reader: opt.Reader = "auto",
     *,
     net: opt.Network,
