@@ -116,6 +116,10 @@ def _with_fields(function: Callable[..., None]) -> tuple[inspect.Signature, dict
 
 def run(app: typer.Typer) -> None:
     """Run a command line with all plugins; characters that the output cannot show become `?`."""
+    # torch's idle threads spin for milliseconds, which starves a busy machine. It reads this when it is imported.
+    if "OMP_WAIT_POLICY" not in os.environ:
+        os.environ.setdefault("GOMP_SPINCOUNT", "1000")
+
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="replace")

@@ -46,6 +46,9 @@ Reader = Annotated[str, Option(help="Video reader: auto, decord, pyav or torchco
 Size = Annotated[
     int | None, Option(max=MAX_SIDE, help="Resize frames to this short side in pixels; default: no resizing.")
 ]
+Stretch = Annotated[
+    bool, Option("--stretch", help="Stretch each clip's range of values to the full scale (thermal, microscopy).")
+]
 Dtype = Annotated[
     str, Option(help="Precision of the weights: float32, bfloat16, float16, or best for the device's fastest.")
 ]
