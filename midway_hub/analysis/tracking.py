@@ -5,9 +5,12 @@ Tracks by optical flow are in `flow_tracking`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import copy
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from functools import cached_property
+from itertools import chain, islice
 from typing import Any, Literal, get_args
 
 import numpy as np
@@ -18,13 +21,21 @@ from torch import Tensor
 from midway_hub.analysis.flow_tracking import FlowTracker
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.analysis.tracks import TrackedFrame, checked_inside
+from midway_hub.media.files import shown
+from midway_hub.media.video import FrameReader, open_video
 from midway_hub.models.correlation.estimation import Encode
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.processing import load_frame
 from midway_hub.processing.geometry import Geometry, Placement
 from midway_hub.processing.validation import need_finite
 
 Method = Literal["flow", "dynamics", "similarity"]
 WhenLost = Literal["search", "stop", "ignore"]
+
+MAX_POINTS = 250_000  # each takes some 10 kB
+MAX_SIZE = 8192  # pixels of the short side
+BLOCK_PIXELS = 2**24  # pixels that are decoded at a time when a video is read backward
+NO_FRAMES = "there are no frames to track points in"
 
 
 @dataclass(frozen=True)
@@ -170,11 +181,11 @@ class PatchPlaces:
 def checked_points(points: Sequence[Sequence[float]] | np.ndarray | Tensor) -> np.ndarray:
     """Return points as an array (P, 2) float64, or refuse what is not at least one pair of finite numbers."""
     try:
-        array = np.asarray(points, dtype=np.float64)
+        array = np.array(points.detach().cpu().double().numpy() if isinstance(points, Tensor) else points, np.float64)
     except (TypeError, ValueError):
         array = np.empty(0)
     if array.ndim != 2 or array.shape[1] != 2 or not len(array):
-        raise ValueError(f"points must be at least one (x, y) in pixels of the video, got {points!r}")
+        raise ValueError(f"points must be at least one (x, y) in pixels of the video, got {shown(points)}")
     if not np.isfinite(array).all():
         raise ValueError(f"points must be finite numbers, got {array.tolist()}")
     return array
@@ -400,20 +411,76 @@ class Tracker:
         return maps.flatten(1).float().cpu()
 
 
+class PatchTracker:
+    """`Tracker` on frames as users pass them, with the interface of `FlowTracker`."""
+
+    def __init__(self, net: MidwayNetwork, options: TrackOptions, size: int | None) -> None:
+        self._net, self._options = net, options
+        self._processor = net.image_processor.with_short_side(size, multiple=net.config.patch_size)
+        self._tracker: Tracker | None = None
+
+    def step(self, frame: Any) -> None:
+        """Advance to the next frame."""
+        inputs = self._processor([frame])
+        places = PatchPlaces.of(inputs.geometry, self._net.config.patch_size)
+        encoded = EncodedFrame(self._net, inputs["pixel_values"].to(self._net.device), self._options.method)
+        if self._tracker is None:
+            self._tracker = Tracker(self._net, encoded, places, np.empty((0, 2)), self._options)
+        else:
+            self._tracker.step(encoded, places)
+
+    def join(self, points: np.ndarray) -> None:
+        """Add points (P, 2) in pixels of the current frame."""
+        assert self._tracker is not None
+        self._tracker.join(points)
+
+    def report(self) -> TrackedFrame:
+        """Return where the points are."""
+        assert self._tracker is not None
+        return self._tracker.report()
+
+
+# -- the call for all methods ------------------------------------------------------------------------------------------
+
+
+class VideoFrames(Sequence[np.ndarray]):
+    """Every k-th frame of an open video as a sequence, which can be read in either direction at constant memory."""
+
+    def __init__(self, video: FrameReader, every: int = 1) -> None:
+        self._video = video
+        self._numbers = range(0, len(video), every)
+        self._block_length = max(1, BLOCK_PIXELS // (video.height * video.width))
+        self._start = 0
+        self._block: Sequence[np.ndarray] | np.ndarray = ()
+
+    def __len__(self) -> int:
+        return len(self._numbers)
+
+    def __getitem__(self, index: Any) -> Any:
+        index = range(len(self))[index]
+        if not 0 <= index - self._start < len(self._block):
+            # Videos decode forwards only, so going backward reads a block that ends at the frame.
+            self._start = max(0, index + 1 - self._block_length) if index < self._start else index
+            self._block = self._video.get_frames(self._numbers[self._start : index + 1], full_depth=True)
+        return self._block[index - self._start]
+
+
 def track_points(
     net: MidwayNetwork,
-    frames: Iterable[Any],
+    frames: str | os.PathLike[str] | Iterable[Any],
     points: Sequence[Sequence[float]] | np.ndarray | Tensor,
     *,
+    query_frames: int | Sequence[int] | np.ndarray | Tensor = 0,
+    backward: bool = False,
     size: int | None = 224,
     encoder: MidwayNetwork | None = None,
     **options: Any,
 ) -> Iterator[TrackedFrame]:
-    """Track points of a video's first frame through the frames that follow; yields one `TrackedFrame` per frame.
+    """Track points through a video; yields one `TrackedFrame` per frame, in order.
 
-    Frames are read one by one, each is encoded once per network, and no more than two are held at a time.
+    Tracking is online: frames are read one by one, and memory does not grow with the length of the video.
 
-    With flow, the confidence is the correlation of pixels around a point with how these looked. Methods that track by
+    With flow, the confidence tells how much a point resembles its query; see `flow_tracking`. Methods that track by
     patches keep a point's place within its patch: it moves by what its patch moves. What moves less than half a patch
     from frame to frame is held in place by whole patches; take every few frames then, or `refine`. Their confidence is
     s · exp(-e): s is the cosine similarity of the patch's feature (teacher, last block) and the feature of where it
@@ -421,47 +488,119 @@ def track_points(
     where it went. They search for a lost point in the same way, from the frame that it was last seen in.
 
     Args:
-        frames: Frames of one size in order, each as for `MidwayImageProcessor`; may be endless.
-        points: (P, 2) x and y in pixels of the first frame.
-        size: Short side in pixels that points are tracked at; None: the frames' own, which is most accurate.
-        encoder: Finds points that flow has lost, by its features; default: the network itself.
-        **options: As for `TrackOptions`, and so are errors.
+        net: The network.
+        frames: The path of a clip (video, folder of frames, multi-page TIFF), or frames of one size in order, each as
+            for `MidwayImageProcessor`; may be endless.
+        points: (P, 2) x and y in pixels.
+        query_frames: The frame, from 0, in which the points are given: one for all, or (P,). Before its frame a point
+            is reported as lost, unless `backward` is set.
+        backward: Also track each point from its frame back to the first. If `frames` is an iterator, the frames up to
+            the last query are kept in memory for that.
+        size: Short side in pixels that points are tracked at; None: the original size, which is most accurate.
+        encoder: A pretrained encoder whose features identify the points; default: the network's own, if it has one.
+        **options: As for `TrackOptions`.
+
+    Raises:
+        ValueError: An option is invalid, a point is outside the frame, a query frame is past the end of the video,
+            there are no frames, or their size changes.
     """
     chosen = TrackOptions(**options).for_network(net)
     if encoder is not None and chosen.method != "flow":
-        raise ValueError(f"another encoder finds points that flow has lost; {chosen.method} has none")
+        raise ValueError(f"a separate encoder applies only to the method 'flow', got {chosen.method!r}")
+    if size is not None and not 1 <= size <= MAX_SIZE:
+        raise ValueError(f"size must be from 1 to {MAX_SIZE} pixels, got {size}")
     start = checked_points(points)
-    if chosen.method == "flow":
-        return _by_flow(FlowTracker(net, size=size, encoder=encoder, when_lost=chosen.when_lost), frames, start)
-    return _by_patches(net, frames, start, size, chosen)
+    if len(start) > MAX_POINTS:
+        raise ValueError(f"at most {MAX_POINTS} points can be tracked at once, got {len(start)}; use a coarser grid")
+    queries = _Queries(start, checked_query_frames(query_frames, len(start)))
+
+    def new_tracker() -> FlowTracker | PatchTracker:
+        if chosen.method == "flow":
+            return FlowTracker(net, size=size, encoder=encoder, when_lost=chosen.when_lost)
+        return PatchTracker(net, chosen, size)
+
+    return _track(new_tracker, frames, queries, backward=backward)
 
 
-def _by_flow(tracker: FlowTracker, frames: Iterable[Any], points: np.ndarray) -> Iterator[TrackedFrame]:
-    for frame in frames:
-        tracker.step(frame)
-        if tracker.state is None:
-            tracker.join(points)
-        yield tracker.report()
-    if tracker.state is None:
-        raise ValueError(NO_FRAMES)
+def checked_query_frames(frames: int | Sequence[int] | np.ndarray | Tensor, count: int) -> np.ndarray:
+    """Return the frame of each of `count` points, (P,) int64; a ValueError refuses anything but frame numbers."""
+    array = np.asarray(frames.cpu() if isinstance(frames, Tensor) else frames)
+    is_numeric = array.dtype.kind in "iuf" and array.shape in ((), (count,))
+    if not (is_numeric and ((array >= 0) & (array < 2**53) & (array == array.round())).all()):
+        raise ValueError(f"query frames must be one frame number, from 0, or {count} of them, got {shown(frames)}")
+    return np.broadcast_to(array.astype(np.int64), (count,))
 
 
-def _by_patches(
-    net: MidwayNetwork, frames: Iterable[Any], points: np.ndarray, size: int | None, options: TrackOptions
+@dataclass(frozen=True)
+class _Queries:
+    points: np.ndarray  # (P, 2) float64 in pixels
+    frames: np.ndarray  # (P,) int64
+
+    def check_length(self, length: int) -> None:
+        if not length:
+            raise ValueError(NO_FRAMES)
+        if self.frames.max() >= length:
+            raise ValueError(f"query frame {self.frames.max()} is past the end: there are {length} frames, from 0")
+
+
+def _track(
+    new_tracker: Callable[[], FlowTracker | PatchTracker],
+    frames: str | os.PathLike[str] | Iterable[Any],
+    queries: _Queries,
+    *,
+    backward: bool,
 ) -> Iterator[TrackedFrame]:
-    processor = net.image_processor.with_short_side(size, multiple=net.config.patch_size)
-    tracker: Tracker | None = None
-    for frame in frames:
-        inputs = processor([frame])
-        places = PatchPlaces.of(inputs.geometry, net.config.patch_size)
-        seen = EncodedFrame(net, inputs["pixel_values"].to(net.device), options.method)
-        if tracker is None:
-            tracker = Tracker(net, seen, places, points, options)
-        else:
-            tracker.step(seen, places)
-        yield tracker.report()
-    if tracker is None:
-        raise ValueError(NO_FRAMES)
+    """Track backward if that is wanted, then forward, and merge both passes."""
+    if isinstance(frames, str | os.PathLike):
+        with open_video(frames) as video:
+            yield from _track(new_tracker, VideoFrames(video), queries, backward=backward)
+        return
+
+    last = int(queries.frames.max())
+    head: Any = frames
+    if isinstance(frames, Sequence | np.ndarray | Tensor):
+        queries.check_length(len(frames))
+    elif backward and last:
+        frames = iter(frames)
+        head = [copy.deepcopy(frame) for frame in islice(frames, last + 1)]  # a camera may reuse its buffer
+        queries.check_length(len(head))
+        frames = chain(head, frames)
+
+    earlier: list[TrackedFrame] = []
+    if backward and last:
+        earlier = list(_one_pass(new_tracker(), ((number, head[number]) for number in range(last, -1, -1)), queries))
+
+    length = 0
+    for step in _one_pass(new_tracker(), enumerate(frames), queries):
+        if earlier:
+            back, before = earlier.pop(), step.number < queries.frames
+            step.positions[before] = back.positions[before]
+            step.confidence[before] = back.confidence[before]
+            step.lost[before] = back.lost[before]
+        length += 1
+        yield step
+    queries.check_length(length)
 
 
-NO_FRAMES = "there are no frames to track points in"
+def _one_pass(
+    tracker: FlowTracker | PatchTracker, frames: Iterable[tuple[int, Any]], queries: _Queries
+) -> Iterator[TrackedFrame]:
+    """Track through numbered frames in one direction; each point joins at its frame and is lost until then."""
+    joined = np.empty(0, dtype=np.int64)
+    for index, (number, frame) in enumerate(frames):
+        if index == 0:
+            height, width = load_frame(frame).shape[-2:]
+            checked_inside(queries.points, (height, width))
+        positions = queries.points.astype(np.float32)
+        confidence = np.zeros(len(positions), dtype=np.float32)
+        lost = np.ones(len(positions), dtype=bool)
+
+        new = np.flatnonzero(queries.frames == number)
+        joined = np.concatenate([joined, new])
+        if len(joined):
+            tracker.step(frame)
+            if len(new):
+                tracker.join(queries.points[new])
+            now = tracker.report()
+            positions[joined], confidence[joined], lost[joined] = now.positions, now.confidence, now.lost
+        yield TrackedFrame(number, positions, confidence, lost)

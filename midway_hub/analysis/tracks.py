@@ -1,18 +1,21 @@
 """Where tracked points are: frame by frame, and collected over a video, as a file too."""
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
 
 import numpy as np
 
+from midway_hub.media.csv_numbers import read_table
 from midway_hub.media.files import refuse_irregular, whole_file
+from midway_hub.media.tables import write_csv
 from midway_hub.processing.validation import need_finite
 
 FORMAT = "midway-hub tracks 1"
 COLUMNS = {"positions": np.float32, "confidence": np.float32, "lost": np.bool_}
+CSV_HEADER = ("frame", "time", "point", "x", "y", "visible", "confidence")
 
 
 @dataclass(frozen=True)
@@ -60,7 +63,10 @@ class Tracks:
         )
 
     def save(self, path: str | Path) -> None:
-        """Write them as .npz (arrays by the names above) or .json (a list of points, each a list of frames).
+        """Write them as .npz (arrays by the names above), .json (a list of points, each a list of frames) or .csv.
+
+        A CSV file has one row per frame and point: frame (from 0), time (seconds; empty if unknown), point (from 1, as
+        in the drawn video), x, y, visible (1 or 0) and confidence. It does not contain `about`.
 
         Raises:
             ValueError: Another ending, or positions or confidences that are not finite.
@@ -68,6 +74,9 @@ class Tracks:
         path = checked_tracks_file(path)
         need_finite(self.positions, "a track")
         need_finite(self.confidence, "a track's confidence")
+        if path.suffix.lower() == ".csv":
+            write_csv(path, CSV_HEADER, self._rows())
+            return
         header: dict[str, Any] = {"format": FORMAT, "about": dict(self.about)}
         with whole_file(path) as partial:
             if path.suffix.lower() == ".json":
@@ -81,11 +90,33 @@ class Tracks:
                 arrays = {name: getattr(self, name) for name in (*COLUMNS, "frames")}
                 np.savez_compressed(partial, allow_pickle=False, header=np.array(json.dumps(header)), **arrays)
 
+    def _rows(self) -> Iterator[tuple[object, ...]]:
+        """Yield the rows of the CSV file."""
+        fps = self.about.get("fps")
+        times = self.about.get("seconds") or [round(frame / fps, 9) if fps else None for frame in self.frames.tolist()]
+        for index, (frame, time) in enumerate(zip(self.frames.tolist(), times, strict=True)):
+            positions = self.positions[index].astype(np.float64).round(4).tolist()
+            confidence = self.confidence[index].astype(np.float64).round(4).tolist()
+            for point, (x, y) in enumerate(positions):
+                yield frame, time, point + 1, x, y, int(not self.lost[index, point]), confidence[point]
+
+    @classmethod
+    def _of_csv(cls, path: Path) -> Self:
+        names = ("frame", "point", "x", "y", "visible", "confidence")
+        rows = read_table(path, names).numbers(names)
+        frames, points = np.unique(rows[:, 0]), np.unique(rows[:, 1])
+        if not len(rows) == len(np.unique(rows[:, :2], axis=0)) == len(frames) * len(points):
+            raise ValueError(f"{path} must have one row for each of its {len(frames)} frames and {len(points)} points")
+        cells = rows[np.lexsort((rows[:, 1], rows[:, 0]))].reshape(len(frames), len(points), -1).astype(np.float32)
+        return cls(cells[..., 2:4], cells[..., 5], cells[..., 4] == 0, frames.astype(np.int64))
+
     @classmethod
     def load(cls, path: str | Path) -> Self:
         """Read what `save` wrote; a ValueError refuses other files."""
         path = checked_tracks_file(path)
         refuse_irregular(path)
+        if path.suffix.lower() == ".csv":
+            return cls._of_csv(path)
         try:
             if path.suffix.lower() == ".json":
                 header = json.loads(path.read_text(encoding="utf-8"))
@@ -108,15 +139,15 @@ class Tracks:
 
 def checked_tracks_file(path: str | Path) -> Path:
     """Return where tracks are kept, or refuse an ending that is not theirs."""
-    if Path(path).suffix.lower() not in (".npz", ".json"):
-        raise ValueError(f"tracks are kept as .npz or .json, got {path}")
+    if Path(path).suffix.lower() not in (".csv", ".npz", ".json"):
+        raise ValueError(f"tracks are stored as .csv, .npz or .json, got {path}")
     return Path(path)
 
 
 def checked_inside(points: np.ndarray, size: tuple[int, int]) -> None:
     """Refuse points (P, 2) outside a frame of a height and width with a ValueError."""
     height, width = size
-    for number, (x, y) in enumerate(points, start=1):
+    for number, (x, y) in enumerate(points.tolist(), start=1):
         if not (0 <= x <= width - 1 and 0 <= y <= height - 1):
             raise ValueError(
                 f"point {number}, ({x:g}, {y:g}), lies outside the frame of {width}×{height} pixels; x must be "

@@ -3,19 +3,28 @@
 import colorsys
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
-from itertools import pairwise, tee
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from PIL import Image, ImageDraw, ImageFont
 
-from midway_hub.analysis.tracking import TrackOptions, checked_points, grid_points, track_points
+from midway_hub.analysis.queries import mask_points
+from midway_hub.analysis.tracking import (
+    TrackOptions,
+    VideoFrames,
+    checked_points,
+    checked_query_frames,
+    grid_points,
+    track_points,
+)
 from midway_hub.analysis.tracks import TrackedFrame, Tracks, checked_tracks_file
 from midway_hub.apply.frames import Clip
 from midway_hub.apply.writing import Progress, check_places, no_progress
 from midway_hub.media.drawing import INK, PAPER
-from midway_hub.media.video import open_video
+from midway_hub.media.labels import read_binary_mask
+from midway_hub.media.video import as_uint8, open_video
 from midway_hub.models.network import MidwayNetwork
 
 # Okabe and Ito's colours, which people who confuse red and green tell apart; more points get hues in between.
@@ -28,6 +37,7 @@ SMOOTH = 2  # marks are drawn this much larger and then reduced, which smooths t
 LOST_OPACITY = 0.45
 LOST_MEANS = "lost: last known place"
 GREY = (150, 150, 150)
+DEFAULT_GRID = 10  # points per row when none are given
 
 Colour = tuple[int, int, int]
 
@@ -157,23 +167,37 @@ def write_video_tracks(
     *,
     points: Sequence[Sequence[float]] | np.ndarray | None = None,
     grid: int | None = None,
+    mask: str | Path | np.ndarray | None = None,
+    query_frames: int | Sequence[int] | np.ndarray = 0,
+    backward: bool = False,
     tracks_out: str | Path | None = None,
     every: int = 1,
     size: int | None = 224,
     reader: str = "auto",
+    stretch: bool = False,
     look: TrackLook = DEFAULT_LOOK,
     progress: Progress = no_progress,
     encoder: Any = None,
     **options: Any,
 ) -> dict[str, Any]:
-    """Track points through a video and write where they are.
+    """Track points through a clip and write where they are.
 
     Args:
+        net: The network.
+        video: A video, a folder of frames or a multi-page TIFF.
         out: An .mp4 of the tracks over the frames, if any.
-        points: x and y in pixels of the first frame.
-        grid: In place of points: how many there are across in an even grid of them.
-        tracks_out: Where to write the numbers, if anywhere: .npz or .json, which `Tracks.load` reads.
-        size: Short side in pixels that points are tracked at; None: the frames' own.
+        points: x and y in pixels; default: a regular grid.
+        grid: Points per row of the grid; default: 10, or about 64 points in all with a mask.
+        mask: An image or an array (H, W) of the frames' size; only grid points inside it are tracked.
+        query_frames: The frame of the video, from 0, in which the points are given: one for all, or one per point.
+        backward: Also track from the query frames back to the first frame.
+        tracks_out: Where to write the coordinates, if anywhere: .csv, .npz or .json, which `Tracks.load` reads.
+        every: Frame stride; query frames must be multiples of it.
+        size: Short side in pixels that points are tracked at; None: the original size.
+        reader: The video reader.
+        stretch: Map the range of values that the clip uses to the full range; see `open_video`.
+        look: How tracks are drawn.
+        progress: Called with a description, the number of finished frames and their total.
         encoder: As for `track_points`.
         **options: As for `TrackOptions`.
 
@@ -181,43 +205,59 @@ def write_video_tracks(
         What was written, how many points end lost, and the mean confidence.
 
     Raises:
-        ValueError: Nothing to write, other endings, no points or both kinds; and as `track_points`.
+        ValueError: There is nothing to write, an extension is unsupported, points are combined with a grid or a mask,
+            or a query frame is not among the frames; and as `track_points`.
     """
     if out is None and tracks_out is None:
-        raise ValueError("there is nothing to write: name a video (.mp4), or a file for the numbers (.npz, .json)")
-    if (points is None) == (grid is None):
-        raise ValueError(f"pass either points or a grid of them, got {'neither' if points is None else 'both'}")
+        raise ValueError("there is nothing to write: name a video (.mp4) or a file of tracks (.csv, .npz, .json)")
+    if points is not None and (grid is not None or mask is not None):
+        raise ValueError(f"pass either points or a {'grid' if mask is None else 'mask'}, got both")
     place = None if tracks_out is None else checked_tracks_file(tracks_out)
-    check_places([video], (out, place))
+    check_places([video, mask] if isinstance(mask, str | Path) else [video], (out, place))
     chosen = TrackOptions(**options).for_network(net)
-    with open_video(video, reader=reader) as opened:
+
+    with open_video(video, reader=reader, stretch=stretch) as opened:
         clip = Clip(opened, every)
         height, width = opened.height, opened.width
-        start = checked_points(points) if grid is None else grid_points((height, width), grid)
-        seen, shown = tee(clip.frames())  # holds the frame at hand alone: both advance one frame at a time
-        tracked = track_points(net, seen, start, size=size, encoder=encoder, **asdict(chosen))
+        start = _spread_points((height, width), grid, mask) if points is None else checked_points(points)
+        given_in = checked_query_frames(query_frames, len(start))
+        _check_among_frames(given_in, len(opened), every)
+        frames = VideoFrames(opened, every)
+        tracked = track_points(
+            net,
+            frames,
+            start,
+            query_frames=given_in // every,
+            backward=backward,
+            size=size,
+            encoder=encoder,
+            **asdict(chosen),
+        )
         steps: list[TrackedFrame] = []
 
         def pictures() -> Iterator[np.ndarray]:
-            for step, frame in zip(tracked, shown, strict=False):
+            for step in tracked:
                 steps.append(step)
                 caption = [
                     f"frame {step.number * every}, {clip.times[step.number]:.2f} s",
                     f"tracked by {chosen.method}",
                 ]
                 caption += [f"every {every} frames"] if every > 1 else []
-                yield frame if out is None else np.asarray(look.picture(frame, steps[-1 - look.trail :], caption))
+                yield np.asarray(look.picture(as_uint8(frames[step.number]), steps[-1 - look.trail :], caption))
 
         def tell(done: int) -> None:
-            progress("tracks", done, len(clip.indices))
+            progress("tracks", done, len(frames))
 
         if out is None:
-            for done, _ in enumerate(pictures(), start=1):
-                tell(done)
+            for step in tracked:
+                steps.append(step)
+                tell(len(steps))
         else:
             clip.write(out, pictures(), tell)
+
     about = {"video": Path(video).name, "height": height, "width": width, "fps": clip.fps, "size": size}
-    about |= {"seconds": clip.times[:-1].round(3).tolist(), "options": asdict(chosen)}
+    about |= {"seconds": clip.times[:-1].round(9).tolist(), "options": asdict(chosen)}
+    about |= {"query_frames": given_in.tolist(), "backward": backward}
     about |= {} if net.load_report is None else {"model": net.load_report.source}
     tracks = Tracks.collect(steps, every=every, about=about)
     if place is not None:
@@ -232,3 +272,22 @@ def write_video_tracks(
         "fps": round(clip.fps, 3),
         **clip.notes,
     }
+
+
+def _spread_points(size: tuple[int, int], grid: int | None, mask: str | Path | np.ndarray | None) -> np.ndarray:
+    """Return a grid of points over frames of a height and width, or over a mask."""
+    if mask is None:
+        return grid_points(size, min(DEFAULT_GRID, size[1]) if grid is None else grid)
+    pixels = read_binary_mask(mask) if isinstance(mask, str | Path) else np.asarray(mask)
+    if pixels.shape != size:
+        shape = "×".join(map(str, pixels.shape))
+        raise ValueError(f"the mask is {shape} pixels (height×width), but the frames are {size[0]}×{size[1]}")
+    return mask_points(pixels, grid)
+
+
+def _check_among_frames(query_frames: np.ndarray, length: int, every: int) -> None:
+    for frame in np.unique(query_frames).tolist():
+        if frame >= length:
+            raise ValueError(f"query frame {frame} is past the end: the clip has {length} frames, from 0")
+        if frame % every:
+            raise ValueError(f"query frame {frame} is skipped when every is {every}; use a multiple of {every}")

@@ -376,8 +376,8 @@ def test_files_that_hold_no_tracks_are_refused(tmp_path):
     (tmp_path / "broken.npz").write_bytes(b"no zip")
     with pytest.raises(ValueError, match=r"broken.npz holds no tracks"):
         Tracks.load(tmp_path / "broken.npz")
-    with pytest.raises(ValueError, match=r"tracks are kept as .npz or .json, got tracks.csv"):
-        some_tracks().save("tracks.csv")
+    with pytest.raises(ValueError, match=r"got tracks.xlsx"):
+        some_tracks().save("tracks.xlsx")
     with pytest.raises(FileNotFoundError):
         Tracks.load(tmp_path / "nothing.npz")
 

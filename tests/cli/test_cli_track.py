@@ -1,3 +1,4 @@
+import csv
 import json
 
 import numpy as np
@@ -7,7 +8,7 @@ from PIL import Image
 from typer.testing import CliRunner
 from video_clips import HEIGHT, WIDTH, write_clip
 
-from midway_hub.analysis.tracking import track_points
+from midway_hub.analysis.tracking import grid_points, track_points
 from midway_hub.analysis.tracks import TrackedFrame, Tracks
 from midway_hub.apply import TrackLook, point_colours
 from midway_hub.cli import app
@@ -83,11 +84,88 @@ def test_without_a_place_the_video_is_tracks_mp4(tmp_path, monkeypatch, model, c
     assert [path.name for path in tmp_path.iterdir()] == ["tracks.mp4"]
 
 
+QUICK = ("--method", "similarity", "--size", 32)
+
+
+def test_the_default_is_a_grid_and_csv_has_a_row_per_frame_and_point(tmp_path, model, clip):
+    facts = facts_of(clip, "--tracks", tmp_path / "t.csv", "--every", 3, *QUICK, "-m", model)
+    with (tmp_path / "t.csv").open(newline="") as file:
+        header, *rows = csv.reader(file)
+    grid = grid_points((HEIGHT, WIDTH), 10)
+    assert header == ["frame", "time", "point", "x", "y", "visible", "confidence"]
+    assert facts["points"] == len(grid)
+    assert len(rows) == 3 * len(grid)
+    np.testing.assert_allclose(np.float64(rows[0]), [0, 0, 1, *grid[0], 1, 1], atol=1e-3)
+    np.testing.assert_allclose(np.float64(rows[-1][:3]), [6, 0.5, len(grid)], atol=1e-3)
+
+
+def test_points_of_all_options_and_files_are_tracked_from_their_frames(tmp_path, model, clip):
+    (tmp_path / "points.csv").write_text("Frame;X;Y\n6;10,5;12\n", encoding="utf-8-sig")
+    given = ("--points", "20,30;25,35@4", "--points", tmp_path / "points.csv", "--query-frame", 2, "--every", 2)
+    facts_of(clip, *given, "--tracks", tmp_path / "t.npz", "--when-lost", "ignore", *QUICK, "-m", model)
+    tracks = Tracks.load(tmp_path / "t.npz")
+    np.testing.assert_allclose(tracks.positions[[1, 2, 3], [0, 1, 2]], [(20, 30), (25, 35), (10.5, 12)], atol=1e-3)
+    assert tracks.lost.sum(axis=0).tolist() == [1, 2, 3]
+
+    both = ("--backward", "-o", tmp_path / "t.mp4")
+    facts_of(clip, *given, *both, "--tracks", tmp_path / "t.npz", "--when-lost", "ignore", *QUICK, "-m", model)
+    assert not Tracks.load(tmp_path / "t.npz").lost.any()
+
+
+def test_a_mask_selects_points_and_must_fit_the_frames(tmp_path, model, clip):
+    mask = np.zeros((HEIGHT, WIDTH), np.uint8)
+    mask[10:30, 20:50] = 255
+    Image.fromarray(mask).save(tmp_path / "mask.png")
+    facts_of(clip, "--mask", tmp_path / "mask.png", "--tracks", tmp_path / "t.npz", "--every", 6, *QUICK, "-m", model)
+    x, y = Tracks.load(tmp_path / "t.npz").positions[0].round().astype(int).T
+    assert len(x) > 30
+    assert mask[y, x].all()
+
+    Image.fromarray(mask[:-1]).save(tmp_path / "mask.png")
+    ran = run(clip, "--mask", tmp_path / "mask.png", "--tracks", tmp_path / "t.npz", "-m", model)
+    assert ran.exit_code == 1
+    assert f"{HEIGHT - 1}×{WIDTH}" in ran.stderr
+
+
+def test_the_file_of_queries_is_not_overwritten(tmp_path, model, clip):
+    file = tmp_path / "points.csv"
+    file.write_text("x,y\n1,2\n")
+    assert run(clip, "--points", file, "--tracks", file, *QUICK, "-m", model).exit_code == 1
+    assert file.read_text() == "x,y\n1,2\n"
+
+
+@pytest.mark.parametrize("kind", ["folder", "tiff"])
+def test_folders_and_tiff_stacks_are_clips(tmp_path, net, model, kind):
+    pages = [Image.fromarray(page) for page in np.random.default_rng(0).integers(0, 256, (4, 32, 48), np.uint8)]
+    source = tmp_path / ("frames" if kind == "folder" else "stack.tif")
+    if kind == "folder":
+        source.mkdir()
+        for number, page in enumerate(pages):
+            page.save(source / f"{number}.png")
+    else:
+        pages[0].save(source, save_all=True, append_images=pages[1:])
+    assert facts_of(source, "--grid", 2, "-o", tmp_path / "t.mp4", *QUICK, "-m", model)["frames"] == 4
+    assert len(list(track_points(net, str(source), [(5, 5)], method="similarity", size=32))) == 4
+
+
+@pytest.mark.parametrize("option", ["--grid", "--size", "--draws"])
+def test_absurd_numbers_are_refused_by_name(clip, option):
+    ran = run(clip, option, 100_000)
+    assert ran.exit_code != 0
+    assert option[2:] in ran.stderr
+
+
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (("CLIP",), "pass either points or a grid of them, got neither"),
-        (("CLIP", "--points", "1,1", "--grid", "2"), "pass either points or a grid of them, got both"),
+        (("CLIP", "--points", "1,1", "--grid", "2"), "got both"),
+        (("CLIP", "--points", "1,1", "--mask", "m.png"), "got both"),
+        (("CLIP", "--points", "1,1@soon"), "'1,1@soon'"),
+        (("CLIP", "--points", "@3"), "'@3'"),
+        (("CLIP", "--points", "1,1@7"), "query frame 7"),
+        (("CLIP", "--query-frame", "3", "--every", "2"), "query frame 3"),
+        (("CLIP", "--points", "nothing.csv"), "nothing.csv"),
+        (("CLIP", "--mask", "nothing.png"), "nothing.png"),
         (("CLIP", "--points", "1"), "--points must be X,Y;X,Y in pixels, such as '120,80;300,95', got '1'"),
         (("CLIP", "--points", ";"), "points must be at least one"),
         (("CLIP", "--points", "9999,1"), "point 1, (9999, 1), lies outside the frame"),
@@ -97,10 +175,10 @@ def test_without_a_place_the_video_is_tracks_mp4(tmp_path, monkeypatch, model, c
         (("CLIP", "--grid", "2", "--level", "7"), "level 7 is not one of the network's levels"),
         (("CLIP", "--grid", "2", "--occluded-beyond", "-1"), "occluded_beyond must be at least 0 patches, got -1.0"),
         (("CLIP", "--grid", "2", "--trail", "-1"), "trail must be at least 0 frames, got -1"),
-        (("CLIP", "--grid", "2", "-o", "out.avi"), "videos are written as .mp4"),
-        (("CLIP", "--grid", "2", "--tracks", "out.csv"), "tracks are kept as .npz or .json"),
-        (("CLIP", "--grid", "2", "-o", "CLIP"), "it is what is read"),
-        (("nothing.mp4", "--grid", "2"), "there is no video file nothing.mp4"),
+        (("CLIP", "--grid", "2", "-o", "out.avi"), ".avi"),
+        (("CLIP", "--grid", "2", "--tracks", "out.xlsx"), "out.xlsx"),
+        (("CLIP", "--grid", "2", "-o", "CLIP"), "clip.mp4"),
+        (("nothing.mp4", "--grid", "2"), "nothing.mp4"),
     ],
 )
 def test_what_cannot_be_tracked_is_said_and_nothing_is_written(tmp_path, monkeypatch, model, clip, arguments, message):

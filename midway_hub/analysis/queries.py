@@ -1,0 +1,72 @@
+"""Query points for tracking, from a CSV file or inside a mask."""
+
+import math
+from pathlib import Path
+
+import numpy as np
+
+from midway_hub.analysis.tracking import grid_points
+from midway_hub.media.csv_numbers import read_table
+
+FRAME_COLUMNS = ("frame", "frames", "t", "frame_index", "frame_idx", "frame_number", "frame_id", "query_frame")
+TIME_COLUMNS = ("time", "seconds", "timestamp", "time_(s)", "time_s", "slice")
+MASK_POINTS = 64  # about as many points are spread over a mask by default
+
+
+def read_queries(path: str | Path, *, default_frame: int = 0) -> tuple[np.ndarray, np.ndarray]:
+    """Read query points from a CSV file with the columns `x`, `y` and, optionally, `frame`; others are ignored.
+
+    Args:
+        path: The file, as a program or a spreadsheet saved it.
+        default_frame: The frame of all points if there is no such column.
+
+    Returns:
+        x and y in pixels (P, 2) float64, and the frame of each point (P,) int64, from 0.
+
+    Raises:
+        ValueError: A column is missing or a value is invalid or ambiguous; the message names the line.
+    """
+    table = read_table(path, ("x", "y"))
+    points = table.numbers(("x", "y"))
+    column = table.find(FRAME_COLUMNS)
+    if column is None:
+        if other := next((name for name in table.header if name in TIME_COLUMNS or "frame" in name), None):
+            raise ValueError(f"{path} has a column {other} but none called frame; give frame numbers, from 0, in one")
+        return points, np.full(len(points), default_frame, dtype=np.int64)
+
+    frames = table.numbers((column,))[:, 0]
+    for (line, _), frame in zip(table.rows, frames, strict=True):
+        if not (0 <= frame < 2**53 and frame.is_integer()):
+            raise ValueError(f"{path}, line {line}: {column} must be a frame number, from 0, got {frame:g}")
+    return points, frames.astype(np.int64)
+
+
+def mask_points(mask: np.ndarray, across: int | None = None) -> np.ndarray:
+    """Return the points of a regular grid that lie inside a mask.
+
+    Args:
+        mask: (H, W), nonzero on the object.
+        across: Points per row of the grid over the whole frame; default: so that about 64 are inside the mask.
+
+    Returns:
+        (P, 2) float64, x and y in pixels.
+
+    Raises:
+        ValueError: The mask is empty, or no point of the grid is inside it.
+    """
+    if mask.ndim != 2 or not mask.any():
+        raise ValueError(f"a mask must be (H, W) with at least one nonzero pixel, got an empty one of {mask.shape}")
+    if across is None:
+        rows, columns = np.nonzero(mask)
+        step = max(1, math.isqrt(len(rows) // MASK_POINTS))
+        # The grid passes through a pixel of the mask, so that even a thin one gets points.
+        middle = len(rows) // 2
+        on_grid = ((rows - rows[middle]) % step == 0) & ((columns - columns[middle]) % step == 0)
+        return np.stack([columns[on_grid], rows[on_grid]], axis=1).astype(np.float64)
+
+    points = grid_points((mask.shape[0], mask.shape[1]), across)
+    columns, rows = points.round().astype(int).T
+    inside = mask[rows, columns] != 0
+    if not inside.any():
+        raise ValueError(f"no point of a grid of {across} across is inside the mask; use a finer grid, or the default")
+    return points[inside]

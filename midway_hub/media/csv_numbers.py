@@ -1,0 +1,143 @@
+"""Numeric columns of CSV files, as programs write them and as spreadsheets of any locale save them."""
+
+import codecs
+import csv
+import io
+import re
+import unicodedata
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+from midway_hub.media.files import refuse_irregular, shown
+
+DELIMITERS = (",", ";", "\t", "|", " ")
+HEADER_LINES = 50  # lines that are searched for the header; titles and comments may precede it
+NUMBER = re.compile(r"[+-]?(\d+[.,]?\d*|[.,]\d+)([eE][+-]?\d+)?")
+THOUSANDS = re.compile(r"[+-]?[1-9][.,]\d{3}")  # 1.234: a fraction in one locale, a four-digit number in another
+GROUPED = re.compile(r"[+-]?\d{1,3}(?:([.,'\s])\d{3})+(?!\1)[.,]\d+|[+-]?\d{1,3}(?:(['\s])\d{3})+")
+UNIT = re.compile(r"[\s_]*[(\[]?(px|pixels?)[)\]]?$")
+
+Row = tuple[int, list[str]]  # line number from 1, cells
+
+
+@dataclass(frozen=True)
+class Table:
+    """The cells of a CSV file."""
+
+    path: Path
+    header: list[str]  # lower case, without spaces and pixel units
+    rows: list[Row]
+    delimiter: str
+
+    def find(self, names: Sequence[str]) -> str | None:
+        """Return which of some alternative names the header contains; a ValueError refuses more than one."""
+        found = [name for name in self.header if name in names]
+        if len(found) > 1:
+            raise ValueError(f"{self.path}: the columns {' and '.join(found)} mean the same; keep one of them")
+        return found[0] if found else None
+
+    def numbers(self, names: Sequence[str]) -> np.ndarray:
+        """Parse columns to an array (rows, columns) float64.
+
+        Raises:
+            ValueError: A cell is empty or no number, or it is unclear whether its separator marks decimals.
+        """
+        columns = {name: self.header.index(name) for name in names}
+        cells = [(line, name, _plain(row[column])) for line, row in self.rows for name, column in columns.items()]
+        marks = {mark for *_, cell in cells if not THOUSANDS.fullmatch(cell) for mark in ".," if mark in cell}
+        if self.delimiter == "," and "," not in marks:
+            marks.add(".")
+
+        for line, name, cell in cells:
+            if not NUMBER.fullmatch(cell):
+                raise ValueError(f"{self.path}, line {line}: {name} must be a number, got {shown(cell)}")
+            if THOUSANDS.fullmatch(cell) and marks != {cell[-4]}:
+                whole = cell[:-4] + cell[-3:]
+                raise ValueError(
+                    f"{self.path}, line {line}: {name} is {cell}, which could be a fraction or {whole}; write {cell}0 "
+                    f"or {whole}"
+                )
+        return np.array([float(cell.replace(",", ".")) for *_, cell in cells]).reshape(-1, len(names))
+
+
+def read_table(path: str | Path, required: Sequence[str]) -> Table:
+    """Read a CSV file whose header names the required columns, in any order and case.
+
+    The encoding (UTF-8, UTF-16 or Windows-1252) and the delimiter are detected. Lines above the header, empty rows and
+    lines that start with `#` are skipped. A file that contains nothing but the required columns needs no header.
+
+    Raises:
+        ValueError: There is no such header, there are no rows, or a row has more cells than the header.
+        OSError: The file cannot be read.
+    """
+    path = Path(path)
+    refuse_irregular(path)
+    text = _decoded(path.read_bytes(), path)
+    start = "".join(io.StringIO(text, newline=None).readlines()[:HEADER_LINES])
+    candidates = {delimiter: _rows(start, delimiter, path) for delimiter in DELIMITERS}
+    delimiter, header_line, header = _find_header(candidates, required, path)
+
+    rows = []
+    for line, cells in _rows(text, delimiter, path):
+        if line <= header_line or cells[0].startswith("#"):
+            continue
+        if any(cells[len(header) :]):
+            raise ValueError(
+                f"{path}, line {line}: {len(cells)} cells for {len(header)} columns; with decimal commas, separate the "
+                "columns by semicolons"
+            )
+        rows.append((line, cells + [""] * (len(header) - len(cells))))
+    if not rows:
+        raise ValueError(f"{path} has a header but no rows")
+    return Table(path, header, rows, delimiter)
+
+
+def _find_header(
+    candidates: Mapping[str, list[Row]], required: Sequence[str], path: Path
+) -> tuple[str, int, list[str]]:
+    """Return the delimiter, the header's line (0 if there is none) and the names of the columns."""
+    for delimiter, rows in candidates.items():
+        for line, cells in rows:
+            names = [UNIT.sub("", cell.lower()).strip("# ").replace(" ", "_") for cell in cells]
+            while names and not names[-1]:
+                names.pop()
+            if all(names.count(name) == 1 for name in required):
+                return delimiter, line, names
+
+    for delimiter, rows in candidates.items():
+        if rows and len(rows[0][1]) == len(required) and all(NUMBER.fullmatch(cell) for cell in rows[0][1]):
+            return delimiter, 0, list(required)
+
+    first = ",".join(next(iter(candidates[","]), (0, []))[1])
+    raise ValueError(f"{path} needs a header that names each of {', '.join(required)} once; it starts {shown(first)}")
+
+
+def _decoded(raw: bytes, path: Path) -> str:
+    if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return raw.decode("utf-16", errors="replace")
+    if b"\0" in raw:
+        raise ValueError(f"{path} is not a text file; save it as CSV (UTF-8)")
+    try:
+        text = raw.decode("utf-8-sig")
+    except UnicodeDecodeError:
+        text = raw.decode("cp1252", errors="replace")
+    return text.rstrip("\x1a")  # the end-of-file mark of DOS
+
+
+def _rows(text: str, delimiter: str, path: Path) -> list[Row]:
+    """Split text into the rows that are not empty."""
+    reader = csv.reader(io.StringIO(text, newline=None), delimiter=delimiter, skipinitialspace=True)
+    try:
+        rows = [(reader.line_num, [unicodedata.normalize("NFKC", cell).strip() for cell in row]) for row in reader]
+    except csv.Error as error:
+        raise ValueError(f"{path}, line {reader.line_num}: {error}") from error
+    return [(line, cells) for line, cells in rows if any(cells)]
+
+
+def _plain(cell: str) -> str:
+    """Remove thousands separators where they are unambiguous, as in 1.234,5 and 1 234."""
+    match = GROUPED.fullmatch(cell)
+    return cell.replace(match[1] or match[2], "") if match else cell
