@@ -1,11 +1,11 @@
 """Modules of earlier releases under their old names: programs written against them keep working.
 
-`WAS` is the only place that knows them. A package that moved as a whole is one name: its modules are in the new one.
+Only this file knows them. A package that moved as a whole is one name: its modules are in the new one.
 """
 
 import sys
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from importlib import import_module
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec, PathFinder
@@ -79,19 +79,38 @@ WAS: dict[str, str] = {
     "media.video.other_readers": "video.{decord_reader,still_reader,torchcodec_reader}",
     "media.video.pyav_reader": "video.pyav_decoder",
     "media.video.reader": "video.{errors,index}",
-    "models.correlation.head": "models.correlation.raft",
-    "models.correlation.layers": "models.correlation.{update,volume}",
-    "models.correlation.sampling": "models.correlation.polish models.occlusion",
+    "models.auto": "encoders",
+    "models.dynamics.warp": "models.warping",
+    "models.encoders.config": "models.foreign",
+    "models.encoders.conv": "encoders models.convolutional",
+    "models.encoders.external": "models.{foreign,frozen}",
+    "models.encoders.frozen": "models.{foreign,frozen}",
+    "models.encoders.libraries": "models.{foreign,frozen}",
+    "models.encoders.vit": "models.encoder",
+    "models.heads.flow": "models.{correlation,flow} models.correlation.{estimation,head}",
+    "models.heads.correlation": "models.correlation models.correlation.{estimation,head,layers,update}",
+    "models.heads.dpt": "models.{dpt,flow}",
+    "models.heads.pyramid": "models.correlation.pyramid",
+    "models.heads.raft": "models.correlation.{head,raft}",
+    "models.heads.segmentation": "models.segmentation",
+    "models.heads.linear": "models.segmentation",
+    "models.heads.upernet": "models.{segmentation,upernet}",
+    "models.flow_inference": "models.flow models.correlation.estimation",
+    "models.layers.blocks": "models.blocks",
+    "models.layers.conv": "models.correlation.layers",
+    "models.layers.correlation": "models.correlation.{head,layers,volume}",
+    "models.layers.flow": "models.correlation.{estimation,sampling} models.occlusion",
+    "models.layers.flow_losses": (
+        "adaptation.losses explore.flow_losses models.flow_losses training.tasks.unsupervised_losses"
+    ),
+    "models.layers.lucas_kanade": "models.correlation.{polish,sampling}",
+    "models.layers.positions": "models.encoder",
+    "models.layers.rope": "models.rope",
+    "models.windows": "models.tiling",
     "models.devices": "devices models.compiled",
-    "models.encoders": "encoders models.convolutional",
-    "models.flow": "models.{dpt,pair_decoder}",
-    "models.flow_losses": "adaptation.losses explore.flow_losses training.tasks.unsupervised_losses",
     "models.flow_peers": "flow_peers",
-    "models.foreign": "models.frozen",
     "models.heads": "frozen_encoder heads",
-    "models.layers": "models.rope",
     "models.pretrained": "sizes",
-    "models.segmentation": "models.upernet",
     "motion_masks": (
         "explore.motion_masks motion_masks.{adapting,files,fits,loading,merging,pictures,segmenting} "
         "training.evaluation.motion.makers"
@@ -226,6 +245,29 @@ WAS: dict[str, str] = {
 }
 """Today's modules, and the old ones that are found there now, all below `midway_hub`; `a.{b,c}` is a.b and a.c."""
 
+MOVED_NAMES: dict[str, dict[str, str]] = {
+    "models.devices": {
+        "models.compilation": "as_written blocks compile_blocks",
+        "models.precision": "RUN_IN best_precision checked_precision explain_precision native_bfloat16",
+    },
+    "models.dynamics": {"models.dynamics.attention": "Dynamics DynamicsLevel"},
+    "models.encoders": {"models.auto": "load_encoder", "models.encoders.conv": "ConvConfig ConvNetwork"},
+    "models.heads": {
+        "config": "PairDecoderConfig",
+        "models.encoders.config": "FOLDER_OF_TIMMS FrozenEncoderConfig MAKERS UNTRAINED",
+        "models.heads.base": "HeadConfig",
+        "models.heads.correlation": "CorrelationHeadConfig",
+        "models.heads.dpt": "FlowHeadConfig",
+        "models.heads.flow": "AnyFlowHeadConfig MOST_UPDATES RecurrentHeadConfig",
+        "models.heads.pyramid": "PyramidHeadConfig",
+        "models.heads.raft": "RaftHeadConfig",
+        "models.heads.segmentation": "SegmentationHeadConfig",
+        "models.rules": "Rule SWITCH between check is_number one_of several",
+    },
+    "models.layers": {"models.layers.rope": "RopeAttention RopeBlock grid_places rotated rotation"},
+}
+"""Modules that still exist, and where the names are that have left them."""
+
 HOMES: dict[str, list[str]] = {}
 for _home, _old_modules in WAS.items():
     for _old in _old_modules.split():
@@ -300,6 +342,18 @@ class _Parent(ModuleType):
     def __setattr__(self, name: str, value: Any) -> None:
         if not (name in vars(self) and isinstance(value, ModuleType) and isinstance(value.__loader__, _Loader)):
             super().__setattr__(name, value)
+
+
+def moved_names(module: str) -> Callable[[str], Any]:
+    """Return the `__getattr__` of a module in `MOVED_NAMES`."""
+
+    def find(name: str) -> Any:
+        for home, names in MOVED_NAMES[module.removeprefix("midway_hub.")].items():
+            if name in names.split():
+                return getattr(import_module(f"midway_hub.{home}"), name)
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+
+    return find
 
 
 def serve_old_names() -> None:

@@ -1,4 +1,4 @@
-"""Finetune a recurrent flow head on one video without ground truth, validated on held-out pairs of frames."""
+"""Finetune a flow head on one video without ground truth, validated on held-out pairs of frames."""
 
 import contextlib
 import copy
@@ -19,10 +19,8 @@ from midway_hub.apply.writing import Progress, no_progress
 from midway_hub.media.drawing import strip
 from midway_hub.media.files import need_empty, need_folder, write_json
 from midway_hub.media.flow import flow_picture
-from midway_hub.models.correlation.estimation import halvings
-from midway_hub.models.correlation.head import STRIDE, RecurrentHead
-from midway_hub.models.correlation.sampling import occluded, resize_flow
-from midway_hub.models.flow_losses import census_distance, estimate_losses, photometric, smoothness
+from midway_hub.models.layers.flow import occluded, resize_flow
+from midway_hub.models.layers.flow_losses import census_distance, estimate_losses, photometric, smoothness
 from midway_hub.models.network import MidwayNetwork
 
 RECORD, PICTURE = "adaptation.json", "adaptation.png"
@@ -78,7 +76,7 @@ def adapt_flow(
     Photometric error is not end-point error: check the picture in the folder.
 
     Args:
-        net: A network with a recurrent flow head; it is not modified.
+        net: A network with a flow head that reads pixels; it is not modified.
         video: A video file, or a folder of numbered frames.
         out: Folder, new or empty, for the weights, `adaptation.json`, and a picture of a held-out pair.
         minutes: Training time, without reading and evaluation.
@@ -87,11 +85,12 @@ def adapt_flow(
 
     Raises:
         NotBetterError: The error on held-out pairs did not fall.
-        ValueError: The head is not recurrent, or the video has fewer than six pairs.
+        ValueError: The head reads tokens only, or the video has fewer than six pairs.
     """
     net.require_flow_head()
-    if not isinstance(net.flow_head, RecurrentHead):
-        raise ValueError("adaptation is of correlation heads; this checkpoint's flow head is of kind 'dpt'")
+    if not net.flow_head.reads_pixels:
+        kind = net.flow_head.config.kind
+        raise ValueError(f"adaptation needs a flow head that reads pixels; this checkpoint's is of kind {kind!r}")
     if (steps is None and not minutes > 0) or (steps is not None and steps < 1):
         raise ValueError(f"minutes must be positive and steps at least 1, got {minutes} and {steps}")
     if type(every) is not int or every < 1:
@@ -133,6 +132,7 @@ def _read_pairs(
     net: MidwayNetwork, video: str | Path, every: int, size: int | None, reader: str, progress: Progress
 ) -> list[_Pair]:
     """Read at most 50 evenly spaced pairs."""
+    multiple = net.flow_head.multiple
     with open_frames(video, reader=reader) as clip:
         count = len(clip.names) - every
         if count < MIN_PAIRS:
@@ -144,10 +144,12 @@ def _read_pairs(
                 side = min(SHORT_SIDE, *frame.shape[:2]) if size is None else size
                 processor = net.image_processor.with_short_side(side, multiple=1)
                 pixels = processor([frame])["pixel_values"].to(net.device, net.dtype)
-                height, width = (side // STRIDE * STRIDE for side in pixels.shape[-2:])
-                if min(height, width) < 2 * STRIDE:
+                height, width = (side // multiple * multiple for side in pixels.shape[-2:])
+                if min(height, width) < 2 * multiple:
                     shown = "×".join(map(str, pixels.shape[-2:]))
-                    raise ValueError(f"frames of {shown} pixels are too small to adapt to; wanted 16 at least")
+                    raise ValueError(
+                        f"frames of {shown} pixels are too small to adapt to; wanted {2 * multiple} at least"
+                    )
                 seen[index] = pixels[..., :height, :width]
                 progress("reading", index + 1, len(clip.names))
     return [
@@ -172,7 +174,7 @@ class _Run:
         net.requires_grad_(False)
         net.flow_head.requires_grad_(True)
         self._optimizer = torch.optim.Adam(net.flow_head.parameters(), lr=lr)
-        self._octaves = halvings(net.flow_head.config, (held[0].shape[-2], held[0].shape[-1]))  # type: ignore[arg-type]
+        self._octaves = net.flow_head.octaves((held[0].shape[-2], held[0].shape[-1]))
         self.step, self.seconds, self.interrupted = 0, 0.0, False
         self.best: tuple[float, int, dict[str, Tensor]] = (0.0, 0, {})  # error, step, weights
         self._evaluate()

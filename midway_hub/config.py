@@ -1,28 +1,21 @@
 """Every architecture number of a Midway Network, documented and validated."""
 
+import copy
 import inspect
 import os
 from collections.abc import Mapping, Sequence
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, ClassVar, Self
 
 from transformers import PreTrainedConfig
 from transformers.backbone_utils import BackboneConfigMixin
 
 from midway_hub import registry
 from midway_hub.media.files import shown
-from midway_hub.models.heads import (
-    SWITCH,
-    AnyFlowHeadConfig,
-    FlowHeadConfig,
-    FrozenEncoderConfig,
-    PairDecoderConfig,
-    Rule,
-    SegmentationHeadConfig,
-    between,
-    check,
-    is_number,
-    one_of,
-)
+from midway_hub.models.encoders.base import FeatureInfo
+from midway_hub.models.encoders.config import FrozenEncoderConfig
+from midway_hub.models.heads.base import TASKS, HeadConfig, head_config
+from midway_hub.models.rules import SWITCH, WIDTH, PartConfig, Rule, between, check, is_number, one_of
 
 TARGET_NETWORKS = ("ema", "shared")
 LARGEST = {
@@ -34,6 +27,7 @@ LARGEST = {
 
 LARGEST_RATIO = 64
 MOST_LABELS = 65_536
+DEFAULT_LABELS = ("LABEL_0", "LABEL_1")  # those of transformers
 PRECISIONS = ("float32", "float16", "bfloat16", "float64")
 
 
@@ -58,6 +52,21 @@ RULES: dict[str, Rule] = {
 """What each value has to be by itself."""
 
 
+@dataclass(frozen=True)
+class PairDecoderConfig(PartConfig):
+    """A decoder of one frame given another (CroCo v2). The defaults are those of Midway's comparison."""
+
+    dim: int = 192  # width
+    depth: int = 12  # blocks
+    heads: int = 6  # attention heads; the width over them is a multiple of 4, for RoPE
+
+    rules: ClassVar[Mapping[str, Rule]] = dict.fromkeys(("dim", "depth", "heads"), WIDTH)
+
+    def _check(self) -> None:
+        if self.dim % (4 * self.heads):
+            raise ValueError(f"a decoder's dim over its heads is a multiple of 4, got {self.dim} over {self.heads}")
+
+
 class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
     """Architecture of a Midway Network. The defaults are the ViT-S of the paper.
 
@@ -68,8 +77,8 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         embed_dim: Width D of the encoder, of the backward layers and of the forward predictors.
         depth: Number of encoder blocks.
         num_heads: Attention heads of an encoder block.
-        positions: `"learned"` embeddings of the places on the grid, or `"rope"`: heads turn by place (CroCo v2), and
-            any grid is as good as any other.
+        positions: `"learned"` embeddings of the places on the grid, or `"rope"`: rotary embeddings (CroCo v2), with
+            which any grid is as good as any other.
         num_registers: Register tokens that patches can use as memory (T-CoRe, after Darcet et al. 2024); features do
             not show them.
         layer_scale: What the residuals of encoder blocks are scaled by at the start, learned; None: they are not.
@@ -84,7 +93,7 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         midway_depth: Self-attention blocks in the midway path of one level.
         midway_heads: Attention heads of a midway block.
         backward_heads: Attention heads of a backward layer.
-        predictor: `"attention"`, the paper's dynamics, or `"warp"`, those of `models.warping` for a frozen encoder.
+        predictor: `"attention"`, the paper's dynamics, or `"warp"`, warping dynamics for a frozen encoder.
         predictor_depth: Self-attention blocks in the forward predictor of one level; all but the first are gated.
         predictor_heads: Attention heads of a predictor block.
         backward: Whether backward layers refine both frames' tokens from coarse to fine. Without, the encoder's
@@ -100,9 +109,12 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
             features); `"shared"` keeps one, as finetuned checkpoints do.
         pair_decoder: What a decoder of one frame given another is made of (`PairDecoderConfig` or keywords), as CroCo
             pretrains it; None: there is none.
-        flow_head: What a flow head is made of: `FlowHeadConfig`, `CorrelationHeadConfig`, `RaftHeadConfig`, or keywords
-            for one, of which `kind` tells which. None: there is none.
-        segmentation_head: What a segmentation head is made of (`SegmentationHeadConfig` or keywords); None: none.
+        flow_head: Configuration of a flow head, or keywords for one, of which `kind` selects a registered head
+            (default: `dpt`). None: there is none.
+        segmentation_head: The same for a segmentation head, selected by `name` (default: `linear`). Its classes
+            become `id2label`.
+        head_normalisation: `image_mean` and `image_std` by task, for attached heads that were trained on frames
+            normalised differently from this network's.
         initializer_range: Standard deviation of the truncated normal that weights are drawn from.
         **kwargs: What every transformers configuration takes, and `out_features` / `out_indices` for use as a
             backbone (stage names are `stem`, `stage1`, ..., one per encoder block).
@@ -145,8 +157,9 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         encoder: Mapping[str, Any] | str | None = None,
         target_network: str = "ema",
         pair_decoder: PairDecoderConfig | Mapping[str, Any] | None = None,
-        flow_head: AnyFlowHeadConfig | Mapping[str, Any] | None = None,
-        segmentation_head: SegmentationHeadConfig | Mapping[str, Any] | None = None,
+        flow_head: HeadConfig | Mapping[str, Any] | None = None,
+        segmentation_head: HeadConfig | Mapping[str, Any] | None = None,
+        head_normalisation: Mapping[str, Mapping[str, Any]] | None = None,
         initializer_range: float = 0.02,
         **kwargs: Any,
     ) -> None:
@@ -158,9 +171,9 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         # Plain data, so that transformers can save and compare it.
         self.encoder = None if encoder is None else FrozenEncoderConfig.of(encoder).to_dict()
         self.pair_decoder = None if pair_decoder is None else PairDecoderConfig.of(pair_decoder).to_dict()
-        self.flow_head = None if flow_head is None else FlowHeadConfig.of(flow_head).to_dict()
+        self.flow_head = None if flow_head is None else head_config("flow", flow_head).to_dict()
         self.segmentation_head = (
-            None if segmentation_head is None else SegmentationHeadConfig.of(segmentation_head).to_dict()
+            None if segmentation_head is None else head_config("segmentation", segmentation_head).to_dict()
         )
         for alias in self.attribute_map.keys() & kwargs.keys():
             self._set_by_alias(alias, kwargs.pop(alias))
@@ -171,6 +184,9 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         self.set_output_features_output_indices(
             out_features=kwargs.pop("out_features", None), out_indices=kwargs.pop("out_indices", None)
         )
+        if self.segmentation_head is not None:
+            kwargs.pop("num_labels", None)
+            kwargs.update(_label_maps(self.segmentation_head["classes"]))
         super().__init__(**kwargs)
 
     @classmethod
@@ -181,9 +197,9 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         if not registry.is_name(pretrained_model_name_or_path):
             return super().get_config_dict(pretrained_model_name_or_path, **kwargs)
         entry = registry.get_entry(str(pretrained_model_name_or_path))
-        if entry.bundled:
+        if entry.bundled and entry.base is None and not entry.head_only:
             return super().get_config_dict(registry.bundled_folder(entry), **kwargs)
-        return {"model_type": cls.model_type, **entry.architecture}, kwargs
+        return registry.config_of(entry), kwargs
 
     @property
     def grid_size(self) -> int:
@@ -195,9 +211,54 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         """Whether source and target frames are encoded by the same weights, so that a frame needs it once."""
         return self.target_network == "shared" or self.encoder is not None
 
+    @property
+    def feature_info(self) -> FeatureInfo:
+        """The features that this architecture offers to heads."""
+        return FeatureInfo(
+            embed_dim=self.embed_dim,
+            depth=self.depth,
+            patch_size=self.patch_size,
+            num_channels=self.num_channels,
+            levels=tuple(self.levels) if self.dynamics else (),
+            motion_dim=self.motion_dim,
+            backward=self.backward,
+            decoder_dim=None if self.pair_decoder is None else PairDecoderConfig.of(self.pair_decoder).dim,
+        )
+
+    @property
+    def head_configs(self) -> dict[str, Any]:
+        """The configurations of the heads, by task."""
+        stored = {task: getattr(self, f"{task}_head") for task in TASKS}
+        return {task: head_config(task, values) for task, values in stored.items() if values is not None}
+
+    def with_head(self, task: str, head: HeadConfig | Mapping[str, Any] | None) -> Self:
+        """Return a copy with a head added, replaced or removed.
+
+        Args:
+            task: `flow` or `segmentation`.
+            head: The head's configuration or keywords; None removes it.
+
+        Raises:
+            ValueError: The head is invalid, or does not fit this architecture.
+        """
+        if task not in TASKS:
+            raise ValueError(f"task must be one of {', '.join(TASKS)}, got {shown(task)}")
+        config = copy.deepcopy(self)
+        values = None if head is None else head_config(task, head).to_dict()
+        setattr(config, f"{task}_head", values)
+        others = {name: numbers for name, numbers in (self.head_normalisation or {}).items() if name != task}
+        config.head_normalisation = others or None
+        if task == "segmentation":
+            config.update(_label_maps(DEFAULT_LABELS if values is None else values["classes"]))
+        config.check_numbers()
+        return config
+
     def check_numbers(self) -> None:
-        """Refuse numbers that no network has, as making a configuration does; one that was changed since may hold
-        some."""
+        """Validate the configuration again, after attributes were changed.
+
+        Raises:
+            ValueError: A number is out of range, or parts do not fit together.
+        """
         check(self, RULES)
         if self.image_size % self.patch_size:
             raise ValueError(f"image_size {self.image_size} is not a multiple of patch_size {self.patch_size}")
@@ -219,20 +280,22 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
                 f"levels must be different encoder blocks between 0 and {self.depth - 1}, coarse (late) to fine "
                 f"(early), got {shown(self.levels)}"
             )
-        head = None if self.flow_head is None else FlowHeadConfig.of(self.flow_head)
-        fits = self.encoder and self.motion_dim == 4 and (self.num_motion_tokens**0.5).is_integer() and not self.gating
-        if self.predictor == "warp" and (not fits or (head is not None and getattr(head, "dynamics", True))):
+        flow = None if self.flow_head is None else head_config("flow", self.flow_head)
+        if self.predictor == "warp":
+            self._check_warp(flow)
+        if flow is not None:
+            flow.check_network(self.feature_info)
+
+    def _check_warp(self, flow: HeadConfig | None) -> None:
+        is_lattice = (self.num_motion_tokens**0.5).is_integer()
+        if not self.encoder or self.motion_dim != 4 or not is_lattice or self.gating:
             raise ValueError(
-                "predictor 'warp' needs a frozen encoder, motion_dim 4, a square num_motion_tokens and gating false; "
-                "no flow head can read it"
+                "predictor 'warp' needs a frozen encoder, motion_dim 4, a square num_motion_tokens and gating false"
             )
-        reads_decoder = getattr(head, "reads", None) == "decoder"
-        if reads_decoder and self.pair_decoder is None:
-            raise ValueError("flow_head.reads is 'decoder', and there is no pair_decoder; give both, or neither")
-        if head is not None and not self.dynamics and not reads_decoder and getattr(head, "dynamics", True):
+        if flow is not None and "dynamics" in flow.requires:
             raise ValueError(
-                "a flow head reads the dynamics' predictions, and dynamics is false; a head of kind 'correlation' does "
-                "without them by flow_head.dynamics=false"
+                "predictor 'warp' needs a flow head that does not read the paper's dynamics; choose one that reads "
+                "the encoder or pixels only"
             )
 
     def _set_by_alias(self, alias: str, value: Any) -> None:
@@ -243,6 +306,10 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
                 f"{name} is {shown(getattr(self, name))}, and {alias}, another name for it, {shown(value)}: give one"
             )
         setattr(self, name, value)
+
+
+def _label_maps(classes: Sequence[str]) -> dict[str, dict[Any, Any]]:
+    return {"id2label": dict(enumerate(classes)), "label2id": {name: label for label, name in enumerate(classes)}}
 
 
 def _check_labels_and_precision(values: Mapping[str, Any]) -> None:

@@ -16,7 +16,6 @@ from torch.export import Dim, ExportedProgram
 from midway_hub.apply.writing import Progress, no_progress
 from midway_hub.export.runtime import KEY, About, format_of, load
 from midway_hub.media.files import publish, whole_file
-from midway_hub.models.correlation.head import RecurrentHead
 from midway_hub.models.network import MidwayNetwork
 
 TOLERANCE, TOLERANCE_INT8 = 1e-3, 0.05
@@ -134,17 +133,19 @@ def export_part(
 
 def _check(net: MidwayNetwork, part: str, size: tuple[int, int] | None, form: str, *, int8: bool) -> None:
     """Refuse combinations that cannot be exported, or would be inaccurate."""
-    recurrent = part == "flow" and isinstance(net.flow_head, RecurrentHead)
+    head = net.heads.get(part)
     if int8 and form != "onnx":
         raise ValueError(f"int8 is for .onnx; {form} takes weights as they are")
-    if int8 and recurrent:
-        raise ValueError("8 bits are too coarse for a recurrent flow head: export flow without int8")
+    if int8 and head is not None and not head.exports_int8:
+        raise ValueError(f"8 bits are too coarse for the {head.config.kind} head: export {part} without int8")
     patch = net.config.patch_size
     if size is not None and (min(size) < MIN_PATCHES * patch or any(side % patch for side in size)):
         raise ValueError(f"size must be multiples of the patch size {patch}, from {MIN_PATCHES * patch} on, got {size}")
-    pooled = part == "segmentation" and net.segmentation_head.config.name == "upernet" and form != "torch-export"
-    refused = part == "motion" and form == "openvino"  # its compiler has no matrix product for dynamic sizes
-    if size is None and (recurrent or pooled or refused or (part == "motion" and net.config.predictor == "warp")):
+    if part == "motion":  # OpenVINO's compiler has no matrix product for dynamic sizes
+        any_size = form != "openvino" and net.config.predictor != "warp"
+    else:
+        any_size = head is None or head.exports_any_size(form)
+    if size is None and not any_size:
         raise ValueError(f"{part} of this checkpoint can be exported to {form} for one size only, such as 480x640")
 
 

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from midway_hub.apply.writing import Progress
 from midway_hub.media.files import whole_file
-from midway_hub.models.correlation.sampling import places, warp
+from midway_hub.models.layers.flow import places, warp
 from midway_hub.processing.validation import lengths
 
 DEPTH = 2.0

@@ -25,8 +25,8 @@ from midway_hub.fitting import field as fields
 from midway_hub.fitting.field import DEPTH, FieldConfig, MotionField, Points, Ray, Sampler, to_pixels, to_unit
 from midway_hub.media.files import changes, damaged, need_folder, read_json, whole_file, write_json
 from midway_hub.media.video.writer import write_video
-from midway_hub.models.correlation.sampling import warp
 from midway_hub.models.flow_peers import FlowPeer
+from midway_hub.models.layers.flow import warp
 from midway_hub.models.network import MidwayNetwork
 
 RECORD, STATE, WEIGHTS, FLOW, PREVIEW = "fit.json", "state.pt", "field.safetensors", "flow", "preview.mp4"
@@ -419,7 +419,7 @@ def _flow_of(flow: MidwayNetwork | FlowPeer) -> fields.FlowOf:
             [torch.from_numpy(flow(*map(as_pixels, pair))) for pair in zip(first, second, strict=True)]
         )
     flow.require_flow_head()
-    takes_initial = flow.flow_head.config.kind != "dpt"
+    takes_initial = "initial" in flow.flow_head.options
     numbers = flow.image_processor.normalisation
 
     def estimate(first: Tensor, second: Tensor, start: Tensor | None) -> Tensor:

@@ -10,7 +10,7 @@ from transformers.backbone_utils import BackboneMixin
 from transformers.modeling_outputs import BackboneOutput
 
 from midway_hub.config import MidwayConfig
-from midway_hub.models.encoder import MidwayEncoder
+from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.pretrained import MidwayPreTrainedModel
 
 

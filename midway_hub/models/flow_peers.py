@@ -12,7 +12,7 @@ from torch import Tensor
 from midway_hub.hub.weight_files import hash_file
 from midway_hub.media.files import refuse_irregular
 from midway_hub.models.devices import checked_device
-from midway_hub.models.tiling import pad_to, round_up
+from midway_hub.models.windows import pad_to, round_up
 from midway_hub.plugins import how_to_install
 from midway_hub.processing.arrays import frame_tensor
 

@@ -13,10 +13,10 @@ from transformers import PreTrainedConfig, PreTrainedModel
 
 from midway_hub.config import MidwayConfig, normalise_layers
 from midway_hub.hub.weight_files import stored_type
-from midway_hub.models.encoder import MidwayEncoder
-from midway_hub.models.foreign import check_timm_name, load_timm
-from midway_hub.models.heads import FrozenEncoderConfig
-from midway_hub.models.layers import recorded
+from midway_hub.models.encoders.config import FrozenEncoderConfig
+from midway_hub.models.encoders.libraries import check_timm_name, load_timm
+from midway_hub.models.encoders.vit import MidwayEncoder
+from midway_hub.models.layers.recording import make_recordable, recorded
 from midway_hub.models.pretrained import align, check_keys, quiet_loading, without_bars
 from midway_hub.outputs import Features
 from midway_hub.processing import MidwayImageProcessor, Normalisation
@@ -104,6 +104,7 @@ class MotionSegmenter(PreTrainedModel):
             self.student.patch_embed.proj.stride = (self.stride, self.stride)
         config.depth = len(self.student.blocks)  # which timm alone knows of its models
         self.layers = normalise_layers(config.layers, config.depth)
+        make_recordable(self._read_modules().values())
         self.decoder = MaskDecoder(self.student.embed_dim * len(self.layers), config)
         self.all_tied_weights_keys: dict[str, str] = {}
 
@@ -169,16 +170,22 @@ class MotionSegmenter(PreTrainedModel):
             check_values(images, "images", lambda: self.image_processor.normalisation)
         vit, size = self.student, self.patch_size
         grid = [(side - size) // self.stride + 1 for side in images.shape[-2:]]
-        blocks, keys = {layer: vit.blocks[layer] for layer in self.layers}, self.config.reads == "keys"
-        read = {layer: block.attn.qkv for layer, block in blocks.items()} if keys else blocks
-        with recorded(read, lambda out: out.chunk(3, -1)[1] if keys else out) as found:
+        with recorded(self._read_modules()) as found:
             if isinstance(vit, MidwayEncoder):
                 vit.tokens(images, [max(self.layers)])
             else:
                 vit.forward_features(images)
-        norm = nn.Identity() if keys else vit.norm
-        patches = grid[0] * grid[1]
-        return [norm(found[layer][:, -patches:]).mT.unflatten(2, grid) for layer in self.layers]
+        patches = [found[layer][:, -grid[0] * grid[1] :] for layer in self.layers]
+        if self.config.reads == "keys":
+            return [qkv.chunk(3, -1)[1].mT.unflatten(2, grid) for qkv in patches]
+        return [vit.norm(tokens).mT.unflatten(2, grid) for tokens in patches]
+
+    def _read_modules(self) -> dict[int, nn.Module]:
+        """Return the modules whose outputs the decoder reads, by encoder block."""
+        blocks = {layer: self.student.blocks[layer] for layer in self.layers}
+        if self.config.reads == "keys":
+            return {layer: block.attn.qkv for layer, block in blocks.items()}
+        return blocks
 
     @torch.no_grad()
     def _init_weights(self, module: nn.Module) -> None:

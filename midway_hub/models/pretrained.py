@@ -22,11 +22,12 @@ from transformers.utils import logging as hf_logging
 from midway_hub import hub, registry
 from midway_hub.config import MidwayConfig, checked_precision
 from midway_hub.hub.weight_files import PREPROCESSOR, WEIGHTS, Shape, count_blocks
-from midway_hub.models.devices import best_precision, checked_device, choose_device, explain_precision
-from midway_hub.models.dynamics import Dynamics
-from midway_hub.models.encoder import REGISTER_STD, MidwayEncoder
-from midway_hub.models.heads import FrozenEncoderConfig
-from midway_hub.models.layers import Head
+from midway_hub.models.devices import checked_device, choose_device
+from midway_hub.models.dynamics.attention import Dynamics
+from midway_hub.models.encoders.config import FrozenEncoderConfig
+from midway_hub.models.encoders.vit import REGISTER_STD, MidwayEncoder
+from midway_hub.models.layers.initialisation import SelfInitialising as Head
+from midway_hub.models.precision import best_precision, explain_precision
 from midway_hub.processing import MidwayImageProcessor, Normalisation, read_processor
 from midway_hub.processing.validation import check_frames, check_weights
 

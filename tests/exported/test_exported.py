@@ -76,7 +76,7 @@ def test_weights_of_8_bits_make_a_smaller_file_and_nearly_the_same_features(net,
     assert np.abs(small - whole).max() < 0.05 * np.abs(whole).max()
     with pytest.raises(ValueError, match=r"int8 is for \.onnx; openvino takes weights as they are"):
         export_part(net, tmp_path / "small.xml", int8=True)
-    with pytest.raises(ValueError, match="8 bits are too coarse for a recurrent flow head"):
+    with pytest.raises(ValueError, match=r"8 bits are too coarse for the \w+ head"):
         export_part(net, tmp_path / "flow.onnx", part="flow", size=(96, 128), int8=True)
 
 

@@ -9,7 +9,7 @@ from midway_hub import MidwayNetwork
 from midway_hub.analysis.pca import cls_attention
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.cli.options import load_network
-from midway_hub.models.devices import blocks
+from midway_hub.models.compilation import blocks
 
 
 def frames(*size: int) -> torch.Tensor:

@@ -12,12 +12,22 @@ from torch import nn
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.analysis.perturbation import without_gates
-from midway_hub.models.correlation import estimation, layers
-from midway_hub.models.correlation.estimation import CorrelationFlow, best_explained, carried_on, encoder_size, halvings
-from midway_hub.models.correlation.head import FlowSequence, global_matching, unit
-from midway_hub.models.correlation.layers import Begun, Correlations, local_correlation, pooled
-from midway_hub.models.correlation.sampling import occluded, places, resize_flow, upsample_convex, warp
-from midway_hub.models.heads import CorrelationHeadConfig, FlowHeadConfig
+from midway_hub.models.flow_inference import estimate_pair, prepare_frame
+from midway_hub.models.heads.correlation import CorrelationHeadConfig, halvings
+from midway_hub.models.heads.dpt import FlowHeadConfig
+from midway_hub.models.heads.flow import FlowSequence, encoder_size
+from midway_hub.models.layers import correlation as layers
+from midway_hub.models.layers.conv import PartialConv, channels_last
+from midway_hub.models.layers.correlation import Correlations, global_matching, local_correlation, pooled, unit
+from midway_hub.models.layers.flow import (
+    best_explained,
+    carried_on,
+    occluded,
+    places,
+    resize_flow,
+    upsample_convex,
+    warp,
+)
 
 SMALL = {
     "image_size": 32, "patch_size": 8, "embed_dim": 16, "depth": 2, "num_heads": 2, "levels": [0], "motion_dim": 8,
@@ -272,7 +282,7 @@ def test_where_to_start_is_chosen_by_what_explains_the_frames():
 def test_large_frames_are_matched_at_half_their_size(monkeypatch):
     net, seen = make_net({"first": "coarse"}), []
     net.student.patch_embed.register_forward_pre_hook(lambda _, inputs: seen.append(tuple(inputs[0].shape[-2:])))
-    monkeypatch.setattr(estimation, "LEAST_HALVED", 32)
+    monkeypatch.setattr("midway_hub.models.heads.correlation.LEAST_HALVED", 32)
     with torch.no_grad():
         large, small = net.flow(*frames(70, 90), both=True), net.flow(*frames(48, 80))
     assert seen == [(40, 48)] * 2 + [(64, 80)] * 2  # multiples of 16, halved; frames of 48 lines have no half of 32
@@ -304,18 +314,15 @@ def test_flow_of_halved_frames_is_brought_to_their_own_size(net):
 @torch.no_grad()
 def test_halved_frames_are_refined_once_and_the_rest_at_their_own_size(net):
     source, target = frames(64, 96)
-    flow = CorrelationFlow(net, net.dynamics_tokens)
     for octaves, fine in [(0, 1 + net.flow_head.config.refinements), (1, 3)]:
-        pair = (flow.look(frame, network, octaves) for frame, network in ((source, "student"), (target, "teacher")))
-        assert len(flow.between(*pair)[0].fine) == fine
+        assert len(net.flow_sequence(source, target, octaves=octaves)[0].fine) == fine
 
 
 @torch.no_grad()
 def test_the_last_estimate_alone_is_that_of_the_sequence(net):
     source, target = frames()
-    flow = CorrelationFlow(net, net.dynamics_tokens)
-    pair = flow.look(source, "student"), flow.look(target, "teacher")
-    (sequence, _), (last, _) = flow.between(*pair), flow.between(*pair, last_alone=True)
+    pair = prepare_frame(net.encode_frame(source), "student"), prepare_frame(net.encode_frame(target), "teacher")
+    (sequence, _), (last, _) = estimate_pair(net, *pair), estimate_pair(net, *pair, last_alone=True)
     assert len(last.fine) == 1 < len(sequence.fine)
     assert torch.equal(last.fine[0], sequence.fine[-1])
 
@@ -324,7 +331,7 @@ def test_a_convolution_that_is_begun_ends_as_the_whole():
     layer, maps = nn.Conv2d(7, 4, 3, padding=1), torch.randn(2, 7, 5, 6)
     for first, last in [(0, 3), (2, 5), (4, 7)]:
         others = torch.cat([maps[:, :first], maps[:, last:]], 1)
-        torch.testing.assert_close(Begun.of(layer, maps[:, first:last], first).end(others), layer(maps))
+        torch.testing.assert_close(PartialConv.of(layer, maps[:, first:last], first).end(others), layer(maps))
 
 
 def test_flow_is_carried_on_along_itself():
@@ -362,10 +369,10 @@ def test_the_other_kind_of_head_takes_flow_back_but_no_updates():
     with torch.no_grad():
         found = net.flow(source, target, both=True)
         torch.testing.assert_close(found.backward, net.flow(target, source).flow)
-    with pytest.raises(ValueError, match="updates and initial are of correlation heads"):
+    with pytest.raises(ValueError, match="\\(dpt\\) takes no updates"):
         net.flow(source, target, updates=3)
-    with pytest.raises(ValueError, match="of kind 'dpt', wanted 'correlation'"):
-        net.flow_sequence(source, target)
+    with pytest.raises(ValueError, match="takes no octaves"):
+        net.flow_sequence(*frames(), octaves=1)
 
 
 def test_saved_and_loaded_it_is_the_same(net, tmp_path):
@@ -462,6 +469,6 @@ def test_without_the_dynamics_gates_the_head_keeps_its_own():
 def test_a_single_frame_made_by_permute_is_laid_out_for_fast_convolutions():
     frame = torch.rand(32, 48, 3).permute(2, 0, 1)[None]
     assert frame.is_contiguous(memory_format=torch.channels_last)  # so torch says; its convolutions see it otherwise
-    laid_out = layers.by_place(frame)
+    laid_out = channels_last(frame)
     assert laid_out.stride() == (32 * 48 * 3, 1, 48 * 3, 3)
     torch.testing.assert_close(laid_out, frame, rtol=0, atol=0)

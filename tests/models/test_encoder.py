@@ -6,7 +6,8 @@ import torch.nn.functional as F
 from timm.models.vision_transformer import vit_small_patch16_224
 
 from midway_hub import MidwayConfig
-from midway_hub.models.encoder import MidwayEncoder, resize_position_embedding
+from midway_hub.models.encoders.vit import MidwayEncoder
+from midway_hub.models.layers.positions import resize_position_embedding
 
 
 def cubic(x: float, a: float = -0.75) -> float:

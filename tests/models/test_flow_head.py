@@ -4,6 +4,7 @@ import copy
 import dataclasses
 import math
 import weakref
+from unittest import mock
 
 import pytest
 import torch
@@ -13,8 +14,10 @@ from torch._dynamo.testing import CompileCounterWithBackend
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.models.backbone import MidwayBackbone
-from midway_hub.models.flow import DPT, FlowHead, confidence, estimate_flow
-from midway_hub.models.heads import FlowHeadConfig
+from midway_hub.models.flow_inference import FlowEstimator
+from midway_hub.models.heads.base import patch_map
+from midway_hub.models.heads.dpt import DPT, DPTHead, FlowHeadConfig
+from midway_hub.models.heads.flow import confidence
 from midway_hub.models.network import MissingHeadError
 
 HEAD = {"layer_dims": [8, 12, 16, 24], "feature_dim": 16, "last_dim": 8, "tile": [64, 96]}
@@ -128,13 +131,13 @@ def test_dpt_refuses_maps_of_several_grids():
 
 @pytest.mark.parametrize("how", ["cast", "autocast"])
 def test_flow_of_a_bfloat16_head_is_finer_than_bfloat16(how):
-    head = FlowHead(FlowHeadConfig.of(HEAD), MidwayConfig(**TINY))
+    head = DPTHead(FlowHeadConfig.of(HEAD), MidwayConfig(**TINY).feature_info)
     head.dpt.output.project.bias.data.fill_(100.0)
-    tokens = tuple(torch.randn(1, 7, 48) for _ in range(4))
+    maps = [torch.randn(1, 48, 2, 3) for _ in range(4)]
     with torch.no_grad(), torch.autocast("cpu", torch.bfloat16, enabled=how == "autocast"):
         if how == "cast":
-            head, tokens = head.bfloat16(), tuple(each.bfloat16() for each in tokens)
-        estimate = head(tokens, (2, 3))
+            head, maps = head.bfloat16(), [each.bfloat16() for each in maps]
+        estimate = head(maps[0], maps[0], decoded=maps[1:]).fine[-1]
     assert estimate.dtype == torch.float32
     assert (estimate[:, :2] != estimate[:, :2].bfloat16()).float().mean() > 0.5
 
@@ -145,26 +148,26 @@ def test_flow_of_a_bfloat16_head_is_finer_than_bfloat16(how):
 def test_the_inputs_come_in_the_papers_order():
     net, (source, target) = flow_net(**DEEP), pair(32, 48)
     motion = net.infer_motion(source, target)
-    tokens = net.encode(source, output_format="tokens", network="student").last
-    inputs = net.flow_head.inputs(tokens, motion, net.dynamics.motion_proj)
-    assert inputs[0] is tokens
-    torch.testing.assert_close(inputs[1], net.dynamics.motion_proj(motion.target_context))
-    assert inputs[2] is motion.predicted[motion.levels.index(8)]
-    assert inputs[3] is motion.predicted[motion.levels.index(2)]
+    predicted = [motion.predicted[motion.levels.index(level)] for level in (8, 2)]
+    wanted = [patch_map(each, (2, 3)) for each in (net.dynamics.motion_proj(motion.target_context), *predicted)]
+    read = []
+    net.flow_head.dpt.register_forward_pre_hook(lambda dpt, arguments: read.extend(arguments[0]))
+    net.predict_flow(source, target)
+    torch.testing.assert_close(read, [net.encode(source, network="student").last, *wanted])
 
 
 def test_the_midway_path_comes_in_at_its_own_width_where_the_head_says_so():
     raw = make_tiny_net(flow_head=HEAD | {"midway_entry": "raw"})
     motion = raw.infer_motion(*pair(32, 48))
-    inputs = raw.flow_head.inputs(motion.source[0], motion, raw.dynamics.motion_proj)
-    assert inputs[1] is motion.target_context
+    maps = raw.flow_head.motion_maps(motion, raw.dynamics.motion_proj)
+    assert torch.equal(maps[0], patch_map(motion.target_context, motion.grid))
     assert raw.flow(*pair(32, 48)).flow.shape == (1, 2, 32, 48)
 
 
 @pytest.mark.parametrize(("entry", "parameters"), [("projected", 18_332_867), ("raw", 18_296_003)])
 def test_the_head_of_vit_s_has_as_many_parameters_as_the_authors(entry, parameters):
     with torch.device("meta"):
-        head = FlowHead(FlowHeadConfig(midway_entry=entry), MidwayConfig())
+        head = DPTHead(FlowHeadConfig(midway_entry=entry), MidwayConfig().feature_info)
     assert sum(parameter.numel() for parameter in head.parameters()) == parameters
 
 
@@ -181,35 +184,18 @@ def test_the_first_input_is_of_the_source_frame_alone(net):
     handle = net.flow_head.register_forward_pre_hook(lambda head, arguments: read.append(arguments))
     net.predict_flow(source, target)
     handle.remove()
-    tokens, grid = read[0]
-    assert grid == (2, 3)
-    torch.testing.assert_close(tokens[0], net.encode(source, output_format="tokens", network="student").last)
-    assert torch.autograd.grad(tokens[0].sum(), target, allow_unused=True, retain_graph=True)[0] is None
+    first = read[0][0]
+    torch.testing.assert_close(first, net.encode(source, network="student").last)
+    assert torch.autograd.grad(first.sum(), target, allow_unused=True, retain_graph=True)[0] is None
 
 
-def test_cls_tokens_are_not_read():
-    head = FlowHead(FlowHeadConfig.of(HEAD), MidwayConfig(**TINY))
-    tokens = [torch.randn(1, 7, 48) for _ in range(4)]
-    changed = [torch.cat([each[:, :1] + 9, each[:, 1:]], dim=1) for each in tokens]
-    torch.testing.assert_close(head(tuple(tokens), (2, 3)), head(tuple(changed), (2, 3)))
-
-
-def test_tokens_lie_on_the_grid_row_by_row():
-    head = FlowHead(FlowHeadConfig.of(HEAD), MidwayConfig(**TINY))
-    seen = []
-    head.dpt.register_forward_pre_hook(lambda dpt, arguments: seen.extend(arguments[0]))
+def test_patch_tokens_lie_on_the_grid_row_by_row_without_cls():
     tokens = torch.randn(2, 7, 48)
-    head((tokens,) * 4, (2, 3))
+    maps = patch_map(tokens, (2, 3))
+    assert maps.shape == (2, 48, 2, 3)
     for row in range(2):
         for column in range(3):
-            assert torch.equal(seen[0][:, :, row, column], tokens[:, 1 + row * 3 + column])
-
-
-@pytest.mark.parametrize("count", [6, 8, 17])
-def test_tokens_that_the_grid_does_not_hold_are_refused(count):
-    head = FlowHead(FlowHeadConfig.of(HEAD), MidwayConfig(**TINY))
-    with pytest.raises(ValueError, match=rf"a grid of \(2, 3\) holds 6 patches and a CLS token .* got {count} tokens"):
-        head((torch.randn(1, count, 48),) * 4, (2, 3))
+            assert torch.equal(maps[:, :, row, column], tokens[:, 1 + row * 3 + column])
 
 
 # -- flow of frames ------------------------------------------------------------------------------------------------
@@ -298,7 +284,13 @@ def moved_colours(seen, scale=0.0):
 
 
 def tiled(predict, source, target, tile, overlap=None):
-    return estimate_flow(predict, FlowHeadConfig.of(HEAD), MidwayConfig(**TINY), source, target, tile, overlap)
+    """Estimate flow with `predict` in place of the network, on the pixels that the head is given."""
+
+    def estimate(self, first, second, initial=None):
+        return predict(first.inputs.pixels, second.inputs.pixels)
+
+    with mock.patch.object(FlowEstimator, "last_estimate", estimate):
+        return flow_net().flow(source, target, tile=tile, overlap=overlap)
 
 
 @pytest.mark.parametrize(("overlap", "windows"), [(None, 20), (0.5, 20), (0.7, 42), (0.0, 9)])

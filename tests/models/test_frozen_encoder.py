@@ -32,8 +32,9 @@ from midway_hub.hub import push_folder
 from midway_hub.hub.cards import write_model_card
 from midway_hub.hub.connection import CorruptWeightsError, WeightsError, cache_alone
 from midway_hub.hub.verify import verify
-from midway_hub.models.foreign import load_foreign, standing_on
-from midway_hub.models.heads import FrozenEncoderConfig
+from midway_hub.models.encoders.config import FrozenEncoderConfig
+from midway_hub.models.encoders.frozen import standing_on
+from midway_hub.models.encoders.libraries import load_foreign
 from midway_hub.processing import IMAGENET
 
 SIZES = {"hidden_size": 48, "num_hidden_layers": 4, "num_attention_heads": 4, "intermediate_size": 96}
@@ -106,7 +107,7 @@ def test_released_weights_are_read_and_find_what_has_moved():
         pytest.skip(f"no released weights here: {missing}")
     assert re.fullmatch("[0-9a-f]{40}", encoder.config.revision)
     with open_video(sample_clip()) as video:
-        frame = torch.from_numpy(video.get_frames([0])).permute(0, 3, 1, 2)[..., :252, :308] / 255
+        frame = torch.from_numpy(video.get_frames([220])).permute(0, 3, 1, 2)[..., :252, :308] / 255
     images = IMAGENET(torch.cat([frame[..., :280], frame[..., 28:]]))  # the second looks two patches further right
     with torch.no_grad():
         (tokens,) = encoder.tokens(images, (11,))

@@ -17,9 +17,9 @@ from transformers.utils import logging as hf_logging
 
 from midway_hub import ClipOutput, MidwayBackbone, MidwayConfig, MidwayImageProcessor, MidwayNetwork
 from midway_hub.doctor import examine
-from midway_hub.models import devices
-from midway_hub.models.blocks import GatingUnit
-from midway_hub.models.encoders import ConvConfig, ConvNetwork
+from midway_hub.models import devices, precision
+from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
+from midway_hub.models.layers.blocks import GatingUnit
 from midway_hub.models.network import MissingHeadError
 from midway_hub.models.pretrained import contradictions
 from midway_hub.motion_masks import load_segmenter
@@ -696,19 +696,19 @@ def test_float32_is_the_default_and_what_is_stored_can_be_kept(tmp_path, tiny_ne
 @pytest.mark.parametrize(
     ("flags", "dtype", "said"),
     [
-        ("fpu sse2 avx512_bf16", torch.bfloat16, "bfloat16: cpu has commands for it; tokens keep a cosine of 0.9999"),
-        ("fpu sse2 avx2", torch.float32, "float32: cpu has no commands for bfloat16"),
+        ("fpu sse2 avx512_bf16", torch.bfloat16, "bfloat16: cpu supports it"),
+        ("fpu sse2 avx2", torch.float32, "float32: cpu has no bfloat16"),
     ],
 )
 def test_best_is_the_precision_that_the_device_is_fastest_in(tmp_path, tiny_net, monkeypatch, flags, dtype, said):
     (tmp_path / "cpuinfo").write_text(f"flags\t\t: {flags}\n")
-    monkeypatch.setattr(devices, "CPU_FACTS", tmp_path / "cpuinfo")
+    monkeypatch.setattr(precision, "CPU_FACTS", tmp_path / "cpuinfo")
     tiny_net.half().save_pretrained(tmp_path)
     for asked in ({"dtype": "best"}, {"torch_dtype": "best"}, {"dtype": "best", "device": "cpu"}):
         net = MidwayNetwork.from_pretrained(tmp_path, **asked)
         assert net.dtype == net.load_report.dtype == dtype
         assert net.load_report.precision.startswith(said)
-    assert examine()["would_use"]["precision"] == devices.explain_precision(devices.choose_device())
+    assert examine()["would_use"]["precision"] == precision.explain_precision(devices.choose_device())
 
 
 def test_weights_of_another_architecture_are_refused_key_by_key(tmp_path, deep_net):

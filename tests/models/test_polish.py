@@ -4,7 +4,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 
-from midway_hub.models.correlation.sampling import MOST, _means, polish
+from midway_hub.models.layers.lucas_kanade import MOST, _means, polish
 
 
 def wave(x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:

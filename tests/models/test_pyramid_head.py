@@ -8,9 +8,9 @@ import torch.nn.functional as F
 from midway_hub import MidwayNetwork
 from midway_hub.apply import clip_flow, flow_between
 from midway_hub.apply.estimates import flow_ahead
-from midway_hub.models.correlation.layers import local_correlation
-from midway_hub.models.correlation.pyramid import SHARPNESS, soft_peak
 from midway_hub.models.flow_peers import DIS
+from midway_hub.models.heads.pyramid import SHARPNESS, soft_peak
+from midway_hub.models.layers.correlation import local_correlation
 from midway_hub.training.data.flow import PhotographedFlow
 
 

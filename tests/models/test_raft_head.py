@@ -6,8 +6,8 @@ from conftest import make_tiny_net
 from torchvision.models.optical_flow import raft_small
 
 from midway_hub import MidwayNetwork
-from midway_hub.models.correlation.estimation import padded
-from midway_hub.models.heads import RaftHeadConfig
+from midway_hub.models.heads.raft import RaftHeadConfig
+from midway_hub.models.windows import pad_to
 from midway_hub.processing import IMAGENET
 
 HEAD = {"kind": "raft_small", "updates": 3, "tile": (64, 96)}
@@ -30,7 +30,10 @@ def test_with_the_same_weights_it_gives_torchvisions_flow(net):
     source, target = torch.randn(2, 2, 3, 130, 150).unbind()
     theirs = raft_small(weights=None).eval()
     theirs.load_state_dict(net.flow_head.raft.state_dict())
-    expected = theirs(*(as_raft_sees(padded(each)) for each in (source, target)), num_flow_updates=5)[-1]
+    expected = theirs(
+        *(as_raft_sees(pad_to(each, net.flow_head.padded_size(each.shape[-2:]))) for each in (source, target)),
+        num_flow_updates=5,
+    )[-1]
     found = net.flow(source, target, updates=5).flow
     torch.testing.assert_close(found, expected[..., :130, :150], atol=1e-3, rtol=1e-3)
 

@@ -5,7 +5,7 @@ import torch
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.analysis.pca import cls_attention
-from midway_hub.models.layers import grid_places, rotated, rotation
+from midway_hub.models.layers.rope import grid_places, rotated, rotation
 
 SMALL = {"embed_dim": 48, "depth": 3, "num_heads": 4, "image_size": 32, "patch_size": 8, "dynamics": False}
 

@@ -2,6 +2,7 @@
 
 import math
 import sys
+from unittest import mock
 
 import pytest
 import torch
@@ -11,8 +12,10 @@ from torch import nn
 from transformers.models.upernet.modeling_upernet import UperNetHead
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.models.heads import SegmentationHeadConfig
-from midway_hub.models.segmentation import AuxiliaryHead, SegmentationHead, segment_frames
+from midway_hub.models.frames import EncodedFrame
+from midway_hub.models.heads.base import build_head
+from midway_hub.models.heads.segmentation import AuxiliaryHead, SegmentationHead, SegmentationHeadConfig
+from midway_hub.models.segmentation_inference import segment_frame
 
 CLASSES = ("road", "sky", "tree")
 PALETTE = ((128, 64, 128), (70, 130, 180), (107, 142, 35))
@@ -35,7 +38,7 @@ def tiny_net_with(head: dict, **network) -> MidwayNetwork:
 
 
 def head_of(values: dict, **network) -> SegmentationHead:
-    return SegmentationHead(SegmentationHeadConfig.of(values), MidwayConfig(**network))
+    return build_head("segmentation", values, MidwayConfig(**network).feature_info)
 
 
 def randomise(module: nn.Module) -> nn.Module:
@@ -94,7 +97,7 @@ def test_a_linear_head_reads_the_backward_features_of_the_targets_side():
 
 def test_upernet_in_evaluation_is_transformers_own_head_with_the_same_weights():
     config = SegmentationHeadConfig.of({**UPERNET, "neck": "none"})
-    head = randomise(SegmentationHead(config, MidwayConfig(embed_dim=48, num_heads=4)))
+    head = randomise(head_of(config, embed_dim=48, num_heads=4))
     settings = type("Numbers", (), {"pool_scales": (1, 2, 3, 6), "hidden_size": 16, "num_labels": 3})
     original = UperNetHead(settings, in_channels=[48] * 4).eval()
     original.load_state_dict(head.decoder.state_dict())
@@ -241,7 +244,10 @@ class Seen:
 
 
 def slide_over(images, slide, predict):
-    return segment_frames(predict, SegmentationHeadConfig.of(LINEAR), MidwayConfig(), images, slide)
+    """Segment with `predict` in place of encoder and head."""
+    net = make_tiny_net(segmentation_head=LINEAR)
+    with mock.patch("midway_hub.models.segmentation_inference.head_logits", lambda frame: predict(frame.pixels)):
+        return segment_frame(EncodedFrame(net, images), slide)
 
 
 @pytest.mark.parametrize(("size", "windows"), [((1024, 2048), 18), ((1024, 1820), 15), ((512, 512), 1)])

@@ -7,15 +7,8 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from midway_hub.models.segmentation import (
-    NECKS,
-    AuxiliaryHead,
-    Classifier,
-    LateralNeck,
-    PyramidNeck,
-    SpatialPriorNeck,
-    build_upernet,
-)
+from midway_hub.models.heads.segmentation import AuxiliaryHead, Classifier
+from midway_hub.models.heads.upernet import NECKS, LateralNeck, PyramidNeck, SpatialPriorNeck, build_upernet
 
 
 def frames(*shape: int, seed: int = 1) -> torch.Tensor:

@@ -9,7 +9,7 @@ from midway_hub import MidwayConfig, MidwayNetwork, open_video
 from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.analysis.perturbation import jacobian_heatmaps, perturbation_heatmaps
 from midway_hub.app.demo import sample_clip
-from midway_hub.models.encoder import resize_position_embedding
+from midway_hub.models.layers.positions import resize_position_embedding
 from midway_hub.registry import MOTION_MODEL, bundled_folder, get_entry
 from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.methods import make_method
@@ -109,7 +109,7 @@ def test_with_their_encoder_they_follow_a_pan_over_a_photograph():
     except OSError as missing:
         pytest.skip(f"no released weights here: {missing}")
     with open_video(sample_clip()) as video:
-        frame = video.get_frames([0])[0, 272::2, ::2]
+        frame = video.get_frames([220])[0, 24:248]
     motion = net.infer_motion(*net.image_processor([frame[:, 40:432], frame[:, :392]])["pixel_values"].split(1))
     x, y = coarse_flow(perturbation_heatmaps(net, motion), patch_size=14)[..., :-3]
     assert torch.hypot(x - 40, y).mean() < 7

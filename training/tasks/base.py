@@ -17,8 +17,8 @@ from torch.optim import AdamW, Optimizer
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.media.files import some_of
-from midway_hub.models.foreign import FrozenEncoder
-from midway_hub.models.heads import FlowHeadConfig, HeadConfig, SegmentationHeadConfig
+from midway_hub.models.encoders.frozen import FrozenEncoder
+from midway_hub.models.heads.base import DEFAULT_KINDS, HeadConfig
 from midway_hub.training.configuration.settings import KeywordsOf, Settings, from_home
 from midway_hub.training.engine.protocol import RunLength, StepOutput, Trainable
 from midway_hub.training.methods.initial import InitialSettings, initialise_dynamics, initialise_encoder
@@ -33,6 +33,7 @@ DECIDED = {
     "pair_decoder": "method croco makes it of method.decoder",
     "flow_head": "a run of kind flow makes it of task.head",
     "segmentation_head": "a run of kind segmentation makes it of task.head",
+    "head_normalisation": "attach_head sets it",
 }
 """Keyword arguments of `MidwayConfig` that a run decides elsewhere, and where."""
 _OF_WEIGHTS = {"encoder": "start.weights brings it: a folder that method latent_dynamics made names its encoder"}
@@ -41,7 +42,6 @@ Architecture = Annotated[dict[str, Any], KeywordsOf(MidwayConfig, "model", witho
 """Keyword arguments of `MidwayConfig`, but for what a run decides elsewhere."""
 
 HeadName = Literal["flow_head", "segmentation_head"]
-OTHER: dict[HeadName, HeadName] = {"flow_head": "segmentation_head", "segmentation_head": "flow_head"}
 
 _PARTS = {
     "student": "encoder",
@@ -126,8 +126,8 @@ def starting_network(
 ) -> MidwayNetwork:
     """Make the network that a task trains: one encoder for both frames, and a head.
 
-    What the checkpoint's head has is trained further as far as it fits; see `inherit`. Where the whole network is
-    trained, a head for the other task would no longer fit its features, and is left out.
+    What the checkpoint's head has is trained further as far as it fits; see `inherit`. A head for another task is
+    kept unless training changes the features that it reads.
 
     Args:
         named: What of the head's configuration was asked for, null: all of it; see `headed`.
@@ -144,9 +144,9 @@ def starting_network(
         pretrained = MidwayNetwork.from_pretrained(start.weights, revision=start.revision).train()
         if pretrained.config.target_network == "ema":
             pretrained = pretrained.with_shared_encoder(start.encoder)
-    config, other = headed(pretrained.config, start, head, which, named), OTHER[which]
-    if getattr(pretrained.config, other) is not None and getattr(config, other) is None:
-        _log.warning("the checkpoint's %s is left out: training the whole network changes the features it reads", other)
+    config = headed(pretrained.config, start, head, which, named)
+    for task in pretrained.heads.keys() - config.head_configs.keys():
+        _log.warning("the checkpoint's %s_head is left out: training changes the features it reads", task)
     network = MidwayNetwork(config)
     if start.dynamics == "reinitialised":
         initialise_dynamics(network, start.initial)
@@ -168,7 +168,8 @@ def trained_by(network: MidwayNetwork, start: StartSettings, which: HeadName) ->
         network.dynamics.target_gradient = start.target_path == "shared"
     network.requires_grad_(not start.freeze)
     network.student.requires_grad_(not (start.freeze or start.freeze_encoder))
-    getattr(network, which).requires_grad_(True)
+    for task, head in network.heads.items():
+        head.requires_grad_(which == f"{task}_head")
     return network
 
 
@@ -184,28 +185,51 @@ def headed(
     Raises:
         ValueError: The checkpoint has no dynamics to read flow off, and new ones are not asked for.
     """
-    there, made_of = getattr(config, which), FlowHeadConfig if which == "flow_head" else SegmentationHeadConfig
-    if there is not None and named is not None:
-        before = made_of.of(there)
-        if type(before) is not type(head) and "kind" not in named and isinstance(head, FlowHeadConfig):
-            head = made_of.of(before.to_dict() | {"tile": head.tile})
+    task = which.removesuffix("_head")
+    before = config.head_configs.get(task)
+
+    # The head: what was not asked for is the checkpoint's
+    if before is not None and named is not None:
+        if task == "flow" and "kind" not in named and head.kind == DEFAULT_KINDS[task] != before.kind:
+            head = dataclasses.replace(before, tile=head.tile)
         if type(before) is type(head):
             keys = inherited_keys(config, which)
             head = dataclasses.replace(head, **{name: getattr(before, name) for name in keys if name not in named})
-    values = config.to_dict() | {which: head.to_dict(), "drop_path_rate": start.drop_path, "target_network": "shared"}
-    if not start.freeze:
-        values[OTHER[which]] = None
-    if getattr(head, "reads", None) == "decoder":
-        if config.pair_decoder is None:
-            raise ValueError(f"task.head.reads=decoder: {start.weights or 'start.model'} has none; croco trains one")
-    elif which == "flow_head" and not config.dynamics and getattr(head, "dynamics", True):
+
+    # The parts that it reads
+    config = copy.deepcopy(config)
+    config.update({"drop_path_rate": start.drop_path, "target_network": "shared"})
+    if "decoder" in head.requires and config.pair_decoder is None:
+        raise ValueError(f"task.head.reads=decoder: {start.weights or 'start.model'} has none; croco trains one")
+    if task == "flow" and "dynamics" in head.requires and not config.dynamics:
         if start.dynamics != "reinitialised":
             raise ValueError(
                 f"{start.weights} is an encoder alone, and flow is read off dynamics: start.dynamics=reinitialised "
                 "makes new ones"
             )
-        values["dynamics"] = True
-    return MidwayConfig.from_dict(values)
+        config.dynamics = True
+
+    # Other heads stay unless what they read changes
+    changed = changed_parts(config, start, head)
+    for other, other_head in config.head_configs.items():
+        if other != task and other_head.requires & changed:
+            config = config.with_head(other, None)
+
+    normalisation = config.head_normalisation
+    config = config.with_head(task, head)
+    if before is not None and before.kind == head.kind:  # its weights continue, and expect the same input
+        config.head_normalisation = normalisation
+    return config
+
+
+def changed_parts(config: MidwayConfig, start: StartSettings, head: HeadConfig) -> frozenset[str]:
+    """Return which of `encoder`, `dynamics` and `decoder` a run changes: it trains only what its head reads."""
+    changed = frozenset() if start.freeze else head.requires
+    if start.freeze_encoder or config.encoder is not None:
+        changed -= {"encoder"}
+    if start.dynamics == "reinitialised":
+        changed |= {"dynamics"}
+    return changed
 
 
 def inherited_keys(config: MidwayConfig, which: HeadName) -> tuple[str, ...]:
@@ -246,8 +270,7 @@ def inherit(there: MidwayNetwork, wanted: MidwayNetwork, start: StartSettings, w
     that reads those. Both networks have one encoder for both frames, and may be on the meta device.
     """
     old, new = there.state_dict(), wanted.state_dict()
-    head = getattr(wanted.config, which) or {}
-    reads_dynamics = head.get("reads") != "decoder" if which == "flow_head" else head["features"] == "backward"
+    reads_dynamics = "dynamics" in getattr(wanted, which).config.requires
     anew = {"dynamics", which} if reads_dynamics else {"dynamics"}
     classes = [list((net.config.segmentation_head or {}).get("classes", ())) for net in (there, wanted)]
 
@@ -297,7 +320,9 @@ class TaskNetwork(nn.Module):
 
     def __init__(self, model: MidwayNetwork, head: HeadName, *, freeze: bool) -> None:
         super().__init__()
-        self.model, self.head, self.freeze = model, head, freeze
+        self.model = model
+        self.head = head
+        self.freeze = freeze
         self.train()
 
     def train(self, mode: bool = True) -> TaskNetwork:
@@ -305,7 +330,8 @@ class TaskNetwork(nn.Module):
         super().train(mode)
         if self.freeze:
             self.model.eval()
-            getattr(self.model, self.head).train(mode)
+        for task, head in self.model.heads.items():
+            head.train(mode and self.head == f"{task}_head")
         return self
 
     def forward(self, batch: Mapping[str, Tensor]) -> StepOutput:

@@ -146,7 +146,7 @@ def make_task_plan(config: AnyConfig, *, items: int, world_size: int) -> Plan:
     share = share_of_step(data.batch_size, "data.batch_size", world_size=world_size, accumulate=accumulate)
     if share == world_size == 1 and isinstance(config, SegmentationConfig):
         head = head_config(config.task, *config.data.classes())
-        if head.name == "upernet" and 1 in head.pool_scales:  # a BatchNorm sees one value per picture and channel
+        if head.min_batch_size > 1:
             raise ConfigError(
                 f"UperNet trains on at least 2 pictures at a time, and data.batch_size {data.batch_size} in "
                 f"{accumulate} micro-batches (engine.accumulate) on one process makes it 1: raise the one, lower the "

@@ -1,9 +1,10 @@
 """Optical flow as a task, with labels or from frames alone.
 
-A DPT head learns by the bounded Laplacian loss (paper App. B.4; CroCo v2), a correlation head by all its estimates.
+With labels a head learns by the loss that it declares: the bounded Laplacian (paper App. B.4), or one on all estimates.
 Without labels flow is judged by how well it explains the frames (UFlow; on every update, as SMURF does).
 """
 
+import logging
 import math
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Literal
@@ -15,13 +16,11 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from midway_hub import MidwayNetwork
-from midway_hub.models import heads
-from midway_hub.models.correlation import FlowSequence
-from midway_hub.models.correlation.head import STRIDE
-from midway_hub.models.correlation.sampling import resize_flow
-from midway_hub.models.flow import bounded_scale
-from midway_hub.models.flow_losses import cut_border, estimate_losses, self_supervision, visibility
-from midway_hub.models.tiling import pad_to, round_up
+from midway_hub.models.heads.base import head_classes, head_config
+from midway_hub.models.heads.flow import MOST_UPDATES, FlowSequence, bounded_scale
+from midway_hub.models.layers.flow import resize_flow
+from midway_hub.models.layers.flow_losses import cut_border, estimate_losses, self_supervision, visibility
+from midway_hub.models.windows import pad_to, round_up
 from midway_hub.outputs import Motion
 from midway_hub.processing import Normalisation
 from midway_hub.processing.validation import lengths
@@ -32,7 +31,10 @@ from midway_hub.training.methods.losses import at_least_float32, prediction_loss
 from midway_hub.training.methods.optimization import OptimizationSettings
 from midway_hub.training.tasks.base import Task, TaskNetwork
 
-MAX_FLOW = 10_000.0
+MAX_FLOW = 10_000.0  # pixels; larger true flow does not count
+LOSSES = ("laplacian", "sequence_l1", "multiscale_robust")  # what a head may declare as its `loss`
+
+_log = logging.getLogger("midway_hub")
 
 
 class UnsupervisedSettings(Settings):
@@ -90,15 +92,14 @@ class FlowSettings(Settings):
     head: Annotated[
         dict[str, Any],
         KeywordsOf(
-            (heads.FlowHeadConfig, heads.CorrelationHeadConfig, heads.PyramidHeadConfig, heads.RaftHeadConfig),
+            tuple(head.config_class for head in head_classes("flow").values()),
             "head",
             without={"tile": "it is the crop that training uses, data.crop"},
-            check=lambda **keywords: heads.FlowHeadConfig.of(keywords),
+            check=lambda **keywords: head_config("flow", keywords),
         ),
     ] = Field(default_factory=dict)
-    """The head: keyword arguments of `FlowHeadConfig`, or with `kind` of `CorrelationHeadConfig` (`correlation`),
-    `PyramidHeadConfig` (`pyramid`) or `RaftHeadConfig` (`raft_small`). Its tile
-    is the training crop; what is not named here is that of the checkpoint's head, if it has one of the kind."""
+    """The head: `kind` selects a registered one (default: `dpt`), the other keywords are those of its configuration.
+    Its tile is the training crop; what is not named here is that of the checkpoint's head, if that is of this kind."""
 
     supervision: Literal["labels", "unsupervised"] = "labels"
     """`unsupervised` learns from the frames alone, by what `unsupervised` says; true flow is then only measured by."""
@@ -114,25 +115,25 @@ class FlowSettings(Settings):
     not trained by it. Without it (the paper's 0) the predictor serves flow alone, and soon carries no patches: peaks of
     a perturbation then stay where the patch was."""
 
-    updates: int | None = Field(None, ge=1, le=heads.MOST_UPDATES)
-    """Updates of a correlation head in training; null: as its configuration says."""
+    updates: int | None = Field(None, ge=1, le=MOST_UPDATES)
+    """Iterations of a recurrent head in training; null: as its configuration says."""
 
     octaves: int = Field(0, ge=0, le=4)
     """Of a correlation head: how often frames are halved before they are matched, as large ones are outside of training
     (`task.head.first=coarse`). Refinement then learns to do the rest; sides are multiples of 8 * 2^octaves."""
 
     gamma: float = Field(0.8, gt=0, le=1)
-    """Of a correlation head: how much less an estimate counts than the one that follows it (RAFT, equation 7)."""
+    """Of a recurrent head: how much less an estimate counts than the one that follows it (RAFT, equation 7)."""
 
     warm_start: float = Field(0.0, ge=0, le=1)
-    """Of a correlation head: probability that a pair starts from flow that is right up to a factor between 0.5 and
+    """Of a recurrent head: probability that a pair starts from flow that is right up to a factor between 0.5 and
     1.5 of the whole frame's, as in a video from the flow before."""
 
     occluded_weight: float = Field(1.0, ge=0)
-    """Of a correlation head: how much pixels count that the target does not show, where the data says which."""
+    """Of a recurrent head: how much pixels count that the target does not show, where the data says which."""
 
     scale_weight: float = Field(0.1, ge=0)
-    """Of a correlation head: weight of the bounded Laplacian loss, which teaches it the scale alone."""
+    """Of a recurrent head: weight of the bounded Laplacian loss, which teaches it the scale alone."""
 
     optimization: OptimizationSettings = OptimizationSettings()
     """Learning rate, schedule, decay."""
@@ -143,12 +144,18 @@ class FlowNetwork(TaskNetwork):
 
     def __init__(self, model: MidwayNetwork, settings: FlowSettings, *, freeze: bool) -> None:
         super().__init__(model, "flow_head", freeze=freeze)
-        self.settings, self.done = settings, 0.0
+        head = model.flow_head
+        if head.loss not in LOSSES:
+            raise ValueError(f"{type(head).__name__}.loss must be one of {', '.join(LOSSES)}, got {head.loss!r}")
+        if settings.octaves and "octaves" not in head.options:
+            _log.warning("task.octaves has no effect on a head of kind %s", head.config.kind)
+        self.settings = settings
+        self.done = 0.0
         self._frame_losses = FrameLosses(settings.unsupervised, settings.gamma, model.image_processor.normalisation)
 
     def small_batch(self) -> dict[str, Tensor]:
         """Return a pair of four patches, or of as many as a correlation head needs for four cells."""
-        side = 2**self.settings.octaves * math.lcm(2 * self.model.config.patch_size, 2 * STRIDE)
+        side = 2**self.settings.octaves * math.lcm(2 * self.model.config.patch_size, 2 * self.model.flow_head.multiple)
         device = self.model.device
         frames = torch.zeros(1, 3, side, side, device=device)
         return {
@@ -170,38 +177,43 @@ class FlowNetwork(TaskNetwork):
         """
         if self.settings.supervision == "unsupervised":
             return self._by_frames(batch)
-        if self.model.flow_head.config.kind != "dpt":
-            return self._by_sequence(batch)
-        flow, valid = batch["flow"], batch["valid"]
-        estimate, motion, target = self.model.predict_flow_and_motion(batch["source"], batch["target"])
-        least, largest = self.model.flow_head.config.scale_bounds
-        loss = bounded_laplacian(estimate, flow, valid, bounds=(least, largest), max_flow=self.settings.max_flow)
-        losses = {"flow": loss, **self._dynamics_losses(motion, target)}
-        return StepOutput(losses, _diagnostics(estimate, flow, valid))
+        return self._by_labels(batch)
 
-    def _by_sequence(self, batch: Mapping[str, Tensor]) -> StepOutput:
-        """Compare every estimate of a correlation head with the truth."""
-        settings, head = self.settings, self.model.flow_head.config
+    def _by_labels(self, batch: Mapping[str, Tensor]) -> StepOutput:
+        """Compare the head's estimates with the truth, by the loss that the head declares."""
+        settings = self.settings
+        head = self.model.flow_head
         flow, valid = batch["flow"], batch["valid"]
-        initial = started(flow, settings.warm_start) if self.training and settings.warm_start else None
-        sequence, motion, target = self.model.flow_sequence(
-            batch["source"], batch["target"], updates=settings.updates, initial=initial, octaves=settings.octaves
-        )
+
+        options = self._head_options()
+        if self.training and settings.warm_start and "initial" in head.options:
+            options["initial"] = started(flow, settings.warm_start)
+        sequence, motion, target = self.model.flow_sequence(batch["source"], batch["target"], **options)
+        last = sequence.fine[-1]
+
+        def likelihood(estimate: Tensor) -> Tensor:
+            return bounded_laplacian(estimate, flow, valid, bounds=head.config.scale_bounds, max_flow=settings.max_flow)
+
+        loss = likelihood(last) if head.loss == "laplacian" else self._sequence_loss(sequence, batch)
+        losses = {"flow": loss, **self._dynamics_losses(motion, target)}
+        if head.loss != "laplacian" and settings.scale_weight:  # the other losses leave the uncertainty untrained
+            losses["scale"] = settings.scale_weight * likelihood(torch.cat([last[:, :2].detach(), last[:, 2:]], 1))
+        return StepOutput(losses, _diagnostics(last, flow, valid))
+
+    def _sequence_loss(self, sequence: FlowSequence, batch: Mapping[str, Tensor]) -> Tensor:
+        settings = self.settings
         occluded = batch.get("occluded")
         weights = None if occluded is None else torch.where(occluded, settings.occluded_weight, 1.0)
-        last = sequence.fine[-1]
         options: dict[str, Any] = {"gamma": settings.gamma, "max_flow": settings.max_flow, "weights": weights}
-        if head.kind == "pyramid":
-            loss = multiscale_robust([*sequence.coarse, last[:, :2]], flow, valid, **options)
-        else:
-            loss = sequence_l1(full_size(sequence), flow, valid, **options)
-        losses = {"flow": loss, **self._dynamics_losses(motion, target)}
-        if settings.scale_weight:
-            scaled = torch.cat([last[:, :2].detach(), last[:, 2:]], 1)
-            least, largest = head.scale_bounds
-            likelihood = bounded_laplacian(scaled, flow, valid, bounds=(least, largest), max_flow=settings.max_flow)
-            losses["scale"] = settings.scale_weight * likelihood
-        return StepOutput(losses, _diagnostics(last, flow, valid))
+        if self.model.flow_head.loss == "multiscale_robust":
+            estimates = [*sequence.coarse, sequence.fine[-1][:, :2]]
+            return multiscale_robust(estimates, batch["flow"], batch["valid"], **options)
+        return sequence_l1(full_size(sequence), batch["flow"], batch["valid"], **options)
+
+    def _head_options(self) -> dict[str, Any]:
+        """Return the settings that the head supports, as keywords of `flow_sequence`."""
+        options = {"updates": self.settings.updates, "octaves": self.settings.octaves}
+        return {name: value for name, value in options.items() if name in self.model.flow_head.options}
 
     def _by_frames(self, batch: Mapping[str, Tensor]) -> StepOutput:
         """See how well flow explains the frames, both ways in time."""
@@ -222,14 +234,10 @@ class FlowNetwork(TaskNetwork):
 
     def _estimates(self, source: Tensor, target: Tensor) -> tuple[list[Tensor], Motion | None, Mapping[int, Tensor]]:
         """Return all estimates (2B, 2, H, W) in pixels of pairs (2B, 3, H, W) both ways, the motion, target tokens."""
-        if self.model.flow_head.config.kind != "dpt":
-            pairs = len(source) // 2  # the second half is the first back in time, whose frames are seen already
-            sequence, motion, tokens = self.model.flow_sequence(
-                source[:pairs], target[:pairs], updates=self.settings.updates, both=True, octaves=self.settings.octaves
-            )
-            return full_size(sequence), motion, tokens
-        estimate, motion, tokens = self.model.predict_flow_and_motion(source, target)
-        return [estimate[:, :2]], motion, tokens
+        pairs = len(source) // 2  # the second half is the first reversed, so its frames need no encoding
+        options = self._head_options()
+        sequence, motion, tokens = self.model.flow_sequence(source[:pairs], target[:pairs], both=True, **options)
+        return full_size(sequence), motion, tokens
 
     def _dynamics_losses(self, motion: Motion | None, target: Mapping[int, Tensor]) -> dict[str, Tensor]:
         weight = self.settings.dynamics_weight
@@ -390,7 +398,8 @@ class FrameLosses:
         """Change the colours of pairs (2B, 3, H, W), a pair's frames alike both ways; drawn by torch's generator."""
         pairs = len(source) // 2
         turns = (torch.rand(pairs) - 0.5).repeat(2).numpy()
-        order = torch.rand(pairs, 3).argsort(1).repeat(2, 1).to(source.device)[:, :, None, None]
+        order = torch.rand(pairs, 3).argsort(1).repeat(2, 1)
+        order = order.to(source.device, non_blocking=source.is_cuda)[:, :, None, None]
         changed = [
             turn_hue(torch.gather((255 * self.pixels(frames)).round(), 1, order.expand_as(frames)), turns)
             for frames in (source, target)

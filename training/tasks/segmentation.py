@@ -9,8 +9,8 @@ from pydantic import Field
 from torch import Tensor, nn
 
 from midway_hub import MidwayNetwork
-from midway_hub.models.heads import IGNORE, SegmentationHeadConfig
-from midway_hub.models.segmentation import AuxiliaryHead
+from midway_hub.models.heads import IGNORE
+from midway_hub.models.heads.segmentation import AuxiliaryHead, SegmentationHeadConfig
 from midway_hub.training.configuration.settings import KeywordsOf, Settings
 from midway_hub.training.engine.protocol import RunLength, StepOutput
 from midway_hub.training.methods.optimization import OptimizationSettings
@@ -20,7 +20,7 @@ DATA_DECIDES = dict.fromkeys(("classes", "palette"), "the data set says what its
 
 
 def _check_head(**keywords: Any) -> None:
-    SegmentationHeadConfig(**keywords, classes=("a", "b"), palette=((0, 0, 0), (1, 1, 1)))
+    SegmentationHeadConfig.of({**keywords, "classes": ("a", "b"), "palette": ((0, 0, 0), (1, 1, 1))})
 
 
 class AuxiliarySettings(Settings):
@@ -67,7 +67,7 @@ class SegmentationNetwork(TaskNetwork):
         super().__init__(model, "segmentation_head", freeze=freeze)
         self.settings = settings
         config = model.segmentation_head.config
-        wanted = config.name == "upernet" and settings.auxiliary.weight > 0
+        wanted = model.segmentation_head.has_auxiliary_loss and settings.auxiliary.weight > 0
         self.auxiliary = (
             AuxiliaryHead(model.config.embed_dim, len(config.classes), settings.auxiliary.channels) if wanted else None
         )
@@ -86,8 +86,10 @@ class SegmentationNetwork(TaskNetwork):
         Returns:
             The loss `segmentation`, and `auxiliary` with UperNet; as a diagnostic the pixel `accuracy`.
         """
-        labels, head = batch["labels"].long(), self.model.segmentation_head
-        maps = head.pyramid(self.model.segmentation_features(batch["image"]), batch["image"])
+        labels = batch["labels"].long()
+        head = self.model.segmentation_head
+        pixels = self.model.head_pixels("segmentation", batch["image"])
+        maps = head.pyramid(self.model.segmentation_features(batch["image"]), pixels)
         logits = _at_size(head.decode(maps), labels)
         losses = {"segmentation": self._cross_entropy(logits, labels)}
         if self.auxiliary is not None:
@@ -99,7 +101,8 @@ class SegmentationNetwork(TaskNetwork):
         return StepOutput(losses, {"accuracy": right / counted.sum().clamp(min=1)})
 
     def _cross_entropy(self, logits: Tensor, labels: Tensor) -> Tensor:
-        total = F.cross_entropy(logits.float(), labels, ignore_index=IGNORE, reduction="sum")
+        # The fused reduction has no deterministic kernel on CUDA.
+        total = F.cross_entropy(logits.float(), labels, ignore_index=IGNORE, reduction="none").sum()
         counted = labels.numel() if self.settings.mean_over == "all" else (labels != IGNORE).sum().clamp(min=1)
         return total / counted
 

@@ -9,7 +9,7 @@ import torch
 from midway_hub import MidwayNetwork
 from midway_hub.app.demo import sample_clip
 from midway_hub.apply import flow_between
-from midway_hub.models.correlation.sampling import warp
+from midway_hub.models.layers.flow import warp
 from midway_hub.training.data.synthetic.settings import SHIFT_ONLY
 from midway_hub.training.methods.optimization import Muon
 from midway_hub.training.tasks.data import FlowData

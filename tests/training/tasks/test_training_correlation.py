@@ -11,7 +11,8 @@ from test_training_finetuning import SMALL
 from training_runs import command
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.models.heads import CorrelationHeadConfig, FlowHeadConfig
+from midway_hub.models.heads.correlation import CorrelationHeadConfig
+from midway_hub.models.heads.dpt import FlowHeadConfig
 from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.methods.optimization import OptimizationSettings, layer_groups
 from midway_hub.training.report.export import JoinError, join_heads

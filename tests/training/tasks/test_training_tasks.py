@@ -9,7 +9,8 @@ import torch
 import torch.nn.functional as F
 from conftest import make_tiny_net as make_net
 
-from midway_hub.models.heads import IGNORE, FlowHeadConfig
+from midway_hub.models.heads import IGNORE
+from midway_hub.models.heads.dpt import FlowHeadConfig
 from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.methods.losses import prediction_loss
 from midway_hub.training.methods.optimization import OptimizationSettings, layer_groups, layer_of

@@ -12,8 +12,14 @@ from training_runs import command
 
 from midway_hub.adaptation import photometric
 from midway_hub.app.demo import sample_clip
-from midway_hub.models.flow_losses import cut_border, photometric_at_scales, range_map, self_supervision, visibility
-from midway_hub.models.heads import FlowHeadConfig
+from midway_hub.models.heads.dpt import FlowHeadConfig
+from midway_hub.models.layers.flow_losses import (
+    cut_border,
+    photometric_at_scales,
+    range_map,
+    self_supervision,
+    visibility,
+)
 from midway_hub.processing import IMAGENET
 from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.recipes.configuration import ConfigError

@@ -14,13 +14,16 @@ from torch import Tensor
 from torch.autograd import Function
 from torch.autograd.function import once_differentiable
 
-from midway_hub.models.correlation.sampling import occluded, places, resize_flow, warp
+from midway_hub.models.layers.flow import constant, occluded, places, resize_flow, warp
 
 Occlusion = Literal["none", "brox", "wang"]
 RADIUS = 3  # of the census transform: 7x7 neighbours
-SOFTNESS, DISAGREEMENT = 0.81, 0.1
-EDGE = 150.0
-TEACHER_SIGMA, STUDENT_SIGMA = 0.003, 0.03
+LUMA = (0.2989, 0.587, 0.114)  # weights of red, green and blue
+SOFTNESS = 0.81  # of the census transform's sign, in squared grey levels
+DISAGREEMENT = 0.1  # softness of the Hamming distance
+EDGE = 150.0  # how quickly an image edge switches the smoothness loss off
+TEACHER_SIGMA = 0.003  # tolerated forward-backward error, as a share of the frame's diagonal
+STUDENT_SIGMA = 0.03  # the same for the student
 REDUCTION = 4  # smoothness and self-supervision are measured at a quarter of the size: UFlow's level 2
 
 
@@ -56,7 +59,7 @@ def census_distance(one: Tensor, other: Tensor) -> Tensor:
 
     It is nearly invariant to global changes of brightness and contrast.
     """
-    luma = one.new_tensor((0.2989, 0.587, 0.114)).view(1, 3, 1, 1) * 255
+    luma = constant(LUMA, one).view(1, 3, 1, 1) * 255
     greys = (F.pad((frames * luma).sum(1, keepdim=True), (RADIUS,) * 4) for frames in (one, other))
     found: Tensor = _CensusDistance.apply(*greys)
     return found[..., RADIUS:-RADIUS, RADIUS:-RADIUS]
@@ -209,7 +212,7 @@ def self_supervision(
         unsure = 1 - F.avg_pool2d(_consistency(*student, STUDENT_SIGMA), REDUCTION)
         counted = sure * unsure
     error = length(_quarter(student[0]) - truth).sum(1, keepdim=True)
-    pixels = counted.new_tensor(counted.numel()) if over_all else counted.sum().clamp(min=1)
+    pixels = counted.numel() if over_all else counted.sum().clamp(min=1)
     return (counted * error).sum() / pixels
 
 

@@ -7,8 +7,8 @@ import torch
 from torch import Tensor, nn
 
 from midway_hub.config import MidwayConfig
-from midway_hub.models.blocks import CrossBlock, GatingUnit, SelfAttentionBlock
-from midway_hub.models.encoder import resize_position_embedding
+from midway_hub.models.layers.blocks import CrossBlock, GatingUnit, SelfAttentionBlock
+from midway_hub.models.layers.positions import resize_position_embedding
 from midway_hub.outputs import Motion
 
 

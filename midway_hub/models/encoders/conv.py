@@ -1,9 +1,8 @@
-"""Encoders by name or folder, whatever made them; among them the convolutional ones, which are timm's."""
+"""Convolutional encoders, which are timm's."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 import timm
@@ -11,37 +10,12 @@ import torch
 from torch import Tensor
 from transformers import PreTrainedConfig, PreTrainedModel
 
-from midway_hub.hub.weight_files import stored_type
-from midway_hub.models.foreign import check_timm_name
-from midway_hub.models.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
-from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.encoders.libraries import check_timm_name
 from midway_hub.outputs import Features
 from midway_hub.processing import IMAGENET
 from midway_hub.processing.validation import check_values
 
 OUTPUT_STRIDES = (8, 16, 32)
-
-
-def load_encoder(
-    name: str | Path, *, device: torch.device | str | None = None, **kwargs: Any
-) -> MidwayNetwork | ConvNetwork | MotionSegmenter:
-    """Load an encoder that a method of the training package exported, or a network of the hub, in eval mode.
-
-    Names are those of `MidwayNetwork.from_pretrained`; a convolutional encoder or a motion segmenter is named by its
-    folder.
-
-    Returns:
-        A network with `encode(images)`, whose `last` is (B, D, h, w) and `cls` (B, D); images are (B, 3, H, W),
-        normalised by ImageNet's numbers.
-    """
-    others: dict[str | None, type[ConvNetwork | MotionSegmenter]] = {
-        ConvConfig.model_type: ConvNetwork,
-        MotionSegmenterConfig.model_type: MotionSegmenter,
-    }
-    if kind := others.get(stored_type(name)):
-        network = kind.from_pretrained(name, **kwargs).eval()
-        return network if device is None else network.to(device)
-    return MidwayNetwork.from_pretrained(name, device=device, **kwargs)
 
 
 class ConvConfig(PreTrainedConfig):

@@ -14,8 +14,9 @@ from timm.layers.mlp import Mlp
 from torch import Tensor, nn
 
 from midway_hub.config import MidwayConfig
-from midway_hub.models.encoder import resize_position_embedding
-from midway_hub.models.layers import Head, grid_places
+from midway_hub.models.layers.initialisation import SelfInitialising
+from midway_hub.models.layers.positions import resize_position_embedding
+from midway_hub.models.layers.rope import grid_places
 from midway_hub.outputs import Motion
 
 Grid = tuple[int, int]
@@ -63,7 +64,7 @@ class Voting(nn.Module):
         return torch.cat([moved + smoothing.sigmoid() * (common - moved), shape], 2)
 
 
-class WarpDynamics(Head):
+class WarpDynamics(SelfInitialising):
     """Has the calls of `Dynamics`. There are no backward layers, no gates, and no side of the target's own."""
 
     def __init__(self, config: MidwayConfig) -> None:

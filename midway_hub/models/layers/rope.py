@@ -1,53 +1,14 @@
-"""Parts that models share: the base of heads, attention with rotary positions, and what modules give on the way."""
+"""Two-dimensional rotary position embeddings (RoPE; Su et al. 2021, as in CroCo v2, section 3.2)."""
 
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
-from functools import partial
 from typing import Any
 
 import torch
 import torch.nn.functional as F
 from timm.layers.attention import Attention
 from timm.models.vision_transformer import Block
-from torch import Tensor, nn
+from torch import Tensor
 
-
-class Head(nn.Module):
-    """Base of the heads, which draw their own weights: torch's defaults, unless `initialise_module` says otherwise."""
-
-    def initialise(self) -> None:
-        """Draw the weights of every module of the head."""
-        for module in self.modules():
-            self.initialise_module(module)
-
-    def initialise_module(self, module: nn.Module) -> None:
-        """Draw the weights of one module of the head, without those of the modules in it."""
-        if hasattr(module, "reset_parameters"):
-            module.reset_parameters()
-
-    def holds(self, module: nn.Module) -> bool:
-        return any(module is part for part in self.modules())
-
-
-@contextmanager
-def recorded(parts: Mapping[int, nn.Module], take: Callable[[Any], Tensor]) -> Iterator[dict[int, Tensor]]:
-    """Keep what parts of a model give while it runs, as `take` makes tensors of it, without a change to the model."""
-    found: dict[int, Tensor] = {}
-
-    def record(name: int, _: nn.Module, __: Any, output: Any) -> None:
-        found[name] = take(output)
-
-    hooks = [part.register_forward_hook(partial(record, name)) for name, part in parts.items()]
-    try:
-        yield found
-    finally:
-        for hook in hooks:
-            hook.remove()
-
-
-# Rotary positions in two dimensions (Su et al. 2021; as in CroCo v2, section 3.2): queries and keys turn by place
-
-BASE = 100.0
+BASE = 100.0  # of the geometric series of frequencies
 
 
 def rotation(places: Tensor, width: int, base: float = BASE) -> Tensor:
@@ -78,7 +39,7 @@ def grid_places(grid: tuple[int, int], device: torch.device) -> Tensor:
 
 
 class RopeAttention(Attention):
-    """timm's attention whose queries and keys turn by place."""
+    """timm's attention with RoPE on queries and keys."""
 
     def forward(self, x: Tensor, angles: Tensor) -> Tensor:  # type: ignore[override]
         """Map tokens (B, L, dim) to (B, L, dim), given angles as for `rotated`."""

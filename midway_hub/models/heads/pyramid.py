@@ -5,68 +5,122 @@ serves any size. A step does what classical estimators do, and learns only how f
 neighbours' flow (PatchMatch), search a window around the best (a cost volume), and take a Lucas-Kanade step.
 """
 
-from typing import Any
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import ClassVar
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from midway_hub.models.correlation.head import FlowSequence, RecurrentHead, SeenFrame, unit
-from midway_hub.models.correlation.layers import by_place, local_correlation
-from midway_hub.models.correlation.sampling import doubled, halved, lucas_kanade, resize_flow, upsample_convex, warp
-from midway_hub.models.heads import PyramidHeadConfig
-from midway_hub.models.tiling import pad_to, round_up
+from midway_hub.models.encoders.base import FeatureInfo
+from midway_hub.models.heads.base import HeadInput, register_head
+from midway_hub.models.heads.flow import FlowSequence, FrameFeatures, RecurrentHead, RecurrentHeadConfig, Tile
+from midway_hub.models.layers.conv import channels_last
+from midway_hub.models.layers.correlation import local_correlation, unit
+from midway_hub.models.layers.flow import constant, doubled, halved, resize_flow, upsample_convex, warp
+from midway_hub.models.layers.lucas_kanade import lucas_kanade
+from midway_hub.models.rules import LARGEST, Rule, between
+from midway_hub.models.windows import pad_to, round_up
 
 COARSEST = 40  # pixels of the short side at which halving ends
 NEIGHBOURS = ((0, 0), (0, -2), (0, 2), (-2, 0), (2, 0), (-4, -4), (-4, 4), (4, -4), (4, 4))  # rows, columns of cells
 SHARPNESS = 20.0  # inverse temperature of cosines in a window
+MEAN_DAMPING = 0.8  # share of the mean colour that the stem ignores: it would drown the texture that matching needs
+DISPLACEMENT_SHARE = 1 / 4  # of the frames' short side, up to which motion is found
 
 
+@dataclass(frozen=True)
+class PyramidHeadConfig(RecurrentHeadConfig):
+    """One small network at every level of an image pyramid, which reads the frames alone: the fastest head."""
+
+    kind: str = "pyramid"
+    hidden_dim: int = 32  # width of features and state
+    match_dim: int = 16  # width of what is correlated
+    radius: int = 2  # cells of 4 pixels
+    updates: int = 1  # at every level but the finest
+    polish: int = 0
+    tile: tuple[int, int] = (320, 384)
+
+    rules: ClassVar[Mapping[str, Rule]] = {
+        "hidden_dim": between(2, LARGEST),
+        "match_dim": between(2, LARGEST),
+        "radius": between(0, 16),
+    }
+
+
+@register_head("flow", "pyramid")
 class PyramidHead(RecurrentHead):
-    """Flow from the frames alone; `updates` counts the steps at every level but the finest, which takes one."""
+    """Flow from pixels only; `updates` counts the steps at every level but the finest, which takes one."""
 
     config: PyramidHeadConfig
-    reads_tokens = warm_starts = False
+    config_class = PyramidHeadConfig
+    loss = "multiscale_robust"
+    warm_starts = False
+    lightweight = True
 
-    def __init__(self, config: PyramidHeadConfig) -> None:
-        super().__init__()
-        self.config, dim = config, config.hidden_dim
+    def __init__(self, config: PyramidHeadConfig, network: FeatureInfo) -> None:
+        super().__init__(config, network)
+        dim = config.hidden_dim
         self.stem = nn.Conv2d(3, dim, 4, 2, 1, bias=False)
         self.mix = nn.Conv2d(dim, dim, 3, padding=1)
-        self.match, self.context = nn.Conv2d(dim, config.match_dim, 1, bias=False), nn.Conv2d(dim, dim, 1)
-        self.propagate, self.search = Propagation(dim), Search(dim, config.radius)
-        self.weights, self.scale = Readout(dim, 9 * 4), Readout(dim, 1)
+        self.match = nn.Conv2d(dim, config.match_dim, 1, bias=False)
+        self.context = nn.Conv2d(dim, dim, 1)
+        self.propagate = Propagation(dim)
+        self.search = Search(dim, config.radius)
+        self.weights = Readout(dim, 9 * 4)
+        self.scale = Readout(dim, 1)
 
-    def see(self, frames: Tensor, tokens: Tensor | None) -> SeenFrame:
+    def max_displacement(self, short_side: int | None = None, tile: Tile = "default") -> float:
+        return DISPLACEMENT_SHARE * (short_side or min(self.config.tile))
+
+    def prepare(self, frame: HeadInput) -> FrameFeatures:
+        return self.extract_features(frame.pixels)
+
+    def extract_features(self, frames: Tensor) -> FrameFeatures:
+        """Compute features at 1/4 of frames (B, 3, H, W), and recursively those of the halved frames."""
         half = halved(frames)
-        size = half.shape[-2], half.shape[-1]
-        # Mean colour is damped: it would drown the texture that matching needs.
-        weight = self.stem.weight - 0.8 * self.stem.weight.mean((2, 3), keepdim=True)
-        maps = normed(F.conv2d(by_place(F.pad(half, (1,) * 4, mode="replicate")), weight, stride=2))
+        weight = self.stem.weight - MEAN_DAMPING * self.stem.weight.mean((2, 3), keepdim=True)
+        maps = normed(F.conv2d(channels_last(F.pad(half, (1,) * 4, mode="replicate")), weight, stride=2))
         maps = maps + self.mix(maps.relu()).relu_()
-        coarser = self.see(pad_to(half, round_up(size, 4)), None) if 2 * min(size) > COARSEST else None
-        grey = F.pixel_unshuffle(half.float().mean(1, keepdim=True), 2)
-        return SeenFrame(grey, unit(self.match(maps).float()), self.context(maps), coarser)
+
+        size = (half.shape[-2], half.shape[-1])
+        coarser = self.extract_features(pad_to(half, round_up(size, 4))) if 2 * min(size) > COARSEST else None
+        return FrameFeatures(
+            detail=F.pixel_unshuffle(half.float().mean(1, keepdim=True), 2),
+            match=unit(self.match(maps).float()),
+            context=self.context(maps),
+            coarser=coarser,
+        )
 
     def forward(
-        self, source: SeenFrame, target: SeenFrame, *_: Any, updates: int, initial: Tensor | None = None, **__: Any
+        self, source: FrameFeatures, target: FrameFeatures, *, updates: int, initial: Tensor | None = None
     ) -> FlowSequence:
-        levels, estimates = [(source, target, 1)], []
+        """Estimate flow from the coarsest level to the finest; every step adds three coarse estimates."""
+        levels = [(source, target, 1)]
         while source.coarser and target.coarser:
             source, target = source.coarser, target.coarser
             levels.append((source, target, updates))
-        hidden, size = torch.zeros_like(source.context), source.match.shape[-2:]
+
+        # The state and the estimate at the coarsest level
+        hidden = torch.zeros_like(source.context)
+        size = (hidden.shape[-2], hidden.shape[-1])
         flow = source.match.new_zeros(len(hidden), 2, *size) if initial is None else resize_flow(initial.float(), size)
-        for ours, theirs, steps in reversed(levels):
-            if ours.coarser:
-                height, width = ours.match.shape[-2:]
-                flow, hidden = (doubled(maps)[..., :height, :width] for maps in (2 * flow, hidden))
-            for _step in range(steps):
-                chosen, hidden = self.propagate(ours, theirs, flow.detach(), normed(hidden) + ours.context)
-                matched, flow, hidden = self.search(ours, theirs, chosen, hidden)
+
+        estimates = []
+        for source, target, steps in reversed(levels):
+            if source.coarser:
+                height, width = source.match.shape[-2:]
+                flow = doubled(2 * flow)[..., :height, :width]
+                hidden = doubled(hidden)[..., :height, :width]
+            for _ in range(steps):
+                chosen, hidden = self.propagate(source, target, flow.detach(), normed(hidden) + source.context)
+                matched, flow, hidden = self.search(source, target, chosen, hidden)
                 estimates += [chosen, matched, flow]
+
+        # From 1/4 to 1/2 by convex upsampling, then bilinearly
         fine = torch.cat([2 * upsample_convex(flow, self.weights(hidden), 2), doubled(self.scale(hidden))], 1)
-        return FlowSequence(tuple(estimates), (doubled(fine),), hidden)
+        return FlowSequence(coarse=tuple(estimates), fine=(doubled(fine),), hidden=hidden)
 
 
 class Readout(nn.Conv2d):
@@ -91,7 +145,9 @@ class Propagation(nn.Module):
         self.mix = nn.Conv2d(dim, dim, 3, padding=1)
         self.choose = Readout(dim, count + 4)
 
-    def forward(self, source: SeenFrame, target: SeenFrame, flow: Tensor, hidden: Tensor) -> tuple[Tensor, Tensor]:
+    def forward(
+        self, source: FrameFeatures, target: FrameFeatures, flow: Tensor, hidden: Tensor
+    ) -> tuple[Tensor, Tensor]:
         """Map flow (B, 2, h, w) in cells and the state (B, C, h, w) to new ones."""
         flows, described = neighbours(flow), neighbours(self.describe(hidden))
         with torch.no_grad():  # on 8 channels: ten warps of all of them cost too much
@@ -101,7 +157,7 @@ class Propagation(nn.Module):
             distance = F.softsign((flows - flow[:, None]).abs_().sum(2))
         sure, surface = described.unbind(2)
         cues = torch.stack([4 * (cost - cost[:, :1]), distance, sure, (surface - surface[:, :1]).abs()], 1)
-        hidden = hidden + self.read(by_place(cues.flatten(1, 2)).to(hidden.dtype))
+        hidden = hidden + self.read(channels_last(cues.flatten(1, 2)).to(hidden.dtype))
         hidden = hidden + self.mix(hidden.relu()).relu_()
         logits, trust = self.choose(hidden).split([flows.shape[1], 4], 1)
         shares = (logits + (cues * (trust[:, :, None] - 1)).sum(1)).softmax(1)
@@ -126,7 +182,7 @@ class Search(nn.Module):
         self.mix = nn.Conv2d(dim, dim, 3, padding=1)
         self.change = Readout(dim, 5)
 
-    def forward(self, source: SeenFrame, target: SeenFrame, flow: Tensor, hidden: Tensor) -> tuple[Tensor, ...]:
+    def forward(self, source: FrameFeatures, target: FrameFeatures, flow: Tensor, hidden: Tensor) -> tuple[Tensor, ...]:
         """Return the best match alone, then new flow (B, 2, h, w) in cells and state (B, C, h, w).
 
         The match needs a loss of its own: else its gate closes before the features have learned to match.
@@ -143,7 +199,7 @@ class Search(nn.Module):
         exact = lucas_kanade((warped + ours) / 2, warped - ours, reach=1, ridge=3e-4, most=1.0) / 2
         steps = torch.stack([best, exact, smooth], 1)
         cues = [steps.flatten(1, 2), right - left, down - up, F.pixel_unshuffle((warped - ours).abs(), 2)]
-        told = by_place(F.softsign(4 * torch.cat(cues, 1))).to(hidden.dtype)
+        told = channels_last(F.softsign(4 * torch.cat(cues, 1))).to(hidden.dtype)
         hidden = hidden + self.read(2 * volume.to(hidden.dtype)) + self.read_steps(2 * told)
         hidden = hidden + doubled(self.wide(hidden.relu()))[..., :height, :width]
         hidden = hidden + self.mix(hidden.relu()).relu_()
@@ -160,7 +216,7 @@ def soft_peak(volume: Tensor, radius: int) -> Tensor:
     # Cosines are bounded, so the softmax needs no maximum, and one product gives its numerators and its denominator.
     with torch.autocast(volume.device.type, enabled=False):
         shares = logits.float().exp().permute(0, 2, 3, 1)
-        sums = (shares @ shares.new_tensor(places)).permute(0, 3, 1, 2).contiguous()
+        sums = (shares @ constant(places, shares)).permute(0, 3, 1, 2).contiguous()
     return sums[:, :2] / sums[:, 2:]
 
 

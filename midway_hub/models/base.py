@@ -1,0 +1,229 @@
+"""The parts of a `MidwayNetwork`: encoders, dynamics and heads, and how they are built, exchanged and copied."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, Self
+
+import torch
+from torch import nn
+
+from midway_hub import registry
+from midway_hub.config import MidwayConfig, PairDecoderConfig
+from midway_hub.models.compilation import compile_blocks
+from midway_hub.models.dynamics.attention import Dynamics
+from midway_hub.models.dynamics.warp import WarpDynamics
+from midway_hub.models.encoders.frozen import FrozenEncoder, config_for_encoder
+from midway_hub.models.encoders.libraries import load_external
+from midway_hub.models.encoders.vit import MidwayEncoder
+from midway_hub.models.frames import EncodedFrame, Frames, Network
+from midway_hub.models.heads.base import TASKS, Head, head_class
+from midway_hub.models.heads.flow import FlowHead
+from midway_hub.models.heads.segmentation import SegmentationHead
+from midway_hub.models.pair_decoder import PairDecoder
+from midway_hub.models.pretrained import MidwayPreTrainedModel
+from midway_hub.processing.validation import check_size
+
+
+class MissingHeadError(RuntimeError):
+    """A head was called that this checkpoint does not have."""
+
+
+class MidwayBase(MidwayPreTrainedModel):
+    """The modules of a `MidwayNetwork`, without the methods that run them."""
+
+    student: MidwayEncoder | FrozenEncoder
+    dynamics: Any
+    flow_head: FlowHead
+    segmentation_head: SegmentationHead
+
+    def __init__(self, config: MidwayConfig) -> None:
+        super().__init__(config)
+        if config.encoder is None:
+            self.student = MidwayEncoder(config, drop_path_rate=config.drop_path_rate)
+        else:
+            self.student = FrozenEncoder(config)
+        if not config.has_one_encoder:
+            self.teacher = MidwayEncoder(config)
+        if config.dynamics:
+            self.dynamics = WarpDynamics(config) if config.predictor == "warp" else Dynamics(config)
+        if config.pair_decoder is not None:
+            self.pair_decoder = PairDecoder(PairDecoderConfig.of(config.pair_decoder), config)
+        for task, head in config.head_configs.items():
+            self.add_module(f"{task}_head", head_class(task, head)(head, config.feature_info))
+
+        self.post_init()
+        if self.device.type != "meta":  # where weights are about to be loaded
+            self.copy_source_to_target()
+        self.freeze_ema()
+
+    # Heads
+
+    @property
+    def heads(self) -> dict[str, Head]:
+        """The heads of this network by task: `flow`, `segmentation`."""
+        return {task: getattr(self, f"{task}_head") for task in TASKS if hasattr(self, f"{task}_head")}
+
+    @property
+    def has_flow_head(self) -> bool:
+        """Whether `flow` works on this checkpoint."""
+        return hasattr(self, "flow_head")
+
+    @property
+    def has_segmentation_head(self) -> bool:
+        """Whether `segment` works on this checkpoint."""
+        return hasattr(self, "segmentation_head")
+
+    def require_flow_head(self) -> None:
+        """Check for a flow head before any frame is read.
+
+        Raises:
+            MissingHeadError: There is none; the message says how to get one.
+        """
+        self._require_head("flow")
+
+    def require_segmentation_head(self) -> None:
+        """Check for a segmentation head before any frame is read.
+
+        Raises:
+            MissingHeadError: There is none; the message says how to get one.
+        """
+        self._require_head("segmentation")
+
+    def set_head(self, head: Head) -> None:
+        """Add a head, or replace the one for the same task. `attach_head` does so for a stored head.
+
+        Args:
+            head: From `build_head`. It is moved to the network's device, precision and mode.
+
+        Raises:
+            ValueError: The network lacks what the head reads, or has features of other sizes. It is then unchanged.
+        """
+        config = self.config.with_head(head.task, head.config)
+        offered = config.feature_info
+        head.config.check_network(offered)
+
+        built = head.feature_info
+        if "dynamics" not in head.config.requires:
+            built = replace(built, levels=offered.levels, motion_dim=offered.motion_dim, backward=offered.backward)
+        if "decoder" not in head.config.requires:
+            built = replace(built, decoder_dim=offered.decoder_dim)
+        if head.config.requires and built != offered:
+            raise ValueError(f"the {head.task} head was built for {built}, and this network has {offered}")
+
+        head.feature_info = offered
+        self.add_module(f"{head.task}_head", head.to(self.device, self.dtype).train(self.training))
+        self.config = config
+
+    def remove_head(self, task: str) -> None:
+        """Remove a head and its configuration.
+
+        Args:
+            task: `flow` or `segmentation`.
+
+        Raises:
+            MissingHeadError: There is no such head.
+        """
+        self._require_head(task)
+        delattr(self, f"{task}_head")
+        self.config = self.config.with_head(task, None)
+
+    # Encoders
+
+    def encoder(self, network: Network = "teacher") -> MidwayEncoder | FrozenEncoder:
+        """Return an encoder.
+
+        Args:
+            network: `student` or `teacher`; they are the same module if the network has one encoder.
+
+        Raises:
+            ValueError: Another name is given.
+        """
+        if network not in ("student", "teacher"):
+            raise ValueError(f"network must be 'student' or 'teacher', got {network!r}")
+        return self.student if self.config.has_one_encoder else getattr(self, network)
+
+    def with_shared_encoder(self, network: Network = "teacher") -> Self:
+        """Return a fully trainable copy with one encoder for both frames: the form that finetuning uses.
+
+        Args:
+            network: The encoder to keep.
+        """
+        config = copy.deepcopy(self.config)
+        config.target_network = "shared"
+        shared = type(self)(config).to(device=self.device, dtype=self.dtype)
+
+        state = {key: value for key, value in self.state_dict().items() if not key.startswith(("student.", "teacher."))}
+        state.update({f"student.{key}": value for key, value in self.encoder(network).state_dict().items()})
+        shared.load_state_dict(state)
+        if isinstance(shared.student, FrozenEncoder) and isinstance(self.student, FrozenEncoder):
+            shared.student.hold(copy.deepcopy(self.student.loaded()))
+        shared.image_processor = self.image_processor
+        return shared.train(self.training)
+
+    @torch.no_grad()
+    def copy_source_to_target(self) -> None:
+        """Set the target's side (teacher, target embed, backward layers) to what it follows, as training starts."""
+        for copied, origin in self.target_side().items():
+            copied.load_state_dict(origin.state_dict())
+
+    def target_side(self) -> dict[nn.Module, nn.Module]:
+        """Map every module of the target's side to the source's module that it follows."""
+        copies: dict[nn.Module, nn.Module] = self.dynamics.target_side() if self.config.dynamics else {}
+        if not self.config.has_one_encoder:
+            copies[self.teacher] = self.student
+        return copies
+
+    def freeze_ema(self) -> None:
+        """Take moving averages out of training; where the target network is shared, everything trains."""
+        for copied in self.target_side():
+            copied.requires_grad_(self.config.target_network == "shared")
+
+    def compile(self, **options: Any) -> None:
+        """Have `torch.compile` translate the blocks of encoders and dynamics, in place, when frames first come.
+
+        That takes minutes on a slow machine, once more when frames of another size come, and is meant for long runs
+        on a GPU: on a CPU it gains next to nothing. Weights, their names, copies and what is saved stay as they are.
+        Heads and another library's encoder run as they did.
+
+        Args:
+            **options: Passed on to `torch.compile`.
+        """
+        compile_blocks(self, **options)
+
+    # Helpers
+
+    @classmethod
+    def _of_encoder(cls, source: str, keywords: Mapping[str, Any], access: Mapping[str, Any]) -> Self:
+        encoder = load_external(source, **access)
+        net = cls(config_for_encoder(encoder, {"dynamics": False, **keywords}))
+        assert isinstance(net.student, FrozenEncoder)
+        net.student.hold(encoder)
+        return net
+
+    def _weights_loaded(self, **access: Any) -> None:
+        self.freeze_ema()
+        if isinstance(self.student, FrozenEncoder):
+            self.student.loaded(**access)  # now, so that what is missing is said while the network is loaded
+
+    def _frame(self, frames: Frames, name: str, *, any_size: bool = False) -> EncodedFrame:
+        """Check a user's frames, and wrap them unless they are encoded already."""
+        if not isinstance(frames, EncodedFrame):
+            return EncodedFrame(self, self._checked(frames, name, any_size=any_size))
+        if frames.net is not self:
+            raise ValueError(f"{name} comes from encode_frame() of another network; pass its pixels instead")
+        if not any_size:
+            check_size(*frames.size, name=name, multiple=self.config.patch_size)
+        return frames
+
+    def _require_dynamics(self) -> Dynamics:
+        if not self.config.dynamics:
+            have = ", ".join(registry.list_models(task="motion"))
+            raise ValueError(f"this checkpoint holds an encoder alone, no dynamics; checkpoints with motion: {have}")
+        return self.dynamics
+
+    def _require_head(self, task: str) -> None:
+        if not hasattr(self, f"{task}_head"):
+            raise MissingHeadError(f"this checkpoint has no {task} head; {self._head_hint(task)}")

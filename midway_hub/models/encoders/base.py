@@ -1,0 +1,48 @@
+"""What a network expects of an encoder, and what heads know about the features that they read."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+from torch import Tensor
+
+
+class Encoder(Protocol):
+    """A vision transformer whose tokens can be read after any block."""
+
+    @property
+    def reads_clips(self) -> bool:
+        """Whether tokens span frames, so that `tokens` takes whole clips (B, T, 3, H, W)."""
+
+    def tokens(self, images: Tensor, layers: Sequence[int]) -> tuple[Tensor, ...]:
+        """Map normalised images (B, 3, H, W) to one (B, 1+N, D) per layer, CLS first, through the final norm."""
+
+
+@dataclass(frozen=True)
+class FeatureInfo:
+    """The features that a network offers to its heads; `MidwayConfig.feature_info` returns it.
+
+    Attributes:
+        embed_dim: Width D of the encoder's tokens.
+        depth: Number of encoder blocks.
+        patch_size: Stride of the encoder's feature maps in pixels.
+        num_channels: Colour channels of a frame.
+        levels: Encoder blocks that the dynamics predict, coarse to fine; empty without dynamics.
+        motion_dim: Width of the motion latents.
+        backward: Whether the dynamics have backward layers.
+        decoder_dim: Width of the pair decoder; None without one.
+    """
+
+    embed_dim: int
+    depth: int
+    patch_size: int
+    num_channels: int
+    levels: tuple[int, ...]
+    motion_dim: int
+    backward: bool
+    decoder_dim: int | None
+
+    @property
+    def dynamics_layers(self) -> tuple[int, ...]:
+        """Encoder blocks that the dynamics read: those of every level, and the last."""
+        return (*self.levels, self.depth - 1)

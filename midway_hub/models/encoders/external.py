@@ -1,0 +1,124 @@
+"""Vision transformers of timm, transformers and this package behind one call: tokens after any block, CLS first."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from midway_hub.hub.connection import CorruptWeightsError
+from midway_hub.models.encoders.config import FrozenEncoderConfig
+from midway_hub.models.layers.recording import make_recordable, recorded
+
+CLS = ("cls_token", "class_embedding")  # what libraries call the CLS token that their models learn
+
+
+class ExternalEncoder(nn.Module):
+    """A vision transformer of another library: frozen, in eval mode, read block by block.
+
+    Args:
+        module: The model, called with images.
+        blocks: Its blocks, whose outputs are tokens (B, L, D), those of the patches last, row by row.
+        norm: What follows the last block; every block's tokens come through it, as those of our own encoders do.
+        patch_size: Side of a patch in pixels.
+        config: Where it is from, and how its frames are normalised; as an attribute, with the hash of its weights.
+        span: Frames that a token spans.
+        **options: Keywords of every call.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        blocks: Sequence[nn.Module],
+        norm: nn.Module,
+        *,
+        patch_size: int,
+        config: FrozenEncoderConfig,
+        span: int = 1,
+        **options: Any,
+    ) -> None:
+        super().__init__()
+        self.module = module.requires_grad_(False).eval()
+        self.span = span
+        self.patch_size = patch_size
+        self.depth = len(blocks)
+        self._options = options
+        # In tuples, so that torch does not register them a second time.
+        self._blocks = tuple(blocks)
+        self._norm = (norm,)
+        make_recordable(self._blocks)
+
+        own = dict(module.named_parameters())
+        self._has_cls = any(name.endswith(CLS) for name in own)
+        self.embed_dim = self._width(config)
+        read = (value for name, value in own.items() if not name.endswith("mask_token"))
+        self.config = replace(config, sha256=values_digest(read))
+
+    def train(self, mode: bool = True) -> ExternalEncoder:
+        """Stay in eval mode."""
+        return super().train(False)
+
+    def tokens(self, images: Tensor, layers: Sequence[int]) -> tuple[Tensor, ...]:
+        """Encode images; see `MidwayEncoder.tokens`. Where there is no CLS token, the mean of the patches is in its
+        place; registers are left out.
+
+        Where a token spans frames, images may be clips (B, T, 3, H, W), and each of the B·T frames gets the tokens that
+        span it; an image is a clip that stands still.
+        """
+        patches = (images.shape[-2] // self.patch_size) * (images.shape[-1] // self.patch_size)
+        clips = images if self.span == 1 or images.ndim == 5 else images[:, None]
+        with recorded({layer: self._blocks[layer] for layer in layers}) as found:
+            self.module(clips, **self._options)
+        if self.span > 1:
+            for layer, tokens in found.items():
+                by_frame = tokens.unflatten(1, (-1, patches)).repeat_interleave(self.span, dim=1)
+                found[layer] = by_frame[:, : clips.shape[1]].flatten(0, 1)
+        return tuple(self._with_cls(self._norm[0](found[layer]), patches) for layer in layers)
+
+    def _with_cls(self, tokens: Tensor, patches: int) -> Tensor:
+        """Return (B, 1+N, D) of (B, P+N, D), whose first P are a CLS token, registers, both or nothing."""
+        others = tokens.shape[1] - patches
+        if tokens.ndim != 3 or others < 0:
+            raise ValueError(f"its blocks give {tuple(tokens.shape)} for {patches} patches")
+        first = tokens[:, :1] if self._has_cls and others else tokens[:, others:].mean(dim=1, keepdim=True)
+        return torch.cat([first, tokens[:, others:]], dim=1)
+
+    @torch.no_grad()
+    def _width(self, config: FrozenEncoderConfig) -> int:
+        """Try it on a frame of 2×3 patches."""
+        frame = torch.zeros(1, 3, 2 * self.patch_size, 3 * self.patch_size)
+        try:
+            return self.tokens(frame, (0, self.depth - 1))[-1].shape[-1]
+        except (RuntimeError, ValueError, AssertionError, TypeError, IndexError) as error:
+            raise ValueError(
+                f"{config} cannot be read patch by patch at any size of frame, which dynamics need: {first_line(error)}"
+            ) from error
+
+
+@torch.no_grad()
+def values_digest(tensors: Iterable[Tensor]) -> str:
+    """Return the sha256 of shapes and values in no order, for weights of a library whose versions rename them."""
+    digests = []
+    for tensor in tensors:
+        values = tensor.detach().cpu().contiguous().flatten().view(torch.uint8).numpy()
+        digests.append(hashlib.sha256(f"{tuple(tensor.shape)}".encode() + values.tobytes()).digest())
+    return hashlib.sha256(b"".join(sorted(digests))).hexdigest()
+
+
+def check_same_weights(wanted: FrozenEncoderConfig, found: FrozenEncoderConfig) -> None:
+    if wanted.sha256 not in (None, found.sha256):
+        raise CorruptWeightsError(
+            f"the encoder {found} has other weights than those that these dynamics were trained on: sha256 "
+            f"{found.sha256}, wanted {wanted.sha256}. Get the revision that was used then, or train dynamics on these"
+        )
+
+
+def first_line(error: BaseException) -> str:
+    return (str(error).strip().splitlines() or [type(error).__name__])[0].rstrip(". ")
+
+
+ForeignEncoder = ExternalEncoder  # the name in earlier releases

@@ -1,0 +1,349 @@
+"""Running any flow head on frames of any size: padding, windows, octaves, both directions and warm starts."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import cache
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from midway_hub.models.base import MidwayBase
+from midway_hub.models.frames import Encode, EncodedFrame, Frames, MotionCache, Network
+from midway_hub.models.heads.base import HeadInput
+from midway_hub.models.heads.flow import UPDATES, FlowHead, FlowSequence, Tile, bounded_scale, confidence
+from midway_hub.models.layers.flow import best_explained, carried_on, occluded, resize_flow, resized
+from midway_hub.models.layers.lucas_kanade import polish
+from midway_hub.models.windows import Size, overlapping_windows, pad_to, predict_in_windows
+from midway_hub.outputs import FlowOutput, Motion
+from midway_hub.processing.validation import check_pair, need_finite
+
+DEFAULT_OVERLAP = 0.5  # share of a window that the next one covers again
+PIXELS_AT_ONCE = 2**17  # of the windows in one batch: one of 320x384, or 32 of 64x64
+
+
+# One pass of the head, as in training
+
+
+@dataclass(frozen=True)
+class PreparedFrame:
+    """What a flow head has computed of one frame.
+
+    Attributes:
+        size: Height and width of the padded frame.
+        inputs: Pixels and tokens at the size that is matched, which is smaller if the frame was halved.
+        state: The result of the head's `prepare`.
+        details: The results of its `details` for the larger sizes, small to large.
+        motion: The motion that leads to this frame, once it has been inferred.
+    """
+
+    size: Size
+    inputs: HeadInput
+    state: Any
+    details: tuple[Tensor, ...]
+    motion: MotionCache
+
+    def rolled(self, count: int) -> PreparedFrame:
+        """Return a copy with the last `count` frames of the batch in front."""
+
+        def roll(values: Tensor) -> Tensor:
+            return values.roll(count, 0)
+
+        tokens = {layer: roll(values) for layer, values in self.inputs.tokens.items()}
+        return PreparedFrame(
+            size=self.size,
+            inputs=replace(self.inputs, pixels=roll(self.inputs.pixels), tokens=tokens),
+            state=roll(self.state) if isinstance(self.state, Tensor) else self.state.map(roll),
+            details=tuple(map(roll, self.details)),
+            motion=MotionCache(),
+        )
+
+
+def prepare_frame(frame: EncodedFrame, network: Network, octaves: int = 0) -> PreparedFrame:
+    """Run the per-frame part of the flow head, and the encoder if the head reads it.
+
+    Args:
+        frame: Padded as the head requires.
+        network: `student` for a source frame, `teacher` for a target frame.
+        octaves: How often the frame is halved before it is matched.
+    """
+    head: FlowHead = frame.net.flow_head
+    size = frame.size
+    if octaves:
+        _check_octaves(head, size, octaves)
+
+    pixels = frame.net.head_pixels("flow", frame.pixels)
+    details: list[Tensor] = []
+    for _ in range(octaves):
+        details.insert(0, head.details(pixels))
+        pixels = resized(pixels, (pixels.shape[-2] // 2, pixels.shape[-1] // 2))
+
+    if head.layers and head.reads_pixels:
+        frame = frame.with_pixels(resized(pixels, head.encoder_size((pixels.shape[-2], pixels.shape[-1]))))
+    inputs = HeadInput(pixels=pixels, tokens=frame.pair_tokens(network, head.layers), grid=frame.grid)
+    return PreparedFrame(size, inputs, head.prepare(inputs), tuple(details), frame.motion)
+
+
+def estimate_pair(
+    net: MidwayBase,
+    source: PreparedFrame,
+    target: PreparedFrame,
+    *,
+    updates: int | None = None,
+    initial: Tensor | None = None,
+    last_alone: bool = False,
+) -> tuple[FlowSequence, Motion | None]:
+    """Run the per-pair part of the flow head, with the inputs and options that it declares.
+
+    Returns:
+        The head's estimates, and the motion if the head reads it.
+    """
+    head = net.flow_head
+    keywords: dict[str, Any] = {}
+
+    # What the head reads of the pair
+    if head.needs_motion:
+        grid = source.inputs.grid
+        keywords["motion"] = target.motion.infer(net.dynamics, source.inputs.tokens, target.inputs.tokens, grid)
+        keywords["proj"] = net.dynamics.motion_proj
+    if "decoder" in head.config.requires:
+        last = net.config.depth - 1
+        tokens = source.inputs.tokens[last], target.inputs.tokens[last]
+        keywords["decoded"] = net.pair_decoder.feature_maps(*tokens, source.inputs.grid)
+
+    # The options that it supports
+    if "updates" in head.options:
+        keywords["updates"] = head.config.updates if updates is None else updates
+    if "initial" in head.options:
+        keywords["initial"] = initial
+    if "last_alone" in head.options:
+        keywords["last_alone"] = last_alone
+    if "octaves" in head.options:
+        keywords["followed"] = len(source.details) > 0
+
+    sequence = head(source.state, target.state, **keywords)
+    for details in zip(source.details, target.details, strict=True):
+        sequence = head.sharpen(sequence, *details)
+    return sequence, keywords.get("motion")
+
+
+# Inference
+
+
+class FlowEstimator:
+    """Estimates flow between frames of any size. The options are those of `MidwayNetwork.flow`."""
+
+    def __init__(self, net: MidwayBase, *, tile: Tile, overlap: float | None, updates: int | None, both: bool) -> None:
+        net.require_flow_head()
+        check_options(net.flow_head, tile=tile, overlap=overlap, updates=updates)
+        self.net = net
+        self.head = net.flow_head
+        self.window = self.head.window(tile)
+        self.overlap = DEFAULT_OVERLAP if overlap is None else overlap
+        self.updates = updates
+        self.both = both
+        if self.head.reads_pixels and not torch.compiler.is_compiling():
+            keep_freed_memory()
+
+    def __call__(self, source: EncodedFrame, target: EncodedFrame, initial: Tensor | None = None) -> FlowOutput:
+        """Estimate flow from source to target, starting from `initial` (B, 2, H, W) in pixels if it is given."""
+        if initial is not None:
+            _check_initial(initial, (len(source.pixels), 2, *source.size))
+            initial = pad_to(initial.to(self.net.device), self.prepared(source, "student").size)
+        return self.output(source, target, self.estimate(source, target, initial))
+
+    def prepared(self, frame: EncodedFrame, network: Network) -> PreparedFrame:
+        """Pad and prepare a frame, once for all pairs that it is in."""
+        key = (self.head, "student" if shares_frames(self.net) else network)
+        if key not in frame.prepared:
+            octaves = self.head.octaves(frame.size)
+            padded = frame.padded(self.head.padded_size(frame.size, octaves))
+            frame.prepared[key] = prepare_frame(padded, network, octaves)
+        return frame.prepared[key]
+
+    def estimate(self, source: EncodedFrame, target: EncodedFrame, initial: Tensor | None = None) -> Tensor:
+        """Return flow and raw scale (B, 3, H', W') of the padded frames."""
+        if self.window is not None:
+            return self.in_windows(self._predict_windows, source, target)
+        return self.last_estimate(self.prepared(source, "student"), self.prepared(target, "teacher"), initial)
+
+    def last_estimate(self, source: PreparedFrame, target: PreparedFrame, initial: Tensor | None = None) -> Tensor:
+        """Return the head's result (B, 3, H, W) for two prepared frames."""
+        sequence, _ = estimate_pair(self.net, source, target, updates=self.updates, initial=initial, last_alone=True)
+        return sequence.fine[-1]
+
+    def in_windows(self, predict: Callable[..., Tensor], source: EncodedFrame, target: EncodedFrame) -> Tensor:
+        """Average the estimates of overlapping windows, weighted by confidence; smaller frames are padded to one."""
+        assert self.window is not None
+        frames = [pad_to(frame.pixels, self.window) for frame in (source, target)]
+        offsets = overlapping_windows((frames[0].shape[-2], frames[0].shape[-1]), self.window, self.overlap)
+        at_once = max(1, PIXELS_AT_ONCE // (self.window[0] * self.window[1]))
+        return predict_in_windows(predict, frames, offsets, self.window, weigh=confidence, at_once=at_once)
+
+    def output(self, source: EncodedFrame, target: EncodedFrame, estimate: Tensor) -> FlowOutput:
+        """Finish an estimate, and add the backward flow and occlusions if both directions are wanted."""
+        flow, scale = self._finished(source, target, estimate)
+        uncertainty = torch.log(bounded_scale(scale, self.head.config.scale_bounds))
+        if not self.both:
+            return FlowOutput(flow=flow, uncertainty=uncertainty)
+        backward, _ = self._finished(target, source, self.estimate(target, source))
+        return FlowOutput(
+            flow=flow,
+            uncertainty=uncertainty,
+            backward=backward,
+            occluded=occluded(flow, backward),
+            backward_occluded=occluded(backward, flow),
+        )
+
+    def _finished(self, source: EncodedFrame, target: EncodedFrame, estimate: Tensor) -> tuple[Tensor, Tensor]:
+        """Crop and polish an estimate; return flow (B, 2, H, W) and raw scale (B, H, W)."""
+        height, width = source.size
+        estimate = estimate[..., :height, :width].float()
+        need_finite(estimate, "the flow")
+        flow = estimate[:, :2]
+        if self.head.config.polish:
+            first, second = (self.net.head_pixels("flow", frame.pixels) for frame in (source, target))
+            flow = polish(first, second, flow, self.head.config.polish)
+        return flow, estimate[:, 2]
+
+    def _predict_windows(self, source: Tensor, target: Tensor) -> Tensor:
+        first = prepare_frame(EncodedFrame(self.net, source), "student")
+        return self.last_estimate(first, prepare_frame(EncodedFrame(self.net, target), "teacher"))
+
+
+class FlowStream:
+    """Flow between consecutive frames that arrive one by one. `MidwayNetwork.flow_stream` returns it.
+
+    It keeps one frame, and no encoder sees a frame twice. Nothing here has gradients.
+    """
+
+    def __init__(self, estimator: FlowEstimator, *, warm_start: bool, encode: Encode | None = None) -> None:
+        self._estimator = estimator
+        self._warm_start = warm_start and estimator.head.warm_starts
+        config = estimator.net.config
+        provided = config.feature_info.dynamics_layers if config.dynamics else ()
+        self._encode = encode if set(estimator.head.layers) <= set(provided) else None
+        self._previous: EncodedFrame | None = None
+        self._flow: Tensor | None = None
+        self._windows: deque[PreparedFrame] = deque()  # of the previous frame, in the order of their use
+
+    @torch.no_grad()
+    def push(self, frame: Frames) -> FlowOutput | None:
+        """Take the next frame.
+
+        Args:
+            frame: (B, 3, H, W), normalised, or the result of `encode_frame`. A tensor is kept until the next call, and
+                must not be modified before.
+
+        Returns:
+            The flow from the previous frame to this one; None for the first frame.
+
+        Raises:
+            ValueError: The frame is invalid, or its shape differs from the previous one's.
+        """
+        estimator = self._estimator
+        source = self._previous
+        target = estimator.net._frame(frame, "source" if source is None else "target", any_size=True)
+        if self._encode is not None and isinstance(frame, Tensor):
+            target = EncodedFrame(estimator.net, target.pixels, encode=self._encode)
+        if source is None:
+            self._previous = target
+            return None
+
+        check_pair(source.pixels, target.pixels)
+        if estimator.window is not None and shares_frames(estimator.net):
+            estimate = self._in_shared_windows(source, target)
+        else:
+            estimate = estimator.estimate(source, target, self._initial(source, target))
+        output = estimator.output(source, target, estimate)
+
+        self._previous = target
+        self._flow = output.flow if self._warm_start else None
+        return output
+
+    def _initial(self, source: EncodedFrame, target: EncodedFrame) -> Tensor | None:
+        """Extrapolate the previous flow to this pair, at the size that is matched, where it beats zero flow."""
+        if self._flow is None:
+            return None
+        first = self._estimator.prepared(source, "student")
+        second = self._estimator.prepared(target, "teacher")
+        pixels = first.inputs.pixels
+        flow = resize_flow(pad_to(self._flow, first.size), (pixels.shape[-2], pixels.shape[-1]))
+        return best_explained(pixels, second.inputs.pixels, carried_on(flow))
+
+    def _in_shared_windows(self, source: EncodedFrame, target: EncodedFrame) -> Tensor:
+        """Estimate in windows; those of the target are kept as the next pair's source."""
+        net = self._estimator.net
+        previous, self._windows = self._windows, deque()
+        current: deque[PreparedFrame] = deque()
+
+        def predict(source: Tensor, target: Tensor) -> Tensor:
+            first = previous.popleft() if previous else prepare_frame(EncodedFrame(net, source), "student")
+            second = prepare_frame(EncodedFrame(net, target), "teacher")
+            current.append(replace(second, motion=MotionCache()))  # without this pair's motion, which is large
+            return self._estimator.last_estimate(first, second)
+
+        estimate = self._estimator.in_windows(predict, source, target)
+        self._windows = current
+        return estimate
+
+
+def shares_frames(net: MidwayBase) -> bool:
+    """Return whether a frame prepared as a target also serves as a source."""
+    return net.config.has_one_encoder or not net.flow_head.layers
+
+
+@cache
+def keep_freed_memory() -> None:
+    """Have the process keep the memory of maps that are freed, once for all.
+
+    glibc hands large blocks back to the system and has them zeroed again for the next map, 12,000 pages a pair. It
+    stops where a block just below 32 MiB, the most that it learns from, has been freed once; this one is never touched.
+    Elsewhere this does nothing.
+    """
+    torch.empty(2**25 - 2**16, dtype=torch.uint8, device="cpu")
+
+
+# Checks
+
+
+def check_options(
+    head: FlowHead,
+    *,
+    tile: Tile = "default",
+    overlap: float | None = None,
+    updates: int | None = None,
+    initial: Tensor | None = None,
+) -> None:
+    """Raise a ValueError for an option that is invalid, or that the head does not support."""
+    window = head.window(tile)
+    if overlap is not None and window is None:
+        raise ValueError(f"overlap={overlap} is that of windows, and there are none: name a tile too")
+    if overlap is not None and not 0 <= overlap < 1:
+        raise ValueError(f"overlap must be at least 0 and below 1, got {overlap}")
+    for name, value in (("updates", updates), ("initial", initial)):
+        if value is not None and name not in head.options:
+            raise ValueError(f"this checkpoint's flow head ({head.config.kind}) takes no {name}; leave it out")
+    wanted, is_valid = UPDATES
+    if updates is not None and not is_valid(updates):
+        raise ValueError(f"updates must be {wanted}, got {updates!r}")
+
+
+def _check_octaves(head: FlowHead, size: Size, octaves: int) -> None:
+    if "octaves" not in head.options:
+        raise ValueError(f"this checkpoint's flow head ({head.config.kind}) takes no octaves, got {octaves}")
+    multiple = head.multiple << octaves
+    if size[0] % multiple or size[1] % multiple:
+        raise ValueError(
+            f"frames of {size[0]}x{size[1]} cannot be halved {octaves} times: sides must be multiples of {multiple}"
+        )
+
+
+def _check_initial(initial: Tensor, shape: tuple[int, ...]) -> None:
+    if not isinstance(initial, Tensor) or tuple(initial.shape) != shape or not initial.is_floating_point():
+        what = tuple(initial.shape) if isinstance(initial, Tensor) else type(initial).__name__
+        raise ValueError(f"initial must be flow of shape {shape}, floating point, in pixels of the frames; got {what}")
+    need_finite(initial, "the initial flow")

@@ -1,0 +1,101 @@
+"""`EncodedFrame`: one encoder pass that features, dynamics and heads share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from typing import Any, Literal
+
+from torch import Tensor
+
+from midway_hub.models.windows import Size, pad_to
+from midway_hub.outputs import Motion
+
+Network = Literal["student", "teacher"]
+Tokens = Mapping[int, Tensor]
+Encode = Callable[[Tensor, Network], Tokens]
+"""Maps frames (B, 3, H, W) to tokens (B, 1+N, D) by encoder block, as `MidwayNetwork.dynamics_tokens` does."""
+
+
+class MotionCache:
+    """The motion that leads to one target frame from the source frame that was last used with it."""
+
+    def __init__(self) -> None:
+        self._source: Tensor | None = None
+        self._motion: Motion | None = None
+
+    def infer(self, dynamics: Callable[..., Motion], source: Tokens, target: Tokens, grid: Size) -> Motion:
+        """Run the dynamics, unless they have run for this source."""
+        last = source[max(source)]
+        if self._motion is None or self._source is not last:
+            self._motion = dynamics(source, target, grid)
+            self._source = last
+        return self._motion
+
+
+class EncodedFrame:
+    """A batch of frames, and what one network has computed of it so far. `MidwayNetwork.encode_frame` returns it.
+
+    Pass it to the network's methods in place of a tensor. Everything is computed on first use, in the gradient and
+    autocast mode of that call, and then reused. Make a new one after the weights have changed.
+
+    Attributes:
+        pixels: (B, 3, H, W), normalised.
+        layers: The encoder blocks whose tokens a pass keeps.
+    """
+
+    def __init__(self, net: Any, pixels: Tensor, layers: Sequence[int] = (), encode: Encode | None = None) -> None:
+        self.net = net
+        self.pixels = pixels
+        self.layers = tuple(layers)
+        self.motion = MotionCache()
+        self.prepared: dict[Hashable, Any] = {}  # the flow head's per-frame features
+        self._encode = encode
+        self._tokens: dict[Network, Tokens] = {}
+        self._padded: dict[Size, EncodedFrame] = {}
+
+    @property
+    def size(self) -> Size:
+        """Height and width in pixels."""
+        return self.pixels.shape[-2], self.pixels.shape[-1]
+
+    @property
+    def grid(self) -> Size:
+        """Height and width in patches."""
+        patch = self.net.config.patch_size
+        return self.pixels.shape[-2] // patch, self.pixels.shape[-1] // patch
+
+    def tokens(self, network: Network, layers: Sequence[int]) -> dict[int, Tensor]:
+        """Return the student's or teacher's tokens (B, 1+N, D) of these blocks; the encoder runs only if needed."""
+        encoder = self.net.encoder(network)
+        if self.net.config.has_one_encoder:
+            network = "student"
+        if any(layer not in self._tokens.get(network, {}) for layer in layers):
+            self.layers = tuple(sorted({*self.layers, *layers}))
+            if self._encode is not None:
+                self._tokens[network] = self._encode(self.pixels, network)
+            else:
+                self._tokens[network] = dict(zip(self.layers, encoder.tokens(self.pixels, self.layers), strict=True))
+        return {layer: self._tokens[network][layer] for layer in layers}
+
+    def pair_tokens(self, network: Network, layers: Sequence[int]) -> dict[int, Tensor]:
+        """Return `tokens` as the dynamics and flow heads read them: no gradient flows through an EMA teacher."""
+        tokens = self.tokens(network, layers)
+        if network == "teacher" and self.net.config.target_network == "ema":
+            return {layer: values.detach() if values.requires_grad else values for layer, values in tokens.items()}
+        return tokens
+
+    def with_pixels(self, pixels: Tensor) -> EncodedFrame:
+        """Return this frame if `pixels` are its own, else a new one: other pixels need their own encoder pass."""
+        return self if pixels is self.pixels else EncodedFrame(self.net, pixels, self.layers, self._encode)
+
+    def padded(self, size: Size) -> EncodedFrame:
+        """Return the frame padded to a size; heads that ask for the same size share the result."""
+        if size == self.size:
+            return self
+        if size not in self._padded:
+            self._padded[size] = self.with_pixels(pad_to(self.pixels, size))
+        return self._padded[size]
+
+
+Frames = Tensor | EncodedFrame
+"""Normalised frames (B, 3, H, W), or the result of `MidwayNetwork.encode_frame`."""

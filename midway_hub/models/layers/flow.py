@@ -1,0 +1,138 @@
+"""Operations on optical flow: sampling, warping, resizing and the occlusion test."""
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+SLOPE = 0.01  # of the forward-backward test: tolerated squared error per squared length of the flow
+OFFSET = 0.5  # squared pixels that the test always tolerates
+
+
+def constant(values: Sequence[Any], like: Tensor) -> Tensor:
+    """Return `like.new_tensor(values)` without waiting for a GPU."""
+    if not like.is_cuda:
+        return like.new_tensor(values)
+    return torch.tensor(values, dtype=like.dtype, device="cpu").to(like.device, non_blocking=True)
+
+
+def sample(maps: Tensor, grid: Tensor, outside: str = "zeros") -> Tensor:
+    """Sample maps bilinearly: `F.grid_sample` with `align_corners=False`, on any device.
+
+    Args:
+        maps: (B, C, h, w).
+        grid: (B, h', w', 2), x then y, from -1 to 1.
+        outside: `zeros`, or `border` to repeat the edge.
+
+    Returns:
+        (B, C, h', w').
+    """
+    if outside == "border" and maps.device.type != "cpu":  # MPS has no border padding up to torch 2.10
+        return F.grid_sample(maps, clamp_grid(grid, *maps.shape[-2:]), align_corners=False)
+    return F.grid_sample(maps, grid, align_corners=False, padding_mode=outside)
+
+
+def clamp_grid(grid: Tensor, height: int, width: int) -> Tensor:
+    """Limit a sampling grid (..., 2) to the centres of the outermost cells, which equals border padding."""
+    x = grid[..., 0].clamp(1 / width - 1, 1 - 1 / width)
+    y = grid[..., 1].clamp(1 / height - 1, 1 - 1 / height)
+    return torch.stack([x, y], -1)
+
+
+def places(like: Tensor) -> Tensor:
+    """Return the centres of the cells of maps (B, C, h, w): (1, 2, h, w), x then y, the first one's 0."""
+    height, width = like.shape[-2:]
+    y = torch.arange(height, device=like.device, dtype=torch.float32)
+    x = torch.arange(width, device=like.device, dtype=torch.float32)
+    return torch.stack([x.expand(height, width), y[:, None].expand(height, width)])[None]
+
+
+def warp(maps: Tensor, flow: Tensor, *, outside: str = "zeros") -> Tensor:
+    """Fetch what flow (B, 2, h, w) in cells, x then y, points at: maps (B, C, h, w) of the target, seen from the
+    source.
+
+    What lies beyond the frame is `zeros`, or its `border`. The result is bilinear and in fp32.
+    """
+    height, width = maps.shape[-2:]
+    x = (2 * torch.arange(width, device=maps.device, dtype=torch.float32) + 1) / width - 1
+    y = (2 * torch.arange(height, device=maps.device, dtype=torch.float32) + 1) / height - 1
+    across, down = flow.float().unbind(1)
+    where = torch.stack([x + across * (2 / width), y[:, None] + down * (2 / height)], 1).permute(0, 2, 3, 1)
+    return sample(maps.float(), where, outside)
+
+
+def upsample_convex(flow: Tensor, weights: Tensor, factor: int) -> Tensor:
+    """Bring flow (B, C, h, w) to a finer grid, every fine cell a convex combination of nine coarse ones (RAFT, section
+    3.3).
+
+    Weights are (B, 9 * factor^2, h, w) before the softmax; the result is in fine cells and fp32.
+    """
+    height, width = flow.shape[-2:]
+    shares = weights.float().contiguous().unflatten(1, (9, 1, factor**2)).softmax(1)
+    padded = F.pad(factor * flow.float().contiguous(), (1, 1, 1, 1), mode="replicate")[:, :, None]
+    fine = padded.new_zeros(())
+    for place, share in enumerate(shares.unbind(1)):  # one by one: all nine at once are too much for a CPU's cache
+        y, x = divmod(place, 3)
+        fine = torch.addcmul(fine, share, padded[..., y : y + height, x : x + width])
+    return F.pixel_shuffle(fine.flatten(1, 2), factor)
+
+
+def resize_flow(flow: Tensor, size: tuple[int, int]) -> Tensor:
+    """Resize flow (B, 2, h, w) bilinearly to another grid of the same frame, vectors in cells of the new one."""
+    if flow.shape[-2:] == size:
+        return flow
+    scale = constant([size[1] / flow.shape[-1], size[0] / flow.shape[-2]], flow).view(1, 2, 1, 1)
+    return F.interpolate(flow, size=size, mode="bilinear", align_corners=False, antialias=True) * scale
+
+
+def occluded(flow: Tensor, backward: Tensor, *, slope: float = SLOPE, offset: float = OFFSET) -> Tensor:
+    """Tell which pixels of the source the target hides or does not hold, (B, H, W) bool, by flow (B, 2, H, W) there
+    and back.
+
+    Going along the flow and back leads elsewhere: |f(x) + b(x + f(x))|^2 is above 0.01 (|f|^2 + |b|^2) + 0.5
+    (Sundaram, Brox and Keutzer 2010, section 3), or the flow leaves the frame. DDFlow takes a slope of 0.1 (Liu et al.
+    2019).
+    """
+    height, width = flow.shape[-2:]
+    flow = flow.float()
+    back = warp(backward, flow, outside="border")
+    squares = ((flow + back) ** 2).sum(1), (flow**2).sum(1), (back**2).sum(1)
+    x, y = (places(flow) + flow).unbind(1)
+    outside = (x < -0.5) | (x > width - 0.5) | (y < -0.5) | (y > height - 0.5)
+    return (squares[0] > slope * (squares[1] + squares[2]) + offset) | outside
+
+
+def doubled(cells: Tensor) -> Tensor:
+    """Resize maps (B, C, h, w) bilinearly to twice their size."""
+    return F.interpolate(cells, scale_factor=2, mode="bilinear", align_corners=False)
+
+
+def halved(maps: Tensor) -> Tensor:
+    """Return the means of cells of 2x2 pixels."""
+    rows = maps[..., ::2, :] + maps[..., 1::2, :]
+    return (rows[..., ::2] + rows[..., 1::2]) / 4
+
+
+def resized(frames: Tensor, size: tuple[int, int]) -> Tensor:
+    """Resize frames (B, 3, H, W) with antialiasing, in fp32: torch has no such resizing of bfloat16 on CPUs."""
+    if frames.shape[-2:] == size:
+        return frames
+    small = F.interpolate(frames.float(), size=size, mode="bilinear", align_corners=False, antialias=True)
+    return small.to(frames.dtype)
+
+
+def carried_on(flow: Tensor) -> Tensor:
+    """Guess the next flow of a clip, (B, 2, H, W): what is at a place now came along the flow, and keeps moving so."""
+    return warp(flow, -flow, outside="border")
+
+
+def best_explained(source: Tensor, target: Tensor, flow: Tensor, cell: int = 8) -> Tensor:
+    """Keep flow (B, 2, H, W) in the square cells where it explains the frames (B, 3, H, W) better than no motion
+    does; 0 in the other cells."""
+    still, moved = (
+        F.avg_pool2d((seen - source).abs().mean(1, keepdim=True), cell)
+        for seen in (target, warp(target, flow, outside="border"))
+    )
+    return flow * F.interpolate((moved < still).to(flow.dtype), scale_factor=cell)

@@ -1,0 +1,38 @@
+"""Reading intermediate outputs of another library's model, without per-call state on its modules.
+
+The hooks are registered once. What they record belongs to the calling thread.
+"""
+
+import threading
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from torch import Tensor, nn
+
+_thread = threading.local()
+
+
+def make_recordable(modules: Iterable[nn.Module]) -> None:
+    """Prepare modules for `recorded`; call it once, when the model is built."""
+    for module in modules:
+        module.register_forward_hook(_record)
+
+
+@contextmanager
+def recorded(modules: Mapping[int, nn.Module]) -> Iterator[dict[int, Tensor]]:
+    """Collect the outputs of recordable modules that this thread calls, by key; of a tuple, its first entry."""
+    outputs: dict[int, Tensor] = {}
+    outer = getattr(_thread, "recording", None)
+    _thread.recording = (modules, outputs)
+    try:
+        yield outputs
+    finally:
+        _thread.recording = outer
+
+
+def _record(module: nn.Module, inputs: Any, output: Any) -> None:
+    modules, outputs = getattr(_thread, "recording", None) or ({}, {})
+    for key, wanted in modules.items():
+        if wanted is module:
+            outputs[key] = output[0] if isinstance(output, tuple) else output

@@ -1,0 +1,77 @@
+"""Running any segmentation head on frames of any size: whole, or in a sliding window (mmsegmentation's rule)."""
+
+import torch.nn.functional as F
+from torch import Tensor
+
+from midway_hub.models.frames import EncodedFrame
+from midway_hub.models.heads.base import patch_map
+from midway_hub.models.windows import predict_in_windows, round_up, stepped_windows
+from midway_hub.outputs import SegmentationOutput
+from midway_hub.processing.validation import need_finite
+
+FRAMES_AT_ONCE = 8  # windows, over all frames of a batch, that go through the network together
+
+
+def head_features(frame: EncodedFrame) -> tuple[Tensor, ...]:
+    """Return the maps (B, D, h, w) that the segmentation head reads: encoder blocks, or backward features."""
+    net = frame.net
+    head = net.segmentation_head
+    if "dynamics" not in head.config.requires:
+        tokens = frame.tokens("teacher", head.layers)
+        return tuple(patch_map(tokens[layer], frame.grid) for layer in head.layers)
+    backward = net.dynamics.backward_features(frame.pair_tokens("teacher", head.layers))
+    levels = [net.config.levels[-1] if level == -1 else level for level in head.config.layers]
+    return tuple(patch_map(backward[level], frame.grid) for level in levels)
+
+
+def head_logits(frame: EncodedFrame) -> Tensor:
+    """Return logits (B, K, h', w') at the head's resolution, for a frame whose sides are multiples of the patch."""
+    return frame.net.segmentation_head(head_features(frame), frame.net.head_pixels("segmentation", frame.pixels))
+
+
+def segment_frame(frame: EncodedFrame, slide: tuple[int, int] | None) -> SegmentationOutput:
+    """Segment a frame of any size; see `MidwayNetwork.segment`. Logits are fp32, and averaged where windows overlap."""
+    side, step = (max(frame.size), 1) if slide is None else _checked_slide(slide)
+    if side >= max(frame.size):
+        logits = _pixel_logits(frame)
+    else:
+        window = (min(side, frame.size[0]), min(side, frame.size[1]))
+        offsets = stepped_windows(frame.size, window, (min(step, window[0]), min(step, window[1])))
+
+        def predict(pixels: Tensor) -> Tensor:
+            return _pixel_logits(EncodedFrame(frame.net, pixels))
+
+        logits = predict_in_windows(predict, [frame.pixels], offsets, window, at_once=FRAMES_AT_ONCE)
+
+    need_finite(logits, "the segmentation")  # argmax would hide it
+    config = frame.net.segmentation_head.config
+    return SegmentationOutput(
+        logits=logits, labels=logits.argmax(dim=1), classes=config.classes, palette=config.palette
+    )
+
+
+def _pixel_logits(frame: EncodedFrame) -> Tensor:
+    """Pad a frame, classify it, and return logits (B, K, H, W) at its size."""
+    height, width = frame.size
+    patch = frame.net.config.patch_size
+    least = frame.net.segmentation_head.min_grid * patch
+    padded = frame.padded(round_up((max(height, least), max(width, least)), patch))
+    logits = F.interpolate(head_logits(padded).float(), size=padded.size, mode="bilinear", align_corners=False)
+    return logits[..., :height, :width]
+
+
+def _checked_slide(slide: object) -> tuple[int, int]:
+    pair = tuple(slide) if isinstance(slide, tuple | list) else ()
+    if len(pair) != 2 or not all(type(number) is int for number in pair):
+        raise ValueError(
+            "slide must be the side of the window and the step between windows in pixels, such as (512, 341), or None "
+            f"for whole frames; got {slide!r}"
+        )
+    side, step = pair
+    if side < 1:
+        raise ValueError(f"slide needs windows of at least 1 pixel, got {side}")
+    if not 1 <= step <= side:
+        raise ValueError(
+            f"slide must step by 1 to {side} pixels, the side of its window, got {step}; larger steps miss pixels"
+        )
+    return side, step
