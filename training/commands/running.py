@@ -122,7 +122,7 @@ _trains(
 
 @command(app, panel="Train")
 def resume(run_dir: RunDir, overrides: Overrides = None) -> None:
-    """Resume a run of any kind from its last whole checkpoint: the weights become those of a run never stopped.
+    """Resume a run of any kind from its last checkpoint. The result is identical to an uninterrupted run.
 
     Only what does not say what is learned may be overridden, e.g. engine.log_every or data.workers; and steps=N (or
     epochs=N) makes a run longer.
@@ -144,12 +144,13 @@ def reproduce(
     out: Annotated[Path | None, typer.Option("--out", "-o", help="Where everything goes; default: runs/NAME.")] = None,
     scale: Annotated[str | None, typer.Option(help="A reduced version, e.g. cpu for two cores.")] = None,
 ) -> None:
-    """Make a checkpoint from nothing: pretraining, then heads, to an exported, verified network with a card.
+    """Train a checkpoint from scratch: pretraining, then heads, to an exported, verified network with a card.
 
-    Stop it any time; the same command resumes it. Overrides hold for every stage.
+    Stop it any time; the same command resumes it. Overrides apply to every stage.
 
     Example: reproduce midway_pico --scale cpu
     """
+    from midway_hub.training.engine.processes import EXIT_CODE
     from midway_hub.training.runs import chain as chains
 
     chain = chains.read_chain(name)
@@ -157,11 +158,12 @@ def reproduce(
 
     def tell(stage: chains.Stage, state: str) -> None:
         console.say(f"{stage.name}: {state} ({stage.kind} {stage.recipe}, {folder / stage.name})")
+        if state == "interrupted":  # only the first process is told; an error code of another would end it unsaved
+            raise typer.Exit(EXIT_CODE)
 
     made = chains.reproduce(chain, folder, scale=scale, overrides=overrides or (), progress=tell)
-    if made is None:
-        raise typer.Exit(75)
-    console.say(f"{made}: load it with MidwayNetwork.from_pretrained({str(made)!r})")
+    if made is not None:
+        console.say(f"{made}: load it with MidwayNetwork.from_pretrained({str(made)!r})")
 
 
 @command(app, panel="Train")
@@ -245,6 +247,9 @@ def submit(
     partition: str | None = None,
     account: str | None = None,
     qos: str | None = None,
+    memory_gb: Annotated[float | None, typer.Option(help="Memory per node in GB; default: the cluster's.")] = None,
+    constraint: Annotated[str | None, typer.Option(help="Required node features, e.g. 'a100|h100'.")] = None,
+    save_seconds: Annotated[int, typer.Option(help="Seconds before the time limit at which the run is saved.")] = 180,
     cluster: Annotated[str, typer.Option(help="slurm, or local for processes on this machine.")] = "slurm",
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the sbatch script only.")] = False,
 ) -> None:
@@ -256,7 +261,19 @@ def submit(
     name = kind_of(recipe)
     wanted = [*(overrides or ()), f"engine.devices={processes}", f"engine.nodes={nodes}"]
     kind(name).load(recipe, wanted)  # errors now, not in the queue
-    resources = jobs.Resources(nodes, processes, gpus, cpus, hours, partition=partition, account=account, qos=qos)
+    resources = jobs.Resources(
+        nodes=nodes,
+        processes=processes,
+        gpus=gpus,
+        cpus=cpus,
+        hours=hours,
+        memory_gb=memory_gb,
+        partition=partition,
+        account=account,
+        qos=qos,
+        constraint=constraint,
+        save_seconds=save_seconds,
+    )
     if dry_run:
         console.say(jobs.sbatch_script(run_dir, resources))
         return

@@ -18,7 +18,8 @@ from torch import Tensor
 from transformers import PreTrainedModel
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.hub.cards import CARD, card_header, encoder_note, made_from, markdown_table
+from midway_hub.hub.cards import CARD, card_header, encoder_note, made_from
+from midway_hub.hub.markdown import markdown_block, markdown_code, markdown_table, markdown_text
 from midway_hub.hub.verify import GOLDEN, save_golden
 from midway_hub.hub.verify import verify as verify_network
 from midway_hub.hub.weight_files import HEADS
@@ -255,7 +256,7 @@ def write_card(
     versions = [(package, version) for package, version in record.versions.items() if version is not None]
     sections = [
         card_header(license=licence, base_model=origin.get("repo_id"), tags=_TAGS),
-        f"# {name}",
+        f"# {markdown_text(name)}",
         _summary(record, step, best),
         _loading(config.get("model_type")),
         encoder_note(config),
@@ -264,7 +265,8 @@ def write_card(
         "## Data\n\n" + markdown_table(("what", "value"), _data(record.data)),
         _measured(record, step, command),
         "## Versions\n\n" + markdown_table(("package", "version"), versions or [("all", "unknown")]),
-        f"## Licence\n\nWeights: {licence}." if licence else "## Licence\n\nNo licence was stated for these weights.",
+        "## Licence",
+        f"Weights: {markdown_text(licence)}." if licence else "No licence was stated for these weights.",
         made_from(origin["name"], origin["licence"], origin.get("citation")) if origin.get("licence") else "",
         "## Not measured\n\nNothing but the numbers above is known of these weights. They are not for decisions that "
         "affect people's safety or rights, and not for identifying people.",
@@ -275,22 +277,23 @@ def write_card(
 
 
 def _summary(record: RunRecord, step: int, best: Mapping[str, Any] | None) -> str:
-    text = f"{_what_it_is(record)}, by the recipe `{record.recipe}`."
+    text = f"{_what_it_is(record)}, by the recipe {markdown_code(record.recipe)}."
     after = f"These are the weights after {step:,}" + (f" of {record.length:,} steps" if record.length else " steps")
     if best is not None:
         return (
-            f"{text}\n\n> **The best of the run, not its last.** {after}, chosen for their `{best['name']}` of "
-            f"{best['value']:.5g}: where that was measured they look better than they are."
+            f"{text}\n\n> **The best of the run, not its last.** {after}, chosen for their "
+            f"{markdown_code(best['name'])} of {best['value']:.5g}: they look better there than they are."
         )
     return f"{text}\n\n> **Not the end of the run.** {after}." if record.length and step < record.length else text
 
 
 def _what_it_is(record: RunRecord) -> str:
     kind, weights = record.config.get("kind", "pretrain"), record.setting("start", "weights")
-    name = f"`{Path(weights).name or weights}`" if weights else None
+    name = markdown_code(Path(weights).name or weights) if weights else None
     if kind == "pretrain":
         onwards = f", continuing from {name}" if name else ""
-        return f"A network pretrained on video without labels, with `{record.setting('method', 'name')}`{onwards}"
+        method = markdown_code(record.setting("method", "name"))
+        return f"A network pretrained on video without labels, with {method}{onwards}"
     if kind == "segment_motion":
         start = name or "an untrained encoder"
         return f"A segmenter of what moves, trained on the flow of videos without labels, from {start}"
@@ -324,7 +327,7 @@ def _measured(record: RunRecord, step: int, command: str) -> str:
         return "## Measured\n\nNothing was logged up to this step."
     return (
         "## Measured\n\nLogged by the run itself, the last values up to the exported step; training losses are means "
-        f"over the steps since the line before. The command:\n\n```\n{command}\n```\n\n"
+        f"over the steps since the line before. The command:\n\n{markdown_block(command)}\n\n"
         + markdown_table(("number", "value", "step"), rows)
     )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import sys
 from collections.abc import Sequence
@@ -44,6 +45,12 @@ class Resources:
         for field in ("nodes", "processes", "cpus"):
             if getattr(self, field) < 1:
                 raise ValueError(f"{field} of a job must be at least 1, got {getattr(self, field)}")
+        for field in ("hours", "memory_gb"):
+            value = getattr(self, field)
+            if value is not None and not 0 < value < math.inf:
+                raise ValueError(f"{field} of a job must be a positive number, got {value}")
+        for field in ("partition", "account", "qos", "constraint", "name"):
+            _check_one_line(field, getattr(self, field) or "")
         seconds = 3600 * self.hours
         if not 0 < self.save_seconds < seconds:
             raise ValueError(f"save_seconds must lie between 0 and the job's {seconds:g} s, got {self.save_seconds}")
@@ -134,7 +141,17 @@ def executor_parameters(resources: Resources) -> dict[str, Any]:
 
 
 def _log_folder(run_dir: str | Path) -> str:
-    return str(Path(run_dir).absolute() / "slurm" / "%j")
+    folder = Path(run_dir).absolute()
+    _check_one_line("the run directory", str(folder))
+    if "%" in str(folder) or "\\" in str(folder):
+        raise ValueError(f"Slurm reads % and \\ in file names as patterns; choose another run directory than {folder}")
+    return str(folder / "slurm" / "%j")
+
+
+def _check_one_line(what: str, text: str) -> None:
+    """Refuse control characters: no quoting keeps the rest of an `#SBATCH` line from being run after a line break."""
+    if any(character < " " for character in text):
+        raise ValueError(f"{what} of a job must not contain line breaks or control characters, got {text!r}")
 
 
 def _submitit() -> Any:

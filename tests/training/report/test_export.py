@@ -7,6 +7,7 @@ import pytest
 import safetensors.torch
 import torch
 from conftest import TINY
+from markdown_it import MarkdownIt
 from run_folders import CONFIG, write_run
 
 from midway_hub import MidwayNetwork
@@ -18,6 +19,7 @@ from midway_hub.training.engine.checkpoint import Checkpoint, Checkpoints
 from midway_hub.training.engine.protocol import Run, RunLength
 from midway_hub.training.engine.settings import EngineSettings
 from midway_hub.training.methods import make_method
+from midway_hub.training.report import write_report
 from midway_hub.training.report.export import ExportError, command_of, export_run, write_card
 from midway_hub.training.report.record import read_run
 from midway_hub.training.runs.run import write_origin
@@ -258,3 +260,17 @@ def test_network_that_does_not_pass_its_checks_is_not_put_in_place(a_run, tmp_pa
 def test_unknown_dtype_is_refused_with_those_that_there_are(a_run, tmp_path):
     with pytest.raises(ValueError, match="one of float32, float16, bfloat16, got 'int8'"):
         export_run(a_run[0], tmp_path / "out", build=build, dtype="int8")
+
+
+def test_markup_in_names_is_text_on_the_card_and_in_the_report(newest, tmp_path):
+    markup = "`<i>a</i>"
+    run = write_run(tmp_path / "run", config={**CONFIG, "recipe": markup, "start": {"weights": "`<i>b"}})
+    shutil.copy(newest / "config.json", tmp_path)
+    best = {"name": markup, "value": 1.0}
+    card = write_card(
+        tmp_path, read_run(run), step=100, licence=markup, name=markup, command=f"```\n{markup}", best=best
+    )
+    body = card.read_text().split("---\n", 2)[2]
+    for page in (MarkdownIt().enable("table").render(body), write_report(run).read_text()):
+        assert "<i>" not in page
+        assert "`&lt;i&gt;a&lt;/i&gt;" in page

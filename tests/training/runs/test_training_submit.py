@@ -9,6 +9,7 @@ import time
 
 import pytest
 from lightning_fabric.plugins.environments import SLURMEnvironment
+from training_runs import command
 
 from midway_hub.training.runs.submit import Resources, SubmitError, executor_parameters, sbatch_script, submit
 
@@ -27,9 +28,9 @@ def flags(script):
 def run_script(script, folder, *, exit_code):
     """Run a batch script with an `srun` that leaves with a code, and return its code and what was requeued."""
     for name, body in (("srun", f"exit {exit_code}"), ("scontrol", f'echo "$@" >> {folder}/requeued')):
-        command = folder / name
-        command.write_text(f"#!/bin/sh\n{body}\n")
-        command.chmod(command.stat().st_mode | stat.S_IXUSR)
+        program = folder / name
+        program.write_text(f"#!/bin/sh\n{body}\n")
+        program.chmod(program.stat().st_mode | stat.S_IXUSR)
     (folder / "job.sh").write_text(script)
     environment = {**os.environ, "PATH": f"{folder}:{os.environ['PATH']}", "SLURM_JOB_ID": "4711"}
     done = subprocess.run(["bash", str(folder / "job.sh")], env=environment, capture_output=True, text=True)
@@ -104,9 +105,9 @@ def test_local_job_runs_the_command(tmp_path):
 @pytest.mark.slow
 def test_local_job_saves_itself_before_its_time_is_up(tmp_path):
     run = tmp_path / "run"
-    command = ["pretrain", "smoke", "steps=100000", "data.workers=0", "--run-dir", str(run)]
+    arguments = ["pretrain", "smoke", "steps=100000", "data.workers=0", "--run-dir", str(run)]
     resources = Resources(gpus=False, hours=1 / 60, save_seconds=30)  # a minute, the shortest there is
-    job = submit(command, run_dir=run, resources=resources, cluster="local")
+    job = submit(arguments, run_dir=run, resources=resources, cluster="local")
     deadline = time.monotonic() + 100
     while not job.done() and time.monotonic() < deadline:
         time.sleep(0.5)
@@ -165,3 +166,30 @@ def test_impossible_resources_are_refused(changes, message):
 
 def test_parameters_leave_out_what_was_not_asked_for():
     assert None not in executor_parameters(Resources()).values()
+
+
+def test_the_command_sets_memory_constraint_and_warning_time(tmp_path):
+    options = ("--memory-gb", 64, "--constraint", "a100|h100", "--save-seconds", 600)
+    code, script, errors = command("submit", "smoke", *options, "--run-dir", tmp_path, "--dry-run")
+    assert code == 0, errors
+    asked = flags(script)
+    assert (asked["mem"], asked["constraint"], asked["signal"]) == ("64GB", "'a100|h100'", "USR1@600")
+
+
+@pytest.mark.parametrize("field", ["partition", "account", "qos", "constraint", "name"])
+def test_a_line_break_in_a_resource_is_refused(field):
+    with pytest.raises(ValueError, match=field):
+        Resources(**{field: "gpu\necho second line"})
+
+
+@pytest.mark.parametrize("name", ["two\nlines", "50%j", "back\\slash"])
+def test_a_run_directory_that_slurm_would_read_differently_is_refused(tmp_path, name):
+    with pytest.raises(ValueError, match="run directory"):
+        sbatch_script(tmp_path / name, Resources())
+
+
+def test_shell_syntax_in_the_run_directory_stays_text(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    script = sbatch_script(tmp_path / "it's $(touch ran); `touch ran`", Resources(gpus=False))
+    assert run_script(script, tmp_path, exit_code=0) == (0, None)
+    assert not (tmp_path / "ran").exists()
