@@ -21,7 +21,8 @@ def matching_heatmaps(source: Tensor, target: Tensor) -> Tensor:
         raise ValueError(f"source and target features must both be (..., D, h, w), got {shapes}")
     grid = source.shape[-2:]
     source, target = (F.normalize(features.flatten(-2), dim=-2) for features in (source, target))
-    return (source.transpose(-1, -2) @ target).unflatten(-1, grid)
+    with torch.autocast(source.device.type, enabled=False):
+        return (source.transpose(-1, -2) @ target).unflatten(-1, grid)
 
 
 HIT_RADII = (0.5, 1.0, 2.0)
@@ -55,7 +56,7 @@ def flow_scores(
             f"flow must be {tuple(sampled.shape)} to go with a truth of {tuple(truth.shape)} and patches of "
             f"{patch_size} pixels, got {tuple(flow.shape)}"
         )
-    errors = torch.linalg.vector_norm(flow.double() - sampled.double(), dim=1)[counts]
+    errors = torch.linalg.vector_norm(flow.cpu().double() - sampled.cpu().double(), dim=1)[counts.cpu()]
     hits = {radius: (errors <= radius * patch_size).double().mean().item() for radius in HIT_RADII}
     return FlowScores(epe=errors.mean().item(), hits=hits, patches=errors.numel())
 
@@ -141,7 +142,8 @@ def coarse_flow(
         if radius is not None:
             distance = (places - target[..., None, :]).abs().amax(dim=-1)
             scores = scores.masked_fill(distance > radius, -torch.inf)
-        target = (scores / temperature).softmax(dim=-1) @ places.to(scores.dtype)
+        with torch.autocast(scores.device.type, enabled=False):  # half precision would round the coordinates
+            target = (scores / temperature).softmax(dim=-1) @ places.to(scores.dtype)
     return ((target - places) * patch_size).transpose(-1, -2).unflatten(-1, (height, width))
 
 

@@ -47,12 +47,14 @@ class PcaBasis:
         points = torch.cat(rows)
         mean = points.mean(dim=0)
         centred = points - mean
-        _, variances, components = torch.linalg.svd(centred.T @ centred)
-        directions = components[:3].T
-        strongest = directions.abs().argmax(dim=0)
-        directions = directions * directions.gather(0, strongest[None]).sign()
-        ends = points.new_tensor([quantile, 1 - quantile])
-        low, high = torch.quantile((centred @ directions)[:: len(points) // MOST_VALUES + 1], ends, dim=0)
+        with torch.autocast(points.device.type, enabled=False):
+            _, variances, components = torch.linalg.svd(centred.T @ centred)
+            directions = components[:3].T
+            strongest = directions.abs().argmax(dim=0)
+            directions = directions * directions.gather(0, strongest[None]).sign()
+            scores = centred @ directions
+        scores = scores[:: len(points) // MOST_VALUES + 1].cpu()  # torch.quantile ranks in float64
+        low, high = torch.quantile(scores, scores.new_tensor([quantile, 1 - quantile]), dim=0).to(points.device)
         explained = variances[:3] / variances.sum().clamp_min(1e-30)
         return cls(mean=mean, directions=directions, low=low, high=high, explained=explained)
 
@@ -61,7 +63,8 @@ class PcaBasis:
         rows = _rows(features)
         if rows.shape[1] != len(self.mean):
             raise ValueError(f"the basis is of features of width {len(self.mean)}, got width {rows.shape[1]}")
-        scores = (rows - self.mean) @ self.directions
+        with torch.autocast(rows.device.type, enabled=False):
+            scores = (rows - self.mean) @ self.directions
         colours = ((scores - self.low) / (self.high - self.low).clamp_min(1e-12)).clamp(0, 1)
         return colours.unflatten(0, features.shape[1:])
 
@@ -125,12 +128,13 @@ class MotionPath:
 def motion_path(latents: Tensor, *, components: int = 2) -> MotionPath:
     """Lay out the T moments of a video by their motion latents (T, M, Dm) of one level.
 
-    Signs are fixed: each component's largest weight is positive. A ValueError refuses fewer than two moments, and NaN.
+    Signs are fixed: each component's largest weight is positive. The result is float64, on the CPU. A ValueError
+    refuses fewer than two moments, and NaN.
     """
     if latents.ndim != 3 or len(latents) < 2:
         raise ValueError(f"latents must be (T, M, Dm) of at least 2 moments, got {tuple(latents.shape)}")
     need_finite(latents, "the motion")
-    rows = latents.flatten(1).double()
+    rows = latents.flatten(1).cpu().double()
     centred = rows - rows.mean(dim=0)
     _, lengths, weights = torch.linalg.svd(centred, full_matrices=False)
     weights = weights[:components]

@@ -16,6 +16,7 @@ from midway_hub.processing.validation import need_finite
 Measure = Literal["alignment", "gain"]
 Progress = Callable[[int, int], None]
 TINY = 1e-30  # what lengths are divided by at least
+HALF = (torch.float16, torch.bfloat16)
 
 
 @torch.no_grad()
@@ -138,28 +139,33 @@ def _summed(
         progress(0, total)
     source = _widened(motion.source[index])
     predictor = net.dynamics.levels[str(motion.levels[index])]
-    if source.dtype != motion.source[index].dtype:
+    if net.dtype in HALF:
         predictor = copy.deepcopy(predictor).float()
-    latents = _widened(net.dynamics.motion_proj(motion.latents[index]))
-    push = make_push(predictor, latents, source, directions=total)
-    chunk, directions = chunk or push.chunk, directions.to(source.dtype).to(source.device)
-    found, done = [], 0
-    for some in torch.tensor(list(tokens), device=source.device).split(max(1, chunk // len(directions))):
-        sums = torch.zeros((), device=source.device, dtype=source.dtype)
-        for few in directions.split(chunk):
-            moved = push(some + 1, few)[:, 1:]
-            done += len(moved)
-            if progress is not None:
-                progress(done, total)
-            along = torch.bmm(moved, few.repeat(len(some), 1)[..., None]).squeeze(-1)
-            scores = score(along, torch.linalg.vector_norm(moved, dim=-1))
-            sums = sums + scores.unflatten(0, (len(some), len(few))).sum(dim=1)
-        found.append(sums)
+
+    # The derivatives are accumulated in place, which needs one dtype throughout.
+    with torch.autocast(source.device.type, enabled=False):
+        latents = _widened(net.dynamics.motion_proj(motion.latents[index].to(net.dtype)))
+        push = make_push(predictor, latents, source, directions=total)
+        chunk, directions = chunk or push.chunk, directions.to(source.dtype).to(source.device)
+        found, done = [], 0
+        for some in torch.tensor(list(tokens), device=source.device).split(max(1, chunk // len(directions))):
+            sums = torch.zeros((), device=source.device, dtype=source.dtype)
+            for few in directions.split(chunk):
+                moved = push(some + 1, few)[:, 1:]
+                done += len(moved)
+                if progress is not None:
+                    progress(done, total)
+                along = torch.bmm(moved, few.repeat(len(some), 1)[..., None]).squeeze(-1)
+                scores = score(along, torch.linalg.vector_norm(moved, dim=-1))
+                sums = sums + scores.unflatten(0, (len(some), len(few))).sum(dim=1)
+            found.append(sums)
     return torch.cat(found)
 
 
 def _carried(net: MidwayNetwork, motion: Motion, index: int, tokens: Sequence[int]) -> Tensor:
-    return _finished(net.dynamics.transport(_widened(motion.latents[index]), motion.grid)[0, list(tokens)], motion)
+    latents = _widened(motion.latents[index])
+    with torch.autocast(latents.device.type, enabled=False):
+        return _finished(net.dynamics.transport(latents, motion.grid)[0, list(tokens)], motion)
 
 
 def _finished(scores: Tensor, motion: Motion) -> Tensor:
@@ -171,7 +177,7 @@ def _finished(scores: Tensor, motion: Motion) -> Tensor:
 
 def _widened(tensor: Tensor) -> Tensor:
     """Return half precision as float32: so the predictor can be linearised, which outweighs what halves save."""
-    return tensor.float() if tensor.dtype in (torch.float16, torch.bfloat16) else tensor
+    return tensor.float() if tensor.dtype in HALF else tensor
 
 
 def _checked(

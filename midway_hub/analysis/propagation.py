@@ -239,7 +239,8 @@ def _attend(
     chunks = []
     step = max(1, pairs // len(keys))
     for start in range(0, len(query), step):
-        similarity = query[start : start + step] @ keys.T
+        with torch.autocast(query.device.type, enabled=False):
+            similarity = query[start : start + step] @ keys.T
         if protocol.radius is not None:
             near = _near(torch.arange(start, start + len(similarity), device=query.device), grid, protocol)
             in_first = torch.ones_like(near) if protocol.first_everywhere else near

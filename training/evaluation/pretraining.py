@@ -251,7 +251,7 @@ class PredictionProbe:
         batches = (pairs.batches(self.batch_size, network.device) for pairs in (self.pairs, others))
         for batch, other in zip(*batches, strict=True):
             for name, errors in self._errors(network, batch, other).items():
-                sums[name] += errors.double().sum().item()
+                sums[name] += errors.cpu().double().sum().item()
         means = {name: total / len(self.pairs) for name, total in sums.items()}
         for name in (f"prediction/level_{level}" for level in network.config.levels):
             means[f"{name}/error_over_trivial"] = means[f"{name}/error"] / max(means[f"{name}/trivial"], 1e-12)
@@ -318,7 +318,7 @@ def effective_rank(features: Tensor) -> float:
     Returns:
         From 1 (all on one line, or all zero) to min(samples, D).
     """
-    values = torch.linalg.svdvals(features.double())
+    values = torch.linalg.svdvals(features.cpu().double())
     share = values / values.sum().clamp_min(torch.finfo(values.dtype).tiny)
     return torch.special.entr(share).sum().exp().item()
 
@@ -355,20 +355,24 @@ def knn_predict(train: Tensor, labels: Tensor, test: Tensor, *, k: int = 10, cla
 def linear_predict(train: Tensor, labels: Tensor, test: Tensor, *, ridge: float = 1e-3, classes: int) -> Tensor:
     """Classify by ridge regression on one-hot labels, over features standardised by the training set.
 
-    Shapes are those of `knn_predict`; `ridge` weighs the squared coefficients against the mean squared error.
+    Shapes are those of `knn_predict`; `ridge` weighs the squared coefficients against the mean squared error. The
+    regression is solved on the CPU in float64, which MPS lacks.
     """
+    device = test.device
+    train, labels, test = (tensor.cpu() for tensor in (train, labels, test))
     mean, std = train.double().mean(dim=0), train.double().std(dim=0, correction=0).clamp_min(1e-8)
     inputs, queries = (train.double() - mean) / std, (test.double() - mean) / std
     wanted = F.one_hot(labels, classes).double()
     offset = wanted.mean(dim=0)
-    gram = inputs.T @ inputs / len(inputs) + ridge * torch.eye(inputs.shape[1], dtype=torch.double, device=train.device)
+    gram = inputs.T @ inputs / len(inputs) + ridge * torch.eye(inputs.shape[1], dtype=torch.double)
     weight = torch.linalg.solve(gram, inputs.T @ (wanted - offset) / len(inputs))
-    return (queries @ weight + offset).argmax(dim=1)
+    return (queries @ weight + offset).argmax(dim=1).to(device)
 
 
 def classification_scores(predicted: Tensor, labels: Tensor, *, classes: int) -> dict[str, float]:
     """Return `accuracy` and `miou`, the mean over classes that occur of intersection over union, of (m,) int64."""
-    confusion = torch.bincount(labels * classes + predicted, minlength=classes**2).reshape(classes, classes).double()
+    pairs = labels.cpu() * classes + predicted.cpu()
+    confusion = torch.bincount(pairs, minlength=classes**2).reshape(classes, classes).double()
     hit = confusion.diagonal()
     union = confusion.sum(dim=0) + confusion.sum(dim=1) - hit
     occurs = union > 0
@@ -409,7 +413,7 @@ class DenseProbe:
         predictions = {
             "knn": knn_predict(train, train_labels, test, k=self.neighbors, classes=classes),
             "linear": linear_predict(train, train_labels, test, classes=classes),
-            "majority": train_labels.mode().values.expand(len(labels)),
+            "majority": train_labels.cpu().mode().values.expand(len(labels)),
         }
         return {
             f"dense/{way}/{number}": value

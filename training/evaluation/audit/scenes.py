@@ -253,4 +253,4 @@ class Observer:
             }
             errors = {name: prediction_error(*pair) for name, pair in pairs.items()}
             need_finite(torch.stack([*errors.values()]), "a prediction's error")
-            yield {name: values.double().cpu() for name, values in errors.items()}
+            yield {name: values.cpu().double() for name, values in errors.items()}
