@@ -25,6 +25,7 @@ from midway_hub.training.data.needs import Needs
 from midway_hub.training.data.sampler import Visit, generator, turns
 from midway_hub.training.data.settings import DataSettings
 from midway_hub.training.data.synthetic import WorldSettings, WorldSource, render_moments
+from midway_hub.training.data.transfer import to_device
 from midway_hub.training.data.views import ViewDraw, apply_views, apply_views_batched, draw_views
 
 T = TypeVar("T")
@@ -291,7 +292,8 @@ class RawFrames(NamedTuple):
         if len(made) == 1:
             return made[0]
         order = torch.tensor([place for part in self.parts for place in part.places]).argsort()
-        return {name: torch.cat([views[name] for views in made])[order.to(made[0][name].device)] for name in made[0]}
+        order = to_device(order, device)
+        return {name: torch.cat([views[name] for views in made])[order] for name in made[0]}
 
 
 class WorldSeed(NamedTuple):

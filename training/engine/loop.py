@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from midway_hub.training.engine.checkpoint import Best, Checkpoint
-from midway_hub.training.engine.processes import EXIT_CODE, Collectives, Interrupt
+from midway_hub.training.engine.processes import EXIT_CODE, Cancelled, Collectives, Interrupt
 from midway_hub.training.engine.protocol import Probe, Run, Trainable
 from midway_hub.training.engine.run_directory import RunDirectory, device_name
 from midway_hub.training.engine.run_log import RunLog, check_writers
@@ -36,8 +36,9 @@ def train(run: Run) -> Outcome:
     """Train from the beginning, or resume where the run directory's last whole checkpoint is.
 
     Every process calls this. Resuming is exact: the weights are those of a run that was never stopped, bit for bit, on
-    the same hardware, versions and number of processes (on GPUs with `engine.deterministic`). After SIGTERM or Ctrl+C
-    the step is finished and saved. After SIGKILL, partial checkpoints and metrics past the last whole one are dropped.
+    the same hardware, versions and number of processes (on GPUs with `engine.deterministic`, unless it warns). After
+    SIGTERM or Ctrl+C the step is finished and saved; an evaluation is cancelled, and repeated on resume. After SIGKILL,
+    partial checkpoints and metrics past the last whole one are dropped.
 
     Raises:
         RunDirectoryInUseError: Another job runs in the directory.
@@ -48,10 +49,10 @@ def train(run: Run) -> Outcome:
         RankZeroError: In the other processes, whatever the first one failed with.
     """
     check_writers(run.engine)
-    collectives = Collectives(run.fabric, run.engine)
-    directory, fingerprint = RunDirectory(run), run.batches.fingerprint()
-    done = collectives.on_rank_zero(lambda: directory.open(fingerprint), slow=True)
     with contextlib.ExitStack() as cleanup:
+        collectives = cleanup.enter_context(contextlib.closing(Collectives(run.fabric, run.engine)))
+        directory, fingerprint = RunDirectory(run), run.batches.fingerprint()
+        done = collectives.on_rank_zero(lambda: directory.open(fingerprint), slow=True)
         cleanup.callback(directory.close)
         collectives.on_rank_zero(run.on_open, slow=True)
         interrupt = cleanup.enter_context(Interrupt())
@@ -76,6 +77,7 @@ class _Loop:
     def __init__(self, run: Run, directory: RunDirectory, collectives: Collectives, done: int) -> None:
         self.run, self.directory, self.collectives, self.done = run, directory, collectives, done
         self.best = Best(run.keep) if run.keep else None
+        self.probes_pending = False  # a signal cancelled the probes of step `done`
 
     def start(self, interrupt: Interrupt, cleanup: contextlib.ExitStack) -> Outcome:
         """Set everything up as it was after `done` steps, and train on."""
@@ -86,7 +88,7 @@ class _Loop:
         self.saved_step, self.saved_time = None if last is None else self.done, time.monotonic()
         if last is not None:
             self._load_weights(last)
-        if self.done >= run.run_length.steps:
+        if self.done >= run.run_length.steps and not self.probes_pending:
             return self._end("finished")
         self.stepper.wrap(settings.compile)  # after the weights are loaded, so that every process starts from the same
         devices = self.collectives.gather(device_name(run.fabric.device))
@@ -102,6 +104,14 @@ class _Loop:
     def _train(self, feed: Feed, interrupt: Interrupt) -> Literal["finished", "interrupted"]:
         settings, steps = self.run.engine, self.run.run_length.steps
         every, minutes = settings.checkpoint_every_steps, settings.checkpoint_every_minutes
+        if self.probes_pending:
+            self._probe(interrupt)
+            if self.probes_pending:
+                return "interrupted"
+            self.saved_step = None  # write the checkpoint again, with the best weights
+            self.collectives.on_rank_zero(lambda: self.log.sync())
+            self._save()
+
         for step in range(self.done, steps):
             last = step + 1 == steps
             age = time.monotonic() - self.saved_time
@@ -119,12 +129,12 @@ class _Loop:
                 self._keep_incident(record)
             if record.means is not None:
                 self._log_means(record, record.means, feed)
-            if due := [probe for probe in self.run.probes if self.done % probe.every == 0]:
-                self._probe(due)
-            if last or record.save or record.stop or (every is not None and self.done % every == 0):
+            self._probe(interrupt, stopping=record.stop)
+            stop = self.probes_pending or (record.stop and not last)
+            if last or record.save or stop or (every is not None and self.done % every == 0):
                 self.collectives.on_rank_zero(lambda: self.log.sync())
                 self._save()
-            if record.stop and not last:
+            if stop:
                 return "interrupted"
         return "finished"
 
@@ -140,17 +150,24 @@ class _Loop:
         waited, feed.waited = feed.waited, 0.0
         self.collectives.on_rank_zero(lambda: self.log.means(self.done, means, record.rates, waited))
 
-    def _probe(self, due: list[Probe]) -> None:
-        def measure() -> None:
-            values, errors = run_probes(due, self.run.trainable, self.run.fabric.device)
+    def _probe(self, interrupt: Interrupt, *, stopping: bool = False) -> None:
+        """Run the probes that are due, or leave them pending: they may take longer than a scheduler waits."""
+        due = [probe for probe in self.run.probes if self.done % probe.every == 0]
+
+        def measure() -> bool:
+            try:
+                values, errors = run_probes(due, self.run.trainable, self.run.fabric.device, interrupt=interrupt)
+            except Cancelled:
+                return False
             if values:
                 self.log.values(self.done, values)
             if self.best is not None:
                 self.best.observe(self.done, values, self.run.trainable.network)
             for error in errors:
                 self.directory.record.incident("probe failed", self.done, {"reason": error})
+            return True
 
-        self.collectives.on_rank_zero(measure, slow=True)
+        self.probes_pending = bool(due) and (stopping or not self.collectives.on_rank_zero(measure, slow=True))
 
     def _keep_incident(self, record: Step) -> None:
         """Note a step that was not taken, keep its batch if it is one of the first, and stop if there were too many."""
@@ -189,12 +206,13 @@ class _Loop:
             self.directory.write_rejected(rejected)
             scaler = stepper.scaler.state_dict() if stepper.scaler else None
             best, weights = (self.best.facts, self.best.network) if self.best else (None, {})
+            pending = {"probes_pending": True} if self.probes_pending else {}
             self.directory.checkpoints.save(
                 Checkpoint(
                     step=self.done,
                     network=self.run.trainable.network.state_dict(),
                     optimizer=stepper.optimizer.state_dict(),
-                    engine={"guard": self.guard.counts, "scaler": scaler, "best": best},
+                    engine={"guard": self.guard.counts, "scaler": scaler, "best": best, **pending},
                     ranks=ranks,
                     best=weights,
                 )
@@ -207,6 +225,7 @@ class _Loop:
         self.run.trainable.network.load_state_dict(last.network)
         self.stepper.optimizer.load_state_dict(last.optimizer)
         self.guard.counts |= last.engine["guard"]
+        self.probes_pending = last.engine.get("probes_pending", False)
         if self.best is not None:
             self.best.load(last.engine.get("best"), last.best)
         if self.stepper.scaler and last.engine["scaler"]:
@@ -238,12 +257,12 @@ def _below(prefix: str, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 
 def run_probes(
-    probes: Iterable[Probe], trainable: Trainable, device: torch.device
+    probes: Iterable[Probe], trainable: Trainable, device: torch.device, *, interrupt: Interrupt | None = None
 ) -> tuple[dict[str, float], list[str]]:
     """Return what the probes measured, and the errors of those that failed.
 
     Random states, each module's training mode and gradients are afterwards as they were, so that a run with probes
-    gives the weights of one without.
+    gives the weights of one without. With `interrupt`, a signal ends the probes with `Cancelled`.
     """
     modes = {module: module.training for module in trainable.network.modules()}
     values: dict[str, float] = {}
@@ -254,7 +273,8 @@ def run_probes(
             for probe in probes:
                 begin = time.monotonic()
                 try:
-                    measured = probe(trainable)
+                    with interrupt.cancellable() if interrupt else contextlib.nullcontext():
+                        measured = probe(trainable)
                 except Exception as error:
                     _log.exception("probe %s failed; training continues", probe.name)
                     errors.append(f"{probe.name}: {type(error).__name__}: {error}")

@@ -3,12 +3,15 @@
 import json
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, Self
 
-from pydantic import NonNegativeInt, PositiveFloat, PositiveInt
+from pydantic import NonNegativeInt, PositiveFloat, PositiveInt, model_validator
 
 from midway_hub.media.files import differences
 from midway_hub.training.configuration.settings import Settings
+
+CUDA_GRAPH_MODES = ("reduce-overhead", "max-autotune")
+"""Modes of `torch.compile` that replay CUDA graphs."""
 
 
 class EngineSettings(Settings):
@@ -30,16 +33,22 @@ class EngineSettings(Settings):
     """Arithmetic of the forward pass (autocast); weights stay fp32, and fp16 scales its loss. `auto` is bf16 where the
     device has commands for it, else fp32: a CPU without them takes many times as long in bf16."""
 
+    tf32: bool = False
+    """Compute float32 matrix products in TF32 on the tensor cores of NVIDIA GPUs (Ampere and later). false leaves
+    torch's setting unchanged: by default only convolutions use TF32."""
+
     accumulate: PositiveInt = 1
     """Micro-batches per optimizer step and process. Their gradients' mean is that of the whole batch where nothing is
     drawn or measured per micro-batch: drop path and dropout are drawn again for each, and BatchNorm (in UperNet) takes
     each one's own mean and variance."""
 
     compile: bool | Literal["default", "reduce-overhead", "max-autotune", "max-autotune-no-cudagraphs"] = False
-    """Compile the network's forward pass with torch.compile, in its default or in the named mode."""
+    """Compile the network's forward pass with torch.compile, in its default or in the named mode. On CUDA,
+    `reduce-overhead` and `max-autotune` need `accumulate` 1."""
 
     deterministic: bool = False
-    """Take torch's deterministic algorithms only; on a GPU slower, and needed there for bit-equal resumed runs."""
+    """Use torch's deterministic algorithms. On a GPU this is slower and needed for bit-exact resume; a warning names
+    each operation that has no deterministic form there, such as the backward pass of `grid_sample`."""
 
     checkpoint_every_steps: PositiveInt | None = None
     """Save whenever this many optimizer steps are done."""
@@ -83,9 +92,23 @@ class EngineSettings(Settings):
     wandb: str | None = None
     """Weights & Biases project to log to as well; none by default."""
 
+    @model_validator(mode="after")
+    def _suits_the_accelerator(self) -> Self:
+        self.check_accelerator(self.accelerator)
+        return self
+
+    def check_accelerator(self, accelerator: str) -> None:
+        """Raise a ValueError if these settings do not work on a kind of device."""
+        if accelerator == "cuda" and self.compile in CUDA_GRAPH_MODES and self.accumulate > 1:
+            raise ValueError(
+                f"engine.compile={self.compile} uses CUDA graphs, which overwrite the gradients of earlier "
+                f"micro-batches, and engine.accumulate is {self.accumulate}; use engine.compile=true or "
+                "max-autotune-no-cudagraphs"
+            )
+
 
 MAY_CHANGE = tuple(
-    f"engine.{name}" for name in EngineSettings.model_fields if name not in ("precision", "deterministic")
+    f"engine.{name}" for name in EngineSettings.model_fields if name not in ("precision", "tf32", "deterministic")
 )
 """Keys of the configuration that a resumed run may change: they do not say what is computed. With another hardware or
 number of processes a run resumes from the same weights and samples, but sums round differently."""

@@ -96,6 +96,7 @@ class OptimizerStep:
         self.parameters = [parameter for group in self.optimizer.param_groups for parameter in group["params"]]
         self.scaler: torch.amp.GradScaler | None = getattr(run.fabric.strategy.precision, "scaler", None)
         self.averages = Averages(run.fabric.device)
+        self._buffers = BufferBackup(run.trainable.network)
 
     def wrap(self, compile: bool | str) -> None:
         """Wrap the network for autocast, several processes and compilation; after its weights are loaded."""
@@ -113,6 +114,7 @@ class OptimizerStep:
         """
         rates = self.trainable.schedule(self.optimizer, step)
         generators = RandomState.capture(self.fabric.device)
+        self._buffers.save()
         micro_batches: list[Batch] = []
         values: dict[str, Tensor] = {}
 
@@ -137,6 +139,7 @@ class OptimizerStep:
             self.optimizer.step()
             self.trainable.after_update(step)
         else:
+            self._buffers.restore()
             self.trainable.after_rejection(step)
         if self.scaler:
             self.scaler.update()
@@ -169,6 +172,29 @@ class OptimizerStep:
 def read_from_device(vector: Tensor) -> list[float]:
     """Wait for the device and return its numbers: the only place in a step that does."""
     return vector.tolist()
+
+
+class BufferBackup:
+    """Copies of a network's buffers from before a step.
+
+    The forward pass updates buffers such as BatchNorm's statistics before it is known whether the step is finite.
+    """
+
+    def __init__(self, network: nn.Module) -> None:
+        self._modules = [module for module in network.modules() if list(module.buffers(recurse=False))]
+        self._saved: list[tuple[nn.Module, str, Tensor]] = []
+
+    def save(self) -> None:
+        self._saved = [
+            (module, name, buffer.detach().clone())
+            for module in self._modules
+            for name, buffer in module.named_buffers(recurse=False)
+        ]
+
+    @torch.no_grad()
+    def restore(self) -> None:
+        for module, name, saved in self._saved:
+            module.get_buffer(name).copy_(saved)
 
 
 class _Forward(nn.Module):

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from midway_hub.processing.validation import lengths
 from midway_hub.training.configuration.settings import Oddities
 from midway_hub.training.data.needs import Crops, Frames, Needs, Positive, ShareRange, Views, ViewSize
+from midway_hub.training.data.transfer import to_device
 from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.backbone import Backbone, BackboneMethod, make_backbone
 from midway_hub.training.methods.base import Architecture, register
@@ -285,11 +286,14 @@ class CmpNetwork(nn.Module):
         """Draw guides (B, H, W), seeded by torch's generator."""
         settings, seeds = self.settings, torch.randint(2**31, (len(flow),)).tolist()
         how: Any = {"distance": settings.guide_distance, "most": settings.most_guides}
+        fields = torch.cat([flow.float(), valid[:, None]], dim=1).cpu().numpy()  # one copy: each waits for the device
         masks = [
-            draw_guides(one, known, np.random.default_rng(seed), background_ratio=settings.background_ratio, **how)
-            for one, known, seed in zip(flow.float().cpu().numpy(), valid.cpu().numpy(), seeds, strict=True)
+            draw_guides(
+                field[:2], field[2] > 0, np.random.default_rng(seed), background_ratio=settings.background_ratio, **how
+            )
+            for field, seed in zip(fields, seeds, strict=True)
         ]
-        return torch.from_numpy(np.stack(masks)).to(flow.device)
+        return to_device(np.stack(masks), flow.device)
 
 
 def bin_of(flow: Tensor, *, largest: float, bins: int) -> Tensor:

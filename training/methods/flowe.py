@@ -8,6 +8,7 @@ import torch
 import torch.nn.functional as F
 from pydantic import Field
 from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
 
 from midway_hub.models.correlation.sampling import places, warp
 from midway_hub.training.configuration.settings import Oddities
@@ -35,6 +36,8 @@ from midway_hub.training.methods.teachers import ByolSettings, byol_distance, by
 # The affines of a batch: applied to images, undone on maps, and which pixels come back.
 
 CLOSE = 1e-3  # how far from 1 a map of ones may be, there and back, where pixels count (kornia's use in PooDLe's code)
+MAP_VALUES = 2**27
+"""Values of full-resolution feature maps that are compared at a time: one frame at the papers' size, 0.5 GiB."""
 
 
 def transformed(maps: Tensor, affine: Tensor) -> Tensor:
@@ -46,8 +49,8 @@ def transformed(maps: Tensor, affine: Tensor) -> Tensor:
 
 def inverse(affine: Tensor) -> Tensor:
     """Return the affines (B, 2, 3) that undo others."""
-    row = affine.new_tensor([0.0, 0.0, 1.0]).expand(len(affine), 1, 3)
-    return torch.linalg.inv(torch.cat([affine, row], dim=1).float())[:, :2]
+    row = torch.eye(3, device=affine.device)[2].expand(len(affine), 1, 3)
+    return torch.linalg.inv_ex(torch.cat([affine.float(), row], dim=1)).inverse[:, :2]  # `inv` waits for the device
 
 
 def undone(maps: Tensor, affine: Tensor, size: tuple[int, int]) -> Tensor:
@@ -172,13 +175,28 @@ class FlowAlignedNetwork(nn.Module):
         size = (frames.shape[-2], frames.shape[-1])
         other = affine.roll(len(affine) // 2, dims=0)
         seen = transformed(frames, affine)
-        predicted = undone(self.predictor(self.dense(seen)), affine, size)
+        predicted = self.predictor(self.dense(seen))
         with torch.no_grad():
             known = self.dense_teacher(seen).roll(len(affine) // 2, dims=0)  # of the other frame
-            target = self._on_this_frame(known, other, flow, size)
             back = fetched(survives(other, size)[:, None].float(), flow, self.compat.grid_ends_at_centers)[:, 0] > 0.999
             counts = ~hidden & survives(affine, size) & back & in_frame(flow, margin=0.5)
-        return masked_mean(byol_distance(predicted, target), counts), counts.float().mean()
+
+        # Large maps are upsampled a few frames at a time, and again in the backward pass instead of being kept.
+        inputs = (predicted, known, affine, other, flow)
+        at_once = max(1, MAP_VALUES // (predicted.shape[1] * size[0] * size[1]))
+        if at_once >= len(frames):
+            distance = self._distance(*inputs)
+        else:
+            parts = zip(*(tensor.split(at_once) for tensor in inputs), strict=True)
+            distance = torch.cat([checkpoint(self._distance, *part, use_reentrant=False) for part in parts])
+        return masked_mean(distance, counts), counts.float().mean()
+
+    def _distance(self, predicted: Tensor, known: Tensor, affine: Tensor, other: Tensor, flow: Tensor) -> Tensor:
+        """Return the distance (B, H, W) of predicted maps from the teacher's maps of the other frames."""
+        size = (flow.shape[-2], flow.shape[-1])
+        with torch.no_grad():
+            target = self._on_this_frame(known, other, flow, size)
+        return byol_distance(undone(predicted, affine, size), target)
 
     def _on_this_frame(self, known: Tensor, affine: Tensor, flow: Tensor, size: tuple[int, int]) -> Tensor:
         if not self.compat.warps_before_undoing:

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from midway_hub.training.data.flow_provider import ddflow_occluded
 from midway_hub.training.data.needs import Positive, Share
+from midway_hub.training.data.transfer import to_device
 from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.backbone import Backbone, BackboneMethod, make_backbone
 from midway_hub.training.methods.base import Architecture, register
@@ -68,7 +69,7 @@ def plan_subcrops(
         _plan_one(known[row], (rows, columns, side), count, area, aspect, jitter, generator)
         for row in range(len(known))
     ]
-    return SubcropPlan(*(torch.stack(parts).to(flow.device) for parts in zip(*plans, strict=True)))
+    return SubcropPlan(*(to_device(torch.stack(parts), flow.device) for parts in zip(*plans, strict=True)))
 
 
 def _plan_one(

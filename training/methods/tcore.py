@@ -40,6 +40,7 @@ from midway_hub.training.data.needs import (
     Views,
     ViewSize,
 )
+from midway_hub.training.data.transfer import to_device
 from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, hub_network, register
 from midway_hub.training.methods.dino import LastLayerMethod, LastLayerSettings
@@ -298,9 +299,10 @@ class TcoreNetwork(CentredNetwork):
         count, last = len(batch["globals"]), (self.model.config.depth - 1,)
         size = self.model.config.patch_size
         grid = (globals_.shape[-2] // size, globals_.shape[-1] // size)
-        masks = draw_block_masks(
+        drawn = draw_block_masks(
             2 * count, grid, share=settings.masked_share, ratios=settings.mask_ratios, generator=None
-        ).to(globals_.device)
+        )
+        masks = to_device(drawn, globals_.device)
         seen = masked_tokens(self.model.student, globals_, masks, self.mask_token)
         with torch.no_grad():
             known = self.model.teacher.tokens(globals_, last)[0]
@@ -315,7 +317,7 @@ class TcoreNetwork(CentredNetwork):
             * view_loss(cls_globals, cls_locals, cls_teacher, settings.student_temperature),
             "koleo": settings.koleo_weight * sum(koleo_loss(view) for view in seen[:, 0].chunk(2)),
         }
-        losses |= self._completion_losses(self._complete(seen[:, 1:], others, known[:, 1:], masks))
+        losses |= self._completion_losses(self._complete(seen[:, 1:], others, known[:, 1:], drawn))
         return StepOutput(losses, {"hidden_patches": masks.float().mean(), "teacher_entropy": entropy(cls_teacher)})
 
     def _local_tokens(self, images: Tensor) -> Tensor:
@@ -330,10 +332,17 @@ class TcoreNetwork(CentredNetwork):
         return encoder.through(x if encoder.reg_token is None else encoder.with_registers(x), last)[0]
 
     def _complete(self, patches: Tensor, others: Tensor, known: Tensor, masks: Tensor) -> Completed:
-        past, future = (self.student_head(self.matching(patches, other)[masks]) for other in others)
+        """Complete the masked patches. `masks` (2B, N) are on the CPU, where indexing by them waits for no device."""
+        rows = to_device(masks.flatten().nonzero()[:, 0], patches.device)
+
+        def masked(tokens: Tensor) -> Tensor:
+            return tokens.flatten(0, 1).index_select(0, rows)
+
+        past, future = (self.student_head(masked(self.matching(patches, other))) for other in others)
         with torch.no_grad():
-            target = self.patch_centre.probabilities(self.teacher_head(known[masks]), self.temperature)
+            target = self.patch_centre.probabilities(self.teacher_head(masked(known)), self.temperature)
         weight = (1 / masks.sum(dim=1).clamp(min=1))[:, None].expand_as(masks)[masks] / len(masks)
+        weight = to_device(weight, patches.device)
         return Completed(past, future, target, weight)
 
     def _completion_losses(self, found: Completed) -> dict[str, Tensor]:

@@ -5,8 +5,9 @@ A chain is pretraining, then heads, each stage from the one before it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import reduce
+from itertools import pairwise
 from pathlib import Path
 from typing import Literal
 
@@ -19,9 +20,10 @@ from midway_hub.media.files import need_empty
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import get_entry
 from midway_hub.training.configuration.settings import Settings
-from midway_hub.training.engine.loop import Outcome
+from midway_hub.training.configuration.text import ConfigError
+from midway_hub.training.engine.processes import is_first_process, processes_wanted
 from midway_hub.training.recipes import kind_of, list_recipes, read_recipe
-from midway_hub.training.recipes.configuration import validate
+from midway_hub.training.recipes.configuration import Configuration, validate
 from midway_hub.training.report.export import join_heads
 from midway_hub.training.runs.pretraining import Pretraining
 from midway_hub.training.runs.run import KINDS, kind
@@ -161,22 +163,44 @@ def reproduce(
         out: Folder; every stage has one in it, and `export` is the checkpoint.
         scale: Which of the chain's reductions to run; default: the full chain.
         overrides: `section.key=value` for every stage, such as `engine.devices=2`.
-        progress: Called with a stage and `kept`, `started`, `finished` or `interrupted`.
+        progress: Called with a stage and `kept`, `started`, `finished` or `interrupted`, in the first process.
 
     Returns:
         The checkpoint's folder; None where a stage was interrupted, or in every process but the first.
+
+    Raises:
+        ValueError: The chain has no such scale.
+        ConfigError: A stage cannot be run, or asks for another number of processes than a distributed stage before it.
     """
     if scale is not None and scale not in chain.scales():
         raise ValueError(
             f"there is no scale {scale!r}; there are: {', '.join(chain.scales()) or 'none but the full one'}"
         )
+    remaining = {
+        stage.name: _config_of(stage, out, scale, overrides)
+        for stage in chain.stages
+        if not (out / stage.name / "export").is_dir()
+    }
+    _check_processes(remaining)
+    last = chain.stages[-1]
+    first = is_first_process(_config_of(last, out, scale, overrides).engine)
+    tell = progress if first else lambda stage, state: None
+
     for stage in chain.stages:
-        outcome = _run(stage, out, scale, overrides, progress)
-        if outcome is not None and outcome.state != "finished":
+        if stage.name not in remaining:
+            tell(stage, "kept")
+            continue
+        tell(stage, "started")
+        run = kind(stage.kind)(remaining[stage.name], out / stage.name)
+        run.run()
+        tell(stage, run.outcome.state)
+        if run.outcome.state != "finished":
             return None
+
+    if not first:
+        return None
     if (out / FINAL).exists():
         return out / FINAL
-    last = chain.stages[-1]
     return kind(last.kind).export(
         out / last.name,
         out / FINAL,
@@ -188,18 +212,18 @@ def reproduce(
     )
 
 
-def _run(
-    stage: Stage, out: Path, scale: str | None, overrides: Sequence[str], progress: Callable[[Stage, str], None]
-) -> Outcome | None:
-    run_dir, run_class = out / stage.name, kind(stage.kind)
-    if (run_dir / "export").is_dir():
-        progress(stage, "kept")
-        return None
+def _config_of(stage: Stage, out: Path, scale: str | None, overrides: Sequence[str]) -> Configuration:
     chosen = [*stage.scales.get(scale or "", ()), *overrides]
     if stage.start is not None:
         chosen.append(f"start.weights={out / stage.start / 'export'}")
-    progress(stage, "started")
-    outcome = run_class(run_class.load(stage.recipe, chosen), run_dir).run()
-    if outcome is not None:
-        progress(stage, outcome.state)
-    return outcome
+    return kind(stage.kind).load(stage.recipe, chosen)
+
+
+def _check_processes(configs: Mapping[str, Configuration]) -> None:
+    """Refuse a change in the number of processes once there are several: all of them go through every later stage."""
+    counts = [(name, processes_wanted(config.engine)) for name, config in configs.items()]
+    for (earlier, before), (later, after) in pairwise(counts):
+        if before > 1 and after != before:
+            raise ConfigError(
+                f"stage {earlier} uses {before} processes and stage {later} uses {after}; set engine.devices for all"
+            )

@@ -15,7 +15,8 @@ from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.settings import comparable
 from midway_hub.training.engine.checkpoint import BEST
 from midway_hub.training.engine.loop import Outcome, train
-from midway_hub.training.engine.processes import make_fabric
+from midway_hub.training.engine.numerics import preserved_numerics
+from midway_hub.training.engine.processes import Collectives, make_fabric
 from midway_hub.training.engine.protocol import Derived, Plan, Run, Trainable
 from midway_hub.training.engine.run_directory import stored_config
 from midway_hub.training.recipes.configuration import (
@@ -68,6 +69,7 @@ class TrainingRun(Run, Generic[C]):
         config: The configuration; of a run that resumes, with the defaults that it began with.
         resumes: Whether the directory holds a checkpoint.
         plan: Every derived number, once the data is open.
+        outcome: How the run ended, in every process.
     """
 
     kind: ClassVar[str]
@@ -77,6 +79,7 @@ class TrainingRun(Run, Generic[C]):
 
     config: C
     plan: Plan
+    outcome: Outcome
 
     def __init__(self, config: C, directory: Path, *, longer: bool = False) -> None:
         with contextlib.suppress(OSError, ValueError):  # what is wrong there is told when the directory is opened
@@ -147,27 +150,33 @@ class TrainingRun(Run, Generic[C]):
     def run(self) -> Outcome | None:
         """Train from the start or from the last whole checkpoint, then write report and weights; see `train`.
 
-        Returns how the run ended; None in every process but the first.
+        No process returns before the weights are written.
+
+        Returns:
+            How the run ended; None in every process but the first.
 
         Raises:
             ConfigError: The configuration does not suit the data or the processes.
             OSError: Data or weights to start from cannot be had. A run with a checkpoint does not read the latter.
         """
-        self.fabric = make_fabric(self.engine)
-        self.open()
-        self.run_length = self.plan.run_length
-        outcome = train(self)
-        if not self.fabric.is_global_zero:
-            return None
-        if outcome.state == "finished":
-            write_report(self.directory)
-            if not (self.directory / "export").exists():
-                best = self.keep is not None and (outcome.checkpoint / BEST).exists()
-                if self.keep is not None and not best:
-                    number = self.keep.name.partition("/")[2]
-                    _log.warning("%s was never measured: the last weights are exported", number)
-                self.export(self.directory, self.directory / "export", name=Path(self.config.recipe).stem, best=best)
-        return outcome
+        with preserved_numerics():
+            self.fabric = make_fabric(self.engine)
+            self.open()
+            self.run_length = self.plan.run_length
+            self.outcome = train(self)
+        if self.outcome.state == "finished":
+            with contextlib.closing(Collectives(self.fabric, self.engine)) as collectives:
+                collectives.on_rank_zero(self._write_results, slow=True)
+        return self.outcome if self.fabric.is_global_zero else None
+
+    def _write_results(self) -> None:
+        write_report(self.directory)
+        if (self.directory / "export").exists():
+            return
+        best = self.keep is not None and (self.outcome.checkpoint / BEST).exists()
+        if self.keep is not None and not best:
+            _log.warning("%s was never measured: the last weights are exported", self.keep.name.partition("/")[2])
+        self.export(self.directory, self.directory / "export", name=Path(self.config.recipe).stem, best=best)
 
     @classmethod
     def export(cls, directory: Path, out: Path, **options: Any) -> Path:

@@ -142,11 +142,12 @@ def test_raft_takes_a_batch_of_any_size_and_equals_the_estimator_pair_by_pair(he
         np.testing.assert_allclose(flow[row].numpy(), expected, rtol=1e-3, atol=1e-3)
 
 
-def test_raft_splits_batches_whose_correlation_volumes_are_too_large(monkeypatch):
+@pytest.mark.parametrize("limit", ["VOLUME_BYTES", "CUDNN_BATCH"])
+def test_raft_splits_batches_whose_correlation_volumes_are_too_large(monkeypatch, limit):
     provider = opened("raft_small", weights="random", updates=1)
     first, second = noise(3), noise(3, seed=1)
     whole, sizes = provider(first, second), []
-    monkeypatch.setattr(providers_module, "VOLUME_BYTES", 1)
+    monkeypatch.setattr(providers_module, limit, 1)
     provider.peer.network.register_forward_pre_hook(lambda _, inputs: sizes.append(len(inputs[0])))
     torch.testing.assert_close(provider(first, second), whole, rtol=1e-3, atol=1e-3)
     assert sizes == [1, 1, 1]

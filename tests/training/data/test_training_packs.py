@@ -7,13 +7,13 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from conftest import ROOT
 from pack_clips import write_clips
 from PIL import Image
 from pydantic import ValidationError
 from video_clips import number_of
 
 from midway_hub.media.video import open_video
+from midway_hub.samples import sample_clip
 from midway_hub.training.data.clip import ClipSource, SampleError
 from midway_hub.training.data.packs import PackError, PackSettings, PackSource, forecast, pack
 from midway_hub.training.data.settings import GapSettings
@@ -59,14 +59,14 @@ def test_a_trimmed_clip_starts_at_its_first_visible_frame(packs, form):
 
 @pytest.mark.parametrize(("form", "error"), [("jpeg", 3.0), ("h264", 5.0)])
 def test_packed_frames_are_the_shrunk_originals_within_the_quality_asked_for(tmp_path, form, error):
-    clip = ROOT / "midway_hub" / "samples" / "highway.mp4"
-    pack(clip, tmp_path / "pack", PackSettings(form=form, short_side=180, max_frames=12, run=12, processes=1))
+    clip = sample_clip()
+    pack(clip, tmp_path / "pack", PackSettings(form=form, short_side=136, max_frames=12, run=12, processes=1))
     pair = PackSource(tmp_path / "pack", GapSettings(frames=(5, 8))).clips(0, 1, np.random.default_rng(0))[0]
     with open_video(clip) as reader:
         exact = reader.get_frames(pair.frames)
     for ours, frame in zip((pair.first, pair.second), exact, strict=True):
-        shrunk = np.asarray(Image.fromarray(frame).resize((320, 180), Image.Resampling.BICUBIC))
-        assert ours.shape == (180, 320, 3)
+        shrunk = np.asarray(Image.fromarray(frame).resize((320, 136), Image.Resampling.BICUBIC))
+        assert ours.shape == (136, 320, 3)
         assert np.abs(ours.astype(int) - shrunk).mean() < error
 
 

@@ -455,7 +455,7 @@ def test_auto_is_bfloat16_where_the_processor_has_commands_for_it(tmp_path, monk
     make_fabric(EngineSettings(accelerator="cpu", precision="auto"))
     assert not caplog.records
     make_fabric(EngineSettings(accelerator="cpu", precision="bf16"))
-    assert ("no commands for bfloat16" in caplog.text) == warned
+    assert ("no bfloat16 support" in caplog.text) == warned
 
 
 def test_deterministic_switches_torch_to_deterministic_algorithms(monkeypatch):

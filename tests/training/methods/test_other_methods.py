@@ -740,6 +740,22 @@ def test_frames_that_moved_by_whole_pixels_are_aligned_exactly():
     assert pixel_flowe()(wrong).losses["alignment"] > 0.1
 
 
+def test_large_maps_are_compared_frame_by_frame_with_the_same_result_and_less_memory(monkeypatch):
+    def loss_gradients_and_saved_values():
+        network, saved = make("flowe", head={"hidden": 8, "out": 64}).network, []
+        with torch.autograd.graph.saved_tensors_hooks(
+            lambda kept: saved.append(kept.numel()) or kept, lambda kept: kept
+        ):
+            loss = network(shifted_pair()).losses["alignment"]
+        return loss, torch.autograd.grad(loss, [*network.projector.parameters()]), max(saved)
+
+    *expected, together = loss_gradients_and_saved_values()
+    monkeypatch.setattr("midway_hub.training.methods.flowe.MAP_VALUES", 1)
+    *found, apart = loss_gradients_and_saved_values()
+    torch.testing.assert_close(found, expected)
+    assert apart < 64 * 32 * 48 < together
+
+
 def test_the_right_order_aligns_turned_frames_and_the_released_one_does_not():
     batch = shifted_pair(6, 4)
     batch["crops/affine"] = affines(2, rotate=15, scale=(0.9, 1.1), affine_flip=0.5)[None]

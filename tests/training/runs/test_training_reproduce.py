@@ -1,16 +1,20 @@
 """A chain of runs makes one checkpoint, and continues where it was."""
 
 import json
+import os
+import subprocess
+import sys
 
 import pytest
 import torch
 import yaml
+from conftest import ROOT
 from training_runs import command
 
 from midway_hub import MidwayNetwork
 from midway_hub.training.recipes import list_recipes
 from midway_hub.training.recipes.configuration import ConfigError
-from midway_hub.training.runs.chain import read_chain
+from midway_hub.training.runs.chain import read_chain, reproduce
 
 TINY = ("engine.checkpoint_every_steps=1", "data.workers=0", "data.world={size: [32, 32], textures: {tiles: 4}}")
 CHAIN = {
@@ -95,3 +99,27 @@ def test_every_chain_of_the_package_has_recipes_that_load_at_every_scale():
         for stage in chain.stages:
             for scale in (None, *chain.scales()):
                 kind(stage.kind).load(stage.recipe, stage.scales.get(scale or "", ()))
+
+
+@pytest.mark.whole
+def test_two_processes_go_through_a_chain_together(tmp_path):
+    path, out = tmp_path / "two.yaml", tmp_path / "out"
+    path.write_text(yaml.safe_dump({**CHAIN, "stages": CHAIN["stages"][:2]}))
+    arguments = ["reproduce", path, "engine.devices=2", "--scale", "tiny", "--out", out]
+    environment = {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
+    line = [sys.executable, "-m", "midway_hub.training", *arguments]
+    process = subprocess.run(line, env=environment, capture_output=True, text=True, timeout=600, check=False)
+    assert process.returncode == 0, process.stderr[-3000:]
+    assert "Traceback" not in process.stderr
+    assert process.stdout.count("flow: finished") == process.stdout.count("load it with") == 1
+    assert [json.loads((out / name / "run.json").read_text())["world_size"] for name in ("first", "flow")] == [2, 2]
+    assert MidwayNetwork.from_pretrained(out / "export").has_flow_head
+
+
+def test_a_single_process_stage_after_a_distributed_one_is_refused_before_training(tmp_path):
+    first = {**CHAIN["stages"][0], "scales": {"tiny": ["engine.devices=2"]}}
+    path = tmp_path / "chain.yaml"
+    path.write_text(yaml.safe_dump({**CHAIN, "stages": [first, CHAIN["stages"][1]]}))
+    with pytest.raises(ConfigError, match="first uses 2 processes and stage flow uses 1"):
+        reproduce(read_chain(str(path)), tmp_path / "out", scale="tiny")
+    assert not (tmp_path / "out").exists()

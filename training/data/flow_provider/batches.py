@@ -21,6 +21,7 @@ from midway_hub.training.data.flow_provider.providers import (
 )
 from midway_hub.training.data.flow_provider.validity import KNOWN, in_frame, valid_pixels
 from midway_hub.training.data.needs import Needs
+from midway_hub.training.data.transfer import to_device
 from midway_hub.training.data.views.draw import Box, ViewDraw
 
 Pair = tuple[int, int]
@@ -89,7 +90,8 @@ class FlowAsked:
     def of_batch(self, frames: Tensor, draws: Sequence[ViewDraw], clips: Sequence[Clip]) -> dict[str, Tensor]:
         """Return `flow/i/j` (B, 2, h, w) and `valid/i/j` (B, h, w) of frames (B, T, 3, H, W), on their device."""
         known = _joined(clips, [pair for pair in self.pairs if pair in clips[0].flow])
-        known = {pair: (flow.to(frames.device), valid.to(frames.device)) for pair, (flow, valid) in known.items()}
+        device = frames.device
+        known = {pair: (to_device(flow, device), to_device(valid, device)) for pair, (flow, valid) in known.items()}
         known |= self._provided(frames, clips, [pair for pair in self.pairs if pair not in known])
         return self.of_known(known, draws)
 
@@ -151,6 +153,6 @@ def crop_flow(flow: Tensor, valid: Tensor, box: Box, size: tuple[int, int]) -> t
     planes = torch.cat([torch.where(known, cut, 0.0), known[None].float()])
     resized = F.interpolate(planes[None], size=size, mode="bilinear", align_corners=False)[0]
     whole = resized[2] >= KNOWN
-    moved = resized[:2] * resized.new_tensor([size[1] / width, size[0] / height]).view(2, 1, 1)
+    moved = torch.stack([resized[0] * (size[1] / width), resized[1] * (size[0] / height)])
     moved = torch.where(whole, moved, 0.0)
     return moved, whole & in_frame(moved[None])[0]

@@ -22,6 +22,7 @@ from midway_hub.media.flow import FLOW_SUFFIXES, FlowField, FlowFileError, read_
 from midway_hub.models.devices import checked_device
 from midway_hub.models.flow import DEFAULT_OVERLAP, flow_window
 from midway_hub.models.flow_peers import RAFT, FlowPeer, padded_frames
+from midway_hub.training.data.transfer import to_device
 from midway_hub.training.data.views.transforms import normalise
 
 logger = logging.getLogger("midway_hub")
@@ -76,6 +77,8 @@ def only_known(flow: Tensor) -> Tensor:
 VOLUME_BYTES = 4 * 2**30
 """Memory that the correlation volumes of a batch may take in RAFT; more pairs are computed one after the other."""
 VOLUME_STRIDE, VOLUME_LEVELS, FLOAT_BYTES = 8, 4 / 3, 4
+CUDNN_BATCH = 65_535
+"""Largest batch of cuDNN's `grid_sample`. RAFT samples its correlation volume with one batch entry per cell."""
 
 
 class _Estimated:
@@ -86,7 +89,7 @@ class _Estimated:
     def __call__(self, first: Tensor, second: Tensor, *, names: Names | None = None) -> Tensor:
         check_frames(first, second)
         with torch.no_grad(), torch.autocast(self.device.type, enabled=False):
-            return only_known(self._estimate(first, second).to(first.device))
+            return only_known(to_device(self._estimate(first, second), first.device))
 
     def _estimate(self, first: Tensor, second: Tensor) -> Tensor:
         raise NotImplementedError
@@ -113,8 +116,9 @@ class RaftFlow(PeerFlow):
 
     def _estimate(self, first: Tensor, second: Tensor) -> Tensor:
         height, width = first.shape[-2:]
-        cells = -(-height // VOLUME_STRIDE) * -(-width // VOLUME_STRIDE)
-        at_once = max(1, int(VOLUME_BYTES / (cells**2 * VOLUME_LEVELS * FLOAT_BYTES)))
+        cells = padded_frames(first[:1]).shape[-2:].numel() // VOLUME_STRIDE**2
+        fit_in_memory = int(VOLUME_BYTES / (cells**2 * VOLUME_LEVELS * FLOAT_BYTES))
+        at_once = max(1, min(fit_in_memory, CUDNN_BATCH // cells))
         found = []
         for pair in zip(first.split(at_once), second.split(at_once), strict=True):
             padded = [padded_frames(frames.to(self.device) / 127.5 - 1) for frames in pair]
@@ -180,7 +184,7 @@ class FilesFlow:
             said = "none" if names is None else f"{len(names)}"
             raise ValueError(f"flow in files is found by the names of the frames: {len(first)} pairs, {said} of names")
         found = np.stack([self._read(*pair, (first.shape[2], first.shape[3])) for pair in names])
-        return torch.from_numpy(found).permute(0, 3, 1, 2).contiguous().to(first.device)
+        return to_device(torch.from_numpy(found).permute(0, 3, 1, 2).contiguous(), first.device)
 
     def fingerprint(self) -> dict[str, Any]:
         return {"kind": FILES}
@@ -243,13 +247,13 @@ class CachedFlow:
         found = {place: flow for place, path in enumerate(paths) if (flow := self._read(path, size)) is not None}
         missing = [place for place in range(len(paths)) if place not in found]
         if missing:
-            rows = torch.tensor(missing, device=first.device)
+            rows = to_device(torch.tensor(missing), first.device)
             asked = None if names is None else [names[place] for place in missing]
             made = self.provider(first[rows], second[rows], names=asked).permute(0, 2, 3, 1).cpu().numpy()
             found |= {place: self._keep(paths[place], flow) for place, flow in zip(missing, made, strict=True)}
         self.hits, self.misses = self.hits + len(paths) - len(missing), self.misses + len(missing)
         flow = torch.from_numpy(np.stack([found[place] for place in range(len(paths))]))
-        return flow.permute(0, 3, 1, 2).contiguous().to(first.device)
+        return to_device(flow.permute(0, 3, 1, 2).contiguous(), first.device)
 
     def fingerprint(self) -> dict[str, Any]:
         return {**self.provider.fingerprint(), "cached_as": "float16"}

@@ -21,7 +21,9 @@ from torchvision.transforms.v2 import functional
 from midway_hub.media.drawing import stacked, strip
 from midway_hub.processing import IMAGENET, Normalisation
 from midway_hub.training.data.clip import Clip
+from midway_hub.training.data.transfer import to_device
 from midway_hub.training.data.views.draw import JITTER_OPERATIONS, ColourDraw, CropDraw, ViewDraw
+from midway_hub.training.engine.numerics import preserved_matmul_precision
 
 CACHE, MEMORY = 2**22, 2**27
 """Bytes of crops that are worked on at once on a CPU, so that they stay in its cache, and on other devices."""
@@ -62,7 +64,8 @@ def apply_views_batched(frames: Tensor, draws: Sequence[ViewDraw], *, memory: in
             frames = _make_group(frames, canvases, memory)
         made = {group: _make_group(frames, [draw.groups[group] for draw in draws], memory) for group in draws[0].groups}
     geometry = [geometry_of(draw) for draw in draws]
-    return made | {name: torch.stack([each[name] for each in geometry]).to(frames.device) for name in geometry[0]}
+    joined = {name: torch.stack([each[name] for each in geometry]) for name in geometry[0]}
+    return made | {name: to_device(maps, frames.device) for name, maps in joined.items()}
 
 
 def geometry_of(draw: ViewDraw) -> dict[str, Tensor]:
@@ -87,8 +90,7 @@ def normalise_views(views: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 def normalise(levels: Tensor, normalisation: Normalisation = IMAGENET) -> Tensor:
     """Normalise frames (..., 3, H, W) in grey levels 0 to 255, by ImageNet's numbers or others."""
-    mean = torch.tensor(normalisation.mean, device=levels.device).view(3, 1, 1)
-    std = torch.tensor(normalisation.std, device=levels.device).view(3, 1, 1)
+    mean, std = to_device(torch.tensor([normalisation.mean, normalisation.std]), levels.device).view(2, 3, 1, 1)
     return (levels.to(torch.float32) - 255 * mean).div_(255 * std)
 
 
@@ -108,13 +110,9 @@ def _check(frames: Tensor, draws: Sequence[ViewDraw]) -> None:
 @contextmanager
 def _full_precision(device: torch.device) -> Iterator[None]:
     """Keep matrix products in float32: TF32 and autocasting would shift many pixels by a grey level."""
-    precision = torch.get_float32_matmul_precision()
-    torch.set_float32_matmul_precision("highest")
-    try:
-        with torch.autocast(device.type, enabled=False):
-            yield
-    finally:
-        torch.set_float32_matmul_precision(precision)
+    with preserved_matmul_precision(), torch.autocast(device.type, enabled=False):
+        torch.set_float32_matmul_precision("highest")
+        yield
 
 
 def _make_group(frames: Tensor, crops: Sequence[CropDraw], memory: int) -> Tensor:
@@ -127,7 +125,7 @@ def _make_group(frames: Tensor, crops: Sequence[CropDraw], memory: int) -> Tenso
     resize = _resize_one_by_one if frames.device.type == "cpu" else crop_and_resize
     for chunk in _chunks(boxes, size, memory):
         levels = resize(frames.flatten(0, 1), which[chunk], boxes[chunk], flips[chunk], size)
-        views[torch.from_numpy(chunk).to(frames.device)] = change_colours(levels, colour[chunk]).to(torch.uint8)
+        views[to_device(chunk, frames.device)] = change_colours(levels, colour[chunk]).to(torch.uint8)
     return views.unflatten(0, (len(crops), count))
 
 
@@ -163,7 +161,7 @@ def crop_and_resize(
     `which` (N,) is the image of each box (N, 4) of top, left, height and width; `flips` (N,) says which are mirrored.
     """
     height, width = boxes[:, 2:].max(axis=0).tolist()
-    index, where, mirrored = (torch.from_numpy(values).to(images.device) for values in (which, boxes, flips))
+    index, where, mirrored = (to_device(values, images.device) for values in (which, boxes, flips))
     top, left, heights, widths = where.unbind(1)
     # Past a box's own size come pixels whose weight is 0.
     rows = torch.minimum(torch.arange(height, device=images.device), heights[:, None] - 1) + top[:, None]
@@ -227,7 +225,7 @@ def _change_some(views: Tensor, chosen: np.ndarray, change: Callable[..., Tensor
     """Replace the chosen views by what `change` makes of them and of their part of what was drawn."""
     index = np.flatnonzero(chosen)
     if len(index):
-        where = torch.from_numpy(index).to(views.device)
+        where = to_device(index, views.device)
         views.index_copy_(0, where, change(views[where], *(values[index] for values in drawn)))
 
 
@@ -291,7 +289,7 @@ def blur(views: Tensor, deviations: np.ndarray) -> Tensor:
     radius = int(reach.max())
     offsets = np.arange(-radius, radius + 1)
     weights = np.exp(-((offsets / deviations[:, None]) ** 2) / 2) * (np.abs(offsets) <= reach[:, None])
-    taps = torch.from_numpy(weights / weights.sum(axis=1, keepdims=True)).to(views.device, torch.float32)
+    taps = to_device(weights / weights.sum(axis=1, keepdims=True), views.device, torch.float32)
     for dim, margins in ((3, (radius, radius, 0, 0)), (2, (0, 0, radius, radius))):
         padded = F.pad(views, margins, mode="reflect")
         views = torch.zeros_like(views)
@@ -302,7 +300,7 @@ def blur(views: Tensor, deviations: np.ndarray) -> Tensor:
 
 def _per_view(values: np.ndarray, like: Tensor) -> Tensor:
     """Return one number per view, shaped so that it broadcasts over the rest."""
-    return torch.from_numpy(values).to(like.device, torch.float32).view(-1, *[1] * (like.ndim - 1))
+    return to_device(values, like.device, torch.float32).view(-1, *[1] * (like.ndim - 1))
 
 
 # -- contact sheet -----------------------------------------------------------------------------------------------------

@@ -1,0 +1,25 @@
+"""Copies from the host to the training device that do not synchronise with it."""
+
+import numpy as np
+import torch
+from torch import Tensor
+
+
+def to_device(values: Tensor | np.ndarray, device: torch.device, dtype: torch.dtype | None = None) -> Tensor:
+    """Copy values to a device; on CUDA without waiting for the work that is queued there.
+
+    `Tensor.to`, `torch.tensor(..., device=...)` and `Tensor.new_tensor` all wait. The values go through a pinned buffer
+    that torch keeps alive until the copy is done. Other devices get a blocking copy.
+
+    Args:
+        values: A tensor or array.
+        device: Where to copy them.
+        dtype: Converted to on the host, since MPS has no float64; default: unchanged.
+
+    Returns:
+        The values on the device. On the CPU they may share memory with `values`.
+    """
+    tensor = torch.as_tensor(values, dtype=dtype)
+    if device.type == "cuda" and tensor.is_cpu:
+        return tensor.pin_memory().to(device, non_blocking=True)
+    return tensor.to(device)

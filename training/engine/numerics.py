@@ -1,0 +1,73 @@
+"""torch's process-wide switches for TF32 and deterministic algorithms: setting them for a run, and restoring them."""
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+
+from midway_hub.training.engine.settings import EngineSettings
+
+
+def configure_numerics(settings: EngineSettings, accelerator: str) -> None:
+    """Apply `engine.tf32` and `engine.deterministic` to this process."""
+    # Lightning Fabric reads torch's older switch, which raises if only the newer `fp32_precision` was set.
+    requested = getattr(torch.backends.cuda.matmul, "fp32_precision", None) == "tf32"
+    if accelerator == "cuda" and (settings.tf32 or requested):
+        torch.backends.cuda.matmul.allow_tf32 = True
+
+    if settings.deterministic:
+        os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+        # Some CUDA kernels, such as the backward pass of grid_sample, have no deterministic form: torch names them.
+        torch.use_deterministic_algorithms(True, warn_only=accelerator != "cpu")
+        if accelerator == "cuda":
+            # With `warn_only`, fused attention would keep its nondeterministic backward pass.
+            _enable_fused_attention(flash=False, efficient=False, cudnn=False)
+
+
+@contextmanager
+def preserved_numerics() -> Iterator[None]:
+    """Restore afterwards what `configure_numerics` changes in torch."""
+    cuda = torch.backends.cuda
+    deterministic = torch.are_deterministic_algorithms_enabled()
+    warn_only = torch.is_deterministic_algorithms_warn_only_enabled()
+    flash = cuda.flash_sdp_enabled()
+    efficient = cuda.mem_efficient_sdp_enabled()
+    cudnn = cuda.cudnn_sdp_enabled()
+    try:
+        with preserved_matmul_precision():
+            yield
+    finally:
+        torch.use_deterministic_algorithms(deterministic, warn_only=warn_only)
+        _enable_fused_attention(flash=flash, efficient=efficient, cudnn=cudnn)
+
+
+@contextmanager
+def preserved_matmul_precision() -> Iterator[None]:
+    """Restore the precision of float32 matrix products afterwards, whichever of torch's two interfaces had set it."""
+    backends = {backend: backend.fp32_precision for backend in _matmul_backends()}
+    try:
+        overall = torch.get_float32_matmul_precision()
+    except RuntimeError:  # only `fp32_precision` was set, so the older switch is at its default
+        overall = "highest"
+    try:
+        yield
+    finally:
+        torch.set_float32_matmul_precision(overall)
+        for backend, precision in backends.items():
+            backend.fp32_precision = "none"  # inherit from `torch.backends.fp32_precision`, if it did before
+            if backend.fp32_precision != precision:
+                backend.fp32_precision = precision
+
+
+def _matmul_backends() -> list[Any]:
+    """Return the backends that have `fp32_precision`, which torch 2.9 introduced."""
+    backends = (getattr(library, "matmul", None) for library in (torch.backends.cuda, torch.backends.mkldnn))
+    return [backend for backend in backends if hasattr(backend, "fp32_precision")]
+
+
+def _enable_fused_attention(*, flash: bool, efficient: bool, cudnn: bool) -> None:
+    torch.backends.cuda.enable_flash_sdp(flash)
+    torch.backends.cuda.enable_mem_efficient_sdp(efficient)
+    torch.backends.cuda.enable_cudnn_sdp(cudnn)
