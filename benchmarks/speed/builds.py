@@ -68,7 +68,7 @@ def flow() -> Callable[[], object]:
 
 
 def features() -> Callable[[], object]:
-    from midway_hub.extraction import extract_features  # the name that all builds know
+    from midway_hub.extraction import extract_features
 
     net, out, video = network(), tempfile.TemporaryDirectory(), ROOT / "midway_hub/samples/highway.mp4"
     small = net.image_processor.with_short_side(224)

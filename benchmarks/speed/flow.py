@@ -27,8 +27,10 @@ from torch import Tensor, nn
 from torchvision.models.optical_flow import raft_large, raft_small
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.models.heads import AnyFlowHeadConfig, CorrelationHeadConfig, FlowHeadConfig
-from midway_hub.models.tiling import Size, pad_to, round_up
+from midway_hub.models.heads.correlation import CorrelationHeadConfig
+from midway_hub.models.heads.dpt import FlowHeadConfig
+from midway_hub.models.heads.flow import AnyFlowHeadConfig
+from midway_hub.models.windows import Size, pad_to, round_up
 from midway_hub.training.recipes import load_recipe
 
 SIZES = ((218, 512), (436, 1024), (720, 1280), (1080, 1920))

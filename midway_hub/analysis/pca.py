@@ -9,9 +9,9 @@ import torch
 from torch import Tensor
 
 from midway_hub.config import normalise_layers
-from midway_hub.models.devices import as_written
-from midway_hub.models.encoder import MidwayEncoder
-from midway_hub.models.layers import rotated
+from midway_hub.models.compilation import as_written
+from midway_hub.models.encoders.vit import MidwayEncoder
+from midway_hub.models.layers.rope import rotated
 from midway_hub.models.network import MidwayNetwork, Network
 from midway_hub.processing.validation import need_finite
 

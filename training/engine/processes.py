@@ -27,7 +27,8 @@ from lightning_fabric.plugins import MixedPrecision
 from lightning_fabric.plugins.environments import LightningEnvironment, SLURMEnvironment
 from lightning_fabric.strategies import DDPStrategy
 
-from midway_hub.models.devices import checked_device, native_bfloat16
+from midway_hub.models.devices import checked_device
+from midway_hub.models.precision import native_bfloat16
 from midway_hub.training.engine.numerics import configure_numerics
 from midway_hub.training.engine.settings import EngineSettings
 

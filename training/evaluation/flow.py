@@ -16,8 +16,10 @@ from midway_hub.analysis.coarse_flow import coarse_flow, matching_heatmaps
 from midway_hub.hub.verify import describe_network
 from midway_hub.media.drawing import strip
 from midway_hub.media.flow import error_picture, flow_picture
-from midway_hub.models.flow import DEFAULT_OVERLAP, Tile, flow_window
+from midway_hub.models.flow_inference import DEFAULT_OVERLAP
 from midway_hub.models.flow_peers import PEERS, FlowPeer, is_peer, make_peer
+from midway_hub.models.heads.dpt import flow_window
+from midway_hub.models.heads.flow import Tile
 from midway_hub.models.network import MissingHeadError
 from midway_hub.processing.validation import need_finite
 from midway_hub.training.data.flow.files import FlowDataset, FlowSample

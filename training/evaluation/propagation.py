@@ -32,9 +32,10 @@ from midway_hub.media.drawing import strip
 from midway_hub.media.files import whole_file
 from midway_hub.media.labels import label_map, object_numbers
 from midway_hub.models import encoders
-from midway_hub.models.devices import best_precision, checked_device, checked_precision
-from midway_hub.models.encoders import ConvNetwork
-from midway_hub.models.foreign import ANY_SIZE, load_timm
+from midway_hub.models.devices import checked_device
+from midway_hub.models.encoders.conv import ConvNetwork
+from midway_hub.models.encoders.libraries import ANY_SIZE, load_timm
+from midway_hub.models.precision import best_precision, checked_precision
 from midway_hub.processing.processor import normalisation
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.evaluation.labelled_videos import VIP_CLASSES, LabelledSequence, SequenceSet, joint_positions

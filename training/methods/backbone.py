@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.models.encoders import ConvConfig, ConvNetwork
+from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
 from midway_hub.training.methods.base import Architecture, Method, exported_network, hub_network
 from midway_hub.training.methods.losses import at_least_float32
 

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.models.heads import FrozenEncoderConfig
+from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.training.configuration.settings import Oddities
 from midway_hub.training.data.needs import Needs, Views
 from midway_hub.training.engine.protocol import RunLength, Trainable

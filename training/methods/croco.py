@@ -8,8 +8,8 @@ from pydantic import Field
 from torch import Tensor, nn
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.models.encoder import MidwayEncoder
-from midway_hub.models.layers import grid_places
+from midway_hub.models.encoders.vit import MidwayEncoder
+from midway_hub.models.layers.rope import grid_places
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.needs import (
     AspectRange,

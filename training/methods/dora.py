@@ -10,7 +10,7 @@ from pydantic import Field
 from torch import Tensor
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.models.encoder import MidwayEncoder
+from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.training.configuration.settings import Oddities
 from midway_hub.training.data.needs import (
     ColorRecipe,

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.models.encoder import MidwayEncoder
+from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.needs import Crops, Frames, Needs, Views, ViewSize
 from midway_hub.training.data.views.draw import ViewSettings

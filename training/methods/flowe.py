@@ -10,7 +10,7 @@ from pydantic import Field
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from midway_hub.models.correlation.sampling import places, warp
+from midway_hub.models.layers.flow import places, warp
 from midway_hub.training.configuration.settings import Oddities
 from midway_hub.training.data.flow_provider import forward_backward_error, in_frame
 from midway_hub.training.data.needs import (

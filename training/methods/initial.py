@@ -8,8 +8,8 @@ from pydantic import Field, model_validator
 from torch import Tensor, nn
 
 from midway_hub import MidwayNetwork
-from midway_hub.models.blocks import GatingUnit
-from midway_hub.models.dynamics import Dynamics, DynamicsLevel
+from midway_hub.models.dynamics.attention import Dynamics, DynamicsLevel
+from midway_hub.models.layers.blocks import GatingUnit
 from midway_hub.training.configuration.settings import Settings
 
 PLACE, FRAME, MOTION = 2.0, 3.0, 16.0

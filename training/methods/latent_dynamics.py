@@ -12,8 +12,10 @@ from pydantic import Field
 from torch import Tensor, nn
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.models.foreign import ForeignEncoder, FrozenEncoder, load_foreign, standing_on
-from midway_hub.models.heads import FrozenEncoderConfig
+from midway_hub.models.encoders.config import FrozenEncoderConfig
+from midway_hub.models.encoders.external import ForeignEncoder
+from midway_hub.models.encoders.frozen import FrozenEncoder, standing_on
+from midway_hub.models.encoders.libraries import load_foreign
 from midway_hub.processing import IMAGENET
 from midway_hub.processing.validation import check_size
 from midway_hub.training.data.needs import PAIR, Crops, Needs, Share, Views, ViewSize

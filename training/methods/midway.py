@@ -8,7 +8,7 @@ from pydantic import Field
 from torch import Tensor, nn
 
 from midway_hub import MidwayConfig
-from midway_hub.models.dynamics import Dynamics
+from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.training.data.views.draw import ViewSettings
 from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, register

@@ -11,8 +11,8 @@ from timm.layers.patch_embed import PatchEmbed
 from torch import Tensor, nn
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.models.blocks import CrossBlock
-from midway_hub.models.encoder import resize_position_embedding
+from midway_hub.models.layers.blocks import CrossBlock
+from midway_hub.models.layers.positions import resize_position_embedding
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.needs import Crops, Frames, Needs, Views, ViewSize
 from midway_hub.training.engine.protocol import StepOutput

@@ -24,7 +24,7 @@ from midway_hub.hub.verify import GOLDEN, save_golden
 from midway_hub.hub.verify import verify as verify_network
 from midway_hub.hub.weight_files import HEADS
 from midway_hub.media.files import differences, need_empty, read_json, remove_partials, whole_folder
-from midway_hub.models.encoders import load_encoder
+from midway_hub.models.auto import load_encoder
 from midway_hub.training.engine.checkpoint import BEST, CheckpointError, checkpoint_steps, verify
 from midway_hub.training.engine.protocol import Trainable
 from midway_hub.training.recipes.configuration import Configuration

@@ -10,7 +10,8 @@ from midway_hub import MidwayConfig, MidwayNetwork, hub
 from midway_hub.hub.connection import WeightsNotFoundError
 from midway_hub.hub.weight_files import PREPROCESSOR
 from midway_hub.media.files import read_json, write_text
-from midway_hub.models.heads import FlowHeadConfig, HeadConfig
+from midway_hub.models.heads.base import HeadConfig
+from midway_hub.models.heads.dpt import FlowHeadConfig
 from midway_hub.processing import read_processor
 from midway_hub.training.engine.processes import processes_wanted
 from midway_hub.training.engine.protocol import Derived, Plan, RunLength, Trainable

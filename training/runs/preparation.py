@@ -11,7 +11,7 @@ from torch import Tensor
 from midway_hub.apply.runner import this_process
 from midway_hub.media.video import available_readers
 from midway_hub.models.devices import checked_device, choose_device
-from midway_hub.models.heads import FrozenEncoderConfig
+from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data import features
 from midway_hub.training.data.clip import ClipSource

@@ -19,9 +19,9 @@ from torch import Tensor, nn
 from midway_hub import MidwayNetwork, hub, load_encoder
 from midway_hub.hub.verify import weights_digest
 from midway_hub.media.files import read_json, write_json
-from midway_hub.models.encoder import resize_position_embedding
-from midway_hub.models.encoders import ConvConfig, ConvNetwork
-from midway_hub.models.heads import FrozenEncoderConfig
+from midway_hub.models.encoders.config import FrozenEncoderConfig
+from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
+from midway_hub.models.layers.positions import resize_position_embedding
 from midway_hub.processing import IMAGENET, Normalisation
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.engine.protocol import Derived

@@ -8,7 +8,7 @@ import pytest
 import torch
 from PIL import Image
 
-from midway_hub.models.correlation.sampling import places, warp
+from midway_hub.models.layers.flow import places, warp
 from midway_hub.training.data.supervised import WorldBatches, WorldExamples, world_seed
 from midway_hub.training.data.synthetic import (
     CLEAR,

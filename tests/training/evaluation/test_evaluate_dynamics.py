@@ -12,7 +12,7 @@ from PIL import Image
 from typer.testing import CliRunner
 
 from midway_hub.analysis.perturbation import perturbation_heatmaps, without_gates
-from midway_hub.models.dynamics import DynamicsLevel
+from midway_hub.models.dynamics.attention import DynamicsLevel
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.training.__main__ import app
 from midway_hub.training.data.flow import build_flow_dataset

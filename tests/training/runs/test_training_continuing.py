@@ -13,7 +13,7 @@ from safetensors.torch import load_file, save_file
 from midway_hub import MidwayConfig, MidwayNetwork, load_encoder
 from midway_hub.hub.convert import convert_checkpoint
 from midway_hub.hub.weight_files import HEADS
-from midway_hub.models.encoders import ConvConfig, ConvNetwork
+from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.registry import bundled_folder, get_entry
 from midway_hub.training.configuration.text import ConfigError

@@ -20,8 +20,9 @@ from midway_hub.media.files import delete_oldest, remove_partials, whole_file
 from midway_hub.media.finding import kind_of
 from midway_hub.media.flow import FLOW_SUFFIXES, FlowField, FlowFileError, read_flow
 from midway_hub.models.devices import checked_device
-from midway_hub.models.flow import DEFAULT_OVERLAP, flow_window
+from midway_hub.models.flow_inference import DEFAULT_OVERLAP
 from midway_hub.models.flow_peers import RAFT, FlowPeer, padded_frames
+from midway_hub.models.heads.dpt import flow_window
 from midway_hub.training.data.transfer import to_device
 from midway_hub.training.data.views.transforms import normalise
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from midway_hub.models.correlation.sampling import occluded, places, warp
+from midway_hub.models.layers.flow import occluded, places, warp
 from midway_hub.processing.validation import lengths
 from midway_hub.training.data.flow_provider.choice import (
     DDFLOW_OFFSET,

@@ -16,7 +16,7 @@ from midway_hub.apply.frames import FOLDER_FPS, numbered_pictures
 from midway_hub.apply.sources import find_flow_sources
 from midway_hub.media.picture_files import read_picture
 from midway_hub.media.video import open_video
-from midway_hub.models.dynamics import Dynamics
+from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.outputs import TensorRecord
 from midway_hub.processing.validation import need_finite
 from midway_hub.training.data import synthetic
