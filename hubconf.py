@@ -9,8 +9,8 @@ _DOC = """{summary}
 
     Args:
         pretrained: Load weights; otherwise initialise at random.
-        **kwargs: For `MidwayNetwork.from_pretrained` (device, dtype, revision, cache_dir, local_files_only), or, when
-            not pretrained, numbers of `MidwayConfig`.
+        **kwargs: For `MidwayNetwork.from_pretrained` (device, dtype, heads, revision, cache_dir, local_files_only), or,
+            when not pretrained, hyperparameters of `MidwayConfig`.
 
     Returns:
         A `MidwayNetwork`, pretrained ones in eval mode. Frames are (B, 3, H, W), normalised, with H and W multiples of
@@ -29,7 +29,7 @@ def _entry(name, summary, checkpoint=None, *, head=None):
     def entry(pretrained=True, **kwargs):
         from midway_hub import MidwayConfig, MidwayNetwork, list_models
         from midway_hub.models.network import MissingHeadError
-        from midway_hub.registry import get_entry
+        from midway_hub.registry import get_entry, head_configs
 
         names = list_models("*vits*", task=head) if head else [checkpoint or name]
         if not names:
@@ -37,7 +37,8 @@ def _entry(name, summary, checkpoint=None, *, head=None):
             raise MissingHeadError(f"no vits checkpoint with a {head} head is published; these have one: {have}")
         if pretrained:
             return MidwayNetwork.from_pretrained(names[0], **kwargs)
-        return MidwayNetwork(MidwayConfig(**{**get_entry(names[0]).architecture, **kwargs}))
+        registered = get_entry(names[0])
+        return MidwayNetwork(MidwayConfig(**{**registered.architecture, **head_configs(registered), **kwargs}))
 
     entry.__name__ = entry.__qualname__ = name
     entry.__doc__ = _DOC.format(name=name, summary=summary)
@@ -52,7 +53,13 @@ midway_pico_fast = _entry("midway_pico_fast", "`midway_pico` with a faster flow 
 midway_pico_synthetic = _entry("midway_pico_synthetic", "The predecessor of `midway_pico`; loads offline.")
 midway_pico_untrained = _entry("midway_pico_untrained", "Seeded random numbers, for trying the code out.")
 midway_dinov2_small = _entry("midway_dinov2_small", "Correspondence on real footage; fetches DINOv2-small.")
-midway_vits_flow = _entry("midway_vits_flow", "ViT-S/16 with a flow head; none is published yet.", head="flow")
+midway_vits_flow = _entry(
+    "midway_vits_flow",
+    """The authors' ViT-S/16 (BDD100K, CC-BY-4.0) with our pixel-only flow head (Apache-2.0).
+
+    This is not the paper's DPT head, whose weights are not published. `net.flow(frame, next_frame)` reads the pixels
+    alone, so the paper's flow results do not apply to it, and it says nothing about the encoder or the dynamics.""",
+)
 midway_vits_seg = _entry("midway_vits_seg", "ViT-S/16 that segments; none is published yet.", head="segmentation")
 
 

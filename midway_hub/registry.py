@@ -500,7 +500,16 @@ def _letters(name: str) -> str:
     return re.sub(r"[^a-z0-9]+", "", name.lower())
 
 
-_COMPOSED: tuple[RegistryEntry, ...] = ()
+# Compositions
+
+_COMPOSED = (
+    compose(
+        "midway_vits_flow",
+        "The authors' ViT-S/16 (BDD100K) with our pixel-only flow head, which is not the paper's DPT head.",
+        base="midway_vits_bdd100k",
+        heads=["midway_pico_fast"],
+    ),
+)
 _ENTRIES |= {entry.name: entry for entry in _COMPOSED}
 _ALL = (*_STORED, *_COMPOSED)
 

@@ -24,7 +24,10 @@ REFERENCE = {
         *("midway_hub.MidwayImageProcessor", "midway_hub.open_video", "midway_hub.media.video.FrameReader"),
         *("midway_hub.MotionStream", "midway_hub.samples.sample_clip"),
     ),
-    "Checkpoints": ("midway_hub.list_models", "midway_hub.load_encoder", "midway_hub.registry"),
+    "Checkpoints": (
+        *("midway_hub.models.pretrained.MidwayPreTrainedModel", "midway_hub.models.pretrained.LoadReport"),
+        *("midway_hub.list_models", "midway_hub.load_encoder", "midway_hub.registry"),
+    ),
     "Features of many videos": ("midway_hub.apply", "midway_hub.load_features"),
     "Seeing motion": (
         *("midway_hub.analysis.perturbation", "midway_hub.analysis.tracking"),

@@ -17,11 +17,11 @@ from midway_hub import _console as console
 from midway_hub._version import __version__
 from midway_hub.cli import analysis, exploring, files, tracking
 from midway_hub.cli.options import CacheDir, Device, FlowNetwork, Json, Model, Name, Offline, Revision
-from midway_hub.registry import FLOW_MODEL
+from midway_hub.registry import FLOW_MODEL, HEAD_TASKS
 
 if TYPE_CHECKING:
     from midway_hub.config import MidwayConfig
-    from midway_hub.hub.cards import Description
+    from midway_hub.hub.cards import Description, Weights
 
 app = typer.Typer(
     name="midway-hub",
@@ -147,7 +147,7 @@ def list_(
     as_json: Json = False,
 ) -> None:
     """List the named checkpoints."""
-    from midway_hub.registry import ENCODERS, get_entry, list_models
+    from midway_hub.registry import ENCODERS, get_entry, list_heads, list_models
 
     entries = [get_entry(name) for name in list_models(pattern, task=task)]
     if as_json:
@@ -156,6 +156,8 @@ def list_(
         return
     rows = [(entry.name, ", ".join(entry.task), entry.licence, entry.summary) for entry in entries]
     console.table("Checkpoints", ("name", "tasks", "licence", "summary"), rows)
+    if heads := list_heads(pattern, task=task):
+        console.say(f"Heads, for attach_head: {', '.join(heads)}")
     console.say(f"Encoders of other libraries, for features: {', '.join(ENCODERS)}, timm:NAME, transformers:ID")
 
 
@@ -180,7 +182,8 @@ def info(
         return
     found = describe(place, cache_dir)
     if as_json:
-        console.print_json({**asdict(found), "config": found.config.to_dict()})
+        config = found.config if isinstance(found.config, dict) else found.config.to_dict()
+        console.print_json({**asdict(found), "config": config})
         return
     console.facts(_described(found), title=found.source)
     if found.card:
@@ -188,11 +191,16 @@ def info(
         console.markdown(excerpt(found.card))
 
 
-CLASSES, EXCERPT = 8, 12  # number of classes, and of a card's lines, that are shown
+EXCERPT = 12  # lines of a card that are shown
 
 
 def _described(found: Description) -> dict[str, Any]:
-    config, weights = found.config, found.weights
+    from midway_hub.hub.cards import head_facts
+
+    config = found.config
+    if isinstance(config, dict):
+        return {**head_facts(config), "weights": _weights(found.weights)}
+
     facts: dict[str, Any] = {
         "encoder": _encoder(config),
         "networks": "one encoder for source and target frames"
@@ -200,16 +208,13 @@ def _described(found: Description) -> dict[str, Any]:
         else "student and teacher (EMA)",
         "dynamics": "none: an encoder alone",
         **_heads(config),
-        "weights": "not downloaded: `midway-hub download` fetches them",
+        "weights": _weights(found.weights),
         "processor": "does not say how frames are fitted and normalised: the defaults of MidwayImageProcessor",
         "files": sorted(path.name for path in found.directory.iterdir() if path.is_file()),
     }
     if config.dynamics:
         levels = ", ".join(map(str, config.levels))
         facts["dynamics"] = f"levels {levels}; {config.num_motion_tokens} motion tokens of width {config.motion_dim}"
-    if weights is not None:
-        size = sum(weights.files.values()) / 1e6
-        facts["weights"] = f"{weights.parameters:,} parameters, {' and '.join(weights.dtypes)}, {size:.1f} MB"
     if found.processor is not None:
         shown = ("fit", "size", "multiple", "image_mean", "image_std", "resample")
         values = {name: found.processor.get(name) for name in shown}
@@ -218,8 +223,15 @@ def _described(found: Description) -> dict[str, Any]:
     return facts | {name: value for name, value in history.items() if value}
 
 
+def _weights(weights: Weights | None) -> str:
+    if weights is None:
+        return "not downloaded: `midway-hub download` fetches them"
+    megabytes = sum(weights.files.values()) / 1e6
+    return f"{weights.parameters:,} parameters, {' and '.join(weights.dtypes)}, {megabytes:.1f} MB"
+
+
 def _encoder(config: MidwayConfig) -> str:
-    from midway_hub.models.heads import FrozenEncoderConfig
+    from midway_hub.models.encoders.config import FrozenEncoderConfig
 
     patches = f"patches of {config.patch_size}×{config.patch_size} pixels"
     if config.encoder is None:
@@ -233,18 +245,10 @@ def _encoder(config: MidwayConfig) -> str:
 
 
 def _heads(config: MidwayConfig) -> dict[str, str]:
-    from midway_hub.models.heads import FlowHeadConfig, SegmentationHeadConfig
+    from midway_hub.models.heads.base import head_config
 
-    flow = segmentation = "none"
-    if config.flow_head is not None:
-        head = FlowHeadConfig.of(config.flow_head)
-        flow = f"in windows of {head.tile[0]}×{head.tile[1]} pixels" if head.tiled else "on whole frames"
-    if config.segmentation_head is not None:
-        classifier = SegmentationHeadConfig.of(config.segmentation_head)
-        more = ", ..." if len(classifier.classes) > CLASSES else ""
-        names = ", ".join(classifier.classes[:CLASSES])
-        segmentation = f"{classifier.name}, {len(classifier.classes)} classes: {names}{more}"
-    return {"flow head": flow, "segmentation head": segmentation}
+    stored = {task: getattr(config, f"{task}_head") for task in HEAD_TASKS}
+    return {f"{task} head": head_config(task, head).describe() if head else "none" for task, head in stored.items()}
 
 
 def excerpt(card: str) -> str:

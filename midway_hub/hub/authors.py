@@ -15,8 +15,8 @@ from midway_hub.config import MidwayConfig
 from midway_hub.hub.pickles import ConversionError, unwrap
 from midway_hub.hub.weight_files import count_blocks
 from midway_hub.media.files import shown
-from midway_hub.models.dynamics import Dynamics
-from midway_hub.models.encoder import MidwayEncoder
+from midway_hub.models.dynamics.attention import Dynamics
+from midway_hub.models.encoders.vit import MidwayEncoder
 
 logger = logging.getLogger("midway_hub")
 

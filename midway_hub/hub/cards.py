@@ -7,7 +7,7 @@ import os
 import re
 import tempfile
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from importlib.resources import files
 from math import prod
@@ -32,6 +32,7 @@ from midway_hub.hub.weight_files import (
     CARD,
     CONFIG,
     CONVERSION,
+    HEAD_TYPE,
     HEADS,
     INDEX,
     PREPROCESSOR,
@@ -42,8 +43,8 @@ from midway_hub.hub.weight_files import (
     read_object,
     weight_files,
 )
-from midway_hub.models.heads import FrozenEncoderConfig
-from midway_hub.registry import RegistryEntry, get_entry, list_models, of_file, of_repository
+from midway_hub.models.encoders.config import FrozenEncoderConfig
+from midway_hub.registry import HEAD_TASKS, RegistryEntry, get_entry, list_models, of_file, of_repository
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -59,6 +60,9 @@ _WEIGHTS = re.compile(rf"{re.escape(WEIGHTS)}|{re.escape(HEADS)}|{re.escape(INDE
 _LOAD_NETWORK = """from midway_hub import MidwayNetwork
 
 net = MidwayNetwork.from_pretrained("owner/name")  # this repository, or a local copy of it"""
+_LOAD_HEAD = """from midway_hub import MidwayNetwork
+
+net = MidwayNetwork.from_pretrained("CHECKPOINT", heads=["owner/name"])  # this repository, or a local copy of it"""
 
 
 # Cards
@@ -95,9 +99,18 @@ def write_model_card(directory: str | Path, *, base: str | None = None) -> Path:
     if source:
         file, sha256 = (markdown_code(source.get(key)) for key in ("file", "sha256"))
         origin.append(f"Converted from {file} (sha256 {sha256}); `{CONVERSION}` maps every key.")
-    architecture = [(markdown_code(key), markdown_code(config[key])) for key in _ARCHITECTURE if key in config]
     sections = [
         card_header(license=entry.licence.lower() if entry else None, tags=_TAGS),
+        *(_head_sections(config) if config.get("model_type") == HEAD_TYPE else _network_sections(config)),
+        "\n\n".join(["## Origin", *origin]) if origin else "",
+    ]
+    card.write_text(_joined(sections), encoding="utf-8")
+    return card
+
+
+def _network_sections(config: dict[str, Any]) -> list[str]:
+    architecture = [(markdown_code(key), markdown_code(config[key])) for key in _ARCHITECTURE if key in config]
+    return [
         "# A Midway Network",
         "Features, motion latents and what else its heads give, saved with midway_hub.",
         "## Loading",
@@ -105,10 +118,29 @@ def write_model_card(directory: str | Path, *, base: str | None = None) -> Path:
         "## Architecture",
         markdown_table(("what", "value"), architecture),
         encoder_note(config),
-        "\n\n".join(["## Origin", *origin]) if origin else "",
     ]
-    card.write_text(_joined(sections), encoding="utf-8")
-    return card
+
+
+def _head_sections(config: dict[str, Any]) -> list[str]:
+    return [
+        "# A head for a Midway Network",
+        "Saved with midway_hub, without the network.",
+        "## Loading",
+        markdown_block(_LOAD_HEAD, "python"),
+        "## Architecture",
+        markdown_table(("what", "value"), head_facts(config).items()),
+    ]
+
+
+def head_facts(config: dict[str, Any]) -> dict[str, str]:
+    """Describe a saved head by its `config.json`: what it is, and which networks it attaches to."""
+    from midway_hub.models.heads.base import head_config  # imports torch, which resolving and downloading do not need
+
+    tasks = [task for task in HEAD_TASKS if f"{task}_head" in config]
+    facts = {f"{task} head": head_config(task, config[f"{task}_head"]).describe() for task in tasks}
+    if reads := config.get("reads"):
+        return {**facts, "attaches to": f"a network with the {', '.join(reads)} that it was trained on"}
+    return {**facts, "attaches to": "any network: it reads pixels only"}
 
 
 def is_handwritten(card: Path) -> bool:
@@ -148,14 +180,24 @@ def _card_of_entry(entry: RegistryEntry) -> str:
     sections = [
         card_header(license=entry.licence.lower(), datasets=list(entry.datasets) or None, tags=_TAGS),
         f"# {markdown_text(entry.name)}\n\n{entry.summary}",
+        "## Parts\n\n" + markdown_table(("part", "from", "licence", "settings"), _parts(entry)) if entry.base else "",
         f"## Training\n\n{entry.recipe}" if entry.recipe else "",
         "\n".join(["## Limits\n", *(f"- {limit}" for limit in entry.limits)]) if entry.limits else "",
         "## Measured\n\n" + markdown_table(("what", "value", "command"), measured) if measured else "",
         "## Reported\n\n" + markdown_table(("task", "value", "where"), reported) if reported else "",
         *(f"![{markdown_text(caption)}]({picture})" for picture, caption in entry.pictures.items()),
-        f"## Licence\n\n{markdown_text(entry.licence)}: {markdown_text(entry.citation)}\n\nhttps://huggingface.co/{entry.repo_id}",
+        f"## Licence\n\n{markdown_text(entry.licence)}: {markdown_text(entry.citation)}",
+        f"https://huggingface.co/{entry.repo_id}" if entry.repo_id else "",
     ]
     return _joined(sections)
+
+
+def _parts(entry: RegistryEntry) -> Iterator[tuple[str, ...]]:
+    base = get_entry(str(entry.base))
+    yield "network", markdown_code(base.name), base.licence, ""
+    for head in entry.heads:
+        settings = ", ".join(f"{key}={value}" for key, value in head.settings.items())
+        yield f"{head.task} head", markdown_code(head.name), get_entry(str(head.name)).licence, settings
 
 
 def _joined(sections: Iterable[str]) -> str:
@@ -202,7 +244,8 @@ def origin_of(
 
 def _registered(name: str) -> Origin:
     entry = get_entry(name)
-    return Origin(entry.name, entry.repo_id, entry.licence, entry.citation)
+    repo_id = entry.repo_id if entry.base is None else _registered(entry.base).repo_id
+    return Origin(entry.name, repo_id, entry.licence, entry.citation)
 
 
 def _by_card(card: Path | None, name: str, repo_id: str | None = None) -> Origin:
@@ -239,7 +282,7 @@ class Description:
     source: str
     directory: Path
     commit: str | None
-    config: MidwayConfig
+    config: MidwayConfig | dict[str, Any]  # the plain `config.json` for a saved head
     weights: Weights | None
     processor: dict[str, Any] | None
     origin: dict[str, Any] | None
@@ -260,11 +303,12 @@ def describe(found: Path | Repository, cache_dir: Path | None = None) -> Descrip
         folder = open_local(found, own_cache(cache_dir)).directory
         source, commit = f"{'folder' if found.is_dir() else 'file'} {found}", None
     small = {name: read_object(folder / name) for name in (PREPROCESSOR, CONVERSION) if (folder / name).is_file()}
+    config = read_object(folder / CONFIG)
     return Description(
         source=source,
         directory=folder,
         commit=commit,
-        config=MidwayConfig.from_dict(read_object(folder / CONFIG)),
+        config=config if config["model_type"] == HEAD_TYPE else MidwayConfig.from_dict(config),
         weights=_weights_of(folder),
         processor=small.get(PREPROCESSOR),
         origin=small.get(CONVERSION, {}).get("source"),

@@ -44,9 +44,9 @@ def prefetch(name: str, *, revision: str | None = None, cache_dir: Path | None =
 
 def _prefetch_encoder(source: Any, cache_dir: Path | None) -> dict[str, Any]:
     """Load an external encoder: only its own library knows which files it needs."""
-    from midway_hub.models.foreign import load_foreign
+    from midway_hub.models.encoders.libraries import load_external
 
-    config = load_foreign(source, cache_dir=cache_dir).config
+    config = load_external(source, cache_dir=cache_dir).config
     commit = config.revision if config.trained else None
     return _facts(f"encoder {config}", None, commit, {"encoder": str(config.sha256)})
 
@@ -61,7 +61,7 @@ def _prefetch_flow_baseline(name: str) -> dict[str, Any]:
 
 def _check_other_model(name: str) -> dict[str, Any]:
     """Load a convolutional encoder or a motion segmenter, whose folder contains all that it needs."""
-    from midway_hub.models.encoders import load_encoder
+    from midway_hub.models.auto import load_encoder
     from midway_hub.motion_masks import segmenter_folder
 
     folder = segmenter_folder(name)

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import atexit
 import contextlib
-import functools
 import hashlib
 import json
 import logging
 import os
 import re
 import shutil
-import tempfile
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -19,6 +16,7 @@ from typing import Any
 from huggingface_hub import HfFileMetadata, get_hf_file_metadata, hf_hub_url
 from huggingface_hub.utils import WeakFileLock
 
+from midway_hub.hub.composition import Composition, record_head
 from midway_hub.hub.connection import (
     CorruptWeightsError,
     WeightsError,
@@ -42,12 +40,14 @@ from midway_hub.hub.weight_files import (
     digest,
     forget,
     is_pickle,
+    link_or_copy,
     own_cache,
     read_note,
     read_object,
     remembered,
     shapes_of,
     stored_type,
+    temporary_cache,
     weight_files,
     write_note,
 )
@@ -56,10 +56,9 @@ from midway_hub.media.files import (
     parse_json,
     refuse_irregular,
     remove_partials,
-    whole_file,
     write_text,
 )
-from midway_hub.models.heads import FOLDER_OF_TIMMS, FrozenEncoderConfig
+from midway_hub.models.encoders.config import FOLDER_OF_TIMMS, FrozenEncoderConfig
 from midway_hub.plugins import REINSTALL
 from midway_hub.registry import (
     IMAGENET_MEAN,
@@ -89,9 +88,10 @@ class Resolved:
     source: str  # where they came from, in words
     name: str  # registry name, repository id, or name of the folder or file
     commit: str | None  # commit of the Hub repository, or None for local files
-    sha256: dict[str, str]  # checksum of each weight file, by file name
+    sha256: dict[str, str]  # checksum of each weight file, by file name; and of attached heads and their settings
     converted: bool = False  # whether the weights were converted from the authors' `.pth`
     shapes: dict[str, Shape] = field(default_factory=dict, repr=False)  # shape of every tensor by its name
+    heads: dict[str, dict[str, Any]] = field(default_factory=dict)  # of a composition: as `LoadReport.heads`
 
     def hashed(self, root: Path) -> Resolved:
         """Fill in `sha256`; `root` is `own_cache`, where hashes are remembered."""
@@ -111,7 +111,8 @@ def resolve(
     Args:
         name_or_path: Registry name, `"owner/name"` of a Hub repository, either with `@revision`, a folder, or a
             `.safetensors` file. A path that exists wins.
-        revision: Branch, tag or commit of the Hub repository. It overrides a registry name's pinned one.
+        revision: Branch, tag or commit of the Hub repository. It overrides a registry name's pinned one; that of the
+            base, for a composition.
         cache_dir: Where downloads, conversions and records are kept; by default the Hub's own cache.
         local_files_only: Whether to rule the network out, as `HF_HUB_OFFLINE=1` does.
         token: Access token of the Hub; by default the stored one.
@@ -215,13 +216,22 @@ def locate(
         raise ValueError(
             f"{name!r} is an encoder of transformers, not a Midway Network. Write {short!r} or 'transformers:{name}'."
         )
-    entry = None if name.count("/") == 1 else get_entry(name)
-    if entry is not None and entry.bundled:
-        if revision is not None:
-            raise ValueError(f"{name!r} is inside the package and has no revision {revision!r}.")
-        return Bundled(entry, own_cache(cache_dir))
     repository = Repository(name, revision, None if cache_dir is None else Path(cache_dir), local_files_only, token)
-    return repository if entry is None else Published(entry, repository)
+    return repository if name.count("/") == 1 else _registered(get_entry(name), repository)
+
+
+def _registered(entry: RegistryEntry, access: Repository) -> Registered:
+    """Say where an entry's files are; `access` has the revision, the cache and the token."""
+    if entry.base is not None:
+        base = _registered(get_entry(entry.base), access)
+        pinned = replace(access, revision=None)
+        heads = tuple(_registered(get_entry(str(head.name)), pinned) for head in entry.heads)
+        return Composed(entry, base, heads, access.root)
+    if not entry.bundled:
+        return Published(entry, access)
+    if access.revision is not None:
+        raise ValueError(f"{entry.name!r} is inside the package and has no revision {access.revision!r}.")
+    return Bundled(entry, access.root)
 
 
 def as_path(name_or_path: str | os.PathLike[str]) -> Path | None:
@@ -316,7 +326,7 @@ def _open_file(path: Path, root: Path) -> Path:
         return _staged(root / "files" / name, path, text)
     except OSError as error:
         logger.debug("%s cannot be written (%s): %s is linked in a temporary folder", root, error, path)
-        return _staged(_temporary_root() / name, path, text)
+        return _staged(temporary_cache() / name, path, text)
 
 
 def _staged(folder: Path, path: Path, config: str) -> Path:
@@ -326,19 +336,8 @@ def _staged(folder: Path, path: Path, config: str) -> Path:
         return folder
     folder.mkdir(parents=True, exist_ok=True)
     write_text(described, config)
-    with whole_file(weights, durable=False) as link:
-        with contextlib.suppress(OSError, NotImplementedError):
-            link.symlink_to(path)
-        if not link.exists():
-            shutil.copyfile(path, link)
+    link_or_copy(path, weights)
     return folder
-
-
-@functools.cache
-def _temporary_root() -> Path:
-    root = Path(tempfile.mkdtemp(prefix="midway_hub_"))
-    atexit.register(shutil.rmtree, root, ignore_errors=True)
-    return root
 
 
 # Registered checkpoints
@@ -507,7 +506,33 @@ class Published:
             return get_hf_file_metadata(url, token=self.repository.token, timeout=_NEWS_TIMEOUT)
 
 
-Registered = Bundled | Published
+@dataclass(frozen=True)
+class Composed:
+    """A registered checkpoint that consists of other entries; `root` is `own_cache`."""
+
+    entry: RegistryEntry
+    base: Registered
+    heads: tuple[Registered, ...]  # in the order of `entry.heads`
+    root: Path
+
+    def open(self) -> Resolved:
+        """Get and verify every part, and lay them out as one checkpoint."""
+        base = self.base.open()
+        heads = [(source, part.open()) for source, part in zip(self.entry.heads, self.heads, strict=True)]
+        folder = Composition(self.entry, base, heads).folder(self.root)
+
+        name = self.entry.name
+        resolved = replace(base, directory=folder, source=f"registry name {name}", name=name, shapes=shapes_of(folder))
+        for source, part in heads:
+            resolved = record_head(resolved, str(source.task), part, source.settings)
+        return resolved
+
+    def open_heads(self) -> Path | None:
+        """Get what pretraining trained beside the base."""
+        return self.base.open_heads()
+
+
+Registered = Bundled | Published | Composed
 
 
 def _checked_heads(folder: Path) -> Path | None:
@@ -545,6 +570,8 @@ def resolve_preprocessor(
     Arguments and errors are those of `resolve`; a processor's own folder or `.json` file will do, too.
     """
     found = locate(name_or_path, revision, cache_dir, local_files_only, token)
+    while isinstance(found, Composed):
+        found = found.base
     if isinstance(found, Registered):
         if isinstance(found, Published) and not found.overridden:
             patch_size = found.entry.architecture.get("patch_size", PATCH_SIZE)

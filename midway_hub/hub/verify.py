@@ -14,10 +14,9 @@ import torch.nn.functional as F
 from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
-from midway_hub.models.heads import FrozenEncoderConfig
+from midway_hub.hub.weight_files import GOLDEN
+from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.network import MidwayNetwork
-
-GOLDEN = "golden.safetensors"
 
 SIZES = ((224, 224), (96, 160))  # heights and widths in pixels, rounded up to whole patches
 
@@ -76,7 +75,8 @@ def golden_outputs(net: MidwayNetwork) -> dict[str, Tensor]:
 
 
 def save_golden(net: MidwayNetwork, directory: Path) -> None:
-    """Store the golden outputs of a float32 network beside its weights."""
+    """Store the golden outputs of a float32 network beside its weights; a composition's in its `bundled_folder`."""
+    directory.mkdir(exist_ok=True)
     save_file(golden_outputs(net), directory / GOLDEN, metadata={"format": "pt"})
 
 
@@ -159,6 +159,7 @@ def describe_network(network: MidwayNetwork) -> dict[str, Any]:
         "weights": report.source if report is not None else "in memory",
         "commit": report.commit if report is not None else None,
         "sha256": weights_digest(network),
+        **({"heads": dict(report.heads)} if report is not None and report.heads else {}),
         **({} if network.config.encoder is None else {"encoder": network.config.encoder}),
         "dtype": str(network.dtype).removeprefix("torch."),
         "device": str(network.device),

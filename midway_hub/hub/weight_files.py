@@ -1,9 +1,13 @@
 """The files of a checkpoint folder: their names, whether they are whole, and their checksums."""
 
+import atexit
 import contextlib
+import functools
 import hashlib
 import os
 import re
+import shutil
+import tempfile
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,12 +17,13 @@ from huggingface_hub import constants
 from safetensors import SafetensorError, safe_open
 
 from midway_hub.hub.connection import CorruptWeightsError, WeightsNotFoundError
-from midway_hub.media.files import DamagedFileError, read_json, refuse_irregular, shown, write_json
+from midway_hub.media.files import DamagedFileError, read_json, refuse_irregular, shown, whole_file, write_json
 
 CONFIG = "config.json"
 PREPROCESSOR = "preprocessor_config.json"
 CONVERSION = "conversion.json"
 CARD = "README.md"
+GOLDEN = "golden.safetensors"
 WEIGHTS = "model.safetensors"
 INDEX = "model.safetensors.index.json"
 HEADS = "heads.safetensors"
@@ -186,6 +191,23 @@ def _advice(directory: Path, held: list[str]) -> str:
 def own_cache(cache_dir: str | os.PathLike[str] | None) -> Path:
     """Return where this package keeps what is its own beside the Hub's cache, or the user's; it need not exist."""
     return Path(constants.HF_ASSETS_CACHE if cache_dir is None else cache_dir).expanduser().absolute() / "midway_hub"
+
+
+@functools.cache
+def temporary_cache() -> Path:
+    """Return a stand-in for a read-only `own_cache`, which is deleted when the process ends."""
+    root = Path(tempfile.mkdtemp(prefix="midway_hub_"))
+    atexit.register(shutil.rmtree, root, ignore_errors=True)
+    return root
+
+
+def link_or_copy(source: Path, target: Path) -> None:
+    """Atomically make `target` a symbolic link to an absolute path, or a copy where there are no links."""
+    with whole_file(target, durable=False) as link:
+        with contextlib.suppress(OSError, NotImplementedError):
+            link.symlink_to(source)
+        if not link.exists():
+            shutil.copyfile(source, link)
 
 
 def digest(path: Path, root: Path, *, git: bool = False) -> str:

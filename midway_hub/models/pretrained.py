@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import logging
+import os
 import re
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self, cast
 
 import torch
 from huggingface_hub.utils import are_progress_bars_disabled, enable_progress_bars
@@ -21,15 +22,22 @@ from transformers.utils import logging as hf_logging
 
 from midway_hub import hub, registry
 from midway_hub.config import MidwayConfig, checked_precision
+from midway_hub.hub.composition import record_head
+from midway_hub.hub.resolution import resolve_part
 from midway_hub.hub.weight_files import PREPROCESSOR, WEIGHTS, Shape, count_blocks
 from midway_hub.models.devices import checked_device, choose_device
 from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.vit import REGISTER_STD, MidwayEncoder
-from midway_hub.models.layers.initialisation import SelfInitialising as Head
+from midway_hub.models.layers.initialisation import SelfInitialising
+from midway_hub.models.parts import Trunk, attach, read_heads, write_head
 from midway_hub.models.precision import best_precision, explain_precision
 from midway_hub.processing import MidwayImageProcessor, Normalisation, read_processor
 from midway_hub.processing.validation import check_frames, check_weights
+from midway_hub.registry import HeadSource
+
+if TYPE_CHECKING:
+    from midway_hub.models.network import MidwayNetwork
 
 SHOWN_KEYS = 12
 
@@ -50,16 +58,18 @@ class LoadReport:
     source: str  # registry name, Hub repo, directory or file, in words
     directory: Path  # the local folder that was read
     commit: str | None  # commit of the Hub repo, if it came from one
-    sha256: Mapping[str, str]  # checksum of each weights file, by file name
+    sha256: Mapping[str, str]  # checksum of each weights file, by file name; and of attached heads and their settings
     dtype: torch.dtype  # precision the weights have now
     precision: str  # the same in words, and for `dtype="best"` why, and what it costs
     missing: tuple[str, ...]  # keys the network has and the file lacks (empty unless `strict=False`)
     unexpected: tuple[str, ...]  # keys the file has and the network lacks (likewise)
     seconds: float  # time from the call to the network being ready
+    # Attached heads by task: their `source`, `commit`, `sha256`, and the `settings` that were overridden.
+    heads: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 
 
 class MidwayPreTrainedModel(PreTrainedModel):
-    """Base of all models with a `MidwayConfig`."""
+    """Base of `MidwayNetwork` and `MidwayBackbone`: loading, saving, and attaching heads."""
 
     config_class = MidwayConfig
     base_model_prefix = ""
@@ -110,11 +120,11 @@ class MidwayPreTrainedModel(PreTrainedModel):
     def _init_weights(self, module: nn.Module) -> None:
         """Truncated normal weights, zero biases, unit norms, zero motion tokens and dynamics positions (paper 3).
 
-        Heads draw their own.
+        Heads, warp dynamics and the pair decoder draw their own.
         """
-        for head in self.children():
-            if isinstance(head, Head) and head.holds(module):
-                head.initialise_module(module)
+        for part in self.children():
+            if isinstance(part, SelfInitialising) and part.holds(module):
+                part.initialise_module(module)
                 return
         std = self.config.initializer_range
         if isinstance(module, nn.Linear | nn.Conv2d):
@@ -139,6 +149,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
         cls,
         pretrained_model_name_or_path: str | Path,
         *model_args: Any,
+        heads: Sequence[str | os.PathLike[str] | HeadSource] = (),
         revision: str | None = None,
         cache_dir: str | Path | None = None,
         local_files_only: bool = False,
@@ -154,6 +165,8 @@ class MidwayPreTrainedModel(PreTrainedModel):
             pretrained_model_name_or_path: Registry name, Hub repo `org/repo[@revision]`, directory, or
                 `.safetensors` file; an existing path wins. Or an encoder of another library: `dinov2_small` and the
                 like, `timm:NAME`, `transformers:ID`.
+            heads: Heads to attach, in order: names or folders as for `attach_head`, or a `HeadSource`, which also
+                chooses the task and overrides settings.
             revision: Branch, tag or commit of the Hub repo.
             cache_dir: Where downloads are kept; default: the Hugging Face cache.
             local_files_only: Never ask the network.
@@ -173,24 +186,25 @@ class MidwayPreTrainedModel(PreTrainedModel):
             FileNotFoundError: Something that looks like a path does not exist.
             ValueError: Unknown name (close ones are listed), numbers or keys that do not fit (listed), a precision or a
                 device that there is not, `dtype` and `torch_dtype` that differ, or a `preprocessor_config.json` that
-                says what no processor takes.
+                says what no processor takes; a head that does not fit, as for `attach_head`.
             OSError: The Hub cannot be reached, has no such revision, or a file is truncated or corrupted.
         """
         started = time.perf_counter()
+        sources = _head_sources(heads)
         device = None if device is None else checked_device(device)
         precision = _precision(dtype, torch_dtype)
         place = device or (choose_device() if kwargs.get("device_map") else torch.device("cpu"))
+        dtype = best_precision(place) if precision == "best" else precision
         access = {"cache_dir": cache_dir, "local_files_only": local_files_only, "token": kwargs.pop("token", None)}
         kwargs.pop("output_loading_info", None)
-        dtype = best_precision(place) if precision == "best" else precision
+
+        # Load the network.
         if registry.is_encoder(pretrained_model_name_or_path):
             source = str(pretrained_model_name_or_path) + (f"@{revision}" if revision else "")
             model = cls._of_encoder(source, kwargs, access).eval()
             if dtype != "auto":
                 model = model.to(getattr(torch, dtype) if isinstance(dtype, str) else dtype)
-            said = FrozenEncoderConfig.of(model.config.encoder)
-            commit = said.revision if said.trained else None
-            resolved = hub.Resolved(Path(), f"encoder {said}", said.name, commit, {"encoder": str(said.sha256)})
+            resolved = _encoder_provenance(model.config)
             info: dict[str, Any] = {"missing_keys": (), "unexpected_keys": ()}
         else:
             resolved = hub.resolve(pretrained_model_name_or_path, revision=revision, **access)
@@ -212,8 +226,13 @@ class MidwayPreTrainedModel(PreTrainedModel):
             align(model)
             model._weights_loaded(**access)
             model.image_processor = processor
+
+        # Attach heads while the weights that they are compared with are on the CPU.
+        for head in sources:
+            resolved = model._attach(head, resolve_part(head.name, **access), resolved)
         if device is not None:
             model = model.to(device)
+
         model.load_report = LoadReport(
             source=resolved.source,
             directory=resolved.directory,
@@ -224,8 +243,85 @@ class MidwayPreTrainedModel(PreTrainedModel):
             missing=tuple(sorted(info["missing_keys"])),
             unexpected=tuple(sorted(info["unexpected_keys"])),
             seconds=time.perf_counter() - started,
+            heads=resolved.heads,
         )
         return model
+
+    def attach_head(
+        self,
+        name_or_path: str | os.PathLike[str],
+        *,
+        task: str | None = None,
+        settings: Mapping[str, Any] | None = None,
+        revision: str | None = None,
+        cache_dir: str | Path | None = None,
+        local_files_only: bool = False,
+        token: str | bool | None = None,
+    ) -> Self:
+        """Load a head and attach it in place, replacing the network's own head for that task.
+
+        A pixel-only head attaches to any network. A head that reads features attaches only to the weights that it was
+        trained on. It takes the network's device, precision and mode, and is recorded in `load_report.heads`.
+
+        Args:
+            name_or_path: Registry name, Hub repo or folder, of a saved head or of a whole checkpoint.
+            task: Which head to take, `"flow"` or `"segmentation"`; default: all that the source has.
+            settings: Values of the head's configuration to override, such as `{"updates": 4}`.
+            revision: Branch, tag or commit of the Hub repo.
+            cache_dir: Where downloads are kept; default: the Hugging Face cache.
+            local_files_only: Never ask the network.
+            token: Access token of the Hub; default: the stored one.
+
+        Returns:
+            This network. After an error it is unchanged.
+
+        Raises:
+            IncompatibleHeadError: The head was trained on the features of other weights. This is a `ValueError`.
+            ValueError: The name is unknown, the source has no such head, or `settings` are unknown or change the
+                shapes of the weights or the features that the head reads.
+            OSError: The files cannot be found or downloaded, or are damaged.
+
+        Examples:
+            >>> net = MidwayNetwork.from_pretrained("midway_pico_untrained").attach_head("midway_pico_fast")
+            >>> net.has_flow_head
+            True
+        """
+        source = HeadSource(name_or_path, task, {} if settings is None else settings)
+        files = resolve_part(
+            name_or_path, revision=revision, cache_dir=cache_dir, local_files_only=local_files_only, token=token
+        )
+        self.load_report = self._attach(source, files, self.load_report)
+        return self
+
+    def save_head(self, task: str, save_directory: str | os.PathLike[str]) -> None:
+        """Write one head without the network, in its current precision, for `attach_head`.
+
+        Args:
+            task: `"flow"` or `"segmentation"`.
+            save_directory: Folder for `config.json` and `model.safetensors`; a head that is there is replaced.
+
+        Raises:
+            ValueError: The network has no head for that task.
+            FileExistsError: The folder contains another model, which would be overwritten.
+        """
+        net = self._with_heads()
+        if task not in net.heads:
+            raise ValueError(f"this network has no head for task {task!r}; it has: {', '.join(net.heads) or 'none'}")
+        write_head(net, task, Path(save_directory).expanduser())
+
+    def _attach(self, source: HeadSource, files: hub.Resolved, provenance: Any) -> Any:
+        """Attach the heads of a source; return `provenance` (`Resolved`, `LoadReport` or None) with them added."""
+        net = self._with_heads()
+        heads = read_heads(source, files)
+        attach(net, heads, Trunk.of_network(net))
+        for head in heads if provenance is not None else ():
+            provenance = record_head(provenance, head.task, files, source.settings)
+        return provenance
+
+    def _with_heads(self) -> MidwayNetwork:
+        if not hasattr(self, "set_head"):
+            raise ValueError(f"a {type(self).__name__} has no heads; load the checkpoint with MidwayNetwork")
+        return cast("MidwayNetwork", self)
 
     @classmethod
     def _of_encoder(cls, source: str, keywords: Mapping[str, Any], access: Mapping[str, Any]) -> Self:
@@ -235,8 +331,15 @@ class MidwayPreTrainedModel(PreTrainedModel):
     def save_pretrained(self, save_directory: str | Path, **kwargs: Any) -> None:
         """Write weights, configuration, and preprocessing (`preprocessor_config.json`).
 
-        A network that nothing is known of but ImageNet's default leaves a processor alone that is there already.
-        Keywords are those of transformers (`max_shard_size`, ...).
+        Attached heads are written with the rest. A network without preprocessing of its own leaves a
+        `preprocessor_config.json` alone that is there already.
+
+        Args:
+            save_directory: The folder; it is created if necessary.
+            **kwargs: Passed on to transformers (`max_shard_size`, ...).
+
+        Raises:
+            OSError: The folder cannot be written.
         """
         there = (Path(save_directory) / PREPROCESSOR).is_file()
         if kwargs.get("is_main_process", True) and (self._image_processor is not None or not there):
@@ -247,7 +350,20 @@ class MidwayPreTrainedModel(PreTrainedModel):
             save_file({}, Path(save_directory) / WEIGHTS, metadata={"format": "pt"})
 
     def push_to_hub(self, repo_id: str, **kwargs: Any) -> str:
-        """Upload weights, configuration, processor and card to the Hub; see `midway_hub.hub.push_to_hub`."""
+        """Upload weights, configuration, processor and model card to the Hub, in one commit.
+
+        Args:
+            repo_id: `"owner/name"` of the repository, which is created if necessary.
+            **kwargs: For `midway_hub.hub.push_to_hub`: `private`, `revision`, `commit_message`, `create_pr`, `token`,
+                `base`, `processor`, `max_shard_size`.
+
+        Returns:
+            The URL of the commit, or of the pull request.
+
+        Raises:
+            OSError: The Hub cannot be reached, or the token may not write there.
+            ValueError: The network reads an external encoder that exists only on this machine.
+        """
         return hub.push_to_hub(self, repo_id, **kwargs)
 
     def _checked(self, frames: Tensor, name: str, *, axes: Sequence[int] = (4,), any_size: bool = False) -> Tensor:
@@ -277,7 +393,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
         Returns:
             Frames of the same shape; the very tensor where the two normalisations agree.
         """
-        trained_with = (getattr(self.config, "head_normalisation", None) or {}).get(task)
+        trained_with = (self.config.head_normalisation or {}).get(task)
         if trained_with is None:
             return frames
         return Normalisation.of_transformers(trained_with)(self.image_processor.normalisation.undo(frames))
@@ -285,15 +401,17 @@ class MidwayPreTrainedModel(PreTrainedModel):
     def _head_hint(self, task: str) -> str:
         """Say what to type to get a head that this network lacks."""
         names = registry.list_models(task=task)
-        listed = f"checkpoints in the registry that have one: {', '.join(names)}"
+        source = None if self.load_report is None else self.load_report.source
+        composed = [name for name in names if source == f"registry name {registry.get_entry(name).base}"]
         if task == "flow":
-            return (
-                f'{listed}. Add one with net.attach_head("{registry.FLOW_MODEL}"); on the command line, use '
-                f"--model {registry.FLOW_MODEL}"
-            )
+            line = f'Add one with net.attach_head("{registry.FLOW_MODEL}")'
+            suggestion = composed[0] if composed else registry.FLOW_MODEL
+        else:
+            line = 'Add one that was trained on this encoder with net.attach_head("FOLDER")'
+            suggestion = (composed or names)[0]
         return (
-            f'{listed}. Load one with MidwayNetwork.from_pretrained("{names[0]}") or --model {names[0]}; add a head '
-            f'that was trained on this encoder with net.attach_head("FOLDER")'
+            f"checkpoints in the registry that have one: {', '.join(names)}. {line}, or load another checkpoint: "
+            f'MidwayNetwork.from_pretrained("{suggestion}"), --model {suggestion}'
         )
 
     def _weights_loaded(self, **access: Any) -> None:
@@ -306,6 +424,26 @@ def default_processor(config: MidwayConfig) -> MidwayImageProcessor:
         return MidwayImageProcessor(multiple=config.patch_size)
     own = FrozenEncoderConfig.of(config.encoder)
     return MidwayImageProcessor(multiple=config.patch_size, image_mean=own.image_mean, image_std=own.image_std)
+
+
+def _head_sources(heads: Any) -> list[HeadSource]:
+    """Read the `heads` argument of `from_pretrained`; a single head needs no list."""
+    heads = [heads] if isinstance(heads, str | os.PathLike | HeadSource) else heads or ()
+    if not isinstance(heads, Sequence):
+        raise TypeError(f"heads must be a list of names, folders or HeadSource, got {type(heads).__name__}")
+    return [head if isinstance(head, HeadSource) else HeadSource(head) for head in heads]
+
+
+def _encoder_provenance(config: MidwayConfig) -> hub.Resolved:
+    """Say where a network came from that is an external encoder alone, and has no files of its own."""
+    encoder = FrozenEncoderConfig.of(config.encoder)
+    return hub.Resolved(
+        directory=Path(),
+        source=f"encoder {encoder}",
+        name=encoder.name,
+        commit=encoder.revision if encoder.trained else None,
+        sha256={"encoder": str(encoder.sha256)},
+    )
 
 
 def _configuration(directory: Path, kwargs: dict[str, Any]) -> tuple[MidwayConfig, dict[str, Any]]:

@@ -52,8 +52,8 @@ def line_of(text, name):
     ("changes", "flow", "segmentation"),
     [
         ({}, "none", "none"),
-        ({"flow_head": FLOW}, "on whole frames", "none"),
-        ({"flow_head": {**FLOW, "tiled": True}}, "in windows of 32×48 pixels", "none"),
+        ({"flow_head": FLOW}, "dpt, on whole frames", "none"),
+        ({"flow_head": {**FLOW, "tiled": True}}, "dpt, in windows of 32×48 pixels", "none"),
         (
             {"segmentation_head": CLASSES},
             "none",

@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 from conftest import ROOT
 
+from midway_hub.registry import get_entry, list_models
+
 pytestmark = pytest.mark.whole  # every test runs whole commands or processes
 
 
@@ -23,7 +25,9 @@ def test_every_entry_of_the_contract_is_there_and_documented():
     spec.loader.exec_module(hubconf)
     entries = {name: entry for name, entry in vars(hubconf).items() if callable(entry) and not name.startswith("_")}
     names = "dinov2_small pico pico_fast pico_synthetic pico_untrained processor vitb vits vits_flow vits_seg vits_wt"
-    assert sorted(entries) == [f"midway_{name}" for name in names.split()]
+    registered = {get_entry(name).torch_hub for name in list_models()}
+    assert set(entries) == registered | {f"midway_{name}" for name in names.split()}
+    assert "not the paper's DPT head" in entries["midway_vits_flow"].__doc__
     for entry in entries.values():
         assert all(part in entry.__doc__ for part in ("Args:", "Returns:", "Examples:"))
 
@@ -77,11 +81,10 @@ def test_without_pretrained_numbers_of_the_config_can_be_chosen(tmp_path):
     assert ran.stdout.strip() == "3 None", ran.stderr
 
 
-@pytest.mark.parametrize(("entry", "head"), [("midway_vits_flow", "flow"), ("midway_vits_seg", "segmentation")])
-def test_entries_whose_head_is_not_published_say_so(tmp_path, entry, head):
-    ran = run(f'import torch; torch.hub.load({str(ROOT)!r}, "{entry}", source="local")', tmp_path)
+def test_an_entry_whose_head_is_not_published_says_so(tmp_path):
+    ran = run(f'import torch; torch.hub.load({str(ROOT)!r}, "midway_vits_seg", source="local")', tmp_path)
     assert ran.returncode == 1
-    assert f"MissingHeadError: no vits checkpoint with a {head} head is published" in ran.stderr
+    assert "MissingHeadError: no vits checkpoint with a segmentation head is published" in ran.stderr
 
 
 def test_missing_dependencies_are_named(tmp_path):

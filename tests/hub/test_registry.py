@@ -20,6 +20,7 @@ NAMES = [
     "midway_pico_synthetic",
     "midway_pico_untrained",
     "midway_dinov2_small",
+    "midway_vits_flow",
 ]
 
 
@@ -28,13 +29,14 @@ def test_the_released_and_the_bundled_checkpoints_are_listed() -> None:
 
 
 def test_a_pattern_selects_names() -> None:
-    assert list_models("*vits*") == ["midway_vits_bdd100k", "midway_vits_wtvenice"]
+    assert list_models("*vits*") == ["midway_vits_bdd100k", "midway_vits_wtvenice", "midway_vits_flow"]
     assert list_models("nothing*") == []
 
 
 def test_a_task_selects_names_that_can_do_it() -> None:
     assert list_models(task="motion") == NAMES
-    assert list_models(task="flow") == ["midway_pico", "midway_pico_fast", "midway_pico_synthetic"]
+    assert list_models(task="segmentation") == ["midway_pico", "midway_pico_synthetic"]
+    assert list_models("*vit*", task="flow") == ["midway_vits_flow"]
 
 
 def test_an_unknown_task_names_the_known_ones() -> None:
@@ -61,7 +63,10 @@ def test_every_entry_states_what_a_user_must_know(name: str) -> None:
     assert entry.torch_hub.startswith("midway_")
     assert set(entry.task) <= set(TASKS)
     assert entry.licence_url is not None
-    assert entry.bundled == (entry.repo_id is None) == (entry.filename is None)
+    if entry.base is None:
+        assert entry.bundled == (entry.repo_id is None) == (entry.filename is None)
+    else:
+        assert (entry.repo_id, entry.filename, entry.sha256) == (None, None, None)
 
 
 def test_the_untrained_checkpoint_says_so_in_its_name_and_summary() -> None:

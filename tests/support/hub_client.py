@@ -170,11 +170,20 @@ def load_network(name: str, **kwargs: Any) -> dict[str, Any]:
     return {**dataclasses.asdict(net.load_report), "weights": sum(weight.numel() for weight in net.parameters())}
 
 
+def load_from_torch_hub(entry: str, save_to: str, **kwargs: Any) -> dict[str, Any]:
+    """Load an entry of this checkout's hubconf.py, save the network, and give its report."""
+    import torch
+
+    net = torch.hub.load(str(Path(__file__).parents[2]), entry, source="local", **kwargs)
+    net.save_pretrained(save_to)
+    return dataclasses.asdict(net.load_report)
+
+
 def load_encoder(source: str) -> None:
     """Load an encoder of another library."""
-    from midway_hub.models.foreign import load_foreign
+    from midway_hub.models.encoders.libraries import load_external
 
-    load_foreign(source)
+    load_external(source)
 
 
 def prefetch(name: str, cache_dir: str) -> dict[str, Any]:

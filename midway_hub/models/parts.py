@@ -1,0 +1,272 @@
+"""Heads as parts: saved, loaded and attached without the network that they were trained on.
+
+A saved head is a folder with `model.safetensors`, whose keys are those of a whole checkpoint, and a `config.json` with
+
+- `flow_head` or `segmentation_head`: the head's configuration;
+- `head_normalisation`: the mean and standard deviation of the frames that it was trained on;
+- `reads`: the hashes of the encoder, dynamics and decoder whose features it reads; empty for a pixel-only head.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+from safetensors.torch import load_file, save_file
+from torch import Tensor
+
+from midway_hub.config import MidwayConfig
+from midway_hub.hub import CorruptWeightsError, Resolved, beside
+from midway_hub.hub.weight_files import CONFIG, HEAD_TYPE, INDEX, WEIGHTS, read_object, stored_type, weight_files
+from midway_hub.media.files import some_of, whole_file, write_json
+from midway_hub.models.heads.base import Head, build_head, head_config
+from midway_hub.processing import MidwayImageProcessor, Normalisation, read_processor
+from midway_hub.registry import HEAD_TASKS, HeadSource
+
+if TYPE_CHECKING:
+    from midway_hub.models.network import MidwayNetwork
+
+HASHED_IN = (torch.float16, torch.bfloat16)
+"""Weights are hashed after rounding to each of these, so that a network is recognised in any precision."""
+
+# The configuration that decides what a module computes, beside its weights.
+_ENCODER_SETTINGS = ("num_heads", "positions")
+_DYNAMICS_SETTINGS = ("levels", "predictor", "refinement", "midway_heads", "backward_heads", "predictor_heads")
+
+
+class IncompatibleHeadError(ValueError):
+    """A head reads the features of other weights than the network's."""
+
+
+@dataclass(frozen=True)
+class Trunk:
+    """What a head can read of a network, whether that is in memory or in files."""
+
+    config: MidwayConfig
+    tensors: Mapping[str, Tensor]
+    normalisation: Normalisation
+
+    @classmethod
+    def of_network(cls, net: MidwayNetwork) -> Trunk:
+        return cls(net.config, net.state_dict(), net.image_processor.normalisation)
+
+    @classmethod
+    def of_checkpoint(cls, checkpoint: Resolved, source: str | Path | None = None) -> Trunk:
+        """Open a checkpoint without building its network; `source` is as for `beside`."""
+        config = MidwayConfig.from_pretrained(checkpoint.directory)
+        default = Normalisation.of_transformers(config.encoder) if config.encoder else Normalisation()
+        processor = read_processor(beside(checkpoint.directory, source), normalisation=default)
+        return cls(config, _map_tensors(checkpoint), processor.normalisation)
+
+    def head_normalisation(self, task: str) -> Normalisation:
+        """Return the normalisation that the network's head was trained with."""
+        own = (self.config.head_normalisation or {}).get(task)
+        return self.normalisation if own is None else Normalisation.of_transformers(own)
+
+    def hashes(self, task: str, requires: Iterable[str]) -> dict[str, list[str]]:
+        """Hash the modules that a head reads.
+
+        Encoders are hashed by their role, not by their name: a head that was trained on a frozen copy of the teacher
+        fits the network that the copy was taken from.
+
+        Args:
+            task: The head's task. Only a flow head reads the encoder of source frames.
+            requires: What its configuration says that it reads.
+
+        Returns:
+            For each module, one sha256 per precision of `HASHED_IN`; empty for a pixel-only head.
+        """
+        requires = set(requires)
+        if not requires:
+            return {}
+
+        config = self.config
+        if config.encoder is None:
+            encoder_settings = [getattr(config, name) for name in _ENCODER_SETTINGS]
+        else:
+            encoder_settings = [config.encoder["sha256"] or config.encoder["source"]]
+        encoder_settings.append(self.normalisation.to_dict())
+
+        hashes = {"encoder": self._hash("student." if config.has_one_encoder else "teacher.", encoder_settings)}
+        if task == "flow":
+            hashes["source encoder"] = (
+                hashes["encoder"] if config.has_one_encoder else self._hash("student.", encoder_settings)
+            )
+        if "dynamics" in requires:
+            hashes["dynamics"] = self._hash("dynamics.", [getattr(config, name) for name in _DYNAMICS_SETTINGS])
+        if "decoder" in requires:
+            hashes["decoder"] = self._hash("pair_decoder.", [config.pair_decoder])
+        return hashes
+
+    def _hash(self, prefix: str, settings: Sequence[Any]) -> list[str]:
+        digests = [hashlib.sha256(json.dumps(settings, sort_keys=True).encode()) for _ in HASHED_IN]
+        for name, tensor in sorted(_below(self.tensors, prefix).items()):
+            values = tensor.detach().cpu().flatten()
+            for digest, dtype in zip(digests, HASHED_IN, strict=True):
+                digest.update(f"{name} {tuple(tensor.shape)}".encode())
+                digest.update(values.to(dtype).view(torch.uint8).numpy().tobytes())
+        return [digest.hexdigest() for digest in digests]
+
+
+@dataclass(frozen=True)
+class StoredHead:
+    """A head as it was read from files."""
+
+    source: HeadSource
+    task: str
+    config: Mapping[str, Any]  # as stored, without the source's settings
+    weights: Mapping[str, Tensor]
+    normalisation: Normalisation  # of the frames that it was trained on
+    reads: Mapping[str, Sequence[str]]  # as from `Trunk.hashes`
+
+    @property
+    def name(self) -> str:
+        return f"the {self.task} head of {self.source.name}"
+
+
+def write_head(net: MidwayNetwork, task: str, directory: Path) -> None:
+    """Write one head of a network into a folder; see `MidwayNetwork.save_head`."""
+    taken = [name for name in (CONFIG, WEIGHTS, INDEX) if (directory / name).exists()]
+    if taken and stored_type(directory) != HEAD_TYPE:
+        raise FileExistsError(f"{directory / taken[0]} belongs to another model; save the head in a folder of its own.")
+
+    head = net.heads[task]
+    trunk = Trunk.of_network(net)
+    config = {
+        "model_type": HEAD_TYPE,
+        f"{task}_head": head.config.to_dict(),
+        "head_normalisation": {task: trunk.head_normalisation(task).to_dict()},
+        "reads": trunk.hashes(task, head.config.requires),
+    }
+    weights = {f"{task}_head.{key}": value.cpu().contiguous() for key, value in head.state_dict().items()}
+
+    directory.mkdir(parents=True, exist_ok=True)
+    with whole_file(directory / WEIGHTS) as partial:
+        save_file(weights, partial, metadata={"format": "pt"})
+        write_json(directory / CONFIG, config)
+
+
+def read_heads(source: HeadSource, files: Resolved) -> list[StoredHead]:
+    """Read the heads that a source asks for, from a saved head or from a whole checkpoint.
+
+    Raises:
+        ValueError: There is no such head.
+        CorruptWeightsError: The configuration of a saved head is incomplete.
+    """
+    config = read_object(files.directory / CONFIG)
+    tasks = source.tasks([task for task in HEAD_TASKS if config.get(f"{task}_head") is not None])
+    if config["model_type"] == HEAD_TYPE:
+        return [_read_saved_head(source, task, config, files) for task in tasks]
+
+    trunk = Trunk.of_checkpoint(files, Path(source.name))
+    return [
+        StoredHead(
+            source=source,
+            task=task,
+            config=config[f"{task}_head"],
+            weights=_below(trunk.tensors, f"{task}_head."),
+            normalisation=trunk.head_normalisation(task),
+            reads=trunk.hashes(task, head_config(task, config[f"{task}_head"]).requires),
+        )
+        for task in tasks
+    ]
+
+
+def _read_saved_head(source: HeadSource, task: str, config: Mapping[str, Any], files: Resolved) -> StoredHead:
+    try:
+        normalisation = MidwayImageProcessor(**config["head_normalisation"][task]).normalisation
+        reads = {module: list(hashes) for module, hashes in config["reads"].items()}
+        stored = dict(config[f"{task}_head"])
+    except (AttributeError, KeyError, TypeError, ValueError) as error:
+        raise CorruptWeightsError(
+            f"{files.directory / CONFIG} does not describe a saved head ({type(error).__name__}: {error}). "
+            "Write it again with save_head()."
+        ) from error
+    return StoredHead(
+        source=source,
+        task=task,
+        config=stored,
+        weights=_below(_map_tensors(files), f"{task}_head."),
+        normalisation=normalisation,
+        reads=reads,
+    )
+
+
+def attach(net: MidwayNetwork, heads: Sequence[StoredHead], trunk: Trunk) -> None:
+    """Attach heads to a network, all of them or none.
+
+    Args:
+        net: The network.
+        heads: What `read_heads` returned.
+        trunk: The network's weights; not those of `net` where that is on the meta device.
+
+    Raises:
+        IncompatibleHeadError: A head was trained on other features.
+        ValueError: Its settings or weights do not fit its configuration.
+    """
+    for stored in heads:
+        _check_features(stored, trunk)
+    modules = [_build(stored, net.config) for stored in heads]
+
+    for stored, module in zip(heads, modules, strict=True):
+        net.set_head(module)
+        if stored.normalisation != trunk.normalisation:
+            others = net.config.head_normalisation or {}
+            net.config.head_normalisation = {**others, stored.task: stored.normalisation.to_dict()}
+
+
+def _check_features(stored: StoredHead, trunk: Trunk) -> None:
+    """Refuse a head that reads features of other weights than the trunk's."""
+    requires = head_config(stored.task, stored.config).requires
+    for module, hashes in trunk.hashes(stored.task, requires).items():
+        recorded = stored.reads.get(module) or ["not recorded"]
+        if not set(hashes).isdisjoint(recorded):
+            continue
+        if module == "source encoder" and not trunk.config.has_one_encoder:
+            advice = (
+                'If it was trained with one encoder for both frames, attach it to net.with_shared_encoder("teacher").'
+            )
+        else:
+            advice = "Attach it to the network that it was trained on, or train a head on this one."
+        raise IncompatibleHeadError(
+            f"Cannot attach {stored.name}: it was trained on the features of another {module} (sha256 "
+            f"{str(recorded[0])[:12]}; this network's is {hashes[0][:12]}). {advice}"
+        )
+
+
+def _build(stored: StoredHead, network: MidwayConfig) -> Head:
+    """Build a head with the source's settings, and load its weights."""
+    settings = stored.source.settings
+    with torch.random.fork_rng(devices=()):  # the drawn weights are replaced; the caller's random state stays
+        head = build_head(stored.task, {**stored.config, **settings}, network.feature_info)
+
+    if settings:
+        with torch.device("meta"):
+            original = build_head(stored.task, stored.config, network.feature_info)
+        if (head.layers, head.config.requires) != (original.layers, original.config.requires):
+            raise ValueError(f"The settings {dict(settings)} change which features {stored.name} reads.")
+
+    expected = {key: tuple(value.shape) for key, value in head.state_dict().items()}
+    found = {key: tuple(value.shape) for key, value in stored.weights.items()}
+    if wrong := sorted(key for key in expected.keys() | found.keys() if expected.get(key) != found.get(key)):
+        cause = f"the settings {dict(settings)}" if settings else "its configuration"
+        raise ValueError(
+            f"The weights of {stored.name} do not fit {cause}; missing, unexpected or of another shape: "
+            f"{some_of(wrong)}."
+        )
+    head.load_state_dict(stored.weights)
+    return head
+
+
+def _map_tensors(files: Resolved) -> dict[str, Tensor]:
+    """Map a folder's tensors into memory; only those that are used are read."""
+    return {key: tensor for path in weight_files(files.directory) for key, tensor in load_file(path).items()}
+
+
+def _below(tensors: Mapping[str, Tensor], prefix: str) -> dict[str, Tensor]:
+    return {key.removeprefix(prefix): tensor for key, tensor in tensors.items() if key.startswith(prefix)}
