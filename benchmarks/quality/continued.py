@@ -36,7 +36,7 @@ from seeded_runs import folder
 from torch import Tensor
 
 from midway_hub import MidwayNetwork, open_video
-from midway_hub.app.demo import sample_clip
+from midway_hub.samples import sample_clip
 from midway_hub.training.data.views.transforms import normalise
 from midway_hub.training.evaluation.pretraining import HeldOutPairs, PredictionProbe
 from midway_hub.training.runs.pretraining import pretrain

@@ -3,19 +3,21 @@
     python benchmarks/speed/builds.py --against 07b7551             # a commit, tag or branch of this repository
     python benchmarks/speed/builds.py --against v0.1.0 --cases encode track --rounds 5
 
-Both run in this environment; the earlier build's files are taken out of the repository into a temporary folder.
-Weights are random but for the flow, which is the bundled checkpoint's of each build. What a build cannot do is left
+Both run in this environment; the earlier build's files are extracted from the repository into a temporary folder.
+Weights are random, except for flow and segmentation, which use bundled checkpoints. What a build cannot do is left
 out. Figures are medians.
 """
 
 from __future__ import annotations
 
 import argparse
+import os
 import subprocess
 import sys
 import tempfile
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -26,6 +28,7 @@ from rich.console import Console
 from rich.table import Table
 
 ROOT = Path(__file__).resolve().parents[2]
+VIDEO = "BENCHMARK_VIDEO"  # environment variable: both builds read the same file, whatever their sample clips are
 
 
 def _images(*shape: int) -> torch.Tensor:
@@ -59,20 +62,26 @@ def track() -> Callable[[], object]:
     return lambda: list(track_points(net, frames, points, method="dynamics", when_lost="ignore"))
 
 
-def flow() -> Callable[[], object]:
+def flow(name: str) -> Callable[[], object]:
     from midway_hub import MidwayNetwork
-    from midway_hub.registry import DEFAULT_MODEL
 
-    net, pair = MidwayNetwork.from_pretrained(DEFAULT_MODEL), torch.randn(2, 1, 3, 256, 384)
+    net, pair = MidwayNetwork.from_pretrained(name), torch.randn(2, 1, 3, 256, 384)
     return lambda: net.flow(*pair)
 
 
-def features() -> Callable[[], object]:
-    from midway_hub.extraction import extract_features
+def segment() -> Callable[[], object]:
+    from midway_hub import MidwayNetwork
 
-    net, out, video = network(), tempfile.TemporaryDirectory(), ROOT / "midway_hub/samples/highway.mp4"
+    net, image = MidwayNetwork.from_pretrained("midway_pico"), torch.randn(1, 3, 256, 384)
+    return lambda: net.segment(image)
+
+
+def features() -> Callable[[], object]:
+    from midway_hub.extraction import extract_features  # the name that all builds know
+
+    net, out = network(), tempfile.TemporaryDirectory()
     small = net.image_processor.with_short_side(224)
-    return lambda: extract_features(net, video, tempfile.mkdtemp(dir=out.name), every=12, processor=small)
+    return lambda: extract_features(net, os.environ[VIDEO], tempfile.mkdtemp(dir=out.name), every=60, processor=small)
 
 
 def pretraining() -> Callable[[], object]:
@@ -92,27 +101,41 @@ CASES = {
     "clip": ("clip of 8 frames, ViT-S", clip),
     "heatmaps": ("49 heatmaps of a level, ViT-S, 16 draws", heatmaps),
     "track": ("16 points by dynamics through 4 frames, ViT-S", track),
-    "flow": ("flow of 256×384, bundled checkpoint", flow),
+    "flow": ("flow of 256×384, midway_pico", partial(flow, "midway_pico")),
+    "fast_flow": ("flow of 256×384, midway_pico_fast", partial(flow, "midway_pico_fast")),
+    "segment": ("segmentation of 256×384, midway_pico", segment),
     "features": ("features of a video, ViT-S, short side 224", features),
     "pretraining": ("pretraining step of a small network", pretraining),
     "start": ("a fresh process loads the bundled checkpoint", start),
 }
 
 
-def compare(earlier: Path, name: str, rounds: int) -> tuple[float, float] | None:
-    """Median seconds of this build and the earlier one, or None where one of them cannot do it."""
-    command = [sys.executable, __file__, "--serve", name]
+def build(name: str) -> Callable[[], object]:
+    torch.set_grad_enabled(False)
+    torch.manual_seed(0)
+    return CASES[name][1]()
+
+
+def compare(earlier: Path, names: Sequence[str], rounds: int) -> Iterator[tuple[str, ...]]:
+    """Yield a row of the table per case: median seconds of this build and the earlier one, and their ratio."""
+    from midway_hub.samples import sample_clip
+
+    command = [sys.executable, __file__, "--serve"]
     builds = {
-        when: OtherProcess(command, PYTHONPATH=str(folder)) for when, folder in (("now", ROOT), ("before", earlier))
+        when: OtherProcess(command, PYTHONPATH=str(folder), **{VIDEO: str(sample_clip())})
+        for when, folder in (("now", ROOT), ("before", earlier))
     }
     try:
-        if not all(build.able for build in builds.values()):
-            return None
-        taken = medians(dict(builds), rounds, torch.device("cpu"))
-        return taken["now"], taken["before"]
+        for name in names:
+            title = CASES[name][0]
+            if failed := [when for when, process in builds.items() if not process.prepare(name)]:
+                yield title, "", "", f"failed {' and '.join(failed)}"
+                continue
+            taken = medians(dict(builds), rounds, torch.device("cpu"), warm_up=False)
+            yield title, f"{taken['now']:.3f}", f"{taken['before']:.3f}", f"{taken['before'] / taken['now']:.2f}×"
     finally:
-        for build in builds.values():
-            build.close()
+        for process in builds.values():
+            process.close()
 
 
 def main() -> None:
@@ -121,29 +144,21 @@ def main() -> None:
     parser.add_argument("--against", metavar="REV", help="commit, tag or branch of the earlier build")
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--serve", choices=CASES, help=argparse.SUPPRESS)
+    parser.add_argument("--serve", action="store_true", help=argparse.SUPPRESS)
     wanted = parser.parse_args()
     if wanted.serve:
         warnings.filterwarnings("ignore")
-        torch.set_grad_enabled(False)
-        torch.manual_seed(0)
-        return serve(CASES[wanted.serve][1]())
+        return serve({name: partial(build, name) for name in CASES})
     if wanted.against is None:
         parser.error("--against names the earlier build")
-    table = Table("what", "seconds now", "before", "as fast", title=f"this build against {wanted.against}")
+    table = Table("what", "seconds now", "before", "speed-up", title=f"this build against {wanted.against}")
     with tempfile.TemporaryDirectory() as folder:
         packed = subprocess.run(["git", "archive", wanted.against], cwd=ROOT, stdout=subprocess.PIPE, check=True)
         subprocess.run(["tar", "-x", "-C", folder], input=packed.stdout, check=True)
-        for name in wanted.cases:
-            taken = compare(Path(folder), name, wanted.rounds)
-            figures = ("", "", "one cannot") if taken is None else (*map("{:.3f}".format, taken), _ratio(*taken))
-            table.add_row(CASES[name][0], *figures)
+        for row in compare(Path(folder), wanted.cases, wanted.rounds):
+            table.add_row(*row)
     Console(width=110).print(table)
     return None
-
-
-def _ratio(now: float, before: float) -> str:
-    return f"{before / now:.2f}×"
 
 
 if __name__ == "__main__":

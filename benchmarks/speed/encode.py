@@ -84,7 +84,7 @@ def encode_cases(
 def clip_cases(device: torch.device, dtype: torch.dtype, frames: int = 8) -> dict[str, Case]:
     net = network().to(device, dtype)
     clip = torch.randn(1, frames, 3, 224, 224, device=device, dtype=dtype)
-    teacher, student = net._tapped(clip[0], "teacher"), net._tapped(clip[0, :-1], "student")
+    teacher, student = net.dynamics_tokens(clip[0], "teacher"), net.dynamics_tokens(clip[0, :-1], "student")
     target = {block: tokens[1:] for block, tokens in teacher.items()}
     return {
         "clip": lambda: net(clip),

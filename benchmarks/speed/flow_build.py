@@ -28,22 +28,23 @@ from rich.console import Console
 from rich.table import Table
 
 from midway_hub import MidwayNetwork
-from midway_hub.app.demo import sample_clip
 from midway_hub.apply import clip_flow, flow_between, write_video_flow
 from midway_hub.media.video import open_video
 from midway_hub.models.flow_peers import FlowPeer, make_peer
 from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL
+from midway_hub.samples import sample_clip
 from midway_hub.training.data.flow import PhotographedFlow, build_flow_dataset
 from midway_hub.training.data.flow.files import FlowSample
 
 PAIR, LARGE = (480, 640), (720, 1280)
+FIRST_FRAME = 137  # of a textured shot of the sample clip
 SHARES = (1, 0.85, 0.7, 0.5)
 
 
 def clip(size: tuple[int, int], frames: int) -> list[np.ndarray]:
     """Return frames of the bundled clip, resized."""
     with open_video(sample_clip()) as video:
-        found = video.get_frames(list(range(frames)))
+        found = video.get_frames(range(FIRST_FRAME, FIRST_FRAME + frames))
     return [np.asarray(Image.fromarray(frame).resize(size[::-1], Image.Resampling.BICUBIC)) for frame in found]
 
 

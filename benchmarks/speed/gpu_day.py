@@ -117,7 +117,7 @@ def _half_batch(rank: int, device: torch.device, folder: Path) -> None:
 
 def training(options: Options) -> Result:
     """A thousand steps of the paper's recipe under DDP, at 5 pairs a step instead of its 200."""
-    from midway_hub.app.demo import sample_clip
+    from midway_hub.samples import sample_clip
     from midway_hub.training.data import packs
     from midway_hub.training.runs.pretraining import Pretraining
 

@@ -1,49 +1,57 @@
-"""Work that another process does once whenever it is told to: to time two builds in turn, each with its own package."""
+"""A second process that runs cases on request: to time two builds in turn, each with its own package."""
 
 from __future__ import annotations
 
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+import traceback
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import redirect_stdout
+
+Case = Callable[[], object]
 
 
 class OtherProcess:
-    """A process that `serve`s a case; calling this has it do the case once.
+    """A process that calls `serve`. Calling this object runs the prepared case there once.
 
     Args:
-        command: Starts it.
-        environment: Variables that it gets beside this process's own.
-
-    Attributes:
-        able: Whether it could do the case when it tried.
+        command: Starts the process.
+        environment: Variables in addition to those of this process.
     """
 
     def __init__(self, command: Sequence[str], **environment: str) -> None:
         self._child = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env={**os.environ, **environment}
         )
-        self.able = self._hears("ready")
+
+    def prepare(self, name: str) -> bool:
+        """Build a case and run it once to warm up; return whether that worked."""
+        return self._request(name)
 
     def __call__(self) -> None:
-        assert self._child.stdin is not None
-        print(file=self._child.stdin, flush=True)
-        if not self._hears("done"):
-            raise SystemExit(f"{' '.join(self._child.args)} stopped: see above")
+        if not self._request(""):
+            raise SystemExit(f"{' '.join(self._child.args)} failed: see above")
 
     def close(self) -> None:
         """End the process."""
         self._child.communicate()
 
-    def _hears(self, word: str) -> bool:
-        assert self._child.stdout is not None
-        return self._child.stdout.readline() == f"{word}\n"
+    def _request(self, line: str) -> bool:
+        print(line, file=self._child.stdin, flush=True)
+        return self._child.stdout.readline() == "done\n"
 
 
-def serve(case: Callable[[], object]) -> None:
-    """Try a case, then do it once for every line that comes in."""
-    case()
-    print("ready", flush=True)
-    for _ in sys.stdin:
-        case()
-        print("done", flush=True)
+def serve(builders: Mapping[str, Callable[[], Case]]) -> None:
+    """Answer the lines of stdin: a name builds that case and runs it, an empty line runs it again."""
+    for line in sys.stdin:
+        try:
+            with redirect_stdout(sys.stderr):
+                if name := line.strip():
+                    case = builders[name]()
+                case()
+        except Exception:
+            traceback.print_exc()
+            print("failed", flush=True)
+        else:
+            print("done", flush=True)

@@ -4,7 +4,7 @@
 
 A visit opens a clip and takes five random pairs, 15 to 30 frames apart, as training does. Pairs per second of *CPU
 time*, so per core and whatever else the machine does; everything runs on one thread. Originals and packs take turns.
-Packs are meant to be at least 15 times as fast as decord. Without CLIP, the bundled 720p clip is played to and fro
+Packs are meant to be at least 15 times as fast as decord. Without CLIP, the sample clip, at 720p, goes to and fro
 for `--seconds` and encoded with a key frame every 250 frames.
 
 With --augment also how fast the views of `paper/bdd_vits` are made: pair by pair on a CPU core, and batched on the
@@ -23,8 +23,8 @@ import av
 import numpy as np
 import torch
 
-from midway_hub.app.demo import sample_clip
 from midway_hub.media.video import available_readers, open_video
+from midway_hub.samples import sample_clip
 from midway_hub.training.data.clip import Clip, ClipSource
 from midway_hub.training.data.packs import PackSettings, PackSource, pack
 from midway_hub.training.data.settings import GapSettings
@@ -64,7 +64,7 @@ def make_clip(path: Path, seconds: float) -> Path:
     with av.open(str(path), "w") as container:
         options = {"preset": "fast", "crf": "23", "x264-params": f"keyint={KEY_FRAMES}:min-keyint=25:scenecut=0"}
         stream = container.add_stream("libx264", rate=30, options=options)
-        stream.height, stream.width, stream.pix_fmt = *frames.shape[1:3], "yuv420p"
+        stream.height, stream.width, stream.pix_fmt = 720, 1280, "yuv420p"  # the encoder resizes the frames
         for time_, place in enumerate(islice(cycle(order), round(30 * seconds))):
             frame = av.VideoFrame.from_ndarray(frames[place], format="rgb24")
             frame.pts, frame.time_base = time_, Fraction(1, 30)

@@ -21,13 +21,14 @@ from pathlib import Path
 import torch
 import torch.nn.functional as F
 from encode import medians, process_memory, wait
+from midway_hub.training.engine.run_length import RunLength  # the name that earlier builds know, too
 from other_process import OtherProcess, serve
 from rich.console import Console
 from rich.table import Table
 from torch import Tensor
 from torch.utils.flop_counter import FlopCounterMode
 
-from midway_hub.training.engine.protocol import RunLength, StepOutput
+from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods import Method, make_method
 from midway_hub.training.methods.losses import dino_pairs
 
@@ -259,7 +260,7 @@ def main() -> None:
     if arguments.threads:
         torch.set_num_threads(arguments.threads)
     if arguments.serve:
-        return serve(make_step("ours", arguments))
+        return serve({"step": lambda: make_step("ours", arguments)})
     kinds = ["ours", "plain", *(["ours, compiled"] if arguments.compile else [])]
     steps = {kind: make_step(kind, arguments) for kind in kinds}
     difference = largest_difference(steps["ours"], steps["plain"])
@@ -269,7 +270,9 @@ def main() -> None:
     forward, needed = operations(steps["ours"])
     cases: dict[str, Callable[[], object]] = dict(steps)
     if arguments.before:
-        cases["before"] = OtherProcess([arguments.before, __file__, *sys.argv[1:], "--serve"])
+        cases["before"] = earlier = OtherProcess([arguments.before, __file__, *sys.argv[1:], "--serve"])
+        if not earlier.prepare("step"):
+            raise SystemExit("the earlier build cannot take this step: see above")
     taken = medians(cases, arguments.rounds, torch.device(arguments.device))
     memory = {kind: peak_memory(kind, arguments) for kind in kinds}
     before = taken.pop("before", None)

@@ -24,8 +24,8 @@ import numpy as np
 import torch
 from PIL import Image
 
-from midway_hub.app.demo import sample_clip
 from midway_hub.media.video import open_video
+from midway_hub.samples import sample_clip
 from midway_hub.training.data.loader import ClipBatches
 from midway_hub.training.data.settings import DataSettings
 from midway_hub.training.data.sources import build_source
