@@ -7,6 +7,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from midway_hub.models.layers.flow import sample
 from midway_hub.processing.validation import need_finite
 
 
@@ -182,7 +183,7 @@ def forward_backward_confidence(forward: Tensor, backward: Tensor, *, patch_size
     x = torch.arange(width, device=there.device) + there[:, 0] / patch_size
     y = torch.arange(height, device=there.device)[:, None] + there[:, 1] / patch_size
     normalised = torch.stack([(2 * x + 1) / width - 1, (2 * y + 1) / height - 1], dim=-1)
-    returned = F.grid_sample(back, normalised, mode="bilinear", padding_mode="border", align_corners=False)
+    returned = sample(back, normalised, "border")
     error = torch.linalg.vector_norm(there + returned, dim=1)
     inside = (x > -0.5) & (x < width - 0.5) & (y > -0.5) & (y < height - 0.5)
     return ((-error / patch_size).exp() * inside).reshape(*leading, height, width)

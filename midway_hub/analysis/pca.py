@@ -9,9 +9,8 @@ import torch
 from torch import Tensor
 
 from midway_hub.config import normalise_layers
-from midway_hub.models.compilation import as_written
 from midway_hub.models.encoders.vit import MidwayEncoder
-from midway_hub.models.layers.rope import rotated
+from midway_hub.models.layers.rope import grid_places, rotated
 from midway_hub.models.network import MidwayNetwork, Network
 from midway_hub.processing.validation import need_finite
 
@@ -96,15 +95,17 @@ def cls_attention(net: MidwayNetwork, images: Tensor, *, block: int = -1, networ
     encoder = net.encoder(network)
     if not isinstance(encoder, MidwayEncoder):
         raise ValueError(f"attention is read of this package's own encoders, and this is {encoder.config}")
+    grid = net.encode(images, layers=(0,), network=network).grid  # checks the images
+
+    # Run the blocks before this one here: a hook on the shared block would also see other threads' calls.
+    frames = images.flatten(0, -4).to(net.dtype)
+    tokens = encoder._pos_embed(encoder.patch_embed(frames))
+    angles = (encoder.angles(grid_places(grid, frames.device)),) if encoder.rope else ()
+    for earlier in encoder.blocks[:index]:
+        tokens = earlier(tokens, *angles)
+    tokens = encoder.blocks[index].norm1(tokens)
+
     attention = encoder.blocks[index].attn
-    entered: list[tuple[Tensor, ...]] = []
-    handle = attention.register_forward_pre_hook(lambda _, inputs: entered.append(inputs))
-    try:
-        with as_written():
-            grid = net.encode(images, network=network).grid
-    finally:
-        handle.remove()
-    tokens, *angles = entered[0]
     qkv = attention.qkv(tokens).unflatten(-1, (3, attention.num_heads, -1))
     queries, keys, _ = qkv.permute(2, 0, 3, 1, 4)  # each (B, heads, 1+R+N, D / heads)
     if angles:

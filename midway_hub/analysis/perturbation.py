@@ -41,13 +41,15 @@ def perturbation_heatmaps(
     A warping predictor turns no direction, so cosines say nothing: its score is the share of r that it carries there.
 
     Args:
-        motion: What the network inferred for one pair of frames: `net.infer_motion(source, target)` with a batch of 1.
+        net: A network with dynamics.
+        motion: `net.infer_motion(source, target)` for one pair of frames.
         tokens: Source patches, row by row from 0 (the CLS token does not count); default: all.
-        level: Encoder block whose prediction is asked; default: the finest.
+        level: Encoder block whose prediction is used; default: the finest.
         draws: Random directions per patch.
-        chunk: Directions pushed through at once; bounds memory. Default: what is fast.
-        progress: Called after every chunk, and before the first, with how many directions are through, of how many.
-            What it raises ends the work.
+        seed: Of the directions.
+        chunk: Directions pushed through at once, which bounds memory; default: chosen for speed.
+        progress: Called before the first chunk and after each, with the directions done and their total. It may raise
+            to cancel.
 
     Returns:
         (len(tokens), h, w), between -1 and 1.
@@ -66,7 +68,16 @@ def perturbation_heatmaps(
 
 
 def random_directions(draws: int, dim: int, *, seed: int) -> Tensor:
-    """Draw directions of length 1, (draws, dim) in float64: every `dim` of them are orthogonal to one another."""
+    """Draw random unit vectors, orthogonal within each consecutive group of `dim`.
+
+    Args:
+        draws: Number of vectors.
+        dim: Their dimension.
+        seed: Of a private generator.
+
+    Returns:
+        (draws, dim) float64, on the CPU.
+    """
     generator = torch.Generator().manual_seed(seed)
     counts = [min(dim, draws - start) for start in range(0, draws, dim)]
     drawn = (torch.randn(dim, count, generator=generator, dtype=torch.float64) for count in counts)
@@ -91,7 +102,21 @@ def jacobian_heatmaps(
     both r·Jr and |Jr| hardly vary at these widths. `"gain"` is |J|_F / √D, how much of a perturbation arrives,
     turned or not; it is at least 0. D directions per patch are pushed through, so this costs D / draws times as much.
 
-    All but `measure` is as for `perturbation_heatmaps`.
+    Args:
+        net: A network with dynamics.
+        motion: `net.infer_motion(source, target)` for one pair of frames.
+        tokens: Source patches, row by row from 0 (the CLS token does not count); default: all.
+        level: Encoder block whose prediction is used; default: the finest.
+        measure: `"alignment"` or `"gain"`.
+        chunk: Directions pushed through at once, which bounds memory; default: chosen for speed.
+        progress: Called before the first chunk and after each, with the directions done and their total. It may raise
+            to cancel.
+
+    Returns:
+        (len(tokens), h, w).
+
+    Raises:
+        ValueError: The measure is unknown; otherwise as `perturbation_heatmaps`.
     """
     if measure not in ("alignment", "gain"):
         raise ValueError(f"measure must be 'alignment' or 'gain', got {measure!r}")
@@ -114,7 +139,15 @@ def jacobian_heatmaps(
 
 
 def heatmaps_to_pixels(heatmaps: Tensor, size: tuple[int, int]) -> Tensor:
-    """Enlarge heatmaps (..., h, w) to a frame's (height, width), bilinearly between patch centres."""
+    """Upsample heatmaps bilinearly between patch centres.
+
+    Args:
+        heatmaps: (..., h, w).
+        size: Height and width of the frame.
+
+    Returns:
+        (..., height, width).
+    """
     flat = heatmaps.reshape(-1, 1, *heatmaps.shape[-2:])
     large = F.interpolate(flat, size=size, mode="bilinear", align_corners=False)
     return large.reshape(*heatmaps.shape[:-2], *size)
@@ -206,6 +239,15 @@ def without_gates(net: MidwayNetwork) -> MidwayNetwork:
 
     Every gate counts as 1, in the predictions and in all that is computed from them: the motion of finer levels. It is
     the network that `config.gating = False` describes, and shares the memory of the weights.
+
+    Args:
+        net: A network with dynamics.
+
+    Returns:
+        The ungated network, with gradients switched off.
+
+    Raises:
+        ValueError: The network has no dynamics.
     """
     if not net.config.dynamics:
         raise ValueError("the network is an encoder alone; gating units belong to dynamics")

@@ -28,10 +28,18 @@ def label_seeds(
     *,
     how: Literal["nearest", "bilinear"],
 ) -> Tensor:
-    """Bring a label map (H, W) onto the patch grid (h, w): (C, h, w) float32, one map for each of C ids.
+    """Downsample a label map to the patch grid.
 
-    `size` is that of the network's input. With `"nearest"` each patch has the label of the pixel at its centre, so
-    objects that miss all centres are lost; with `"bilinear"` shares of the labels around its centre.
+    Args:
+        labels: (H, W) integers.
+        ids: The C labels to keep.
+        size: Height and width of the network's input.
+        grid: Patches (h, w).
+        how: `"nearest"` gives each patch the label at its centre, so objects that miss all centres are lost;
+            `"bilinear"` gives it shares of the labels around its centre.
+
+    Returns:
+        (C, h, w) float32, one map per id.
     """
     pixels = labels[None, None].float()
     if how == "nearest":
@@ -47,10 +55,17 @@ def label_seeds(
 def read_labels(
     soft: Tensor, ids: Sequence[int], size: tuple[int, int], own_size: tuple[int, ...], *, normalise: bool
 ) -> np.ndarray:
-    """Return the labels (H, W) uint8 of a frame of `own_size` from soft labels (C, h, w) of C ids.
+    """Turn soft labels into a label map: the largest after upsampling wins, the first of equal ones.
 
-    The largest one counts after upsampling to the network's input `size`, the first of equal ones. `normalise` brings
-    each map to between 0 and 1 there; one that is 0 everywhere stays so.
+    Args:
+        soft: (C, h, w).
+        ids: The label of each of the C maps.
+        size: Height and width of the network's input, to which the maps are upsampled.
+        own_size: Original height and width of the frame.
+        normalise: Scale each map to between 0 and 1 first; one that is 0 everywhere stays so.
+
+    Returns:
+        (H, W) uint8, at the original size.
     """
     best = soft.new_full(size, -torch.inf)
     labels = torch.zeros(size, dtype=torch.uint8, device=soft.device)
@@ -84,7 +99,14 @@ class FrameEncoder:
         return self.encode(frames)
 
     def size_for(self, wanted: tuple[int, int]) -> tuple[int, int]:
-        """Return the (height, width) that it takes in place of the one that a protocol wants."""
+        """Choose the input size.
+
+        Args:
+            wanted: Height and width according to a protocol.
+
+        Returns:
+            The height and width that the encoder accepts instead.
+        """
         rounded = [max(side // self.multiple, 1) * self.multiple for side in wanted]
         return self.size or (rounded[0], rounded[1])
 
@@ -94,7 +116,15 @@ class FrameEncoder:
 
 
 def fitted_protocol(protocol: PropagationProtocol, encode: Encoder) -> PropagationProtocol:
-    """Return a protocol with the normalisation that an encoder's frames get under it: its own, if it says so."""
+    """Apply an encoder's normalisation to a protocol that allows it.
+
+    Args:
+        protocol: Input size, context frames, neighbourhood and other settings.
+        encode: A `FrameEncoder`; other functions leave the protocol unchanged.
+
+    Returns:
+        The protocol with the mean and standard deviation that frames get.
+    """
     if not isinstance(encode, FrameEncoder) or not protocol.own_normalisation:
         return protocol
     return replace(protocol, image_mean=encode.normalisation.mean, image_std=encode.normalisation.std)
@@ -116,9 +146,20 @@ def encoded_frames(
     device: torch.device | str = "cpu",
     size: tuple[int, int] | None = None,
 ) -> Iterator[EncodedFrame]:
-    """Read, resize, normalise and encode frames one by one, as `propagate_labels` does; refuse those of another size.
+    """Read, resize, normalise and encode frames one by one, as `propagate_labels` does.
 
-    `size` is the (height, width) that the frames must have; default: those of the first one.
+    Args:
+        encode: Turns normalised frames (1, 3, H, W) into features (1, D, h, w).
+        frames: Frames of one size, each as for `midway_hub.processing.load_frame`.
+        protocol: Input size, context frames, neighbourhood and other settings.
+        device: Where to compute; `encode` gets its frames there.
+        size: Height and width that the frames must have; default: those of the first.
+
+    Yields:
+        The features and sizes of each frame.
+
+    Raises:
+        ValueError: A frame has another size, or `encode` returns the wrong shape.
     """
     protocol = fitted_protocol(protocol, encode)
     for number, frame in enumerate(frames):
@@ -167,6 +208,7 @@ def propagate_labels(
         frames: Frames of one size, each as for `midway_hub.processing.load_frame`.
         first_labels: (H, W) whole numbers from 0, of any object or class in any order; 255 where nothing is known,
             which is carried nowhere.
+        protocol: Input size, context frames, neighbourhood and other settings.
         device: Where it is computed; `encode` gets its frames there.
 
     Yields:
@@ -193,12 +235,19 @@ def propagate_labels(
 def propagate_maps(
     features: Iterable[Tensor], seeds: Tensor, protocol: PropagationProtocol, *, pairs: int = PAIRS_AT_A_TIME
 ) -> Iterator[Tensor]:
-    """Carry soft labels (C, h, w) of the first frame's patches, the seeds, through frames with features (D, h, w).
+    """Propagate soft labels from the first frame through a video.
 
-    At most `pairs` similarities are in memory at a time.
+    Args:
+        features: (D, h, w) per frame.
+        seeds: (C, h, w), soft labels of the first frame.
+        protocol: Input size, context frames, neighbourhood and other settings.
+        pairs: Most similarities in memory at a time.
 
     Yields:
         (C, h, w) float32 per frame; for the first one, `seeds`.
+
+    Raises:
+        ValueError: Features are not finite, or not on the grid of the seeds.
     """
     recent: deque[_Labelled] = deque(maxlen=protocol.context)
     first: _Labelled | None = None
@@ -291,13 +340,21 @@ def propagate_keypoints(
     *,
     device: torch.device | str = "cpu",
 ) -> Iterator[np.ndarray]:
-    """Carry keypoints of the first frame through a video; each frame is read and encoded once.
+    """Propagate keypoints from the first frame through a video; each frame is read and encoded once.
 
-    Keypoints are (K, 2), x and y in pixels of the first frame, from 0. All else is as for `propagate_labels`.
+    Args:
+        encode: Turns normalised frames (1, 3, H, W) into features (1, D, h, w).
+        frames: Frames of one size, each as for `midway_hub.processing.load_frame`.
+        keypoints: (K, 2), x and y in pixels of the first frame, from 0.
+        protocol: Input size, context frames, neighbourhood and other settings.
+        device: Where to compute; `encode` gets its frames there.
 
     Yields:
         (K, 2) float64 x and y in pixels of each frame, on a grid of whole patches in the first; NaN for keypoints that
         are lost, such as those that lie outside of the first frame.
+
+    Raises:
+        ValueError: The keypoints are not (K, 2); otherwise as `propagate_labels`.
     """
     points = np.asarray(keypoints, dtype=np.float64)
     if points.ndim != 2 or points.shape[1] != 2 or not len(points):
@@ -315,7 +372,11 @@ def propagate_keypoints(
 
 
 def keypoint_seeds(points: Tensor, grid: tuple[int, int]) -> Tensor:
-    """Draw a Gaussian around the patch that each keypoint (K, 2) is nearest to, in patches: patch n starts at n.
+    """Draw a Gaussian around the patch nearest to each keypoint.
+
+    Args:
+        points: (K, 2), x and y in patches; patch n starts at n.
+        grid: Patches (h, w).
 
     Returns:
         (K, h, w) float32, 1 in the keypoint's patch; 0 everywhere for a keypoint that is far outside, or NaN.
@@ -330,9 +391,14 @@ def keypoint_seeds(points: Tensor, grid: tuple[int, int]) -> Tensor:
 
 
 def read_keypoints(soft: Tensor, *, patches: int) -> Tensor:
-    """Return where keypoints with maps (K, h, w) are, (K, 2) in patches; NaN for those of which there is nothing.
+    """Locate keypoints as the weighted mean of their strongest patches.
 
-    It is the mean place of as many `patches` as have most of each, weighted by how much.
+    Args:
+        soft: (K, h, w), one map per keypoint.
+        patches: How many patches are averaged.
+
+    Returns:
+        (K, 2), x and y in patches; NaN for keypoints whose map is empty.
     """
     width = soft.shape[2]
     weights, where = soft.flatten(1).topk(min(patches, soft.flatten(1).shape[1]), dim=1)
@@ -348,14 +414,18 @@ SOURCES = ("teacher", "student", "backward")
 
 
 def network_features(net: MidwayNetwork, source: FeatureSource = "teacher", *, layer: int = -1) -> FrameEncoder:
-    """Return what turns normalised frames (B, 3, H, W) into features (B, D, h, w) of one layer of a network.
+    """Make the encoder function for one layer of a network.
 
-    Frames are normalised as the network's checkpoint says, and of whole patches.
+    Frames are normalised as the checkpoint says, and their sides are multiples of the patch size.
 
     Args:
+        net: The network.
         source: `"teacher"` or `"student"`: that encoder's, through the final norm. `"backward"`: the target's backward
             features, which the dynamics refine from the top down; the levels of the configuration have them.
         layer: Block from 0, negatives from the last; for `"backward"` a level, or -1 for the lowest.
+
+    Returns:
+        Turns normalised frames (B, 3, H, W) into features (B, D, h, w).
 
     Raises:
         ValueError: The name or the layer is unknown, or the checkpoint has no dynamics.

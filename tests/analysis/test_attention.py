@@ -1,3 +1,5 @@
+import threading
+
 import pytest
 import torch
 from conftest import make_deep_net, make_tiny_net
@@ -65,3 +67,18 @@ def test_looking_leaves_nothing_behind_even_when_it_fails():
 def test_a_block_that_does_not_exist_is_refused():
     with pytest.raises(ValueError, match=r"layers \[12\] do not exist: the encoder has blocks 0 to 11"):
         cls_attention(make_deep_net(), frames(1), block=12)
+
+
+def test_a_call_in_another_thread_does_not_mix_in():
+    net, images = make_tiny_net(), frames(1)
+    expected, pending = cls_attention(net, images), [torch.randn(1, 3, 48, 64)]
+
+    def encode_meanwhile(*_):
+        if pending:
+            thread = threading.Thread(target=net.encode, args=(pending.pop(),))
+            thread.start()
+            thread.join()
+
+    net.teacher.patch_embed.register_forward_hook(encode_meanwhile)
+    torch.testing.assert_close(cls_attention(net, images), expected)
+    assert not pending

@@ -17,7 +17,15 @@ def _ordered(interval: tuple[float, float]) -> tuple[float, float]:
 
 
 def within(low: float, high: float) -> AfterValidator:
-    """Declare that a setting is a range [least, most] between two bounds: `Annotated[Range, within(0, 1)]`."""
+    """Declare that a setting is a range [least, most] between two bounds: `Annotated[Range, within(0, 1)]`.
+
+    Args:
+        low: Lowest allowed value.
+        high: Highest allowed value.
+
+    Returns:
+        A pydantic validator that refuses other ranges.
+    """
 
     def check(value: tuple[float, float], info: ValidationInfo) -> tuple[float, float]:
         if not low <= value[0] <= value[1] <= high:
@@ -66,6 +74,9 @@ class Frames:
 
     `single`, `pair` and `window` are neighbours `data.gap` apart, the same for all of a window; a `sandwich` is past,
     current and future at shares of the video's length.
+
+    Raises:
+        ValueError: `count` does not fit `kind`.
     """
 
     kind: Literal["single", "pair", "window", "sandwich"]
@@ -118,11 +129,25 @@ class Crops:
         return bool(self.rotate) or self.scale != (1.0, 1.0) or bool(self.affine_flip)
 
     def of(self, frames: Frames) -> tuple[int, ...]:
-        """Return the frames of the clip that the group is cut from."""
+        """List the frames that the group is cut from.
+
+        Args:
+            frames: The frames of a clip.
+
+        Returns:
+            Their indices in the clip.
+        """
         return tuple(range(frames.count)) if self.frames is None else self.frames
 
     def describe(self, frames: Frames) -> str:
-        """Return a line that says what the group is."""
+        """Describe the group.
+
+        Args:
+            frames: The frames of a clip.
+
+        Returns:
+            One line of text.
+        """
         which = self.of(frames)
         where = f"within {self.within}" if self.within else "of the frame"
         boxes = f"{self.count} box{'es' if self.count > 1 else ''}"
@@ -137,7 +162,12 @@ class Crops:
 
 @dataclass(frozen=True)
 class Needs:
-    """All that a method asks of the data: loader, doctor and contact sheet read this and know no method."""
+    """All that a method asks of the data: loader, doctor and contact sheet read this and know no method.
+
+    Raises:
+        ValueError: A group's name contains a slash, a group refers to a later group or a missing frame, or `flow_on` is
+            not a group with one unmirrored box that all frames share.
+    """
 
     frames: Frames
     crops: Mapping[str, Crops] = field(default_factory=dict)  # by name; one that others are cut from stands before them

@@ -18,7 +18,6 @@ from midway_hub.media.drawing import strip
 from midway_hub.media.flow import error_picture, flow_picture
 from midway_hub.models.flow_inference import DEFAULT_OVERLAP
 from midway_hub.models.flow_peers import PEERS, FlowPeer, is_peer, make_peer
-from midway_hub.models.heads.dpt import flow_window
 from midway_hub.models.heads.flow import Tile
 from midway_hub.models.network import MissingHeadError
 from midway_hub.processing.validation import need_finite
@@ -77,7 +76,7 @@ class NetworkFlow:
                 "or evaluate its features with the baseline `matching`"
             )
         self.network, self.name = network, name
-        self.tile = flow_window(tile, network.flow_head.config, network.config.patch_size)
+        self.tile = network.flow_head.window(tile)
         if self.tile is None and overlap is not None:
             raise ValueError(f"overlap {overlap} is of tiles, and none are asked for; give a tile size as well")
         self.overlap = DEFAULT_OVERLAP if self.tile is not None and overlap is None else overlap

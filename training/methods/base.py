@@ -31,10 +31,11 @@ class Method(Trainable):
     tensors that a run which continues from the weights begins from scratch, such as queues.
 
     Args:
-        settings: The method's numbers: an instance of the class attribute `settings`, or keywords for one.
+        settings: The method's hyperparameters: an instance of the class attribute `settings`, or keywords for one.
         model: Architecture, or keywords for it.
-        compat: Quirks of the released code that are wanted; default: none.
-        views: What its views are like: of some methods the network depends on it; default: the method's own.
+        run_length: Steps and batch size of the run, which the schedules follow.
+        compat: Quirks of the released code to reproduce; default: none.
+        views: The `views` section, on which some networks depend; default: the method's own.
         lr_batch_size: Samples per step that the learning rate is scaled by; default: the run's batch size.
 
     Attributes:
@@ -86,7 +87,14 @@ class Method(Trainable):
 
     @classmethod
     def check_architecture(cls, model: Mapping[str, Any]) -> None:
-        """Raise a ValueError where keywords make no architecture that the method can train."""
+        """Check that the method can train an architecture.
+
+        Args:
+            model: Keywords of the architecture.
+
+        Raises:
+            ValueError: They are invalid, or name a kind of encoder that the method does not train.
+        """
         if model.get("encoder") is not None:
             raise ValueError(
                 f"method {cls.name} trains an encoder of its own, and model.encoder is "
@@ -97,7 +105,14 @@ class Method(Trainable):
         MidwayConfig(**{**model, "dynamics": cls.dynamics})
 
     def check_features(self, said: Mapping[str, Any]) -> None:
-        """Raise a ValueError where the method cannot train on features, by what their source says of them."""
+        """Check that the method can train on cached features.
+
+        Args:
+            said: Fingerprint of the source of the features.
+
+        Raises:
+            ValueError: It cannot; by default a method trains on frames only.
+        """
         raise ValueError(
             f"data.path holds features of a frozen encoder, and method {self.name} trains an encoder on frames; "
             "latent_dynamics trains on features"
@@ -105,7 +120,14 @@ class Method(Trainable):
 
     @abstractmethod
     def make_network(self, model: Architecture) -> nn.Module:
-        """Return the network that is trained: `network(batch)` is a `StepOutput`."""
+        """Build the network that is trained.
+
+        Args:
+            model: Architecture, or keywords for it.
+
+        Returns:
+            A module whose `forward(batch)` returns a `StepOutput`.
+        """
 
     @property
     @abstractmethod
@@ -114,7 +136,15 @@ class Method(Trainable):
 
     @classmethod
     def needs_of(cls, views: Views, compat: Oddities) -> Needs:
-        """Return what the method asks of the data with these settings."""
+        """Return what the method requires of the data, without building it.
+
+        Args:
+            views: The `views` section.
+            compat: The `compat` section.
+
+        Returns:
+            Frames, groups of views and flow.
+        """
         return views.needs()
 
     def needs(self) -> Needs:
@@ -132,7 +162,15 @@ class Method(Trainable):
 
     @classmethod
     def fitted(cls, model: Mapping[str, Any], name: str) -> dict[str, Any]:
-        """Return the architecture of the checkpoint `name` as the method can train it."""
+        """Adapt the architecture of a checkpoint so that the method can continue training it.
+
+        Args:
+            model: Keywords of the checkpoint's architecture.
+            name: Name of the checkpoint, for error messages.
+
+        Returns:
+            Keywords of the architecture to train.
+        """
         return dict(model)
 
     def go_on(self, new: Collection[str], *, alone: int = 0, layer_decay: float = 1.0) -> None:
@@ -156,6 +194,7 @@ class Method(Trainable):
         self._new_teacher = self._average(moving)
 
     def heads(self) -> dict[str, Tensor]:
+        """Return the trained tensors that `export` leaves out, by their names in `network`."""
         others = (*self.encoder_names(), *getattr(self.network, "of_the_run", ()))
         return {name: value for name, value in self.network.state_dict().items() if not name.startswith(others)}
 
@@ -171,11 +210,21 @@ class Method(Trainable):
     # -- the step, as the engine calls it --------------------------------------------------------------------------
 
     def make_optimizer(self) -> Optimizer:
+        """Return the optimizer, with named parameter groups."""
         return self.numbers.make_optimizer(
             optimization.parameter_groups(self.network, self.continued), self.peak_learning_rate
         )
 
     def schedule(self, optimizer: Optimizer, step: int) -> dict[str, float]:
+        """Set the learning rate and weight decay of a step.
+
+        Args:
+            optimizer: From `make_optimizer`.
+            step: Optimizer step, from 0.
+
+        Returns:
+            The result of `values`, for the log.
+        """
         values = self.values(step)
         for group in optimizer.param_groups:
             share = self.continued.share(group["name"], step)
@@ -185,6 +234,14 @@ class Method(Trainable):
         return values
 
     def before_update(self, step: int) -> dict[str, Tensor]:
+        """Clip the gradients.
+
+        Args:
+            step: Optimizer step, from 0.
+
+        Returns:
+            Gradient norms and clipped shares per part of the network: scalars on the device.
+        """
         gradients: dict[str, list[Tensor]] = {}
         for owner, _, parameter in self._owned:
             if parameter.grad is not None:
@@ -197,6 +254,11 @@ class Method(Trainable):
         return measured
 
     def after_update(self, step: int) -> None:
+        """Update the moving averages after a step that was taken.
+
+        Args:
+            step: Optimizer step, from 0.
+        """
         if self.teacher.averages:
             teacher = self._new_teacher if self.continued.rests(step) else self.teacher
             teacher.update(self.values(step)["momentum"])
@@ -204,13 +266,25 @@ class Method(Trainable):
             self.network.after_update()
 
     def after_rejection(self, step: int) -> None:
+        """Discard what was gathered during a step that was not finite.
+
+        Args:
+            step: Optimizer step, from 0.
+        """
         if hasattr(self.network, "after_rejection"):
             self.network.after_rejection()
 
     # -- numbers of a step -----------------------------------------------------------------------------------------
 
     def values(self, step: int) -> dict[str, float]:
-        """Return `learning_rate`, `weight_decay` and, of a teacher, its `momentum` at an optimizer step."""
+        """Compute the scheduled hyperparameters.
+
+        Args:
+            step: Optimizer step, from 0.
+
+        Returns:
+            `learning_rate`, `weight_decay` and, where there is a teacher, its `momentum`.
+        """
         numbers, run_length = self.numbers, self.run_length
         values = {
             "learning_rate": numbers.learning_rate(step, run_length, peak=self.peak_learning_rate),
@@ -221,11 +295,26 @@ class Method(Trainable):
         return values
 
     def group_decay(self, group: str, scheduled: float) -> float:
-        """Return the weight decay of a group of matrices; quirks of released code may change it."""
+        """Choose the weight decay of a group of matrices; quirks of released code may change it.
+
+        Args:
+            group: Name of the parameter group.
+            scheduled: Weight decay according to the schedule.
+
+        Returns:
+            The weight decay to use.
+        """
         return scheduled
 
     def is_clipped(self, owner: str) -> bool:
-        """Return whether gradients of an owner are clipped; quirks of released code may change it."""
+        """Decide whether gradients are clipped; quirks of released code may change it.
+
+        Args:
+            owner: Name of a part of the network.
+
+        Returns:
+            Whether that part's gradients are clipped.
+        """
         return True
 
 
@@ -244,15 +333,20 @@ class HubMethod(Method):
 def hub_network(
     model: Architecture, method: str, *, target_network: str, dynamics: bool = False, drop_path: float = 0.0
 ) -> MidwayConfig:
-    """Return the architecture of a network of the hub that a method trains.
+    """Make the configuration of the `MidwayNetwork` that a method trains.
 
     Args:
         model: Architecture, or keywords for it.
-        target_network: `ema` where it has a moving average, else `shared`.
+        method: Name of the method, for error messages.
+        target_network: `ema` if it has a moving average, else `shared`.
+        dynamics: Whether it trains dynamics.
         drop_path: Stochastic depth of the student's last block.
 
+    Returns:
+        The architecture with these choices applied.
+
     Raises:
-        ValueError: The architecture decides something that is the method's.
+        ValueError: The architecture sets something that the method decides.
     """
     keywords = model.to_dict() if isinstance(model, MidwayConfig) else dict(model)
     if keywords.get("target_network", target_network) != target_network:
@@ -269,7 +363,14 @@ def hub_network(
 
 
 def exported_network(trained: MidwayNetwork) -> MidwayNetwork:
-    """Return a trained network of the hub in eval mode, on the CPU in fp32, without drop path."""
+    """Copy a trained network for export.
+
+    Args:
+        trained: On any device.
+
+    Returns:
+        The copy, in eval mode, on the CPU in float32, without drop path.
+    """
     config = MidwayConfig.from_dict({**trained.config.to_dict(), "drop_path_rate": 0.0})
     exported = MidwayNetwork(config)
     exported.load_state_dict(trained.state_dict())
@@ -283,10 +384,16 @@ M = TypeVar("M", bound=type[Method])
 
 
 def register(method: M) -> M:
-    """Make a method known by its name; a class decorator.
+    """Register a method under its `name`; a class decorator.
+
+    Args:
+        method: A subclass of `Method`.
+
+    Returns:
+        The same class.
 
     Raises:
-        ValueError: Another one has that name, or the default of its settings is another.
+        ValueError: The name is taken, or differs from the default `name` of its settings.
     """
     known = METHODS.get(method.name, method)
     if (known.__module__, known.__qualname__) != (method.__module__, method.__qualname__):
@@ -305,10 +412,16 @@ def register(method: M) -> M:
 
 
 def method_class(name: object) -> type[Method]:
-    """Return the method of a name.
+    """Look up a registered method.
+
+    Args:
+        name: Its name, such as `midway`.
+
+    Returns:
+        Its class.
 
     Raises:
-        ValueError: There is none; near ones, or all, are named.
+        ValueError: There is no such method; the message lists those there are.
     """
     if isinstance(name, str) and name in METHODS:
         return METHODS[name]
@@ -327,9 +440,21 @@ def make_method(
     views: Views | None = None,
     lr_batch_size: int | None = None,
 ) -> Method:
-    """Make a method by its name; the other arguments are those of `Method`.
+    """Build a registered method with new weights.
+
+    Args:
+        name: Its name, such as `midway`.
+        settings: The method's hyperparameters: an instance of the class attribute `settings`, or keywords for one.
+        model: Architecture, or keywords for it.
+        run_length: Steps and batch size of the run, which the schedules follow.
+        compat: Quirks of the released code to reproduce; default: none.
+        views: The `views` section, on which some networks depend; default: the method's own.
+        lr_batch_size: Samples per step that the learning rate is scaled by; default: the run's batch size.
+
+    Returns:
+        The method.
 
     Raises:
-        ValueError: There is no such method; those that there are get listed.
+        ValueError: There is no such method, or the settings or architecture do not suit it.
     """
     return method_class(name)(settings, model, run_length, compat, views=views, lr_batch_size=lr_batch_size)

@@ -198,7 +198,7 @@ def join_heads(network: MidwayNetwork, folder: Path) -> MidwayNetwork:
     if not heads:
         raise JoinError(f"{folder} has no head that the network lacks")
     ours, theirs = network.state_dict(), other.state_dict()
-    dynamics = any(_reads_dynamics(head, config) for head, config in heads.items())
+    dynamics = any("dynamics" in other.config.head_configs[head.removesuffix("_head")].requires for head in heads)
     read = {"student", "teacher", "dynamics"} if dynamics else {"student", "teacher"}
     names = sorted(name for name in ours | theirs if name.split(".")[0] in read)
     differing = [n for n in names if n not in ours or n not in theirs or not torch.equal(ours[n], theirs[n])]
@@ -211,10 +211,6 @@ def join_heads(network: MidwayNetwork, folder: Path) -> MidwayNetwork:
     joined.load_state_dict(ours | {name: value for name, value in theirs.items() if name.split(".")[0] in heads})
     joined.image_processor = network.image_processor
     return joined.eval()
-
-
-def _reads_dynamics(head: str, config: Mapping[str, Any]) -> bool:
-    return config.get("features") != "encoder" if head == "segmentation_head" else config.get("dynamics", True)
 
 
 # -- the card ----------------------------------------------------------------------------------------------------------

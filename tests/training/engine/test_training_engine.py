@@ -16,7 +16,6 @@ import torch
 from engine_job import Job, Net, Started, TinyTask, no_process_stays, run  # noqa: F401
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from midway_hub.models import precision
 from midway_hub.training.data.loader import start_worker
 from midway_hub.training.engine import step as one_step
 from midway_hub.training.engine.processes import Interrupt, choose_precision, make_fabric
@@ -449,7 +448,7 @@ def test_the_number_of_processes_comes_from_the_launcher(monkeypatch):
 @pytest.mark.parametrize(("flags", "chosen", "warned"), [("avx2", "fp32", True), ("avx2 avx512_bf16", "bf16", False)])
 def test_auto_is_bfloat16_where_the_processor_has_commands_for_it(tmp_path, monkeypatch, caplog, flags, chosen, warned):
     (tmp_path / "cpuinfo").write_text(f"flags\t\t: {flags}\n")
-    monkeypatch.setattr(precision, "CPU_FACTS", tmp_path / "cpuinfo")
+    monkeypatch.setattr("midway_hub.models.precision.CPU_FACTS", tmp_path / "cpuinfo")
     assert choose_precision(EngineSettings(precision="auto"), "cpu") == chosen
     assert choose_precision(EngineSettings(precision="fp16"), "cpu") == "fp16"
     make_fabric(EngineSettings(accelerator="cpu", precision="auto"))

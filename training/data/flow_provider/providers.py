@@ -22,7 +22,6 @@ from midway_hub.media.flow import FLOW_SUFFIXES, FlowField, FlowFileError, read_
 from midway_hub.models.devices import checked_device
 from midway_hub.models.flow_inference import DEFAULT_OVERLAP
 from midway_hub.models.flow_peers import RAFT, FlowPeer, padded_frames
-from midway_hub.models.heads.dpt import flow_window
 from midway_hub.training.data.transfer import to_device
 from midway_hub.training.data.views.transforms import normalise
 
@@ -145,7 +144,7 @@ class MidwayFlow(_Estimated):
         return self.network.flow(source, target, updates=self.updates).flow
 
     def fingerprint(self) -> dict[str, Any]:
-        tile = flow_window("default", self.network.flow_head.config, self.network.config.patch_size)
+        tile = self.network.flow_head.window()
         return lasting(
             {
                 "kind": "flow head",
