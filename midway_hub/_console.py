@@ -29,6 +29,7 @@ from rich.progress import TimeRemainingColumn as Remaining
 from rich.table import Table
 from rich.text import Text
 
+from midway_hub._memory import is_out_of_memory
 from midway_hub._progress import speed, told, watched_downloads
 from midway_hub.plugins import explained, load_plugins
 
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
 
 OUT, ERR = Console(), Console(stderr=True)
 MAX_COLUMNS = 100_000
+OUT_OF_MEMORY = "out of memory; use a smaller input size, a smaller batch or fewer points"
 
 
 # -- commands ----------------------------------------------------------------------------------------------------------
@@ -79,10 +81,11 @@ def command(
             except KeyboardInterrupt:
                 error("interrupted; what is finished is kept, run the same command to resume")
                 raise typer.Exit(130) from None
-            except (OSError, ValueError, TypeError, RuntimeError, ImportError) as problem:
+            except (OSError, ValueError, TypeError, RuntimeError, ImportError, MemoryError) as problem:
                 if os.environ.get("MIDWAY_HUB_DEBUG"):
                     raise
-                error(f"{explained(problem)}\n(MIDWAY_HUB_DEBUG=1 shows the traceback)")
+                reason = OUT_OF_MEMORY if is_out_of_memory(problem) else explained(problem)
+                error(f"{reason}\n(MIDWAY_HUB_DEBUG=1 shows the traceback)")
                 raise typer.Exit(1) from None
 
         guarded.__signature__ = signature  # type: ignore[attr-defined]
@@ -302,7 +305,14 @@ def _bars(enabled: bool) -> Iterator[Progress | None]:
     if not (enabled and ERR.is_terminal):
         yield None
         return
-    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), _Speed(), Elapsed(), Remaining())
+    columns = (
+        TextColumn("{task.description}", markup=False),
+        BarColumn(),
+        MofNCompleteColumn(),
+        _Speed(),
+        Elapsed(),
+        Remaining(),
+    )
     with Progress(*columns, console=ERR) as progress:
         yield progress
 

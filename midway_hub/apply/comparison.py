@@ -10,12 +10,15 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
-from midway_hub.apply.estimates import clip_flow, drained
-from midway_hub.apply.flow_files import ColourScale, common_scale, count_pairs, motion_notes, vector_lengths
-from midway_hub.apply.frames import as_pixels, load_pair, open_frames
+from midway_hub.apply.flow import FlowEstimate, clip_flow, drained
+from midway_hub.apply.flow_colours import ColourScale, common_scale
+from midway_hub.apply.flow_outputs import Tally, count_pairs, joined_notes
+from midway_hub.apply.frames import open_frames, read_images
 from midway_hub.apply.writing import Progress, check_places, checked_picture, no_progress, save_picture
 from midway_hub.media.drawing import strip
 from midway_hub.media.flow import flow_picture
+from midway_hub.media.flow.pictures import vector_lengths
+from midway_hub.media.video import as_uint8
 from midway_hub.media.video.writer import check_video_ending
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.network import MidwayNetwork
@@ -23,12 +26,9 @@ from midway_hub.models.network import MidwayNetwork
 Estimators = Mapping[str, tuple[MidwayNetwork | FlowPeer, Mapping[str, Any]]]
 """By name: what estimates flow, and the options of `clip_flow` that it takes."""
 
-TAKEN = {"dpt": ("size", "tile", "overlap"), "correlation": ("size", "updates")}
-"""Options of `clip_flow` by the kind of flow head that takes them."""
-
 
 def options_by_kind(nets: Mapping[str, MidwayNetwork | FlowPeer], asked: Mapping[str, Any]) -> Estimators:
-    """Give every estimator of a comparison those of the options of `clip_flow` that are for its kind.
+    """Give every estimator of a comparison those of the options of `clip_flow` that apply to it.
 
     Raises:
         ValueError: An option that none of them takes.
@@ -39,7 +39,7 @@ def options_by_kind(nets: Mapping[str, MidwayNetwork | FlowPeer], asked: Mapping
         known: Sequence[str] = ()
         if isinstance(net, MidwayNetwork):
             net.require_flow_head()
-            known = TAKEN[net.flow_head.config.kind]
+            known = ("size", *net.flow_head.options)
         taken[name] = (net, {option: value for option, value in asked.items() if option in known})
     given = (option for option, value in asked.items() if value not in ("default", None))
     if left := [option for option in given if all(option not in options for _, options in taken.values())]:
@@ -47,33 +47,28 @@ def options_by_kind(nets: Mapping[str, MidwayNetwork | FlowPeer], asked: Mapping
     return taken
 
 
-class _Compared:
-    """The flow of a clip by one estimator, its time (neither the others nor reading frames count) and its figures."""
+class _Contender:
+    """One estimator of a comparison with its statistics. Its time excludes reading frames and the other estimators."""
 
     def __init__(self, estimator: MidwayNetwork | FlowPeer, options: Mapping[str, Any]) -> None:
-        self._waiting: deque[Any] = deque()
+        self._waiting: deque[np.ndarray] = deque()
         self._flows = clip_flow(estimator, drained(self._waiting), **options)
-        self._beyond, self._reach = 0, 0.0
+        self.tally = Tally()
         self.seconds: list[float] = []
         self.lengths: list[float] = []
         self.distances: list[float] = []
 
-    def between(self, *frames: Any) -> np.ndarray:
-        """Estimate the flow (H, W, 2) to the last of the frames: two at first, then the one that follows."""
+    def estimate(self, frames: Sequence[np.ndarray]) -> FlowEstimate:
+        """Estimate the flow to the last of the new frames: two at first, then one at a time."""
         self._waiting.extend(frames)
         started = time.perf_counter()
         estimate = next(self._flows)
         self.seconds.append(time.perf_counter() - started)
-        self._beyond, self._reach = self._beyond + estimate.out_of_reach, estimate.reach or 0.0
-        return estimate.flow
-
-    @property
-    def note(self) -> str:
-        """Say where motion was probably too large; usually empty."""
-        return motion_notes(self._beyond, len(self.seconds), self._reach).get("note", "")
+        self.tally.add(estimate)
+        return estimate
 
     def facts(self) -> dict[str, float]:
-        """Return the median seconds of a pair, and the mean length of its flow and its mean distance to the first's."""
+        """Return the median seconds per pair, the mean flow, and the mean distance to the first estimator's flow."""
         return {
             "seconds": round(float(np.median(self.seconds)), 4),
             "mean_flow": round(float(np.mean(self.lengths)), 3),
@@ -81,50 +76,70 @@ class _Compared:
         }
 
 
-def _estimate(compared: Mapping[str, _Compared], frames: Sequence[Any]) -> dict[str, np.ndarray]:
-    """Estimate the flow to the last of the frames by every estimator."""
-    flows = {name: each.between(*frames) for name, each in compared.items()}
-    first = next(iter(flows.values()))
-    for name, flow in flows.items():
-        compared[name].lengths.append(float(vector_lengths(flow).mean()))
-        compared[name].distances.append(float(vector_lengths(flow - first).mean()))
-    return flows
+class _Comparison:
+    """Runs all estimators on the same frames."""
+
+    def __init__(self, estimators: Estimators) -> None:
+        self._contenders = {name: _Contender(net, options) for name, (net, options) in estimators.items()}
+
+    def estimate(self, frames: Sequence[np.ndarray]) -> list[FlowEstimate]:
+        """Return every estimator's flow to the last of the new frames."""
+        estimates = [contender.estimate(frames) for contender in self._contenders.values()]
+        for contender, estimate in zip(self._contenders.values(), estimates, strict=True):
+            contender.lengths.append(float(vector_lengths(estimate.flow).mean()))
+            contender.distances.append(float(vector_lengths(estimate.flow - estimates[0].flow).mean()))
+        return estimates
+
+    def panels(self, estimates: Sequence[FlowEstimate], largest: float) -> list[tuple[str, Image.Image]]:
+        """Draw the estimates, each with a caption."""
+        return [
+            (f"{name}, {np.median(contender.seconds):.2f} s", flow_picture(estimate.flow, largest=largest))
+            for (name, contender), estimate in zip(self._contenders.items(), estimates, strict=True)
+        ]
+
+    def facts(self, clip_note: str = "") -> dict[str, Any]:
+        notes = [f"{name}: {each.tally.note}" for name, each in self._contenders.items() if each.tally.note]
+        compared = {name: contender.facts() for name, contender in self._contenders.items()}
+        return {"compared": compared, **joined_notes(clip_note, *notes)}
 
 
-def _drawn(
-    flows: Mapping[str, np.ndarray], compared: Mapping[str, _Compared], largest: float
-) -> list[tuple[str, Image.Image]]:
-    return [
-        (f"{name}, {np.median(compared[name].seconds):.2f} s", flow_picture(flow, largest=largest))
-        for name, flow in flows.items()
-    ]
-
-
-def _facts(compared: Mapping[str, _Compared], note: str = "") -> dict[str, Any]:
-    notes = [note, *(f"{name}: {each.note}" for name, each in compared.items() if each.note)]
-    return {"compared": {name: each.facts() for name, each in compared.items()}, **motion_notes(0, 0, 0.0, *notes)}
+def _scale_flows(estimates: Sequence[FlowEstimate]) -> list[np.ndarray]:
+    """Return the flows that set the colour scale: the reliable ones, or all if there is none."""
+    reliable = [estimate for estimate in estimates if not estimate.out_of_reach]
+    return [estimate.flow for estimate in reliable or estimates]
 
 
 def compare_pair(
-    estimators: Estimators, images: Sequence[str | Path], out: str | Path, *, largest: float | None = None
+    estimators: Estimators,
+    images: Sequence[str | Path],
+    out: str | Path,
+    *,
+    largest: float | None = None,
+    stretch: bool = False,
 ) -> dict[str, Any]:
-    """Write one picture (.png .jpg .webp) of two images of one size and of the flow between them by every estimator.
+    """Write one image that shows two frames and every estimator's flow between them.
 
-    `largest` is the motion in pixels that gets the full colours; default: what 99% of all the estimates stay below.
+    Args:
+        estimators: From `options_by_kind`.
+        images: Two image files of one size.
+        out: A .png, .jpg or .webp.
+        largest: Displacement in pixels at which the colours saturate; default: follows the motion.
+        stretch: Map the pair's range of values to the full scale, as for `open_video`.
 
     Returns:
-        What was written, and of every estimator its median seconds a pair, mean flow and mean distance to the first
-        one's; a `note` where motion was probably too large for one.
+        What was written; for every estimator its median seconds per pair, mean flow and mean distance to the first
+        estimator's flow; and a `note` if some flow is probably wrong.
     """
     picture = checked_picture(out)
     check_places(images, (out,))
-    frames = load_pair(images)
-    compared = {name: _Compared(net, options) for name, (net, options) in estimators.items()}
-    flows = _estimate(compared, frames)
-    full = common_scale(list(flows.values())) if largest is None else largest
-    panels = [(f"image {index + 1}", Image.fromarray(as_pixels(frame))) for index, frame in enumerate(frames)]
-    save_picture(strip([*panels, *_drawn(flows, compared, full)]), picture)
-    return {"out": str(out), "colours_full_at": float(f"{full:.4g}"), **_facts(compared)}
+    frames = read_images(images, stretch=stretch)
+    comparison = _Comparison(estimators)
+    estimates = comparison.estimate(frames)
+
+    full = common_scale(_scale_flows(estimates)) if largest is None else largest
+    panels = [(f"image {number}", Image.fromarray(as_uint8(frame))) for number, frame in enumerate(frames, start=1)]
+    save_picture(strip([*panels, *comparison.panels(estimates, full)]), picture)
+    return {"out": str(out), "colours_full_at": float(f"{full:.4g}"), **comparison.facts()}
 
 
 def compare_video(
@@ -134,6 +149,7 @@ def compare_video(
     *,
     every: int = 1,
     reader: str = "auto",
+    stretch: bool = False,
     largest: float | None = None,
     progress: Progress = no_progress,
 ) -> dict[str, Any]:
@@ -143,16 +159,18 @@ def compare_video(
     """
     check_video_ending(Path(out))
     check_places([video], [out])
-    with open_frames(video, every=every, reader=reader) as clip:
+    with open_frames(video, every=every, reader=reader, stretch=stretch) as clip:
         total = count_pairs(clip, video, every)
-        compared = {name: _Compared(net, options) for name, (net, options) in estimators.items()}
+        comparison = _Comparison(estimators)
         scale = ColourScale(largest)
 
         def pictures() -> Iterator[np.ndarray]:
-            for number, (frame, following) in enumerate(pairwise(clip.frames())):
-                flows = _estimate(compared, (following,) if number else (frame, following))
-                full = scale.of(np.concatenate(list(flows.values())))
-                yield np.asarray(strip([("frame", Image.fromarray(frame)), *_drawn(flows, compared, full)]))
+            for number, (frame, following) in enumerate(pairwise(clip.frames(full_depth=True))):
+                estimates = comparison.estimate([following] if number else [frame, following])
+                reliable = not all(estimate.out_of_reach for estimate in estimates)
+                full = scale.of(np.concatenate(_scale_flows(estimates)), reliable=reliable)
+                panels = [("frame", Image.fromarray(as_uint8(frame))), *comparison.panels(estimates, full)]
+                yield np.asarray(strip(panels))
 
         done = clip.write(out, pictures(), lambda done: progress("flow", done, total))
-    return {"out": str(out), "pairs": done, **scale.facts(), **_facts(compared, clip.note)}
+    return {"out": str(out), "pairs": done, **scale.facts(), **comparison.facts(clip.note)}

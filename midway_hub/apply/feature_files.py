@@ -1,7 +1,6 @@
 """Files of extracted features: arrays that grow on disk and become one file whole, and tables read from such files."""
 
 import contextlib
-import csv
 import json
 import logging
 import math
@@ -12,7 +11,7 @@ import shutil
 import socket
 import tempfile
 import zipfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, Literal, Self, get_args
@@ -22,11 +21,13 @@ import numpy as np
 from midway_hub.apply.sources import StrPath
 from midway_hub.media.files import publish, safetensors_header, whole_file
 from midway_hub.media.finding import files_below
+from midway_hub.media.tables import write_csv
 
 logger = logging.getLogger("midway_hub")
 
 Format = Literal["safetensors", "npz", "parquet"]
 FORMATS: tuple[Format, ...] = get_args(Format)
+FileFormat = Format | Literal["npy"]  # a .npy file has one array and no metadata, so folders cannot use it
 
 _BLOCK = 1 << 22
 _ROW_GROUP = 1 << 26  # bytes, about, that readers of a parquet file take at a time
@@ -80,11 +81,11 @@ class Spool:
             self._files[name].write(np.ascontiguousarray(rows).data)
         self._rows[name] = self._rows.get(name, 0) + len(rows)
 
-    def save(self, path: Path, metadata: Mapping[str, str], format: Format) -> None:
+    def save(self, path: Path, metadata: Mapping[str, str], format: FileFormat) -> None:
         """Write all arrays to one file, which appears under its name whole or not at all, and replaces one there.
 
         Metadata are in the header of a safetensors file, in the schema of a parquet file, and in an npz file JSON in
-        the array `metadata`.
+        the array `metadata`. An npy file contains only the first array.
         """
         if not self._files:
             raise ValueError("there is nothing to save: no frames were read")
@@ -120,6 +121,9 @@ class Spool:
         told = np.array(json.dumps(dict(metadata), ensure_ascii=False))
         arrays: dict[str, Any] = {name: self._mapped(name) for name in sorted(self._files)}
         np.savez(file, metadata=told, **arrays)
+
+    def _write_npy(self, file: IO[bytes], metadata: Mapping[str, str]) -> None:
+        np.save(file, self._mapped(next(iter(self._files))))
 
     def _write_parquet(self, file: IO[bytes], metadata: Mapping[str, str]) -> None:
         """Write a column per array; its rows are numbers, or lists of them whose `shape` the field's metadata tell."""
@@ -194,13 +198,17 @@ def _storage(folder: Path) -> Iterator[None]:
 
 
 def read_metadata(path: StrPath) -> dict[str, str]:
-    """Read the metadata of an extracted file, checking cheaply that the file is whole; no array is read.
+    """Read the metadata of a feature or motion file, checking cheaply that it is complete; no array is read.
+
+    Args:
+        path: A .safetensors, .npz or .parquet file from `extract_features` or `extract_motion`.
 
     Returns:
-        Text by name; values that are more than one word or number are JSON.
+        Text by name; values other than strings are JSON. `start_time` is the seconds by which the first frame follows
+        the start of the source file, as where the sound starts earlier: add it to `timestamps` for a player's times.
 
     Raises:
-        ValueError: It is truncated, damaged, or holds no such metadata.
+        ValueError: The file is truncated, damaged, or has no such metadata.
     """
     path = Path(path)
     if path.suffix == ".parquet":
@@ -225,42 +233,53 @@ def read_metadata(path: StrPath) -> dict[str, str]:
 Kind = Literal["cls", "mean"]
 KINDS: tuple[Kind, ...] = get_args(Kind)
 TABLES = (".npz", ".csv")
-SHARED = ("network_sha256", "network", "dtype", "processor")  # what rows must have in common to be compared
+SHARED = ("network_sha256", "network", "dtype", "processor", "stretch")  # must agree for rows to compare
 
 
 @dataclass(frozen=True)
 class FeatureTable:
-    """Features of frames, one row each, in the order of the files' names and of the frames."""
+    """Features of frames, one row each, ordered by file name and frame.
 
-    # names of the pictures and videos, n of them: a video's name stands in as many rows as it has frames
+    Attributes:
+        sources: For each of the n rows, the name of its image or video.
+        frames: (n,) int64, frame numbers; 0 for images.
+        timestamps: (n,) float64, seconds since the first frame; 0 for images.
+        features: (n, D).
+    """
+
     sources: tuple[str, ...]
-    frames: np.ndarray  # (n,) int64, numbers of the frames in their videos; 0 for pictures
-    timestamps: np.ndarray  # (n,) float64, their times in seconds; 0 for pictures
-    features: np.ndarray  # (n, D)
+    frames: np.ndarray
+    timestamps: np.ndarray
+    features: np.ndarray
 
     def __len__(self) -> int:
         return len(self.sources)
 
     def save(self, path: StrPath) -> Path:
-        """Write the table: an .npz (arrays by name), or a .csv that spreadsheets and pandas read."""
-        path = table_path(path)
-        with whole_file(path) as partial:
-            if path.suffix == ".npz":
-                with partial.open("wb") as file:
-                    np.savez(file, **{**vars(self), "sources": np.array(self.sources)})
-            else:
-                with partial.open("w", newline="", encoding="utf-8") as file:
-                    csv.writer(file).writerows(self._lines())
-        return path
+        """Write the table.
 
-    def _lines(self) -> Iterator[list[object]]:
-        yield ["source", "frame", "seconds", *(f"feature_{index}" for index in range(self.features.shape[1]))]
-        for source, frame, seconds, row in zip(self.sources, self.frames, self.timestamps, self.features, strict=True):
-            yield [source, frame, seconds, *row]
+        Args:
+            path: An .npz (arrays by name), or a .csv for spreadsheets and pandas. In a .csv, a name that a spreadsheet
+                would take for a formula begins with `'`.
+
+        Returns:
+            The path.
+
+        Raises:
+            ValueError: The extension is neither.
+        """
+        path = table_path(path)
+        if path.suffix == ".csv":
+            header = ["source", "frame", "seconds", *(f"feature_{index}" for index in range(self.features.shape[1]))]
+            rows = zip(self.sources, self.frames, self.timestamps, self.features, strict=True)
+            return write_csv(path, header, ([source, frame, seconds, *row] for source, frame, seconds, row in rows))
+        with whole_file(path) as partial, partial.open("wb") as file:
+            np.savez(file, **{**vars(self), "sources": np.array(self.sources)})
+        return path
 
 
 def table_path(path: StrPath) -> Path:
-    """Return where a table is written; a ValueError refuses other endings."""
+    """Return where a table is written; a ValueError refuses other extensions."""
     path = Path(path)
     if path.suffix not in TABLES:
         raise ValueError(f"a table is written as {' or '.join(TABLES)}, got {path.name!r}")
@@ -271,42 +290,82 @@ def load_features(folder: StrPath, *, kind: Kind = "cls") -> FeatureTable:
     """Read what `extract_features` (`midway-hub features`) wrote as one table.
 
     Args:
-        folder: Its output folder.
+        folder: Its output folder, or one of its files.
         kind: `"cls"`: the CLS token of every frame; `"mean"`: the mean of its patches.
 
+    Returns:
+        One row per frame.
+
     Raises:
-        ValueError: No features in it, features of different networks or processors, or none of the kind asked for.
+        FileNotFoundError: There is no such folder.
+        ValueError: It contains no features, features of different networks or settings, or none of this kind.
     """
-    folder = Path(folder)
     if kind not in KINDS:
         raise ValueError(f"kind must be one of {', '.join(KINDS)}, got {kind!r}")
-    if not folder.is_dir():
-        raise FileNotFoundError(f"there is no folder {folder}; `midway-hub features` makes one")
-    files = sorted(path for path in files_below(folder) if path.suffix[1:] in FORMATS)
-    parts, first = [], None
-    for path in files:
-        made = read_metadata(path)
-        if made.get("kind") != "features":
-            raise ValueError(f"{path} holds no features but {made.get('kind', 'something else')}; name their folder")
-        shared = {key: made.get(key) for key in SHARED}
-        first = first or (path, shared)
-        if differing := [key for key in SHARED if shared[key] != first[1][key]]:
-            raise ValueError(f"{path} and {first[0]} differ in {', '.join(differing)}: rows would not compare")
-        name = (path.relative_to(folder).parent / json.loads(made["source_name"])[0]).as_posix()
-        parts.append((name, *_columns(path, kind, made["output_format"])))
-    if not parts:
-        raise ValueError(f"{folder} holds no features; wanted files that `midway-hub features` wrote")
-    names, frames, timestamps, features = zip(*parts, strict=True)
+    files = find_extracted(Path(folder), "features")
+    parts = [_columns(file.path, kind, file.metadata["output_format"]) for file in files]
+    frames, timestamps, features = zip(*parts, strict=True)
     return FeatureTable(
-        tuple(name for name, rows in zip(names, frames, strict=True) for _ in rows),
-        *(np.concatenate(part) for part in (frames, timestamps, features)),
+        sources=tuple(file.source for file, rows in zip(files, frames, strict=True) for _ in rows),
+        frames=np.concatenate(frames),
+        timestamps=np.concatenate(timestamps),
+        features=np.concatenate(features),
     )
+
+
+def save_table(folder: Path, path: Path) -> None:
+    """Write the CLS tokens in a folder as one table, while other processes may still add files.
+
+    If every process calls this when it is done, the table ends up complete, since each repeats it until the folder is
+    the same before and after.
+    """
+    saved: list[Path] = []
+    while (files := _array_files(folder)) != saved:
+        load_features(folder).save(path)
+        saved = files
+
+
+@dataclass(frozen=True)
+class ExtractedFile:
+    """A feature or motion file."""
+
+    path: Path
+    source: str  # the name of what it was made from, below the input folder
+    metadata: Mapping[str, str]
+
+
+def find_extracted(place: Path, kind: str) -> list[ExtractedFile]:
+    """Find the files that the command `kind` wrote, in a folder or as one file, and check that their rows compare."""
+    if not place.exists():
+        raise FileNotFoundError(f"there is no folder {place}; `midway-hub {kind}` makes one")
+    root = place if place.is_dir() else place.parent
+    files: list[ExtractedFile] = []
+    for path in _array_files(place):
+        metadata = read_metadata(path)
+        if metadata.get("kind") != kind:
+            raise ValueError(f"{path} holds no {kind} but {metadata.get('kind', 'something else')}; name their folder")
+        if files and (differing := [key for key in SHARED if metadata.get(key) != files[0].metadata.get(key)]):
+            raise ValueError(
+                f"{path} and {files[0].path} were made with different models or settings ({', '.join(differing)}) and "
+                "cannot share a table"
+            )
+        source = path.relative_to(root).parent / "--".join(json.loads(metadata["source_name"]))
+        files.append(ExtractedFile(path, source.as_posix(), metadata))
+    if not files:
+        formats = ", ".join(FORMATS)
+        raise ValueError(f"{place} holds no {kind}; wanted files that `midway-hub {kind}` wrote as {formats}")
+    return files
+
+
+def _array_files(place: Path) -> list[Path]:
+    files = [place] if place.is_file() else files_below(place)
+    return sorted(path for path in files if path.suffix[1:] in FORMATS)
 
 
 def _columns(path: Path, kind: Kind, output_format: str) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Return a file's frame numbers, times and features; no more of it is read than these."""
     wanted = "cls" if kind == "cls" else "last"
-    arrays = _arrays(path, ("frame_indices", "timestamps", wanted))
+    arrays = read_arrays(path, lambda name: name in ("frame_indices", "timestamps", wanted))
     if wanted not in arrays:
         raise ValueError(f"{path} was written without {wanted!r}; extract with keep={wanted} (--keep {wanted})")
     found = arrays[wanted]
@@ -316,15 +375,16 @@ def _columns(path: Path, kind: Kind, output_format: str) -> tuple[np.ndarray, np
     return arrays["frame_indices"], arrays["timestamps"], found
 
 
-def _arrays(path: Path, names: tuple[str, ...]) -> dict[str, np.ndarray]:
+def read_arrays(path: Path, wanted: Callable[[str], bool]) -> dict[str, np.ndarray]:
+    """Read the arrays of a feature or motion file whose names are wanted."""
     if path.suffix == ".npz":
         with np.load(path, allow_pickle=False) as archive:
-            return {name: archive[name] for name in names if name in archive.files}
+            return {name: archive[name] for name in archive.files if wanted(name)}
     if path.suffix == ".parquet":
         from pyarrow import parquet
 
         held = parquet.ParquetFile(path).schema_arrow
-        shapes = {name: json.loads(held.field(name).metadata[b"shape"]) for name in names if name in held.names}
+        shapes = {name: json.loads(held.field(name).metadata[b"shape"]) for name in held.names if wanted(name)}
         columns = parquet.read_table(path, columns=[*shapes]).combine_chunks()
         flat = {name: columns[name].combine_chunks() for name in shapes}
         return {
@@ -334,4 +394,4 @@ def _arrays(path: Path, names: tuple[str, ...]) -> dict[str, np.ndarray]:
     from safetensors import safe_open
 
     with safe_open(path, framework="numpy") as file:
-        return {name: file.get_tensor(name) for name in names if name in file.keys()}  # noqa: SIM118
+        return {name: file.get_tensor(name) for name in file.keys() if wanted(name)}  # noqa: SIM118

@@ -11,11 +11,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub.apply.estimates import FramePairs
+from midway_hub.apply.extraction import Rows, Settings, run
 from midway_hub.apply.feature_files import Format
 from midway_hub.apply.frames import Frames, open_frames
-from midway_hub.apply.runner import Extraction, Progress, Rows, Settings, run
+from midway_hub.apply.jobs import Extraction, Progress
+from midway_hub.apply.motion_files import LATENTS
 from midway_hub.apply.sources import StrPath, find_motion_sources, find_sources
+from midway_hub.apply.streaming import FramePairs
 from midway_hub.config import normalise_layers
 from midway_hub.models.network import MidwayNetwork, Network, OutputFormat
 from midway_hub.processing import MidwayImageProcessor
@@ -39,38 +41,49 @@ def extract_features(
     processor: MidwayImageProcessor | None = None,
     format: Format = "safetensors",
     reader: str = "auto",
+    stretch: bool = False,
     overwrite: bool = False,
     rank: int | None = None,
     world_size: int | None = None,
     progress: Callable[[Progress], None] | None = None,
 ) -> Extraction:
-    """Write the features of every image and video to a file of its own, `OUTPUT/clip.mp4.safetensors`.
+    """Write the features of every image and video to its own file, `OUTPUT/clip.mp4.safetensors`.
 
-    A file holds T frames: `last` (T, D, h, w), or (T, 1+N, D) as tokens; `cls` (T, D); `layer_{i}` shaped like `last`;
-    `timestamps` (T,) float64 in seconds and `frame_indices` (T,) int64. Floats are float32 for a float32 network, else
-    float16. Metadata say what it was made from and how (`read_metadata`).
+    A file of T frames contains `last` (T, D, h, w), or (T, 1+N, D) as tokens; `cls` (T, D); `layer_{i}` shaped like
+    `last`; `frame_indices` (T,) int64; and `timestamps` (T,) float64 in seconds since the first frame. Features are
+    float32 for a float32 network, else float16. `read_metadata` says how the file was made.
 
-    Outputs that are finished are skipped, so the same call resumes a run that was stopped. Several processes (torchrun)
-    share the sources without talking to each other. Memory holds one batch, however long a video is.
+    Finished outputs are skipped, so the same call resumes an interrupted run. Several processes (torchrun) share the
+    sources. Only one batch is in memory, however long a video is.
 
     Args:
         net: The network, in eval mode, in the precision and on the device to compute with.
-        inputs: Image files, video files, folders, `.txt` lists, as `find_sources` takes them.
-        layers: Blocks to store beside the last, from 0; negatives count from the last.
-        keep: What to store of the last block: "last", "cls", both or neither.
-        every: Of a video, take every k-th frame, from the first.
-        processor: What turns frames into model input; default: as the checkpoint says, which is each frame at its own
-            size, padded to whole patches, unless it was saved with another fit.
-        overwrite: Whether outputs that were made differently are remade; else they are an error.
-        rank: Number of this process of `world_size`; default: the environment's RANK and WORLD_SIZE.
+        inputs: Images, videos, folders and `.txt` lists, as for `find_sources`.
+        output: A folder. For one source it may be a file, which is replaced: .safetensors, .npz, .parquet, or .npy,
+            which contains only the first of `last`, `cls` and the layers that is stored.
+        layers: Further blocks to store, from 0; negatives count from the last.
+        keep: What to store of the last block: `"last"`, `"cls"`, both or neither.
+        network: `"teacher"` (plain features) or `"student"`.
+        output_format: `"grid"` or `"tokens"`.
+        every: Keep every k-th frame of a clip, from the first.
+        batch: Frames per forward pass.
+        processor: Turns frames into model input; default: the checkpoint's, which usually keeps the original size and
+            pads to whole patches.
+        format: Of the files in a folder: `"safetensors"`, `"npz"` or `"parquet"`.
+        reader: The video reader, as for `open_video`.
+        stretch: Map the range of values of each source to the full scale, as for `open_video`.
+        overwrite: Replace outputs that were made with other settings, instead of raising an error.
+        rank: Number of this process, from 0; default: the environment's RANK.
+        world_size: Number of processes; default: the environment's WORLD_SIZE.
+        progress: Called as the work proceeds.
 
     Returns:
-        What this process did. A source that cannot be read, or whose features are not finite, is in `failed` with the
+        What this process did. A source that cannot be read, or whose results are not finite, is in `failed` with the
         reason, and the others continue.
 
     Raises:
         ValueError: An option is out of range, or as `find_sources`.
-        OutputExistsError: Outputs exist that were made differently; found before any work.
+        OutputExistsError: Outputs exist that were made with other settings; raised before any work.
         StorageError: An output cannot be written, as on a full disk.
     """
     wanted = tuple(dict.fromkeys(normalise_layers(layers, net.config.depth)))
@@ -81,10 +94,10 @@ def extract_features(
     net.encoder(network)
     if output_format not in ("grid", "tokens"):
         raise ValueError(f"output_format must be 'grid' or 'tokens', got {output_format!r}")
-    settings = Settings(net, every, batch, processor or net.image_processor, format, reader)
+    settings = Settings(net, every, batch, processor or net.image_processor, format, reader, stretch=stretch)
     job = _Features(settings, wanted, tuple(name for name in KEEPABLE if name in keep), network, output_format)
-    shared = {"overwrite": overwrite, "rank": rank, "world_size": world_size, "progress": progress}
-    return run(job, settings, find_sources(inputs), output, **shared)  # type: ignore[arg-type]  # as they are above
+    sources = find_sources(inputs)
+    return run(job, settings, sources, output, overwrite=overwrite, rank=rank, world_size=world_size, progress=progress)
 
 
 def extract_motion(
@@ -97,26 +110,49 @@ def extract_motion(
     processor: MidwayImageProcessor | None = None,
     format: Format = "safetensors",
     reader: str = "auto",
+    stretch: bool = False,
     overwrite: bool = False,
     rank: int | None = None,
     world_size: int | None = None,
     progress: Callable[[Progress], None] | None = None,
 ) -> Extraction:
-    """Write the motion latents of every video, or of a pair of images, to a file of its own.
+    """Write the motion latents of every clip, or of a pair of images, to its own file; `load_motion` reads them.
 
-    A file holds P pairs of consecutive kept frames: `latents_level_{l}` (P, M, Dm) per level; `pairs` (P, 2) int64,
-    source and target frame; `timestamps` (P, 2) float64 in seconds. Two images are one pair, from the first to the
-    second, in `OUTPUT/A--B.safetensors`; their times are 0. What is not described is as for `extract_features`.
+    A file of P pairs of consecutive kept frames contains `latents_level_{l}` (P, M, Dm) per level; `pairs` (P, 2)
+    int64, the source and the target frame; and `timestamps` (P, 2) float64 in seconds since the first frame. Two images
+    are one pair with times of 0, in `OUTPUT/A--B.safetensors`. Runs resume and share work as in `extract_features`.
 
     Args:
-        net: It has dynamics.
-        inputs: Videos, folders and lists of videos; or exactly two image files of one size.
-        every: Of a video, take every k-th frame, from the first; the k frames between two are the gap of a pair.
+        net: A network with dynamics, in eval mode.
+        inputs: Clips, or folders and lists of them; or exactly two images of one size. See `find_motion_sources`.
+        output: A folder. For one source it may be a file, which is replaced: .safetensors, .npz, .parquet, or .npy,
+            which contains only the latents of the finest level.
+        every: Keep every k-th frame of a clip, from the first. A pair is k frames apart.
+        batch: Frames per forward pass.
+        processor: Turns frames into model input; default: the checkpoint's, which usually keeps the original size and
+            pads to whole patches.
+        format: Of the files in a folder: `"safetensors"`, `"npz"` or `"parquet"`.
+        reader: The video reader, as for `open_video`.
+        stretch: Map the range of values of each source to the full scale, as for `open_video`.
+        overwrite: Replace outputs that were made with other settings, instead of raising an error.
+        rank: Number of this process, from 0; default: the environment's RANK.
+        world_size: Number of processes; default: the environment's WORLD_SIZE.
+        progress: Called as the work proceeds.
+
+    Returns:
+        What this process did. A source that cannot be read, or whose results are not finite, is in `failed` with the
+        reason, and the others continue.
+
+    Raises:
+        ValueError: An option is out of range, the network has no dynamics, or as `find_motion_sources`.
+        OutputExistsError: Outputs exist that were made with other settings; raised before any work.
+        StorageError: An output cannot be written, as on a full disk.
     """
     net._require_dynamics()
-    settings = Settings(net, every, batch, processor or net.image_processor, format, reader)
-    shared = {"overwrite": overwrite, "rank": rank, "world_size": world_size, "progress": progress}
-    return run(_Motion(settings), settings, find_motion_sources(inputs), output, **shared)  # type: ignore[arg-type]
+    settings = Settings(net, every, batch, processor or net.image_processor, format, reader, stretch=stretch)
+    job = _Motion(settings)
+    sources = find_motion_sources(inputs)
+    return run(job, settings, sources, output, overwrite=overwrite, rank=rank, world_size=world_size, progress=progress)
 
 
 @torch.inference_mode()
@@ -154,6 +190,8 @@ def forecast_features(
 
 @dataclass(frozen=True)
 class _Features:
+    """The `Extractor` of features."""
+
     settings: Settings
     layers: tuple[int, ...]
     keep: tuple[str, ...]
@@ -181,13 +219,16 @@ class _Features:
             )
             kept = {name: getattr(features, name) for name in self.keep}
             kept |= {f"layer_{i}": layer for i, layer in zip(self.layers, features.layers, strict=True)}
-            rows = slice(done, done := done + len(pixels))
+            rows = slice(done, done + len(pixels))
+            done = rows.stop
             numbers = {"timestamps": frames.timestamps[rows], "frame_indices": frames.numbers[rows]}
             yield {**_stored(kept, self.settings.stored_dtype), **numbers}
 
 
 @dataclass(frozen=True)
 class _Motion:
+    """The `Extractor` of motion latents."""
+
     settings: Settings
 
     @property
@@ -200,14 +241,17 @@ class _Motion:
         return len(frames) - 1
 
     def rows(self, frames: Frames) -> Iterator[Rows]:
-        done, stream = 0, FramePairs(self.settings.net)
+        done = 0
+        stream = FramePairs(self.settings.net)
         times, numbers = (np.stack([each[:-1], each[1:]], axis=1) for each in (frames.timestamps, frames.numbers))
         for pixels in frames.batches(self.settings.batch):
             motion = stream.push(pixels)[1]
             if motion is None:  # the first frame alone
                 continue
-            latents = {f"latents_level_{n}": m for n, m in zip(motion.levels, motion.latents, strict=True)}
-            rows = slice(done, done := done + len(motion.latents[0]))
+            finest_first = zip(motion.levels[::-1], motion.latents[::-1], strict=True)
+            latents = {f"{LATENTS}{level}": values for level, values in finest_first}
+            rows = slice(done, done + len(motion.latents[0]))
+            done = rows.stop
             yield {**_stored(latents, self.settings.stored_dtype), "timestamps": times[rows], "pairs": numbers[rows]}
 
 

@@ -1,8 +1,7 @@
-"""Frames of videos, folders of pictures and images: as pixels with their times, or as batches of model input."""
+"""The frames of a clip that a command works on: as pixels with their times, or as batches of model input."""
 
-import math
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,42 +12,22 @@ import torch
 from torch import Tensor
 
 from midway_hub.apply.sources import Source
-from midway_hub.media.finding import files_in, one_series
-from midway_hub.media.picture_files import read_picture
-from midway_hub.media.video import FrameReader, open_video
+from midway_hub.media.video import FrameReader, open_images, open_video
+from midway_hub.media.video.images import FOLDER_FPS as FOLDER_FPS
+from midway_hub.media.video.images import ImageReader
+from midway_hub.media.video.images import numbered_pictures as numbered_pictures
 from midway_hub.media.video.writer import write_video
 from midway_hub.processing import MidwayImageProcessor, load_frame
 
-FOLDER_FPS = 24.0  # frames per second of a folder of pictures, as DAVIS has them
-_BATCH = 4
+_BATCH = 4  # frames that are decoded at a time
 
 T = TypeVar("T")
 
 # -- pixels ------------------------------------------------------------------------------------------------------------
 
 
-class Pictures:
-    """Picture files as the frames of a video, evenly spaced; its interface is that of `FrameReader`."""
-
-    name = "pillow"
-
-    def __init__(self, files: Sequence[Path], fps: float) -> None:
-        self.files, self.fps, self.duration = files, fps, len(files) / fps
-        self.timestamps = np.arange(len(files)) / fps
-
-    def __len__(self) -> int:
-        return len(self.files)
-
-    def get_frames(self, indices: Sequence[int]) -> list[np.ndarray]:
-        return [read_picture(self.files[index], "frame") for index in indices]
-
-    def iterate(self, start: int, stop: int, step: int, batch: int) -> Iterator[tuple[list[int], list[np.ndarray]]]:
-        for number in range(start, stop, step):
-            yield [number], self.get_frames([number])
-
-
 class Clip:
-    """Every k-th frame of an open video, or of pictures, from the frame `start` on.
+    """Every k-th frame of an open clip, from the frame `start` on.
 
     Attributes:
         indices: Numbers of the frames in the video.
@@ -61,15 +40,16 @@ class Clip:
         ValueError: `every` is below 1.
     """
 
-    def __init__(self, video: FrameReader | Pictures, every: int, start: int = 0) -> None:
+    def __init__(self, video: FrameReader, every: int, start: int = 0) -> None:
         if every < 1:
             raise ValueError(f"every must be at least 1, got {every}")
-        self._video, self.every = video, every
+        self._video = video
+        self.every = every
         self.indices = list(range(start, len(video), every))
-        self.names = [video.files[n].stem if isinstance(video, Pictures) else f"{n:05d}" for n in self.indices]
+        self.names = [video.frame_name(number) for number in self.indices]
         self.times = np.append(video.timestamps[start::every], video.duration) - video.timestamps[start]
         self.fps = video.fps / every
-        cut = video.index.cut if isinstance(video, FrameReader) else None
+        cut = video.index.cut
         self.note = f"only the first {len(video)} frames can be read: {cut}" if cut else ""
 
     @property
@@ -77,16 +57,22 @@ class Clip:
         """The note, if there is one, as facts have it."""
         return {"note": self.note} if self.note else {}
 
-    def frames(self, first: int = 0, last: int = -1) -> Iterator[np.ndarray]:
-        """Yield frames, (H, W, 3) uint8, from one position in the clip to another; a few are in memory at a time."""
-        for _, frames in self._video.iterate(self.indices[first], self.indices[last] + 1, self.every, _BATCH):
+    def frames(self, first: int = 0, last: int = -1, *, full_depth: bool = False) -> Iterator[np.ndarray]:
+        """Yield frames (H, W, 3) from one position in the clip to another; a few are in memory at a time.
+
+        They are uint8. With `full_depth`, which is for a network's input, those of more than 8 bits are float32.
+        """
+        start, stop = self.indices[first], self.indices[last] + 1
+        batch = 1 if isinstance(self._video, ImageReader) else _BATCH  # so that a bad image loses no frame before it
+        for _, frames in self._video.iterate(start, stop, self.every, batch, full_depth=full_depth):
             yield from frames
 
-    def sample_frames(self, count: int) -> Iterator[tuple[int, np.ndarray]]:
+    def sample_frames(self, count: int, *, full_depth: bool = False) -> Iterator[tuple[int, np.ndarray]]:
         """Yield at most `count` frames spread over the clip, with their numbers in the video."""
         total = len(self.indices)
-        for position in sorted(set(np.linspace(0, total - 1, min(count, total)).round().astype(int).tolist())):
-            yield self.indices[position], self._video.get_frames([self.indices[position]])[0]
+        for position in np.unique(np.linspace(0, total - 1, min(count, total)).round().astype(int)):
+            number = self.indices[position]
+            yield number, self._video.get_frames([number], full_depth=full_depth)[0]
 
     def write(
         self, out: str | Path, pictures: Iterable[np.ndarray], progress: Callable[[int], None] = lambda done: None
@@ -96,38 +82,26 @@ class Clip:
 
 
 @contextmanager
-def open_frames(source: str | Path, *, start: int = 0, every: int = 1, reader: str = "auto") -> Iterator[Clip]:
-    """Open a video, or a folder of pictures.
+def open_frames(
+    source: str | Path, *, start: int = 0, every: int = 1, reader: str = "auto", stretch: bool = False
+) -> Iterator[Clip]:
+    """Open every k-th frame of anything that `open_video` takes, from the frame `start` on.
 
     Raises:
-        ValueError: No pictures in the folder, pictures that are not the frames of one video, or no such frame.
+        ValueError: There is no such frame; and as `open_video`.
     """
     if every < 1 or start < 0:
         raise ValueError(f"every must be at least 1 and start at least 0, got {every} and {start}")
-    if Path(source).is_dir():
-        files = numbered_pictures(Path(source))
-        _check_start(source, start, len(files))
-        yield Clip(Pictures(files, FOLDER_FPS), every, start)
-        return
-    with open_video(source, reader=reader) as video:
-        _check_start(source, start, len(video))
+    with open_video(source, reader=reader, stretch=stretch) as video:
+        if start >= len(video):
+            raise ValueError(f"{source} has {len(video)} frames that can be read, from 0; none is number {start}")
         yield Clip(video, every, start)
 
 
-def _check_start(source: str | Path, start: int, frames: int) -> None:
-    if start >= frames:
-        raise ValueError(f"{source} has {frames} frames that can be read, from 0; none is number {start}")
-
-
-def numbered_pictures(folder: Path) -> list[Path]:
-    """Return the pictures in a folder in the order of the numbers in their names, or refuse them with a ValueError."""
-    found = [path.name for path in files_in(folder)]
-    if not found:
-        raise ValueError(f"folder {folder} holds no pictures; wanted frames such as 00000.jpg, 00001.jpg")
-    try:
-        return [folder / name for name in one_series(found).names]
-    except ValueError as error:
-        raise ValueError(f"the pictures in folder {folder} are not the frames of one video: {error}") from None
+def read_images(images: Sequence[str | Path], *, stretch: bool = False) -> list[np.ndarray]:
+    """Read image files of one size exactly as the frames of a folder are read, (H, W, 3) each at full depth."""
+    with open_images(images, stretch=stretch) as clip:
+        return list(clip.get_frames(range(len(clip)), full_depth=True))
 
 
 def load_pair(images: Sequence[str | Path]) -> list[Tensor]:
@@ -144,9 +118,10 @@ def as_pixels(frame: Tensor) -> np.ndarray:
     return (frame.movedim(0, -1).numpy() * 255).round().astype(np.uint8, order="C")
 
 
-def ahead(items: Iterable[T], count: int = 2) -> Iterator[T]:
-    """Work through items in a thread of its own, some ahead of where they are taken."""
-    coming, end = iter(items), object()
+def ahead(items: Iterable[T], count: int = 2) -> Generator[T]:
+    """Produce items in a background thread, up to `count` ahead; the thread ends when the generator is closed."""
+    coming = iter(items)
+    end = object()
     thread = ThreadPoolExecutor(1, thread_name_prefix="ahead")
     try:
         waiting = deque(thread.submit(next, coming, end) for _ in range(count))
@@ -165,7 +140,8 @@ class Frames(Clip):
 
     Attributes:
         numbers: (T,) int64, of the frames in the video.
-        timestamps: (T,) float64, their times in seconds; 0 for images.
+        timestamps: (T,) float64, their times in seconds since the first frame; 0 for images.
+        start_time: Seconds by which the first frame follows the start of the file.
         frame_size: (height, width) in pixels as decoded, known once a batch was read.
         input_size: (height, width) in pixels of the model input, likewise.
     """
@@ -173,11 +149,12 @@ class Frames(Clip):
     frame_size: tuple[int, int] | None = None
     input_size: tuple[int, int] | None = None
 
-    def __init__(
-        self, video: FrameReader | Pictures, every: int, processor: MidwayImageProcessor, device: torch.device
-    ) -> None:
+    def __init__(self, video: FrameReader, every: int, processor: MidwayImageProcessor, device: torch.device) -> None:
         super().__init__(video, every)
-        self.reader, self._processor, self._device = video.name, processor, device
+        self._processor = processor
+        self._device = device
+        self.reader = video.name
+        self.start_time = video.start_time
         self.numbers = np.array(self.indices, dtype=np.int64)
         self.timestamps = np.asarray(video.timestamps, dtype=np.float64)[self.numbers]
 
@@ -187,9 +164,10 @@ class Frames(Clip):
     def batches(self, size: int) -> Iterator[Tensor]:
         """Yield all frames in order, `size` at a time, (n, 3, H, W), normalised; only one batch is in memory."""
         done = 0
-        for _, frames in self._video.iterate(0, len(self._video), self.every, size):
-            inputs = self._processor(torch.from_numpy(np.asarray(frames)).to(self._device).movedim(-1, 1))
-            self.frame_size, self.input_size = inputs.geometry.sizes[0], inputs.geometry.model_size
+        for _, frames in self._video.iterate(0, len(self._video), self.every, size, full_depth=True):
+            inputs = self._processor(torch.from_numpy(frames).to(self._device).movedim(-1, 1))
+            self.frame_size = inputs.geometry.sizes[0]
+            self.input_size = inputs.geometry.model_size
             done += len(frames)
             yield inputs["pixel_values"]
         if done != len(self):
@@ -205,6 +183,7 @@ def open_inputs(
     every: int = 1,
     apart: float | None = None,
     reader: str = "auto",
+    stretch: bool = False,
 ) -> Iterator[Frames]:
     """Open an image, a pair of images or a video as model input on a device.
 
@@ -214,8 +193,10 @@ def open_inputs(
         ValueError: Not an image, or the images of a pair differ in size.
     """
     if source.kind != "video":
-        load_pair(source.paths)
-        yield Frames(Pictures(source.paths, math.inf), 1, processor, device)
+        with open_images(source.paths, stretch=stretch) as images:
+            frames = Frames(images, 1, processor, device)
+            frames.timestamps = np.zeros(len(frames))
+            yield frames
         return
-    with open_video(source.paths[0], reader=reader) as video:
+    with open_video(source.paths[0], reader=reader, stretch=stretch) as video:
         yield Frames(video, every if apart is None else max(1, round(apart * video.fps)), processor, device)

@@ -19,9 +19,11 @@ from typing import Any
 import numpy as np
 import torch
 
-from midway_hub.apply.estimates import FramePairs
-from midway_hub.apply.runner import Extraction, Progress, Settings, Task, Written, as_metadata, output_of, run
+from midway_hub.apply.extraction import ArrayTask, Settings, output_of, run
+from midway_hub.apply.jobs import Extraction, Progress, Report, Written
+from midway_hub.apply.provenance import as_metadata
 from midway_hub.apply.sources import Source, Sources, StrPath
+from midway_hub.apply.streaming import FramePairs
 from midway_hub.media.files import read_json, whole_file, write_json
 from midway_hub.media.finding import files_below
 from midway_hub.media.video import FrameReader, open_video
@@ -116,13 +118,24 @@ def extract_lerobot(
     New columns, of every camera: `latent_action`, the motion latents of the finest level from a frame to the one `gap`
     frames later, (M·Dm,); near an episode's end to its last frame. `features`, the frame's CLS token, (D,). Where there
     are several cameras, their names follow: `latent_action.top`. Videos are linked, not copied, where that can be done.
-    What is not described is as for `extract_features`.
+
+    Args:
+        net: A network with dynamics, in eval mode.
+        dataset: The dataset's folder, which is not changed.
+        output: The folder for the new dataset. The same call resumes an interrupted run.
+        gap: Frames from the first of a pair to its second.
+        batch: Frames per forward pass.
+        processor: Turns frames into model input; default: the checkpoint's.
+        reader: The video reader, as for `open_video`.
+        overwrite: Replace files that were made with other settings, instead of raising an error.
+        progress: Called as the work proceeds.
 
     Returns:
         What was done, by parquet file. The new data set can be loaded once none has failed.
 
     Raises:
         ValueError: No such data set, an option out of range, or a network without dynamics.
+        OutputExistsError: Files exist that were made with other settings.
     """
     net._require_dynamics()
     if isinstance(gap, bool) or not isinstance(gap, int) or gap < 1:
@@ -140,7 +153,7 @@ def extract_lerobot(
     return result
 
 
-def _add_columns(job: _Columns, settings: Settings, task: Task, folder: Path, report: Callable[..., None]) -> Written:
+def _add_columns(job: _Columns, settings: Settings, task: ArrayTask, folder: Path, report: Report) -> Written:
     """Write one parquet file again, with more columns."""
     import pyarrow as pa
     from pyarrow import parquet

@@ -10,6 +10,7 @@ from typing import Literal, TypeVar
 
 from midway_hub.media import finding
 from midway_hub.media.files import refuse_irregular
+from midway_hub.media.video.images import numbered_pictures
 
 RECORD = "flow.json"  # marks folders that flow was written into: a search for clips skips them
 
@@ -19,11 +20,17 @@ StrPath = str | os.PathLike[str]
 
 @dataclass(frozen=True)
 class Source:
-    """What one output file is made from."""
+    """What one output file is made from.
 
-    paths: tuple[Path, ...]  # the image or video; for a pair the two images
-    name: str  # path of the output below the output folder, without the output's own suffix: `day/clip.mp4`
-    kind: Kind  # what it is
+    Attributes:
+        paths: The image or the clip; for a pair, the two images.
+        name: Path of the output below the output folder, without the output's own extension: `day/clip.mp4`.
+        kind: `"image"`, `"pair"`, or `"video"` for every kind of clip.
+    """
+
+    paths: tuple[Path, ...]
+    name: str
+    kind: Kind
 
     def __str__(self) -> str:
         return " and ".join(map(str, self.paths))
@@ -31,11 +38,17 @@ class Source:
 
 @dataclass(frozen=True)
 class FlowSource:
-    """Frames that follow each other, or pairs of images."""
+    """A clip, or pairs of images.
 
-    name: str  # path below the output folder: `day/clip.mp4`; "" for the folder itself
-    clip: Path | None = None  # A video, or a folder of frames
-    pairs: tuple[tuple[Path, Path], ...] = ()  # pairs of images, where there is no clip
+    Attributes:
+        name: Path below the output folder, `day/clip.mp4`; empty for the folder itself.
+        clip: A video, a folder of frames or a multi-page TIFF.
+        pairs: Pairs of images, if there is no clip.
+    """
+
+    name: str
+    clip: Path | None = None
+    pairs: tuple[tuple[Path, Path], ...] = ()
 
     @property
     def paths(self) -> tuple[Path, ...]:
@@ -81,35 +94,61 @@ Found = TypeVar("Found", bound=Source | FlowSource)
 
 
 def find_sources(inputs: StrPath | Sequence[StrPath], *, kinds: Sequence[Kind] = ("image", "video")) -> Sources:
-    """Find the images and videos among files, folders (searched recursively) and `.txt` lists with a path per line.
+    """Find images and videos; a multi-page TIFF counts as a video.
 
-    `midway_hub.media.finding` says which files count, and how lists may be written. Each source is named after its path
-    relative to the folder or list that it was found through. Files that a list names elsewhere have their own name, and
-    where several have the same, that of their folders before it.
+    Each source is named after its path relative to the folder or list through which it was found. Files that a list
+    names elsewhere keep their own name, preceded by their folders where names repeat.
+
+    Args:
+        inputs: Files, folders (searched recursively) and `.txt` lists with one path per line.
+        kinds: What to look for.
+
+    Returns:
+        The sources in the order of the inputs, and what was skipped.
 
     Raises:
         FileNotFoundError: An input or an entry of a list does not exist.
-        ValueError: No inputs, an empty folder or list, a file of unknown extension, or two files whose outputs would
-            have one name; the message names them.
+        ValueError: There are no inputs, a folder or list is empty, a file has an unknown extension, or two outputs
+            would have one name.
+    """
+    return _find(_paths(inputs), kinds, frame_folders=False)
+
+
+def find_motion_sources(inputs: StrPath | Sequence[StrPath]) -> Sources:
+    """Find clips, or one pair of images.
+
+    Numbered images in a folder are one clip, unless there are videos beside them.
+
+    Args:
+        inputs: Exactly two images; or videos, multi-page TIFFs, folders of frames, and folders or `.txt` lists of them.
+
+    Returns:
+        The sources in the order of the inputs, and what was skipped.
+
+    Raises:
+        FileNotFoundError: An input or an entry of a list does not exist.
+        ValueError: Images are given, but not exactly two; and as `find_sources`.
     """
     paths = _paths(inputs)
+    pair = _pair(paths, "motion")
+    if pair is None:
+        return _find(paths, ("video",), frame_folders=True)
+    return Sources((Source(pair, f"{pair[0].name}--{pair[1].name}", "pair"),))
+
+
+def _find(paths: Sequence[Path], kinds: Sequence[Kind], *, frame_folders: bool) -> Sources:
+    """Find sources of some kinds; with `frame_folders`, a folder of frames is one video."""
     if not paths:
         raise ValueError(f"no inputs; pass {_wanted(kinds)}, folders of them, or a {finding.LIST_SUFFIX} list")
     items: list[Source] = []
-    left_out, comments = Counter[str](), 0
+    left_out = Counter[str]()
+    comments = 0
     for path in paths:
         if path.is_dir():
-            files = _files(path)
-            found = [
-                Source((file,), name, kind) for name, file in files if (kind := finding.kind_of(file)) and kind in kinds
-            ]
-            others = Counter(file.suffix.lower() for _, file in files if finding.kind_of(file) not in kinds)
-            if not found:
-                held = f"; it holds {finding.count_endings(others)}" if others else ""
-                raise ValueError(f"folder {path} holds no {_wanted(kinds)} ({len(files)} other files){held}")
+            found, others = _in_folder(path, kinds, frame_folders=frame_folders)
             left_out += others
         elif _is_list(path):
-            found, skipped = _in_list(path, kinds)
+            found, skipped = _in_list(path, kinds, frame_folders=frame_folders)
             comments += skipped
         else:
             found = [_file(path, path.name, kinds)]
@@ -117,28 +156,60 @@ def find_sources(inputs: StrPath | Sequence[StrPath], *, kinds: Sequence[Kind] =
     return Sources(_without_collisions(items), LeftOut(left_out, comments))
 
 
-def find_motion_sources(inputs: StrPath | Sequence[StrPath]) -> Sources:
-    """Find exactly two images (one pair), or videos; errors as for `find_sources`."""
-    paths = _paths(inputs)
-    pair = _pair(paths, "motion takes videos, or exactly two images")
-    if pair is None:
-        return find_sources(paths, kinds=("video",))
-    return Sources((Source(pair, f"{pair[0].name}--{pair[1].name}", "pair"),))
+def _in_folder(folder: Path, kinds: Sequence[Kind], *, frame_folders: bool) -> tuple[list[Source], Counter[str]]:
+    """Find the sources below a folder, and count the other files by extension."""
+    files = [(name, path, finding.kind_of(path)) for name, path in _files(folder)]
+    clips: list[Path] = []
+    if frame_folders:
+        with_videos = {path.parent for _, path, kind in files if kind == "video" or path.name == RECORD}
+        with_images = dict.fromkeys(path.parent for _, path, kind in files if kind == "image")
+        clips = [place for place in with_images if place not in with_videos and _has_numbered_frames(place)]
+    found = [Source((path,), name, kind) for name, path, kind in files if kind and kind in kinds]
+    found += [Source((clip,), _clip_name(clip, folder), "video") for clip in clips]
+
+    in_clips = set(clips)
+    others = Counter(
+        path.suffix.lower()
+        for _, path, kind in files
+        if kind not in kinds and not (kind == "image" and path.parent in in_clips)
+    )
+    if not found:
+        wanted = _wanted(kinds) + (" and no numbered frames of one clip" if frame_folders else "")
+        held = f"; it holds {finding.count_endings(others)}" if others else ""
+        raise ValueError(f"folder {folder} holds no {wanted} ({len(files)} other files){held}")
+    return found, others
+
+
+def _has_numbered_frames(folder: Path) -> bool:
+    try:
+        return len(numbered_pictures(folder)) > 1
+    except ValueError:
+        return False
+
+
+def _clip_name(clip: Path, folder: Path) -> str:
+    """Name a folder of frames by its path below the input folder, or by its own name if it is that folder."""
+    return folder.resolve().name if clip == folder else clip.relative_to(folder).as_posix()
 
 
 def find_flow_sources(inputs: StrPath | Sequence[StrPath]) -> list[FlowSource]:
-    """Find clips and pairs of images to estimate flow of, in the order of the inputs; one source alone has no name.
+    """Find the clips and pairs of images to estimate flow for.
 
-    Two images are a pair. A folder that holds several images is a clip of frames, in the order of their numbers, and
-    every video below a folder is one, too. A line of a `.txt` list names two images, or one video or folder of frames.
+    Two images are a pair. A folder with several images is a clip, and so is every video or multi-page TIFF below a
+    folder. A line of a `.txt` list names two images, or one clip.
+
+    Args:
+        inputs: Exactly two images; or clips, folders of clips and `.txt` lists.
+
+    Returns:
+        The sources in the order of the inputs. A single source has no name.
 
     Raises:
-        FileNotFoundError: An input, or an entry of a list, does not exist.
-        ValueError: Anything else, nothing in a folder or a list, or two sources of one name.
+        FileNotFoundError: An input or an entry of a list does not exist.
+        ValueError: An input is of another kind, a folder or list is empty, or two sources have one name.
     """
-    wanted = f"flow takes exactly two images, videos, folders of frames, or {finding.LIST_SUFFIX} lists of these"
     paths = _paths(inputs)
-    if pair := _pair(paths, wanted):
+    if pair := _pair(paths, "flow"):
         return [FlowSource("", pairs=(pair,))]
     found: list[FlowSource] = []
     for path in paths:
@@ -149,7 +220,7 @@ def find_flow_sources(inputs: StrPath | Sequence[StrPath]) -> list[FlowSource]:
         else:
             found.append(FlowSource(path.name, _file(path, path.name, ("video",)).paths[0]))
     if not found:
-        raise ValueError(f"no inputs; {wanted}")
+        raise ValueError(f"no inputs; flow needs two images, videos, folders of frames or a {finding.LIST_SUFFIX} list")
     found = [*_without_collisions(found)]
     return found if len(found) > 1 else [replace(found[0], name="")]
 
@@ -184,13 +255,15 @@ def _file(path: Path, name: str, kinds: Sequence[Kind], *, where: str = "") -> S
     return Source((path,), name, kind)
 
 
-def _pair(paths: Sequence[Path], wanted: str) -> tuple[Path, Path] | None:
+def _pair(paths: Sequence[Path], command: str) -> tuple[Path, Path] | None:
     """Return the two images that are given; None where there is no image among the inputs."""
     images = [path for path in paths if finding.kind_of(path) == "image" and not path.is_dir()]
     if not images:
         return None
     if len(images) != 2 or len(paths) != 2:
-        raise ValueError(f"{wanted}; got {len(images)} images of {len(paths)} inputs")
+        got = "one image" if len(images) == 1 else f"{len(images)} images"
+        others = " among other inputs" if len(paths) > len(images) else ""
+        raise ValueError(f"{command} needs exactly two images or a video; got {got}{others}")
     first, second = (_file(path, path.name, ("image",)).paths[0] for path in images)
     return first, second
 
@@ -201,22 +274,25 @@ def _clips_below(folder: Path) -> list[FlowSource]:
     written = {path.parent for _, path in files if path.name == RECORD} - {folder}
     files = [(name, path) for name, path in files if written.isdisjoint(path.parents)]
     frames = Counter(path.parent for _, path in files if finding.kind_of(path) == "image")
-    clips = [(place.relative_to(folder).as_posix(), place) for place, count in frames.items() if count > 1]
+    clips = [(_clip_name(place, folder), place) for place, count in frames.items() if count > 1]
     clips += [(name, path) for name, path in files if finding.kind_of(path) == "video"]
     if not clips:
         raise ValueError(f"folder {folder} holds no videos and no folder of two images or more")
-    return [FlowSource(folder.resolve().name if name == "." else name, path) for name, path in clips]
+    return [FlowSource(name, path) for name, path in clips]
 
 
-def _in_list(listing: Path, kinds: Sequence[Kind]) -> tuple[list[Source], int]:
+def _in_list(listing: Path, kinds: Sequence[Kind], *, frame_folders: bool) -> tuple[list[Source], int]:
     """Find the files in a list, and how many of its lines are comments."""
-    lines, comments = finding.read_list(listing)
+    lines, comments = finding.read_list(listing, until_missing=True)
     found = []
     for number, (text,) in lines:
         written, path = Path(text), listing.parent / text
         below = not written.is_absolute() and ".." not in written.parts and path == listing.parent / written
         name = written.as_posix() if below else path.name
-        found.append(_file(path, name, kinds, where=f"{listing}, line {number}: "))
+        if frame_folders and path.is_dir():
+            found.append(Source((path,), name, "video"))
+        else:
+            found.append(_file(path, name, kinds, where=f"{listing}, line {number}: "))
     if not found:
         passed = f" ({comments} lines are comments)" if comments else ""
         raise ValueError(f"list {listing} is empty: wanted one path per line, relative to the list's folder{passed}")
@@ -226,7 +302,7 @@ def _in_list(listing: Path, kinds: Sequence[Kind]) -> tuple[list[Source], int]:
 def _flow_in_list(listing: Path) -> list[FlowSource]:
     """Find the pairs of images in a list, which are one source, and its clips."""
     pairs, clips = [], []
-    for number, written in finding.read_list(listing, columns=2)[0]:
+    for number, written in finding.read_list(listing, columns=2, until_missing=True)[0]:
         paths = [listing.parent / text for text in written]
         if missing := [path for path in paths if not path.exists()]:
             raise FileNotFoundError(f"{listing}, line {number}: there is no file {missing[0]}")

@@ -1,26 +1,20 @@
 """Output files and folders: checks before any work, pictures, and records of what a folder was made from."""
 
 import hashlib
-import logging
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-import torch
 from PIL import Image
 
-from midway_hub.media.files import changes, need_folder, read_json, some_of, whole_file, write_json
+from midway_hub.media.files import changes, differences, need_folder, read_json, some_of, whole_file, write_json
 from midway_hub.media.finding import entries
-from midway_hub.media.video import VideoError
-
-logger = logging.getLogger("midway_hub")
 
 PICTURE_SUFFIXES = (".png", ".jpg", ".jpeg", ".webp")
 SAMPLES = 6  # frames of a video that are looked at before it is written, to find one scale or one legend for all of it
 LOOK = "look"  # the part of a request that concerns pictures alone: a run that draws none has no such part
-ADVICE = "choose another output folder, or remake everything with overwrite=True (--overwrite)"
+ADVICE = "use another folder, or replace everything with --overwrite (overwrite=True)"
 
 Progress = Callable[[str, int, int], None]
 """Called with what is being done, how much of it is done, and how much there is."""
@@ -44,12 +38,15 @@ def check_places(inputs: Iterable[str | Path], outputs: Iterable[str | Path | No
         ValueError: An output is an input, or another output.
         FileNotFoundError: An output's folder does not exist.
     """
-    taken = {Path(path).resolve(): "it is what is read" for path in inputs}
-    for path in filter(None, outputs):
-        need_folder(Path(path))
-        if reason := taken.get(Path(path).resolve()):
-            raise ValueError(f"{path} cannot be written: {reason}; choose another name")
-        taken[Path(path).resolve()] = "another result is written there"
+    read = {Path(path).resolve() for path in inputs}
+    written = set()
+    for path in map(Path, filter(None, outputs)):
+        need_folder(path)
+        if path.resolve() in read:
+            raise ValueError(f"the output would overwrite the input {path}; choose another name")
+        if path.resolve() in written:
+            raise ValueError(f"{path} cannot be written: another result is written there; choose another name")
+        written.add(path.resolve())
 
 
 def output_folder(path: str | os.PathLike[str]) -> Path:
@@ -118,13 +115,28 @@ def claim_folder(
     if held is not None:
         before, known = held["request"], held["sources"]
         drawn = {LOOK: before.get(LOOK, request.get(LOOK))}
-        differing = [changes(before | drawn, {**drawn, **request})]
+        problems = [_describe_changes(before | drawn, {**drawn, **request})]
         changed = [name for name, found in made_of.items() if known.get(name, found) != found]
-        differing += [f"the files of {name or 'its source'} have changed" for name in changed]
-        if said := "; ".join(filter(None, differing)):
-            raise OutputExistsError(f"{folder} holds results of another request: {said}; {ADVICE}")
-        request, made_of = {**before, **request}, {**known, **made_of}
+        if changed:
+            problems.append(f"the files of {some_of([name or 'its source' for name in changed])} have changed")
+        if any(problems):
+            raise OutputExistsError(f"cannot resume {folder}: {'; '.join(filter(None, problems))}; {ADVICE}")
+        request = {**before, **request}
+        made_of = {**known, **made_of}
     write_json(folder / record, {"request": dict(request), "sources": dict(made_of)})
+
+
+def _describe_changes(record: Mapping[str, Any], request: Mapping[str, Any]) -> str:
+    """Say how a folder's record differs from a request, naming a switch as it is typed; empty if it does not."""
+    changed = changes(record, request)
+    if not changed:
+        return ""
+    for name, (old, new) in differences(record, request).items():
+        if old is None and new is True:
+            return f"it was created without --{name}"
+        if old is True and new is None:
+            return f"it was created with --{name}"
+    return f"it was created with other settings: {changed}"
 
 
 def claim(folder: Path, record: str, request: Mapping[str, Any], error: type[Exception] = ValueError) -> None:
@@ -134,7 +146,7 @@ def claim(folder: Path, record: str, request: Mapping[str, Any], error: type[Exc
     if read_record(folder, record, error, advice) is None:
         write_json(folder / record, request)
     if found := changes(read_json(folder / record, advice), request):
-        raise error(f"{folder} holds results of another request: {found}; {advice}")
+        raise error(f"{folder} was created with other settings: {found}; {advice}")
 
 
 def read_record(
@@ -150,18 +162,9 @@ def read_record(
 
 
 def fingerprint_files(files: Iterable[Path]) -> str:
+    """Return a hash of the names, sizes and modification times of files."""
     digest = hashlib.sha256()
     for path in files:
         seen = path.stat()
         digest.update(f"{path.name}\0{seen.st_size}\0{seen.st_mtime_ns}\n".encode(errors="surrogateescape"))
     return digest.hexdigest()
-
-
-@contextmanager
-def noting_failure(failed: MutableMapping[str, str], name: str) -> Iterator[None]:
-    """Note in `failed` why a source cannot be processed, so that the others continue; write errors are raised."""
-    try:
-        yield
-    except (VideoError, ValueError, torch.OutOfMemoryError, FileNotFoundError, Image.UnidentifiedImageError) as error:
-        logger.debug("%s failed", name, exc_info=True)
-        failed[name] = str(error) or type(error).__name__

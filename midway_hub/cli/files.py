@@ -1,8 +1,11 @@
 """Commands that apply a network to files: features, motion, flow, segment, propagate."""
 
 import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -12,10 +15,13 @@ from typer import Argument, Option
 from midway_hub import _console as console
 from midway_hub.analysis.propagation_protocols import DEFAULT_PROTOCOL, FrameSize, adjusted, find_protocol
 from midway_hub.cli import options as opt
-from midway_hub.registry import FLOW_MODEL, list_models
+from midway_hub.registry import FLOW_MODEL, get_entry, list_models
 
 Inputs = Annotated[list[str], Argument(help="Images, videos, folders of them, .txt lists of paths, or http(s) URLs.")]
-Output = Annotated[Path, Option("--out", "-o", help="Output folder; finished files are kept.")]
+Output = Annotated[
+    Path,
+    Option("--out", "-o", help="Output folder; finished files are kept. Or, for one input, a file: .npy .npz."),
+]
 
 
 # -- features and motion latents ---------------------------------------------------------------------------------------
@@ -47,14 +53,18 @@ def features(
     Run it again after an interruption: finished files are skipped. Under torchrun, processes share the files.
     `midway_hub.load_features(OUT)` reads them as one table.
     """
-    from midway_hub.apply import extract_features, extract_lerobot, load_features
-    from midway_hub.apply.feature_files import table_path
+    from midway_hub.apply import extract_features, extract_lerobot
+    from midway_hub.apply.feature_files import save_table, table_path
 
     plain = (layers, keep, output_format, network, table) == ("", "last,cls", "grid", "teacher", None)
     if format == "lerobot" and not (plain and len(inputs) == 1):
         raise ValueError(
             "--format lerobot takes one data set, and no --layers, --keep, --output-format, --network, --table"
         )
+    if format == "lerobot" and frames.stretch:
+        raise ValueError("--stretch does not apply to --format lerobot")
+    if table is not None and out.suffix == ".npy" and not out.is_dir():
+        raise ValueError(f"--table cannot be made from {out}, which has no frame times; use -o {out.stem}.npz")
     if table is not None and table_path(table).resolve().is_relative_to(out.resolve()):
         raise ValueError(f"--table {table} lies in {out}, which is for the files of single sources; put it beside")
     try:
@@ -80,11 +90,12 @@ def features(
                 network=network,  # type: ignore[arg-type]  # checked by extract_features
                 output_format=output_format,  # type: ignore[arg-type]
                 every=frames.every,
+                stretch=frames.stretch,
                 format=format,  # type: ignore[arg-type]
                 **common,
             )
-    if table is not None and os.environ.get("RANK", "0") == "0":
-        load_features(out).save(table)
+    if table is not None:
+        save_table(out, table)
     _report(result, out, "frames", as_json=as_json)
 
 
@@ -116,13 +127,24 @@ def motion(
     frames: opt.Frames,
     as_json: opt.Json = False,
 ) -> None:
-    """Extract motion latents: of a pair of images (A B), or between consecutive frames of videos."""
+    """Extract motion latents: of a pair of images (A B), or between consecutive frames of videos or frame folders.
+
+    `midway_hub.load_motion(OUT)` reads them as one table.
+    """
     from midway_hub.apply import extract_motion
 
     loaded = net.load()
     with console.extraction_bars() as progress:
         common = _common(loaded, frames, batch=batch, overwrite=overwrite, progress=progress)
-        result = extract_motion(loaded, opt.fetched(inputs), out, every=frames.every, format=format, **common)  # type: ignore[arg-type]
+        result = extract_motion(
+            loaded,
+            opt.fetched(inputs),
+            out,
+            every=frames.every,
+            stretch=frames.stretch,
+            format=format,  # type: ignore[arg-type]  # checked by extract_motion
+            **common,
+        )
     _report(result, out, "pairs", as_json=as_json)
 
 
@@ -160,7 +182,13 @@ def _report(result: Any, out: Path, unit: str, *, as_json: bool) -> None:
                 console.warning(f"{item.source.name}: {item.note}")
         for failure in result.failed:
             console.error(f"{failure.source.name}: {failure.reason}")
-    if result.failed and "TORCHELASTIC_RUN_ID" not in os.environ:  # torchrun stops all processes when one fails
+    if result.failed:
+        _exit_after_failures()
+
+
+def _exit_after_failures() -> None:
+    """Exit with status 1, except under torchrun, which would then stop the other processes."""
+    if "TORCHELASTIC_RUN_ID" not in os.environ:
         raise typer.Exit(1)
 
 
@@ -198,9 +226,7 @@ def flow(
         Option(
             "--max-flow",
             "--scale",
-            help="Displacement in pixels with saturated colours. Default: the mean displacement of what moves. For "
-            "videos: the first of 1, 1.5, 2, 3, 5, 7, 10, ... above it (median of the last five pairs), never "
-            "decreasing.",
+            help="Displacement in pixels at which the colours saturate. Default: automatic.",
         ),
     ] = None,
     legend: opt.Legend = True,
@@ -227,11 +253,15 @@ def flow(
     both: Annotated[
         bool, Option("--both", help="Also write backward flow and occlusions (NAME_backward, NAME_occluded).")
     ] = False,
-    fast: Annotated[bool, Option("--fast", help="Half resolution, and bfloat16 if supported.")] = False,
+    fast: Annotated[bool, Option("--fast", help="Half resolution, and half precision if supported.")] = False,
     updates: Annotated[int | None, Option(help="Iterations of a recurrent flow head; default: its own.")] = None,
     every: opt.Every = 1,
     size: Annotated[
-        str, Option(help="Input short side in pixels, 'half', or 'own'. Default: 'own', or what suits the flow head.")
+        str,
+        Option(
+            help=f"Input short side in pixels (up to {opt.MAX_SIDE}), 'half', or 'own' for the original size. "
+            "Default: what suits the flow head."
+        ),
     ] = "default",
     tile: opt.TileText = "default",
     overlap: opt.Overlap = None,
@@ -239,6 +269,7 @@ def flow(
     compiled: opt.Compile = False,
     device: opt.Device = None,
     reader: opt.Reader = "auto",
+    stretch: opt.Stretch = False,
     overwrite: opt.Overwrite = False,
     offline: opt.Offline = False,
     as_json: opt.Json = False,
@@ -248,59 +279,103 @@ def flow(
     Example: midway-hub flow clip.mp4
     """
     from midway_hub.apply import FlowLook, find_flow_sources, write_flow_folder, write_pair_flow, write_video_flow
-    from midway_hub.apply.flow_files import begun_with
+    from midway_hub.apply.comparison import compare_pair, compare_video, options_by_kind
+    from midway_hub.apply.flow_folder import recorded_request
 
-    found = find_flow_sources(opt.fetched(inputs))
+    # Decide what is read and written.
+    sources = find_flow_sources(opt.fetched(inputs))
+    clip = sources[0].clip
+    several = len(sources) > 1 or len(sources[0].pairs) > 1
     if out is None:
-        files = len(found) > 1 or len(found[0].pairs) > 1 or format != "flo" or (both and found[0].clip)
-        out = Path("flow" if files else "flow.mp4" if found[0].clip else "flow.png")
-    style = FlowLook(max_flow, arrows, legend, side_by_side)
-    resumes = model is None and not overwrite and compare is None
-    model = model or FLOW_MODEL
-    names = [model] if compare is None else [model, *_names(compare, model)]
-    _check_checkpoint_options(names, dtype=dtype, fast=fast, compiled=compiled)
-    if fast:
-        size, dtype = _fast(size, dtype, device)
-    estimation: dict[str, Any] = {"size": _flow_size(size), "tile": opt.tile_of(tile), "overlap": overlap}
-    estimation |= ({} if updates is None else {"updates": updates}) | ({"both": True} if both else {})
+        needs_folder = several or format != "flo" or (both and clip is not None)
+        out = Path("flow" if needs_folder else "flow.mp4" if clip else "flow.png")
     to_folder = out.is_dir() or not out.suffix
-    if (kitti or picture) and (to_folder or found[0].clip):
+    if (kitti or picture) and (to_folder or clip):
         raise ValueError("--kitti and --picture are for two images; into a folder: --format kitti or flo,png")
-    if not to_folder and (len(found) > 1 or len(found[0].pairs) > 1):
+    if several and not to_folder:
         raise ValueError(f"-o {out} is one file, and there are several videos or pairs; name a folder: -o {out.stem}")
-    if compare is not None and (
-        to_folder or both or kitti or picture or arrows or side_by_side is not None or not legend
-    ):
+    changes_layout = both or kitti or picture or arrows or side_by_side is not None or not legend
+    if compare is not None and (to_folder or changes_layout):
         raise ValueError(
             "--compare writes one picture or video of all: -o FILE.png or FILE.mp4, without --both, --kitti, "
             "--picture, --arrows, --side-by-side and --no-legend"
         )
-    load = partial(opt.load_estimator, dtype=dtype, compiled=compiled, device=device, offline=offline)
-    nets = {name: load(name) for name in names}
-    net, pairs, clip = nets[model], found[0].pairs, found[0].clip
-    with console.step_bars() as bars:
-        video: dict[str, Any] = {"every": every, "reader": reader, "progress": bars}
-        if compare is not None:
-            from midway_hub.apply.comparison import compare_pair, compare_video, options_by_kind
+    look = FlowLook(largest=max_flow, arrows=arrows, legend=legend, beside=side_by_side)
 
+    # Decide how flow is estimated. What the user leaves open stays as the output folder was begun.
+    begun = recorded_request(out) if to_folder and not overwrite else {}
+    first = model or FLOW_MODEL
+    names = [first] if compare is None else [first, *_names(compare, first)]
+    _check_checkpoint_options(names, dtype=dtype, fast=fast, compiled=compiled)
+    if dtype in opt.BEST or (fast and dtype == "float32"):
+        dtype = begun.get("dtype") or opt.best_dtype(device, task="flow")
+    if fast:
+        size = "half" if size == "default" else size
+        console.warning(f"fast: size {size}, {dtype}")
+    estimation: dict[str, Any] = {"size": _flow_size(size), "tile": opt.tile_of(tile), "overlap": overlap}
+    if updates is not None:
+        estimation["updates"] = updates
+    if both:
+        estimation["both"] = True
+
+    load = partial(opt.load_estimator, dtype=dtype, compiled=compiled, device=device, offline=offline)
+    if model is None and "network_sha256" in begun:
+        nets = {first: _load_as_begun(load, begun["network_sha256"])}
+    else:
+        nets = {name: load(name) for name in names}
+    net = nets[first]
+
+    with console.step_bars() as bars:
+        reading: dict[str, Any] = {"every": every, "reader": reader, "stretch": stretch, "progress": bars}
+        if to_folder:
+            formats = [name.strip() for name in format.split(",")]
+            written = write_flow_folder(
+                net, sources, out, formats=formats, overwrite=overwrite, look=look, **reading, **estimation
+            )
+            facts = written.facts()
+        elif compare is not None and clip is None:
             estimators = options_by_kind(nets, estimation)
-            if pairs:
-                facts = compare_pair(estimators, pairs[0], out, largest=max_flow)
-            else:
-                facts = compare_video(estimators, clip, out, largest=max_flow, **video)  # type: ignore[arg-type]
-        elif to_folder:
-            formats = [form.strip() for form in format.split(",")]
-            options = {"formats": formats, "overwrite": overwrite, "look": style, **video, **estimation}
-            if resumes:
-                net = begun_with(out, map(load, list_models("midway_pico*", task="flow"))) or net
-            facts = write_flow_folder(net, found, out, **options).facts()
-            if not as_json:
-                facts = {"sources": f"{len(found) - len(facts['failed'])} done", **facts}
-        elif pairs:
-            facts = write_pair_flow(net, pairs[0], out, kitti=kitti, picture=picture, look=style, **estimation)
+            facts = compare_pair(estimators, sources[0].pairs[0], out, largest=max_flow, stretch=stretch)
+        elif clip is None:
+            facts = write_pair_flow(
+                net, sources[0].pairs[0], out, kitti=kitti, picture=picture, look=look, stretch=stretch, **estimation
+            )
+        elif compare is not None:
+            facts = compare_video(options_by_kind(nets, estimation), clip, out, largest=max_flow, **reading)
         else:
-            facts = write_video_flow(net, clip, out, look=style, **video, **estimation)  # type: ignore[arg-type]
+            with _split_cpu(net) as workers:
+                facts = write_video_flow(net, clip, out, look=look, workers=workers, **reading, **estimation)
     _tell(facts, as_json=as_json)
+
+
+def _load_as_begun(load: Callable[[str], Any], digest: str) -> Any:
+    """Load the bundled checkpoint of this digest, or else the default, so that folders outlast a change of default."""
+    from midway_hub.apply.provenance import network_digest
+
+    default = load(FLOW_MODEL)
+    others = (load(name) for name in list_models(task="flow") if name != FLOW_MODEL and get_entry(name).bundled)
+    return next((net for net in chain([default], others) if network_digest(net) == digest), default)
+
+
+@contextmanager
+def _split_cpu(net: Any) -> Iterator[int]:
+    """Yield how many pairs to estimate at a time: on a CPU two with half of the threads each, where that is possible.
+
+    Small feature maps do not keep many threads busy. The thread count is the process's, so only a command changes it.
+    """
+    import torch
+
+    from midway_hub.apply.flow import pairs_are_independent
+
+    threads = torch.get_num_threads()
+    if threads < 2 or not pairs_are_independent(net) or net.device.type != "cpu":
+        yield 1
+        return
+    torch.set_num_threads(threads // 2)
+    try:
+        yield 2
+    finally:
+        torch.set_num_threads(threads)
 
 
 def _names(text: str, model: str) -> list[str]:
@@ -318,26 +393,15 @@ def _check_checkpoint_options(names: list[str], *, dtype: str, fast: bool, compi
 
     asked = ["--fast"] * fast + ["--compile"] * compiled + [f"--dtype {dtype}"] * (dtype != "float32")
     if asked and all(map(is_peer, names)):
-        as_is = "runs as it is" if len(names) == 1 else "run as they are"
-        raise ValueError(f"{' and '.join(asked)} is of checkpoints; {' and '.join(names)} {as_is}")
-
-
-def _fast(size: str, dtype: str, device: str | None) -> tuple[str, str]:
-    """Choose a fast size and precision where none was given, and print them."""
-    from midway_hub.models.devices import best_precision, choose_device
-
-    size = "half" if size == "default" else size
-    if dtype in ("float32", "best", "auto"):
-        dtype = str(best_precision(choose_device(device))).removeprefix("torch.")
-    console.warning(f"fast: size {size}, {dtype}")
-    return size, dtype
+        verb = "applies" if len(asked) == 1 else "apply"
+        raise ValueError(f"{' and '.join(asked)} {verb} only to Midway checkpoints, not to {' or '.join(names)}")
 
 
 def _flow_size(text: str) -> Any:
     if text in ("default", "own", "half"):
         return None if text == "own" else text
-    if not text.isdecimal() or int(text) < 1:
-        raise ValueError(f"--size must be a number of pixels, or 'own' for the frames' own size, got {text!r}")
+    if not text.isdecimal() or not 1 <= int(text) <= opt.MAX_SIDE:
+        raise ValueError(f"--size must be a number of pixels up to {opt.MAX_SIDE}, 'half' or 'own', got {text!r}")
     return int(text)
 
 
@@ -356,7 +420,7 @@ def _tell(facts: dict[str, Any], *, as_json: bool) -> None:
         for name, reason in facts.get("failed", {}).items():
             console.error(f"{name}: {reason}")
     if facts.get("failed"):
-        raise typer.Exit(1)
+        _exit_after_failures()
 
 
 # -- segmentation ------------------------------------------------------------------------------------------------------
@@ -383,29 +447,48 @@ def segment(
     as_json: opt.Json = False,
 ) -> None:
     """Segment images and videos: the class of every pixel as a colour over the frame, at full resolution."""
-    from midway_hub.apply import LabelLook, find_sources, write_image_labels, write_label_folder, write_video_labels
+    from midway_hub.apply import (
+        LabelLook,
+        Source,
+        find_sources,
+        write_image_labels,
+        write_label_folder,
+        write_video_labels,
+    )
+    from midway_hub.media.video.writer import VIDEO_ENDINGS
 
-    found = find_sources(opt.fetched(inputs)).items
+    inputs = opt.fetched(inputs)
     to_folder = out.is_dir() or not out.suffix
-    if len(found) != 1 and not to_folder:
-        raise ValueError(f"-o {out} is one file, and there are {len(found)} inputs; name a folder: -o {out.stem}")
-    style = LabelLook(opacity, legend, side_by_side)
-    options: dict[str, Any] = {"labels_out": labels, "look": style, "size": frames.size, "slide": opt.slide_of(slide)}
+    options: dict[str, Any] = {
+        "labels_out": labels,
+        "look": LabelLook(opacity=opacity, legend=legend, beside=side_by_side),
+        "size": frames.size,
+        "slide": opt.slide_of(slide),
+        "stretch": frames.stretch,
+    }
+
+    # A folder that is to become one video is a clip of frames.
+    sources = find_sources(inputs).items
+    frame_folder = len(inputs) == 1 and Path(inputs[0]).is_dir() and all(source.kind == "image" for source in sources)
+    if frame_folder and not to_folder and out.suffix.lower() in VIDEO_ENDINGS:
+        sources = (Source((Path(inputs[0]),), inputs[0], "video"),)
+    if len(sources) != 1 and not to_folder:
+        raise ValueError(f"-o {out} is one file, and there are {len(sources)} inputs; name a folder: -o {out.stem}")
+
     loaded = net.load()
-    if found[0].kind == "image" and not to_folder:
-        facts = write_image_labels(loaded, found[0].paths[0], out, **options)
-    else:
-        with console.step_bars() as bars:
-            options.update(every=frames.every, reader=frames.reader, progress=bars)
-            if to_folder:
-                facts = write_label_folder(loaded, found, out, overwrite=overwrite, **options).facts()
-            else:
-                facts = write_video_labels(loaded, found[0].paths[0], out, **options)
+    with console.step_bars() as bars:
+        reading: dict[str, Any] = {"every": frames.every, "reader": frames.reader, "progress": bars}
+        if to_folder:
+            facts = write_label_folder(loaded, sources, out, overwrite=overwrite, **reading, **options).facts()
+        elif sources[0].kind == "image":
+            facts = write_image_labels(loaded, sources[0].paths[0], out, **options)
+        else:
+            facts = write_video_labels(loaded, sources[0].paths[0], out, **reading, **options)
     _tell(facts, as_json=as_json)
 
 
 def propagate(
-    source: Annotated[str, Argument(help="A video, a folder of frames, or an http(s) URL.")],
+    source: Annotated[str, Argument(help="A video, a folder of frames, a multi-page TIFF, or an http(s) URL.")],
     labels: Annotated[
         Path, Option(help="The first frame's masks: a .png of object numbers, 0 for the background, 255 to ignore.")
     ],
@@ -416,11 +499,14 @@ def propagate(
     layer: Annotated[int, Option(help="Block from 0, or a level of backward features; -1: last.")] = -1,
     start: Annotated[int, Option(help="Number of the labelled frame.")] = 0,
     every: opt.Every = 1,
-    size: Annotated[int | None, Option(help="Input short side in pixels; default: the protocol's.")] = None,
+    size: Annotated[
+        int | None, Option(max=opt.MAX_SIDE, help="Input short side in pixels; default: the protocol's.")
+    ] = None,
     fps: Annotated[float | None, Option(help="Frame rate of the .mp4; default: the video's, or 24.")] = None,
     opacity: Opacity = 0.6,
     legend: opt.Legend = True,
     reader: opt.Reader = "auto",
+    stretch: opt.Stretch = False,
     *,
     net: opt.FastNetwork,
     as_json: opt.Json = False,
@@ -430,7 +516,8 @@ def propagate(
     By default frames are resized as the protocol says: dino to a short side of 480 pixels, cropmae to 480×880.
     """
     from midway_hub.analysis.propagation import network_features
-    from midway_hub.apply.label_files import LabelLook, write_propagated
+    from midway_hub.apply.label_outputs import LabelLook
+    from midway_hub.apply.propagation import write_propagated
 
     rules = find_protocol(protocol)
     loaded = net.load()
@@ -440,7 +527,20 @@ def propagate(
         rules = replace(adjusted(rules, {"size": f"short:{whole}"}), size=FrameSize("short", whole, patch))
     encode = network_features(loaded, features, layer=layer)  # type: ignore[arg-type]  # checked by network_features
     with console.step_bars() as bars:
-        options: dict[str, Any] = {"start": start, "every": every, "fps": fps, "reader": reader, "progress": bars}
-        options |= {"protocol": rules, "binary_masks": binary_masks, "look": LabelLook(opacity, legend)}
-        facts = write_propagated(encode, opt.fetched([source])[0], labels, out, device=loaded.device, **options)
+        facts = write_propagated(
+            encode,
+            opt.fetched([source])[0],
+            labels,
+            out,
+            protocol=rules,
+            binary_masks=binary_masks,
+            start=start,
+            every=every,
+            fps=fps,
+            reader=reader,
+            stretch=stretch,
+            look=LabelLook(opacity=opacity, legend=legend),
+            device=loaded.device,
+            progress=bars,
+        )
     console.facts(facts, as_json=as_json)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
@@ -12,7 +12,7 @@ from midway_hub import _console as console
 from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL
 
 if TYPE_CHECKING:
-    from midway_hub.models.flow import Tile
+    from midway_hub.models.heads.flow import Tile
 
 
 def complete_name(incomplete: str) -> list[str]:
@@ -65,6 +65,7 @@ Overwrite = Annotated[bool, Option("--overwrite", help="Replace results that wer
 Batch = Annotated[int, Option(max=MAX_BATCH, help="Batch size in frames.")]
 
 INPUT_SIDE = 224
+BEST = ("best", "auto")  # spellings of --dtype for the fastest precision
 
 
 @dataclass(frozen=True)
@@ -115,6 +116,10 @@ class FastFlowNetwork(FastNetwork):
 
     model: Model = FLOW_MODEL
 
+    def load(self) -> Any:
+        dtype = best_dtype(self.device, task="flow") if self.dtype in BEST else self.dtype
+        return FastNetwork.load(replace(self, dtype=dtype))
+
 
 @dataclass(frozen=True)
 class Frames:
@@ -124,6 +129,7 @@ class Frames:
     every: Every = 1
     size: Size = None
     reader: Reader = "auto"
+    stretch: Stretch = False
 
 
 def tile_of(text: str) -> Tile:
@@ -155,12 +161,21 @@ def points_of(text: str) -> list[tuple[float, float]]:
         raise ValueError(f"--points must be X,Y;X,Y in pixels, such as '120,80;300,95', got {text!r}") from None
 
 
+def best_dtype(device: str | None, *, task: str | None = None) -> str:
+    """Return the name of the precision that `--dtype best` stands for."""
+    from midway_hub.models.devices import choose_device
+    from midway_hub.models.precision import best_precision
+
+    return str(best_precision(choose_device(device), task)).removeprefix("torch.")
+
+
 def load_network(
     model: str, *, device: str | None, offline: bool, dtype: str = "float32", compiled: bool = False
 ) -> Any:
     """Load a network on its device, with a note if its weights are untrained."""
-    from midway_hub.models.devices import checked_precision, choose_device
+    from midway_hub.models.devices import choose_device
     from midway_hub.models.network import MidwayNetwork
+    from midway_hub.models.precision import checked_precision
     from midway_hub.registry import get_entry, list_models
 
     precision = checked_precision(dtype, "--dtype")

@@ -71,7 +71,7 @@ def test_features_of_two_networks_are_no_table(net, sources, tmp_path):
     extract_features(net, sources / "still_0.png", tmp_path / "out", **SMALL)
     other = make_tiny_net(depth=3, levels=(1,))
     extract_features(other, sources / "still_1.png", tmp_path / "out", **SMALL)
-    with pytest.raises(ValueError, match=r"still_1.*still_0.* differ in network_sha256: rows would not compare"):
+    with pytest.raises(ValueError, match=r"still_1.*still_0.*network_sha256"):
         load_features(tmp_path / "out")
 
 

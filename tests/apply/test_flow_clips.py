@@ -13,14 +13,14 @@ from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
 from midway_hub import MidwayNetwork
 from midway_hub.app import figures
-from midway_hub.app.demo import sample_clip
 from midway_hub.apply import clip_flow, flow_between, write_pair_flow, write_video_flow
-from midway_hub.apply.estimates import flow_size, max_displacement, motion_too_large
-from midway_hub.apply.flow_files import ColourScale, FlowLook, moving_length, step_above
+from midway_hub.apply.flow import flow_size, max_displacement
+from midway_hub.apply.flow_colours import ColourScale, FlowLook, moving_length, step_above
 from midway_hub.cli import app
 from midway_hub.media.video import open_video
 from midway_hub.media.video.pyav_reader import PyAVReader
 from midway_hub.processing import MidwayImageProcessor
+from midway_hub.samples import sample_clip
 
 HEAD = {"layer_dims": [8, 8, 8, 8], "feature_dim": 8, "last_dim": 4}
 
@@ -61,8 +61,10 @@ def test_flow_of_a_clip_is_the_flow_of_its_pairs(target_network, options):
 @pytest.mark.whole
 def test_a_video_is_read_once_and_every_frame_encoded_once(tmp_path, net, clip, monkeypatch):
     read, encoded = [], []
-    decode, encode = PyAVReader._read, net.student.tokens
-    monkeypatch.setattr(PyAVReader, "_read", lambda self, indices: (read.extend(indices), decode(self, indices))[1])
+    decode, encode = PyAVReader._read_full_depth, net.student.tokens
+    monkeypatch.setattr(
+        PyAVReader, "_read_full_depth", lambda self, indices: (read.extend(indices), decode(self, indices))[1]
+    )
     monkeypatch.setattr(
         net.student, "tokens", lambda images, layers: (encoded.extend(images), encode(images, layers))[1]
     )
@@ -151,6 +153,18 @@ def test_where_little_moves_the_colours_are_full_at_what_does():
     assert moving_length(flow) == pytest.approx(5.5, abs=0.3)
 
 
+def test_unreliable_pairs_do_not_set_the_scale():
+    scale = ColourScale()
+    pairs = [(90, False), (2, True), (400, False), (400, False), (400, False), (2, True)]
+    assert [scale.of(field(length), reliable=reliable) for length, reliable in pairs] == [100, 2, 2, 2, 2, 2]
+
+
+def test_a_clip_without_a_reliable_pair_is_not_saturated():
+    scale = ColourScale()
+    assert [scale.of(field(length), reliable=False) for length in (9, 9, 4)] == [10, 10, 10]
+    assert scale.facts() == {"colours_full_at": 10}
+
+
 def test_a_fixed_scale_stays_what_it_is():
     found, scale = scales([1, 50, 900], fixed=8.0)
     assert found == [8.0] * 3
@@ -159,7 +173,8 @@ def test_a_fixed_scale_stays_what_it_is():
 
 def test_a_video_whose_motion_grows_says_from_where_on_its_colours_stand_for_what(tmp_path, net, clip, monkeypatch):
     lengths = iter([0.5, 0.5, 30, 30, 30, 30])
-    monkeypatch.setattr("midway_hub.apply.flow_files.moving_length", lambda flow: next(lengths))
+    monkeypatch.setattr("midway_hub.apply.flow_colours.moving_length", lambda flow: next(lengths))
+    monkeypatch.setattr("midway_hub.apply.flow.is_unreliable", lambda *tensors: False)
     facts = write_video_flow(net, clip, tmp_path / "out.mp4")
     assert facts["colours_full_at"] == 30
     assert facts["colours_grew"] == {"from pair 0": 1.0, "from pair 3": 20.0, "from pair 4": 30.0}
@@ -237,7 +252,7 @@ def test_frames_are_seen_at_the_size_that_suits_the_head(head, frame, options, s
 
 @pytest.mark.whole
 def test_command_page_and_demo_show_one_flow_of_a_pair(tmp_path, pico, monkeypatch):
-    frames = [frame.resize((256, 144)) for frame in sample_frames(13, 23)]
+    frames = [frame.resize((256, 144)) for frame in sample_frames(213, 215)]
     drawn = []
     monkeypatch.setattr(figures, "draw_flow", lambda frames, estimates: (drawn.extend(estimates), ""))
     figures.flow_pictures(pico, frames)
@@ -255,8 +270,8 @@ def sample_frames(*numbers):
 
 
 def shifted(pixels, short_side=320):
-    """The first frame of the bundled clip, smaller, and what a camera sees that has turned by some pixels."""
-    (frame,) = sample_frames(0)
+    """A frame of the sample clip, resized, and what a camera sees that has turned by some pixels."""
+    (frame,) = sample_frames(220)
     frame = frame.resize((round(frame.width * short_side / frame.height), short_side))
     width, height = frame.size
     return [frame.crop((pixels, 0, width, height)), frame.crop((0, 0, width - pixels, height))]
@@ -304,16 +319,6 @@ def test_noise_over_frames_that_stand_still_is_in_reach(pico):
     noisy = np.clip(frame + np.random.default_rng(0).normal(0, 4, frame.shape), 0, 255).astype(np.uint8)
     (estimate,) = clip_flow(pico, [frame, noisy])
     assert not estimate.out_of_reach
-
-
-def test_flow_that_explains_the_frames_is_in_reach_however_long():
-    tall = torch.rand(1, 3, 40, 200, generator=torch.Generator().manual_seed(0))
-    source, target = tall[..., 30:130], tall[..., 10:110]  # what was at x is at x + 20
-    flow = torch.zeros(1, 2, 40, 100)
-    flow[:, 0] = 20
-    assert not motion_too_large(source, target, flow, reach=8)
-    assert motion_too_large(source, target, -flow, reach=8)
-    assert not motion_too_large(source, target, 0.1 * flow, reach=8)
 
 
 @pytest.mark.whole

@@ -12,8 +12,8 @@ from network_commands import command_on
 from PIL import Image
 from video_clips import numbered_frame, write_clip
 
-from midway_hub.apply import estimates, find_flow_sources, flow_between, write_flow_folder
-from midway_hub.apply.flow_files import FlowLook
+from midway_hub.apply import find_flow_sources, flow_between, write_flow_folder
+from midway_hub.apply.flow_colours import FlowLook
 from midway_hub.media.flow import read_flow
 from midway_hub.media.video import open_video
 from midway_hub.models.network import MissingHeadError
@@ -59,8 +59,7 @@ def frames_of(clip):
 def counting(monkeypatch):
     """Note every pair that flow is estimated of."""
     counted = []
-    through = estimates.motion_too_large
-    monkeypatch.setattr(estimates, "motion_too_large", lambda *tensors: (counted.append(1), through(*tensors))[1])
+    monkeypatch.setattr("midway_hub.apply.flow.is_unreliable", lambda *tensors: bool(counted.append(1)))
     return counted
 
 
@@ -218,6 +217,8 @@ def test_another_format_may_be_added_later(tmp_path, run, clip):
     ("options", "message"),
     [
         (("--every", 2), "every was 1, now 2"),
+        (("--both",), "created without --both"),
+        (("--stretch",), "created without --stretch"),
         (("--size", 48), "size was 'default', now 48"),
         (("--tile", "32x32"), "tile was 'default', now [32, 32]"),
         (("--format", "png", "--arrows"), "look was"),
@@ -257,7 +258,7 @@ def test_frames_are_never_written_over(tmp_path, run, options):
     frames = write_frames(tmp_path / "frames", [0, 1])
     before = {path.name: path.read_bytes() for path in frames.iterdir()}
     code, _, err = run(frames, "-o", frames, "--format", "png", *options)
-    assert (code, "it is what is read" in err) == (1, True)
+    assert (code, "would overwrite the input" in err) == (1, True)
     assert {path.name: path.read_bytes() for path in frames.iterdir()} == before
 
 
@@ -277,7 +278,8 @@ def test_a_damaged_record_is_said(tmp_path, run, clip):
 
 def test_the_scale_of_pictures_goes_on_after_an_interruption(tmp_path, net, clip, monkeypatch):
     lengths = iter([0.5, 3.0, 3.0, 3.0, 0.2, *[0.2] * 9])
-    monkeypatch.setattr("midway_hub.apply.flow_files.moving_length", lambda flow: next(lengths))
+    monkeypatch.setattr("midway_hub.apply.flow_colours.moving_length", lambda flow: next(lengths))
+    monkeypatch.setattr("midway_hub.apply.flow.is_unreliable", lambda *tensors: False)
     sources = find_flow_sources([clip])
     write_flow_folder(net, sources, tmp_path / "out", formats=["png"])
     assert json.loads((tmp_path / "out" / "colours.json").read_text()) == {"00000": 1.0, "00001": 2.0, "00002": 3.0}
@@ -321,8 +323,11 @@ def test_a_list_that_makes_no_sense_is_refused_with_its_line(tmp_path, lines, me
         (("CLIP", "-o", "out", "--format", "exr"), "flow files are flo, pfm"),
         (("CLIP", "-o", "out", "--format", "png,kitti"), "would write two files NAME.png"),
         (("CLIP", "-o", "out", "--kitti"), "--format kitti"),
-        (("CLIP", "-o", "out", "--size", "big"), "--size must be a number of pixels, or 'own'"),
-        (("CLIP", "-o", "out", "--size", "0"), "--size must be a number of pixels, or 'own'"),
+        (("CLIP", "-o", "out", "--size", "big"), "--size must be a number of pixels"),
+        (("CLIP", "-o", "out", "--size", "0"), "--size must be a number of pixels"),
+        (("CLIP", "-o", "out", "--size", "100000"), "up to 8192"),
+        (("CLIP", "-o", "out", "--tile", "100000x64"), "at most 8192"),
+        (("CLIP", "-o", "out.npy"), "-o DIR --format npy"),
         (("EMPTY", "-o", "out"), "holds no videos and no folder of two images or more"),
         (("NOTES", "-o", "out"), "is of type '.csv'"),
         (("gone.mp4", "-o", "out"), "there is no file gone.mp4"),

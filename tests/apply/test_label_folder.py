@@ -8,7 +8,7 @@ from network_commands import command_on
 from PIL import Image
 from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
-from midway_hub.apply import find_sources, label_files, labels_of, write_label_folder, write_video_labels
+from midway_hub.apply import find_sources, label_outputs, labels_of, write_label_folder, write_video_labels
 from midway_hub.media.video import open_video
 from midway_hub.models.network import MissingHeadError
 
@@ -61,14 +61,11 @@ def test_a_second_run_makes_what_is_missing_alone(tmp_path, run, tree):
     assert (tmp_path / "out" / "day" / "clip.mp4").exists()
 
 
-@pytest.mark.whole
-def test_all_is_done_and_said_to_be_where_the_environment_tells_of_other_processes(
-    tmp_path, run, tree, monkeypatch, caplog
-):
-    monkeypatch.setenv("WORLD_SIZE", "2")
-    code, facts, _ = run(tree / "b.png", tree / "a.jpg", "-o", tmp_path / "out")
-    assert (code, facts["files"]) == (0, 2)
-    assert "WORLD_SIZE=2 in the environment does not split this work" in caplog.text
+def test_label_maps_may_lie_inside_the_output_folder_but_not_replace_its_overlays(tmp_path, run, tree):
+    code, facts, err = run(tree / "b.png", "-o", tmp_path / "out", "--labels", tmp_path / "out" / "maps")
+    assert (code, facts["files"]) == (0, 1), err
+    code, _, err = run(tree / "b.png", "-o", tmp_path / "same", "--labels", tmp_path / "same")
+    assert (code, "different folders" in err) == (1, True)
 
 
 def test_new_images_are_added_and_changed_ones_refused(tmp_path, run, tree):
@@ -102,7 +99,7 @@ def test_what_fails_is_named_and_the_rest_is_written(tmp_path, run, tree):
 def test_images_are_never_written_over(tmp_path, run, tree, options):
     before = (tree / "b.png").read_bytes()
     code, _, err = run(tree, "-o", tree, *options)
-    assert (code, "it is what is read" in err) == (1, True)
+    assert (code, "would overwrite the input" in err) == (1, True)
     assert (tree / "b.png").read_bytes() == before
 
 
@@ -128,7 +125,9 @@ def test_no_frame_of_a_video_is_segmented_twice(tmp_path, net, monkeypatch):
     segmented = []
     segment = labels_of
     monkeypatch.setattr(
-        label_files, "labels_of", lambda net, frame, **options: (segmented.append(1), segment(net, frame, **options))[1]
+        label_outputs,
+        "labels_of",
+        lambda net, frame, **options: (segmented.append(1), segment(net, frame, **options))[1],
     )
     write_video_labels(net, clip, tmp_path / "out.mp4", labels_out=tmp_path / "maps")
     assert len(segmented) == 9

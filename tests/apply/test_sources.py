@@ -121,7 +121,7 @@ def test_motion_takes_the_videos_of_a_folder_and_ignores_its_images(tmp_path):
 @pytest.mark.parametrize("inputs", [["a.png"], ["a.png", "b.png", "c.png"], ["a.png", "clip.mp4"]])
 def test_images_that_are_not_a_pair_are_refused_for_motion(tmp_path, inputs):
     make(tmp_path, *inputs)
-    with pytest.raises(ValueError, match="motion takes videos, or exactly two images"):
+    with pytest.raises(ValueError, match="motion needs exactly two images"):
         find_motion_sources([tmp_path / name for name in inputs])
 
 

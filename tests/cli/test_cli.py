@@ -3,7 +3,6 @@ import os
 import subprocess
 import sys
 from dataclasses import dataclass
-from importlib.resources import files
 from pathlib import Path
 
 import pytest
@@ -13,8 +12,9 @@ from typer.testing import CliRunner
 
 from midway_hub import list_models
 from midway_hub.cli import app
+from midway_hub.samples import sample_clip
 
-SAMPLE = str(files("midway_hub.samples") / "highway.mp4")
+SAMPLE = str(sample_clip())
 
 
 @dataclass(frozen=True)
@@ -96,17 +96,17 @@ def test_verify_passes_on_the_bundled_checkpoint():
 @pytest.mark.whole
 def test_features_of_an_image_and_a_video(tmp_path, picture):
     out = tmp_path / "out"
-    command = ("features", picture, SAMPLE, "-o", out, "--layers", "2,-1", "--every", 20, "--size", 64, "--json")
+    command = ("features", picture, SAMPLE, "-o", out, "--layers", "2,-1", "--every", 125, "--size", 64, "--json")
     ran = cli(*command)
     assert ran.returncode == 0, ran.stderr
     assert [item["frames"] for item in json.loads(ran.stdout)["done"]] == [1, 2]
-    video = load_file(out / "highway.mp4.safetensors")
-    assert video["last"].shape == (2, 64, 8, 15)
-    assert video["layer_2"].shape == (2, 64, 8, 15)
-    assert video["frame_indices"].tolist() == [0, 20]
-    assert video["timestamps"].tolist() == pytest.approx([0.0, 0.8])
+    video = load_file(out / "bikes.mp4.safetensors")
+    assert video["last"].shape == (2, 64, 8, 19)
+    assert video["layer_2"].shape == (2, 64, 8, 19)
+    assert video["frame_indices"].tolist() == [0, 125]
+    assert video["timestamps"].tolist() == pytest.approx([0.0, 5.0])
     again = json.loads(
-        cli("features", picture, SAMPLE, "-o", out, "--layers", "2,-1", "--every", 20, "--size", 64, "--json").stdout
+        cli("features", picture, SAMPLE, "-o", out, "--layers", "2,-1", "--every", 125, "--size", 64, "--json").stdout
     )
     assert again["done"] == []
     assert len(again["skipped"]) == 2

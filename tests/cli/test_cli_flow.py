@@ -1,5 +1,4 @@
 import json
-from importlib.resources import files
 
 import numpy as np
 import pytest
@@ -16,6 +15,7 @@ from midway_hub.media.flow import flow_picture, read_flow
 from midway_hub.media.labels import WORLD_CLASSES, class_legend, classes_note
 from midway_hub.media.video import open_video
 from midway_hub.processing import MidwayImageProcessor, load_frame
+from midway_hub.samples import sample_clip
 
 CLASSES = ("road", "sidewalk", "building", "sky")
 PALETTE = ((128, 64, 128), (244, 35, 232), (70, 70, 70), (70, 130, 180))
@@ -268,7 +268,7 @@ def test_labels_at_another_size_come_back_at_the_frames_own(net, frames):
 
 @pytest.mark.parametrize("command", ["flow", "segment"])
 def test_a_checkpoint_without_the_head_is_one_line_that_says_so(tmp_path, command):
-    clip = files("midway_hub.samples") / "highway.mp4"
+    clip = sample_clip()
     ran = run(command, clip, "-o", tmp_path / "out.mp4", "--size", 32, "-m", "midway_pico_untrained")
     assert ran.exit_code == 1
     assert f"this checkpoint has no {'flow' if command == 'flow' else 'segmentation'} head" in ran.stderr
@@ -288,11 +288,11 @@ def test_a_checkpoint_without_the_head_is_one_line_that_says_so(tmp_path, comman
         (("A", "-o", "out.flo"), "exactly two images"),
         (("A", "wide.png", "-o", "out.flo"), "must be of one size"),
         (("A", "nothing.png", "-o", "out.flo"), "nothing.png"),
-        (("wide.png", "A", "-o", "wide.png"), "wide.png cannot be written: it is what is read"),
+        (("wide.png", "A", "-o", "wide.png"), "overwrite the input wide.png"),
         (("A", "B", "-o", "out.png", "--picture", "out.png"), "another result is written there"),
         (("A", "B", "-o", "nowhere/out.flo"), "there is no folder nowhere"),
-        (("CLIP", "-o", "CLIP"), "it is what is read"),
-        (("CLIP", "-o", "out.flo"), "videos are written as .mp4"),
+        (("CLIP", "-o", "CLIP"), "would overwrite the input"),
+        (("CLIP", "-o", "out.flo"), "-o DIR --format flo"),
         (("CLIP", "-o", "out.mp4", "--every", "9"), "flow needs two"),
         (("CLIP", "-o", "out.mp4", "--kitti"), "--kitti and --picture are for two images"),
     ],
@@ -316,8 +316,8 @@ def test_what_flow_cannot_do_is_said_and_nothing_is_written(
         (("A", "-o", "out.png", "--labels", "map.jpg"), "label maps are written as .png"),
         (("A", "-o", "out.png", "--slide", "big"), "--slide must be SIDExSTEP"),
         (("A", "-o", "out.png", "--opacity", "2"), "opacity must be from 0 to 1"),
-        (("A", "-o", "A"), "it is what is read"),
-        (("CLIP", "-o", "out.png"), "videos are written as .mp4"),
+        (("A", "-o", "A"), "would overwrite the input"),
+        (("CLIP", "-o", "out.png"), ".webm"),
     ],
 )
 def test_what_segment_cannot_do_is_said_and_nothing_is_written(

@@ -18,9 +18,10 @@ from midway_hub.apply.comparison import compare_video, options_by_kind
 from midway_hub.cli import app
 from midway_hub.media.flow import read_flow
 from midway_hub.media.video import open_video
-from midway_hub.models.correlation.sampling import occluded
-from midway_hub.models.devices import native_bfloat16
 from midway_hub.models.flow_peers import DIS, is_peer, make_peer
+from midway_hub.models.layers.flow import occluded
+from midway_hub.models.precision import native_bfloat16
+from midway_hub.registry import get_entry, list_models
 
 pytest.importorskip("cv2")
 
@@ -89,8 +90,8 @@ def test_reading_frames_is_not_the_first_estimator_s_time(folder, tmp_path, monk
         with opened(*arguments, **options) as found:
             frames = found.frames
 
-            def slowly():
-                for frame in frames():
+            def slowly(**options):
+                for frame in frames(**options):
                     time.sleep(0.1)
                     yield frame
 
@@ -147,6 +148,13 @@ def test_fast_is_half_the_size_and_half_the_precision_where_there_is_one(folder,
     np.testing.assert_allclose(np.load(tmp_path / "fast.npy"), expected, atol=1e-3)
 
 
+@pytest.mark.parametrize("model", [name for name in list_models(task="flow") if get_entry(name).bundled])
+def test_every_bundled_checkpoint_can_be_compared(folder, tmp_path, model):
+    code, out, err = run(*pair(folder), "-o", tmp_path / "c.png", "-m", model, "--compare", "dis", "--json")
+    assert code == 0, err
+    assert list(json.loads(out)["compared"]) == [model, "dis"]
+
+
 def test_a_comparison_is_one_picture_of_all_under_one_scale(folder, tmp_path):
     code, out, err = run(
         *pair(folder), "-o", tmp_path / "c.png", "-m", folder / "net", "--compare", "dis,raft_small=random", "--json"
@@ -186,10 +194,10 @@ def test_a_comparison_of_a_video_is_a_video(folder, tmp_path):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        (("-m", "dis", "--size", "64"), "dis has no size: it sees whole frames at their own size"),
+        (("-m", "dis", "--size", "64"), "dis has no size"),
         (("-m", "dis", "--updates", "3"), "dis has no updates"),
-        (("-m", "dis", "--fast"), "--fast is of checkpoints; dis runs as it is"),
-        (("-m", "dis", "--compile"), "--compile is of checkpoints; dis runs as it is"),
+        (("-m", "dis", "--fast"), "--fast applies only to Midway checkpoints"),
+        (("-m", "dis", "--compile"), "--compile applies only to Midway checkpoints"),
         (("-m", "dis=weights.pth"), "dis takes no weights"),
         (("-m", "raft_large=missing.pth"), "no weights of RAFT at missing.pth"),
         (("-m", "dis", "--compare", ","), "--compare names estimators"),
@@ -197,8 +205,8 @@ def test_a_comparison_of_a_video_is_a_video(folder, tmp_path):
         (("-m", "dis", "--compare", "raft_small=random", "--arrows"), "--compare writes one picture or video"),
         (("-m", "dis", "--compare", "dis"), "names one estimator twice"),
         (("-m", "dis", "--updates", "0"), "dis has no updates"),
-        (("-m", "dis", "--dtype", "bfloat16"), "--dtype bfloat16 is of checkpoints; dis runs as it is"),
-        (("-m", "dis", "--compare", "raft_small=random", "--fast"), "dis and raft_small=random run as they are"),
+        (("-m", "dis", "--dtype", "bfloat16"), "--dtype bfloat16 applies only to Midway checkpoints"),
+        (("-m", "dis", "--compare", "raft_small=random", "--fast"), "not to dis or raft_small=random"),
         (("-m", "dis", "--compare", "raft_small=random", "--size", "64"), "none of dis, raft_small=random takes size"),
     ],
 )
@@ -215,7 +223,7 @@ def test_options_that_do_not_go_together_are_refused(folder, tmp_path, options, 
         ("dis", ("--size", "64"), "dis has no size"),
         ("net", ("--updates", "0"), "updates must be a whole number from 1 to 256, got 0"),
         ("net", ("--tile", "32x48"), "takes no windows; leave the tile out"),
-        ("dpt", ("--updates", "3"), "updates and initial are of correlation heads"),
+        ("dpt", ("--updates", "3"), "takes no updates"),
         ("dpt", ("--overlap", "0.5"), "name a tile too"),
         ("dpt", ("--tile", "32x48", "--overlap", "1"), "overlap must be at least 0 and below 1, got 1.0"),
     ],
@@ -264,14 +272,21 @@ def test_fast_halves_the_frames_of_videos_too(folder, tmp_path, suffix, monkeypa
 
     write_clip(tmp_path / "clip.mp4", 4)
     seen = []
-    real = MidwayNetwork.flow_of_clip
+    real = MidwayNetwork.flow_stream
 
-    def watched(net, frames, **options):
-        frames = list(frames)
-        seen.append((min(frames[0].shape[-2:]), options["updates"]))
-        return real(net, frames, **options)
+    def watched(net, **options):
+        stream = real(net, **options)
+        push = stream.push
 
-    monkeypatch.setattr(MidwayNetwork, "flow_of_clip", watched)
+        def first_push(frame):
+            seen.append((min(frame.shape[-2:]), options["updates"]))
+            stream.push = push
+            return push(frame)
+
+        stream.push = first_push
+        return stream
+
+    monkeypatch.setattr(MidwayNetwork, "flow_stream", watched)
     for name, options in {"own": (), "half": ("--fast",), "updates": ("--fast", "--updates", "3")}.items():
         code, _, err = run(tmp_path / "clip.mp4", "-o", tmp_path / f"{name}{suffix}", "-m", folder / "net", *options)
         assert code == 0, err
@@ -323,7 +338,7 @@ def test_a_comparison_of_a_video_tells_the_means_of_all_its_pairs(tmp_path):
     assert facts["compared"]["a"]["mean_flow"] == pytest.approx((1 + 2 + 3) / 3)
     assert facts["compared"]["b"]["mean_flow"] == pytest.approx((3 + 4 + 5) / 3)
     assert facts["compared"]["b"]["distance_to_first"] == pytest.approx(2)
-    assert "note" not in facts
+    assert "3 of 3 pairs" in facts["note"]  # this flow does not explain the frames
 
 
 def test_a_comparison_says_that_a_video_is_cut_off(tmp_path, sample_videos):

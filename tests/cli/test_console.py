@@ -6,7 +6,6 @@ import signal
 import subprocess
 import sys
 import time
-from importlib.resources import files
 from pathlib import Path
 
 import pytest
@@ -14,8 +13,9 @@ import typer
 from typer.testing import CliRunner
 
 from midway_hub import _console as console
+from midway_hub.samples import sample_clip
 
-SAMPLE = str(files("midway_hub.samples") / "highway.mp4")
+SAMPLE = str(sample_clip())
 
 
 def app_of(function):

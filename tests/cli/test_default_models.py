@@ -2,20 +2,25 @@
 
 import json
 
+import pytest
 from typer.testing import CliRunner
 
-from midway_hub.app.demo import sample_clip
 from midway_hub.cli import app
+from midway_hub.registry import FLOW_MODEL, get_entry, list_models
+from midway_hub.samples import sample_clip
+
+OTHERS = [name for name in list_models(task="flow") if get_entry(name).bundled and name != FLOW_MODEL]
 
 
-def test_a_folder_goes_on_with_the_checkpoint_that_began_it(tmp_path):
+@pytest.mark.parametrize("other", OTHERS)
+def test_a_folder_goes_on_with_the_checkpoint_that_began_it(tmp_path, other):
     def flow(*options):
-        arguments = ["flow", str(sample_clip()), "-o", str(tmp_path), "--every", "20", "--size", "64", "--json"]
+        arguments = ["flow", str(sample_clip()), "-o", str(tmp_path), "--every", "125", "--size", "64", "--json"]
         ran = CliRunner().invoke(app, [*arguments, *options])
         return "refused" if ran.exit_code else json.loads(ran.stdout)["pairs"]
 
-    assert flow("-m", "midway_pico") == 1
+    assert flow("-m", other) == 1
     assert flow() == 0
-    assert flow("-m", "midway_pico_fast") == "refused"
+    assert flow("-m", FLOW_MODEL) == "refused"
     assert flow("--overwrite") == 1
-    assert flow("-m", "midway_pico_fast") == 0
+    assert flow("-m", FLOW_MODEL) == 0

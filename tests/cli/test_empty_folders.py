@@ -19,7 +19,7 @@ def here(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "broken").mkdir()
     (tmp_path / "broken" / "a.mp4").write_bytes(b"no video")
-    Image.fromarray(np.ones((720, 1280), np.uint8)).save("fits.png")
+    Image.fromarray(np.ones((272, 640), np.uint8)).save("fits.png")
     Image.fromarray(np.ones((72, 128), np.uint8)).save("small.png")
     return tmp_path
 

@@ -7,7 +7,8 @@ from conftest import make_tiny_net
 from PIL import Image
 
 from midway_hub import MidwayImageProcessor, MotionStream
-from midway_hub.apply.estimates import FramePairs, flow_between
+from midway_hub.apply.flow import flow_between
+from midway_hub.apply.streaming import FramePairs
 from midway_hub.models.network import MissingHeadError
 
 FLOW_HEAD = {"layer_dims": (8, 8, 8, 8), "feature_dim": 8, "last_dim": 4, "tile": (32, 48)}
@@ -35,7 +36,7 @@ def test_a_stream_tells_what_the_whole_clip_tells(target_network):
 
 
 @pytest.mark.parametrize(
-    ("target_network", "passes"), [("ema", {"student": 4, "teacher": 4}), ("shared", {"student": 4})]
+    ("target_network", "passes"), [("ema", {"student": 3, "teacher": 4}), ("shared", {"student": 4})]
 )
 def test_every_frame_is_encoded_once_by_each_network(target_network, passes):
     net = make_tiny_net(target_network=target_network)
