@@ -108,35 +108,64 @@ class RegistryEntry:
     """One named checkpoint or head; `compose` makes the entry of a checkpoint that consists of others.
 
     `recipe`, `limits`, `pictures`, `measured` and `reported` fill the card of an entry that comes without one.
+
+    Attributes:
+        name: What `from_pretrained` takes.
+        summary: One sentence of what it is.
+        task: What it can do: any of `TASKS`.
+        architecture: Keyword arguments of `MidwayConfig`. Weights that say otherwise win over it.
+        repo_id: Hugging Face repository, or None for weights inside the package.
+        filename: A safetensors file, or the authors' `.pth`, which is converted once.
+        revision: Pinned commit. None: the commit that a cache resolves first is kept in that cache.
+        sha256: Checksum of `filename`, or of the bundled `model.safetensors`; None: as the Hub says.
+        bundled: Whether the weights are inside the package.
+        licence: SPDX name of the weights' licence.
+        licence_url: Where the licence can be read.
+        citation: Whom to name when the weights are used.
+        recipe: Training in one paragraph.
+        datasets: Short names of what it was trained on.
+        parameters: Counts by part, without moving averages.
+        torch_hub: Name of its torch.hub entry.
+        input_size: Channels, height and width in pixels of a training crop.
+        mean: Mean of pixels in [0, 1], which inputs are normalised with.
+        std: Standard deviation, likewise.
+        trained: Whether the weights were trained. False: seeded random numbers.
+        limits: What it is not good for, a sentence each.
+        pictures: Captions by address.
+        measured: Numbers that were measured, by what they are.
+        reported: Numbers that a publication reports.
+        head_only: Whether it is a head alone, as `save_head` writes it, for `attach_head` and `compose`.
+        base: Of a composition: the checkpoint that gives encoder, dynamics and the other heads.
+        heads: Of a composition: the heads that are attached to `base`, each with its task.
     """
 
-    name: str  # what `from_pretrained` takes
-    summary: str  # one sentence of what it is
-    task: tuple[str, ...]  # what it can do: any of `TASKS`
-    architecture: Mapping[str, Any]  # keyword arguments of `MidwayConfig`. Weights that say otherwise win over it.
-    repo_id: str | None = None  # Hugging Face repository, or None for weights inside the package
-    filename: str | None = None  # safetensors, or the authors' `.pth`, which is converted once
-    revision: str | None = None  # pinned commit. None: the commit that a cache resolves first is kept in that cache.
-    sha256: str | None = None  # of `filename`, or the bundled `model.safetensors`; None: as the Hub says
-    bundled: bool = False  # whether the weights are inside the package
-    licence: str = "CC-BY-4.0"  # SPDX name of the weights' licence
-    licence_url: str | None = _CC_BY  # where the licence can be read
-    citation: str = _CITATION  # whom to name when the weights are used
-    recipe: str = ""  # training in one paragraph
-    datasets: tuple[str, ...] = ()  # short names of what it was trained on
-    parameters: Mapping[str, int] = field(default_factory=dict)  # counts by part, without moving averages
-    torch_hub: str = ""  # name of its torch.hub entry
-    input_size: tuple[int, int, int] = (3, 224, 224)  # channels, height and width in pixels of a training crop
-    mean: tuple[float, float, float] = IMAGENET_MEAN  # of pixels in [0, 1], which inputs are normalised with
+    name: str
+    summary: str
+    task: tuple[str, ...]
+    architecture: Mapping[str, Any]
+    repo_id: str | None = None
+    filename: str | None = None
+    revision: str | None = None
+    sha256: str | None = None
+    bundled: bool = False
+    licence: str = "CC-BY-4.0"
+    licence_url: str | None = _CC_BY
+    citation: str = _CITATION
+    recipe: str = ""
+    datasets: tuple[str, ...] = ()
+    parameters: Mapping[str, int] = field(default_factory=dict)
+    torch_hub: str = ""
+    input_size: tuple[int, int, int] = (3, 224, 224)
+    mean: tuple[float, float, float] = IMAGENET_MEAN
     std: tuple[float, float, float] = IMAGENET_STD
-    trained: bool = True  # whether the weights were trained. False: seeded random numbers.
-    limits: tuple[str, ...] = ()  # what it is not good for, a sentence each
-    pictures: Mapping[str, str] = field(default_factory=dict)  # captions by address
-    measured: Mapping[str, Measured] = field(default_factory=dict)  # numbers that were measured, by what they are
-    reported: tuple[Reported, ...] = ()  # numbers that a publication reports
-    head_only: bool = False  # whether it is a head alone, as `save_head` writes it, for `attach_head` and `compose`
-    base: str | None = None  # of a composition: the checkpoint that gives encoder, dynamics and the other heads
-    heads: tuple[HeadSource, ...] = ()  # of a composition: the heads that are attached to `base`, each with its task
+    trained: bool = True
+    limits: tuple[str, ...] = ()
+    pictures: Mapping[str, str] = field(default_factory=dict)
+    measured: Mapping[str, Measured] = field(default_factory=dict)
+    reported: tuple[Reported, ...] = ()
+    head_only: bool = False
+    base: str | None = None
+    heads: tuple[HeadSource, ...] = ()
 
 
 class UnknownModelError(ValueError):

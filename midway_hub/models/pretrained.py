@@ -53,18 +53,30 @@ BLOCKS = {
 
 @dataclass(frozen=True)
 class LoadReport:
-    """Where the weights of a network came from."""
+    """Where the weights of a network came from.
 
-    source: str  # registry name, Hub repo, directory or file, in words
-    directory: Path  # the local folder that was read
-    commit: str | None  # commit of the Hub repo, if it came from one
-    sha256: Mapping[str, str]  # checksum of each weights file, by file name; and of attached heads and their settings
-    dtype: torch.dtype  # precision the weights have now
-    precision: str  # the same in words, and for `dtype="best"` why, and what it costs
-    missing: tuple[str, ...]  # keys the network has and the file lacks (empty unless `strict=False`)
-    unexpected: tuple[str, ...]  # keys the file has and the network lacks (likewise)
-    seconds: float  # time from the call to the network being ready
-    # Attached heads by task: their `source`, `commit`, `sha256`, and the `settings` that were overridden.
+    Attributes:
+        source: Registry name, Hub repo, directory or file, in words.
+        directory: The local folder that was read.
+        commit: Commit of the Hub repo, if it came from one.
+        sha256: Checksum of each weights file, by file name; and of attached heads and their settings.
+        dtype: Precision the weights have now.
+        precision: The same in words, and for `dtype="best"` why, and what it costs.
+        missing: Keys the network has and the file lacks (empty unless `strict=False`).
+        unexpected: Keys the file has and the network lacks (likewise).
+        seconds: Time from the call to the network being ready.
+        heads: Attached heads by task: their `source`, `commit`, `sha256`, and the `settings` that were overridden.
+    """
+
+    source: str
+    directory: Path
+    commit: str | None
+    sha256: Mapping[str, str]
+    dtype: torch.dtype
+    precision: str
+    missing: tuple[str, ...]
+    unexpected: tuple[str, ...]
+    seconds: float
     heads: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 
 

@@ -117,14 +117,16 @@ def test_the_numbers_of_parameters_are_those_of_the_network(name: str) -> None:
     followers = {id(weight) for copy in net.dynamics.target_side() for weight in copy.parameters()}
     encoder = sum(weight.numel() for weight in net.encoder("student").parameters())
     dynamics = sum(weight.numel() for weight in net.dynamics.parameters() if id(weight) not in followers)
-    assert list(entry.parameters.values())[:2] == ([dynamics] if net.config.encoder else [encoder, dynamics])
+    stated = [count for part, count in entry.parameters.items() if not part.endswith("head")]
+    assert stated == ([dynamics] if net.config.encoder else [encoder, dynamics])
 
 
-def test_the_numbers_of_parameters_of_bundled_heads_are_those_of_the_network() -> None:
-    net = MidwayNetwork.from_pretrained("midway_pico")
-    heads = {"flow head": net.flow_head, "segmentation head": net.segmentation_head}
-    counted = {name: sum(weight.numel() for weight in head.parameters()) for name, head in heads.items()}
-    assert dict(list(get_entry("midway_pico").parameters.items())[2:]) == counted
+@pytest.mark.parametrize("name", list_models(task="flow"))
+def test_the_numbers_of_parameters_of_heads_are_those_of_the_network(name: str) -> None:
+    with torch.device("meta"):
+        net = MidwayNetwork(MidwayConfig.from_pretrained(name))
+    counted = {f"{task} head": sum(weight.numel() for weight in head.parameters()) for task, head in net.heads.items()}
+    assert {part: count for part, count in get_entry(name).parameters.items() if part.endswith("head")} == counted
 
 
 def test_the_card_of_an_unknown_name_is_refused() -> None:

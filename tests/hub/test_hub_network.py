@@ -151,10 +151,10 @@ def test_dynamics_find_their_encoder_on_the_hub_and_later_in_the_cache(hub, clos
         tmp_path / "home",
         """
         from midway_hub import MidwayNetwork
-        from midway_hub.models.foreign import load_foreign
-        from midway_hub.models.foreign import standing_on
-        encoder = load_foreign("transformers:them/dinov2")
-        net = MidwayNetwork(standing_on(encoder, {"motion_dim": 12, "midway_depth": 1}, side=28))
+        from midway_hub.models.encoders.libraries import load_external
+        from midway_hub.models.encoders.frozen import config_for_encoder
+        encoder = load_external("transformers:them/dinov2")
+        net = MidwayNetwork(config_for_encoder(encoder, {"motion_dim": 12, "midway_depth": 1}, side=28))
         net.push_to_hub("me/motion", token="hf_me")
         """
         + code,
@@ -164,9 +164,10 @@ def test_dynamics_find_their_encoder_on_the_hub_and_later_in_the_cache(hub, clos
     said = json.loads(head.commits[head.refs["main"]]["config.json"])["encoder"]
     assert (said["source"], said["revision"]) == ("transformers:them/dinov2", commit)
     uncached = """
-        from midway_hub.models.foreign import load_foreign
-        load_foreign("timm:hf-hub:a/b")
+        from midway_hub.models.encoders.libraries import load_external
+        load_external("timm:hf-hub:a/b")
         """
     gone = run(hub, tmp_path / "home", code + uncached, HF_ENDPOINT=closed)
     assert gone.stdout == ran.stdout != "", gone.stderr
-    assert "the encoder timm:hf-hub:a/b cannot be had: it is not in the cache" in gone.stderr
+    assert "timm:hf-hub:a/b" in gone.stderr
+    assert "not in the cache" in gone.stderr

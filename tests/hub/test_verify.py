@@ -1,4 +1,7 @@
+import json
 import shutil
+import subprocess
+import sys
 
 import pytest
 import torch
@@ -54,6 +57,17 @@ def test_one_changed_weight_shows_in_the_golden_outputs(saved):
     checks = {check.name: check for check in verify(saved)}
     assert checks["golden outputs"].passed is False
     assert "largest difference" in checks["golden outputs"].detail
+
+
+@pytest.mark.whole
+@pytest.mark.skipif(torch.version.cuda is None, reason="the simulated GPU needs a CUDA build of torch")
+def test_the_checks_run_on_the_chosen_device(shared):
+    command = ["-m", "midway_hub.cli", "verify", "midway_pico", "--device", "cuda", "--json"]
+    ran = subprocess.run([sys.executable, shared / "tools/pretend_gpu.py", *command], capture_output=True, text=True)
+    assert ran.returncode == 0, ran.stderr
+    checks, _ = json.JSONDecoder().raw_decode(ran.stdout)
+    assert checks[-1]["passed"]
+    assert checks[-1]["detail"].endswith("on cuda:0")
 
 
 def test_broken_weights_are_named(saved):
