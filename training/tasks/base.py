@@ -5,20 +5,21 @@ from __future__ import annotations
 import copy
 import dataclasses
 import logging
-from collections.abc import Container, Mapping
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import torch
-from pydantic import Field, field_validator
+from pydantic import Field, GetCoreSchemaHandler, field_validator
+from pydantic_core import core_schema
 from torch import Tensor, nn
 from torch.optim import AdamW, Optimizer
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.media.files import some_of
 from midway_hub.models.encoders.frozen import FrozenEncoder
-from midway_hub.models.heads.base import DEFAULT_KINDS, HeadConfig
+from midway_hub.models.heads.base import DEFAULT_KINDS, KIND_KEYS, Head, HeadConfig, head_classes
 from midway_hub.training.configuration.settings import KeywordsOf, Settings, from_home
 from midway_hub.training.engine.protocol import RunLength, StepOutput, Trainable
 from midway_hub.training.methods.initial import InitialSettings, initialise_dynamics, initialise_encoder
@@ -51,6 +52,36 @@ _PARTS = {
     "flow_head": "flow head",
     "segmentation_head": "segmentation head",
 }
+
+
+class HeadKeywords(KeywordsOf):
+    """Keywords for any registered head of a task, including those that plugins register after this import."""
+
+    def __init__(self, task: str, *, without: Mapping[str, str], check: Callable[..., object]) -> None:
+        super().__init__(HeadConfig, "head", without=without, check=check)
+        self._task = task
+        self._sections: dict[tuple[type, ...], type[Settings]] = {}
+
+    @property
+    def section(self) -> type[Settings]:
+        """Settings with a field for each keyword of any head."""
+        return self._section_for(DEFAULT_KINDS[self._task])
+
+    def __get_pydantic_core_schema__(self, source: Any, handler: GetCoreSchemaHandler) -> core_schema.CoreSchema:
+        unchanged = core_schema.plain_serializer_function_ser_schema(lambda value: value)
+        return core_schema.no_info_plain_validator_function(self._validated, serialization=unchanged)
+
+    def _validated(self, values: Any) -> dict[str, Any]:
+        kind = values.get(KIND_KEYS[self._task]) if isinstance(values, Mapping) else None
+        return self._given(self._section_for(kind).model_validate(self._known(values)))
+
+    def _section_for(self, kind: object) -> type[Settings]:
+        """Return the settings in which, of keywords that several heads have, this kind's types apply."""
+        heads = sorted(head_classes(self._task).items(), key=lambda entry: entry[0] != kind)
+        configs = tuple(head.config_class for _, head in heads)
+        if configs not in self._sections:
+            self._sections[configs] = KeywordsOf(configs, "head", without=self._without).section
+        return self._sections[configs]
 
 
 # The `start` section of a run
@@ -150,7 +181,8 @@ def starting_network(
     network = MidwayNetwork(config)
     if start.dynamics == "reinitialised":
         initialise_dynamics(network, start.initial)
-    found, weights = inherit(pretrained, network, start, which), pretrained.state_dict()
+    found = inherit(pretrained, network, start, which)
+    weights = pretrained.state_dict()
     network.load_state_dict({name: weights[name] for name in found.kept}, strict=False)
     network.image_processor = pretrained.image_processor
     if isinstance(network.student, FrozenEncoder) and isinstance(pretrained.student, FrozenEncoder):
@@ -269,7 +301,8 @@ def inherit(there: MidwayNetwork, wanted: MidwayNetwork, start: StartSettings, w
     Something else is meant by a classifier of other classes, by dynamics where new ones are asked for, and by a head
     that reads those. Both networks have one encoder for both frames, and may be on the meta device.
     """
-    old, new = there.state_dict(), wanted.state_dict()
+    old = there.state_dict()
+    new = wanted.state_dict()
     reads_dynamics = "dynamics" in getattr(wanted, which).config.requires
     anew = {"dynamics", which} if reads_dynamics else {"dynamics"}
     classes = [list((net.config.segmentation_head or {}).get("classes", ())) for net in (there, wanted)]
@@ -330,8 +363,11 @@ class TaskNetwork(nn.Module):
         super().train(mode)
         if self.freeze:
             self.model.eval()
-        for task, head in self.model.heads.items():
-            head.train(mode and self.head == f"{task}_head")
+        for name, part in self.model.named_children():
+            if name == self.head:
+                part.train(mode)
+            elif isinstance(part, Head):  # another task's, which keeps its statistics
+                part.eval()
         return self
 
     def forward(self, batch: Mapping[str, Tensor]) -> StepOutput:
@@ -348,7 +384,9 @@ class Task(Trainable):
     network: TaskNetwork
 
     def __init__(self, network: TaskNetwork, optimization: OptimizationSettings, run_length: RunLength) -> None:
-        self.network, self.optimization, self.run_length = network, optimization, run_length
+        self.network = network
+        self.optimization = optimization
+        self.run_length = run_length
         freeze_idle(network)
 
     def beside(self) -> nn.Module | None:

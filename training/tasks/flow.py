@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from midway_hub import MidwayNetwork
-from midway_hub.models.heads.base import head_classes, head_config
+from midway_hub.models.heads.base import head_config
 from midway_hub.models.heads.flow import MOST_UPDATES, FlowSequence, bounded_scale
 from midway_hub.models.layers.flow import resize_flow
 from midway_hub.models.layers.flow_losses import cut_border, estimate_losses, self_supervision, visibility
@@ -24,12 +24,13 @@ from midway_hub.models.windows import pad_to, round_up
 from midway_hub.outputs import Motion
 from midway_hub.processing import Normalisation
 from midway_hub.processing.validation import lengths
-from midway_hub.training.configuration.settings import KeywordsOf, Settings
+from midway_hub.training.configuration.settings import Settings
+from midway_hub.training.data.transfer import to_device
 from midway_hub.training.data.views.transforms import normalise, turn_hue
 from midway_hub.training.engine.protocol import RunLength, StepOutput
 from midway_hub.training.methods.losses import at_least_float32, prediction_loss
 from midway_hub.training.methods.optimization import OptimizationSettings
-from midway_hub.training.tasks.base import Task, TaskNetwork
+from midway_hub.training.tasks.base import HeadKeywords, Task, TaskNetwork
 
 MAX_FLOW = 10_000.0  # pixels; larger true flow does not count
 LOSSES = ("laplacian", "sequence_l1", "multiscale_robust")  # what a head may declare as its `loss`
@@ -91,9 +92,8 @@ class FlowSettings(Settings):
 
     head: Annotated[
         dict[str, Any],
-        KeywordsOf(
-            tuple(head.config_class for head in head_classes("flow").values()),
-            "head",
+        HeadKeywords(
+            "flow",
             without={"tile": "it is the crop that training uses, data.crop"},
             check=lambda **keywords: head_config("flow", keywords),
         ),
@@ -183,7 +183,8 @@ class FlowNetwork(TaskNetwork):
         """Compare the head's estimates with the truth, by the loss that the head declares."""
         settings = self.settings
         head = self.model.flow_head
-        flow, valid = batch["flow"], batch["valid"]
+        flow = batch["flow"]
+        valid = batch["valid"]
 
         options = self._head_options()
         if self.training and settings.warm_start and "initial" in head.options:
@@ -369,7 +370,8 @@ def _compare(
             f"wanted an estimate (B, {channels}, H, W), flow (B, 2, H, W) and valid (B, H, W) bool, got "
             f"{tuple(estimate.shape)}, {tuple(flow.shape)} and {tuple(valid.shape)} {valid.dtype}"
         )
-    estimate, flow = at_least_float32(estimate), at_least_float32(flow)
+    estimate = at_least_float32(estimate)
+    flow = at_least_float32(flow)
     counted = valid & flow.isfinite().all(1) & (lengths(flow) < max_flow)
     # Replaced before anything is computed: the gradient of 0 · NaN would be NaN.
     estimate, flow = (torch.where(counted[:, None], values, 0.0) for values in (estimate, flow))
@@ -387,11 +389,14 @@ class FrameLosses:
     """The losses of flow between two frames, both ways at once; `gamma` is that of `sequence_l1`."""
 
     def __init__(self, settings: UnsupervisedSettings, gamma: float, normalisation: Normalisation) -> None:
-        self.settings, self.gamma, self.normalisation = settings, gamma, normalisation
+        self.settings = settings
+        self.gamma = gamma
+        self.normalisation = normalisation
 
     def both_ways(self, batch: Mapping[str, Tensor]) -> tuple[Tensor, Tensor]:
         """Return the pairs of a batch and, behind them, the same back in time: source and target (2B, 3, H, W)."""
-        source, target = batch["source"], batch["target"]
+        source = batch["source"]
+        target = batch["target"]
         return torch.cat([source, target]), torch.cat([target, source])
 
     def recolored(self, source: Tensor, target: Tensor) -> tuple[Tensor, Tensor]:
@@ -399,7 +404,7 @@ class FrameLosses:
         pairs = len(source) // 2
         turns = (torch.rand(pairs) - 0.5).repeat(2).numpy()
         order = torch.rand(pairs, 3).argsort(1).repeat(2, 1)
-        order = order.to(source.device, non_blocking=source.is_cuda)[:, :, None, None]
+        order = to_device(order, source.device)[:, :, None, None]
         changed = [
             turn_hue(torch.gather((255 * self.pixels(frames)).round(), 1, order.expand_as(frames)), turns)
             for frames in (source, target)
@@ -422,7 +427,8 @@ class FrameLosses:
         Returns:
             The losses `photometric` and `smoothness`; as a diagnostic `visible`, the share of pixels that count.
         """
-        settings, last = self.settings, estimates[-1].detach()
+        settings = self.settings
+        last = estimates[-1].detach()
         source, target = (self.pixels(each.float()) for each in frames)
         occlusion = settings.occlusion if done >= settings.occlusion_from else "none"
         seen = visibility(last, back(last), occlusion, ignore_large=settings.ignore_large_occlusion)
@@ -445,7 +451,8 @@ class FrameLosses:
 
     def agreement(self, student: Tensor, teacher: Tensor, cut: int, done: float) -> Tensor:
         """Return the weighted loss of self-supervision, of flow (2B, 2, H, W) both ways."""
-        student, teacher = student.float(), teacher.detach().float()
+        student = student.float()
+        teacher = teacher.detach().float()
         error = self_supervision(
             (student, back(student.detach())),
             (teacher, back(teacher)),

@@ -11,10 +11,10 @@ from torch import Tensor, nn
 from midway_hub import MidwayNetwork
 from midway_hub.models.heads import IGNORE
 from midway_hub.models.heads.segmentation import AuxiliaryHead, SegmentationHeadConfig
-from midway_hub.training.configuration.settings import KeywordsOf, Settings
+from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.engine.protocol import RunLength, StepOutput
 from midway_hub.training.methods.optimization import OptimizationSettings
-from midway_hub.training.tasks.base import Task, TaskNetwork
+from midway_hub.training.tasks.base import HeadKeywords, Task, TaskNetwork
 
 DATA_DECIDES = dict.fromkeys(("classes", "palette"), "the data set says what its classes are")
 
@@ -41,9 +41,9 @@ class SegmentationSettings(Settings):
 
     name: Literal["segmentation"] = "segmentation"
 
-    head: Annotated[
-        dict[str, Any], KeywordsOf(SegmentationHeadConfig, "head", without=DATA_DECIDES, check=_check_head)
-    ] = Field(default_factory=dict)
+    head: Annotated[dict[str, Any], HeadKeywords("segmentation", without=DATA_DECIDES, check=_check_head)] = Field(
+        default_factory=dict
+    )
     """The head: keyword arguments of `SegmentationHeadConfig`. Its classes and palette are the data's; if `slide` is
     not named, it is that of the checkpoint's head."""
 

@@ -11,6 +11,7 @@ from conftest import make_tiny_net as make_net
 
 from midway_hub.models.heads import IGNORE
 from midway_hub.models.heads.dpt import FlowHeadConfig
+from midway_hub.models.heads.pyramid import PyramidHeadConfig
 from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.methods.losses import prediction_loss
 from midway_hub.training.methods.optimization import OptimizationSettings, layer_groups, layer_of
@@ -247,6 +248,27 @@ def test_the_other_head_stays_where_nothing_else_is_trained(tmp_path, caplog, fr
     head = head_config(segmentation_settings(), CLASSES, PALETTE)
     assert starting_network(start, head, which="segmentation_head", seed=0).has_flow_head == freeze
     assert ("flow_head is left out" in caplog.text) != freeze
+
+
+@pytest.mark.parametrize(
+    ("flow", "start", "features", "kept"),
+    [
+        (FLOW_HEAD, {"freeze_encoder": True}, "encoder", True),
+        (FLOW_HEAD, {"freeze_encoder": True}, "backward", False),
+        (FLOW_HEAD, {}, "encoder", False),
+        (PyramidHeadConfig(), {}, "backward", True),
+    ],
+)
+def test_the_other_head_stays_as_it_is_unless_what_it_reads_is_trained(tmp_path, flow, start, features, kept):
+    other = head_config(segmentation_settings(features=features, batch_norm=True), CLASSES, PALETTE)
+    start = StartSettings(weights=saved(tmp_path, segmentation_head=other), **start)
+    network = starting_network(start, flow, which="flow_head", seed=0)
+    assert network.has_segmentation_head == kept
+    if kept:
+        before = network.eval().segment(PICTURES["image"]).logits
+        trained = take_steps(FlowTask(network, FlowSettings(), LINE), BATCH).export()
+        assert torch.equal(trained.segment(PICTURES["image"]).logits, before)
+        assert trained.config.id2label == dict(enumerate(CLASSES))
 
 
 def test_an_untrained_network_depends_on_the_seed_alone():
