@@ -9,7 +9,6 @@ from flow_trees import make_tree
 from pydantic import ValidationError
 
 from midway_hub.training.data.flow import (
-    _SETS,
     ABLATION_MIX,
     PAPER_MIX,
     FlowMixSettings,
@@ -20,6 +19,7 @@ from midway_hub.training.data.flow import (
     build_flow_mix,
     check_flow_datasets,
 )
+from midway_hub.training.data.flow.registry import _SETS
 from midway_hub.training.data.synthetic import TextureSettings, WorldSettings, held_out_seeds
 
 FEW = TextureSettings(tiles=4, tile_size=32)
