@@ -23,10 +23,13 @@ from midway_hub.models.layers.flow import occluded, resize_flow
 from midway_hub.models.layers.flow_losses import census_distance, estimate_losses, photometric, smoothness
 from midway_hub.models.network import MidwayNetwork
 
-RECORD, PICTURE = "adaptation.json", "adaptation.png"
-MIN_PAIRS, MAX_PAIRS = 6, 50
+RECORD = "adaptation.json"
+PICTURE = "adaptation.png"
+MIN_PAIRS = 6
+MAX_PAIRS = 50
 HELD_OUT = 5  # every fifth pair is held out
-SHORT_SIDE, CROP = 384, (192, 256)
+SHORT_SIDE = 384  # default upper limit, in pixels
+CROP = (192, 256)  # height and width in pixels of what is trained on
 EVALUATIONS = 10
 GAMMA = 0.8
 
@@ -64,6 +67,7 @@ def adapt_flow(
     every: int = 1,
     size: int | None = None,
     reader: str = "auto",
+    stretch: bool = False,
     lr: float = 5e-5,
     smooth: float = 2.0,
     seed: int = 0,
@@ -82,6 +86,7 @@ def adapt_flow(
         minutes: Training time, without reading and evaluation.
         every: Frames from the first of a pair to the second.
         size: Short side in pixels of the input; default: the frames' own, at most 384.
+        stretch: Map the clip's value range to [0, 1], for 16-bit frames that use a narrow one.
 
     Raises:
         NotBetterError: The error on held-out pairs did not fall.
@@ -98,8 +103,9 @@ def adapt_flow(
     folder = Path(out)
     need_empty(folder)
     need_folder(folder)
-    pairs = _read_pairs(net, video, every, size, reader, progress)
-    held, trained = pairs[::HELD_OUT], [pair for index, pair in enumerate(pairs) if index % HELD_OUT]
+    pairs = _read_pairs(net, video, every, size, reader, stretch, progress)
+    held = pairs[::HELD_OUT]
+    trained = [pair for index, pair in enumerate(pairs) if index % HELD_OUT]
     run = _Run(copy.deepcopy(net), [pair.frames for pair in held], lr, smooth, seed)
     before = run.best[0]
     run.train([pair.frames for pair in trained], minutes, steps, progress)
@@ -129,17 +135,17 @@ class _Pair(NamedTuple):
 
 
 def _read_pairs(
-    net: MidwayNetwork, video: str | Path, every: int, size: int | None, reader: str, progress: Progress
+    net: MidwayNetwork, video: str | Path, every: int, size: int | None, reader: str, stretch: bool, progress: Progress
 ) -> list[_Pair]:
     """Read at most 50 evenly spaced pairs."""
     multiple = net.flow_head.multiple
-    with open_frames(video, reader=reader) as clip:
+    with open_frames(video, reader=reader, stretch=stretch) as clip:
         count = len(clip.names) - every
         if count < MIN_PAIRS:
             raise ValueError(f"{video} has {max(count, 0)} pairs of frames {every} apart; wanted {MIN_PAIRS} at least")
         wanted = sorted({int(index) for index in np.linspace(0, count - 1, min(MAX_PAIRS, count)).round()})
         seen: dict[int, Tensor] = {}
-        for index, frame in enumerate(clip.frames()):
+        for index, frame in enumerate(clip.frames(full_depth=True)):
             if index in wanted or index - every in wanted:
                 side = min(SHORT_SIDE, *frame.shape[:2]) if size is None else size
                 processor = net.image_processor.with_short_side(side, multiple=1)
@@ -168,14 +174,19 @@ class _Run:
     """Training on random crops of random pairs, with ten evaluations on the held-out ones."""
 
     def __init__(self, net: MidwayNetwork, held: Sequence[Tensor], lr: float, smooth: float, seed: int) -> None:
-        self.net, self._held, self._smooth, self._draw = net.eval(), held, smooth, np.random.default_rng(seed)
+        self.net = net.eval()
+        self._held = held
+        self._smooth = smooth
+        self._draw = np.random.default_rng(seed)
         with torch.no_grad():
             self._visible = [~net.flow(*pair, both=True).occluded for pair in held]  # type: ignore[operator]
         net.requires_grad_(False)
         net.flow_head.requires_grad_(True)
         self._optimizer = torch.optim.Adam(net.flow_head.parameters(), lr=lr)
         self._octaves = net.flow_head.octaves((held[0].shape[-2], held[0].shape[-1]))
-        self.step, self.seconds, self.interrupted = 0, 0.0, False
+        self.step = 0
+        self.seconds = 0.0
+        self.interrupted = False
         self.best: tuple[float, int, dict[str, Tensor]] = (0.0, 0, {})  # error, step, weights
         self._evaluate()
 
@@ -193,7 +204,9 @@ class _Run:
 
     def train(self, pairs: Sequence[Tensor], minutes: float, steps: int | None, progress: Progress) -> None:
         """Train for a number of steps, or minutes, or until Ctrl+C."""
-        started, share, evaluated = time.monotonic(), 0.0, 0
+        started = time.monotonic()
+        share = 0.0
+        evaluated = 0
         try:
             while share < 1:
                 share = min(1.0, (self.step + 1) / steps if steps else (time.monotonic() - started) / (60 * minutes))

@@ -193,7 +193,15 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
     def get_config_dict(
         cls, pretrained_model_name_or_path: str | os.PathLike[str], **kwargs: Any
     ) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Read a configuration as transformers does; of a registry name, what the registry says of it."""
+        """Read a configuration as transformers does, or from the registry.
+
+        Args:
+            pretrained_model_name_or_path: A registry name, Hub repository, folder or file.
+            **kwargs: Passed on to transformers.
+
+        Returns:
+            The configuration's values, and the keywords that were not used.
+        """
         if not registry.is_name(pretrained_model_name_or_path):
             return super().get_config_dict(pretrained_model_name_or_path, **kwargs)
         entry = registry.get_entry(str(pretrained_model_name_or_path))

@@ -24,6 +24,7 @@ from midway_hub.apply.writing import Progress, check_places, folder_of_one_run, 
 from midway_hub.media.drawing import plotted
 from midway_hub.media.files import no_empty_folder
 from midway_hub.models.flow_peers import FlowPeer
+from midway_hub.models.layers.pooling import adaptive_average_pool
 from midway_hub.models.motion_segmenter import MotionSegmenter, is_segmenter, masks_of
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
@@ -62,7 +63,8 @@ def explained_flow(flow: Tensor, masks: Tensor, known: Tensor | None = None, *, 
     left = (weights @ (terms[:, None] * terms).flatten(0, 1).mT).unflatten(-1, (TERMS, TERMS))
     right = weights @ (seen[:, :, None] * terms).flatten(1, 2).mT  # (B, K, C·6)
     right = right.unflatten(-1, (flow.shape[1], TERMS)).mT
-    fitted = torch.linalg.solve(left + ridge * torch.eye(TERMS).to(terms), right)
+    identity = torch.eye(TERMS, dtype=terms.dtype, device=terms.device)
+    fitted = torch.linalg.solve_ex(left + ridge * identity, right).result  # `solve` would wait for the device
     motions = (fitted.mT @ terms).unflatten(-1, flow.shape[-2:])  # (B, K, C, H, W)
     return (masks[:, :, None].to(terms) * motions).sum(dim=1).to(flow.dtype)
 
@@ -227,7 +229,7 @@ def mark(net: MotionSegmenter, frame: np.ndarray, size: tuple[int, int]) -> Mark
     maps = torch.cat(net.maps(images), dim=1)
     logits = net.decoder(images, maps)
     masks = masks_of(logits, (logits.shape[-2], logits.shape[-1]))[0]
-    coarse = F.interpolate(masks[None], size=maps.shape[-2:], mode="area")[0].flatten(1)
+    coarse = adaptive_average_pool(masks[None], (maps.shape[-2], maps.shape[-1]))[0].flatten(1)
     features = coarse @ maps[0].flatten(1).mT.float() / coarse.sum(dim=1, keepdim=True).clamp(min=1e-6)
     border = torch.cat([masks[:, 0], masks[:, -1], masks[:, :, 0], masks[:, :, -1]], dim=1).mean(dim=1)
     return Marked(logits[0].half().cpu(), features.cpu(), masks.mean(dim=(1, 2)).cpu(), border.cpu())

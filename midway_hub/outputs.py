@@ -20,7 +20,11 @@ class TensorRecord:
     """Base of all outputs: the same operation on every tensor of a record."""
 
     def map(self, function: Callable[[Tensor], Tensor]) -> Self:
-        """Return a copy in which `function` was applied to every tensor, nested records and tuples included."""
+        """Return a copy in which `function` was applied to every tensor, nested records and tuples included.
+
+        Args:
+            function: Maps a tensor to a tensor.
+        """
 
         def apply(value: Any) -> Any:
             if isinstance(value, Tensor):
@@ -34,7 +38,12 @@ class TensorRecord:
         return replace(self, **{field.name: apply(getattr(self, field.name)) for field in fields(self)})
 
     def to(self, device: torch.device | str | None = None, dtype: torch.dtype | None = None) -> Self:
-        """Return a copy with every tensor on a device and in a precision."""
+        """Return a copy with every tensor on a device and in a precision.
+
+        Args:
+            device: None keeps it.
+            dtype: None keeps it.
+        """
         return self.map(lambda tensor: tensor.to(device=device, dtype=dtype))
 
     def detach(self) -> Self:
@@ -104,7 +113,17 @@ class Motion(NetworkOutput):
     target_context: Tensor
 
     def pair(self, index: int) -> Motion:
-        """Return the motion of one pair of a clip, frames `index` → `index + 1`, with tensors of shape (B, ...)."""
+        """Select one pair of a clip.
+
+        Args:
+            index: The pair of frames `index` → `index + 1`.
+
+        Returns:
+            Its motion, with tensors of shape (B, ...).
+
+        Raises:
+            ValueError: This is not the motion of a clip.
+        """
         if self.target_context.ndim != 4:
             raise ValueError("pair() picks from the motion of a clip; this motion is not of a clip, use it as it is")
         return self.map(lambda tensor: tensor[:, index])
@@ -138,7 +157,8 @@ class ClipOutput(NetworkOutput):
         features: Features | None = None,
     ) -> None:
         if features is not None:
-            pooler_output, last_hidden_state = features.cls, features.last
+            pooler_output = features.cls
+            last_hidden_state = features.last
             if last_hidden_state.ndim == pooler_output.ndim + 2:  # a grid
                 patches = last_hidden_state.flatten(-2).transpose(-1, -2)
                 last_hidden_state = torch.cat([pooler_output.unsqueeze(-2), patches], dim=-2)

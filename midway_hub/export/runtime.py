@@ -36,7 +36,15 @@ class About:
 
     @classmethod
     def from_json(cls, text: str | None, path: Path) -> Self:
-        """Parse the record of a file; a ValueError says that the file has none."""
+        """Parse the record of a file.
+
+        Args:
+            text: The JSON in the file's metadata, if any.
+            path: The file, for the error message.
+
+        Raises:
+            ValueError: The file has no valid record.
+        """
         try:
             values: dict[str, Any] = json.loads(text or "")
             values = {name: tuple(value) if isinstance(value, list) else value for name, value in values.items()}
@@ -46,7 +54,14 @@ class About:
 
 
 def format_of(path: Path) -> str:
-    """Return the format that an ending stands for; a ValueError refuses others."""
+    """Return the key of `FORMATS` for a file.
+
+    Args:
+        path: Its extension decides.
+
+    Raises:
+        ValueError: The extension is unknown.
+    """
     if found := [name for name, ending in FORMATS.items() if path.suffix == ending]:
         return found[0]
     known = ", ".join(f"{ending} ({name})" for name, ending in FORMATS.items())
@@ -54,10 +69,16 @@ def format_of(path: Path) -> str:
 
 
 class ExportedPart:
-    """An exported part of a network; `run` computes its outputs from normalised frames (B, 3, H, W) float32."""
+    """An exported part of a network, as `load` returns it.
+
+    Args:
+        about: The file's record.
+        run: Computes the outputs from normalised frames (B, 3, H, W) float32.
+    """
 
     def __init__(self, about: About, run: Run) -> None:
-        self.about, self.run = about, run
+        self.about = about
+        self.run = run
 
     def __call__(self, *frames: np.ndarray) -> dict[str, np.ndarray]:
         """Compute the outputs of the network for frames of any size.
@@ -69,7 +90,7 @@ class ExportedPart:
                 target for `motion` and `flow`.
 
         Returns:
-            Outputs by name, with a batch dimension. Flow (B, 2, H, W) has the frames' own size.
+            Outputs by name, with a batch dimension. Flow (B, 2, H, W) has the frames' original size.
 
         Raises:
             ValueError: A wrong number of frames, other arrays, or frames larger than a static input size.
@@ -89,7 +110,8 @@ class ExportedPart:
         return found
 
     def _fit(self, batch: np.ndarray) -> np.ndarray:
-        (height, width), multiple = batch.shape[1:3], self.about.multiple
+        height, width = batch.shape[1:3]
+        multiple = self.about.multiple
         wanted = self.about.size or (-(-height // multiple) * multiple, -(-width // multiple) * multiple)
         if height > wanted[0] or width > wanted[1]:
             raise ValueError(f"frames are {height}x{width}; this file takes {wanted[0]}x{wanted[1]}: make them smaller")
@@ -101,8 +123,16 @@ class ExportedPart:
 def load(path: str | Path, *, exact: bool = True) -> ExportedPart:
     """Load a file that `midway-hub export` wrote; it runs on the CPU.
 
-    It computes in float32, unless `exact=False` lets OpenVINO use bfloat16 where the CPU supports it, nearly twice as
-    fast.
+    Args:
+        path: An .onnx, .xml or .pt2 file.
+        exact: Compute in float32. Otherwise OpenVINO uses bfloat16 where the CPU supports it, nearly twice as fast.
+
+    Returns:
+        A callable on uint8 frames.
+
+    Raises:
+        FileNotFoundError: There is no such file.
+        ValueError: The extension is unknown, or the file was not written by `midway-hub export`.
     """
     path = Path(path)
     name = format_of(path)

@@ -18,19 +18,29 @@ from midway_hub.export.runtime import KEY, About, format_of, load
 from midway_hub.media.files import publish, whole_file
 from midway_hub.models.network import MidwayNetwork
 
-TOLERANCE, TOLERANCE_INT8 = 1e-3, 0.05
-"""Largest difference from PyTorch, relative to the largest value; of 8-bit weights."""
+TOLERANCE = 1e-3  # largest difference from PyTorch, relative to the largest value
+TOLERANCE_INT8 = 0.05  # the same with 8-bit weights
 BLOCK = 32  # number of 8-bit weights that share a scale
-MIN_PATCHES, MAX_PATCHES, TRACED = 5, 512, (14, 20)
-COMPARED = ((9, 21), (16, 12), (14, 14))
-"""Dynamic sizes in patches per side: the bounds, what is traced, and what is compared."""
+MIN_PATCHES = 5  # per side of an input
+MAX_PATCHES = 512  # per side of a dynamic input
+TRACED = (14, 20)  # the patch grid that a dynamic export is traced at
+COMPARED = ((9, 21), (16, 12), (14, 14))  # the patch grids that it is compared with PyTorch at
 
 
 PARTS = ("encoder", "motion", "flow", "segmentation")
 
 
 class PartOfNetwork(nn.Module):
-    """A module whose forward pass is one of `PARTS`; `names` are those of its outputs."""
+    """A module whose forward pass is one part of a network; `names` are those of its outputs.
+
+    Args:
+        net: The network.
+        part: One of `PARTS`.
+
+    Raises:
+        MissingHeadError: The network lacks that head.
+        ValueError: The part is unknown, or is `motion` and the network has no dynamics.
+    """
 
     def __init__(self, net: MidwayNetwork, part: str) -> None:
         super().__init__()
@@ -42,7 +52,9 @@ class PartOfNetwork(nn.Module):
             net.require_segmentation_head()
         if part == "motion" and not net.config.dynamics:
             raise ValueError("this checkpoint is an encoder alone: it has no dynamics to export")
-        self.net, self.part, self.frames = net, part, 2 if part in ("motion", "flow") else 1
+        self.net = net
+        self.part = part
+        self.frames = 2 if part in ("motion", "flow") else 1
         latents = tuple(f"{what}_{level}" for what in ("latents", "predicted") for level in net.config.levels)
         names = {"encoder": ("last", "cls"), "motion": latents, "flow": ("flow",), "segmentation": ("logits",)}
         self.names = names[part]
@@ -82,12 +94,19 @@ def export_part(
         part: `encoder`, `motion`, `flow` or `segmentation`.
         size: Static height and width of the input, batch size 1; None: dynamic.
         int8: Store the weights of matrix products in 8 bits (ONNX only).
+        source: The checkpoint's name, recorded in the file.
+        progress: Called with the stage, the steps done and their number.
+
+    Returns:
+        The file's path and size, its inputs and outputs, and its largest difference from PyTorch.
 
     Raises:
-        ValueError: An unknown part, ending or size, a part that needs a static size, or outputs that differ.
+        ValueError: An unknown part, extension or size, a part that needs a static size, or outputs that differ.
     """
     out = Path(out)
-    form, module, patch = format_of(out), PartOfNetwork(net, part), net.config.patch_size
+    form = format_of(out)
+    module = PartOfNetwork(net, part)
+    patch = net.config.patch_size
     _check(net, part, size, form, int8=int8)
     numbers = net.image_processor.normalisation
     about = About(
@@ -210,7 +229,8 @@ def _triangles(old: int, new: int, device: torch.device) -> Tensor:
 def _difference(module: PartOfNetwork, path: Path, patch: int, size: tuple[int, int] | None) -> float:
     """Return the largest difference of a file's outputs from PyTorch's, relative to the largest value."""
     sizes = [(patch * rows, patch * columns) for rows, columns in COMPARED] if size is None else [size]
-    run, found = load(path).run, []
+    run = load(path).run
+    found = []
     for number, each in enumerate(sizes, start=1):
         frames = module.example(each, number if size is None else 1)
         for ours, theirs in zip(run([frame.numpy() for frame in frames]), module(*frames), strict=True):

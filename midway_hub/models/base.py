@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any, Self
 
@@ -144,6 +144,25 @@ class MidwayBase(MidwayPreTrainedModel):
         if network not in ("student", "teacher"):
             raise ValueError(f"network must be 'student' or 'teacher', got {network!r}")
         return self.student if self.config.has_one_encoder else getattr(self, network)
+
+    def parameters(self, recurse: bool = True) -> Iterator[nn.Parameter]:
+        """Yield all weights, including an external encoder's. `named_parameters` and `state_dict` leave those out."""
+        if recurse and isinstance(self.student, FrozenEncoder):
+            yield from self.student.parameters()
+        yield from super().parameters(recurse)
+
+    def num_parameters(self, only_trainable: bool = False, exclude_embeddings: bool = False) -> int:
+        """Count weights as transformers does, including an external encoder's."""
+        count = super().num_parameters(only_trainable, exclude_embeddings)
+        if isinstance(self.student, FrozenEncoder) and not only_trainable:
+            count += sum(parameter.numel() for parameter in self.student.parameters())
+        return count
+
+    def requires_grad_(self, requires_grad: bool = True) -> Self:
+        """Switch gradients on or off as torch does; an external encoder stays frozen."""
+        for part in self.children():
+            part.requires_grad_(requires_grad)
+        return self
 
     def with_shared_encoder(self, network: Network = "teacher") -> Self:
         """Return a fully trainable copy with one encoder for both frames: the form that finetuning uses.

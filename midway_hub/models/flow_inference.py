@@ -277,7 +277,8 @@ class FlowStream:
     def _in_shared_windows(self, source: EncodedFrame, target: EncodedFrame) -> Tensor:
         """Estimate in windows; those of the target are kept as the next pair's source."""
         net = self._estimator.net
-        previous, self._windows = self._windows, deque()
+        previous = self._windows
+        self._windows = deque()  # nothing stale remains if this pair fails
         current: deque[PreparedFrame] = deque()
 
         def predict(source: Tensor, target: Tensor) -> Tensor:

@@ -1,5 +1,7 @@
 """Estimators of flow by others, to see beside a network's: OpenCV's DIS, torchvision's RAFT and ptlflow's models."""
 
+import copy
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Protocol
@@ -15,6 +17,7 @@ from midway_hub.models.devices import checked_device
 from midway_hub.models.windows import pad_to, round_up
 from midway_hub.plugins import how_to_install
 from midway_hub.processing.arrays import frame_tensor
+from midway_hub.registry import FLOW_BASELINES
 
 DIS_PRESETS = ("ultrafast", "fast", "medium")
 RAFT_SIZES = ("large", "small")
@@ -23,7 +26,7 @@ RAFT_MULTIPLE = 8
 SEED = 0
 RANDOM = "random"
 PTLFLOW = "ptlflow:"
-PEERS = ("dis", "raft_large", "raft_small", f"{PTLFLOW}NAME")
+PEERS = (*FLOW_BASELINES, f"{PTLFLOW}NAME")
 """What `make_peer` takes; RAFT and ptlflow's models also as NAME=FILE, with weights of one's own."""
 
 
@@ -84,19 +87,33 @@ class DIS:
             "version": cv2.__version__,
             "short_side": None,
         }
-        self._refusal: type[Exception] = cv2.error
-        self._grey = lambda frame: cv2.cvtColor(frame, cv2.COLOR_RGB2GRAY)
-        self._search: Any = cv2.DISOpticalFlow.create(getattr(cv2, f"DISOPTICAL_FLOW_PRESET_{preset.upper()}"))
+        self._cv2: Any = cv2
+        self._preset = getattr(cv2, f"DISOPTICAL_FLOW_PRESET_{preset.upper()}")
+        self._thread = threading.local()
+        search = self._search((0, 0))
+        self._least_side = search.getPatchSize() << search.getFinestScale()
 
     def __call__(self, first: np.ndarray, second: np.ndarray) -> np.ndarray:
         """Return flow (2, H, W); see `FlowPeer`. A ValueError says where OpenCV refuses frames: they are too small."""
+        height, width = first.shape[:2]
+        greys = [self._cv2.cvtColor(frame, self._cv2.COLOR_RGB2GRAY) for frame in (first, second)]
+        if min(height, width) < self._least_side <= max(height, width):
+            # OpenCV would choose its scales by the width alone, and read outside a thin frame.
+            padding = [(0, max(0, self._least_side - side)) for side in (height, width)]
+            greys = [np.pad(grey, padding, mode="edge") for grey in greys]
         try:
-            flow = self._search.calc(self._grey(first), self._grey(second), None)
-        except self._refusal as error:
-            height, width = first.shape[:2]
+            flow = self._search(greys[0].shape).calc(*greys, None)
+        except self._cv2.error as error:
             reason = getattr(error, "err", None) or error
             raise ValueError(f"dis does not take frames of {height}×{width} (height×width): {reason}") from None
-        return np.ascontiguousarray(flow.transpose(2, 0, 1), dtype=np.float32)
+        return np.ascontiguousarray(flow[:height, :width].transpose(2, 0, 1), dtype=np.float32)
+
+    def _search(self, size: tuple[int, ...]) -> Any:
+        """Return OpenCV's estimator for this thread and size: it keeps buffers, and adapts its settings to the size."""
+        if getattr(self._thread, "size", None) != size:
+            self._thread.search = self._cv2.DISOpticalFlow.create(self._preset)
+            self._thread.size = size
+        return self._thread.search
 
 
 class RAFT:
@@ -118,7 +135,8 @@ class RAFT:
             network = getattr(optical_flow, f"raft_{size}")(weights=None, progress=False)
         if weights is not None:
             _load(network, weights)
-        self.network, self.updates = network.eval().to(checked_device(device)), updates
+        self.network = network.eval().to(checked_device(device))
+        self.updates = updates
         self.name = f"raft_{size}" if weights is not None else f"raft_{size} (random weights)"
         self.settings: dict[str, Any] = {
             "kind": f"torchvision raft_{size}",
@@ -136,8 +154,15 @@ class RAFT:
         height, width = first.shape[:2]
         device = next(self.network.parameters()).device
         padded = [padded_frames(frame_tensor(frame, device) / 127.5 - 1) for frame in (first, second)]
-        flow = self.network(*padded, num_flow_updates=self.updates)[-1]
+        flow = with_own_volume(self.network)(*padded, num_flow_updates=self.updates)[-1]
         return flow[0, :, :height, :width].float().cpu().numpy()
+
+
+def with_own_volume(raft: Any) -> Any:
+    """Return a view of torchvision's RAFT for one call: it stores the correlation volume on a submodule."""
+    view = copy.copy(raft)
+    view._modules = {**raft._modules, "corr_block": copy.copy(raft.corr_block)}
+    return view
 
 
 def padded_frames(frame: Tensor) -> Tensor:
@@ -182,7 +207,8 @@ class PtlFlow:
         except Exception as error:
             raise ValueError(f"ptlflow gives no model {model!r} with weights {chosen!r}: {error}") from error
         self.network = self.network.eval().to(checked_device(device))
-        self._device, self._adapter = checked_device(device), IOAdapter
+        self._device = checked_device(device)
+        self._adapter = IOAdapter
         self.name = f"{PTLFLOW}{model}" + (" (random weights)" if chosen == RANDOM else "")
         self.settings: dict[str, Any] = {
             "kind": f"ptlflow {model}",

@@ -65,9 +65,16 @@ class MotionSegmenterConfig(PreTrainedConfig):
         image_std: Sequence[float] = IMAGENET_STD,
         **kwargs: Any,
     ) -> None:
-        self.vit, self.layers, self.reads, self.encoder_stride = dict(vit or {}), [*layers], reads, encoder_stride
-        self.queries, self.dim, self.blocks, self.heads = queries, dim, blocks, heads
-        self.image_mean, self.image_std = [*image_mean], [*image_std]
+        self.vit = dict(vit or {})
+        self.layers = [*layers]
+        self.reads = reads
+        self.encoder_stride = encoder_stride
+        self.queries = queries
+        self.dim = dim
+        self.blocks = blocks
+        self.heads = heads
+        self.image_mean = [*image_mean]
+        self.image_std = [*image_std]
         if self.reads not in ("tokens", "keys"):
             raise ValueError(f"reads must be 'tokens' or 'keys', got {self.reads!r}")
         for name, least in (("queries", 2), ("dim", 8), ("blocks", 0), ("heads", 1)):
@@ -143,7 +150,8 @@ class MotionSegmenter(PreTrainedModel):
     @property
     def image_processor(self) -> MidwayImageProcessor:
         """Its preprocessing."""
-        mean, std = self.config.image_mean, self.config.image_std
+        mean = self.config.image_mean
+        std = self.config.image_std
         return MidwayImageProcessor(multiple=self.patch_size, image_mean=mean, image_std=std)
 
     def masks(self, images: Tensor, *, size: tuple[int, int] | None = None) -> Tensor:
@@ -168,7 +176,8 @@ class MotionSegmenter(PreTrainedModel):
         """Return what the decoder reads of images (B, 3, H, W): a map (B, D, h, w) per layer."""
         if images.device.type == "cpu":  # elsewhere a look at the values would wait for the device
             check_values(images, "images", lambda: self.image_processor.normalisation)
-        vit, size = self.student, self.patch_size
+        vit = self.student
+        size = self.patch_size
         grid = [(side - size) // self.stride + 1 for side in images.shape[-2:]]
         with recorded(self._read_modules()) as found:
             if isinstance(vit, MidwayEncoder):
@@ -224,8 +233,10 @@ class MaskDecoder(nn.Module):
 
     def forward(self, images: Tensor, maps: Tensor) -> Tensor:
         """Return logits (B, K, H/4, W/4) for images (B, 3, H, W) and the encoder's maps of them (B, width, h, w)."""
-        coarse, details = self.project(maps), self.details(images)
-        queries, places = self.queries.expand(len(images), -1, -1), coarse.flatten(2).mT
+        coarse = self.project(maps)
+        details = self.details(images)
+        queries = self.queries.expand(len(images), -1, -1)
+        places = coarse.flatten(2).mT
         for block in self.blocks:
             queries = block(queries, places)
         raised = F.interpolate(coarse, size=details.shape[-2:], mode="bilinear", align_corners=False)

@@ -40,7 +40,7 @@ class CrossDecoderBlock(nn.Module):
 
 
 class PairDecoder(SelfInitialising):
-    """Fills in the patches of one frame that are not seen, from those that are and from the other frame."""
+    """Fills in the patches of one frame that are masked, from the visible ones and from the other frame."""
 
     def __init__(self, settings: PairDecoderConfig, network: MidwayConfig) -> None:
         super().__init__()
@@ -64,16 +64,25 @@ class PairDecoder(SelfInitialising):
         else:
             super().initialise_module(module)
 
-    def forward(self, seen: Tensor, other: Tensor, keep: Tensor | None, grid: tuple[int, int]) -> list[Tensor]:
-        """Decode patches (B, K, D) of a frame that are seen (`keep`, (B, K); None: all of them, in order), given those
-        of the other frame (B, N, D), both on a grid (h, w): tokens (B, N, dim) after every block, before the last
-        norm."""
-        seen, memory = self.embed(seen), self.embed(other)
+    def forward(self, visible: Tensor, other: Tensor, keep: Tensor | None, grid: tuple[int, int]) -> list[Tensor]:
+        """Decode one frame given another.
+
+        Args:
+            visible: The frame's visible patches (B, K, D).
+            other: All patches (B, N, D) of the other frame.
+            keep: Indices (B, K) of the visible patches; None: all of them, in order.
+            grid: Patch grid (h, w).
+
+        Returns:
+            Tokens (B, N, dim) after every block, before the last norm.
+        """
+        visible = self.embed(visible)
+        memory = self.embed(other)
         if keep is None:
-            x = seen
+            x = visible
         else:
-            hidden = self.mask_token.to(seen.dtype).expand(len(seen), other.shape[1], -1)
-            x = hidden.scatter(1, keep[..., None].expand(-1, -1, seen.shape[2]), seen)
+            hidden = self.mask_token.to(visible.dtype).expand(len(visible), other.shape[1], -1)
+            x = hidden.scatter(1, keep[..., None].expand(-1, -1, visible.shape[2]), visible)
         angles = rotation(grid_places(grid, x.device), self.head_width)
         found = []
         for block in self.blocks:

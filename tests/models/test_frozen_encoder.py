@@ -208,7 +208,7 @@ def test_the_encoder_goes_where_the_network_goes(saved):
     net.train()
     assert not net.student.loaded().module.training
     shared = net.with_shared_encoder()
-    assert all(p.requires_grad for p in shared.parameters())
+    assert all(p.requires_grad for p in shared.dynamics.parameters())
     assert shared.encode(torch.randn(1, 3, 28, 28)).last.shape == (1, 48, 2, 2)
 
 
@@ -226,7 +226,7 @@ def test_another_encoder_in_its_place_is_refused(saved, folders, tmp_path):
     with pytest.raises(CorruptWeightsError, match="has other weights than those that these dynamics were trained on"):
         MidwayNetwork.from_pretrained(network)
     shutil.rmtree(other)
-    with pytest.raises(WeightsError, match=r"the encoder transformers:.*dinov2 cannot be had"):
+    with pytest.raises(WeightsError, match=r"the encoder transformers:.*dinov2 could not be loaded"):
         MidwayNetwork.from_pretrained(network)
 
 

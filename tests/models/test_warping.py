@@ -97,6 +97,18 @@ def test_what_warping_cannot_do_is_refused(change):
         MidwayConfig(**SMALL | change)
 
 
+@pytest.mark.parametrize(
+    "heads",
+    [
+        {"flow_head": {"kind": "pyramid"}},
+        {"flow_head": {"kind": "correlation", "dynamics": False}},
+        {"flow_head": {"reads": "decoder"}, "pair_decoder": {"depth": 3}},
+    ],
+)
+def test_warping_goes_with_every_head_that_does_not_read_the_dynamics(heads):
+    assert "dynamics" not in MidwayConfig(**SMALL | heads).head_configs["flow"].requires
+
+
 def test_windows_are_refused():
     with pytest.raises(ValueError, match=r"set method\.window=1"):
         small_method(window=0.5)

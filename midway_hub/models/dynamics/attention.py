@@ -17,7 +17,8 @@ class DynamicsLevel(nn.Module):
 
     def __init__(self, config: MidwayConfig) -> None:
         super().__init__()
-        dim, ratio = config.embed_dim, config.mlp_ratio
+        dim = config.embed_dim
+        ratio = config.mlp_ratio
         self.midway = nn.ModuleList(
             SelfAttentionBlock(config.motion_dim, config.midway_heads, ratio) for _ in range(config.midway_depth)
         )
@@ -160,7 +161,8 @@ class Dynamics(nn.Module):
 
     def backward_features(self, target: Mapping[int, Tensor]) -> dict[int, Tensor]:
         """Refine a frame's tokens top down, as the target's side does; returns (B, 1+N, D) by level."""
-        higher, found = target[self.top], {}
+        higher = target[self.top]
+        found = {}
         for name, level in self.levels.items():
             with self._target_context():
                 higher = found[int(name)] = level.refine_target(target[int(name)], higher)

@@ -22,7 +22,13 @@ from midway_hub.outputs import Motion
 Grid = tuple[int, int]
 Tokens = Mapping[int, Tensor]
 REACH = 7  # patches that are searched to every side
-MATCH, GROUP = 80, 16  # channels of a descriptor that find a patch in the other frame, and its object in its own
+MATCH = 80  # channels of a descriptor that find a patch in the other frame
+GROUP = 16  # channels that find the other patches of its object
+MATCH_SHARPNESS = 10  # initial inverse temperature of the matches
+GROUP_SHARPNESS = 2  # the same for the grouping
+GROUP_DECAY = 1.5  # initial logit per patch of distance within a group
+EVIDENCE = 0.7  # initial weight of each vote's log-probability
+INERTIA = 0.2  # initial logit per patch of distance from the level above
 
 
 class Voting(nn.Module):
@@ -31,37 +37,48 @@ class Voting(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.log_scales = nn.Parameter(torch.zeros(3))
-        self.trust, self.finish = Mlp(4, 32, 5), Mlp(6, 32, 4)
+        self.trust = Mlp(4, 32, 5)
+        self.finish = Mlp(6, 32, 4)
 
     def forward(self, source: Tensor, target: Tensor, above: Tensor, grid: Grid) -> Tensor:
         """Map descriptors (B, N, C), and displacements (B, N, 2) of the level above, to motion (B, N, 4)."""
+        # Candidate displacements of every patch, and which of them stay in the frame
         places = grid_places(grid, source.device).flip(1)
         shifts = grid_places((2 * REACH + 1,) * 2, source.device).flip(1) - REACH
         x, y = (places[:, None] + shifts).unbind(2)
         inside = (x >= 0) & (x < grid[1]) & (y >= 0) & (y < grid[0])
-        places, shifts = places.to(source.dtype), shifts.to(source.dtype)
-        parts = source[..., :MATCH], target[..., :MATCH], source[..., MATCH:]
-        ours, theirs, group = (F.normalize(part, dim=2) for part in parts)
+        places = places.to(source.dtype)
+        shifts = shifts.to(source.dtype)
+
+        # Each patch's own matches, (B, N, shifts)
+        queries = F.normalize(source[..., :MATCH], dim=2)
+        keys = F.normalize(target[..., :MATCH], dim=2)
+        group = F.normalize(source[..., MATCH:], dim=2)
         sharpness, likeness, nearness = self.log_scales.exp()
+        matches = (MATCH_SHARPNESS * sharpness * queries @ keys.mT).softmax(2)
+        own = matches.gather(2, ((y * grid[1] + x) * inside).expand(len(queries), -1, -1)) * inside
 
-        matches = (10 * sharpness * ours @ theirs.mT).softmax(2)
-        own = matches.gather(2, ((y * grid[1] + x) * inside).expand(len(ours), -1, -1)) * inside  # (B, N, shifts)
-        together = (2 * likeness * group @ group.mT - 1.5 * nearness * _distances(places, places)).softmax(2)
-        near = together @ own
-        votes = torch.stack([own, near, together @ (together @ near), own.mean(1, keepdim=True).expand_as(own)], 2)
-        sure = (votes.detach().amax(3) + 1e-3).log() / 2 + 1
-        trust, inertia = self.trust(sure).exp().split([4, 1], 2)
-        evidence = (0.7 * trust[:, :, None] @ (votes + 3e-3).log()).squeeze(2)
-        shares = (evidence - 0.2 * inertia * _distances(above, shifts)).softmax(2)
+        # Four votes: the patch's, its neighbourhood's, its object's and the frame's
+        similarity = GROUP_SHARPNESS * likeness * group @ group.mT
+        affinity = (similarity - GROUP_DECAY * nearness * _distances(places, places)).softmax(2)
+        near = affinity @ own
+        votes = torch.stack([own, near, affinity @ (affinity @ near), own.mean(1, keepdim=True).expand_as(own)], 2)
 
-        moved = shares @ shifts
-        variance = (shares @ shifts.square() - moved.square()).sum(2, keepdim=True).relu()
-        change = (moved.detach() - above).norm(dim=2, keepdim=True)
-        cues = torch.cat([sure, (variance + 0.1).log(), change.log1p()], 2)
-        shape, voice, smoothing = self.finish(cues).split([2, 1, 1], 2)
-        voice = voice.sigmoid() + 1e-3
-        common = together @ (voice * moved) / (together @ voice)
-        return torch.cat([moved + smoothing.sigmoid() * (common - moved), shape], 2)
+        # Weigh them by how peaked they are, with a prior for the displacement of the level above
+        certainty = (votes.detach().amax(3) + 1e-3).log() / 2 + 1
+        trust, inertia = self.trust(certainty).exp().split([4, 1], 2)
+        evidence = (EVIDENCE * trust[:, :, None] @ (votes + 3e-3).log()).squeeze(2)
+        shares = (evidence - INERTIA * inertia * _distances(above, shifts)).softmax(2)
+        displacement = shares @ shifts
+
+        # Strength and spread of the token, and smoothing of the displacement within the object
+        variance = (shares @ shifts.square() - displacement.square()).sum(2, keepdim=True).relu()
+        change = (displacement.detach() - above).norm(dim=2, keepdim=True)
+        cues = torch.cat([certainty, (variance + 0.1).log(), change.log1p()], 2)
+        strength_and_spread, weight, smoothing = self.finish(cues).split([2, 1, 1], 2)
+        weight = weight.sigmoid() + 1e-3
+        smoothed = affinity @ (weight * displacement) / (affinity @ weight)
+        return torch.cat([displacement + smoothing.sigmoid() * (smoothed - displacement), strength_and_spread], 2)
 
 
 class WarpDynamics(SelfInitialising):
@@ -69,9 +86,11 @@ class WarpDynamics(SelfInitialising):
 
     def __init__(self, config: MidwayConfig) -> None:
         super().__init__()
-        self.top, self.stored_grid = config.depth - 1, config.grid_size
+        self.top = config.depth - 1
+        self.stored_grid = config.grid_size
         self.lattice = (math.isqrt(config.num_motion_tokens),) * 2
-        blocks, dim = [str(block) for block in (self.top, *config.levels)], config.embed_dim
+        blocks = [str(block) for block in (self.top, *config.levels)]
+        dim = config.embed_dim
         self.positions = nn.ParameterDict({block: torch.zeros(1, 1 + config.grid_size**2, dim) for block in blocks})
         self.describe = nn.ModuleDict({block: nn.Linear(dim, MATCH + GROUP, bias=False) for block in blocks})
         self.levels = nn.ModuleDict({str(level): Voting() for level in config.levels})
@@ -104,7 +123,8 @@ class WarpDynamics(SelfInitialising):
             both = torch.stack([source[block], target[block]])
             return self.describe[str(block)](F.layer_norm(both, both.shape[-1:]))
 
-        descriptors, found = described(self.top), []
+        descriptors = described(self.top)
+        found = []
         motion = torch.zeros_like(descriptors[0])
         for name, level in self.levels.items():
             descriptors = descriptors + described(int(name))
@@ -136,8 +156,15 @@ class WarpDynamics(SelfInitialising):
     def forward(self, source: Tokens, target: Tokens, grid: Grid) -> Motion:
         levels = tuple(map(int, self.levels))
         latents = self.latents(self.contents(source, grid), self.contents(target, grid), grid)
-        ours, theirs = (tuple(tokens[level] for level in levels) for tokens in (source, target))
-        return Motion(levels, grid, latents, ours, theirs, self.predict(source, latents, grid), target[self.top])
+        return Motion(
+            levels=levels,
+            grid=grid,
+            latents=latents,
+            source=tuple(source[level] for level in levels),
+            target=tuple(target[level] for level in levels),
+            predicted=self.predict(source, latents, grid),
+            target_context=target[self.top],
+        )
 
 
 def _distances(points: Tensor, others: Tensor) -> Tensor:

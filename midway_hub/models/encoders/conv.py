@@ -34,7 +34,8 @@ class ConvConfig(PreTrainedConfig):
         check_timm_name(timm)
         if output_stride not in OUTPUT_STRIDES:
             raise ValueError(f"output_stride must be one of {OUTPUT_STRIDES}, got {output_stride!r}")
-        self.timm, self.output_stride = timm, output_stride
+        self.timm = timm
+        self.output_stride = output_stride
         super().__init__(**kwargs)
 
     @property

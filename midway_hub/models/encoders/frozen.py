@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+import logging
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Self
 
 import torch
 from torch import Tensor, nn
@@ -18,11 +19,15 @@ SHARES = (0.75, 0.5, 0.25)  # shares of the depth that the paper predicts at: bl
 FRAME = 224  # side in pixels, or near it, that dynamics have places for where nothing else is said
 HEADS = ("backward_heads", "predictor_heads")
 
+logger = logging.getLogger("midway_hub")
+
 
 class FrozenEncoder(nn.Module):
-    """An external encoder that a network reads. Its weights are neither listed nor trained, averaged nor saved.
+    """An external encoder that a network reads and never trains.
 
-    It is loaded when it is first needed, and goes where the network goes.
+    It is loaded on first use, and follows the network's device and precision. Its weights are among `parameters()`,
+    without gradients, and not in `state_dict()`. It is no submodule, so that modules which wrap the network (EMA,
+    DDP, a task's loss) leave it alone.
     """
 
     cls_token: Tensor
@@ -30,7 +35,8 @@ class FrozenEncoder(nn.Module):
     def __init__(self, config: MidwayConfig) -> None:
         super().__init__()
         assert config.encoder is not None
-        self.config, self._network = FrozenEncoderConfig.of(config.encoder), config
+        self.config = FrozenEncoderConfig.of(config.encoder)
+        self._network = config
         # Empty: it tells, as that of other encoders does, where the network is and in which precision.
         self.register_buffer("cls_token", torch.zeros(1, 1, 0), persistent=False)
         self._held: list[ExternalEncoder] = []  # in a list, where torch does not look for weights
@@ -62,6 +68,22 @@ class FrozenEncoder(nn.Module):
         """Whether its tokens span frames, so that a clip (B, T, 3, H, W) is better read whole."""
         return self.loaded().span > 1
 
+    def parameters(self, recurse: bool = True) -> Iterator[nn.Parameter]:
+        """Yield the encoder's weights, once it is loaded."""
+        for encoder in self._held:
+            yield from encoder.parameters(recurse)
+
+    def requires_grad_(self, requires_grad: bool = True) -> Self:
+        """Stay frozen."""
+        for encoder in self._held:
+            encoder.requires_grad_(False)
+        return self
+
+    def _save_to_state_dict(self, *args: Any, **kwargs: Any) -> None:
+        if any(parameter.requires_grad for parameter in self.parameters()):
+            logger.warning("%s was unfrozen, but its weights are not part of the network's state", self.config)
+        super()._save_to_state_dict(*args, **kwargs)
+
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> FrozenEncoder:
         for encoder in self._held:
             encoder._apply(fn)
@@ -84,7 +106,8 @@ def config_for_encoder(encoder: ExternalEncoder, keywords: Mapping[str, Any], *,
     for name, value in own.items():
         if keywords.get(name, value) != value:
             raise ValueError(f"{name} is {keywords[name]}, and the encoder {encoder.config} has {value}; leave it out")
-    width, patch = encoder.embed_dim, encoder.patch_size
+    width = encoder.embed_dim
+    patch = encoder.patch_size
     heads = next(count for count in (6, 16, 8, 4, 2, 1) if width % count == 0 and width // count >= min(16, width))
     defaults = {"image_size": max(1, round(side / patch)) * patch, "levels": SHARES, **dict.fromkeys(HEADS, heads)}
     return MidwayConfig(**{**defaults, **keywords, **own, "num_heads": 1, "encoder": encoder.config.to_dict()})

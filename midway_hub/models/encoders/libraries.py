@@ -61,7 +61,7 @@ def load_external(
         token: Access token of the Hub; by default the stored one, which is what timm always takes.
 
     Raises:
-        OSError: Its weights cannot be had, or are others than `source` says by their hash.
+        OSError: Its weights could not be loaded, or their hash differs from that in `source`.
         ValueError: There is no such encoder, or it is no vision transformer.
     """
     config = FrozenEncoderConfig.of(source)
@@ -169,7 +169,8 @@ def _of_transformers(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> 
     module = _VideoEncoder(module.encoder) if span > 1 else getattr(module, "vision_model", module)
     if getattr(module, "pooler", None) is not None:
         module.pooler = None
-    size, depth = getattr(module.config, "patch_size", None), getattr(module.config, "num_hidden_layers", None)
+    size = getattr(module.config, "patch_size", None)
+    depth = getattr(module.config, "num_hidden_layers", None)
     stacks = (each for each in module.modules() if isinstance(each, nn.ModuleList) and len(each) == depth)
     blocks = next(stacks, None)
     if size is None or blocks is None:
@@ -191,7 +192,8 @@ def _of_transformers(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> 
 
 def _of_midway(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> ExternalEncoder:
     net = MidwayBackbone.from_pretrained(config.name, revision=config.revision, **access)
-    encoder, said = net.encoder, net.image_processor.normalisation
+    encoder = net.encoder
+    said = net.image_processor.normalisation
     commit = net.load_report.commit if net.load_report else None
     return ExternalEncoder(
         _Embedded(encoder),
@@ -243,7 +245,8 @@ def draw_weights(module: nn.Module, seed: int = 0) -> None:
 
     Biases become 0.
     """
-    generator, reach = np.random.default_rng(seed), np.float32(UNTRAINED_STD * 3**0.5)
+    generator = np.random.default_rng(seed)
+    reach = np.float32(UNTRAINED_STD * 3**0.5)
     with torch.no_grad():
         for name, parameter in sorted(module.named_parameters()):
             if name.endswith("bias"):
@@ -297,7 +300,7 @@ def _is_published(config: FrozenEncoderConfig) -> bool:
 
 @contextmanager
 def _plainly(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> Iterator[None]:
-    """Say in a sentence that an encoder cannot be had."""
+    """Turn a library's loading errors into one that names the encoder."""
     try:
         yield
     except WeightsUnavailableError:
@@ -307,7 +310,7 @@ def _plainly(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> Iterator
         if access["local_files_only"] and _is_published(config):
             why = "it is not in the cache, and there is no connection to the Hub, or it is not to be asked"
         raise WeightsError(
-            f"the encoder {config} cannot be had: {why}. Its weights are fetched once from where they were published; "
+            f"the encoder {config} could not be loaded: {why}. Its weights are downloaded once from their publisher; "
             "if a folder lies elsewhere now, correct its name (encoder.source in a network's config.json)"
         ) from error
 

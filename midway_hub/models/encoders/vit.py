@@ -65,7 +65,7 @@ class MidwayEncoder(VisionTransformer):
         return x if self.reg_token is None else torch.cat([x[:, :1], x[:, 1 + self.reg_token.shape[1] :]], dim=1)
 
     def angles(self, places: Tensor) -> Tensor:
-        """Return what heads turn by at places (..., N, 2) of patches: (..., 1+R+N, width), 0 for other tokens."""
+        """Return the RoPE angles at coordinates (..., N, 2) of patches: (..., 1+R+N, width), 0 for other tokens."""
         found = rotation(places, self.blocks[0].attn.head_dim)
         others = 1 if self.reg_token is None else 1 + self.reg_token.shape[1]
         return F.pad(found, (0, 0, others, 0))

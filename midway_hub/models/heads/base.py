@@ -16,8 +16,9 @@ from midway_hub.models import heads
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.layers.initialisation import SelfInitialising
 from midway_hub.models.rules import PartConfig
+from midway_hub.registry import HEAD_TASKS
 
-TASKS = ("flow", "segmentation")
+TASKS = HEAD_TASKS
 """A network has at most one head per task. Its attribute and its key in `config.json` are `<task>_head`."""
 
 KIND_KEYS = {"flow": "kind", "segmentation": "name"}  # the configuration key that selects the class

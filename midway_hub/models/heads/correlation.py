@@ -144,23 +144,33 @@ class CorrelationHead(RecurrentHead):
         last_alone: bool = False,
         followed: bool = False,
     ) -> FlowSequence:
-        lookup, first = self._matching(source, target)
+        """Estimate flow at 1/8 by recurrent updates, and refine it at 1/4; see `FlowHead` for the arguments."""
+        lookup, flow = self._matching(source, target)
+        size = (source.context.shape[-2], source.context.shape[-1])
+        if initial is not None:
+            flow = resize_flow(initial.float(), size)
+
+        # The initial state and the context, from the source and the motion
         state = source.context
         if self.config.dynamics and motion is not None and proj is not None:
-            state = state + self._of_motion(motion, proj, (state.shape[-2], state.shape[-1]))
+            state = state + self._of_motion(motion, proj, size)
         hidden, context = state.split([self.config.hidden_dim, self.config.context_dim], 1)
-        hidden, context = hidden.tanh(), F.relu(context)
-        here = places(state)
-        flow = first if initial is None else resize_flow(initial.float(), (state.shape[-2], state.shape[-1]))
-        coarse, read = [], self.update.prepare(hidden, context)
+        hidden = hidden.tanh()
+        context_terms = self.update.prepare(hidden, F.relu(context))
+
+        # Recurrent updates at 1/8
+        coordinates = places(state)
+        coarse = []
         for _ in range(updates):
             flow = flow.detach()
-            hidden, change = self.update(hidden, read, lookup(here + flow), flow)
+            hidden, change = self.update(hidden, context_terms, lookup(coordinates + flow), flow)
             flow = flow + change
             coarse.append(flow)
-        fine = upsample_convex(flow, self.weights(hidden).mul_(MASK_SCALE), 2)
-        steps = 1 if followed else self.config.refinements
-        return FlowSequence(tuple(coarse), self._refined(source, target, hidden, fine, steps, last_alone), hidden)
+
+        # Refinement at 1/4; one step is enough where `sharpen` follows
+        flow = upsample_convex(flow, self.weights(hidden).mul_(MASK_SCALE), 2)
+        fine = self._refined(source, target, hidden, flow, 1 if followed else self.config.refinements, last_alone)
+        return FlowSequence(coarse=tuple(coarse), fine=fine, hidden=hidden)
 
     def details(self, frames: Tensor) -> Tensor:
         return self.pyramid.quarter(frames)
@@ -191,17 +201,17 @@ class CorrelationHead(RecurrentHead):
     def _refined(
         self, source: FrameFeatures, target: FrameFeatures, hidden: Tensor, flow: Tensor, steps: int, last_alone: bool
     ) -> tuple[Tensor, ...]:
-        found = []
+        estimates = []
         if not last_alone:
             plain = F.interpolate(4 * flow, scale_factor=4, mode="bilinear", align_corners=False)
-            found.append(torch.cat([plain, torch.zeros_like(plain[:, :1])], 1))
+            estimates.append(torch.cat([plain, torch.zeros_like(plain[:, :1])], 1))
         state = self.refine.prepare(source.detail, target.detail, hidden)
         for step in range(1, steps + 1):
             finer = self.refine(state, flow.detach() if step > 1 else flow)
             flow = finer.flow
             if not last_alone or step == steps:
-                found.append(self.refine.upsample(finer))
-        return tuple(found)
+                estimates.append(self.refine.upsample(finer))
+        return tuple(estimates)
 
 
 def _spread(maps: Tensor, size: tuple[int, int]) -> Tensor:
@@ -247,8 +257,10 @@ class Update(nn.Module):
     def __init__(self, config: CorrelationHeadConfig) -> None:
         super().__init__()
         windows = config.levels * (2 * config.radius + 1) ** 2
-        self.correlation1, self.correlation2 = conv(windows, 96, 1), conv(96, 64)
-        self.flow1, self.flow2 = conv(2, 32, 7), conv(32, 32)
+        self.correlation1 = conv(windows, 96, 1)
+        self.correlation2 = conv(96, 64)
+        self.flow1 = conv(2, 32, 7)
+        self.flow2 = conv(32, 32)
         self.motion = conv(96, config.motion_dim - 2)
         inputs = config.hidden_dim + config.context_dim + config.motion_dim
         self.gates = nn.Conv2d(inputs, 2 * config.hidden_dim, 3, padding=1)
@@ -266,9 +278,9 @@ class Update(nn.Module):
     ) -> tuple[Tensor, Tensor]:
         """Return the next hidden state, and what is to be added to flow (B, 2, h, w), in fp32."""
         flow = channels_last(flow)
-        seen = torch.relu_(self.correlation2(torch.relu_(self.correlation1(correlations.to(hidden.dtype)))))
+        matches = torch.relu_(self.correlation2(torch.relu_(self.correlation1(correlations.to(hidden.dtype)))))
         moved = torch.relu_(self.flow2(torch.relu_(self.flow1(flow.to(hidden.dtype)))))
-        motion = torch.relu_(self.motion(torch.cat([seen, moved], 1)))
+        motion = torch.relu_(self.motion(torch.cat([matches, moved], 1)))
         moving = flow.to(motion.dtype)
         gates, candidate = context
         update, reset = gates.end(torch.cat([hidden, motion, moving], 1)).sigmoid().chunk(2, 1)
@@ -298,12 +310,15 @@ class Refinement(nn.Module):
 
     def __init__(self, config: CorrelationHeadConfig) -> None:
         super().__init__()
-        detail, dim = config.pyramid_dims[1], config.refine_dim
+        detail = config.pyramid_dims[1]
+        dim = config.refine_dim
         self.radius = config.refine_radius
-        self.features, self.context = conv(detail, 32, 1), conv(detail, 32, 1)
+        self.features = conv(detail, 32, 1)
+        self.context = conv(detail, 32, 1)
         self.hidden = conv(config.hidden_dim, 32 * 4, 1)
         self.join = conv(64 + (2 * self.radius + 1) ** 2 + 1 + 2, dim)
-        self.inner1, self.inner2 = conv(dim, dim), conv(dim, dim)
+        self.inner1 = conv(dim, dim)
+        self.inner2 = conv(dim, dim)
         self.change = output_conv(dim, 3, std=1e-2)
         self.weights = nn.Sequential(conv(dim, dim), nn.ReLU(inplace=True), nn.Conv2d(dim, 9 * 16, 1))
 
@@ -317,16 +332,16 @@ class Refinement(nn.Module):
         warped = channels_last(warp(state.target, flow).to(state.source.dtype))
         correlations = local_correlation(state.source, warped, self.radius)
         difference = (state.source - warped).abs().mean(1, keepdim=True)
-        seen = torch.cat([part.to(warped.dtype) for part in (correlations, difference, channels_last(flow / 8))], 1)
-        inner = torch.relu_(state.context.end(seen))
+        cues = torch.cat([part.to(warped.dtype) for part in (correlations, difference, channels_last(flow / 8))], 1)
+        inner = torch.relu_(state.context.end(cues))
         inner = inner + torch.relu_(self.inner2(torch.relu_(self.inner1(inner))))
-        found = self.change(inner).float()
-        return FineFlow(flow + found[:, :2], found[:, 2:], inner)
+        change = self.change(inner).float()
+        return FineFlow(flow=flow + change[:, :2], scale=change[:, 2:], inner=inner)
 
-    def upsample(self, found: FineFlow) -> Tensor:
-        """Bring what a step found to the frame's size: (B, 3, 4h, 4w) in pixels, in fp32."""
-        fine = upsample_convex(found.flow, self.weights(found.inner).mul_(MASK_SCALE), 4)
-        scale = F.interpolate(found.scale, scale_factor=4, mode="bilinear", align_corners=False)
+    def upsample(self, step: FineFlow) -> Tensor:
+        """Bring what a step estimated to the frame's size: (B, 3, 4h, 4w) in pixels, in fp32."""
+        fine = upsample_convex(step.flow, self.weights(step.inner).mul_(MASK_SCALE), 4)
+        scale = F.interpolate(step.scale, scale_factor=4, mode="bilinear", align_corners=False)
         return torch.cat([fine, scale], 1)
 
 

@@ -27,6 +27,10 @@ COARSEST = 40  # pixels of the short side at which halving ends
 NEIGHBOURS = ((0, 0), (0, -2), (0, 2), (-2, 0), (2, 0), (-4, -4), (-4, 4), (4, -4), (4, 4))  # rows, columns of cells
 SHARPNESS = 20.0  # inverse temperature of cosines in a window
 MEAN_DAMPING = 0.8  # share of the mean colour that the stem ignores: it would drown the texture that matching needs
+COST_CHANNELS = 8  # features that candidates are compared by: ten warps of all of them would be too slow
+RIDGE = 3e-4  # of the Lucas-Kanade step
+LARGEST_GATE = 1.5  # a proposed step is scaled by 0 to this
+RESIDUAL_SCALE = 0.02  # cells per unit of the learned residual
 DISPLACEMENT_SHARE = 1 / 4  # of the frames' short side, up to which motion is found
 
 
@@ -99,7 +103,8 @@ class PyramidHead(RecurrentHead):
         """Estimate flow from the coarsest level to the finest; every step adds three coarse estimates."""
         levels = [(source, target, 1)]
         while source.coarser and target.coarser:
-            source, target = source.coarser, target.coarser
+            source = source.coarser
+            target = target.coarser
             levels.append((source, target, updates))
 
         # The state and the estimate at the coarsest level
@@ -149,19 +154,33 @@ class Propagation(nn.Module):
         self, source: FrameFeatures, target: FrameFeatures, flow: Tensor, hidden: Tensor
     ) -> tuple[Tensor, Tensor]:
         """Map flow (B, 2, h, w) in cells and the state (B, C, h, w) to new ones."""
-        flows, described = neighbours(flow), neighbours(self.describe(hidden))
-        with torch.no_grad():  # on 8 channels: ten warps of all of them cost too much
-            ours, theirs = (unit(seen.match[:, :8].contiguous()) for seen in (source, target))
-            warped = warp(theirs[:, None].expand(-1, flows.shape[1], -1, -1, -1).flatten(0, 1), flows.flatten(0, 1))
-            cost = (1.01 - warped.unflatten(0, flows.shape[:2]).mul_(ours[:, None]).sum(2)).sqrt_()
-            distance = F.softsign((flows - flow[:, None]).abs_().sum(2))
-        sure, surface = described.unbind(2)
-        cues = torch.stack([4 * (cost - cost[:, :1]), distance, sure, (surface - surface[:, :1]).abs()], 1)
+        candidates = neighbours(flow)  # (B, K, 2, h, w)
+        certainty, surface = neighbours(self.describe(hidden)).unbind(2)
+
+        # How well each candidate matches, and how far it is from the cell's own flow
+        with torch.no_grad():
+            cost = matching_cost(source.match, target.match, candidates)
+            distance = F.softsign((candidates - flow[:, None]).abs_().sum(2))
+        cues = torch.stack([4 * (cost - cost[:, :1]), distance, certainty, (surface - surface[:, :1]).abs()], 1)
+
+        # Update the state
         hidden = hidden + self.read(channels_last(cues.flatten(1, 2)).to(hidden.dtype))
         hidden = hidden + self.mix(hidden.relu()).relu_()
-        logits, trust = self.choose(hidden).split([flows.shape[1], 4], 1)
+
+        # Average the candidates, weighted by learned logits and by the cues
+        logits, trust = self.choose(hidden).split([candidates.shape[1], 4], 1)
         shares = (logits + (cues * (trust[:, :, None] - 1)).sum(1)).softmax(1)
-        return (shares[:, :, None] * flows).sum(1), hidden
+        return (shares[:, :, None] * candidates).sum(1), hidden
+
+
+def matching_cost(source: Tensor, target: Tensor, candidates: Tensor) -> Tensor:
+    """Return the cost (B, K, h, w) of candidate flows (B, K, 2, h, w) between features (B, C, h, w); no gradients."""
+    source = unit(source[:, :COST_CHANNELS].contiguous())
+    target = unit(target[:, :COST_CHANNELS].contiguous())
+    repeated = target[:, None].expand(-1, candidates.shape[1], -1, -1, -1)
+    warped = warp(repeated.flatten(0, 1), candidates.flatten(0, 1)).unflatten(0, candidates.shape[:2])
+    cosines = warped.mul_(source[:, None]).sum(2)
+    return (1.01 - cosines).sqrt_()
 
 
 class Search(nn.Module):
@@ -187,25 +206,39 @@ class Search(nn.Module):
 
         The match needs a loss of its own: else its gate closes before the features have learned to match.
         """
-        fixed, (height, width) = flow.detach(), flow.shape[-2:]
+        fixed = flow.detach()
+        height, width = flow.shape[-2:]
+
+        # First proposal: the best match in a window
         volume = local_correlation(source.match, warp(target.match, fixed), self.radius, scaled=False)
-        best = soft_peak(volume, self.radius)
-        around = F.pad(fixed, (1,) * 4, mode="replicate")
-        left, right = around[..., 1:-1, :-2], around[..., 1:-1, 2:]
-        up, down = around[..., :-2, 1:-1], around[..., 2:, 1:-1]
-        smooth = (left + right + up + down) / 4 - fixed
-        ours, theirs = F.pixel_shuffle(source.detail, 2), F.pixel_shuffle(target.detail, 2)
-        warped = warp(theirs, doubled(2 * fixed), outside="border")
-        exact = lucas_kanade((warped + ours) / 2, warped - ours, reach=1, ridge=3e-4, most=1.0) / 2
-        steps = torch.stack([best, exact, smooth], 1)
-        cues = [steps.flatten(1, 2), right - left, down - up, F.pixel_unshuffle((warped - ours).abs(), 2)]
-        told = channels_last(F.softsign(4 * torch.cat(cues, 1))).to(hidden.dtype)
-        hidden = hidden + self.read(2 * volume.to(hidden.dtype)) + self.read_steps(2 * told)
+        match_step = soft_peak(volume, self.radius)
+
+        # Second proposal: the mean of the four neighbours
+        padded = F.pad(fixed, (1,) * 4, mode="replicate")
+        left = padded[..., 1:-1, :-2]
+        right = padded[..., 1:-1, 2:]
+        up = padded[..., :-2, 1:-1]
+        down = padded[..., 2:, 1:-1]
+        smooth_step = (left + right + up + down) / 4 - fixed
+
+        # Third proposal: a Lucas-Kanade step on intensities at twice the resolution
+        grey = F.pixel_shuffle(source.detail, 2)
+        warped = warp(F.pixel_shuffle(target.detail, 2), doubled(2 * fixed), outside="border")
+        difference = warped - grey
+        gradient_step = lucas_kanade((warped + grey) / 2, difference, reach=1, ridge=RIDGE, most=1.0) / 2
+
+        # Update the state
+        steps = torch.stack([match_step, gradient_step, smooth_step], 1)
+        cues = torch.cat([steps.flatten(1, 2), right - left, down - up, F.pixel_unshuffle(difference.abs(), 2)], 1)
+        cues = channels_last(F.softsign(4 * cues)).to(hidden.dtype)
+        hidden = hidden + self.read(2 * volume.to(hidden.dtype)) + self.read_steps(2 * cues)
         hidden = hidden + doubled(self.wide(hidden.relu()))[..., :height, :width]
         hidden = hidden + self.mix(hidden.relu()).relu_()
+
+        # Add the gated proposals and a residual
         residual, gates = self.change(hidden).split([2, 3], 1)
-        trusted = 1.5 * (gates / 4 - 1).sigmoid()[:, :, None] * steps
-        return fixed + best, flow + 0.02 * residual + trusted.sum(1), hidden
+        gated = LARGEST_GATE * (gates / 4 - 1).sigmoid()[:, :, None] * steps
+        return fixed + match_step, flow + RESIDUAL_SCALE * residual + gated.sum(1), hidden
 
 
 def soft_peak(volume: Tensor, radius: int) -> Tensor:
@@ -222,7 +255,8 @@ def soft_peak(volume: Tensor, radius: int) -> Tensor:
 
 def neighbours(maps: Tensor) -> Tensor:
     """Stack maps (B, C, h, w) as seen from each of `NEIGHBOURS`, and zeros: (B, K, C, h, w)."""
-    (height, width), padded = maps.shape[-2:], F.pad(maps, (4,) * 4, mode="replicate")
+    height, width = maps.shape[-2:]
+    padded = F.pad(maps, (4,) * 4, mode="replicate")
     shifted = [padded[..., 4 + y : 4 + y + height, 4 + x : 4 + x + width] for y, x in NEIGHBOURS]
     return torch.stack([*shifted, torch.zeros_like(maps)], 1)
 

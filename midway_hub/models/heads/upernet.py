@@ -121,11 +121,12 @@ class SpatialPriorNeck(nn.Module):
         _check_grid(features[-1])
         if frames is None:
             raise ValueError("this segmentation head has a neck that reads frames beside patches; hand it both")
-        maps, seen = [], frames
+        maps = []
+        prior = frames
         for grid, stage, project, norm in zip(features, self.stages, self.projections, self.norms, strict=True):
-            seen = stage(seen)
-            patches = F.interpolate(grid, size=seen.shape[-2:], mode="bilinear", align_corners=False)
-            maps.append(norm(project(seen) + patches))
+            prior = stage(prior)
+            patches = F.interpolate(grid, size=prior.shape[-2:], mode="bilinear", align_corners=False)
+            maps.append(norm(project(prior) + patches))
         return tuple(maps)
 
 

@@ -34,8 +34,8 @@ class Correlations:
         """Map places (B, 2, h, w), x then y in cells, to (B, levels * (2r + 1)^2, h, w)."""
         batch, _, height, width = places.shape
         points = places.permute(0, 2, 3, 1).reshape(-1, 2)
-        found = [level.windows(points, index, self.radius) for index, level in enumerate(self.levels)]
-        return torch.cat(found, 1).view(batch, height, width, -1).permute(0, 3, 1, 2)
+        windows = [level.windows(points, index, self.radius) for index, level in enumerate(self.levels)]
+        return torch.cat(windows, 1).view(batch, height, width, -1).permute(0, 3, 1, 2)
 
 
 class KeptLevel:
@@ -86,7 +86,8 @@ class Window:
         corner = place.floor()
         self.fraction = (place - corner).unbind(1)
         corner = corner.clamp(-1e4, 1e4).long()
-        x, y = corner[:, :1] + span, corner[:, 1:] + span
+        x = corner[:, :1] + span
+        y = corner[:, 1:] + span
         self.inside = ((y >= 0) & (y < rows))[:, :, None] & ((x >= 0) & (x < columns))[:, None, :]
         cells = y.clamp(0, rows - 1)[:, :, None] * columns + x.clamp(0, columns - 1)[:, None, :]
         self.cells = cells.flatten(1)

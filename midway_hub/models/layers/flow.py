@@ -15,7 +15,7 @@ def constant(values: Sequence[Any], like: Tensor) -> Tensor:
     """Return `like.new_tensor(values)` without waiting for a GPU."""
     if not like.is_cuda:
         return like.new_tensor(values)
-    return torch.tensor(values, dtype=like.dtype, device="cpu").to(like.device, non_blocking=True)
+    return torch.tensor(values, dtype=like.dtype, device="cpu").pin_memory().to(like.device, non_blocking=True)
 
 
 def sample(maps: Tensor, grid: Tensor, outside: str = "zeros") -> Tensor:
@@ -88,7 +88,7 @@ def resize_flow(flow: Tensor, size: tuple[int, int]) -> Tensor:
 
 
 def occluded(flow: Tensor, backward: Tensor, *, slope: float = SLOPE, offset: float = OFFSET) -> Tensor:
-    """Tell which pixels of the source the target hides or does not hold, (B, H, W) bool, by flow (B, 2, H, W) there
+    """Tell which pixels of the source the target hides or does not contain, (B, H, W) bool, by flow (B, 2, H, W) there
     and back.
 
     Going along the flow and back leads elsewhere: |f(x) + b(x + f(x))|^2 is above 0.01 (|f|^2 + |b|^2) + 0.5
@@ -131,8 +131,8 @@ def carried_on(flow: Tensor) -> Tensor:
 def best_explained(source: Tensor, target: Tensor, flow: Tensor, cell: int = 8) -> Tensor:
     """Keep flow (B, 2, H, W) in the square cells where it explains the frames (B, 3, H, W) better than no motion
     does; 0 in the other cells."""
-    still, moved = (
-        F.avg_pool2d((seen - source).abs().mean(1, keepdim=True), cell)
-        for seen in (target, warp(target, flow, outside="border"))
+    at_rest, along_flow = (
+        F.avg_pool2d((moved - source).abs().mean(1, keepdim=True), cell)
+        for moved in (target, warp(target, flow, outside="border"))
     )
-    return flow * F.interpolate((moved < still).to(flow.dtype), scale_factor=cell)
+    return flow * F.interpolate((along_flow < at_rest).to(flow.dtype), scale_factor=cell)

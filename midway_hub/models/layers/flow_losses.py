@@ -157,7 +157,8 @@ def range_map(flow: Tensor) -> Tensor:
     counts = flow.new_zeros(batch, height * width, dtype=torch.float32)
     for dy in (0, 1):
         for dx in (0, 1):
-            x, y = corner[:, 0] + dx, corner[:, 1] + dy
+            x = corner[:, 0] + dx
+            y = corner[:, 1] + dy
             share = (1 - (where[:, 0] - x).abs()) * (1 - (where[:, 1] - y).abs())
             inside = (x >= 0) & (x < width) & (y >= 0) & (y < height)
             index = torch.where(inside, y * width + x, 0).long()

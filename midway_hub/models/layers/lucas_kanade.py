@@ -23,38 +23,65 @@ def polish(source: Tensor, target: Tensor, flow: Tensor, steps: int) -> Tensor:
     if not steps:
         return flow
     height, width = flow.shape[-2:]
-    first, second, flow = (
-        pad_to(maps, round_up((height, width), 2))
-        for maps in (*(frames.float().mean(1, keepdim=True) for frames in (source, target)), flow)
-    )
+    even = round_up((height, width), 2)
+    first = pad_to(source.float().mean(1, keepdim=True), even)
+    second = pad_to(target.float().mean(1, keepdim=True), even)
+    flow = pad_to(flow, even)
+
     warped = warp(second, flow, outside="border")
-    left = warped - first
-    error, helped = _error(left), 1.0
+    residual = warped - first
+    error = _error(residual)
+    trust: Tensor | float = 1.0
     for _ in range(steps):
-        change = doubled(lucas_kanade(warped, left))
+        # Try a step
+        change = doubled(lucas_kanade(warped, residual))
         warped = warp(second, flow + change, outside="border")
-        left = warped - first
-        before, error = error, _error(left)
-        helped = helped * ((before - error) / (WORTH * before + TINY)).clamp(0, 1)
-        flow = flow + doubled(helped) * change
+        residual = warped - first
+
+        # Take it as far as it, and all steps before, reduced the error
+        previous_error = error
+        error = _error(residual)
+        trust = trust * ((previous_error - error) / (WORTH * previous_error + TINY)).clamp(0, 1)
+        flow = flow + doubled(trust) * change
     return flow[..., :height, :width]
 
 
-def _error(left: Tensor) -> Tensor:
-    """Return the variance of what is left between the frames, over the window around each cell, (B, 1, H/2, W/2)."""
-    mean, square = _means(left, left * left)
+def _error(residual: Tensor) -> Tensor:
+    """Return the variance of the frames' difference over the window around each cell, (B, 1, H/2, W/2)."""
+    mean, square = _means(residual, residual * residual)
     return square - mean * mean
 
 
-def lucas_kanade(warped: Tensor, left: Tensor, reach: int = REACH, ridge: float = RIDGE, most: float = MOST) -> Tensor:
-    """Solve the windows' normal equations for the change of flow, (B, 2, H/2, W/2) in pixels, at most `most` long."""
+def lucas_kanade(
+    warped: Tensor, residual: Tensor, reach: int = REACH, ridge: float = RIDGE, most: float = MOST
+) -> Tensor:
+    """Solve each window's normal equations for the change of flow.
+
+    Args:
+        warped: Intensities (B, 1, H, W) whose gradients are used.
+        residual: The warped target minus the source, (B, 1, H, W).
+        reach: Radius of a window in cells of 2x2 pixels; a power of 2.
+        ridge: Added to the diagonal of the structure tensor.
+        most: Upper limit of a step's length in pixels.
+
+    Returns:
+        (B, 2, H/2, W/2) in pixels.
+    """
+    # Central differences
     padded = F.pad(warped, (1, 1, 1, 1), mode="replicate")
-    right = (padded[..., 1:-1, 2:] - padded[..., 1:-1, :-2]) / 2
-    down = (padded[..., 2:, 1:-1] - padded[..., :-2, 1:-1]) / 2
-    x, y, e, xx, xy, yy, xe, ye = _means(
-        right, down, left, right * right, right * down, down * down, right * left, down * left, reach=reach
-    )
-    xx, xy, yy, xe, ye = xx - x * x + ridge, xy - x * y, yy - y * y + ridge, xe - x * e, ye - y * e
+    dx = (padded[..., 1:-1, 2:] - padded[..., 1:-1, :-2]) / 2
+    dy = (padded[..., 2:, 1:-1] - padded[..., :-2, 1:-1]) / 2
+
+    # Covariances over each window of the gradients x and y, and the residual e
+    products = (dx * dx, dx * dy, dy * dy, dx * residual, dy * residual)
+    x, y, e, xx, xy, yy, xe, ye = _means(dx, dy, residual, *products, reach=reach)
+    xx = xx - x * x + ridge
+    xy = xy - x * y
+    yy = yy - y * y + ridge
+    xe = xe - x * e
+    ye = ye - y * e
+
+    # Cramer's rule, and the limit on the length
     change = torch.cat([xy * ye - yy * xe, xy * xe - xx * ye], 1) / (xx * yy - xy * xy)
     length = (change * change).sum(1, keepdim=True).sqrt()
     return change * (most / length.clamp_min(most))
@@ -70,7 +97,8 @@ def _means(*maps: Tensor, reach: int = REACH) -> tuple[Tensor, ...]:
 def _sums(maps: Tensor, axis: int, reach: int) -> Tensor:
     """Add up each place and `reach` to both sides along an axis, by sums of 2, 4, ... places, as they are shared."""
     left = maps.shape[axis] - 2 * reach
-    total, width = maps, 1
+    total = maps
+    width = 1
     while 2 * width < 2 * reach + 1:
         total = total.narrow(axis, 0, total.shape[axis] - width) + total.narrow(axis, width, total.shape[axis] - width)
         width *= 2

@@ -12,7 +12,7 @@ BASE = 100.0  # of the geometric series of frequencies
 
 
 def rotation(places: Tensor, width: int, base: float = BASE) -> Tensor:
-    """Return the angles (..., L, width) that heads turn by at places (..., L, 2), rows and columns in patches.
+    """Return the angles (..., L, width) of RoPE at coordinates (..., L, 2), rows and columns in patches.
 
     The first half turns by rows, the second by columns; of each half, number i and number i + width / 4 turn together
     by base^(-4i / width) per patch.
@@ -26,7 +26,7 @@ def rotation(places: Tensor, width: int, base: float = BASE) -> Tensor:
 
 
 def rotated(heads: Tensor, angles: Tensor) -> Tensor:
-    """Turn heads (B, heads, L, width) by angles (L, width) or (B, 1, L, width)."""
+    """Rotate queries or keys (B, heads, L, width) by angles (L, width) or (B, 1, L, width)."""
     first, second = heads.unflatten(-1, (2, 2, -1)).unbind(-2)
     turned = torch.stack([-second, first], dim=-2).flatten(-3)
     return (heads * angles.cos() + turned * angles.sin()).to(heads.dtype)
