@@ -13,19 +13,19 @@ from midway_hub import _moved, _transformers
 from midway_hub._version import __version__
 
 if TYPE_CHECKING:
-    from midway_hub.apply import load_features
-    from midway_hub.apply.estimates import MotionStream
+    from midway_hub.apply import load_features, load_motion
+    from midway_hub.apply.streaming import MotionStream
     from midway_hub.config import MidwayConfig
     from midway_hub.media.video import open_video
+    from midway_hub.models.auto import load_encoder
     from midway_hub.models.backbone import MidwayBackbone
-    from midway_hub.models.encoders import load_encoder
     from midway_hub.models.network import MidwayNetwork
     from midway_hub.outputs import ClipOutput, Features, FlowOutput, Motion, SegmentationOutput
     from midway_hub.processing import MidwayImageProcessor
     from midway_hub.registry import list_models
 
 _NAMES = {
-    "apply": "MotionStream load_features",
+    "apply": "MotionStream load_features load_motion",
     "config": "MidwayConfig",
     "media.video": "open_video",
     "models.encoders": "load_encoder",
@@ -52,6 +52,7 @@ __all__ = [
     "list_models",
     "load_encoder",
     "load_features",
+    "load_motion",
     "open_video",
 ]
 

@@ -28,7 +28,7 @@ REFERENCE = {
         *("midway_hub.models.pretrained.MidwayPreTrainedModel", "midway_hub.models.pretrained.LoadReport"),
         *("midway_hub.list_models", "midway_hub.load_encoder", "midway_hub.registry"),
     ),
-    "Features of many videos": ("midway_hub.apply", "midway_hub.load_features"),
+    "Features of many videos": ("midway_hub.apply", "midway_hub.load_features", "midway_hub.load_motion"),
     "Seeing motion": (
         *("midway_hub.analysis.perturbation", "midway_hub.analysis.tracking"),
         "midway_hub.analysis.propagation",

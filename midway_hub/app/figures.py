@@ -18,8 +18,9 @@ from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.analysis.tracking import PatchPlaces, TrackOptions, track_points
 from midway_hub.analysis.tracks import TrackedFrame
 from midway_hub.app.clips import Clip, VideoClip
-from midway_hub.apply.estimates import FlowEstimate, clip_flow, labels_of
-from midway_hub.apply.flow_files import FlowLook, common_length, common_scale, step_above
+from midway_hub.apply.flow import FlowEstimate, clip_flow
+from midway_hub.apply.flow_colours import FlowLook, common_length, common_scale, step_above
+from midway_hub.apply.labels import labels_of
 from midway_hub.apply.pictures import FeatureLook
 from midway_hub.apply.tracks import DEFAULT_LOOK
 from midway_hub.apply.writing import Progress, no_progress
@@ -111,7 +112,7 @@ def flow_pictures(
     """Draw the flow between consecutive frames: arrows over each frame, colours beside it, occlusions in red.
 
     Returns:
-        The pictures, and a sentence on their scale and on motion beyond the network's reach.
+        The pictures, and a sentence on their scale and on flow that is unreliable.
     """
     estimates: list[FlowEstimate] = []
     progress("flow", 0, len(frames) - 1)
@@ -121,7 +122,7 @@ def flow_pictures(
     pictures, words = draw_flow(frames, estimates)
     if beyond := sum(estimate.out_of_reach for estimate in estimates):
         which = "" if len(estimates) == 1 else f" in {beyond} of {len(estimates)} steps"
-        words += f" The motion{which} exceeds what the model resolves: the flow there is wrong."
+        words += f" The flow{which} does not explain the frames: there is a cut, or the motion is too large."
     return pictures, words
 
 

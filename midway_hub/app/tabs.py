@@ -17,13 +17,13 @@ from midway_hub.analysis.tracks import TrackedFrame
 from midway_hub.app import figures, html
 from midway_hub.app.clips import VideoClip
 from midway_hub.app.session import LiveOptions, Model, Models, Session, Sessions, StoppedError, live_place
-from midway_hub.apply.estimates import FlowEstimate
+from midway_hub.apply.flow import FlowEstimate
 from midway_hub.apply.tracks import DEFAULT_LOOK
 from midway_hub.apply.writing import Progress
 from midway_hub.live import FrameSource, PushedFrames, Watcher, play_video
 from midway_hub.live.recording import KEPT_SECONDS
 from midway_hub.models.flow_peers import is_peer, make_peer
-from midway_hub.registry import list_models
+from midway_hub.registry import get_entry, list_models
 
 LIVE = "live"
 HEAD, COARSE, DIS = "the flow head", "correspondence (coarse)", "DIS (OpenCV)"
@@ -281,7 +281,8 @@ def _live(context: Context, page: gr.Blocks, models: Models, first: Model, optio
         _estimator(name, models)
     sources = [*([options.name] if options.source else []), OWN_CAMERA, CLIP]
     dis = ["dis"] if importlib.util.find_spec("cv2") else []
-    others = list(dict.fromkeys([*options.compare, *dis, *list_models(task="flow")]))
+    bundled = [name for name in list_models(task="flow") if get_entry(name).bundled]
+    others = list(dict.fromkeys([*options.compare, *dis, *bundled]))
     gr.Markdown(
         "**Real time.** Press “Start”, then click points to track them. Moving regions have the colours of flow."
     )

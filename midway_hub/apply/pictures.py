@@ -15,11 +15,11 @@ from torch import Tensor
 from midway_hub.analysis.pca import MotionPath, PcaBasis, cls_attention, motion_path, nearest_moments
 from midway_hub.analysis.perturbation import jacobian_heatmaps, perturbation_heatmaps
 from midway_hub.analysis.tracking import PatchPlaces, checked_points
-from midway_hub.apply.estimates import FramePairs
-from midway_hub.apply.frames import as_pixels, load_pair, open_frames
+from midway_hub.apply.frames import as_pixels, open_frames, read_images
+from midway_hub.apply.streaming import FramePairs
 from midway_hub.apply.writing import Progress, check_places, checked_picture, no_progress, save_picture
 from midway_hub.media import drawing
-from midway_hub.media.video import open_video
+from midway_hub.media.video import as_uint8, open_video
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import load_frame
 from midway_hub.processing.geometry import Geometry
@@ -119,22 +119,36 @@ Touch, LevelAnswer, touch_points = Query, Response, query_points  # their names 
 
 
 def read_pair(
-    paths: Sequence[str | Path], *, pair: tuple[int, int] | None = None, reader: str = "auto"
+    paths: Sequence[str | Path], *, pair: tuple[int, int] | None = None, reader: str = "auto", stretch: bool = False
 ) -> list[Image.Image]:
-    """Read source and target, of one size: two image files, or two frames of a video, by default the first two.
+    """Read source and target, of one size: two image files, or two frames of a clip.
+
+    Args:
+        paths: Two images, or one video, folder of frames or multi-page TIFF.
+        pair: Frame numbers within a clip; default: the first two.
+        reader, stretch: As for `open_video`.
+
+    Returns:
+        RGB images; grey frames of more than 8 bits as floats in [0, 1] (mode "F").
 
     Raises:
-        ValueError: Images of two sizes, a pair of images, or a frame that the video does not have.
+        ValueError: Images of two sizes, `pair` together with two images, or a frame that the clip does not have.
     """
     if len(paths) == 1:
-        with open_video(paths[0], reader=reader) as video:
-            wanted = pair or (0, 1)
-            if not all(0 <= number < len(video) for number in wanted):
-                raise ValueError(f"{paths[0]} has frames 0 to {len(video) - 1}, got the pair {wanted}")
-            return [Image.fromarray(frame) for frame in video.get_frames(list(wanted))]
+        wanted = pair or (0, 1)
+        with open_video(paths[0], reader=reader, stretch=stretch) as clip:
+            if not all(0 <= number < len(clip) for number in wanted):
+                raise ValueError(f"{paths[0]} has frames 0 to {len(clip) - 1}, got the pair {wanted}")
+            return [_as_image(frame) for frame in clip.get_frames(wanted, full_depth=True)]
     if pair is not None:
         raise ValueError(f"a pair of frame numbers is picked from a video, got {len(paths)} images as well")
-    return [Image.fromarray(as_pixels(frame)) for frame in load_pair(paths)]
+    return [_as_image(frame) for frame in read_images(paths, stretch=stretch)]
+
+
+def _as_image(frame: np.ndarray) -> Image.Image:
+    """Turn a frame (H, W, 3) into an image without losing precision; only grey frames have more than 8 bits."""
+    grey = frame.dtype != np.uint8 and not np.ptp(frame, axis=2).any()
+    return Image.fromarray(frame[..., 0] if grey else as_uint8(frame))
 
 
 def write_perturbation(
@@ -167,7 +181,8 @@ def write_perturbation(
     score = f"cosine alignment, {how}"
     if net.config.predictor == "warp":
         how = score = "the share that is carried there"
-    save_picture(perturbation_picture(frames, queries, names=names, how=score), place)
+    shown = [Image.fromarray(as_pixels(load_frame(frame))) for frame in frames]
+    save_picture(perturbation_picture(shown, queries, names=names, how=score), place)
     found = [
         {
             "at": list(query.at),
@@ -300,11 +315,18 @@ class FeatureLook:
 
 
 def write_image_features(
-    net: MidwayNetwork, images: Sequence[str | Path], out: str | Path, *, progress: Progress = no_progress, **look: Any
+    net: MidwayNetwork,
+    images: Sequence[str | Path],
+    out: str | Path,
+    *,
+    stretch: bool = False,
+    progress: Progress = no_progress,
+    **look: Any,
 ) -> dict[str, Any]:
     """Write the features of images, whose sizes may differ, as colours that mean the same in all of them.
 
     `out` is a picture (.png .jpg .webp), a row per image; `layer`, `attention` and `size` are those of `FeatureLook`.
+    `stretch` maps each image's range of values to the full scale.
     """
     if not images:
         raise ValueError("no images to colour; give at least one")
@@ -313,7 +335,7 @@ def write_image_features(
     pictures, found = [], []
     for done, path in enumerate(images):
         progress("features", done, len(images))
-        frame = load_frame(path, name="image")
+        frame = load_frame(read_images([path], stretch=True)[0] if stretch else path, name="image")
         pictures.append(Image.fromarray(as_pixels(frame)))
         found.append(shown.read(frame))
     progress("features", len(images), len(images))
@@ -330,23 +352,25 @@ def write_video_features(
     *,
     every: int = 1,
     reader: str = "auto",
+    stretch: bool = False,
     progress: Progress = no_progress,
     **look: Any,
 ) -> dict[str, Any]:
-    """Write the features of every k-th frame of a video as a video (.mp4 .webm .gif); see `write_image_features`."""
+    """Write the features of every k-th frame of a clip as a video (.mp4 .webm .gif); see `write_image_features`."""
     check_places([video], [out])
     shown = FeatureLook(net, **look)
-    with open_frames(video, every=every, reader=reader) as clip:
+    with open_frames(video, every=every, reader=reader, stretch=stretch) as clip:
         total, sampled = len(clip.indices), []
-        for _, frame in clip.sample_frames(SAMPLES):
+        for _, frame in clip.sample_frames(SAMPLES, full_depth=True):
             sampled.append(shown.read(frame))
             progress("colours", len(sampled), min(SAMPLES, total))
         facts = shown.settle(sampled)
+        decimals = max(2, math.ceil(math.log10(clip.fps)))  # enough to tell frames apart
 
         def pictures() -> Iterator[np.ndarray]:
-            for seconds, frame in zip(clip.times, clip.frames(), strict=False):
-                caption = f"frame at {seconds:.2f} s"
-                yield np.asarray(shown.explained(shown.panels(Image.fromarray(frame), shown.read(frame), caption)))
+            for seconds, frame in zip(clip.times, clip.frames(full_depth=True), strict=False):
+                image, caption = Image.fromarray(as_uint8(frame)), f"frame at {seconds:.{decimals}f} s"
+                yield np.asarray(shown.explained(shown.panels(image, shown.read(frame), caption)))
 
         done = clip.write(out, pictures(), lambda done: progress("features", done, total))
     return {"out": str(out), "frames": done, "fps": round(clip.fps, 3), **facts, **clip.notes}
@@ -367,6 +391,7 @@ def write_trajectories(
     every: int = 1,
     size: int | None = None,
     reader: str = "auto",
+    stretch: bool = False,
     progress: Progress = no_progress,
 ) -> dict[str, Any]:
     """Plot the path of a video's motion latents, level by level, and which of its moments move alike.
@@ -384,14 +409,14 @@ def write_trajectories(
     place = checked_picture(out)
     check_places([video], [out])
     processor = net.image_processor.with_short_side(size, multiple=net.config.patch_size)
-    with open_frames(video, every=every, reader=reader) as clip:
+    with open_frames(video, every=every, reader=reader, stretch=stretch) as clip:
         total = len(clip.indices) - 1
         if total < 2:
             raise ValueError(f"{video} gives {total + 1} frames; a trajectory needs at least 3")
         if total > MOST_MOMENTS:
             raise ValueError(f"{video} has {total} moments, more than {MOST_MOMENTS}; take fewer with --every")
         pairs, parts = FramePairs(net), list[list[Tensor]]()
-        for frame in clip.frames():
+        for frame in clip.frames(full_depth=True):
             motion = pairs.push(processor(frame)["pixel_values"].to(net.device))[1]
             if motion is not None:  # the first frame has none
                 parts.append([level.float().cpu() for level in motion.latents])
@@ -404,7 +429,7 @@ def write_trajectories(
     nearest = {level: nearest_moments(path.distances, apart=apart)[:, 0] for level, path in paths.items()}
     save_picture(_trajectory_plots(paths, nearest, seconds), place)
     moments = [
-        {"frames": list(pair), "seconds": [round(seconds[number], 4), round(seconds[number + 1], 4)]}
+        {"frames": list(pair), "seconds": [round(seconds[number], 9), round(seconds[number + 1], 9)]}
         for number, pair in enumerate(zip(clip.indices, clip.indices[1:], strict=False))
     ]
     levels = [_path_facts(level, path, nearest[level].tolist()) for level, path in paths.items()]

@@ -12,20 +12,22 @@ Picture = Annotated[Path, Option("--out", "-o", help="A picture: .png .jpg .webp
 
 
 def perturb(
-    inputs: Annotated[list[str], Argument(help="Two images of one size, or a video; http(s) URLs.")],
+    inputs: Annotated[list[str], Argument(help="Two images of one size, or a clip (video, folder, TIFF); URLs.")],
     at: Annotated[list[str], Option("--at", help="Query point X,Y in pixels of the first frame; repeatable.")],
     out: Picture,
     pair: Annotated[str | None, Option(help="Of a video, frames I,J; default: 0,1.")] = None,
     level: Annotated[str, Option(help="Level of the dynamics: an encoder block such as 2, or all.")] = "all",
-    draws: Annotated[int, Option(help="Random perturbations per point.")] = 16,
+    draws: Annotated[int, Option(max=opt.MAX_DRAWS, help="Random perturbations per point.")] = 16,
     exact: Annotated[bool, Option("--exact", help="The full Jacobian instead of random perturbations.")] = False,
     size: Annotated[
         int | None,
         Option(
-            help="Short side in pixels of the input, where time grows fast; 0: the frames' own. Default: at most 224."
+            max=opt.MAX_SIDE,
+            help="Short side in pixels of the input; 0: original size, which is slow. Default: at most 224.",
         ),
     ] = None,
     reader: opt.Reader = "auto",
+    stretch: opt.Stretch = False,
     *,
     net: opt.Network,
     as_json: opt.Json = False,
@@ -53,7 +55,7 @@ def perturb(
         raise ValueError(f"--level must be an encoder block such as 2, or all; got {level!r}")
     files = opt.fetched(inputs)
     check_places(files, [out])
-    images = read_pair(files, pair=numbers, reader=reader)
+    images = read_pair(files, pair=numbers, reader=reader, stretch=stretch)
     loaded = net.load()
     with console.step_bars() as bars:
         side = min(opt.INPUT_SIDE, *images[0].size) if size is None else size or None
@@ -88,8 +90,8 @@ def _two_numbers(text: str, kind: Any, wanted: str) -> tuple[Any, Any]:
 
 
 def pca(
-    inputs: Annotated[list[str], Argument(help="A video, or images of any size; http(s) URLs.")],
-    out: Annotated[Path, Option("--out", "-o", help="For a video an .mp4, for images a picture: .png .jpg .webp.")],
+    inputs: Annotated[list[str], Argument(help="A clip (video, folder, TIFF), or images of any size; URLs.")],
+    out: Annotated[Path, Option("--out", "-o", help="For a clip .mp4, .webm or .gif; else .png, .jpg or .webp.")],
     layer: Annotated[int, Option(help="Encoder block, from 0; -1 is the last.")] = -1,
     attention: Annotated[bool, Option("--attention", help="Also draw the CLS token's attention per head.")] = False,
     *,
@@ -100,24 +102,37 @@ def pca(
     """Show patch features in colour: their first three principal components, in one basis for all frames."""
     from midway_hub.apply import find_sources
     from midway_hub.apply.pictures import write_image_features, write_video_features
+    from midway_hub.media.finding import files_in
+    from midway_hub.media.video.writer import VIDEO_ENDINGS
 
-    found = find_sources(opt.fetched(inputs)).items
-    kinds = {item.kind for item in found}
-    if kinds != {"image"} and len(found) != 1:
-        raise ValueError(f"pca takes images, or one video; got {len(found)} inputs that are {' and '.join(kinds)}s")
-    loaded = net.load()
-    with console.step_bars() as bars:
-        options: dict[str, Any] = {"layer": layer, "attention": attention, "size": frames.size, "progress": bars}
+    paths = opt.fetched(inputs)
+    clip = None
+    images: list[Path] = []
+    if len(paths) == 1 and out.suffix.lower() in VIDEO_ENDINGS and files_in(Path(paths[0])):
+        clip = Path(paths[0])  # a folder of frames; with an image as output, it is a collection of images
+    else:
+        found = find_sources(paths).items
+        kinds = {item.kind for item in found}
         if kinds == {"image"}:
-            facts = write_image_features(loaded, [item.paths[0] for item in found], out, **options)
-        else:
+            images = [item.paths[0] for item in found]
+        elif len(found) == 1:
             clip = found[0].paths[0]
-            facts = write_video_features(loaded, clip, out, every=frames.every, reader=frames.reader, **options)
+        else:
+            raise ValueError(f"pca takes images, or one video; got {len(found)} inputs that are {' and '.join(kinds)}s")
+
+    loaded = net.load()
+    options: dict[str, Any] = {"layer": layer, "attention": attention, "size": frames.size, "stretch": frames.stretch}
+    with console.step_bars() as bars:
+        if clip is None:
+            facts = write_image_features(loaded, images, out, progress=bars, **options)
+        else:
+            options |= {"every": frames.every, "reader": frames.reader}
+            facts = write_video_features(loaded, clip, out, progress=bars, **options)
     console.facts(facts, as_json=as_json)
 
 
 def trajectories(
-    video: Annotated[str, Argument(help="A video, or an http(s) URL.")],
+    video: Annotated[str, Argument(help="A video, a folder of frames, a multi-page TIFF, or an http(s) URL.")],
     out: Picture,
     *,
     net: opt.FastNetwork,
@@ -129,8 +144,8 @@ def trajectories(
 
     loaded = net.load()
     with console.step_bars() as bars:
-        options = {"every": frames.every, "size": frames.size, "reader": frames.reader}
-        facts = write_trajectories(loaded, opt.fetched([video])[0], out, progress=bars, **options)  # type: ignore[arg-type]
+        options: dict[str, Any] = {"every": frames.every, "size": frames.size, "stretch": frames.stretch}
+        facts = write_trajectories(loaded, opt.fetched([video])[0], out, reader=frames.reader, progress=bars, **options)
     if as_json:
         console.print_json(facts)
         return
@@ -142,6 +157,8 @@ def trajectories(
 
 
 SCENES, QUICK = 192, 64
+MAX_SCENES = 10_000  # all of them are in memory at once
+MAX_AUDIT_SIDE = 1024  # pixels
 
 
 def audit(
@@ -154,8 +171,12 @@ def audit(
         Path | None, Option("--out", "-o", help="New folder for index.html and results.json; default: audit-NAME.")
     ] = None,
     quick: Annotated[bool, Option("--quick", help="Fewer synthetic scenes: rougher numbers.")] = False,
-    worlds: Annotated[int | None, Option(help="Synthetic scenes per kind for the linear probes.")] = None,
-    size: Annotated[int | None, Option(help="Side of the square frames; default: the training crop.")] = None,
+    worlds: Annotated[
+        int | None, Option(max=MAX_SCENES, help="Synthetic scenes per kind for the linear probes.")
+    ] = None,
+    size: Annotated[
+        int | None, Option(max=MAX_AUDIT_SIDE, help="Side of the square frames; default: the training crop.")
+    ] = None,
     reader: opt.Reader = "auto",
     *,
     runtime: opt.Runtime,
@@ -168,7 +189,7 @@ def audit(
 
     Example: midway-hub audit midway_pico --videos clip.mp4 -o audit
     """
-    from midway_hub.app.demo import sample_clip
+    from midway_hub.samples import sample_clip
     from midway_hub.training.evaluation.audit import page as audited
 
     folder = out or Path(f"audit-{Path(name).resolve().name}")

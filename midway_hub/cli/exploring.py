@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from midway_hub.live import FrameSource
 
 Video = Annotated[str, Argument(help="A video, a folder of frames, a multi-page TIFF, or an http(s) URL.")]
-Seed = Annotated[int, Option(max=2**32 - 1, help="Random seed.")]
+Seed = Annotated[int, Option(help="Random seed.")]
 MAX_PORT = 65535
 MAX_RESULTS = 300  # rows of the search's image; a JPEG is at most 65,535 pixels high
 
@@ -32,7 +32,7 @@ SHOWN = 12  # rows of the table of videos left out
 
 
 def index(
-    inputs: Annotated[list[str], Argument(help="Videos, folders, .txt lists, or http(s) URLs.")],
+    inputs: Annotated[list[str], Argument(help="Videos, folders of videos or frames, .txt lists, or http(s) URLs.")],
     out: Annotated[Path, Option("--out", "-o", help="Folder of the index; new videos are added to it.")],
     length: Annotated[float, Option(help="Length of a moment in seconds.")] = 2.0,
     step: Annotated[float, Option(help="Seconds from the start of one moment to the next.")] = 1.0,
@@ -40,6 +40,7 @@ def index(
     batch: opt.Batch = 8,
     size: opt.Size = None,
     reader: opt.Reader = "auto",
+    stretch: opt.Stretch = False,
     overwrite: opt.Overwrite = False,
     *,
     net: opt.FastNetwork,
@@ -56,7 +57,7 @@ def index(
     options["model"] = str(Path(net.model).resolve()) if Path(net.model).exists() else net.model
     options["processor"] = None if size is None else loaded.image_processor.with_short_side(size)
     with console.extraction_bars() as progress:
-        result = build_index(loaded, files, out, reader=reader, progress=progress, **options)
+        result = build_index(loaded, files, out, reader=reader, stretch=stretch, progress=progress, **options)
     opened = MomentIndex.open(out) if result.done or result.skipped else None
     failed = [
         {"video": str(item.source), "reason": item.reason.removeprefix(f"{item.source}: ")} for item in result.failed
@@ -147,11 +148,13 @@ def curate(
     place = checked_picture(picture or out.with_suffix(".jpg"))
     check_places([], [out, place])
     with console.step_bars() as bars:
-        judged = select(MomentIndex.open(index), keep, moments=cut is not None, progress=bars)
+        opened = MomentIndex.open(index)
+        judged = select(opened, keep, moments=cut is not None, progress=bars)
         kept = [each for each in judged if not each.why]
         files = [each.video for each in kept]
         if cut is not None:
-            files = [str(path.resolve()) for path in cut_out(kept, cut, reader=reader, progress=bars)]
+            clips = cut_out(kept, cut, reader=reader, stretch=opened.stretched, progress=bars)
+            files = [str(path.resolve()) for path in clips]
     write_list(files, out)
     others = judged[len(kept) :]
     left_out = [(each.why, (each.video, each.start, each.end)) for each in others]
@@ -294,6 +297,7 @@ def fit_video(
     flow: Annotated[str, Option(help="Flow estimator: a checkpoint, dis, raft_small, ...")] = DEFAULT_MODEL,
     seed: Seed = 0,
     reader: opt.Reader = "auto",
+    stretch: opt.Stretch = False,
     *,
     runtime: opt.Runtime,
     as_json: opt.Json = False,
@@ -308,7 +312,9 @@ def fit_video(
     settings = fitting.FitSettings(steps=steps, seed=seed)
     options: dict[str, Any] = {"start": start, "every": every, "frames": frames, "size": size, "reader": reader}
     with console.step_bars() as bars:
-        facts = fitting.fit_video(net, opt.fetched([video])[0], out, settings=settings, progress=bars, **options)
+        facts = fitting.fit_video(
+            net, opt.fetched([video])[0], out, settings=settings, stretch=stretch, progress=bars, **options
+        )
     console.facts(facts, as_json=as_json)
 
 
@@ -334,6 +340,7 @@ def segment_motion(
     every: opt.Every = 1,
     seed: Seed = 0,
     reader: opt.Reader = "auto",
+    stretch: opt.Stretch = False,
     *,
     runtime: opt.Runtime,
     as_json: opt.Json = False,
@@ -350,7 +357,9 @@ def segment_motion(
     estimator = runtime.estimator(flow)
     options: dict[str, Any] = {"steps": steps, "lr": lr, "short_side": size, "every": every, "seed": seed}
     with console.step_bars() as bars:
-        facts = write_moving(net, source, out, estimator=estimator, reader=reader, progress=bars, **options)
+        facts = write_moving(
+            net, source, out, estimator=estimator, reader=reader, stretch=stretch, progress=bars, **options
+        )
     note = facts.pop("note", None)
     console.facts(facts, as_json=as_json)
     if note and not as_json:
@@ -370,6 +379,7 @@ def adapt_flow(
     smooth: Annotated[float, Option(help="Weight of the smoothness loss.")] = 2.0,
     seed: Seed = 0,
     reader: opt.Reader = "auto",
+    stretch: opt.Stretch = False,
     *,
     net: opt.Network,
     as_json: opt.Json = False,
@@ -384,7 +394,7 @@ def adapt_flow(
     loaded = net.load()
     options: dict[str, Any] = {"minutes": minutes, "steps": steps, "every": every, "size": size, "lr": lr}
     with console.step_bars() as bars:
-        options |= {"smooth": smooth, "seed": seed, "reader": reader, "progress": bars}
+        options |= {"smooth": smooth, "seed": seed, "reader": reader, "stretch": stretch, "progress": bars}
         found = adaptation.adapt_flow(loaded, source, out, **options)
     console.facts(
         {

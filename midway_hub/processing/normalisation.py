@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
@@ -38,13 +39,18 @@ class Normalisation:
 
     def __call__(self, pixels: Tensor) -> Tensor:
         """Normalise frames (..., 3, H, W) in [0, 1], on the device and in the precision that they have."""
-        mean, std = (pixels.new_tensor(values).view(3, 1, 1) for values in (self.mean, self.std))
+        mean, std = self._statistics(pixels)
         return (pixels - mean).div_(std)
 
     def undo(self, frames: Tensor) -> Tensor:
         """Return normalised frames (..., 3, H, W) as they were, about [0, 1]."""
-        mean, std = (frames.new_tensor(values).view(3, 1, 1) for values in (self.mean, self.std))
+        mean, std = self._statistics(frames)
         return frames * std + mean
+
+    def _statistics(self, like: Tensor) -> Tensor:
+        """Return mean and standard deviation, (2, 3, 1, 1); `new_tensor` would make the host wait for a GPU."""
+        values = torch.tensor([self.mean, self.std], dtype=like.dtype)
+        return values.to(like.device, non_blocking=like.is_cuda).view(2, 3, 1, 1)
 
     @property
     def largest(self) -> float:

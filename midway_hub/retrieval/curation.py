@@ -84,15 +84,16 @@ def farthest_first(
 
 
 def cut_out(
-    kept: list[Judged], folder: Path, *, reader: str = "auto", progress: Progress = no_progress
+    kept: list[Judged], folder: Path, *, reader: str = "auto", stretch: bool = False, progress: Progress = no_progress
 ) -> Iterator[Path]:
     """Write moments as videos of their own, at full resolution, and yield the files; existing ones are kept."""
     folder.mkdir(parents=True, exist_ok=True)
     for number, moment in enumerate(sorted(kept, key=lambda each: (each.video, each.start))):
         source = Path(moment.video)
-        path = folder / f"{source.stem}-{source.stat().st_size:x}-{moment.start:08.2f}-{moment.end:08.2f}.mp4"
+        digits = "08.2f" if moment.end - moment.start >= CUT else "012.6f"  # moments of high-speed footage
+        path = folder / f"{source.stem}-{source.stat().st_size:x}-{moment.start:{digits}}-{moment.end:{digits}}.mp4"
         if not path.exists():
-            with open_video(source, reader=reader) as video:
+            with open_video(source, reader=reader, stretch=stretch) as video:
                 first, times = _frames_within(np.append(video.timestamps, video.duration), moment.start, moment.end)
                 frames = (frame for _, some in video.iterate(first, first + len(times) - 1) for frame in some)
                 write_video(path, frames, fps=video.fps, shown_at=times)

@@ -19,11 +19,13 @@ from PIL import Image, ImageOps
 from torch import Tensor
 
 from midway_hub._progress import duration
-from midway_hub.apply.estimates import FramePairs
+from midway_hub.apply.extraction import Rows, Settings, output_of, run
 from midway_hub.apply.feature_files import read_metadata
 from midway_hub.apply.frames import Frames
-from midway_hub.apply.runner import Extraction, Progress, Rows, Settings, network_digest, output_of, run
-from midway_hub.apply.sources import LeftOut, Source, Sources, StrPath, find_sources
+from midway_hub.apply.jobs import Extraction, Progress
+from midway_hub.apply.provenance import network_digest
+from midway_hub.apply.sources import LeftOut, Source, Sources, StrPath, find_motion_sources, find_sources
+from midway_hub.apply.streaming import FramePairs
 from midway_hub.apply.writing import claim_folder, output_folder
 from midway_hub.media.drawing import PAPER, captioned_sheet, stacked, strip
 from midway_hub.media.files import damaged, no_empty_folder, read_json, whole_file
@@ -162,12 +164,13 @@ def describe_moment(
     windows: WindowSettings,
     processor: MidwayImageProcessor,
     reader: str = "auto",
+    stretch: bool = False,
 ) -> tuple[Described, float, float]:
     """Describe one window of a video, as an index does, and return also its start and end in seconds.
 
     `at` is its middle in seconds; default: the middle of the video.
     """
-    with open_video(video, reader=reader) as opened:
+    with open_video(video, reader=reader, stretch=stretch) as opened:
         step = max(1, round(windows.apart * opened.fps))
         pairs = min(windows.pairs, (len(opened) - 1) // step)
         if pairs < 1:
@@ -175,7 +178,7 @@ def describe_moment(
         middle = opened.index_at(opened.duration / 2 if at is None else at)
         first = min(max(0, middle - pairs * step // 2), len(opened) - 1 - pairs * step)
         numbers = range(first, first + pairs * step + 1, step)
-        frames = torch.from_numpy(opened.get_frames(numbers)).movedim(-1, 1)
+        frames = torch.from_numpy(opened.get_frames(numbers, full_depth=True)).movedim(-1, 1)
         start, end = opened.timestamps[[numbers[0], numbers[-1]]].tolist()
     parts = (processor(part)["pixel_values"].to(net.device) for part in frames.split(8))
     found = pooled(*(torch.cat(each) for each in zip(*describe_frames(net, parts), strict=True)))
@@ -223,6 +226,11 @@ class MomentIndex:
 
     def __len__(self) -> int:
         return len(self.video)
+
+    @property
+    def stretched(self) -> bool:
+        """Whether each clip's range of values was stretched."""
+        return bool(self.about["request"].get("stretch"))
 
     @classmethod
     def open(cls, folder: StrPath) -> MomentIndex:
@@ -312,6 +320,7 @@ def build_index(
     batch: int = 8,
     processor: MidwayImageProcessor | None = None,
     reader: str = "auto",
+    stretch: bool = False,
     overwrite: bool = False,
     progress: Callable[[Progress], None] | None = None,
 ) -> Extraction:
@@ -321,13 +330,15 @@ def build_index(
     videos adds them. Unreadable ones are in `failed` of the result, with the reason.
 
     Args:
-        inputs: Videos, folders, `.txt` lists, as for `midway_hub.apply.find_sources`.
+        inputs: Videos, multi-page TIFFs, folders of frames, and folders or `.txt` lists of them.
         model: Name of the network, for searches to load it; default: the folder it was loaded from.
         processor: Makes model input; default: `usual_processor`.
+        stretch: As for `open_video`; searches then stretch their query too.
         overwrite: Replace an index that was made with other options, instead of an `OutputExistsError`.
     """
     windows, folder = windows or WindowSettings(), Path(output)
-    settings = Settings(net, 1, batch, processor or usual_processor(net), "safetensors", reader, windows.apart)
+    processor = processor or usual_processor(net)
+    settings = Settings(net, 1, batch, processor, "safetensors", reader, apart=windows.apart, stretch=stretch)
     job, sources = WindowJob(settings, windows), _by_place(inputs)
     with no_empty_folder(folder):
         made_of = {source.name: str(source.paths[0]) for source in sources.items}
@@ -341,7 +352,7 @@ def build_index(
 def _by_place(inputs: StrPath | Sequence[StrPath]) -> Sources:
     """Find videos and name them by their full path, since names can repeat in several folders."""
     given = [inputs] if isinstance(inputs, str | os.PathLike) else [*inputs]
-    found = [find_sources(each, kinds=("video",)) for each in given] or [find_sources(given)]
+    found = [find_motion_sources(each) for each in given] or [find_sources(given)]
     places = dict.fromkeys(source.paths[0].resolve() for some in found for source in some.items)
     items = tuple(Source((place,), place.relative_to(place.anchor).as_posix(), "video") for place in places)
     left_out = sum((Counter(some.left_out.files) for some in found), Counter[str]())
@@ -456,7 +467,9 @@ def search(
     windows = WindowSettings(asked["length"], asked["step"], asked["apart"])
     processor = MidwayImageProcessor.from_dict(asked["processor"])
     path = Path(clip).resolve()
-    wanted, start, end = describe_moment(net, path, at, windows=windows, processor=processor, reader=reader)
+    wanted, start, end = describe_moment(
+        net, path, at, windows=windows, processor=processor, reader=reader, stretch=index.stretched
+    )
     found = index.nearest(wanted, by=by, count=count, without=(str(path), start, end))
     return Found(Moment(str(path), start, end, 1.0), found)
 
@@ -507,6 +520,7 @@ def _frames_of(span: Span, shares: Sequence[float] | np.ndarray) -> list[Image.I
     path, start, end = span
     try:
         with open_video(path) as video:
+            video.stretch = video.has_narrow_range()
             times = np.clip(start + np.asarray(shares) * (end - start), 0, video.duration)
             found = video.get_frames([video.index_at(float(time)) for time in times])
     except (VideoError, OSError):  # moved or deleted since it was indexed

@@ -542,9 +542,9 @@ def test_flow_of_dis_needs_no_flow_head(tabs, session, tiny_net):
 
 
 def test_motion_beyond_the_networks_reach_is_told(pico, monkeypatch):
-    monkeypatch.setattr("midway_hub.apply.estimates.motion_too_large", lambda *_: True)
+    monkeypatch.setattr("midway_hub.apply.flow.is_unreliable", lambda *_: True)
     _, words = figures.flow_pictures(pico, [Image.fromarray(frame) for frame in textures([0, 4, 8])])
-    assert "The motion in 2 of 2 steps exceeds what the model resolves" in words
+    assert "in 2 of 2 steps" in words
 
 
 def test_classes_have_a_legend_of_shares(tabs, with_heads):

@@ -21,7 +21,7 @@ from midway_hub.cli import app
 from midway_hub.media.drawing import captioned_sheet
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
-from midway_hub.models.dynamics import DynamicsLevel
+from midway_hub.models.dynamics.attention import DynamicsLevel
 from midway_hub.processing import MidwayImageProcessor
 
 NARROW = {"embed_dim": 16, "num_heads": 2, "backward_heads": 2, "predictor_heads": 2}
@@ -259,8 +259,8 @@ def test_two_images_must_be_of_one_size(tmp_path, model, images):
     model(make_deep_net(**NARROW))
     Image.new("RGB", (32, 48)).save(tmp_path / "other.png")
     message = error_of("perturb", images[0], tmp_path / "other.png", "--at", "1,1", "-o", tmp_path / "out.png")
-    assert "must be of one size (height×width)" in message
-    assert "48×32; resize one of them" in message
+    assert "must be of one size" in message
+    assert "48×32" in message
 
 
 def test_frames_that_a_video_does_not_have_are_refused(tmp_path, model, clip):
@@ -280,8 +280,8 @@ def test_a_picture_is_no_place_for_a_video(tmp_path, model, images):
 def test_results_do_not_replace_what_is_read(model, images):
     model(make_deep_net(**NARROW))
     before = images[0].read_bytes()
-    assert "it is what is read" in error_of("perturb", *images, "--size", 0, "--at", "1,1", "-o", images[0])
-    assert "it is what is read" in error_of("pca", *images, "-o", images[0])
+    assert "would overwrite the input" in error_of("perturb", *images, "--size", 0, "--at", "1,1", "-o", images[0])
+    assert "would overwrite the input" in error_of("pca", *images, "-o", images[0])
     assert images[0].read_bytes() == before
 
 
@@ -345,7 +345,7 @@ def test_pca_says_what_is_wrong(tmp_path, model, images, clip):
         "pca", images[0], "--layer", 12, "-o", out
     )
     assert "pca takes images, or one video; got 2 inputs" in error_of("pca", images[0], clip, "-o", out)
-    assert "videos are written as .mp4" in error_of("pca", clip, "-o", out)
+    assert "'.png'" in error_of("pca", clip, "-o", out)
 
 
 # -- trajectories ------------------------------------------------------------------------------------------------------

@@ -29,7 +29,7 @@ from midway_hub.hub.connection import WeightsUnavailableError
 from midway_hub.hub.repository import Repository
 from midway_hub.hub.verify import describe_network
 from midway_hub.media.video.writer import write_video
-from midway_hub.models.encoder import MidwayEncoder
+from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD, bundled_folder, get_entry
 from midway_hub.training.evaluation.dynamics import Matching, Perturbation, StandStill, evaluate_dynamics
 from midway_hub.training.evaluation.flow import FeatureMatching, NetworkFlow, flow_probe

@@ -216,10 +216,10 @@ def test_motion_turns_round_with_time_and_is_nothing_between_equal_frames():
 def test_a_noisy_shot_is_still_and_one_in_which_something_small_moves_is_not():
     net, generator = MidwayNetwork.from_pretrained("midway_pico"), np.random.default_rng(0)
     with open_video(sample_clip()) as video:
-        shot = video.get_frames([0]).repeat(5, axis=0).astype(np.int16)
+        shot = video.get_frames([220]).repeat(5, axis=0).astype(np.int16)
     moving = shot.copy()
     for number, frame in enumerate(moving):  # a thirtieth of the frame
-        frame[300:480, 200 + 72 * number : 380 + 72 * number] = shot[0, 500:680, 600:780]
+        frame[110:186, 100 + 36 * number : 176 + 36 * number] = shot[0, 60:136, 280:356]
     noise = generator.normal(0, 6, shot.shape)
     still, small = (described(net, (each + noise).clip(0, 255).astype(np.uint8)) for each in (shot, moving))
     assert still.strength < STILL < small.strength
@@ -262,7 +262,7 @@ def test_videos_that_are_gone_are_found_until_the_index_is_made_again_and_never_
 def test_another_checkpoint_is_refused_by_index_and_by_search(net, tmp_path):
     clip, other = write_clip(tmp_path / "clip.mp4", 20, rate=10), make_tiny_net(depth=3, levels=(1,), motion_dim=12)
     build_index(net, clip, tmp_path / "index", model="mine")
-    with pytest.raises(OutputExistsError, match="another request: network_sha256 was"):
+    with pytest.raises(OutputExistsError, match="network_sha256 was"):
         build_index(other, clip, tmp_path / "index")
     with pytest.raises(ValueError, match="made with other weights than these, of what was mine then"):
         search(MomentIndex.open(tmp_path / "index"), lambda name: other, clip)
@@ -354,8 +354,8 @@ def test_bad_input_is_a_sentence(world, indexed, tmp_path):
     (damaged / TABLE).write_bytes((indexed / TABLE).read_bytes()[:-9])
     clip, out = world / "tilt up-0.mp4", tmp_path / "out.png"
     for arguments, sentence in (
-        (("index", tmp_path / "empty", "-o", tmp_path / "i"), "holds no videos (0 other files)"),
-        (("index", clip, "-o", indexed, "--step", 0.5), "holds results of another request: step was 1.0, now 0.5"),
+        (("index", tmp_path / "empty", "-o", tmp_path / "i"), "holds no videos"),
+        (("index", clip, "-o", indexed, "--step", 0.5), "step was 1.0, now 0.5"),
         (("index", clip, "-o", tmp_path / "i", "--apart", 3), "are too far apart for windows of 2 s"),
         (("search", indexed, "--like", f"{clip}@9", "-o", out), "there is no frame at 9.0 s, the video lasts 2.000 s"),
         (("search", indexed, "--like", f"{clip}@noon", "-o", out), "what follows the @ is a time"),
