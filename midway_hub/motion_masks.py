@@ -392,6 +392,7 @@ def write_moving(
     short_side: int = SHORT_SIDE,
     every: int = 1,
     reader: str = "auto",
+    stretch: bool = False,
     seed: int = 0,
     progress: Progress = no_progress,
 ) -> dict[str, Any]:
@@ -403,6 +404,7 @@ def write_moving(
         estimator: Estimates flow: a network with a flow head, or another estimator.
         steps: Steps of test-time adaptation; 0: none.
         short_side: Short side in pixels of the segmenter's input.
+        stretch: Map the clip's value range to [0, 1], for 16-bit frames that use a narrow one.
 
     Raises:
         NothingMovesError: The video has one frame, nothing moves in it, or no flow is known.
@@ -410,7 +412,7 @@ def write_moving(
     """
     folder = Path(out)
     check_places([video], [folder])
-    with no_empty_folder(folder / MASKS), open_frames(video, every=every, reader=reader) as clip:
+    with no_empty_folder(folder / MASKS), open_frames(video, every=every, reader=reader, stretch=stretch) as clip:
         size, frames = _frames_for_flow(clip, short_side, net.patch_size)
         folder.mkdir(exist_ok=True)
         folder_of_one_run(folder / MASKS, (f"{name}.png" for name in clip.names))
@@ -421,7 +423,7 @@ def write_moving(
         moves = Moves.gathered(net, frames, flow, size, progress=partial(progress, "flow"))
         net = adapted(net, moves, steps=steps, lr=lr, seed=seed, progress=partial(progress, "learning"))
         marked: list[Marked] = []
-        for frame in clip.frames():
+        for frame in clip.frames(full_depth=True):
             marked.append(mark(net, frame, size))
             progress("masks", len(marked), len(frames))
         sides, shares = moving_sides(marked, sides_of(net, moves)), list[float]()
@@ -453,13 +455,20 @@ def _frames_for_flow(clip: Clip, short_side: int, patch_size: int) -> tuple[tupl
     """Return the size of the segmenter's input, and small frames; those that no flow leads from or to are empty."""
     needed = {number + gap for number in chosen_frames(len(clip.names)) for gap in (0, *GAPS)}
     kept, size = list[np.ndarray](), (0, 0)
-    for number, frame in enumerate(clip.frames()):
+    for number, frame in enumerate(clip.frames(full_depth=True)):
         if not number:
             size = seen_size((frame.shape[0], frame.shape[1]), short_side, patch_size)
             small = (round(size[1] * FLOW_SIDE / min(size)), round(size[0] * FLOW_SIDE / min(size)))
-        resized = number in needed and Image.fromarray(frame).resize(small, Image.Resampling.BICUBIC)
-        kept.append(np.asarray(resized) if resized else np.empty(0))
+        kept.append(_resized(frame, small) if number in needed else np.empty(0))
     return size, kept
+
+
+def _resized(frame: np.ndarray, size: tuple[int, int]) -> np.ndarray:
+    """Resize a frame (H, W, 3), uint8 or float32 in [0, 1], to a width and height."""
+    if frame.dtype == np.uint8:
+        return np.asarray(Image.fromarray(frame).resize(size, Image.Resampling.BICUBIC))
+    channels = [Image.fromarray(frame[..., channel]).resize(size, Image.Resampling.BICUBIC) for channel in range(3)]
+    return np.stack(channels, axis=-1).clip(0, 1)
 
 
 @torch.no_grad()

@@ -24,6 +24,7 @@ from midway_hub.apply.writing import Progress, check_places, no_progress
 from midway_hub.fitting import field as fields
 from midway_hub.fitting.field import DEPTH, FieldConfig, MotionField, Points, Ray, Sampler, to_pixels, to_unit
 from midway_hub.media.files import changes, damaged, need_folder, read_json, whole_file, write_json
+from midway_hub.media.video import as_uint8
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.layers.flow import warp
@@ -281,7 +282,7 @@ def _pictures(frames: Sequence[np.ndarray], tracks: Tracks, caption: str, look: 
     steps = [TrackedFrame(number, *values) for number, values in enumerate(each)]
     for number, frame in enumerate(frames):
         trail = steps[max(0, number - look.trail) : number + 1]
-        yield np.asarray(look.picture(frame, trail, [f"frame {int(tracks.frames[number])}", caption]))
+        yield np.asarray(look.picture(as_uint8(frame), trail, [f"frame {int(tracks.frames[number])}", caption]))
 
 
 # -- fitting -----------------------------------------------------------------------------------------------------------
@@ -296,6 +297,7 @@ def fit_video(
     frames: int = 48,
     size: int = 96,
     reader: str = "auto",
+    stretch: bool = False,
     progress: Progress = no_progress,
 ) -> dict[str, Any]:
     """Fit a motion field to a short video; the same call resumes after any interruption.
@@ -305,6 +307,7 @@ def fit_video(
         video: A video, or a folder of frames.
         out: Folder for the fit: `preview.mp4` while it runs, then what `FittedVideo.load` reads.
         size: Short side in pixels of the fitted frames; they are never enlarged.
+        stretch: Map the clip's value range to [0, 1], for 16-bit frames that use a narrow one.
 
     Returns:
         Folder, frames, steps, and the field's distance from the flow in pixels of `size`.
@@ -312,8 +315,9 @@ def fit_video(
     Raises:
         ValueError: Fewer than three frames, no reliable flow, or a folder that holds another fit.
     """
-    with open_frames(video, start=start, every=every, reader=reader) as source:
-        pictures, times = list(islice(source.frames(), frames)), source.times[: frames + 1]
+    with open_frames(video, start=start, every=every, reader=reader, stretch=stretch) as source:
+        pictures = list(islice(source.frames(full_depth=True), frames))
+        times = source.times[: frames + 1]
     about = {"video": Path(video).name, "fps": source.fps, "frames": source.indices[:frames]}
     return fit_frames(flow, pictures, out, settings=settings, size=size, about=about, times=times, progress=progress)
 
@@ -329,7 +333,7 @@ def fit_frames(
     times: np.ndarray | None = None,
     progress: Progress = no_progress,
 ) -> dict[str, Any]:
-    """Fit frames (H, W, 3) uint8 of one size, see `fit_video`; `times` are those of the preview, see `write_video`."""
+    """Fit frames (H, W, 3) of one size, uint8 or float in [0, 1]; see `fit_video`. `times` are the preview's."""
     if not MIN_FRAMES <= len(frames) <= MAX_FRAMES:
         raise ValueError(f"a fit takes {MIN_FRAMES} to {MAX_FRAMES} frames, with flow between all; got {len(frames)}")
     if len({frame.shape for frame in frames}) > 1:
@@ -337,7 +341,8 @@ def fit_frames(
     folder = Path(out)
     need_folder(folder)
     folder.mkdir(exist_ok=True)
-    pixels = torch.from_numpy(np.stack(frames)).movedim(-1, 1).float() / 255
+    pixels = torch.from_numpy(np.stack(frames)).movedim(-1, 1)
+    pixels = pixels.float() / 255 if pixels.dtype == torch.uint8 else pixels.float()
     share = size / min(pixels.shape[-2:])
     if share < 1:
         wanted = (round(pixels.shape[-2] * share), round(pixels.shape[-1] * share))

@@ -7,7 +7,7 @@ import torch.nn.functional as F
 
 from midway_hub import MidwayNetwork
 from midway_hub.apply import clip_flow, flow_between
-from midway_hub.apply.estimates import flow_ahead
+from midway_hub.apply.flow import flow_ahead
 from midway_hub.models.flow_peers import DIS
 from midway_hub.models.heads.pyramid import SHARPNESS, soft_peak
 from midway_hub.models.layers.correlation import local_correlation
@@ -79,26 +79,16 @@ def test_encoder_and_dynamics_are_those_of_midway_pico(net):
     assert all(torch.equal(ours, theirs[name]) for name, ours in net.state_dict().items() if "flow_head" not in name)
 
 
-@pytest.fixture
-def two_threads():
-    before = torch.get_num_threads()
-    torch.set_num_threads(2)
-    yield
-    after = torch.get_num_threads()
-    torch.set_num_threads(before)
-    assert after == 2
-
-
 @pytest.mark.parametrize("count", [0, 1, 2, 5, 18])
-def test_pairs_that_are_computed_side_by_side_come_in_order_with_their_frames(net, pair, two_threads, count):
+def test_pairs_that_are_computed_side_by_side_come_in_order_with_their_frames(net, pair, count):
     frames = [pair.first[200:264, left : left + 64] for left in 300 + np.cumsum(np.arange(count) % 5)]
     for (shown, found), frame, wanted in zip(
-        flow_ahead(net, frames), frames[:-1], [*clip_flow(net, frames)], strict=True
+        flow_ahead(net, frames, workers=2), frames[:-1], [*clip_flow(net, frames)], strict=True
     ):
         assert shown is frame
         np.testing.assert_allclose(found.flow, wanted.flow, atol=0.05)
 
 
-def test_among_them_a_frame_of_another_size_is_named_by_its_place_in_the_clip(net, pair, two_threads):
+def test_among_them_a_frame_of_another_size_is_named_by_its_place_in_the_clip(net, pair):
     with pytest.raises(ValueError, match="frame 6 is 64×72, the first 64×64"):
-        list(flow_ahead(net, [pair.first[:64, :width] for width in [64] * 6 + [72]]))
+        list(flow_ahead(net, [pair.first[:64, :width] for width in [64] * 6 + [72]], workers=2))

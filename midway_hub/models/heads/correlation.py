@@ -347,4 +347,4 @@ class Refinement(nn.Module):
 
 def halvings(config: CorrelationHeadConfig, size: Size) -> int:
     """Return how often a head has frames of a height and width halved before they are matched."""
-    return max(1, min(size) // LEAST_HALVED).bit_length() - 1 if getattr(config, "first", None) == "coarse" else 0
+    return max(1, min(size) // LEAST_HALVED).bit_length() - 1 if config.first == "coarse" else 0

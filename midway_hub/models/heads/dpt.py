@@ -114,7 +114,17 @@ class DPTHead(FlowHead):
         return size
 
     def window(self, tile: Tile = "default") -> Size | None:
-        return flow_window(tile, self.config, self.multiple)
+        if tile is None or (tile == "default" and not self.config.tiled):
+            return None
+        sides = self.config.tile if tile in ("training", "default") else tile
+        patch = self.multiple
+        is_pair = isinstance(sides, tuple | list) and len(sides) == 2
+        if not is_pair or not all(isinstance(side, int) and side > 0 and side % patch == 0 for side in sides):
+            raise ValueError(
+                f"tile must be 'training', 'default' or (height, width) in multiples of {patch} pixels, such as "
+                f"{round_up((320, 384), patch)}, got {tile!r}"
+            )
+        return int(sides[0]), int(sides[1])
 
     def default_short_side(self, size: Size, tile: Tile = "default") -> int:
         window = self.window(tile)
@@ -126,27 +136,6 @@ class DPTHead(FlowHead):
 
     def exports_any_size(self, file_format: str) -> bool:
         return True
-
-
-def flow_window(tile: Tile, head: BaseFlowConfig, patch_size: int) -> Size | None:
-    """Return height and width in pixels of the windows that a tile, see `MidwayNetwork.flow`, stands for; None: whole
-    frames."""
-    if not isinstance(head, FlowHeadConfig):
-        if tile not in ("default", None):
-            raise ValueError(
-                f"tile={tile!r}: this checkpoint's flow head sees whole frames of any size and takes no windows; leave "
-                "the tile out"
-            )
-        return None
-    if tile is None or (tile == "default" and not head.tiled):
-        return None
-    sides = head.tile if tile in ("training", "default") else tuple(tile) if isinstance(tile, tuple | list) else ()
-    if len(sides) != 2 or not all(isinstance(side, int) and side > 0 and side % patch_size == 0 for side in sides):
-        raise ValueError(
-            f"tile must be 'training', 'default' or (height, width) in multiples of {patch_size} pixels, such as "
-            f"{round_up((320, 384), patch_size)}, got {tile!r}"
-        )
-    return sides[0], sides[1]
 
 
 class DPT(nn.Module):
