@@ -33,6 +33,7 @@ REFERENCE = {
         *("midway_hub.analysis.perturbation", "midway_hub.analysis.tracking"),
         "midway_hub.analysis.propagation",
     ),
+    "Heads": ("midway_hub.models.heads.base", "midway_hub.models.heads.flow", "midway_hub.models.frames"),
     "Exported parts": ("midway_hub.export.runtime", "midway_hub.export.writing"),
     "Training": ("midway_hub.training.methods.base", "midway_hub.training.data.needs"),
 }

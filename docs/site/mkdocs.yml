@@ -30,6 +30,7 @@ plugins:
             show_root_full_path: true
             show_source: false
             merge_init_into_class: true
+            inherited_members: true
             separate_signature: true
             show_signature_annotations: true
             signature_crossrefs: true
