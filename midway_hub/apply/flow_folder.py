@@ -18,7 +18,7 @@ from midway_hub.apply.flow_colours import DEFAULT_LOOK, ColourScale, FlowLook, c
 from midway_hub.apply.flow_outputs import Tally, backward_files, count_pairs, write_estimate
 from midway_hub.apply.frames import Clip, open_frames, read_images
 from midway_hub.apply.jobs import Report, Task, Written, as_steps, run_job
-from midway_hub.apply.provenance import network_request
+from midway_hub.apply.provenance import head_request, network_request
 from midway_hub.apply.sources import RECORD, FlowSource, Source
 from midway_hub.media.files import read_json, write_json
 from midway_hub.media.flow import FLOW_SUFFIXES, read_flow
@@ -235,7 +235,8 @@ class FlowJob:
         if self._draws:
             options[writing.LOOK] = [self.look.largest, self.look.arrows, self.look.legend, bool(self.look.beside)]
         if isinstance(self.net, MidwayNetwork):
-            return {**network_request(self.net), "every": self.every, **options}
+            head = {} if self.net.flow_head.config_in_digest else head_request(self.net, "flow")
+            return {**network_request(self.net), **head, "every": self.every, **options}
         return {"estimator": dict(self.net.settings), "every": self.every, **options}
 
     @property

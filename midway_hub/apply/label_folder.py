@@ -8,7 +8,7 @@ from typing import Any
 from midway_hub.apply import writing
 from midway_hub.apply.jobs import Report, Task, Written, as_steps, run_job
 from midway_hub.apply.label_outputs import DEFAULT_LOOK, LabelLook, write_image_labels, write_video_labels
-from midway_hub.apply.provenance import network_request
+from midway_hub.apply.provenance import head_request, network_request
 from midway_hub.apply.sources import Source
 from midway_hub.models.network import MidwayNetwork
 
@@ -146,6 +146,7 @@ class LabelJob:
         tasks = self._tasks()
         request = {
             **network_request(self.net),
+            **head_request(self.net, "segmentation"),
             "every": self.every,
             writing.LOOK: [self.look.opacity, self.look.legend, self.look.beside],
             "size": None,

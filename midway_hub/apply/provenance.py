@@ -29,6 +29,12 @@ def network_request(net: MidwayNetwork) -> dict[str, str]:
     return {"network_sha256": network_digest(net), "dtype": str(net.dtype).removeprefix("torch.")}
 
 
+def head_request(net: MidwayNetwork, task: str) -> dict[str, Any]:
+    """Return the settings that were overridden when the head for a task was attached; the digest may not cover them."""
+    attached = net.load_report.heads.get(task, {}) if net.load_report else {}
+    return {"head_settings": dict(attached["settings"])} if attached.get("settings") else {}
+
+
 def as_metadata(request: Mapping[str, Any], **more: Any) -> dict[str, str]:
     """Turn a request, its fingerprint and further facts into a file's metadata; what is not text becomes JSON."""
     fingerprint = hashlib.sha256(json.dumps(request, sort_keys=True).encode()).hexdigest()

@@ -8,7 +8,15 @@ from network_commands import command_on
 from PIL import Image
 from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
-from midway_hub.apply import find_sources, label_outputs, labels_of, write_label_folder, write_video_labels
+from midway_hub import MidwayNetwork
+from midway_hub.apply import (
+    OutputExistsError,
+    find_sources,
+    label_outputs,
+    labels_of,
+    write_label_folder,
+    write_video_labels,
+)
 from midway_hub.media.video import open_video
 from midway_hub.models.network import MissingHeadError
 
@@ -66,6 +74,17 @@ def test_label_maps_may_lie_inside_the_output_folder_but_not_replace_its_overlay
     assert (code, facts["files"]) == (0, 1), err
     code, _, err = run(tree / "b.png", "-o", tmp_path / "same", "--labels", tmp_path / "same")
     assert (code, "different folders" in err) == (1, True)
+
+
+def test_a_folder_does_not_resume_with_other_settings_of_an_attached_head(tmp_path, net, tree):
+    net.save_pretrained(tmp_path / "net")
+    loaded, sources = MidwayNetwork.from_pretrained(tmp_path / "net"), find_sources(tree / "b.png").items
+    write_label_folder(loaded, sources, tmp_path / "out")
+    loaded.attach_head(tmp_path / "net", task="segmentation", settings={"slide": (64, 32)})
+    with pytest.raises(OutputExistsError, match="slide"):
+        write_label_folder(loaded, sources, tmp_path / "out")
+    write_label_folder(loaded, sources, tmp_path / "out", overwrite=True)
+    assert write_label_folder(loaded, sources, tmp_path / "out").skipped == ["b.png"]
 
 
 def test_new_images_are_added_and_changed_ones_refused(tmp_path, run, tree):
