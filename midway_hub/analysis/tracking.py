@@ -23,7 +23,7 @@ from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.analysis.tracks import TrackedFrame, checked_inside
 from midway_hub.media.files import shown
 from midway_hub.media.video import FrameReader, open_video
-from midway_hub.models.correlation.estimation import Encode
+from midway_hub.models.flow_inference import Encode
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import load_frame
 from midway_hub.processing.geometry import Geometry, Placement

@@ -10,78 +10,34 @@ from typing import Any, Literal, Self, get_args
 
 import numpy as np
 import torch
-import torch.nn.functional as F
 from PIL import Image
 from torch import Tensor
 
+from midway_hub._device_lock import device_lock
+from midway_hub.analysis.flow_tracking import StreamingFlow
+from midway_hub.analysis.online_tracker import OnlineTracker
+from midway_hub.analysis.point_features import network_input, pretrained_encoder
 from midway_hub.analysis.tracking import EncodedFrame, Method, PatchPlaces, Tracker, TrackOptions
 from midway_hub.analysis.tracks import TrackedFrame, checked_inside
-from midway_hub.apply.estimates import drained
+from midway_hub.apply.frames import as_pixels
 from midway_hub.live.sources import Arrived, FrameSource
-from midway_hub.models.correlation.estimation import Network, encoder_size, resized
 from midway_hub.models.flow_peers import FlowPeer
-from midway_hub.models.heads import RecurrentHeadConfig
+from midway_hub.models.frames import Network
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.processing import MidwayImageProcessor
+from midway_hub.processing import IMAGENET, MidwayImageProcessor
 from midway_hub.processing.geometry import Placement
 
 Point = tuple[float, float]  # x and y in pixels of the frame
 
 
-class Follower(Tracker):
-    """A tracker whose points can be added and removed; without a network, points only follow optical flow."""
+class PatchFollower(Tracker):
+    """A tracker by patches whose points can be removed."""
 
-    def __init__(self, net: MidwayNetwork | None, first: EncodedFrame, places: PatchPlaces, options: TrackOptions):
-        super().__init__(net, first, places, np.empty((0, 2)), options)  # type: ignore[arg-type]
-        self.ids: list[int] = []  # of the points, in order
-
-    def want(self, points: Mapping[int, Point]) -> None:
-        """Set the points to track; new ones start at their place in the previous frame."""
-        kept = torch.tensor([name in points for name in self.ids], dtype=torch.bool)
+    def keep(self, kept: Tensor) -> None:
+        """Drop all points but some, (P,) bool."""
         self.at, self.confidence, self.lost, self.last_seen = (
             values[kept] for values in (self.at, self.confidence, self.lost, self.last_seen)
         )
-        new = {name: point for name, point in points.items() if name not in self.ids}
-        self.join(np.array(list(new.values()), dtype=np.float64).reshape(-1, 2))
-        self.ids = [name for name in self.ids if name in points] + list(new)
-
-
-class CarriedAlong(Follower):
-    """Tracks points by optical flow.
-
-    The confidence of a step is the feature similarity of its ends. Points with a low one, and those that leave the
-    frame, are lost, and re-detected as by `Tracker`.
-    """
-
-    flow: Tensor | None = None  # (1, 2, h, w) from the previous frame, in cells of its own grid; None after a cut
-
-    def _follow(self, frame: EncodedFrame, points: Tensor) -> None:
-        self.remembered[self.number - 1] = self.before.features
-        taken = torch.zeros(len(points), dtype=torch.bool)
-        if self.flow is not None:
-            grid, at = self.places.grid, self.at[points]
-            moved = carried(self.flow, at, grid)
-            inside = ((at + moved >= -0.5) & (at + moved <= torch.tensor(grid[::-1]) - 0.5)).all(1)
-            ends = (
-                _sampled(seen.features.T.unflatten(1, grid)[None], place, grid)
-                for seen, place in ((self.before, at), (frame, at + moved))
-            )
-            alike = F.cosine_similarity(*ends).clamp(0, 1)
-            taken = inside & (alike >= self.options.lost_below)
-            self._put(points[taken], moved[taken], alike[taken])
-        self.lost[points[~taken]], self.confidence[points[~taken]] = True, 0
-
-
-def carried(flow: Tensor, at: Tensor, grid: tuple[int, int]) -> Tensor:
-    """Sample flow (1, 2, h, w) at places (P, 2) of another grid over the same frame, (P, 2) float64 in its cells."""
-    moved = _sampled(flow.float().cpu(), at, grid).double()
-    return moved * torch.tensor(grid[::-1]) / torch.tensor([flow.shape[-1], flow.shape[-2]])
-
-
-def _sampled(maps: Tensor, at: Tensor, grid: tuple[int, int]) -> Tensor:
-    """Sample maps (1, C, h, w) at places (P, 2) of a grid over the same frame, (P, C)."""
-    where = (2 * (at + 0.5) / torch.tensor(grid[::-1]) - 1).to(maps.dtype)
-    return F.grid_sample(maps, where[None, None], align_corners=False, padding_mode="border")[0, :, 0].T
 
 
 LiveMethod = Literal["flow", "similarity", "dynamics"]
@@ -109,7 +65,7 @@ class Watcher:
 
     Args:
         estimator: A network in eval mode, or another estimator of flow, whose points follow its flow.
-        method: `"flow"`, with feature similarity to detect lost points; or `"similarity"` or `"dynamics"`, see
+        method: `"flow"`, as `track_points` does; or `"similarity"` or `"dynamics"`, see
             `TrackOptions`. Default: `"flow"` if available.
         size: Short side in pixels of the input.
 
@@ -127,12 +83,16 @@ class Watcher:
         self.net = estimator if isinstance(estimator, MidwayNetwork) else None
         self.has_flow = self.net is None or self.net.has_flow_head
         self.name, self.method = name, method or ("flow" if self.has_flow else "similarity")
-        self._estimator, self._size = estimator, size
+        self._size = size
         if trouble := self._trouble():
             raise ValueError(trouble)
-        searched = TrackOptions(method="similarity", when_lost="search" if self.net else "stop")
-        self._options = searched if self.method == "flow" else TrackOptions(method=self.method, draws=DRAWS)
-        self._encode = None if self.net is None else CachedEncoder(self.net)
+        self._device = torch.device("cpu") if self.net is None else self.net.device
+        self._encode = None if self.net is None or self.method == "flow" else CachedEncoder(self.net)
+        self._flow: StreamingFlow | PeerFlow | None = None
+        if not isinstance(estimator, MidwayNetwork):
+            self._flow = PeerFlow(estimator)
+        elif self.has_flow:
+            self._flow = StreamingFlow(estimator, max_updates=UPDATES, encode=self._encode)
         self.reset()
 
     def _trouble(self) -> str:
@@ -148,10 +108,12 @@ class Watcher:
         return f"{self.name} has no dynamics; take the method 'similarity'" if missing else ""
 
     def reset(self) -> None:
-        self._follower: Follower | None = None
-        self._before: Any = None
-        self._waiting: deque[Any] = deque()
-        self._flows: Iterator[Tensor] | None = None
+        """Forget all frames and points."""
+        self._tracker: OnlineTracker | PatchFollower | None = None
+        self._ids: list[int] = []
+        self._previous = torch.empty(0)
+        if self._flow is not None:
+            self._flow.restart()
 
     @torch.inference_mode()
     def look(
@@ -160,61 +122,93 @@ class Watcher:
         """Process the next frame, (H, W, 3) uint8 of the same size as before.
 
         Args:
+            frame: The frame.
             points: Points to track by id; new ones at their place in the previous frame.
+            flow: Whether to return the flow.
             follows: Whether this frame continues the previous one.
         """
         started = time.perf_counter()
-        seen, encoded, places = self._seen(frame)
-        moved, shown = None, None
-        if self._follower is None:
-            kind = CarriedAlong if self.method == "flow" else Follower
-            self._follower = kind(self.net, encoded, places, self._options)
-            self._follower.want(points)
-        else:
-            self._follower.want(points)
-            if follows and self.has_flow and (flow or (points and self.method == "flow")):
-                moved = self._flow_to(seen)
+        size = (frame.shape[0], frame.shape[1])
+        with device_lock(self._device):
+            pixels, moved = self._pixels(frame), None
+            if self._tracker is None:
+                self._tracker = self._start(pixels, size)
+                self._set_points(self._tracker, points)
             else:
-                self._flows = None  # flow restarts from the previous frame when it is needed again
-            if isinstance(self._follower, CarriedAlong):
-                self._follower.flow = moved
-            self._follower.step(encoded, places)
-        self._before = seen
-        if moved is not None and flow:
-            scale = np.array([frame.shape[1] / moved.shape[-1], frame.shape[0] / moved.shape[-2]], dtype=np.float32)
-            shown = moved[0].movedim(0, -1).numpy() * scale
-        ids = tuple(self._follower.ids)
-        return Watched(self.name, ids, self._follower.report(), shown, time.perf_counter() - started)
+                self._set_points(self._tracker, points)
+                if self._flow is not None and follows and (flow or (points and self.method == "flow")):
+                    moved = self._flow.advance(self._previous, pixels)
+                elif self._flow is not None:
+                    self._flow.restart()
+                if isinstance(self._tracker, OnlineTracker):
+                    self._tracker.step(pixels, moved)
+                else:
+                    self._tracker.step(*self._encoded(pixels, size))
+            self._previous = pixels
 
-    def _seen(self, frame: np.ndarray) -> tuple[Any, EncodedFrame, PatchPlaces]:
-        """Return a frame as the input of flow, as that of tracking, and the map from its pixels to the patch grid."""
+            shown = None
+            if moved is not None and flow:
+                scale = np.array([size[1] / moved.shape[-1], size[0] / moved.shape[-2]], dtype=np.float32)
+                shown = moved[0].movedim(0, -1).cpu().numpy() * scale
+            return Watched(self.name, tuple(self._ids), self._tracker.report(), shown, time.perf_counter() - started)
+
+    def _start(self, pixels: Tensor, size: tuple[int, int]) -> OnlineTracker | PatchFollower:
+        """Return a tracker without points in the first frame."""
+        if self.method == "flow":
+            assert self._flow is not None
+            encoder = None if self.net is None else pretrained_encoder(self.net)
+            tracker = OnlineTracker(size, self._flow.between, encoder=encoder)
+            tracker.step(pixels, None)
+            return tracker
+        assert self.net is not None
+        options = TrackOptions(method=self.method, draws=DRAWS)
+        return PatchFollower(self.net, *self._encoded(pixels, size), np.empty((0, 2)), options)
+
+    def _set_points(self, tracker: OnlineTracker | PatchFollower, points: Mapping[int, Point]) -> None:
+        """Drop the points that are no longer wanted, and add the new ones."""
+        tracker.keep(torch.tensor([name in points for name in self._ids], dtype=torch.bool))
+        new = {name: point for name, point in points.items() if name not in self._ids}
+        tracker.join(np.array(list(new.values()), dtype=np.float64).reshape(-1, 2))
+        self._ids = [name for name in self._ids if name in points] + list(new)
+
+    def _pixels(self, frame: np.ndarray) -> Tensor:
+        """Reduce a frame to (1, 3, h, w) with ImageNet's normalisation."""
         height, width = frame.shape[:2]
         scale = min(1.0, self._size / min(height, width))
-        rows, columns = (max(4, round(side * scale / MULTIPLE)) * MULTIPLE for side in (height, width))
-        size = (rows, columns)
-        if self.net is None:
-            small = np.asarray(Image.fromarray(frame).resize((columns, rows), Image.Resampling.BILINEAR))
-            return small, Featureless(rows * columns), _places((height, width), size, 1)
-        own = self.net.image_processor
-        processor = MidwayImageProcessor(fit="resize", size=size, image_mean=own.image_mean, image_std=own.image_std)
-        pixels = processor([frame])["pixel_values"].to(self.net.device, self.net.dtype)
-        patch, head = self.net.config.patch_size, self.net.flow_head.config if self.net.has_flow_head else None
-        encoded_at = encoder_size(size, head.encoder_side if isinstance(head, RecurrentHeadConfig) else None, patch)
-        method: Method = "dynamics" if self.net.config.dynamics else "similarity"
-        encoded = EncodedFrame(self.net, resized(pixels, encoded_at), method, encode=self._encode)
-        return pixels, encoded, _places((height, width), encoded_at, patch)
+        size = [max(4, round(side * scale / MULTIPLE)) * MULTIPLE for side in (height, width)]
+        return MidwayImageProcessor(fit="resize", size=size)([frame])["pixel_values"].to(self._device)
 
-    def _flow_to(self, seen: Any) -> Tensor:
-        """Estimate the flow (1, 2, h, w) from the previous frame."""
-        if self.net is None:
-            return torch.from_numpy(self._estimator(self._before, seen))[None]  # type: ignore[operator]
-        if self._flows is None:
-            self._waiting, head = deque([self._before]), self.net.flow_head.config
-            updates = {"updates": min(UPDATES, head.updates)} if isinstance(head, RecurrentHeadConfig) else {}
-            outputs = self.net.flow_of_clip(drained(self._waiting), encode=self._encode, **updates)
-            self._flows = (output.flow for output in outputs)
-        self._waiting.append(seen)
-        return next(self._flows).float().cpu()
+    def _encoded(self, pixels: Tensor, size: tuple[int, int]) -> tuple[EncodedFrame, PatchPlaces]:
+        """Encode a frame at the size at which the flow head does, so that both share one pass."""
+        assert self.net is not None
+        patch = self.net.config.patch_size
+        rows, columns = pixels.shape[-2:]
+        if self.net.has_flow_head and self.net.flow_head.layers:
+            rows, columns = self.net.flow_head.encoder_size((rows, columns))
+        grid = (max(1, round(rows / patch)), max(1, round(columns / patch)))
+        input_size = (grid[0] * patch, grid[1] * patch)
+
+        method: Method = "dynamics" if self.net.config.dynamics else "similarity"
+        images = network_input(self.net, pixels, input_size).to(self.net.dtype)
+        places = PatchPlaces(Placement(size, input_size, (0, 0), input_size), grid, patch)
+        return EncodedFrame(self.net, images, method, encode=self._encode), places
+
+
+class PeerFlow:
+    """Another estimator of flow with the interface of `StreamingFlow`."""
+
+    def __init__(self, estimator: FlowPeer) -> None:
+        self._estimator = estimator
+
+    def between(self, source: Tensor, target: Tensor) -> Tensor:
+        """Return the flow (1, 2, H, W) between frames (1, 3, H, W) with ImageNet's normalisation."""
+        first, second = (as_pixels(IMAGENET.undo(frame[0]).clamp(0, 1)) for frame in (source, target))
+        return torch.from_numpy(self._estimator(first, second))[None]
+
+    advance = between
+
+    def restart(self) -> None:
+        """Nothing is kept between pairs."""
 
 
 class CachedEncoder:
@@ -231,18 +225,6 @@ class CachedEncoder:
         tokens = self._net.dynamics_tokens(frames, network)
         self._made.append((frames, network, tokens))
         return tokens
-
-
-class Featureless(EncodedFrame):
-    """A frame without features, whose places all look alike."""
-
-    def __init__(self, places: int) -> None:
-        self.features = torch.ones(1, 1).expand(places, 1)
-
-
-def _places(frame: tuple[int, int], size: tuple[int, int], patch: int) -> PatchPlaces:
-    """Map pixels of a frame to the patches of its resized copy, sizes in (height, width)."""
-    return PatchPlaces(Placement(frame, size, (0, 0), size), (size[0] // patch, size[1] // patch), patch)
 
 
 # -- in a thread: always the newest frame, without a queue -------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Point tracks by flow: hand-made scenes whose flow is known."""
+"""Point tracks by flow, on scenes whose motion is known."""
 
 from types import SimpleNamespace
 
@@ -8,8 +8,12 @@ import torch
 import torch.nn.functional as F
 from conftest import make_tiny_net
 
-from midway_hub.analysis.flow_tracking import RADIUS, align, match, patches, similarity
-from midway_hub.analysis.tracking import track_points
+from midway_hub import MidwayNetwork
+from midway_hub.analysis import online_tracker
+from midway_hub.analysis.patch_matching import RADIUS, align, compare, crop, patches, sample, search
+from midway_hub.analysis.point_features import FeatureMap
+from midway_hub.analysis.tracking import grid_points, track_points
+from midway_hub.analysis.tracks import Tracks
 from midway_hub.models.network import MissingHeadError
 from midway_hub.processing import MidwayImageProcessor
 
@@ -59,37 +63,39 @@ class Scene:
 
 
 class Knowing:
-    """A network that knows a scene's flow, and whose features are colours."""
+    """A network that knows a scene's flow, and whose features are coarse patches of pixels."""
 
     device, has_flow_head, load_report = torch.device("cpu"), True, None
     image_processor = MidwayImageProcessor()
-    flow_head = SimpleNamespace(config=SimpleNamespace(kind="correlation"))
+    flow_head = SimpleNamespace(lightweight=False, options=frozenset())
 
-    def __init__(self, scene: Scene, error: float = 0, shrunk: int = 1) -> None:
-        self.scene, self.error, self.shrunk, self.pairs, self.encoded = scene, error, shrunk, 0, 0
+    def __init__(self, scene: Scene, error: float = 0, shrunk: int = 1, width: int = 64) -> None:
+        self.scene, self.error, self.shrunk, self.pairs, self.encoded = scene, error, shrunk, -1, 0
+        self.config = SimpleNamespace(encoder=None, embed_dim=width, patch_size=8, depth=1)
 
     def require_flow_head(self) -> None:
         """It has one."""
 
-    def flow_of_clip(self, frames):
-        for number, frame in enumerate(frames):
-            shrunk = SIZE[0] // frame.shape[-2]
-            assert shrunk == self.shrunk
-            if number:
-                self.pairs += 1
-                yield SimpleNamespace(flow=self.scene.flow(number - 1, number, self.error, shrunk))
+    def flow_stream(self, encode):
+        return self
 
-    def encode(self, images):
+    def push(self, frame):
+        assert SIZE[0] // frame.shape[-2] == self.shrunk
+        self.pairs += 1
+        return SimpleNamespace(flow=self.scene.flow(self.pairs - 1, self.pairs, self.error, self.shrunk))
+
+    def encode(self, images, layers):
         self.encoded += len(images)
-        return SimpleNamespace(last=F.avg_pool2d(images, 4))
+        cells = F.avg_pool2d(images, 8)
+        return SimpleNamespace(layers=[F.unfold(cells, 3, padding=1).unflatten(2, cells.shape[2:])])
 
 
-def track(scene: Scene, points, *, error: float = 0, size: int | None = None, **options):
-    """Track points; return places (T, P, 2), which are lost (T, P), and the network."""
-    net = Knowing(scene, error, 1 if size is None else 2)
+def track(scene: Scene, points, *, error: float = 0, size: int | None = None, width: int = 64, **options):
+    """Track points; return positions (T, P, 2), which are lost (T, P), and the network."""
+    net = Knowing(scene, error, 1 if size is None else 2, width)
     frames = (scene.frame(number) for number in range(len(scene)))
-    steps = list(track_points(net, frames, points, size=size, method="flow", **options))
-    return np.stack([step.positions for step in steps]), np.stack([step.lost for step in steps]), net
+    tracks = Tracks.collect(track_points(net, frames, points, size=size, method="flow", **options))
+    return tracks.positions, tracks.lost, net
 
 
 @pytest.mark.parametrize(("error", "size"), [(0, None), (0.3, None), (0.3, 128)])
@@ -99,7 +105,7 @@ def test_a_known_translation_is_followed_and_errors_of_the_flow_do_not_add_up(er
     places, lost, net = track(scene, points, error=error, size=size)
     np.testing.assert_allclose(places, points + scene.ground[:, None], atol=0.15)
     assert not lost.any()
-    assert (net.pairs, net.encoded) == (11, 1)  # every pair once; features are for those that search
+    assert (net.pairs, net.encoded) == (11, 0)  # every pair once; a toy encoder is not used
 
 
 def test_a_point_is_lost_while_something_passes_in_front_and_then_found_where_it_is():
@@ -133,29 +139,141 @@ def test_lost_points_stay_lost_or_are_never_lost_if_that_is_wanted():
     assert not track(scene, [(64, 50)], when_lost="ignore")[1].any()
 
 
-def test_another_encoder_finds_points():
-    scene = Scene([(0, 0)] * 16, [(8 * t - 40, 30) for t in range(16)])
+def test_a_pretrained_encoder_sees_each_frame_once_and_costs_no_precision():
+    scene = Scene([(2 * t, t) for t in range(6)])
     other = Knowing(scene)
-    _, lost, net = track(scene, [(64, 50)], encoder=other)
-    assert not lost[-1, 0]
-    assert (net.encoded, other.encoded > 1) == (0, True)
+    positions, _, net = track(scene, [(64, 50)], encoder=other, width=384)
+    assert (net.encoded, other.encoded) == (0, 6)
+    np.testing.assert_allclose(positions[:, 0], scene.ground + np.array([64, 50]), atol=0.05)
+    assert track(scene, [(64, 50)], width=384)[2].encoded == 6
 
 
-def test_flat_surroundings_keep_a_point():
+class Boiling(Scene):
+    """A static scene whose fine texture is new in every frame, so that no template holds."""
+
+    def frame(self, number: int) -> np.ndarray:
+        noise = np.random.default_rng(number).normal(0, 25, (*SIZE, 3))
+        coarse = F.interpolate(torch.from_numpy(self.textures[0][:40, :50]).movedim(-1, 0)[None], SIZE, mode="bilinear")
+        return (255 * coarse[0].movedim(0, -1).numpy() + noise).clip(0, 255).astype(np.uint8)
+
+
+def test_features_remove_the_drift_that_pixels_cannot():
+    scene, points = Boiling([(0, 0)] * 20), grid_points((64, 80), 4) + 36
+    alone, with_features = (track(scene, points, error=1, width=width)[0][-1] for width in (64, 384))
+    assert np.median(np.linalg.norm(alone - points, axis=1)) > 8
+    assert np.median(np.linalg.norm(with_features - points, axis=1)) < 4
+
+
+def test_a_filter_tells_a_point_from_a_similar_one():
+    features = torch.randn(1, 256, 8, 8, generator=torch.Generator().manual_seed(0))
+    features[..., 5, 6] = features[..., 2, 2] + 0.5 * features[..., 5, 6]
+    described = FeatureMap(F.normalize(features, dim=1), (64, 64))
+    point, twin = torch.tensor([[19.5, 19.5]]), torch.tensor([[51.5, 43.5]])
+    filters = described.fit_filters(point)
+    assert (filters * described.at(point)).sum().item() == pytest.approx(1)
+    assert (filters * described.at(twin)).sum() < (described.at(point) * described.at(twin)).sum() - 0.05
+    torch.testing.assert_close(described.locate(filters, point + 10)[0], point, atol=1, rtol=0)
+
+
+def test_flat_patches_match_without_being_distinctive():
     flat = torch.full((1, 3, 11, 11), 0.4)
-    assert similarity(flat, flat + 0.01 * torch.randn(flat.shape)).item() > 0.9
+    similarity = compare(flat, flat + 0.01 * torch.randn(flat.shape))
+    assert similarity.whole.item() > 0.9
+    assert similarity.distinctive.item() < 0.1
+    assert compare(flat, flat + 1).half.item() < 0.1
 
 
-def test_a_patch_is_aligned_to_a_fraction_of_a_pixel_and_found_from_farther_off():
+def test_a_turned_patch_is_aligned_to_a_fraction_of_a_pixel_and_found_from_farther_off():
     pixels = torch.from_numpy(texture(2)).movedim(-1, 0)[None] * 4
-    at = torch.tensor([[60.0, 70.0], [100.25, 120.5]])
-    looks = patches(pixels, at, RADIUS + 1)
-    moved, alike = align(pixels, looks, at + torch.tensor([0.8, -0.6]))
-    torch.testing.assert_close(moved, at, atol=0.02, rtol=0)
-    assert alike.min() > 0.99
-    guesses = torch.stack([at + 50, at + torch.tensor([6.0, -5.0])], 1)
-    found, _ = match(pixels, looks[:, None, :, 1:-1, 1:-1], guesses)
+    at, identity = torch.tensor([[60.0, 70.0], [100.25, 120.5]]), torch.eye(2).repeat(2, 1, 1)
+    turned = torch.tensor([[1.0, -0.1], [0.1, 1.0]]).repeat(2, 1, 1)
+    match = align(pixels, patches(pixels, at, RADIUS + 1, turned), at + torch.tensor([0.8, -0.6]), identity)
+    torch.testing.assert_close(match.positions, at, atol=0.1, rtol=0)
+    torch.testing.assert_close(match.warp, turned, atol=0.04, rtol=0)
+    assert match.whole.min() > 0.99
+    found = search(pixels, crop(patches(pixels, at, RADIUS), 3), at + torch.tensor([6.0, -5.0]))
     torch.testing.assert_close(found, at, atol=0.01, rtol=0)
+
+
+def test_sampling_outside_the_frame_repeats_its_border():
+    maps, at = torch.randn(1, 2, 4, 6), torch.tensor([[-9.0, 3.0], [20.0, 30.0], [4.2, 2.7]])
+    grid = (2 * (at + 0.5) / torch.tensor([12, 8]) - 1)[None, None]
+    expected = F.grid_sample(maps, grid, align_corners=False, padding_mode="border")[0, :, 0].T
+    torch.testing.assert_close(sample(maps, at, (8, 12)), expected)
+
+
+# -- with a real flow head ---------------------------------------------------------------------------------------------
+
+PAN = Scene([(2 * t, t) for t in range(10)])
+GRID = grid_points((96, 120), 6) + 8
+
+
+@pytest.fixture(scope="module")
+def net():
+    return MidwayNetwork.from_pretrained("midway_pico_fast")
+
+
+def edited(net, edit, **options):
+    """Track the grid through the pan with edited frames; also return the errors (T, P)."""
+    frames = [edit(number, PAN.frame(number)).astype(np.uint8) for number in range(len(PAN))]
+    tracks = Tracks.collect(track_points(net, frames, GRID, size=None, **options))
+    return tracks, np.linalg.norm(tracks.positions - GRID - PAN.ground[:, None], axis=2)
+
+
+def elsewhere(number):
+    return 255 * PAN.textures[1][number : number + SIZE[0], : SIZE[1]]
+
+
+def test_no_point_survives_a_cut_or_a_dissolve(net):
+    cut, _ = edited(net, lambda t, frame: frame if t < 3 else elsewhere(t))
+    assert not cut.lost[:3].any()
+    assert cut.lost[3:].all()
+    assert not cut.confidence[3:].any()
+    dissolve, _ = edited(net, lambda t, frame: frame + min(1, t / 7) * (elsewhere(t) - frame))
+    assert dissolve.lost[-1].mean() >= 0.8
+
+
+@pytest.mark.parametrize(("gap", "filler"), [([3], "black"), ([3, 4, 5], "white"), ([3, 4, 5, 6], "scene")])
+def test_points_are_found_as_soon_as_the_scene_returns(net, gap, filler):
+    other = {"black": lambda t: np.zeros((*SIZE, 3)), "white": lambda t: np.full((*SIZE, 3), 255), "scene": elsewhere}
+    tracks, errors = edited(net, lambda t, frame: other[filler](t) if t in gap else frame)
+    assert tracks.lost[gap].all()
+    assert not tracks.lost[gap[-1] + 1 :].any()
+    assert errors[gap[-1] + 1 :].max() < 0.3
+
+
+def test_a_plain_post_hides_points_without_carrying_them_away(net):
+    def with_post(t, frame):
+        frame[:, max(0, 14 * t - 22) : max(0, 14 * t - 2)] = 128
+        return frame
+
+    tracks, errors = edited(net, with_post)
+    behind = 14 * np.arange(len(PAN))[:, None] - 12.5 - (GRID + PAN.ground[:, None])[..., 0]
+    assert tracks.lost[np.abs(behind) < 5].all()
+    assert errors[~tracks.lost].max() < 1
+    assert tracks.lost[behind > 20].mean() < 0.1
+
+
+def test_autocast_and_chunks_change_nothing(net, monkeypatch):
+    expected, _ = edited(net, lambda t, frame: frame * (t != 3))
+    monkeypatch.setattr(online_tracker, "CHUNK", 16)
+    with torch.autocast("cpu", torch.bfloat16):
+        tracks, _ = edited(net, lambda t, frame: frame * (t != 3))
+    np.testing.assert_allclose(tracks.positions, expected.positions, atol=0.01)
+    np.testing.assert_array_equal(tracks.lost, expected.lost)
+
+
+def test_a_query_in_the_middle_is_tracked_both_ways(net):
+    frames = [PAN.frame(number) for number in range(6)]
+    steps = track_points(net, frames, GRID + PAN.ground[3], query_frames=3, backward=True, size=None)
+    np.testing.assert_allclose(Tracks.collect(steps).positions, GRID + PAN.ground[:6, None], atol=0.1)
+
+
+@pytest.mark.parametrize("shape", [(1, 1), (3, 200), (17, 9)])
+def test_tiny_and_blank_frames_give_finite_tracks(net, shape):
+    tracks = Tracks.collect(track_points(net, [np.zeros((*shape, 3), np.uint8)] * 4, [(0, 0)], size=None))
+    assert np.isfinite(tracks.positions).all()
+    assert np.isfinite(tracks.confidence).all()
 
 
 def test_flow_is_the_default_where_there_is_a_head_and_no_option_of_another_method():

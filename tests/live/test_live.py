@@ -14,7 +14,6 @@ from midway_hub.analysis.tracks import TrackedFrame, Tracks
 from midway_hub.live import Live, Recent, Watched, Watcher, write_live
 from midway_hub.live.recording import RecentScale, aligned, tinted
 from midway_hub.live.sources import Arrived
-from midway_hub.live.watching import carried
 from midway_hub.models.flow_peers import make_peer
 from midway_hub.registry import DEFAULT_MODEL
 
@@ -61,14 +60,6 @@ def pico():
 def dis():
     pytest.importorskip("cv2")
     return Watcher(make_peer("dis"), "dis")
-
-
-def test_flow_carries_places_by_its_vectors_on_any_grid():
-    flow = torch.zeros(1, 2, 8, 16)
-    flow[:, 0, :, 8:], flow[:, 1] = 4, -2
-    at = torch.tensor([[0.0, 0.0], [7.0, 3.0]], dtype=torch.float64)
-    moved = carried(flow, at, (4, 8))  # cells twice as large
-    assert torch.allclose(moved, torch.tensor([[0.0, -1.0], [2.0, -1.0]], dtype=torch.float64))
 
 
 @pytest.mark.parametrize("who", ["midway_pico", "dis"])

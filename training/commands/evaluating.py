@@ -10,7 +10,7 @@ import typer
 
 from midway_hub import _console as console
 from midway_hub.analysis.propagation_protocols import DEFAULT_PROTOCOL, adjusted, find_protocol
-from midway_hub.cli.options import Device, Overlap, SlideText, TileText, size_of, slide_of, tile_of
+from midway_hub.cli.options import INPUT_SIDE, Device, Overlap, SlideText, TileText, size_of, slide_of, tile_of
 from midway_hub.training.commands._common import Json, command, parsed_options
 from midway_hub.training.commands._evaluating import (
     WORLD,
@@ -370,11 +370,14 @@ def classification(
 
 # -- point tracks ------------------------------------------------------------------------------------------------------
 
-TRACKERS = ("track", "dynamics", "features", "flow", "lk", "still")  # defaults; `fit` takes minutes per clip
-TRACKED = "davis, kinetics, robotap, rgb_stacking, pickle (any other in their form), " + WORLDS_HELP
+TRACKERS = ("track", "dynamics", "features", "flow", "lk", "still")  # the defaults
+BADJA_TRACKERS = ("track", "flow", "matching", "dis", "lk")
+ALL_TRACKERS = (*TRACKERS, "matching", "dis", "fit")
+TRACKED = "davis, kinetics, robotap, rgb_stacking, pickle (any other in their form), badja, " + WORLDS_HELP
 TRACKERS_HELP = (
-    "track (as `midway-hub track`), dynamics, features, flow (chained), lk (OpenCV), still; and fit (as `midway-hub "
-    "fit-video`), which takes minutes per clip."
+    "track (as `midway-hub track`), dynamics, features (frame to frame), matching (the query's features), flow "
+    "(chained), dis and lk (OpenCV), still, fit (as `midway-hub fit-video`; minutes per clip). Default: "
+    f"{','.join(TRACKERS)}; on badja {','.join(BADJA_TRACKERS)}."
 )
 
 
@@ -382,7 +385,10 @@ TRACKERS_HELP = (
 def tapvid(
     dataset: Annotated[str, typer.Option(help=TRACKED)],
     model: Models = None,
-    trackers: Annotated[str, typer.Option(help=TRACKERS_HELP)] = ",".join(TRACKERS),
+    trackers: Annotated[str | None, typer.Option(help=TRACKERS_HELP)] = None,
+    features: Annotated[
+        str | None, typer.Option(help="Encoder for track and matching, such as dinov2_small; default: the model's.")
+    ] = None,
     queries: Annotated[
         str,
         typer.Option(
@@ -398,7 +404,7 @@ def tapvid(
     ] = "default",
     short_side: Annotated[
         int | None,
-        typer.Option(help="For dynamics and features: resize frames to this short side; default: original size."),
+        typer.Option(help="Short side for track, dynamics and features; default: original size, on badja 224."),
     ] = None,
     draws: Annotated[int, typer.Option(help="Random directions per heatmap.")] = 8,
     refine: Annotated[bool, typer.Option(help="Refine points to subpatch precision.")] = True,
@@ -414,15 +420,30 @@ def tapvid(
     """Evaluate tracking of any point (TAP-Vid): average Jaccard, delta_avg, occlusion accuracy, survival.
 
     Distances are in pixels of 256x256 frames. Results of different resolutions or queries are not comparable. Pickles
-    are read as data, without running any code.
+    are read as data, without running any code. BADJA is scored by its own protocol, PCK.
 
     Examples: evaluate tapvid --dataset world -m midway_pico --gap 0.16,0.5,1,2
 
     evaluate tapvid --dataset davis --root tapvid_davis.pkl -m midway_vits_bdd100k --queries strided -o results/tapvid
+
+    evaluate tapvid --dataset badja --root /data/BADJA -m midway_pico_fast --features dinov2_small
     """
     from midway_hub.analysis.tracking import TrackOptions
+    from midway_hub.training.evaluation.badja import BadjaVideos, badja_table, evaluate_badja
     from midway_hub.training.evaluation.tapvid import PointVideos, evaluate_tapvid, tapvid_table
     from midway_hub.training.evaluation.tapvid_data import PickledVideos, find_layout
+
+    rule = TrackOptions(draws=draws, refine=refine, occluded_beyond=occluded_beyond)
+    if dataset == BadjaVideos.name:
+        if (queries, gap, fps, resolution) != ("first", None, None, "default"):
+            raise ValueError("badja has a fixed protocol; it takes none of --queries, --gap, --fps and --resolution")
+        sequences = BadjaVideos(data.needed_root(dataset, takes_options=False))
+        kinds = list(BADJA_TRACKERS) if trackers is None else words_of(trackers)
+        with results.measuring() as options:
+            chosen = _trackers(model or [], kinds, rule, place, options, short_side or INPUT_SIDE, features)
+            scores = evaluate_badja(sequences, chosen, **options)
+        results.show(scores, [badja_table(scores)])
+        return
 
     videos: PointVideos
     if is_world(dataset):
@@ -438,24 +459,31 @@ def tapvid(
         gaps = [float(seconds) for seconds in (gap or "").split(",") if gap]
     except ValueError:
         raise ValueError(f"--gap must be seconds, such as 0.16,0.5,1,2; got {gap!r}") from None
-    rule = TrackOptions(draws=draws, refine=refine, occluded_beyond=occluded_beyond)
+    kinds = list(TRACKERS) if trackers is None else words_of(trackers)
     how: Any = {"queries": queries, "size": size, "gaps": gaps, "fps": fps}
     with results.measuring() as options:
-        chosen = _trackers(model or [], trackers, rule, place, options, short_side=short_side)
+        chosen = _trackers(model or [], kinds, rule, place, options, short_side, features)
         result = evaluate_tapvid(videos, chosen, **how, **options)
     results.show(result, [tapvid_table(result)])
 
 
 def _trackers(
-    models: list[str], wanted: str, rule: TrackOptions, place: Place, measuring: Options, *, short_side: int | None
+    models: list[str],
+    kinds: list[str],
+    rule: TrackOptions,
+    place: Place,
+    measuring: Options,
+    short_side: int | None,
+    features: str | None,
 ) -> list[PointTracker]:
     """Return the trackers that each network supports, then baselines."""
     from midway_hub.fitting import FitSettings
     from midway_hub.training.evaluation import trackers
 
-    kinds, out = words_of(wanted), measuring.get("out")
-    if not kinds or set(kinds) - {*TRACKERS, "fit"}:
-        raise ValueError(f"--trackers must be of {', '.join((*TRACKERS, 'fit'))}; got {wanted!r}")
+    if not kinds or set(kinds) - set(ALL_TRACKERS):
+        raise ValueError(f"--trackers must be of {', '.join(ALL_TRACKERS)}; got {','.join(kinds)!r}")
+    out = measuring.get("out")
+    encoder = None if features is None else place.network(features)
     found: list[PointTracker] = []
     for model in models:
         network = place.network(model)
@@ -466,7 +494,10 @@ def _trackers(
             elif kind in ("track", "flow", "fit") and not network.has_flow_head:
                 console.warning(f"{model} cannot track by {kind}: it has no flow head")
             elif kind == "track":
-                found.append(trackers.PointTracks(network, short_side=short_side, name=f"{prefix}track"))
+                name = f"{prefix}track"
+                found.append(trackers.PointTracks(network, short_side=short_side, encoder=encoder, name=name))
+            elif kind == "matching" and encoder is None:
+                found.append(trackers.FeatureMatching(network, name=f"{prefix}matching"))
             elif kind == "flow":
                 found.append(trackers.FlowTracker(network, name=f"{prefix}flow"))
             elif kind == "fit":
@@ -476,8 +507,14 @@ def _trackers(
             elif kind in ("dynamics", "features"):
                 options = replace(rule, method="dynamics" if kind == "dynamics" else "similarity")
                 found.append(trackers.NetworkTracker(network, options, short_side=short_side, name=f"{prefix}{kind}"))
-    peers: dict[str, type[PointTracker]] = {"lk": trackers.LucasKanade, "still": trackers.StandStill}
-    if not models and not set(kinds) & set(peers):
+    if encoder is not None and "matching" in kinds:
+        found.append(trackers.FeatureMatching(encoder, name="matching"))
+    peers: dict[str, type[PointTracker]] = {
+        "dis": trackers.ChainedDIS,
+        "lk": trackers.LucasKanade,
+        "still": trackers.StandStill,
+    }
+    if not models and not found and not set(kinds) & set(peers):
         raise ValueError(f"to track by {', '.join(kinds)} a network is needed; name one with --model")
     return [*found, *(peers[kind]() for kind in kinds if kind in peers)]
 

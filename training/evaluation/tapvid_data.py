@@ -47,7 +47,7 @@ LAYOUTS = {
 def find_layout(name: str) -> Layout:
     """Return a data set's layout; a ValueError names those that there are."""
     if name not in LAYOUTS:
-        raise ValueError(f"there is no data set {name!r}; there are {', '.join(LAYOUTS)}, and world")
+        raise ValueError(f"there is no data set {name!r}; there are {', '.join(LAYOUTS)}, badja and world")
     return LAYOUTS[name]
 
 

@@ -15,13 +15,16 @@ import numpy as np
 import torch
 
 from midway_hub import MidwayNetwork
-from midway_hub.analysis import flow_tracking
-from midway_hub.analysis.tracking import EncodedFrame, PatchPlaces, Tracker, TrackOptions
+from midway_hub.analysis.point_features import FeatureMap
+from midway_hub.analysis.tracking import EncodedFrame, PatchPlaces, Tracker, TrackOptions, track_points
+from midway_hub.analysis.tracks import Tracks
 from midway_hub.apply.estimates import clip_flow
 from midway_hub.fitting import FitSettings, FittedVideo, fit_frames
 from midway_hub.hub.verify import describe_network
-from midway_hub.models.correlation.sampling import occluded
+from midway_hub.models.flow_peers import make_peer
+from midway_hub.models.layers.flow import occluded
 from midway_hub.plugins import how_to_install
+from midway_hub.processing import MidwayImageProcessor
 from midway_hub.training.evaluation.tapvid import Found, Queries
 
 Move = Callable[[int, int, np.ndarray], tuple[np.ndarray, np.ndarray]]
@@ -49,14 +52,12 @@ def follow(start: Callable[[int], TrackedWay | ChainedWay], frames: int, queries
 
 
 class TrackedWay:
-    """One of the package's trackers on its way through a video in one direction.
+    """A tracker by patches on its way through a video in one direction.
 
     `step` takes it to a frame by number; `size` are the frames' height and width.
     """
 
-    def __init__(
-        self, tracker: Tracker | flow_tracking.FlowTracker, step: Callable[[int], None], size: tuple[int, ...]
-    ) -> None:
+    def __init__(self, tracker: Tracker, step: Callable[[int], None], size: tuple[int, ...]) -> None:
         self._tracker, self.go_to, self._edge = tracker, step, np.array([size[1], size[0]]) - 1
 
     def join(self, points: np.ndarray) -> None:
@@ -130,26 +131,67 @@ class NetworkTracker:
 
 
 class PointTracks:
-    """Points followed by flow, aligned, and found again by features: what `midway-hub track` does by default."""
+    """Flow, pixel alignment and features combined: what `midway-hub track` does by default.
 
-    def __init__(self, network: MidwayNetwork, *, short_side: int | None = None, name: str) -> None:
+    Args:
+        network: A network with a flow head.
+        short_side: Size in pixels that frames are tracked at; default: the original size.
+        encoder: As for `track_points`.
+        name: In tables.
+    """
+
+    def __init__(
+        self, network: MidwayNetwork, *, short_side: int | None = None, encoder: MidwayNetwork | None = None, name: str
+    ) -> None:
         network.require_flow_head()
-        self.network, self.name, self._size = network, name, short_side
+        self.network, self.name, self._size, self._encoder = network, name, short_side, encoder
         self.settings: dict[str, Any] = {
-            "kind": "flow, aligned, with a search by features",
+            "kind": "flow, alignment and features, weighted by their reliability",
             "short_side": short_side,
+            "features": None if encoder is None else describe_network(encoder),
             **describe_network(network),
         }
 
     def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> Found:
         """Track; see `PointTracker`."""
+        points = queries.points.clip(0, np.array(frames[0].shape[1::-1]) - 1)
+        steps = track_points(
+            self.network,
+            frames,
+            points,
+            query_frames=queries.frames,
+            backward=queries.both_ways,
+            size=self._size,
+            encoder=self._encoder,
+            method="flow",
+        )
+        tracks = Tracks.collect(steps)
+        return tracks.positions.swapaxes(0, 1), tracks.lost.T
 
-        def start(number: int) -> TrackedWay:
-            tracker = flow_tracking.FlowTracker(self.network, size=self._size)
-            tracker.step(frames[number])
-            return TrackedWay(tracker, lambda number: tracker.step(frames[number]), frames[0].shape)
 
-        return follow(start, len(frames), queries)
+class FeatureMatching:
+    """Each point is where a frame's features are most similar to those of its query, and always visible."""
+
+    def __init__(self, encoder: MidwayNetwork, *, name: str) -> None:
+        self.encoder, self.name = encoder, name
+        self.settings: dict[str, Any] = {"kind": "nearest feature of the query", **describe_network(encoder)}
+
+    @torch.inference_mode()
+    def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> Found:
+        """Track; see `PointTracker`."""
+        processor = MidwayImageProcessor(multiple=1)
+
+        def describe(number: int) -> FeatureMap:
+            return FeatureMap.of_encoder(self.encoder, processor([frames[number]])["pixel_values"])
+
+        points = torch.from_numpy(queries.points).float()
+        by_frame = {number: describe(number).at(points) for number in np.unique(queries.frames).tolist()}
+        wanted = torch.stack([by_frame[number][query] for query, number in enumerate(queries.frames.tolist())])
+        tracks = []
+        for number in range(len(frames)):
+            features = describe(number)
+            tracks.append(features.locate(wanted, features.best_match(wanted))[0])
+        return torch.stack(tracks, 1).numpy(), np.zeros((len(points), len(frames)), dtype=bool)
 
 
 class FlowTracker:
@@ -259,6 +301,26 @@ class FitTracker:
         """Hash everything that a fit depends on."""
         about = json.dumps(self.settings, sort_keys=True, default=str).encode()
         return hashlib.sha256(about + frames.tobytes()).hexdigest()[:16]
+
+
+class ChainedDIS:
+    """OpenCV's DIS flow (Kroeger et al. 2016), chained; occluded from where the way back misses by over a pixel."""
+
+    name = "dis"
+
+    def __init__(self) -> None:
+        self._dis = make_peer("dis")
+        self.settings: dict[str, Any] = {"kind": "chained flow", "flow": self._dis.settings, "back_within": 1.0}
+
+    def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> Found:
+        """Track; see `PointTracker`."""
+
+        def move(source: int, target: int, points: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+            there = points + _sampled(np.moveaxis(self._dis(frames[source], frames[target]), 0, -1), points)
+            back = there + _sampled(np.moveaxis(self._dis(frames[target], frames[source]), 0, -1), there)
+            return there, np.linalg.norm(back - points, axis=1) < self.settings["back_within"]
+
+        return follow(lambda number: ChainedWay(move, frames[0].shape[:2], number), len(frames), queries)
 
 
 class LucasKanade:

@@ -1,0 +1,78 @@
+"""Optical flow between two frames, checked against their pixels, whichever head estimated it."""
+
+from dataclasses import dataclass
+from typing import Self
+
+import torch
+from torch import Tensor
+
+from midway_hub.analysis.patch_matching import RADIUS, cell_centres, compare, inside, patches, sample
+
+PROBES = 400  # about as many patches per frame test the flow
+VERIFIED = 0.7  # distinctive similarity of a probe's two ends that confirms its flow
+CONTINUOUS = 0.4  # mean correlation of the textured probes below which there is a cut or a blank frame
+REACH = 24.0  # pixels of distance to a probe that count like one pixel of difference in motion
+
+
+@dataclass(frozen=True)
+class FrameMotion:
+    """The flow from one frame to another, and the positions at which their pixels confirm it."""
+
+    source: Tensor  # (1, C, H, W), normalised
+    target: Tensor  # (1, C, H, W)
+    flow: Tensor  # (1, 2, h, w) of any resolution, in pixels of the frames
+    anchors: Tensor  # (K, 2), textured positions of the source whose flow is confirmed
+    continuity: float  # about 1 if the flow explains the target, about 0 if the frames are unrelated or blank
+
+    @classmethod
+    def measure(cls, source: Tensor, target: Tensor, flow: Tensor | None) -> Self:
+        """Compare patches on a grid over the source with those that the flow leads to.
+
+        The flow (1, 2, h, w) is in pixels of its own resolution. None stands for a known cut.
+        """
+        if flow is None:
+            return cls(source, target, source.new_zeros(1, 2, 1, 1), source.new_zeros(0, 2), continuity=0.0)
+        height, width = source.shape[-2:]
+        flow = flow * flow.new_tensor([width / flow.shape[-1], height / flow.shape[-2]])[:, None, None]
+        step = (height * width / PROBES) ** 0.5
+        probes = cell_centres((max(1, round(height / step)), max(1, round(width / step))), (height, width), source)
+        ends = probes + sample(flow, probes, (height, width))
+        similarity = compare(patches(source, probes, RADIUS), patches(target, ends, RADIUS))
+
+        # Flat patches match anything, so they have no say. Correlation ignores a change of exposure.
+        weights = similarity.texture * inside(ends, (height, width))
+        continuity = (weights * similarity.correlation).sum() / weights.sum().clamp_min(1e-6)
+        return cls(source, target, flow, probes[similarity.distinctive > VERIFIED], float(continuity))
+
+    @property
+    def size(self) -> tuple[int, int]:
+        """Height and width of the frames."""
+        return self.source.shape[-2], self.source.shape[-1]
+
+    @property
+    def is_cut(self) -> bool:
+        """Whether the target does not continue the source."""
+        return self.continuity < CONTINUOUS
+
+    def at(self, positions: Tensor) -> Tensor:
+        """Return the flow (P, 2) at positions (P, 2) of the source."""
+        return sample(self.flow, positions, self.size)
+
+    def of_surface(self, positions: Tensor, velocity: Tensor) -> tuple[Tensor, Tensor]:
+        """Return how the surfaces of points move, even behind an occluder.
+
+        That is the flow of a nearby anchor that moves as the point last did, or the point's own flow if both agree.
+
+        Returns:
+            The motion (P, 2), and whether something that moves differently covers the point (P,).
+        """
+        own = self.at(positions)
+        if not len(self.anchors):
+            return own, torch.zeros_like(own[:, 0], dtype=torch.bool)
+        flows = self.at(self.anchors)
+        nearby = flows[(torch.cdist(velocity, flows) + torch.cdist(positions, self.anchors) / REACH).argmin(1)]
+
+        # Flows agree within a pixel and a tenth of their length (Sundaram, Brox and Keutzer 2010, section 3).
+        differs = (own - nearby).square().sum(1) > 1 + 0.01 * (own.square() + nearby.square()).sum(1)
+        covered = differs & ((nearby - velocity).norm(dim=1) < (own - velocity).norm(dim=1))
+        return torch.where(covered[:, None], nearby, own), covered

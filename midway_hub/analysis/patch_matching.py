@@ -1,0 +1,204 @@
+"""Small patches of pixels around many points at once: sampling, comparison, local search and sub-pixel alignment.
+
+Frames are (1, C, H, W), normalised. Positions are (P, 2), x then y in pixels, 0 at the centre of the first pixel. A
+warp (P, 2, 2) maps offsets within a patch to offsets in the frame, which accounts for rotation, scale and shear.
+"""
+
+from dataclasses import dataclass
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+RADIUS = 5  # pixels from the centre to the edge of a template
+CORE_RADIUS = 3  # pixels; the part of a template that a search compares, which rarely spans two objects
+SEARCH_RADIUS = 6  # pixels around the prediction that a search covers
+SEARCH_TEMPERATURE = 0.1  # of the logarithm of the squared difference
+SEARCH_PRIOR = 0.02  # cost per pixel of distance from the prediction, in the same unit
+NOISE = 0.003  # variance of normalised pixels that is attributed to the sensor and to compression
+BRIGHTNESS_WEIGHT = 0.1  # how much a difference in mean colour counts, relative to one in texture
+ROUNDING = 1e-5  # variance of normalised pixels that is lost in float32
+CORNERNESS = 0.1  # determinant of the structure tensor over its squared trace, which is at most 0.25
+ALIGN_STEPS = 3
+POSITION_PRIOR = 0.002  # keeps a patch without texture at its prediction; squared gradient of normalised pixels
+WARP_PRIOR = 0.1  # the same for the warp
+MAX_CORRECTION = 3.0  # pixels; an alignment that moves farther has diverged
+
+
+@dataclass(frozen=True)
+class Similarity:
+    """How well pairs of patches match: (P,) each, 1 if they are equal and about 0 if they are unrelated."""
+
+    whole: Tensor
+    half: Tensor  # of the best half that contains the centre; an edge of another object leaves one half intact
+    distinctive: Tensor  # like `whole`, but 0 for patches without texture, which match in many positions
+    correlation: Tensor  # Pearson's coefficient, which ignores brightness and contrast
+    texture: Tensor  # from 0 if both patches are flat to 1
+
+
+@dataclass(frozen=True)
+class Match:
+    """Where templates are in a frame, and their `Similarity` there."""
+
+    positions: Tensor  # (P, 2)
+    warp: Tensor  # (P, 2, 2)
+    whole: Tensor  # (P,)
+    half: Tensor  # (P,)
+    distinctive: Tensor  # (P,)
+
+
+def inside(positions: Tensor, size: tuple[int, int]) -> Tensor:
+    """Return which positions (P,) are in a frame of a height and width."""
+    return ((positions >= -0.5) & (positions <= positions.new_tensor([size[1] - 0.5, size[0] - 0.5]))).all(1)
+
+
+def cell_centres(grid: tuple[int, int], size: tuple[int, int], like: Tensor) -> Tensor:
+    """Return the centres (h * w, 2) of a grid (h, w) over a frame of a height and width, row by row."""
+    rows, columns = (
+        (torch.arange(cells, device=like.device, dtype=like.dtype) + 0.5) * side / cells - 0.5
+        for cells, side in zip(grid, size, strict=True)
+    )
+    return torch.cartesian_prod(rows, columns).flip(1)
+
+
+def sample(maps: Tensor, positions: Tensor, size: tuple[int, int]) -> Tensor:
+    """Interpolate maps (1, C, h, w) that cover a frame of `size` at positions (P, ..., 2), to (P, C, ...)."""
+    # Clamping is border padding, which MPS does not have.
+    limit = positions.new_tensor([1 - 1 / maps.shape[-1], 1 - 1 / maps.shape[-2]])
+    scale = positions.new_tensor([2 / size[1], 2 / size[0]])
+    grid = torch.addcmul(scale / 2 - 1, positions, scale).clamp_(-limit, limit).reshape(len(positions), 1, -1, 2)
+    values = F.grid_sample(maps.expand(len(grid), -1, -1, -1), grid, align_corners=False)
+    return values.reshape(len(grid), maps.shape[1], *positions.shape[1:-1])
+
+
+def patches(frame: Tensor, positions: Tensor, radius: int, warp: Tensor | None = None) -> Tensor:
+    """Cut patches (P, C, n, n), n = 2 * radius + 1, out of a frame."""
+    offsets = _offsets(radius, positions)
+    grid = positions[:, None] + (offsets if warp is None else offsets @ warp.mT)
+    return sample(frame, grid, (frame.shape[-2], frame.shape[-1])).unflatten(2, (2 * radius + 1, -1))
+
+
+def crop(patch: Tensor, radius: int) -> Tensor:
+    """Return the central part of patches."""
+    margin = patch.shape[-1] // 2 - radius
+    return patch[..., margin : patch.shape[-2] - margin, margin : patch.shape[-1] - margin]
+
+
+def compare(first: Tensor, second: Tensor) -> Similarity:
+    """Compare patches (P, C, n, n) by their structure, contrast and mean colour, as SSIM does (Wang et al. 2004)."""
+    radius = first.shape[-1] // 2
+    x, y = _offsets(radius, first).T
+    windows = torch.stack([x <= radius, x <= 1, x >= -1, y <= 1, y >= -1], 1) * _gaussian(radius, first)[:, None]
+    windows = windows / windows.sum(0)
+
+    first, second = first.flatten(2), second.flatten(2)
+    first_mean, second_mean = first @ windows, second @ windows
+    first_variance = (first.square().mean(1) @ windows - first_mean.square().mean(1)).clamp_min(0)
+    second_variance = (second.square().mean(1) @ windows - second_mean.square().mean(1)).clamp_min(0)
+    covariance = (first * second).mean(1) @ windows - (first_mean * second_mean).mean(1)
+    variance = first_variance + second_variance
+    spread = variance + BRIGHTNESS_WEIGHT * (first_mean - second_mean).square().mean(1)
+
+    scores = 2 * (covariance + NOISE) / (spread + 2 * NOISE)
+    return Similarity(
+        whole=scores[:, 0],
+        half=scores.amax(1),
+        distinctive=(2 * covariance / (spread + NOISE / 4))[:, 0],
+        correlation=(covariance / ((first_variance * second_variance).sqrt() + ROUNDING))[:, 0],
+        texture=(variance / (variance + 2 * NOISE))[:, 0],
+    )
+
+
+def is_corner(template: Tensor) -> Tensor:
+    """Return which templates (P,) have gradients in two directions (Harris and Stephens 1988)."""
+    dx, dy = _gradients(template)
+    xx, xy, yy = ((a * b).mean((1, 2)) for a, b in ((dx, dx), (dx, dy), (dy, dy)))
+    return xx * yy - xy * xy > CORNERNESS * (xx + yy).square()
+
+
+def search(frame: Tensor, template: Tensor, positions: Tensor, warp: Tensor | None = None) -> Tensor:
+    """Find templates (P, C, n, n) within `SEARCH_RADIUS` of predicted positions, to about half a pixel.
+
+    The result is the expectation over all offsets, so it stays at the prediction where all of them match alike.
+    """
+    count, radius = len(positions), template.shape[-1] // 2
+    region = patches(frame, positions, radius + SEARCH_RADIUS, warp)
+    weights = _gaussian(radius, frame).view(1, 1, *template.shape[-2:])
+
+    # The weighted squared difference, expanded into one depthwise convolution.
+    planes = torch.cat([region, region.square().sum(1, keepdim=True)], 1)
+    kernels = torch.cat([-2 * template * weights, weights.expand(count, -1, -1, -1)], 1)
+    sums = F.conv2d(planes.flatten(0, 1)[None], kernels.flatten(0, 1)[:, None], groups=count * planes.shape[1])
+    difference = sums.reshape(count, planes.shape[1], -1).sum(1) + (template.square() * weights).sum((1, 2, 3))[:, None]
+
+    offsets = _offsets(SEARCH_RADIUS, frame)
+    cost = (difference.clamp_min(0) + NOISE).log() + SEARCH_PRIOR * offsets.norm(dim=1)
+    shift = (cost / -SEARCH_TEMPERATURE).softmax(1) @ offsets
+    return positions + (shift if warp is None else (warp @ shift[..., None])[..., 0])
+
+
+def align(frame: Tensor, template: Tensor, positions: Tensor, warp: Tensor) -> Match:
+    """Refine positions and warps by robust inverse compositional Gauss-Newton steps (Baker and Matthews 2004).
+
+    Args:
+        frame: The frame to align with.
+        template: (P, C, n, n) of `RADIUS` + 1; the outer pixels serve only for gradients.
+        positions: Where to start, at most a pixel or two off.
+        warp: The warp to start from.
+
+    Returns:
+        The match; where the steps diverge, it is the start.
+    """
+    inner = crop(template, RADIUS)
+    target = inner.flatten(2)
+    dx, dy = _gradients(template)
+    structure = torch.stack([(dx * dx).mean(1), (dx * dy).mean(1), (dy * dy).mean(1)], 1)
+    basis = F.pad(_offsets(RADIUS, frame), (1, 0), value=1.0)  # 1, x, y: what each parameter moves a pixel by
+    products = (basis[:, :, None] * basis[:, None]).flatten(1)
+    prior = frame.new_tensor([POSITION_PRIOR, WARP_PRIOR, WARP_PRIOR] * 2)
+    window = _gaussian(RADIUS, frame)
+    identity = torch.eye(2, device=frame.device)
+
+    moved, warped = positions, warp
+    total = frame.new_zeros(len(positions), 6)
+    for _ in range(ALIGN_STEPS):
+        # Pixels of another object get little weight (Cauchy), on the scale of the residuals at the others.
+        residual = patches(frame, moved, RADIUS, warped).flatten(2) - target
+        squares = residual.square().mean(1)
+        scale = ((squares + NOISE).log() @ window).exp()[:, None]
+        weights = window / (1 + squares / (2 * scale))
+        residual = residual - (residual @ weights[..., None]) / weights.sum(1)[:, None, None]
+
+        xx, xy, yy = ((structure * weights[:, None]) @ products).unflatten(2, (3, 3)).unbind(1)
+        hessian = torch.cat([torch.cat([xx, xy], 2), torch.cat([xy, yy], 2)], 1) + prior.diag()
+        gradient = (torch.stack([(dx * residual).mean(1), (dy * residual).mean(1)], 1) * weights[:, None]) @ basis
+        step = (torch.linalg.inv(hessian) @ (gradient.flatten(1) - prior * total)[..., None])[..., 0]
+        total = total + step
+
+        change = step.view(-1, 2, 3)
+        moved = moved - (warped @ change[..., :1])[..., 0]
+        warped = warped @ (identity - change[..., 1:])
+
+    converged = (moved - positions).norm(dim=1) < MAX_CORRECTION
+    moved = torch.where(converged[:, None], moved, positions)
+    warped = torch.where(converged[:, None, None], warped, warp)
+    similarity = compare(inner, patches(frame, moved, RADIUS, warped))
+    return Match(moved, warped, similarity.whole, similarity.half, similarity.distinctive)
+
+
+def _gradients(template: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the central differences across and down, (P, C, (n - 2)^2) each."""
+    dx = template[..., 1:-1, 2:] - template[..., 1:-1, :-2]
+    dy = template[..., 2:, 1:-1] - template[..., :-2, 1:-1]
+    return dx.flatten(2) / 2, dy.flatten(2) / 2
+
+
+def _offsets(radius: int, like: Tensor) -> Tensor:
+    """Return the offsets (n * n, 2) of a patch's pixels from its centre, row by row."""
+    span = torch.arange(-radius, radius + 1, device=like.device, dtype=like.dtype)
+    return torch.cartesian_prod(span, span).flip(1)
+
+
+def _gaussian(radius: int, like: Tensor) -> Tensor:
+    """Return weights (n * n,) of a patch's pixels that favour its centre and sum to 1."""
+    return (_offsets(radius, like).square().sum(1) / (-2 * (0.6 * radius) ** 2)).softmax(0)

@@ -1,0 +1,116 @@
+"""Descriptors that recognise a tracked point anywhere in a frame, long after its query."""
+
+from dataclasses import dataclass
+from typing import Self
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from midway_hub.analysis.patch_matching import NOISE, cell_centres, sample
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.processing import IMAGENET
+
+MIN_WIDTH = 384  # that of ViT-S; the narrower bundled encoders do not identify points in real footage
+MAX_ROWS = 16  # patches along the short side of the encoder's input
+RIDGE = 1.0  # regularisation of a point's filter; features have unit length
+PEAK_WIDTH = 0.7  # cells; standard deviation of the response that a filter is fitted to
+TEMPERATURE = 0.1  # of responses, which are 1 at the query
+PRIOR_DISTANCE = 2.0  # cells from the prediction that cost one unit of log-likelihood
+MAX_PRIOR = 4.0  # the most that distance costs, since a prediction can be wrong altogether
+WINDOW = 1.15  # cells around the peak that are averaged
+COARSE_STRIDE = 4  # pixels per cell of coarse patches
+COARSE_SIDE = 5  # cells
+MEAN_DAMPING = 0.7  # share of a coarse patch's mean colour that is removed; it would drown the texture
+
+
+@dataclass(frozen=True)
+class FeatureMap:
+    """Features of unit length over a frame."""
+
+    features: Tensor  # (1, D, h, w)
+    size: tuple[int, int]  # height and width of the frame in pixels
+
+    @classmethod
+    def of_encoder(cls, encoder: MidwayNetwork, frame: Tensor) -> Self:
+        """Describe a frame (1, 3, H, W) with ImageNet's normalisation by two blocks of a pretrained encoder."""
+        height, width = frame.shape[-2:]
+        patch, depth = encoder.config.patch_size, encoder.config.depth
+        scale = min(1 / patch, MAX_ROWS / min(height, width))
+        size = (max(2, round(height * scale)) * patch, max(2, round(width * scale)) * patch)
+
+        # The last block tells what a part is, and the one at three quarters of the depth where exactly.
+        blocks = sorted({max(0, 3 * depth // 4 - 1), depth - 1})
+        layers = torch.cat(encoder.encode(network_input(encoder, frame, size), layers=blocks).layers)
+        layers = layers.float().to(frame.device)
+        layers = F.normalize(layers - layers.mean((2, 3), keepdim=True), dim=1)
+        return cls(F.normalize(layers.flatten(0, 1), dim=0)[None], (height, width))
+
+    @classmethod
+    def of_pixels(cls, frame: Tensor) -> Self:
+        """Describe a frame (1, C, H, W) by coarse patches of its pixels, for lack of a pretrained encoder."""
+        coarse = F.avg_pool2d(frame, COARSE_STRIDE, ceil_mode=True)
+        padded = F.pad(coarse, (COARSE_SIDE // 2,) * 4, mode="replicate")
+        cells = F.unfold(padded, COARSE_SIDE).unflatten(1, (frame.shape[1], -1))
+        cells = (cells - MEAN_DAMPING * cells.mean(2, keepdim=True)).flatten(1, 2)
+        cells = cells / (cells.square().sum(1, keepdim=True) + NOISE).sqrt()
+        return cls(cells.unflatten(2, coarse.shape[-2:]), (frame.shape[-2], frame.shape[-1]))
+
+    @property
+    def cell_size(self) -> float:
+        """Side of a cell in pixels."""
+        return self.size[0] / self.features.shape[-2]
+
+    def at(self, positions: Tensor) -> Tensor:
+        """Return the features (P, D) at positions (P, 2) in pixels."""
+        return F.normalize(sample(self.features, positions, self.size), dim=1)
+
+    def fit_filters(self, positions: Tensor) -> Tensor:
+        """Fit linear filters (P, D) that respond with 1 at their point and with about 0 in the rest of the frame.
+
+        Ridge regression, as in correlation filters (Henriques et al. 2015), removes what a point shares with similar
+        parts, such as the other legs of an animal. Plain feature similarity confuses them.
+        """
+        cells = self.features[0].flatten(1).T
+        wanted = (self._distances(positions, self._centres(1)).square() / (-2 * PEAK_WIDTH**2)).exp()
+        gram = cells @ cells.T + RIDGE * torch.eye(len(cells), device=cells.device)
+        filters = wanted @ torch.linalg.inv(gram) @ cells
+        return filters / (filters * self.at(positions)).sum(1, keepdim=True).clamp_min(1e-3)
+
+    def best_match(self, filters: Tensor) -> Tensor:
+        """Return the centre (P, 2) of the cell in which each filter (P, D) responds most."""
+        return self._centres(1)[(filters @ self.features[0].flatten(1)).argmax(1)]
+
+    def locate(self, filters: Tensor, predicted: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the most likely positions (P, 2), given filters (P, D) and predictions, and the responses (P,)."""
+        maps = (self.features[0].flatten(1).T @ filters.T).T.unflatten(1, self.features.shape[-2:])
+        responses = F.interpolate(maps[None], scale_factor=2, mode="bilinear")[0].flatten(1).contiguous()
+        centres = self._centres(2)
+        logits = responses / TEMPERATURE - (self._distances(predicted, centres) / PRIOR_DISTANCE).clamp_max(MAX_PRIOR)
+        peak = logits.argmax(1)
+        weights = (logits - (self._distances(centres[peak], centres) / WINDOW).square().square()).softmax(1)
+        return weights @ centres, responses.gather(1, peak[:, None])[:, 0]
+
+    def _centres(self, density: int) -> Tensor:
+        """Return positions (N, 2) in pixels, row by row, `density` per cell along each axis."""
+        rows, columns = self.features.shape[-2:]
+        return cell_centres((density * rows, density * columns), self.size, self.features)
+
+    def _distances(self, positions: Tensor, centres: Tensor) -> Tensor:
+        """Return the distances (P, N) in cells."""
+        return torch.cdist(positions / self.cell_size, centres / self.cell_size)
+
+
+def pretrained_encoder(net: MidwayNetwork) -> MidwayNetwork | None:
+    """Return the network if its own features can identify points: those of another library, or of at least a ViT-S."""
+    return net if net.config.encoder is not None or net.config.embed_dim >= MIN_WIDTH else None
+
+
+def network_input(net: MidwayNetwork, frame: Tensor, size: tuple[int, int]) -> Tensor:
+    """Resize a frame (1, 3, H, W) with ImageNet's normalisation, and normalise it as a network needs it."""
+    if frame.shape[-2:] != size:
+        frame = F.interpolate(frame, size, mode="bilinear", antialias=True)
+    normalisation = net.image_processor.normalisation
+    if normalisation != IMAGENET:
+        frame = normalisation(IMAGENET.undo(frame))
+    return frame.to(net.device)
