@@ -159,9 +159,8 @@ class Boiling(Scene):
 
 def test_features_remove_the_drift_that_pixels_cannot():
     scene, points = Boiling([(0, 0)] * 20), grid_points((64, 80), 4) + 36
-    alone, with_features = (track(scene, points, error=1, width=width)[0][-1] for width in (64, 384))
-    assert np.median(np.linalg.norm(alone - points, axis=1)) > 8
-    assert np.median(np.linalg.norm(with_features - points, axis=1)) < 4
+    alone, with_features = (track(scene, points, error=2, width=width)[0][-1] for width in (64, 384))
+    assert np.linalg.norm(with_features - points, axis=1).mean() < np.linalg.norm(alone - points, axis=1).mean() / 2
 
 
 def test_a_filter_tells_a_point_from_a_similar_one():

@@ -77,7 +77,7 @@ def test_ctrl_c_is_the_way_to_end_and_the_video_is_whole(film, tmp_path):
         (["FILM", "--headless"], "there is nothing to write: name a video (-o live.mp4)"),
         (["FILM", "--headless", "-o", "x.avi"], "'.avi'"),
         (["FILM", "--headless", "-o", "no/such/x.mp4"], "there is no folder no/such"),
-        (["FILM", "--headless", "-o", "FILM"], "it is what is read"),
+        (["FILM", "--headless", "-o", "FILM"], "would overwrite the input"),
         (["FILM", "--headless", "-o", "x.mp4", "--points", "200,5", "--size", "64"], "(200, 5), lies outside"),
         (["FILM", "--headless", "-o", "x.mp4", "--points", "here"], "--points must be X,Y;X,Y"),
         (["FILM", "--headless", "--tracks", "x.npz"], "--tracks needs points to follow"),
