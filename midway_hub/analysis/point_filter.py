@@ -31,6 +31,7 @@ from midway_hub.analysis.point_features import FeatureMap
 # Levels of patch similarity, which is 1 for equal patches and 0 for unrelated ones.
 UNRELATED = 0.25  # below it, a patch shows something else
 SIMILAR = 0.6  # the same surface, deformed
+RECOGNISABLE = 0.7  # enough to find a point again where nothing covers it
 SAME = 0.85  # the same surface, rigid
 UNMISTAKABLE = 0.95  # enough to find a point anywhere in the frame
 
@@ -40,6 +41,7 @@ RECOGNISED = 0.5
 
 SURPRISE = 1.5  # pixels between the two hypotheses from which they are tested separately
 RIGID = 0.6  # rigidity above which a sudden mismatch means occlusion, not deformation
+SURELY_RIGID = 0.85  # above it, a hidden point is reported behind its occluder
 RIGIDITY_RATE = 0.3  # weight of a frame in the running mean
 RIGIDITY_DECAY = 0.95  # per frame in which a lost point is neither covered nor found
 MAX_DISTORTION = 0.6  # distance of a warp from the identity at which its template is renewed
@@ -111,7 +113,7 @@ class Points:
     @property
     def positions(self) -> Tensor:
         """The better hypothesis (P, 2)."""
-        behind = self.adrift | (self.lost & self.covered & (self.rigidity > RIGID))
+        behind = self.adrift | (self.lost & self.covered & (self.rigidity > SURELY_RIGID))
         return torch.where(behind[:, None], self.expected, self.followed)
 
     def set_adrift(self) -> Self:
@@ -150,7 +152,8 @@ def advance(points: Points, motion: FrameMotion, features: FeatureMap | None) ->
     aligned = locked | (match.whole > SIMILAR)
     rigid = points.rigidity > RIGID
     kept = torch.where(rigid, aligned & ~blocked, aligned | (step_similarity > UNRELATED))
-    found = (match.distinctive > SAME) | (as_expected & ~covered & (match.whole > SAME))
+    uncovered = ~covered & ((as_expected & locked & (match.whole > SIMILAR)) | (match.distinctive > RECOGNISABLE))
+    found = uncovered | (match.distinctive > SAME)
     visible = moving & torch.where(points.lost, found, kept)
     aligned &= visible
     locked &= visible
@@ -216,7 +219,8 @@ def find_queries(points: Points, frame: Tensor, features: Callable[[], FeatureMa
     near = (phase == 0) & (points.lost | (points.variance > 0)) & ~points.adrift
     anywhere = (phase == SEARCH_PERIOD // 2) & points.lost
     chosen = (near | anywhere).nonzero()[:, 0]
-    chosen = chosen[is_corner(points.query[chosen])]  # an edge matches all along its length
+    # An edge matches all along its length, which is good enough only for a lost point near its expected position.
+    chosen = chosen[is_corner(points.query[chosen]) | (near & points.lost)[chosen]]
     if not len(chosen):
         return
 
@@ -225,8 +229,10 @@ def find_queries(points: Points, frame: Tensor, features: Callable[[], FeatureMa
     if anywhere.any():
         start[anywhere] = features().best_match(points.descriptor[chosen[anywhere]])
     query = points.query[chosen]
-    match = align(frame, query, search(frame, crop(query, RADIUS - 1), start), _identity(start))
-    found = (match.distinctive > UNMISTAKABLE) & inside(match.positions, (frame.shape[-2], frame.shape[-1]))
+    warp = torch.where(anywhere[:, None, None], _identity(start), points.warp[chosen] @ points.query_warp[chosen])
+    match = align(frame, query, search(frame, crop(query, RADIUS - 1), start, warp), warp)
+    found = torch.where(anywhere, match.distinctive > UNMISTAKABLE, match.distinctive > SAME)
+    found &= inside(match.positions, (frame.shape[-2], frame.shape[-1]))
 
     chosen = chosen[found]
     points.followed[chosen] = points.expected[chosen] = match.positions[found]
