@@ -148,6 +148,7 @@ def play_video(
 
     def frames(stopped: threading.Event) -> Generator[Arrived]:
         with open_video(path, reader=reader) as video:
+            video.stretch = video.has_narrow_range()
             if len(video) < 2:
                 raise ValueError(f"{path} has {len(video)} frame; motion needs at least 2")
             started = begun = time.monotonic()

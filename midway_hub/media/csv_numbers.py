@@ -57,8 +57,8 @@ class Table:
             if THOUSANDS.fullmatch(cell) and marks != {cell[-4]}:
                 whole = cell[:-4] + cell[-3:]
                 raise ValueError(
-                    f"{self.path}, line {line}: {name} is {cell}, which could be a fraction or {whole}; write {cell}0 "
-                    f"or {whole}"
+                    f"{self.path}, line {line}: {name} is {cell}, which could be a fraction or {whole}; "
+                    "save the file with four decimals and without thousands separators"
                 )
         return np.array([float(cell.replace(",", ".")) for *_, cell in cells]).reshape(-1, len(names))
 

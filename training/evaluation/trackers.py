@@ -18,7 +18,7 @@ from midway_hub import MidwayNetwork
 from midway_hub.analysis.point_features import FeatureMap
 from midway_hub.analysis.tracking import EncodedFrame, PatchPlaces, Tracker, TrackOptions, track_points
 from midway_hub.analysis.tracks import Tracks
-from midway_hub.apply.estimates import clip_flow
+from midway_hub.apply.flow import clip_flow
 from midway_hub.fitting import FitSettings, FittedVideo, fit_frames
 from midway_hub.hub.verify import describe_network
 from midway_hub.models.flow_peers import make_peer
