@@ -183,7 +183,7 @@ def starting_network(
         initialise_dynamics(network, start.initial)
     found = inherit(pretrained, network, start, which)
     weights = pretrained.state_dict()
-    network.load_state_dict({name: weights[name] for name in found.kept}, strict=False)
+    network.load_state_dict({name: weights[found.copied.get(name, name)] for name in found.kept}, strict=False)
     network.image_processor = pretrained.image_processor
     if isinstance(network.student, FrozenEncoder) and isinstance(pretrained.student, FrozenEncoder):
         network.student.hold(pretrained.student.loaded())
@@ -277,6 +277,7 @@ class Inherited:
 
     kept: tuple[str, ...]  # names of those that are the checkpoint's
     fresh: Mapping[str, str]  # why each of the others starts from scratch, by name
+    copied: Mapping[str, str] = dataclasses.field(default_factory=dict)  # their names in the checkpoint, if different
 
     def described(self, inside: str = "") -> dict[str, str]:
         """Return a line for every part of the network: encoder, dynamics, heads.
@@ -303,7 +304,11 @@ def inherit(there: MidwayNetwork, wanted: MidwayNetwork, start: StartSettings, w
     """
     old = there.state_dict()
     new = wanted.state_dict()
-    reads_dynamics = "dynamics" in getattr(wanted, which).config.requires
+    head = getattr(wanted, which)
+    origins = {f"{which}.{key}": f"{which}.{head.initialised_from(key)}" for key in head.state_dict()}
+    copied = {name: origin for name, origin in origins.items() if name not in old and origin in old}
+    old |= {name: old[origin] for name, origin in copied.items()}
+    reads_dynamics = "dynamics" in head.config.requires
     anew = {"dynamics", which} if reads_dynamics else {"dynamics"}
     classes = [list((net.config.segmentation_head or {}).get("classes", ())) for net in (there, wanted)]
 
@@ -320,7 +325,7 @@ def inherit(there: MidwayNetwork, wanted: MidwayNetwork, start: StartSettings, w
         return None
 
     fresh = {name: why for name in new if (why := why_not(name))}
-    return Inherited(tuple(name for name in new if name not in fresh), fresh)
+    return Inherited(tuple(name for name in new if name not in fresh), fresh, copied)
 
 
 def meta_network(config: MidwayConfig) -> MidwayNetwork:

@@ -16,6 +16,7 @@ from midway_hub.media.flow import flow_picture
 from midway_hub.processing import IMAGENET, Normalisation
 from midway_hub.training.configuration.settings import KeywordsOf, Settings
 from midway_hub.training.data import flow
+from midway_hub.training.data.flow.degrade import DegradedExamples, FlowDegradation
 from midway_hub.training.data.sampler import generator
 from midway_hub.training.data.segmentation import (
     SEGMENTATION_DATASETS,
@@ -158,6 +159,9 @@ class FlowData(TaskData):
     teacher: FlowTeacher = FlowTeacher()
     """Distillation on real videos."""
 
+    degrade: FlowDegradation = FlowDegradation()
+    """Fog, defocus, noise and other corruptions of labelled pairs."""
+
     reuse: bool = False
     """Make an epoch's examples once and keep them in memory (16 bytes a pixel, in every reading process); each visit
     mirrors and recolours them. For heads whose steps are faster than rendering."""
@@ -167,12 +171,16 @@ class FlowData(TaskData):
         if self.teacher.videos is not None:
             pairs = FlowExamples(VideoSource(self.teacher.videos, self.gap), self.augment, self.example_size())
             found = TaughtExamples(found, pairs, self.teacher)
-        return ReusedExamples(found) if self.reuse else found
+        if self.reuse:
+            found = ReusedExamples(found)
+        return found if self.degrade == FlowDegradation() else DegradedExamples(found, self.degrade)
 
     @model_validator(mode="after")
     def _some_parts(self) -> FlowData:
-        if self.source == "videos" and (self.reuse or self.teacher.videos):
-            raise ValueError("data.reuse and data.teacher go with labelled examples: data.source=world or files")
+        if self.source == "videos" and (self.reuse or self.teacher.videos or self.degrade != FlowDegradation()):
+            raise ValueError(
+                "data.degrade, data.reuse and data.teacher go with labelled examples: data.source=world or files"
+            )
         if (self.source == "files") != bool(self.parts):
             raise ValueError(
                 f"data.source={self.source} with {len(self.parts)} data.parts; "

@@ -112,6 +112,10 @@ class Head(SelfInitialising):
             return self.feature_info.dynamics_layers
         return (self.feature_info.depth - 1,) if self.config.requires else ()
 
+    def initialised_from(self, key: str) -> str:
+        """Return the key of the tensor that finetuning starts from where a checkpoint's head has none under `key`."""
+        return key
+
     def exports_any_size(self, file_format: str) -> bool:
         """Return whether the head can be exported with dynamic sizes to `onnx`, `openvino` or `torch-export`."""
         return False

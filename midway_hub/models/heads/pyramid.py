@@ -5,7 +5,9 @@ serves any size. A step does what classical estimators do, and learns only how f
 neighbours' flow (PatchMatch), search a window around the best (a cost volume), and take a Lucas-Kanade step.
 """
 
-from collections.abc import Mapping
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -53,6 +55,40 @@ class PyramidHeadConfig(RecurrentHeadConfig):
     }
 
 
+@dataclass(frozen=True)
+class FlowState:
+    """What passes from step to step.
+
+    Attributes:
+        flow: (B, 2, h, w) in cells of the current level.
+        hidden: The recurrent state (B, C, h, w).
+        estimates: All intermediate flows so far, for the loss.
+    """
+
+    flow: Tensor
+    hidden: Tensor
+    estimates: tuple[Tensor, ...] = ()
+
+    @classmethod
+    def start(cls, coarsest: FrameFeatures, initial: Tensor | None) -> FlowState:
+        """Return the state before the first step: zero flow, or `initial` (B, 2, H, W) in pixels."""
+        batch, _, height, width = coarsest.context.shape
+        if initial is None:
+            flow = coarsest.match.new_zeros(batch, 2, height, width)
+        else:
+            flow = resize_flow(initial.float(), (height, width))
+        return cls(flow=flow, hidden=torch.zeros_like(coarsest.context))
+
+    def at_level(self, level: FrameFeatures) -> FlowState:
+        """Return the state on the grid of a level, which is the current one or the next finer one."""
+        height, width = level.match.shape[-2:]
+        if self.flow.shape[-2:] == (height, width):
+            return self
+        flow = doubled(2 * self.flow)[..., :height, :width]
+        hidden = doubled(self.hidden)[..., :height, :width]
+        return FlowState(flow=flow, hidden=hidden, estimates=self.estimates)
+
+
 @register_head("flow", "pyramid")
 class PyramidHead(RecurrentHead):
     """Flow from pixels only; `updates` counts the steps at every level but the finest, which takes one."""
@@ -79,53 +115,59 @@ class PyramidHead(RecurrentHead):
         return DISPLACEMENT_SHARE * (short_side or min(self.config.tile))
 
     def prepare(self, frame: HeadInput) -> FrameFeatures:
-        return self.extract_features(frame.pixels)
+        return self.extract_features(image_pyramid(frame.pixels))
 
-    def extract_features(self, frames: Tensor) -> FrameFeatures:
-        """Compute features at 1/4 of frames (B, 3, H, W), and recursively those of the halved frames."""
-        half = halved(frames)
+    def extract_features(self, images: Sequence[Tensor]) -> FrameFeatures:
+        """Compute the features of levels of an `image_pyramid`; each has half the size of its image."""
+        image, *coarser = images
         weight = self.stem.weight - MEAN_DAMPING * self.stem.weight.mean((2, 3), keepdim=True)
-        maps = normed(F.conv2d(channels_last(F.pad(half, (1,) * 4, mode="replicate")), weight, stride=2))
+        maps = normed(F.conv2d(channels_last(F.pad(image, (1,) * 4, mode="replicate")), weight, stride=2))
         maps = maps + self.mix(maps.relu()).relu_()
-
-        size = (half.shape[-2], half.shape[-1])
-        coarser = self.extract_features(pad_to(half, round_up(size, 4))) if 2 * min(size) > COARSEST else None
         return FrameFeatures(
-            detail=F.pixel_unshuffle(half.float().mean(1, keepdim=True), 2),
+            detail=F.pixel_unshuffle(image.float().mean(1, keepdim=True), 2),
             match=unit(self.match(maps).float()),
             context=self.context(maps),
-            coarser=coarser,
+            coarser=self.extract_features(coarser) if coarser else None,
         )
 
     def forward(
         self, source: FrameFeatures, target: FrameFeatures, *, updates: int, initial: Tensor | None = None
     ) -> FlowSequence:
         """Estimate flow from the coarsest level to the finest; every step adds three coarse estimates."""
-        levels = [(source, target, 1)]
-        while source.coarser and target.coarser:
-            source = source.coarser
-            target = target.coarser
-            levels.append((source, target, updates))
+        levels = coarse_to_fine(source, target)
+        state = FlowState.start(levels[0][0], initial)
+        for first, second in levels:
+            state = state.at_level(first)
+            for _ in range(1 if first is source else updates):
+                state = self.step(first, second, state)
+        return self.upsample(state)
 
-        # The state and the estimate at the coarsest level
-        hidden = torch.zeros_like(source.context)
-        size = (hidden.shape[-2], hidden.shape[-1])
-        flow = source.match.new_zeros(len(hidden), 2, *size) if initial is None else resize_flow(initial.float(), size)
+    def step(self, source: FrameFeatures, target: FrameFeatures, state: FlowState) -> FlowState:
+        """Update the flow at one level: propagate it between neighbours, then search around it."""
+        chosen, hidden = self.propagate(source, target, state.flow.detach(), normed(state.hidden) + source.context)
+        matched, flow, hidden = self.search(source, target, chosen, hidden)
+        return FlowState(flow=flow, hidden=hidden, estimates=(*state.estimates, chosen, matched, flow))
 
-        estimates = []
-        for source, target, steps in reversed(levels):
-            if source.coarser:
-                height, width = source.match.shape[-2:]
-                flow = doubled(2 * flow)[..., :height, :width]
-                hidden = doubled(hidden)[..., :height, :width]
-            for _ in range(steps):
-                chosen, hidden = self.propagate(source, target, flow.detach(), normed(hidden) + source.context)
-                matched, flow, hidden = self.search(source, target, chosen, hidden)
-                estimates += [chosen, matched, flow]
+    def upsample(self, state: FlowState) -> FlowSequence:
+        """Bring flow from 1/4 to 1/2 of the frame by convex upsampling, then bilinearly to its full size."""
+        flow = 2 * upsample_convex(state.flow, self.weights(state.hidden), 2)
+        half = torch.cat([flow, doubled(self.scale(state.hidden))], 1)
+        return FlowSequence(coarse=state.estimates, fine=(doubled(half),), hidden=state.hidden)
 
-        # From 1/4 to 1/2 by convex upsampling, then bilinearly
-        fine = torch.cat([2 * upsample_convex(flow, self.weights(hidden), 2), doubled(self.scale(hidden))], 1)
-        return FlowSequence(coarse=tuple(estimates), fine=(doubled(fine),), hidden=hidden)
+
+def image_pyramid(frames: Tensor) -> list[Tensor]:
+    """Return frames (B, 3, H, W) at 1/2, 1/4, ... of their size, padded to even sides."""
+    images = [halved(frames)]
+    while 2 * min(images[-1].shape[-2:]) > COARSEST:
+        height, width = images[-1].shape[-2:]
+        images.append(halved(pad_to(images[-1], round_up((height, width), 4))))
+    return images
+
+
+def coarse_to_fine(source: FrameFeatures, target: FrameFeatures) -> list[tuple[FrameFeatures, FrameFeatures]]:
+    """List the levels of both frames, the coarsest first."""
+    coarser = coarse_to_fine(source.coarser, target.coarser) if source.coarser and target.coarser else []
+    return [*coarser, (source, target)]
 
 
 class Readout(nn.Conv2d):

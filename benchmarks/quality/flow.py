@@ -1,0 +1,201 @@
+"""Optical flow on real benchmarks: error and time beside DIS and RAFT-small, and the quality of the uncertainty.
+
+    python benchmarks/quality/flow.py ROOT [-m NAME[:UPDATES] ...] [--threads 1] [--pictures FOLDER]
+
+ROOT contains one folder per dataset, each with a `pairs.txt` as for `evaluate flow --dataset folder`.
+RAFT-small's errors are read from ROOT/baselines.tsv, if that exists; its time is that of torchvision's model.
+"""
+
+import argparse
+import csv
+import statistics
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import cv2
+import numpy as np
+import torch
+from PIL import Image
+from rich.console import Console
+from rich.progress import track
+from rich.table import Table
+
+from midway_hub import MidwayNetwork
+from midway_hub.apply import flow_between
+from midway_hub.media.drawing import strip
+from midway_hub.media.flow import flow_picture
+from midway_hub.models.flow_peers import DIS, RAFT
+from midway_hub.training.data.flow import FlowSample, build_flow_dataset
+
+MODELS = ("midway_pico_fast", "midway_pico_flow", "midway_dinov2")
+TIMED_SIZE = (640, 480)  # width and height
+REMOVED = (0.0, 0.05, 0.1, 0.2, 0.5, 0.8)  # shares of the pixels, for the sparsification curve
+WORST = 10  # pairs that are drawn
+PANEL_WIDTH = 400  # pixels
+
+Pairs = Mapping[tuple[str, str], FlowSample]  # by dataset and name
+Errors = Mapping[tuple[str, str], float]
+
+
+@dataclass(frozen=True)
+class Model:
+    """A checkpoint, and the number of updates if that is not its default."""
+
+    net: MidwayNetwork
+    updates: int | None
+
+    @classmethod
+    def load(cls, text: str) -> "Model":
+        name, _, updates = text.rpartition(":")
+        if name and updates.isdigit():
+            return cls(MidwayNetwork.from_pretrained(name), int(updates))
+        return cls(MidwayNetwork.from_pretrained(text), None)
+
+    @torch.inference_mode()
+    def estimate(self, pair: FlowSample) -> tuple[np.ndarray, np.ndarray]:
+        """Return flow (H, W, 2) and uncertainty (H, W) at the pair's original size."""
+        frames = torch.from_numpy(np.stack([pair.first, pair.second])).permute(0, 3, 1, 2) / 255
+        source, target = self.net.image_processor.normalisation(frames).split(1)
+        output = self.net.flow(source, target, updates=self.updates)
+        return output.flow[0].permute(1, 2, 0).numpy(), output.uncertainty[0].numpy()
+
+
+def read_pairs(root: Path) -> Pairs:
+    pairs = {}
+    for listing in sorted(root.glob("*/pairs.txt")):
+        dataset = build_flow_dataset("folder", listing.parent)
+        for index in range(len(dataset)):
+            pair = dataset[index]
+            pairs[listing.parent.name, pair.name.removesuffix("_flow")] = pair
+    if not pairs:
+        raise SystemExit(f"{root} contains no DATASET/pairs.txt")
+    return pairs
+
+
+def recorded_raft_errors(root: Path, pairs: Pairs) -> Errors | None:
+    """Return RAFT-small's errors, if they are recorded for every pair."""
+    if not (root / "baselines.tsv").is_file():
+        return None
+    with (root / "baselines.tsv").open(newline="") as file:
+        errors = {(row["set"], row["pair"]): float(row["raft_small"]) for row in csv.DictReader(file, delimiter="\t")}
+    return errors if errors.keys() >= pairs.keys() else None
+
+
+def pixel_errors(flow: np.ndarray, pair: FlowSample) -> np.ndarray:
+    return np.linalg.norm(flow - pair.flow, axis=2)[pair.valid]
+
+
+def sparsification(errors: np.ndarray, ranking: np.ndarray) -> np.ndarray:
+    """Return the mean error that remains, relative to all pixels', after each share of the highest ranks is removed."""
+    ordered = errors[np.argsort(ranking)]
+    return np.array([ordered[: round((1 - share) * len(ordered))].mean() for share in REMOVED]) / errors.mean()
+
+
+def median_seconds(cases: Mapping[str, Callable[[], object]], rounds: int) -> dict[str, float]:
+    """Time the cases in turn, after one round of warm-up."""
+    seconds: dict[str, list[float]] = {name: [] for name in cases}
+    for _ in range(rounds + 1):
+        for name, case in cases.items():
+            start = time.perf_counter()
+            case()
+            seconds[name].append(time.perf_counter() - start)
+    return {name: statistics.median(values[1:]) for name, values in seconds.items()}
+
+
+def time_models(models: Mapping[str, Model], pair: FlowSample, rounds: int) -> dict[str, float]:
+    """Time everything from two uint8 frames to flow in NumPy."""
+    frames = [np.array(Image.fromarray(frame).resize(TIMED_SIZE)) for frame in (pair.first, pair.second)]
+    cases: dict[str, Callable[[], object]] = {"DIS": partial(DIS(), *frames)}
+    for name, model in models.items():
+        cases[name] = partial(flow_between, model.net, frames, size=min(TIMED_SIZE), updates=model.updates)
+    cases["RAFT-small"] = partial(RAFT("small"), *frames)
+    return median_seconds(cases, rounds)
+
+
+def error_table(errors: Mapping[str, Errors], pairs: Pairs, seconds: Mapping[str, float]) -> Table:
+    datasets = sorted({dataset for dataset, _ in pairs})
+    headings = [f"{dataset} ({sum(key[0] == dataset for key in pairs)})" for dataset in datasets]
+    table = Table("", *headings, "geometric mean over DIS", "wins", "time over DIS", title="End-point error in pixels")
+    for name, by_pair in errors.items():
+        means = [statistics.mean(by_pair[key] for key in pairs if key[0] == dataset) for dataset in datasets]
+        ratios = [by_pair[key] / errors["DIS"][key] for key in pairs]
+        table.add_row(
+            name,
+            *(f"{mean:.2f}" for mean in means),
+            f"{statistics.geometric_mean(ratios):.3f}",
+            f"{sum(ratio < 1 for ratio in ratios)} of {len(ratios)}",
+            f"{seconds[name] / seconds['DIS']:.1f}",
+        )
+    return table
+
+
+def sparsification_table(curves: Mapping[str, Sequence[np.ndarray]]) -> Table:
+    title = "Remaining error after removing the most uncertain pixels (random order: 1)"
+    table = Table("", *(f"{share:.0%}" for share in REMOVED), title=title)
+    for name, by_pair in curves.items():
+        table.add_row(name, *(f"{value:.2f}" for value in np.mean(by_pair, 0)))
+    return table
+
+
+def draw_worst(model: Model, errors: Errors, dis_errors: Errors, pairs: Pairs, folder: Path) -> None:
+    """Draw the pairs on which a model does worst relative to DIS, in the colour scale of the ground truth."""
+    folder.mkdir(parents=True, exist_ok=True)
+    worst = sorted(pairs, key=lambda key: errors[key] / dis_errors[key], reverse=True)[:WORST]
+    for rank, key in enumerate(worst):
+        pair = pairs[key]
+        scale = float(np.percentile(np.linalg.norm(pair.flow, axis=2)[pair.valid], 98))
+        panels = {
+            " ".join(key): Image.fromarray(pair.first),
+            "ground truth": flow_picture(pair.flow, largest=scale, valid=pair.valid),
+            f"ours {errors[key]:.2f}": flow_picture(model.estimate(pair)[0], largest=scale),
+            f"DIS {dis_errors[key]:.2f}": flow_picture(dis_flow(pair), largest=scale),
+        }
+        size = (PANEL_WIDTH, round(PANEL_WIDTH * pair.first.shape[0] / pair.first.shape[1]))
+        strip([(title, image.resize(size)) for title, image in panels.items()]).save(folder / f"{rank}.png")
+
+
+def dis_flow(pair: FlowSample) -> np.ndarray:
+    return DIS()(pair.first, pair.second).transpose(1, 2, 0)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("root", type=Path)
+    parser.add_argument(
+        "-m", "--models", nargs="+", default=MODELS, help="names or folders, each with optional :UPDATES"
+    )
+    parser.add_argument("--threads", type=int, default=1, help="of torch and OpenCV")
+    parser.add_argument("--rounds", type=int, default=7, help="of timing")
+    parser.add_argument("--pictures", type=Path, help="folder for the last model's worst pairs")
+    options = parser.parse_args()
+    torch.set_num_threads(options.threads)
+    cv2.setNumThreads(options.threads)
+
+    pairs = read_pairs(options.root)
+    models = {name: Model.load(name) for name in options.models}
+    errors = {"DIS": {key: float(pixel_errors(dis_flow(pair), pair).mean()) for key, pair in pairs.items()}}
+    curves: dict[str, list[np.ndarray]] = {}
+    for name, model in models.items():
+        errors[name] = {}
+        for key, pair in track(pairs.items(), name, console=Console(stderr=True), transient=True):
+            flow, uncertainty = model.estimate(pair)
+            by_pixel = pixel_errors(flow, pair)
+            errors[name][key] = float(by_pixel.mean())
+            curves.setdefault(name, []).append(sparsification(by_pixel, uncertainty[pair.valid]))
+            curves.setdefault(f"{name}, oracle", []).append(sparsification(by_pixel, by_pixel))
+    if raft_errors := recorded_raft_errors(options.root, pairs):
+        errors["RAFT-small"] = dict(raft_errors)
+
+    console = Console(width=160, markup=False)
+    console.print(error_table(errors, pairs, time_models(models, next(iter(pairs.values())), options.rounds)))
+    console.print(sparsification_table(curves))
+    if options.pictures:
+        last = options.models[-1]
+        draw_worst(models[last], errors[last], errors["DIS"], pairs, options.pictures)
+
+
+if __name__ == "__main__":
+    main()

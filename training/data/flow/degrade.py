@@ -1,0 +1,95 @@
+"""Photometric corruptions that make synthetic pairs of frames as hard as real footage."""
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from pydantic import Field
+from torch import Tensor
+from torchvision.transforms.v2.functional import gaussian_blur
+
+from midway_hub.training.configuration.settings import Settings
+from midway_hub.training.data.supervised import Example, Examples
+
+FOG_DENSITY = (0.3, 0.95)  # share of the scene that the densest fog hides
+FOG_COLOUR = (60.0, 255.0)  # grey levels
+FOG_CELLS = (2, 7)  # the density is interpolated from a grid with so many rows
+FOG_CHANGE = 0.12  # largest standard deviation of the density's change between the frames
+DEFOCUS_SIGMA = (0.5, 2.0)  # pixels
+DEFOCUS_KERNEL = 9  # pixels
+DEFOCUS_CHANGE = (0.7, 1.3)  # factor on sigma in each frame
+NOISE_SIGMA = (0.3, 4.0)  # grey levels
+
+
+class FlowDegradation(Settings):
+    """Probability of each corruption of a labelled pair; none by default."""
+
+    grey: float = Field(0.0, ge=0, le=1)
+    """Both frames are greyscale."""
+
+    fog: float = Field(0.0, ge=0, le=1)
+    """Uneven fog, which changes between the frames, hides the scene."""
+
+    defocus: float = Field(0.0, ge=0, le=1)
+    """Both frames are blurred, not quite equally."""
+
+    noise: float = Field(0.0, ge=0, le=1)
+    """Sensor noise is added after the other corruptions."""
+
+    still: float = Field(0.0, ge=0, le=1)
+    """The pair is one frame twice, or half of the time a blank frame twice, and its flow is zero."""
+
+
+class DegradedExamples:
+    """Labelled pairs with random corruptions, drawn again at every visit."""
+
+    def __init__(self, examples: Examples, settings: FlowDegradation) -> None:
+        self.examples = examples
+        self.settings = settings
+        self.fingerprint = examples.fingerprint
+
+    def __len__(self) -> int:
+        return len(self.examples)
+
+    def example(self, index: int, generator: np.random.Generator, /) -> Example:
+        settings = self.settings
+        example = self.examples.example(index, generator)
+        if generator.random() < settings.still:
+            example = _still_pair(example, generator)
+
+        frames = torch.from_numpy(np.stack([example["source"], example["target"]])).float()
+        if generator.random() < settings.defocus:
+            frames = _defocus(frames, generator)
+        if generator.random() < settings.fog:
+            frames = _add_fog(frames, generator)
+        if generator.random() < settings.noise:
+            noise = torch.from_numpy(generator.standard_normal(frames.shape, np.float32))
+            frames = frames + generator.uniform(*NOISE_SIGMA) * noise
+        if generator.random() < settings.grey:
+            frames = frames.mean(1, keepdim=True).expand_as(frames)
+
+        source, target = frames.round().clamp(0, 255).byte().numpy()
+        return {**example, "source": source, "target": target}
+
+
+def _still_pair(example: Example, generator: np.random.Generator) -> Example:
+    frame = example["source"]
+    if generator.random() < 0.5:
+        frame = np.full_like(frame, generator.choice([0, 255, generator.integers(256)]))
+    still = {"source": frame, "target": frame, "flow": np.zeros_like(example["flow"])}
+    if "occluded" in example:
+        still["occluded"] = np.zeros_like(example["occluded"])
+    return {**example, **still}
+
+
+def _defocus(frames: Tensor, generator: np.random.Generator) -> Tensor:
+    sigmas = generator.uniform(*DEFOCUS_SIGMA) * generator.uniform(*DEFOCUS_CHANGE, 2)
+    blurred = [gaussian_blur(frame, DEFOCUS_KERNEL, float(sigma)) for frame, sigma in zip(frames, sigmas, strict=True)]
+    return torch.stack(blurred)
+
+
+def _add_fog(frames: Tensor, generator: np.random.Generator) -> Tensor:
+    rows = int(generator.integers(*FOG_CELLS))
+    grid = generator.uniform(0.3, 1.0, (1, 1, rows, 2 * rows)) * generator.uniform(*FOG_DENSITY)
+    grid = grid + generator.normal(0, generator.uniform(0, FOG_CHANGE), (2, 1, rows, 2 * rows))
+    density = F.interpolate(torch.from_numpy(grid).float(), frames.shape[-2:], mode="bicubic").clamp(0, FOG_DENSITY[1])
+    return frames + density * (generator.uniform(*FOG_COLOUR) - frames)
