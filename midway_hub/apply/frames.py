@@ -17,7 +17,7 @@ from midway_hub.media.video.images import FOLDER_FPS as FOLDER_FPS
 from midway_hub.media.video.images import ImageReader
 from midway_hub.media.video.images import numbered_pictures as numbered_pictures
 from midway_hub.media.video.writer import write_video
-from midway_hub.processing import MidwayImageProcessor, load_frame
+from midway_hub.processing import MidwayImageProcessor
 
 _BATCH = 4  # frames that are decoded at a time
 
@@ -102,15 +102,6 @@ def read_images(images: Sequence[str | Path], *, stretch: bool = False) -> list[
     """Read image files of one size exactly as the frames of a folder are read, (H, W, 3) each at full depth."""
     with open_images(images, stretch=stretch) as clip:
         return list(clip.get_frames(range(len(clip)), full_depth=True))
-
-
-def load_pair(images: Sequence[str | Path]) -> list[Tensor]:
-    """Read images, (3, H, W) in [0, 1] each; a ValueError tells where they are not of one size."""
-    frames = [load_frame(path, name="image") for path in images]
-    if any(frame.shape != frames[0].shape for frame in frames):
-        sizes = [f"{path} {frame.shape[-2]}×{frame.shape[-1]}" for path, frame in zip(images, frames, strict=True)]
-        raise ValueError(f"the two images must be of one size (height×width): {', '.join(sizes)}; resize one of them")
-    return frames
 
 
 def as_pixels(frame: Tensor) -> np.ndarray:
