@@ -10,6 +10,7 @@ import pytest
 from conftest import ROOT
 
 from midway_hub import registry
+from midway_hub.models.heads import base as heads
 from midway_hub.training.data.flow import FLOW_DATASETS
 from midway_hub.training.data.flow import registry as datasets
 from midway_hub.training.methods import METHODS
@@ -17,7 +18,7 @@ from midway_hub.training.methods import METHODS
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md", *sorted((ROOT / "docs").glob("*.md"))]
 
 
-RUNS_LONG = {"checkpoints.md", "data.md", "guide.md", "training.md"}
+RUNS_LONG = {"checkpoints.md", "data.md", "training.md"}
 
 
 def blocks_of(page: Path) -> list[tuple[str, str]]:
@@ -32,17 +33,17 @@ def python_blocks(page: Path) -> list[str]:
 @pytest.fixture
 def nothing_registered_stays():
     """Pages show how to register things; other tests are not to see these."""
+    heads.head_classes("flow")  # imports the built-in heads, which must stay
     with ExitStack() as stack:
-        for known in (METHODS, FLOW_DATASETS, datasets._SETS, registry._ENTRIES):
+        for known in (METHODS, FLOW_DATASETS, datasets._SETS, registry._ENTRIES, heads._registry["flow"]):
             stack.enter_context(patch.dict(known))
         yield
 
 
-@pytest.mark.whole
 @pytest.mark.parametrize(
     "page",
     [
-        pytest.param(page, marks=[pytest.mark.slow] * (page.name in RUNS_LONG), id=page.name)
+        pytest.param(page, marks=pytest.mark.slow if page.name in RUNS_LONG else pytest.mark.whole, id=page.name)
         for page in PAGES
         if blocks_of(page)
     ],
@@ -57,6 +58,11 @@ def test_the_code_on_the_page_runs(page, tmp_path, monkeypatch, nothing_register
         else:
             done = subprocess.run(["bash", "-e", "-c", code], capture_output=True, text=True, check=False)
             assert done.returncode == 0, f"{code}\n{done.stdout}\n{done.stderr}"
+
+
+def test_every_block_of_the_guide_is_one_that_runs():
+    guide = ROOT / "docs" / "guide.md"
+    assert guide.read_text().count("```") == 2 * len(blocks_of(guide))
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)

@@ -61,7 +61,7 @@ def test_weights_cards_recipes_and_clip_load_from_the_wheel(installed, tmp_path)
 import midway_hub, sys
 from midway_hub.hub.cards import card_of
 from midway_hub.training.recipes import list_recipes
-from midway_hub.app.demo import sample_clip
+from midway_hub.samples import sample_clip
 print(midway_hub.MidwayNetwork.from_pretrained("midway_pico_untrained").load_report.source)
 print(card_of("midway_vits_bdd100k").startswith("---"), ",".join(list_recipes()), sample_clip().exists())
 print(midway_hub.__file__)
