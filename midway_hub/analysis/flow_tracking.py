@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 import torch
+import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub.analysis.online_tracker import OnlineTracker
@@ -16,6 +17,7 @@ from midway_hub.models.flow_inference import FlowStream
 from midway_hub.models.frames import Encode
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
+from midway_hub.processing.geometry import place
 
 MIN_FLOW_SIDE = 64  # pixels; frames are not reduced below this for flow
 
@@ -95,6 +97,8 @@ class FlowTracker:
         self.when_lost = when_lost
         self._flow = StreamingFlow(net, scale=1.0 if size is None or net.flow_head.lightweight else 0.5)
         self._processor = MidwayImageProcessor().with_short_side(size, multiple=1)
+        self._normaliser = MidwayImageProcessor(multiple=1)
+        self._size = size
         self._tracker: OnlineTracker | None = None
         self._previous = torch.empty(0)
         self._has_points = False
@@ -106,8 +110,7 @@ class FlowTracker:
         Raises:
             ValueError: Its size differs from that of the frames before.
         """
-        inputs = self._processor([frame])
-        size = inputs.geometry.sizes[0]
+        pixels, size = self._load(frame)
         if self._tracker is None:
             self._tracker = OnlineTracker(size, self._flow.between, encoder=self.encoder, when_lost=self.when_lost)
         if size != self._tracker.size:
@@ -117,7 +120,6 @@ class FlowTracker:
                 "tracked through frames of one size"
             )
 
-        pixels = inputs["pixel_values"].to(self.net.device)
         self._tracker.step(pixels, self._flow.advance(self._previous, pixels) if self._has_points else None)
         self._previous = pixels
         if self._tracker.at_cut:
@@ -133,3 +135,16 @@ class FlowTracker:
         """Return where the points are in the current frame."""
         assert self._tracker is not None
         return self._tracker.report()
+
+    def _load(self, frame: Any) -> tuple[Tensor, tuple[int, int]]:
+        """Return a frame (1, 3, h, w) as it is tracked, and its original height and width."""
+        is_decoded = isinstance(frame, np.ndarray) and frame.dtype == np.uint8 and frame.shape[2:] == (3,)
+        if is_decoded and self._size is not None and min(frame.shape[:2]) > self._size:
+            # Reducing a decoded frame while it is still uint8 is several times faster than doing so in float32.
+            size = (frame.shape[0], frame.shape[1])
+            placement, _ = place(size, "shortest", (self._size, self._size), 1)
+            image = torch.from_numpy(frame.copy())[None].permute(0, 3, 1, 2)
+            small = F.interpolate(image, placement.resized, mode="bicubic", antialias=True)
+            return self._normaliser(small)["pixel_values"].to(self.net.device), size
+        inputs = self._processor([frame])
+        return inputs["pixel_values"].to(self.net.device), inputs.geometry.sizes[0]

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from midway_hub.analysis.patch_matching import RADIUS, cell_centres, compare, inside, patches, sample
 
-PROBES = 400  # about as many patches per frame test the flow
+PROBES = 256  # about as many patches per frame test the flow
 VERIFIED = 0.7  # distinctive similarity of a probe's two ends that confirms its flow
 CONTINUOUS = 0.4  # mean correlation of the textured probes below which there is a cut or a blank frame
 REACH = 24.0  # pixels of distance to a probe that count like one pixel of difference in motion

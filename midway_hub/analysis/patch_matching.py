@@ -5,21 +5,26 @@ warp (P, 2, 2) maps offsets within a patch to offsets in the frame, which accoun
 """
 
 from dataclasses import dataclass
+from functools import cache
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from midway_hub.models.layers.flow import sample as sample_grid
+
 RADIUS = 5  # pixels from the centre to the edge of a template
 CORE_RADIUS = 3  # pixels; the part of a template that a search compares, which rarely spans two objects
-SEARCH_RADIUS = 6  # pixels around the prediction that a search covers
+WINDOW_WIDTH = 0.6  # standard deviation of the weights of a patch's pixels, relative to its radius
+SEARCH_RADIUS = 8  # pixels around the prediction that a search covers
 SEARCH_TEMPERATURE = 0.1  # of the logarithm of the squared difference
 SEARCH_PRIOR = 0.02  # cost per pixel of distance from the prediction, in the same unit
+MIN_LOGIT = -30.0
 NOISE = 0.003  # variance of normalised pixels that is attributed to the sensor and to compression
 BRIGHTNESS_WEIGHT = 0.1  # how much a difference in mean colour counts, relative to one in texture
 ROUNDING = 1e-5  # variance of normalised pixels that is lost in float32
 CORNERNESS = 0.1  # determinant of the structure tensor over its squared trace, which is at most 0.25
-ALIGN_STEPS = 3
+ALIGN_STEPS = 2
 POSITION_PRIOR = 0.002  # keeps a patch without texture at its prediction; squared gradient of normalised pixels
 WARP_PRIOR = 0.1  # the same for the warp
 MAX_CORRECTION = 3.0  # pixels; an alignment that moves farther has diverged
@@ -62,20 +67,22 @@ def cell_centres(grid: tuple[int, int], size: tuple[int, int], like: Tensor) -> 
 
 
 def sample(maps: Tensor, positions: Tensor, size: tuple[int, int]) -> Tensor:
-    """Interpolate maps (1, C, h, w) that cover a frame of `size` at positions (P, ..., 2), to (P, C, ...)."""
-    # Clamping is border padding, which MPS does not have.
-    limit = positions.new_tensor([1 - 1 / maps.shape[-1], 1 - 1 / maps.shape[-2]])
-    scale = positions.new_tensor([2 / size[1], 2 / size[0]])
-    grid = torch.addcmul(scale / 2 - 1, positions, scale).clamp_(-limit, limit).reshape(len(positions), 1, -1, 2)
-    values = F.grid_sample(maps.expand(len(grid), -1, -1, -1), grid, align_corners=False)
-    return values.reshape(len(grid), maps.shape[1], *positions.shape[1:-1])
+    """Interpolate maps (1, C, h, w) that cover a frame of a height and width at positions (P, 2), to (P, C)."""
+    grid = (positions + 0.5) * positions.new_tensor([2 / size[1], 2 / size[0]]) - 1
+    return sample_grid(maps, grid[None, None], outside="border")[0, :, 0].T
 
 
 def patches(frame: Tensor, positions: Tensor, radius: int, warp: Tensor | None = None) -> Tensor:
-    """Cut patches (P, C, n, n), n = 2 * radius + 1, out of a frame."""
-    offsets = _offsets(radius, positions)
-    grid = positions[:, None] + (offsets if warp is None else offsets @ warp.mT)
-    return sample(frame, grid, (frame.shape[-2], frame.shape[-1])).unflatten(2, (2 * radius + 1, -1))
+    """Cut patches (P, C, n, n), n = 2 * radius + 1, out of a frame, whose border is repeated."""
+    count, side = len(positions), 2 * radius + 1
+    if warp is None:
+        warp = torch.eye(2, device=frame.device).expand(count, 2, 2)
+    affine = torch.cat([positions[..., None] + 0.5, warp], 2)
+    affine *= frame.new_tensor([[2 / frame.shape[-1]], [2 / frame.shape[-2]]])
+    affine[..., 0] -= 1
+    grid = (affine @ _window(radius, frame.device).basis.T).mT
+    values = sample_grid(frame.expand(count, -1, -1, -1), grid[:, None], outside="border")
+    return values.view(count, frame.shape[1], side, side)
 
 
 def crop(patch: Tensor, radius: int) -> Tensor:
@@ -86,16 +93,12 @@ def crop(patch: Tensor, radius: int) -> Tensor:
 
 def compare(first: Tensor, second: Tensor) -> Similarity:
     """Compare patches (P, C, n, n) by their structure, contrast and mean colour, as SSIM does (Wang et al. 2004)."""
-    radius = first.shape[-1] // 2
-    x, y = _offsets(radius, first).T
-    windows = torch.stack([x <= radius, x <= 1, x >= -1, y <= 1, y >= -1], 1) * _gaussian(radius, first)[:, None]
-    windows = windows / windows.sum(0)
-
+    windows = _window(first.shape[-1] // 2, first.device).halves
     first, second = first.flatten(2), second.flatten(2)
     first_mean, second_mean = first @ windows, second @ windows
-    first_variance = (first.square().mean(1) @ windows - first_mean.square().mean(1)).clamp_min(0)
-    second_variance = (second.square().mean(1) @ windows - second_mean.square().mean(1)).clamp_min(0)
-    covariance = (first * second).mean(1) @ windows - (first_mean * second_mean).mean(1)
+    first_variance = (_product(first, first) @ windows - _product(first_mean, first_mean)).clamp_min(0)
+    second_variance = (_product(second, second) @ windows - _product(second_mean, second_mean)).clamp_min(0)
+    covariance = _product(first, second) @ windows - _product(first_mean, second_mean)
     variance = first_variance + second_variance
     spread = variance + BRIGHTNESS_WEIGHT * (first_mean - second_mean).square().mean(1)
 
@@ -123,17 +126,19 @@ def search(frame: Tensor, template: Tensor, positions: Tensor, warp: Tensor | No
     """
     count, radius = len(positions), template.shape[-1] // 2
     region = patches(frame, positions, radius + SEARCH_RADIUS, warp)
-    weights = _gaussian(radius, frame).view(1, 1, *template.shape[-2:])
+    weights = _window(radius, frame.device).weights.view(1, 1, *template.shape[-2:])
 
     # The weighted squared difference, expanded into one depthwise convolution.
-    planes = torch.cat([region, region.square().sum(1, keepdim=True)], 1)
+    planes = torch.cat([region, region.shape[1] * _product(region, region)[:, None]], 1)
     kernels = torch.cat([-2 * template * weights, weights.expand(count, -1, -1, -1)], 1)
     sums = F.conv2d(planes.flatten(0, 1)[None], kernels.flatten(0, 1)[:, None], groups=count * planes.shape[1])
     difference = sums.reshape(count, planes.shape[1], -1).sum(1) + (template.square() * weights).sum((1, 2, 3))[:, None]
 
-    offsets = _offsets(SEARCH_RADIUS, frame)
+    offsets = _window(SEARCH_RADIUS, frame.device).basis[:, 1:]
     cost = (difference.clamp_min(0) + NOISE).log() + SEARCH_PRIOR * offsets.norm(dim=1)
-    shift = (cost / -SEARCH_TEMPERATURE).softmax(1) @ offsets
+    # Limiting the range keeps the weights from becoming denormal numbers, which are slow.
+    logits = (cost.amin(1, keepdim=True) - cost) / SEARCH_TEMPERATURE
+    shift = logits.clamp_min(MIN_LOGIT).softmax(1) @ offsets
     return positions + (shift if warp is None else (warp @ shift[..., None])[..., 0])
 
 
@@ -152,11 +157,11 @@ def align(frame: Tensor, template: Tensor, positions: Tensor, warp: Tensor) -> M
     inner = crop(template, RADIUS)
     target = inner.flatten(2)
     dx, dy = _gradients(template)
-    structure = torch.stack([(dx * dx).mean(1), (dx * dy).mean(1), (dy * dy).mean(1)], 1)
-    basis = F.pad(_offsets(RADIUS, frame), (1, 0), value=1.0)  # 1, x, y: what each parameter moves a pixel by
+    structure = torch.stack([_product(dx, dx), _product(dx, dy), _product(dy, dy)], 1)
+    basis = _window(RADIUS, frame.device).basis  # what each parameter moves a pixel by
     products = (basis[:, :, None] * basis[:, None]).flatten(1)
     prior = frame.new_tensor([POSITION_PRIOR, WARP_PRIOR, WARP_PRIOR] * 2)
-    window = _gaussian(RADIUS, frame)
+    window = _window(RADIUS, frame.device).weights
     identity = torch.eye(2, device=frame.device)
 
     moved, warped = positions, warp
@@ -164,14 +169,14 @@ def align(frame: Tensor, template: Tensor, positions: Tensor, warp: Tensor) -> M
     for _ in range(ALIGN_STEPS):
         # Pixels of another object get little weight (Cauchy), on the scale of the residuals at the others.
         residual = patches(frame, moved, RADIUS, warped).flatten(2) - target
-        squares = residual.square().mean(1)
+        squares = _product(residual, residual)
         scale = ((squares + NOISE).log() @ window).exp()[:, None]
         weights = window / (1 + squares / (2 * scale))
         residual = residual - (residual @ weights[..., None]) / weights.sum(1)[:, None, None]
 
         xx, xy, yy = ((structure * weights[:, None]) @ products).unflatten(2, (3, 3)).unbind(1)
         hessian = torch.cat([torch.cat([xx, xy], 2), torch.cat([xy, yy], 2)], 1) + prior.diag()
-        gradient = (torch.stack([(dx * residual).mean(1), (dy * residual).mean(1)], 1) * weights[:, None]) @ basis
+        gradient = (torch.stack([_product(dx, residual), _product(dy, residual)], 1) * weights[:, None]) @ basis
         step = (torch.linalg.inv(hessian) @ (gradient.flatten(1) - prior * total)[..., None])[..., 0]
         total = total + step
 
@@ -193,12 +198,28 @@ def _gradients(template: Tensor) -> tuple[Tensor, Tensor]:
     return dx.flatten(2) / 2, dy.flatten(2) / 2
 
 
-def _offsets(radius: int, like: Tensor) -> Tensor:
-    """Return the offsets (n * n, 2) of a patch's pixels from its centre, row by row."""
-    span = torch.arange(-radius, radius + 1, device=like.device, dtype=like.dtype)
-    return torch.cartesian_prod(span, span).flip(1)
+def _product(first: Tensor, second: Tensor) -> Tensor:
+    """Multiply (P, C, ...) and average over the channels; on a CPU this is much faster than `mean(1)`."""
+    total = first[:, 0] * second[:, 0]
+    for channel in range(1, first.shape[1]):
+        total.addcmul_(first[:, channel], second[:, channel])
+    return total.div_(first.shape[1])
 
 
-def _gaussian(radius: int, like: Tensor) -> Tensor:
-    """Return weights (n * n,) of a patch's pixels that favour its centre and sum to 1."""
-    return (_offsets(radius, like).square().sum(1) / (-2 * (0.6 * radius) ** 2)).softmax(0)
+@dataclass(frozen=True)
+class _Window:
+    """Constants of the N pixels of a patch, row by row."""
+
+    basis: Tensor  # (N, 3): 1 and the offset x, y from the centre
+    weights: Tensor  # (N,), Gaussian, summing to 1
+    halves: Tensor  # (N, 5), the weights of the whole patch and of its four halves, each summing to 1
+
+
+@cache
+def _window(radius: int, device: torch.device) -> _Window:
+    span = torch.arange(-radius, radius + 1, dtype=torch.float32)
+    y, x = torch.cartesian_prod(span, span).T
+    weights = ((x * x + y * y) / (-2 * (WINDOW_WIDTH * radius) ** 2)).softmax(0)
+    halves = torch.stack([x <= radius, x <= 1, x >= -1, y <= 1, y >= -1], 1) * weights[:, None]
+    basis = torch.stack([torch.ones_like(x), x, y], 1)
+    return _Window(basis.to(device), weights.to(device), (halves / halves.sum(0)).to(device))

@@ -7,7 +7,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub.analysis.patch_matching import NOISE, cell_centres, sample
+from midway_hub.analysis.patch_matching import MIN_LOGIT, NOISE, cell_centres, sample
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import IMAGENET
 
@@ -52,8 +52,8 @@ class FeatureMap:
         coarse = F.avg_pool2d(frame, COARSE_STRIDE, ceil_mode=True)
         padded = F.pad(coarse, (COARSE_SIDE // 2,) * 4, mode="replicate")
         cells = F.unfold(padded, COARSE_SIDE).unflatten(1, (frame.shape[1], -1))
-        cells = (cells - MEAN_DAMPING * cells.mean(2, keepdim=True)).flatten(1, 2)
-        cells = cells / (cells.square().sum(1, keepdim=True) + NOISE).sqrt()
+        cells = cells.sub_(MEAN_DAMPING * cells.mean(2, keepdim=True)).flatten(1, 2)
+        cells *= (cells.square().sum(1, keepdim=True) + NOISE).rsqrt()
         return cls(cells.unflatten(2, coarse.shape[-2:]), (frame.shape[-2], frame.shape[-1]))
 
     @property
@@ -72,7 +72,9 @@ class FeatureMap:
         parts, such as the other legs of an animal. Plain feature similarity confuses them.
         """
         cells = self.features[0].flatten(1).T
-        wanted = (self._distances(positions, self._centres(1)).square() / (-2 * PEAK_WIDTH**2)).exp()
+        wanted = (
+            (self._distances(positions, self._centres(1)).square() / (-2 * PEAK_WIDTH**2)).clamp_min(MIN_LOGIT).exp()
+        )
         gram = cells @ cells.T + RIDGE * torch.eye(len(cells), device=cells.device)
         filters = wanted @ torch.linalg.inv(gram) @ cells
         return filters / (filters * self.at(positions)).sum(1, keepdim=True).clamp_min(1e-3)
@@ -87,8 +89,9 @@ class FeatureMap:
         responses = F.interpolate(maps[None], scale_factor=2, mode="bilinear")[0].flatten(1).contiguous()
         centres = self._centres(2)
         logits = responses / TEMPERATURE - (self._distances(predicted, centres) / PRIOR_DISTANCE).clamp_max(MAX_PRIOR)
-        peak = logits.argmax(1)
-        weights = (logits - (self._distances(centres[peak], centres) / WINDOW).square().square()).softmax(1)
+        highest, peak = logits.max(1)
+        logits = logits - highest[:, None] - (self._distances(centres[peak], centres) / WINDOW).square().square()
+        weights = logits.clamp_min(MIN_LOGIT).softmax(1)
         return weights @ centres, responses.gather(1, peak[:, None])[:, 0]
 
     def _centres(self, density: int) -> Tensor:

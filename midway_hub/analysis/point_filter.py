@@ -216,15 +216,18 @@ def find_queries(points: Points, frame: Tensor, features: Callable[[], FeatureMa
     Each point takes its turn every few frames: near its position, and, if it is lost, in the whole frame.
     """
     phase = points.age % SEARCH_PERIOD
-    near = (phase == 0) & (points.lost | (points.variance > 0)) & ~points.adrift
+    size = (frame.shape[-2], frame.shape[-1])
+    near = (phase == 0) & (points.lost | (points.variance > 0)) & ~points.adrift & inside(points.expected, size)
     anywhere = (phase == SEARCH_PERIOD // 2) & points.lost
     chosen = (near | anywhere).nonzero()[:, 0]
+    if not len(chosen):
+        return
     # An edge matches all along its length, which is good enough only for a lost point near its expected position.
     chosen = chosen[is_corner(points.query[chosen]) | (near & points.lost)[chosen]]
     if not len(chosen):
         return
 
-    start = torch.where(points.lost[:, None], points.expected, points.followed)[chosen]
+    start = points.expected[chosen]
     anywhere = anywhere[chosen]
     if anywhere.any():
         start[anywhere] = features().best_match(points.descriptor[chosen[anywhere]])
@@ -232,7 +235,7 @@ def find_queries(points: Points, frame: Tensor, features: Callable[[], FeatureMa
     warp = torch.where(anywhere[:, None, None], _identity(start), points.warp[chosen] @ points.query_warp[chosen])
     match = align(frame, query, search(frame, crop(query, RADIUS - 1), start, warp), warp)
     found = torch.where(anywhere, match.distinctive > UNMISTAKABLE, match.distinctive > SAME)
-    found &= inside(match.positions, (frame.shape[-2], frame.shape[-1]))
+    found &= inside(match.positions, size)
 
     chosen = chosen[found]
     points.followed[chosen] = points.expected[chosen] = match.positions[found]
@@ -246,11 +249,16 @@ def find_queries(points: Points, frame: Tensor, features: Callable[[], FeatureMa
 
 def _follow(positions: Tensor, motion: FrameMotion) -> tuple[Tensor, Tensor]:
     """Move positions (P, 2) by the flow and on to the best match of their pixels; also return its similarity (P,)."""
-    flowed = positions + motion.at(positions)
+    followed = positions + motion.at(positions)
     previous = patches(motion.source, positions, CORE_RADIUS)
-    in_view = inside(positions, motion.size) & inside(flowed, motion.size)
-    followed = torch.where(in_view[:, None], search(motion.target, previous, flowed), flowed)
-    return followed, compare(previous, patches(motion.target, followed, CORE_RADIUS)).whole
+    similarity = compare(previous, patches(motion.target, followed, CORE_RADIUS)).whole
+
+    in_view = inside(positions, motion.size) & inside(followed, motion.size)
+    chosen = (in_view & (similarity < UNMISTAKABLE)).nonzero()[:, 0]
+    if len(chosen):
+        followed[chosen] = search(motion.target, previous[chosen], followed[chosen])
+        similarity[chosen] = compare(previous[chosen], patches(motion.target, followed[chosen], CORE_RADIUS)).whole
+    return followed, similarity
 
 
 def _match_template(points: Points, frame: Tensor, followed: Tensor, expected: Tensor) -> tuple[Match, Tensor]:

@@ -268,6 +268,13 @@ def test_a_query_in_the_middle_is_tracked_both_ways(net):
     np.testing.assert_allclose(Tracks.collect(steps).positions, GRID + PAN.ground[:6, None], atol=0.1)
 
 
+def test_uint8_and_float_frames_are_reduced_alike(net):
+    frames = [PAN.frame(number) for number in range(3)]
+    for given in (frames, [np.float32(frame / 255) for frame in frames]):
+        tracks = Tracks.collect(track_points(net, given, GRID, size=96))
+        np.testing.assert_allclose(tracks.positions, GRID + PAN.ground[:3, None], atol=0.3)
+
+
 @pytest.mark.parametrize("shape", [(1, 1), (3, 200), (17, 9)])
 def test_tiny_and_blank_frames_give_finite_tracks(net, shape):
     tracks = Tracks.collect(track_points(net, [np.zeros((*shape, 3), np.uint8)] * 4, [(0, 0)], size=None))
