@@ -25,7 +25,7 @@ BRIGHTNESS_WEIGHT = 0.1  # how much a difference in mean colour counts, relative
 ROUNDING = 1e-5  # variance of normalised pixels that is lost in float32
 CORNERNESS = 0.1  # determinant of the structure tensor over its squared trace, which is at most 0.25
 ALIGN_STEPS = 2
-POSITION_PRIOR = 0.002  # keeps a patch without texture at its prediction; squared gradient of normalised pixels
+POSITION_PRIOR = 0.0005  # keeps a patch without texture at its prediction; squared gradient of normalised pixels
 WARP_PRIOR = 0.1  # the same for the warp
 MAX_CORRECTION = 3.0  # pixels; an alignment that moves farther has diverged
 
@@ -167,11 +167,12 @@ def align(frame: Tensor, template: Tensor, positions: Tensor, warp: Tensor) -> M
     moved, warped = positions, warp
     total = frame.new_zeros(len(positions), 6)
     for _ in range(ALIGN_STEPS):
-        # Pixels of another object get little weight (Cauchy), on the scale of the residuals at the others.
+        # Pixels of another object get little weight (Cauchy): their residual is more than the typical one, and more
+        # than a misalignment by a pixel explains.
         residual = patches(frame, moved, RADIUS, warped).flatten(2) - target
         squares = _product(residual, residual)
         scale = ((squares + NOISE).log() @ window).exp()[:, None]
-        weights = window / (1 + squares / (2 * scale))
+        weights = window / (1 + squares / (2 * scale + structure[:, 0] + structure[:, 2]))
         residual = residual - (residual @ weights[..., None]) / weights.sum(1)[:, None, None]
 
         xx, xy, yy = ((structure * weights[:, None]) @ products).unflatten(2, (3, 3)).unbind(1)

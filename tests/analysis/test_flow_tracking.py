@@ -187,7 +187,7 @@ def test_a_turned_patch_is_aligned_to_a_fraction_of_a_pixel_and_found_from_farth
     at, identity = torch.tensor([[60.0, 70.0], [100.25, 120.5]]), torch.eye(2).repeat(2, 1, 1)
     turned = torch.tensor([[1.0, -0.1], [0.1, 1.0]]).repeat(2, 1, 1)
     match = align(pixels, patches(pixels, at, RADIUS + 1, turned), at + torch.tensor([0.8, -0.6]), identity)
-    torch.testing.assert_close(match.positions, at, atol=0.1, rtol=0)
+    torch.testing.assert_close(match.positions, at, atol=0.06, rtol=0)
     torch.testing.assert_close(match.warp, turned, atol=0.04, rtol=0)
     assert match.whole.min() > 0.99
     found = search(pixels, crop(patches(pixels, at, RADIUS), 3), at + torch.tensor([6.0, -5.0]))
@@ -249,7 +249,8 @@ def test_a_plain_post_hides_points_without_carrying_them_away(net):
     tracks, errors = edited(net, with_post)
     behind = 14 * np.arange(len(PAN))[:, None] - 12.5 - (GRID + PAN.ground[:, None])[..., 0]
     assert tracks.lost[np.abs(behind) < 5].all()
-    assert errors[~tracks.lost].max() < 1
+    assert errors[~tracks.lost].max() < 3  # the post moves 14 pixels per frame; its edge disturbs the alignment
+    assert np.quantile(errors[~tracks.lost], 0.9) < 0.3
     assert tracks.lost[behind > 20].mean() < 0.1
 
 
