@@ -72,7 +72,8 @@ def measure(arguments: argparse.Namespace) -> Table:
             np.save(file := Path(folder) / "frames.npy", frames)
             options = ["--serve", str(file), "--model", arguments.before_model, "--threads", str(arguments.threads)]
             other = OtherProcess([sys.executable, __file__, *options], PYTHONPATH=str(arguments.before.resolve()))
-        if not other.able:
+            prepared = other.prepare("track")
+        if not prepared:
             raise SystemExit(f"the build in {arguments.before} cannot track with {arguments.before_model}")
         cases[f"the other build, {few}"] = other
     taken = medians(cases, arguments.rounds, torch.device("cpu"))
@@ -103,7 +104,8 @@ def main() -> None:
     arguments = parser.parse_args()
     torch.set_num_threads(arguments.threads)
     if arguments.serve:
-        serve(partial(track, MidwayNetwork.from_pretrained(arguments.model), np.load(arguments.serve), FEW))
+        net, frames = MidwayNetwork.from_pretrained(arguments.model), np.load(arguments.serve)
+        serve({"track": lambda: partial(track, net, frames, FEW)})
     else:
         Console(width=120).print(measure(arguments))
 

@@ -423,11 +423,13 @@ class PatchTracker:
         """Advance to the next frame."""
         inputs = self._processor([frame])
         places = PatchPlaces.of(inputs.geometry, self._net.config.patch_size)
-        encoded = EncodedFrame(self._net, inputs["pixel_values"].to(self._net.device), self._options.method)
-        if self._tracker is None:
-            self._tracker = Tracker(self._net, encoded, places, np.empty((0, 2)), self._options)
-        else:
-            self._tracker.step(encoded, places)
+        # Features are compared on the CPU, wherever the network is.
+        with torch.autocast(self._net.device.type, enabled=False), torch.autocast("cpu", enabled=False):
+            encoded = EncodedFrame(self._net, inputs["pixel_values"].to(self._net.device), self._options.method)
+            if self._tracker is None:
+                self._tracker = Tracker(self._net, encoded, places, np.empty((0, 2)), self._options)
+            else:
+                self._tracker.step(encoded, places)
 
     def join(self, points: np.ndarray) -> None:
         """Add points (P, 2) in pixels of the current frame."""

@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+import torch
 from conftest import make_tiny_net
 from video_clips import write_clip
 
@@ -32,6 +33,14 @@ def test_a_later_query_is_tracked_as_in_the_clips_that_start_there(net, containe
     np.testing.assert_allclose(both.positions[3::-1, :1], tracked(net, FRAMES[3::-1], [(30, 20)]).positions)
     np.testing.assert_allclose(both.positions[:, 1:], tracked(net, FRAMES, [(8, 8)]).positions)
     assert not both.lost.any()
+
+
+@pytest.mark.parametrize("method", ["similarity", "dynamics"])
+def test_autocast_does_not_change_tracks_by_patches(net, method):
+    expected = tracked(net, FRAMES[:2], [(30, 20)], method=method, draws=1)
+    with torch.autocast("cpu", torch.bfloat16):
+        tracks = tracked(net, FRAMES[:2], [(30, 20)], method=method, draws=1)
+    np.testing.assert_allclose(tracks.confidence, expected.confidence, atol=1e-5)
 
 
 def test_before_its_frame_a_point_is_lost(net):
