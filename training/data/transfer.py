@@ -5,7 +5,7 @@ import torch
 from torch import Tensor
 
 
-def to_device(values: Tensor | np.ndarray, device: torch.device, dtype: torch.dtype | None = None) -> Tensor:
+def to_device(values: Tensor | np.ndarray, device: torch.device | str, dtype: torch.dtype | None = None) -> Tensor:
     """Copy values to a device; on CUDA without waiting for the work that is queued there.
 
     `Tensor.to`, `torch.tensor(..., device=...)` and `Tensor.new_tensor` all wait. The values go through a pinned buffer
@@ -20,6 +20,6 @@ def to_device(values: Tensor | np.ndarray, device: torch.device, dtype: torch.dt
         The values on the device. On the CPU they may share memory with `values`.
     """
     tensor = torch.as_tensor(values, dtype=dtype)
-    if device.type == "cuda" and tensor.is_cpu:
+    if torch.device(device).type == "cuda" and tensor.is_cpu:
         return tensor.pin_memory().to(device, non_blocking=True)
     return tensor.to(device)

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from midway_hub.training.data.synthetic.settings import PLANES, SHAPES, TextureSettings, WorldSettings
 from midway_hub.training.data.synthetic.surfaces import STRUCTURES, VARIANTS
+from midway_hub.training.data.transfer import to_device
 
 FIRST_HELD_OUT = 1 << 62
 LAST_SEED = (1 << 63) - 1
@@ -364,7 +365,7 @@ class Looks:
         return replace(self._each(lambda tensor: tensor[:, kept]), planes=int(keep[: self.planes].sum()))
 
     def to(self, device: torch.device) -> Looks:
-        return self._each(lambda tensor: tensor.to(device))
+        return self._each(lambda tensor: to_device(tensor, device))
 
     def _each(self, change: Callable[[Tensor], Tensor]) -> Looks:
         names = ("label", "present", "nearest", "outline", "structure", "paint")

@@ -14,6 +14,7 @@ from torch import Tensor
 from midway_hub.training.data.synthetic.drawing import DENSITY, GAIN, LIGHT, OFFSET, TEXTURE, TILE, Draws, Looks
 from midway_hub.training.data.synthetic.settings import EffectSettings, MotionSettings
 from midway_hub.training.data.synthetic.surfaces import Atlas, silhouettes, structure_distance
+from midway_hub.training.data.transfer import to_device
 
 LAYER_MASK = 31
 LEAST = 1e-6
@@ -59,7 +60,7 @@ def camera(to_pixel: np.ndarray, device: torch.device) -> Camera:
     packed = np.concatenate(
         [inverse.reshape(*per_pixel.shape, 9), np.stack([per_pixel, 1 / (per_pixel * depth**1.5)], -1)], -1
     )
-    moved = torch.from_numpy(packed).float().to(device)
+    moved = to_device(packed, device, torch.float32)
     return Camera(moved[..., :9].unflatten(-1, (3, 3)), moved[..., 9], moved[..., 10])
 
 
@@ -149,7 +150,7 @@ def draw_lens(settings: MotionSettings, draws: Draws, side: int, device: torch.d
     number = 2 * np.pi / length[..., None] * np.stack([np.cos(turn), np.sin(turn)], axis=-1)
     vectors = height * np.stack([np.cos(direction), np.sin(direction)], axis=-1)
     phase = draws.between(0, 2 * np.pi, WAVES)
-    return Lens(*(torch.from_numpy(part).float().to(device) for part in (vectors, number, phase)))
+    return Lens(*(to_device(part, device, torch.float32) for part in (vectors, number, phase)))
 
 
 @dataclass(frozen=True)
@@ -192,7 +193,7 @@ def follow(source: Moment, target: Moment, layer: Tensor, x: Tensor, y: Tensor) 
     """
     height, width = target.visible.shape[1:]
     from_x, from_y = (x, y) if source.lens is None else source.lens.seen(x, y)
-    maps = torch.from_numpy(target.to_pixel @ np.linalg.inv(source.to_pixel)).float().to(layer.device)
+    maps = to_device(target.to_pixel @ np.linalg.inv(source.to_pixel), layer.device, torch.float32)
     first_row = torch.arange(len(layer), device=layer.device)[:, None] * maps.shape[1]
     rows = maps.reshape(-1, 9).index_select(0, (first_row + layer.flatten(1)).view(-1)).view(*layer.shape, 9)
     right, down, depth = (rows[..., i] * from_x + rows[..., i + 1] * from_y + rows[..., i + 2] for i in (0, 3, 6))
@@ -319,15 +320,15 @@ def expose(pictures: Tensor, effects: Effects, frame: int, passed: np.ndarray) -
     *_, height, width = pictures.shape
     device = pictures.device
     light = (effects.light[:, 0] + effects.light[:, 1] * passed[:, None, None]).transpose(2, 1, 0)
-    factor = torch.from_numpy(light).float().to(device)[..., None, None]
+    factor = to_device(light, device, torch.float32)[..., None, None]
     x = torch.linspace(-0.5, 0.5, width, device=device)
     y = torch.linspace(-0.5, 0.5, height, device=device)[:, None]
     lit = pictures * (factor[1] * x + (factor[2] * y + factor[0]))
     if effects.noise.any():
         start = (effects.noise_start[:, 0] + frame * effects.noise_start[:, 1]) % NOISE_SIDE**2
-        strength = torch.from_numpy(effects.noise).float().to(device)[:, None, None]
+        strength = to_device(effects.noise, device, torch.float32)[:, None, None]
         spread = lit.add(0.5).mul_(strength)
-        lit = lit.addcmul_(spread, _noise(torch.from_numpy(start).to(device), height, width))
+        lit = lit.addcmul_(spread, _noise(to_device(start, device), height, width))
     frames = lit.mul_(255).round_().clamp_(0, 255).to(torch.uint8).transpose(0, 1).contiguous()
     for scene in np.flatnonzero(effects.quality):
         frames[scene] = compressed(frames[scene], int(effects.quality[scene]))

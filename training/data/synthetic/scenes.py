@@ -32,6 +32,7 @@ from midway_hub.training.data.synthetic.rendering import (
 )
 from midway_hub.training.data.synthetic.settings import PALETTE, WorldSettings
 from midway_hub.training.data.synthetic.surfaces import atlas
+from midway_hub.training.data.transfer import to_device
 
 NUMBERS = 1536  # random numbers of one scene, more than the largest needs
 LATER_NUMBERS = 256  # likewise, of features that came with later versions
@@ -75,14 +76,14 @@ class Worlds:
         """Return where everything is at a time in frames, in all scenes or in some."""
         times = np.broadcast_to(time, self.motion.focal.shape)[:, None]
         to_pixel = np.ascontiguousarray((self._pixels @ self.motion.at(times)[:, 0])[rows])
-        chosen = rows if isinstance(rows, slice) else torch.from_numpy(rows).to(self.device)
+        chosen = rows if isinstance(rows, slice) else to_device(rows, self.device)
         looks = self.looks if isinstance(chosen, slice) else self.looks.rows(chosen)
         seen = camera(to_pixel, self.device)
         x, y = grid(self.settings.size, self.device)
         if self.lens is None:
             return Moment(to_pixel, looks, seen, locate(looks, seen, x, y))
         # Beyond frame 1 the warp stays as it is: a stronger one would show some places twice.
-        passed = torch.from_numpy(self.motion.passed(times)[:, 0].clip(-1, 1)).float().to(self.device)
+        passed = to_device(self.motion.passed(times)[:, 0].clip(-1, 1), self.device, torch.float32)
         lens = self.lens.at(passed, chosen)
         size = (len(to_pixel), *self.settings.size)
         bent = lens.seen(x[:, 0].expand(size), y[:, 0].expand(size))
@@ -93,7 +94,7 @@ class Worlds:
         pictures = render(moment, self.atlas)
         blurred = np.flatnonzero(self.effects.shutter)
         if len(blurred):
-            rows = torch.from_numpy(blurred).to(self.device)
+            rows = to_device(blurred, self.device)
             samples = self.settings.effects.blur_samples
             for part in np.linspace(-0.5, 0.5, samples):
                 if part:

@@ -19,6 +19,7 @@ from midway_hub.training.data.synthetic.drawing import FIRST_HELD_OUT, Draws
 from midway_hub.training.data.synthetic.scenes import WorldPairs, concatenated, render_moments, render_pairs
 from midway_hub.training.data.synthetic.settings import WorldSettings
 from midway_hub.training.data.synthetic.surfaces import find_photographs
+from midway_hub.training.data.transfer import to_device
 
 VERSION = 1  # of the scenes: changed whenever a seed gives another picture
 
@@ -165,4 +166,4 @@ class Mixture:
             for family, its in zip(self.families, rows, strict=True)
             if len(its)
         ]
-        return concatenated(parts).rows(torch.from_numpy(np.argsort(np.concatenate(rows))).to(device))
+        return concatenated(parts).rows(to_device(np.argsort(np.concatenate(rows)), device))
