@@ -11,6 +11,7 @@ from pydantic import Field
 from scipy import ndimage
 from torch import Tensor, nn
 
+from midway_hub.models.layers.pooling import adaptive_average_pool
 from midway_hub.processing.validation import lengths
 from midway_hub.training.configuration.settings import Oddities
 from midway_hub.training.data.needs import Crops, Frames, Needs, Positive, ShareRange, Views, ViewSize
@@ -175,7 +176,7 @@ class SparseEncoder(nn.Module):
 
     def forward(self, sparse: Tensor, size: tuple[int, int]) -> Tensor:
         """Map (B, 4, H, W), flow and mask twice, to (B, 16, h, w) of a size."""
-        return F.adaptive_avg_pool2d(self.layers(sparse), size)
+        return adaptive_average_pool(self.layers(sparse), size)
 
 
 class PlainDecoder(nn.Module):

@@ -413,7 +413,7 @@ def test_damaged_files_are_computed_anew(tmp_path, damage):
 
 def test_the_cache_of_another_provider_is_refused_with_what_differs(tmp_path):
     CachedFlow(Counting(), tmp_path / "c", 10**6)
-    with pytest.raises(ValueError, match=r"another request: provider\.kind was 'counting', now 'dis'; choose another"):
+    with pytest.raises(ValueError, match=r"provider\.kind was 'counting', now 'dis'; choose another"):
         CachedFlow(Counting("dis"), tmp_path / "c", 10**6)
     (tmp_path / "c" / "provider.json").write_text("{")
     with pytest.raises(ValueError, match=r"provider\.json is damaged"):

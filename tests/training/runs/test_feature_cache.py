@@ -226,13 +226,13 @@ def test_what_cannot_be_begun_is_said_before_anything_is_written(clips, features
     with pytest.raises(FeaturesError, match=r"will take about .* GB, and there is room for"):
         cache.write(replace(cache.forecast(), free=1000))
     assert not (tmp_path / "f").exists()
-    with pytest.raises(FeaturesError, match=r"another request: facts\.dtype was 'float32', now 'float16'"):
+    with pytest.raises(FeaturesError, match=r"facts\.dtype was 'float32', now 'float16'"):
         cached(clips, features)
     (tmp_path / "one").mkdir()
     write_clip(tmp_path / "one" / "a.mp4", 20)
     cached(tmp_path / "one", tmp_path / "f", "views.size=32")
     write_clip(tmp_path / "one" / "a.mp4", 21)
-    with pytest.raises(FeaturesError, match="another request: videos_hash was"):
+    with pytest.raises(FeaturesError, match="videos_hash was"):
         cached(tmp_path / "one", tmp_path / "f", "views.size=32")
     with pytest.raises(ConfigError, match="every=2 and fps=5 both thin frames out"):
         cached(clips, tmp_path / "f", every=2, fps=5)
@@ -262,7 +262,7 @@ def test_an_encoder_is_known_by_its_hash_not_its_name(tmp_path):
     videos = [("a.mp4", str(tmp_path / "a.mp4"))]
     for same in (facts, replace(facts, encoder="transformers:a/b@new")):
         store.claim_features(tmp_path / "f", same, videos)
-    with pytest.raises(FeaturesError, match=r"another request: facts.encoder_sha256 was '0+', now '1+'"):
+    with pytest.raises(FeaturesError, match=r"facts.encoder_sha256 was '0+', now '1+'"):
         store.claim_features(tmp_path / "f", replace(facts, encoder_sha256="1" * 64), videos)
 
 

@@ -1,0 +1,215 @@
+"""What runs on a simulated CUDA device. The simulation cannot be undone, so this is a program of its own:
+
+    python gpu_scenarios.py FOLDER_OF_PRETEND_GPU WORK_FOLDER [SCENARIO ...]
+
+It writes `results.json`: by scenario, the exception, what CUDA or MPS would have refused, and the synchronisations of
+a training step. Refusals are recorded instead of raised, so one pass covers both kinds of device.
+"""
+
+import contextlib
+import json
+import shutil
+import sys
+import traceback
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import torch
+from PIL import Image
+from safetensors.torch import load_file
+from typer.testing import CliRunner
+
+from midway_hub import MidwayNetwork, open_video
+from midway_hub.analysis.coarse_flow import coarse_flow, flow_scores
+from midway_hub.analysis.pca import PcaBasis, motion_path
+from midway_hub.analysis.perturbation import perturbation_heatmaps
+from midway_hub.cli import app as hub_commands
+from midway_hub.media.video.writer import write_video
+from midway_hub.samples import sample_clip
+from midway_hub.training.__main__ import app as training_commands
+from midway_hub.training.engine.numerics import preserved_numerics
+from midway_hub.training.engine.processes import make_fabric
+from midway_hub.training.engine.step import Feed, OptimizerStep
+from midway_hub.training.methods import METHODS
+from midway_hub.training.recipes import kind_of
+from midway_hub.training.runs.run import kind
+
+ENGINE = "engine.accelerator=cuda engine.devices=1 engine.progress=false data.workers=0"
+SCENES = "data.world.size=[64,64] data.world.textures.tiles=4 data.world.textures.tile_size=64"
+PAIRS = "data.visits_per_step=1 data.pairs_per_visit=2"
+DYNAMICS = "model.levels=[0] model.midway_depth=1 model.predictor_depth=1"
+NETWORK = f"model.embed_dim=48 model.depth=2 model.num_heads=4 {DYNAMICS}"
+PAPER = (
+    f"{PAIRS} {NETWORK} model.motion_dim=24 method.head.hidden=32 method.head.prototypes=64 views.global_size=32 "
+    "views.local_size=16 views.dense_size=32 data.source=frames data.path=frames data.pattern=* data.gap.frames=[1,2]"
+)
+FINETUNING = (
+    f"{SCENES} data.batch_size=2 start.model.depth=2 start.model.levels=[0] start.model.midway_depth=1 "
+    "start.model.predictor_depth=1"
+)
+OWN_SETTINGS = {"densecl": f"{NETWORK} method.queue=64", "latent_dynamics": "model.levels=[1]"}
+TEXTURED_FRAMES = (140, 141, 142)  # of the sample clip
+
+
+def run(app, line):
+    result = CliRunner().invoke(app, line.split(), catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+
+
+def frames():
+    return [Image.open(path) for path in sorted(Path("frames/clip").iterdir())]
+
+
+def inference(name):
+    """Every output of a bundled checkpoint is that of the CPU."""
+    outputs = {}
+    for device in ("cpu", "cuda"):
+        net = MidwayNetwork.from_pretrained(name, device=device)
+        pixels = net.image_processor.with_short_side(64)(frames())["pixel_values"].to(device)
+        source, target = pixels[:1], pixels[1:2]
+        with torch.no_grad():
+            outputs[device] = [net.encode(source).last, net.flow(source, target).flow]
+            outputs[device] += net.infer_motion(source, target).latents if net.config.dynamics else []
+            outputs[device] += [net.segment(source).logits] if net.has_segmentation_head else []
+    assert all(output.is_cuda for output in outputs["cuda"])
+    torch.testing.assert_close([output.cpu() for output in outputs["cuda"]], outputs["cpu"], rtol=1e-3, atol=1e-3)
+
+
+@torch.no_grad()
+def analysis():
+    """Heatmaps, their scores and principal components, inside the caller's autocast."""
+    net = MidwayNetwork.from_pretrained("midway_pico", device="cuda")
+    pixels = torch.rand(2, 3, 32, 32).cuda()
+    with torch.autocast("cuda"):
+        motion = net.infer_motion(pixels[:1], pixels[1:])
+        flow = coarse_flow(perturbation_heatmaps(net, motion, draws=2)[None], patch_size=net.config.patch_size)
+        assert flow_scores(flow, torch.zeros(1, 2, 32, 32).cuda(), patch_size=net.config.patch_size).epe >= 0
+        features = net.encode(pixels).last
+        assert PcaBasis.fit(features).colours(features[0]).dtype == torch.float32
+        assert motion_path(torch.rand(3, 2, 4).cuda()).points.shape == (3, 2)
+
+
+def prepare_step(recipe, overrides):
+    kind_of_run = kind(kind_of(recipe))
+    training = kind_of_run(kind_of_run.load(recipe, f"{ENGINE} {overrides}".split()), Path("unused"))
+    training.fabric = make_fabric(training.engine)
+    training.open()
+    stepper = OptimizerStep(training)
+    stepper.wrap(False)
+    return stepper, Feed(training.batches, 0, 1)
+
+
+def step(recipe, overrides):
+    """One optimizer step; returns where it synchronised with the device."""
+    stepper, feed = prepare_step(recipe, overrides)
+    SEEN.waits.clear()
+    assert stepper.take(0, feed, stop=False, save=False, read=True).loss_finite
+    return dict(SEEN.waits)
+
+
+def numerics():
+    """Augmentation on the device keeps the caller's TF32, and deterministic training avoids fused attention."""
+    matmul = torch.backends.cuda.matmul
+    with preserved_numerics():
+        matmul.fp32_precision = "tf32"
+        step("paper/bdd_vits", f"{PAPER} data.augment=device engine.precision=fp32 engine.deterministic=true")
+        assert matmul.fp32_precision == "tf32"
+        assert torch.is_deterministic_algorithms_warn_only_enabled()
+        assert not torch.backends.cuda.mem_efficient_sdp_enabled()
+    with preserved_numerics():
+        assert not matmul.allow_tf32
+        prepare_step("paper/bdd_vits", f"{PAPER} engine.tf32=true")
+        assert matmul.allow_tf32
+
+
+def pretrain_and_resume():
+    """A run with probes; resumed from its first checkpoint, it arrives at the same weights."""
+    probes = "probes.every_steps=2 probes.worlds=2 probes.size=32 probes.perturbation_worlds=1"
+    length = "steps=2 engine.checkpoint_every_steps=1"
+    run(training_commands, f"pretrain smoke {ENGINE} {SCENES} {PAIRS} {NETWORK} {probes} {length} --run-dir run")
+    assert not json.loads(Path("run/run.json").read_text())["incidents"]
+    last = Path("run/checkpoints/step_2")
+    expected = load_file(last / "network.safetensors")
+    shutil.rmtree(last)
+    run(training_commands, "resume run probes.perturbation_worlds=0")
+    torch.testing.assert_close(load_file(last / "network.safetensors"), expected, rtol=0, atol=0)
+
+
+def finetune(task, recipe):
+    evaluation = "evaluation.every_steps=1 evaluation.limit=1"
+    run(training_commands, f"{task} {recipe} {ENGINE} {FINETUNING} {evaluation} steps=1 --run-dir {task}")
+    assert "evaluation/" in Path(task, "metrics.jsonl").read_text()
+    assert task in MidwayNetwork.from_pretrained(Path(task, "export")).config.to_json_string()
+
+
+PAIR = "frames/clip/0.png frames/clip/1.png"
+COMMANDS = {
+    "features": "features frames/clip -o out/features --size 32",
+    "motion": "motion clip.mp4 -o out/motion --size 32",
+    "flow": f"flow {PAIR} -o out/flow.flo",
+    "segment": "segment frames/clip/0.png -o out/segment.png",
+    "track": "track frames/clip --grid 2 -o out/track.mp4",
+    "pca": "pca frames/clip/0.png -o out/pca.png --size 32",
+    "perturb": f"perturb {PAIR} --at 20,20 --size 32 --draws 2 -o out/perturb.png",
+    "audit": "audit midway_pico --quick --worlds 40 --size 32 -o out/audit",
+}
+EVALUATIONS = {
+    "flow": "flow -m midway_pico_fast",
+    "dynamics": "dynamics -m midway_pico --draws 1",
+}
+EVALUATE_ON = "--dataset world --worlds 1 --world-size 32x32 --pictures 0 --device cuda"
+STEPS = {
+    **{name: (f"small/{name}", f"{SCENES} {PAIRS} {OWN_SETTINGS.get(name, NETWORK)}") for name in sorted(METHODS)},
+    "paper": ("paper/bdd_vits", PAPER),
+    "paper, augmented on the device": ("paper/bdd_vits", f"{PAPER} data.augment=device"),
+    "unsupervised flow": ("small/flow_unsupervised", f"{FINETUNING} task.unsupervised.occlusion_from=0"),
+}
+SCENARIOS = {
+    **{f"inference {name}": partial(inference, name) for name in ("midway_pico", "midway_pico_fast")},
+    "analysis": analysis,
+    **{f"command {name}": partial(run, hub_commands, f"{line} --device cuda") for name, line in COMMANDS.items()},
+    **{
+        f"evaluate {name}": partial(run, training_commands, f"evaluate {line} {EVALUATE_ON} -o out/evaluate_{name}")
+        for name, line in EVALUATIONS.items()
+    },
+    **{f"step {name}": partial(step, *arguments) for name, arguments in STEPS.items()},
+    "numerics": numerics,
+    "pretrain and resume": pretrain_and_resume,
+    "finetune flow": partial(finetune, "flow", "small/flow"),
+    "finetune segmentation": partial(finetune, "segmentation", "segmentation_synthetic_small"),
+}
+SEEN = None  # what the simulated device has recorded
+
+
+def write_frames():
+    for folder in ("frames/clip", "out"):
+        Path(folder).mkdir(parents=True)
+    with open_video(sample_clip()) as video:
+        images = [Image.fromarray(frame).resize((112, 64)) for frame in video.get_frames(TEXTURED_FRAMES)]
+    for number, image in enumerate(images):
+        image.save(f"frames/clip/{number}.png")
+    write_video("clip.mp4", map(np.asarray, images), fps=25)
+
+
+def main(tools, work, *names):
+    global SEEN
+    sys.path.insert(0, tools)
+    from pretend_gpu import pretend_gpu
+
+    results = {}
+    with contextlib.chdir(work), pretend_gpu(like_mps=True, strict=False) as SEEN:
+        write_frames()
+        for name in names or SCENARIOS:
+            SEEN.faults.clear()
+            SEEN.ops.clear()
+            try:
+                result = {"waits": SCENARIOS[name](), "error": None}
+            except Exception:
+                result = {"waits": None, "error": traceback.format_exc()}
+            results[name] = {**result, "refused": list(SEEN.faults), "operations": list(SEEN.ops)}
+        Path("results.json").write_text(json.dumps(results, indent=1))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
