@@ -50,9 +50,11 @@ midway_vitb = _entry("midway_vitb", "The authors' ViT-B/16, pretrained on BDD100
 midway_vits_wt = _entry("midway_vits_wt", "The authors' ViT-S/16 of Walking Tours (CC-BY-4.0).", "midway_vits_wtvenice")
 midway_pico = _entry("midway_pico", "A very small network with flow and segmentation heads; loads offline.")
 midway_pico_fast = _entry("midway_pico_fast", "`midway_pico` with a faster flow head and no other; loads offline.")
+midway_pico_flow = _entry("midway_pico_flow", "Fast optical flow for real footage; loads offline.")
 midway_pico_synthetic = _entry("midway_pico_synthetic", "The predecessor of `midway_pico`; loads offline.")
 midway_pico_untrained = _entry("midway_pico_untrained", "Seeded random numbers, for trying the code out.")
 midway_dinov2_small = _entry("midway_dinov2_small", "Correspondence on real footage; fetches DINOv2-small.")
+midway_dinov2 = _entry("midway_dinov2", "Features, motion and accurate flow for real footage; fetches DINOv2-small.")
 midway_vits_flow = _entry(
     "midway_vits_flow",
     """The authors' ViT-S/16 (BDD100K, CC-BY-4.0) with our pixel-only flow head (Apache-2.0).

@@ -13,7 +13,7 @@ import torch
 from PIL import Image
 from torch import Tensor
 
-from midway_hub.apply.flow_files import common_scale
+from midway_hub.apply.flow_colours import common_scale
 from midway_hub.apply.frames import as_pixels, open_frames
 from midway_hub.apply.writing import Progress, no_progress
 from midway_hub.media.drawing import strip

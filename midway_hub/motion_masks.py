@@ -18,7 +18,7 @@ import torch.nn.functional as F
 from PIL import Image
 from torch import Tensor
 
-from midway_hub.apply.estimates import flow_between
+from midway_hub.apply.flow import flow_between
 from midway_hub.apply.frames import Clip, open_frames
 from midway_hub.apply.writing import Progress, check_places, folder_of_one_run, no_progress, save_picture
 from midway_hub.media.drawing import plotted

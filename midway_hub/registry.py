@@ -16,8 +16,9 @@ IMAGENET_MEAN = (0.485, 0.456, 0.406)
 IMAGENET_STD = (0.229, 0.224, 0.225)
 
 DEFAULT_MODEL = "midway_pico"
-FLOW_MODEL = "midway_pico_fast"  # the default where people wait for flow
+FLOW_MODEL = "midway_pico_flow"  # the default where people wait for flow
 MOTION_MODEL = "midway_dinov2_small"  # shows correspondence in its place
+FLOW_HEAD = "affine_flow_head"  # our best flow head; it reads pixels only
 MOTION_SEGMENTER = "motion_segmenter_pico"  # bundled, but no `MidwayNetwork`, and so without an entry
 
 TASKS = ("features", "motion", "flow", "segmentation")
@@ -287,6 +288,13 @@ _STORED = (
         torch_hub=MOTION_MODEL,
         **_OURS,
     ),
+    _head(
+        name=FLOW_HEAD,
+        summary="A flow head for small and large motion that reads pixels only; inside the package.",
+        task=("flow",),
+        sha256="ca5c483850295bd4c0f5a9af67f03a9f096fbb5162e78c8a3978abd736210a23",
+        parameters={"flow head": 257_511},
+    ),
 )
 _ENTRIES: dict[str, RegistryEntry] = {entry.name: entry for entry in _STORED}
 
@@ -318,6 +326,12 @@ def list_models(pattern: str = "*", task: str | None = None) -> list[str]:
         ValueError: The task is unknown.
     """
     return [entry.name for entry in _matching(pattern, task) if not entry.head_only]
+
+
+def offline_flow_models() -> list[str]:
+    """List the checkpoints with a flow head that load without any download."""
+    entries = [get_entry(name) for name in list_models(task="flow")]
+    return [entry.name for entry in entries if entry.bundled and "encoder" not in entry.architecture]
 
 
 def list_heads(pattern: str = "*", task: str | None = None) -> list[str]:
@@ -531,12 +545,26 @@ def _letters(name: str) -> str:
 
 # Compositions
 
+_ACCURATE_FLOW = HeadSource(FLOW_HEAD, settings={"updates": 2, "polish": 3})
+
 _COMPOSED = (
+    compose(
+        FLOW_MODEL,
+        "Fast optical flow for real footage, beside `midway_pico`'s encoder and dynamics; inside the package.",
+        base="midway_pico_fast",
+        heads=[FLOW_HEAD],
+    ),
+    compose(
+        "midway_dinov2",
+        "Features, motion latents and accurate optical flow for real footage; fetches DINOv2-small.",
+        base=MOTION_MODEL,
+        heads=[_ACCURATE_FLOW],
+    ),
     compose(
         "midway_vits_flow",
         "The authors' ViT-S/16 (BDD100K) with our pixel-only flow head, which is not the paper's DPT head.",
         base="midway_vits_bdd100k",
-        heads=["midway_pico_fast"],
+        heads=[_ACCURATE_FLOW],
     ),
 )
 _ENTRIES |= {entry.name: entry for entry in _COMPOSED}

@@ -21,14 +21,13 @@ from pathlib import Path
 import torch
 import torch.nn.functional as F
 from encode import medians, process_memory, wait
-from midway_hub.training.engine.run_length import RunLength  # the name that earlier builds know, too
 from other_process import OtherProcess, serve
 from rich.console import Console
 from rich.table import Table
 from torch import Tensor
 from torch.utils.flop_counter import FlopCounterMode
 
-from midway_hub.training.engine.protocol import StepOutput
+from midway_hub.training.engine.protocol import RunLength, StepOutput
 from midway_hub.training.methods import Method, make_method
 from midway_hub.training.methods.losses import dino_pairs
 

@@ -31,7 +31,7 @@ from midway_hub.media.video.writer import write_video
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.outputs import Motion
-from midway_hub.registry import FLOW_MODEL, MOTION_MODEL
+from midway_hub.registry import FLOW_MODEL, MOTION_MODEL, get_entry
 
 Place = tuple[float, float]  # A point as shares of a frame's width and height, from the top left
 Panels = list[tuple[str, Image.Image]]  # pictures with captions
@@ -185,7 +185,7 @@ def write_film(out: Path, pictures: Iterable[np.ndarray], clip: Clip, numbers: r
 # -- correspondence ----------------------------------------------------------------------------------------------------
 def for_correspondence(name: str, net: MidwayNetwork, *, offline: bool = False) -> tuple[str, MidwayNetwork]:
     """Return the network to ask, and its name: the default one's own dynamics fail on real footage."""
-    if name == FLOW_MODEL:
+    if name in (FLOW_MODEL, get_entry(FLOW_MODEL).base):
         try:
             return MOTION_MODEL, MidwayNetwork.from_pretrained(MOTION_MODEL, local_files_only=offline).to(net.device)
         except OSError:

@@ -23,7 +23,7 @@ from midway_hub.apply.writing import Progress
 from midway_hub.live import FrameSource, PushedFrames, Watcher, play_video
 from midway_hub.live.recording import KEPT_SECONDS
 from midway_hub.models.flow_peers import is_peer, make_peer
-from midway_hub.registry import get_entry, list_models
+from midway_hub.registry import list_models, offline_flow_models
 
 LIVE = "live"
 HEAD, COARSE, DIS = "the flow head", "correspondence (coarse)", "DIS (OpenCV)"
@@ -281,8 +281,7 @@ def _live(context: Context, page: gr.Blocks, models: Models, first: Model, optio
         _estimator(name, models)
     sources = [*([options.name] if options.source else []), OWN_CAMERA, CLIP]
     dis = ["dis"] if importlib.util.find_spec("cv2") else []
-    bundled = [name for name in list_models(task="flow") if get_entry(name).bundled]
-    others = list(dict.fromkeys([*options.compare, *dis, *bundled]))
+    others = list(dict.fromkeys([*options.compare, *dis, *offline_flow_models()]))
     gr.Markdown(
         "**Real time.** Press “Start”, then click points to track them. Moving regions have the colours of flow."
     )

@@ -15,7 +15,7 @@ from typer import Argument, Option
 from midway_hub import _console as console
 from midway_hub.analysis.propagation_protocols import DEFAULT_PROTOCOL, FrameSize, adjusted, find_protocol
 from midway_hub.cli import options as opt
-from midway_hub.registry import FLOW_MODEL, get_entry, list_models
+from midway_hub.registry import FLOW_MODEL, offline_flow_models
 
 Inputs = Annotated[list[str], Argument(help="Images, videos, folders of them, .txt lists of paths, or http(s) URLs.")]
 Output = Annotated[
@@ -353,7 +353,7 @@ def _load_as_begun(load: Callable[[str], Any], digest: str) -> Any:
     from midway_hub.apply.provenance import network_digest
 
     default = load(FLOW_MODEL)
-    others = (load(name) for name in list_models(task="flow") if name != FLOW_MODEL and get_entry(name).bundled)
+    others = (load(name) for name in offline_flow_models() if name != FLOW_MODEL)
     return next((net for net in chain([default], others) if network_digest(net) == digest), default)
 
 

@@ -90,7 +90,7 @@ def open_tab(page, name):
 def test_the_page_opens_on_flow_that_moves_and_shows_what_the_model_is(page):
     plays(page, "#mw-flow")
     assert "Apache-2.0" in page.inner_text("#mw-about")
-    assert page.get_by_label("Model and its licence").input_value() == "midway_pico_fast (Apache-2.0)"
+    assert page.get_by_label("Model and its licence").input_value() == "midway_pico_flow (Apache-2.0)"
     assert page.get_by_role("tab", name="Segmentation").count() == 0  # its classes are of synthetic scenes
 
 

@@ -79,7 +79,7 @@ def test_classes_of_real_scenes_are_shown(tmp_path, monkeypatch):
 @pytest.mark.whole
 def test_the_page_says_what_ran_on_what(page):
     html = page[0].read_text()
-    assert "midway_pico_fast (0.7 M parameters)" in html
+    assert "midway_pico_flow (0.8 M parameters)" in html
     assert "bikes.mp4, 640×272, 250 frames, 10.00 s" in html
     assert re.search(r"sha256 [0-9a-f]{64}", html)
 

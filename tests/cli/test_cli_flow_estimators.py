@@ -21,7 +21,7 @@ from midway_hub.media.video import open_video
 from midway_hub.models.flow_peers import DIS, is_peer, make_peer
 from midway_hub.models.layers.flow import occluded
 from midway_hub.models.precision import native_bfloat16
-from midway_hub.registry import get_entry, list_models
+from midway_hub.registry import offline_flow_models
 
 pytest.importorskip("cv2")
 
@@ -148,7 +148,7 @@ def test_fast_is_half_the_size_and_half_the_precision_where_there_is_one(folder,
     np.testing.assert_allclose(np.load(tmp_path / "fast.npy"), expected, atol=1e-3)
 
 
-@pytest.mark.parametrize("model", [name for name in list_models(task="flow") if get_entry(name).bundled])
+@pytest.mark.parametrize("model", offline_flow_models())
 def test_every_bundled_checkpoint_can_be_compared(folder, tmp_path, model):
     code, out, err = run(*pair(folder), "-o", tmp_path / "c.png", "-m", model, "--compare", "dis", "--json")
     assert code == 0, err

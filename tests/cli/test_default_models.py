@@ -6,10 +6,10 @@ import pytest
 from typer.testing import CliRunner
 
 from midway_hub.cli import app
-from midway_hub.registry import FLOW_MODEL, get_entry, list_models
+from midway_hub.registry import FLOW_MODEL, offline_flow_models
 from midway_hub.samples import sample_clip
 
-OTHERS = [name for name in list_models(task="flow") if get_entry(name).bundled and name != FLOW_MODEL]
+OTHERS = [name for name in offline_flow_models() if name != FLOW_MODEL]
 
 
 @pytest.mark.parametrize("other", OTHERS)

@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 
 from midway_hub import MidwayNetwork
 from midway_hub.analysis.tracking import TrackOptions, track_points
-from midway_hub.apply.estimates import FlowEstimate, with_backward
+from midway_hub.apply.flow import FlowEstimate, with_backward
 from midway_hub.training.__main__ import app
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.synthetic import CLEAR, TextureSettings, WorldSettings, render_clip
