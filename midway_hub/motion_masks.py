@@ -468,7 +468,7 @@ def _resized(frame: np.ndarray, size: tuple[int, int]) -> np.ndarray:
     if frame.dtype == np.uint8:
         return np.asarray(Image.fromarray(frame).resize(size, Image.Resampling.BICUBIC))
     channels = [Image.fromarray(frame[..., channel]).resize(size, Image.Resampling.BICUBIC) for channel in range(3)]
-    return np.stack(channels, axis=-1).clip(0, 1)
+    return np.stack([np.asarray(channel) for channel in channels], axis=-1).clip(0, 1)
 
 
 @torch.no_grad()

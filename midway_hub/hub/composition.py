@@ -131,7 +131,7 @@ class Composition:
                 partial.write_bytes(path.read_bytes())
 
         shards = list(self._shards())
-        weight_map = {}
+        weight_map: dict[str, str] = {}
         for number, (path, keys) in enumerate(shards, start=1):
             name = f"model-{number:05d}-of-{len(shards):05d}.safetensors"
             _write_shard(path, keys, folder / name)

@@ -103,6 +103,7 @@ def verify(name_or_path: str | Path, **kwargs: Any) -> list[Check]:
 def _without_tf32() -> Iterator[None]:
     """Have cuDNN convolve in float32: by default it rounds to TF32, which is coarser than the tolerance."""
     cudnn = torch.backends.cudnn
+    off: str | bool
     if hasattr(cudnn, "conv"):  # since torch 2.9, which raises if the older switch is read after this one was set
         backend, switch, off = cudnn.conv, "fp32_precision", "ieee"
     else:

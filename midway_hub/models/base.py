@@ -39,6 +39,8 @@ class MidwayBase(MidwayPreTrainedModel):
     flow_head: FlowHead
     segmentation_head: SegmentationHead
 
+    config: MidwayConfig
+
     def __init__(self, config: MidwayConfig) -> None:
         super().__init__(config)
         if config.encoder is None:

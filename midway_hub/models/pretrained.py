@@ -448,6 +448,7 @@ def _head_sources(heads: Any) -> list[HeadSource]:
 
 def _encoder_provenance(config: MidwayConfig) -> hub.Resolved:
     """Say where a network came from that is an external encoder alone, and has no files of its own."""
+    assert config.encoder is not None
     encoder = FrozenEncoderConfig.of(config.encoder)
     return hub.Resolved(
         directory=Path(),

@@ -2,7 +2,7 @@
 # Its levels share weights, so small frames stand in for the coarse levels of large ones at a fraction of the cost.
 kind: flow
 description: the affine flow head on small synthetic scenes with large motion, fog and blur
-steps: 3600
+steps: 1500
 start: {weights: midway_pico_fast}
 data:
   batch_size: 6
@@ -38,7 +38,7 @@ data:
 task:
   head: {kind: affine, fine_levels: 0}
   gamma: 0.88
-  optimization: {optimizer: muon, lr: 3.5e-3, min_lr: 7.0e-4, schedule: poly, warmup_epochs: null, warmup_steps: 50,
+  optimization: {optimizer: muon, lr: 3.5e-3, min_lr: 2.356e-3, schedule: poly, warmup_epochs: null, warmup_steps: 50,
                  weight_decay: 0.05, clip: 1.0}
 engine: {precision: fp32, log_every: 50, checkpoint_every_steps: 300}
 evaluation: {every_steps: 1200, limit: 16}

@@ -8,8 +8,13 @@ stages:
     kind: flow
     recipe: flow_affine
     scales: {cpu: []}
+  - name: decay
+    kind: flow
+    recipe: flow_affine_decay
+    start: coarse
+    scales: {cpu: []}
   - name: both
     kind: flow
     recipe: flow_affine_last
-    start: coarse
+    start: decay
     scales: {cpu: []}

@@ -20,6 +20,7 @@ from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.media.files import some_of
 from midway_hub.models.encoders.frozen import FrozenEncoder
 from midway_hub.models.heads.base import DEFAULT_KINDS, KIND_KEYS, Head, HeadConfig, head_classes
+from midway_hub.models.heads.flow import BaseFlowConfig
 from midway_hub.training.configuration.settings import KeywordsOf, Settings, from_home
 from midway_hub.training.engine.protocol import RunLength, StepOutput, Trainable
 from midway_hub.training.methods.initial import InitialSettings, initialise_dynamics, initialise_encoder
@@ -222,7 +223,7 @@ def headed(
 
     # The head: what was not asked for is the checkpoint's
     if before is not None and named is not None:
-        if task == "flow" and "kind" not in named and head.kind == DEFAULT_KINDS[task] != before.kind:
+        if isinstance(head, BaseFlowConfig) and "kind" not in named and head.kind == DEFAULT_KINDS[task] != before.kind:
             head = dataclasses.replace(before, tile=head.tile)
         if type(before) is type(head):
             keys = inherited_keys(config, which)

@@ -74,7 +74,7 @@ class DegradedExamples:
 def _still_pair(example: Example, generator: np.random.Generator) -> Example:
     frame = example["source"]
     if generator.random() < 0.5:
-        frame = np.full_like(frame, generator.choice([0, 255, generator.integers(256)]))
+        frame = np.full_like(frame, generator.choice([0, 255, int(generator.integers(256))]))
     still = {"source": frame, "target": frame, "flow": np.zeros_like(example["flow"])}
     if "occluded" in example:
         still["occluded"] = np.zeros_like(example["occluded"])
