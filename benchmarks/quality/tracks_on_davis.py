@@ -1,6 +1,6 @@
 """Tracks on DAVIS, against its masks: do points stay on their object, and do they return to their start?
 
-    python benchmarks/quality/tracks_on_davis.py /data/DAVIS --model midway_pico_fast [--features dinov2_small]
+    python benchmarks/quality/tracks_on_davis.py /data/DAVIS --model midway_pico_flow [--features dinov2_small]
 
 Points start on a grid over the first frame's mask. "On" and "off" are the shares of their later positions that are
 reported visible on the object and away from it; the rest is reported lost. The clip is then played back to its first
@@ -44,7 +44,7 @@ def scores(tracker: PointTracker, frames: list[np.ndarray], masks: np.ndarray) -
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("root", type=Path, help="the folder of DAVIS, with JPEGImages/480p and Annotations/480p")
-    parser.add_argument("--model", default="midway_pico_fast", help="a checkpoint with a flow head")
+    parser.add_argument("--model", default="midway_pico_flow", help="a checkpoint with a flow head")
     parser.add_argument("--features", help="a separate encoder, such as dinov2_small")
     parser.add_argument("--sequences", nargs="+", default=["camel", "dog", "libby"], help="names of sequences")
     parser.add_argument("--frames", type=int, default=40, help="of every sequence, at most")

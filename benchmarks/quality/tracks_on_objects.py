@@ -59,7 +59,7 @@ def kept(places: np.ndarray, lost: np.ndarray, masks: np.ndarray, began: np.ndar
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("clips", nargs="+", help="VIDEO:X,Y;X,Y")
-    parser.add_argument("--model", default="midway_pico_fast", help="name, repo, folder or file")
+    parser.add_argument("--model", default="midway_pico_flow", help="name, repo, folder or file")
     parser.add_argument("--every", type=int, default=4, help="frames from one mask to the next")
     parser.add_argument("--frames", type=int, default=80, help="of every clip, at most")
     parser.add_argument("--side", type=int, default=256, help="short side in pixels that all trackers see")

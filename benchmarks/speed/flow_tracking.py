@@ -1,7 +1,7 @@
 """Speed of `track`, as ratios in one run: against another build, against the encoder alone, and by number of points.
 
-    python benchmarks/speed/flow_tracking.py --model midway_pico_fast --before CHECKOUT
-    python benchmarks/speed/flow_tracking.py --model midway_pico_fast --features dinov2_small
+    python benchmarks/speed/flow_tracking.py --model midway_pico_flow --before CHECKOUT
+    python benchmarks/speed/flow_tracking.py --model midway_dinov2
 
 All cases start from the same decoded frames and run in turn; the figure is the median. `--before` is a checkout of
 another build, which tracks 25 points with `--before-model` in a process of its own.
@@ -92,7 +92,7 @@ def measure(arguments: argparse.Namespace) -> Table:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", default="midway_pico_fast", help="a checkpoint with a flow head")
+    parser.add_argument("--model", default="midway_pico_flow", help="a checkpoint with a flow head")
     parser.add_argument("--features", help="a separate encoder, such as dinov2_small")
     parser.add_argument("--before", type=Path, help="a checkout of another build")
     parser.add_argument("--before-model", default="midway_pico_fast", help="the checkpoint of that build")
