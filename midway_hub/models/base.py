@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 import torch
 from torch import nn
@@ -39,7 +39,8 @@ class MidwayBase(MidwayPreTrainedModel):
     flow_head: FlowHead
     segmentation_head: SegmentationHead
 
-    config: MidwayConfig
+    if TYPE_CHECKING:  # at run time, transformers would take the annotation for `config_class`
+        config: MidwayConfig
 
     def __init__(self, config: MidwayConfig) -> None:
         super().__init__(config)
