@@ -209,9 +209,15 @@ def grid_points(size: tuple[int, int], across: int) -> np.ndarray:
 
 
 def choose(similarity: Tensor, heatmaps: Tensor | None = None, *, top: int = 5) -> Tensor:
-    """Choose target patches (P,) int64 by similarities (P, N) with the tracked ones.
+    """Choose the target patch of each tracked patch (paper, section 4.4).
 
-    With heatmaps (P, N), the most similar of the `top` patches of the highest scores is chosen (paper, section 4.4).
+    Args:
+        similarity: (P, N), of the tracked patches with all target patches.
+        heatmaps: (P, N) scores; if given, only the `top` highest are candidates.
+        top: The number of candidates.
+
+    Returns:
+        (P,) int64, the most similar candidates.
     """
     if heatmaps is None:
         return similarity.argmax(dim=1)
@@ -220,16 +226,31 @@ def choose(similarity: Tensor, heatmaps: Tensor | None = None, *, top: int = 5) 
 
 
 def agreement(features: Tensor, target: Tensor, back_to: Tensor, grid: tuple[int, int]) -> Tensor:
-    """Return how well the way back agrees with the way there, (P,).
+    """Measure the forward-backward consistency of matches.
 
-    Of patches with features `target` (P, D) the most similar are found in the frame with `features` (N, D), all of unit
-    length. It is exp(-e), with e their distance in patches from `back_to` (P,): 1 where both are the same.
+    Args:
+        features: (N, D) unit features of the source frame.
+        target: (P, D) unit features of the matched target patches.
+        back_to: (P,) source patches that the matches started from.
+        grid: Patch grid (h, w).
+
+    Returns:
+        (P,) exp(-e), where e is the distance in patches from `back_to` to the target's most similar source patch.
     """
     return (-apart((target @ features.T).argmax(dim=1), back_to, grid)).exp()
 
 
 def apart(patches: Tensor, others: Tensor, grid: tuple[int, int]) -> Tensor:
-    """Return the distances (P,) in patches between patches (P,) and others of the grid (h, w), pair by pair."""
+    """Measure distances between patches, pair by pair.
+
+    Args:
+        patches: (P,) indices.
+        others: (P,) indices.
+        grid: Patch grid (h, w).
+
+    Returns:
+        (P,) distances in patches.
+    """
     across = patches % grid[1] - others % grid[1]
     down = patches // grid[1] - others // grid[1]
     return torch.hypot(across.float(), down.float())

@@ -64,10 +64,15 @@ class TrackLook:
             raise ValueError(f"trail must be at least 0 frames, got {self.trail}")
 
     def picture(self, frame: np.ndarray, tracked: Sequence[TrackedFrame], caption: Sequence[str] = ()) -> Image.Image:
-        """Draw points over a frame (H, W, 3) uint8, and below it two lines: a caption and the legend.
+        """Draw points over a frame.
 
-        The last of `tracked` is this frame, those before it are the ways that led there. Of the parts of the caption as
-        many are written as fit.
+        Args:
+            frame: (H, W, 3) uint8.
+            tracked: The points in this frame last, and before it those that are drawn as trails.
+            caption: Parts of the caption; as many are written as fit.
+
+        Returns:
+            The image, with the caption and the legend below it.
         """
         now, way = tracked[-1], tracked[-1 - self.trail :]
         colours = point_colours(len(now.lost))

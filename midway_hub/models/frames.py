@@ -24,7 +24,17 @@ class MotionCache:
         self._motion: Motion | None = None
 
     def infer(self, dynamics: Callable[..., Motion], source: Tokens, target: Tokens, grid: Size) -> Motion:
-        """Run the dynamics, unless they have run for this source."""
+        """Run the dynamics, unless they have run for this source.
+
+        Args:
+            dynamics: The network's dynamics.
+            source: Tokens of the source frame by block.
+            target: Tokens of the target frame by block.
+            grid: Patch grid (h, w).
+
+        Returns:
+            The motion from source to target.
+        """
         last = source[max(source)]
         if self._motion is None or self._source is not last:
             self._motion = dynamics(source, target, grid)

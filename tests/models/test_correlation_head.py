@@ -418,7 +418,7 @@ def test_weights_in_half_precision_load_and_estimate(net, tmp_path):
 @pytest.mark.parametrize(
     ("values", "message"),
     [
-        ({"kind": "cost"}, "kind must be one of dpt, correlation"),
+        ({"kind": "cost"}, "kind must be one of dpt, .*correlation.* got 'cost'"),
         ({"kind": "correlation", "layer_dims": [1, 1, 1, 1]}, "CorrelationHeadConfig has no layer_dims"),
         ({"kind": "correlation", "pyramid_dims": [8, 8]}, "pyramid_dims must be a list of 3"),
         ({"kind": "correlation", "levels": 0}, "levels must be a whole number from 1 to 8, got 0"),

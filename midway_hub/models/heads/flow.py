@@ -165,7 +165,16 @@ class FlowHead(Head):
         raise NotImplementedError
 
     def sharpen(self, sequence: FlowSequence, source: Tensor, target: Tensor) -> FlowSequence:
-        """Append an estimate of twice the size, given the `details` of both frames at that size."""
+        """Refine the flow at twice the size.
+
+        Args:
+            sequence: The estimates so far.
+            source: The `details` of the source frame at the larger size.
+            target: Those of the target frame.
+
+        Returns:
+            The sequence with one more fine estimate.
+        """
         raise NotImplementedError
 
 
@@ -230,8 +239,16 @@ def confidence(estimate: Tensor) -> Tensor:
 
 
 def encoder_size(frame: Size, side: int | None, patch: int) -> Size:
-    """Return height and width, multiples of the patch size, at which the encoder sees a frame whose short side is to be
-    at most `side`."""
+    """Compute the size at which the encoder sees a frame.
+
+    Args:
+        frame: Height and width in pixels.
+        side: Limit on the short side in pixels, or None.
+        patch: The patch size.
+
+    Returns:
+        Height and width, multiples of the patch size.
+    """
     share = 1.0 if side is None else min(1.0, side / min(frame))
     height, width = (max(1, round(share * length / patch)) * patch for length in frame)
     return height, width
