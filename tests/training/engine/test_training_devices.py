@@ -89,6 +89,7 @@ def test_switches_of_a_run_are_restored(monkeypatch):
 @new_switch
 @pytest.mark.parametrize("backend", [torch.backends, torch.backends.cuda.matmul], ids=["all", "cuda"])
 def test_fp32_precision_is_preserved(backend):
+    torch.backends.cuda.matmul.fp32_precision = "none"  # other tests leave "ieee", which does not inherit
     backend.fp32_precision = "tf32"
     try:
         with preserved_matmul_precision():
