@@ -292,7 +292,7 @@ _STORED = (
         name=FLOW_HEAD,
         summary="A flow head for small and large motion that reads pixels only; inside the package.",
         task=("flow",),
-        sha256="ca5c483850295bd4c0f5a9af67f03a9f096fbb5162e78c8a3978abd736210a23",
+        sha256="fc0b8f4f2bda094f37bdfa7c40405d251caf1b3018d7f47c5832b7c1ec475650",
         parameters={"flow head": 257_511},
     ),
 )

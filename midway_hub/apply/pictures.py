@@ -126,7 +126,8 @@ def read_pair(
     Args:
         paths: Two images, or one video, folder of frames or multi-page TIFF.
         pair: Frame numbers within a clip; default: the first two.
-        reader, stretch: As for `open_video`.
+        reader: As for `open_video`.
+        stretch: As for `open_video`.
 
     Returns:
         RGB images; grey frames of more than 8 bits as floats in [0, 1] (mode "F").

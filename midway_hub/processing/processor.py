@@ -130,7 +130,10 @@ class MidwayImageProcessor(BaseImageProcessor):
 
         Args:
             pretrained_model_name_or_path: As for `MidwayNetwork.from_pretrained`; or a processor's own `.json` file.
-            cache_dir, local_files_only, token, revision: As for `MidwayNetwork.from_pretrained`.
+            cache_dir: As for `MidwayNetwork.from_pretrained`.
+            local_files_only: As for `MidwayNetwork.from_pretrained`.
+            token: As for `MidwayNetwork.from_pretrained`.
+            revision: As for `MidwayNetwork.from_pretrained`.
             force_download: Fetch a Hub repo's file again.
             **kwargs: Settings that override the checkpoint's (`fit`, `size`, ...), and what transformers passes.
 
@@ -286,7 +289,9 @@ class MidwayImageProcessor(BaseImageProcessor):
 
         Args:
             flow: (B, ..., 2, h, w) in pixels of the model input.
-            geometry, mode, fill: As for `undo`.
+            geometry: As for `undo`.
+            mode: As for `undo`.
+            fill: As for `undo`.
 
         Returns:
             (B, ..., 2, H, W), or a list of (..., 2, H, W) where the frames of the batch differ in size.

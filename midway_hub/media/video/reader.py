@@ -226,7 +226,9 @@ class FrameReader(ABC):
         """Stream frames in order, each decoded once, the next batch while the one before is worked on.
 
         Args:
-            start, stop, step: As in a slice; `step` is at least 1.
+            start: As in a slice.
+            stop: As in a slice.
+            step: As in a slice, at least 1.
             batch: Frames per batch.
             full_depth: As for `get_frames`.
 
