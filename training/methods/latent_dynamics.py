@@ -163,11 +163,13 @@ class LatentDynamicsNetwork(nn.Module):
 
     def get_extra_state(self) -> Tensor:
         """Return the hash of the encoder's weights, which a checkpoint keeps in their place."""
+        assert self.model.config.encoder is not None
         return torch.tensor(list(bytes.fromhex(self.model.config.encoder["sha256"])), dtype=torch.uint8)
 
     def set_extra_state(self, state: Tensor) -> None:
         """Refuse a checkpoint of dynamics on another encoder with a ValueError."""
         if not torch.equal(state.cpu(), self.get_extra_state()):
+            assert self.model.config.encoder is not None
             encoder = FrozenEncoderConfig.of(self.model.config.encoder)
             raise ValueError(
                 f"the checkpoint is of dynamics on other weights than {encoder} has now: sha256 "
@@ -219,7 +221,9 @@ class LatentDynamics(HubMethod):
         return 0.0 if group.startswith("positions") else scheduled  # they are means, which decay would falsify
 
     def check_features(self, said: Mapping[str, Any]) -> None:
-        network, encoder = self.network, FrozenEncoderConfig.of(self.network.model.config.encoder)
+        network = self.network
+        assert network.model.config.encoder is not None
+        encoder = FrozenEncoderConfig.of(network.model.config.encoder)
         missing = sorted(set(network.blocks) - set(said["blocks"]))
         if said["encoder_sha256"] != encoder.sha256:
             raise ValueError(

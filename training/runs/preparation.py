@@ -129,6 +129,7 @@ class FeatureCache:
         def encode(views: Tensor) -> dict[int, Tensor]:
             return network.see(normalise_views({FRAMES: views.to(place)})[FRAMES])
 
+        assert model.encoder is not None
         encoder = FrozenEncoderConfig.of(model.encoder)
         facts = features.FeatureFacts(
             encoder=str(encoder),
