@@ -95,11 +95,14 @@ def adapt_flow(
     net.require_flow_head()
     if not net.flow_head.reads_pixels:
         kind = net.flow_head.config.kind
-        raise ValueError(f"adaptation needs a flow head that reads pixels; this checkpoint's is of kind {kind!r}")
+        raise ValueError(
+            f"adaptation needs a flow head that uses pixels, but this checkpoint has a {kind!r} head; use "
+            "midway_pico_flow"
+        )
     if (steps is None and not minutes > 0) or (steps is not None and steps < 1):
         raise ValueError(f"minutes must be positive and steps at least 1, got {minutes} and {steps}")
     if type(every) is not int or every < 1:
-        raise ValueError(f"every must be a whole number of at least 1, got {every!r}")
+        raise ValueError(f"every must be an integer of at least 1, got {every!r}")
     folder = Path(out)
     need_empty(folder)
     need_folder(folder)
@@ -112,9 +115,8 @@ def adapt_flow(
     after, best_step, weights = run.best
     if best_step == 0:
         raise NotBetterError(
-            f"after {run.step} steps the photometric error on {len(held)} pairs that were held back is not below "
-            f"{before:.4f}, which it was before: nothing is saved. Take more --minutes, a lower --lr, or keep the "
-            "checkpoint as it is"
+            f"after {run.step} steps, the photometric error on {len(held)} held-out pairs did not improve on "
+            f"{before:.4f}, so nothing was saved. Increase --minutes, lower --lr, or use the original checkpoint"
         )
     run.net.flow_head.load_state_dict(weights)
     run.net.save_pretrained(folder)
@@ -142,7 +144,10 @@ def _read_pairs(
     with open_frames(video, reader=reader, stretch=stretch) as clip:
         count = len(clip.names) - every
         if count < MIN_PAIRS:
-            raise ValueError(f"{video} has {max(count, 0)} pairs of frames {every} apart; wanted {MIN_PAIRS} at least")
+            raise ValueError(
+                f"{video} has only {max(count, 0)} frame pairs at a stride of {every}; at least {MIN_PAIRS} are "
+                "needed. Use a longer video or a smaller --every"
+            )
         wanted = sorted({int(index) for index in np.linspace(0, count - 1, min(MAX_PAIRS, count)).round()})
         seen: dict[int, Tensor] = {}
         for index, frame in enumerate(clip.frames(full_depth=True)):
@@ -154,7 +159,8 @@ def _read_pairs(
                 if min(height, width) < 2 * multiple:
                     shown = "×".join(map(str, pixels.shape[-2:]))
                     raise ValueError(
-                        f"frames of {shown} pixels are too small to adapt to; wanted {2 * multiple} at least"
+                        f"frames of {shown} pixels are too small for adaptation; each side must be at least "
+                        f"{2 * multiple} pixels"
                     )
                 seen[index] = pixels[..., :height, :width]
                 progress("reading", index + 1, len(clip.names))

@@ -64,7 +64,7 @@ class PairDecoderConfig(PartConfig):
 
     def _check(self) -> None:
         if self.dim % (4 * self.heads):
-            raise ValueError(f"a decoder's dim over its heads is a multiple of 4, got {self.dim} over {self.heads}")
+            raise ValueError(f"the decoder's dim / heads must be a multiple of 4, got {self.dim} / {self.heads}")
 
 
 class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
@@ -275,18 +275,21 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
             if getattr(self, width) % getattr(self, heads):
                 raise ValueError(f"{width} {getattr(self, width)} is not a multiple of {heads} {getattr(self, heads)}")
             if getattr(self, width) * self.mlp_ratio < 1:
-                raise ValueError(f"mlp_ratio {self.mlp_ratio} leaves an MLP of {width} {getattr(self, width)} no width")
+                raise ValueError(
+                    f"mlp_ratio {self.mlp_ratio} with {width} {getattr(self, width)} gives an MLP of width 0; "
+                    "increase mlp_ratio"
+                )
         if self.positions == "rope" and (self.embed_dim // self.num_heads) % 4:
             raise ValueError(
-                f"positions 'rope' turn heads of a multiple of 4 numbers; embed_dim {self.embed_dim} over num_heads "
-                f"{self.num_heads} gives {self.embed_dim // self.num_heads}"
+                f"positions='rope' needs a head dimension that is a multiple of 4, got embed_dim {self.embed_dim} / "
+                f"num_heads {self.num_heads} = {self.embed_dim // self.num_heads}"
             )
         levels = self.levels
         are_blocks = isinstance(levels, list) and all(type(each) is int and 0 <= each < self.depth for each in levels)
         if self.dynamics and not (levels and are_blocks and levels == sorted(set(levels), reverse=True)):
             raise ValueError(
-                f"levels must be different encoder blocks between 0 and {self.depth - 1}, coarse (late) to fine "
-                f"(early), got {shown(self.levels)}"
+                f"levels must be distinct encoder block indices between 0 and {self.depth - 1}, ordered from coarse "
+                f"(late) to fine (early), got {shown(self.levels)}"
             )
         flow = None if self.flow_head is None else head_config("flow", self.flow_head)
         if self.predictor == "warp":
@@ -302,8 +305,8 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
             )
         if flow is not None and "dynamics" in flow.requires:
             raise ValueError(
-                "predictor 'warp' needs a flow head that does not read the paper's dynamics; choose one that reads "
-                "the encoder or pixels only"
+                "predictor 'warp' does not support flow heads that use the paper's dynamics; choose a head that uses "
+                "only the encoder or pixels"
             )
 
     def _set_by_alias(self, alias: str, value: Any) -> None:
@@ -311,7 +314,7 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         name = self.attribute_map[alias]
         if getattr(self, name) not in (value, _DEFAULTS[name]):
             raise ValueError(
-                f"{name} is {shown(getattr(self, name))}, and {alias}, another name for it, {shown(value)}: give one"
+                f"{name}={shown(getattr(self, name))} conflicts with its alias {alias}={shown(value)}; pass only one"
             )
         setattr(self, name, value)
 
@@ -324,10 +327,10 @@ def _check_labels_and_precision(values: Mapping[str, Any]) -> None:
     """Refuse what transformers would take minutes over, or fail on in words of its own."""
     labels = values.get("num_labels")
     if labels is not None and (type(labels) is not int or not 0 <= labels <= MOST_LABELS):
-        raise ValueError(f"num_labels must be a whole number up to {MOST_LABELS}, got {shown(labels)}")
+        raise ValueError(f"num_labels must be an integer of at most {MOST_LABELS}, got {shown(labels)}")
     for name in ("id2label", "label2id"):
         if not isinstance(values.get(name), Mapping | None):
-            raise ValueError(f"{name} must map numbers and names of classes, got {shown(values[name])}")
+            raise ValueError(f"{name} must be a mapping between class ids and names, got {shown(values[name])}")
     for name in ("dtype", "torch_dtype"):
         if values.get(name) is not None:
             checked_precision(values[name], name=name)

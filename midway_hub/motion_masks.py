@@ -102,12 +102,12 @@ def check_masks(flow: Tensor, masks: Tensor, known: Tensor | None) -> Tensor:
     batch, _, *size = flow.shape
     if flow.ndim != 4 or flow.shape[1] % 2 or masks.ndim != 4 or masks.shape[0] != batch:
         raise ValueError(
-            f"wanted flow (B, C, H, W), C even, and masks (B, K, H, W), got {[*flow.shape]} and {[*masks.shape]}"
+            f"expected flow (B, C, H, W) with even C and masks (B, K, H, W), got {[*flow.shape]} and {[*masks.shape]}"
         )
     if [*masks.shape[2:]] != size:
         raise ValueError(
-            f"masks are of {masks.shape[2]}×{masks.shape[3]} pixels (height×width), flow of {size[0]}×{size[1]}: "
-            "resize the masks to the flow's size first"
+            f"the masks are {masks.shape[2]}×{masks.shape[3]} pixels (height×width), but the flow is "
+            f"{size[0]}×{size[1]}; resize the masks to match"
         )
     finite = flow.isfinite().all(dim=1)
     return finite if known is None else finite & known
@@ -188,7 +188,7 @@ def load_segmenter(name: str | Path = BUNDLED) -> MotionSegmenter:
     folder = segmenter_folder(name)
     if is_segmenter(folder):
         return MotionSegmenter.from_pretrained(folder)
-    logger.warning("%s is an encoder: its mask decoder starts untrained and learns from this video alone", name)
+    logger.warning("%s has no mask decoder; a new one will be trained on this video only", name)
     return MotionSegmenter.standing_on(str(name))
 
 
@@ -289,7 +289,7 @@ class Moves:
         """
         count = len(frames)
         if count < 2:
-            raise NothingMovesError(f"the video has {count} frame; motion is seen in at least 2")
+            raise NothingMovesError(f"motion segmentation needs at least 2 frames; the video has {count}")
         chosen, found, sources = chosen_frames(count), [], []
         scale = torch.tensor(size[::-1]).view(2, 1, 1)
         for done, number in enumerate(chosen):
@@ -301,12 +301,12 @@ class Moves:
             progress(done + 1, len(chosen))
         flows = torch.stack(found)
         if not flows.isfinite().all(dim=1).any():
-            raise NothingMovesError("no flow of the video is known: all of it is NaN; take another estimator of flow")
+            raise NothingMovesError("the estimated flow is NaN everywhere; choose another flow estimator with --flow")
         longest = float(lengths(flows).nan_to_num(posinf=0).amax())
         if longest < STILL:
             raise NothingMovesError(
-                f"nothing moves in the video (at most {longest:.2g} pixels of {size[0]}×{size[1]}): there is "
-                "nothing to tell apart by motion. Take frames that are further apart"
+                f"nothing moves in the video (at most {longest:.2g} pixels at {size[0]}×{size[1]}), so it cannot be "
+                "segmented by motion. Use frames that are further apart (--every)"
             )
         images = seen_frames(net, [frames[number] for number in chosen], size)
         return cls(images, torch.tensor(sources), flows.to(images.device))
@@ -493,7 +493,7 @@ def plot_explained(frames: Sequence[int], shares: Mapping[str, np.ndarray]) -> I
     axes = figure.subplots()
     for name, colour in (("one motion", GREY), ("masks", COLOUR)):
         axes.plot(frames, 100 * shares[name], color=np.divide(colour, 255), label=f"by {name}")
-    axes.set(xlabel="frame", ylabel="explained flow (% of its square)", ylim=(None, 100))
+    axes.set(xlabel="frame", ylabel="flow explained (% of squared magnitude)", ylim=(None, 100))
     axes.grid(alpha=0.3)
     axes.legend()
     return plotted(figure)

@@ -33,13 +33,13 @@ EXTRAS = {
 
 
 SOURCE = "git+https://github.com/org/midway"  # where pip finds this package, which is not on PyPI
-REINSTALL = f"pip install --force-reinstall --no-deps {SOURCE}, or . in its place in a clone"
+REINSTALL = f"pip install --force-reinstall --no-deps {SOURCE} (in a clone, replace the URL with '.')"
 
 
 def how_to_install(package: str) -> str:
     """Say what to type to get a package, by the extra that brings it."""
     extra = EXTRAS[package]
-    return f"pip install '.[{extra}]' in a clone, elsewhere pip install 'midway-hub[{extra}] @ {SOURCE}'"
+    return f"pip install 'midway-hub[{extra}] @ {SOURCE}' (in a clone: pip install '.[{extra}]')"
 
 
 def explained(trouble: BaseException) -> str:
@@ -65,4 +65,6 @@ def load_plugins() -> None:
         try:
             import_module(name)
         except Exception as error:
-            raise ImportError(f"{name}, named by {asked_by}, cannot be imported: {error}") from error
+            raise ImportError(
+                f"the plugin {name} (from {asked_by}) cannot be imported: {error}. Fix or remove the plugin"
+            ) from error

@@ -50,7 +50,7 @@ class About:
             values = {name: tuple(value) if isinstance(value, list) else value for name, value in values.items()}
             return cls(**values)
         except (TypeError, ValueError) as error:
-            raise ValueError(f"{path} was not made by `midway-hub export`: it does not say what it takes") from error
+            raise ValueError(f"{path} has no midway_hub metadata; create the file with `midway-hub export`") from error
 
 
 def format_of(path: Path) -> str:
@@ -65,7 +65,7 @@ def format_of(path: Path) -> str:
     if found := [name for name, ending in FORMATS.items() if path.suffix == ending]:
         return found[0]
     known = ", ".join(f"{ending} ({name})" for name, ending in FORMATS.items())
-    raise ValueError(f"{path.name} must end in one of {known}")
+    raise ValueError(f"unsupported extension in {path.name}; use one of {known}")
 
 
 class ExportedPart:
@@ -100,9 +100,11 @@ class ExportedPart:
         batches = [frame[None] if np.ndim(frame) == 3 else frame for frame in frames]
         for batch in batches:
             if np.ndim(batch) != 4 or batch.shape[-1] != 3 or batch.dtype != np.uint8:
-                raise ValueError(f"frames are (H, W, 3) uint8, got {np.shape(batch)[1:]} {batch.dtype}")
+                raise ValueError(
+                    f"frames must be uint8 arrays of shape (H, W, 3), got {np.shape(batch)[1:]} {batch.dtype}"
+                )
         if len({batch.shape for batch in batches}) > 1:
-            raise ValueError("source and target are of different sizes")
+            raise ValueError("source and target have different sizes; resize them to match")
         found = dict(zip(self.about.outputs, self.run([self._fit(batch) for batch in batches]), strict=True))
         if "flow" in found:
             height, width = batches[0].shape[1:3]
@@ -114,7 +116,10 @@ class ExportedPart:
         multiple = self.about.multiple
         wanted = self.about.size or (-(-height // multiple) * multiple, -(-width // multiple) * multiple)
         if height > wanted[0] or width > wanted[1]:
-            raise ValueError(f"frames are {height}x{width}; this file takes {wanted[0]}x{wanted[1]}: make them smaller")
+            raise ValueError(
+                f"the frames are {height}x{width}, but this model was exported for {wanted[0]}x{wanted[1]}; downscale "
+                "them, or export at a larger size"
+            )
         whole = np.pad(batch, ((0, 0), (0, wanted[0] - height), (0, wanted[1] - width), (0, 0)), mode="edge")
         mean, std = (np.asarray(values, np.float32) for values in (self.about.mean, self.about.std))
         return np.ascontiguousarray(((whole.astype(np.float32) / 255 - mean) / std).transpose(0, 3, 1, 2))

@@ -51,7 +51,7 @@ class PartOfNetwork(nn.Module):
         if part == "segmentation":
             net.require_segmentation_head()
         if part == "motion" and not net.config.dynamics:
-            raise ValueError("this checkpoint is an encoder alone: it has no dynamics to export")
+            raise ValueError("this checkpoint is an encoder without dynamics, so the motion part cannot be exported")
         self.net = net
         self.part = part
         self.frames = 2 if part in ("motion", "flow") else 1
@@ -136,15 +136,19 @@ def export_part(
         progress("exporting", 2, 3)
         off = _difference(module, partial, patch, size)
         if not off <= (TOLERANCE_INT8 if int8 else TOLERANCE):
-            why = "8 bits are too coarse for this part" if int8 else f"{form} computes something else than torch"
-            raise ValueError(f"{why}: off by {off:.2g} of the largest value")
+            why = (
+                "int8 is too inaccurate for this part (export it without int8)"
+                if int8
+                else (f"the {form} export does not match PyTorch")
+            )
+            raise ValueError(f"{why}: the error is {off:.2g} of the largest output value")
         if form == "openvino":
             publish(weights, files[1])
         progress("exporting", 3, 3)
     return {
         "out": str(out),
         "megabytes": round(sum(file.stat().st_size for file in files) / 1e6, 1),
-        "takes": f"{about.frames} frame(s), " + ("of any size" if size is None else f"{size[0]}x{size[1]}"),
+        "takes": f"{about.frames} frame(s), " + ("any size" if size is None else f"{size[0]}x{size[1]}"),
         "gives": ", ".join(about.outputs),
         "differs_from_torch_by": float(f"{off:.2g}"),
     }
@@ -154,18 +158,23 @@ def _check(net: MidwayNetwork, part: str, size: tuple[int, int] | None, form: st
     """Refuse combinations that cannot be exported, or would be inaccurate."""
     head = net.heads.get(part)
     if int8 and form != "onnx":
-        raise ValueError(f"int8 is for .onnx; {form} takes weights as they are")
+        raise ValueError(f"int8 is supported only for ONNX, got the format {form}; omit int8 or export to .onnx")
     if int8 and head is not None and not head.exports_int8:
-        raise ValueError(f"8 bits are too coarse for the {head.config.kind} head: export {part} without int8")
+        raise ValueError(f"int8 is too inaccurate for the {head.config.kind} head; export {part} without int8")
     patch = net.config.patch_size
     if size is not None and (min(size) < MIN_PATCHES * patch or any(side % patch for side in size)):
-        raise ValueError(f"size must be multiples of the patch size {patch}, from {MIN_PATCHES * patch} on, got {size}")
+        raise ValueError(
+            f"height and width must be multiples of the patch size {patch} and at least {MIN_PATCHES * patch}, got "
+            f"{size}"
+        )
     if part == "motion":  # OpenVINO's compiler has no matrix product for dynamic sizes
         any_size = form != "openvino" and net.config.predictor != "warp"
     else:
         any_size = head is None or head.exports_any_size(form)
     if size is None and not any_size:
-        raise ValueError(f"{part} of this checkpoint can be exported to {form} for one size only, such as 480x640")
+        raise ValueError(
+            f"exporting {part} of this checkpoint to {form} needs a fixed size; pass one, such as --size 480x640"
+        )
 
 
 def _program(module: PartOfNetwork, patch: int, size: tuple[int, int] | None) -> ExportedProgram:

@@ -217,7 +217,7 @@ def all_flows(
     folder.mkdir(exist_ok=True)
     known = Correspondences([], [])
     for gap in range(1, reach + 1):
-        progress("flow between frames", gap - 1, reach)
+        progress("computing pairwise flow", gap - 1, reach)
         flow, marks = folder / f"{gap:04d}_flow.npy", folder / f"{gap:04d}_trusted.npy"
         if not marks.is_file():
             both = _of_gap(frames, flow_of, gap, known.flows[-1] if known.flows else None)
@@ -228,7 +228,7 @@ def all_flows(
                 np.save(partial, reliable.numpy())
         known.flows.append(np.load(flow, mmap_mode="r"))
         known.trusted.append(np.load(marks, mmap_mode="r"))
-    progress("flow between frames", reach, reach)
+    progress("computing pairwise flow", reach, reach)
     return known
 
 
@@ -306,7 +306,10 @@ class Sampler:
             connected[gap:] |= valid[1] > 0
         sources = (self.chances.mean(1) + 1e-6) * connected
         if not bool(sources.any()):
-            raise ValueError("no flow between the frames can be trusted: they may be blurred, or of different scenes")
+            raise ValueError(
+                "no reliable flow was found between the frames; they may be blurred or show different scenes. Use "
+                "another part of the video"
+            )
         drawn = [self._of_pair(int(_choose(sources, 1, generator)), generator, count, reach) for _ in range(pairs)]
         return Points(*map(torch.cat, zip(*drawn, strict=True)))
 

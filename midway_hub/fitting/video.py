@@ -62,11 +62,11 @@ class FitSettings:
         for name in ("steps", "pairs", "points", "couplings", "hidden", "canonical", "samples"):
             value = getattr(self, name)
             if type(value) is not int or value < 1:
-                raise ValueError(f"{name} must be a whole number of at least 1, got {value!r}")
+                raise ValueError(f"{name} must be an integer of at least 1, got {value!r}")
         if self.reach is not None and (type(self.reach) is not int or self.reach < 1):
             raise ValueError(f"reach must be at least 1 frame, got {self.reach!r}")
         if not (self.lr > 0 and self.within > 0):
-            raise ValueError(f"lr and within must be above 0, got {self.lr!r} and {self.within!r}")
+            raise ValueError(f"lr and within must be positive, got {self.lr!r} and {self.within!r}")
 
     def field(self, frames: int) -> FieldConfig:
         return FieldConfig(frames, self.couplings, self.hidden, canonical=self.canonical, samples=self.samples)
@@ -225,8 +225,12 @@ class FittedVideo:
 
         folder = Path(folder)
         if not (folder / WEIGHTS).is_file():
-            there = "its fit has not ended: run fit-video again" if (folder / RECORD).is_file() else "there is none"
-            raise FileNotFoundError(f"{folder} holds no fitted video ({there})")
+            there = (
+                "the fit is unfinished; run `midway-hub fit-video` again to resume it"
+                if (folder / RECORD).is_file()
+                else ("create one with `midway-hub fit-video`")
+            )
+            raise FileNotFoundError(f"{folder} contains no fitted video: {there}")
         about = read_json(folder / RECORD, AGAIN, keys=("field", "size", "seen_at", "frames"))
         field = MotionField(FieldConfig(**about["field"]))
         field.load_state_dict(load_file(folder / WEIGHTS))
@@ -241,7 +245,7 @@ class FittedVideo:
         """
         count = self.field.config.frames
         if not 0 <= frame < count:
-            raise ValueError(f"there is no frame {frame} among the {count} that were fitted")
+            raise ValueError(f"frame {frame} is out of range; {count} frames were fitted")
         (height, width), fitted_at = self.about["size"], tuple(self.about["seen_at"])
         ratio = torch.tensor([fitted_at[1] / width, fitted_at[0] / height])
         asked = checked_points(points)
@@ -335,9 +339,12 @@ def fit_frames(
 ) -> dict[str, Any]:
     """Fit frames (H, W, 3) of one size, uint8 or float in [0, 1]; see `fit_video`. `times` are the preview's."""
     if not MIN_FRAMES <= len(frames) <= MAX_FRAMES:
-        raise ValueError(f"a fit takes {MIN_FRAMES} to {MAX_FRAMES} frames, with flow between all; got {len(frames)}")
+        raise ValueError(
+            f"fitting needs {MIN_FRAMES} to {MAX_FRAMES} frames, got {len(frames)}; select a part of the video with "
+            "that many frames"
+        )
     if len({frame.shape for frame in frames}) > 1:
-        raise ValueError("the frames are of several sizes; wanted those of one video")
+        raise ValueError("the frames have different sizes; resize them to the same size")
     folder = Path(out)
     need_folder(folder)
     folder.mkdir(exist_ok=True)
@@ -366,7 +373,7 @@ def fit_frames(
         "preview": str(folder / PREVIEW),
     }
     if (folder / WEIGHTS).is_file():
-        return {**facts, "note": "it was fitted already"}
+        return {**facts, "note": "already fitted"}
     known = fields.all_flows(
         pixels,
         _flow_of(flow),
@@ -388,7 +395,7 @@ def fit_frames(
     ended = fit.run(progress, preview)
     facts |= {"steps": fit.step, "off_the_flow_by_pixels": round(fit.error, 3)}
     if not ended:
-        return {**facts, "note": f"stopped at step {fit.step}; the same command resumes"}
+        return {**facts, "note": f"stopped at step {fit.step}; run the same command to resume"}
     from safetensors.torch import save_file
 
     with whole_file(folder / WEIGHTS) as partial:
@@ -406,7 +413,10 @@ def _claim(folder: Path, settings: FitSettings, about: dict[str, Any]) -> None:
     held, request = read_json(folder / RECORD, AGAIN), asdict(settings) | about
     held = held.get("settings", {}) | held
     if found := changes({name: held.get(name) for name in request}, request):
-        raise ValueError(f"{folder} holds another fit: {found}; name another folder, or the same options to resume")
+        raise ValueError(
+            f"{folder} was fitted with different settings: {found}. Use another folder, or the original options to "
+            "resume"
+        )
 
 
 def _identity(flow: MidwayNetwork | FlowPeer) -> Any:
@@ -475,7 +485,7 @@ def write_fitted_tracks(
         tracks_out: File for the numbers, if any: .npz or .json.
     """
     if points is not None and grid is not None:
-        raise ValueError("pass either points or a grid of them, got both")
+        raise ValueError("points and grid are mutually exclusive; pass only one")
     fitted = FittedVideo.load(folder)
     place = None if tracks_out is None else checked_tracks_file(tracks_out)
     check_places([video], (out, place))
@@ -483,13 +493,19 @@ def write_fitted_tracks(
     tracks = fitted.track(grid_points(size, GRID if grid is None else grid) if points is None else points)
     with open_frames(video, start=numbers[0], every=numbers[1] - numbers[0], reader=reader) as source:
         if len(source.names) < len(numbers):
-            raise ValueError(f"{folder} is fitted to {len(numbers)} frames; {video} has {len(source.names)} of them")
+            raise ValueError(
+                f"{folder} was fitted to {len(numbers)} frames, but {video} provides only {len(source.names)}; pass "
+                "the video that was fitted"
+            )
         frames = list(islice(source.frames(), len(numbers)))
     if frames[0].shape[:2] != size:
         seen = "×".join(map(str, frames[0].shape[:2]))
-        raise ValueError(f"{folder} is fitted to frames of {size[0]}×{size[1]} pixels; those of {video} are {seen}")
+        raise ValueError(
+            f"{folder} was fitted to frames of {size[0]}×{size[1]} pixels, but {video} is {seen}; pass the video that "
+            "was fitted"
+        )
     if out is not None:
-        source.write(out, _pictures(frames, tracks, "fitted as a whole", look))
+        source.write(out, _pictures(frames, tracks, "fitted to the whole video", look))
     if place is not None:
         tracks.save(place)
     return {

@@ -132,16 +132,16 @@ def read_architecture(shapes: Mapping[str, Shape], args: Any, *, shared: bool) -
     def shape_of(name: str, dimensions: int) -> Shape:
         shape, theirs = shapes.get(name), their_name(name, shared=shared)
         if shape is None:
-            raise ConversionError(f"{theirs} is missing; the architecture is read from its shape")
+            raise ConversionError(f"{theirs} is missing; its shape is needed to infer the architecture")
         if len(shape) != dimensions or 0 in shape:
-            raise ConversionError(f"{theirs} has shape {shape}; wanted {dimensions} dimensions, none of them 0")
+            raise ConversionError(f"{theirs} has shape {shape}; expected {dimensions} non-empty dimensions")
         return shape
 
     width, tokens = shape_of("student.cls_token", 3)[2], shape_of("student.pos_embed", 3)[1]
     _, channels, patch, _ = shape_of("student.patch_embed.proj.weight", 4)
     grid = math.isqrt(tokens - 1)
     if grid < 1 or grid**2 != tokens - 1:
-        raise ConversionError(f"the position embedding has {tokens} positions; wanted the square of a number, plus 1")
+        raise ConversionError(f"the position embedding has {tokens} positions; expected a square number plus 1")
     numbers: dict[str, Any] = {
         "embed_dim": width,
         "depth": _count(shapes, r"student\.blocks\."),
@@ -166,14 +166,16 @@ def read_architecture(shapes: Mapping[str, Shape], args: Any, *, shared: bool) -
     try:
         return MidwayConfig(**numbers), sources
     except ValueError as error:
-        raise ConversionError(f"the tensors and the recipe describe no Midway Network: {error}") from error
+        raise ConversionError(
+            f"the tensors and training arguments do not describe a Midway Network: {error}"
+        ) from error
 
 
 def _count(shapes: Mapping[str, Shape], prefix: str) -> int:
     """Number of blocks: one more than the highest number after `prefix`."""
     count = max(1, count_blocks(shapes, prefix))
     if count > len(shapes):
-        raise ConversionError(f"block numbers go up to {count - 1}, more than the {len(shapes)} tensors can stand for")
+        raise ConversionError(f"block indices go up to {count - 1}, but there are only {len(shapes)} tensors")
     return count
 
 
@@ -188,9 +190,9 @@ def _dynamics_heads(value: Any, key: str, default: int) -> tuple[int, str]:
         return value, where
     interpolated = isinstance(value, str) and value.startswith("${")
     if value is not None and not interpolated:
-        raise ConversionError(f"{where} is {shown(value)}; wanted a whole number of heads from 1 to 1024")
+        raise ConversionError(f"{where} is {shown(value)}; expected an integer number of heads from 1 to 1024")
     seen = f"is {shown(value)}" if interpolated else "is not in the file"
-    logger.info("%s %s: taking %d heads, as in the released recipes", where, seen, default)
+    logger.info("%s %s: assuming %d heads, as in the released recipes", where, seen, default)
     return default, f"default of the released recipes; {where} {seen}"
 
 
@@ -198,13 +200,15 @@ def _encoder_heads(arch: Any, width: int) -> tuple[int, str]:
     by_arch = _HEADS_BY_ARCH.get(arch) if isinstance(arch, str) else None
     by_width = _HEADS_BY_WIDTH.get(width)
     if by_arch and by_width and by_arch != by_width:
-        raise ConversionError(f"args.arch is {arch!r} ({by_arch} heads), but the encoder's width is another's, {width}")
+        raise ConversionError(
+            f"args.arch is {arch!r} ({by_arch} heads), which does not match the encoder's width {width}"
+        )
     if by_arch:
         return by_arch, f"args.arch = {arch!r}"
     seen = "is not in the file" if arch is None else f"is {shown(arch)}"
     if by_width is None:
         raise ConversionError(
-            f"the number of encoder heads cannot be told: args.arch {seen} and the width is {width}; wanted args.arch "
+            f"cannot infer the number of encoder heads: args.arch {seen} and the width is {width}; expected args.arch "
             f"to be one of {', '.join(_HEADS_BY_ARCH)}, or a width of {' or '.join(map(str, _HEADS_BY_WIDTH))}"
         )
     return by_width, f"by the encoder's width {width}; args.arch {seen}"

@@ -90,7 +90,7 @@ def write_model_card(directory: str | Path, *, base: str | None = None) -> Path:
         raise WeightsNotFoundError(f"{directory} has no {CONFIG}: save the network there first.")
     card = directory / CARD
     if is_handwritten(card):
-        logger.info("%s was written by hand and is kept", card)
+        logger.info("keeping the manually edited model card %s", card)
         return card
     config, source = read_object(directory / CONFIG), read_note(directory / CONVERSION).get("source", {})
     base = base or of_file(str(source.get("file")))
@@ -98,7 +98,7 @@ def write_model_card(directory: str | Path, *, base: str | None = None) -> Path:
     origin = [made_from(entry.name, entry.licence, entry.citation)] if entry else []
     if source:
         file, sha256 = (markdown_code(source.get(key)) for key in ("file", "sha256"))
-        origin.append(f"Converted from {file} (sha256 {sha256}); `{CONVERSION}` maps every key.")
+        origin.append(f"Converted from {file} (sha256 {sha256}); `{CONVERSION}` lists the key mapping.")
     sections = [
         card_header(license=entry.licence.lower() if entry else None, tags=_TAGS),
         *(_head_sections(config) if config.get("model_type") == HEAD_TYPE else _network_sections(config)),
@@ -112,11 +112,11 @@ def _network_sections(config: dict[str, Any]) -> list[str]:
     architecture = [(markdown_code(key), markdown_code(config[key])) for key in _ARCHITECTURE if key in config]
     return [
         "# A Midway Network",
-        "Features, motion latents and what else its heads give, saved with midway_hub.",
+        "A video model for features, motion latents and the outputs of any attached heads. Saved with midway_hub.",
         "## Loading",
         markdown_block(_LOAD_NETWORK, "python"),
         "## Architecture",
-        markdown_table(("what", "value"), architecture),
+        markdown_table(("setting", "value"), architecture),
         encoder_note(config),
     ]
 
@@ -124,11 +124,11 @@ def _network_sections(config: dict[str, Any]) -> list[str]:
 def _head_sections(config: dict[str, Any]) -> list[str]:
     return [
         "# A head for a Midway Network",
-        "Saved with midway_hub, without the network.",
+        "A task head saved with midway_hub. It must be attached to a network.",
         "## Loading",
         markdown_block(_LOAD_HEAD, "python"),
         "## Architecture",
-        markdown_table(("what", "value"), head_facts(config).items()),
+        markdown_table(("property", "value"), head_facts(config).items()),
     ]
 
 
@@ -140,7 +140,7 @@ def head_facts(config: dict[str, Any]) -> dict[str, str]:
     facts = {f"{task} head": head_config(task, config[f"{task}_head"]).describe() for task in tasks}
     if reads := config.get("reads"):
         return {**facts, "attaches to": f"a network with the {', '.join(reads)} that it was trained on"}
-    return {**facts, "attaches to": "any network: it reads pixels only"}
+    return {**facts, "attaches to": "any network (the head uses pixels only)"}
 
 
 def is_handwritten(card: Path) -> bool:
@@ -154,17 +154,18 @@ def encoder_note(config: dict[str, Any]) -> str:
         return ""
     encoder = FrozenEncoderConfig.of(config["encoder"])
     text = (
-        f"## Encoder\n\nThis network reads {markdown_code(encoder)}, which stayed as it was. Its weights (sha256 "
-        f"`{encoder.sha256}`) are not in this folder: they are loaded from where they were published, under their own "
-        "licence, and refused if they are others."
+        "## Encoder\n\n"
+        f"This network uses the frozen encoder {markdown_code(encoder)}. Its weights (sha256 `{encoder.sha256}`) are "
+        "not included: they are loaded from their original source, under their own licence, and verified against this "
+        "checksum."
     )
-    return text if encoder.trained else f"{text}\n\n> **The encoder is untrained**: its weights are random numbers."
+    return text if encoder.trained else f"{text}\n\n> **The encoder is untrained**: its weights are random."
 
 
 def made_from(name: str, licence: str, citation: str | None) -> str:
     """Say whose weights, under which licence, others were made from, and whom to name if that is known."""
     credit = f": {markdown_text(citation)}" if citation else "."
-    return f"Made from the weights of {markdown_code(name)} ({markdown_text(licence)}){credit}"
+    return f"Derived from {markdown_code(name)} ({markdown_text(licence)}){credit}"
 
 
 def card_header(**fields: Any) -> str:
@@ -180,11 +181,11 @@ def _card_of_entry(entry: RegistryEntry) -> str:
     sections = [
         card_header(license=entry.licence.lower(), datasets=list(entry.datasets) or None, tags=_TAGS),
         f"# {markdown_text(entry.name)}\n\n{entry.summary}",
-        "## Parts\n\n" + markdown_table(("part", "from", "licence", "settings"), _parts(entry)) if entry.base else "",
+        "## Parts\n\n" + markdown_table(("part", "source", "licence", "settings"), _parts(entry)) if entry.base else "",
         f"## Training\n\n{entry.recipe}" if entry.recipe else "",
-        "\n".join(["## Limits\n", *(f"- {limit}" for limit in entry.limits)]) if entry.limits else "",
-        "## Measured\n\n" + markdown_table(("what", "value", "command"), measured) if measured else "",
-        "## Reported\n\n" + markdown_table(("task", "value", "where"), reported) if reported else "",
+        "\n".join(["## Limitations\n", *(f"- {limit}" for limit in entry.limits)]) if entry.limits else "",
+        "## Measured results\n\n" + markdown_table(("metric", "value", "command"), measured) if measured else "",
+        "## Reported results\n\n" + markdown_table(("task", "value", "source"), reported) if reported else "",
         *(f"![{markdown_text(caption)}]({picture})" for picture, caption in entry.pictures.items()),
         f"## Licence\n\n{markdown_text(entry.licence)}: {markdown_text(entry.citation)}",
         f"https://huggingface.co/{entry.repo_id}" if entry.repo_id else "",
@@ -399,8 +400,8 @@ def push_folder(
     encoder = read_object(directory / CONFIG).get("encoder")
     if encoder and lies_here(named := FrozenEncoderConfig.of(encoder)):
         raise ValueError(
-            f"this network stands on the encoder {named}, which exists only on this machine: publish that first, and "
-            "write its name on the Hub into encoder.source of config.json. Its hash tells that it is the same"
+            f"this network uses the encoder {named}, which exists only on this machine. Upload the encoder first, "
+            "then set encoder.source in config.json to its name on the Hub"
         )
     weights = weight_files(directory)
     index = [] if weights[0].name == WEIGHTS else [INDEX]  # one beside a single file is of older weights
@@ -431,11 +432,13 @@ def push_folder(
         if status not in REFUSALS:
             raise
         raise WeightsAccessError(
-            f"May not write to {repo_id!r} (HTTP {status}). Log in with `hf auth login`, or pass a token= that has "
+            f"No write access to {repo_id!r} (HTTP {status}). Log in with `hf auth login`, or pass a token= that has "
             "write access."
         ) from error
     except (huggingface_hub.errors.HTTPError, ConnectionError) as error:
-        raise WeightsUnavailableError(f"{huggingface_hub.constants.ENDPOINT} could not be reached: {error}") from error
+        raise WeightsUnavailableError(
+            f"{huggingface_hub.constants.ENDPOINT} could not be reached ({error}). Check the connection and try again."
+        ) from error
     return str(commit.pr_url or commit.commit_url)
 
 
@@ -452,7 +455,7 @@ def _card_to_push(
     except huggingface_hub.errors.EntryNotFoundError:
         there = None
     if there is not None and is_handwritten(Path(there)):
-        logger.info("the card of %s was written by hand and is kept", repo_id)
+        logger.info("keeping the manually edited model card of %s", repo_id)
         return []
     if base is None and (directory / CARD).is_file():  # such as that of a run, which knows more than the files say
         return [directory / CARD]

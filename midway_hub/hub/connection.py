@@ -64,9 +64,9 @@ def plain_errors(repo_id: str, filename: str, revision: str | None, cache_dir: P
         ) from error
     except errors.RepositoryNotFoundError as error:
         raise WeightsNotFoundError(
-            f"There is no Hub repository {repo_id!r} at {hub}, or it is private, and there is no file or folder of "
-            f"that name in {Path.cwd()}. Check the spelling; for a private repository log in with `hf auth login` or "
-            "pass token=."
+            f"There is no Hub repository {repo_id!r} at {hub} (or it is private), and no file or folder of that name "
+            f"in {Path.cwd()}. Check the spelling; for a private repository, log in with `hf auth login` or pass "
+            "token=."
         ) from error
     except errors.RevisionNotFoundError as error:
         raise WeightsNotFoundError(
@@ -76,8 +76,8 @@ def plain_errors(repo_id: str, filename: str, revision: str | None, cache_dir: P
     except errors.LocalEntryNotFoundError as error:
         if offline:
             raise WeightsNotFoundError(
-                f"Offline ({offline}) and {what} is not in the cache {cache_dir}. Load it once with network access, or "
-                "point cache_dir= (or HF_HUB_CACHE) at a cache that holds it."
+                f"Offline ({offline}), and {what} is not in the cache {cache_dir}. Load it once with network access, "
+                "or point cache_dir= (or HF_HUB_CACHE) at a cache that contains it."
             ) from error
         if isinstance(error.__cause__, errors.HfHubHTTPError):
             raise _http_error(error.__cause__, repo_id, what) from error
@@ -90,18 +90,20 @@ def plain_errors(repo_id: str, filename: str, revision: str | None, cache_dir: P
     except errors.HfHubHTTPError as error:
         raise _http_error(error, repo_id, what) from error
     except errors.HFValidationError as error:
-        raise ValueError(f"{repo_id!r} is not a Hub repository id, which is written 'owner/name': {error}") from error
+        raise ValueError(f"{repo_id!r} is not a valid Hub repository id; expected 'owner/name': {error}") from error
     except WeightsError:
         raise
     except (OSError, errors.HTTPError) as error:
         if "Consistency check failed" in str(error):
             raise CorruptWeightsError(
-                f"The download of {what} was cut short: {str(error).splitlines()[0]} Nothing was kept; run the same "
-                "call again to download it."
+                f"The download of {what} is incomplete: {str(error).splitlines()[0]} The partial file was discarded; "
+                "try again."
             ) from error
         if isinstance(error, OSError) and error.errno is not None:
             raise WeightsError(error.errno, f"{error.strerror} while storing {what}", error.filename) from error
-        raise WeightsUnavailableError(f"The download of {what} broke off ({_reason(error)}). Call it again.") from error
+        raise WeightsUnavailableError(
+            f"The download of {what} was interrupted ({_reason(error)}). Try again."
+        ) from error
 
 
 @contextmanager
@@ -133,16 +135,16 @@ def _refused(what: str, response: Any, repository: str) -> WeightsAccessError:
     """Explain HTTP 401 or 403; a token is blamed only if one was sent."""
     if "authorization" in response.request.headers:
         cause = (
-            f"The token is wrong, has expired, or may not read {repository}: log in with `hf auth login` or pass "
-            "another token=."
+            f"The token is invalid, has expired, or has no read access to {repository}: log in with `hf auth login` "
+            "or pass another token=."
         )
     else:
         cause = "No token was sent: if the repository is private or gated, log in with `hf auth login`."
     return WeightsAccessError(
-        f"The Hub refused {what} (HTTP {response.status_code}). {cause} If it is public, a proxy or firewall may block "
-        f"{constants.ENDPOINT}: set HF_ENDPOINT to a mirror, or run `midway-hub download NAME` on another machine, "
-        "copy its Hugging Face cache (HF_HOME) here, and use --offline. Bundled checkpoints need no download: "
-        f"{DEFAULT_MODEL}, {FLOW_MODEL}."
+        f"The Hub denied access to {what} (HTTP {response.status_code}). {cause} If it is public, a proxy or firewall "
+        f"may be blocking {constants.ENDPOINT}: set HF_ENDPOINT to a mirror, or run `midway-hub download NAME` on "
+        "another machine, copy its Hugging Face cache (HF_HOME) here, and use --offline. These bundled checkpoints "
+        f"need no download: {DEFAULT_MODEL}, {FLOW_MODEL}."
     )
 
 
@@ -157,8 +159,8 @@ def _refusal_behind(error: BaseException | None) -> Any:
 
 def _busy(what: str, answered: str) -> WeightsUnavailableError:
     return WeightsUnavailableError(
-        f"{what}: the Hub at {constants.ENDPOINT} answered {answered}. Try again after that; logging in with "
-        "`hf auth login` raises the limit on requests."
+        f"{what}: the Hub at {constants.ENDPOINT} returned {answered}. Try again later; logging in with `hf auth "
+        "login` raises the rate limit."
     )
 
 
@@ -167,8 +169,8 @@ def _told(response: Any) -> str:
     asked = asked_to_wait(response.status_code, response.headers)
     if asked is None:
         return f"HTTP {response.status_code}"
-    why = "too many requests came from this address or token" if response.status_code == 429 else "it is busy"
-    return f"HTTP {response.status_code} and asks to wait for {asked:.0f} seconds: {why}"
+    why = "too many requests from this address or token" if response.status_code == 429 else "the server is busy"
+    return f"HTTP {response.status_code} ({why}; retry after {asked:.0f} seconds)"
 
 
 def _reason(error: BaseException) -> str:
@@ -247,7 +249,7 @@ def _count(response: Any) -> None:
 
 def _refuse(request: Any) -> None:
     if _cache_alone.get():
-        raise errors.OfflineModeIsEnabled(f"{request.url} is not asked: what is cached is all that is wanted")
+        raise errors.OfflineModeIsEnabled(f"{request.url} was not requested: only cached files are being used")
 
 
 class Connectivity:

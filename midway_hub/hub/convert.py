@@ -88,7 +88,7 @@ def convert_checkpoint(
     started = time.perf_counter()
     source, folder = Path(source_pth).expanduser(), Path(out_dir).expanduser()
     if not source.exists():
-        raise FileNotFoundError(f"There is no file {source}")
+        raise FileNotFoundError(f"There is no file {source}. Pass the path of a .pth checkpoint.")
     refuse_irregular(source)
     _check_destination(folder, overwrite=overwrite)
     checkpoint = load_checkpoint(source)
@@ -142,7 +142,9 @@ def _origin(source: Path, tensors: Iterable[Tensor]) -> dict[str, str | int]:
     """Say which file it is, and refuse one whose tensors share their storages to claim more numbers than it holds."""
     size = source.stat().st_size
     if sum(tensor.nbytes for tensor in tensors) > size:
-        raise ConversionError(f"{source} holds fewer numbers than its tensors claim: they share their storages")
+        raise ConversionError(
+            f"{source} is smaller than its tensors require: they share storage. Download the file again"
+        )
     with source.open("rb") as file:
         return {"file": source.name, "sha256": hashlib.file_digest(file, "sha256").hexdigest(), "bytes": size}
 
@@ -176,9 +178,9 @@ def _plan(checkpoint: Any) -> _Plan:
         elif name is None:
             unknown.append((theirs, ""))
         elif name in tensors:
-            unknown.append((theirs, "again, with and without `module.`"))
+            unknown.append((theirs, "duplicated, with and without `module.`"))
         elif not _is_floating(value):
-            unknown.append((theirs, f"{_kind(value)}, wanted a tensor of {_FLOATS}"))
+            unknown.append((theirs, f"{_kind(value)}, expected a tensor of {_FLOATS}"))
         else:
             tensors[name], mapped[theirs] = value, name
     loss = checkpoint.get("dino_loss")
@@ -202,14 +204,14 @@ def _check(
     extra = [(theirs, "") for theirs, name in mapped.items() if name not in wanted]
     missing = [(authors.their_name(name, shared=shared), "") for name in wanted if name not in shapes]
     wrong = [
-        (theirs, f"{shapes[name]}, wanted {wanted[name]}")
+        (theirs, f"{shapes[name]}, expected {wanted[name]}")
         for theirs, name in mapped.items()
         if shapes[name] != wanted.get(name, shapes[name])
     ]
     problems = [
         *_listing("unknown keys", unknown + extra),
         *_listing("missing keys", missing),
-        *_listing("keys of contradicting shape", wrong),
+        *_listing("keys with the wrong shape", wrong),
     ]
     if problems:
         raise ConversionError("\n".join(problems))
@@ -220,16 +222,16 @@ def _check(
 
 
 def _tensor_entries(checkpoint: Any) -> dict[str, dict[Any, Any]]:
-    wanted = f"wanted a dictionary with the entries {', '.join(authors.TENSOR_ENTRIES)}, or with teacher alone"
+    wanted = f"expected a dictionary with the entries {', '.join(authors.TENSOR_ENTRIES)}, or with teacher only"
     if not isinstance(checkpoint, dict):
-        raise ConversionError(f"it holds {_kind(checkpoint)}; {wanted}")
+        raise ConversionError(f"it contains {_kind(checkpoint)}; {wanted}")
     entries = {entry: checkpoint[entry] for entry in authors.TENSOR_ENTRIES if entry in checkpoint}
     if list(entries) not in (["teacher"], list(authors.TENSOR_ENTRIES)):
         seen = ", ".join(shown(key, 40)[1:-1] for key in list(checkpoint)[:20] if isinstance(key, str))
         raise ConversionError(f"it has the entries {seen or '(none)'}; {wanted}")
     for entry, state in entries.items():
         if not isinstance(state, dict):
-            raise ConversionError(f"its entry {entry} holds {_kind(state)}; wanted a dictionary of tensors")
+            raise ConversionError(f"its entry {entry} is {_kind(state)}; expected a dictionary of tensors")
     return entries
 
 
@@ -249,7 +251,7 @@ def _listing(what: str, keys: list[tuple[str, str]]) -> list[str]:
     groups: dict[str, list[str]] = {}
     for key, note in keys:
         groups.setdefault(re.sub(r"\d+", "*", key), []).append(f"{shown(key, 120)[1:-1]} {note}".rstrip())
-    lines = [f"{same[0]} (and {len(same) - 1} like it)" if same[1:] else same[0] for same in groups.values()]
+    lines = [f"{same[0]} (and {len(same) - 1} similar)" if same[1:] else same[0] for same in groups.values()]
     if len(lines) > _MOST_LISTED:
         lines[_MOST_LISTED:] = [f"... and {len(lines) - _MOST_LISTED} more lines"]
     return [f"{what} ({len(keys)}):", *(f"  {line}" for line in lines)] if keys else []
@@ -309,7 +311,9 @@ def _write_tensors(path: Path, tensors: Mapping[str, Tensor], origin: Mapping[st
             digests[name] = hashlib.sha256(data).hexdigest()
             file.write(data)
     if broken:
-        raise ConversionError(f"{len(broken)} tensors hold NaN or infinity: {', '.join(broken[:20])}")
+        raise ConversionError(
+            f"{len(broken)} tensors contain NaN or infinity: {', '.join(broken[:20])}. Use another checkpoint"
+        )
     return digests
 
 
@@ -322,13 +326,13 @@ def _check_destination(folder: Path, *, overwrite: bool) -> None:
     held = sorted(path.name for path in folder.iterdir())
     if held and not overwrite:
         raise ConversionError(
-            f"{folder} is not empty ({len(held)} entries, such as {held[0]}); choose another destination, or pass "
-            "overwrite=True to replace a checkpoint there"
+            f"{folder} is not empty ({len(held)} entries, such as {held[0]}); choose another destination, or use "
+            "--overwrite (overwrite=True in Python) to replace the checkpoint in it"
         )
     if held and (CONFIG not in held or any(path.is_dir() for path in folder.iterdir())):
         raise ConversionError(
-            f"{folder} does not look like a converted checkpoint (a config.json and no sub-folders), so it is not "
-            "overwritten; choose another destination"
+            f"{folder} will not be overwritten because it does not look like a converted checkpoint (a config.json "
+            "and no sub-folders); choose another destination"
         )
 
 
@@ -349,4 +353,4 @@ def _published(folder: Path, *, overwrite: bool) -> Iterator[Path]:
                 if not is_weights and not (staging / path.name).exists():
                     shutil.copy2(path, staging / path.name)
     except OSError as error:
-        raise ConversionError(f"converting into {folder} failed and left nothing there: {error}") from error
+        raise ConversionError(f"conversion into {folder} failed, and nothing was written: {error}") from error

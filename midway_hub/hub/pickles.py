@@ -21,7 +21,7 @@ from torch.serialization import StorageType
 
 from midway_hub.media.files import refuse_irregular, shown
 
-_FETCH_AGAIN = "Fetch the file again and compare its size and checksum with the publisher's."
+_FETCH_AGAIN = "Download the file again and compare its size and checksum with the published ones."
 
 
 class ConversionError(ValueError):
@@ -40,8 +40,9 @@ class _Named(type):
     def __call__(cls, *arguments: Any, **keywords: Any) -> Any:
         if not _HARMLESS.fullmatch(cls.origin):
             raise UnsafePickleError(
-                f"the pickle asks to run {shown(cls.origin, 120)[1:-1]}. Nothing was run. Numbers never need this: do "
-                "not open the file with anything else, and fetch it again from a source that you trust"
+                f"the pickle tries to run {shown(cls.origin, 120)[1:-1]}. Nothing was run. A checkpoint has no need "
+                "to run code: do not open this file with other tools, and download it again from a source that you "
+                "trust"
             )
         return cls.__new__(cls, *arguments, **keywords)  # type: ignore[arg-type]
 
@@ -191,13 +192,15 @@ def _plainly(path: Path, read: Callable[[], Any]) -> Any:
         raise type(error)(f"{path}: {error}") from error
     except Exception as error:  # pickle and torch raise all kinds of errors for damaged files
         why = (str(error).splitlines() or [type(error).__name__])[0]
-        raise ConversionError(f"{path} is damaged or no such file: {shown(why, 200)}. {_FETCH_AGAIN}") from error
+        raise ConversionError(
+            f"{path} is damaged or is not a PyTorch checkpoint: {shown(why, 200)}. {_FETCH_AGAIN}"
+        ) from error
 
 
 def _is_archive(path: Path) -> bool:
     """Tell the files of torch 1.6 and later, which are checked for damage here, from older ones; refuse all others."""
     if path.is_dir():
-        raise ConversionError(f"{path} is a folder; wanted the .pth file itself")
+        raise ConversionError(f"{path} is a folder; pass the .pth file itself")
     with path.open("rb") as file:
         head = file.read(512)
         if head.startswith(b"PK\x03\x04"):
@@ -207,14 +210,14 @@ def _is_archive(path: Path) -> bool:
     if not head:
         seen = "is empty (0 bytes)"
     elif text.startswith((b"<!doctype", b"<html", b"<?xml")):
-        seen = "is a web page, not a checkpoint (the download gave an error page?)"
+        seen = "is a web page (probably the error page of a failed download)"
     elif text.startswith(b"version https://git-lfs"):
-        seen = "is a Git LFS pointer, not the file it stands for (run `git lfs pull`)"
+        seen = "is a Git LFS pointer (run `git lfs pull` to get the file)"
     elif head[8:9] == b"{" and head[6:8] == b"\0\0":
-        raise ConversionError(f"{path} is a safetensors file: it needs no conversion, load it directly")
+        raise ConversionError(f"{path} is a safetensors file and needs no conversion; load it directly")
     else:
         return False
-    raise ConversionError(f"{path} {seen}; wanted a file of torch.save. {_FETCH_AGAIN}")
+    raise ConversionError(f"{path} {seen}; expected a file written by torch.save. {_FETCH_AGAIN}")
 
 
 def _check_records(path: Path, file: IO[bytes]) -> None:
@@ -222,7 +225,7 @@ def _check_records(path: Path, file: IO[bytes]) -> None:
     try:
         with zipfile.ZipFile(file) as archive:
             if any(name.endswith("/constants.pkl") for name in archive.namelist()):
-                raise ConversionError(f"{path} is a TorchScript program; wanted a checkpoint of torch.save")
+                raise ConversionError(f"{path} is a TorchScript program; expected a checkpoint written by torch.save")
             for info in archive.infolist():
                 with archive.open(info) as record:
                     while info.CRC and record.read(1 << 20):  # torch.serialization.set_crc32_options(False) writes 0

@@ -29,7 +29,7 @@ def prefetch(name: str, *, revision: str | None = None, cache_dir: Path | None =
 
     if registry.is_flow_baseline(name):
         if revision is not None or cache_dir is not None:
-            raise ValueError(f"{name} is kept in torch's cache (TORCH_HOME); --revision and --cache-dir do not apply.")
+            raise ValueError(f"{name} is stored in torch's cache (TORCH_HOME); omit --revision and --cache-dir.")
         return _prefetch_flow_baseline(name)
 
     if name == registry.MOTION_SEGMENTER or stored_type(name) in OTHER_MODEL_TYPES:

@@ -95,18 +95,18 @@ class Repository:
             expected = self._published_digest(path, filename) or sha256
             if expected and (seen := digest(path, self.root, git=len(expected) == 40)) != expected:
                 raise CorruptWeightsError(
-                    f"{path} is not what was published: its {path.stat().st_size} bytes have checksum {seen}, "
+                    f"{path} does not match the published file: its {path.stat().st_size} bytes have checksum {seen}, "
                     f"expected {expected}."
                 )
         except CorruptWeightsError as error:
             self._discard(path)
             raise CorruptWeightsError(
-                f"{error} The damaged file was removed from the cache; run the same call again to download it."
+                f"{error} The damaged file was removed from the cache; try again to download it."
             ) from error
         if sha256 is not None and (seen := digest(path, self.root)) != sha256:
             raise CorruptWeightsError(
-                f"{filename} of {self.repo_id!r} arrived whole but is another file than the registry pins: sha256 "
-                f"{seen}, expected {sha256}. Update midway_hub, or pass revision= to choose a revision yourself."
+                f"{filename} of {self.repo_id!r} was downloaded intact but differs from the file that the registry "
+                f"pins: sha256 {seen}, expected {sha256}. Update midway_hub, or choose a revision with revision=."
             )
         return path
 
@@ -154,8 +154,8 @@ class Repository:
         except (WeightsNotFoundError, WeightsUnavailableError) as error:
             if filename.endswith(weight_files.PREPROCESSOR):
                 logger.warning(
-                    "whether Hub repository %r says how its frames are normalised (%s) cannot be seen (%s); ImageNet's "
-                    "mean and standard deviation are taken",
+                    "could not get the preprocessing settings of Hub repository %r (%s: %s); using ImageNet mean and "
+                    "standard deviation",
                     *(self.repo_id, filename, self.offline or error),
                 )
 
@@ -167,14 +167,14 @@ class Repository:
         message = f"Hub repository {self.repo_id!r} has neither {weight_files.WEIGHTS} nor {weight_files.INDEX}."
         names = of_repository(self.repo_id)
         if names:
-            return f"{message} Its weights are loaded by name: {', '.join(map(repr, names))}."
+            return f"{message} Load its weights by registry name: {', '.join(map(repr, names))}."
         with contextlib.suppress(Exception), limited_waits(0):  # the list is a courtesy: the error is the missing file
             held = HfApi(token=self.token).list_repo_files(self.repo_id, revision=self.revision)
-            message += f" It holds: {', '.join(held[:12])}{', ...' if len(held) > 12 else ''}."
+            message += f" It contains: {', '.join(held[:12])}{', ...' if len(held) > 12 else ''}."
             for pickle in filter(weight_files.is_pickle, held):
                 return (
-                    f"{message} Pickled files are not loaded from a repository: if you trust {pickle}, download it and "
-                    f"run `midway-hub convert {pickle} OUT`."
+                    f"{message} Pickled files are not loaded from a repository: if you trust {pickle}, download it "
+                    f"and run `midway-hub convert {pickle} -o OUT`."
                 )
         return message
 

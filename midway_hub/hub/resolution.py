@@ -133,9 +133,9 @@ def resolve(
     )
     if stored_type(resolved.directory) == HEAD_TYPE:
         raise ValueError(
-            f"{name_or_path} is a head without a network. Attach it to one: "
-            f"MidwayNetwork.from_pretrained(CHECKPOINT, heads=[{os.fspath(name_or_path)!r}]). "
-            "save_pretrained(FOLDER) then writes a checkpoint for --model."
+            f"{name_or_path} is a head, not a full checkpoint. Attach it to a network: "
+            f"MidwayNetwork.from_pretrained(CHECKPOINT, heads=[{os.fspath(name_or_path)!r}]). To use the result with "
+            "--model, save it with save_pretrained(FOLDER)."
         )
     return resolved
 
@@ -186,7 +186,9 @@ def resolve_heads(
     try:
         return found.fetch_if_published(HEADS) if isinstance(found, Repository) else found.open_heads()
     except WeightsNotFoundError as error:  # offline, with the weights in the cache
-        logger.warning("whether %s has heads of pretraining cannot be seen; none are taken: %s", name_or_path, error)
+        logger.warning(
+            "could not check whether %s has pretraining heads; continuing without them: %s", name_or_path, error
+        )
         return None
 
 
@@ -204,17 +206,22 @@ def locate(
     path = as_path(name_or_path)
     if path is not None:
         if revision is not None:
-            raise ValueError(f"revision={revision!r} needs a Hub repository or registry name; {path} is a local path.")
+            raise ValueError(
+                f"revision={revision!r} applies only to Hub repositories and registry names; {path} is a local path. "
+                "Omit the revision."
+            )
         return path
     name, at, written = str(name_or_path).partition("@")
     if at and not written:
-        raise ValueError(f"{name_or_path!r} ends in '@' without a revision. Write {name + '@main'!r}, or no '@'.")
+        raise ValueError(f"{name_or_path!r} ends in '@' without a revision. Use {name + '@main'!r}, or remove the '@'.")
     if at and revision not in (None, written):
-        raise ValueError(f"Two revisions are given, {written!r} in {name_or_path!r} and revision={revision!r}.")
+        raise ValueError(
+            f"Conflicting revisions: {written!r} in {name_or_path!r} and revision={revision!r}. Pass only one."
+        )
     revision = written or revision
     if short := encoder_of_repository(name):
         raise ValueError(
-            f"{name!r} is an encoder of transformers, not a Midway Network. Write {short!r} or 'transformers:{name}'."
+            f"{name!r} is a transformers encoder, not a Midway Network. Use {short!r} or 'transformers:{name}'."
         )
     repository = Repository(name, revision, None if cache_dir is None else Path(cache_dir), local_files_only, token)
     return repository if name.count("/") == 1 else _registered(get_entry(name), repository)
@@ -230,7 +237,9 @@ def _registered(entry: RegistryEntry, access: Repository) -> Registered:
     if not entry.bundled:
         return Published(entry, access)
     if access.revision is not None:
-        raise ValueError(f"{entry.name!r} is inside the package and has no revision {access.revision!r}.")
+        raise ValueError(
+            f"{entry.name!r} is bundled with the package and has no revision {access.revision!r}. Omit the revision."
+        )
     return Bundled(entry, access.root)
 
 
@@ -242,7 +251,9 @@ def as_path(name_or_path: str | os.PathLike[str]) -> Path | None:
     if not text.strip():
         raise ValueError(f"Expected a name or a path, got {text!r}. Registered names: {', '.join(list_models())}.")
     if "://" in text:
-        raise ValueError(f"{text!r} is a URL. Write a Hub repository as 'owner/name', or pass a downloaded file.")
+        raise ValueError(
+            f"{text!r} is a URL. Pass a Hub repository as 'owner/name', or download the file and pass its path."
+        )
     path = Path(text).expanduser()
     if path.exists():
         return path
@@ -269,9 +280,9 @@ def missing_path(path: Path) -> WeightsNotFoundError:
     """Return the error that says that a path does not exist, and how far it does."""
     full = path.expanduser().absolute()
     there = next((parent for parent in full.parents if parent.exists()), full.anchor)
-    message = f"There is no file or folder {path}: {there} exists, {full.relative_to(there).parts[0]} in it does not."
+    message = f"There is no file or folder {path}: {full.relative_to(there).parts[0]} was not found in {there}."
     if name := of_file(path.name):
-        message += f" That file is published: load it by its registry name, {name!r}."
+        message += f" To download that checkpoint, use its registry name, {name!r}."
     return WeightsNotFoundError(message)
 
 
@@ -281,12 +292,12 @@ def missing_path(path: Path) -> WeightsNotFoundError:
 def open_local(path: Path, root: Path) -> Resolved:
     """Check a folder or a single safetensors file without hashing it; errors are those of `resolve`."""
     if path.is_dir() and path.name in list_models():
-        logger.info("loading the directory %s, not the registry's %s", path.absolute(), path.name)
+        logger.info("loading the directory %s instead of the registered checkpoint %s", path.absolute(), path.name)
     try:
         folder, kind = (path, "directory") if path.is_dir() else (_open_file(path, root), "file")
         return Resolved(folder, f"{kind} {path}", path.name, None, {}, shapes=check_directory(folder))
     except (CorruptWeightsError, DamagedFileError) as error:
-        raise CorruptWeightsError(f"{error} This file is yours and was left alone: copy or save it again.") from error
+        raise CorruptWeightsError(f"{error} The file was not modified; copy or save it again.") from error
 
 
 def _open_file(path: Path, root: Path) -> Path:
@@ -298,13 +309,13 @@ def _open_file(path: Path, root: Path) -> Path:
     refuse_irregular(path)
     if is_pickle(path.name):
         raise ValueError(
-            f"{path} is a pickled checkpoint, which can run code when it is loaded. Convert it, which runs nothing: "
-            f"`midway-hub convert {path} OUT`, then load OUT."
+            f"{path} is a pickled checkpoint, which can run code when it is loaded. Convert it safely with "
+            f"`midway-hub convert {path} -o OUT`, then load OUT."
         )
     if path.suffix != ".safetensors":
         raise ValueError(f"{path} is not a .safetensors file. Pass one, or the folder that save_pretrained() wrote.")
     if _SHARD.search(path.name):
-        raise ValueError(f"{path.name} is one shard of several. Pass the folder that holds them all: {path.parent}")
+        raise ValueError(f"{path.name} is one of several shards. Pass the folder that contains them all: {path.parent}")
     metadata, beside = check_safetensors(path), path.parent / CONFIG
     refuse_irregular(beside)
     if beside.is_file():
@@ -314,8 +325,8 @@ def _open_file(path: Path, root: Path) -> Path:
         config = parse_json(metadata["config"].encode(), where)
     else:
         raise WeightsNotFoundError(
-            f"{path} has no configuration: there is no {CONFIG} beside it, and its metadata has no 'config'. "
-            f"Put the {CONFIG} of its network into {path.parent}."
+            f"{path} has no configuration: there is no {CONFIG} next to it, and no 'config' in its metadata. Copy the "
+            f"network's {CONFIG} into {path.parent}."
         )
     check_model_type(config, where, path.parent)
     if beside.is_file() and path.name == WEIGHTS:
@@ -363,8 +374,8 @@ class Bundled:
         resolved = Resolved(directory, f"registry name {name}", name, None, {}, shapes=shapes).hashed(self.root)
         if self.entry.sha256 not in (None, seen := resolved.sha256[WEIGHTS]):
             raise CorruptWeightsError(
-                f"{directory / WEIGHTS} is not what the registry pins: sha256 {seen}, expected {self.entry.sha256}. "
-                f"{again}"
+                f"{directory / WEIGHTS} does not match the registry's checksum: sha256 {seen}, expected "
+                f"{self.entry.sha256}. {again}"
             )
         return resolved
 
@@ -421,7 +432,7 @@ class Published:
             from midway_hub.hub.convert import convert_heads  # with torch and timm, which nothing else here needs
 
             source = repository.fetch(self._filename, sha256=self._sha256)
-            logger.info("converting the pretraining heads of %s, once, in %s", self._filename, folder)
+            logger.info("converting the pretraining heads of %s (first use only) into %s", self._filename, folder)
             return convert_heads(source, folder)
 
     def _published(self) -> Path | None:
@@ -448,15 +459,15 @@ class Published:
             folder.parent.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise WeightsError(
-                f"{self._filename} is converted to safetensors once, and {folder} cannot be written: {error}. Point "
-                "cache_dir= (or HF_HOME) at a folder that can."
+                f"{self._filename} must be converted to safetensors, but {folder} is not writable: {error}. Point "
+                "cache_dir= (or HF_HOME) at a writable folder."
             ) from error
         with WeakFileLock(folder.with_suffix(".lock")):
             if self._already_converted(commit) is None:
                 from midway_hub.hub.convert import convert_checkpoint
 
                 remove_partials(folder.parent, f".{commit}.*")
-                logger.info("converting %s to safetensors, once, in %s", self._filename, folder)
+                logger.info("converting %s to safetensors (first use only) into %s", self._filename, folder)
                 convert_checkpoint(source, folder)
                 digest(folder / WEIGHTS, self.root)
         return folder, commit
@@ -471,12 +482,12 @@ class Published:
         try:
             check_directory(folder)
             if remembered(weights, self.root) not in (None, digest(weights, self.root)):
-                raise CorruptWeightsError(f"{weights} is not what the conversion wrote.")
+                raise CorruptWeightsError(f"{weights} has changed since it was converted.")
         except (CorruptWeightsError, WeightsNotFoundError) as error:
             forget(weights, self.root)
             shutil.rmtree(folder, ignore_errors=True)
             raise CorruptWeightsError(
-                f"{error} The damaged conversion was removed from the cache; run the same call again to redo it."
+                f"{error} The damaged copy was removed from the cache; try again to repeat the conversion."
             ) from error
         return folder
 
@@ -490,12 +501,12 @@ class Published:
             now = self._published_at("main")
             changed = now.commit_hash != commit and now.etag != self._published_at(commit).etag
         except Exception as error:
-            logger.debug("could not see whether %s has moved on: %s", self.entry.repo_id, error)
+            logger.debug("could not check %s for updates: %s", self.entry.repo_id, error)
             return
         if changed:
             logger.warning(
-                "%s stays at commit %s, which this cache loaded first; %s of %s has changed since (commit %s). "
-                "Pass revision=%r to load the new weights, or delete %s to use them from now on.",
+                "%s stays pinned to the cached commit %s, but %s in %s has since been updated (commit %s). Pass "
+                "revision=%r to load the new weights, or delete %s to make them the default.",
                 *(self.entry.name, commit, self._filename, self.entry.repo_id),
                 *(now.commit_hash, now.commit_hash, self._kept_path),
             )
@@ -594,8 +605,8 @@ def resolve_preprocessor(
     elif file is None and values is None:
         held = ", ".join(sorted(path.name for path in folder.iterdir())) or "nothing"
         raise WeightsNotFoundError(
-            f"{folder} has neither {PREPROCESSOR} nor {CONFIG}, so it is neither a saved processor nor a saved "
-            f"network. It holds: {held}."
+            f"{folder} is not a saved processor or network: it has neither {PREPROCESSOR} nor {CONFIG}. It contains: "
+            f"{held}. Pass the folder that save_pretrained() wrote."
         )
     return Preprocessor(file, _patch_size(values))
 

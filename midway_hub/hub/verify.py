@@ -121,9 +121,13 @@ def _checks(net: MidwayNetwork) -> Iterator[Check]:
     assert report is not None  # from_pretrained sets it
     for file, digest in report.sha256.items():
         yield Check("checksum", True, f"{file} sha256 {digest}")
-    yield Check("keys", not report.missing and not report.unexpected, f"{len(net.state_dict())} tensors, all in place")
+    yield Check(
+        "keys",
+        not report.missing and not report.unexpected,
+        f"{len(net.state_dict())} tensors, none missing or unexpected",
+    )
     if net.config.encoder is not None:  # whose weights were compared with the hash while the network was loaded
-        yield Check("encoder", True, f"{FrozenEncoderConfig.of(net.config.encoder)}, the weights that it stands on")
+        yield Check("encoder", True, f"{FrozenEncoderConfig.of(net.config.encoder)}, checksum matches")
     broken = [key for key, value in net.state_dict().items() if not torch.isfinite(value).all()]
     yield Check("finite weights", not broken, ", ".join(broken) or "all")
     yield _check_any_size(net)
@@ -142,10 +146,10 @@ def _check_any_size(net: MidwayNetwork) -> Check:
 
 def _check_golden(net: MidwayNetwork, path: Path) -> Check:
     if not path.is_file():
-        return Check("golden outputs", None, "none are stored beside these weights")
+        return Check("golden outputs", None, "this checkpoint has no reference outputs")
     stored, computed = load_file(path), golden_outputs(net)
     if stored.keys() != computed.keys():
-        return Check("golden outputs", False, f"{path} holds outputs of another network")
+        return Check("golden outputs", False, f"{path} belongs to a different network")
     worst = max(float((computed[name] - stored[name]).abs().max()) for name in stored)
     passed = all(torch.allclose(computed[name], stored[name], rtol=RTOL, atol=ATOL) for name in stored)
     return Check("golden outputs", passed, f"{len(stored)} tensors, largest difference {worst:.1e} on {net.device}")
@@ -154,7 +158,7 @@ def _check_golden(net: MidwayNetwork, path: Path) -> Check:
 def describe_network(network: MidwayNetwork) -> dict[str, Any]:
     """Return where a network came from, its weights, how its frames are normalised, what it runs on; JSON-able."""
     if network.training:
-        raise ValueError("the network is in training mode, where parts are dropped at random; call network.eval()")
+        raise ValueError("the network is in training mode, so its outputs are not deterministic; call network.eval()")
     report = network.load_report
     return {
         "weights": report.source if report is not None else "in memory",

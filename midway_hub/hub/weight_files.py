@@ -58,7 +58,7 @@ def read_header(path: str | Path) -> Header:
         raise WeightsNotFoundError(f"There is no file {path}")
     with path.open("rb") as file:
         if file.read(23) == b"version https://git-lfs":
-            raise CorruptWeightsError(f"{path} is a Git LFS pointer, not the file it points to. Run `git lfs pull`.")
+            raise CorruptWeightsError(f"{path} is a Git LFS pointer. Run `git lfs pull` to get the file.")
     try:
         with safe_open(path, framework="np") as file:
             parts = {name: file.get_slice(name) for name in file.keys()}  # noqa: SIM118  # it is not a mapping
@@ -100,11 +100,11 @@ def shard_names(index: Path) -> list[str]:
     folder."""
     weight_map = read_object(index).get("weight_map")
     if not isinstance(weight_map, dict) or not weight_map:
-        raise CorruptWeightsError(f"{index} has no 'weight_map' that says which tensor is in which file.")
+        raise CorruptWeightsError(f"{index} has no 'weight_map' (the mapping from tensors to shard files).")
     names = {str(name) for name in weight_map.values()}
     for name in names:
         if Path(name).name != name or "\\" in name or not name.endswith(".safetensors"):
-            raise CorruptWeightsError(f"{index} names {name!r}, which is not a safetensors file of its own folder.")
+            raise CorruptWeightsError(f"{index} lists {name!r}, which is not a safetensors file in the same folder.")
     return sorted(names)
 
 
@@ -119,8 +119,8 @@ def check_directory(directory: Path) -> dict[str, Shape]:
     held = sorted(path.name for path in directory.iterdir())
     if CONFIG not in held:
         raise WeightsNotFoundError(
-            f"{directory} has no {CONFIG}, so it is not a saved MidwayNetwork. It holds: "
-            f"{', '.join(held) or 'nothing'}."
+            f"{directory} has no {CONFIG}, so it is not a saved MidwayNetwork. It contains: "
+            f"{', '.join(held) or 'nothing'}. Pass the folder that save_pretrained() wrote."
         )
     check_model_type(read_object(directory / CONFIG), str(directory / CONFIG), directory)
     files = weight_files(directory)
@@ -128,7 +128,10 @@ def check_directory(directory: Path) -> dict[str, Shape]:
         raise WeightsNotFoundError(f"{directory} has neither {WEIGHTS} nor {INDEX}.{_advice(directory, held)}")
     missing = [path.name for path in files if not path.exists()]
     if missing:
-        raise WeightsNotFoundError(f"{directory} misses {len(missing)} of {len(files)} shards: {', '.join(missing)}.")
+        raise WeightsNotFoundError(
+            f"{directory} is missing {len(missing)} of {len(files)} shards: {', '.join(missing)}. Copy or download "
+            "the checkpoint again."
+        )
     return {name: shape for path in files for name, shape in read_header(path).shapes.items()}
 
 
@@ -149,13 +152,13 @@ def check_model_type(config: Mapping[str, Any], where: str, source: Path | str) 
 
     if "pretrained_cfg" in config:
         name = f"timm:{'local-dir' if isinstance(source, Path) else 'hf-hub'}:{source}"
-        advice = f"It is a timm model; to use it as an encoder, write {name!r}."
+        advice = f"It is a timm model; to use it as an encoder, pass {name!r}."
     elif not isinstance(model_type, str):
         advice = "Pass the folder that save_pretrained() wrote."
     elif model_type in OTHER_MODEL_TYPES:
-        advice = f"It is {OTHER_MODEL_TYPES[model_type]}, which midway_hub.load_encoder loads."
+        advice = f"It is {OTHER_MODEL_TYPES[model_type]}; load it with midway_hub.load_encoder."
     else:
-        advice = f"To use a vision transformer of transformers as an encoder, write {f'transformers:{source}'!r}."
+        advice = f"To use a ViT from transformers as an encoder, pass {f'transformers:{source}'!r}."
     raise ValueError(f"{where} describes a model of type {shown(model_type)}, not {MODEL_TYPE!r}. {advice}")
 
 
@@ -178,11 +181,11 @@ def is_pickle(name: str) -> bool:
 
 def _advice(directory: Path, held: list[str]) -> str:
     for name in filter(is_pickle, held):
-        return f" Convert {name}: `midway-hub convert {directory / name} OUT`."
+        return f" Convert {name} first: `midway-hub convert {directory / name} -o OUT`."
     for name in held:
         if name.endswith(".safetensors"):
             return f" To load {name}, pass that file: {directory / name}."
-    return f" It holds: {', '.join(held)}."
+    return f" It contains: {', '.join(held)}."
 
 
 # Notes of the cache. Files are hashed once: a digest is remembered until the file's size or time stamp changes.

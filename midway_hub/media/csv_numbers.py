@@ -36,7 +36,7 @@ class Table:
         """Return which of some alternative names the header contains; a ValueError refuses more than one."""
         found = [name for name in self.header if name in names]
         if len(found) > 1:
-            raise ValueError(f"{self.path}: the columns {' and '.join(found)} mean the same; keep one of them")
+            raise ValueError(f"{self.path}: the columns {' and '.join(found)} are synonyms; keep only one")
         return found[0] if found else None
 
     def numbers(self, names: Sequence[str]) -> np.ndarray:
@@ -57,8 +57,8 @@ class Table:
             if THOUSANDS.fullmatch(cell) and marks != {cell[-4]}:
                 whole = cell[:-4] + cell[-3:]
                 raise ValueError(
-                    f"{self.path}, line {line}: {name} is {cell}, which could be a fraction or {whole}; "
-                    "save the file with four decimals and without thousands separators"
+                    f"{self.path}, line {line}: {name} is {cell}, which could be a decimal number or {whole}; save "
+                    "the file with four decimals and without thousands separators"
                 )
         return np.array([float(cell.replace(",", ".")) for *_, cell in cells]).reshape(-1, len(names))
 
@@ -86,8 +86,8 @@ def read_table(path: str | Path, required: Sequence[str]) -> Table:
             continue
         if any(cells[len(header) :]):
             raise ValueError(
-                f"{path}, line {line}: {len(cells)} cells for {len(header)} columns; with decimal commas, separate the "
-                "columns by semicolons"
+                f"{path}, line {line}: {len(cells)} cells for {len(header)} columns; if the numbers use decimal "
+                "commas, separate the columns with semicolons"
             )
         rows.append((line, cells + [""] * (len(header) - len(cells))))
     if not rows:
@@ -112,7 +112,10 @@ def _find_header(
             return delimiter, 0, list(required)
 
     first = ",".join(next(iter(candidates[","]), (0, []))[1])
-    raise ValueError(f"{path} needs a header that names each of {', '.join(required)} once; it starts {shown(first)}")
+    raise ValueError(
+        f"{path} needs a header row with the columns {', '.join(required)}, each exactly once; the file starts with "
+        f"{shown(first)}"
+    )
 
 
 def _decoded(raw: bytes, path: Path) -> str:

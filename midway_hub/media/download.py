@@ -132,7 +132,9 @@ def cached_download(url: str, *, max_bytes: int = MAX_CACHED_BYTES) -> Path:
     except UnreachableError as error:
         if copy is None or not copy.may_be_stale:
             raise
-        logger.warning("%s; the copy of %s is used", error, time.strftime("%Y-%m-%d %H:%M", time.localtime(copy.time)))
+        logger.warning(
+            "%s; using the cached copy from %s", error, time.strftime("%Y-%m-%d %H:%M", time.localtime(copy.time))
+        )
     finally:
         incoming.unlink(missing_ok=True)
     return folder / copy.name
@@ -157,7 +159,7 @@ def _transfer(
 ) -> tuple[dict[str, str], bool]:
     """Download to a file; returns headers by lower-case name, and False if `conditions` hold and nothing changed."""
     if not isinstance(url, str):
-        raise TypeError(f"url must be text, got {type(url).__name__}")
+        raise TypeError(f"url must be a string, got {type(url).__name__}")
     if max_bytes <= 0 or timeout <= 0:
         raise ValueError(f"max_bytes and timeout must be positive, got {max_bytes} and {timeout}")
     _check_address(url)
@@ -165,7 +167,10 @@ def _transfer(
 
     def check_time() -> None:
         if time.monotonic() > deadline:
-            raise UnreachableError(f"{shown} did not arrive within {timeout:g} seconds")
+            raise UnreachableError(
+                f"downloading {shown} timed out after {timeout:g} seconds; try again, or download the file and pass "
+                "its path"
+            )
 
     asked = {
         "User-Agent": "midway-hub",
@@ -188,13 +193,19 @@ def _transfer(
                         return headers, True
                 time.sleep(max(wait or 0.0, 0.1))
     except (requests.Timeout, SocketTimeout):
-        raise UnreachableError(f"{shown} was silent for {silence:g} seconds") from None
+        raise UnreachableError(
+            f"{shown} sent no data for {silence:g} seconds; check the connection and try again"
+        ) from None
     except ProtocolError as error:
-        raise FetchError(f"{shown} was cut short: {_root(error)}") from None
+        raise FetchError(f"the download of {shown} was interrupted ({_root(error)}); try again") from None
     except requests.ConnectionError as error:
-        raise UnreachableError(f"{shown} could not be fetched: {_root(error)}") from None
+        raise UnreachableError(
+            f"{shown} could not be downloaded ({_root(error)}); check the URL and the connection"
+        ) from None
     except (requests.RequestException, HTTPError) as error:
-        raise FetchError(f"{shown} could not be fetched: {_root(error)}") from None
+        raise FetchError(
+            f"{shown} could not be downloaded ({_root(error)}); check the URL and the connection"
+        ) from None
     raise AssertionError
 
 
@@ -213,26 +224,31 @@ def _follow(
         response.close()
         session.close()  # reconnect: the server may be about to close the connection that it kept
         url = urljoin(url, target)
-    raise FetchError(f"{start} redirects more than {MAX_REDIRECTS} times, at last to {without_secrets(url)}")
+    raise FetchError(
+        f"{start} redirects more than {MAX_REDIRECTS} times (last to {without_secrets(url)}); use a direct link to "
+        "the file"
+    )
 
 
 def _check_address(url: str) -> None:
     parts = urlsplit(url)
     if parts.scheme.lower() not in ("http", "https"):
         advice = "pass the path itself" if parts.scheme == "file" else "download the file and pass its path"
-        raise ValueError(f"cannot fetch {without_secrets(url)}: the address must be http or https; {advice}")
+        raise ValueError(f"cannot download {without_secrets(url)}: only http and https URLs are supported; {advice}")
     if not parts.hostname:
-        raise ValueError(f"cannot fetch {url!r}: the address names no host")
+        raise ValueError(f"cannot download {url!r}: the URL has no host name")
 
 
 def _check_headers(response: requests.Response, shown: str, max_bytes: int) -> None:
     if response.status_code != 200:
         wait = asked_to_wait(response.status_code, response.headers)
-        asks = f", and asks to wait for {wait:.0f} seconds" if wait else ""
-        raise FetchError(f"{shown} answered {response.status_code} {response.reason or ''}".rstrip() + asks)
+        asks = f"; retry after {wait:.0f} seconds" if wait else ""
+        raise FetchError(f"{shown} returned HTTP {response.status_code} {response.reason or ''}".rstrip() + asks)
     length = response.headers.get("Content-Length", "")
     if length.isdigit() and int(length) > max_bytes:
-        raise FetchError(f"{shown} holds {int(length):,} bytes; at most {max_bytes:,} are taken")
+        raise FetchError(
+            f"{shown} is {int(length):,} bytes, above the limit of {max_bytes:,}; download the file and pass its path"
+        )
 
 
 def _copy_body(
@@ -250,7 +266,7 @@ def _copy_body(
     while chunk := response.raw.read1(_CHUNK_BYTES, decode_content=True):
         total += len(chunk)
         if total > max_bytes:
-            raise FetchError(f"{shown} holds more than the {max_bytes:,} bytes that are taken")
+            raise FetchError(f"{shown} exceeds the limit of {max_bytes:,} bytes; download the file and pass its path")
         check_time()
         if len(head) < HEAD_BYTES:
             head += chunk
@@ -260,25 +276,25 @@ def _copy_body(
         if watch is not None:
             watch(total, 0)
     if total == 0:
-        raise FetchError(f"{shown} is empty")
+        raise FetchError(f"{shown} is empty; check the URL")
     if total < HEAD_BYTES:
         _check_type(head, kind, shown, accept)
 
 
 def _check_type(head: bytes, kind: str, shown: str, accept: Sequence[str]) -> None:
     """Refuse content whose first bytes show another type, and text that the server calls another type."""
-    wanted = "wanted " + " or ".join(each.rstrip("/") for each in accept)
+    wanted = "expected " + " or ".join(each.rstrip("/") for each in accept)
     found = signature_of(head)
     if found is not None:
         if not found.kind.startswith(tuple(accept)):
-            raise FetchError(f"{shown} is {found.kind} by its first bytes; {wanted}")
+            raise FetchError(f"the content of {shown} is {found.kind}; {wanted}")
         return
     is_page = head.lstrip()[:14].lower().startswith((b"<!doctype html", b"<html"))
     is_text = all(byte >= 32 or byte in b"\t\n\f\r" for byte in head)
     if not is_page and (not is_text or kind in _ANY_FILE_TYPES or kind.startswith(tuple(accept))):
         return
     if is_page or "html" in kind:
-        advice = "Open it in a browser and copy the address of the file itself"
+        advice = "Open it in a browser and copy the direct link to the file"
         raise FetchError(f"{shown} is a web page (HTML); {wanted}. {advice}")
     raise FetchError(f"{shown} is {kind}; {wanted}")
 
@@ -347,7 +363,7 @@ def _adopt(incoming: Path, folder: Path, url: str) -> str:
     name = UNSAFE.sub("_", PurePosixPath(unquote(urlsplit(url).path)).name) or "download"
     named = kind_of(name)
     if found is None and named is None:
-        raise FetchError(f"{without_secrets(url)} is neither an image nor a video, by its first bytes and by its name")
+        raise FetchError(f"{without_secrets(url)} is neither an image nor a video; use a direct link to the file")
     right = found is None or named == (kind_of(name + found.suffix) or "image")
     name = fitting(name, "" if right or found is None else found.suffix, folder)
     if not (folder / name).is_file() or not filecmp.cmp(incoming, folder / name, shallow=False):

@@ -41,7 +41,7 @@ def need_keys(value: Any, path: Path | str, remedy: str, keys: Iterable[str] = (
     """Return what a file holds, if that is a mapping with these keys; a DamagedFileError says that it is none."""
     if not isinstance(value, dict):
         seen = "nothing" if value is None else f"a {type(value).__name__}"
-        raise damaged(path, f"it holds {seen}, no mapping", remedy)
+        raise damaged(path, f"it contains {seen} instead of a mapping", remedy)
     missing = [key for key in keys if key not in value]
     if missing:
         raise damaged(path, f"it has no {' and no '.join(map(repr, missing))}", remedy)
@@ -56,11 +56,11 @@ def _what_is_wrong(raw: bytes, error: Exception) -> str:
     if not raw.strip():
         return "it is empty"
     if not raw.strip(b"\0"):
-        return f"it is {len(raw)} zero bytes"
+        return f"it contains only zeros ({len(raw)} bytes)"
     if isinstance(error, UnicodeDecodeError):
-        return f"byte {error.start} is not UTF-8 text"
+        return f"invalid UTF-8 at byte {error.start}"
     if raw.startswith((b"\xff", b"\xfe")):  # which json decodes as UTF-16 or UTF-32
-        return "byte 0 is not UTF-8 text"
+        return "invalid UTF-8 at byte 0"
     if isinstance(error, json.JSONDecodeError):
         return f"line {error.lineno}, column {error.colno}: {error.msg}"
     return "it is nested too deeply"
@@ -89,8 +89,7 @@ def refuse_irregular(path: str | os.PathLike[str]) -> None:
         return
     if kind is not None:
         raise IrregularFileError(
-            f"{path} is {kind}; wanted a regular file. Write what it gives to a file, and pass that: "
-            f"`cat {path} > FILE`"
+            f"{path} is {kind}; expected a regular file. Save its contents with `cat {path} > FILE` and pass that file"
         )
 
 
@@ -177,7 +176,7 @@ def sync(path: Path) -> None:
 def need_folder(path: Path) -> None:
     """Raise a FileNotFoundError where there is no folder to write a file into."""
     if not path.parent.is_dir():
-        raise FileNotFoundError(f"there is no folder {path.parent} to write {path.name} into")
+        raise FileNotFoundError(f"cannot write {path.name}: there is no folder {path.parent}. Create it first")
 
 
 def need_empty(folder: Path) -> None:
@@ -317,5 +316,5 @@ def shown(value: object, limit: int = 60) -> str:
     try:
         text = repr(value)
     except ValueError:  # Python refuses to write whole numbers of thousands of digits
-        text = f"an {type(value).__name__} that is too long to write"
+        text = f"an {type(value).__name__} that is too long to print"
     return text if len(text) <= limit else f"{text[:limit]}..."

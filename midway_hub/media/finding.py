@@ -96,7 +96,7 @@ def entries(folder: Path) -> list[os.DirEntry[str]]:
         return []
     dead = dict.fromkeys(entry.name for entry in found if entry.is_symlink() and not os.access(entry, os.F_OK))
     if dead:
-        logger.warning("%s: skipped %d links that lead nowhere: %s", folder, len(dead), ", ".join([*dead][:_SHOWN]))
+        logger.warning("%s: skipped %d broken links: %s", folder, len(dead), ", ".join([*dead][:_SHOWN]))
     return [entry for entry in found if entry.name not in dead]
 
 
@@ -167,7 +167,12 @@ def split_folder(folder: Path) -> Path:
 def warn_of_splits(folder: Path, choice: str) -> None:
     """Warn where a folder holds splits, and all of them are about to be taken; `choice` says what takes one."""
     if len(splits := find_splits(folders(folder))) > 1:
-        logger.warning("%s holds %s, and all are taken; %s take one", folder, " and ".join(splits.values()), choice)
+        logger.warning(
+            "%s contains the splits %s, and all will be used; to select one, set the %s",
+            folder,
+            " and ".join(splits.values()),
+            choice,
+        )
 
 
 # -- lists -------------------------------------------------------------------------------------------------------------
@@ -223,7 +228,7 @@ def read_lines(file: Path) -> list[str]:
     try:
         return _LINE_ENDS.split(data.decode("utf-16" if marked else "utf-16-le" if b"\0" in data else "utf-8-sig"))
     except UnicodeDecodeError as error:
-        raise ValueError(f"list {file} is not UTF-8 text, nor UTF-16 ({error}); save it as UTF-8") from None
+        raise ValueError(f"the list {file} is neither UTF-8 nor UTF-16 text ({error}); save it as UTF-8") from None
 
 
 def _paths_of(folder: Path, text: str, columns: int) -> Iterator[str]:
@@ -340,7 +345,9 @@ def series_of(names: Iterable[str]) -> tuple[list[Series], list[str]]:
     kept = {texts: places for texts, places in groups.items() if len(places) >= LEAST_FRAMES or len(groups) == 1}
     strays = [ordered[place] for texts, places in groups.items() if texts not in kept for place in places]
     if len(strays) * 2 > len(ordered):
-        raise ValueError(f"their names give no order: {', '.join(ordered[:3])}, ...; rename them to numbers")
+        raise ValueError(
+            f"cannot infer the frame order from the file names ({', '.join(ordered[:3])}, ...); number the files"
+        )
     found: list[Series] = []
     for texts, places in kept.items():
         found += _of_one_form([ordered[place] for place in places], [split[place][1::2] for place in places], [*texts])
@@ -357,18 +364,21 @@ def one_series(names: Iterable[str]) -> Series:
     found, strays = series_of(names)
     if strays:
         raise ValueError(
-            f"{len(strays)} of {len(names)} are named unlike the others ({', '.join(strays[:3])}); move them"
+            f"{len(strays)} of {len(names)} file names do not match the pattern of the others "
+            f"({', '.join(strays[:3])}); move those files elsewhere"
         )
     if len(found) > 1:
         forms = ", ".join(f"{item.form} ({len(item.names)})" for item in found[:4])
-        raise ValueError(f"they are frames of {len(found)} videos: {forms}; give each a folder of its own")
+        raise ValueError(f"the files are frames of {len(found)} videos: {forms}; put each video in its own folder")
     return found[0]
 
 
 def _of_one_form(names: list[str], rows: list[list[str]], texts: list[str]) -> list[Series]:
     """Part frames whose names differ in numbers alone into videos."""
     if len({found and found.group() for found in map(_YEAR_LAST.search, names)}) > 1:
-        raise ValueError(f"dates that end with the year give no order: {', '.join(names[:3])}, ...; write 2024-01-31")
+        raise ValueError(
+            f"cannot sort dates that end with the year ({', '.join(names[:3])}, ...); use the format 2024-01-31"
+        )
     _refuse_either_decimals_or_versions(names, rows, texts)
     rows, texts, decimals = _with_fractions(rows, texts)
     columns = [[int(value) for value in column] for column in zip(*rows, strict=True)]
@@ -433,8 +443,8 @@ def _refuse_either_decimals_or_versions(names: list[str], rows: list[list[str]],
         as_decimals = [(row[:place], float(f"{row[place]}.{end}")) for row, end in zip(rows, ends, strict=True)]
         if as_decimals != sorted(as_decimals):
             raise ValueError(
-                f"their numbers may be decimals or versions, which are of different order: {', '.join(names[:3])}, "
-                "...; write as many digits behind every point"
+                f"the frame order is ambiguous: the numbers in {', '.join(names[:3])}, ... could be decimals or "
+                "versions; use the same number of digits after every point"
             )
 
 
@@ -442,7 +452,7 @@ def _refuse_doubles(names: Sequence[str], numbers: Sequence[Any]) -> None:
     for number, count in Counter(numbers).items():
         if count > 1:
             same = [name for name, other in zip(names, numbers, strict=True) if other == number]
-            raise ValueError(f"frames are doubled: {' and '.join(same[:2])} have one number; take one kind of them")
+            raise ValueError(f"{' and '.join(same[:2])} have the same frame number; keep one file per frame")
 
 
 def _split(name: str) -> tuple[str, str]:

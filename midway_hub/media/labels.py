@@ -47,12 +47,14 @@ def read_label_map(path: str | Path, *, deep: bool = False) -> np.ndarray:
         if picture.mode not in ("1", "L", "LA", "P", "I") and not picture.mode.startswith("I;16"):
             raise _not_numbers(path, picture.mode)
         if picture.mode.startswith("I") and not deep:
-            raise LabelMapError(path, f"has more than 8 bits per pixel (mode {picture.mode}); labels have 8", "deep")
+            raise LabelMapError(
+                path, f"has more than 8 bits per pixel (mode {picture.mode}); expected an 8-bit label map", "deep"
+            )
         scale = _stored_scale(path, picture)
         values = np.array(_upright(path, picture))
         if values.ndim == 3:
             if (values[..., 1] != 255).any():
-                raise LabelMapError(path, "is transparent in places; save label maps without alpha")
+                raise LabelMapError(path, "has transparent pixels; save label maps without an alpha channel")
             values = values[..., 0]
     if values.dtype == bool:
         return values.astype(np.uint8)
@@ -68,9 +70,11 @@ def read_label_colours(path: str | Path) -> np.ndarray:
     with _opened(path) as picture:
         check_lossless(picture, path, also=("WEBP",))
         if picture.mode not in ("RGB", "RGBA", "P"):
-            raise LabelMapError(path, f"holds numbers (mode {picture.mode}) where colours are wanted", "numbers")
+            raise LabelMapError(
+                path, f"contains class indices (mode {picture.mode}); expected a colour mask", "numbers"
+            )
         if ";16" in _raw_mode(picture) or _maxval(picture) != 255:
-            raise LabelMapError(path, "has other than 8 bits per channel, which would change its colours")
+            raise LabelMapError(path, "does not have 8 bits per channel; save it as an 8-bit PNG")
         return np.array(_upright(path, picture).convert("RGBA").convert("RGB"))
 
 
@@ -85,9 +89,9 @@ def read_binary_mask(path: str | Path) -> np.ndarray:
         try:
             pixels = upright_pixels(picture, str(path))
         except ValueError as error:
-            raise LabelMapError(path, f"is broken ({error})") from error
+            raise LabelMapError(path, f"is damaged ({error})") from error
     if pixels.dtype not in (np.uint8, np.uint16):
-        raise LabelMapError(path, f"has mode {picture.mode}; save masks with 8 bits")
+        raise LabelMapError(path, f"has mode {picture.mode}; save masks as 8-bit images")
     light = pixels.max(axis=2) if pixels.ndim == 3 else pixels
     numbers = light.max() <= 1 and picture.format in _LOSSLESS
     return (light > (0 if numbers else np.iinfo(light.dtype).max // 2)).astype(np.uint8)
@@ -105,11 +109,13 @@ def object_numbers(labels: np.ndarray, path: str | Path) -> list[int]:
     pixels = np.bincount(labels.ravel(), minlength=IGNORE + 1)
     ids = [int(label) for label in np.flatnonzero(pixels) if label not in (0, IGNORE)]
     advice = (
-        f"0 is the background and {IGNORE} unknown; number the objects 1, 2, 3, or say that the masks are black and "
-        "white (--binary-masks)"
+        f"0 means background and {IGNORE} means ignore. Number the objects 1, 2, 3, ..., or use --binary-masks for "
+        "black-and-white masks"
     )
     if not ids:
-        raise ValueError(f"{path} holds no objects, only {', '.join(map(str, np.unique(labels)))}: {advice}")
+        raise ValueError(
+            f"{path} contains no objects, only the values {', '.join(map(str, np.unique(labels)))}: {advice}"
+        )
     known = int(pixels[1:IGNORE].sum())
     if pixels[IGNORE] > known or (len(ids) > _MANY and pixels[IGNORE] > pixels[1:IGNORE].max()):
         shown = ", ".join(map(str, ids[:4])) + ", ..." * (len(ids) > 4)
@@ -124,9 +130,9 @@ def check_lossless(picture: Image.Image, path: str | Path, also: tuple[str, ...]
     """Refuse formats that do not keep every number: JPEG, and others that may lose, with a LabelMapError."""
     inside = picture.format == "TIFF" and picture.tag_v2.get(_TIFF_COMPRESSION) in _TIFF_JPEG  # type: ignore[attr-defined]
     if picture.format in ("JPEG", "MPO") or inside:
-        raise LabelMapError(path, "is a JPEG, which changes labels; label maps are PNG files")
+        raise LabelMapError(path, "is a JPEG, whose compression corrupts labels; save label maps as PNG")
     if picture.format not in (*_LOSSLESS, *also):
-        raise LabelMapError(path, f"is a {picture.format} file; label maps are PNG files")
+        raise LabelMapError(path, f"is a {picture.format} file; save label maps as PNG")
 
 
 @contextmanager
@@ -137,7 +143,7 @@ def _opened(path: str | Path) -> Iterator[Image.Image]:
         except (FileNotFoundError, IrregularFileError):
             raise
         except (OSError, ValueError, SyntaxError) as error:
-            raise LabelMapError(path, f"cannot be read as a picture ({error})") from error
+            raise LabelMapError(path, f"cannot be read as an image ({error})") from error
         yield picture
 
 
@@ -145,7 +151,7 @@ def _upright(path: str | Path, picture: Image.Image) -> Image.Image:
     try:
         return upright(picture, "label map")
     except ValueError as error:
-        raise LabelMapError(path, f"is broken ({error.__cause__})") from error
+        raise LabelMapError(path, f"is damaged ({error.__cause__})") from error
 
 
 def _stored_scale(path: str | Path, picture: Image.Image) -> float:
@@ -160,7 +166,7 @@ def _stored_scale(path: str | Path, picture: Image.Image) -> float:
         return 1 / _WHITE_OF[raw]
     if raw in _AS_STORED and not _cut_rows(picture):
         return 1
-    raise LabelMapError(path, f"stores its numbers as {raw}, which is not read exactly; save it as PNG")
+    raise LabelMapError(path, f"stores its values as {raw}, which cannot be read exactly; save it as PNG")
 
 
 def _tile(picture: Image.Image) -> tuple:
@@ -194,7 +200,8 @@ def _refuse_above_largest(path: str | Path, picture: Image.Image) -> None:
     highest = int(np.frombuffer(stored, depth, len(stored) // depth.itemsize).max(initial=0))
     if highest > _maxval(picture):
         raise LabelMapError(
-            path, f"holds {highest}, but its header says {_maxval(picture)} is the largest; save it as PNG"
+            path,
+            f"contains the value {highest}, but its header declares a maximum of {_maxval(picture)}; save it as PNG",
         )
 
 
@@ -206,8 +213,8 @@ def _cut_rows(picture: Image.Image) -> bool:
 
 def _not_numbers(path: str | Path, mode: str) -> LabelMapError:
     if mode in ("RGB", "RGBA"):
-        return LabelMapError(path, f"is a colour picture (mode {mode}), but one number per pixel is wanted", "colours")
-    return LabelMapError(path, f"has mode {mode}; a label map has one whole number per pixel (mode L or P)")
+        return LabelMapError(path, f"is a colour image (mode {mode}); expected one class index per pixel", "colours")
+    return LabelMapError(path, f"has mode {mode}; expected one integer per pixel (mode L or P)")
 
 
 # What must be said of classes before they are shown over real frames.
@@ -230,9 +237,8 @@ def classes_note(classes: Sequence[str]) -> str | None:
     if not are_of_worlds(classes):
         return None
     return (
-        f"These are the classes of synthetic scenes: planes ({', '.join(WORLD_PLANES)}) and flat shapes "
-        f"({', '.join(WORLD_SHAPES)}) that a computer puts scenes together from. The model was taught no class of real "
-        "scenes: over a street they say what looks alike to it, not what it is."
+        f"This model knows only the classes of synthetic scenes: planes ({', '.join(WORLD_PLANES)}) and flat shapes "
+        f"({', '.join(WORLD_SHAPES)}). Its labels are not meaningful on real footage; use midway_dinov2 for that."
     )
 
 
@@ -252,7 +258,7 @@ def overlay_labels(frame: Image.Image, labels: np.ndarray, palette: Palette, *, 
         raise ValueError(f"opacity must be from 0 to 1, got {opacity}")
     labels = _checked(labels, palette)
     if labels.shape != (frame.height, frame.width):
-        raise ValueError(f"labels have shape {labels.shape}, the frame has {frame.height}×{frame.width} pixels")
+        raise ValueError(f"labels have shape {labels.shape}, but the frame is {frame.height}×{frame.width} pixels")
     colours = np.asarray([*palette, *[(0, 0, 0)] * (IGNORE + 1 - len(palette))], dtype=np.float32)[labels]
     share = np.where(labels == IGNORE, 0.0, opacity)[..., None]
     pixels = np.asarray(frame.convert("RGB"), dtype=np.float32)
@@ -292,8 +298,8 @@ def class_legend(classes: Sequence[str], palette: Palette, shown: Sequence[int],
 def _checked(labels: np.ndarray, palette: Palette) -> np.ndarray:
     labels = np.asarray(labels)
     if labels.ndim != 2 or labels.dtype.kind not in "iu":
-        raise ValueError(f"labels must be whole numbers of shape (height, width), got {labels.dtype} {labels.shape}")
+        raise ValueError(f"labels must be integers of shape (height, width), got {labels.dtype} {labels.shape}")
     wrong = labels[((labels < 0) | (labels >= len(palette))) & (labels != IGNORE)]
     if wrong.size:
-        raise ValueError(f"labels hold {wrong[0]}; there are classes 0 to {len(palette) - 1}, and {IGNORE}")
+        raise ValueError(f"labels contain {wrong[0]}; valid values are 0 to {len(palette) - 1}, and {IGNORE} (ignore)")
     return labels

@@ -67,7 +67,7 @@ def opened_picture(source: str | os.PathLike[str] | bytes, name: str) -> Iterato
         return
     path = Path(source).expanduser()
     if path.is_dir():
-        raise IsADirectoryError(f"{name} is the folder {path}; pass the image files in it")
+        raise IsADirectoryError(f"{name}: {path} is a folder; pass the image files in it")
     if not path.exists():
         raise FileNotFoundError(f"{name}: there is no file {path}")
     refuse_irregular(path)
@@ -96,7 +96,7 @@ def upright_pixels(image: Image.Image, name: str) -> np.ndarray:
             decoded = decoded.convert("RGBA")
         return np.array(decoded.convert("RGB"))
     except ValueError as error:
-        raise ValueError(f"{name} has colours of mode {image.mode}, which are not read ({error}): save RGB") from error
+        raise ValueError(f"{name} has the unsupported colour mode {image.mode} ({error}); save it as RGB") from error
 
 
 def upright(image: Image.Image, name: str) -> Image.Image:
@@ -111,7 +111,7 @@ def upright(image: Image.Image, name: str) -> Image.Image:
     except MemoryError:
         raise
     except Exception as error:  # decoders of damaged files raise anything
-        raise ValueError(f"{name} is damaged or cut short: {error}") from error
+        raise ValueError(f"{name} is damaged or truncated ({error}); copy or download it again") from error
 
 
 def upright_size(image: Image.Image) -> tuple[int, int]:
@@ -146,7 +146,7 @@ def check_pixel_count(image: Image.Image, name: str) -> None:
     if Image.MAX_IMAGE_PIXELS is not None and image.width * image.height > Image.MAX_IMAGE_PIXELS:
         raise ValueError(
             f"{name} is {image.height}×{image.width} pixels, more than PIL.Image.MAX_IMAGE_PIXELS = "
-            f"{Image.MAX_IMAGE_PIXELS:,}; raise that limit if the file is to be trusted"
+            f"{Image.MAX_IMAGE_PIXELS:,}; resize it, or raise that limit if you trust the file"
         )
 
 
@@ -156,21 +156,21 @@ def _checked(file: IO[bytes], name: str) -> Image.Image:
     except UnidentifiedImageError:
         advice = ""
         if kind_of(name.rstrip(")")) == "video":
-            advice = ". It looks like a video: midway_hub.open_video reads its frames"
+            advice = ". It looks like a video: read its frames with midway_hub.open_video"
         raise ValueError(f"{name} is not an image that Pillow can read{advice}") from None
     except Image.DecompressionBombError as error:
         raise ValueError(f"{name}: {error}") from None
     except MemoryError:
         raise
     except Exception as error:  # as in `upright`: of headers that are cut short, too
-        raise ValueError(f"{name} is damaged or cut short: {error}") from None
+        raise ValueError(f"{name} is damaged or truncated ({error}); copy or download it again") from None
     if image.format == "EPS":
         raise ValueError(f"{name} is a PostScript drawing; render it to PNG first")
     check_pixel_count(image, name)
     # Phones write JPEGs that hold a preview or a depth map as a second picture (MPO): the first is the photograph.
     if getattr(image, "is_animated", False) and image.format != "MPO":
         raise ValueError(
-            f"{name} holds several pictures ({image.format}); pass them one by one, for example "
-            f"[frame.copy() for frame in PIL.ImageSequence.Iterator(image)]"
+            f"{name} contains several images ({image.format}); pass them separately, for example [frame.copy() for "
+            "frame in PIL.ImageSequence.Iterator(image)]"
         )
     return image

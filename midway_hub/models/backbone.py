@@ -43,10 +43,11 @@ class MidwayBackbone(BackboneMixin, MidwayPreTrainedModel):
     def __init__(self, config: MidwayConfig) -> None:
         super().__init__(config)
         if "stem" in self.out_features:
-            raise ValueError("the stem has no feature map of its own; out_features start at 'stage1', out_indices at 1")
+            raise ValueError("the stem has no feature map; out_features start at 'stage1' and out_indices at 1")
         if config.encoder is not None:
             raise ValueError(
-                f"the encoder {config.encoder['source']} is not in this checkpoint; its own library has the backbone"
+                f"this checkpoint uses the external encoder {config.encoder['source']}; load the backbone with that "
+                "library instead"
             )
         self.num_features = [config.embed_dim] * (config.depth + 1)
         encoder = MidwayEncoder(config, drop_path_rate=config.drop_path_rate)

@@ -114,7 +114,10 @@ class MidwayBase(MidwayPreTrainedModel):
         if "decoder" not in head.config.requires:
             built = replace(built, decoder_dim=offered.decoder_dim)
         if head.config.requires and built != offered:
-            raise ValueError(f"the {head.task} head was built for {built}, and this network has {offered}")
+            raise ValueError(
+                f"the {head.task} head was built for {built}, but this network has {offered}; attach it to a matching "
+                "network"
+            )
 
         head.feature_info = offered
         self.add_module(f"{head.task}_head", head.to(self.device, self.dtype).train(self.training))
@@ -235,7 +238,7 @@ class MidwayBase(MidwayPreTrainedModel):
         if not isinstance(frames, EncodedFrame):
             return EncodedFrame(self, self._checked(frames, name, any_size=any_size))
         if frames.net is not self:
-            raise ValueError(f"{name} comes from encode_frame() of another network; pass its pixels instead")
+            raise ValueError(f"{name} comes from encode_frame() of another network; pass the pixel tensor instead")
         if not any_size:
             check_size(*frames.size, name=name, multiple=self.config.patch_size)
         return frames
@@ -243,9 +246,9 @@ class MidwayBase(MidwayPreTrainedModel):
     def _require_dynamics(self) -> Dynamics:
         if not self.config.dynamics:
             have = ", ".join(registry.list_models(task="motion"))
-            raise ValueError(f"this checkpoint holds an encoder alone, no dynamics; checkpoints with motion: {have}")
+            raise ValueError(f"this checkpoint is an encoder without dynamics; for motion, use one of: {have}")
         return self.dynamics
 
     def _require_head(self, task: str) -> None:
         if not hasattr(self, f"{task}_head"):
-            raise MissingHeadError(f"this checkpoint has no {task} head; {self._head_hint(task)}")
+            raise MissingHeadError(f"this checkpoint has no {task} head. {self._head_hint(task)}")

@@ -33,11 +33,11 @@ def checked_device(device: str | torch.device | int) -> torch.device:
     try:
         chosen = torch.device(device)
     except (RuntimeError, TypeError):
-        raise ValueError(f"device {str(device)!r} is unknown to torch; {advice}") from None
+        raise ValueError(f"unknown device {str(device)!r}; {advice}") from None
     if chosen.type == "meta":
-        raise ValueError(f"device 'meta' holds no numbers; {advice}")
+        raise ValueError(f"device 'meta' cannot run a model; {advice}")
     if (chosen.index or 0) >= counts.get(chosen.type, 0):
-        raise ValueError(f"device {str(device)!r} is not available here; {advice}")
+        raise ValueError(f"device {str(device)!r} is not available on this machine; {advice}")
     return torch.device("cpu") if chosen.type == "cpu" else chosen
 
 
@@ -47,4 +47,4 @@ def whole_number(variable: str, default: int) -> int:
     try:
         return int(text)
     except ValueError:
-        raise ValueError(f"environment variable {variable} must be a whole number, got {text!r}") from None
+        raise ValueError(f"environment variable {variable} must be an integer, got {text!r}") from None

@@ -322,12 +322,12 @@ def check_options(
     """Raise a ValueError for an option that is invalid, or that the head does not support."""
     window = head.window(tile)
     if overlap is not None and window is None:
-        raise ValueError(f"overlap={overlap} is that of windows, and there are none: name a tile too")
+        raise ValueError(f"overlap={overlap} applies only to tiled inference; set tile as well, or omit overlap")
     if overlap is not None and not 0 <= overlap < 1:
         raise ValueError(f"overlap must be at least 0 and below 1, got {overlap}")
     for name, value in (("updates", updates), ("initial", initial)):
         if value is not None and name not in head.options:
-            raise ValueError(f"this checkpoint's flow head ({head.config.kind}) takes no {name}; leave it out")
+            raise ValueError(f"this checkpoint's flow head ({head.config.kind}) does not support {name}; omit it")
     wanted, is_valid = UPDATES
     if updates is not None and not is_valid(updates):
         raise ValueError(f"updates must be {wanted}, got {updates!r}")
@@ -335,16 +335,19 @@ def check_options(
 
 def _check_octaves(head: FlowHead, size: Size, octaves: int) -> None:
     if "octaves" not in head.options:
-        raise ValueError(f"this checkpoint's flow head ({head.config.kind}) takes no octaves, got {octaves}")
+        raise ValueError(
+            f"this checkpoint's flow head ({head.config.kind}) does not support octaves, got {octaves}; omit it"
+        )
     multiple = head.multiple << octaves
     if size[0] % multiple or size[1] % multiple:
         raise ValueError(
-            f"frames of {size[0]}x{size[1]} cannot be halved {octaves} times: sides must be multiples of {multiple}"
+            f"{size[0]}x{size[1]} frames cannot be halved {octaves} times: height and width must be multiples of "
+            f"{multiple}"
         )
 
 
 def _check_initial(initial: Tensor, shape: tuple[int, ...]) -> None:
     if not isinstance(initial, Tensor) or tuple(initial.shape) != shape or not initial.is_floating_point():
         what = tuple(initial.shape) if isinstance(initial, Tensor) else type(initial).__name__
-        raise ValueError(f"initial must be flow of shape {shape}, floating point, in pixels of the frames; got {what}")
+        raise ValueError(f"initial must be a floating-point flow of shape {shape}, in input pixels; got {what}")
     need_finite(initial, "the initial flow")

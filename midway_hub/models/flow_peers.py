@@ -64,9 +64,9 @@ def make_peer(text: str, *, device: torch.device | str = "cpu", download: bool =
         "raft_small": lambda: RAFT("small", weights=raft_weights("small", weights, download=download), device=device),
     }
     if name not in makers:
-        raise ValueError(f"there is no estimator {name!r}; there are: {', '.join(PEERS)}")
+        raise ValueError(f"unknown flow estimator {name!r}; choose from {', '.join(PEERS)}")
     if weights and name == "dis":
-        raise ValueError(f"dis takes no weights, got {text!r}")
+        raise ValueError(f"dis has no weights, got {text!r}; use 'dis'")
     return makers[name]()
 
 
@@ -75,7 +75,7 @@ class DIS:
 
     def __init__(self, preset: str = "medium") -> None:
         if preset not in DIS_PRESETS:
-            raise ValueError(f"DIS has the presets {', '.join(DIS_PRESETS)}, got {preset!r}")
+            raise ValueError(f"the DIS preset must be one of {', '.join(DIS_PRESETS)}, got {preset!r}")
         try:
             import cv2
         except ImportError as error:
@@ -105,7 +105,10 @@ class DIS:
             flow = self._search(greys[0].shape).calc(*greys, None)
         except self._cv2.error as error:
             reason = getattr(error, "err", None) or error
-            raise ValueError(f"dis does not take frames of {height}×{width} (height×width): {reason}") from None
+            raise ValueError(
+                f"dis cannot process frames of {height}×{width} (height×width): {reason}. Use larger frames or "
+                "another model"
+            ) from None
         return np.ascontiguousarray(flow[:height, :width].transpose(2, 0, 1), dtype=np.float32)
 
     def _search(self, size: tuple[int, ...]) -> Any:
@@ -127,7 +130,7 @@ class RAFT:
         self, size: str = "large", *, weights: Path | None = None, updates: int = 12, device: torch.device | str = "cpu"
     ) -> None:
         if size not in RAFT_SIZES:
-            raise ValueError(f"RAFT comes in {', '.join(RAFT_SIZES)}, got {size!r}")
+            raise ValueError(f"the RAFT size must be one of {', '.join(RAFT_SIZES)}, got {size!r}")
         from torchvision.models import optical_flow
 
         with torch.random.fork_rng(devices=()):
@@ -174,7 +177,7 @@ def padded_frames(frame: Tensor) -> Tensor:
 def _load(network: torch.nn.Module, weights: Path) -> None:
     refuse_irregular(weights)
     if not weights.is_file():
-        raise FileNotFoundError(f"no weights of RAFT at {weights}")
+        raise FileNotFoundError(f"there is no RAFT weights file {weights}; check the path")
     try:
         if weights.suffix == ".safetensors":
             network.load_state_dict(load_file(weights))
@@ -184,7 +187,7 @@ def _load(network: torch.nn.Module, weights: Path) -> None:
         raise
     except Exception as error:  # of a damaged file, torch's reader and its unpickler raise what they come across
         reason = str(error)[:300] or type(error).__name__
-        raise ValueError(f"{weights} does not hold the weights of this RAFT, or is damaged: {reason}") from error
+        raise ValueError(f"{weights} is damaged or does not contain weights for this RAFT variant: {reason}") from error
 
 
 class PtlFlow:
@@ -205,7 +208,7 @@ class PtlFlow:
                 torch.manual_seed(SEED)
                 self.network = ptlflow.get_model(model, ckpt_path=None if chosen == RANDOM else chosen)
         except Exception as error:
-            raise ValueError(f"ptlflow gives no model {model!r} with weights {chosen!r}: {error}") from error
+            raise ValueError(f"ptlflow could not load the model {model!r} with weights {chosen!r}: {error}") from error
         self.network = self.network.eval().to(checked_device(device))
         self._device = checked_device(device)
         self._adapter = IOAdapter
@@ -243,16 +246,16 @@ def raft_weights(size: str, text: str, *, download: bool = False) -> Path | None
     if cached.is_file():
         return cached
     advice = (
-        f"name a file, raft_{size}=FILE, or put {name} there; raft_{size}={RANDOM} measures the time of an untrained "
-        "one"
+        f"pass a file as raft_{size}=FILE, or copy {name} there. For timing only, raft_{size}={RANDOM} uses random "
+        "weights"
     )
     if not download:
-        raise ValueError(f"raft_{size} needs weights, and there are none at {cached}: {advice}")
+        raise ValueError(f"the weights of raft_{size} were not found at {cached}: {advice}")
     try:
         published.get_state_dict(progress=False, check_hash=True)
     except (OSError, RuntimeError) as error:  # no connection, no room, or not the file that was published
         raise ValueError(
-            f"raft_{size} needs weights, there are none at {cached}, and {published.url} cannot be downloaded "
+            f"the weights of raft_{size} were not found at {cached}, and {published.url} could not be downloaded "
             f"({error}): {advice}"
         ) from error
     return cached

@@ -80,9 +80,11 @@ class MotionSegmenterConfig(PreTrainedConfig):
         for name, least in (("queries", 2), ("dim", 8), ("blocks", 0), ("heads", 1)):
             value = getattr(self, name)
             if type(value) is not int or value < least:
-                raise ValueError(f"{name} must be a whole number of at least {least}, got {value!r}")
+                raise ValueError(f"{name} must be an integer of at least {least}, got {value!r}")
         if self.dim % self.heads or self.dim % GROUPS:
-            raise ValueError(f"dim must be a multiple of heads and of {GROUPS}, got {self.dim} and {self.heads} heads")
+            raise ValueError(
+                f"dim must be a multiple of heads and of {GROUPS}, got dim={self.dim} and heads={self.heads}"
+            )
         if TIMM in self.vit:
             check_timm_name(self.vit[TIMM])
         super().__init__(**kwargs)
@@ -266,7 +268,7 @@ def _make_encoder(encoder: Mapping[str, Any]) -> Any:
         return MidwayEncoder(encoder_config(encoder))
     vit: Any = load_timm(encoder[TIMM], pretrained=False)
     if not hasattr(vit, "blocks") or not hasattr(vit, "patch_embed"):
-        raise ValueError(f"timm's {encoder[TIMM]} has no blocks of tokens; name a ViT, such as vit_small_patch16_224")
+        raise ValueError(f"timm's {encoder[TIMM]} is not a vision transformer; use a ViT such as vit_small_patch16_224")
     return vit
 
 
@@ -281,6 +283,9 @@ def _trained_encoder(source: str, revision: str | None) -> tuple[nn.Module, dict
 
     net = MidwayNetwork.from_pretrained(source, revision=revision)
     if net.config.encoder is not None:
-        raise ValueError(f"{source} stands on {FrozenEncoderConfig.of(net.config.encoder)} itself; name that one")
+        raise ValueError(
+            f"{source} uses the external encoder {FrozenEncoderConfig.of(net.config.encoder)}; pass that encoder "
+            "instead"
+        )
     keywords = {name: getattr(net.config, name) for name in ENCODER}
     return net.encoder("teacher"), keywords, net.image_processor.normalisation

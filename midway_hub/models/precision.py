@@ -52,5 +52,5 @@ def explain_precision(device: torch.device | str = "cpu", task: str | None = Non
     if dtype == torch.float16:
         return f"float16: fast on {device}, and more precise for flow than bfloat16"
     if dtype == torch.bfloat16:
-        return f"bfloat16: {device} supports it; it has 2 to 3 significant digits, so results differ from float32's"
+        return f"bfloat16: supported by {device}; it has 2 to 3 significant digits, so results differ from float32"
     return f"float32: {device} has no bfloat16 support"

@@ -318,7 +318,9 @@ class MidwayPreTrainedModel(PreTrainedModel):
         """
         net = self._with_heads()
         if task not in net.heads:
-            raise ValueError(f"this network has no head for task {task!r}; it has: {', '.join(net.heads) or 'none'}")
+            raise ValueError(
+                f"this network has no head for task {task!r}; available heads: {', '.join(net.heads) or 'none'}"
+            )
         write_head(net, task, Path(save_directory).expanduser())
 
     def _attach(self, source: HeadSource, files: hub.Resolved, provenance: Any) -> Any:
@@ -332,13 +334,15 @@ class MidwayPreTrainedModel(PreTrainedModel):
 
     def _with_heads(self) -> MidwayNetwork:
         if not hasattr(self, "set_head"):
-            raise ValueError(f"a {type(self).__name__} has no heads; load the checkpoint with MidwayNetwork")
+            raise ValueError(f"{type(self).__name__} does not support heads; load the checkpoint with MidwayNetwork")
         return cast("MidwayNetwork", self)
 
     @classmethod
     def _of_encoder(cls, source: str, keywords: Mapping[str, Any], access: Mapping[str, Any]) -> Self:
         """Make a network of another library's encoder alone."""
-        raise ValueError(f"{source} is another library's encoder, which MidwayNetwork loads; its own has the backbone")
+        raise ValueError(
+            f"{source} is an external encoder; load it with MidwayNetwork, or load the backbone with its own library"
+        )
 
     def save_pretrained(self, save_directory: str | Path, **kwargs: Any) -> None:
         """Write weights, configuration, and preprocessing (`preprocessor_config.json`).
@@ -419,11 +423,14 @@ class MidwayPreTrainedModel(PreTrainedModel):
             line = f'Add one with net.attach_head("{registry.FLOW_MODEL}")'
             suggestion = composed[0] if composed else registry.FLOW_MODEL
         else:
-            line = 'Add one that was trained on this encoder with net.attach_head("FOLDER")'
+            line = (
+                'Add one that was trained on this encoder with net.attach_head("FOLDER"), fit one to a few labelled '
+                "images with `midway-hub segment VIDEO --examples DIR` or midway_hub.segment(..., examples=DIR)"
+            )
             suggestion = (composed or names)[0]
         return (
-            f"checkpoints in the registry that have one: {', '.join(names)}. {line}, or load another checkpoint: "
-            f'MidwayNetwork.from_pretrained("{suggestion}"), --model {suggestion}'
+            f'{line}, or load another checkpoint: MidwayNetwork.from_pretrained("{suggestion}") or --model '
+            f"{suggestion}. Checkpoints with a {task} head: {', '.join(names)}"
         )
 
     def _weights_loaded(self, **access: Any) -> None:
@@ -469,7 +476,7 @@ def _configuration(directory: Path, kwargs: dict[str, Any]) -> tuple[MidwayConfi
         return MidwayConfig.from_pretrained(place, return_unused_kwargs=True, **kwargs)
     except (AttributeError, TypeError, ValueError, RecursionError) as error:  # ours, or transformers' own
         raise ValueError(
-            f"the configuration in {place} describes no network: {error}. Correct its config.json, or fetch it again"
+            f"the configuration in {place} is invalid: {error}. Correct config.json, or download it again"
         ) from error
 
 
@@ -482,9 +489,7 @@ def _precision(dtype: torch.dtype | str | None, torch_dtype: torch.dtype | str |
         if value is not None
     }
     if len(asked) > 1:
-        raise ValueError(
-            f"dtype={dtype} and torch_dtype={torch_dtype}, its older name, ask for two precisions; pass dtype alone"
-        )
+        raise ValueError(f"dtype={dtype} conflicts with its older alias torch_dtype={torch_dtype}; pass only dtype")
     return asked.pop() if asked else "float32"
 
 
@@ -514,7 +519,7 @@ class StoredWeights:
         for name, prefix in BLOCKS.items() if self.strict else ():
             held, said = count_blocks(self.shapes, prefix), getattr(config, name)
             if held not in (0, said):
-                raise _mismatch(self.source, [f"  {name} is {said}; the file has {held} blocks"])
+                raise _mismatch(self.source, [f"  {name} is {said}, but the file has {held} blocks"])
         before = _loading.set(self)
         try:
             yield
@@ -557,17 +562,16 @@ def check_keys(info: Mapping[str, Any], *, source: str, strict: bool) -> None:
     """Refuse weights that do not fit the architecture, by transformers' loading information; see `StoredWeights`."""
     shapes = [f"{key}: file {tuple(seen)}, network {tuple(want)}" for key, seen, want in info["mismatched_keys"]]
     names = {"missing from the file": info["missing_keys"], "unexpected in the file": info["unexpected_keys"]}
-    wrong = {**(names if strict else {}), "of another shape": shapes}
+    wrong = {**(names if strict else {}), "with the wrong shape": shapes}
     if problems := [_listed(what, keys) for what, keys in wrong.items() if keys]:
         raise _mismatch(source, problems)
 
 
 def _mismatch(source: str, problems: list[str]) -> WeightsMismatchError:
     return WeightsMismatchError(
-        f"the weights from {source} do not fit the architecture in their config.json:\n"
-        + "\n".join(problems)
-        + "\nEither is from another model: check the pair, correct config.json or fetch it again, or pass strict=False "
-        "to load what fits in name."
+        f"the weights from {source} do not fit the architecture in their config.json:\n" + "\n".join(problems) + "\n"
+        "The weights and config.json may come from different models. Correct config.json or download both again; to "
+        "ignore missing and unexpected keys, pass strict=False."
     )
 
 

@@ -20,14 +20,15 @@ def one_of(*choices: str) -> Rule:
 
 
 def between(least: int, most: int) -> Rule:
-    return f"a whole number from {least} to {most}", lambda value: type(value) is int and least <= value <= most
+    return f"an integer from {least} to {most}", lambda value: type(value) is int and least <= value <= most
 
 
 def several(count: int | None, each: Rule) -> Rule:
     """Make the rule for a list of so many values, or of any number of them."""
     is_valid = each[1]
+    values = "values" if count is None else f"{count} values"
     return (
-        f"a list of {'values' if count is None else count}, each {each[0]}",
+        f"a list of {values}, each {each[0]}",
         lambda value: isinstance(value, tuple) and len(value) == (count or len(value)) and all(map(is_valid, value)),
     )
 
@@ -46,7 +47,7 @@ def check(values: object, rules: Mapping[str, Rule]) -> None:
 
 WIDTH = between(1, LARGEST)
 BOUNDS: Rule = (
-    "two positive numbers, rising",
+    "two positive numbers in increasing order",
     lambda value: (
         isinstance(value, tuple) and len(value) == 2 and all(map(is_number, value)) and 0 < value[0] < value[1]
     ),
@@ -90,11 +91,11 @@ class PartConfig:
         if isinstance(values, cls):
             return values
         if not isinstance(values, Mapping):
-            raise ValueError(f"{cls.__name__} is made of keywords, got {type(values).__name__}")
+            raise ValueError(f"{cls.__name__} expects a mapping of options, got {type(values).__name__}")
         known = [field.name for field in fields(cls)]
         unknown = sorted(set(values) - set(known))
         if unknown:
-            raise ValueError(f"{cls.__name__} has no {', '.join(unknown)}; there are: {', '.join(known)}")
+            raise ValueError(f"{cls.__name__} has no option {', '.join(unknown)}; valid options: {', '.join(known)}")
         return cls(**values)
 
     def to_dict(self) -> dict[str, Any]:

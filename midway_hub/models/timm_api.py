@@ -112,10 +112,10 @@ class TimmInterface(MidwayBase):
     ) -> tuple[Tensor, list[Tensor], tuple[int, int]]:
         """Return the last block's tokens, those of the chosen blocks, and the patch grid."""
         if not norm:
-            raise ValueError("norm=False is not supported: features of all blocks come through the final norm")
+            raise ValueError("norm=False is not supported: the final norm is applied to the features of every block")
         depth = self.config.depth
         if isinstance(n, int) and not 1 <= n <= depth:
-            raise ValueError(f"n must be between 1 and {depth}, the encoder's blocks, got {n}")
+            raise ValueError(f"n must be between 1 and {depth} (the number of encoder blocks), got {n}")
         layers = normalise_layers(range(depth - n, depth) if isinstance(n, int) else n, depth)
         frame = self._frame(images, "images")
         tokens = frame.tokens("teacher", (depth - 1, *layers))

@@ -116,7 +116,7 @@ class TrainingInterface(MidwayBase):
 
     def pair_features(self, source: Tensor, target: Tensor) -> list[Tensor]:
         if self.config.pair_decoder is None:
-            raise ValueError("this checkpoint has no decoder of one frame given another; croco trains one")
+            raise ValueError("this checkpoint has no pair decoder; pretrain one with the croco method")
         last = self.config.depth - 1
         frame = EncodedFrame(self, source)
         first = frame.tokens("student", (last,))[last]
@@ -127,7 +127,7 @@ class TrainingInterface(MidwayBase):
         dynamics = self._require_dynamics()
         head = self.flow_head
         if head.reads_pixels or not head.needs_motion:
-            raise ValueError("this flow head reads more than the dynamics' tokens; call flow() or flow_sequence()")
+            raise ValueError("this flow head cannot run on the dynamics' tokens alone; call flow() or flow_sequence()")
         motion = dynamics(source, target, grid)
         states = [head.prepare(HeadInput(torch.empty(0), tokens, grid)) for tokens in (source, target)]
         return head(*states, motion=motion, proj=dynamics.motion_proj).fine[-1], motion

@@ -37,8 +37,8 @@ def overlapping_windows(frame: Size, window: Size, overlap: float) -> list[Offse
     stepping = [side for side, total in zip(window, frame, strict=True) if side < total]
     if any((1 - overlap) * side < LEAST_STEP for side in stepping):
         raise ValueError(
-            f"overlap {overlap} would step windows of {window[0]}×{window[1]} by less than a pixel; take at most "
-            f"{math.floor(1000 * (1 - 1 / min(stepping))) / 1000:g}, CroCo v2 reports at 0.9"
+            f"overlap {overlap} gives a stride of less than one pixel for {window[0]}×{window[1]} windows; use at "
+            f"most {math.floor(1000 * (1 - 1 / min(stepping))) / 1000:g} (CroCo v2 uses 0.9)"
         )
     rows, columns = (_evenly_spread(*sides, overlap) for sides in zip(frame, window, strict=True))
     return _corners(rows, columns, frame, window)
@@ -51,7 +51,7 @@ def stepped_windows(frame: Size, window: Size, step: Size) -> list[Offset]:
     """
     _check_windows(frame, window)
     if not all(1 <= stride <= side for stride, side in zip(step, window, strict=True)):
-        raise ValueError(f"a step must be at least 1 and at most the window's side: step {step}, window {window}")
+        raise ValueError(f"step must be between 1 and the window size, got step {step} and window {window}")
     rows, columns = (_stepped(*sides) for sides in zip(frame, window, step, strict=True))
     return _corners(rows, columns, frame, window)
 
@@ -90,7 +90,9 @@ def predict_in_windows(
     sums: tuple[Tensor, Tensor] | None = None
     for part, prediction in _predictions(predict, frames, offsets, window, at_once // batch):
         if prediction.shape[-2:] != tuple(window):
-            raise ValueError(f"a window of {window} was predicted as {tuple(prediction.shape[-2:])}")
+            raise ValueError(
+                f"the prediction for a window of size {window} has size {tuple(prediction.shape[-2:])}; they must match"
+            )
         weight = weigh(prediction)
         if sums is None:
             size = frames[0].shape[-2:]
@@ -99,7 +101,7 @@ def predict_in_windows(
         weighted[part] += weight * prediction
         weights[part] += weight
     if sums is None:
-        raise ValueError("there are no windows to predict in")
+        raise ValueError("at least one window is required, got none")
     return sums[0] / (1e-16 + sums[1])
 
 
@@ -124,9 +126,8 @@ def _forgetting(predict: Callable[..., Tensor], *windows: Tensor) -> Tensor:
 def _corners(rows: Sequence[int], columns: Sequence[int], frame: Size, window: Size) -> list[Offset]:
     if len(rows) * len(columns) > MOST_WINDOWS:
         raise ValueError(
-            f"a frame of {frame[0]}×{frame[1]} pixels would be cut into {len(rows)}×{len(columns)} windows of "
-            f"{window[0]}×{window[1]}, more than {MOST_WINDOWS} in all; take larger windows, less overlap (larger "
-            "steps), or a smaller frame"
+            f"a {frame[0]}×{frame[1]} frame would need {len(rows)}×{len(columns)} windows of {window[0]}×{window[1]}, "
+            f"above the limit of {MOST_WINDOWS}; use larger windows, less overlap (a larger step), or a smaller frame"
         )
     return list(product(rows, columns))
 
@@ -157,4 +158,6 @@ def _stepped(total: int, window: int, step: int) -> list[int]:
 
 def _check_windows(frame: Size, window: Size) -> None:
     if not all(1 <= side <= total for side, total in zip(window, frame, strict=True)):
-        raise ValueError(f"windows of {window} do not fit into frames of {frame}: pad the frames or take smaller ones")
+        raise ValueError(
+            f"windows of size {window} do not fit into frames of size {frame}; pad the frames or use smaller windows"
+        )

@@ -40,12 +40,15 @@ def curate(index: MomentIndex, keep: float, *, moments: bool = False, progress: 
     near-duplicates or missing. With `moments`, selects among windows that do not overlap, instead of whole videos.
     """
     if not 0 < keep <= 1:
-        raise ValueError(f"keep must be a share above 0 and at most 1, such as 0.2, got {keep:g}")
+        raise ValueError(f"keep must be a fraction above 0 and at most 1, such as 0.2, got {keep:g}")
     vectors, items = _moments(index) if moments else _videos(index)
     there = {video: Path(video).exists() for video in index.videos}
     usable = (vectors.abs().amax(dim=1) > 0) & torch.tensor([there[item.video] for item in items])
     if not usable.any():
-        raise ValueError("nothing moves in any video of this index that is still there, so there is nothing to choose")
+        raise ValueError(
+            "nothing to select: every video in this index is static or missing. Index videos with motion, using a "
+            "checkpoint with dynamics"
+        )
     rows = usable.nonzero()[:, 0]
     chosen, like, likeness = farthest_first(vectors[rows], max(1, round(keep * len(vectors))), progress=progress)
     kept = [int(rows[row]) for row in chosen]
@@ -97,7 +100,7 @@ def cut_out(
                 first, times = _frames_within(np.append(video.timestamps, video.duration), moment.start, moment.end)
                 frames = (frame for _, some in video.iterate(first, first + len(times) - 1) for frame in some)
                 write_video(path, frames, fps=video.fps, shown_at=times)
-        progress("cutting out", number + 1, len(kept))
+        progress("extracting clips", number + 1, len(kept))
         yield path
 
 
@@ -115,9 +118,9 @@ def _frames_within(times: np.ndarray, start: float, end: float) -> tuple[int, np
 def write_list(videos: list[str], path: Path) -> None:
     """Write a .txt list of videos, one path per line."""
     if path.suffix.lower() != ".txt":
-        raise ValueError(f"a list of videos is a .txt file, got {path}")
+        raise ValueError(f"the video list must be a .txt file, got {path}")
     if broken := [video for video in videos if "\n" in video or "\r" in video]:
-        raise ValueError(f"{broken[0]!r} has a line break in its name, which no list can hold; rename it")
+        raise ValueError(f"{broken[0]!r} has a line break in its name and cannot be written to a list; rename it")
     with whole_file(path) as partial:
         partial.write_text("".join(f"{video}\n" for video in videos), encoding="utf-8")
 

@@ -38,7 +38,7 @@ from midway_hub.processing.validation import need_finite
 STILL = 0.006
 """Strength of motion below which a window counts as still, tuned with `midway_pico`: noise and flicker give less, a few
 percent of moving pixels more."""
-TOO_SHORT = "too short: motion needs two frames that are {:g} s apart; index with a smaller --apart to have it in"
+TOO_SHORT = "too short: motion needs two frames {:g} s apart; index with a smaller --frame-interval to include it"
 
 
 class Described(NamedTuple):
@@ -61,11 +61,11 @@ class WindowSettings:
         for name in ("length", "step", "apart"):
             value = getattr(self, name)
             if not (math.isfinite(value) and 0 < value <= 24 * 3600):
-                raise ValueError(f"{name} must be seconds above 0, got {value:g}")
+                raise ValueError(f"{name} must be a positive number of seconds (at most 24 hours), got {value:g}")
         if self.apart > min(self.length, self.step):
             raise ValueError(
-                f"frames {self.apart:g} s apart are too far apart for windows of {self.length:g} s every {self.step:g} "
-                "s; take more frames (a smaller apart) or longer windows and steps"
+                f"the frame interval of {self.apart:g} s is too long for windows of {self.length:g} s with a step of "
+                f"{self.step:g} s; use a smaller --frame-interval, or a longer window and step"
             )
 
     @property
@@ -182,7 +182,7 @@ def describe_moment(
         start, end = opened.timestamps[[numbers[0], numbers[-1]]].tolist()
     parts = (processor(part)["pixel_values"].to(net.device) for part in frames.split(8))
     found = pooled(*(torch.cat(each) for each in zip(*describe_frames(net, parts), strict=True)))
-    need_finite(found.looks, "what the network makes of it")
+    need_finite(found.looks, "the embedding of the query")
     return found, start, end
 
 
@@ -196,7 +196,7 @@ By = Literal["motion", "looks", "both"]
 WAYS: tuple[By, ...] = get_args(By)
 RECORD, TABLE, PARTS = "index.json", "windows.safetensors", "videos"
 COLUMNS = ("video", "seconds", "strength", "motion", "looks", "motion_axes", "looks_axes", "looks_centre")
-REMEDY = "delete it and run `midway-hub index` again, which keeps what is finished"
+REMEDY = "delete it and run `midway-hub index` again; finished videos are not processed twice"
 
 
 @dataclass(frozen=True)
@@ -239,7 +239,9 @@ class MomentIndex:
         path = Path(folder) / TABLE
         if not path.exists():
             begun = "no finished index" if (Path(folder) / RECORD).exists() else "no index"
-            raise FileNotFoundError(f"there is {begun} in {folder}; `midway-hub index VIDEOS -o {folder}` makes it")
+            raise FileNotFoundError(
+                f"there is {begun} in {folder}; build it with `midway-hub index VIDEOS -o {folder}`"
+            )
         try:
             about = {name: json.loads(text) for name, text in read_metadata(path).items()}
             videos = tuple(about.pop("videos"))
@@ -255,9 +257,15 @@ class MomentIndex:
             raise ValueError(f"by must be one of {', '.join(WAYS)}, got {by!r}")
         if by != "looks":
             if not self.strength.any():
-                raise ValueError("this index knows no motion, as its network has no dynamics: search by looks")
+                raise ValueError(
+                    "this index has no motion embeddings because its model has no dynamics; use --by appearance "
+                    "(by='looks' in Python)"
+                )
             if wanted.strength < STILL:
-                raise ValueError("nothing moves in the moment that is looked for: choose another, or search by looks")
+                raise ValueError(
+                    "nothing moves in the query clip at that time; choose another time, or use --by appearance "
+                    "(by='looks' in Python)"
+                )
             motion = self.motion @ _project_motion(wanted.motion, self.motion_axes)
             if by == "motion":
                 return motion
@@ -461,8 +469,8 @@ def search(
     asked, net = index.about["request"], load(index.about["model"])
     if network_digest(net) != asked["network_sha256"]:
         raise ValueError(
-            f"the index was made with other weights than these, of what was {index.about['model']} then: name those "
-            "that made it (--model), or remake the index"
+            f"the index was built with different weights ({index.about['model']} at the time); pass the original "
+            "checkpoint with --model, or rebuild the index"
         )
     windows = WindowSettings(asked["length"], asked["step"], asked["apart"])
     processor = MidwayImageProcessor.from_dict(asked["processor"])
@@ -481,7 +489,7 @@ def clip_and_time(text: str) -> tuple[str, float | None]:
         return text, None
     parts = _TIME.fullmatch(time)
     if parts is None:
-        raise ValueError(f"{text!r}: what follows the @ is a time, in seconds or as 1:02.5, got {time!r}")
+        raise ValueError(f"{text!r}: expected a time after the @, in seconds or as 1:02.5, got {time!r}")
     hours, minutes, seconds = (float(part or 0) for part in parts.groups())
     return clip, 3600 * hours + 60 * minutes + seconds
 
@@ -508,7 +516,7 @@ def curated_sheet(kept: Sequence[Span], left_out: Sequence[tuple[str, Span]]) ->
     for what, items in (("kept", [(moment_name(span), span) for span in kept]), ("left out", left_out)):
         if items:
             shown = items[:: -(-len(items) // MOST)]
-            some = f", {len(shown)} of them here" if len(shown) < len(items) else ""
+            some = f" ({len(shown)} shown)" if len(shown) < len(items) else ""
             panels = [(text, _frames_of(span, [0.5])[0]) for text, span in shown]
             rows = [strip(panels[start : start + PER_ROW], width=WIDTH) for start in range(0, len(panels), PER_ROW)]
             parts.append(captioned_sheet(stacked(rows), [f"Above: {len(items)} {what}{some}."]))

@@ -95,7 +95,7 @@ def test_affine_flow_is_smooth_to_the_second_order_alone():
     edge = grey.clone()
     edge[..., 16:] = 1
     assert smoothness(edge, step, order=1) < smoothness(grey, step, order=1)
-    with pytest.raises(ValueError, match="first or second order, got 3"):
+    with pytest.raises(ValueError, match="1 or 2, got 3"):
         smoothness(grey, affine, order=3)
 
 
@@ -160,7 +160,7 @@ def test_what_got_worse_is_not_saved(clip, tmp_path):
         app, ["adapt-flow", str(folder), "-o", str(tmp_path / "out"), "--steps", "2", "--lr", "1.0"]
     )
     assert ran.exit_code == 1
-    assert "nothing is saved" in " ".join(ran.stderr.split())
+    assert "nothing was saved" in " ".join(ran.stderr.split())
     assert not (tmp_path / "out").exists()
 
 
@@ -189,9 +189,9 @@ def test_what_cannot_be_adapted_is_refused(clip, tmp_path):
     (tmp_path / "full/file").touch()
     with pytest.raises(FileExistsError, match="is not empty"):
         adapt_flow(net, folder, tmp_path / "full")
-    with pytest.raises(ValueError, match="has 4 pairs of frames 5 apart; wanted 6"):
+    with pytest.raises(ValueError, match="4 frame pairs at a stride of 5; at least 6"):
         adapt_flow(net, folder, tmp_path / "out", every=5)
-    with pytest.raises(ValueError, match="every must be a whole number of at least 1, got 0"):
+    with pytest.raises(ValueError, match="every must be an integer of at least 1, got 0"):
         adapt_flow(net, folder, tmp_path / "out", every=0)
     with pytest.raises(ValueError, match="minutes must be positive"):
         adapt_flow(net, folder, tmp_path / "out", minutes=0)

@@ -256,7 +256,7 @@ def test_a_file_cut_short_is_refused_by_name(tmp_path, flow, suffix, share):
 @pytest.mark.parametrize("suffix", FLOW_SUFFIXES)
 def test_a_file_of_another_kind_is_refused(tmp_path, suffix):
     (tmp_path / f"a{suffix}").write_bytes(b"GIF89a, or anything else that is no flow" * 8)
-    with pytest.raises(FlowFileError, match=r"no \.|no PNG|no HDF5"):
+    with pytest.raises(FlowFileError, match=r"not an? (valid )?(\.|PNG|HDF5)"):
         read_flow(tmp_path / f"a{suffix}")
 
 
@@ -265,7 +265,7 @@ def test_bytes_too_many_are_refused(tmp_path, flow, suffix):
     path = tmp_path / f"a{suffix}"
     write_flow(path, flow)
     path.write_bytes(path.read_bytes() + b"\0")
-    with pytest.raises(FlowFileError, match="bytes, it has"):
+    with pytest.raises(FlowFileError, match=r"bytes .*, got"):
         read_flow(path)
 
 
@@ -279,11 +279,11 @@ def test_a_damaged_png_is_refused(tmp_path, flow):
 
 
 @pytest.mark.parametrize(
-    ("mode", "seen"), [("RGB", "8 bit RGB"), ("RGBA", "8 bit RGB and alpha"), ("I;16", "16 bit grey")]
+    ("mode", "seen"), [("RGB", "8-bit RGB"), ("RGBA", "8-bit RGB and alpha"), ("I;16", "16-bit grey")]
 )
 def test_pngs_of_other_depths_and_colours_are_refused(tmp_path, mode, seen):
     Image.new(mode, (4, 3)).save(tmp_path / "picture.png")
-    with pytest.raises(FlowFileError, match=f"PNG of {seen}; KITTI's flow is 16 bit RGB"):
+    with pytest.raises(FlowFileError, match=f"PNG is {seen}, but KITTI"):
         read_flow(tmp_path / "picture.png")
 
 
@@ -318,27 +318,27 @@ def test_a_pickle_in_an_npy_is_not_run(tmp_path, monkeypatch):
     (tmp_path / "bare.npy").write_bytes(pickle.dumps(Harmful()))
     np.save(tmp_path / "objects.npy", np.array([Harmful()], dtype=object))
     for name in ("bare.npy", "objects.npy"):
-        with pytest.raises(FlowFileError, match=r"no \.npy"):
+        with pytest.raises(FlowFileError, match=r"not a valid \.npy"):
             read_flow(tmp_path / name)
     assert not (tmp_path / "harm").exists()
 
 
 def test_arrays_without_flow_are_refused_by_what_they_hold(tmp_path):
     np.savez(tmp_path / "a.npz", depth=np.zeros((3, 4)))
-    with pytest.raises(FlowFileError, match="neither u and v nor flow; there are: depth"):
+    with pytest.raises(FlowFileError, match=r"u and v, or flow; .*: depth"):
         read_flow(tmp_path / "a.npz")
     np.savez(tmp_path / "b.npz", u=np.zeros((3, 4)), v=np.zeros((4, 3)))
-    with pytest.raises(FlowFileError, match="wanted the same"):
+    with pytest.raises(FlowFileError, match="must match"):
         read_flow(tmp_path / "b.npz")
     np.savez(tmp_path / "c.npz", flow=np.zeros((3, 4, 2)), valid=np.ones((4, 3)))
-    with pytest.raises(FlowFileError, match="wanted that of the flow"):
+    with pytest.raises(FlowFileError, match="valid has shape"):
         read_flow(tmp_path / "c.npz")
 
 
 def test_an_archive_is_no_single_array(tmp_path, flow):
     np.savez(tmp_path / "a.npz", flow=flow)
     (tmp_path / "a.npz").rename(tmp_path / "a.npy")
-    with pytest.raises(FlowFileError, match=r"no \.npy"):
+    with pytest.raises(FlowFileError, match=r"not a valid \.npy"):
         read_flow(tmp_path / "a.npy")
     file = io.BytesIO()
     np.save(file, flow)
@@ -368,7 +368,7 @@ def test_without_h5py_flo5_says_what_to_install(tmp_path, monkeypatch, flow):
 @pytest.mark.parametrize(
     ("wrong", "message"),
     [
-        (np.zeros((2, 7, 5)), "got .2, 7, 5.; move its channels to the end"),
+        (np.zeros((2, 7, 5)), "got .2, 7, 5.; move the channel axis"),
         (np.zeros((7, 5)), "must have shape"),
         (np.zeros((0, 5, 2)), "must have shape"),
         (np.zeros((7, 5, 2), dtype=complex), "real numbers"),
@@ -381,7 +381,7 @@ def test_arrays_that_are_no_flow_are_refused(tmp_path, wrong, message):
 
 
 def test_a_mask_of_another_size_is_refused(tmp_path, flow):
-    with pytest.raises(FlowFileError, match="wanted that of the flow"):
+    with pytest.raises(FlowFileError, match="valid has shape"):
         write_flow(tmp_path / "a.flo", flow, np.ones((WIDTH, HEIGHT)))
 
 
@@ -415,7 +415,7 @@ def test_a_missing_file_is_just_that(tmp_path):
 
 
 def test_a_missing_folder_is_named(tmp_path, flow):
-    with pytest.raises(FileNotFoundError, match=r"no folder .*nowhere to write a\.flo into"):
+    with pytest.raises(FileNotFoundError, match=r"a\.flo: there is no folder .*nowhere"):
         write_flow(tmp_path / "nowhere" / "a.flo", flow)
 
 
@@ -458,7 +458,7 @@ def npz_of(**members):
 def test_arrays_larger_than_their_file_are_refused_by_the_header(tmp_path, shape, suffix):
     data = npy_header(shape) + bytes(40)
     (tmp_path / f"a{suffix}").write_bytes(data if suffix == ".npy" else npz_of(flow=data))
-    with pytest.raises(FlowFileError, match=rf"a\{suffix}: no|its header (announces|says|cannot)"):
+    with pytest.raises(FlowFileError, match=rf"a\{suffix}: no|header (declares|cannot)"):
         read_flow(tmp_path / f"a{suffix}")
 
 
@@ -470,7 +470,7 @@ def test_flow_and_masks_of_an_archive_are_each_held_against_what_it_holds(tmp_pa
         "valid": {"u": parts.getvalue(), "v": parts.getvalue(), "valid": npy_header((10**7, 10**7), descr="|b1")},
     }.items():
         (tmp_path / "a.npz").write_bytes(npz_of(**members))
-        with pytest.raises(FlowFileError, match=rf"its member {name}\.npy .* its header announces"):
+        with pytest.raises(FlowFileError, match=rf"entry {name}\.npy .* header declares"):
             read_flow(tmp_path / "a.npz")
 
 
@@ -484,7 +484,7 @@ def test_what_is_not_flow_in_an_archive_is_not_read(tmp_path, flow):
 @pytest.mark.parametrize("data", [b"no array", b"", b"\x93NUMPY\x03\0", b"\x93NUMPY\x02\0\xff\xff\xff\xff{"])
 def test_members_that_are_no_arrays_are_named(tmp_path, data):
     (tmp_path / "a.npz").write_bytes(npz_of(flow=data))
-    with pytest.raises(FlowFileError, match=r"its member flow\.npy is not an array"):
+    with pytest.raises(FlowFileError, match=r"entry flow\.npy is not a valid array"):
         read_flow(tmp_path / "a.npz")
 
 
@@ -493,7 +493,7 @@ def test_members_of_objects_are_named_and_not_run(tmp_path, monkeypatch, flow, m
     monkeypatch.chdir(tmp_path)
     arrays = {"flow": flow} if member != "u" else {"v": flow[..., 0]}
     np.savez("a.npz", **{**arrays, member: np.array([Harmful()], dtype=object)})
-    with pytest.raises(FlowFileError, match=rf"its member {member}\.npy .*Python objects"):
+    with pytest.raises(FlowFileError, match=rf"entry {member}\.npy .*Python objects"):
         read_flow("a.npz")
     assert not Path("harm").exists()
 
@@ -501,7 +501,7 @@ def test_members_of_objects_are_named_and_not_run(tmp_path, monkeypatch, flow, m
 @pytest.mark.parametrize("kind", ["<c8", "<U4", "<M8[s]"])
 def test_members_of_other_types_are_refused(tmp_path, kind):
     np.savez(tmp_path / "a.npz", flow=np.zeros((3, 4, 2), dtype=kind))
-    with pytest.raises(FlowFileError, match=r"flow\.npy .*wanted real numbers"):
+    with pytest.raises(FlowFileError, match=r"flow\.npy .*expected real numbers"):
         read_flow(tmp_path / "a.npz")
 
 
@@ -514,7 +514,7 @@ def test_encrypted_archives_are_refused_in_a_sentence(tmp_path, flow, member):
     data[data.index(name) - 24] |= 1  # the local header's flags
     data[data.rindex(name) - 38] |= 1  # and those of the directory
     (tmp_path / "a.npz").write_bytes(data)
-    with pytest.raises(FlowFileError, match=rf"its member {member}\.npy is encrypted; write the file again without"):
+    with pytest.raises(FlowFileError, match=rf"entry {member}\.npy is encrypted"):
         read_flow(tmp_path / "a.npz")
 
 
@@ -552,7 +552,7 @@ def flo5_with(path, make):
 )
 def test_a_flo5_that_announces_what_was_never_written_is_refused(tmp_path, options):
     path = flo5_with(tmp_path / "a.flo5", lambda _, file: file.create_dataset("flow", dtype="f4", **options))
-    with pytest.raises(FlowFileError, match="announces an array"):
+    with pytest.raises(FlowFileError, match="declares an array"):
         read_flow(path)
 
 
@@ -561,20 +561,20 @@ def test_a_flo5_of_which_a_part_was_never_written_is_refused(tmp_path):
         made = file.create_dataset("flow", (300, 100, 2), "f4", chunks=(100, 100, 2), compression="gzip")
         made[:200] = 1.5
 
-    with pytest.raises(FlowFileError, match="holds 2 of 3 parts; it was cut short"):
+    with pytest.raises(FlowFileError, match="2 of 3 chunks"):
         read_flow(flo5_with(tmp_path / "a.flo5", make))
 
 
 @pytest.mark.parametrize(
     ("link", "message"),
     [
-        (lambda h5py, file: h5py.SoftLink("/nowhere"), "is a link to '/nowhere', which this file does not hold"),
+        (lambda h5py, file: h5py.SoftLink("/nowhere"), "broken link to '/nowhere'"),
         (lambda h5py, file: h5py.SoftLink("/flow"), "is a link to '/flow'"),
-        (lambda h5py, file: h5py.ExternalLink("other.h5", "/flow"), "link to '/flow' of another file, other.h5; give"),
-        (lambda h5py, file: file.create_group("group"), "not a data set of numbers"),
-        (lambda h5py, file: h5py.Empty("f4"), "not a data set of numbers"),
-        (lambda h5py, file: 3.0, "not a data set of numbers"),
-        (lambda h5py, file: np.zeros((2, 3, 2), dtype="S3"), "wanted real numbers"),
+        (lambda h5py, file: h5py.ExternalLink("other.h5", "/flow"), "link to '/flow' in another file, other.h5"),
+        (lambda h5py, file: file.create_group("group"), "must be a numeric dataset"),
+        (lambda h5py, file: h5py.Empty("f4"), "must be a numeric dataset"),
+        (lambda h5py, file: 3.0, "must be a numeric dataset"),
+        (lambda h5py, file: np.zeros((2, 3, 2), dtype="S3"), "expected real numbers"),
     ],
 )
 def test_a_flo5_whose_flow_is_elsewhere_or_none_is_refused_in_a_sentence(tmp_path, link, message):
@@ -597,7 +597,7 @@ def test_a_flo5_never_reads_numbers_out_of_other_files(tmp_path):
 
     flo5_with(tmp_path / "other.h5", lambda _, file: file.create_dataset("flow", data=np.zeros((3, 4, 2), "f4")))
     for make in (external, virtual):
-        with pytest.raises(FlowFileError, match="lie in other files"):
+        with pytest.raises(FlowFileError, match="in other files"):
             read_flow(flo5_with(tmp_path / "a.flo5", make))
 
 
@@ -631,7 +631,7 @@ def with_png_size(data, width, height):
 def test_a_png_of_other_rows_than_its_header_announces_is_refused(tmp_path, flow, width, height):
     write_flow(tmp_path / "a.png", flow)
     (tmp_path / "a.png").write_bytes(with_png_size((tmp_path / "a.png").read_bytes(), width, height))
-    with pytest.raises(FlowFileError, match=rf"announces {height}×{width} pixels .* and it holds .* bytes of them"):
+    with pytest.raises(FlowFileError, match=rf"declares {height}×{width} pixels .* contains .* bytes"):
         read_flow(tmp_path / "a.png")
 
 
@@ -664,7 +664,7 @@ def test_a_flo_or_pfm_of_terabytes_is_refused_by_its_header(tmp_path, size):
     (tmp_path / "a.flo").write_bytes(struct.pack("<4sii", b"PIEH", *size) + bytes(72))
     (tmp_path / "a.pfm").write_bytes(b"PF\n%d %d\n-1\n" % (size[0] % 10**9, 10**8) + bytes(72))
     for name in ("a.flo", "a.pfm"):
-        with pytest.raises(FlowFileError, match=r"bytes, it has|no \.pfm"):
+        with pytest.raises(FlowFileError, match=r"bytes .*, got|not a \.pfm"):
             read_flow(tmp_path / name)
 
 
@@ -689,7 +689,7 @@ def test_a_pfm_may_have_comments_and_its_numbers_may_look_like_one(tmp_path, hea
 @pytest.mark.parametrize("header", [b"PF\n2 1\n-1.0 left camera\n", b"PF\n2 1\n-1.0\n# without end", b"PF\n2 1\n-1.0"])
 def test_a_pfm_with_something_else_before_its_numbers_is_refused(tmp_path, header):
     (tmp_path / "a.pfm").write_bytes(header + bytes(24))
-    with pytest.raises(FlowFileError, match="bytes, it has"):
+    with pytest.raises(FlowFileError, match=r"bytes .*, got"):
         read_flow(tmp_path / "a.pfm")
 
 
@@ -697,5 +697,5 @@ def test_a_pfm_with_something_else_before_its_numbers_is_refused(tmp_path, heade
 @pytest.mark.parametrize("suffix", FLOW_SUFFIXES)
 def test_a_pipe_is_refused_at_once(tmp_path, suffix):
     os.mkfifo(tmp_path / f"a{suffix}")
-    with pytest.raises(IrregularFileError, match="wanted a regular file"):
+    with pytest.raises(IrregularFileError, match="expected a regular file"):
         read_flow(tmp_path / f"a{suffix}")

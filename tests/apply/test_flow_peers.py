@@ -216,9 +216,9 @@ def test_raft_takes_a_file_of_weights_and_stores_its_checksum(tmp_path):
 
 def test_weights_of_another_raft_are_refused(tmp_path):
     torch.save({"nothing": torch.zeros(1)}, tmp_path / "raft.pth")
-    with pytest.raises(ValueError, match=r"raft\.pth does not hold the weights of this RAFT"):
+    with pytest.raises(ValueError, match=r"raft\.pth is damaged or does not contain"):
         RAFT("small", weights=tmp_path / "raft.pth")
-    with pytest.raises(FileNotFoundError, match=r"no weights of RAFT at .*none\.pth"):
+    with pytest.raises(FileNotFoundError, match=r"no RAFT weights file .*none\.pth"):
         RAFT("small", weights=tmp_path / "none.pth")
 
 
@@ -226,7 +226,7 @@ def test_weights_of_another_raft_are_refused(tmp_path):
 @pytest.mark.parametrize("content", [b"", b"junk\n", b"PK\x03\x04 no archive"])
 def test_damaged_weights_are_refused_by_name(tmp_path, name, content):
     (tmp_path / name).write_bytes(content)
-    with pytest.raises(ValueError, match=rf"{name} does not hold the weights of this RAFT, or is damaged: \w"):
+    with pytest.raises(ValueError, match=rf"{name} is damaged or .*RAFT variant: \w"):
         RAFT("small", weights=tmp_path / name)
 
 
@@ -239,7 +239,7 @@ def test_weights_that_are_a_pipe_are_refused_rather_than_waited_for(tmp_path):
 def test_dis_says_which_frames_are_too_small_for_it():
     pytest.importorskip("cv2")
     tiny = np.zeros((8, 9, 3), np.uint8)
-    with pytest.raises(ValueError, match=r"dis does not take frames of 8×9 \(height×width\): .*12"):
+    with pytest.raises(ValueError, match=r"dis cannot process frames of 8×9 \(height×width\): .*12"):
         DIS()(tiny, tiny)
 
 
@@ -287,8 +287,8 @@ def test_peers_are_built_by_name_in_order(tiny_net):
         (["raft"], "there is no baseline 'raft'; there are: zero, matching, dis, raft_large, raft_small, ptlflow:NAME"),
         (["matching"], "matching compares features of a network; give a model"),
         (["zero=file.pth"], "there is no baseline 'zero=file.pth'; there are: zero"),
-        (["raft_large"], r"raft_large needs weights, and there are none at .*raft_large_C_T_SKHT_V2-\w+\.pth: name a"),
-        (["zero", "raft_small"], "raft_small needs weights"),
+        (["raft_large"], r"raft_large were not found at .*raft_large_C_T_SKHT_V2-\w+\.pth: pass a"),
+        (["zero", "raft_small"], "raft_small were not found"),
     ],
 )
 def test_peers_that_cannot_be_built_say_why(names, message, tmp_path, monkeypatch):
@@ -324,7 +324,7 @@ def published(tmp_path, monkeypatch):
 def test_torchvision_downloads_the_weights_of_raft_once(tmp_path, published):
     torch.save(RAFT("small").network.state_dict(), tmp_path / "state.pth")
     file = published((tmp_path / "state.pth").read_bytes())
-    with pytest.raises(ValueError, match="raft_small needs weights, and there are none"):
+    with pytest.raises(ValueError, match="raft_small were not found"):
         make_peer("raft_small")
     peer = make_peer("raft_small", download=True)
     assert peer.settings["sha256"] == hashlib.sha256(file.read_bytes()).hexdigest()
@@ -334,13 +334,13 @@ def test_torchvision_downloads_the_weights_of_raft_once(tmp_path, published):
 
 def test_weights_that_cannot_be_downloaded_are_a_sentence(published):
     published(b"").unlink()
-    with pytest.raises(ValueError, match=r"file://.* cannot be downloaded \(.*No such file.*\): name a file"):
+    with pytest.raises(ValueError, match=r"file://.* could not be downloaded \(.*No such file.*\): pass a file"):
         make_peer("raft_small", download=True)
 
 
 def test_weights_that_are_not_the_published_ones_are_not_kept(tmp_path, published):
     published(b"something else", digest="00000000")
-    with pytest.raises(ValueError, match="cannot be downloaded"):
+    with pytest.raises(ValueError, match="could not be downloaded"):
         make_peer("raft_small", download=True)
     assert not list((tmp_path / "home").rglob("*.pth"))
 

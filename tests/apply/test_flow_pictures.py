@@ -135,7 +135,7 @@ def test_a_maximum_that_is_no_length_is_refused(largest):
 
 
 def test_arrows_on_a_picture_of_another_size_are_refused():
-    with pytest.raises(ValueError, match=r"flow is that of 30×20 .* image has .30, 21."):
+    with pytest.raises(ValueError, match=r"flow is 30×20 .* image is .30, 21."):
         draw_arrows(Image.new("RGB", (30, 21)), random_flow())
 
 
@@ -184,11 +184,11 @@ def test_a_legend_shows_the_colour_of_every_class_it_lists():
 @pytest.mark.parametrize(
     ("labels", "message"),
     [
-        (np.array([[0, 3]]), "labels hold 3; there are classes 0 to 2, and 255"),
-        (np.array([[0, -1]]), "labels hold -1"),
+        (np.array([[0, 3]]), "labels contain 3; .* 0 to 2, and 255"),
+        (np.array([[0, -1]]), "labels contain -1"),
         (np.array([[0.0, 1.0]]), "whole numbers"),
         (np.array([0, 1]), "of shape"),
-        (np.array([[0], [1]]), "the frame has 1×2"),
+        (np.array([[0], [1]]), "the frame is 1×2"),
     ],
 )
 def test_labels_that_do_not_fit_are_refused(labels, message):

@@ -255,16 +255,16 @@ def test_a_share_by_the_environment_is_told_at_the_start_and_at_the_end(
     assert result.share == "share 2 of 3"
     assert "share 2 of 3: the environment variable WORLD_SIZE=3 splits the work" in caplog.text
     monkeypatch.setenv("WORLD_SIZE", "many")
-    with pytest.raises(ValueError, match="environment variable WORLD_SIZE must be a whole number, got 'many'"):
+    with pytest.raises(ValueError, match="environment variable WORLD_SIZE must be an integer, got 'many'"):
         extract_features(tiny_net, videos, tmp_path / "out")
 
 
 def test_a_device_is_checked_by_name():
     assert choose_device("cpu") == torch.device("cpu")
-    with pytest.raises(ValueError, match="device 'gpu' is unknown to torch"):
+    with pytest.raises(ValueError, match="unknown device 'gpu'"):
         choose_device("gpu")
     if not torch.cuda.is_available():
-        with pytest.raises(ValueError, match="device 'cuda:0' is not available here; use 'cpu'"):
+        with pytest.raises(ValueError, match=r"device 'cuda:0' is not available.*; use 'cpu'"):
             choose_device("cuda:0")
 
 

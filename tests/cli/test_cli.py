@@ -144,7 +144,7 @@ def test_untrained_weights_are_noted(tmp_path, picture):
         (["--dtype", "int8"], "--dtype must be one of float32, bfloat16, float16, best, got 'int8'"),
         (["--layers", "two"], "--layers must be block numbers such as 2,5,8 or -1, got 'two'"),
         (["--layers", "99"], "layers [99] do not exist"),
-        (["--device", "tpu9"], "device 'tpu9' is unknown to torch"),
+        (["--device", "tpu9"], "unknown device 'tpu9'"),
         (["--model", "./nowhere"], "nowhere"),
     ],
 )

@@ -208,7 +208,7 @@ def test_segmentation_of_an_image_is_an_overlay_and_a_label_map(tmp_path, net, m
 def test_classes_of_synthetic_worlds_are_called_so_with_what_is_written(tmp_path, frames, clip, suffix):
     source = frames[0] if suffix == ".png" else clip
     facts = facts_of("segment", source, "-o", tmp_path / f"out{suffix}", "--size", 64, "-m", "midway_pico")
-    assert "The model was taught no class of real scenes" in facts["meaning"]
+    assert "synthetic scenes" in facts["meaning"]
 
 
 def test_classes_of_ones_own_are_written_without_a_word(tmp_path, model, frames):
@@ -283,7 +283,7 @@ def test_a_checkpoint_without_the_head_is_one_line_that_says_so(tmp_path, comman
         (("A", "B", "-o", "out.flo", "--kitti"), "KITTI's 16-bit flow is a .png"),
         (("A", "B", "-o", "out.flo", "--picture", "out.txt"), "pictures are written as .png"),
         (("A", "B", "-o", "out.flo", "--tile", "32"), "--tile must be HEIGHTxWIDTH"),
-        (("A", "B", "-o", "out.flo", "--overlap", "0.5"), "name a tile too"),
+        (("A", "B", "-o", "out.flo", "--overlap", "0.5"), "set tile as well"),
         (("A", "B", "-o", "out.png", "--scale", "0"), "must be a positive number of pixels"),
         (("A", "-o", "out.flo"), "exactly two images"),
         (("A", "wide.png", "-o", "out.flo"), "must be of one size"),

@@ -198,8 +198,8 @@ def test_a_comparison_of_a_video_is_a_video(folder, tmp_path):
         (("-m", "dis", "--updates", "3"), "dis has no updates"),
         (("-m", "dis", "--fast"), "--fast applies only to Midway checkpoints"),
         (("-m", "dis", "--compile"), "--compile applies only to Midway checkpoints"),
-        (("-m", "dis=weights.pth"), "dis takes no weights"),
-        (("-m", "raft_large=missing.pth"), "no weights of RAFT at missing.pth"),
+        (("-m", "dis=weights.pth"), "dis has no weights"),
+        (("-m", "raft_large=missing.pth"), "no RAFT weights file missing.pth"),
         (("-m", "dis", "--compare", ","), "--compare names estimators"),
         (("-m", "dis", "--compare", "raft_small=random", "--both"), "--compare writes one picture or video"),
         (("-m", "dis", "--compare", "raft_small=random", "--arrows"), "--compare writes one picture or video"),
@@ -221,10 +221,10 @@ def test_options_that_do_not_go_together_are_refused(folder, tmp_path, options, 
     ("model", "options", "message"),
     [
         ("dis", ("--size", "64"), "dis has no size"),
-        ("net", ("--updates", "0"), "updates must be a whole number from 1 to 256, got 0"),
+        ("net", ("--updates", "0"), "updates must be an integer from 1 to 256, got 0"),
         ("net", ("--tile", "32x48"), "takes no windows; leave the tile out"),
         ("dpt", ("--updates", "3"), "takes no updates"),
-        ("dpt", ("--overlap", "0.5"), "name a tile too"),
+        ("dpt", ("--overlap", "0.5"), "set tile as well"),
         ("dpt", ("--tile", "32x48", "--overlap", "1"), "overlap must be at least 0 and below 1, got 1.0"),
     ],
 )
@@ -262,7 +262,7 @@ def test_a_list_with_frames_too_small_for_dis_goes_on_with_the_others(folder, tm
     code, out, _ = run(tmp_path / "pairs.txt", "-o", tmp_path / "out", "-m", "dis", "--json")
     assert code == 1
     assert json.loads(out)["pairs"] == 1
-    assert "dis does not take frames of 8×9" in next(iter(json.loads(out)["failed"].values()))
+    assert "dis cannot process frames of 8×9" in next(iter(json.loads(out)["failed"].values()))
 
 
 @pytest.mark.whole
@@ -353,7 +353,7 @@ def test_estimators_by_others_are_told_from_checkpoints_by_their_names():
     assert is_peer("ptlflow:pwcnet")
     assert not is_peer("midway_pico")
     assert not is_peer("discus")
-    with pytest.raises(ValueError, match="there is no estimator 'farneback'; there are: dis, raft_large"):
+    with pytest.raises(ValueError, match="'farneback'; choose from dis, raft_large"):
         make_peer("farneback")
 
 

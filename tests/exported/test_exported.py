@@ -58,11 +58,11 @@ def test_a_file_says_what_it_cannot_take(encoders, tmp_path):
     part = load(encoders / "encoder.onnx")
     with pytest.raises(ValueError, match=r"encoder takes 1 frame\(s\) at a time, got 2"):
         part(frame(80, 96), frame(80, 96))
-    with pytest.raises(ValueError, match=r"frames are \(H, W, 3\) uint8"):
+    with pytest.raises(ValueError, match=r"uint8 arrays of shape \(H, W, 3\)"):
         part(frame(80, 96) / 255)
     with pytest.raises(FileNotFoundError, match="there is no file"):
         load(tmp_path / "none.onnx")
-    with pytest.raises(ValueError, match=r"must end in one of \.onnx \(onnx\), \.xml \(openvino\)"):
+    with pytest.raises(ValueError, match=r"use one of \.onnx \(onnx\), \.xml \(openvino\)"):
         load(tmp_path / "encoder.trt")
 
 
@@ -74,9 +74,9 @@ def test_weights_of_8_bits_make_a_smaller_file_and_nearly_the_same_features(net,
         load(path)(frame(131, 208))["last"] for path in (tmp_path / "small.onnx", encoders / "encoder.onnx")
     )
     assert np.abs(small - whole).max() < 0.05 * np.abs(whole).max()
-    with pytest.raises(ValueError, match=r"int8 is for \.onnx; openvino takes weights as they are"):
+    with pytest.raises(ValueError, match=r"int8 .* ONNX, got .*openvino"):
         export_part(net, tmp_path / "small.xml", int8=True)
-    with pytest.raises(ValueError, match=r"8 bits are too coarse for the \w+ head"):
+    with pytest.raises(ValueError, match=r"int8 is too inaccurate for the \w+ head"):
         export_part(net, tmp_path / "flow.onnx", part="flow", size=(96, 128), int8=True)
 
 
@@ -95,7 +95,7 @@ for ending in ("onnx", "xml"):
 
 def test_a_file_that_would_compute_something_else_leaves_nothing_behind(net, tmp_path, monkeypatch):
     monkeypatch.setattr(export, "_difference", lambda *_: 0.5)
-    with pytest.raises(ValueError, match=r"openvino computes something else than torch: off by 0\.5"):
+    with pytest.raises(ValueError, match=r"openvino export does not match .* 0\.5"):
         export_part(net, tmp_path / "encoder.xml", size=(80, 96))
     assert not list(tmp_path.iterdir())
 
@@ -121,9 +121,9 @@ def test_motion_of_a_pair(net, tmp_path):
 
 @pytest.mark.slow
 def test_flow_of_a_correlation_head_is_of_one_size(net, tmp_path):
-    with pytest.raises(ValueError, match="motion of this checkpoint can be exported to openvino for one size only"):
+    with pytest.raises(ValueError, match="motion of this checkpoint to openvino needs a fixed size"):
         export_part(net, tmp_path / "motion.xml", part="motion")
-    with pytest.raises(ValueError, match="flow of this checkpoint can be exported to torch-export for one size only"):
+    with pytest.raises(ValueError, match="flow of this checkpoint to torch-export needs a fixed size"):
         export_part(net, tmp_path / "flow.pt2", part="flow")
     assert not list(tmp_path.iterdir())
     export_part(net, tmp_path / "flow.onnx", part="flow", size=(96, 128))
@@ -132,7 +132,7 @@ def test_flow_of_a_correlation_head_is_of_one_size(net, tmp_path):
     pair = frame(90, 128), frame(90, 128, seed=1)
     assert part(*pair)["flow"].shape == (1, 2, 90, 128)
     np.testing.assert_allclose(other(*pair)["flow"], part(*pair)["flow"], atol=1e-3)
-    with pytest.raises(ValueError, match="frames are 100x128; this file takes 96x128"):
+    with pytest.raises(ValueError, match=r"frames are 100x128, .* 96x128"):
         part(frame(100, 128), frame(100, 128))
 
 

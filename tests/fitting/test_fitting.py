@@ -142,7 +142,7 @@ def test_a_fit_follows_a_shift_and_is_kept(tmp_path):
     np.testing.assert_allclose(tracks.positions[2], [(40, 20), (50, 30)], atol=1e-3)
     np.testing.assert_allclose(tracks.positions[4], [(36, 20), (46, 30)], atol=2)
     again = fit_frames(DIS(), frames, tmp_path / "fit", settings=settings, size=48)
-    assert again["note"] == "it was fitted already"
+    assert again["note"] == "already fitted"
     assert {path.name for path in (tmp_path / "fit").iterdir()} == {"field.safetensors", "fit.json", "preview.mp4"}
 
 
@@ -209,17 +209,17 @@ def test_the_commands_fit_and_track(tmp_path):
     assert ran.exit_code == 0, ran.output
     assert (tmp_path / "out.mp4").is_file()
     ran = run.invoke(app, [*track, "--grid", "3", "--points", "1,1"])
-    assert "pass either points or a grid of them, got both" in ran.output
+    assert "mutually exclusive" in ran.output
     ran = run.invoke(app, [*fit, "--steps", "4"])
     assert ran.exit_code != 0
-    assert "holds another fit: steps was" in " ".join(ran.output.split())
+    assert "different settings: steps was" in " ".join(ran.output.split())
 
 
 @pytest.mark.parametrize(
     ("frames", "wanted"),
     [
-        (moving()[:1], "a fit takes 3 to 200 frames, .*got 1"),
-        ([np.zeros((48, 64, 3), np.uint8)] * 2 + [np.zeros((40, 64, 3), np.uint8)], "the frames are of several sizes"),
+        (moving()[:1], "needs 3 to 200 frames, .*got 1"),
+        ([np.zeros((48, 64, 3), np.uint8)] * 2 + [np.zeros((40, 64, 3), np.uint8)], "the frames have different sizes"),
     ],
 )
 def test_what_cannot_be_fitted_is_said(tmp_path, frames, wanted):
@@ -232,7 +232,7 @@ def test_flow_that_is_no_number_is_no_flow(tmp_path):
         return np.full((2, *first.shape[:2]), np.nan, np.float32)
 
     broken.settings = {"kind": "broken"}
-    with pytest.raises(ValueError, match="no flow between the frames can be trusted"):
+    with pytest.raises(ValueError, match="no reliable flow"):
         fit_frames(broken, moving(), tmp_path / "fit", settings=SMALL)
 
 

@@ -144,14 +144,14 @@ def test_a_saved_network_gets_a_card_with_its_architecture(saved: Path) -> None:
 def test_a_network_made_from_released_weights_states_their_licence(saved: Path) -> None:
     text = write_model_card(saved, base="midway_vitb_bdd100k").read_text()
     assert ModelCard(text).data.to_dict()["license"] == "cc-by-4.0"
-    assert "Made from the weights of `midway_vitb_bdd100k` (CC-BY-4.0): Hoang & Ren" in text
+    assert "Derived from `midway_vitb_bdd100k` (CC-BY-4.0): Hoang & Ren" in text
 
 
 def test_a_converted_release_states_its_licence_and_origin_by_itself(saved: Path) -> None:
     record = {"source": {"file": "midway-bdd-vit-s-ep300.pth", "sha256": "ab" * 32, "bytes": 1}}
     (saved / "conversion.json").write_text(json.dumps(record))
     text = write_model_card(saved).read_text()
-    assert "Made from the weights of `midway_vits_bdd100k`" in text
+    assert "Derived from `midway_vits_bdd100k`" in text
     assert f"Converted from `midway-bdd-vit-s-ep300.pth` (sha256 `{'ab' * 32}`)" in text
 
 

@@ -236,16 +236,16 @@ def test_head_counts_default_to_the_released_ones_and_say_so(tmp_path: Path) -> 
     [
         (
             {"arch": "vit_large"},
-            "args.arch is 'vit_large' and the width is 24; wanted args.arch to be one of vit_small",
+            "args.arch is 'vit_large' and the width is 24; expected args.arch to be one of vit_small",
         ),
         ({"arch": ["vit_small"]}, "args.arch is [<omegaconf.AnyNode>]"),
         (
             {"arch": "vit_small", "midway_model_configs": {"num_pred_heads": "six"}},
-            "num_pred_heads is 'six'; wanted a whole number",
+            "num_pred_heads is 'six'; expected an integer",
         ),
         (
             {"arch": "vit_small", "midway_model_configs": {"num_motion_heads": 0}},
-            "num_motion_heads is 0; wanted a whole number",
+            "num_motion_heads is 0; expected an integer",
         ),
         (
             {"arch": "vit_small", "midway_model_configs": {"num_motion_heads": 5}},
@@ -268,9 +268,7 @@ def test_encoder_heads_without_a_recipe_follow_the_width(tmp_path: Path) -> None
 
 
 def test_recipe_of_another_width_is_a_contradiction(tmp_path: Path) -> None:
-    with pytest.raises(
-        ConversionError, match=r"args.arch is 'vit_base' \(12 heads\), but the encoder's width is another's, 384"
-    ):
+    with pytest.raises(ConversionError, match=r"args.arch is 'vit_base' \(12 heads\), .* width 384"):
         convert(tmp_path, parts=("teacher",), arch="vit_base", embed_dim=384, tensor=lambda _, shape: torch.ones(shape))
 
 
@@ -328,26 +326,26 @@ def _no_square(entries: dict[str, Any]) -> None:
             [
                 "missing keys (4):",
                 "  student.backbone.norm.bias",
-                "  motion_loss.gating_mlps_2.1.norm_layer.bias (and 2 like it)",
+                "  motion_loss.gating_mlps_2.1.norm_layer.bias (and 2 similar)",
             ],
         ),
         (
             _wrong_shape,
             [
-                "keys of contradicting shape (1):",
+                "keys with the wrong shape (1):",
                 "  teacher.backbone.blocks.3.mlp.fc1.weight (90, 24), wanted (96, 24)",
             ],
         ),
-        (_twice, ["  teacher.module.backbone.norm.bias again, with and without `module.`"]),
+        (_twice, ["  teacher.module.backbone.norm.bias duplicated, with and without `module.`"]),
         (
             _no_tensor,
             [
-                "  teacher.backbone.norm.weight a tensor of int32, wanted a tensor of float64, float32",
-                "  teacher.backbone.norm.bias an int, wanted a tensor of float64, float32",
+                "  teacher.backbone.norm.weight a tensor of int32, expected a tensor of float64, float32",
+                "  teacher.backbone.norm.bias an int, expected a tensor of float64, float32",
             ],
         ),
-        (_far_block, ["block numbers go up to 99999999, more than the 675 tensors can stand for"]),
-        (_no_square, ["the position embedding has 196 positions; wanted the square of a number, plus 1"]),
+        (_far_block, ["go up to 99999999, but there are only 675 tensors"]),
+        (_no_square, ["the position embedding has 196 positions"]),
         (lambda entries: entries.update(ema_schedule=[1]), ["  ema_schedule entry"]),
         (
             lambda entries: entries["student"].pop("module.backbone.cls_token"),
@@ -355,11 +353,11 @@ def _no_square(entries: dict[str, Any]) -> None:
         ),
         (
             lambda entries: entries.pop("teacher"),
-            ["wanted a dictionary with the entries student, teacher, motion_loss"],
+            ["expected a dictionary with the entries student, teacher, motion_loss"],
         ),
         (
             lambda entries: entries.update(teacher=[1]),
-            ["its entry teacher holds a list; wanted a dictionary of tensors"],
+            ["its entry teacher is a list"],
         ),
     ],
 )
@@ -396,7 +394,7 @@ def test_numbers_that_are_not_finite_are_refused_by_name(value: float, tmp_path:
     def edit(entries: dict[str, Any]) -> None:
         entries["motion_loss"]["module.motion_tokens"][0, 3, 1] = value
 
-    with pytest.raises(ConversionError, match=r"1 tensors hold NaN or infinity: dynamics\.motion_tokens"):
+    with pytest.raises(ConversionError, match=r"1 tensors contain NaN or infinity: dynamics\.motion_tokens"):
         convert(tmp_path, edit=edit)
     assert names_in(tmp_path) == ["authors.pth"]
 
@@ -408,7 +406,7 @@ def test_not_finite_numbers_in_what_is_dropped_do_not_matter(tmp_path: Path) -> 
 
 def test_tensors_that_share_one_storage_are_refused(tmp_path: Path) -> None:
     storage = torch.ones(4 * 24 * 24 * 3)
-    with pytest.raises(ConversionError, match="holds fewer numbers than its tensors claim"):
+    with pytest.raises(ConversionError, match="share storage"):
         convert(
             tmp_path,
             tensor=lambda _, shape: (
@@ -420,7 +418,9 @@ def test_tensors_that_share_one_storage_are_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize("content", [torch.ones(3), [1, 2], {"state_dict": {}}, {}])
 def test_checkpoint_of_another_kind_says_what_is_wanted(content: Any, tmp_path: Path) -> None:
     torch.save(content, tmp_path / "other.pth")
-    with pytest.raises(ConversionError, match="wanted a dictionary with the entries student, teacher, motion_loss, or"):
+    with pytest.raises(
+        ConversionError, match="expected a dictionary with the entries student, teacher, motion_loss, or"
+    ):
         convert_checkpoint(tmp_path / "other.pth", tmp_path / "out")
 
 
@@ -437,7 +437,7 @@ class Trap:
 @pytest.mark.parametrize("entry", ["args", "optimizer", "student"])
 def test_checkpoint_that_runs_something_is_refused_wherever_it_hides(entry: str, tmp_path: Path) -> None:
     trap = Trap(f"touch {tmp_path / 'ran'}")
-    with pytest.raises(UnsafePickleError, match=r"asks to run (posix|nt)\.system\. Nothing was run"):
+    with pytest.raises(UnsafePickleError, match=r"tries to run (posix|nt)\.system\. Nothing was run"):
         convert(tmp_path, args=None, edit=lambda entries: entries.update({entry: {"deep": [trap]}}))
     assert names_in(tmp_path) == ["authors.pth"]
     torch.load(tmp_path / "authors.pth", weights_only=False)
@@ -452,7 +452,7 @@ def test_missing_checkpoint_is_file_not_found(tmp_path: Path) -> None:
 @pytest.mark.parametrize("length", [10, 5_000, -2_000, -1])
 def test_truncated_checkpoint_leaves_nothing(length: int, tiny: Path) -> None:
     tiny.write_bytes(tiny.read_bytes()[:length])
-    with pytest.raises(ConversionError, match="Fetch the file again"):
+    with pytest.raises(ConversionError, match="Download the file again"):
         convert_checkpoint(tiny, tiny.parent / "out")
     assert names_in(tiny.parent) == ["authors.pth"]
 
@@ -618,7 +618,7 @@ def full_disk() -> Iterator[None]:
 
 
 def test_disk_that_is_full_is_a_clear_error_and_leaves_nothing(tiny: Path, full_disk: None) -> None:
-    with pytest.raises(ConversionError, match=r"failed and left nothing there: .*File too large"):
+    with pytest.raises(ConversionError, match=r"nothing was written: .*File too large"):
         convert_checkpoint(tiny, tiny.parent / "out")
     assert names_in(tiny.parent) == ["authors.pth"]
 

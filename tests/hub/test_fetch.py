@@ -154,15 +154,15 @@ def test_the_whole_body_arrives(site: str, path: str) -> None:
     [
         ("missing", "answered 404 Not Found"),
         ("broken", "answered 500"),
-        ("page", r"is a web page \(HTML\); wanted image.*copy the address of the file itself"),
+        ("page", r"is a web page \(HTML\); expected image.*direct link"),
         ("disguised_page", r"is a web page \(HTML\)"),
         ("json", "is application/json; wanted image"),
-        ("text", "is text/plain; wanted image"),
-        ("mp4", "is video/mp4 by its first bytes; wanted image"),
-        ("mp4_as_picture", "is video/mp4 by its first bytes; wanted image"),
+        ("text", "is text/plain; expected image"),
+        ("mp4", "is video/mp4; expected image"),
+        ("mp4_as_picture", "is video/mp4; expected image"),
         ("empty", "is empty"),
-        ("cut", "was cut short"),
-        ("cut_chunked", "was cut short"),
+        ("cut", "was interrupted"),
+        ("cut_chunked", "was interrupted"),
         ("loop", "redirects more than 5 times"),
     ],
 )
@@ -186,13 +186,13 @@ def test_what_the_first_bytes_do_not_tell_is_left_to_the_decoder(site: str) -> N
 
 
 def test_a_body_that_claims_to_be_too_large_is_refused_before_it_is_read(site: str) -> None:
-    with pytest.raises(FetchError, match="holds 1,000,000,000,000 bytes; at most 67,108,864 are taken"):
+    with pytest.raises(FetchError, match=r"1,000,000,000,000 bytes.* 67,108,864"):
         fetch(f"{site}/claims_terabyte")
 
 
 @pytest.mark.parametrize("path", ["endless", "gzip_bomb"])
 def test_the_size_limit_counts_the_bytes_that_arrive(site: str, path: str) -> None:
-    with pytest.raises(FetchError, match="holds more than the 100,000 bytes"):
+    with pytest.raises(FetchError, match="limit of 100,000 bytes"):
         fetch(f"{site}/{path}", max_bytes=100_000)
 
 
@@ -227,20 +227,20 @@ def test_a_busy_server_is_asked_again_when_it_wants_to_be(site: str, monkeypatch
 
 
 def test_a_server_that_is_busy_for_longer_is_given_up_with_what_it_asked_for(site: str) -> None:
-    with pytest.raises(FetchError, match="answered 503 Service Unavailable, and asks to wait for 3600 seconds"):
+    with pytest.raises(FetchError, match="503 Service Unavailable; retry after 3600 seconds"):
         fetch(f"{site}/busy?after=3600")
     with pytest.raises(FetchError, match="asks to wait for 9 seconds"):
         fetch(f"{site}/busy?after=9", timeout=8)
 
 
 def test_a_silent_server_is_given_up(site: str) -> None:
-    with pytest.raises(FetchError, match=r"was silent for 0\.3 seconds"):
+    with pytest.raises(FetchError, match=r"no data for 0\.3 seconds"):
         fetch(f"{site}/silent", timeout=0.3)
 
 
 def test_a_trickle_does_not_outlast_the_time_limit(site: str) -> None:
     start = time.monotonic()
-    with pytest.raises(FetchError, match=r"did not arrive within 0\.4 seconds"):
+    with pytest.raises(FetchError, match=r"timed out after 0\.4 seconds"):
         fetch(f"{site}/trickle", timeout=0.4)
     assert time.monotonic() - start < 2
 
@@ -248,9 +248,9 @@ def test_a_trickle_does_not_outlast_the_time_limit(site: str) -> None:
 @pytest.mark.parametrize(
     ("url", "message"),
     [
-        *((url, "must be http or https") for url in ("file:///etc/hostname", "ftp://host/x", "s3://bucket/x", "x.png")),
-        ("http:///x.png", "names no host"),
-        ("SITE/to_file", "cannot fetch file:///etc/hostname"),
+        *((url, "only http and https") for url in ("file:///etc/hostname", "ftp://host/x", "s3://bucket/x", "x.png")),
+        ("http:///x.png", "no host name"),
+        ("SITE/to_file", "cannot download file:///etc/hostname"),
     ],
 )
 def test_only_http_addresses_are_fetched_and_followed(site: str, url: str, message: str) -> None:
@@ -262,7 +262,7 @@ def test_a_host_that_does_not_answer_is_an_error_with_the_cause() -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         port = unused.getsockname()[1]
-    with pytest.raises(FetchError, match=r"could not be fetched: .*refused"):
+    with pytest.raises(FetchError, match=r"could not be downloaded: .*refused"):
         fetch(f"http://127.0.0.1:{port}/x.png")
 
 
@@ -286,7 +286,7 @@ def test_limits_must_be_positive(site: str, limits: dict[str, int]) -> None:
 
 
 def test_an_address_must_be_text() -> None:
-    with pytest.raises(TypeError, match="url must be text, got int"):
+    with pytest.raises(TypeError, match="url must be a string, got int"):
         fetch(3)
 
 
@@ -328,7 +328,7 @@ def test_the_processor_takes_urls_and_files_side_by_side(site: str, tmp_path: Pa
 
 
 def test_a_url_of_another_scheme_is_not_taken_for_a_path() -> None:
-    with pytest.raises(ValueError, match="must be http or https; pass the path itself"):
+    with pytest.raises(ValueError, match=r"http and https .*; pass the path itself"):
         load_frame("file:///tmp/picture.png")
 
 

@@ -194,7 +194,7 @@ def test_saving_a_head_never_overwrites_a_checkpoint(tmp_path):
     net.save_pretrained(tmp_path)
     with pytest.raises(FileExistsError, match=r"config\.json"):
         net.save_head("flow", tmp_path)
-    with pytest.raises(ValueError, match="'segmentation'; it has: flow"):
+    with pytest.raises(ValueError, match="'segmentation'; available heads: flow"):
         net.save_head("segmentation", tmp_path / "head")
     assert load(tmp_path).config.dynamics
 
@@ -202,7 +202,7 @@ def test_saving_a_head_never_overwrites_a_checkpoint(tmp_path):
 def test_a_head_is_not_a_network_and_a_backbone_takes_none(heads):
     with pytest.raises(ValueError, match=r"heads=\['.*pixels'\]"):
         load(heads / "pixels")
-    with pytest.raises(ValueError, match="MidwayBackbone has no heads"):
+    with pytest.raises(ValueError, match="MidwayBackbone does not support heads"):
         MidwayBackbone.from_pretrained(FAST, heads=[FAST])
 
 

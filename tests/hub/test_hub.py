@@ -138,7 +138,7 @@ def test_a_token_without_access_is_refused_as_such(hub: Hub, cache: Cache, statu
     hub.faults.status["org/tiny"] = (status, {"X-Error-Message": "Invalid credentials in Authorization header"})
     error = cache.refused("org/tiny", token="hf_wrong")
     assert "PermissionError" in error.kinds
-    assert f"The Hub refused config.json of Hub repository 'org/tiny' at revision 'main' (HTTP {status})" in str(error)
+    assert f"config.json of Hub repository 'org/tiny' at revision 'main' (HTTP {status})" in str(error)
 
 
 def test_a_refusal_without_a_token_blames_none_and_offers_other_ways(hub: Hub, cache: Cache) -> None:
@@ -146,9 +146,9 @@ def test_a_refusal_without_a_token_blames_none_and_offers_other_ways(hub: Hub, c
     hub.faults.status["org/tiny"] = (403, {})
     anonymous = cache.refused("org/tiny")
     assert "PermissionError" in anonymous.kinds
-    assert "token is wrong" not in anonymous.message
+    assert "token is invalid" not in anonymous.message
     assert all(advice in anonymous.message for advice in ("HTTP 403", "HF_ENDPOINT", "midway-hub download"))
-    assert "token is wrong" in cache.refused("org/tiny", token="hf_wrong").message
+    assert "token is invalid" in cache.refused("org/tiny", token="hf_wrong").message
 
 
 @pytest.mark.whole
@@ -260,10 +260,10 @@ def test_a_hub_that_asks_to_wait_for_long_is_not_waited_for(
     error = cache.refused("org/tiny")
     assert "ConnectionError" in error.kinds
     assert error.message.startswith("config.json of Hub repository 'org/tiny'")
-    assert f"answered HTTP {status} and asks" in error.message
+    assert f"returned HTTP {status} (" in error.message
     wait = headers.get("Retry-After", "86400")
     assert f"asks to wait for {wait} seconds" in error.message
-    assert "Try again after that" in error.message
+    assert "Try again later" in error.message
 
 
 @pytest.mark.parametrize("encoder", ["transformers:org/busy", "timm:hf-hub:org/busy"])
@@ -271,7 +271,7 @@ def test_a_hub_that_asks_to_wait_for_long_is_not_waited_for(
 def test_encoders_of_other_libraries_do_not_wait_for_long_either(hub: Hub, process: Client, encoder: str) -> None:
     hub.put("org/busy", TINY)
     hub.faults.status["org/busy"] = (503, {"Retry-After": "86400"})
-    with pytest.raises(RemoteError, match=f"{encoder} cannot be loaded: .* asks to wait for 86400 seconds") as caught:
+    with pytest.raises(RemoteError, match=f"{encoder} cannot be loaded: .* retry after 86400 seconds") as caught:
         process.call("load_encoder", encoder)
     assert "WeightsUnavailableError" in caught.value.kinds
 
@@ -284,7 +284,7 @@ def test_the_licence_of_another_librarys_encoder_is_said_once(hub: Hub, process:
     hub.put("them/dinov2", {**files, "README.md": b"---\nlicense: apache-2.0\n---\n"})
     for said in (1, 0):
         log = process.call("load_encoder", "transformers:them/dinov2")["log"]
-        assert sum("under the licence of its publisher: apache-2.0" in line for line in log) == said
+        assert sum("publisher's licence: apache-2.0" in line for line in log) == said
 
 
 def test_a_hub_that_asks_to_wait_is_not_needed_for_what_is_cached(hub: Hub, cache: Cache) -> None:
@@ -340,7 +340,7 @@ def test_a_body_that_is_cut_short_is_an_error_and_the_next_call_recovers(hub: Hu
     error = cache.refused("org/tiny")
     assert "CorruptWeightsError" in error.kinds
     assert f"should be of size {len(TINY[WEIGHTS])} but has size 900" in error.message
-    assert "run the same call again" in error.message
+    assert "try again" in error.message
     hub.faults.cut.clear()
     assert Path(cache.resolve("org/tiny")["directory"], WEIGHTS).read_bytes() == TINY[WEIGHTS]
 
@@ -359,7 +359,7 @@ def test_a_body_that_is_altered_is_an_error_and_the_next_call_recovers(hub: Hub,
     hub.faults.flip.add(WEIGHTS)
     error = cache.refused("org/tiny")
     assert "CorruptWeightsError" in error.kinds
-    assert "is not what was published" in error.message
+    assert "does not match the published file" in error.message
     hub.faults.flip.clear()
     assert Path(cache.resolve("org/tiny")["directory"], WEIGHTS).read_bytes() == TINY[WEIGHTS]
 
@@ -376,7 +376,7 @@ def test_a_file_damaged_in_the_cache_is_an_error_and_the_next_call_recovers(
     error = cache.refused("org/tiny")
     assert "CorruptWeightsError" in error.kinds
     assert f"{len(bad)} bytes" in error.message
-    assert "was removed from the cache; run the same call again" in error.message
+    assert "was removed from the cache; try again" in error.message
     assert Path(cache.resolve("org/tiny")["directory"], WEIGHTS).read_bytes() == good
 
 
@@ -393,7 +393,7 @@ def test_a_cache_without_links_is_checked_as_well(hub: Hub, tmp_path: Path) -> N
     client = Client(hub.url, tmp_path / "home", HF_HUB_DISABLE_SYMLINKS="1")
     cache = Cache(client, tmp_path / "cache")
     hub.faults.flip.add(WEIGHTS)
-    assert "is not what was published" in cache.refused("org/tiny").message
+    assert "does not match the published file" in cache.refused("org/tiny").message
     hub.faults.flip.clear()
     resolved = cache.resolve("org/tiny")
     weights = Path(resolved["directory"], WEIGHTS)
@@ -404,7 +404,7 @@ def test_a_cache_without_links_is_checked_as_well(hub: Hub, tmp_path: Path) -> N
     assert cache.resolve("org/tiny")["hashed"] == 0
     assert [path for _, path, _ in hub.log] == ["/org/tiny/resolve/main/config.json"]
     weights.write_bytes(TINY[WEIGHTS][:-1] + b"\xff")
-    assert "is not what was published" in cache.refused("org/tiny").message
+    assert "does not match the published file" in cache.refused("org/tiny").message
     assert cache.resolve("org/tiny")["sha256"] == resolved["sha256"]
     client.close()
 

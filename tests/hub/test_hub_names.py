@@ -142,7 +142,7 @@ def test_a_repository_that_moved_on_does_not_change_what_a_name_means(hub: Hub, 
     after = cache.resolve("small")
     assert (after["commit"], after["sha256"]) == (old, before["sha256"])
     (warning,) = after["log"]
-    assert f"small stays at commit {old}" in warning
+    assert f"small stays pinned to the cached commit {old}" in warning
     assert f"Pass revision='{new}'" in warning
     chosen = cache.resolve("small", revision=new)
     assert chosen["commit"] == new
@@ -158,7 +158,7 @@ def test_deleting_the_kept_commit_follows_the_repository_as_the_warning_says(
     cache.resolve("small")
     new = hub.put("authors/release", {"small.pth": authors_file(seed=1)})
     (warning,) = cache.resolve("small")["log"]
-    kept = re.search(r"or delete (\S+) to use them", warning)
+    kept = re.search(r"or delete (\S+) to make them", warning)
     assert kept is not None
     Path(kept[1]).unlink()
     assert cache.resolve("small")["commit"] == new
@@ -184,7 +184,7 @@ def test_a_file_that_is_not_the_pinned_one_is_refused(hub: Hub, cache: Cache, pt
     register(cache, sha256=COMMIT + "0" * 24)
     error = cache.refused("small")
     assert "CorruptWeightsError" in error.kinds
-    assert "another file than the registry pins" in error.message
+    assert "the file that the registry pins" in error.message
     assert hashlib.sha256(pth).hexdigest() in error.message
 
 
@@ -195,7 +195,7 @@ def test_a_pin_also_holds_for_what_was_converted_before_it(hub: Hub, cache: Cach
     register(cache, sha256=hashlib.sha256(pth).hexdigest())
     assert cache.resolve("small")["converted"]
     register(cache, sha256="f" * 64)
-    assert "another file than the registry pins" in cache.refused("small").message
+    assert "the file that the registry pins" in cache.refused("small").message
 
 
 def test_a_revision_of_the_users_choice_overrides_the_pins(hub: Hub, cache: Cache, pth: bytes) -> None:
@@ -231,7 +231,7 @@ def test_a_conversion_damaged_in_the_cache_is_an_error_and_the_next_call_redoes_
         weights.write_bytes(good[:-8] if damage == "truncated" else good[:-1] + bytes([good[-1] ^ 1]))
     error = cache.refused("small")
     assert "CorruptWeightsError" in error.kinds
-    assert "run the same call again to redo it" in error.message
+    assert "repeat the conversion" in error.message
     assert cache.resolve("small")["sha256"] == first["sha256"]
     assert hub.bodies("small.pth") == 1
 
@@ -284,14 +284,14 @@ def test_an_entry_may_name_a_safetensors_file_and_pin_it(hub: Hub, cache: Cache)
     register(cache, filename=f"nets/{WEIGHTS}", revision=commit, sha256=good)
     assert cache.resolve("small")["sha256"] == {WEIGHTS: good}
     register(cache, filename=f"nets/{WEIGHTS}", revision=commit, sha256="f" * 64)
-    assert "another file than the registry pins" in cache.refused("small").message
+    assert "the file that the registry pins" in cache.refused("small").message
 
 
 def test_the_authors_repository_leads_to_its_registered_names(hub: Hub, cache: Cache, pth: bytes) -> None:
     hub.put("authors/release", {"small.pth": pth, "config.json": CONFIG})
     register(cache)
     error = cache.refused("authors/release")
-    assert "Its weights are loaded by name: 'small'" in error.message
+    assert "by registry name: 'small'" in error.message
     assert hub.bodies("small.pth") == 0
 
 
@@ -309,14 +309,14 @@ def test_bundled_weights_are_checked_against_their_pin(tmp_path: Path, monkeypat
     resolved = resolve("boxed", cache_dir=tmp_path / "cache")
     assert (resolved.directory, resolved.sha256, resolved.source) == (folder, {WEIGHTS: pin}, "registry name boxed")
     (folder / WEIGHTS).write_bytes(safetensors_bytes(2))
-    with pytest.raises(CorruptWeightsError, match=r"not what the registry pins: .* Reinstall the package"):
+    with pytest.raises(CorruptWeightsError, match=r"registry's checksum: .* Reinstall the package"):
         resolve("boxed", cache_dir=tmp_path / "cache")
     assert (folder / WEIGHTS).exists()
 
 
 def test_bundled_weights_have_no_revision(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     bundle(tmp_path, monkeypatch, TINY, None)
-    with pytest.raises(ValueError, match="inside the package and has no revision 'v1'"):
+    with pytest.raises(ValueError, match="has no revision 'v1'"):
         resolve("boxed@v1")
 
 

@@ -68,7 +68,7 @@ def test_a_damaged_file_is_reported_with_its_size_and_left_alone(tmp_path: Path,
 @pytest.mark.parametrize("text", [b"{", b"[1]", b"\xff", b"[" * 50_000])
 def test_damaged_json_is_reported_wherever_it_is(tmp_path: Path, text: bytes) -> None:
     config = write(tmp_path / "config", {**TINY, "config.json": text})
-    with pytest.raises(CorruptWeightsError, match=r"config\.json is damaged: .*yours and was left alone"):
+    with pytest.raises(CorruptWeightsError, match=r"config\.json is damaged: .*was not modified"):
         resolve(config)
     with pytest.raises(CorruptWeightsError, match=r"index\.json is damaged"):
         resolve(write(tmp_path / "index", {**sharded(), "model.safetensors.index.json": text}))
@@ -84,7 +84,7 @@ needs_pipes = pytest.mark.skipif(not hasattr(os, "mkfifo"), reason="the system h
 def test_a_pipe_in_place_of_a_file_of_a_checkpoint_is_refused(tmp_path: Path, name: str) -> None:
     folder = write(tmp_path / "net", {file: data for file, data in sharded().items() if file != name})
     os.mkfifo(folder / name)
-    with pytest.raises(OSError, match=rf"{re.escape(name)} is a named pipe \(FIFO\); wanted a regular file"):
+    with pytest.raises(OSError, match=rf"{re.escape(name)} is a named pipe \(FIFO\); expected a regular file"):
         resolve(folder)
 
 
@@ -104,7 +104,7 @@ def test_a_pipe_given_as_a_checkpoint_is_refused(tmp_path: Path, name: str) -> N
 @pytest.mark.skipif(not Path("/dev/zero").is_char_device(), reason="the system has no /dev/zero")
 def test_a_device_given_as_a_checkpoint_is_refused(tmp_path: Path) -> None:
     (tmp_path / "best.safetensors").symlink_to("/dev/zero")
-    with pytest.raises(OSError, match="is a device; wanted a regular file"):
+    with pytest.raises(OSError, match="is a device; expected a regular file"):
         resolve(tmp_path / "best.safetensors")
 
 
@@ -162,7 +162,7 @@ def test_a_path_object_is_never_taken_for_a_name() -> None:
 
 
 def test_a_missing_path_says_how_far_it_exists(tmp_path: Path) -> None:
-    with pytest.raises(FileNotFoundError, match=f"{re.escape(str(tmp_path))} exists, runs in it does not"):
+    with pytest.raises(FileNotFoundError, match=f"runs was not found in {re.escape(str(tmp_path))}"):
         resolve(tmp_path / "runs" / "net")
 
 
@@ -173,7 +173,7 @@ def test_a_released_file_that_is_not_there_leads_to_its_registered_name() -> Non
 
 def test_a_folder_without_configuration_says_what_it_holds(tmp_path: Path) -> None:
     folder = write(tmp_path / "net", {WEIGHTS: TINY[WEIGHTS]})
-    with pytest.raises(FileNotFoundError, match=r"has no config\.json.*It holds: model\.safetensors"):
+    with pytest.raises(FileNotFoundError, match=r"has no config\.json.*It contains: model\.safetensors"):
         resolve(folder)
 
 
@@ -191,7 +191,7 @@ def test_a_folder_with_another_safetensors_file_leads_to_it(tmp_path: Path) -> N
 
 def test_a_damaged_file_of_the_user_is_reported_and_left_alone(tmp_path: Path) -> None:
     folder = write(tmp_path / "net", {"config.json": CONFIG, WEIGHTS: TINY[WEIGHTS][:-9]})
-    with pytest.raises(CorruptWeightsError, match=r"truncated.*yours and was left alone"):
+    with pytest.raises(CorruptWeightsError, match=r"truncated.*was not modified"):
         resolve(folder)
     assert (folder / WEIGHTS).read_bytes() == TINY[WEIGHTS][:-9]
 
@@ -218,7 +218,7 @@ def test_a_missing_shard_is_named(tmp_path: Path) -> None:
 def test_an_index_that_points_out_of_its_folder_is_refused(tmp_path: Path) -> None:
     index = json.dumps({"weight_map": {"w": "../../secret.safetensors"}}).encode()
     folder = write(tmp_path / "net", {"config.json": CONFIG, "model.safetensors.index.json": index})
-    with pytest.raises(CorruptWeightsError, match="not a safetensors file of its own folder"):
+    with pytest.raises(CorruptWeightsError, match="not a safetensors file in the same folder"):
         resolve(folder)
 
 
@@ -298,7 +298,7 @@ def test_a_file_that_carries_another_models_configuration_is_refused(tmp_path: P
 
 def test_a_file_without_configuration_says_what_is_missing(tmp_path: Path) -> None:
     write(tmp_path, {"best.safetensors": safetensors_bytes()})
-    with pytest.raises(FileNotFoundError, match=r"no config\.json beside it, and its metadata has no 'config'"):
+    with pytest.raises(FileNotFoundError, match=r"no config\.json next to it, and no 'config'"):
         resolve(tmp_path / "best.safetensors")
 
 
@@ -310,7 +310,7 @@ def test_a_pickle_leads_to_convert(tmp_path: Path) -> None:
 
 def test_one_shard_of_several_leads_to_their_folder(tmp_path: Path) -> None:
     folder = write(tmp_path / "net", sharded())
-    with pytest.raises(ValueError, match="one shard of several"):
+    with pytest.raises(ValueError, match="one of several shards"):
         resolve(folder / "model-00002-of-00003.safetensors")
 
 
@@ -321,7 +321,7 @@ def test_a_file_of_another_kind_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_revision_of_a_local_path_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match="revision='v1' needs a Hub repository or registry name"):
+    with pytest.raises(ValueError, match="revision='v1' applies only to Hub repositories"):
         resolve(write(tmp_path / "net", TINY), revision="v1")
 
 
@@ -332,7 +332,7 @@ def test_a_revision_of_a_local_path_is_refused(tmp_path: Path) -> None:
         ("midway_vits_bdd", "Did you mean 'midway_vits_bdd100k'"),
         ("org/repo@", "ends in '@' without a revision"),
         ("https://huggingface.co/org/repo", "is a URL"),
-        ("org/--repo..x", "not a Hub repository id"),
+        ("org/--repo..x", "not a valid Hub repository id"),
     ],
 )
 def test_a_name_that_cannot_be_is_refused(name: str, message: str) -> None:
@@ -341,7 +341,7 @@ def test_a_name_that_cannot_be_is_refused(name: str, message: str) -> None:
 
 
 def test_two_different_revisions_are_refused() -> None:
-    with pytest.raises(ValueError, match="Two revisions are given, 'v1' in 'org/repo@v1' and revision='v2'"):
+    with pytest.raises(ValueError, match="'v1' in 'org/repo@v1' and revision='v2'"):
         resolve("org/repo@v1", revision="v2")
 
 

@@ -88,7 +88,7 @@ def test_a_generated_card_is_replaced_and_states_the_licence_of_what_it_was_made
     head = hub.repos["me/net"]
     card = head.commits[head.refs["main"]]["README.md"].decode()
     assert "license: cc-by-4.0" in card
-    assert "Made from the weights of `midway_vits_bdd100k` (CC-BY-4.0): " in card
+    assert "Derived from `midway_vits_bdd100k` (CC-BY-4.0): " in card
 
 
 def test_shards_of_an_earlier_upload_are_removed(hub: Hub, cache: Cache, saved: Path, tmp_path: Path) -> None:
@@ -108,7 +108,7 @@ def test_a_push_may_go_to_a_branch_of_its_own(hub: Hub, cache: Cache, saved: Pat
 
 def test_a_token_that_may_not_write_is_refused_as_such(hub: Hub, cache: Cache, saved: Path) -> None:
     hub.token = "hf_someone_else"
-    with pytest.raises(RemoteError, match="May not write to 'me/net'"):
+    with pytest.raises(RemoteError, match="No write access to 'me/net'"):
         push(cache, saved)
 
 
@@ -152,4 +152,4 @@ def test_a_network_loaded_by_name_is_pushed_with_the_licence_of_that_name(hub: H
     cache.process.call("push_again", "named", "me/copy", cache_dir=str(cache.folder), token="hf_me")
     head = hub.repos["me/copy"]
     card = head.commits[head.refs["main"]]["README.md"].decode()
-    assert "Made from the weights of `named` (CC0-1.0): Somebody." in card
+    assert "Derived from `named` (CC0-1.0): Somebody." in card

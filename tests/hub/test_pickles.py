@@ -85,7 +85,7 @@ def test_a_pickle_that_runs_something_is_refused_by_name_and_does_not_run(
 ) -> None:
     make, named = LIVE[attack]
     file = saved(tmp_path / "evil.pth", {"student": make(str(tmp_path / "ran"))}, archive=archive)
-    with pytest.raises(UnsafePickleError, match=rf"evil\.pth: the pickle asks to run {named}\. Nothing was run"):
+    with pytest.raises(UnsafePickleError, match=rf"evil\.pth: the pickle tries to run {named}\. Nothing was run"):
         load_checkpoint(file)
     (tmp_path / "evil.pkl").write_bytes(pickle.dumps(make(str(tmp_path / "ran"))))
     with pytest.raises(UnsafePickleError):
@@ -256,7 +256,7 @@ def test_a_damaged_tensor_is_noticed_by_its_checksum(tmp_path: Path) -> None:
     content = bytearray(file.read_bytes())
     content[content.index(struct.pack("<f", 7.0) * 100) + 9] ^= 1
     file.write_bytes(content)
-    with pytest.raises(ConversionError, match=r"damaged \(Bad CRC-32 for file '.*data/0'\)\. Fetch the file again"):
+    with pytest.raises(ConversionError, match=r"damaged \(Bad CRC-32 for file '.*data/0'\)\. Download the file again"):
         load_checkpoint(file)
 
 
@@ -306,12 +306,12 @@ def other_archive() -> bytes:
     ("make", "refusal"),
     [
         (lambda: b"", r"is empty \(0 bytes\)"),
-        (lambda: b"not a checkpoint\n", "is damaged or no such file"),
+        (lambda: b"not a checkpoint\n", "is damaged or is not a PyTorch checkpoint"),
         (lambda: b"\n<!DOCTYPE html><html>404</html>", "is a web page"),
         (lambda: b"version https://git-lfs.github.com/spec/v1\noid sha256:0\n", "git lfs pull"),
         (lambda: archive()[:-40], "is truncated or damaged"),
         (lambda: archive()[:60], "is truncated or damaged"),
-        (other_archive, "is damaged or no such file"),
+        (other_archive, "is damaged or is not a PyTorch checkpoint"),
         (script, "is a TorchScript program"),
     ],
 )
@@ -324,7 +324,7 @@ def test_a_file_that_is_no_checkpoint_says_what_it_is(make: Callable[[], bytes],
 
 def test_a_safetensors_file_and_a_folder_are_told(tmp_path: Path) -> None:
     save_file({"a": torch.ones(2)}, tmp_path / "a.pth")
-    with pytest.raises(ConversionError, match="needs no conversion, load it directly"):
+    with pytest.raises(ConversionError, match="needs no conversion"):
         load_checkpoint(tmp_path / "a.pth")
     with pytest.raises(ConversionError, match="is a folder"):
         load_checkpoint(tmp_path)

@@ -40,13 +40,13 @@ DOORS = {
 @pytest.mark.parametrize("name", DOORS)
 def test_a_pipe_is_refused_at_every_door(tmp_path: Path, name: str) -> None:
     os.mkfifo(tmp_path / name)
-    with pytest.raises((IrregularFileError, SampleError), match=r"is a named pipe \(FIFO\); wanted a regular file"):
+    with pytest.raises((IrregularFileError, SampleError), match=r"is a named pipe \(FIFO\); expected a regular file"):
         DOORS[name](tmp_path / name)
 
 
 def test_a_pipe_is_no_video(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "clip.mp4")
-    with pytest.raises(VideoError, match="is a directory or device, not a video file"):
+    with pytest.raises(VideoError, match="a directory or device"):
         open_video(tmp_path / "clip.mp4")
 
 
@@ -55,7 +55,7 @@ def test_a_link_to_a_device_is_refused(tmp_path: Path, device: str) -> None:
     if Path(device).is_file() or not Path(device).exists():
         pytest.skip(f"{device} is a file here, or not there")
     (tmp_path / "flow.flo").symlink_to(device)
-    with pytest.raises(IrregularFileError, match=r"wanted a regular file\. Write what it gives to a file"):
+    with pytest.raises(IrregularFileError, match=r"expected a regular file.*cat "):
         read_flow(tmp_path / "flow.flo")
 
 

@@ -177,8 +177,8 @@ def test_a_copy_serves_with_a_warning_where_its_server_is_gone(
     path = cached_download(f"{site.address}/cam.png")
     site.stop()
     assert cached_download(f"{site.address}/cam.png") == path
-    assert "could not be fetched" in caplog.text
-    assert "; the copy of 2" in caplog.text
+    assert "could not be downloaded" in caplog.text
+    assert "cached copy from 2" in caplog.text
 
 
 @pytest.mark.parametrize("rule", ["no-store", "no-cache", "max-age=0, must-revalidate"])
@@ -186,7 +186,7 @@ def test_a_copy_that_may_not_be_stale_does_not_serve(site: Site, rule: str) -> N
     site.holds(OLD, Cache_Control=rule)
     cached_download(f"{site.address}/cam.png")
     site.stop()
-    with pytest.raises(UnreachableError, match="could not be fetched"):
+    with pytest.raises(UnreachableError, match="could not be downloaded"):
         cached_download(f"{site.address}/cam.png")
 
 
@@ -246,7 +246,7 @@ def test_a_copy_is_named_by_its_address_and_by_what_it_is(
         ("page", "text/html", b"<html>log in", "is a web page"),
         ("state", "application/json", b"{}", "is application/json; wanted video or image"),
         ("list.m3u8", "application/vnd.apple.mpegurl", b"#EXTM3U\n", "is application/vnd.apple.mpegurl; wanted"),
-        ("data", "application/octet-stream", bytes(range(256)) * 3, "neither an image nor a video, by its first bytes"),
+        ("data", "application/octet-stream", bytes(range(256)) * 3, "neither an image nor a video"),
     ],
 )
 def test_what_is_no_picture_and_no_video_is_refused_and_not_kept(

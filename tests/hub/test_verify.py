@@ -89,7 +89,7 @@ def test_outputs_of_another_network_are_told_apart(saved, tmp_path):
     make_deep_net(levels=(9, 4)).save_pretrained(other)
     shutil.copy(saved / GOLDEN, other)
     checks = {check.name: check for check in verify(other)}
-    assert "outputs of another network" in checks["golden outputs"].detail
+    assert "a different network" in checks["golden outputs"].detail
 
 
 def test_named_inputs_are_the_same_everywhere():

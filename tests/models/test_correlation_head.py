@@ -349,10 +349,10 @@ def test_flow_is_carried_on_along_itself():
     [
         ({"tile": (64, 64)}, "sees whole frames of any size and takes no windows"),
         ({"tile": "training"}, "takes no windows"),
-        ({"overlap": 0.5}, r"overlap=0.5 is that of windows"),
-        ({"updates": 0}, "updates must be a whole number from 1 to 256, got 0"),
+        ({"overlap": 0.5}, r"overlap=0.5 applies only"),
+        ({"updates": 0}, "updates must be an integer from 1 to 256, got 0"),
         ({"updates": 2.0}, r"got 2\.0"),
-        ({"initial": torch.zeros(1, 2, 8, 8)}, r"initial must be flow of shape \(1, 2, 48, 72\)"),
+        ({"initial": torch.zeros(1, 2, 8, 8)}, r"initial must be .* of shape \(1, 2, 48, 72\)"),
         ({"initial": torch.full((1, 2, 48, 72), float("nan"))}, "the initial flow"),
     ],
 )
@@ -371,7 +371,7 @@ def test_the_other_kind_of_head_takes_flow_back_but_no_updates():
         torch.testing.assert_close(found.backward, net.flow(target, source).flow)
     with pytest.raises(ValueError, match="\\(dpt\\) takes no updates"):
         net.flow(source, target, updates=3)
-    with pytest.raises(ValueError, match="takes no octaves"):
+    with pytest.raises(ValueError, match="not support octaves"):
         net.flow_sequence(*frames(), octaves=1)
 
 
@@ -421,13 +421,13 @@ def test_weights_in_half_precision_load_and_estimate(net, tmp_path):
         ({"kind": "cost"}, "kind must be one of dpt, .*correlation.* got 'cost'"),
         ({"kind": "correlation", "layer_dims": [1, 1, 1, 1]}, "CorrelationHeadConfig has no layer_dims"),
         ({"kind": "correlation", "pyramid_dims": [8, 8]}, "pyramid_dims must be a list of 3"),
-        ({"kind": "correlation", "levels": 0}, "levels must be a whole number from 1 to 8, got 0"),
-        ({"kind": "correlation", "motion_dim": 2}, "motion_dim must be a whole number from 3"),
+        ({"kind": "correlation", "levels": 0}, "levels must be an integer from 1 to 8, got 0"),
+        ({"kind": "correlation", "motion_dim": 2}, "motion_dim must be an integer from 3"),
         ({"kind": "correlation", "first": "dynamics"}, "first must be one of zero, matching"),
-        ({"kind": "correlation", "encoder_side": 0}, "encoder_side must be a whole number from 1"),
+        ({"kind": "correlation", "encoder_side": 0}, "encoder_side must be an integer from 1"),
         ({"kind": "correlation", "dynamics": 1}, "dynamics must be true or false, got 1"),
-        ({"kind": "correlation", "scale_bounds": [2, 1]}, "scale_bounds must be two positive numbers, rising"),
-        ({"kind": "correlation", "updates": 10**6}, "updates must be a whole number from 1 to 256"),
+        ({"kind": "correlation", "scale_bounds": [2, 1]}, "scale_bounds must be two positive numbers"),
+        ({"kind": "correlation", "updates": 10**6}, "updates must be an integer from 1 to 256"),
     ],
 )
 def test_configurations_that_do_not_work_are_refused(values, message):

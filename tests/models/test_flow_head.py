@@ -374,7 +374,7 @@ def test_a_head_can_say_that_flow_is_estimated_in_tiles(net):
 def test_an_overlap_out_of_range_or_without_a_tile_is_refused(net):
     with pytest.raises(ValueError, match=r"overlap must be at least 0 and below 1, got 1\.0"):
         net.flow(*pair(64, 96), tile="training", overlap=1.0)
-    with pytest.raises(ValueError, match=r"overlap=0\.5 is that of windows, and there are none: name a tile too"):
+    with pytest.raises(ValueError, match=r"overlap=0\.5 applies only"):
         net.flow(*pair(64, 96), overlap=0.5)
 
 
@@ -602,5 +602,5 @@ def test_what_is_wrong_with_a_clip_is_said_as_for_a_pair():
         list(flow_net().flow_of_clip([frames(32, 32), frames(32, 48)]))
     with pytest.raises(MissingHeadError, match="this checkpoint has no flow head"):
         list(make_tiny_net().flow_of_clip(clip(2, 32, 32)))
-    with pytest.raises(ValueError, match="name a tile too"):
+    with pytest.raises(ValueError, match="set tile as well"):
         list(flow_net().flow_of_clip(clip(2, 32, 32), overlap=0.5))

@@ -155,7 +155,7 @@ def test_levels_are_shares_of_the_depth_or_numbers():
     assert on("midway:midway_pico").config.levels == [1, 0]
     with pytest.raises(ValueError, match="between 0 and 2"):
         on("midway:midway_pico", levels=[7, 1])
-    with pytest.raises(ValueError, match="embed_dim is 96, and the encoder midway:midway_pico has 64; leave it out"):
+    with pytest.raises(ValueError, match="embed_dim is 96, but the encoder midway:midway_pico has 64"):
         on("midway:midway_pico", embed_dim=96)
 
 
@@ -171,7 +171,7 @@ def test_a_saved_network_names_its_encoder_and_holds_none_of_it(saved, folders):
 
 
 def test_what_others_could_not_load_is_not_published(saved):
-    with pytest.raises(ValueError, match=r"dinov2, which exists only on this machine: publish that first"):
+    with pytest.raises(ValueError, match=r"dinov2, which exists only on this machine"):
         push_folder(saved, "me/motion")
 
 
@@ -223,7 +223,7 @@ def test_another_encoder_in_its_place_is_refused(saved, folders, tmp_path):
     config = json.loads((network / "config.json").read_text())
     config["encoder"]["source"] = f"transformers:{other}"
     (network / "config.json").write_text(json.dumps(config))
-    with pytest.raises(CorruptWeightsError, match="has other weights than those that these dynamics were trained on"):
+    with pytest.raises(CorruptWeightsError, match="differ from those that these dynamics were trained on"):
         MidwayNetwork.from_pretrained(network)
     shutil.rmtree(other)
     with pytest.raises(WeightsError, match=r"the encoder transformers:.*dinov2 could not be loaded"):
@@ -233,10 +233,10 @@ def test_another_encoder_in_its_place_is_refused(saved, folders, tmp_path):
 @pytest.mark.parametrize(
     ("name", "said"),
     [
-        ("timm:resnet18@untrained", r"\(ResNet\) gives maps, not a token for every patch"),
+        ("timm:resnet18@untrained", r"\(ResNet\) returns feature maps"),
         ("timm:vit_smal@untrained", "cannot be loaded: Unknown model"),
-        ("dinov2", "an encoder is named as timm:NAME, transformers:ID or midway:NAME, got 'dinov2'"),
-        ("keras:vit", "an encoder is named as"),
+        ("dinov2", "must be given as timm:NAME, transformers:ID or midway:NAME, got 'dinov2'"),
+        ("keras:vit", "must be given as"),
         ("midway:midway_pic", "midway_pico"),
     ],
 )
@@ -261,7 +261,7 @@ def test_what_needs_an_encoder_of_ours_says_so(saved):
     net = MidwayNetwork.from_pretrained(saved)
     with pytest.raises(ValueError, match="attention is read of this package's own encoders"):
         cls_attention(net, torch.randn(1, 3, 28, 28))
-    with pytest.raises(ValueError, match="its own library has the backbone"):
+    with pytest.raises(ValueError, match="load the backbone with that library"):
         MidwayBackbone(net.config)
 
 
@@ -286,7 +286,7 @@ def test_such_a_network_is_saved_by_name_and_loaded_again(tmp_path):
     net.save_pretrained(tmp_path)
     assert load_file(tmp_path / "model.safetensors") == {}
     torch.testing.assert_close(MidwayNetwork.from_pretrained(tmp_path).encode(images).last, net.encode(images).last)
-    with pytest.raises(ValueError, match="its own has the backbone"):
+    with pytest.raises(ValueError, match="is an external encoder"):
         MidwayBackbone.from_pretrained(UNTRAINED)
 
 

@@ -363,7 +363,7 @@ def test_an_encoder_alone_encodes_and_says_it_has_no_motion():
     net = MidwayNetwork(MidwayConfig(**TINY, dynamics=False, target_network="shared")).eval()
     assert not any(key.startswith("dynamics") for key in net.state_dict())
     assert net.encode(frames(1, 3, 32, 32)).last.shape == (1, 48, 2, 2)
-    with pytest.raises(ValueError, match="an encoder alone, no dynamics; checkpoints with motion: midway_"):
+    with pytest.raises(ValueError, match=r"without dynamics; .*: midway_"):
         net.infer_motion(frames(1, 3, 32, 32), frames(1, 3, 32, 32))
 
 
@@ -578,9 +578,9 @@ def test_forward_wants_images_or_clips_of_two_frames(tiny_net):
 def test_missing_heads_are_named(tiny_net):
     assert not tiny_net.has_flow_head
     assert not tiny_net.has_segmentation_head
-    with pytest.raises(MissingHeadError, match="no flow head; checkpoints in the registry that have one"):
+    with pytest.raises(MissingHeadError, match=r"no flow head.*midway_pico_flow"):
         tiny_net.flow(GOOD, GOOD)
-    with pytest.raises(MissingHeadError, match="no segmentation head; checkpoints in the registry that have one"):
+    with pytest.raises(MissingHeadError, match=r"no segmentation head.*--examples DIR"):
         tiny_net.segment(GOOD)
 
 
@@ -696,7 +696,7 @@ def test_float32_is_the_default_and_what_is_stored_can_be_kept(tmp_path, tiny_ne
 @pytest.mark.parametrize(
     ("flags", "dtype", "said"),
     [
-        ("fpu sse2 avx512_bf16", torch.bfloat16, "bfloat16: cpu supports it"),
+        ("fpu sse2 avx512_bf16", torch.bfloat16, "bfloat16: supported by cpu"),
         ("fpu sse2 avx2", torch.float32, "float32: cpu has no bfloat16"),
     ],
 )
@@ -735,10 +735,10 @@ def edited(folder, net, **changes):
 @pytest.mark.parametrize(
     ("wrong", "message"),
     [
-        ({"depth": 13}, "depth is 13; the file has 12 blocks"),
-        ({"depth": 1000}, "depth is 1000; the file has 12 blocks"),
-        ({"predictor_depth": 1024}, "predictor_depth is 1024; the file has 2 blocks"),
-        ({"midway_depth": 3}, "midway_depth is 3; the file has 1 blocks"),
+        ({"depth": 13}, "depth is 13, but the file has 12 blocks"),
+        ({"depth": 1000}, "depth is 1000, but the file has 12 blocks"),
+        ({"predictor_depth": 1024}, "predictor_depth is 1024, but the file has 2 blocks"),
+        ({"midway_depth": 3}, "midway_depth is 3, but the file has 1 blocks"),
         ({"levels": [8, 5]}, "unexpected in the file:\n    dynamics.levels.2."),
         ({"motion_dim": 16_383}, "dynamics.motion_tokens: file (1, 10, 24), network (1, 10, 16383)"),
         ({"embed_dim": 16_384}, "student.cls_token: file (1, 1, 48), network (1, 1, 16384)"),
@@ -760,7 +760,7 @@ def test_a_configuration_that_contradicts_its_weights_is_refused_before_it_takes
     with pytest.raises(ValueError) as error:
         MidwayNetwork.from_pretrained(edited(tmp_path, deep_net, **wrong))
     assert message in str(error.value)
-    assert "correct config.json or fetch it again" in str(error.value)
+    assert "Correct config.json" in str(error.value)
 
 
 def test_a_configuration_is_compared_with_shapes_alone(tiny_net):
@@ -775,11 +775,11 @@ def test_a_configuration_is_compared_with_shapes_alone(tiny_net):
 @pytest.mark.parametrize(
     ("wrong", "message"),
     [
-        ({"depth": 10**6}, "depth must be a whole number from 1 to 1024"),
-        ({"hidden_size": 10**9}, "hidden_size, another name for it, 1000000000"),
+        ({"depth": 10**6}, "depth must be an integer from 1 to 1024"),
+        ({"hidden_size": 10**9}, "hidden_size=1000000000"),
         ({"dtype": "float99"}, "dtype must be one of"),
-        ({"num_labels": 10**9}, "num_labels must be a whole number up to 65536"),
-        ({"depth": 1000}, "depth is 1000; the file has 12 blocks"),
+        ({"num_labels": 10**9}, "num_labels must be an integer of at most 65536"),
+        ({"depth": 1000}, "depth is 1000, but the file has 12 blocks"),
     ],
     ids=str,
 )
@@ -792,12 +792,12 @@ def test_an_error_in_a_configuration_names_its_place(tmp_path, tiny_net):
     for wrong in ({"depth": 10**6}, {"grid_size": 5}, {"id2label": {"a": "b"}}, {"rope_scaling": 5, "rope_theta": 7}):
         with pytest.raises(ValueError) as error:
             MidwayNetwork.from_pretrained(edited(tmp_path, tiny_net, **wrong))
-        assert f"the configuration in {tmp_path} describes no network" in str(error.value)
+        assert f"the configuration in {tmp_path} is invalid" in str(error.value)
 
 
 def test_numbers_passed_to_loading_are_compared_too(tmp_path, tiny_net):
     tiny_net.save_pretrained(tmp_path)
-    with pytest.raises(ValueError, match="depth must be a whole number from 1 to 1024"):
+    with pytest.raises(ValueError, match="depth must be an integer from 1 to 1024"):
         MidwayNetwork.from_pretrained(tmp_path, depth=10**6)
     with pytest.raises(ValueError, match=r"dynamics\.motion_tokens: file"):
         MidwayNetwork.from_pretrained(tmp_path, motion_dim=48, strict=False)
@@ -849,8 +849,8 @@ def test_the_older_name_of_the_precision_is_honoured(tmp_path, tiny_net):
 @pytest.mark.parametrize(
     ("asked", "message"),
     [
-        ({"dtype": torch.float16, "torch_dtype": torch.bfloat16}, "ask for two precisions; pass dtype alone"),
-        ({"dtype": "auto", "torch_dtype": "float32"}, "ask for two precisions"),
+        ({"dtype": torch.float16, "torch_dtype": torch.bfloat16}, "conflicts with .* torch_dtype=torch.bfloat16"),
+        ({"dtype": "auto", "torch_dtype": "float32"}, "conflicts with .* torch_dtype=float32"),
         ({"dtype": "float99"}, "dtype must be one of float32, float16, bfloat16, float64, got 'float99'"),
         ({"torch_dtype": torch.int8}, "torch_dtype must be one of"),
         ({"dtype": 16}, "dtype must be one of .*, got 16"),
@@ -872,7 +872,7 @@ def test_a_device_that_is_not_there_is_refused_with_those_that_are(device):
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a CUDA device")
 def test_cuda_without_a_gpu_is_refused_before_anything_is_fetched():
     for device in ("cuda", "cuda:0", torch.device("cuda")):
-        with pytest.raises(ValueError, match=r"device 'cuda(:0)?' is not available here; use 'cpu'"):
+        with pytest.raises(ValueError, match=r"device 'cuda(:0)?' is not available.*; use 'cpu'"):
             MidwayNetwork.from_pretrained("org/never-asked-for", device=device)
 
 

@@ -84,8 +84,8 @@ def test_such_networks_are_saved_and_loaded(tmp_path, options):
     ("options", "message"),
     [
         ({"positions": "sines"}, "positions must be one of"),
-        ({"positions": "rope", "num_heads": 8}, "turn heads of a multiple of 4 numbers"),
-        ({"num_registers": -1}, "num_registers must be a whole number from 0 to 1024, got -1"),
+        ({"positions": "rope", "num_heads": 8}, "multiple of 4, got .* num_heads 8"),
+        ({"num_registers": -1}, "num_registers must be an integer from 0 to 1024, got -1"),
         ({"num_registers": True}, "num_registers must be"),
         ({"layer_scale": 0}, "layer_scale must be above 0"),
     ],

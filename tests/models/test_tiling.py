@@ -90,7 +90,7 @@ def test_an_overlap_out_of_range_is_refused(overlap):
     ("overlap", "window", "most"), [(0.999, 64, 0.984), (0.99, 64, 0.984), (0.97, 32, 0.968), (1 - 1e-12, 320, 0.996)]
 )
 def test_an_overlap_that_steps_by_less_than_a_pixel_is_refused(overlap, window, most):
-    with pytest.raises(ValueError, match=f"by less than a pixel; take at most {most}, CroCo v2 reports at 0.9"):
+    with pytest.raises(ValueError, match=f"less than one pixel .* at most {most} "):
         overlapping_windows((2000, 2000), (window, window), overlap)
     assert len(overlapping_windows((window + 8, window), (window, window), most)) > 1
 
@@ -101,11 +101,11 @@ def test_an_axis_that_one_window_fills_takes_any_overlap():
 
 
 def test_more_windows_than_anyone_could_wait_for_are_refused_before_they_are_listed():
-    with pytest.raises(ValueError, match=r"cut into 1892×1892 windows of 64×64, more than 262144 in all"):
+    with pytest.raises(ValueError, match=r"need 1892×1892 windows of 64×64, .* 262144"):
         overlapping_windows((2000, 2000), (64, 64), 0.984)
-    with pytest.raises(ValueError, match=r"cut into \d{4}×\d{4} windows of 64×64"):
+    with pytest.raises(ValueError, match=r"need \d{4}×\d{4} windows of 64×64"):
         overlapping_windows((100_000, 100_000), (64, 64), 0.7369)
-    with pytest.raises(ValueError, match="a frame of 2000×3000 pixels would be cut into 1489×2489 windows of 512×512"):
+    with pytest.raises(ValueError, match="2000×3000 frame would need 1489×2489 windows of 512×512"):
         stepped_windows((2000, 3000), (512, 512), (1, 1))
 
 
@@ -116,12 +116,12 @@ def test_published_windows_are_allowed_in_large_frames():
 
 @pytest.mark.parametrize("step", [(0, 8), (8, 33)])
 def test_a_step_that_leaves_pixels_out_is_refused(step):
-    with pytest.raises(ValueError, match="a step must be at least 1 and at most the window's side"):
+    with pytest.raises(ValueError, match="step must be between 1 and the window size"):
         stepped_windows((64, 64), (32, 32), step)
 
 
 def test_windows_larger_than_the_frame_are_refused():
-    with pytest.raises(ValueError, match=r"windows of \(32, 32\) do not fit into frames of \(31, 64\): pad the frames"):
+    with pytest.raises(ValueError, match=r"\(32, 32\) do not fit .* \(31, 64\)"):
         overlapping_windows((31, 64), (32, 32), 0.5)
     with pytest.raises(ValueError, match="do not fit"):
         stepped_windows((64, 31), (32, 32), (16, 16))
@@ -177,7 +177,7 @@ def test_sums_are_in_float32_whatever_the_network(dtype):
 
 
 def test_a_prediction_of_another_size_is_refused():
-    with pytest.raises(ValueError, match=r"a window of \(32, 32\) was predicted as \(8, 8\)"):
+    with pytest.raises(ValueError, match=r"\(32, 32\) has size \(8, 8\)"):
         predict_in_windows(lambda part: part[..., :8, :8], [torch.zeros(1, 3, 32, 32)], [(0, 0)], (32, 32))
 
 

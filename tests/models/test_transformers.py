@@ -98,7 +98,7 @@ def test_the_backbone_gives_hidden_states_of_every_block(saved):
 
 def test_the_backbone_refuses_the_stem_and_frames_off_the_grid(saved):
     _, folder = saved
-    with pytest.raises(ValueError, match="the stem has no feature map of its own"):
+    with pytest.raises(ValueError, match="the stem has no feature map"):
         MidwayBackbone.from_pretrained(folder, out_features=["stem", "stage12"])
     with pytest.raises(ValueError, match="nearest legal sizes are 32×32 or 48×48"):
         MidwayBackbone.from_pretrained(folder)(torch.zeros(1, 3, 40, 40))

@@ -79,5 +79,5 @@ def test_what_is_left_is_told_beside_that_of_one_motion():
 
 
 def test_masks_of_another_size_are_refused():
-    with pytest.raises(ValueError, match=r"24×18 pixels .* flow of 24×36: resize"):
+    with pytest.raises(ValueError, match=r"24×18 pixels .* flow is 24×36"):
         explained_flow(quadratic_flow(parts()), torch.ones(1, 2, 24, 18))

@@ -58,7 +58,7 @@ def test_a_segmenter_learns_from_a_video_what_moves_in_it():
 
 @pytest.mark.parametrize(
     ("count", "flow", "said"),
-    [(1, 1.0, "has 1 frame"), (4, 0.0, "nothing moves"), (4, np.nan, "all of it is NaN")],
+    [(1, 1.0, "the video has 1"), (4, 0.0, "nothing moves"), (4, np.nan, "NaN everywhere")],
 )
 def test_a_video_without_motion_is_refused(count, flow, said):
     frames, _ = frames_and_masks(count)

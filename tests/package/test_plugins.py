@@ -60,7 +60,7 @@ def test_a_plugin_that_cannot_be_imported_is_named(tmp_path):
     (tmp_path / "broken.py").write_text("raise ValueError('no good')")
     said = training(tmp_path, "datasets", plugins="broken")
     assert said.returncode == 1
-    assert "broken, named by MIDWAY_HUB_PLUGINS, cannot be imported: no good" in said.stderr
+    assert "broken (from MIDWAY_HUB_PLUGINS) cannot be imported: no good" in said.stderr
 
 
 def test_a_name_is_given_once(monkeypatch):

@@ -98,7 +98,7 @@ def test_what_cannot_be_read_is_named_and_the_rest_goes_on(tmp_path, monkeypatch
     monkeypatch.setattr(os, "access", lambda path, mode: Path(path).name != "locked" and access(path, mode))
     assert [source.name for source in find_sources(tmp_path).items] == ["a.mp4"]
     assert caplog.messages == [
-        f"{tmp_path}: skipped 2 links that lead nowhere: c.mp4, d",
+        f"{tmp_path}: skipped 2 broken links: c.mp4, d",
         f"skipped folder {tmp_path / 'locked'}: Permission denied",
     ]
 
@@ -210,7 +210,7 @@ def test_a_segmentation_set_is_found_under_other_names_of_its_splits(tmp_path):
 def test_splits_that_are_taken_together_are_named(tmp_path, caplog):
     make(tmp_path, *(f"{kind}/{split}/0.png" for kind in ("images", "labels") for split in ("train", "valid")))
     assert len(build_segmentation_dataset("folder", tmp_path)) == 2
-    assert "images holds train and valid, and all are taken; options images=images/SPLIT" in caplog.text
+    assert "train and valid, and all will be used; to select one, set the options images=images/SPLIT" in caplog.text
     assert len(build_segmentation_dataset("folder", tmp_path, images="images/val", labels="labels/val")) == 1
 
 

@@ -86,7 +86,7 @@ def test_frames_of_several_cameras_are_told_apart(forms, named):
     assert [item.form for item in found] == named
     assert [list(item.names) for item in found] == [[form.format(number) for number in range(12)] for form in forms]
     assert not strays
-    with pytest.raises(ValueError, match=r"frames of 2 videos: .* \(12\), .*; give each a folder of its own"):
+    with pytest.raises(ValueError, match=r"frames of 2 videos: .* \(12\), .*"):
         one_series(names)
 
 
@@ -136,7 +136,7 @@ def test_dates_with_times_of_day_are_one_video():
     ],
 )
 def test_names_that_are_tokens_give_no_order(names):
-    with pytest.raises(ValueError, match=r"their names give no order: .* rename them to numbers"):
+    with pytest.raises(ValueError, match=r"cannot infer the frame order"):
         series_of(names)
 
 
@@ -144,7 +144,7 @@ def test_names_that_are_tokens_give_no_order(names):
     "names", [["0.jpg", "0.png", "1.jpg", "1.png"], ["1.png", "01.png", "2.png"], ["a 1.png", "a 01.png"]]
 )
 def test_two_files_of_one_number_are_named(names):
-    with pytest.raises(ValueError, match=r"frames are doubled: .* and .* have one number"):
+    with pytest.raises(ValueError, match=r".* and .* have the same frame number"):
         series_of(names)
 
 
@@ -154,7 +154,7 @@ def test_files_named_unlike_the_frames_are_strays(stray):
     found, strays = series_of([stray, *names])
     assert [list(item.names) for item in found] == [names]
     assert strays == [stray]
-    with pytest.raises(ValueError, match=f"1 of 9 are named unlike the others .{stray}.; move them"):
+    with pytest.raises(ValueError, match=f"1 of 9 file names .*{stray}"):
         one_series([stray, *names])
 
 
@@ -190,7 +190,7 @@ def test_signed_decimals_come_in_order(names):
     [["0.1", "0.15", "0.2"], ["1305031102.2", "1305031102.1753", "1305031102.18"], ["t_1.5", "t_1.75", "t_1.8"]],
 )
 def test_decimals_of_different_length_that_may_be_versions_are_refused(names):
-    with pytest.raises(ValueError, match=r"decimals or versions.*write as many digits behind every point"):
+    with pytest.raises(ValueError, match=r"decimals or versions.*same number of digits"):
         one_series(f"{name}.png" for name in names)
 
 
@@ -208,7 +208,7 @@ def test_versions_come_in_the_order_of_their_parts(last):
     ],
 )
 def test_dates_that_end_with_the_year_are_refused(names):
-    with pytest.raises(ValueError, match=r"dates that end with the year give no order.*write 2024-01-31"):
+    with pytest.raises(ValueError, match=r"dates that end with the year.*2024-01-31"):
         one_series(f"{name}.png" for name in names)
 
 

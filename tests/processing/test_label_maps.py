@@ -84,7 +84,7 @@ def test_deep_pngs_and_tiffs_give_their_numbers_where_they_are_asked_for(tmp_pat
 def test_tiffs_give_their_numbers_or_are_refused_where_zero_is_white(tmp_path, bits):
     values = numbers(2**bits)
     np.testing.assert_array_equal(read_label_map(write_tiff(tmp_path / "a.tif", values, bits)), values)
-    with pytest.raises(LabelMapError, match="not read exactly; save it as PNG"):
+    with pytest.raises(LabelMapError, match="cannot be read exactly; save it as PNG"):
         read_label_map(write_tiff(tmp_path / "white.tif", values, bits, photometric=0))
 
 
@@ -108,22 +108,22 @@ def test_alpha_is_taken_off_where_all_is_opaque_and_refused_where_not(tmp_path):
     opaque = np.stack([values, np.full(SIZE, 255)], axis=2)
     np.testing.assert_array_equal(read_label_map(write_png(tmp_path / "a.png", opaque, 8, GREY_ALPHA)), values)
     opaque[0, 0, 1] = 0
-    with pytest.raises(LabelMapError, match="transparent in places"):
+    with pytest.raises(LabelMapError, match="transparent pixels"):
         read_label_map(write_png(tmp_path / "a.png", opaque, 8, GREY_ALPHA))
 
 
 @pytest.mark.parametrize(
     ("name", "mode", "options", "reason"),
     [
-        ("a.png", "RGB", {}, r"is a colour picture \(mode RGB\)"),
-        ("a.png", "RGBA", {}, r"is a colour picture \(mode RGBA\)"),
-        ("a.jpg", "L", {}, "is a JPEG, which changes labels"),
-        ("a.tif", "L", {"compression": "jpeg"}, "is a JPEG, which changes labels"),
-        ("a.webp", "RGB", {"lossless": True}, "is a WEBP file; label maps are PNG"),
-        ("a.gif", "L", {}, "is a GIF file; label maps are PNG"),
-        ("a.jp2", "L", {}, "is a JPEG2000 file; label maps are PNG"),
+        ("a.png", "RGB", {}, r"is a colour image \(mode RGB\)"),
+        ("a.png", "RGBA", {}, r"is a colour image \(mode RGBA\)"),
+        ("a.jpg", "L", {}, "is a JPEG"),
+        ("a.tif", "L", {"compression": "jpeg"}, "is a JPEG"),
+        ("a.webp", "RGB", {"lossless": True}, "is a WEBP file"),
+        ("a.gif", "L", {}, "is a GIF file"),
+        ("a.jp2", "L", {}, "is a JPEG2000 file"),
         ("a.pbm", "1", {}, "is a PBM, in which 1 is black"),
-        ("a.tif", "F", {}, "has mode F; a label map has one whole number per pixel"),
+        ("a.tif", "F", {}, "has mode F"),
     ],
 )
 def test_files_without_exact_numbers_are_refused_by_name(tmp_path, name, mode, options, reason):
@@ -138,7 +138,7 @@ def test_a_bmp_of_four_bits_and_grey_is_refused_where_it_cannot_be_read(tmp_path
     head = b"BM" + (54 + 64 + len(rows)).to_bytes(4, "little") + bytes(4) + (54 + 64).to_bytes(4, "little")
     info = b"".join(value.to_bytes(size, "little") for value, size in ((40, 4), (8, 4), (4, 4), (1, 2), (4, 2)))
     (tmp_path / "a.bmp").write_bytes(head + info + bytes(16) + (16).to_bytes(4, "little") + bytes(4) + palette + rows)
-    with pytest.raises(LabelMapError, match="not read exactly; save it as PNG"):
+    with pytest.raises(LabelMapError, match="cannot be read exactly; save it as PNG"):
         read_label_map(tmp_path / "a.bmp")
 
 
@@ -171,7 +171,7 @@ def test_colours_that_would_change_are_refused(tmp_path):
     deep = write_png(tmp_path / "a.png", rng.integers(0, 65536, (*SIZE, 3)), 16, RGB)
     small = write_pgm(tmp_path / "a.ppm", rng.integers(0, 101, (*SIZE, 3)), 100)
     for file in (deep, small):
-        with pytest.raises(LabelMapError, match="other than 8 bits per channel"):
+        with pytest.raises(LabelMapError, match="not have 8 bits per channel"):
             read_label_colours(file)
 
 
@@ -275,11 +275,11 @@ def test_the_labelled_folder_of_probes_reads_stored_numbers_and_upright_pictures
 @pytest.mark.parametrize(("largest", "values"), [(1, [0, 1, 2]), (3, [1, 4, 0]), (15, [255, 0, 1]), (254, [255, 3, 0])])
 def test_a_pgm_with_numbers_above_the_largest_of_its_header_is_refused(tmp_path, largest, values):
     path = write_pgm(tmp_path / "labels.pgm", [values], largest)
-    with pytest.raises(LabelMapError, match=f"holds {max(values)}, but its header says {largest} is the largest"):
+    with pytest.raises(LabelMapError, match=f"value {max(values)}, .* maximum of {largest}"):
         read_label_map(path)
 
 
 def test_a_deep_pgm_with_numbers_above_the_largest_of_its_header_is_refused(tmp_path):
     path = write_pgm(tmp_path / "labels.pgm", [[1, 700, 2]], 600)
-    with pytest.raises(LabelMapError, match="holds 700, but its header says 600 is the largest"):
+    with pytest.raises(LabelMapError, match=r"value 700, .* maximum of 600"):
         read_label_map(path, deep=True)

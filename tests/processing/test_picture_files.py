@@ -124,7 +124,7 @@ def test_a_colour_profile_changes_nothing(tmp_path, suffix):
 
 
 def test_colours_that_have_no_way_to_rgb_are_named():
-    with pytest.raises(ValueError, match="frame has colours of mode La, which are not read"):
+    with pytest.raises(ValueError, match="frame has the unsupported colour mode La"):
         load_frame(Image.new("La", (6, 4)))
 
 
@@ -206,7 +206,7 @@ def test_a_still_is_a_video_of_one_frame_with_the_pixels_of_every_reader(tmp_pat
     with open_video(path) as video:
         assert (len(video), video.height, video.width) == (1, *SIZE)
         np.testing.assert_array_equal(video.get_frames([0, -1])[1], read_picture(path))
-    with pytest.raises(VideoError, match=r"is not exact for this file|cannot be used here"):
+    with pytest.raises(VideoError, match=r"is not frame-accurate for this file|cannot be used here"):
         open_video(path, reader="decord")
 
 
@@ -318,5 +318,5 @@ def test_a_picture_that_ends_in_its_header_is_named(tmp_path, suffix, share):
     path = tmp_path / f"picture.{suffix}"
     Image.fromarray(pixels()).save(path, icc_profile=profile(), exif=Image.Exif())
     path.write_bytes(path.read_bytes()[: int(share * path.stat().st_size)])
-    with pytest.raises(ValueError, match=rf"picture \(.*picture.{suffix}\) is (damaged or cut short|not an image)"):
+    with pytest.raises(ValueError, match=rf"picture \(.*picture.{suffix}\) is (damaged or truncated|not an image)"):
         read_picture(path)

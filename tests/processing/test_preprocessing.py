@@ -350,8 +350,8 @@ def test_a_repository_whose_processor_cannot_be_seen_is_not_taken_for_one_withou
     repository._fetch_if_there("conversion.json")
     assert not caplog.text
     repository._fetch_if_there(FILE)
-    assert "whether Hub repository 'me/net' says how its frames are normalised" in caplog.text
-    assert "ImageNet's mean and standard deviation are taken" in caplog.text
+    assert "preprocessing settings of Hub repository 'me/net'" in caplog.text
+    assert "using ImageNet mean" in caplog.text
 
 
 # -- what is odd -------------------------------------------------------------------------------------------------------
@@ -383,7 +383,7 @@ def test_a_repository_whose_processor_cannot_be_seen_is_not_taken_for_one_withou
             r"is 'ViTImageProcessor', wanted 'Midway",
         ),
         ('{"image_mean": [0.5, 0.5, 0.5]', "is damaged: line 1, column 31"),
-        ("[0.5, 0.5, 0.5]", "it holds a list, no mapping"),
+        ("[0.5, 0.5, 0.5]", "a list instead of a mapping"),
     ],
 )
 def test_what_is_no_normalisation_is_refused_by_file_key_and_value(tiny_folder, text, says):

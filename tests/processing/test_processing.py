@@ -620,7 +620,7 @@ def test_describe_without_a_size_is_general() -> None:
             r"images\[1\] holds 24 values that are NaN or infinite of 48",
         ),
         ("nowhere.png", FileNotFoundError, r"images: there is no file nowhere\.png"),
-        (".", IsADirectoryError, r"images is the folder \.; pass the image files in it"),
+        (".", IsADirectoryError, r"images: \. is a folder; pass the image files in it"),
     ],
 )
 def test_what_is_no_frame_is_refused(frames: object, error: type[Exception], message: str) -> None:
@@ -715,7 +715,7 @@ def test_other_kinds_of_tensors_are_not_returned() -> None:
 def test_an_animation_is_refused_with_advice(tmp_path: Path) -> None:
     frames = [Image.fromarray(picture(8, 8, seed=seed)) for seed in range(3)]
     frames[0].save(tmp_path / "moving.gif", save_all=True, append_images=frames[1:])
-    with pytest.raises(ValueError, match=r"moving\.gif\) holds several pictures \(GIF\); pass them one by one"):
+    with pytest.raises(ValueError, match=r"moving\.gif\) contains several images \(GIF\)"):
         load_frame(tmp_path / "moving.gif")
 
 
@@ -729,7 +729,7 @@ def test_a_file_that_is_cut_short_is_refused(tmp_path: Path, suffix: str) -> Non
     path = tmp_path / f"cut{suffix}"
     Image.fromarray(picture(64, 64)).save(path)
     path.write_bytes(path.read_bytes()[:-2000])
-    with pytest.raises(ValueError, match=rf"cut\{suffix}\) is damaged or cut short"):
+    with pytest.raises(ValueError, match=rf"cut\{suffix}\) is damaged or truncated"):
         load_frame(path)
 
 

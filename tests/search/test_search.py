@@ -123,7 +123,7 @@ def test_an_encoder_of_another_library_searches_by_looks(world, tmp_path):
     assert MomentIndex.open(tmp_path / "i").about["model"] == name
     query = ("search", tmp_path / "i", "--like", clip, "-o", tmp_path / "found.png")
     assert [Path(moment["video"]).stem for moment in told(*query, "--by", "looks")["moments"]] == ["zoom in-1"]
-    assert "search by looks" in run(*query).stderr
+    assert "--by appearance" in run(*query).stderr
 
 
 def test_a_long_name_stays_above_its_own_picture():
@@ -264,7 +264,7 @@ def test_another_checkpoint_is_refused_by_index_and_by_search(net, tmp_path):
     build_index(net, clip, tmp_path / "index", model="mine")
     with pytest.raises(OutputExistsError, match="network_sha256 was"):
         build_index(other, clip, tmp_path / "index")
-    with pytest.raises(ValueError, match="made with other weights than these, of what was mine then"):
+    with pytest.raises(ValueError, match=r"different weights \(mine"):
         search(MomentIndex.open(tmp_path / "index"), lambda name: other, clip)
 
 
@@ -356,16 +356,16 @@ def test_bad_input_is_a_sentence(world, indexed, tmp_path):
     for arguments, sentence in (
         (("index", tmp_path / "empty", "-o", tmp_path / "i"), "holds no videos"),
         (("index", clip, "-o", indexed, "--step", 0.5), "step was 1.0, now 0.5"),
-        (("index", clip, "-o", tmp_path / "i", "--apart", 3), "are too far apart for windows of 2 s"),
-        (("search", indexed, "--like", f"{clip}@9", "-o", out), "there is no frame at 9.0 s, the video lasts 2.000 s"),
-        (("search", indexed, "--like", f"{clip}@noon", "-o", out), "what follows the @ is a time"),
-        (("search", indexed, "--like", world / "still.mp4", "-o", out), "nothing moves in the moment"),
+        (("index", clip, "-o", tmp_path / "i", "--apart", 3), "is too long for windows of 2 s"),
+        (("search", indexed, "--like", f"{clip}@9", "-o", out), "there is no frame at 9.0 s; the video is 2.000 s"),
+        (("search", indexed, "--like", f"{clip}@noon", "-o", out), "expected a time after the @"),
+        (("search", indexed, "--like", world / "still.mp4", "-o", out), "nothing moves in the query"),
         (("search", indexed, "--like", clip, "--by", "luck", "-o", out), "by must be one of motion, looks, both"),
         (("search", indexed, "--like", clip, "--count", 0, "-o", out), "count must be at least 1"),
         (("search", damaged, "--like", clip, "-o", out), "is damaged"),
         (("search", tmp_path / "empty", "--like", clip, "-o", out), "there is no index in"),
-        (("curate", indexed, "--keep", 0, "-o", tmp_path / "l.txt"), "keep must be a share above 0"),
-        (("curate", indexed, "--keep", 0.5, "-o", tmp_path / "l.csv"), "a list of videos is a .txt file"),
+        (("curate", indexed, "--keep", 0, "-o", tmp_path / "l.txt"), "keep must be a fraction above 0"),
+        (("curate", indexed, "--keep", 0.5, "-o", tmp_path / "l.csv"), "list must be a .txt file"),
     ):
         ran = run(*arguments)
         assert ran.exit_code == 1, arguments

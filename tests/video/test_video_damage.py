@@ -254,7 +254,7 @@ def test_sound_is_no_video(tmp_path, cover):
         sound.rate = 16000
         container.mux(stream.encode(sound))
         container.mux(stream.encode(None))
-    with pytest.raises(VideoError, match=r"has no video stream \(it holds: audio"):
+    with pytest.raises(VideoError, match=r"no video stream found \(streams: audio"):
         open_video(path)
 
 
@@ -271,9 +271,7 @@ def test_a_file_that_is_replaced_while_open_is_noticed(tmp_path):
     other = write_clip(tmp_path / "other.mp4", 40, options=X264 | {"crf": "40"})
     with open_video(path) as reader:
         path.write_bytes(other.read_bytes())
-        with pytest.raises(
-            VideoError, match=r"it has changed since it was opened; open it again|reading the file fails"
-        ):
+        with pytest.raises(VideoError, match=r"has changed since it was opened|could not read the file"):
             reader.get_frames([50])
 
 

@@ -253,7 +253,7 @@ def test_where_lists_cannot_be_kept_videos_open_as_ever_and_it_is_said_once(clip
     for _ in range(3):
         with open_video(clip, index_cache=kept) as reader:
             assert numbers_of(reader.get_frames([7])) == [7]
-    assert caplog.text.count("frame indexes cannot be kept in") == 1
+    assert caplog.text.count("cannot cache frame indexes in") == 1
 
 
 def test_failures_are_not_kept(tmp_path, kept):

@@ -57,7 +57,7 @@ def test_no_numbers_give_no_frames(reader):
 
 @pytest.mark.parametrize("number", [60, -61, 10**9])
 def test_a_number_outside_the_video_is_an_index_error_that_names_the_length(reader, number):
-    with pytest.raises(IndexError, match=rf"frame {number} is out of range, the video has 60 frames"):
+    with pytest.raises(IndexError, match=rf"frame {number} is out of range; the video has 60 frames"):
         reader.get_frames([0, number])
 
 
@@ -68,7 +68,7 @@ def test_a_number_that_is_no_integer_is_refused(reader, number):
 
 
 def test_a_single_number_is_refused_with_the_way_to_write_it(reader):
-    with pytest.raises(TypeError, match=r"must be a sequence of frame numbers, got 3: write \[3\]"):
+    with pytest.raises(TypeError, match=r"must be a sequence of frame numbers, got 3; pass \[3\]"):
         reader.get_frames(3)
 
 
@@ -134,7 +134,7 @@ def test_a_time_finds_the_frame_on_screen(reader):
 
 @pytest.mark.parametrize("seconds", [-0.1, 2.1, float("nan"), float("inf")])
 def test_a_time_outside_the_video_is_refused(reader, seconds):
-    with pytest.raises(ValueError, match=rf"there is no frame at {seconds} s, the video lasts 2\.000 s"):
+    with pytest.raises(ValueError, match=rf"there is no frame at {seconds} s; the video is 2\.000 s"):
         reader.index_at(seconds)
 
 
@@ -147,7 +147,7 @@ def test_a_closed_reader_says_so(clip):
 
 
 def test_a_reader_cannot_be_pickled(reader):
-    with pytest.raises(TypeError, match="holds an open decoder and cannot be pickled: hand over its path"):
+    with pytest.raises(TypeError, match="cannot be pickled"):
         pickle.dumps(reader)
 
 
@@ -207,7 +207,7 @@ def test_every_thread_reads_with_a_reader_of_its_own(clip):
 
 
 def test_a_misspelt_reader_is_answered_with_the_names(clip):
-    with pytest.raises(ValueError, match=r"unknown reader 'decrod', the readers are 'auto', .*did you mean 'decord'\?"):
+    with pytest.raises(ValueError, match=r"unknown reader 'decrod'; choose from 'auto', .*did you mean 'decord'\?"):
         open_video(clip, reader="decrod")
 
 
@@ -343,7 +343,7 @@ def test_a_bridge_to_what_is_not_installed_is_said(bridge, clip, framework):
     if importlib.util.find_spec(framework):
         pytest.skip(f"{framework} is installed")
     bridge.set_bridge(framework)
-    with pytest.raises(VideoError, match=r"decord is told to hand its frames .*decord\.bridge\.reset_bridge\(\)"):
+    with pytest.raises(VideoError, match=r"decord\.bridge\.reset_bridge\(\)"):
         frames_by_decord(clip, [0])
 
 

@@ -40,7 +40,7 @@ REFUSED = {
         "cockatoo_720p_yuv444.mp4": "4:4:4",
         "derived_trimcopy_cockatoo.mp4": "edit list",
         "derived_truncated_faststart_udacity.mp4": "cut off",
-        "nasa_13013_multistream.mp4#0": "cannot choose a stream",
+        "nasa_13013_multistream.mp4#0": "cannot select a stream",
         "pattern_av1.mkv": "av1",
     },
     "torchcodec": {"cockatoo_720p_yuv444.mp4": "4:4:4"},
@@ -130,7 +130,7 @@ def test_streaming_a_video_gives_every_frame_in_order(sample_videos, clip, threa
 def test_a_reader_that_would_be_wrong_is_refused_with_the_reason(sample_videos, name, clip):
     skip_without(name)
     with pytest.raises(
-        VideoError, match=rf"'{name}' is not exact for this file: .*{REFUSED[name][clip]}.*use reader='auto'"
+        VideoError, match=rf"'{name}' is not frame-accurate for this file: .*{REFUSED[name][clip]}.*use reader='auto'"
     ):
         open_clip(sample_videos, clip, reader=name)
 
@@ -200,7 +200,7 @@ def test_behind_the_end_of_a_cut_off_video_an_error_says_how_many_frames_there_a
     with open_video(sample_videos / "derived_truncated_faststart_udacity.mp4") as reader:
         assert len(reader) == 13
         with pytest.raises(
-            VideoError, match="frame 13 cannot be read, only the first 13 frames can: the file is cut off"
+            VideoError, match=r"frame 13 cannot be read; only the first 13 frames .*: the file is cut off"
         ):
             reader.get_frames([0, 13])
         with pytest.raises(IndexError, match="frame 38 is out of range"):

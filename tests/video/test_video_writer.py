@@ -201,7 +201,7 @@ def test_an_error_of_what_makes_the_frames_leaves_nothing(tmp_path):
     "wrong", [np.zeros((32, 48, 3)), np.zeros((32, 48), dtype=np.uint8), np.zeros((32, 48, 4), dtype=np.uint8), "frame"]
 )
 def test_what_is_no_frame_is_refused(tmp_path, wrong):
-    with pytest.raises(ValueError, match=r"frame 0 is .*; wanted a uint8 array"):
+    with pytest.raises(ValueError, match=r"frame 0 is .*; expected a uint8 array"):
         write_video(tmp_path / "clip.mp4", [wrong], fps=5)
 
 
@@ -221,7 +221,7 @@ def test_options_out_of_range_are_refused(tmp_path, name, options, message):
 
 
 def test_a_missing_folder_is_named(tmp_path):
-    with pytest.raises(FileNotFoundError, match=r"no folder .*nowhere to write clip.mp4 into"):
+    with pytest.raises(FileNotFoundError, match=r"clip\.mp4: there is no folder .*nowhere"):
         write_video(tmp_path / "nowhere" / "clip.mp4", [numbered_frame(0)], fps=5)
 
 

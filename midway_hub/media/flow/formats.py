@@ -41,17 +41,17 @@ class FlowField:
         """
         flow = np.asarray(flow)
         if flow.ndim != 3 or flow.shape[2] != 2 or 0 in flow.shape:
-            advice = "; move its channels to the end" if flow.ndim == 3 and flow.shape[0] == 2 else ""
+            advice = "; move the channel axis to the end" if flow.ndim == 3 and flow.shape[0] == 2 else ""
             raise ValueError(f"flow must have shape (height, width, 2), got {flow.shape}{advice}")
         if flow.dtype.kind not in "fiu":
-            raise ValueError(f"flow must be real numbers, got {flow.dtype}")
+            raise ValueError(f"flow must have an integer or floating-point dtype, got {flow.dtype}")
         with np.errstate(over="ignore"):  # what float32 cannot hold becomes infinite, and so unknown
             flow = flow.astype(np.float32)
         known = np.isfinite(flow[..., 0]) & np.isfinite(flow[..., 1])
         if valid is not None:
             valid = np.asarray(valid)
             if valid.shape != known.shape:
-                raise ValueError(f"valid has shape {valid.shape}, wanted that of the flow, {known.shape}")
+                raise ValueError(f"valid has shape {valid.shape}; expected the flow's height and width, {known.shape}")
             known &= valid != 0
         return cls(flow if known.all() else np.where(known[..., None], flow, np.float32(0)), known)
 
@@ -75,10 +75,10 @@ def check_claim(shape: Sequence[int], item_bytes: int, held: int, *, packed: boo
     wanted = math.prod(shape) * item_bytes
     most = held * DEFLATE if packed else held
     if min(shape, default=0) < 0 or wanted > most:
-        room = f"{held:,} compressed bytes are at most {most:,}" if packed else f"it has {held:,}"
+        room = f"{held:,} compressed bytes can expand to at most {most:,}" if packed else f"only {held:,} are present"
         raise ValueError(
-            f"its header announces an array of {'×'.join(map(str, shape))}, {wanted:,} bytes; {room}. "
-            "It is damaged or cut short: copy it again"
+            f"the header declares an array of {'×'.join(map(str, shape))} ({wanted:,} bytes), but {room}. The file is "
+            "damaged or truncated: copy it again"
         )
     return wanted
 
@@ -93,13 +93,15 @@ UNKNOWN, UNKNOWN_FROM = 1e10, 1e9  # Middlebury's own conventions
 def decode_flo(data: bytes) -> FlowField:
     """Read flow; numbers above 1e9 mean that it is not known."""
     if len(data) < FLO_HEADER.size or data[:4] != FLO_MAGIC:
-        raise ValueError(f"no .flo: it starts with {data[:4]!r}, wanted {FLO_MAGIC!r} and two sizes")
+        raise ValueError(f"not a .flo file: it starts with {data[:4]!r}; expected {FLO_MAGIC!r}, width and height")
     _, width, height = FLO_HEADER.unpack_from(data)
     if width < 1 or height < 1:
-        raise ValueError(f"its header says {width}×{height} pixels (width×height)")
+        raise ValueError(f"the header declares an invalid size, {width}×{height} pixels (width×height)")
     wanted = FLO_HEADER.size + 8 * width * height
     if len(data) != wanted:
-        raise ValueError(f"{width}×{height} pixels of flow are {wanted} bytes, it has {len(data)}")
+        raise ValueError(
+            f"expected {wanted} bytes for {width}×{height} pixels of flow, got {len(data)}; copy the file again"
+        )
     flow = np.frombuffer(data, "<f4", offset=FLO_HEADER.size).reshape(height, width, 2)
     return FlowField.of(flow, (np.abs(flow) <= UNKNOWN_FROM).all(axis=2))
 
@@ -108,7 +110,10 @@ def encode_flo(field: FlowField) -> bytes:
     """Write flow, 1e10 where it is not known; flow so large that it would mean "not known" is refused."""
     largest = float(np.abs(field.flow).max())
     if largest > UNKNOWN_FROM:
-        raise ValueError(f"a .flo takes flow above {UNKNOWN_FROM:g} pixels for unknown, got {largest:g}")
+        raise ValueError(
+            f".flo treats values above {UNKNOWN_FROM:g} pixels as unknown, got {largest:g}; mark those pixels as "
+            "invalid, or write .npz"
+        )
     height, width = field.valid.shape
     return FLO_HEADER.pack(FLO_MAGIC, width, height) + field.with_unknown(UNKNOWN).astype("<f4").tobytes()
 
@@ -125,32 +130,33 @@ def decode_flo5(data: bytes) -> FlowField:
     try:
         with h5py.File(io.BytesIO(data), "r") as file:
             if DATASET not in list(file):
-                raise ValueError(f"it has no data set {DATASET!r}; there are: {', '.join(file) or 'none'}")
+                raise ValueError(f"no dataset named {DATASET!r}; the file contains: {', '.join(file) or 'nothing'}")
             return FlowField.of(_dataset(file, h5py)[()])
     except (OSError, RuntimeError, TypeError, KeyError) as error:
-        raise ValueError(f"no HDF5 file, or a damaged one: {error}") from None
+        raise ValueError(f"not a valid HDF5 file: {error}") from None
 
 
 def _dataset(file: Any, h5py: ModuleType) -> Any:
     """Return the data set, once it is sure that it is one, that this file holds it, and all of it."""
     link = file.get(DATASET, getlink=True)
     if isinstance(link, h5py.ExternalLink):
-        raise ValueError(f"its {DATASET!r} is a link to {link.path!r} of another file, {link.filename}; give that file")
+        raise ValueError(f"{DATASET!r} is a link to {link.path!r} in another file, {link.filename}; pass that file")
     try:
         found = file[DATASET]
     except (KeyError, OSError, RuntimeError):  # h5py's versions differ in what links that lead nowhere raise
         if not isinstance(link, h5py.SoftLink):
             raise
         raise ValueError(
-            f"its {DATASET!r} is a link to {link.path!r}, which this file does not hold; "
-            "write the file again with the numbers in it"
+            f"{DATASET!r} is a broken link to {link.path!r}; save the file again with the data included"
         ) from None
     if not isinstance(found, h5py.Dataset) or not found.shape:
-        raise ValueError(f"its {DATASET!r} is not a data set of numbers but {found}")
+        raise ValueError(f"{DATASET!r} must be a numeric dataset, got {found}")
     if found.is_virtual or found.external:
-        raise ValueError(f"the numbers of its {DATASET!r} lie in other files; write it again with the numbers in it")
+        raise ValueError(
+            f"the data of {DATASET!r} is stored in other files; save the file again with the data included"
+        )
     if found.dtype.kind not in "fiu":
-        raise ValueError(f"its {DATASET!r} holds {found.dtype}; wanted real numbers")
+        raise ValueError(f"{DATASET!r} has dtype {found.dtype}; expected real numbers")
     _check_written(found)
     return found
 
@@ -161,8 +167,8 @@ def _check_written(found: Any) -> None:
     counts = [-(-side // part) for side, part in zip(found.shape, parts, strict=True)]
     stored = [count * part for count, part in zip(counts, parts, strict=True)]
     if found.chunks and 0 < found.id.get_num_chunks() < math.prod(counts):
-        seen = f"{found.id.get_num_chunks()} of {math.prod(counts)} parts"
-        raise ValueError(f"its {DATASET!r} holds {seen}; it was cut short: copy or write it again")
+        seen = f"{found.id.get_num_chunks()} of {math.prod(counts)} chunks"
+        raise ValueError(f"{DATASET!r} contains only {seen}; the file is truncated: copy or save it again")
     check_claim(stored, found.dtype.itemsize, found.id.get_storage_size(), packed=bool(found.chunks))
 
 
@@ -180,7 +186,7 @@ def _h5py() -> ModuleType:
     try:
         import h5py
     except ImportError as error:
-        raise ImportError(f".flo5 files are HDF5, which needs h5py: {how_to_install('h5py')} ({error})") from error
+        raise ImportError(f".flo5 files need h5py: {how_to_install('h5py')} ({error})") from error
     return h5py
 
 
@@ -208,14 +214,14 @@ def decode_kitti(data: bytes) -> FlowField:
         decoder.options, decoder.thread_count = {"err_detect": "crccheck+explode"}, 1
         frames = [*decoder.decode(av.Packet(data)), *decoder.decode(None)]
     except av.error.FFmpegError as error:
-        raise ValueError(f"the PNG is damaged or cut short: {error.strerror}") from None
+        raise ValueError(f"the PNG is damaged or truncated: {error.strerror}") from None
     # A colour that tRNS names as transparent adds an alpha channel to the same numbers.
     if (
         len(frames) != 1
         or frames[0].format.name not in (FORMAT, TRANSPARENT)
         or (frames[0].height, frames[0].width) != (height, width)
     ):
-        raise ValueError("the PNG is damaged: it does not hold the picture that its header announces")
+        raise ValueError("the PNG is damaged: its pixel data does not match its header")
     raw = frames[0].to_ndarray()[..., :3]
     return FlowField.of((raw[..., :2].astype(np.float32) - ZERO) / STEPS, raw[..., 2])
 
@@ -226,8 +232,8 @@ def encode_kitti(field: FlowField) -> bytes:
     if steps.min() < 0 or steps.max() > 2 * ZERO - 1:
         low, high = field.flow.min(), field.flow.max()
         raise ValueError(
-            f"KITTI's PNG holds flow from {LEAST:g} to {LARGEST:g} pixels, got {low:g} to {high:g}; "
-            "mark what lies outside as not valid, or write .flo"
+            f"KITTI PNG files store flow from {LEAST:g} to {LARGEST:g} pixels, got {low:g} to {high:g}; mark "
+            "out-of-range pixels as invalid, or write .flo"
         )
     raw = np.concatenate([steps, np.ones_like(steps[..., :1])], axis=2) * field.valid[..., None]
     encoder = av.CodecContext.create("png", "w")
@@ -240,12 +246,12 @@ def encode_kitti(field: FlowField) -> bytes:
 def _checked_header(data: bytes) -> tuple[int, int, bool]:
     """Height, width, and whether it is interlaced, of a 16-bit RGB PNG."""
     if not data.startswith(PNG_SIGNATURE) or len(data) < len(PNG_SIGNATURE) + IHDR.size:
-        raise ValueError(f"no PNG: it starts with {data[:8]!r}")
+        raise ValueError(f"not a PNG file: it starts with {data[:8]!r}")
     _, width, height, depth, colour, _, _, interlaced = IHDR.unpack_from(data, len(PNG_SIGNATURE))
     if (depth, colour) != (16, 2):
         raise ValueError(
-            f"it is a PNG of {depth} bit {COLOURS.get(colour, 'unknown colours')}; KITTI's flow is 16 bit RGB. "
-            "Is it a picture, or was it written again by a program that keeps 8 bits?"
+            f"the PNG is {depth}-bit {COLOURS.get(colour, 'of unknown colour type')}, but KITTI flow is 16-bit RGB. "
+            "It may be a visualisation or a re-saved copy; use the original flow file"
         )
     return height, width, bool(interlaced)
 
@@ -266,8 +272,8 @@ def _check_rows(data: bytes, height: int, width: int, interlaced: bool) -> None:
     if held != wanted:
         seen = f"more than {wanted:,}" if held > wanted else f"{held:,} of {wanted:,}"
         raise ValueError(
-            f"the PNG is damaged or cut short: its header announces {height}×{width} pixels (height×width), "
-            f"and it holds {seen} bytes of them"
+            f"the PNG is damaged or truncated: its header declares {height}×{width} pixels (height×width), and it "
+            f"contains {seen} bytes of pixel data"
         )
 
 
@@ -283,7 +289,7 @@ def array_of(data: bytes) -> np.ndarray:
     try:
         return _read_array(io.BytesIO(data), len(data))
     except ValueError as error:
-        raise ValueError(f"no .npy, or a damaged one: {error}") from None
+        raise ValueError(f"not a valid .npy file: {error}") from None
 
 
 def encode_npy(field: FlowField) -> bytes:
@@ -300,10 +306,10 @@ def decode_npz(data: bytes) -> FlowField:
         flow = arrays["flow"]
     elif "u" in arrays and "v" in arrays:
         if arrays["u"].shape != arrays["v"].shape:
-            raise ValueError(f"u has shape {arrays['u'].shape} and v {arrays['v'].shape}; wanted the same")
+            raise ValueError(f"u has shape {arrays['u'].shape} and v has shape {arrays['v'].shape}; they must match")
         flow = np.stack([arrays["u"], arrays["v"]], axis=-1)
     else:
-        raise ValueError(f"it has neither u and v nor flow; there are: {', '.join(names) or 'none'}")
+        raise ValueError(f"expected arrays named u and v, or flow; the file contains: {', '.join(names) or 'nothing'}")
     return FlowField.of(flow, arrays.get("valid"))
 
 
@@ -317,37 +323,37 @@ def encode_npz(field: FlowField) -> bytes:
 def _arrays(data: bytes) -> tuple[dict[str, np.ndarray], list[str]]:
     """Read the arrays that flow is made of, and list the names of all."""
     if data.startswith(np.lib.format.MAGIC_PREFIX):
-        raise ValueError("no .npz: it is a single array, as .npy files are")
+        raise ValueError("not an .npz archive but a single array; rename the file to .npy")
     try:
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
             members = {info.filename.removesuffix(".npy"): info for info in archive.infolist()}
             return {name: _member(archive, members[name]) for name in NAMES if name in members}, list(members)
     except (zipfile.BadZipFile, zlib.error, lzma.LZMAError, OSError, EOFError, NotImplementedError) as error:
-        raise ValueError(f"no .npz, or a damaged one: {error}") from None
+        raise ValueError(f"not a valid .npz file: {error}") from None
 
 
 def _member(archive: zipfile.ZipFile, info: zipfile.ZipInfo) -> np.ndarray:
     if info.flag_bits & ENCRYPTED:
-        raise ValueError(f"its member {info.filename} is encrypted; write the file again without a password")
+        raise ValueError(f"the entry {info.filename} is encrypted; save the file again without a password")
     packed = info.compress_type != zipfile.ZIP_STORED
     with archive.open(info) as file:
         try:
             return _read_array(file, info.compress_size, packed=packed)
         except ValueError as error:
-            raise ValueError(f"its member {info.filename} is not an array, or a damaged one: {error}") from None
+            raise ValueError(f"the entry {info.filename} is not a valid array: {error}") from None
 
 
 def _read_array(file: IO[bytes], held: int, *, packed: bool = False) -> np.ndarray:
     """Read a .npy of numbers, of which `held` bytes are there; memory is allocated once its header has been checked."""
     shape, in_columns, dtype = _read_header(file)
     if dtype.kind not in NUMBERS:
-        kind = "Python objects, which are not read" if dtype.hasobject else f"{dtype}"
-        raise ValueError(f"it holds {kind}; wanted real numbers")
+        kind = "Python objects" if dtype.hasobject else f"{dtype}"
+        raise ValueError(f"the array contains {kind}; expected real numbers")
     wanted = check_claim(shape, dtype.itemsize, held if packed else held - file.tell(), packed=packed)
     body = file.read(wanted)
     file.read(1)  # at its end, an archive compares a member with its checksum
     if len(body) != wanted:
-        raise ValueError(f"its header says {shape} {dtype}, {wanted:,} bytes; it has {len(body):,}")
+        raise ValueError(f"the header declares {shape} {dtype} ({wanted:,} bytes), but {len(body):,} bytes are present")
     return np.frombuffer(body, dtype).reshape(shape, order="F" if in_columns else "C")
 
 
@@ -355,11 +361,11 @@ def _read_header(file: IO[bytes]) -> tuple[tuple[int, ...], bool, np.dtype]:
     """Read shape, whether it is stored column by column, and type."""
     start = file.read(len(np.lib.format.MAGIC_PREFIX) + 2)
     if not start.startswith(np.lib.format.MAGIC_PREFIX):
-        raise ValueError(f"it starts with {start!r}, wanted {np.lib.format.MAGIC_PREFIX!r}")
+        raise ValueError(f"it starts with {start!r}; expected {np.lib.format.MAGIC_PREFIX!r}")
     readers = {b"\1\0": np.lib.format.read_array_header_1_0, b"\2\0": np.lib.format.read_array_header_2_0}
     version = start[-2:]
     if version not in readers:
-        raise ValueError(f"it is of version {list(version)} of the format; wanted 1.0 or 2.0, which hold plain numbers")
+        raise ValueError(f"unsupported format version {list(version)}; expected 1.0 or 2.0")
     try:
         return readers[version](file)
     except Exception as error:  # numpy reads the header as Python's literals, which fail in all of the language's ways
@@ -377,15 +383,17 @@ def decode_pfm(data: bytes) -> FlowField:
     """Read flow from the first two channels, of either byte order; what is not finite is not known."""
     header = PFM_HEADER.match(data)
     if header is None:
-        raise ValueError(f"no .pfm: it starts with {data[:16]!r}, wanted PF, width, height and scale")
+        raise ValueError(f"not a .pfm file: it starts with {data[:16]!r}; expected PF, width, height and scale")
     kind, width, height, scale = header[1], int(header[2]), int(header[3]), _scale(header[4])
     if kind == b"Pf":
-        raise ValueError("it has one channel (Pf), as disparity has; flow is in the first two of three (PF)")
+        raise ValueError("the file has one channel (Pf), like a disparity map; flow needs three channels (PF)")
     # The numbers are the end of the file: so a comment after the scale is told from numbers that look like one.
     start = len(data) - 12 * width * height
     if width < 1 or height < 1 or start < header.end() or not AFTER.fullmatch(data, header.end(), start):
         wanted = header.end() + 1 + 12 * width * height
-        raise ValueError(f"{width}×{height} pixels (width×height) are {wanted} bytes, it has {len(data)}")
+        raise ValueError(
+            f"expected {wanted} bytes for {width}×{height} pixels (width×height), got {len(data)}; copy the file again"
+        )
     order = "<" if scale < 0 else ">"
     rows = np.frombuffer(data, f"{order}f4", offset=start).reshape(height, width, 3)
     return FlowField.of(rows[::-1, :, :2])
@@ -405,7 +413,9 @@ def _scale(text: bytes) -> float:
     except ValueError:
         scale = 0.0
     if scale == 0:
-        raise ValueError(f"its scale, whose sign is the byte order, is {text!r}; wanted a number such as -1.0")
+        raise ValueError(
+            f"invalid scale {text!r} in the header; expected a number such as -1.0, whose sign gives the byte order"
+        )
     return scale
 
 
@@ -468,5 +478,5 @@ def write_flow(path: str | os.PathLike[str], flow: np.ndarray, valid: np.ndarray
 def _format_of(path: Path) -> tuple[Callable[[bytes], FlowField], Callable[[FlowField], bytes]]:
     if path.suffix.lower() not in _FORMATS:
         known = " ".join(FLOW_SUFFIXES)
-        raise FlowFileError(f"{path}: no form of flow is known by the ending {path.suffix!r}; known: {known}")
+        raise FlowFileError(f"{path}: unsupported extension {path.suffix!r} for a flow file; use one of {known}")
     return _FORMATS[path.suffix.lower()]

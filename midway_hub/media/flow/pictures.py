@@ -45,7 +45,7 @@ def flow_wheel(largest: float, *, size: int = 160) -> Image.Image:
     """
     largest = _positive("largest", largest)
     if size < 48:
-        raise ValueError(f"size of the wheel must be at least 48 pixels, got {size}")
+        raise ValueError(f"the colour wheel's size must be at least 48 pixels, got {size}")
     font_size = max(10, size // 11)
     centre, radius = (size - 1) / 2, (size - 1) / 2 - font_size - 4
     steps = (np.arange(size) - centre) / radius
@@ -81,7 +81,9 @@ def draw_arrows(
     field = FlowField.of(flow, valid)
     height, width = field.valid.shape
     if image.size != (width, height):
-        raise ValueError(f"the flow is that of {width}×{height} pixels (width×height), the image has {image.size}")
+        raise ValueError(
+            f"the flow is {width}×{height} pixels (width×height) but the image is {image.size}; resize one to match"
+        )
     step = max(8, max(image.size) // 24) if step is None else int(_positive("step", step))
     magnify = 1.0 if largest is None else step / _positive("largest", largest)
     line = max(1.0, step / 16)
@@ -111,7 +113,7 @@ def error_picture(error: np.ndarray, *, valid: np.ndarray | None = None, largest
 
 def error_legend(largest: float) -> Image.Image:
     """Draw the scale of `error_picture`, from 0 to `largest` pixels."""
-    return scale_bar(f"{_positive('largest', largest):.3g} px and more")
+    return scale_bar(f"{_positive('largest', largest):.3g} px or more")
 
 
 def longest_flow(field: FlowField) -> float:

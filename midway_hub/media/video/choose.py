@@ -59,7 +59,7 @@ def open_video(
     if reader != "auto" and reader not in READERS:
         close = difflib.get_close_matches(str(reader), ["auto", *READERS])
         hint = f"; did you mean {close[0]!r}?" if close else ""
-        raise ValueError(f"unknown reader {reader!r}, the readers are 'auto', {', '.join(map(repr, READERS))}{hint}")
+        raise ValueError(f"unknown reader {reader!r}; choose from 'auto', {', '.join(map(repr, READERS))}{hint}")
     if isinstance(num_threads, bool) or not isinstance(num_threads, int) or num_threads < 0:
         raise ValueError(f"num_threads must be 0 (automatic) or a positive integer, got {num_threads!r}")
 
@@ -110,7 +110,7 @@ def _open_indexed(index: VideoIndex, reader: str, num_threads: int) -> FrameRead
     if error := _import_error(asked):
         raise VideoError(f"{path}: reader {reader!r} cannot be used here: {error}; use reader='auto'")
     if reason := asked.refusal(index):
-        raise VideoError(f"{path}: reader {reader!r} is not exact for this file: {reason}; use reader='auto'")
+        raise VideoError(f"{path}: reader {reader!r} is not frame-accurate for this file: {reason}; use reader='auto'")
     return asked(index, num_threads=num_threads)
 
 

@@ -275,7 +275,7 @@ def index_video(path: Path, stream: int | None = None) -> VideoIndex:
         missing, broken_at = check_container(path)
         scan = Scan(container, video, broken_at)
         if scan.first_frame is None:
-            reason = scan.head_error or "it holds no complete frame"
+            reason = scan.head_error or "it contains no complete frame"
             raise VideoError(f"{path}: no frame of video stream {video.index} can be decoded: {reason}")
         packets, times = _frame_times(path, container, video, scan)
         cut = _why_cut(video, scan, missing)
@@ -334,7 +334,7 @@ def open_container(path: Path) -> Iterator[InputContainer]:
         container = av.open(str(path.absolute()), container_options=options, **_lenient_metadata(av.__version__))
     except (av.FFmpegError, OSError) as error:
         missing, _ = check_container(path)
-        hint = f"; the file is cut off, {missing} bytes of it are missing" if missing else ""
+        hint = f"; the file is truncated ({missing} bytes are missing): copy or download it again" if missing else ""
         raise VideoError(f"{path}: cannot be opened as a video: {why(error)}{hint}") from error
     with container:
         yield container
@@ -349,9 +349,9 @@ def _check_file(path: Path) -> None:
     if not path.exists():
         raise FileNotFoundError(f"there is no video file {path}")
     if not path.is_file():
-        raise VideoError(f"{path}: is a directory or device, not a video file")
+        raise VideoError(f"{path}: expected a video file, got a directory or device")
     if not path.stat().st_size:
-        raise VideoError(f"{path}: is empty (0 bytes), not a video")
+        raise VideoError(f"{path}: the file is empty (0 bytes); copy or download the video again")
 
 
 def _video_streams(container: InputContainer) -> list[VideoStream]:
@@ -368,11 +368,11 @@ def _best_stream(container: InputContainer) -> VideoStream:
 
 def _pick_stream(container: InputContainer, stream: int | None, path: Path) -> VideoStream:
     if container.format.name == "tty":
-        raise VideoError(f"{path}: cannot be opened as a video: it is text, which FFmpeg would draw as a terminal")
+        raise VideoError(f"{path}: cannot be opened as a video: it is a text file")
     streams = _video_streams(container)
     if not streams:
         kinds = ", ".join(sorted({s.type for s in container.streams})) or "nothing"
-        raise VideoError(f"{path}: has no video stream (it holds: {kinds})")
+        raise VideoError(f"{path}: no video stream found (streams: {kinds}); pass a video file")
     if stream is None:
         video = _best_stream(container)
     else:
@@ -381,7 +381,10 @@ def _pick_stream(container: InputContainer, stream: int | None, path: Path) -> V
             known = ", ".join(f"{s.index} ({s.width}x{s.height})" for s in streams)
             raise VideoError(f"{path}: stream {stream} is not a video stream; the video streams are {known}")
     if video.codec_context is None:
-        raise VideoError(f"{path}: video stream {video.index} is in a codec that this build of PyAV cannot decode")
+        raise VideoError(
+            f"{path}: this build of PyAV cannot decode the codec of video stream {video.index}; re-encode the video "
+            "as H.264"
+        )
     return video
 
 
@@ -403,7 +406,7 @@ def _frame_times(
                 return packets, times
         elif np.isin(scan.head, decoded).all():
             return packets, times
-    logger.info("%s: its packets do not tell the times of its frames; decoding it once to count them", path)
+    logger.info("%s: the packets have no frame timestamps; decoding the video once to count its frames", path)
     shown = _decode_times(path, video.index)
     increasing = bool(shown) and shown[0] != NO_TIME and (np.diff(shown) > 0).all()
     if not increasing:

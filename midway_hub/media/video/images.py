@@ -43,7 +43,8 @@ class ImageReader(FrameReader):
             if pixels.shape[:2] != (self.height, self.width):
                 raise FrameValueError(
                     f"{self.path}: frame {self.frame_name(number)} is {pixels.shape[0]}×{pixels.shape[1]} pixels "
-                    f"(height×width), the first frame {self.height}×{self.width}; the frames must be of one size"
+                    f"(height×width), but the first frame is {self.height}×{self.width}; resize all frames to the "
+                    "same size"
                 )
             yield pixels
 
@@ -153,8 +154,8 @@ def numbered_pictures(folder: Path) -> list[Path]:
     """
     names = [path.name for path in files_in(folder)]
     if not names:
-        raise FrameValueError(f"folder {folder} holds no pictures; wanted frames such as 00000.jpg, 00001.jpg")
+        raise FrameValueError(f"folder {folder} contains no images; expected frames such as 00000.jpg, 00001.jpg")
     try:
         return [folder / name for name in one_series(names).names]
     except ValueError as error:
-        raise FrameValueError(f"the pictures in folder {folder} are not the frames of one video: {error}") from None
+        raise FrameValueError(f"the images in folder {folder} are not the frames of one video: {error}") from None

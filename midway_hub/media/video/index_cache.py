@@ -61,7 +61,7 @@ def _read(place: Path, path: Path, stamp: dict[str, Any] | None) -> VideoIndex |
         return None
     digest, body = data[:32], data[32:]
     if _digest(body) != digest:
-        logger.info("%s: the frame index of %s is damaged, or of another version; rebuilding it", place, path)
+        logger.info("%s: the frame index of %s is damaged or from another version; rebuilding it", place, path)
         return None
     with np.load(io.BytesIO(body), allow_pickle=False) as arrays:
         facts = json.loads(arrays["facts"].tobytes())
@@ -112,4 +112,6 @@ def _summed(differences: np.ndarray) -> np.ndarray:
 
 @functools.cache
 def _say_once(folder: str, reason: str) -> None:
-    logger.warning("frame indexes cannot be kept in %s (%s): every video is scanned again", folder, reason)
+    logger.warning(
+        "cannot cache frame indexes in %s (%s); videos will be scanned each time they are opened", folder, reason
+    )

@@ -16,9 +16,9 @@ SEEKABLE_FORMATS = ("mov,mp4,m4a,3gp,3g2,mj2", "matroska,webm")
 def unsupported_reason(index: VideoIndex) -> str | None:
     """Say what both torchcodec and decord get wrong in this file, if anything."""
     if index.mirrored:
-        return "it does not mirror pictures as the display matrix asks"
+        return "it ignores the mirroring in the display matrix"
     if index.codec == "h264" and "444" in index.pixel_format:
-        return "it decodes H.264 4:4:4 of old x264 wrongly where it does not start at the first frame"
+        return "it decodes H.264 4:4:4 from old x264 versions incorrectly after seeking"
     return None
 
 
@@ -42,15 +42,17 @@ class TorchCodecReader(FrameReader):
                 device="cpu",
             )
         except (RuntimeError, ValueError) as error:
-            raise VideoError(f"{index.path}: torchcodec cannot open it: {error}") from error
+            raise VideoError(f"{index.path}: torchcodec cannot open it: {error}; use reader='auto'") from error
         if len(self._decoder) != len(index) and not index.cut:
             count = len(self._decoder)
-            raise VideoError(f"{index.path}: torchcodec counts {count} frames of {len(index)}; use reader='auto'")
+            raise VideoError(
+                f"{index.path}: torchcodec found {count} frames instead of {len(index)}; use reader='auto'"
+            )
 
     @staticmethod
     def refusal(index: VideoIndex) -> str | None:
         if index.packets is None or index.format not in SEEKABLE_FORMATS:
-            return f"it does not find frames exactly in a file of format {index.format!r}"
+            return f"it cannot seek accurately in the format {index.format!r}"
         return unsupported_reason(index)
 
     def _read(self, indices: Sequence[int]) -> np.ndarray:
@@ -64,7 +66,7 @@ class TorchCodecReader(FrameReader):
         off = np.flatnonzero(np.abs(batch.pts_seconds.numpy() - expected) > float(self.index.time_base) / 2)
         if len(off):
             raise VideoError(
-                f"{self.path}: frame {indices[off[0]]} cannot be decoded: torchcodec returns the one of "
+                f"{self.path}: frame {indices[off[0]]} cannot be decoded: torchcodec returned the frame at "
                 f"{batch.pts_seconds[off[0]]:.6f} s instead of {expected[off[0]]:.6f} s; use reader='pyav'"
             )
         return batch.data.numpy()
@@ -92,26 +94,26 @@ class DecordReader(FrameReader):
         try:
             self._decoder = decord.VideoReader(str(index.path), ctx=decord.cpu(0), num_threads=num_threads)
         except (RuntimeError, AssertionError) as error:
-            raise VideoError(f"{index.path}: decord cannot open it: {error}") from error
+            raise VideoError(f"{index.path}: decord cannot open it: {error}; use reader='auto'") from error
         if len(self._decoder) != len(index):
             count = len(self._decoder)
-            raise VideoError(f"{index.path}: decord counts {count} frames of {len(index)}; use reader='auto'")
+            raise VideoError(f"{index.path}: decord found {count} frames instead of {len(index)}; use reader='auto'")
 
     @staticmethod
     def refusal(index: VideoIndex) -> str | None:
         packets = index.packets
         if packets is None or index.format not in SEEKABLE_FORMATS:
-            return f"it does not find frames exactly in a file of format {index.format!r}"
+            return f"it cannot seek accurately in the format {index.format!r}"
         if index.codec not in _CODECS:
             return f"it is not known to decode {index.codec} exactly"
         if not index.is_default_stream:
-            return "it cannot choose a stream"
+            return "it cannot select a stream"
         if index.cut:
-            return f"it does not open such files: {index.cut}"
+            return f"it cannot open damaged files: {index.cut}"
         if packets.discard.any():
-            return "it ignores edit lists, and this file's hides some of its pictures"
+            return "it ignores edit lists, and this file has one that hides some frames"
         if packets.leading.any() or not index.only_idr:
-            return "it loses frames around key frames that do not reset the decoder (open GOP), which this file has"
+            return "it drops frames around open-GOP key frames, which this file has"
         return unsupported_reason(index)
 
     def _read(self, indices: Sequence[int]) -> np.ndarray:
@@ -121,9 +123,8 @@ class DecordReader(FrameReader):
             return _as_array(self._decoder.get_batch(list(indices)))
         except ImportError as error:  # of the framework that frames are to be handed to
             raise VideoError(
-                f"{self.path}: decord is told to hand its frames to another framework, and cannot: "
-                f"{' '.join(str(error).split())}; take that "
-                "back with decord.bridge.reset_bridge(), or use reader='auto'"
+                f"{self.path}: decord's bridge to another framework failed: {' '.join(str(error).split())}; call "
+                "decord.bridge.reset_bridge(), or use reader='auto'"
             ) from error
         except (decord.DECORDError, RuntimeError) as error:
             if len(indices) > 1:  # to name the frame

@@ -102,7 +102,7 @@ class Decoder:
         for ordinal, packet in enumerate(islice(landed, None if stop is None else stop - entry), entry):
             if not self._is_expected(ordinal, packet):
                 if not self._seekable:
-                    raise VideoError(f"{self._index.path}: it has changed since it was opened; open it again")
+                    raise VideoError(f"{self._index.path}: the file has changed since it was opened; open it again")
                 self._seekable = False
                 raise LostError
             yield ordinal, packet
@@ -142,7 +142,7 @@ class Decoder:
         try:
             yield from (packet for packet in self._container.demux(self._stream) if packet.size)
         except FFmpegError as error:
-            raise VideoError(f"{self._index.path}: reading the file fails: {why(error)}") from error
+            raise VideoError(f"{self._index.path}: could not read the file: {why(error)}") from error
 
     def _open(self) -> None:
         self._opened.close()
@@ -235,7 +235,7 @@ class PyAVReader(FrameReader):
                 if health or self.index.packets is None:
                     raise self._unreadable(number, str(damage)) from None
                 self._health[entry] = self._inspect(entry)
-        raise self._unreadable(number, "the decoder cannot start at any key frame before it")
+        raise self._unreadable(number, "no earlier key frame can be decoded")
 
     def _run_to(self, number: int, entry: int, health: _Health | None) -> VideoFrame:
         if health is None:
@@ -303,7 +303,7 @@ class _Run:
         while self._kept and self._kept[0][0] < pts:
             self._kept.popleft()
         if (self._due or 0) < all_before or not self._kept or self._kept[0][0] != pts:
-            raise DamageError("the decoder puts out no picture for it")
+            raise DamageError("the decoder returned no image for it")
         return self._kept[0][1]
 
     def _step(self) -> None:
@@ -319,9 +319,9 @@ class _Run:
             if pts < self._first or place == len(self._expected) or self._expected[place] != pts:
                 continue  # a leading picture of the entry point, or one behind the cut
             if self._due not in (None, place):
-                raise DamageError("a picture before it is missing")
+                raise DamageError("an earlier frame is missing")
             if frame.is_corrupt:
-                raise DamageError("its data, or that of a picture it refers to, is damaged")
+                raise DamageError("its data, or that of a frame it depends on, is damaged")
             self._due = place + 1
             self._kept.append((pts, frame))
 
@@ -353,12 +353,12 @@ def _inspect(decoder: Decoder, index: VideoIndex, entry: int) -> _Health:
         for tick, frame in step.pictures:
             seen.add(tick)
             if frame.is_corrupt and tick in ordinals:
-                bad[ordinals[tick]] = "the data of a picture is wrong"
+                bad[ordinals[tick]] = "the frame data is invalid"
         if seen and max(seen) > pts.max():
             break
     start = min((tick for tick in seen if tick >= pts[0]), default=int(pts.max()) + 1)
     for tick, ordinal in ordinals.items():
         if tick >= start and tick not in seen:
-            bad.setdefault(ordinal, "no picture comes out of it")
+            bad.setdefault(ordinal, "the decoder returned no image")
     first = min(bad, default=None)
     return _Health(start, end, first, "" if first is None else f"damaged from packet {first} on: {bad[first]}")

@@ -131,7 +131,7 @@ class FrameReader(ABC):
         """
         self._check_usable()
         if not isinstance(indices, Iterable):
-            raise TypeError(f"indices must be a sequence of frame numbers, got {indices!r}: write [{indices!r}]")
+            raise TypeError(f"indices must be a sequence of frame numbers, got {indices!r}; pass [{indices!r}]")
         wanted = np.array([self._position(i) for i in indices], dtype=np.int64)
         frames = np.zeros((len(wanted), self.height, self.width, 3), np.uint8)
         places: dict[int, list[int]] = {}
@@ -197,8 +197,8 @@ class FrameReader(ABC):
         low, high = self._measure_range()
         if high - low < NARROW_RANGE:
             logger.warning(
-                "%s: the frames use a narrow range, %.2g%% of the full scale, and look almost uniform to a network; "
-                "use --stretch (stretch=True in Python) to stretch it",
+                "%s: the frames use a narrow range (%.2g%% of the full scale) and will look almost uniform to the "
+                "network; use --stretch (stretch=True in Python) to increase the contrast",
                 self.path,
                 100 * (high - low),
             )
@@ -216,7 +216,7 @@ class FrameReader(ABC):
             ValueError: The time lies outside the video.
         """
         if not (math.isfinite(seconds) and 0 <= seconds <= self.duration):
-            raise ValueError(f"{self.path}: there is no frame at {seconds} s, the video lasts {self.duration:.3f} s")
+            raise ValueError(f"{self.path}: there is no frame at {seconds} s; the video is {self.duration:.3f} s long")
         slack = min(5e-7, 0.01 / self.fps)  # so that 0.1 + 0.2 finds the frame of 0.3
         return int(np.searchsorted(self.timestamps, seconds + slack, side="right")) - 1
 
@@ -259,7 +259,9 @@ class FrameReader(ABC):
         self.close()
 
     def __reduce__(self) -> tuple:
-        raise TypeError("a frame reader holds an open decoder and cannot be pickled: hand over its path, and reopen it")
+        raise TypeError(
+            "a frame reader has an open decoder and cannot be pickled; pass the path instead and call open_video again"
+        )
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.path.name}: {len(self)} frames of {self.width}x{self.height}>"
@@ -299,7 +301,9 @@ class FrameReader(ABC):
     def _position(self, number: int) -> int:
         """A frame number within the video, from one that may be negative."""
         if isinstance(number, bool | np.bool_):
-            raise TypeError("frame numbers must be integers, got a boolean: np.flatnonzero turns a mask into numbers")
+            raise TypeError(
+                "frame numbers must be integers, got a boolean; convert a mask to indices with np.flatnonzero"
+            )
         try:
             number = operator.index(number)
         except TypeError:
@@ -309,8 +313,10 @@ class FrameReader(ABC):
             return number % length
         cut = self.index.cut
         if cut and length <= number and (self.index.announced is None or number < self.index.announced):
-            raise VideoError(f"{self.path}: frame {number} cannot be read, only the first {length} frames can: {cut}")
-        raise IndexError(f"{self.path}: frame {number} is out of range, the video has {length} frames")
+            raise VideoError(
+                f"{self.path}: frame {number} cannot be read; only the first {length} frames are readable: {cut}"
+            )
+        raise IndexError(f"{self.path}: frame {number} is out of range; the video has {length} frames")
 
 
 # -- the list of a video's frames: their times, and where decoding has to start to reach each of them ------------------

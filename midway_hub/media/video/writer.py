@@ -67,9 +67,14 @@ def write_video(
     if not 0 < fps <= MAX_FPS:
         raise ValueError(f"fps must be above 0 and at most {MAX_FPS:,}, got {fps}")
     if path.suffix.lower() == ".gif" and fps > GIF_FPS:
-        logger.warning("%s: a .gif shows at most %d of the %g frames per second; .mp4 keeps all", path, GIF_FPS, fps)
+        logger.warning(
+            "%s: GIF output is limited to %d frames per second (the video has %g); use .mp4 to keep every frame",
+            path,
+            GIF_FPS,
+            fps,
+        )
     if isinstance(crf, bool) or not isinstance(crf, int) or not 0 <= crf <= 51:
-        raise ValueError(f"crf must be a whole number from 0 to 51, got {crf!r}")
+        raise ValueError(f"crf must be an integer from 0 to 51, got {crf!r}")
     if shown_at is not None and not callable(shown_at) and _are_even(shown_at, fps):
         shown_at = None
     with whole_file(path) as partial:
@@ -181,7 +186,7 @@ def _added(container: Any, codec: str, rate: Fraction, options: dict[str, str]) 
         return container.add_stream(codec, rate=rate, options=options)
     except av.codec.codec.UnknownCodecError:
         raise VideoError(
-            f"this PyAV has no {codec}; the wheels of PyPI have it: pip install --force-reinstall av"
+            f"this build of PyAV has no {codec} encoder; install the PyPI wheel: pip install --force-reinstall av"
         ) from None
 
 
@@ -231,11 +236,11 @@ def _palette_of_each() -> Callable[[np.ndarray], av.VideoFrame]:
 def _check(frame: np.ndarray, number: int, shape: tuple[int, ...] | None) -> None:
     if not isinstance(frame, np.ndarray) or frame.dtype != np.uint8 or frame.ndim != 3 or frame.shape[2] != 3:
         seen = f"{frame.dtype} {frame.shape}" if isinstance(frame, np.ndarray) else type(frame).__name__
-        raise ValueError(f"frame {number} is {seen}; wanted a uint8 array of shape (height, width, 3)")
+        raise ValueError(f"frame {number} is {seen}; expected a uint8 array of shape (height, width, 3)")
     if shape is not None and frame.shape != shape:
         raise ValueError(
-            f"frame {number} is {frame.shape[0]}×{frame.shape[1]} pixels (height×width), the frames before it "
-            f"{shape[0]}×{shape[1]}; a video has one size"
+            f"frame {number} is {frame.shape[0]}×{frame.shape[1]} pixels (height×width), but earlier frames are "
+            f"{shape[0]}×{shape[1]}; resize all frames to the same size"
         )
 
 

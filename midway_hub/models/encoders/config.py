@@ -30,7 +30,7 @@ class FrozenEncoderConfig(PartConfig):
             "64 hexadecimal digits, or None",
             lambda value: value is None or re.fullmatch(r"[0-9a-f]{64}", str(value)) is not None,
         ),
-        **dict.fromkeys(("image_mean", "image_std"), several(3, ("a number per RGB channel", is_number))),
+        **dict.fromkeys(("image_mean", "image_std"), several(3, ("one number per RGB channel", is_number))),
     }
 
     @classmethod
@@ -74,6 +74,6 @@ class FrozenEncoderConfig(PartConfig):
     def _check(self) -> None:
         if not isinstance(self.source, str) or self.library not in MAKERS or not self.name:
             raise ValueError(
-                f"an encoder is named as timm:NAME, transformers:ID or midway:NAME, got {shown(self.source)}; for "
-                "example timm:vit_small_patch14_dinov2"
+                f"an encoder must be given as timm:NAME, transformers:ID or midway:NAME, got {shown(self.source)}; "
+                "for example timm:vit_small_patch14_dinov2"
             )

@@ -83,7 +83,7 @@ class ExternalEncoder(nn.Module):
         """Return (B, 1+N, D) of (B, P+N, D), whose first P are a CLS token, registers, both or nothing."""
         others = tokens.shape[1] - patches
         if tokens.ndim != 3 or others < 0:
-            raise ValueError(f"its blocks give {tuple(tokens.shape)} for {patches} patches")
+            raise ValueError(f"its blocks return shape {tuple(tokens.shape)} for {patches} patches")
         first = tokens[:, :1] if self._has_cls and others else tokens[:, others:].mean(dim=1, keepdim=True)
         return torch.cat([first, tokens[:, others:]], dim=1)
 
@@ -95,7 +95,8 @@ class ExternalEncoder(nn.Module):
             return self.tokens(frame, (0, self.depth - 1))[-1].shape[-1]
         except (RuntimeError, ValueError, AssertionError, TypeError, IndexError) as error:
             raise ValueError(
-                f"{config} cannot be read patch by patch at any size of frame, which dynamics need: {first_line(error)}"
+                f"{config} does not return patch tokens for arbitrary frame sizes, which the dynamics need: "
+                f"{first_line(error)}. Use another encoder"
             ) from error
 
 
@@ -112,8 +113,9 @@ def values_digest(tensors: Iterable[Tensor]) -> str:
 def check_same_weights(wanted: FrozenEncoderConfig, found: FrozenEncoderConfig) -> None:
     if wanted.sha256 not in (None, found.sha256):
         raise CorruptWeightsError(
-            f"the encoder {found} has other weights than those that these dynamics were trained on: sha256 "
-            f"{found.sha256}, wanted {wanted.sha256}. Get the revision that was used then, or train dynamics on these"
+            f"the weights of the encoder {found} differ from those that these dynamics were trained on: sha256 "
+            f"{found.sha256}, expected {wanted.sha256}. Use the original revision of the encoder, or retrain the "
+            "dynamics"
         )
 
 

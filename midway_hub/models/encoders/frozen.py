@@ -47,7 +47,7 @@ class FrozenEncoder(nn.Module):
         for name, value in own_numbers(encoder).items():
             if getattr(self._network, name) != value:
                 raise ValueError(
-                    f"{name} is {getattr(self._network, name)}, and the encoder {encoder.config} has {value}"
+                    f"{name} is {getattr(self._network, name)}, but the encoder {encoder.config} has {value}"
                 )
         self._held = [encoder.to(self.cls_token.device, self.cls_token.dtype)]
 
@@ -81,7 +81,7 @@ class FrozenEncoder(nn.Module):
 
     def _save_to_state_dict(self, *args: Any, **kwargs: Any) -> None:
         if any(parameter.requires_grad for parameter in self.parameters()):
-            logger.warning("%s was unfrozen, but its weights are not part of the network's state", self.config)
+            logger.warning("%s was unfrozen, but its weights are not saved in the network's state_dict", self.config)
         super()._save_to_state_dict(*args, **kwargs)
 
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> FrozenEncoder:
@@ -105,7 +105,7 @@ def config_for_encoder(encoder: ExternalEncoder, keywords: Mapping[str, Any], *,
     own = own_numbers(encoder)
     for name, value in own.items():
         if keywords.get(name, value) != value:
-            raise ValueError(f"{name} is {keywords[name]}, and the encoder {encoder.config} has {value}; leave it out")
+            raise ValueError(f"{name} is {keywords[name]}, but the encoder {encoder.config} has {value}; omit it")
     width = encoder.embed_dim
     patch = encoder.patch_size
     heads = next(count for count in (6, 16, 8, 4, 2, 1) if width % count == 0 and width // count >= min(16, width))

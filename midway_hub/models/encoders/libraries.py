@@ -71,7 +71,7 @@ def load_external(
         found = load(config, {"cache_dir": cache_dir, "token": token, "local_files_only": alone})
     check_same_weights(config, found.config)
     if not config.trained:
-        logger.warning("%s has random weights: for tests and trials", config)
+        logger.warning("%s has random weights; use it for testing only", config)
     elif _is_published(config) and not alone:
         _tell_licence(found, cache_dir, token)
     return found
@@ -87,8 +87,8 @@ def _tell_licence(encoder: ExternalEncoder, cache_dir: str | Path | None, token:
         return
     licence = origin_of(repo_id, cache_dir=cache_dir, token=token).licence
     logger.warning(
-        "%s is used under the licence of its publisher: %s (%s/%s)",
-        *(encoder.config, licence or "see its page", constants.ENDPOINT, repo_id),
+        "%s is subject to its publisher's licence: %s (%s/%s)",
+        *(encoder.config, licence or "see its model card", constants.ENDPOINT, repo_id),
     )
     write_note(note, {"licence": licence or "unknown"})
 
@@ -165,7 +165,9 @@ def _of_transformers(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> 
         numbers = _normalisation(config, options, for_clips=span > 1)
     missing = [key for key in loading["missing_keys"] if not key.startswith(NOT_READ)]
     if missing:
-        raise ValueError(f"{config} has no weights for {missing[0]} and {len(missing) - 1} more; it cannot be used")
+        raise ValueError(
+            f"{config} has no weights for {missing[0]} and {len(missing) - 1} more parameters; use another encoder"
+        )
     module = _VideoEncoder(module.encoder) if span > 1 else getattr(module, "vision_model", module)
     if getattr(module, "pooler", None) is not None:
         module.pooler = None
@@ -268,12 +270,12 @@ def _normalisation(config: FrozenEncoderConfig, options: Mapping[str, Any], *, f
 
     kind = AutoVideoProcessor if for_clips else AutoImageProcessor
     try:
-        with downloads(f"how {config} wants its frames"):
+        with downloads(f"the preprocessing of {config}"):
             said = kind.from_pretrained(config.name, **options).to_dict()
     except WeightsUnavailableError:
         raise
     except (OSError, ValueError):
-        logger.warning("%s does not say how its frames are normalised: ImageNet's numbers are taken", config)
+        logger.warning("%s has no preprocessing settings; using ImageNet mean and standard deviation", config)
         return IMAGENET
     return Normalisation.of_transformers(said)
 
@@ -288,8 +290,8 @@ def _commit(config: FrozenEncoderConfig, cache_dir: str | Path | None) -> str | 
 
 def _no_tokens(config: FrozenEncoderConfig, kind: str) -> ValueError:
     return ValueError(
-        f"{config} ({kind}) gives maps, not a token for every patch, which dynamics need; name a vision transformer, "
-        "such as timm:vit_small_patch14_dinov2"
+        f"{config} ({kind}) returns feature maps, but the dynamics need patch tokens; use a vision transformer such "
+        "as timm:vit_small_patch14_dinov2"
     )
 
 
@@ -308,10 +310,10 @@ def _plainly(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> Iterator
     except (OSError, ImportError) as error:
         why = first_line(error)
         if access["local_files_only"] and _is_published(config):
-            why = "it is not in the cache, and there is no connection to the Hub, or it is not to be asked"
+            why = "it is not in the cache, and the Hub is unreachable or offline mode is on"
         raise WeightsError(
-            f"the encoder {config} could not be loaded: {why}. Its weights are downloaded once from their publisher; "
-            "if a folder lies elsewhere now, correct its name (encoder.source in a network's config.json)"
+            f"the encoder {config} could not be loaded: {why}. Load it once with network access to download its "
+            "weights; if it is a local folder that has moved, update encoder.source in the network's config.json"
         ) from error
 
 

@@ -139,7 +139,7 @@ def smoothness(source: Tensor, flow: Tensor, *, order: int = 2) -> Tensor:
     The first order penalises all flow but translations; the second lets affine flow pass.
     """
     if order not in (1, 2):
-        raise ValueError(f"smoothness is of first or second order, got {order}")
+        raise ValueError(f"the order of the smoothness loss must be 1 or 2, got {order}")
     total = flow.new_zeros(())
     for axis in (-1, -2):
         rest = source.shape[axis] - order

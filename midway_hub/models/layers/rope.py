@@ -18,7 +18,7 @@ def rotation(places: Tensor, width: int, base: float = BASE) -> Tensor:
     by base^(-4i / width) per patch.
     """
     if width % 4:
-        raise ValueError(f"rotary positions need heads of a multiple of 4 numbers, got {width}")
+        raise ValueError(f"RoPE needs a head dimension that is a multiple of 4, got {width}")
     quarter = width // 4
     steps = base ** -(torch.arange(quarter, device=places.device) / quarter)
     angles = places.float()[..., None] * steps  # (..., L, 2, quarter)

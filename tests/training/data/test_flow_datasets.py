@@ -500,7 +500,7 @@ def test_a_mask_that_announces_more_than_it_holds_is_refused_by_its_header(tmp_p
     with (tmp_path / "mask.npy").open("wb") as file:
         np.lib.format.write_array_header_1_0(file, {"descr": "|u1", "fortran_order": False, "shape": shape})
         file.write(bytes(7))
-    with pytest.raises(ValueError, match="its header announces an array"):
+    with pytest.raises(ValueError, match="header declares an array"):
         read_mask(tmp_path / "mask.npy")
 
 
@@ -554,7 +554,7 @@ def test_flow_without_its_frame_is_a_missing_file(tmp_path):
     [
         (["images/000000_10.png", "images/000000_11.png", "images/000001_10.png", "images/000001_11.png"], "2 videos"),
         (["images/1_img1.png", "images/1_img2.png", "images/2_img1.png", "images/2_img2.png"], "2 videos"),
-        (["images/1.png", "images/2.png", "images/3.png", "images/cover.png"], "named unlike the others"),
+        (["images/1.png", "images/2.png", "images/3.png", "images/cover.png"], "do not match the pattern"),
         (["images/1.png", "images/1.jpg"], "doubled"),
         (["flow/1.npz", "images/1.png", "images/2.png"], "are the flow of one frame; keep one of them"),
     ],

@@ -368,9 +368,9 @@ def test_files_named_unlike_the_frames_are_left_out_and_named(tmp_path, caplog):
 @pytest.mark.parametrize(
     ("names", "message"),
     [
-        (["0a1b.png", "9f8e7.png", "ab12cd.png", "ffee.png"], "their names give no order"),
-        (["1.png", "1.bmp", "2.png", "2.bmp"], "frames are doubled: 1.bmp and 1.png"),
-        (["f_1.png", "f_01.png", "f_2.png"], "frames are doubled: f_01.png and f_1.png"),
+        (["0a1b.png", "9f8e7.png", "ab12cd.png", "ffee.png"], "cannot infer the frame order"),
+        (["1.png", "1.bmp", "2.png", "2.bmp"], "1.bmp and 1.png"),
+        (["f_1.png", "f_01.png", "f_2.png"], "f_01.png and f_1.png"),
     ],
 )
 def test_frames_without_an_order_are_refused_with_their_folder(tmp_path, names, message):

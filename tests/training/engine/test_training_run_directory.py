@@ -174,15 +174,15 @@ def test_differences_name_dotted_keys_new_and_gone_ones_too():
     ("name", "content", "seen"),
     [
         ("data.json", b"", "it is empty"),
-        ("data.json", b"\0" * 200, "200 zero bytes"),
+        ("data.json", b"\0" * 200, "only zeros"),
         ("data.json", b'{"fingerprint": {"items"', "line 1, column 25"),
-        ("data.json", b"[]", "it holds a list, no mapping"),
+        ("data.json", b"[]", "a list instead of a mapping"),
         ("data.json", b"{}", "it has no 'fingerprint' and no 'rejected'"),
-        ("data.json", b"\xff\xfe", "byte 0 is not UTF-8 text"),
-        ("config.yaml", b"", "it holds nothing, no mapping"),
+        ("data.json", b"\xff\xfe", "invalid UTF-8 at byte 0"),
+        ("config.yaml", b"", "nothing instead of a mapping"),
         ("config.yaml", b"\0" * 200, r"the character '\x00' at position 0"),
         ("config.yaml", b"model: {width: 16", "is not valid YAML in line 1"),
-        ("config.yaml", b"- 1\n", "it holds a list, no mapping"),
+        ("config.yaml", b"- 1\n", "a list instead of a mapping"),
     ],
 )
 def test_a_damaged_file_of_a_run_is_named_with_what_to_do(tmp_path, job, name, content, seen):

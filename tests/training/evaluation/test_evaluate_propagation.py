@@ -337,7 +337,7 @@ def numbered_lines(davis, *names):
 
 def test_masks_of_black_and_white_are_refused_or_taken_as_one_object(placed, davis, tmp_path):
     black_and_white(davis)
-    with pytest.raises(SampleError, match=r"other: .* holds no objects, only 0, 255: .*--binary-masks"):
+    with pytest.raises(SampleError, match=r"other: .* no objects, only the values 0, 255: .*--binary-masks"):
         evaluate_propagation(placed, davis_sequences(davis), PROTOCOL)
     result = evaluate_propagation(placed, davis_sequences(davis, binary=True), PROTOCOL)
     assert (result.dataset, result.numbers.objects) == ("davis2017/val", 2)
@@ -392,7 +392,7 @@ def test_the_command_takes_binary_masks_of_davis_alone(model, davis, vip):
 
 def test_a_video_without_objects_is_refused(placed, davis):
     save_labels(davis / "Annotations/480p/other/00000.png", stripes(0, 0, 255))
-    with pytest.raises(SampleError, match=r"other: .*00000\.png holds no objects, only 0, 255: .*--binary-masks"):
+    with pytest.raises(SampleError, match=r"other: .*00000\.png no objects, only the values 0, 255: .*--binary-masks"):
         evaluate_propagation(placed, davis_sequences(davis), PROTOCOL)
 
 

@@ -26,10 +26,10 @@ def test_what_was_measured_is_found_again(folder):
     ("content", "seen"),
     [
         (b"", "it is empty"),
-        (b"\0" * 30, "30 zero bytes"),
-        (b"[1]", "a list, no mapping"),
+        (b"\0" * 30, "only zeros"),
+        (b"[1]", "a list instead of a mapping"),
         (b'{"protocol": {}}', "no 'measured'"),
-        (b'{"protocol": {}, "measured": []}', "a list, no mapping"),
+        (b'{"protocol": {}, "measured": []}', "a list instead of a mapping"),
         (b'{"protocol": "\xff"}', "byte 14 is not UTF-8 text"),
     ],
 )

@@ -329,7 +329,7 @@ def test_images_are_read_with_the_label_maps_of_the_same_names(tmp_path):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"mode": "RGB"}, r"is a colour picture \(mode RGB\), but one number per pixel is wanted"),
+        ({"mode": "RGB"}, r"is a colour image \(mode RGB\)"),
         ({"size": (40, 48)}, r"is \(40, 48\) pixels, its image \(80, 48\)"),
     ],
 )
