@@ -236,11 +236,16 @@ def origin_of(
         folder = found if found.is_dir() else found.parent
         released = of_file(str(read_note(folder / CONVERSION).get("source", {}).get("file")))
         return _registered(released) if released else _by_card(folder / CARD, found.name)
+    return origin_of_repository(found)
+
+
+def origin_of_repository(repository: Repository) -> Origin:
+    """Tell whose weights a Hub repository contains, by its card; they need not be a Midway Network's."""
     try:
-        card = found.fetch_if_published(CARD)
+        card = repository.fetch_if_published(CARD)
     except WeightsError:  # the weights are in the cache, and the Hub is unreachable
         card = None
-    return _by_card(card, found.repo_id, repo_id=found.repo_id)
+    return _by_card(card, repository.repo_id, repo_id=repository.repo_id)
 
 
 def _registered(name: str) -> Origin:

@@ -18,7 +18,7 @@ import torch
 from huggingface_hub import constants, try_to_load_from_cache
 from torch import Tensor, nn
 
-from midway_hub.hub.cards import origin_of
+from midway_hub.hub.cards import origin_of_repository
 from midway_hub.hub.connection import (
     WeightsError,
     WeightsUnavailableError,
@@ -26,7 +26,7 @@ from midway_hub.hub.connection import (
     downloads,
     hub_answers,
 )
-from midway_hub.hub.repository import commit_of
+from midway_hub.hub.repository import Repository, commit_of
 from midway_hub.hub.resolution import lies_here, looks_like_path, missing_path
 from midway_hub.hub.weight_files import CONFIG, own_cache, read_note, write_note
 from midway_hub.models.backbone import MidwayBackbone
@@ -85,7 +85,8 @@ def _tell_licence(encoder: ExternalEncoder, cache_dir: str | Path | None, token:
     note = own_cache(cache_dir) / "licences" / f"{repo_id.replace('/', '--')}.json"
     if repo_id.count("/") != 1 or read_note(note):
         return
-    licence = origin_of(repo_id, cache_dir=cache_dir, token=token).licence
+    repository = Repository(repo_id, cache_dir=None if cache_dir is None else Path(cache_dir), token=token)
+    licence = origin_of_repository(repository).licence
     logger.warning(
         "%s is subject to its publisher's licence: %s (%s/%s)",
         *(encoder.config, licence or "see its model card", constants.ENDPOINT, repo_id),
