@@ -1,14 +1,59 @@
-"""Loading an encoder by name or folder, whatever its architecture."""
+"""Loading without naming a class: the default model, and an encoder of any architecture."""
 
+import logging
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import torch
 
+from midway_hub.hub.connection import CorruptWeightsError, WeightsError
 from midway_hub.hub.weight_files import stored_type
 from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
 from midway_hub.models.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.registry import DEFAULT_MODEL
+
+BEST_MODEL = "midway_dinov2"  # the default for real footage; its encoder is downloaded on first use
+
+logger = logging.getLogger("midway_hub")
+
+
+def load_default(
+    model: str | Path | None = None,
+    *,
+    fallback: str = DEFAULT_MODEL,
+    warn: Callable[[str], None] = logger.warning,
+    **kwargs: Any,
+) -> tuple[MidwayNetwork, str]:
+    """Load the model that the user named, or else `midway_dinov2`, or a bundled one if that cannot be downloaded.
+
+    Args:
+        model: What the user named, as for `MidwayNetwork.from_pretrained`; it is never replaced. None: the default.
+        fallback: The checkpoint to load if the default's encoder cannot be downloaded.
+        warn: Called with a message if `fallback` is loaded.
+        **kwargs: Passed on to `from_pretrained`.
+
+    Returns:
+        The network, and the name that it was loaded by.
+
+    Raises:
+        ValueError: The name is unknown, or an option is invalid.
+        OSError: The files of a named model could not be found, downloaded or read.
+    """
+    if model is not None:
+        return MidwayNetwork.from_pretrained(model, **kwargs), str(model)
+    try:
+        return MidwayNetwork.from_pretrained(BEST_MODEL, **kwargs), BEST_MODEL
+    except CorruptWeightsError:
+        raise
+    except WeightsError:
+        logger.debug("%s could not be loaded", BEST_MODEL, exc_info=True)
+    warn(
+        f"The encoder of {BEST_MODEL} could not be downloaded, so {fallback} is used instead; its features and classes "
+        f"come from synthetic scenes. With network access, run `midway-hub download {BEST_MODEL}` once."
+    )
+    return MidwayNetwork.from_pretrained(fallback, **kwargs), fallback
 
 
 def load_encoder(
@@ -23,7 +68,7 @@ def load_encoder(
 
     Returns:
         A network with `encode(images)`, whose `last` is (B, D, h, w) and `cls` (B, D); images are (B, 3, H, W),
-        normalised by ImageNet's numbers.
+        normalised with ImageNet's mean and standard deviation.
 
     Raises:
         ValueError: The name is unknown, or the weights do not fit the architecture.
