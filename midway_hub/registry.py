@@ -16,6 +16,7 @@ IMAGENET_MEAN = (0.485, 0.456, 0.406)
 IMAGENET_STD = (0.229, 0.224, 0.225)
 
 DEFAULT_MODEL = "midway_pico"
+BEST_MODEL = "midway_dinov2"  # does every task on real footage; downloads its encoder
 FLOW_MODEL = "midway_pico_flow"  # the default where people wait for flow
 MOTION_MODEL = "midway_dinov2_small"  # shows correspondence in its place
 FLOW_HEAD = "affine_flow_head"  # our best flow head; it reads pixels only
