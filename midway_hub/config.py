@@ -1,4 +1,4 @@
-"""Every architecture number of a Midway Network, documented and validated."""
+"""The hyperparameters of a Midway Network's architecture, and their validation."""
 
 import copy
 import inspect
@@ -23,7 +23,7 @@ LARGEST = {
     **dict.fromkeys(("patch_size", "num_channels", "depth", "num_heads", "midway_depth", "midway_heads"), 1024),
     **dict.fromkeys(("backward_heads", "predictor_depth", "predictor_heads"), 1024),
 }
-"""The largest that each count may be: beyond any network, and short of what takes minutes or all memory to build."""
+"""Upper limits for the hyperparameters: above any real network, but low enough to build without exhausting memory."""
 
 LARGEST_RATIO = 64
 MOST_LABELS = 65_536
@@ -49,12 +49,12 @@ RULES: dict[str, Rule] = {
     "predictor": one_of("attention", "warp"),
     "target_network": one_of(*TARGET_NETWORKS),
 }
-"""What each value has to be by itself."""
+"""Validation rules for the individual values."""
 
 
 @dataclass(frozen=True)
 class PairDecoderConfig(PartConfig):
-    """A decoder of one frame given another (CroCo v2). The defaults are those of Midway's comparison."""
+    """A decoder that cross-attends from one frame to another (CroCo v2), with the defaults of the Midway paper."""
 
     dim: int = 192  # width
     depth: int = 12  # blocks
@@ -71,57 +71,58 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
     """Architecture of a Midway Network. The defaults are the ViT-S of the paper.
 
     Args:
-        image_size: Side in pixels of the square frames whose patch grid the position embeddings are stored for.
-        patch_size: Side of a patch in pixels.
-        num_channels: Colour channels of a frame.
+        image_size: Size in pixels of the square frames for which the position embeddings are stored.
+        patch_size: Patch size in pixels.
+        num_channels: Number of input channels.
         embed_dim: Width D of the encoder, of the backward layers and of the forward predictors.
         depth: Number of encoder blocks.
-        num_heads: Attention heads of an encoder block.
-        positions: `"learned"` embeddings of the places on the grid, or `"rope"`: rotary embeddings (CroCo v2), with
-            which any grid is as good as any other.
-        num_registers: Register tokens that patches can use as memory (T-CoRe, after Darcet et al. 2024); features do
-            not show them.
-        layer_scale: What the residuals of encoder blocks are scaled by at the start, learned; None: they are not.
-        mlp_ratio: Hidden width of every MLP over its block's width.
-        drop_path_rate: Stochastic depth of the student, growing linearly from 0 to this over the blocks. It acts in
-            training mode only.
-        dynamics: Whether the network has dynamics. Without, it is an encoder alone.
-        levels: Encoder blocks whose features are predicted, coarse to fine: numbers from 0, or shares of the depth, of
-            which 0.75, 0.5 and 0.25 are the paper's 8, 5 and 2 of 12. The last encoder block feeds the first level.
+        num_heads: Number of attention heads in each encoder block.
+        positions: `"learned"` position embeddings, or `"rope"` for rotary embeddings (CroCo v2), which need no
+            interpolation at other frame sizes.
+        num_registers: Number of register tokens (T-CoRe, after Darcet et al. 2024). They are not included in the
+            returned features.
+        layer_scale: Initial value of LayerScale in the encoder blocks; None disables it.
+        mlp_ratio: Ratio of each MLP's hidden width to its block's width.
+        drop_path_rate: Stochastic depth rate of the student, increasing linearly from 0 to this value over the blocks.
+            Used only in training mode.
+        dynamics: Whether the network has dynamics. If False, it is only an encoder.
+        levels: Encoder blocks whose features are predicted, coarse to fine: either zero-based indices or fractions of
+            the depth (0.75, 0.5 and 0.25 give the paper's blocks 8, 5 and 2 of 12). The last encoder block feeds the
+            first level.
         num_motion_tokens: Number M of motion latents.
         motion_dim: Width Dm of the motion latents and of the midway path.
-        midway_depth: Self-attention blocks in the midway path of one level.
-        midway_heads: Attention heads of a midway block.
-        backward_heads: Attention heads of a backward layer.
+        midway_depth: Number of self-attention blocks in each level's midway path.
+        midway_heads: Number of attention heads in each midway block.
+        backward_heads: Number of attention heads in each backward layer.
         predictor: `"attention"`, the paper's dynamics, or `"warp"`, warping dynamics for a frozen encoder.
-        predictor_depth: Self-attention blocks in the forward predictor of one level; all but the first are gated.
-        predictor_heads: Attention heads of a predictor block.
-        backward: Whether backward layers refine both frames' tokens from coarse to fine. Without, the encoder's
-            tokens of a level are used as they are (paper Table 3, row 7).
-        refinement: Whether a level refines the motion of the level above. Without, every level infers its motion
-            anew: its midway path starts from the initial motion tokens and reads both frames' tokens of the last
-            encoder block, nothing of the level above. (The paper's Table 3, row 9, does not define this in words.)
+        predictor_depth: Number of self-attention blocks in each level's forward predictor; all but the first are gated.
+        predictor_heads: Number of attention heads in each predictor block.
+        backward: Whether backward layers refine both frames' tokens from coarse to fine. If False, each level uses the
+            encoder's tokens unchanged (paper Table 3, row 7).
+        refinement: Whether a level refines the motion of the level above. If False, each level infers motion
+            independently, from the initial motion tokens and both frames' tokens of the last encoder block. (This is
+            our reading of the paper's Table 3, row 9.)
         gating: Whether gating units scale the residuals of the forward predictor (paper Table 3).
-        encoder: Another library's encoder for both frames, in place of the network's own (keywords of
-            `FrozenEncoderConfig`, or its name). It is frozen, and its weights are not part of this network's.
-            `embed_dim`, `depth` and `patch_size` say what it has.
+        encoder: An external encoder that replaces the built-in one for both frames, as a name or as
+            `FrozenEncoderConfig` arguments. It is frozen, and its weights are not saved with the network. `embed_dim`,
+            `depth` and `patch_size` must match it.
         target_network: `"ema"` keeps two encoders (student for source frames, teacher for target frames and plain
             features); `"shared"` keeps one, as finetuned checkpoints do.
-        pair_decoder: What a decoder of one frame given another is made of (`PairDecoderConfig` or keywords), as CroCo
-            pretrains it; None: there is none.
-        flow_head: Configuration of a flow head, or keywords for one, of which `kind` selects a registered head
-            (default: `dpt`). None: there is none.
+        pair_decoder: Configuration of a CroCo-style pair decoder, as a `PairDecoderConfig` or a dict; None for no
+            decoder.
+        flow_head: Configuration of the flow head, as an object or a dict whose `kind` selects a registered head
+            (default: `dpt`); None for no head.
         segmentation_head: The same for a segmentation head, selected by `name` (default: `linear`). Its classes
             become `id2label`.
         head_normalisation: `image_mean` and `image_std` by task, for attached heads that were trained on frames
             normalised differently from this network's.
-        initializer_range: Standard deviation of the truncated normal that weights are drawn from.
-        **kwargs: What every transformers configuration takes, and `out_features` / `out_indices` for use as a
+        initializer_range: Standard deviation of the truncated normal used to initialise weights.
+        **kwargs: Arguments common to all transformers configurations, and `out_features` / `out_indices` for use as a
             backbone (stage names are `stem`, `stage1`, ..., one per encoder block).
 
     Raises:
-        ValueError: A number is out of range or does not divide another; the message names both. Or a number is given
-            by transformers' name for it, too, and differently.
+        ValueError: A value is out of range, is not divisible by another as required, or conflicts with its transformers
+            alias.
     """
 
     model_type = "midway"
@@ -211,12 +212,12 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
 
     @property
     def grid_size(self) -> int:
-        """Patches along one side of the grid that the position embeddings are stored for."""
+        """Number of patches along one side of the position embedding grid."""
         return self.image_size // self.patch_size
 
     @property
     def has_one_encoder(self) -> bool:
-        """Whether source and target frames are encoded by the same weights, so that a frame needs it once."""
+        """Whether source and target frames share an encoder, so that each frame is encoded only once."""
         return self.target_network == "shared" or self.encoder is not None
 
     @property
@@ -244,7 +245,7 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
 
         Args:
             task: `flow` or `segmentation`.
-            head: The head's configuration or keywords; None removes it.
+            head: The head's configuration, as an object or a dict; None removes it.
 
         Raises:
             ValueError: The head is invalid, or does not fit this architecture.
@@ -265,7 +266,7 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         """Validate the configuration again, after attributes were changed.
 
         Raises:
-            ValueError: A number is out of range, or parts do not fit together.
+            ValueError: A value is out of range, or the components are incompatible.
         """
         check(self, RULES)
         if self.image_size % self.patch_size:

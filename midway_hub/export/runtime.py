@@ -18,7 +18,7 @@ Run = Callable[[Sequence[np.ndarray]], Sequence[np.ndarray]]
 
 @dataclass(frozen=True)
 class About:
-    """The record in an exported file."""
+    """The metadata stored in an exported file."""
 
     part: str  # `encoder`, `motion`, `flow` or `segmentation`
     source: str
@@ -31,19 +31,19 @@ class About:
     classes: tuple[str, ...] = ()  # names of the classes of a segmentation
 
     def to_json(self) -> str:
-        """Return the text that an exported file keeps."""
+        """Serialise the metadata as JSON."""
         return json.dumps(asdict(self))
 
     @classmethod
     def from_json(cls, text: str | None, path: Path) -> Self:
-        """Parse the record of a file.
+        """Parse the metadata of an exported file.
 
         Args:
             text: The JSON in the file's metadata, if any.
             path: The file, for the error message.
 
         Raises:
-            ValueError: The file has no valid record.
+            ValueError: The file has no valid metadata.
         """
         try:
             values: dict[str, Any] = json.loads(text or "")
@@ -57,7 +57,7 @@ def format_of(path: Path) -> str:
     """Return the key of `FORMATS` for a file.
 
     Args:
-        path: Its extension decides.
+        path: The file; its extension determines the format.
 
     Raises:
         ValueError: The extension is unknown.
@@ -72,7 +72,7 @@ class ExportedPart:
     """An exported part of a network, as `load` returns it.
 
     Args:
-        about: The file's record.
+        about: The file's metadata.
         run: Computes the outputs from normalised frames (B, 3, H, W) float32.
     """
 
@@ -93,7 +93,7 @@ class ExportedPart:
             Outputs by name, with a batch dimension. Flow (B, 2, H, W) has the frames' original size.
 
         Raises:
-            ValueError: A wrong number of frames, other arrays, or frames larger than a static input size.
+            ValueError: The frames have the wrong count, shape or dtype, or exceed a static input size.
         """
         if len(frames) != self.about.frames:
             raise ValueError(f"{self.about.part} takes {self.about.frames} frame(s) at a time, got {len(frames)}")

@@ -70,7 +70,7 @@ class PartOfNetwork(nn.Module):
         return (self.net.predict_flow(*frames)[:, :2] if self.part == "flow" else self.net.predict_classes(*frames),)
 
     def example(self, size: tuple[int, int], batch: int = 2) -> tuple[Tensor, ...]:
-        """Return fixed inputs of smooth moving blobs: for white noise, flow differs by more than rounding."""
+        """Return fixed inputs with smooth moving blobs; on white noise, flow is too unstable to compare."""
         blobs = torch.randn(batch, 3, size[0] // 8, size[1] // 8, generator=torch.Generator().manual_seed(0))
         source = F.interpolate(blobs, size=size, mode="bicubic")
         return tuple(source.roll((2 * moved, 3 * moved), (-2, -1)) for moved in range(self.frames))
@@ -95,13 +95,14 @@ def export_part(
         size: Static height and width of the input, batch size 1; None: dynamic.
         int8: Store the weights of matrix products in 8 bits (ONNX only).
         source: The checkpoint's name, recorded in the file.
-        progress: Called with the stage, the steps done and their number.
+        progress: Called with the stage, the number of steps completed and the total.
 
     Returns:
         The file's path and size, its inputs and outputs, and its largest difference from PyTorch.
 
     Raises:
-        ValueError: An unknown part, extension or size, a part that needs a static size, or outputs that differ.
+        ValueError: The part, extension or size is invalid, the part needs a static size, or the exported outputs differ
+            from PyTorch's.
     """
     out = Path(out)
     form = format_of(out)

@@ -1,4 +1,4 @@
-"""What a checkpoint is and whose weights it was made from: model cards, and saved networks to the Hub with theirs."""
+"""Model cards, the origin and description of a checkpoint, and uploading to the Hugging Face Hub."""
 
 from __future__ import annotations
 
@@ -348,15 +348,15 @@ def push_to_hub(
     """Save a network and upload it; a hand-written card in the repository is kept.
 
     Args:
-        repo_id: `"owner/name"` of a Hub repository, which is made if there is none.
-        processor: An image processor to save beside it, in place of the network's own.
-        base: Registry name of the checkpoint it was made from, so that its licence is stated; by default the name it
-            was loaded by.
+        repo_id: `"owner/name"` of a Hub repository, which is created if necessary.
+        processor: An image processor to upload instead of the network's own.
+        base: Registry name of the checkpoint that it was derived from, whose licence the card states; default: the name
+            that it was loaded by.
         max_shard_size: Largest size of one weight file, in bytes or such as `"2GB"`.
         **kwargs: `private`, `revision`, `commit_message`, `create_pr`, `token`: see `push_folder`, also for errors.
 
     Returns:
-        Address of the commit, or of the pull request.
+        The URL of the commit, or of the pull request.
     """
     if base is None:
         loaded_by = getattr(getattr(model, "load_report", None), "source", "").removeprefix("registry name ")
@@ -380,23 +380,23 @@ def push_folder(
     create_pr: bool = False,
     token: str | bool | None = None,
 ) -> str:
-    """Upload a saved network in one commit, and return its address, or that of the pull request.
+    """Upload a saved network in one commit, and return the URL of the commit or pull request.
 
-    Configuration, safetensors (heads of pretraining, too), processor settings, conversion record and card go up;
-    nothing else in the folder does. Weight files that an earlier upload left and this one lacks are removed. A
-    hand-written card in the folder wins; else one in the repository is kept; else that goes up which a run wrote
-    into the folder; else one is generated.
+    Only the configuration, safetensors files (including pretraining heads), processor settings, conversion record and
+    model card are uploaded. Weight files left over from an earlier upload are removed. The card is, in order of
+    preference: a manually edited card in the folder, a manually edited card in the repository, the card that a training
+    run wrote, or a generated one.
 
     Args:
-        directory: What `save_pretrained` or the conversion wrote.
-        private: Whether a repository that is made is private; by default the owner's setting.
-        revision: Branch to commit to, which is made if there is none; by default `main`.
+        directory: A folder written by `save_pretrained` or `midway-hub convert`.
+        private: Whether a newly created repository is private; by default the owner's setting.
+        revision: Branch to commit to, created if necessary; by default `main`.
         token: Access token of the Hub; by default the stored one. All else is as for `push_to_hub`.
 
     Raises:
-        WeightsAccessError: The token may not write there.
+        WeightsAccessError: The token has no write access.
         WeightsUnavailableError: The Hub cannot be reached.
-        ValueError: It stands on a frozen encoder that exists only on this machine.
+        ValueError: The network uses an external encoder that exists only on this machine.
     """
     directory = Path(directory)
     if not directory.is_dir():

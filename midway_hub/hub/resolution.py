@@ -110,11 +110,11 @@ def resolve(
 
     Args:
         name_or_path: Registry name, `"owner/name"` of a Hub repository, either with `@revision`, a folder, or a
-            `.safetensors` file. A path that exists wins.
-        revision: Branch, tag or commit of the Hub repository. It overrides a registry name's pinned one; that of the
-            base, for a composition.
+            `.safetensors` file. An existing path takes precedence.
+        revision: Branch, tag or commit of the Hub repository. It overrides the revision pinned in the registry (for a
+            composition, the base's revision).
         cache_dir: Where downloads, conversions and records are kept; by default the Hub's own cache.
-        local_files_only: Whether to rule the network out, as `HF_HUB_OFFLINE=1` does.
+        local_files_only: Use only local and cached files, as `HF_HUB_OFFLINE=1` does.
         token: Access token of the Hub; by default the stored one.
 
     Returns:
@@ -125,8 +125,8 @@ def resolve(
         CorruptWeightsError: A file is damaged. If it was in a cache it was removed, so that the next call recovers.
         WeightsAccessError: The repository is private or gated.
         WeightsUnavailableError: The Hub cannot be reached.
-        UnknownModelError: There is no such name; close ones are listed.
-        ValueError: The arguments contradict each other, or the weights are a head's, another model's or a pickle.
+        UnknownModelError: The name is unknown; similar names are suggested.
+        ValueError: The arguments conflict, or the path is a head, another type of model or a pickle.
     """
     resolved = resolve_part(
         name_or_path, revision=revision, cache_dir=cache_dir, local_files_only=local_files_only, token=token

@@ -17,14 +17,14 @@ from midway_hub.models.pretrained import MidwayPreTrainedModel
 class MidwayBackbone(BackboneMixin, MidwayPreTrainedModel):
     """Feature maps of chosen encoder blocks: `config.out_features` ("stage1" is the first block) or `out_indices`.
 
-    It contains one encoder, the teacher (the student where the target network is shared), under the name it has in a
-    `MidwayNetwork` checkpoint, so that it loads from one.
+    It contains one encoder: the teacher, or the student if the target network is shared. Parameter names match those of
+    `MidwayNetwork`, so it loads the same checkpoints.
 
     Args:
         config: The architecture, with the blocks to return.
 
     Raises:
-        ValueError: The stem is among `out_features`, or the checkpoint reads an external encoder.
+        ValueError: The stem is among `out_features`, or the checkpoint uses an external encoder.
     """
 
     has_attentions = False
@@ -67,11 +67,11 @@ class MidwayBackbone(BackboneMixin, MidwayPreTrainedModel):
             output_hidden_states: Return the tokens of every block as well.
 
         Returns:
-            `feature_maps`: one (B, D, h, w) per out feature, through the final norm; `hidden_states`, where they are
-            asked for: the tokens (B, 1+N, D) of every block.
+            `feature_maps`: one (B, D, h, w) map per entry of `out_features`, after the final norm; `hidden_states`, if
+            requested: the tokens (B, 1+N, D) of every block.
 
         Raises:
-            ValueError: The images have another shape or device, or are not normalised.
+            ValueError: The images have the wrong shape or device, or are not normalised.
         """
         config = self.config
         frames = self._checked(pixel_values, "pixel_values")

@@ -28,7 +28,7 @@ from midway_hub.processing.validation import check_size
 
 
 class MissingHeadError(RuntimeError):
-    """A head was called that this checkpoint does not have."""
+    """The checkpoint does not have the requested head."""
 
 
 class MidwayBase(MidwayPreTrainedModel):
@@ -83,7 +83,7 @@ class MidwayBase(MidwayPreTrainedModel):
         """Check for a flow head before any frame is read.
 
         Raises:
-            MissingHeadError: There is none; the message says how to get one.
+            MissingHeadError: The head is missing; the message says how to get one.
         """
         self._require_head("flow")
 
@@ -91,18 +91,19 @@ class MidwayBase(MidwayPreTrainedModel):
         """Check for a segmentation head before any frame is read.
 
         Raises:
-            MissingHeadError: There is none; the message says how to get one.
+            MissingHeadError: The head is missing; the message says how to get one.
         """
         self._require_head("segmentation")
 
     def set_head(self, head: Head) -> None:
-        """Add a head, or replace the one for the same task. `attach_head` does so for a stored head.
+        """Add a head, or replace the one for the same task. To load a saved head, use `attach_head`.
 
         Args:
             head: From `build_head`. It is moved to the network's device, precision and mode.
 
         Raises:
-            ValueError: The network lacks what the head reads, or has features of other sizes. It is then unchanged.
+            ValueError: The network lacks the features that the head needs, or their sizes differ. The network is left
+                unchanged.
         """
         config = self.config.with_head(head.task, head.config)
         offered = config.feature_info
@@ -145,7 +146,7 @@ class MidwayBase(MidwayPreTrainedModel):
             network: `student` or `teacher`; they are the same module if the network has one encoder.
 
         Raises:
-            ValueError: Another name is given.
+            ValueError: `network` is neither of these.
         """
         if network not in ("student", "teacher"):
             raise ValueError(f"network must be 'student' or 'teacher', got {network!r}")
@@ -190,28 +191,28 @@ class MidwayBase(MidwayPreTrainedModel):
 
     @torch.no_grad()
     def copy_source_to_target(self) -> None:
-        """Set the target's side (teacher, target embed, backward layers) to what it follows, as training starts."""
+        """Initialise the target modules (teacher, target embedding, backward layers) from their source modules."""
         for copied, origin in self.target_side().items():
             copied.load_state_dict(origin.state_dict())
 
     def target_side(self) -> dict[nn.Module, nn.Module]:
-        """Map every module of the target's side to the source's module that it follows."""
+        """Map each target module to the source module of which it is a moving average."""
         copies: dict[nn.Module, nn.Module] = self.dynamics.target_side() if self.config.dynamics else {}
         if not self.config.has_one_encoder:
             copies[self.teacher] = self.student
         return copies
 
     def freeze_ema(self) -> None:
-        """Take moving averages out of training; where the target network is shared, everything trains."""
+        """Freeze the EMA modules; if the target network is shared, all modules stay trainable."""
         for copied in self.target_side():
             copied.requires_grad_(self.config.target_network == "shared")
 
     def compile(self, **options: Any) -> None:
-        """Have `torch.compile` translate the blocks of encoders and dynamics, in place, when frames first come.
+        """Compile the encoder and dynamics blocks in place with `torch.compile`, on the first forward pass.
 
-        That takes minutes on a slow machine, once more when frames of another size come, and is meant for long runs
-        on a GPU: on a CPU it gains next to nothing. Weights, their names, copies and what is saved stay as they are.
-        Heads and another library's encoder run as they did.
+        Compilation can take minutes, and is repeated when the frame size changes. It is meant for long GPU runs and
+        gains little on a CPU. Parameter names, copying and saving are unaffected. Heads and external encoders are not
+        compiled.
 
         Args:
             **options: Passed on to `torch.compile`.

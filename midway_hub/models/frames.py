@@ -17,14 +17,14 @@ Encode = Callable[[Tensor, Network], Tokens]
 
 
 class MotionCache:
-    """The motion that leads to one target frame from the source frame that was last used with it."""
+    """Caches the motion between a target frame and the source frame most recently paired with it."""
 
     def __init__(self) -> None:
         self._source: Tensor | None = None
         self._motion: Motion | None = None
 
     def infer(self, dynamics: Callable[..., Motion], source: Tokens, target: Tokens, grid: Size) -> Motion:
-        """Run the dynamics, unless they have run for this source.
+        """Run the dynamics, or return the cached result for this source.
 
         Args:
             dynamics: The network's dynamics.
@@ -43,14 +43,14 @@ class MotionCache:
 
 
 class EncodedFrame:
-    """A batch of frames, and what one network has computed of it so far. `MidwayNetwork.encode_frame` returns it.
+    """A batch of frames with its cached encoder outputs, as returned by `MidwayNetwork.encode_frame`.
 
     Pass it to the network's methods in place of a tensor. Everything is computed on first use, in the gradient and
     autocast mode of that call, and then reused. Make a new one after the weights have changed.
 
     Attributes:
         pixels: (B, 3, H, W), normalised.
-        layers: The encoder blocks whose tokens a pass keeps.
+        layers: The encoder blocks whose tokens are cached.
     """
 
     def __init__(self, net: Any, pixels: Tensor, layers: Sequence[int] = (), encode: Encode | None = None) -> None:
@@ -88,14 +88,14 @@ class EncodedFrame:
         return {layer: self._tokens[network][layer] for layer in layers}
 
     def pair_tokens(self, network: Network, layers: Sequence[int]) -> dict[int, Tensor]:
-        """Return `tokens` as the dynamics and flow heads read them: no gradient flows through an EMA teacher."""
+        """Return `tokens` for the dynamics and flow heads: no gradient flows through an EMA teacher."""
         tokens = self.tokens(network, layers)
         if network == "teacher" and self.net.config.target_network == "ema":
             return {layer: values.detach() if values.requires_grad else values for layer, values in tokens.items()}
         return tokens
 
     def with_pixels(self, pixels: Tensor) -> EncodedFrame:
-        """Return this frame if `pixels` are its own, else a new one: other pixels need their own encoder pass."""
+        """Return this frame if it wraps the same `pixels`, otherwise a new frame that needs its own encoder pass."""
         return self if pixels is self.pixels else EncodedFrame(self.net, pixels, self.layers, self._encode)
 
     def padded(self, size: Size) -> EncodedFrame:

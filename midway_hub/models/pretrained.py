@@ -56,12 +56,12 @@ class LoadReport:
     """Where the weights of a network came from.
 
     Attributes:
-        source: Registry name, Hub repo, directory or file, in words.
+        source: Description of the source: a registry name, Hub repo, directory or file.
         directory: The local folder that was read.
         commit: Commit of the Hub repo, if it came from one.
         sha256: Checksum of each weights file, by file name; and of attached heads and their settings.
-        dtype: Precision the weights have now.
-        precision: The same in words, and for `dtype="best"` why, and what it costs.
+        dtype: Current precision of the weights.
+        precision: The precision as text; for `dtype="best"`, with the reason for the choice and its effect on accuracy.
         missing: Keys the network has and the file lacks (empty unless `strict=False`).
         unexpected: Keys the file has and the network lacks (likewise).
         seconds: Time from the call to the network being ready.
@@ -93,12 +93,12 @@ class MidwayPreTrainedModel(PreTrainedModel):
 
     @property
     def device(self) -> torch.device:
-        """Where the network is, also one that has no weights of its own."""
+        """The network's device, even if all of its weights belong to an external encoder."""
         return self._token.device
 
     @property
     def dtype(self) -> torch.dtype:
-        """The precision that the network is in."""
+        """The dtype of the network's weights."""
         return self._token.dtype
 
     @property
@@ -107,10 +107,10 @@ class MidwayPreTrainedModel(PreTrainedModel):
 
     @property
     def image_processor(self) -> MidwayImageProcessor:
-        """The checkpoint's preprocessing; where it has none, `default_processor`'s.
+        """The checkpoint's image processor, or `default_processor` if it has none.
 
-        `net.image_processor.with_short_side(224)` does the same for frames at another size. Set it where a network was
-        trained with other preprocessing; `save_pretrained` keeps it.
+        `net.image_processor.with_short_side(224)` returns a copy for another frame size. Assign to this property if the
+        network was trained with different preprocessing; `save_pretrained` saves it.
         """
         return self._image_processor or default_processor(self.config)
 
@@ -171,20 +171,20 @@ class MidwayPreTrainedModel(PreTrainedModel):
         torch_dtype: torch.dtype | str | None = None,
         **kwargs: Any,
     ) -> Self:
-        """Load weights, in eval mode, refusing any that do not fit the architecture.
+        """Load a checkpoint in eval mode, and check that its weights match the architecture.
 
         Args:
-            pretrained_model_name_or_path: Registry name, Hub repo `org/repo[@revision]`, directory, or
-                `.safetensors` file; an existing path wins. Or an encoder of another library: `dinov2_small` and the
-                like, `timm:NAME`, `transformers:ID`.
+            pretrained_model_name_or_path: Registry name, Hub repo `org/repo[@revision]`, directory, or `.safetensors`
+                file; an existing path takes precedence. External encoders are also accepted: a short name such as
+                `dinov2_small`, `timm:NAME` or `transformers:ID`.
             heads: Heads to attach, in order: names or folders as for `attach_head`, or a `HeadSource`, which also
                 chooses the task and overrides settings.
             revision: Branch, tag or commit of the Hub repo.
             cache_dir: Where downloads are kept; default: the Hugging Face cache.
-            local_files_only: Never ask the network.
-            dtype: Precision of the weights, such as `torch.bfloat16` or `"bfloat16"`; default float32. `"auto"` keeps
-                the stored one, as it does in transformers (`"stored"` is another word for it); `"best"` is the one that
-                the device is fastest in, and `load_report.precision` says why.
+            local_files_only: Use only local and cached files.
+            dtype: Precision of the weights, such as `torch.bfloat16` or `"bfloat16"`; default float32. `"auto"` (or
+                `"stored"`) keeps the checkpoint's precision, as in transformers; `"best"` picks the fastest for the
+                device, and `load_report.precision` gives the reason.
             device: Where to put the network; default: CPU.
             strict: Whether missing or unexpected keys are an error; otherwise they are listed in `load_report`.
             torch_dtype: Older name of `dtype`.
@@ -196,9 +196,9 @@ class MidwayPreTrainedModel(PreTrainedModel):
 
         Raises:
             FileNotFoundError: Something that looks like a path does not exist.
-            ValueError: Unknown name (close ones are listed), numbers or keys that do not fit (listed), a precision or a
-                device that there is not, `dtype` and `torch_dtype` that differ, or a `preprocessor_config.json` that
-                says what no processor takes; a head that does not fit, as for `attach_head`.
+            ValueError: The name is unknown (similar names are suggested); the configuration,
+                `preprocessor_config.json`, precision or device is invalid; the weights do not match the architecture;
+                `dtype` and `torch_dtype` conflict; or a head is incompatible, as for `attach_head`.
             OSError: The Hub cannot be reached, has no such revision, or a file is truncated or corrupted.
         """
         started = time.perf_counter()
@@ -281,8 +281,8 @@ class MidwayPreTrainedModel(PreTrainedModel):
             settings: Values of the head's configuration to override, such as `{"updates": 4}`.
             revision: Branch, tag or commit of the Hub repo.
             cache_dir: Where downloads are kept; default: the Hugging Face cache.
-            local_files_only: Never ask the network.
-            token: Access token of the Hub; default: the stored one.
+            local_files_only: Use only local and cached files.
+            token: Hugging Face access token; default: the saved token.
 
         Returns:
             This network. After an error it is unchanged.
@@ -310,7 +310,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
 
         Args:
             task: `"flow"` or `"segmentation"`.
-            save_directory: Folder for `config.json` and `model.safetensors`; a head that is there is replaced.
+            save_directory: Folder for `config.json` and `model.safetensors`; an existing head is replaced.
 
         Raises:
             ValueError: The network has no head for that task.
@@ -347,8 +347,8 @@ class MidwayPreTrainedModel(PreTrainedModel):
     def save_pretrained(self, save_directory: str | Path, **kwargs: Any) -> None:
         """Write weights, configuration, and preprocessing (`preprocessor_config.json`).
 
-        Attached heads are written with the rest. A network without preprocessing of its own leaves a
-        `preprocessor_config.json` alone that is there already.
+        Attached heads are written with the rest. An existing `preprocessor_config.json` is kept if the network has no
+        processor of its own.
 
         Args:
             save_directory: The folder; it is created if necessary.
@@ -377,8 +377,8 @@ class MidwayPreTrainedModel(PreTrainedModel):
             The URL of the commit, or of the pull request.
 
         Raises:
-            OSError: The Hub cannot be reached, or the token may not write there.
-            ValueError: The network reads an external encoder that exists only on this machine.
+            OSError: The Hub cannot be reached, or the token has no write access.
+            ValueError: The network uses an external encoder that exists only on this machine.
         """
         return hub.push_to_hub(self, repo_id, **kwargs)
 
@@ -407,7 +407,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
             frames: (..., 3, H, W), normalised as `image_processor` does.
 
         Returns:
-            Frames of the same shape; the very tensor where the two normalisations agree.
+            Frames of the same shape; the input itself if the two normalisations are the same.
         """
         trained_with = (self.config.head_normalisation or {}).get(task)
         if trained_with is None:

@@ -11,7 +11,7 @@ from midway_hub.models.heads.base import patch_map
 
 
 class TimmInterface(MidwayBase):
-    """timm's and DINOv2's calls, on the teacher's features."""
+    """The feature extraction methods of timm and DINOv2, applied to the teacher encoder."""
 
     @property
     def embed_dim(self) -> int:
@@ -25,7 +25,7 @@ class TimmInterface(MidwayBase):
 
     @property
     def patch_size(self) -> int:
-        """Side of a patch in pixels."""
+        """Patch size in pixels."""
         return self.config.patch_size
 
     def forward_features(self, images: Tensor) -> Tensor:
@@ -53,18 +53,18 @@ class TimmInterface(MidwayBase):
         output_fmt: str = "NCHW",
         intermediates_only: bool = False,
     ) -> Any:
-        """Return the last tokens (B, 1+N, D) and the features of encoder blocks with the call that timm has.
+        """Return the final tokens (B, 1+N, D) and intermediate features, like timm's method of the same name.
 
         Args:
             images: (B, 3, H, W), normalised; H and W multiples of the patch size.
-            indices: The last so many blocks, or block indices; None: all of them.
-            return_prefix_tokens: Pairs of features and CLS token (B, 1, D).
-            norm: As for `get_intermediate_layers`; unlike timm's, features always come through the final norm.
+            indices: An integer n for the last n blocks, a sequence of block indices, or None for all blocks.
+            return_prefix_tokens: Return each block as a pair of features and CLS token (B, 1, D).
+            norm: Must be True; unlike in timm, the final norm is always applied.
             output_fmt: `NCHW` for grids (B, D, h, w), `NLC` for tokens (B, N, D).
-            intermediates_only: Leave the last tokens out.
+            intermediates_only: Return only the intermediate features.
 
         Returns:
-            The last tokens and a list with an entry per block; with `intermediates_only`, the list.
+            The final tokens and a list with one entry per block; with `intermediates_only`, only the list.
 
         Raises:
             ValueError: The images are invalid, a block does not exist, or `norm` is False.
@@ -86,17 +86,17 @@ class TimmInterface(MidwayBase):
         return_class_token: bool = False,
         norm: bool = True,
     ) -> tuple[Tensor, ...] | tuple[tuple[Tensor, Tensor], ...]:
-        """Return patch features of encoder blocks with the call that DINOv2 and timm have; `encode` is ours.
+        """Return patch features of encoder blocks, like DINOv2's and timm's method of this name. See also `encode`.
 
         Args:
             images: (B, 3, H, W), normalised; H and W multiples of the patch size.
             n: The last `n` blocks, or block indices; negatives count from the last.
-            reshape: As a grid (B, D, h, w) instead of tokens (B, N, D).
-            return_class_token: Pairs of patch features and CLS token (B, D).
-            norm: There for callers that pass it: features come through the final norm, as the dynamics read them.
+            reshape: Return grids (B, D, h, w) instead of tokens (B, N, D).
+            return_class_token: Return each block as a pair of patch features and CLS token (B, D).
+            norm: Must be True; accepted for compatibility. The final norm is always applied.
 
         Returns:
-            One entry per block, early to late for a number, in the order asked for a sequence.
+            One entry per block: from early to late if `n` is an integer, otherwise in the order of `n`.
 
         Raises:
             ValueError: The images are invalid, a block does not exist, or `norm` is False.

@@ -34,11 +34,12 @@ class TrainingInterface(MidwayBase):
             target: (B, 3, H, W), normalised.
             updates: Iterations of a recurrent head; default: its configuration's.
             initial: Flow (B, 2, H, W) in pixels that a recurrent head starts from.
-            both: Append the reversed pairs to the batch, so that all results are of 2·B pairs.
-            octaves: How often frames are halved before they are matched; sides are multiples of 8 · 2^octaves.
+            both: Append the reversed pairs to the batch, so that all results have batch size 2·B.
+            octaves: Number of times that the frames are halved before matching; height and width must be multiples of 8
+                · 2^octaves.
 
         Returns:
-            The estimates; the motion, or None if the head reads none; and the target's tokens that were read.
+            The flow estimates; the motion, or None if the head does not use it; and the target frame's tokens.
 
         Raises:
             MissingHeadError: The network has no flow head.
@@ -89,7 +90,7 @@ class TrainingInterface(MidwayBase):
         return head_logits(self._frame(images, "images"))
 
     def segmentation_features(self, images: Tensor) -> tuple[Tensor, ...]:
-        """Compute what the segmentation head reads: the teacher's encoder blocks, or its backward features.
+        """Compute the segmentation head's input: the teacher's encoder blocks, or its backward features.
 
         Args:
             images: (B, 3, H, W), normalised.

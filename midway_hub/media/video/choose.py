@@ -33,17 +33,17 @@ def open_video(
 ) -> FrameReader:
     """Open a clip for frame-exact reading: a video file, a folder of frames, a multi-page TIFF or a single image.
 
-    The frames of a folder are its images in the order of the numbers in their names. Folders and TIFFs have 24 frames
-    per second and are always read with Pillow.
+    A folder's images are sorted by the numbers in their names. Folders and TIFFs are treated as 24 frames per second
+    and are always read with Pillow.
 
-    `"auto"` is PyAV: it is exact on every file tried, and reports corrupt frames. decord and torchcodec conceal them,
-    so they are used only when asked for, and are refused for files that they are known to misread.
+    `"auto"` selects PyAV, which was frame-accurate on every file tested and reports corrupt frames. decord and
+    torchcodec conceal corruption, so they are used only on request, and never for files that they are known to misread.
 
     Args:
         path: The file or folder.
         reader: "auto", "pyav", "decord" or "torchcodec".
         stream: Index of a video stream within the container; None for the one that FFmpeg picks.
-        num_threads: Decoding threads, 0 for the decoder's choice; 1 is best where many processes read.
+        num_threads: Decoding threads, 0 for automatic; 1 is best with many worker processes.
         index_cache: Folder that caches the frame index; without it, the whole file is scanned whenever it is opened.
         stretch: Map the range of values that the clip uses to the full scale, for thermal and microscopy footage. The
             range is measured once, on frames spread over the clip, so that brightness does not flicker.
@@ -53,8 +53,9 @@ def open_video(
 
     Raises:
         FileNotFoundError: There is no such file.
-        ValueError: There is no such reader, `num_threads` is negative, or a folder's images are not one clip.
-        VideoError: The file cannot be opened, has no such stream, or the reader asked for is missing or would be wrong.
+        ValueError: The reader is unknown, `num_threads` is negative, or a folder's images are not one clip.
+        VideoError: The file cannot be opened, has no such stream, or the requested reader is missing or would misread
+            it.
     """
     if reader != "auto" and reader not in READERS:
         close = difflib.get_close_matches(str(reader), ["auto", *READERS])
@@ -115,7 +116,7 @@ def _open_indexed(index: VideoIndex, reader: str, num_threads: int) -> FrameRead
 
 
 def available_readers() -> dict[str, str]:
-    """Return by reader the version of its package, or a reason: "not installed ..." or "cannot be imported ..."."""
+    """Map each reader to its package version, or to a reason: "not installed ..." or "cannot be imported ..."."""
     return {name: _import_error(reader) or metadata.version(reader.package) for name, reader in READERS.items()}
 
 

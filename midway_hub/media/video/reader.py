@@ -46,27 +46,26 @@ def _never_free_in_forked_children() -> None:
 class FrameReader(ABC):
     """Frame-exact random access to a clip: one video stream, a folder of frames or a multi-page TIFF.
 
-    Frames are numbered in the order in which they are shown, as FFmpeg's own decode of the whole file numbers them:
-    what an edit list cuts away, and leading pictures that cannot be decoded, are not counted.
+    Frames are numbered in display order, as in a full decode with FFmpeg: frames hidden by an edit list and undecodable
+    leading frames are not counted.
 
-    `len(reader)` is the number of frames whose data is in the file. In a file that was cut off these are the frames
-    before the cut; asking for a later one is a `VideoError` that says how many can be read. Damage *inside* the data
-    only shows when a frame is decoded, and is then a `VideoError` too: never a neighbouring frame.
+    `len(reader)` is the number of frames whose data is in the file. For a truncated file, these are the frames before
+    the truncation; requesting a later one raises a `VideoError`. Corruption *inside* the data is detected only when a
+    frame is decoded, and also raises a `VideoError`: a neighbouring frame is never substituted.
 
-    A reader belongs to the process and the thread that opened it. Used in a forked child it raises `VideoError`; it
-    cannot be pickled. Hand over the path and open the reader in the worker.
+    Use a reader only in the process and thread that opened it. It cannot be pickled, and raises `VideoError` in a
+    forked child. Pass the path to the worker and open the reader there.
 
     Attributes:
         name: The reader's name, a key of `READERS`.
-        width: Width in pixels as displayed, rotation applied. Pixels are as stored: a non-square pixel shape is not
-            stretched.
+        width: Width in pixels as displayed, rotation applied. Non-square pixels are not rescaled.
         height: Height in pixels as displayed, rotation applied.
         fps: Average frames per second: `len(reader) / duration`.
         duration: Seconds from the start of the first frame to the end of the last.
-        rotation: Degrees clockwise, 0, 90, 180 or 270, by which the stored pictures were turned for display.
+        rotation: Clockwise rotation applied for display: 0, 90, 180 or 270 degrees.
         timestamps: (len,) seconds since the first frame, strictly increasing.
-        start_time: Seconds by which the first frame follows the start of the file, as where the sound starts earlier.
-            Add it to `timestamps` for the times that a player shows.
+        start_time: Offset in seconds of the first frame from the start of the file, for example when the audio starts
+            earlier. Add it to `timestamps` to get the times that a player shows.
         stretch: Whether the clip's range of values is mapped to the full scale.
     """
 
@@ -93,7 +92,7 @@ class FrameReader(ABC):
     @staticmethod
     @abstractmethod
     def refusal(index: VideoIndex) -> str | None:
-        """Why this reader is known to be wrong for a file, or None."""
+        """Return the reason why this reader would misread a file, or None."""
 
     @abstractmethod
     def _read(self, indices: Sequence[int]) -> Iterable[np.ndarray]:
@@ -111,11 +110,11 @@ class FrameReader(ABC):
         return len(self.index)
 
     def frame_name(self, number: int) -> str:
-        """Return the name for files that are made from a frame: its file's stem in a folder, else its number."""
+        """Return a name for a frame's output files: the image's stem for a folder, otherwise the frame number."""
         return f"{number:05d}"
 
     def get_frames(self, indices: Sequence[int] | np.ndarray, *, full_depth: bool = False) -> np.ndarray:
-        """Decode exactly the frames asked for, in the order asked for.
+        """Decode the requested frames, in the given order.
 
         Args:
             indices: Frame numbers in any order; repeats allowed, negatives count from the end.
@@ -125,9 +124,9 @@ class FrameReader(ABC):
             (n, height, width, 3) uint8, RGB. With `full_depth`, float32 in [0, 1] if frames have more than 8 bits.
 
         Raises:
-            TypeError: A number is not an integer.
-            IndexError: A number lies outside the video.
-            VideoError: A frame cannot be decoded, or lies behind the point where the file was cut off.
+            TypeError: An index is not an integer.
+            IndexError: An index is out of range.
+            VideoError: A frame cannot be decoded, or lies beyond the end of a truncated file.
         """
         self._check_usable()
         if not isinstance(indices, Iterable):
@@ -204,7 +203,7 @@ class FrameReader(ABC):
             )
 
     def index_at(self, seconds: float) -> int:
-        """Number of the frame that is on screen at a time.
+        """Return the index of the frame that is displayed at the given time.
 
         Args:
             seconds: Seconds since the first frame, from 0 up to `duration`.
@@ -223,18 +222,18 @@ class FrameReader(ABC):
     def iterate(
         self, start: int = 0, stop: int | None = None, step: int = 1, batch: int = 8, *, full_depth: bool = False
     ) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-        """Stream frames in order, each decoded once, the next batch while the one before is worked on.
+        """Yield batches of frames in order, decoding the next batch in the background.
 
         Args:
-            start: As in a slice.
-            stop: As in a slice.
-            step: As in a slice, at least 1.
+            start: Index of the first frame, as in a slice.
+            stop: Index at which to stop (exclusive), as in a slice.
+            step: Stride between frames, at least 1.
             batch: Frames per batch.
             full_depth: As for `get_frames`.
 
         Yields:
-            (n,) int64 frame numbers and (n, height, width, 3) uint8 frames, n at most `batch`. Two batches are in
-            memory. What else is asked of the reader meanwhile waits for the batch that is being decoded.
+            (n,) int64 frame numbers and (n, height, width, 3) uint8 frames, n at most `batch`. At most two batches are
+            in memory. Other calls on the reader wait until the batch in progress has been decoded.
 
         Raises:
             ValueError: `step` or `batch` is below 1.
@@ -245,7 +244,7 @@ class FrameReader(ABC):
         return self._read_ahead([numbers[at : at + batch] for at in range(0, len(numbers), batch)], full_depth)
 
     def close(self) -> None:
-        """Release the file and the decoder; closing twice is fine."""
+        """Release the file and the decoder; safe to call more than once."""
         if self._pid == os.getpid():
             with self._decoding:
                 was_open, self._pid = self._pid is not None, None
