@@ -182,7 +182,7 @@ def test_ctrl_c_keeps_the_best_so_far(clip, spoiled, tmp_path):
 def test_what_cannot_be_adapted_is_refused(clip, tmp_path):
     folder, _ = clip
     dpt = make_tiny_net(flow_head={"layer_dims": [8, 8, 8, 8], "feature_dim": 8, "last_dim": 4})
-    with pytest.raises(ValueError, match=r"reads pixels.*'dpt'"):
+    with pytest.raises(ValueError, match=r"uses pixels.*'dpt'"):
         adapt_flow(dpt, folder, tmp_path / "out")
     net = MidwayNetwork.from_pretrained(DEFAULT_MODEL)
     (tmp_path / "full").mkdir()

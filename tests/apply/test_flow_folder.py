@@ -150,7 +150,7 @@ def test_a_pair_that_fails_is_named_and_the_others_are_written(tmp_path, run):
     (tmp_path / "pairs.txt").write_text("".join(f"frames/{line.replace(' ', '.png ')}.png\n" for line in lines))
     code, facts, _ = run(tmp_path / "pairs.txt", "-o", tmp_path / "out")
     assert (code, facts["pairs"], len(facts["failed"])) == (1, 1, 2)
-    assert any("must be of one size" in reason for reason in facts["failed"].values())
+    assert any("the same size" in reason for reason in facts["failed"].values())
     assert names(tmp_path / "out") == ["00001.flo", "flow.json"]
 
 
@@ -165,7 +165,7 @@ def test_a_clip_that_fails_is_named_and_the_others_are_written(tmp_path, run, cl
     assert facts["pairs"] == 2  # of the frames, and of those before the one of another size
     assert "flow needs two" in facts["failed"]["one.mp4"]
     assert "cannot be opened as a video" in facts["failed"]["bad.mp4"]
-    assert "must be of one size" in facts["failed"]["odd"]
+    assert "the same size" in facts["failed"]["odd"]
 
 
 # -- continuing ------------------------------------------------------------------------------------------------------

@@ -371,7 +371,7 @@ def test_without_h5py_flo5_says_what_to_install(tmp_path, monkeypatch, flow):
         (np.zeros((2, 7, 5)), "got .2, 7, 5.; move the channel axis"),
         (np.zeros((7, 5)), "must have shape"),
         (np.zeros((0, 5, 2)), "must have shape"),
-        (np.zeros((7, 5, 2), dtype=complex), "real numbers"),
+        (np.zeros((7, 5, 2), dtype=complex), "got complex128"),
     ],
 )
 def test_arrays_that_are_no_flow_are_refused(tmp_path, wrong, message):
@@ -569,7 +569,7 @@ def test_a_flo5_of_which_a_part_was_never_written_is_refused(tmp_path):
     ("link", "message"),
     [
         (lambda h5py, file: h5py.SoftLink("/nowhere"), "broken link to '/nowhere'"),
-        (lambda h5py, file: h5py.SoftLink("/flow"), "is a link to '/flow'"),
+        (lambda h5py, file: h5py.SoftLink("/flow"), "link to '/flow'"),
         (lambda h5py, file: h5py.ExternalLink("other.h5", "/flow"), "link to '/flow' in another file, other.h5"),
         (lambda h5py, file: file.create_group("group"), "must be a numeric dataset"),
         (lambda h5py, file: h5py.Empty("f4"), "must be a numeric dataset"),

@@ -186,7 +186,7 @@ def test_a_legend_shows_the_colour_of_every_class_it_lists():
     [
         (np.array([[0, 3]]), "labels contain 3; .* 0 to 2, and 255"),
         (np.array([[0, -1]]), "labels contain -1"),
-        (np.array([[0.0, 1.0]]), "whole numbers"),
+        (np.array([[0.0, 1.0]]), "must be integers"),
         (np.array([0, 1]), "of shape"),
         (np.array([[0], [1]]), "the frame is 1×2"),
     ],

@@ -70,7 +70,7 @@ def test_images_of_unequal_size_fail_with_both_sizes(tiny_net, tmp_path):
     Image.new("RGB", (70, 50)).save(tmp_path / "a.png")
     Image.new("RGB", (71, 50)).save(tmp_path / "b.png")
     (failure,) = extract_motion(tiny_net, [tmp_path / "a.png", tmp_path / "b.png"], tmp_path / "out").failed
-    assert "must be of one size" in failure.reason
+    assert "the same size" in failure.reason
     assert "50×70" in failure.reason
     assert "50×71" in failure.reason
     assert not (tmp_path / "out").exists()

@@ -286,7 +286,7 @@ def test_a_checkpoint_without_the_head_is_one_line_that_says_so(tmp_path, comman
         (("A", "B", "-o", "out.flo", "--overlap", "0.5"), "set tile as well"),
         (("A", "B", "-o", "out.png", "--scale", "0"), "must be a positive number of pixels"),
         (("A", "-o", "out.flo"), "exactly two images"),
-        (("A", "wide.png", "-o", "out.flo"), "must be of one size"),
+        (("A", "wide.png", "-o", "out.flo"), "the same size"),
         (("A", "nothing.png", "-o", "out.flo"), "nothing.png"),
         (("wide.png", "A", "-o", "wide.png"), "overwrite the input wide.png"),
         (("A", "B", "-o", "out.png", "--picture", "out.png"), "another result is written there"),

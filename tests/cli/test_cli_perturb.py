@@ -259,7 +259,7 @@ def test_two_images_must_be_of_one_size(tmp_path, model, images):
     model(make_deep_net(**NARROW))
     Image.new("RGB", (32, 48)).save(tmp_path / "other.png")
     message = error_of("perturb", images[0], tmp_path / "other.png", "--at", "1,1", "-o", tmp_path / "out.png")
-    assert "must be of one size" in message
+    assert "the same size" in message
     assert "48×32" in message
 
 

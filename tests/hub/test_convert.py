@@ -317,7 +317,7 @@ def _no_square(entries: dict[str, Any]) -> None:
             [
                 "unknown keys (4):",
                 "  student.module.backbone.register_tokens",
-                "  teacher.backbone.blocks.0.ls1.gamma (and 1 like it)",
+                "  teacher.backbone.blocks.0.ls1.gamma (and 1 similar)",
                 "  motion_loss.module.student_head.weight",
             ],
         ),
@@ -333,7 +333,7 @@ def _no_square(entries: dict[str, Any]) -> None:
             _wrong_shape,
             [
                 "keys with the wrong shape (1):",
-                "  teacher.backbone.blocks.3.mlp.fc1.weight (90, 24), wanted (96, 24)",
+                "  teacher.backbone.blocks.3.mlp.fc1.weight (90, 24), expected (96, 24)",
             ],
         ),
         (_twice, ["  teacher.module.backbone.norm.bias duplicated, with and without `module.`"]),

@@ -152,11 +152,11 @@ def test_the_whole_body_arrives(site: str, path: str) -> None:
 @pytest.mark.parametrize(
     ("path", "message"),
     [
-        ("missing", "answered 404 Not Found"),
-        ("broken", "answered 500"),
+        ("missing", "returned HTTP 404 Not Found"),
+        ("broken", "returned HTTP 500"),
         ("page", r"is a web page \(HTML\); expected image.*direct link"),
         ("disguised_page", r"is a web page \(HTML\)"),
-        ("json", "is application/json; wanted image"),
+        ("json", "is application/json; expected image"),
         ("text", "is text/plain; expected image"),
         ("mp4", "is video/mp4; expected image"),
         ("mp4_as_picture", "is video/mp4; expected image"),
@@ -229,7 +229,7 @@ def test_a_busy_server_is_asked_again_when_it_wants_to_be(site: str, monkeypatch
 def test_a_server_that_is_busy_for_longer_is_given_up_with_what_it_asked_for(site: str) -> None:
     with pytest.raises(FetchError, match="503 Service Unavailable; retry after 3600 seconds"):
         fetch(f"{site}/busy?after=3600")
-    with pytest.raises(FetchError, match="asks to wait for 9 seconds"):
+    with pytest.raises(FetchError, match="retry after 9 seconds"):
         fetch(f"{site}/busy?after=9", timeout=8)
 
 
@@ -262,7 +262,7 @@ def test_a_host_that_does_not_answer_is_an_error_with_the_cause() -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         port = unused.getsockname()[1]
-    with pytest.raises(FetchError, match=r"could not be downloaded: .*refused"):
+    with pytest.raises(FetchError, match=r"could not be downloaded .*refused"):
         fetch(f"http://127.0.0.1:{port}/x.png")
 
 

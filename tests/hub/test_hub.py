@@ -171,7 +171,7 @@ def test_a_hub_that_is_down_is_reported_unless_the_weights_are_cached(
     assert cache.resolve("org/tiny")["sha256"] == online["sha256"]
     error = cache.refused("org/other")
     assert "ConnectionError" in error.kinds
-    assert "answered HTTP 503" in error.message
+    assert "HTTP 503" in error.message
     with pytest.raises(RemoteError, match=f"WeightsUnavailableError: {closed} could not be reached") as caught:
         nowhere.receive()
     assert "ConnectionError" in caught.value.kinds
@@ -262,7 +262,7 @@ def test_a_hub_that_asks_to_wait_for_long_is_not_waited_for(
     assert error.message.startswith("config.json of Hub repository 'org/tiny'")
     assert f"returned HTTP {status} (" in error.message
     wait = headers.get("Retry-After", "86400")
-    assert f"asks to wait for {wait} seconds" in error.message
+    assert f"retry after {wait} seconds" in error.message
     assert "Try again later" in error.message
 
 
@@ -281,9 +281,9 @@ def test_the_licence_of_another_librarys_encoder_is_said_once(hub: Hub, process:
     sizes = {"hidden_size": 12, "num_hidden_layers": 1, "num_attention_heads": 1, "patch_size": 14, "image_size": 28}
     Dinov2Model(Dinov2Config(**sizes)).save_pretrained(tmp_path / "dinov2")
     files = {path.name: path.read_bytes() for path in (tmp_path / "dinov2").iterdir()}
-    hub.put("them/dinov2", {**files, "README.md": b"---\nlicense: apache-2.0\n---\n"})
+    hub.put("facebook/dinov2-small", {**files, "README.md": b"---\nlicense: apache-2.0\n---\n"})
     for said in (1, 0):
-        log = process.call("load_encoder", "transformers:them/dinov2")["log"]
+        log = process.call("load_encoder", "transformers:facebook/dinov2-small")["log"]
         assert sum("publisher's licence: apache-2.0" in line for line in log) == said
 
 

@@ -211,7 +211,7 @@ def test_another_models_folder_is_refused(tmp_path: Path) -> None:
 def test_a_missing_shard_is_named(tmp_path: Path) -> None:
     name = "model-00002-of-00003.safetensors"
     folder = write(tmp_path / "net", sharded(without=name))
-    with pytest.raises(FileNotFoundError, match=f"misses 1 of 3 shards: {name}"):
+    with pytest.raises(FileNotFoundError, match=f"missing 1 of 3 shards: {name}"):
         resolve(folder)
 
 

@@ -195,7 +195,7 @@ def test_a_server_that_answers_with_an_error_is_believed(site: Site, status: int
     site.holds(OLD)
     path = cached_download(f"{site.address}/cam.png")
     site.holds(b"gone", status=status)
-    with pytest.raises(FetchError, match=f"answered {status}"):
+    with pytest.raises(FetchError, match=f"returned HTTP {status}"):
         cached_download(f"{site.address}/cam.png")
     assert grey_of(path) == 10
 
@@ -244,8 +244,8 @@ def test_a_copy_is_named_by_its_address_and_by_what_it_is(
     ("address", "kind", "body", "message"),
     [
         ("page", "text/html", b"<html>log in", "is a web page"),
-        ("state", "application/json", b"{}", "is application/json; wanted video or image"),
-        ("list.m3u8", "application/vnd.apple.mpegurl", b"#EXTM3U\n", "is application/vnd.apple.mpegurl; wanted"),
+        ("state", "application/json", b"{}", "is application/json; expected video or image"),
+        ("list.m3u8", "application/vnd.apple.mpegurl", b"#EXTM3U\n", "is application/vnd.apple.mpegurl; expected"),
         ("data", "application/octet-stream", bytes(range(256)) * 3, "neither an image nor a video"),
     ],
 )

@@ -121,7 +121,7 @@ SEGMENTATION = {"classes": ["a", "b"], "palette": [[0, 0, 0], [1, 1, 1]]}
         ),
         (
             {"segmentation_head": {**SEGMENTATION, "layers": ["a"]}},
-            "layers must be a list of values, each a whole number",
+            "layers must be a list of values, each an integer",
         ),
         ({"segmentation_head": {**SEGMENTATION, "dropout": float("nan")}}, "dropout must be at least 0 and below 1"),
         ({"segmentation_head": {**SEGMENTATION, "slide": [64]}}, "slide must be the side of a window and a step"),

@@ -369,7 +369,7 @@ def test_the_other_kind_of_head_takes_flow_back_but_no_updates():
     with torch.no_grad():
         found = net.flow(source, target, both=True)
         torch.testing.assert_close(found.backward, net.flow(target, source).flow)
-    with pytest.raises(ValueError, match="\\(dpt\\) takes no updates"):
+    with pytest.raises(ValueError, match="\\(dpt\\) does not support updates"):
         net.flow(source, target, updates=3)
     with pytest.raises(ValueError, match="not support octaves"):
         net.flow_sequence(*frames(), octaves=1)
@@ -419,7 +419,7 @@ def test_weights_in_half_precision_load_and_estimate(net, tmp_path):
     ("values", "message"),
     [
         ({"kind": "cost"}, "kind must be one of dpt, .*correlation.* got 'cost'"),
-        ({"kind": "correlation", "layer_dims": [1, 1, 1, 1]}, "CorrelationHeadConfig has no layer_dims"),
+        ({"kind": "correlation", "layer_dims": [1, 1, 1, 1]}, "CorrelationHeadConfig has no option layer_dims"),
         ({"kind": "correlation", "pyramid_dims": [8, 8]}, "pyramid_dims must be a list of 3"),
         ({"kind": "correlation", "levels": 0}, "levels must be an integer from 1 to 8, got 0"),
         ({"kind": "correlation", "motion_dim": 2}, "motion_dim must be an integer from 3"),

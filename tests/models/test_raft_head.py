@@ -63,5 +63,5 @@ def test_it_is_saved_and_loaded(net, tmp_path):
 def test_numbers_that_do_not_work_are_refused():
     with pytest.raises(ValueError, match="updates must be an integer from 1 to 256, got 0"):
         RaftHeadConfig(updates=0)
-    with pytest.raises(ValueError, match="RaftHeadConfig has no radius"):
+    with pytest.raises(ValueError, match="RaftHeadConfig has no option radius"):
         RaftHeadConfig.of({"kind": "raft_small", "radius": 4})

@@ -209,7 +209,7 @@ def test_behind_the_end_of_a_cut_off_video_an_error_says_how_many_frames_there_a
 
 
 def test_a_video_whose_index_was_cut_off_cannot_be_opened(sample_videos):
-    with pytest.raises(VideoError, match=r"cannot be opened as a video: .*cut off, 122819 bytes of it are missing"):
+    with pytest.raises(VideoError, match=r"cannot be opened as a video: .*truncated \(122819 bytes"):
         open_video(sample_videos / "derived_truncated_nomoov_pancake.mov")
 
 

@@ -182,7 +182,7 @@ def test_no_frames_are_an_error_and_leave_nothing(tmp_path):
 def test_frames_of_changing_size_are_an_error_that_names_both_and_leaves_the_old_file(tmp_path):
     (tmp_path / "clip.mp4").write_bytes(b"old")
     frames = [np.zeros((32, 48, 3), dtype=np.uint8), np.zeros((48, 32, 3), dtype=np.uint8)]
-    with pytest.raises(ValueError, match=r"frame 1 is 48×32 .* before it 32×48"):
+    with pytest.raises(ValueError, match=r"frame 1 is 48×32 .* 32×48"):
         write_video(tmp_path / "clip.mp4", frames, fps=5)
     assert [(file.name, file.read_bytes()) for file in tmp_path.iterdir()] == [("clip.mp4", b"old")]
 

@@ -555,7 +555,7 @@ def test_flow_without_its_frame_is_a_missing_file(tmp_path):
         (["images/000000_10.png", "images/000000_11.png", "images/000001_10.png", "images/000001_11.png"], "2 videos"),
         (["images/1_img1.png", "images/1_img2.png", "images/2_img1.png", "images/2_img2.png"], "2 videos"),
         (["images/1.png", "images/2.png", "images/3.png", "images/cover.png"], "do not match the pattern"),
-        (["images/1.png", "images/1.jpg"], "doubled"),
+        (["images/1.png", "images/1.jpg"], "same frame number"),
         (["flow/1.npz", "images/1.png", "images/2.png"], "are the flow of one frame; keep one of them"),
     ],
 )

@@ -141,7 +141,7 @@ def jpeg_labels(path):
         (lambda path: save(path, np.zeros(SMALL, np.uint16)), r"more than 8 bits per pixel \(mode I;16\).*instance"),
         (lambda path: save(path, np.zeros((*SMALL, 3), np.uint8)), r"colour image \(mode RGB\).*encoding=colours"),
         (jpeg_labels, "is a JPEG"),
-        (lambda path: path.write_bytes(b"nonsense"), "cannot be read as a picture"),
+        (lambda path: path.write_bytes(b"nonsense"), "cannot be read as an image"),
         (lambda path: path.write_bytes(path.read_bytes()[:45]), "is damaged|cannot be read as an image"),
         (Path.unlink, "there is no such file"),
         (lambda path: label_map(path, [0], size=(6, 4)), r"sizes 4x6 and 6x4; both need one size \(.*images/0.png\)"),

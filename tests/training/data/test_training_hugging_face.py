@@ -61,7 +61,7 @@ def test_the_column_that_the_features_call_a_video_is_taken(clips, tmp_path, ope
     said = {"huggingface": '{"info": {"features": {"clip": {"_type": "Video"}, "sound": {"_type": "Audio"}}}}'}
     write_parquet(tmp_path / "set" / "train.parquet", {"sound": [b"-"] * 3, "clip": [*clips[:2], None]}, said)
     source = opened(tmp_path / "set")
-    with pytest.raises(SampleError, match=r"train.parquet/000000002.mp4: the file is empty"):
+    with pytest.raises(SampleError, match=r"train.parquet/000000002.mp4: is empty"):
         source.clips(2, 1, np.random.default_rng(0))
     assert number_of(source.clips(1, 1, np.random.default_rng(0))[0].first) // 100 == 1
 

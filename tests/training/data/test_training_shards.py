@@ -375,7 +375,7 @@ def test_an_address_is_refused_where_files_are_read():
 def test_a_damaged_video_is_a_sample_error_that_names_it(shards, tmp_path, opened):
     write_tar(tmp_path / "a.tar", {"bad.mp4": b"no video at all" * 100, "none.mp4": b""})
     source = opened(tmp_path / "a.tar")
-    for item, message in enumerate(("a.tar/bad.mp4: cannot be opened as a video", "a.tar/none.mp4: the file is empty")):
+    for item, message in enumerate(("a.tar/bad.mp4: cannot be opened as a video", "a.tar/none.mp4: is empty")):
         with pytest.raises(SampleError, match=message) as told:
             source.clips(item, 1, np.random.default_rng(0))
         assert told.value.always

@@ -174,7 +174,7 @@ def test_differences_name_dotted_keys_new_and_gone_ones_too():
     ("name", "content", "seen"),
     [
         ("data.json", b"", "it is empty"),
-        ("data.json", b"\0" * 200, "only zeros"),
+        ("data.json", b"\0" * 200, "200 bytes"),
         ("data.json", b'{"fingerprint": {"items"', "line 1, column 25"),
         ("data.json", b"[]", "a list instead of a mapping"),
         ("data.json", b"{}", "it has no 'fingerprint' and no 'rejected'"),

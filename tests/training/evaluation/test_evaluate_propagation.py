@@ -392,7 +392,9 @@ def test_the_command_takes_binary_masks_of_davis_alone(model, davis, vip):
 
 def test_a_video_without_objects_is_refused(placed, davis):
     save_labels(davis / "Annotations/480p/other/00000.png", stripes(0, 0, 255))
-    with pytest.raises(SampleError, match=r"other: .*00000\.png no objects, only the values 0, 255: .*--binary-masks"):
+    with pytest.raises(
+        SampleError, match=r"other: .*00000\.png contains no objects, only the values 0, 255: .*--binary-masks"
+    ):
         evaluate_propagation(placed, davis_sequences(davis), PROTOCOL)
 
 

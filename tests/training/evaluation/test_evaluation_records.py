@@ -26,11 +26,11 @@ def test_what_was_measured_is_found_again(folder):
     ("content", "seen"),
     [
         (b"", "it is empty"),
-        (b"\0" * 30, "only zeros"),
+        (b"\0" * 30, "30 bytes."),
         (b"[1]", "a list instead of a mapping"),
         (b'{"protocol": {}}', "no 'measured'"),
         (b'{"protocol": {}, "measured": []}', "a list instead of a mapping"),
-        (b'{"protocol": "\xff"}', "byte 14 is not UTF-8 text"),
+        (b'{"protocol": "\xff"}', "UTF-8 at byte 14"),
     ],
 )
 def test_a_damaged_configuration_is_named_with_what_to_do(folder, content, seen):

@@ -92,7 +92,7 @@ def test_frames_can_be_halved_before_they_are_matched(saved):
     losses["flow"].backward()
     assert task.network.model.flow_head.refine.join.weight.grad.any()
     with pytest.raises(
-        ValueError, match="frames of 32x48 cannot be halved 2 times: height and width must be multiples of 32"
+        ValueError, match="32x48 frames cannot be halved 2 times: height and width must be multiples of 32"
     ):
         FlowTask(network(saved), FlowSettings(octaves=2), LINE).network(batch())
 
@@ -204,8 +204,8 @@ def test_a_frozen_body_stays_bit_for_bit_and_heads_trained_apart_are_joined(save
 @pytest.mark.parametrize(
     ("override", "message"),
     [
-        ("task.head={kind: correlation, layer_dims: [1, 1, 1, 1]}", "CorrelationHeadConfig has no layer_dims"),
-        ("task.head={levels: 3}", "FlowHeadConfig has no levels"),
+        ("task.head={kind: correlation, layer_dims: [1, 1, 1, 1]}", "CorrelationHeadConfig has no option layer_dims"),
+        ("task.head={levels: 3}", "FlowHeadConfig has no option levels"),
         ("task.head={kind: correlation, levels: 0}", "levels must be an integer from 1 to 8"),
         ("task.head={kind: correlation, tile: [8, 8]}", "it is the crop that training uses"),
     ],
