@@ -1,6 +1,6 @@
 """Entry points for torch.hub: `torch.hub.load("org/midway", "midway_vits")`.
 
-Every entry imports what it needs when it is called, and needs the base dependencies alone.
+Entries import the package when they are called, and need only its base dependencies.
 """
 
 dependencies = ["torch", "timm", "transformers", "huggingface_hub", "safetensors"]
@@ -8,13 +8,13 @@ dependencies = ["torch", "timm", "transformers", "huggingface_hub", "safetensors
 _DOC = """{summary}
 
     Args:
-        pretrained: Load weights; otherwise initialise at random.
+        pretrained: Load weights; if False, initialise them randomly.
         **kwargs: For `MidwayNetwork.from_pretrained` (device, dtype, heads, revision, cache_dir, local_files_only), or,
             when not pretrained, hyperparameters of `MidwayConfig`.
 
     Returns:
-        A `MidwayNetwork`, pretrained ones in eval mode. Frames are (B, 3, H, W), normalised, with H and W multiples of
-        the patch size; `midway_processor` makes them.
+        A `MidwayNetwork`, in eval mode if pretrained. It takes normalised frames (B, 3, H, W) whose sides are multiples
+        of the patch size; `midway_processor` prepares them.
 
     Examples:
         >>> net = torch.hub.load("org/midway", "{name}")
@@ -33,8 +33,11 @@ def _entry(name, summary, checkpoint=None, *, head=None):
 
         names = list_models("*vits*", task=head) if head else [checkpoint or name]
         if not names:
-            have = ", ".join(list_models(task=head))
-            raise MissingHeadError(f"no vits checkpoint with a {head} head is published; these have one: {have}")
+            raise MissingHeadError(
+                f"no ViT-S checkpoint with a {head} head is published. Use midway_dinov2, or fit a head on the "
+                "authors' encoder from a few labelled images: midway-hub segment VIDEO -m midway_vits_bdd100k "
+                "--examples FOLDER --save-head HEAD (in Python, midway_hub.segmentation.fit_examples)"
+            )
         if pretrained:
             return MidwayNetwork.from_pretrained(names[0], **kwargs)
         registered = get_entry(names[0])
@@ -47,32 +50,36 @@ def _entry(name, summary, checkpoint=None, *, head=None):
 
 midway_vits = _entry("midway_vits", "The authors' ViT-S/16, pretrained on BDD100K (CC-BY-4.0).", "midway_vits_bdd100k")
 midway_vitb = _entry("midway_vitb", "The authors' ViT-B/16, pretrained on BDD100K (CC-BY-4.0).", "midway_vitb_bdd100k")
-midway_vits_wt = _entry("midway_vits_wt", "The authors' ViT-S/16 of Walking Tours (CC-BY-4.0).", "midway_vits_wtvenice")
-midway_pico = _entry("midway_pico", "A very small network with flow and segmentation heads; loads offline.")
-midway_pico_fast = _entry("midway_pico_fast", "`midway_pico` with a faster flow head and no other; loads offline.")
+midway_vits_wt = _entry(
+    "midway_vits_wt", "The authors' ViT-S/16, pretrained on Walking Tours (CC-BY-4.0).", "midway_vits_wtvenice"
+)
+midway_pico = _entry("midway_pico", "A tiny network for synthetic scenes, with flow and segmentation; loads offline.")
+midway_pico_fast = _entry("midway_pico_fast", "`midway_pico` with a faster flow head, no segmentation; loads offline.")
 midway_pico_flow = _entry("midway_pico_flow", "Fast optical flow for real footage; loads offline.")
 midway_pico_synthetic = _entry("midway_pico_synthetic", "The predecessor of `midway_pico`; loads offline.")
-midway_pico_untrained = _entry("midway_pico_untrained", "Seeded random numbers, for trying the code out.")
-midway_dinov2_small = _entry("midway_dinov2_small", "Correspondence on real footage; fetches DINOv2-small.")
-midway_dinov2 = _entry("midway_dinov2", "Features, motion and accurate flow for real footage; fetches DINOv2-small.")
+midway_pico_untrained = _entry("midway_pico_untrained", "Random weights, for testing code.")
+midway_dinov2_small = _entry("midway_dinov2_small", "Correspondence on real footage; downloads DINOv2-small.")
+midway_dinov2 = _entry(
+    "midway_dinov2", "Features, motion, flow and segmentation of real footage; downloads DINOv2-small."
+)
 midway_vits_flow = _entry(
     "midway_vits_flow",
     """The authors' ViT-S/16 (BDD100K, CC-BY-4.0) with our pixel-only flow head (Apache-2.0).
 
-    This is not the paper's DPT head, whose weights are not published. `net.flow(frame, next_frame)` reads the pixels
-    alone, so the paper's flow results do not apply to it, and it says nothing about the encoder or the dynamics.""",
+    This is not the paper's DPT head, whose weights are not published. `net.flow(frame, next_frame)` uses only the
+    pixels, so the paper's flow results do not apply, and its accuracy does not reflect the encoder or the dynamics.""",
 )
-midway_vits_seg = _entry("midway_vits_seg", "ViT-S/16 that segments; none is published yet.", head="segmentation")
+midway_vits_seg = _entry("midway_vits_seg", "Not published; use `midway_dinov2` instead.", head="segmentation")
 
 
 def midway_processor(checkpoint=None, **kwargs):
-    """Processor that turns frames of any kind and size into what the networks take.
+    """Return the processor that turns images of any type and size into network input.
 
     Args:
-        checkpoint: Registry name, Hub repo, folder or file of the network that it is for, whose normalisation and patch
-            size it takes; default: ImageNet's normalisation, which the authors' checkpoints have, and patches of 16.
-        **kwargs: For `MidwayImageProcessor` (fit, size, ...); by default frames keep their size and are padded to whole
-            patches.
+        checkpoint: Registry name, Hub repo, folder or file of the network whose normalisation and patch size to use.
+            Default: ImageNet normalisation and 16-pixel patches, as in the authors' checkpoints.
+        **kwargs: For `MidwayImageProcessor` (fit, size, ...); by default frames keep their size and are padded to a
+            multiple of the patch size.
 
     Returns:
         A `MidwayImageProcessor`: `processor(images)["pixel_values"]` is (B, 3, H, W).

@@ -8,6 +8,7 @@ import io
 import json
 import math
 import os
+import re
 import signal
 import sys
 import threading
@@ -23,11 +24,13 @@ from rich import box
 from rich.cells import cell_len
 from rich.console import Console
 from rich.markdown import Markdown
+from rich.markup import escape
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, ProgressColumn, Task, TextColumn
 from rich.progress import TimeElapsedColumn as Elapsed
 from rich.progress import TimeRemainingColumn as Remaining
 from rich.table import Table
 from rich.text import Text
+from typer.core import TyperCommand
 
 from midway_hub._memory import is_out_of_memory
 from midway_hub._progress import speed, told, watched_downloads
@@ -42,6 +45,31 @@ OUT_OF_MEMORY = "out of memory; use a smaller input size, a smaller batch or few
 
 
 # -- commands ----------------------------------------------------------------------------------------------------------
+class Command(TyperCommand):
+    """A command whose help shows one long name per option; further long names are aliases from earlier releases."""
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        shown = copy(self)
+        shown.params = [copy(parameter) for parameter in self.params]
+        for parameter in shown.params:
+            aliases = [name for name in parameter.opts if name.startswith("--")][1:]
+            parameter.opts = [name for name in parameter.opts if name not in aliases]
+        shown.help = re.sub(r"(?<=\S)\n(?=\S)", " ", self.help or "")  # let the terminal wrap what is not indented
+        TyperCommand.format_help(shown, ctx, formatter)
+
+    def get_short_help_str(self, limit: int = 45) -> str:
+        """Return the summary without its example, for shell completion."""
+        return (self.help or "").partition("\n")[0]
+
+
+def _summary_with_example(docstring: str | None) -> str | None:
+    """Return a command's entry in the list of commands, if its docstring has an `Examples:` section."""
+    summary, heading, examples = inspect.cleandoc(docstring or "").partition("\nExamples:\n")
+    if not heading:
+        return None
+    return f"\b\n{summary.splitlines()[0]}\n[dim]$ {escape(examples.splitlines()[0].strip())}[/dim]"
+
+
 def command(
     app: typer.Typer,
     *,
@@ -53,7 +81,8 @@ def command(
     """Register functions as subcommands; expected errors are one line, and Ctrl+C says how to resume.
 
     A parameter annotated with a dataclass is a group of options: each field becomes an option of the command, listed in
-    `--help` under the dataclass's `panel`, if it has one.
+    `--help` under the dataclass's `panel`, if it has one. The first line under `Examples:` in a docstring is also
+    shown in the list of commands. An option's further long names are hidden aliases.
 
     Args:
         panel: Heading in the help.
@@ -79,18 +108,21 @@ def command(
             except typer.Exit:  # a RuntimeError of typer's own
                 raise
             except KeyboardInterrupt:
-                error("interrupted; what is finished is kept, run the same command to resume")
+                error("interrupted; finished files are kept, and a resumable job continues when you run it again")
                 raise typer.Exit(130) from None
             except (OSError, ValueError, TypeError, RuntimeError, ImportError, MemoryError) as problem:
                 if os.environ.get("MIDWAY_HUB_DEBUG"):
                     raise
                 reason = OUT_OF_MEMORY if is_out_of_memory(problem) else explained(problem)
-                error(f"{reason}\n(MIDWAY_HUB_DEBUG=1 shows the traceback)")
+                error(f"{reason}\n(set MIDWAY_HUB_DEBUG=1 for a traceback)")
                 raise typer.Exit(1) from None
 
         guarded.__signature__ = signature  # type: ignore[attr-defined]
         guarded.__annotations__ = {key: each.annotation for key, each in signature.parameters.items()}
-        return app.command(name, rich_help_panel=panel, context_settings=settings)(guarded)
+        summary = _summary_with_example(function.__doc__)
+        return app.command(name, cls=Command, short_help=summary, rich_help_panel=panel, context_settings=settings)(
+            guarded
+        )
 
     return register
 

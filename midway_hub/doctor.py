@@ -14,7 +14,7 @@ PACKAGES = (
     *("av", "decord", "torchcodec", "torchvision", "lightning", "gradio"),
 )
 LITTLE_DISK = 2.0  # GiB, about the size of the largest checkpoint
-HIDES_DAMAGE = "only if chosen by name: it does not report damaged frames"
+HIDES_DAMAGE = "used only with --reader, because it does not report damaged frames"
 
 
 def examine() -> dict[str, Any]:
@@ -23,10 +23,10 @@ def examine() -> dict[str, Any]:
     from huggingface_hub import constants
 
     from midway_hub.media.video import READERS, available_readers, open_video
+    from midway_hub.models.auto import BEST_MODEL
     from midway_hub.models.devices import choose_device
     from midway_hub.models.precision import explain_precision
-    from midway_hub.registry import FLOW_MODEL
-    from midway_hub.samples import sample_clip
+        from midway_hub.samples import sample_clip
 
     gpus = [torch.cuda.get_device_properties(index) for index in range(torch.cuda.device_count())]
     folder, device = Path(constants.HF_HUB_CACHE), choose_device()
@@ -60,7 +60,7 @@ def examine() -> dict[str, Any]:
             "device": str(device),
             "precision": explain_precision(device),
             "reader_for_the_sample_clip": reader_used,
-            "demo_model": FLOW_MODEL,
+            "demo_model": BEST_MODEL,
         },
     }
     return {**found, "advice": list(_advice(**found))}
@@ -79,10 +79,10 @@ def _advice(*, readers: dict[str, str], cache: dict[str, Any], devices: dict[str
     if "pyav" in readers and not readers["pyav"][:1].isdigit():
         yield f"PyAV cannot be used ({readers['pyav']}); reinstall it: pip install --force-reinstall av"
     if not cache["writable"]:
-        yield f"the cache {cache['folder']} cannot be written; set HF_HOME to a folder that can"
+        yield f"the cache {cache['folder']} is not writable; set HF_HOME to a writable folder"
     if cache["free_gib"] < LITTLE_DISK:
-        yield f"{cache['free_gib']} GiB are free for the cache; the largest checkpoint takes about 2 GiB"
+        yield f"only {cache['free_gib']} GiB are free and a checkpoint needs up to 2 GiB; set HF_HOME to a larger disk"
     if cache["offline"]:
-        yield "offline by environment variable: only cached and bundled checkpoints load"
+        yield "HF_HUB_OFFLINE or TRANSFORMERS_OFFLINE is set, so only cached and bundled checkpoints can be loaded"
     if devices["torch_built_for_cuda"] and not devices["cuda"] and shutil.which("nvidia-smi"):
-        yield "an NVIDIA driver is installed but torch sees no GPU; compare its version with torch's CUDA"
+        yield "an NVIDIA driver is installed but torch finds no GPU; install a torch build for the driver's CUDA"

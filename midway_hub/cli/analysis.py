@@ -1,4 +1,4 @@
-"""Commands that show what a network has learnt: perturb, pca, trajectories, audit."""
+"""The commands that show what a network has learned: `perturb`, `pca`, `trajectories` and `audit`."""
 
 from pathlib import Path
 from typing import Annotated, Any
@@ -7,36 +7,44 @@ from typer import Argument, Option
 
 from midway_hub import _console as console
 from midway_hub.cli import options as opt
+from midway_hub.cli.results import show
+from midway_hub.registry import DEFAULT_MODEL
 
-Picture = Annotated[Path, Option("--out", "-o", help="A picture: .png .jpg .webp.")]
+PCA_SIDE = 448  # pixels; limits the default model's input, since attention grows with the square of the area
+SCENES = 192  # per kind of motion in an audit
+QUICK_SCENES = 64
+MAX_SCENES = 10_000  # all of them are in memory at once
+MAX_AUDIT_SIDE = 1024  # pixels
+
+OutputImage = Annotated[Path, opt.out_option("Output image: .png, .jpg or .webp.")]
 
 
 def perturb(
-    inputs: Annotated[list[str], Argument(help="Two images of one size, or a clip (video, folder, TIFF); URLs.")],
-    at: Annotated[list[str], Option("--at", help="Query point X,Y in pixels of the first frame; repeatable.")],
-    out: Picture,
-    pair: Annotated[str | None, Option(help="Of a video, frames I,J; default: 0,1.")] = None,
+    inputs: Annotated[
+        list[str], Argument(help="Two images of the same size, or a video, folder of frames or TIFF; also URLs.")
+    ],
+    at: Annotated[list[str], Option("--at", help="Query point X,Y in the first frame, in pixels. Can be repeated.")],
+    out: OutputImage = Path("perturbation.png"),
+    model: opt.BestModel = None,
+    pair: Annotated[str | None, Option(help="For a video: the two frames to use, as I,J.", show_default="0,1")] = None,
     level: Annotated[str, Option(help="Level of the dynamics: an encoder block such as 2, or all.")] = "all",
     draws: Annotated[int, Option(max=opt.MAX_DRAWS, help="Random perturbations per point.")] = 16,
-    exact: Annotated[bool, Option("--exact", help="The full Jacobian instead of random perturbations.")] = False,
-    size: Annotated[
-        int | None,
-        Option(
-            max=opt.MAX_SIDE,
-            help="Short side in pixels of the input; 0: original size, which is slow. Default: at most 224.",
-        ),
-    ] = None,
+    exact: Annotated[bool, Option("--exact", help="Use the full Jacobian instead of random perturbations.")] = False,
+    size: Annotated[str | None, opt.size_option(f"at most {opt.INPUT_SIDE}")] = None,
     reader: opt.Reader = "auto",
     stretch: opt.Stretch = False,
     *,
-    net: opt.Network,
+    runtime: opt.Runtime,
     as_json: opt.Json = False,
 ) -> None:
-    """Show where patches of one frame correspond in another, at every level (forward feature perturbation).
+    """Show where a patch of one frame moves to in another.
 
-    A patch's features are perturbed in the source frame; the heatmap is the response of the predicted target features.
+    Uses the paper's forward feature perturbation: the patch's features are perturbed in the source frame, and the
+    heatmap shows the response of the predicted target features at each level.
 
-    Example: midway-hub perturb first.jpg second.jpg --at 120,80 --at 40,60 -o response.png
+    Examples:
+      midway-hub perturb a.jpg b.jpg --at 120,80
+      midway-hub perturb clip.mp4 --pair 0,5 --at 120,80 --at 40,60
     """
     from midway_hub.apply.pictures import read_pair, write_perturbation
     from midway_hub.apply.writing import check_places
@@ -44,7 +52,7 @@ def perturb(
     points = [_two_numbers(text, float, "--at must be X,Y in pixels, such as 120,80") for text in at]
     if len(inputs) == 2:
         if pair is not None:
-            raise ValueError("--pair picks two frames of a video; with two images leave it out")
+            raise ValueError("--pair selects two frames of a video; remove it when you give two images")
         numbers, names = None, (Path(inputs[0]).name, Path(inputs[1]).name)
     elif len(inputs) == 1:
         numbers = _two_numbers(pair or "0,1", int, "--pair must be two frame numbers, such as 0,5")
@@ -56,14 +64,14 @@ def perturb(
     files = opt.fetched(inputs)
     check_places(files, [out])
     images = read_pair(files, pair=numbers, reader=reader, stretch=stretch)
-    loaded = net.load()
+    side = opt.short_side(size, default=min(opt.INPUT_SIDE, *images[0].size))
+    name, net = runtime.load_or_default(model, fallback=DEFAULT_MODEL)
     with console.step_bars() as bars:
-        side = min(opt.INPUT_SIDE, *images[0].size) if size is None else size or None
         options: dict[str, Any] = {"names": names, "draws": draws, "exact": exact, "size": side, "progress": bars}
         options["level"] = None if level == "all" else int(level)
-        facts = write_perturbation(loaded, images, points, out, **options)
+        facts = write_perturbation(net, images, points, out, **options)
     if as_json:
-        console.print_json(facts)
+        console.print_json({"model": name, **facts})
         return
     rows = [
         (
@@ -77,8 +85,10 @@ def perturb(
         for point in facts["points"]
         for found in point["levels"]
     ]
-    console.table("in pixels", ("query", "level", "peak", "displacement", "response", "confidence"), rows)
-    console.say(f"{out}: heatmaps by {facts['measured_by']}")
+    console.table(
+        "Correspondence (in pixels)", ("query", "level", "peak", "displacement", "response", "confidence"), rows
+    )
+    console.say(f"{out}: heatmaps ({facts['measured_by']}); model {name}")
 
 
 def _two_numbers(text: str, kind: Any, wanted: str) -> tuple[Any, Any]:
@@ -90,16 +100,30 @@ def _two_numbers(text: str, kind: Any, wanted: str) -> tuple[Any, Any]:
 
 
 def pca(
-    inputs: Annotated[list[str], Argument(help="A clip (video, folder, TIFF), or images of any size; URLs.")],
-    out: Annotated[Path, Option("--out", "-o", help="For a clip .mp4, .webm or .gif; else .png, .jpg or .webp.")],
+    inputs: Annotated[list[str], Argument(help="Images of any size, or a video, folder of frames or TIFF; also URLs.")],
+    out: Annotated[
+        Path | None,
+        opt.out_option(
+            "For images: .png, .jpg or .webp. For a video: .mp4, .webm or .gif.", default="pca.png or pca.mp4"
+        ),
+    ] = None,
+    model: opt.BestEncoder = None,
     layer: Annotated[int, Option(help="Encoder block, from 0; -1 is the last.")] = -1,
     attention: Annotated[bool, Option("--attention", help="Also draw the CLS token's attention per head.")] = False,
+    size: Annotated[str | None, opt.size_option(f"at most {PCA_SIDE}; with --model, {opt.ORIGINAL}")] = None,
     *,
-    net: opt.FastNetwork,
     frames: opt.Frames,
+    runtime: opt.FastRuntime,
     as_json: opt.Json = False,
 ) -> None:
-    """Show patch features in colour: their first three principal components, in one basis for all frames."""
+    """Visualise patch features by their principal components.
+
+    The first three components become red, green and blue. All frames share one basis, so their colours are comparable.
+
+    Examples:
+      midway-hub pca dog.jpg cat.jpg
+      midway-hub pca clip.mp4 --every 5 --attention
+    """
     from midway_hub.apply import find_sources
     from midway_hub.apply.pictures import write_image_features, write_video_features
     from midway_hub.media.finding import files_in
@@ -108,7 +132,7 @@ def pca(
     paths = opt.fetched(inputs)
     clip = None
     images: list[Path] = []
-    if len(paths) == 1 and out.suffix.lower() in VIDEO_ENDINGS and files_in(Path(paths[0])):
+    if len(paths) == 1 and out is not None and out.suffix.lower() in VIDEO_ENDINGS and files_in(Path(paths[0])):
         clip = Path(paths[0])  # a folder of frames; with an image as output, it is a collection of images
     else:
         found = find_sources(paths).items
@@ -118,85 +142,113 @@ def pca(
         elif len(found) == 1:
             clip = found[0].paths[0]
         else:
-            raise ValueError(f"pca takes images, or one video; got {len(found)} inputs that are {' and '.join(kinds)}s")
+            raise ValueError(f"pca takes images, or one video; got {len(found)} inputs, so run it once per video")
+    out = out or Path("pca.png" if clip is None else "pca.mp4")
 
-    loaded = net.load()
-    options: dict[str, Any] = {"layer": layer, "attention": attention, "size": frames.size, "stretch": frames.stretch}
+    side = opt.short_side(size)
+    if size is None and model is None:
+        largest = max(opt.original_side(path, frames.reader) for path in ([clip] if clip else images))
+        side = PCA_SIDE if largest > PCA_SIDE else None
+    name, net = runtime.load_or_default(model, fallback=DEFAULT_MODEL)
+
     with console.step_bars() as bars:
+        options: dict[str, Any] = {"layer": layer, "attention": attention, "size": side, "progress": bars}
         if clip is None:
-            facts = write_image_features(loaded, images, out, progress=bars, **options)
+            facts = write_image_features(net, images, out, stretch=frames.stretch, **options)
         else:
-            options |= {"every": frames.every, "reader": frames.reader}
-            facts = write_video_features(loaded, clip, out, progress=bars, **options)
-    console.facts(facts, as_json=as_json)
+            facts = write_video_features(net, clip, out, **vars(frames), **options)
+    show({"model": name, **facts}, as_json=as_json)
 
 
 def trajectories(
-    video: Annotated[str, Argument(help="A video, a folder of frames, a multi-page TIFF, or an http(s) URL.")],
-    out: Picture,
+    video: opt.Video,
+    out: OutputImage = Path("trajectories.png"),
+    model: opt.Model = DEFAULT_MODEL,
+    size: opt.Size = None,
     *,
-    net: opt.FastNetwork,
     frames: opt.Frames,
+    runtime: opt.FastRuntime,
     as_json: opt.Json = False,
 ) -> None:
-    """Plot a video's motion latents over time (PCA, per level) and the distances between all its moments."""
+    """Plot a video's motion latents over time.
+
+    For each level, shows the first two principal components and the distances between all time steps.
+
+    Examples:
+      midway-hub trajectories clip.mp4
+    """
     from midway_hub.apply.pictures import write_trajectories
 
-    loaded = net.load()
+    side = opt.short_side(size)
+    net = runtime.load(model)
     with console.step_bars() as bars:
-        options: dict[str, Any] = {"every": frames.every, "size": frames.size, "stretch": frames.stretch}
-        facts = write_trajectories(loaded, opt.fetched([video])[0], out, reader=frames.reader, progress=bars, **options)
+        facts = write_trajectories(net, opt.fetched([video])[0], out, size=side, progress=bars, **vars(frames))
     if as_json:
-        console.print_json(facts)
+        console.print_json({"model": model, **facts})
         return
     rows = [
         (str(level["level"]), *(f"{100 * share:.0f}%" for share in level["explained"])) for level in facts["levels"]
     ]
-    console.table(f"variance explained, {len(facts['moments'])} moments", ("level", "component 1", "component 2"), rows)
-    console.say(f"{out}: trajectories and distances")
-
-
-SCENES, QUICK = 192, 64
-MAX_SCENES = 10_000  # all of them are in memory at once
-MAX_AUDIT_SIDE = 1024  # pixels
+    title = f"Explained variance ({len(facts['moments'])} frame pairs)"
+    console.table(title, ("level", "component 1", "component 2"), rows)
+    console.say(f"{out}: trajectories and distances; model {model}")
 
 
 def audit(
     name: opt.Name,
     videos: Annotated[
         list[str] | None,
-        Option(help="A video, a folder of videos or frames, or an http(s) URL; repeatable. Default: the sample clip."),
+        Option(
+            help="A video, a folder of videos or frames, or an http(s) URL. Can be repeated.",
+            show_default="a sample clip",
+        ),
     ] = None,
     out: Annotated[
-        Path | None, Option("--out", "-o", help="New folder for index.html and results.json; default: audit-NAME.")
+        Path | None, opt.out_option("New folder for index.html and results.json.", default="audit-NAME")
     ] = None,
-    quick: Annotated[bool, Option("--quick", help="Fewer synthetic scenes: rougher numbers.")] = False,
-    worlds: Annotated[
-        int | None, Option(max=MAX_SCENES, help="Synthetic scenes per kind for the linear probes.")
+    quick: Annotated[bool, Option("--quick", help=f"Use {QUICK_SCENES} scenes: faster, but less precise.")] = False,
+    scenes: Annotated[
+        int | None,
+        Option(
+            "--scenes",
+            "--worlds",
+            max=MAX_SCENES,
+            help="Synthetic scenes of each kind for the linear probes.",
+            show_default=str(SCENES),
+        ),
     ] = None,
     size: Annotated[
-        int | None, Option(max=MAX_AUDIT_SIDE, help="Side of the square frames; default: the training crop.")
+        int | None,
+        Option(
+            max=MAX_AUDIT_SIDE,
+            help="Side of the square frames in pixels.",
+            show_default="the training crop",
+            rich_help_panel=opt.INPUT_PANEL,
+        ),
     ] = None,
     reader: opt.Reader = "auto",
     *,
     runtime: opt.Runtime,
     as_json: opt.Json = False,
 ) -> None:
-    """Test whether a network's motion latents encode motion, or the appearance of the target frame.
+    """Test whether motion latents encode motion or leak appearance.
 
-    Linear probes predict known motions of synthetic scenes, and the target's appearance, from the latents; latents are
-    transferred to other images; pairs are held still, reversed and halved: at every level, with and without gates.
+    Linear probes predict the known motion of synthetic scenes, and the appearance of the target frame, from the
+    latents. Further tests transfer latents to other images, and freeze, reverse and halve the motion. All tests run at
+    every level, with and without gating.
 
-    Example: midway-hub audit midway_pico --videos clip.mp4 -o audit
+    Examples:
+      midway-hub audit midway_pico --quick
+      midway-hub audit midway_pico --videos clip.mp4 -o audit
     """
     from midway_hub.samples import sample_clip
     from midway_hub.training.evaluation.audit import page as audited
 
     folder = out or Path(f"audit-{Path(name).resolve().name}")
     clips = opt.fetched(videos) if videos else [str(sample_clip())]
-    net = opt.load_network(name, dtype="float32", device=runtime.device, offline=runtime.offline)
+    net = runtime.load(name)
     with console.step_bars() as bars:
-        count = worlds or (QUICK if quick else SCENES)
+        count = scenes or (QUICK_SCENES if quick else SCENES)
         options: dict[str, Any] = {"worlds": count, "size": size, "reader": reader, "progress": bars}
         found, verdicts = audited.write_audit(net, folder, model=name, videos=clips, **options)
     if as_json:
@@ -211,4 +263,4 @@ def audit(
             console.say(f"- {reason}")
         if verdict.weak:
             console.say(f"- Poorly predicted: {audited.weak_words(verdict)}.")
-    console.say(f"open {(folder / audited.PAGE).absolute()}")
+    console.say(f"open {(folder / audited.PAGE).absolute()} (model {name})")

@@ -1,147 +1,204 @@
-"""Options that several commands share, singly and in groups, and how their values are read."""
+"""Options that several commands share, and the functions that parse their values and load their models."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 from typer import Argument, Option
 
 from midway_hub import _console as console
-from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL
+from midway_hub.registry import DEFAULT_MODEL, ENCODERS, get_entry, list_models
 
 if TYPE_CHECKING:
     from midway_hub.models.heads.flow import Tile
 
+BEST_MODEL = "midway_dinov2"
+
+# Upper limits of numeric options. Larger values are refused before anything is loaded. The limits catch typing errors;
+# whether a smaller value fits in memory depends on the machine.
+MAX_SIDE = 8192  # pixels
+MAX_BATCH = 4096  # frames
+MAX_DRAWS = 1024  # random perturbations per heatmap
+MAX_GRID = 256  # points per row
+MAX_COUNT = 1_000_000  # frames, steps and other counts
+
+INPUT_SIDE = 224  # pixels
+ORIGINAL = "original"  # the value of --size that turns resizing off
+BEST = ("best", "auto")  # spellings of --dtype for the fastest precision
+MODEL_PANEL = "Model"
+INPUT_PANEL = "Input"
+OUTPUT_PANEL = "Output"
+CHECKPOINT = "a name from `midway-hub list`, a Hub repository (OWNER/NAME or OWNER/NAME@REVISION), a folder or a file"
+
 
 def complete_name(incomplete: str) -> list[str]:
     """Return the registry names that start with a prefix, for shell completion."""
-    from midway_hub.registry import ENCODERS, list_models
-
     return [name for name in (*list_models(), *ENCODERS) if name.startswith(incomplete)]
 
 
-# Upper limits of numeric options, for `Option(max=...)`: `--help` states them, and larger values are refused before
-# anything is loaded. They catch slips of the keyboard; whether a smaller value fits in memory depends on the machine.
-MAX_SIDE = 8192  # pixels, of an input or a drawing
-MAX_BATCH = 4096  # frames
-MAX_DRAWS = 1024  # random perturbations per heatmap
-MAX_GRID = 256  # points across a frame
-MAX_COUNT = 1_000_000  # anything else that is counted: frames, steps, results
+def model_option(more: str = "", *, default: str | bool = True) -> Any:
+    """Return a --model option; `more` is added to its help, and `default` describes a default of None."""
+    return Option(
+        "--model",
+        "-m",
+        autocompletion=complete_name,
+        help=f"Checkpoint: {CHECKPOINT}. {more}".strip(),
+        metavar="NAME",
+        show_default=default,
+        rich_help_panel=MODEL_PANEL,
+    )
 
-CHECKPOINT = "registry name (see `midway-hub list`), Hub repo `owner/name[@revision]`, folder or .safetensors file"
-Name = Annotated[str, Argument(autocompletion=complete_name, help=f"A checkpoint: {CHECKPOINT}.")]
-ENCODER = "Features alone: also dinov2_small, timm:NAME, transformers:ID."
-Model = Annotated[
-    str, Option("--model", "-m", autocompletion=complete_name, help=f"The checkpoint: {CHECKPOINT}. {ENCODER}")
+
+def size_option(default: str | bool = True) -> Any:
+    """Return a --size option, whose value `short_side` parses; `default` describes a default of None."""
+    return Option(
+        help=f"Resize frames to this short side in pixels, or '{ORIGINAL}' for no resizing.",
+        metavar="PIXELS",
+        show_default=default,
+        rich_help_panel=INPUT_PANEL,
+    )
+
+
+def out_option(text: str, *, default: str | bool = True) -> Any:
+    """Return an --out option with a help text; `default` describes a default of None."""
+    return Option("--out", "-o", help=text, show_default=default, rich_help_panel=OUTPUT_PANEL)
+
+
+ANY_ENCODER = "Also an external encoder: dinov2_small, timm:NAME or transformers:ID."
+Name = Annotated[str, Argument(autocompletion=complete_name, help=f"Checkpoint: {CHECKPOINT}.")]
+Model = Annotated[str, model_option()]
+BestModel = Annotated[str | None, model_option(default=BEST_MODEL)]
+BestEncoder = Annotated[str | None, model_option(ANY_ENCODER, default=BEST_MODEL)]
+Device = Annotated[str | None, Option(help="cpu, cuda, cuda:1 or mps.", show_default="the fastest available")]
+Offline = Annotated[bool, Option("--offline", help="Use cached files only; do not download anything.")]
+CacheDir = Annotated[Path | None, Option(help="Folder for downloads.", show_default="the Hugging Face cache")]
+Revision = Annotated[str | None, Option(help="Branch, tag or commit of the Hub repository.")]
+Dtype = Annotated[str, Option(help="float32, bfloat16, float16, or best (the fastest on this device).")]
+Compile = Annotated[bool, Option("--compile", help="Use torch.compile. Takes minutes; pays off in long runs on a GPU.")]
+Batch = Annotated[int, Option(max=MAX_BATCH, help="Batch size in frames.", rich_help_panel=MODEL_PANEL)]
+FlowEstimator = Annotated[
+    str, Option(help="Flow estimator: a checkpoint, dis or raft_small.", metavar="NAME", rich_help_panel=MODEL_PANEL)
 ]
-Json = Annotated[bool, Option("--json", help="Print one JSON document instead of tables.")]
-Device = Annotated[str | None, Option(help="cpu, cuda, cuda:1, mps; default: the fastest available.")]
-Offline = Annotated[bool, Option("--offline", help="Use cached files only; make no requests.")]
-CacheDir = Annotated[Path | None, Option(help="Where downloads are kept; default: the Hugging Face cache.")]
-Revision = Annotated[str | None, Option(help="Branch, tag or commit of the Hub repo.")]
-Every = Annotated[int, Option(max=MAX_COUNT, help="Frame stride: take every k-th frame of a video.")]
-Reader = Annotated[str, Option(help="Video reader: auto, decord, pyav or torchcodec.")]
-Size = Annotated[
-    int | None, Option(max=MAX_SIDE, help="Resize frames to this short side in pixels; default: no resizing.")
-]
+Seed = Annotated[int, Option(help="Random seed.")]
+
+Inputs = Annotated[list[str], Argument(help="Images, videos, folders, .txt lists of paths, or http(s) URLs.")]
+Video = Annotated[str, Argument(help="A video, a folder of frames, a multi-page TIFF, or an http(s) URL.")]
+Every = Annotated[int, Option(max=MAX_COUNT, help="Use every N-th frame.", rich_help_panel=INPUT_PANEL)]
+Size = Annotated[str | None, size_option(ORIGINAL)]
+Reader = Annotated[str, Option(help="Video reader: auto, decord, pyav or torchcodec.", rich_help_panel=INPUT_PANEL)]
 Stretch = Annotated[
-    bool, Option("--stretch", help="Stretch each clip's range of values to the full scale (thermal, microscopy).")
+    bool,
+    Option(
+        "--stretch",
+        help="Stretch the contrast of each clip to the full range (for thermal or microscopy images).",
+        rich_help_panel=INPUT_PANEL,
+    ),
 ]
-Dtype = Annotated[
-    str, Option(help="Precision of the weights: float32, bfloat16, float16, or best for the device's fastest.")
-]
-Compile = Annotated[bool, Option("--compile", help="Use torch.compile: takes minutes, pays off in long runs on a GPU.")]
+
 TileText = Annotated[
-    str, Option(help="Windows of HEIGHTxWIDTH pixels, 'training' for the training crop, or 'whole' frames.")
+    str, Option(help="Process frames in tiles: HEIGHTxWIDTH in pixels, 'training' (the training crop) or 'whole'.")
 ]
-Overlap = Annotated[float | None, Option(help="Overlap of neighbouring windows, as a share of their size.")]
+Overlap = Annotated[float | None, Option(help="Overlap of neighbouring tiles, as a fraction of their size.")]
 SlideText = Annotated[
-    str, Option(help="Sliding window as SIDExSTRIDE in pixels, or 'whole' frames; default: the head's own.")
+    str, Option(help="Sliding window: SIDExSTRIDE in pixels, 'whole' for none, or 'default' for the head's setting.")
 ]
-Legend = Annotated[bool, Option("--legend/--no-legend", help="Draw a legend of the colours in a corner.")]
-Overwrite = Annotated[bool, Option("--overwrite", help="Replace results that were made with other options.")]
-Batch = Annotated[int, Option(max=MAX_BATCH, help="Batch size in frames.")]
 
-INPUT_SIDE = 224
-BEST = ("best", "auto")  # spellings of --dtype for the fastest precision
+Json = Annotated[bool, Option("--json", help="Print the result as JSON.")]
+Legend = Annotated[bool, Option("--legend/--no-legend", help="Draw a colour legend.", rich_help_panel=OUTPUT_PANEL)]
+Overwrite = Annotated[
+    bool,
+    Option("--overwrite", help="Replace results that were made with other options.", rich_help_panel=OUTPUT_PANEL),
+]
 
 
+# -- groups of options -------------------------------------------------------------------------------------------------
 @dataclass(frozen=True)
 class Runtime:
-    """Where a network runs."""
+    """Where a network runs, and whether it may be downloaded."""
 
-    panel: ClassVar[str] = "Network"
+    panel: ClassVar[str] = MODEL_PANEL
     device: Device = None
     offline: Offline = False
+
+    def load(self, name: str) -> Any:
+        """Load a checkpoint."""
+        return load_network(name, **vars(self))
 
     def estimator(self, name: str) -> Any:
-        """Load a checkpoint, or another estimator of optical flow."""
-        return load_estimator(name, device=self.device, offline=self.offline)
+        """Load a checkpoint, or another optical flow estimator."""
+        return load_estimator(name, **vars(self))
+
+    def load_or_default(self, name: str | None, *, fallback: str) -> tuple[str, Any]:
+        """Return the name and network of a checkpoint; for None, the best model, or offline `fallback`."""
+        if name is not None:
+            return name, self.load(name)
+        return _load(None, fallback=fallback, **vars(self))
+
+    def load_matching(self, digest: str, candidates: Iterable[str]) -> tuple[str, Any] | None:
+        """Return the name and network of the first candidate whose weights have a digest, without any download."""
+        from midway_hub.apply.provenance import network_digest
+
+        for name in candidates:
+            with suppress(OSError):  # not in the cache
+                net = load_network(name, **{**vars(self), "offline": True})
+                if network_digest(net) == digest:
+                    return name, net
+        return None
 
 
 @dataclass(frozen=True)
-class Network:
-    """A checkpoint in float32."""
-
-    panel: ClassVar[str] = "Network"
-    model: Model = DEFAULT_MODEL
-    device: Device = None
-    offline: Offline = False
-
-    def load(self) -> Any:
-        options = dict(vars(self))
-        return load_network(options.pop("model"), **options)
-
-
-@dataclass(frozen=True)
-class FastNetwork(Network):
-    """A checkpoint in any precision."""
+class FastRuntime(Runtime):
+    """A `Runtime` with a choice of precision and compilation."""
 
     dtype: Dtype = "float32"
     compiled: Compile = False
 
 
 @dataclass(frozen=True)
-class FlowNetwork(Network):
-    """A checkpoint in float32, by default the one with fast flow."""
-
-    model: Model = FLOW_MODEL
-
-
-@dataclass(frozen=True)
-class FastFlowNetwork(FastNetwork):
-    """A checkpoint in any precision, by default the one with fast flow."""
-
-    model: Model = FLOW_MODEL
-
-    def load(self) -> Any:
-        dtype = best_dtype(self.device, task="flow") if self.dtype in BEST else self.dtype
-        return FastNetwork.load(replace(self, dtype=dtype))
-
-
-@dataclass(frozen=True)
 class Frames:
-    """Which frames of a video are read, and their size."""
+    """Which frames of a video are read, and how."""
 
-    panel: ClassVar[str] = "Frames"
     every: Every = 1
-    size: Size = None
     reader: Reader = "auto"
     stretch: Stretch = False
 
 
+# -- values ------------------------------------------------------------------------------------------------------------
+def short_side(text: str | None, *, default: int | None = None) -> int | None:
+    """Parse the value of --size to pixels; None means the original size."""
+    if text is None:
+        return default
+    if text in (ORIGINAL, "own", "0"):  # the last two are spellings of earlier releases
+        return None
+    if not text.isdecimal() or not 1 <= int(text) <= MAX_SIDE:
+        raise ValueError(f"--size must be the short side in pixels (1 to {MAX_SIDE}) or '{ORIGINAL}'; got {text!r}")
+    return int(text)
+
+
+def original_side(path: str | Path, reader: str) -> int:
+    """Return the short side in pixels of a clip or an image."""
+    from midway_hub.media.video import open_video
+
+    with open_video(path, reader=reader) as clip:
+        return min(clip.height, clip.width)
+
+
 def tile_of(text: str) -> Tile:
+    """Parse the value of --tile."""
     if text in ("default", "training", "whole"):
         return None if text == "whole" else text  # type: ignore[return-value]  # the two are what the type says
     return size_of(text, "--tile must be HEIGHTxWIDTH in pixels, such as 320x384, 'training' or 'whole'")
 
 
 def slide_of(text: str) -> tuple[int, int] | Literal["default"] | None:
+    """Parse the value of --slide."""
     if text in ("default", "whole"):
         return "default" if text == "default" else None
-    return size_of(text, "--slide must be SIDExSTEP in pixels, such as 512x341, or 'whole'")
+    return size_of(text, "--slide must be SIDExSTRIDE in pixels, such as 512x341, or 'whole'")
 
 
 def size_of(text: str, wanted: str) -> tuple[int, int]:
@@ -155,10 +212,11 @@ def size_of(text: str, wanted: str) -> tuple[int, int]:
 
 
 def points_of(text: str) -> list[tuple[float, float]]:
+    """Parse points that are written as X,Y;X,Y."""
     try:
         return [(float(x), float(y)) for x, y in (pair.split(",") for pair in text.split(";") if pair.strip())]
     except ValueError:
-        raise ValueError(f"--points must be X,Y;X,Y in pixels, such as '120,80;300,95', got {text!r}") from None
+        raise ValueError(f"--points must be X,Y;X,Y in pixels, such as '120,80;300,95'; got {text!r}") from None
 
 
 def best_dtype(device: str | None, *, task: str | None = None) -> str:
@@ -169,29 +227,45 @@ def best_dtype(device: str | None, *, task: str | None = None) -> str:
     return str(best_precision(choose_device(device), task)).removeprefix("torch.")
 
 
-def load_network(
-    model: str, *, device: str | None, offline: bool, dtype: str = "float32", compiled: bool = False
-) -> Any:
-    """Load a network on its device, with a note if its weights are untrained."""
+# -- loading -----------------------------------------------------------------------------------------------------------
+def load_network(model: str, **options: Any) -> Any:
+    """Load a network, with a note if its weights are untrained; `options` are the fields of `FastRuntime`."""
+    if model in list_models() and not get_entry(model).trained:
+        console.warning(f"{model} has untrained weights; use it only to check that the code runs")
+    return _load(model, **options)[1]
+
+
+def _load(
+    model: str | None,
+    *,
+    device: str | None,
+    offline: bool,
+    dtype: str = "float32",
+    compiled: bool = False,
+    fallback: str = DEFAULT_MODEL,
+) -> tuple[str, Any]:
+    """Return the name and the network that `load_default` chooses, and show the progress of downloads."""
+    from midway_hub.models.auto import load_default
     from midway_hub.models.devices import choose_device
-    from midway_hub.models.network import MidwayNetwork
     from midway_hub.models.precision import checked_precision
-    from midway_hub.registry import get_entry, list_models
 
     precision = checked_precision(dtype, "--dtype")
-    if model in list_models() and not get_entry(model).trained:
-        console.warning(f"{model} holds untrained weights: the numbers show that everything runs, no more")
     with console.download_lines():
-        net = MidwayNetwork.from_pretrained(
-            model, dtype=precision, device=choose_device(device), local_files_only=offline
+        net, name = load_default(
+            model,
+            fallback=fallback,
+            warn=console.warning,
+            dtype=precision,
+            device=choose_device(device),
+            local_files_only=offline,
         )
     if compiled:
         net.compile()
-    return net
+    return name, net
 
 
 def load_estimator(name: str, *, device: str | None, offline: bool, **precision: Any) -> Any:
-    """Load a checkpoint, or another estimator of optical flow such as `dis` or `raft_small`."""
+    """Load a checkpoint, or another optical flow estimator such as `dis` or `raft_small`."""
     from midway_hub.models.devices import choose_device
     from midway_hub.models.flow_peers import is_peer, make_peer
 

@@ -4,98 +4,161 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any
 
-from typer import Argument, Option
+from typer import Option
 
 from midway_hub import _console as console
 from midway_hub.cli import options as opt
+from midway_hub.cli.results import show
+from midway_hub.registry import FLOW_MODEL
+
+METHOD_PANEL = "Tracking method"
 
 
 def track(
-    video: Annotated[str, Argument(help="A video, a folder of frames, a multi-page TIFF, or an http(s) URL.")],
+    video: opt.Video,
     points: Annotated[
         list[str] | None,
         Option(
-            help="Query points in pixels: 'X,Y;X,Y', 'X,Y@FRAME', or a CSV file with the columns x, y and optionally "
-            "frame. Can be repeated. Default: a grid."
+            help="Points to track, in pixels: 'X,Y;X,Y', 'X,Y@FRAME', or a CSV file with the columns x, y and "
+            "optionally frame. Can be repeated.",
+            show_default="a grid",
         ),
     ] = None,
     grid: Annotated[
-        int | None, Option(max=opt.MAX_GRID, help="Track a regular grid with this many points per row; default: 10.")
+        int | None, Option(max=opt.MAX_GRID, help="Track a grid with this many points per row.", show_default="10")
     ] = None,
     mask: Annotated[
         Path | None, Option(help="Track a grid inside this mask image; about 64 points unless --grid is given.")
     ] = None,
     query_frame: Annotated[
-        int, Option(min=0, help="Frame, from 0, of the grid, the mask and points that name no frame.")
+        int, Option(min=0, help="Index of the frame that the grid, the mask and points without @FRAME refer to.")
     ] = 0,
-    backward: Annotated[bool, Option("--backward", help="Also track from the query frames back to the start.")] = False,
-    out: Annotated[Path | None, Option("--out", "-o", help="Video of the tracks, .mp4; default: tracks.mp4.")] = None,
-    tracks: Annotated[Path | None, Option(help="Write the coordinates: .csv, .npz or .json.")] = None,
-    fitted: Annotated[Path | None, Option("--from", help="Take the tracks of a `fit-video` folder.")] = None,
+    backward: Annotated[bool, Option("--backward", help="Also track backward from the query frames.")] = False,
+    out: Annotated[
+        Path | None, opt.out_option("Video of the tracks: .mp4.", default="tracks.mp4, unless --tracks is given")
+    ] = None,
+    tracks: Annotated[
+        Path | None, Option(help="Write the coordinates: .csv, .npz or .json.", rich_help_panel=opt.OUTPUT_PANEL)
+    ] = None,
+    trail: Annotated[
+        int, Option(max=opt.MAX_COUNT, help="Length of the drawn trails in frames.", rich_help_panel=opt.OUTPUT_PANEL)
+    ] = 24,
+    model: opt.BestEncoder = None,
+    size: Annotated[str, opt.size_option()] = str(opt.INPUT_SIDE),
     method: Annotated[
         str | None,
         Option(
-            help="flow, dynamics (the paper's rule) or similarity (features only); default: flow, if there is a head."
+            help="flow, dynamics (the paper's method) or similarity (feature matching).",
+            show_default="flow, if the model has a flow head",
+            rich_help_panel=METHOD_PANEL,
         ),
     ] = None,
     features: Annotated[
-        str | None, Option(help="Pretrained encoder that identifies the points, such as dinov2_small.")
+        str | None,
+        Option(
+            help="Pretrained encoder that re-identifies points, such as dinov2_small.", rich_help_panel=METHOD_PANEL
+        ),
     ] = None,
-    level: Annotated[int | None, Option(help="Level of the heatmaps; default: the finest.")] = None,
-    top: Annotated[int, Option(max=opt.MAX_COUNT, help="Heatmap maxima among which feature similarity decides.")] = 5,
-    draws: Annotated[int, Option(max=opt.MAX_DRAWS, help="Random perturbations per heatmap.")] = 8,
-    seed: Annotated[int, Option(help="Seed of the perturbations.")] = 0,
-    refine: Annotated[bool, Option("--refine", help="Sub-patch accuracy.")] = False,
-    when_lost: Annotated[str, Option(help="Lost points: search, stop or ignore.")] = "search",
-    occluded_beyond: Annotated[
-        float | None, Option(help="Forward-backward check: largest error in patches before a point counts as occluded.")
+    fitted: Annotated[
+        Path | None,
+        Option("--from", help="Use the motion field that `fit-video` wrote here.", rich_help_panel=METHOD_PANEL),
     ] = None,
-    trail: Annotated[int, Option(max=opt.MAX_COUNT, help="Length of the drawn trails in frames.")] = 24,
-    every: opt.Every = 1,
-    size: Annotated[int, Option(max=opt.MAX_SIDE, help="Short side in pixels; 0: original size.")] = opt.INPUT_SIDE,
-    reader: opt.Reader = "auto",
-    stretch: opt.Stretch = False,
+    when_lost: Annotated[
+        str, Option(help="What to do with a lost point: search, stop or ignore.", rich_help_panel=METHOD_PANEL)
+    ] = "search",
+    occlusion_threshold: Annotated[
+        float | None,
+        Option(
+            "--occlusion-threshold",
+            "--occluded-beyond",
+            help="Forward-backward error, in patches, above which a point is occluded.",
+            rich_help_panel=METHOD_PANEL,
+        ),
+    ] = None,
+    refine: Annotated[
+        bool, Option("--refine", help="Refine patch matches to sub-patch accuracy.", rich_help_panel=METHOD_PANEL)
+    ] = False,
+    level: Annotated[
+        int | None,
+        Option(help="For dynamics: level of the heatmaps.", show_default="the finest", rich_help_panel=METHOD_PANEL),
+    ] = None,
+    top_k: Annotated[
+        int,
+        Option(
+            "--top-k",
+            "--top",
+            max=opt.MAX_COUNT,
+            help="For dynamics: heatmap peaks to compare by feature similarity.",
+            rich_help_panel=METHOD_PANEL,
+        ),
+    ] = 5,
+    draws: Annotated[
+        int,
+        Option(max=opt.MAX_DRAWS, help="For dynamics: random perturbations per heatmap.", rich_help_panel=METHOD_PANEL),
+    ] = 8,
+    seed: Annotated[int, Option(help="For dynamics: seed of the perturbations.", rich_help_panel=METHOD_PANEL)] = 0,
     *,
-    net: opt.FastFlowNetwork,
+    frames: opt.Frames,
+    runtime: opt.FastRuntime,
     as_json: opt.Json = False,
 ) -> None:
-    """Track points through a video and draw their trails.
+    """Track points through a video.
 
-    Examples: midway-hub track clip.mp4 --points '120,80;300,95' -o tracks.mp4
+    Writes a video with their trails, or their coordinates with --tracks. Coordinates are in pixels of the original
+    frames, with x to the right and y down.
 
-    midway-hub track clip.mp4 --mask dog.png --query-frame 30 --backward --tracks tracks.csv
+    Examples:
+      midway-hub track clip.mp4 --points '120,80;300,95'
+      midway-hub track clip.mp4 --grid 20 --tracks tracks.csv
+      midway-hub track clip.mp4 --mask dog.png --query-frame 30 --backward
     """
     from midway_hub.apply import TrackLook, write_video_tracks
     from midway_hub.apply.writing import check_places
 
-    place = Path("tracks.mp4") if out is None and tracks is None else out
-    check_places([text for text in points or () if _is_file(text)], (place, tracks))
-    start, query_frames = _queries(points, query_frame) if points else (None, [query_frame])
-    options: dict[str, Any] = {
-        "points": start,
-        "grid": grid,
-        "tracks_out": tracks,
-        "reader": reader,
-        "look": TrackLook(trail=trail),
-    }
+    if out is None and tracks is None:
+        out = Path("tracks.mp4")
+    check_places([text for text in points or () if _is_file(text)], (out, tracks))
+    queries, query_frames = _queries(points, query_frame) if points else (None, [query_frame])
+    side = opt.short_side(size)
+    (clip,) = opt.fetched([video])
+    common: dict[str, Any] = {"points": queries, "grid": grid, "tracks_out": tracks, "look": TrackLook(trail=trail)}
+
     if fitted is not None:
         from midway_hub.fitting import write_fitted_tracks
 
         if mask is not None or any(query_frames):
-            raise ValueError("--from tracks points of the first fitted frame; it takes no --mask and no query frames")
-        console.facts(write_fitted_tracks(fitted, opt.fetched([video])[0], place, **options), as_json=as_json)
+            raise ValueError("--from tracks points of the first fitted frame; remove --mask, --query-frame and @FRAME")
+        facts = write_fitted_tracks(fitted, clip, out, reader=frames.reader, **common)
+        show({"model": str(fitted), **facts}, as_json=as_json)
         return
 
-    options |= {"mask": mask, "query_frames": query_frames if points else query_frame, "backward": backward}
-    options |= {"method": method, "level": level, "top": top, "draws": draws, "seed": seed}
-    options |= {"refine": refine, "when_lost": when_lost, "occluded_beyond": occluded_beyond, "stretch": stretch}
-    loaded = net.load()
+    if runtime.dtype in opt.BEST:
+        runtime = replace(runtime, dtype=opt.best_dtype(runtime.device, task="flow"))
+    name, net = runtime.load_or_default(model, fallback=FLOW_MODEL)
     if features is not None:
-        options["encoder"] = replace(net, model=features).load()
+        common["encoder"] = runtime.load(features)
     with console.step_bars() as bars:
-        clip = opt.fetched([video])[0]
-        facts = write_video_tracks(loaded, clip, place, every=every, size=size or None, progress=bars, **options)
-    console.facts(facts, as_json=as_json)
+        facts = write_video_tracks(
+            net,
+            clip,
+            out,
+            mask=mask,
+            query_frames=query_frames if points else query_frame,
+            backward=backward,
+            size=side,
+            method=method,
+            level=level,
+            top=top_k,
+            draws=draws,
+            seed=seed,
+            refine=refine,
+            when_lost=when_lost,
+            occluded_beyond=occlusion_threshold,
+            progress=bars,
+            **vars(frames),
+            **common,
+        )
+    show({"model": name, **facts}, as_json=as_json)
 
 
 def _queries(values: list[str], default_frame: int) -> tuple[list[tuple[float, float]], list[int]]:

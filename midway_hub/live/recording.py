@@ -136,7 +136,7 @@ class Recent:
     ) -> list[Path]:
         """Write live.mp4, and the tracks of every watcher as live_tracks.npz and .json."""
         if not self._kept:
-            raise ValueError("nothing has been seen yet: start first, then save")
+            raise ValueError("there are no frames to save yet; start the live view first")
         views, pictures = zip(*self._kept, strict=True)
 
         def drawn() -> Iterator[np.ndarray]:
@@ -182,27 +182,27 @@ def write_live(
         The files, the number of frames, the frame rate, and the share of dropped frames.
 
     Raises:
-        ValueError: Another ending, or no frame arrived.
+        ValueError: An unsupported extension, or no frame arrived.
         RuntimeError: The source or a watcher failed after the first frame; the files are complete.
     """
     check_written(out, tracks_out)
     scale, trails = RecentScale(), deque[tuple[Watched, ...]](maxlen=look.trail + 1)
     ends: list[View] = []  # the first and the last view
-    count, trouble = 0, None
+    count, failure = 0, None
 
     def views(kept: IO[bytes]) -> Iterator[View]:
         """Yield views until the end; once there is something to write, an error is an end, too."""
-        nonlocal count, trouble
+        nonlocal count, failure
         while goes_on() and not (seconds is not None and ends and ends[-1].seconds >= seconds):
             try:
                 view = live.take(POLL)
                 if view is not None and ends and view.frame.shape != ends[0].frame.shape:
                     height, width = view.frame.shape[:2]
-                    raise ValueError(f"frames became {width}×{height} pixels large, and a video has one size")
+                    raise ValueError(f"the frame size changed to {width}×{height} pixels, which a video cannot store")
             except Exception as error:
                 if not ends:
                     raise
-                trouble = error
+                failure = error
                 break
             if view is not None:
                 ends[1:], count, bare = [view], count + 1, _bare(view)
@@ -214,7 +214,7 @@ def write_live(
             elif live.ended:
                 break
         if not ends:
-            raise ValueError(f"{live.source.name}: it ended before a frame was seen, so there is nothing to write")
+            raise ValueError(f"{live.source.name} ended before its first frame; check the source")
 
     def pictures(kept: IO[bytes]) -> Iterator[np.ndarray]:
         for view in views(kept):
@@ -232,11 +232,11 @@ def write_live(
             kept.seek(0)
             steps = [pickle.load(kept) for _ in range(count)]
             if not _save_tracks(Path(tracks_out), steps, 0, ends[0].frame.shape, live.source.name):
-                raise ValueError("there were no points to write tracks of")
+                raise ValueError("there are no tracks to write; add at least one point")
     written = {"out": None if out is None else str(out), "tracks": None if tracks_out is None else str(tracks_out)}
-    if trouble is not None:
+    if failure is not None:
         files = " and ".join(filter(None, written.values()))
-        raise RuntimeError(f"{trouble}; what was seen until then is in {files}") from trouble
+        raise RuntimeError(f"{failure}; the frames so far were saved to {files}") from failure
     took, came = ends[-1].seconds - ends[0].seconds, ends[-1].number - ends[0].number + 1
     rate = round((count - 1) / took, 2) if took else 0.0
     return {**written, "frames": count, "frames_per_second": rate, "dropped": round(1 - count / came, 3)}
@@ -245,7 +245,7 @@ def write_live(
 def check_written(out: str | Path | None, tracks_out: str | Path | None, source: str | Path | None = None) -> None:
     """Refuse outputs that cannot be written, before a camera is opened."""
     if out is None and tracks_out is None:
-        raise ValueError("there is nothing to write: name a video (-o live.mp4), or a file for the tracks (--tracks)")
+        raise ValueError("no output was given; pass a video (out) or a file for the tracks (tracks_out)")
     if out is not None:
         check_video_ending(Path(out))
     if tracks_out is not None:

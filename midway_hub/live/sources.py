@@ -22,9 +22,13 @@ from midway_hub.media.video import open_video
 
 DEVICES = {"linux": ("v4l2", "/dev/video{}"), "darwin": ("avfoundation", "{}:none")}
 """FFmpeg's input format for cameras, and its names for them, by `sys.platform`."""
-ASKED_FOR: tuple[dict[str, str], ...] = ({"video_size": "640x480", "framerate": "30"}, {"framerate": "30"}, {})
+CAMERA_MODES: tuple[dict[str, str], ...] = ({"video_size": "640x480", "framerate": "30"}, {"framerate": "30"}, {})
 """Modes to try in turn, since not every camera has every size."""
-REASONS = {errno.EBUSY: "another program uses it", errno.EACCES: "you may not read it", errno.ENODEV: "it is gone"}
+REASONS = {
+    errno.EBUSY: "another program is using it; close that program",
+    errno.EACCES: "permission denied; allow access to the camera (on Linux, join the group video)",
+    errno.ENODEV: "it was disconnected",
+}
 TAKEN_WITHIN = 1.0
 TIMEOUT = 15.0  # timeout in seconds for every frame of a camera
 
@@ -92,7 +96,7 @@ class ThreadedSource(FrameSource):
         self._first = super().take(TIMEOUT)
         if self._first is None and not self._ended:
             self.close()
-            raise TimeoutError(f"{name} gave no frame within {TIMEOUT:g} s")
+            raise TimeoutError(f"{name} sent no frame within {TIMEOUT:g} s; check the connection")
 
     def take(self, timeout: float | None = None) -> Arrived | None:
         if self._stopped.is_set():
@@ -180,7 +184,7 @@ def open_camera(camera: str) -> ThreadedSource:
     name, address, kind = f"camera {camera}", camera, None
     if "://" not in camera:
         if sys.platform not in DEVICES:
-            raise ValueError(f"cameras of {sys.platform} cannot be opened; name a stream's address, such as rtsp://...")
+            raise ValueError(f"cameras are not supported on {sys.platform}; use a stream URL such as rtsp://...")
         kind, pattern = DEVICES[sys.platform]
         address = pattern.format(camera) if camera.isdecimal() else camera
 
@@ -195,16 +199,16 @@ def open_camera(camera: str) -> ThreadedSource:
 
 def _opened(name: str, address: str, kind: str | None) -> Any:
     if kind == "v4l2" and not Path(address).exists():
-        there = ", ".join(sorted(str(path) for path in Path("/dev").glob("video*"))) or "none at all"
-        raise FileNotFoundError(f"there is no {name}; this machine has: {there}")
-    for options in ASKED_FOR if kind else ({},):
+        there = ", ".join(sorted(str(path) for path in Path("/dev").glob("video*"))) or "none; use a video file instead"
+        raise FileNotFoundError(f"there is no {name}; available cameras: {there}")
+    for options in CAMERA_MODES if kind else ({},):
         try:
             return av.open(address, format=kind, options=options, timeout=TIMEOUT)
         except av.error.FFmpegError as error:
-            trouble = error
+            failure = error
             if error.errno in REASONS:
                 break
-    raise OSError(f"{name} cannot be opened: {_reason(trouble)}")
+    raise OSError(f"{name} cannot be opened: {_reason(failure)}")
 
 
 def _decoded(name: str, container: Any) -> Iterator[Any]:
@@ -218,12 +222,12 @@ def _decoded(name: str, container: Any) -> Iterator[Any]:
         except StopIteration:
             return
         except av.error.FFmpegError as error:
-            raise OSError(f"{name} gives no more frames: {_reason(error)}") from None
+            raise OSError(f"{name} stopped sending frames: {_reason(error)}") from None
 
 
-def _reason(trouble: Any) -> str:
-    silent = isinstance(trouble, av.error.ExitError)
-    return f"nothing came for {TIMEOUT:g} s" if silent else REASONS.get(trouble.errno, trouble.strerror)
+def _reason(failure: Any) -> str:
+    silent = isinstance(failure, av.error.ExitError)
+    return f"timed out after {TIMEOUT:g} s" if silent else REASONS.get(failure.errno, failure.strerror)
 
 
 class SharedSource:
@@ -251,18 +255,18 @@ class SharedSource:
             return self._shares[-1]
 
     def _read(self, source: FrameSource) -> None:
-        trouble: Exception | None = None
+        failure: Exception | None = None
         try:
             while (arrived := source.take()) is not None:
                 for share in self._shares:
                     share.put(arrived)
         except Exception as error:
-            trouble = error
+            failure = error
         with self._lock:
             if source is self._source:  # it ended by itself; the next reader opens it again
                 source.close()
                 for share in self._shares:
-                    share.end(trouble)
+                    share.end(failure)
                 self._source, self._shares = None, ()
 
     def _leave(self, share: _Share) -> None:

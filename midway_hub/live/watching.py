@@ -84,8 +84,8 @@ class Watcher:
         self.has_flow = self.net is None or self.net.has_flow_head
         self.name, self.method = name, method or ("flow" if self.has_flow else "similarity")
         self._size = size
-        if trouble := self._trouble():
-            raise ValueError(trouble)
+        if problem := self._option_error():
+            raise ValueError(problem)
         self._device = torch.device("cpu") if self.net is None else self.net.device
         self._encode = None if self.net is None or self.method == "flow" else CachedEncoder(self.net)
         self._flow: StreamingFlow | PeerFlow | None = None
@@ -95,17 +95,17 @@ class Watcher:
             self._flow = StreamingFlow(estimator, max_updates=UPDATES, encode=self._encode)
         self.reset()
 
-    def _trouble(self) -> str:
+    def _option_error(self) -> str:
         if self.method not in get_args(LiveMethod):
-            return f"points are followed by {', '.join(get_args(LiveMethod))}, got {self.method!r}"
+            return f"method must be one of {', '.join(get_args(LiveMethod))}, got {self.method!r}"
         if self._size < 64:
-            return f"the short side that frames are seen at must be at least 64 pixels, got {self._size}"
+            return f"size must be at least 64 pixels, got {self._size}"
         if self.method == "flow":
-            return "" if self.has_flow else f"{self.name} has no flow head to carry points along; take 'similarity'"
+            return "" if self.has_flow else f"{self.name} has no flow head; use the method 'similarity'"
         if self.net is None:
-            return f"{self.name} estimates flow alone, its points are followed by 'flow'; got {self.method!r}"
+            return f"{self.name} only estimates flow; use the method 'flow' instead of {self.method!r}"
         missing = self.method == "dynamics" and not self.net.config.dynamics
-        return f"{self.name} has no dynamics; take the method 'similarity'" if missing else ""
+        return f"{self.name} has no dynamics; use the method 'similarity'" if missing else ""
 
     def reset(self) -> None:
         """Forget all frames and points."""
@@ -331,8 +331,8 @@ class Live(FrameSource):
                 if not self.put(self._look(arrived, follows=follows), self._patience):
                     break
                 take, before = arrived.take, time.monotonic()
-        except Exception as trouble:
-            self.end(trouble)
+        except Exception as error:
+            self.end(error)
         finally:
             self.end()
             self.source.close()

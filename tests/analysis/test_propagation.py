@@ -584,7 +584,7 @@ def clip(tmp_path_factory):
 
 
 def run(*arguments):
-    return CliRunner().invoke(app, ["propagate", *map(str, arguments), "--device", "cpu"])
+    return CliRunner().invoke(app, ["propagate", "-m", "midway_pico", *map(str, arguments), "--device", "cpu"])
 
 
 def test_the_command_writes_an_overlay_and_a_label_map_per_frame(model, first, clip, tmp_path):

@@ -167,12 +167,12 @@ def test_doctor_examines_this_installation():
 def test_doctor_advises_when_offline_or_the_cache_cannot_be_written(tmp_path):
     (tmp_path / "file").write_text("")
     found = json.loads(installed("doctor", "--json", HF_HUB_OFFLINE="1", HF_HOME=str(tmp_path / "hf")).stdout)
-    assert any("offline by environment variable" in sentence for sentence in found["advice"])
+    assert any("HF_HUB_OFFLINE" in sentence for sentence in found["advice"])
 
 
 @pytest.mark.slow
 def test_demo_prints_the_page(tmp_path):
-    ran = cli("demo", "-o", tmp_path, "--frames", 2, "--json")
+    ran = cli("demo", "-o", tmp_path, "--frames", 2, "-m", "midway_pico_flow", "--json")
     assert ran.returncode == 0, ran.stderr
     assert Path(json.loads(ran.stdout)["open"]).is_file()
 
@@ -185,4 +185,4 @@ def test_features_of_a_folder_become_one_table(picture, tmp_path):
     assert row.startswith("picture.png,0,0.0,")
     refused = cli("features", picture, "-o", tmp_path / "out", "--table", tmp_path / "out/all.npz")
     assert refused.returncode == 1
-    assert "put it beside" in refused.stderr
+    assert "all.npz" in refused.stderr

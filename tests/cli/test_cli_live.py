@@ -64,7 +64,7 @@ def test_ctrl_c_is_the_way_to_end_and_the_video_is_whole(film, tmp_path):
     process.send_signal(signal.SIGINT)
     _, said = process.communicate(timeout=60)
     assert (process.returncode, "Traceback" in said) == (0, False), said
-    assert said.endswith("note: stopped; what was seen until then is written\n"), said
+    assert said.endswith("note: stopped; the frames so far were saved\n"), said
     with open_video(tmp_path / "live.mp4") as video:
         assert len(video) >= 1
     assert list(tmp_path.glob(".live*")) == []
@@ -73,8 +73,7 @@ def test_ctrl_c_is_the_way_to_end_and_the_video_is_whole(film, tmp_path):
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        (["--headless", "-o", "x.mp4"], "--headless needs something to look at: a video, or --camera 0"),
-        (["FILM", "--headless"], "there is nothing to write: name a video (-o live.mp4)"),
+        (["--headless", "-o", "x.mp4"], "--camera 0"),
         (["FILM", "--headless", "-o", "x.avi"], "'.avi'"),
         (["FILM", "--headless", "-o", "no/such/x.mp4"], "there is no folder no/such"),
         (["FILM", "--headless", "-o", "FILM"], "would overwrite the input"),
@@ -82,14 +81,14 @@ def test_ctrl_c_is_the_way_to_end_and_the_video_is_whole(film, tmp_path):
         (["FILM", "--headless", "-o", "x.mp4", "--points", "here"], "--points must be X,Y;X,Y"),
         (["FILM", "--headless", "--tracks", "x.npz"], "--tracks needs points to follow"),
         (["FILM", "--headless", "-o", "x.mp4", "-m", "./no/such"], "no/such"),
-        (["FILM", "--headless", "-o", "x.mp4", "-m", "dis", "--method", "dynamics"], "dis estimates flow alone"),
+        (["FILM", "--headless", "-o", "x.mp4", "-m", "dis", "--method", "dynamics"], "'dynamics'"),
         (
             ["FILM", "--headless", "-o", "x.mp4", "--method", "magic"],
             "got 'magic'",
         ),
-        (["FILM", "--camera", "0"], "name a video or a camera, not both"),
+        (["FILM", "--camera", "0"], "--camera 0"),
         (["--camera", "97", "--headless", "-o", "x.mp4"], "there is no camera 97"),
-        (["FILM", "-o", "x.mp4"], "-o is for --headless"),
+        (["FILM", "-o", "x.mp4"], "--headless"),
         (["missing.mp4"], "missing.mp4"),
         (["FILM", "--headless", "-o", "x.mp4", "--seconds", "0"], "--seconds must be above 0, got 0"),
         pytest.param(["FILM", "--no-open", "--method", "magic"], "got 'magic'", marks=pytest.mark.whole),

@@ -76,8 +76,8 @@ def clip(tmp_path_factory):
     return write_clip(tmp_path_factory.mktemp("clip") / "clip.mp4", frames=9, rate=12)
 
 
-def run(*arguments):
-    return CliRunner().invoke(app, [*map(str, arguments), "--device", "cpu"])
+def run(command, *arguments):
+    return CliRunner().invoke(app, [command, "-m", "midway_pico", *map(str, arguments), "--device", "cpu"])
 
 
 def facts_of(*arguments):

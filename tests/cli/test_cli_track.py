@@ -33,7 +33,7 @@ def clip(tmp_path_factory):
 
 
 def run(*arguments):
-    return CliRunner().invoke(app, ["track", *map(str, arguments), "--device", "cpu"])
+    return CliRunner().invoke(app, ["track", "-m", "midway_pico_flow", *map(str, arguments), "--device", "cpu"])
 
 
 def facts_of(*arguments):

@@ -35,7 +35,7 @@ FAILING = [
     (app, "propagate broken/a.mp4 --labels fits.png -o out"),
     (app, f"propagate {SAMPLE} --labels small.png -o out"),
     (app, f"propagate {SAMPLE} --labels fits.png -o out --start 400"),
-    (app, f"segment {SAMPLE} -o out.txt --labels out --size 32"),
+    (app, f"segment {SAMPLE} -o out.txt --labels out --size 32 -m midway_pico"),
     (training, "pack broken --out out"),
     (training, "pretrain smoke --run-dir out data.source=videos data.path=nothing"),
     (training, "init nothing out"),

@@ -11,7 +11,7 @@ from safetensors.torch import load_file, save_file
 from typer.testing import CliRunner
 
 from midway_hub.cli import app
-from midway_hub.cli.commands import excerpt
+from midway_hub.cli.checkpoints import excerpt
 from midway_hub.hub import write_model_card
 from midway_hub.hub.cards import describe
 from midway_hub.processing import MidwayImageProcessor

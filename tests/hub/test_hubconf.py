@@ -84,7 +84,8 @@ def test_without_pretrained_numbers_of_the_config_can_be_chosen(tmp_path):
 def test_an_entry_whose_head_is_not_published_says_so(tmp_path):
     ran = run(f'import torch; torch.hub.load({str(ROOT)!r}, "midway_vits_seg", source="local")', tmp_path)
     assert ran.returncode == 1
-    assert "MissingHeadError: no vits checkpoint with a segmentation head is published" in ran.stderr
+    assert "MissingHeadError" in ran.stderr
+    assert "--examples" in ran.stderr
 
 
 def test_missing_dependencies_are_named(tmp_path):

@@ -148,11 +148,11 @@ COMMANDS = {
     "features": "features frames/clip -o out/features --size 32",
     "motion": "motion clip.mp4 -o out/motion --size 32",
     "flow": f"flow {PAIR} -o out/flow.flo",
-    "segment": "segment frames/clip/0.png -o out/segment.png",
-    "track": "track frames/clip --grid 2 -o out/track.mp4",
-    "pca": "pca frames/clip/0.png -o out/pca.png --size 32",
-    "perturb": f"perturb {PAIR} --at 20,20 --size 32 --draws 2 -o out/perturb.png",
-    "audit": "audit midway_pico --quick --worlds 40 --size 32 -o out/audit",
+    "segment": "segment frames/clip/0.png -o out/segment.png -m midway_pico",
+    "track": "track frames/clip --grid 2 -o out/track.mp4 -m midway_pico_flow",
+    "pca": "pca frames/clip/0.png -o out/pca.png --size 32 -m midway_pico",
+    "perturb": f"perturb {PAIR} --at 20,20 --size 32 --draws 2 -o out/perturb.png -m midway_pico",
+    "audit": "audit midway_pico --quick --scenes 40 --size 32 -o out/audit",
 }
 EVALUATIONS = {
     "flow": "flow -m midway_pico_fast",

@@ -10,7 +10,7 @@ def command_on(net, monkeypatch, name):
     monkeypatch.setattr("midway_hub.cli.options.load_network", lambda name, **options: net)
 
     def command(*arguments):
-        ran = CliRunner().invoke(app, [name, *map(str, arguments), "--device", "cpu", "--json"])
+        ran = CliRunner().invoke(app, [name, "-m", "in memory", *map(str, arguments), "--device", "cpu", "--json"])
         return ran.exit_code, json.loads(ran.stdout) if ran.stdout else None, ran.stderr
 
     return command

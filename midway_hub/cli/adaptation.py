@@ -1,0 +1,118 @@
+"""The commands that train on a single video: `adapt-flow` and `fit-video`."""
+
+from pathlib import Path
+from typing import Annotated
+
+from typer import Option
+
+from midway_hub import _console as console
+from midway_hub.cli import options as opt
+from midway_hub.cli.results import show
+from midway_hub.registry import DEFAULT_MODEL
+
+
+def adapt_flow(
+    video: opt.Video,
+    out: Annotated[Path, opt.out_option("New or empty folder for the checkpoint.")] = Path("adapted"),
+    model: opt.Model = DEFAULT_MODEL,
+    minutes: Annotated[float, Option(help="Training time. Ctrl+C stops early and keeps the best weights.")] = 3.0,
+    steps: Annotated[int | None, Option(max=opt.MAX_COUNT, help="Train for this many steps instead.")] = None,
+    lr: Annotated[float, Option(help="Learning rate.")] = 5e-5,
+    smoothness: Annotated[float, Option("--smoothness", "--smooth", help="Weight of the smoothness loss.")] = 2.0,
+    seed: opt.Seed = 0,
+    every: Annotated[
+        int, Option(max=opt.MAX_COUNT, help="Distance between the frames of a pair.", rich_help_panel=opt.INPUT_PANEL)
+    ] = 1,
+    size: Annotated[str | None, opt.size_option("at most 384")] = None,
+    reader: opt.Reader = "auto",
+    stretch: opt.Stretch = False,
+    *,
+    runtime: opt.Runtime,
+    as_json: opt.Json = False,
+) -> None:
+    """Finetune a flow head on your video, without ground truth.
+
+    Trains with a photometric loss. A fifth of the frame pairs is held out, and the weights are saved only if the error
+    on these pairs falls.
+
+    Examples:
+      midway-hub adapt-flow clip.mp4 -o adapted
+      midway-hub flow clip.mp4 -m adapted
+    """
+    from midway_hub import adaptation
+
+    (source,) = opt.fetched([video])
+    side = None if size is None else opt.short_side(size) or opt.original_side(source, reader)
+    net = runtime.load(model)
+    with console.step_bars() as bars:
+        result = adaptation.adapt_flow(
+            net,
+            source,
+            out,
+            minutes=minutes,
+            steps=steps,
+            every=every,
+            size=side,
+            lr=lr,
+            smooth=smoothness,
+            seed=seed,
+            reader=reader,
+            stretch=stretch,
+            progress=bars,
+        )
+    facts = {
+        "model": model,
+        "out": result.out,
+        "photometric_error_before": round(result.before, 4),
+        "photometric_error_after": round(result.after, 4),
+        "fell_by_percent": round(100 * result.fell_by, 1),
+        "on_pairs_held_back": result.held_back,
+        "steps": result.steps,
+        "best_step": result.best_step,
+        "seconds": result.seconds,
+        **({"note": "stopped early"} if result.interrupted else {}),
+        "picture": str(Path(result.out) / adaptation.PICTURE),
+    }
+    show(facts, as_json=as_json)
+
+
+def fit_video(
+    video: opt.Video,
+    out: Annotated[Path, opt.out_option("Folder for the motion field.")] = Path("fitted"),
+    flow: opt.FlowEstimator = DEFAULT_MODEL,
+    steps: Annotated[int, Option(max=opt.MAX_COUNT, help="Optimisation steps.")] = 4000,
+    seed: opt.Seed = 0,
+    frames: Annotated[
+        int,
+        Option(
+            max=opt.MAX_COUNT,
+            help="Maximum number of frames. Flow is estimated between all pairs of them.",
+            rich_help_panel=opt.INPUT_PANEL,
+        ),
+    ] = 48,
+    start: Annotated[int, Option(help="Index of the first frame.", rich_help_panel=opt.INPUT_PANEL)] = 0,
+    size: Annotated[str, opt.size_option()] = "96",
+    *,
+    reading: opt.Frames,
+    runtime: opt.Runtime,
+    as_json: opt.Json = False,
+) -> None:
+    """Fit a motion field to a short video, to track through occlusions.
+
+    Follows OmniMotion. preview.mp4 in the output folder shows the current state. Run the command again to resume.
+
+    Examples:
+      midway-hub fit-video clip.mp4 -o fitted
+      midway-hub track clip.mp4 --from fitted
+    """
+    from midway_hub import fitting
+
+    (source,) = opt.fetched([video])
+    side = opt.short_side(size) or opt.original_side(source, reading.reader)
+    net = runtime.estimator(flow)
+    settings = fitting.FitSettings(steps=steps, seed=seed)
+    with console.step_bars() as bars:
+        facts = fitting.fit_video(
+            net, source, out, settings=settings, start=start, frames=frames, size=side, progress=bars, **vars(reading)
+        )
+    show({"model": flow, **facts}, as_json=as_json)

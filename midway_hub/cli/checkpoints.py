@@ -1,0 +1,273 @@
+"""The commands for checkpoints: `list`, `info`, `download`, `convert`, `verify` and `export`."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+from typer import Argument, Option
+
+from midway_hub import _console as console
+from midway_hub.cli import options as opt
+from midway_hub.cli.options import CacheDir, Json, Name, Offline, Revision
+from midway_hub.cli.results import show
+from midway_hub.registry import DEFAULT_MODEL, HEAD_TASKS
+
+if TYPE_CHECKING:
+    from midway_hub.config import MidwayConfig
+    from midway_hub.hub.cards import Description, Weights
+
+EXCERPT = 12  # lines of a model card that are shown
+
+
+def list_(
+    pattern: Annotated[str, Argument(help="Show only names that match this pattern, such as '*vits*'.")] = "*",
+    task: Annotated[
+        str | None, Option(help="Show only checkpoints for a task: features, motion, flow or segmentation.")
+    ] = None,
+    as_json: Json = False,
+) -> None:
+    """List the available checkpoints.
+
+    `midway-hub info NAME` shows the details of one.
+
+    Examples:
+      midway-hub list --task flow
+      midway-hub list '*vits*'
+    """
+    from midway_hub.registry import ENCODERS, get_entry, list_heads, list_models
+
+    entries = [get_entry(name) for name in list_models(pattern, task=task)]
+    if as_json:
+        keys = ("name", "summary", "task", "licence", "bundled", "trained")
+        console.print_json([{key: getattr(entry, key) for key in keys} for entry in entries])
+        return
+    rows = [(entry.name, ", ".join(entry.task), entry.licence, entry.summary) for entry in entries]
+    console.table("Checkpoints", ("name", "tasks", "licence", "summary"), rows)
+    if heads := list_heads(pattern, task=task):
+        console.say(f"Heads (for attach_head): {', '.join(heads)}")
+    console.say(f"External encoders (features only): {', '.join(ENCODERS)}, timm:NAME, transformers:ID")
+
+
+def info(
+    name: Name, revision: Revision = None, cache_dir: CacheDir = None, offline: Offline = False, as_json: Json = False
+) -> None:
+    """Show a checkpoint's model card or architecture.
+
+    The weights are not loaded.
+
+    Examples:
+      midway-hub info midway_dinov2
+      midway-hub info path/to/checkpoint
+    """
+    from midway_hub.hub.cards import card_of, describe
+    from midway_hub.hub.resolution import Registered, locate
+
+    location = locate(name, revision, cache_dir, offline)
+    if isinstance(location, Registered):
+        if as_json:
+            console.print_json(asdict(location.entry))
+        else:
+            console.markdown(card_of(location.entry.name))
+        return
+    found = describe(location, cache_dir)
+    if as_json:
+        config = found.config if isinstance(found.config, dict) else found.config.to_dict()
+        console.print_json({**asdict(found), "config": config})
+        return
+    console.facts(_described(found), title=found.source)
+    if found.card:
+        console.say("")
+        console.markdown(excerpt(found.card))
+
+
+def _described(found: Description) -> dict[str, Any]:
+    from midway_hub.hub.cards import head_facts
+
+    config = found.config
+    if isinstance(config, dict):
+        return {**head_facts(config), "weights": _weights(found.weights)}
+
+    facts: dict[str, Any] = {
+        "encoder": _encoder(config),
+        "networks": "one encoder for source and target frames"
+        if config.has_one_encoder
+        else "student and teacher (EMA)",
+        "dynamics": "none (encoder only)",
+        **_heads(config),
+        "weights": _weights(found.weights),
+        "processor": "not specified; the defaults of MidwayImageProcessor apply",
+        "files": sorted(path.name for path in found.directory.iterdir() if path.is_file()),
+    }
+    if config.dynamics:
+        levels = ", ".join(map(str, config.levels))
+        facts["dynamics"] = f"levels {levels}; {config.num_motion_tokens} motion tokens of width {config.motion_dim}"
+    if found.processor is not None:
+        shown = ("fit", "size", "multiple", "image_mean", "image_std", "resample")
+        values = {name: found.processor.get(name) for name in shown}
+        facts["processor"] = ", ".join(f"{name} {value}" for name, value in values.items() if value is not None)
+    history = {"converted from": found.origin, "commit": found.commit}
+    return facts | {name: value for name, value in history.items() if value}
+
+
+def _weights(weights: Weights | None) -> str:
+    if weights is None:
+        return "not downloaded; run `midway-hub download` to fetch them"
+    megabytes = sum(weights.files.values()) / 1e6
+    return f"{weights.parameters:,} parameters, {' and '.join(weights.dtypes)}, {megabytes:.1f} MB"
+
+
+def _encoder(config: MidwayConfig) -> str:
+    from midway_hub.models.encoders.config import FrozenEncoderConfig
+
+    patches = f"patches of {config.patch_size}×{config.patch_size} pixels"
+    if config.encoder is None:
+        return (
+            f"width {config.embed_dim}, {config.depth} blocks of {config.num_heads} heads, {patches}, "
+            f"position embeddings for {config.image_size}×{config.image_size} pixels"
+        )
+    frozen = FrozenEncoderConfig.of(config.encoder)
+    sizes = f"width {config.embed_dim}, {config.depth} blocks, {patches}"
+    return f"{frozen}, frozen, not in this folder: {sizes}, sha256 {frozen.sha256}"
+
+
+def _heads(config: MidwayConfig) -> dict[str, str]:
+    from midway_hub.models.heads.base import head_config
+
+    stored = {task: getattr(config, f"{task}_head") for task in HEAD_TASKS}
+    return {f"{task} head": head_config(task, head).describe() if head else "none" for task, head in stored.items()}
+
+
+def excerpt(card: str) -> str:
+    """Return the first lines of a model card, without its YAML header and comments."""
+    body = card.split("---\n", 2)[-1] if card.startswith("---\n") else card
+    lines = re.sub(r"<!--.*?-->\n?", "", body, flags=re.DOTALL).strip().splitlines()
+    shown = "\n".join(lines[:EXCERPT])
+    if shown.count("```") % 2:  # the excerpt ends inside a code block
+        shown = shown[: shown.rindex("```")].rstrip()
+    return shown + (f"\n\n(see README.md for all {len(lines)} lines)" if len(lines) > EXCERPT else "") + "\n"
+
+
+def download(name: Name, revision: Revision = None, cache_dir: CacheDir = None, as_json: Json = False) -> None:
+    """Download a model for offline use.
+
+    Accepts every name that --model accepts, and verifies the checksums.
+
+    Examples:
+      midway-hub download midway_dinov2
+    """
+    from midway_hub.hub.prefetch import prefetch
+
+    with console.download_lines():
+        facts = prefetch(name, revision=revision, cache_dir=cache_dir)
+    console.facts(facts, as_json=as_json)
+
+
+def convert(
+    file: Annotated[Path, Argument(help="A .pth checkpoint released by the paper's authors.")],
+    folder: Annotated[Path | None, Argument(help="Same as -o.")] = None,
+    out: Annotated[
+        Path | None,
+        opt.out_option("Folder for config.json and model.safetensors.", default="FILE's name without its extension"),
+    ] = None,
+    overwrite: Annotated[bool, Option("--overwrite", help="Replace an earlier conversion.")] = False,
+    keep_heads: Annotated[bool, Option("--keep-heads", help="Keep the DINO head, to continue pretraining.")] = False,
+    as_json: Json = False,
+) -> None:
+    """Convert one of the authors' .pth files to safetensors.
+
+    No pickled code is executed.
+
+    Examples:
+      midway-hub convert midway-bdd-vit-s-ep300.pth -o vits
+    """
+    from midway_hub.hub.cards import write_model_card
+    from midway_hub.hub.convert import convert_checkpoint
+
+    if folder is not None and out is not None:
+        raise ValueError(f"got two output folders, {folder} and -o {out}; give only one")
+    out = out or folder or Path(file.stem)
+    report = convert_checkpoint(file, out, overwrite=overwrite, keep_heads=keep_heads)
+    write_model_card(out)
+    facts = {
+        "folder": str(out),
+        "architecture": f"width {report.config.embed_dim}, motion width {report.config.motion_dim}"
+        + ("" if report.config.dynamics else " (encoder only, no dynamics)"),
+        "parameters": report.parameters,
+        "tensors converted": len(report.mapped),
+        "left out": len(report.dropped),
+        "head counts from": report.heads,
+    } | ({"heads of pretraining": f"{len(report.kept_heads)} tensors in heads.safetensors"} if keep_heads else {})
+    console.facts(facts, as_json=as_json)
+
+
+def verify(
+    name: Name,
+    revision: Revision = None,
+    cache_dir: CacheDir = None,
+    offline: Offline = False,
+    as_json: Json = False,
+    device: Annotated[str, Option(help="cpu, cuda, cuda:1 or mps.")] = "cpu",
+) -> None:
+    """Check that a checkpoint is intact and runs correctly here.
+
+    Checks the checksum, the keys, that the weights are finite, several frame sizes, and the reference outputs.
+
+    Examples:
+      midway-hub verify midway_pico
+    """
+    from midway_hub.hub.verify import verify as run_checks
+
+    checks = run_checks(name, revision=revision, cache_dir=cache_dir, local_files_only=offline, device=device)
+    if as_json:
+        console.print_json([asdict(check) for check in checks])
+    else:
+        words = {True: "ok", False: "FAILED", None: "skipped"}
+        rows = [(check.name, words[check.passed], check.detail) for check in checks]
+        console.table(name, ("check", "result", "detail"), rows)
+    if any(check.passed is False for check in checks):
+        raise typer.Exit(1)
+
+
+def export(
+    model: Annotated[
+        str, Argument(autocompletion=opt.complete_name, help=f"Checkpoint: {opt.CHECKPOINT}.")
+    ] = DEFAULT_MODEL,
+    out: Annotated[Path | None, opt.out_option("Output file.", default="MODEL-PART.onnx")] = None,
+    part: Annotated[str, Option(help="Part to export: encoder, motion, flow or segmentation.")] = "encoder",
+    format: Annotated[
+        str | None, Option(help="onnx, openvino or torch-export.", show_default="from the extension of -o")
+    ] = None,
+    size: Annotated[str | None, Option(help="Fixed input size as HEIGHTxWIDTH.", show_default="dynamic")] = None,
+    int8: Annotated[
+        bool, Option("--int8", help="Quantise the weights to 8 bits: smaller, less accurate. ONNX only.")
+    ] = False,
+    offline: Offline = False,
+    as_json: Json = False,
+) -> None:
+    """Export a model to ONNX, OpenVINO or torch.export.
+
+    The exported model's outputs are compared with PyTorch's. Run it with midway_hub.export.runtime.load(FILE), which
+    needs no torch for ONNX and OpenVINO.
+
+    Examples:
+      midway-hub export midway_pico_flow --part flow
+      midway-hub export midway_vits_bdd100k -o encoder.onnx --size 480x640
+    """
+    from midway_hub.export.runtime import FORMATS, format_of
+
+    if format is not None and format not in FORMATS:
+        raise ValueError(f"--format must be one of {', '.join(FORMATS)}, got {format!r}")
+    path = out or Path(f"{Path(model).name}-{part}{FORMATS[format or 'onnx']}")
+    if format not in (None, format_of(path)):
+        raise ValueError(f"{path} has the extension of {format_of(path)}, but --format is {format}; change one")
+    sides = None if size is None else opt.size_of(size, "--size must be HEIGHTxWIDTH in pixels, such as 480x640")
+    from midway_hub.export.writing import export_part
+
+    net = opt.load_network(model, dtype="float32", device="cpu", offline=offline)
+    with console.step_bars() as bars:
+        facts = export_part(net, path, part=part, size=sides, int8=int8, source=model, progress=bars)
+    show({"model": model, **facts}, as_json=as_json)

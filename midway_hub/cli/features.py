@@ -1,0 +1,217 @@
+"""The `features` and `motion` commands."""
+
+from pathlib import Path
+from typing import Annotated, Any
+
+from typer import Option
+
+from midway_hub import _console as console
+from midway_hub.cli import options as opt
+from midway_hub.cli.results import counted, exit_after_failures
+from midway_hub.registry import DEFAULT_MODEL
+
+LONG_RUN = 75  # seconds; a longer extraction is announced
+MAX_MINUTES = 90  # a longer extraction is stated in hours
+
+Output = Annotated[Path, opt.out_option("Output folder. For a single input, also a .npy or .npz file.")]
+Encoder = Annotated[str | None, opt.model_option(opt.ANY_ENCODER, default=DEFAULT_MODEL)]
+Model = Annotated[str | None, opt.model_option(default=DEFAULT_MODEL)]
+
+
+def features(
+    inputs: opt.Inputs,
+    out: Output = Path("features"),
+    model: Encoder = None,
+    layers: Annotated[str, Option(help="Also store these encoder blocks, such as 2,5,8; -1 is the last.")] = "",
+    keep: Annotated[str, Option(help="What to store of the last block: last (patch tokens), cls or last,cls.")] = (
+        "last,cls"
+    ),
+    output_format: Annotated[str, Option(help="Shape of patch tokens: grid (T, D, h, w) or tokens (T, 1+N, D).")] = (
+        "grid"
+    ),
+    network: Annotated[str, Option(help="Which encoder to run: teacher or student.")] = "teacher",
+    format: Annotated[
+        str,
+        Option(
+            help="File format: safetensors, npz or parquet. lerobot copies a LeRobot dataset (v3.0) and adds features "
+            "and latent actions.",
+            rich_help_panel=opt.OUTPUT_PANEL,
+        ),
+    ] = "safetensors",
+    table: Annotated[
+        Path | None,
+        Option(
+            help="Also write all CLS tokens to one .csv or .npz file, one row per frame.",
+            rich_help_panel=opt.OUTPUT_PANEL,
+        ),
+    ] = None,
+    overwrite: opt.Overwrite = False,
+    size: opt.Size = None,
+    batch: opt.Batch = 8,
+    *,
+    frames: opt.Frames,
+    runtime: opt.FastRuntime,
+    as_json: opt.Json = False,
+) -> None:
+    """Extract encoder features from images and videos.
+
+    Writes one file per input, such as features/clip.mp4.safetensors; midway_hub.load_features(FOLDER) reads them as one
+    table. Run the command again to resume: finished files are skipped. Under torchrun, the inputs are split between
+    the processes.
+
+    Examples:
+      midway-hub features clip.mp4 -m midway_dinov2
+      midway-hub features photos/ -m midway_dinov2 --size 224 --table photos.csv
+    """
+    from midway_hub.apply import extract_features, extract_lerobot
+    from midway_hub.apply.feature_files import save_table, table_path
+
+    # Check the options before anything is loaded.
+    plain = (layers, keep, output_format, network, table) == ("", "last,cls", "grid", "teacher", None)
+    if format == "lerobot" and not (plain and len(inputs) == 1):
+        raise ValueError(
+            "--format lerobot takes one dataset and cannot be combined with --layers, --keep, --output-format, "
+            "--network or --table"
+        )
+    if format == "lerobot" and frames.stretch:
+        raise ValueError("--stretch does not apply to --format lerobot; remove it")
+    if table is not None and out.suffix == ".npy" and not out.is_dir():
+        raise ValueError(f"--table needs timestamps, which {out} cannot store; use -o {out.stem}.npz")
+    if table is not None and table_path(table).resolve().is_relative_to(out.resolve()):
+        raise ValueError(f"--table {table} is inside the output folder {out}; choose a path outside it")
+    try:
+        blocks = [int(number) for number in layers.split(",") if number.strip()]
+    except ValueError:
+        raise ValueError(f"--layers must be block numbers such as 2,5,8 or -1, got {layers!r}") from None
+    side = opt.short_side(size)
+
+    name, net = load_or_small(runtime, model)
+    if format != "lerobot":
+        inputs = opt.fetched(inputs)
+        if size is None and not runtime.compiled:
+            _announce_long_run(net, inputs, out, every=frames.every, batch=batch, reader=frames.reader)
+
+    processor = net.image_processor if size is None else net.image_processor.with_short_side(side)
+    with console.extraction_bars() as progress:
+        common: dict[str, Any] = {"processor": processor, "batch": batch, "overwrite": overwrite, "progress": progress}
+        if format == "lerobot":
+            result = extract_lerobot(net, inputs[0], out, gap=frames.every, reader=frames.reader, **common)
+        else:
+            result = extract_features(
+                net,
+                inputs,
+                out,
+                layers=blocks,
+                keep=tuple(filter(None, keep.split(","))),
+                network=network,  # type: ignore[arg-type]  # checked by extract_features
+                output_format=output_format,  # type: ignore[arg-type]
+                format=format,  # type: ignore[arg-type]
+                **vars(frames),
+                **common,
+            )
+    if table is not None:
+        save_table(out, table)
+    _report(result, out, model=name, unit="frame", as_json=as_json)
+
+
+def motion(
+    inputs: opt.Inputs,
+    out: Output = Path("motion"),
+    model: Model = None,
+    format: Annotated[
+        str, Option(help="File format: safetensors, npz or parquet.", rich_help_panel=opt.OUTPUT_PANEL)
+    ] = "safetensors",
+    overwrite: opt.Overwrite = False,
+    size: opt.Size = None,
+    batch: opt.Batch = 8,
+    *,
+    frames: opt.Frames,
+    runtime: opt.FastRuntime,
+    as_json: opt.Json = False,
+) -> None:
+    """Extract motion latents from videos or a pair of images.
+
+    Writes one file per input, with the latents of each pair of consecutive frames; midway_hub.load_motion(FOLDER) reads
+    them as one table. Run the command again to resume: finished files are skipped.
+
+    Examples:
+      midway-hub motion clip.mp4 -m midway_dinov2
+      midway-hub motion a.png b.png -o motion.npz
+    """
+    from midway_hub.apply import extract_motion
+
+    side = opt.short_side(size)
+    name, net = load_or_small(runtime, model)
+    with console.extraction_bars() as progress:
+        result = extract_motion(
+            net,
+            opt.fetched(inputs),
+            out,
+            processor=net.image_processor if size is None else net.image_processor.with_short_side(side),
+            format=format,  # type: ignore[arg-type]  # checked by extract_motion
+            batch=batch,
+            overwrite=overwrite,
+            progress=progress,
+            **vars(frames),
+        )
+    _report(result, out, model=name, unit="pair", as_json=as_json)
+
+
+def load_or_small(runtime: opt.Runtime, model: str | None) -> tuple[str, Any]:
+    """Return the name and network of a checkpoint; of None, the small default, whose shapes programs rely on."""
+    if model is None:
+        model = DEFAULT_MODEL
+        console.warning(
+            f"{model} is a tiny model trained on synthetic scenes; for real footage use -m {opt.BEST_MODEL}"
+        )
+    return model, runtime.load(model)
+
+
+def _announce_long_run(net: Any, inputs: list[str], out: Path, **options: Any) -> None:
+    """If a single video takes long at its original size, say how long, and which size takes about a minute."""
+    from midway_hub.apply.features import forecast_features
+    from midway_hub.media.finding import kind_of
+
+    video = Path(inputs[0])
+    if len(inputs) > 1 or not video.is_file() or kind_of(video) != "video" or any(out.glob(f"{video.name}.*")):
+        return
+    if net.image_processor.fit != "pad":  # the checkpoint resizes frames itself
+        return
+    seconds, size = forecast_features(net, video, **options)
+    if seconds > LONG_RUN:
+        minutes = seconds / 60
+        duration = counted(round(minutes), "minute") if minutes < MAX_MINUTES else f"{minutes / 60:.1f} hours"
+        advice = f"--size {size} takes about one minute" if size else "--every N is N times faster"
+        console.warning(f"at the original size this takes about {duration}; {advice}")
+
+
+def _report(result: Any, out: Path, *, model: str, unit: str, as_json: bool) -> None:
+    """Print what was extracted; `unit` is what the items of `result` count."""
+    if as_json:
+        console.print_json(
+            {
+                "model": model,
+                "out": str(out),
+                "share": result.share,
+                "done": [
+                    {"source": item.source.name, "file": str(item.output), f"{unit}s": item.count, "note": item.note}
+                    for item in result.done
+                ],
+                "skipped": [str(item.output) for item in result.skipped],
+                "failed": [{"source": item.source.name, "reason": item.reason} for item in result.failed],
+                "ignored_files": result.ignored,
+                "ignored_extensions": dict(result.left_out.files),
+                "comment_lines": result.left_out.comments,
+            }
+        )
+    else:
+        total = counted(sum(item.count for item in result.done), unit)
+        line = f"{out}: {len(result.done)} done ({total}), {len(result.skipped)} skipped, {len(result.failed)} failed"
+        console.say("; ".join(filter(None, (line, result.share, str(result.left_out), f"model {model}"))))
+        for item in (*result.done, *result.skipped):
+            if item.note:
+                console.warning(f"{item.source.name}: {item.note}")
+        for failure in result.failed:
+            console.error(f"{failure.source.name}: {failure.reason}")
+    if result.failed:
+        exit_after_failures()

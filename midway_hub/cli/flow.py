@@ -1,0 +1,254 @@
+"""The `flow` command."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Annotated, Any
+
+from typer import Argument, Option
+
+from midway_hub import _console as console
+from midway_hub.cli import options as opt
+from midway_hub.cli.results import show
+from midway_hub.registry import FLOW_MODEL, offline_flow_models
+
+COMPARISON_HEADER = ("estimator", "seconds per pair", "mean flow (px)", "distance to the first (px)")
+
+
+def flow(
+    inputs: Annotated[
+        list[str],
+        Argument(help="Two images, videos, folders of frames or videos, .txt lists of image pairs, or http(s) URLs."),
+    ],
+    out: Annotated[
+        Path | None,
+        opt.out_option(
+            "For two images: an array (.flo .pfm .flo5 .npy .npz) or a colour image (.png .jpg). For a video: .mp4, "
+            ".webm or .gif. For any input: a folder with one file per pair.",
+            default="flow.png, flow.mp4 or flow/",
+        ),
+    ] = None,
+    model: Annotated[
+        str | None,
+        opt.model_option(
+            f"{opt.BEST_MODEL} is slower and more accurate than the default. Also a baseline: dis (OpenCV), raft_small "
+            "or raft_large (torchvision; raft_large was finetuned on Sintel, KITTI and HD1K), raft_small=FILE, or "
+            "ptlflow:NAME (weights under their own licences). For a folder with such a name, write ./dis.",
+            default=FLOW_MODEL,
+        ),
+    ] = None,
+    bidirectional: Annotated[
+        bool,
+        Option(
+            "--bidirectional",
+            "--both",
+            help="Also write backward flow and occlusion masks (NAME_backward, NAME_occluded).",
+        ),
+    ] = False,
+    fast: Annotated[bool, Option("--fast", help="Use half resolution, and half precision if supported.")] = False,
+    iterations: Annotated[
+        int | None,
+        Option("--iterations", "--updates", help="Refinement iterations.", show_default="set by the checkpoint"),
+    ] = None,
+    compare: Annotated[
+        str | None,
+        Option(help="Show other estimators beside the model, such as dis,raft_small, and print their timings."),
+    ] = None,
+    tile: opt.TileText = "default",
+    overlap: opt.Overlap = None,
+    format: Annotated[
+        str,
+        Option(
+            help="File format in an output folder: flo, pfm, flo5, npy, npz, png (colour image) or kitti. Several: "
+            "flo,png.",
+            rich_help_panel=opt.OUTPUT_PANEL,
+        ),
+    ] = "flo",
+    preview: Annotated[
+        Path | None,
+        Option(
+            "--preview",
+            "--picture",
+            help="For two images: also write a colour image.",
+            rich_help_panel=opt.OUTPUT_PANEL,
+        ),
+    ] = None,
+    kitti: Annotated[
+        bool, Option("--kitti", help="Write -o FILE.png in KITTI's 16-bit format.", rich_help_panel=opt.OUTPUT_PANEL)
+    ] = False,
+    overwrite: opt.Overwrite = False,
+    arrows: Annotated[
+        bool, Option("--arrows", help="Draw arrows over the colours.", rich_help_panel=opt.OUTPUT_PANEL)
+    ] = False,
+    side_by_side: Annotated[
+        bool | None,
+        Option(
+            "--side-by-side/--no-side-by-side",
+            help="Show each frame beside its flow.",
+            show_default="in videos",
+            rich_help_panel=opt.OUTPUT_PANEL,
+        ),
+    ] = None,
+    max_flow: Annotated[
+        float | None,
+        Option(
+            "--max-flow",
+            "--scale",
+            help="Displacement in pixels at which the colours saturate.",
+            show_default="automatic",
+            rich_help_panel=opt.OUTPUT_PANEL,
+        ),
+    ] = None,
+    legend: opt.Legend = True,
+    size: Annotated[
+        str | None,
+        Option(
+            help=f"Resize frames to this short side in pixels, 'half', or '{opt.ORIGINAL}' for no resizing. The flow "
+            "always has the original size.",
+            metavar="PIXELS",
+            show_default="set by the checkpoint",
+            rich_help_panel=opt.INPUT_PANEL,
+        ),
+    ] = None,
+    *,
+    frames: opt.Frames,
+    runtime: opt.FastRuntime,
+    as_json: opt.Json = False,
+) -> None:
+    """Estimate optical flow between two images or video frames.
+
+    With a folder as output, run the command again to resume. Without --model, it continues with the model that the
+    folder was started with.
+
+    Examples:
+      midway-hub flow clip.mp4
+      midway-hub flow a.png b.png -o flow.flo -m midway_dinov2
+      midway-hub flow videos/ -o flow/ --format npy --bidirectional
+    """
+    from midway_hub.apply import FlowLook, find_flow_sources, write_flow_folder, write_pair_flow, write_video_flow
+    from midway_hub.apply.comparison import compare_pair, compare_video, options_by_kind
+    from midway_hub.apply.flow_folder import recorded_request
+
+    # Decide what is read and written.
+    sources = find_flow_sources(opt.fetched(inputs))
+    clip = sources[0].clip
+    several = len(sources) > 1 or len(sources[0].pairs) > 1
+    if out is None:
+        needs_folder = several or format != "flo" or (bidirectional and clip is not None)
+        out = Path("flow" if needs_folder else "flow.mp4" if clip else "flow.png")
+    to_folder = out.is_dir() or not out.suffix
+    if (kitti or preview) and (to_folder or clip):
+        raise ValueError(
+            "--kitti and --preview apply only to two images written to a file; otherwise use -o FOLDER with "
+            "--format kitti or --format flo,png"
+        )
+    if several and not to_folder:
+        raise ValueError(f"-o {out} is one file, but there are several videos or pairs; use a folder: -o {out.stem}")
+    changes_layout = bidirectional or kitti or preview or arrows or side_by_side is not None or not legend
+    if compare is not None and (to_folder or changes_layout):
+        raise ValueError(
+            "--compare writes one image or video; use -o FILE.png or -o FILE.mp4, without --bidirectional, --kitti, "
+            "--preview, --arrows, --side-by-side or --no-legend"
+        )
+    look = FlowLook(largest=max_flow, arrows=arrows, legend=legend, beside=side_by_side)
+
+    # Decide how flow is estimated. Options that are not given keep the values that the output folder was started with.
+    recorded = recorded_request(out) if to_folder and not overwrite else {}
+    name = model or FLOW_MODEL
+    others = [] if compare is None else _compared_names(compare, name)
+    _check_checkpoint_options([name, *others], runtime, fast=fast)
+    if runtime.dtype in opt.BEST or (fast and runtime.dtype == "float32"):
+        runtime = replace(runtime, dtype=recorded.get("dtype") or opt.best_dtype(runtime.device, task="flow"))
+    if size in (None, "default"):
+        size = "half" if fast else "default"
+    if fast:
+        console.warning(f"--fast uses --size {size} --dtype {runtime.dtype}")
+    estimation: dict[str, Any] = {
+        "size": size if size in ("default", "half") else opt.short_side(size),
+        "tile": opt.tile_of(tile),
+        "overlap": overlap,
+    }
+    if iterations is not None:
+        estimation["updates"] = iterations
+    if bidirectional:
+        estimation["both"] = True
+
+    resumed = None
+    if model is None and "network_sha256" in recorded:
+        candidates = dict.fromkeys([FLOW_MODEL, *offline_flow_models(), opt.BEST_MODEL])
+        resumed = runtime.load_matching(recorded["network_sha256"], candidates)
+    name, net = resumed or (name, runtime.estimator(name))
+    nets = {name: net, **{other: runtime.estimator(other) for other in others}}
+
+    with console.step_bars() as bars:
+        reading: dict[str, Any] = {**vars(frames), "progress": bars}
+        if to_folder:
+            formats = [each.strip() for each in format.split(",")]
+            written = write_flow_folder(
+                net, sources, out, formats=formats, overwrite=overwrite, look=look, **reading, **estimation
+            )
+            facts = written.facts()
+        elif compare is not None and clip is None:
+            estimators = options_by_kind(nets, estimation)
+            facts = compare_pair(estimators, sources[0].pairs[0], out, largest=max_flow, stretch=frames.stretch)
+        elif clip is None:
+            pair = sources[0].pairs[0]
+            facts = write_pair_flow(
+                net, pair, out, kitti=kitti, picture=preview, look=look, stretch=frames.stretch, **estimation
+            )
+        elif compare is not None:
+            facts = compare_video(options_by_kind(nets, estimation), clip, out, largest=max_flow, **reading)
+        else:
+            with _split_cpu(net) as workers:
+                facts = write_video_flow(net, clip, out, look=look, workers=workers, **reading, **estimation)
+
+    compared = None if as_json else facts.pop("compared", None)
+    show({"model": name, **facts}, as_json=as_json)
+    if compared:
+        rows = [[estimator, *map(str, figures.values())] for estimator, figures in compared.items()]
+        console.table("Comparison", COMPARISON_HEADER, rows)
+
+
+@contextmanager
+def _split_cpu(net: Any) -> Iterator[int]:
+    """Yield how many pairs to estimate at a time: on a CPU two with half of the threads each, where that is possible.
+
+    Small feature maps do not keep many threads busy. The thread count is the process's, so only a command changes it.
+    """
+    import torch
+
+    from midway_hub.apply.flow import pairs_are_independent
+
+    threads = torch.get_num_threads()
+    if threads < 2 or not pairs_are_independent(net) or net.device.type != "cpu":
+        yield 1
+        return
+    torch.set_num_threads(threads // 2)
+    try:
+        yield 2
+    finally:
+        torch.set_num_threads(threads)
+
+
+def _compared_names(text: str, model: str) -> list[str]:
+    """Parse the value of --compare."""
+    names = [name.strip() for name in text.split(",") if name.strip()]
+    if len({model, *names}) < 1 + len(names):
+        raise ValueError(f"--compare {text} with --model {model} names one estimator twice; name each once")
+    if not names:
+        raise ValueError("--compare needs at least one estimator, such as dis,raft_small")
+    return names
+
+
+def _check_checkpoint_options(names: list[str], runtime: opt.FastRuntime, *, fast: bool) -> None:
+    """Refuse options that only checkpoints have if all estimators are baselines."""
+    from midway_hub.models.flow_peers import is_peer
+
+    options = {"--fast": fast, "--compile": runtime.compiled, f"--dtype {runtime.dtype}": runtime.dtype != "float32"}
+    given = [option for option, is_given in options.items() if is_given]
+    if given and all(map(is_peer, names)):
+        verb, pronoun = ("applies", "it") if len(given) == 1 else ("apply", "them")
+        raise ValueError(
+            f"{' and '.join(given)} {verb} only to Midway checkpoints, not to {' or '.join(names)}; remove {pronoun}"
+        )

@@ -1,0 +1,71 @@
+"""Printing a command's result as text or JSON."""
+
+import os
+from collections.abc import Mapping
+from typing import Any
+
+import typer
+
+from midway_hub import _console as console
+
+# Programs read the JSON keys, so they are fixed. Text shows these labels, and for other keys the key with spaces.
+LABELS = {
+    "by_one_motion_percent": "explained by a single motion (%)",
+    "colours_full_at": "colours saturate at (px)",
+    "differs_from_torch_by": "difference from PyTorch",
+    "explained": "explained variance",
+    "fell_by_percent": "error reduction (%)",
+    "finished_before": "skipped (already done)",
+    "fitted_at": "input size",
+    "flow_explained_percent": "flow explained (%)",
+    "free_gib": "free space (GiB)",
+    "gives": "outputs",
+    "hidden_at_the_end": "occluded in the last frame",
+    "holds": "contents",
+    "longest_flow": "max flow (px)",
+    "lost_at_the_end": "lost in the last frame",
+    "mean_flow": "mean flow (px)",
+    "meaning": "about the classes",
+    "megabytes": "size (MB)",
+    "moving_percent": "moving pixels (%)",
+    "off_the_flow_by_pixels": "flow error (px)",
+    "on_pairs_held_back": "held-out pairs",
+    "out": "output",
+    "picture": "preview",
+    "reach": "max displacement (px)",
+    "share": "shard",
+    "share_of_last_frame": "area in the last frame",
+    "takes": "inputs",
+}
+
+
+def show(facts: Mapping[str, Any], *, as_json: bool) -> None:
+    """Print a result to stdout, and its `note` and `failed` inputs to stderr; failures set the exit status."""
+    failed = facts.get("failed", {})
+    if as_json:
+        console.print_json(facts)
+    else:
+        shown = {key: value for key, value in facts.items() if key not in ("note", "failed") and value is not None}
+        console.facts(labelled(shown))
+        if note := facts.get("note"):
+            console.warning(note)
+        for name, reason in failed.items():
+            console.error(f"{name}: {reason}")
+    if failed:
+        exit_after_failures()
+
+
+def labelled(facts: Mapping[str, Any]) -> dict[str, Any]:
+    """Replace the keys of a result by their labels."""
+    return {LABELS.get(key, key.replace("_", " ")): value for key, value in facts.items()}
+
+
+def exit_after_failures() -> None:
+    """Exit with status 1, except under torchrun, which would then stop the other processes."""
+    if "TORCHELASTIC_RUN_ID" not in os.environ:
+        raise typer.Exit(1)
+
+
+def counted(count: int, noun: str) -> str:
+    """Return a count with its noun in the singular or plural: "1 frame", "2 frames"."""
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"

@@ -1,0 +1,238 @@
+"""The `segment`, `propagate` and `segment-motion` commands."""
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Annotated, Any
+
+from typer import Option
+
+from midway_hub import _console as console
+from midway_hub.analysis.propagation_protocols import DEFAULT_PROTOCOL, FrameSize, adjusted, find_protocol
+from midway_hub.cli import options as opt
+from midway_hub.cli.results import show
+from midway_hub.registry import DEFAULT_MODEL, MOTION_SEGMENTER
+
+Opacity = Annotated[float, Option(help="Opacity of the overlay, from 0 to 1.", rich_help_panel=opt.OUTPUT_PANEL)]
+
+
+def segment(
+    inputs: opt.Inputs,
+    out: Annotated[
+        Path | None,
+        opt.out_option(
+            "The overlay: an image (.png .jpg), a video (.mp4 .webm .gif), or a folder with one file per input.",
+            default="segmentation.png, segmentation.mp4 or segmentation/",
+        ),
+    ] = None,
+    model: opt.BestModel = None,
+    slide: opt.SlideText = "default",
+    labels: Annotated[
+        Path | None,
+        Option(
+            help="Also write label maps as indexed PNG: a file for one image, otherwise a folder.",
+            rich_help_panel=opt.OUTPUT_PANEL,
+        ),
+    ] = None,
+    opacity: Opacity = 0.6,
+    side_by_side: Annotated[
+        bool, Option("--side-by-side", help="Show each frame beside its overlay.", rich_help_panel=opt.OUTPUT_PANEL)
+    ] = False,
+    legend: opt.Legend = True,
+    overwrite: opt.Overwrite = False,
+    size: opt.Size = None,
+    *,
+    frames: opt.Frames,
+    runtime: opt.FastRuntime,
+    as_json: opt.Json = False,
+) -> None:
+    """Label every pixel of images and videos with its class.
+
+    With a folder as output, run the command again to resume. Without --model, it continues with the model that the
+    folder was started with.
+
+    Examples:
+      midway-hub segment street.jpg
+      midway-hub segment clip.mp4 -o overlay.mp4 --labels labels/
+    """
+    from midway_hub.apply import (
+        LabelLook,
+        Source,
+        find_sources,
+        write_image_labels,
+        write_label_folder,
+        write_video_labels,
+    )
+    from midway_hub.media.video.writer import VIDEO_ENDINGS
+
+    options: dict[str, Any] = {
+        "labels_out": labels,
+        "look": LabelLook(opacity=opacity, legend=legend, beside=side_by_side),
+        "size": opt.short_side(size),
+        "slide": opt.slide_of(slide),
+    }
+
+    # Decide what is read and written. A folder of images that is written to a video is a clip of frames.
+    inputs = opt.fetched(inputs)
+    sources = find_sources(inputs).items
+    if out is None:
+        suffix = "" if len(sources) != 1 else ".png" if sources[0].kind == "image" else ".mp4"
+        out = Path(f"segmentation{suffix}")
+    to_folder = out.is_dir() or not out.suffix
+    frame_folder = len(inputs) == 1 and Path(inputs[0]).is_dir() and all(source.kind == "image" for source in sources)
+    if frame_folder and not to_folder and out.suffix.lower() in VIDEO_ENDINGS:
+        sources = (Source((Path(inputs[0]),), inputs[0], "video"),)
+    if len(sources) != 1 and not to_folder:
+        raise ValueError(f"-o {out} is one file, but there are {len(sources)} inputs; use a folder: -o {out.stem}")
+
+    resumed = _load_recorded(runtime, out) if model is None and to_folder and not overwrite else None
+    name, net = resumed or runtime.load_or_default(model, fallback=DEFAULT_MODEL)
+
+    with console.step_bars() as bars:
+        reading: dict[str, Any] = {**vars(frames), "progress": bars}
+        if to_folder:
+            facts = write_label_folder(net, sources, out, overwrite=overwrite, **reading, **options).facts()
+        elif sources[0].kind == "image":
+            facts = write_image_labels(net, sources[0].paths[0], out, stretch=frames.stretch, **options)
+        else:
+            facts = write_video_labels(net, sources[0].paths[0], out, **reading, **options)
+    show({"model": name, **facts}, as_json=as_json)
+
+
+def _load_recorded(runtime: opt.Runtime, folder: Path) -> tuple[str, Any] | None:
+    """Return the name and network of the bundled checkpoint that a folder of overlays was started with, if any."""
+    from midway_hub.apply.label_folder import RECORD
+    from midway_hub.media.files import read_json
+    from midway_hub.registry import get_entry, list_models
+
+    try:
+        digest = read_json(folder / RECORD, keys=("request",))["request"]["network_sha256"]
+    except (OSError, ValueError, TypeError, KeyError):  # a new folder, or a damaged record, which writing reports
+        return None
+    candidates = [name for name in list_models(task="segmentation") if get_entry(name).bundled]
+    return runtime.load_matching(digest, candidates)
+
+
+def propagate(
+    source: opt.Video,
+    labels: Annotated[
+        Path,
+        Option(help="Masks of the first frame: a PNG of object ids, with 0 for the background and 255 to ignore."),
+    ],
+    out: Annotated[Path, opt.out_option("An .mp4 file, or a folder for overlay.mp4 and label maps.")] = Path(
+        "propagation.mp4"
+    ),
+    model: opt.BestEncoder = None,
+    binary_masks: Annotated[
+        bool, Option("--binary-masks", help="Read --labels as a single mask, white on black.")
+    ] = False,
+    start: Annotated[int, Option(help="Index of the labelled frame.")] = 0,
+    protocol: Annotated[str, Option(help="Label propagation protocol: dino or cropmae.")] = DEFAULT_PROTOCOL,
+    features: Annotated[
+        str, Option(help="Features to match: teacher, student, or backward (refined by the dynamics).")
+    ] = "teacher",
+    layer: Annotated[int, Option(help="Encoder block from 0, or level of backward features; -1 is the last.")] = -1,
+    fps: Annotated[
+        float | None,
+        Option(help="Frame rate of the output.", show_default="the video's, or 24", rich_help_panel=opt.OUTPUT_PANEL),
+    ] = None,
+    opacity: Opacity = 0.6,
+    legend: opt.Legend = True,
+    size: Annotated[str | None, opt.size_option("480 for dino, 480×880 for cropmae")] = None,
+    *,
+    frames: opt.Frames,
+    runtime: opt.FastRuntime,
+    as_json: opt.Json = False,
+) -> None:
+    """Propagate object masks from one frame through a video.
+
+    This is semi-supervised video object segmentation by nearest neighbours in feature space.
+
+    Examples:
+      midway-hub propagate clip.mp4 --labels first.png
+      midway-hub propagate frames/ --labels dog.png --binary-masks -o dog/
+    """
+    from midway_hub.analysis.propagation import network_features
+    from midway_hub.apply.label_outputs import LabelLook
+    from midway_hub.apply.propagation import write_propagated
+
+    rules = find_protocol(protocol)
+    (video,) = opt.fetched([source])
+    side = None if size is None else opt.short_side(size) or opt.original_side(video, frames.reader)
+    name, net = runtime.load_or_default(model, fallback=DEFAULT_MODEL)
+    if side is not None:
+        patch = net.config.patch_size
+        side = max(side // patch, 1) * patch
+        rules = replace(adjusted(rules, {"size": f"short:{side}"}), size=FrameSize("short", side, patch))
+
+    encode = network_features(net, features, layer=layer)  # type: ignore[arg-type]  # checked by network_features
+    with console.step_bars() as bars:
+        facts = write_propagated(
+            encode,
+            video,
+            labels,
+            out,
+            protocol=rules,
+            binary_masks=binary_masks,
+            start=start,
+            fps=fps,
+            look=LabelLook(opacity=opacity, legend=legend),
+            device=net.device,
+            progress=bars,
+            **vars(frames),
+        )
+    show({"model": name, **facts}, as_json=as_json)
+
+
+def segment_motion(
+    video: opt.Video,
+    out: Annotated[Path, opt.out_option("Folder for overlay.mp4, masks/ and explained.png.")] = Path("moving"),
+    model: Annotated[
+        str,
+        Option(
+            "--model",
+            "-m",
+            help="A motion segmenter from `midway-hub train segment_motion`, or any ViT checkpoint or timm:NAME, which "
+            "is then trained on this video.",
+            metavar="NAME",
+            rich_help_panel=opt.MODEL_PANEL,
+        ),
+    ] = MOTION_SEGMENTER,
+    flow: opt.FlowEstimator = DEFAULT_MODEL,
+    steps: Annotated[int, Option(max=opt.MAX_COUNT, help="Steps of test-time adaptation; 0 turns it off.")] = 100,
+    lr: Annotated[float, Option(help="Learning rate of the adaptation; use 1e-4 for large encoders.")] = 2e-3,
+    seed: opt.Seed = 0,
+    size: Annotated[str, opt.size_option()] = "128",
+    *,
+    frames: opt.Frames,
+    runtime: opt.Runtime,
+    as_json: opt.Json = False,
+) -> None:
+    """Segment the moving objects in a video, without labels.
+
+    Follows Guess What Moves: masks are predicted from single frames and trained to explain the optical flow.
+    explained.png shows how much of the flow they explain.
+
+    Examples:
+      midway-hub segment-motion clip.mp4
+    """
+    from midway_hub.apply import choose_device
+    from midway_hub.motion_masks import load_segmenter, write_moving
+
+    (source,) = opt.fetched([video])
+    side = opt.short_side(size) or opt.original_side(source, frames.reader)
+    net = load_segmenter(model).to(choose_device(runtime.device))
+    estimator = runtime.estimator(flow)
+    with console.step_bars() as bars:
+        facts = write_moving(
+            net,
+            source,
+            out,
+            estimator=estimator,
+            steps=steps,
+            lr=lr,
+            short_side=side,
+            seed=seed,
+            progress=bars,
+            **vars(frames),
+        )
+    show({"model": model, "flow_model": flow, **facts}, as_json=as_json)

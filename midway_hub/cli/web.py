@@ -1,0 +1,99 @@
+"""The commands whose results are shown in a browser: `demo` and `app`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+from typer import Argument, Option
+
+from midway_hub import _console as console
+from midway_hub.cli import options as opt
+from midway_hub.cli.results import show
+from midway_hub.registry import FLOW_MODEL
+
+if TYPE_CHECKING:
+    from midway_hub.app.session import PageOptions
+
+MAX_PORT = 65535
+Port = Annotated[int, Option(max=MAX_PORT, help="Port to listen on.")]
+OpenBrowser = Annotated[bool, Option("--open/--no-open", help="Open the web app in the browser.")]
+
+
+def demo(
+    video: Annotated[
+        Path | None, Argument(help="A video, a folder of frames or a multi-page TIFF.", show_default="a sample clip")
+    ] = None,
+    out: Annotated[Path, opt.out_option("Folder for index.html and its videos and images.")] = Path("midway-demo"),
+    model: opt.BestModel = None,
+    frames: Annotated[int, Option(help="Number of frames whose features are shown.")] = 6,
+    *,
+    runtime: opt.Runtime,
+    as_json: opt.Json = False,
+) -> None:
+    """Write a web page with segmentation, flow and tracks of a video.
+
+    Open index.html in the output folder; it needs no server.
+
+    Examples:
+      midway-hub demo
+      midway-hub demo clip.mp4 -o clip-demo
+    """
+    from midway_hub.app.demo import run_demo
+    from midway_hub.apply import choose_device
+
+    device = str(choose_device(runtime.device))
+    model = model or FLOW_MODEL
+    with console.step_bars() as progress:
+        page = run_demo(video, out=out, model=model, device=device, frames=frames, progress=progress)
+    show({"model": model, "open": str(page.absolute())}, as_json=as_json)
+
+
+def app(
+    model: opt.BestModel = None,
+    host: Annotated[str, Option(help="Address to listen on; 0.0.0.0 allows other machines to connect.")] = "127.0.0.1",
+    port: Port = 7860,
+    share: Annotated[bool, Option("--share", help="Create a public link through Gradio's tunnel.")] = False,
+    max_mb: Annotated[float, Option(help="Maximum size of an upload in megabytes.")] = 100,
+    max_seconds: Annotated[float, Option(help="Maximum length of a video in seconds.")] = 60,
+    open_: OpenBrowser = True,
+    *,
+    runtime: opt.Runtime,
+) -> None:
+    """Start the web app, to try the models on your own videos.
+
+    By default only this machine can connect. Uploads are deleted after use.
+
+    Examples:
+      midway-hub app
+      midway-hub app --port 8000 --no-open
+    """
+    from midway_hub.app.clips import Limits
+    from midway_hub.app.server import is_loopback
+    from midway_hub.app.session import PageOptions
+    from midway_hub.apply import choose_device
+
+    for name, value in (("--max-mb", max_mb), ("--max-seconds", max_seconds)):
+        if value <= 0:
+            raise ValueError(f"{name} must be above 0, got {value:g}")
+    options = PageOptions(
+        model=model or FLOW_MODEL,
+        device=choose_device(runtime.device),
+        offline=runtime.offline,
+        any_model=is_loopback(host) and not share,
+        limits=Limits(max_mb, max_seconds),
+    )
+    serve_app(options, host=host, port=port, share=share, open_browser=open_)
+
+
+def serve_app(options: PageOptions, **server_options: Any) -> None:
+    """Serve the web app as `app.server.serve` does, and print its address."""
+    from midway_hub.app.server import serve
+
+    def ready(address: str, public: str | None) -> None:
+        console.say(f"open {address} (model {options.model}; press Ctrl+C to stop)")
+        if public:
+            console.say(f"public link: {public}")
+
+    serve(options, ready=ready, **server_options)
+    console.say("stopped")
