@@ -23,10 +23,10 @@ def examine() -> dict[str, Any]:
     from huggingface_hub import constants
 
     from midway_hub.media.video import READERS, available_readers, open_video
-    from midway_hub.models.auto import BEST_MODEL
     from midway_hub.models.devices import choose_device
     from midway_hub.models.precision import explain_precision
-        from midway_hub.samples import sample_clip
+    from midway_hub.registry import BEST_MODEL
+    from midway_hub.samples import sample_clip
 
     gpus = [torch.cuda.get_device_properties(index) for index in range(torch.cuda.device_count())]
     folder, device = Path(constants.HF_HUB_CACHE), choose_device()

@@ -8,7 +8,7 @@ from typer import Option
 from midway_hub import _console as console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import counted, exit_after_failures
-from midway_hub.registry import DEFAULT_MODEL
+from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL
 
 LONG_RUN = 75  # seconds; a longer extraction is announced
 MAX_MINUTES = 90  # a longer extraction is stated in hours
@@ -161,9 +161,7 @@ def load_or_small(runtime: opt.Runtime, model: str | None) -> tuple[str, Any]:
     """Return the name and network of a checkpoint; of None, the small default, whose shapes programs rely on."""
     if model is None:
         model = DEFAULT_MODEL
-        console.warning(
-            f"{model} is a tiny model trained on synthetic scenes; for real footage use -m {opt.BEST_MODEL}"
-        )
+        console.warning(f"{model} is a tiny model trained on synthetic scenes; for real footage use -m {BEST_MODEL}")
     return model, runtime.load(model)
 
 

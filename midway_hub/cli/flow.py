@@ -11,7 +11,7 @@ from typer import Argument, Option
 from midway_hub import _console as console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
-from midway_hub.registry import FLOW_MODEL, offline_flow_models
+from midway_hub.registry import BEST_MODEL, FLOW_MODEL, offline_flow_models
 
 COMPARISON_HEADER = ("estimator", "seconds per pair", "mean flow (px)", "distance to the first (px)")
 
@@ -32,7 +32,7 @@ def flow(
     model: Annotated[
         str | None,
         opt.model_option(
-            f"{opt.BEST_MODEL} is slower and more accurate than the default. Also a baseline: dis (OpenCV), raft_small "
+            f"{BEST_MODEL} is slower and more accurate than the default. Also a baseline: dis (OpenCV), raft_small "
             "or raft_large (torchvision; raft_large was finetuned on Sintel, KITTI and HD1K), raft_small=FILE, or "
             "ptlflow:NAME (weights under their own licences). For a folder with such a name, write ./dis.",
             default=FLOW_MODEL,
@@ -176,7 +176,7 @@ def flow(
 
     resumed = None
     if model is None and "network_sha256" in recorded:
-        candidates = dict.fromkeys([FLOW_MODEL, *offline_flow_models(), opt.BEST_MODEL])
+        candidates = dict.fromkeys([FLOW_MODEL, *offline_flow_models(), BEST_MODEL])
         resumed = runtime.load_matching(recorded["network_sha256"], candidates)
     name, net = resumed or (name, runtime.estimator(name))
     nets = {name: net, **{other: runtime.estimator(other) for other in others}}

@@ -8,15 +8,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
-from typer import Argument, Option
+from typer import Argument, BadParameter, Option
 
 from midway_hub import _console as console
-from midway_hub.registry import DEFAULT_MODEL, ENCODERS, get_entry, list_models
+from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL, ENCODERS, get_entry, list_models
 
 if TYPE_CHECKING:
     from midway_hub.models.heads.flow import Tile
-
-BEST_MODEL = "midway_dinov2"
 
 # Upper limits of numeric options. Larger values are refused before anything is loaded. The limits catch typing errors;
 # whether a smaller value fits in memory depends on the machine.
@@ -58,9 +56,19 @@ def size_option(default: str | bool = True) -> Any:
     return Option(
         help=f"Resize frames to this short side in pixels, or '{ORIGINAL}' for no resizing.",
         metavar="PIXELS",
+        callback=_checked_size,
         show_default=default,
         rich_help_panel=INPUT_PANEL,
     )
+
+
+def _checked_size(text: str | None) -> str | None:
+    """Report an invalid --size as a usage error, like the invalid values of numeric options."""
+    try:
+        short_side(text)
+    except ValueError as error:
+        raise BadParameter(str(error).removeprefix("--size ")) from None
+    return text
 
 
 def out_option(text: str, *, default: str | bool = True) -> Any:

@@ -73,9 +73,11 @@ def test_perturb_and_trajectories_take_a_clip(clip):
 
 @pytest.mark.parametrize("clip", ["frames", "stack.tif"])
 def test_a_clip_is_indexed_and_searched(clip, tmp_path):
-    windows = "--length 0.04 --step 0.04 --apart 0.04"
+    windows = "--length 0.04 --step 0.04 --frame-interval 0.04"
     assert facts_of(f"index {clip} -o {tmp_path} -m net --size 32 {windows} --stretch")["moments"] == FRAMES - 1
-    assert facts_of(f"search {tmp_path} --like {clip}@0 --by looks --count 2")["moments"][0]["video"].endswith(clip)
+    assert facts_of(f"search {tmp_path} --like {clip}@0 --by appearance --count 2")["moments"][0]["video"].endswith(
+        clip
+    )
 
 
 @pytest.mark.parametrize(
@@ -83,7 +85,7 @@ def test_a_clip_is_indexed_and_searched(clip, tmp_path):
     [
         "perturb frames --at 5,5 -o p.png --draws 1000000000",
         "perturb frames --at 5,5 -o p.png --size 100000",
-        "audit net --worlds 1000000000",
+        "audit net --scenes 1000000000",
         "audit net --size 100000",
         "search index --like frames --count 1000000000",
         "live frames --size 100000",

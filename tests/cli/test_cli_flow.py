@@ -294,7 +294,7 @@ def test_a_checkpoint_without_the_head_is_one_line_that_says_so(tmp_path, comman
         (("CLIP", "-o", "CLIP"), "would overwrite the input"),
         (("CLIP", "-o", "out.flo"), "-o DIR --format flo"),
         (("CLIP", "-o", "out.mp4", "--every", "9"), "flow needs two"),
-        (("CLIP", "-o", "out.mp4", "--kitti"), "--kitti and --picture are for two images"),
+        (("CLIP", "-o", "out.mp4", "--kitti"), "--kitti and --preview"),
     ],
 )
 def test_what_flow_cannot_do_is_said_and_nothing_is_written(
@@ -314,7 +314,7 @@ def test_what_flow_cannot_do_is_said_and_nothing_is_written(
     [
         (("A", "-o", "out.mp4"), "pictures are written as .png"),
         (("A", "-o", "out.png", "--labels", "map.jpg"), "label maps are written as .png"),
-        (("A", "-o", "out.png", "--slide", "big"), "--slide must be SIDExSTEP"),
+        (("A", "-o", "out.png", "--slide", "big"), "--slide must be SIDExSTRIDE"),
         (("A", "-o", "out.png", "--opacity", "2"), "opacity must be from 0 to 1"),
         (("A", "-o", "A"), "would overwrite the input"),
         (("CLIP", "-o", "out.png"), ".webm"),

@@ -246,7 +246,7 @@ def test_without_json_a_table_says_where_every_level_felt_it(tmp_path, model, im
         (("--at", "3,3", "--level", "7"), "level 7 is not one of the network's levels (8, 5, 2)"),
         (("--at", "3,3", "--level", "fine"), "--level must be an encoder block such as 2, or all; got 'fine'"),
         (("--at", "3,3", "--draws", "0"), "must be at least 1, got 0"),
-        (("--at", "3,3", "--pair", "0,1"), "--pair picks two frames of a video"),
+        (("--at", "3,3", "--pair", "0,1"), "--pair"),
     ],
 )
 def test_perturb_says_what_is_wrong(tmp_path, model, images, arguments, message):

@@ -166,7 +166,7 @@ def test_absurd_numbers_are_refused_by_name(clip, option):
         (("CLIP", "--query-frame", "3", "--every", "2"), "query frame 3"),
         (("CLIP", "--points", "nothing.csv"), "nothing.csv"),
         (("CLIP", "--mask", "nothing.png"), "nothing.png"),
-        (("CLIP", "--points", "1"), "--points must be X,Y;X,Y in pixels, such as '120,80;300,95', got '1'"),
+        (("CLIP", "--points", "1"), "--points must be X,Y;X,Y in pixels, such as '120,80;300,95'; got '1'"),
         (("CLIP", "--points", ";"), "points must be at least one"),
         (("CLIP", "--points", "9999,1"), "point 1, (9999, 1), lies outside the frame"),
         (("CLIP", "--grid", "0"), "a grid has from 1 to"),

@@ -70,9 +70,9 @@ def test_the_heads_of_a_folder_are_told(saved, changes, flow, segmentation):
 @pytest.mark.parametrize(
     ("changes", "name", "words"),
     [
-        ({}, "encoder", "width 12, 2 blocks of 2 heads, patches of 16×16 pixels, positions of 64×64 pixels"),
+        ({}, "encoder", "width 12, 2 blocks of 2 heads, patches of 16×16 pixels, position embeddings for 64×64 pixels"),
         ({}, "dynamics", "levels 0; 10 motion tokens of width 24"),
-        ({"dynamics": False, "target_network": "shared"}, "dynamics", "none: an encoder alone"),
+        ({"dynamics": False, "target_network": "shared"}, "dynamics", "none (encoder only)"),
         ({"target_network": "shared"}, "networks", "one encoder for source and target frames"),
         ({"target_network": "ema"}, "networks", "student and teacher (EMA)"),
     ],
@@ -97,7 +97,7 @@ def test_weights_processor_and_card_of_a_folder_are_told(saved):
 def test_a_folder_that_does_not_say_how_it_wants_frames_is_told_as_such(saved):
     folder = saved()
     (folder / "preprocessor_config.json").unlink()
-    assert line_of(info(folder), "processor").startswith("does not say")
+    assert line_of(info(folder), "processor").startswith("not specified")
 
 
 def test_the_parameters_of_shards_are_counted_together(tmp_path):
@@ -176,8 +176,8 @@ def test_a_repository_without_a_card_is_described_too(hub, process, tmp_path):
         ("# A\n", "# A\n"),
         ("---\nlicense: mit\n---\n# A\n", "# A\n"),
         ("<!-- made -->\n# A\n", "# A\n"),
-        ("\n".join("abcdefghijklmnop"), "\n".join("abcdefghijkl") + "\n\n(16 lines in all: README.md)\n"),
-        ("# A\n```\n" + "x\n" * 20 + "```\n", "# A\n\n(23 lines in all: README.md)\n"),
+        ("\n".join("abcdefghijklmnop"), "\n".join("abcdefghijkl") + "\n\n(see README.md for all 16 lines)\n"),
+        ("# A\n```\n" + "x\n" * 20 + "```\n", "# A\n\n(see README.md for all 23 lines)\n"),
     ],
 )
 def test_of_a_card_the_first_lines_are_shown(card, shown):

@@ -169,9 +169,7 @@ def test_a_camera_that_falls_silent_is_told(monkeypatch):
         sent.result(30)
 
 
-@pytest.mark.parametrize(
-    ("number", "says"), [(errno.EBUSY, "another program"), (errno.EACCES, "permission denied")]
-)
+@pytest.mark.parametrize(("number", "says"), [(errno.EBUSY, "another program"), (errno.EACCES, "permission denied")])
 def test_why_a_camera_cannot_be_opened_is_told(monkeypatch, number, says):
     def refuse(*_, **__):
         raise av.error.FFmpegError(number, "no")
