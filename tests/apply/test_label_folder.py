@@ -130,7 +130,7 @@ def test_two_images_of_one_name_are_refused(tmp_path, run, tree):
 
 def test_several_inputs_need_a_folder(tmp_path, run, tree):
     code, _, err = run(tree, "-o", tmp_path / "out.png")
-    assert (code, "name a folder: -o out" in err) == (1, True)
+    assert (code, "folder: -o out" in err) == (1, True)
 
 
 def test_a_network_without_the_head_says_so_before_a_folder_is_made(tmp_path, tree):

@@ -182,4 +182,4 @@ def test_options_that_its_columns_do_not_have_are_refused(dataset, tmp_path):
             app, list(map(str, ("features", dataset, "--format", "lerobot", *option, "-o", tmp_path / "out")))
         )
         assert ran.exit_code == 1
-        assert "takes one data set, and no --layers" in ran.stderr.replace("\n", " ")
+        assert "--format lerobot takes one" in ran.stderr.replace("\n", " ")

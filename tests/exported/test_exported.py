@@ -144,5 +144,5 @@ def test_the_command_names_its_file_and_refuses_what_contradicts(net, tmp_path, 
     assert ran.exit_code == 0, ran.output
     assert json.loads(ran.stdout)["out"] == "tiny-segmentation.pt2"
     assert load("tiny-segmentation.pt2").about.classes == ("road", "sky")
-    assert "--format says onnx" in run.invoke(app, ["export", "./tiny", "-o", "a.pt2", "--format", "onnx"]).output
+    assert "--format is onnx" in run.invoke(app, ["export", "./tiny", "-o", "a.pt2", "--format", "onnx"]).output
     assert "part must be one of" in run.invoke(app, ["export", "./tiny", "--part", "depth"]).output

@@ -360,7 +360,7 @@ def test_bad_input_is_a_sentence(world, indexed, tmp_path):
         (("search", indexed, "--like", f"{clip}@9", "-o", out), "there is no frame at 9.0 s; the video is 2.000 s"),
         (("search", indexed, "--like", f"{clip}@noon", "-o", out), "expected a time after the @"),
         (("search", indexed, "--like", world / "still.mp4", "-o", out), "nothing moves in the query"),
-        (("search", indexed, "--like", clip, "--by", "luck", "-o", out), "by must be one of motion, looks, both"),
+        (("search", indexed, "--like", clip, "--by", "luck", "-o", out), "got 'luck'"),
         (("search", indexed, "--like", clip, "--count", 0, "-o", out), "count must be at least 1"),
         (("search", damaged, "--like", clip, "-o", out), "is damaged"),
         (("search", tmp_path / "empty", "--like", clip, "-o", out), "there is no index in"),
