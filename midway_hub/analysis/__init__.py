@@ -1,1 +1,1 @@
-"""What the network's features say about motion: pictures and numbers made from a `MidwayNetwork`."""
+"""Analyses built on a `MidwayNetwork`: point tracking, label propagation, motion heatmaps and PCA."""

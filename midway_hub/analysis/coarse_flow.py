@@ -32,7 +32,7 @@ Over = Literal["centre", "patch"]
 
 @dataclass(frozen=True)
 class FlowScores:
-    """How far a coarse flow is from the truth."""
+    """The error of a coarse flow against the ground truth."""
 
     epe: float  # mean distance in pixels between estimated and true displacement; NaN where no patch counts
     # share of patches whose estimate is at most 0.5, 1 and 2 patches off, keyed by that number
@@ -49,12 +49,12 @@ def flow_scores(
 ) -> FlowScores:
     """Score a coarse flow (B, 2, h, w) in pixels; all patches of a batch count alike.
 
-    All other arguments are those of `truth_at_patches`. A ValueError says that shapes do not fit.
+    All other arguments are those of `truth_at_patches`. Mismatched shapes raise a ValueError.
     """
     sampled, counts = truth_at_patches(truth, valid=valid, patch_size=patch_size, over=over)
     if flow.shape != sampled.shape:
         raise ValueError(
-            f"flow must be {tuple(sampled.shape)} to go with a truth of {tuple(truth.shape)} and patches of "
+            f"flow must be {tuple(sampled.shape)} to match a ground truth of {tuple(truth.shape)} and patches of "
             f"{patch_size} pixels, got {tuple(flow.shape)}"
         )
     errors = torch.linalg.vector_norm(flow.cpu().double() - sampled.cpu().double(), dim=1)[counts.cpu()]
@@ -124,7 +124,7 @@ def coarse_flow(
         rule: `"peak"`: the highest target patch. `"soft"`: the mean position weighted by softmax(score / temperature),
             which can fall between patches.
         temperature: Of the softmax; smaller is closer to the peak.
-        radius: The softmax looks at target patches up to this many rows and columns from the peak; None: at all.
+        radius: The softmax covers target patches up to this many rows and columns from the peak; None: all of them.
 
     Returns:
         (..., 2, h, w) in pixels from source to target, x to the right, then y downwards.
@@ -151,16 +151,16 @@ def coarse_flow(
 def calibrated_flow(
     heatmaps: Tensor, still: Tensor, *, patch_size: int = 16, temperature: float = 0.1, radius: int | None = 1
 ) -> Tensor:
-    """Read motion of less than a patch: how far a patch's response lies from its response to a still pair.
+    """Estimate sub-patch motion as the offset of a patch's response from its response to a static pair.
 
-    What lies around a patch draws its heatmap to one side even if all stands still. That is measured, with the source
-    frame as its own target (`still`), and taken off.
+    A patch's surroundings bias its heatmap even when nothing moves. `still`, the heatmaps of the source frame with
+    itself as the target, measures that bias, which is subtracted.
 
-    All other arguments, and what is returned, are those of `coarse_flow`.
+    The other arguments and the result are those of `coarse_flow`.
     """
     if heatmaps.shape != still.shape:
         shapes = f"{tuple(heatmaps.shape)} and {tuple(still.shape)}"
-        raise ValueError(f"heatmaps and those of the still frame must have one shape, got {shapes}")
+        raise ValueError(f"heatmaps and still must have the same shape, got {shapes}")
     moved, rest = (
         coarse_flow(some, patch_size=patch_size, rule="soft", temperature=temperature, radius=radius)
         for some in (heatmaps, still)
@@ -169,7 +169,7 @@ def calibrated_flow(
 
 
 def forward_backward_confidence(forward: Tensor, backward: Tensor, *, patch_size: int = 16) -> Tensor:
-    """How well the flow back from where a patch went returns to it, (..., h, w), above 0 and at most 1.
+    """Return the forward-backward consistency (..., h, w) of two coarse flows, from 0 to 1.
 
     The backward flow is read, bilinearly, where the forward flow leads; both are (..., 2, h, w) in pixels. With e the
     distance in pixels between start and return, the confidence is exp(-e / patch_size): 1 where the two agree, below
@@ -192,6 +192,6 @@ def forward_backward_confidence(forward: Tensor, backward: Tensor, *, patch_size
 def _checked_grid(heatmaps: Tensor) -> tuple[int, int]:
     shape = tuple(heatmaps.shape)
     if heatmaps.ndim < 3 or shape[-3] != shape[-2] * shape[-1]:
-        raise ValueError(f"heatmaps must be those of all patches, (..., h·w, h, w), got {shape}")
+        raise ValueError(f"heatmaps must cover all source patches, with shape (..., h·w, h, w), got {shape}")
     need_finite(heatmaps, "a heatmap")
     return shape[-2], shape[-1]

@@ -23,7 +23,7 @@ MIN_FLOW_SIDE = 64  # pixels; frames are not reduced below this for flow
 
 
 class StreamingFlow:
-    """A network's flow between frames (1, 3, H, W) with ImageNet's normalisation that come one by one.
+    """A network's flow between frames (1, 3, H, W) with ImageNet's normalisation that arrive one by one.
 
     Args:
         net: A network with a flow head.
@@ -73,7 +73,7 @@ class StreamingFlow:
 
 
 class FlowTracker:
-    """Tracks points through frames that come one by one, at constant memory.
+    """Tracks points through frames that arrive one by one, at constant memory.
 
     Args:
         net: A network with a flow head.
@@ -116,8 +116,8 @@ class FlowTracker:
         if size != self._tracker.size:
             now, first = (f"{height}×{width}" for height, width in (size, self._tracker.size))
             raise ValueError(
-                f"frame {self._tracker.number + 1} is {now} pixels (height×width), the first {first}; points are "
-                "tracked through frames of one size"
+                f"frame {self._tracker.number + 1} is {now} pixels (height×width), the first {first}; all frames "
+                "must have the same size"
             )
 
         self._tracker.step(pixels, self._flow.advance(self._previous, pixels) if self._has_points else None)

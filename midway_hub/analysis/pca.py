@@ -1,4 +1,4 @@
-"""Principal components: features as colours, fixed over a clip, and the path of a video's motion; and CLS attention."""
+"""PCA of features (as colours that are consistent over a clip) and of motion latents, and CLS attention maps."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from midway_hub.models.network import MidwayNetwork, Network
 from midway_hub.processing.validation import need_finite
 
 MOST_VALUES = 1_000_000
-"""Rows that colour scales are found on at most; torch.quantile takes no more than 16 times as many."""
+"""The most rows that the colour scale is fitted on; torch.quantile accepts at most 16 times as many."""
 
 
 @dataclass(frozen=True)
 class PcaBasis:
-    """A fixed way from features to colours, so that the same colour means the same feature in every frame.
+    """A fixed mapping from features to colours, so that the same colour means the same feature in every frame.
 
     Signs are fixed (each component's largest weight is positive), so that equal features give equal colours.
     """
 
-    mean: Tensor  # (D,), taken off first
+    mean: Tensor  # (D,), subtracted first
     directions: Tensor  # (D, 3), the principal components
     low: Tensor  # (3,), scores that become 0
     high: Tensor  # (3,), scores that become 1
@@ -35,14 +35,14 @@ class PcaBasis:
     def fit(cls, features: Iterable[Tensor], *, quantile: float = 0.01) -> PcaBasis:
         """Find the basis and the colour scale of frames (D, h, w), D at least 3; grids may differ.
 
-        `quantile` is the share of values cut off at either end of the colour scale. A ValueError refuses no frames,
-        frames of other shapes, and NaN or infinity.
+        `quantile` is the share of values cut off at either end of the colour scale. An empty input, other shapes, NaN
+        and infinity raise a ValueError.
         """
         if not 0 <= quantile < 0.5:
             raise ValueError(f"quantile must be at least 0 and below 0.5, got {quantile}")
         rows = [_rows(frame) for frame in features]
         if not rows:
-            raise ValueError("no features to find colours for; give at least one frame's")
+            raise ValueError("cannot fit PCA to no features; pass the features of at least one frame")
         points = torch.cat(rows)
         mean = points.mean(dim=0)
         centred = points - mean
@@ -61,7 +61,7 @@ class PcaBasis:
         """Turn a frame's features (D, h, w) into colours (h, w, 3), float32 between 0 and 1."""
         rows = _rows(features)
         if rows.shape[1] != len(self.mean):
-            raise ValueError(f"the basis is of features of width {len(self.mean)}, got width {rows.shape[1]}")
+            raise ValueError(f"the basis was fitted to features of width {len(self.mean)}, got width {rows.shape[1]}")
         with torch.autocast(rows.device.type, enabled=False):
             scores = (rows - self.mean) @ self.directions
         colours = ((scores - self.low) / (self.high - self.low).clamp_min(1e-12)).clamp(0, 1)
@@ -94,7 +94,7 @@ def cls_attention(net: MidwayNetwork, images: Tensor, *, block: int = -1, networ
     (index,) = normalise_layers([block], net.config.depth)
     encoder = net.encoder(network)
     if not isinstance(encoder, MidwayEncoder):
-        raise ValueError(f"attention is read of this package's own encoders, and this is {encoder.config}")
+        raise ValueError(f"attention maps are available only for Midway encoders, got {encoder.config}")
     grid = net.encode(images, layers=(0,), network=network).grid  # checks the images
 
     # Run the blocks before this one here: a hook on the shared block would also see other threads' calls.
@@ -127,13 +127,13 @@ class MotionPath:
 
 
 def motion_path(latents: Tensor, *, components: int = 2) -> MotionPath:
-    """Lay out the T moments of a video by their motion latents (T, M, Dm) of one level.
+    """Embed the T frame pairs of a video by PCA of their motion latents (T, M, Dm) of one level.
 
-    Signs are fixed: each component's largest weight is positive. The result is float64, on the CPU. A ValueError
-    refuses fewer than two moments, and NaN.
+    Signs are fixed: each component's largest weight is positive. The result is float64, on the CPU. NaN, or
+    fewer than two pairs, raises a ValueError.
     """
     if latents.ndim != 3 or len(latents) < 2:
-        raise ValueError(f"latents must be (T, M, Dm) of at least 2 moments, got {tuple(latents.shape)}")
+        raise ValueError(f"latents must be (T, M, Dm) with at least 2 frame pairs, got {tuple(latents.shape)}")
     need_finite(latents, "the motion")
     rows = latents.flatten(1).cpu().double()
     centred = rows - rows.mean(dim=0)
@@ -150,9 +150,9 @@ def motion_path(latents: Tensor, *, components: int = 2) -> MotionPath:
 
 
 def nearest_moments(distances: Tensor, *, count: int = 1, apart: int = 1) -> Tensor:
-    """Find, for every moment of a video, those that move most like it.
+    """Find, for every frame pair of a video, the pairs with the most similar motion.
 
-    Moments that follow each other move alike: only those at least `apart` from it in the video count.
+    Neighbouring pairs move alike, so only those at least `apart` pairs away count.
 
     Returns:
         (T, count) int64, the nearest first by distances (T, T); -1 where there are no more.

@@ -35,10 +35,10 @@ def perturbation_heatmaps(
 
     A random direction r is attached as tangent to one source token, motion latents held fixed, and pushed through the
     level's forward predictor by forward-mode differentiation; a target token's score is the cosine similarity of r and
-    that token's tangent, averaged over draws. All patches share the draws. These are orthogonal, and so tell more than
-    independent ones, the more so the narrower the network is.
+    that token's tangent, averaged over draws. All patches share the draws. They are orthogonal, which lowers the
+    variance, especially in narrow networks.
 
-    A warping predictor turns no direction, so cosines say nothing: its score is the share of r that it carries there.
+    A warping predictor preserves directions, so its score is the share of r that reaches the target token.
 
     Args:
         net: A network with dynamics.
@@ -219,7 +219,7 @@ def _checked(
     """Return the tokens and the level's place among the motion's, or refuse."""
     if motion.target_context.ndim != 3 or motion.target_context.shape[0] != 1:
         shape = tuple(motion.target_context.shape)
-        raise ValueError(f"motion must be that of one pair of frames, got target_context of shape {shape}")
+        raise ValueError(f"motion must be of a single pair of frames, got target_context of shape {shape}")
     level = motion.levels[-1] if level is None else level
     if level not in motion.levels:
         raise ValueError(f"level {level} is not one of the network's levels {motion.levels}")
@@ -250,7 +250,7 @@ def without_gates(net: MidwayNetwork) -> MidwayNetwork:
         ValueError: The network has no dynamics.
     """
     if not net.config.dynamics:
-        raise ValueError("the network is an encoder alone; gating units belong to dynamics")
+        raise ValueError("this checkpoint has only an encoder; gating units are part of the dynamics")
     config = copy.deepcopy(net.config)
     config.gating = False
     ungated = MidwayNetwork(config)

@@ -1,4 +1,4 @@
-"""Labels of a video's first frame carried through the video by the similarity of features."""
+"""Label and keypoint propagation from the first frame of a video, by feature similarity."""
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -111,7 +111,7 @@ class FrameEncoder:
         return self.size or (rounded[0], rounded[1])
 
     def described(self) -> dict[str, Any]:
-        """Return what it asks of frames, JSON-able."""
+        """Return its constraints on the frame size, JSON-serialisable."""
         return {"multiple": self.multiple, "size": None if self.size is None else list(self.size)}
 
 
@@ -131,7 +131,7 @@ def fitted_protocol(protocol: PropagationProtocol, encode: Encoder) -> Propagati
 
 
 class EncodedFrame(NamedTuple):
-    """A frame's features (D, h, w), its own (height, width) and that of the network's input."""
+    """A frame's features (D, h, w), its original (height, width) and that of the network's input."""
 
     features: Tensor
     own_size: tuple[int, int]
@@ -167,8 +167,8 @@ def encoded_frames(
         own = (int(picture.shape[-2]), int(picture.shape[-1]))
         if own != (size := size or own):
             raise ValueError(
-                f"frame {number} has {own[0]}×{own[1]} pixels (height×width); wanted {size[0]}×{size[1]}, the size of "
-                "the first frame's labels, or of the first frame"
+                f"frame {number} has {own[0]}×{own[1]} pixels (height×width); expected {size[0]}×{size[1]}, the size "
+                "of the first frame's labels, or of the first frame"
             )
         yield _encode_frame(encode, picture.to(device), own, protocol)
 
@@ -199,20 +199,20 @@ def propagate_labels(
     *,
     device: torch.device | str = "cpu",
 ) -> Iterator[np.ndarray]:
-    """Carry the labels of the first frame through a video; each frame is read and encoded once.
+    """Propagate the labels of the first frame through a video; each frame is read and encoded once.
 
     Args:
         encode: Turns normalised frames (1, 3, H, W) of the protocol's size into features (1, D, h, w): those of a
             network by `network_features`, or any other. A `FrameEncoder` says how its frames are normalised and what
             sizes it takes; for any other function, the protocol says so.
         frames: Frames of one size, each as for `midway_hub.processing.load_frame`.
-        first_labels: (H, W) whole numbers from 0, of any object or class in any order; 255 where nothing is known,
-            which is carried nowhere.
+        first_labels: (H, W) integer object or class ids, from 0; 255 marks unknown pixels, which are not
+            propagated.
         protocol: Input size, context frames, neighbourhood and other settings.
-        device: Where it is computed; `encode` gets its frames there.
+        device: Where to compute; `encode` gets its frames there.
 
     Yields:
-        (H, W) uint8 labels of each frame, at its own size; the numbers are among those of the first frame.
+        (H, W) uint8 labels of each frame, at its original size; the numbers are among those of the first frame.
 
     Raises:
         ValueError: Labels that are invalid or of another size than the frames, frames of changing size, features of
@@ -315,7 +315,7 @@ def _near(patches: Tensor, grid: tuple[int, ...], protocol: PropagationProtocol)
 def _checked_labels(labels: np.ndarray) -> tuple[Tensor, list[int]]:
     labels = np.asarray(labels)
     if labels.ndim != 2 or labels.dtype.kind not in "iu":
-        raise ValueError(f"labels must be whole numbers of shape (height, width), got {labels.dtype} {labels.shape}")
+        raise ValueError(f"labels must be integers of shape (height, width), got {labels.dtype} {labels.shape}")
     found = np.unique(labels)
     if not found.size or found[0] < 0 or found[-1] > IGNORE:
         raise ValueError(
@@ -323,7 +323,7 @@ def _checked_labels(labels: np.ndarray) -> tuple[Tensor, list[int]]:
         )
     ids = [int(label) for label in found if label != IGNORE]
     if not ids:
-        raise ValueError(f"the first frame's labels are all {IGNORE}, so nothing is known; label something")
+        raise ValueError(f"the first frame's labels are all {IGNORE} (unknown); label at least one pixel")
     return torch.from_numpy(labels.astype(np.uint8)), ids
 
 
@@ -358,7 +358,7 @@ def propagate_keypoints(
     """
     points = np.asarray(keypoints, dtype=np.float64)
     if points.ndim != 2 or points.shape[1] != 2 or not len(points):
-        raise ValueError(f"keypoints must be (K, 2), x and y of at least one, got {points.shape}")
+        raise ValueError(f"keypoints must be (K, 2) x and y coordinates with K >= 1, got {points.shape}")
     encoded = encoded_frames(encode, frames, protocol, device=device)
     first = next(encoded, None)
     if first is None:
@@ -446,7 +446,7 @@ def network_features(net: MidwayNetwork, source: FeatureSource = "teacher", *, l
 
 def _backward_features(net: MidwayNetwork, layer: int) -> FrameEncoder:
     if not net.config.dynamics:
-        raise ValueError("this checkpoint holds an encoder alone, no dynamics; take its teacher features")
+        raise ValueError("this checkpoint has only an encoder, and so no backward features; use the teacher features")
     levels = tuple(net.config.levels)
     level = levels[-1] if layer == -1 else layer
     if level not in levels:

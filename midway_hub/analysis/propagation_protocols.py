@@ -1,4 +1,4 @@
-"""The published ways of propagating labels through a video, number by number."""
+"""The published label propagation protocols and their hyperparameters."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DEFAULT_PROTOCOL = "dino"
 
 @dataclass(frozen=True)
 class FrameSize:
-    """To which size frames are brought before they are encoded."""
+    """How frames are resized before they are encoded."""
 
     # `"short"` and `"long"`: that side becomes `pixels`, the other one follows the frame's aspect ratio and is rounded
     # down to a multiple. `"exact"`: the frame becomes `pixels`, whatever its aspect ratio.
@@ -43,14 +43,14 @@ class FrameSize:
 
     @classmethod
     def parse(cls, text: str) -> FrameSize:
-        """Read `short:480`, `long:880` or `480x880`, a height and a width; a ValueError refuses anything else."""
+        """Read `short:480`, `long:880` or `480x880`, a height and a width; anything else raises a ValueError."""
         rule, _, pixels = text.partition(":")
         first, _, second = text.partition("x")
         if rule in ("short", "long") and pixels.isdecimal():
             return cls(rule, int(pixels))  # type: ignore[arg-type]  # it is one of the two
         if first.isdecimal() and second.isdecimal():
             return cls("exact", (int(first), int(second)))
-        raise ValueError(f"a size is written short:480, long:880 or 480x880 (height x width), got {text!r}")
+        raise ValueError(f"size must look like short:480, long:880 or 480x880 (height x width), got {text!r}")
 
     def of(self, height: int, width: int) -> tuple[int, int]:
         """Return (height, width) of the network's input for a frame of that height and width."""
@@ -65,19 +65,19 @@ class FrameSize:
 
 @dataclass(frozen=True)
 class PropagationProtocol:
-    """Everything that a label propagation depends on beside the encoder; numbers of two protocols do not compare.
+    """The hyperparameters of label propagation; results of different protocols are not comparable.
 
     A patch takes its label from the patches that are most similar to it (cosine) in the first frame and in the frames
     just before it: softmax(similarity / temperature) over the `top_k` most similar ones weighs their soft labels.
     """
 
-    name: str  # what the numbers are filed under
+    name: str  # identifies the protocol in results
     size: FrameSize  # size of the network's input
-    context: int  # how many frames before the current one are looked at, beside the first one
-    radius: float | None  # how far from its own place a patch looks, in patches; None: everywhere
+    context: int  # number of preceding context frames, in addition to the first frame
+    radius: float | None  # of the neighbourhood that a patch attends to, in patches; None: unrestricted
     # `"square"`: up to `radius` rows and columns away. `"disc"`: nearer than `radius`.
     neighbourhood: Literal["square", "disc"]
-    first_everywhere: bool  # whether the radius does not hold in the first frame
+    first_everywhere: bool  # whether attention to the first frame is unrestricted
     repeat_first: bool  # whether the context is filled up with copies of the first frame where fewer frames were seen
     top_k: int  # how many patches give their label
     temperature: float  # of the softmax
@@ -86,7 +86,7 @@ class PropagationProtocol:
     normalise: bool  # whether each label's map is scaled to between 0 and 1 before the largest is taken
     # what comes out for the first frame: its labels as `"given"`, or what is left of them as `"seeds"`
     first_frame: Literal["given", "seeds"]
-    keypoint_patches: int  # from how many patches the place of a keypoint is averaged
+    keypoint_patches: int  # number of patches that a keypoint's position is averaged over
     # subtracted from the frames, per RGB channel, of encoders that do not say how theirs are normalised
     image_mean: tuple[float, float, float] = IMAGENET_MEAN
     image_std: tuple[float, float, float] = IMAGENET_STD  # divided by, per RGB channel, likewise
@@ -125,7 +125,7 @@ DINO = PropagationProtocol(
     first_frame="given",
     keypoint_patches=3,
 )
-"""DINO's for ViTs on DAVIS-2017, which iBOT took over; on other data sets the same numbers. Its released code divides
+"""DINO's for ViTs on DAVIS-2017, which iBOT took over; on other datasets the same numbers. Its released code divides
 the red channel by 0.228, a slip for ImageNet's 0.229: that is `dino_as_released`."""
 
 CROPMAE = PropagationProtocol(
@@ -158,20 +158,22 @@ PROTOCOLS: dict[str, PropagationProtocol] = {
 
 
 def adjusted(protocol: PropagationProtocol, changes: Mapping[str, Any]) -> PropagationProtocol:
-    """Change numbers of a protocol by field, a size as `FrameSize.parse` reads it; its name then says which.
+    """Override fields of a protocol, and record the changes in its name; a size is parsed by `FrameSize.parse`.
 
-    A ValueError says that there is no such field, or that a value is out of range.
+    An unknown field or an invalid value raises a ValueError.
     """
     known = [field.name for field in fields(protocol) if field.name != "name"]
     for field, value in changes.items():
         if field not in known:
-            raise ValueError(f"a protocol has no {field!r}; it has {', '.join(known)}")
+            raise ValueError(f"unknown protocol field {field!r}; choose from {', '.join(known)}")
         if field == "size" and isinstance(value, str):
             value = FrameSize.parse(value)
         value = tuple(value) if isinstance(value, list) else value
         wanted = (int, float, type(None)) if field == "radius" else (type(getattr(protocol, field)),)
         if not isinstance(value, wanted):
-            raise ValueError(f"{field} of {protocol.name} is {getattr(protocol, field)!r}; it cannot be {value!r}")
+            raise ValueError(
+                f"{field} must have the same type as its default {getattr(protocol, field)!r}, got {value!r}"
+            )
         changed: dict[str, Any] = {field: value, "name": f"{protocol.name}, {field}={changes[field]}"}
         if field in ("image_mean", "image_std"):
             changed["own_normalisation"] = False
@@ -180,13 +182,13 @@ def adjusted(protocol: PropagationProtocol, changes: Mapping[str, Any]) -> Propa
 
 
 def find_protocol(name: str, *, dataset: str | None = None) -> PropagationProtocol:
-    """Return a protocol by its name, one of `PROTOCOLS`, in the form that it has for a data set.
+    """Return a protocol by its name, one of `PROTOCOLS`, in the form that it has for a dataset.
 
     That is `davis`, `vip` or `jhmdb`; by default it is as for DAVIS.
     """
     found = PROTOCOLS.get(f"{name}/{dataset}") or PROTOCOLS.get(name)
     if found is None:
-        raise ValueError(f"there is no propagation protocol {name!r}; there are {', '.join(PROTOCOLS)}")
+        raise ValueError(f"unknown propagation protocol {name!r}; choose from {', '.join(PROTOCOLS)}")
     return found
 
 

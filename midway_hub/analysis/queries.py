@@ -31,7 +31,7 @@ def read_queries(path: str | Path, *, default_frame: int = 0) -> tuple[np.ndarra
     column = table.find(FRAME_COLUMNS)
     if column is None:
         if other := next((name for name in table.header if name in TIME_COLUMNS or "frame" in name), None):
-            raise ValueError(f"{path} has a column {other} but none called frame; give frame numbers, from 0, in one")
+            raise ValueError(f"{path} has a column {other!r} but no column 'frame'; add one with frame numbers, from 0")
         return points, np.full(len(points), default_frame, dtype=np.int64)
 
     frames = table.numbers((column,))[:, 0]
@@ -54,8 +54,10 @@ def mask_points(mask: np.ndarray, across: int | None = None) -> np.ndarray:
     Raises:
         ValueError: The mask is empty, or no point of the grid is inside it.
     """
-    if mask.ndim != 2 or not mask.any():
-        raise ValueError(f"a mask must be (H, W) with at least one nonzero pixel, got an empty one of {mask.shape}")
+    if mask.ndim != 2:
+        raise ValueError(f"the mask must have shape (H, W), got {mask.shape}")
+    if not mask.any():
+        raise ValueError("the mask is empty; mark the object to track with nonzero pixels")
     if across is None:
         rows, columns = np.nonzero(mask)
         step = max(1, math.isqrt(len(rows) // MASK_POINTS))
@@ -68,5 +70,5 @@ def mask_points(mask: np.ndarray, across: int | None = None) -> np.ndarray:
     columns, rows = points.round().astype(int).T
     inside = mask[rows, columns] != 0
     if not inside.any():
-        raise ValueError(f"no point of a grid of {across} across is inside the mask; use a finer grid, or the default")
+        raise ValueError(f"the mask contains no point of a grid with {across} per row; use a finer grid or the default")
     return points[inside]

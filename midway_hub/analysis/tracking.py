@@ -1,6 +1,6 @@
-"""Point tracks: the call for all ways of tracking, and tracks by patches: the paper's rule (section 4.4), or features.
+"""Point tracking: `track_points`, and the patch-level methods (the paper's rule of section 4.4, and feature matching).
 
-Tracks by optical flow are in `flow_tracking`.
+The default method, which uses optical flow, is in `flow_tracking`.
 """
 
 from __future__ import annotations
@@ -40,27 +40,26 @@ NO_FRAMES = "there are no frames to track points in"
 
 @dataclass(frozen=True)
 class TrackOptions:
-    """How points are tracked. All but the first two options are of the methods that track by patches.
+    """How points are tracked. Only `method` and `when_lost` apply to flow; the rest are for the patch-level methods.
 
     Attributes:
         method: `"flow"`: optical flow, see `flow_tracking`. `"dynamics"`, the paper's rule: of the `top` target patches
             of highest heatmap score, the one whose feature is most similar. `"similarity"`: of all target patches, the
-            one whose feature is most similar. Default: flow where the network has a flow head and no option of the
-            others is set, else dynamics.
-        when_lost: `"search"`: from the next frame on a lost point is searched for in the whole frame, and followed
-            again once found. `"stop"`: it stays lost. `"ignore"`: every step is taken, no point is ever lost.
-        level: Encoder block whose prediction the heatmaps ask; default: the finest.
-        top: How many patches similarity chooses from.
+            one whose feature is most similar. Default: flow if the network has a flow head and no patch-level option
+            is set, otherwise dynamics.
+        when_lost: `"search"`: look for a lost point in the following frames, and resume its track once it is found.
+            `"stop"`: it stays lost. `"ignore"`: always report points as visible.
+        level: Encoder block whose prediction the heatmaps use; default: the finest.
+        top: Number of candidate patches.
         draws: Random directions per heatmap.
         seed: Seed of the directions; each pair of frames has its own.
-        refine: Whether points move by parts of a patch, read off the similarities around both ends; else by whole
+        refine: Estimate sub-patch motion from the similarities around both ends. Otherwise points move by whole
             patches, as in the paper.
-        lost_below: A step of lower confidence is not taken: the point is lost, and stays where it was last seen.
-        found_above: Confidence that a search has to reach.
-        occluded_beyond: A point is hidden, and so lost, where the way back from its target patch ends more than this
-            many patches from where it came: by the heatmaps from the target frame to the one before (`"dynamics"`,
-            which doubles the time), or by features (`"similarity"`). Takes the place of `lost_below`; default: off.
-        chunk: Directions pushed through the predictor at once; bounds memory. Default: what is fast.
+        lost_below: Confidence below which a point is lost and stays at its last position.
+        found_above: Confidence at which a lost point counts as found.
+        occluded_beyond: Forward-backward error in patches above which a point is occluded. It replaces `lost_below`,
+            and doubles the time of `"dynamics"`. Default: off.
+        chunk: Directions pushed through the predictor at once; bounds memory. Default: chosen for speed.
     """
 
     method: Method | None = None
@@ -90,11 +89,11 @@ class TrackOptions:
             raise ValueError(f"occluded_beyond must be at least 0 patches, got {self.occluded_beyond}")
 
     def for_network(self, net: MidwayNetwork) -> TrackOptions:
-        """Return them with the method that a network tracks by.
+        """Return the options with `method` resolved for a network.
 
         Raises:
-            MissingHeadError: Flow is asked of a network without a flow head.
-            ValueError: An option is none of the method's, or the network has no dynamics, or no such level.
+            MissingHeadError: The method is flow, and the network has no flow head.
+            ValueError: An option does not apply to the method, or the network has no dynamics or no such level.
         """
         general = ("method", "when_lost")
         others = [
@@ -104,10 +103,10 @@ class TrackOptions:
         if method == "flow":
             net.require_flow_head()
             if others:
-                raise ValueError(f"tracks by flow have no {others[0]}; it is an option of 'dynamics' and 'similarity'")
+                raise ValueError(f"{others[0]} applies only to the methods 'dynamics' and 'similarity', not to 'flow'")
         if method == "dynamics" and not net.config.dynamics:
             raise ValueError(
-                "this checkpoint holds an encoder alone, no dynamics; it can track points by method='similarity'"
+                "this checkpoint has only an encoder and no dynamics; track points with method='similarity'"
             )
         if method == "dynamics" and self.level is not None and self.level not in net.config.levels:
             raise ValueError(f"level {self.level} is not one of the network's levels {tuple(net.config.levels)}")
@@ -116,7 +115,7 @@ class TrackOptions:
 
 @dataclass(frozen=True)
 class PatchPlaces:
-    """Pixels of a video to places on the patch grid, and back: both count from 0 at the centre of the first, x then y.
+    """Converts between pixel and patch coordinates. Both are (x, y), with 0 at the centre of the first cell.
 
     Attributes:
         placement: Where the frames lie in the network's input; nothing of them is cropped.
@@ -130,7 +129,7 @@ class PatchPlaces:
 
     @classmethod
     def of(cls, geometry: Geometry, patch_size: int) -> PatchPlaces:
-        """Read them off what the processor says about a single frame."""
+        """Create it from the processor's geometry of a single frame."""
         height, width = geometry.model_size
         return cls(geometry.placements[0], (height // patch_size, width // patch_size), patch_size)
 
@@ -140,29 +139,29 @@ class PatchPlaces:
         return self.placement.source
 
     def of_points(self, points: np.ndarray) -> Tensor:
-        """Return the places (P, 2) float64 of points (P, 2) in pixels; a ValueError refuses those outside the frame."""
+        """Convert pixels (P, 2) to patch coordinates; points outside the frame raise a ValueError."""
         checked_inside(points, self.size)
         return (torch.from_numpy(points) + 0.5) * self._per_pixel() - 0.5
 
     def to_points(self, places: Tensor) -> np.ndarray:
-        """Return the points (P, 2) float32 in pixels of places (P, 2), moved onto the frame where they lie beside."""
+        """Convert patch coordinates (P, 2) to pixels, float32, clamped to the frame."""
         height, width = self.size
         points = (places + 0.5) / self._per_pixel() - 0.5
         return points.clamp_min(0).minimum(torch.tensor([width - 1, height - 1])).float().numpy()
 
     def within(self, places: Tensor) -> Tensor:
-        """Move places (P, 2) that lie beside the grid onto its edge."""
+        """Clamp patch coordinates (P, 2) to the grid."""
         height, width = self.grid
         return places.clamp_min(-0.5).minimum(torch.tensor([width - 0.5, height - 0.5], dtype=places.dtype))
 
     def tokens(self, places: Tensor) -> Tensor:
-        """Return the patches (P,) int64, counted row by row, that places (P, 2) lie in."""
+        """Return the patches (P,) int64, counted row by row, that contain patch coordinates (P, 2)."""
         height, width = self.grid
         column, row = (places + 0.5).floor().long().unbind(1)
         return row.clamp(0, height - 1) * width + column.clamp(0, width - 1)
 
     def centres(self, tokens: Tensor) -> Tensor:
-        """Return the places (P, 2) float64 of the centres of patches (P,)."""
+        """Return the coordinates (P, 2) float64 of the centres of patches (P,)."""
         width = self.grid[1]
         return torch.stack([tokens % width, tokens // width], dim=1).double()
 
@@ -179,26 +178,34 @@ class PatchPlaces:
 
 
 def checked_points(points: Sequence[Sequence[float]] | np.ndarray | Tensor) -> np.ndarray:
-    """Return points as an array (P, 2) float64, or refuse what is not at least one pair of finite numbers."""
+    """Return points as an array (P, 2) float64; anything but one or more finite pairs raises a ValueError."""
     try:
         array = np.array(points.detach().cpu().double().numpy() if isinstance(points, Tensor) else points, np.float64)
     except (TypeError, ValueError):
         array = np.empty(0)
     if array.ndim != 2 or array.shape[1] != 2 or not len(array):
-        raise ValueError(f"points must be at least one (x, y) in pixels of the video, got {shown(points)}")
+        raise ValueError(f"points must be one or more (x, y) pairs in pixels of the video, got {shown(points)}")
     if not np.isfinite(array).all():
         raise ValueError(f"points must be finite numbers, got {array.tolist()}")
     return array
 
 
 def grid_points(size: tuple[int, int], across: int) -> np.ndarray:
-    """Spread points evenly over a frame of a height and width: so many per row, as many rows as keep the step.
+    """Spread a regular grid of points over a frame.
 
-    Returns (P, 2) float64 in pixels, row by row. A ValueError refuses `across` that is not from 1 to the frame's width.
+    Args:
+        size: Height and width of the frame.
+        across: Points per row; rows have about the same spacing.
+
+    Returns:
+        (P, 2) float64, x and y in pixels, row by row.
+
+    Raises:
+        ValueError: `across` is not between 1 and the frame's width.
     """
     height, width = size
     if not 1 <= across <= width:
-        raise ValueError(f"a grid has from 1 to {width} points across in a frame {width} pixels wide, got {across}")
+        raise ValueError(f"the grid must have from 1 to {width} points per row (the frame's width), got {across}")
     down = max(1, round(across * height / width))
     x = (np.arange(across) + 0.5) * width / across - 0.5
     y = (np.arange(down) + 0.5) * height / down - 0.5
@@ -257,10 +264,10 @@ def apart(patches: Tensor, others: Tensor, grid: tuple[int, int]) -> Tensor:
 
 
 def sub_patch_shift(here: Tensor, there: Tensor, origins: Tensor, chosen: Tensor, grid: tuple[int, int]) -> Tensor:
-    """By how much less or more than whole patches something moved, from similarities around both ends.
+    """Estimate the sub-patch part of a displacement from the similarities around both of its ends.
 
-    Along each axis: the top of the parabola through the similarity where it went and at the two neighbours, less that
-    of the same parabola where it was in its own frame, so that what stands still does not move.
+    Along each axis, a parabola is fitted to the similarities at the target patch and its two neighbours. The peak of
+    the same fit in the source frame is subtracted, so that a static point does not move.
 
     Args:
         here: (P, N), similarity of each tracked patch's feature with all patches of its own frame.
@@ -292,10 +299,10 @@ def _summit(scores: Tensor, patches: Tensor, grid: tuple[int, int]) -> tuple[Ten
 
 
 class EncodedFrame:
-    """A frame (1, 3, H, W), normalised and encoded once per network, however many pairs and features are asked of it.
+    """A frame (1, 3, H, W), normalised, and encoded once for all pairs that it is part of.
 
-    `method` is what is going to be asked of it: `"similarity"` needs no dynamics. `encode` does what
-    `MidwayNetwork.dynamics_tokens` does, in its place: such as what knows frames again.
+    The method `"similarity"` skips the tokens of the dynamics. `encode` replaces `MidwayNetwork.dynamics_tokens`, for
+    example with a cache.
 
     Attributes:
         features: (N, D) of unit length: the teacher's last block, on the CPU.
@@ -322,7 +329,7 @@ class EncodedFrame:
 
 
 class Tracker:
-    """Points (P, 2) in pixels of the first frame, on their way through a video; `places` has them on the patch grid."""
+    """Tracks points (P, 2), given in pixels of the first frame, from patch to patch."""
 
     def __init__(
         self, net: MidwayNetwork, first: EncodedFrame, places: PatchPlaces, points: np.ndarray, options: TrackOptions
@@ -336,7 +343,7 @@ class Tracker:
         self.remembered: dict[int, Tensor] = {}  # features of the frames that lost points were last seen in
 
     def join(self, points: np.ndarray) -> None:
-        """Take up more points (P, 2), in pixels of the frame at hand; they come after those before."""
+        """Append points (P, 2), in pixels of the current frame."""
         count = len(points)
         self.at = torch.cat([self.at, self.places.of_points(points)])
         self.confidence = torch.cat([self.confidence, torch.ones(count)])
@@ -344,7 +351,7 @@ class Tracker:
         self.last_seen = torch.cat([self.last_seen, torch.full((count,), self.number)])
 
     def report(self) -> TrackedFrame:
-        """Return where the points are in the frame at hand."""
+        """Return where the points are in the current frame."""
         return TrackedFrame(
             number=self.number,
             positions=self.places.to_points(self.at),
@@ -354,12 +361,12 @@ class Tracker:
 
     @torch.no_grad()
     def step(self, frame: EncodedFrame, places: PatchPlaces) -> None:
-        """Advance to the next frame; a ValueError refuses one of another size."""
+        """Advance to the next frame; one of another size raises a ValueError."""
         if places != self.places:
             (height, width), (was_height, was_width) = places.size, self.places.size
             raise ValueError(
                 f"frame {self.number + 1} is {height}×{width} pixels (height×width), the first {was_height}×"
-                f"{was_width}; points are tracked through frames of one size"
+                f"{was_width}; all frames must have the same size"
             )
         self.number += 1
         followed, lost = self._numbers(~self.lost), self._numbers(self.lost)
@@ -503,12 +510,11 @@ def track_points(
 
     Tracking is online: frames are read one by one, and memory does not grow with the length of the video.
 
-    With flow, the confidence tells how much a point resembles its query; see `flow_tracking`. Methods that track by
-    patches keep a point's place within its patch: it moves by what its patch moves. What moves less than half a patch
-    from frame to frame is held in place by whole patches; take every few frames then, or `refine`. Their confidence is
-    s · exp(-e): s is the cosine similarity of the patch's feature (teacher, last block) and the feature of where it
-    went, at least 0; e is the distance in patches between where it came from and the patch that is most similar to
-    where it went. They search for a lost point in the same way, from the frame that it was last seen in.
+    With the method `"flow"`, the confidence measures how much a point resembles its query.
+
+    The patch-level methods move a point with its patch, so they miss motion of less than half a patch per frame; skip
+    frames or pass `refine=True` in that case. Their confidence is s · exp(-e), where s is the cosine similarity of the
+    matched features (teacher, last block), at least 0, and e is the forward-backward error in patches.
 
     Args:
         net: The network.
@@ -522,6 +528,9 @@ def track_points(
         size: Short side in pixels that points are tracked at; None: the original size, which is most accurate.
         encoder: A pretrained encoder whose features identify the points; default: the network's own, if it has one.
         **options: As for `TrackOptions`.
+
+    Returns:
+        An iterator over the frames' results; `Tracks.collect` stacks them.
 
     Raises:
         ValueError: An option is invalid, a point is outside the frame, a query frame is past the end of the video,
@@ -546,11 +555,13 @@ def track_points(
 
 
 def checked_query_frames(frames: int | Sequence[int] | np.ndarray | Tensor, count: int) -> np.ndarray:
-    """Return the frame of each of `count` points, (P,) int64; a ValueError refuses anything but frame numbers."""
+    """Return the frame of each of `count` points, (P,) int64; invalid frame numbers raise a ValueError."""
     array = np.asarray(frames.cpu() if isinstance(frames, Tensor) else frames)
     is_numeric = array.dtype.kind in "iuf" and array.shape in ((), (count,))
     if not (is_numeric and ((array >= 0) & (array < 2**53) & (array == array.round())).all()):
-        raise ValueError(f"query frames must be one frame number, from 0, or {count} of them, got {shown(frames)}")
+        raise ValueError(
+            f"query frames must be a frame number, from 0, or one per point ({count}), got {shown(frames)}"
+        )
     return np.broadcast_to(array.astype(np.int64), (count,))
 
 
@@ -563,7 +574,7 @@ class _Queries:
         if not length:
             raise ValueError(NO_FRAMES)
         if self.frames.max() >= length:
-            raise ValueError(f"query frame {self.frames.max()} is past the end: there are {length} frames, from 0")
+            raise ValueError(f"query frame {self.frames.max()} is past the end: the clip has frames 0 to {length - 1}")
 
 
 def _track(

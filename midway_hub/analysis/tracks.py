@@ -1,4 +1,4 @@
-"""Where tracked points are: frame by frame, and collected over a video, as a file too."""
+"""Point tracks of a single frame and of a whole video, and their file formats."""
 
 import json
 from collections.abc import Iterable, Iterator, Mapping
@@ -20,25 +20,25 @@ CSV_HEADER = ("frame", "time", "point", "x", "y", "visible", "confidence")
 
 @dataclass(frozen=True)
 class TrackedFrame:
-    """Where P points are in one frame."""
+    """The positions of P points in one frame."""
 
-    number: int  # number of the frame among those that came, from 0
+    number: int  # index among the tracked frames, from 0
     # (P, 2) float32 in pixels of the frame, x to the right, then y downwards; the centre of the top left pixel is (0,
-    # 0). Of a lost point: where it was last, or a guess.
+    # 0). A lost point has its last known or an estimated position.
     positions: np.ndarray
-    confidence: np.ndarray  # (P,) float32 from 0 to 1, see `track_points`; 0 of a lost point
-    lost: np.ndarray  # (P,) bool
+    confidence: np.ndarray  # (P,) float32 from 0 to 1, see `track_points`; 0 for a lost point
+    lost: np.ndarray  # (P,) bool, whether the point is occluded, outside the frame or not found
 
 
 @dataclass(frozen=True)
 class Tracks:
-    """Where P points are in T frames."""
+    """The positions of P points in T frames."""
 
     positions: np.ndarray  # (T, P, 2) float32 in pixels, x to the right, then y downwards, as in `TrackedFrame`
     confidence: np.ndarray  # (T, P) float32 from 0 to 1
     lost: np.ndarray  # (T, P) bool
     frames: np.ndarray  # (T,) int64, numbers of the frames in the video
-    # what else is known, such as video, frames per second, model and options; strings, numbers, lists
+    # JSON-serialisable metadata, such as the video, its frame rate, the model and the options
     about: Mapping[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -50,7 +50,19 @@ class Tracks:
 
     @classmethod
     def collect(cls, steps: Iterable[TrackedFrame], *, every: int = 1, about: Mapping[str, Any] | None = None) -> Self:
-        """Gather what `track_points` gives, of frames `every` apart in the video; `about` is what else is known."""
+        """Stack the results of `track_points`.
+
+        Args:
+            steps: One result per frame.
+            every: The stride at which the video's frames were read.
+            about: Metadata.
+
+        Returns:
+            The tracks.
+
+        Raises:
+            ValueError: `steps` is empty.
+        """
         kept = list(steps)
         if not kept:
             raise ValueError("there are no tracked frames to collect")
@@ -63,13 +75,13 @@ class Tracks:
         )
 
     def save(self, path: str | Path) -> None:
-        """Write them as .npz (arrays by the names above), .json (a list of points, each a list of frames) or .csv.
+        """Write the tracks as .npz (one array per attribute), .json (one entry per point) or .csv.
 
         A CSV file has one row per frame and point: frame (from 0), time (seconds; empty if unknown), point (from 1, as
         in the drawn video), x, y, visible (1 or 0) and confidence. It does not contain `about`.
 
         Raises:
-            ValueError: Another ending, or positions or confidences that are not finite.
+            ValueError: The extension is unsupported, or positions or confidences are not finite.
         """
         path = checked_tracks_file(path)
         need_finite(self.positions, "a track")
@@ -112,7 +124,7 @@ class Tracks:
 
     @classmethod
     def load(cls, path: str | Path) -> Self:
-        """Read what `save` wrote; a ValueError refuses other files."""
+        """Read a file that `save` wrote; any other file raises a ValueError."""
         path = checked_tracks_file(path)
         refuse_irregular(path)
         if path.suffix.lower() == ".csv":
@@ -134,18 +146,18 @@ class Tracks:
         except OSError:
             raise
         except Exception as error:  # a broken zip, array or document fails in its library's own way
-            raise ValueError(f"{path} holds no tracks that this version can read: {error}") from error
+            raise ValueError(f"{path} is not a tracks file that this version can read: {error}") from error
 
 
 def checked_tracks_file(path: str | Path) -> Path:
-    """Return where tracks are kept, or refuse an ending that is not theirs."""
+    """Return the path of a tracks file; an unsupported extension raises a ValueError."""
     if Path(path).suffix.lower() not in (".csv", ".npz", ".json"):
-        raise ValueError(f"tracks are stored as .csv, .npz or .json, got {path}")
+        raise ValueError(f"a tracks file must end in .csv, .npz or .json, got {path}")
     return Path(path)
 
 
 def checked_inside(points: np.ndarray, size: tuple[int, int]) -> None:
-    """Refuse points (P, 2) outside a frame of a height and width with a ValueError."""
+    """Raise a ValueError if any of the points (P, 2) is outside a frame of size (height, width)."""
     height, width = size
     for number, (x, y) in enumerate(points.tolist(), start=1):
         if not (0 <= x <= width - 1 and 0 <= y <= height - 1):
@@ -157,4 +169,4 @@ def checked_inside(points: np.ndarray, size: tuple[int, int]) -> None:
 
 def _check_format(header: Mapping[str, Any]) -> None:
     if header.get("format") != FORMAT:
-        raise ValueError(f"its format is {header.get('format')!r}, wanted {FORMAT!r}")
+        raise ValueError(f"its format is {header.get('format')!r}, expected {FORMAT!r}")

@@ -1,4 +1,4 @@
-"""Points tracked through a video file: drawn over its frames, and as numbers."""
+"""Point tracks of a video file, written as an annotated video and as coordinates."""
 
 import colorsys
 from collections.abc import Iterator, Sequence
@@ -27,7 +27,7 @@ from midway_hub.media.labels import read_binary_mask
 from midway_hub.media.video import as_uint8, open_video
 from midway_hub.models.network import MidwayNetwork
 
-# Okabe and Ito's colours, which people who confuse red and green tell apart; more points get hues in between.
+# Okabe and Ito's colour-blind-safe palette; more points get hues in between.
 COLOURS = (
     *((230, 159, 0), (86, 180, 233), (0, 158, 115), (240, 228, 66)),
     *((0, 114, 178), (213, 94, 0), (204, 121, 167)),
@@ -35,7 +35,7 @@ COLOURS = (
 GOLDEN = 0.618034
 SMOOTH = 2  # marks are drawn this much larger and then reduced, which smooths their edges
 LOST_OPACITY = 0.45
-LOST_MEANS = "lost: last known place"
+LOST_MEANS = "occluded or lost"
 GREY = (150, 150, 150)
 DEFAULT_GRID = 10  # points per row when none are given
 
@@ -54,10 +54,10 @@ def point_colours(count: int) -> list[Colour]:
 
 @dataclass(frozen=True)
 class TrackLook:
-    """How tracks are shown."""
+    """How tracks are drawn."""
 
-    trail: int = 24  # how many frames back a point's way is drawn
-    numbers: bool | None = None  # whether points carry their number, from 1; by default if there are at most 40
+    trail: int = 24  # length of a point's trail in frames
+    numbers: bool | None = None  # whether to label points with their number, from 1; default: if there are at most 40
 
     def __post_init__(self) -> None:
         if self.trail < 0:
@@ -96,7 +96,7 @@ DEFAULT_LOOK = TrackLook()
 
 
 def _draw_trail(pen: ImageDraw.ImageDraw, way: Sequence[TrackedFrame], point: int, colour: Colour, unit: float) -> None:
-    """Draw a point's way, fainter the longer ago; there is none where it was lost."""
+    """Draw a point's trail, which fades with age and has gaps where the point was lost."""
     for age, (start, end) in enumerate(pairwise(way)):
         if not (start.lost[point] or end.lost[point]):
             line = [_on_layer(step.positions[point]) for step in (start, end)]
@@ -142,7 +142,7 @@ def _on_layer(position: np.ndarray) -> tuple[float, float]:
 
 
 def _with_caption(picture: Image.Image, caption: Sequence[str], lost: int, count: int) -> Image.Image:
-    """Add two lines under a picture; their height is that of all pictures of this width."""
+    """Add the caption and the legend below an image; their height depends only on its width."""
     size = max(10, min(16, picture.width // 36))
     font, line = ImageFont.load_default(size=size), round(1.5 * size)
     sheet = Image.new("RGB", (picture.width, picture.height + 2 * line), PAPER)
@@ -153,8 +153,8 @@ def _with_caption(picture: Image.Image, caption: Sequence[str], lost: int, count
     pen.text((4, top + line / 2), fitting, fill=INK, font=font, anchor="lm")
     middle, reach = top + 1.5 * line, size / 3
     pen.ellipse([5, middle - reach, 5 + 2 * reach, middle + reach], fill=GREY, outline=INK)
-    pen.text((size + 3, middle), f"{count - lost} of {count} followed", fill=INK, font=font, anchor="lm")
-    left = size + 3 + font.getlength(f"{count} of {count} followed") + size
+    pen.text((size + 3, middle), f"{count - lost} of {count} visible", fill=INK, font=font, anchor="lm")
+    left = size + 3 + font.getlength(f"{count} of {count} visible") + size
     if left + size + font.getlength(LOST_MEANS) <= room:
         for side in (-1, 1):
             pen.line([left, middle - side * reach, left + 2 * reach, middle + side * reach], fill=GREY, width=2)
@@ -214,7 +214,7 @@ def write_video_tracks(
             or a query frame is not among the frames; and as `track_points`.
     """
     if out is None and tracks_out is None:
-        raise ValueError("there is nothing to write: name a video (.mp4) or a file of tracks (.csv, .npz, .json)")
+        raise ValueError("there is nothing to write: pass an output video (.mp4) or a tracks file (.csv, .npz, .json)")
     if points is not None and (grid is not None or mask is not None):
         raise ValueError(f"pass either points or a {'grid' if mask is None else 'mask'}, got both")
     place = None if tracks_out is None else checked_tracks_file(tracks_out)
@@ -224,9 +224,9 @@ def write_video_tracks(
     with open_video(video, reader=reader, stretch=stretch) as opened:
         clip = Clip(opened, every)
         height, width = opened.height, opened.width
-        start = _spread_points((height, width), grid, mask) if points is None else checked_points(points)
+        start = spread_points((height, width), grid, mask) if points is None else checked_points(points)
         given_in = checked_query_frames(query_frames, len(start))
-        _check_among_frames(given_in, len(opened), every)
+        check_among_frames(given_in, len(opened), every)
         frames = VideoFrames(opened, every)
         tracked = track_points(
             net,
@@ -279,7 +279,7 @@ def write_video_tracks(
     }
 
 
-def _spread_points(size: tuple[int, int], grid: int | None, mask: str | Path | np.ndarray | None) -> np.ndarray:
+def spread_points(size: tuple[int, int], grid: int | None, mask: str | Path | np.ndarray | None) -> np.ndarray:
     """Return a grid of points over frames of a height and width, or over a mask."""
     if mask is None:
         return grid_points(size, min(DEFAULT_GRID, size[1]) if grid is None else grid)
@@ -290,9 +290,12 @@ def _spread_points(size: tuple[int, int], grid: int | None, mask: str | Path | n
     return mask_points(pixels, grid)
 
 
-def _check_among_frames(query_frames: np.ndarray, length: int, every: int) -> None:
+def check_among_frames(query_frames: np.ndarray, length: int, every: int) -> None:
+    """Raise a ValueError for a query frame that is past the end of a clip, or that the frame stride skips."""
     for frame in np.unique(query_frames).tolist():
         if frame >= length:
-            raise ValueError(f"query frame {frame} is past the end: the clip has {length} frames, from 0")
+            raise ValueError(f"query frame {frame} is past the end: the clip has frames 0 to {length - 1}")
         if frame % every:
-            raise ValueError(f"query frame {frame} is skipped when every is {every}; use a multiple of {every}")
+            raise ValueError(
+                f"query frame {frame} is skipped with a frame stride of {every}; use a multiple of {every}"
+            )

@@ -64,7 +64,7 @@ def test_what_draws_a_heatmap_aside_when_nothing_moves_is_taken_off():
     found = calibrated_flow(drawn, centre, patch_size=8, temperature=0.1)[0, 0, 2]
     e, root = math.e, math.sqrt(math.e)
     assert found.item() == pytest.approx(8 * ((e - 1) / (2 * e + 1) - (root - 1) / (e + root + 1)), rel=1e-4)
-    with pytest.raises(ValueError, match=r"must have one shape, got \(12, 3, 4\) and \(6, 2, 3\)"):
+    with pytest.raises(ValueError, match=r"got \(12, 3, 4\) and \(6, 2, 3\)"):
         calibrated_flow(still, torch.rand(6, 2, 3))
 
 
@@ -77,7 +77,7 @@ def test_the_soft_peak_tends_to_the_peak_as_the_temperature_falls():
 @pytest.mark.parametrize(
     ("heatmaps", "arguments", "message"),
     [
-        (torch.zeros(5, 2, 3), {}, r"those of all patches, \(..., h·w, h, w\), got \(5, 2, 3\)"),
+        (torch.zeros(5, 2, 3), {}, r"\(..., h·w, h, w\), got \(5, 2, 3\)"),
         (torch.full((6, 2, 3), torch.nan), {}, "a heatmap holds 36 values that are NaN or infinite"),
         (torch.zeros(6, 2, 3), {"rule": "mean"}, "rule must be 'peak' or 'soft', got 'mean'"),
         (torch.zeros(6, 2, 3), {"temperature": 0.0}, "temperature must be above 0"),

@@ -90,7 +90,7 @@ def test_a_basis_refuses_what_it_was_not_made_for():
     basis = PcaBasis.fit(torch.randn(1, 8, 4, 5))
     with pytest.raises(ValueError, match="features of width 8, got width 6"):
         basis.colours(torch.zeros(6, 4, 5))
-    with pytest.raises(ValueError, match="no features to find colours for"):
+    with pytest.raises(ValueError, match="no features"):
         PcaBasis.fit([])
     with pytest.raises(ValueError, match=r"quantile must be at least 0 and below 0\.5, got 0\.5"):
         PcaBasis.fit(torch.randn(1, 8, 4, 5), quantile=0.5)

@@ -326,7 +326,7 @@ def test_a_measure_that_is_not_there_is_refused():
 def test_heatmaps_are_made_for_one_pair_at_a_time():
     net = make_net()
     motion = net.infer_motion(frames(1).repeat(2, 1, 1, 1), frames(2).repeat(2, 1, 1, 1))
-    with pytest.raises(ValueError, match=r"motion must be that of one pair of frames, got target_context of shape \(2"):
+    with pytest.raises(ValueError, match=r"got target_context of shape \(2"):
         perturbation_heatmaps(net, motion, [0])
 
 

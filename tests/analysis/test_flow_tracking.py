@@ -287,7 +287,7 @@ def test_flow_is_the_default_where_there_is_a_head_and_no_option_of_another_meth
     scene = Scene([(2, 0), (4, 0)])
     steps = list(track_points(Knowing(scene), [scene.frame(t) for t in range(2)], [(40, 40)], size=None))
     np.testing.assert_allclose(steps[1].positions, [(42, 40)], atol=0.05)
-    with pytest.raises(ValueError, match="tracks by flow have no draws"):
+    with pytest.raises(ValueError, match="draws"):
         track(scene, [(40, 40)], draws=3)
     with pytest.raises(MissingHeadError, match="this checkpoint has no flow head"):
         track_points(make_tiny_net(), [], [(1, 1)], method="flow")

@@ -408,7 +408,7 @@ def test_features_that_do_not_exist_are_refused(net, source, layer, wanted):
 
 
 def test_backward_features_of_an_encoder_alone_are_refused():
-    with pytest.raises(ValueError, match="encoder alone"):
+    with pytest.raises(ValueError, match="only an encoder"):
         network_features(make_deep_net(dynamics=False), "backward")
 
 
@@ -486,7 +486,7 @@ def test_a_changed_protocol_says_so_in_its_name():
     ("changes", "wanted"),
     [
         ({"top": 3}, "no 'top'; it has size, context"),
-        ({"top_k": "many"}, "top_k of dino is 5; it cannot be 'many'"),
+        ({"top_k": "many"}, "top_k .*'many'"),
         ({"top_k": 0}, "top_k must be at least 1, got 0"),
         ({"temperature": 0.0}, "temperature must be above 0, got 0.0"),
         ({"radius": -1}, "radius must be at least 0"),
@@ -501,7 +501,7 @@ def test_a_protocol_that_makes_no_sense_is_refused(changes, wanted):
 
 
 def test_an_unknown_protocol_is_answered_with_those_that_there_are():
-    with pytest.raises(ValueError, match="no propagation protocol 'crw'; there are dino, dino_as_released, cropmae"):
+    with pytest.raises(ValueError, match=r"'crw'.* dino, dino_as_released, cropmae"):
         find_protocol("crw")
 
 
@@ -511,12 +511,12 @@ def test_an_unknown_protocol_is_answered_with_those_that_there_are():
 @pytest.mark.parametrize(
     ("labels", "wanted"),
     [
-        (np.zeros((64, 96), np.float32), "whole numbers of shape"),
+        (np.zeros((64, 96), np.float32), "integers of shape"),
         (np.zeros((64, 96, 3), np.uint8), r"got uint8 \(64, 96, 3\)"),
         (np.full((64, 96), 300), "from 0 to 254, or 255"),
         (np.full((64, 96), -1), "from 0 to 254"),
         (np.full((64, 96), 255), "are all 255"),
-        (np.zeros((64, 95), np.uint8), "frame 0 has 64×96 pixels .* wanted 64×95"),
+        (np.zeros((64, 95), np.uint8), "frame 0 has 64×96 pixels .* 64×95"),
     ],
 )
 def test_labels_that_are_none_are_refused(labels, wanted):
@@ -655,7 +655,7 @@ def test_the_overlay_alone_is_an_mp4(model, first, clip, tmp_path):
     ("changed", "wanted"),
     [
         (["--start", "7"], "7 frames that can be read, from 0; none is number 7"),
-        (["--protocol", "crw"], "no propagation protocol 'crw'"),
+        (["--protocol", "crw"], "protocol 'crw'"),
         (["--features", "deep"], "teacher, student, backward"),
         (["-o", "here.avi"], "-o must be an .mp4, or a folder"),
     ],

@@ -138,7 +138,7 @@ def test_points_of_a_mask_are_inside_it_however_thin_it_is():
     assert mask_points(left, 4).tolist() == [[4.5, 4.5], [14.5, 4.5], [4.5, 14.5], [14.5, 14.5]]
     with pytest.raises(ValueError, match="empty"):
         mask_points(np.zeros((4, 4)))
-    with pytest.raises(ValueError, match="grid of 1 across"):
+    with pytest.raises(ValueError, match="1 per row"):
         mask_points(np.pad(np.ones((1, 1)), (0, 8)), 1)
 
 

@@ -371,10 +371,10 @@ def test_saved_tracks_come_back_as_they_were(tmp_path, name):
 
 def test_files_that_hold_no_tracks_are_refused(tmp_path):
     (tmp_path / "other.json").write_text('{"format": "something else"}')
-    with pytest.raises(ValueError, match=r"other.json holds no tracks .* its format is 'something else', wanted"):
+    with pytest.raises(ValueError, match=r"other.json.*'something else'"):
         Tracks.load(tmp_path / "other.json")
     (tmp_path / "broken.npz").write_bytes(b"no zip")
-    with pytest.raises(ValueError, match=r"broken.npz holds no tracks"):
+    with pytest.raises(ValueError, match=r"broken.npz"):
         Tracks.load(tmp_path / "broken.npz")
     with pytest.raises(ValueError, match=r"got tracks.xlsx"):
         some_tracks().save("tracks.xlsx")
@@ -401,10 +401,10 @@ def test_arrays_that_do_not_fit_are_no_tracks():
             r"point 1, \(64, 0\), lies outside the frame of 64×48 pixels; x must be from 0 to 63, y from 0 to 47",
         ),
         ([(1, 1), (3, -0.5)], r"point 2, \(3, -0.5\), lies outside"),
-        ([], "points must be at least one"),
-        ([(1, 2, 3)], "points must be at least one"),
+        ([], "points must be one or more"),
+        ([(1, 2, 3)], "points must be one or more"),
         ([(1, math.nan)], "points must be finite numbers"),
-        ("here", "points must be at least one"),
+        ("here", "points must be one or more"),
     ],
 )
 def test_points_that_are_none_of_the_frame_are_refused(points, message):
@@ -430,7 +430,7 @@ def test_options_that_make_no_sense_are_refused_before_a_frame_is_read(options, 
 
 def test_an_encoder_alone_tracks_by_similarity_only():
     net = make_deep_net(dynamics=False)
-    with pytest.raises(ValueError, match="it can track points by method='similarity'"):
+    with pytest.raises(ValueError, match="method='similarity'"):
         track_points(net, [noise(0)], [(1, 1)])
     assert len(list(track_points(net, [noise(0), noise(1)], [(1, 1)], method="similarity", size=None))) == 2
 
@@ -447,7 +447,7 @@ def test_a_video_without_frames_or_of_changing_size_is_refused():
 def test_a_grid_covers_the_frame_with_equal_steps():
     points = grid_points((50, 100), 4)
     assert points.tolist() == [[x, y] for y in (12, 37) for x in (12, 37, 62, 87)]
-    with pytest.raises(ValueError, match="a grid has from 1 to 100 points across"):
+    with pytest.raises(ValueError, match="from 1 to 100 points"):
         grid_points((50, 100), 0)
 
 

@@ -76,7 +76,7 @@ def test_two_moments_have_a_second_component_of_zero():
 @pytest.mark.parametrize(
     ("latents", "message"),
     [
-        (torch.zeros(1, 2, 3), r"at least 2 moments, got \(1, 2, 3\)"),
+        (torch.zeros(1, 2, 3), r"at least 2 frame pairs, got \(1, 2, 3\)"),
         (torch.zeros(4, 6), r"\(T, M, Dm\) .* got \(4, 6\)"),
         (torch.full((3, 2, 2), torch.nan), "NaN or infinite"),
     ],

@@ -259,7 +259,7 @@ def test_names_may_carry_a_revision_and_folders_their_full_path(tmp_path, monkey
 
 def test_what_needs_an_encoder_of_ours_says_so(saved):
     net = MidwayNetwork.from_pretrained(saved)
-    with pytest.raises(ValueError, match="attention is read of this package's own encoders"):
+    with pytest.raises(ValueError, match="only for Midway encoders"):
         cls_attention(net, torch.randn(1, 3, 28, 28))
     with pytest.raises(ValueError, match="load the backbone with that library"):
         MidwayBackbone(net.config)

@@ -65,19 +65,19 @@ class PointVideo:
         tracks, count = self.occluded.shape[:1], len(self.frames)
         if self.points.shape != (*tracks, count, 2) or self.occluded.shape != (*tracks, count):
             raise self._refusal(
-                f"points are {self.points.shape} and occluded {self.occluded.shape}; wanted (N, {count}, 2) and "
+                f"points are {self.points.shape} and occluded {self.occluded.shape}; expected (N, {count}, 2) and "
                 f"(N, {count}) for its {count} frames"
             )
         if count < 2:
             raise self._refusal(f"has {count} frame; a track needs at least 2")
         if self.occluded.all():
-            raise self._refusal("no point of it is ever visible, so there is nothing to track")
+            raise self._refusal("no point is ever visible, so there is nothing to track")
         seen = self.points[~self.occluded]
         inside = ((seen >= 0) & (seen <= 1)).all(axis=1)
         if not np.isfinite(seen).all() or inside.mean() < 0.5:  # a few overshoot at the edge, pixels nearly all
             raise self._refusal(
-                f"visible points lie outside the frame, x and y from {np.min(seen):.4g} to {np.max(seen):.4g}; wanted "
-                "shares of its width and height, from 0 to 1"
+                f"visible points lie outside the frame, x and y from {np.min(seen):.4g} to {np.max(seen):.4g}; "
+                "expected coordinates normalised to [0, 1]"
             )
 
     def every(self, step: int) -> PointVideo | None:
@@ -96,11 +96,11 @@ class PointVideo:
 
 
 class PointVideos(Dataset[PointVideo], Protocol):
-    """A data set of videos with true tracks."""
+    """A dataset of videos with true tracks."""
 
     @property
     def fps(self) -> float | None:
-        """Frames per second; None where the data set does not say."""
+        """Frames per second; None where the dataset does not say."""
 
     @property
     def size(self) -> tuple[int, int] | None:
@@ -124,7 +124,7 @@ class PointTracker(Protocol):
     """A point tracker."""
 
     name: str  # in tables
-    settings: dict[str, Any]  # everything that its tracks depend on, JSON-able
+    settings: dict[str, Any]  # everything that its tracks depend on, JSON-serialisable
 
     def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> Found:
         """Track every query through all frames (H, W, 3) uint8 RGB that it asks for; no track depends on the others."""
@@ -153,9 +153,9 @@ def ask(video: PointVideo, mode: Mode) -> tuple[Queries, np.ndarray]:
 
 
 def check_mode(mode: str) -> None:
-    """Raise a ValueError for an unknown mode of queries."""
+    """Raise a ValueError for an unknown query mode."""
     if mode not in MODES:
-        raise ValueError(f"queries are {' or '.join(MODES)}, got {mode!r}")
+        raise ValueError(f"queries must be {' or '.join(MODES)}, got {mode!r}")
 
 
 def to_pixels(shares: np.ndarray, size: tuple[int, int]) -> np.ndarray:
@@ -175,18 +175,16 @@ def to_shares(pixels: np.ndarray, size: tuple[int, int]) -> np.ndarray:
 class TrackScores:
     """Tracking metrics in percent; NaN where nothing counts."""
 
-    # average Jaccard: over the five distances, the mean of what is found within the distance and said to be visible,
-    # against all that is visible and all that is wrongly said to be visible there
-    aj: float
+    aj: float  # average Jaccard: true positives over visible points plus false positives, at the five thresholds
     delta_avg: float  # mean over the distances of the share of visible points found within 1, 2, 4, 8 and 16 pixels
-    oa: float  # occlusion accuracy: how often it is rightly said whether a point is visible
+    oa: float  # occlusion accuracy: the share of correct visibility predictions
     # mean share of the frames to be tracked that pass before a track is first off by over 50 pixels (PointOdyssey,
     # Zheng et al. 2023)
     survival: float
 
 
 def score_video(video: PointVideo, found: np.ndarray, hidden: np.ndarray, queries: Mode = "first") -> TrackScores:
-    """Score tracks of a video, whatever made them.
+    """Score the tracks of a video, from any tracker.
 
     Args:
         found: (Q, T, 2), x and y in pixels of its frames in every one of them, for the queries that `ask` gives, in
@@ -197,11 +195,11 @@ def score_video(video: PointVideo, found: np.ndarray, hidden: np.ndarray, querie
     wanted = (len(tracks), len(video.frames))
     if found.shape != (*wanted, 2) or hidden.shape != wanted:
         raise ValueError(
-            f"tracks of {video.name} have places {found.shape} and hidden {hidden.shape}; wanted {(*wanted, 2)} and "
-            f"{wanted} for its {wanted[0]} queries of the mode {queries} and {wanted[1]} frames"
+            f"{video.name}: got positions {found.shape} and hidden {hidden.shape}; expected {(*wanted, 2)} and "
+            f"{wanted} for its {wanted[0]} queries (mode {queries}) and {wanted[1]} frames"
         )
     if not np.isfinite(found).all():
-        raise ValueError(f"tracks of {video.name} have places that are not finite; wanted a guess where it is hidden")
+        raise ValueError(f"tracks of {video.name} contain NaN or infinity; occluded points need a finite position too")
     return track_scores(
         to_shares(found, video.frames[0].shape[:2]) * SIDE,
         hidden.astype(bool),
@@ -223,7 +221,7 @@ def track_scores(
 ) -> TrackScores:
     """Score the tracks of one video; all its queries and frames count alike.
 
-    The frame of the query never counts. Where a point is truly occluded, its place does not count.
+    The frame of the query never counts. Where a point is truly occluded, its position does not count.
 
     Args:
         found: (Q, T, 2) x and y in pixels of 256×256.
@@ -281,7 +279,7 @@ class Gap:
     """Time between the frames that trackers see."""
 
     step: int  # every so many frames are taken
-    seconds: float | None  # how long that is; None: the data set does not say
+    seconds: float | None  # how long that is; None: the dataset does not say
     asked: float | None  # what was asked for; None: every frame
 
 
@@ -305,7 +303,7 @@ class TapVidEvaluation:
     dataset: str
     queries: Mode
     videos: int  # that were measured
-    of: int  # that the data set has
+    of: int  # that the dataset has
     size: tuple[int, int] | None  # height and width that frames were resized to; None: they were seen as they are
     results: list[TrackerResult]  # one per tracker and gap
 
@@ -323,10 +321,10 @@ def evaluate_tapvid(
     """Evaluate trackers by TAP-Vid's protocol.
 
     Args:
-        size: Height and width that frames are resized to, 256×256 in the benchmark; None: as they are. Scores are of
-            256×256 pixels either way, and those of different sizes are not to be compared.
-        gaps: Seconds between frames: of every video as many are left out as make steps that long; default: none.
-        fps: Frames per second; default: as the data set says.
+        size: Height and width that frames are resized to, 256×256 in the benchmark; None: as they are. Errors are
+            always measured at 256×256, and results at different sizes are not comparable.
+        gaps: Seconds between frames; videos are subsampled to each of them. Default: every frame.
+        fps: Frames per second; default: as the dataset says.
     """
     check_mode(queries)
     named = by_name(trackers, "tracker")
@@ -370,7 +368,7 @@ def evaluate_tapvid(
 def _steps(gaps: Sequence[float], fps: float | None, name: str) -> list[Gap]:
     if fps is None:
         if gaps:
-            raise ValueError(f"{name} does not say how many frames a second it has; gaps in seconds need fps")
+            raise ValueError(f"{name} has no frame rate, which gaps in seconds need; pass --fps (fps=)")
         return [Gap(1, None, None)]
     if not all(0 < number < math.inf for number in (fps, *gaps)):
         raise ValueError(f"gaps and frames per second must be finite and above 0, got {list(gaps)} and {fps:g}")
@@ -384,7 +382,7 @@ def _gathered(lines: Sequence[Mapping[str, Any]], tracker: PointTracker, gap: Ga
     kept = [line for line in lines if line["scores"] is not None]
     if not kept:
         raise ValueError(
-            f"no video is long enough for steps of {gap.step} frames with a point to track; ask for a shorter gap"
+            f"no video is long enough for steps of {gap.step} frames with a point to track; use a shorter gap"
         )
     known = [{name: np.nan if n is None else n for name, n in line["scores"].items()} for line in kept]
     scores, queries = mean_scores([TrackScores(**each) for each in known]), sum(line["queries"] for line in kept)
@@ -429,7 +427,7 @@ def tapvid_table(result: TapVidEvaluation) -> Rows:
         numbers = map(shown, (scores.aj, scores.delta_avg, scores.oa, scores.survival))
         counts = str(found.videos), str(found.queries), f"{found.seconds:.2g}"
         rows.append(["1 frame" if gap is None else f"{gap:.2f} s", found.tracker, *numbers, *counts])
-    size = "own size" if result.size is None else f"{result.size[0]}x{result.size[1]}"
+    size = "original size" if result.size is None else f"{result.size[0]}x{result.size[1]}"
     title = f"{result.dataset}, {part(result.videos, result.of, 'videos')}, queries {result.queries}, {size}"
     header = ["gap", "tracker", "AJ", "<delta_avg", "OA", "survival", "videos", "tracks", "s/frame"]
     return Rows(title, header, rows)

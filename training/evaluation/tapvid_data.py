@@ -1,4 +1,4 @@
-"""Videos with true tracks: TAP-Vid's pickles, others in their form, and clips of synthetic scenes."""
+"""Videos with ground-truth tracks: pickles in TAP-Vid's format, and synthetic scenes."""
 
 import io
 import pickle
@@ -27,7 +27,7 @@ RATE = 3  # frames between two moments of a scene: 6 a second with the default `
 
 @dataclass(frozen=True)
 class Layout:
-    """How a data set is published."""
+    """How a dataset is published."""
 
     files: str  # pattern of its files' names
     videos: int | None = None  # None: that depends on when they were downloaded, or is not known
@@ -41,18 +41,18 @@ LAYOUTS = {
     "rgb_stacking": Layout("*rgb_stacking*.pkl", videos=50),
     "pickle": Layout("*.pkl"),
 }
-"""Data sets by name; `pickle` is any other in their form."""
+"""Datasets by name; `pickle` is any other file in TAP-Vid's format."""
 
 
 def find_layout(name: str) -> Layout:
-    """Return a data set's layout; a ValueError names those that there are."""
+    """Return a dataset's layout; an unknown name raises a ValueError."""
     if name not in LAYOUTS:
-        raise ValueError(f"there is no data set {name!r}; there are {', '.join(LAYOUTS)}, badja and world")
+        raise ValueError(f"unknown dataset {name!r}; choose from {', '.join(LAYOUTS)}, badja or world")
     return LAYOUTS[name]
 
 
 class PickledVideos:
-    """`PointVideos` out of pickles, which are read as data: nothing that they say is run.
+    """`PointVideos` from pickles, which are read without running any code.
 
     One file at a time is held in memory. A file holds a dictionary of videos by name or a list of them; a video's
     frames are one array (T, H, W, 3) uint8, or a picture file each (JPEG).
@@ -118,7 +118,7 @@ class _Pictures(Sequence[np.ndarray]):
             with Image.open(io.BytesIO(stored.encode("latin-1") if isinstance(stored, str) else stored)) as image:
                 return upright_pixels(image, title)
         except (OSError, TypeError, ValueError) as error:  # an unknown kind of file, or a damaged one
-            raise SampleError(self._name, f"{title} is not a picture: {error}", always=True) from error
+            raise SampleError(self._name, f"{title} is not an image: {error}", always=True) from error
 
 
 def _videos_of(file: Path) -> dict[str, Mapping[str, Any]]:
@@ -137,7 +137,7 @@ def _videos_of(file: Path) -> dict[str, Mapping[str, Any]]:
         videos[name if isinstance(name, str) else f"{file.stem} {_text(name)}"] = texts
     if not videos:
         raise ValueError(
-            f"{file} is not a pickle of TAP-Vid: wanted a dictionary or a list of videos, each with {', '.join(KEYS)}"
+            f"{file} is not a TAP-Vid pickle: expected a dictionary or a list of videos, each with {', '.join(KEYS)}"
         )
     return videos
 
@@ -149,7 +149,7 @@ def _frames_of(stored: Any, name: str) -> Sequence[np.ndarray]:
     if isinstance(stored, list | tuple) or (is_array and stored.ndim == 1 and stored.dtype.kind in "SO"):
         return _Pictures(stored, name)
     seen = f"an array {stored.shape} of {stored.dtype}" if is_array else type(stored).__name__
-    raise SampleError(name, f"video is {seen}; wanted (T, H, W, 3) uint8 or a JPEG per frame", always=True)
+    raise SampleError(name, f"video is {seen}; expected (T, H, W, 3) uint8 or a JPEG per frame", always=True)
 
 
 def _text(key: Any) -> str:
@@ -157,7 +157,7 @@ def _text(key: Any) -> str:
 
 
 class WorldVideos:
-    """`PointVideos` of synthetic scenes, each made when it is asked for.
+    """`PointVideos` of synthetic scenes, rendered on demand.
 
     Args:
         seeds: One per clip; `held_out_seeds` gives those that no training sees.
@@ -175,7 +175,7 @@ class WorldVideos:
         return len(self.seeds)
 
     def __getitem__(self, index: int) -> PointVideo:
-        """Render a clip; see `PointVideos`. Places are known where points are occluded, too."""
+        """Render a clip; see `PointVideos`. Occluded points have positions too."""
         seed = int(self.seeds[index])
         made = render_tracks(self.settings, seed, self.frames, points=self.points, rate=RATE)
         frames = np.ascontiguousarray(made.frames.permute(0, 2, 3, 1).numpy())

@@ -32,7 +32,7 @@ Move = Callable[[int, int, np.ndarray], tuple[np.ndarray, np.ndarray]]
 
 
 def follow(start: Callable[[int], TrackedWay | ChainedWay], frames: int, queries: Queries) -> Found:
-    """Send queries on their way, each from its own frame: forwards and, where that is asked for, backwards.
+    """Track each query from its own frame: forward and, if the queries ask for it, backward.
 
     Args:
         start: Makes a way that begins in a frame, without points.
@@ -61,7 +61,7 @@ class TrackedWay:
         self._tracker, self.go_to, self._edge = tracker, step, np.array([size[1], size[0]]) - 1
 
     def join(self, points: np.ndarray) -> None:
-        """Take up points (P, 2) of the frame at hand."""
+        """Add points (P, 2) of the current frame."""
         if len(points):
             self._tracker.join(points.clip(0, self._edge))
 
@@ -195,7 +195,7 @@ class FeatureMatching:
 
 
 class FlowTracker:
-    """Points carried on by a network's flow head from frame to frame; occluded from where both flows disagree.
+    """Chains a network's flow; a point is occluded from the first failed forward-backward check onward.
 
     A correlation head starts from the flow before. Where tracks go both ways, the flows of a video are held until its
     end: 16 bytes per pixel and frame.
@@ -304,7 +304,7 @@ class FitTracker:
 
 
 class ChainedDIS:
-    """OpenCV's DIS flow (Kroeger et al. 2016), chained; occluded from where the way back misses by over a pixel."""
+    """OpenCV's DIS flow (Kroeger et al. 2016), chained; occluded once the forward-backward error exceeds 1 pixel."""
 
     name = "dis"
 
@@ -324,7 +324,7 @@ class ChainedDIS:
 
 
 class LucasKanade:
-    """OpenCV's pyramidal Lucas-Kanade (Bouguet 2000); occluded from where the way back misses by over a pixel."""
+    """OpenCV's pyramidal Lucas-Kanade (Bouguet 2000); occluded once the forward-backward error exceeds 1 pixel."""
 
     name = "lk"
     settings: dict[str, Any]
@@ -333,7 +333,7 @@ class LucasKanade:
         try:
             import cv2
         except ImportError as error:
-            raise ImportError(f"lk needs OpenCV: {how_to_install('cv2')}") from error
+            raise ImportError(f"the Lucas-Kanade baseline (lk) needs OpenCV: {how_to_install('cv2')}") from error
         self._cv2: Any = cv2
         rules = {"window": 21, "levels": 3, "back_within": 1.0}
         self.settings = {"kind": "OpenCV Lucas-Kanade", **rules, "version": cv2.__version__}

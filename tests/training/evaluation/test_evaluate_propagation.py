@@ -578,8 +578,8 @@ def test_the_command_writes_a_folder_and_a_table(net, davis, tmp_path):
     ("changed", "wanted"),
     [
         (["--dataset", "kitti"], "--dataset must be one of davis, vip, jhmdb, got 'kitti'"),
-        (["--protocol", "crw"], "no propagation protocol 'crw'"),
-        (["--set", "top=3"], "a protocol has no 'top'"),
+        (["--protocol", "crw"], "protocol 'crw'"),
+        (["--set", "top=3"], "'top'"),
         (["--features", "deep"], "features must be one of teacher, student, backward"),
     ],
 )
