@@ -1,4 +1,4 @@
-"""`python -m midway_hub.training`: train Midway Networks and look after the runs."""
+"""`python -m midway_hub.training`: train Midway Networks and manage the runs."""
 
 from __future__ import annotations
 
@@ -10,13 +10,18 @@ from midway_hub.training.commands import data, evaluating, running
 app = typer.Typer(
     no_args_is_help=True,
     add_completion=False,
-    help="Train Midway Networks: pretrain from videos, finetune flow and segmentation, evaluate, export.",
-    epilog="Start with: python -m midway_hub.training pretrain smoke",
+    help="Train Midway Networks: pretrain on videos, finetune for flow and segmentation, evaluate and export.",
+    epilog=(
+        "Check the installation: python -m midway_hub.training pretrain smoke\n\n"
+        "Train on your videos: python -m midway_hub.training pretrain continue_pico data.path=FOLDER"
+    ),
 )
-for commands in (running, data):
-    app.add_typer(commands.app)
-app.add_typer(evaluating.writing)
+# --help lists the commands, and their panels, in this order.
+app.add_typer(running.app)
 app.add_typer(evaluating.app, name="evaluate", rich_help_panel="Results")
+app.add_typer(data.app)
+app.add_typer(evaluating.writing)
+app.add_typer(running.more)
 
 
 def main() -> None:

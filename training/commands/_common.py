@@ -17,15 +17,19 @@ if TYPE_CHECKING:
 Recipe = Annotated[str, typer.Argument(help="Name of a recipe (see `recipes`) or path of a YAML file.")]
 Overrides = Annotated[
     list[str] | None,
-    typer.Argument(help="section.key=value, any number, e.g. engine.precision=bf16.", show_default=False),
+    typer.Argument(help="Any number of section.key=value overrides, e.g. engine.precision=bf16.", show_default=False),
 ]
-RunDir = Annotated[Path, typer.Argument(help="The run's folder.", show_default=False)]
+RunDir = Annotated[Path, typer.Argument(help="The run directory.", show_default=False)]
+PositionalOut = Annotated[Path | None, typer.Argument(hidden=True)]  # how earlier releases took --out
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON document instead of tables.")]
 
 Options = Annotated[
     list[str] | None,
     typer.Option(
-        "--set", "-s", help="Of the data set: -s encoding=train_ids; of scenes: -s objects=[1,2].", show_default=False
+        "--set",
+        "-s",
+        help="A dataset option (-s encoding=train_ids) or a setting of the synthetic scenes (-s objects=[1,2]).",
+        show_default=False,
     ),
 ]
 
@@ -36,7 +40,7 @@ def parsed_options(options: list[str] | None, root: type[Settings] | None = None
 
     for option in options or ():
         if "=" not in option:
-            raise ValueError(f"--set takes name=value, got {option!r}")
+            raise ValueError(f"--set expects NAME=VALUE, got {option!r}")
     return overridden({}, options or (), root)
 
 

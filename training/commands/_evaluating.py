@@ -23,13 +23,16 @@ if TYPE_CHECKING:
     from midway_hub.training.evaluation.tapvid_data import WorldVideos
 
 WORLD = "world"
-WORLDS_HELP = "world (synthetic scenes), or world:RECIPE for those of a recipe or a run's config.yaml."
+WORLDS_HELP = "world (synthetic scenes), or world:RECIPE for the scenes of a recipe or of a run's config.yaml."
 
 
 Models = Annotated[
-    list[str] | None, typer.Option("--model", "-m", help="Checkpoint: name, repo, folder or file; any number.")
+    list[str] | None,
+    typer.Option("--model", "-m", help="Checkpoint: name, Hub repo, folder or file. Repeat to compare several."),
 ]
-Worlds = Annotated[int, typer.Option(help="Number of held-out synthetic scenes, with --dataset world.")]
+Worlds = Annotated[
+    int, typer.Option("--scenes", "--worlds", help="Number of held-out synthetic scenes, with --dataset world.")
+]
 
 
 @dataclass(frozen=True)
@@ -38,7 +41,12 @@ class Scenes:
 
     worlds: Worlds = 64
     world_size: Annotated[
-        str | None, typer.Option(help="HEIGHTxWIDTH of synthetic frames; default: that of their recipe, else 128x128.")
+        str | None,
+        typer.Option(
+            "--scene-size",
+            "--world-size",
+            help="Size of synthetic frames as HEIGHTxWIDTH. Default: the recipe's, or 128x128.",
+        ),
     ] = None
     options: Options = None
 
@@ -49,7 +57,7 @@ class Scenes:
 
         recipe, chosen = name.partition(":")[2], list(self.options or ())
         if self.world_size is not None:
-            height, width = size_of(self.world_size, "--world-size must be HEIGHTxWIDTH in pixels, such as 64x64")
+            height, width = size_of(self.world_size, "--scene-size must be HEIGHTxWIDTH in pixels, such as 64x64")
             chosen.append(f"size=[{height},{width}]")
         over = _world_of(recipe) if recipe else {}
         return parse_settings(WorldSettings, chosen, over=over), held_out_seeds(self.worlds)
@@ -57,11 +65,11 @@ class Scenes:
 
 @dataclass(frozen=True)
 class Data(Scenes):
-    """A data set in files, or synthetic scenes."""
+    """A dataset in files, or synthetic scenes."""
 
     root: Annotated[
         Path | None,
-        typer.Option(help="Folder of the data set, as its archive unpacks, or its file; not for synthetic scenes."),
+        typer.Option(help="Folder of the unpacked dataset, or its file. Not needed for synthetic scenes."),
     ] = None
 
     def flow(self, name: str) -> FlowDataset:
@@ -70,7 +78,7 @@ class Data(Scenes):
 
         if name == PhotographedFlow.name:
             if self.root is not None or self.options:
-                raise ValueError(f"{name} comes with scikit-image: it takes neither --root nor --set")
+                raise ValueError(f"{name} comes with scikit-image; remove --root and --set")
             return PhotographedFlow()
         if is_world(name):
             return WorldFlow(*self.scenes(name))
@@ -89,11 +97,11 @@ class Data(Scenes):
         return build_segmentation_dataset(name, self.needed_root(name), **parsed_options(self.options, FolderLayout))
 
     def needed_root(self, name: str, *, takes_options: bool = True) -> Path:
-        """Return the folder of a data set in files."""
+        """Return the folder of a dataset in files."""
         if self.options and not takes_options:
-            raise ValueError(f"--set is for synthetic scenes; {name} takes no options, got {self.options[0]!r}")
+            raise ValueError(f"--set applies only to synthetic scenes, not to {name}; remove -s {self.options[0]}")
         if self.root is None:
-            raise ValueError(f"{name} is read from files: say where with --root FOLDER")
+            raise ValueError(f"the dataset {name} is read from files; give its folder with --root FOLDER")
         return self.root
 
 
@@ -132,7 +140,7 @@ def words_of(text: str) -> list[str]:
 
 
 def is_world(name: str) -> bool:
-    """Whether a data set is `world` or `world:RECIPE`."""
+    """Whether a dataset is `world` or `world:RECIPE`."""
     return name.partition(":")[0] == WORLD
 
 
@@ -167,13 +175,16 @@ class Results:
         typer.Option(
             "--out",
             "-o",
-            help="Output folder: results.json, a line per item, pictures. An interrupted evaluation resumes.",
+            help="Save results.json, per-sample results and previews in this folder. An interrupted evaluation "
+            "resumes from it.",
         ),
     ] = None
     limit: Annotated[
-        int | None, typer.Option(help="Evaluate at most this many items, evenly spread.", show_default=False)
+        int | None, typer.Option(help="Evaluate at most this many samples, evenly spaced.", show_default=False)
     ] = None
-    pictures: Annotated[int, typer.Option(help="Number of items to draw, with --out.")] = 8
+    pictures: Annotated[
+        int, typer.Option("--previews", "--pictures", help="Number of samples to save as images, with --out.")
+    ] = 8
     as_json: Json = False
 
     @contextmanager
@@ -182,7 +193,7 @@ class Results:
         with console.step_bars() as bars:
             yield {"out": self.out, "limit": self.limit, "pictures": self.pictures, "progress": bars}
 
-    def show(self, result: Any, tables: list[loop.Rows], kept: str = "a line per item, pictures") -> None:
+    def show(self, result: Any, tables: list[loop.Rows], kept: str = "per-sample results, previews") -> None:
         """Print a result as tables or JSON."""
         show(result, tables, as_json=self.as_json)
         if self.out is not None and not self.as_json:

@@ -13,21 +13,27 @@ app = typer.Typer()
 
 Settings = Annotated[
     list[str] | None,
-    typer.Option("--set", "-s", help="A setting of the pack, e.g. -s short_side=480 -s form=h264.", show_default=False),
+    typer.Option("--set", "-s", help="A packing option, e.g. -s short_side=480 -s form=h264.", show_default=False),
 ]
 
 
 @command(app, panel="Data")
 def pack(
-    videos: Annotated[list[str], typer.Argument(help="Videos, folders of them, .txt lists of paths.")],
-    out: Annotated[Path, typer.Option("--out", "-o", help="The pack's folder; what is finished in it is kept.")],
+    videos: Annotated[list[str], typer.Argument(help="Video files, folders of videos, or .txt lists of paths.")],
+    out: Annotated[Path, typer.Option("--out", "-o", help="Output folder. Finished shards in it are kept.")] = Path(
+        "pack"
+    ),
     settings: Settings = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Forecast disk, time and reading speed only.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Only estimate disk space, time and reading speed.")
+    ] = False,
 ) -> None:
-    """Turn videos into what training reads many times faster: JPEG tar shards, or short-GOP H.264.
+    """Pack videos into JPEG tar shards or short-GOP H.264, which load many times faster.
 
-    Settings: form jpeg|h264, short_side, jpeg_quality, crf, gop, every, fps, max_frames, run, shard_bytes, processes.
-    Train on it with data.source=pack data.path=OUT.
+    Options for --set: form (jpeg or h264), short_side, jpeg_quality, crf, gop, every, fps, max_frames, run,
+    shard_bytes, processes.
+
+    To train on the pack: data.source=pack data.path=OUT
     """
     from midway_hub.training.data import packs
     from midway_hub.training.recipes.configuration import parse_settings
@@ -40,15 +46,21 @@ def pack(
         report = packs.pack(videos, out, wanted, progress=lambda at: bars("packing", at.files_done, at.files_total))
     console.say(
         f"{report.folder}: {report.videos} videos, {report.frames} frames, {report.bytes / 1e6:.1f} MB, "
-        f"{report.shards_made} shards made, {report.shards_kept} kept, {report.seconds:.0f} s"
+        f"{report.shards_made} shards written, {report.shards_kept} reused, {report.seconds:.0f} s"
     )
     for rejected in report.rejected:
-        console.warning(f"left out {rejected.file}: {rejected.reason}")
+        console.warning(f"skipped {rejected.file}: {rejected.reason}")
 
 
 @command(app, panel="Data")
-def check_pack(folder: Annotated[Path, typer.Argument(help="A pack's folder.")], processes: int = 1) -> None:
-    """Check a pack: every checksum, every index, a sample of the pictures. Exit code 1 if something is broken."""
+def check_pack(
+    folder: Annotated[Path, typer.Argument(help="The pack's folder.")],
+    processes: Annotated[int, typer.Option(help="Number of worker processes.")] = 1,
+) -> None:
+    """Verify a pack's checksums, its indexes and a sample of its frames.
+
+    Exits with 1 if anything is damaged.
+    """
     from midway_hub.training.data import packs
 
     with console.step_bars() as bars:
@@ -62,20 +74,28 @@ def check_pack(folder: Annotated[Path, typer.Argument(help="A pack's folder.")],
 def cache_features(
     recipe: Recipe,
     overrides: Overrides = None,
-    out: Annotated[Path, typer.Option("--out", "-o", help="Their folder; what is finished in it is kept.")] = Path(
+    out: Annotated[Path, typer.Option("--out", "-o", help="Output folder. Finished videos in it are kept.")] = Path(
         "features"
     ),
-    every: Annotated[int, typer.Option(help="Of a video, keep every k-th frame.", min=1)] = 1,
-    fps: Annotated[float | None, typer.Option(help="Or at most so many frames a second.")] = None,
-    dtype: Annotated[Literal["float16", "float32"], typer.Option(help="Of the numbers that are kept.")] = "float16",
-    batch: Annotated[int, typer.Option(help="Frames that the encoder sees at a time.", min=1)] = 32,
-    device: Annotated[str | None, typer.Option(help="Such as cuda:1 or cpu; default: the best there is.")] = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Forecast disk and time only.")] = False,
+    every: Annotated[int, typer.Option(help="Frame stride: take every k-th frame of a video.", min=1)] = 1,
+    fps: Annotated[
+        float | None, typer.Option(help="Take at most this many frames per second, instead of --every.")
+    ] = None,
+    dtype: Annotated[Literal["float16", "float32"], typer.Option(help="Storage dtype.")] = "float16",
+    batch: Annotated[int, typer.Option(help="Batch size in frames.", min=1)] = 32,
+    device: Annotated[
+        str | None, typer.Option(help="cpu, cuda, cuda:1 or mps. Default: the fastest available.")
+    ] = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only estimate disk space and time.")] = False,
 ) -> None:
-    """Compute a frozen encoder's features of whole videos once, for training that needs neither pixels nor encoder.
+    """Precompute a frozen encoder's features, to train dynamics without decoding videos.
 
-    The recipe is one of latent_dynamics, with data.source=videos data.path=VIDEOS. Several processes share the work
-    (torchrun), and the same command resumes it. Then train with data.source=features data.path=OUT.
+    The recipe must use the method latent_dynamics. torchrun splits the work among processes, and running the command
+    again resumes it.
+
+    Example: cache-features latent_dynamics data.source=videos data.path=VIDEOS -o features
+
+    To train on the features: data.source=features data.path=OUT
     """
     from midway_hub.training.runs.preparation import FeatureCache
     from midway_hub.training.runs.pretraining_config import load_config
@@ -98,19 +118,27 @@ def cache_features(
 
         written = cache.write(forecast, progress=count)
     console.say(
-        f"{out}: {written.frames} frames computed, {written.bytes / 1e9:.3g} GB; {written.kept} videos were finished"
+        f"{out}: {written.frames} frames computed, {written.bytes / 1e9:.3g} GB; {written.kept} videos were "
+        "already cached"
     )
     for name, reason in written.failed:
         console.warning(f"{name}: {reason}")
     if written.failed:
-        console.warning(f"training skips these; to try one again, delete its files in {out} and run this again")
+        console.warning(
+            f"training will skip these videos; to retry one, delete its files in {out} and run this command again"
+        )
 
 
 @command(app, panel="Data")
 def walking_tours(
-    folder: Annotated[Path | None, typer.Argument(help="Where the videos are; without it: what to get.")] = None,
+    folder: Annotated[
+        Path | None, typer.Argument(help="Folder of videos to check. Omit it to print download instructions.")
+    ] = None,
 ) -> None:
-    """Say which Walking Tours videos to get and how to name them, or check those that are there. Downloads nothing."""
+    """Explain how to get the Walking Tours videos, or check a folder of them.
+
+    Downloads nothing.
+    """
     from midway_hub.training.data import walking_tours as tours
 
     console.say(tours.instructions() if folder is None else str(tours.check_walking_tours(folder)))
@@ -118,25 +146,30 @@ def walking_tours(
 
 @command(app, panel="Data")
 def bdd100k(
-    folder: Annotated[Path, typer.Argument(help="The flat folder of one split, bdd100k/videos/train.")],
+    folder: Annotated[Path, typer.Argument(help="Folder with the videos of one split, e.g. bdd100k/videos/train.")],
     split: Annotated[str, typer.Option(help="train, val or test.")] = "train",
-    samples: Annotated[int, typer.Option(help="Files to open, spread over the list.")] = 20,
+    samples: Annotated[int, typer.Option(help="Number of videos to open, evenly spaced.")] = 20,
 ) -> None:
-    """Check a folder of BDD100K videos: how many there are, and whether some of them can be read. Downloads nothing."""
+    """Count the videos in a BDD100K folder and check that a sample of them can be read.
+
+    Downloads nothing.
+    """
     from midway_hub.training.data import walking_tours as tours
 
     console.say(str(tours.check_bdd100k(folder, split=split, samples=samples)))
 
 
-@command(app, panel="Data")
+@command(app, panel="Train")
 def doctor(
     recipe: Recipe,
     overrides: Overrides = None,
-    seconds: Annotated[float, typer.Option(help="About how long each measurement takes.")] = 3.0,
-    run_dir: Annotated[Path, typer.Option(help="Where checkpoints will be: its disk is looked at.")] = Path(),
+    seconds: Annotated[float, typer.Option(help="Approximate duration of each measurement.")] = 3.0,
+    run_dir: Annotated[
+        Path, typer.Option(help="Folder that will contain the checkpoints, to check its free space.")
+    ] = Path(),
     as_json: Json = False,
 ) -> None:
-    """Measure a recipe on this data and this machine: what it will cost, and which change helps most."""
+    """Estimate a pretraining run's time, memory and disk use here, and suggest speed-ups."""
     from midway_hub.training.runs.preparation import examine_run
     from midway_hub.training.runs.pretraining_config import load_config
 
@@ -152,13 +185,15 @@ def doctor(
 
 # Commands about labelled data: datasets, check-labels, check-flow.
 
-Root = Annotated[Path, typer.Option(help="The data set's own folder, which holds what its archives unpack to.")]
-Limit = Annotated[int | None, typer.Option(help="Open at most so many, evenly spread.", show_default=False)]
+Root = Annotated[Path, typer.Option(help="Folder of the unpacked dataset.")]
+Limit = Annotated[
+    int | None, typer.Option(help="Check at most this many label maps, evenly spaced.", show_default=False)
+]
 
 
 @command(app, panel="Data")
 def datasets(as_json: Json = False) -> None:
-    """List the labelled data sets by name: flow and segmentation."""
+    """List the supported flow and segmentation datasets."""
     from midway_hub.training.data.flow import FLOW_DATASETS
     from midway_hub.training.data.segmentation import SEGMENTATION_DATASETS
 
@@ -167,20 +202,20 @@ def datasets(as_json: Json = False) -> None:
         console.print_json({"flow": FLOW_DATASETS, "segmentation": described})
         return
     for title, found in (("flow", FLOW_DATASETS), ("segmentation", described)):
-        console.table(title, ["name", "what it is"], list(found.items()))
+        console.table(title, ["name", "description"], list(found.items()))
 
 
 @command(app, panel="Data")
 def check_labels(
-    dataset: Annotated[str, typer.Argument(help="Such as bdd100k/train, or folder.")],
+    dataset: Annotated[str, typer.Argument(help="Dataset name, e.g. bdd100k/train, or folder for your own.")],
     root: Root,
     limit: Limit = None,
     options: Options = None,
     as_json: Json = False,
 ) -> None:
-    """Count what label maps hold, and say what looks wrong: labels off by one, classes that never occur, empty maps.
+    """Check segmentation labels for off-by-one values, unused classes and empty maps.
 
-    Exit code 1 if something does. Of a folder without -s classes=... every number but 255 is counted as a class.
+    Exits with 1 if there is a problem. For a folder without -s classes=..., every value except 255 counts as a class.
 
     Example: check-labels folder --root mine -s classes=[road,sky] -s encoding=zero_is_ignored
     """
@@ -201,19 +236,26 @@ def check_labels(
         for warning in report.warnings:
             console.warning(warning)
         if unnamed:
-            console.say("numbers are taken for classes; to have them checked, name them in order: -s classes=[...]")
+            console.say(
+                "every label value was counted as a class; to check the values, name the classes in order: -s "
+                "classes=[...]"
+            )
     if report.warnings:
         raise typer.Exit(1)
 
 
 @command(app, panel="Data")
 def check_flow(
-    dataset: Annotated[list[str], typer.Argument(help="Such as sintel/train/clean; any number, of one folder.")],
+    dataset: Annotated[
+        list[str], typer.Argument(help="One or more dataset names under the same --root, e.g. sintel/train/clean.")
+    ],
     root: Root,
     options: Options = None,
     as_json: Json = False,
 ) -> None:
-    """Count pairs of flow data sets and name the files that are missing, without opening any. Exit code 1 if there are.
+    """Count the pairs of flow datasets and check for missing files.
+
+    Opens no files. Exits with 1 if any are missing.
 
     Example: check-flow sintel/subtrain/clean sintel/subtrain/final --root /data/sintel
     """
@@ -227,6 +269,6 @@ def check_flow(
         )
     else:
         rows = [(c.name, str(c.pairs), str(c.expected or ""), str(len(c.missing))) for c in checks]
-        console.table("flow data sets", ["name", "pairs", "published", "missing files"], rows)
+        console.table("Flow datasets", ["name", "pairs found", "pairs expected", "missing files"], rows)
     if any(check.missing for check in checks):
         raise typer.Exit(1)

@@ -11,7 +11,7 @@ import typer
 from midway_hub import _console as console
 from midway_hub.analysis.propagation_protocols import DEFAULT_PROTOCOL, adjusted, find_protocol
 from midway_hub.cli.options import INPUT_SIDE, Device, Overlap, SlideText, TileText, size_of, slide_of, tile_of
-from midway_hub.training.commands._common import Json, command, parsed_options
+from midway_hub.training.commands._common import Json, PositionalOut, command, parsed_options
 from midway_hub.training.commands._evaluating import (
     WORLD,
     WORLDS_HELP,
@@ -34,43 +34,51 @@ if TYPE_CHECKING:
     from midway_hub.training.evaluation.loop import Options
     from midway_hub.training.evaluation.tapvid import PointTracker
 
-app = typer.Typer(no_args_is_help=True, help="Evaluate networks by published protocols.")
+app = typer.Typer(no_args_is_help=True, help="Evaluate a checkpoint on a benchmark, following its published protocol.")
 writing = typer.Typer()
 
 
 # -- flow --------------------------------------------------------------------------------------------------------------
 
 
-PAIRS = "Such as sintel/subval/clean, kitti2015/train, "
-PEERS = "Baselines: zero, dis, matching, raft_large[=WEIGHTS], raft_small[=WEIGHTS] (=random: speed only)."
+PAIRS = "Dataset name, e.g. sintel/subval/clean, kitti2015/train, "
+PEERS = (
+    "Comma-separated: zero, dis, matching, raft_large[=WEIGHTS], raft_small[=WEIGHTS]. Use =random to measure speed "
+    "only."
+)
 
 
 @command(app)
 def flow(
-    dataset: Annotated[str, typer.Option(help=f"{PAIRS}motorcycle (two photographs of scikit-image), {WORLDS_HELP}")],
+    dataset: Annotated[str, typer.Option(help=f"{PAIRS}motorcycle (a stereo pair from scikit-image), {WORLDS_HELP}")],
     model: Models = None,
-    peers: Annotated[str, typer.Option(help=PEERS)] = "zero",
+    peers: Annotated[str, typer.Option("--baselines", "--peers", help=PEERS)] = "zero",
     tile: TileText = "default",
     overlap: Overlap = None,
     short_side: Annotated[
-        int | None, typer.Option(help="Estimate on frames of this short side, and scale the flow back.")
+        int | None,
+        typer.Option(
+            "--size",
+            "--short-side",
+            help="Resize frames to this short side, and scale the flow back. Default: original size.",
+        ),
     ] = None,
     *,
     data: Data,
     place: Place,
     results: Results,
 ) -> None:
-    """Evaluate optical flow against baselines: EPE, bad pixels, Fl-all, by speed, visible and occluded.
+    """Evaluate optical flow against baselines: EPE, bad pixels and Fl-all.
 
-    Results record resolution, tiles, overlap, precision and weights. CroCo v2 validates at overlap 0.7 and reports at
-    0.9; the two are not comparable.
+    Errors are also split by speed and by occlusion. Results record the resolution, tiles, overlap, precision and
+    weights. CroCo v2 validates at overlap 0.7 and reports at 0.9; the two are not comparable.
 
-    Examples: evaluate flow --dataset world --model runs/flow/export --peers zero,matching
+    Examples: evaluate flow --dataset world --model runs/flow/export --baselines zero,matching
 
-    evaluate flow --dataset motorcycle -m midway_pico --peers zero,dis
+    evaluate flow --dataset motorcycle -m midway_pico --baselines zero,dis
 
     evaluate flow --dataset sintel/subval/clean --root /data/sintel -m runs/flow/export --tile 320x384 --overlap 0.9
-    --peers zero,dis,raft_large=raft_large_C_T_SKHT_V2.pth -o results/sintel
+    --baselines zero,dis,raft_large=raft_large_C_T_SKHT_V2.pth -o results/sintel
     """
     from midway_hub.training.evaluation.flow import Resized, ZeroMotion, evaluate_flow, flow_tables
 
@@ -96,7 +104,7 @@ def _estimators(
         if network.has_flow_head or "matching" not in peers:
             ours.append(NetworkFlow(network, tile=tile_of(tile), overlap=overlap, name=name))
         else:
-            console.warning(f"{name} has no flow head; its features serve the baseline matching")
+            console.warning(f"{name} has no flow head; its features are used for the `matching` baseline only")
     first = next(iter(networks.values()), None)
     return [*ours, *build_baselines(peers, network=first, device=choose_device(place.device))]
 
@@ -106,7 +114,9 @@ def _estimators(
 
 @command(app)
 def segmentation(
-    dataset: Annotated[str, typer.Option(help="Such as bdd100k/val, ade20k/val, folder, " + WORLDS_HELP)],
+    dataset: Annotated[
+        str, typer.Option(help="Dataset name, e.g. bdd100k/val, ade20k/val, folder (your own), " + WORLDS_HELP)
+    ],
     model: Annotated[str, typer.Option("--model", "-m", help="Checkpoint with a segmentation head.")],
     scale: Annotated[
         str | None,
@@ -118,14 +128,15 @@ def segmentation(
     place: Place,
     results: Results,
 ) -> None:
-    """Evaluate segmentation as mmsegmentation does: mIoU over the whole data set, pixel accuracy, per class.
+    """Evaluate semantic segmentation: mIoU, pixel accuracy and per-class IoU.
 
-    The paper's numbers: BDD100K and Cityscapes with --scale 2048x1024 --slide 512x341, ADE20K with --scale 2048x512.
+    Scores are computed over the whole dataset, as in mmsegmentation. The paper evaluates BDD100K and Cityscapes with
+    --scale 2048x1024 --slide 512x341, ADE20K with --scale 2048x512.
 
     Examples: evaluate segmentation --dataset world -m runs/segmentation/export
 
-    evaluate segmentation --dataset bdd100k/val --root /data/bdd100k -m runs/linear/export --scale 2048x1024
-    --slide 512x341 -o results/bdd
+    evaluate segmentation --dataset bdd100k/val --root /data/bdd100k -m runs/linear/export --scale 2048x1024 --slide
+    512x341 -o results/bdd
     """
     from midway_hub.training.data.segmentation.pipeline import SegmentationPipeline
     from midway_hub.training.evaluation.segmentation import evaluate_segmentation, segmentation_tables
@@ -145,22 +156,28 @@ def segmentation(
 def dynamics(
     dataset: Annotated[str, typer.Option(help=PAIRS + WORLDS_HELP)],
     model: Annotated[
-        list[str], typer.Option("--model", "-m", help="Checkpoint: name, repo, folder or file; any number.")
+        list[str],
+        typer.Option("--model", "-m", help="Checkpoint: name, Hub repo, folder or file. Repeat to compare several."),
     ],
     draws: Annotated[int, typer.Option(help="Random directions per patch.")] = 8,
-    gates: Annotated[str, typer.Option(help="Gating units: on, off (every gate at 1), or on,off for both.")] = "on,off",
+    gates: Annotated[
+        str, typer.Option(help="Gating units: on, off (every gate fixed at 1), or on,off for both.")
+    ] = "on,off",
     short_side: Annotated[
-        int | None, typer.Option(help="Resize frames to this short side; errors stay in original pixels.")
+        int | None,
+        typer.Option(
+            "--size", "--short-side", help="Resize frames to this short side; errors stay in original pixels."
+        ),
     ] = None,
     *,
     data: Data,
     place: Place,
     results: Results,
 ) -> None:
-    """Evaluate motion read off the dynamics: perturbation peaks per level, against feature matching and no motion.
+    """Evaluate the motion that the dynamics have learned, without a flow head.
 
-    EPE and hit rates (within 0.5, 1, 2 patches) at the centres of patches visible in both frames. No flow head is
-    needed.
+    Compares each level's perturbation peaks with feature matching and zero flow. Reports EPE and hit rates (within 0.5,
+    1 and 2 patches) at the centres of patches visible in both frames.
 
     Examples: evaluate dynamics --dataset world -m runs/midway/export
 
@@ -191,9 +208,9 @@ def _readers(models: list[str], gates: str, place: Place, *, draws: int) -> list
         network = place.network(name)
         patch_size = network.config.patch_size
         if not network.config.dynamics:
-            console.warning(f"{name} is an encoder alone; only its features are matched")
+            console.warning(f"{name} has no dynamics; evaluating feature matching only")
         elif not network.config.gating:
-            console.warning(f"{name} has no gating units; it is measured as it is")
+            console.warning(f"{name} has no gating units; ignoring --gates")
             readers.append(Perturbation(network, gates=False, draws=draws, model=name))
         else:
             readers += [Perturbation(network, gates=word == "on", draws=draws, model=name) for word in wanted]
@@ -207,29 +224,32 @@ def _readers(models: list[str], gates: str, place: Place, *, draws: int) -> list
 @command(app)
 def propagation(
     dataset: Annotated[
-        str, typer.Option(help="davis (2017 val), vip or jhmdb. In masks 0 is the background and 255 does not count.")
+        str, typer.Option(help="davis (2017 val), vip or jhmdb. In masks, 0 is the background and 255 is ignored.")
     ],
-    root: Annotated[Path, typer.Option(help="The data set's folder, as its archive unpacks.")],
+    root: Annotated[Path, typer.Option(help="Folder of the unpacked dataset.")],
     model: Annotated[
         str,
-        typer.Option("--model", "-m", help="Checkpoint: name, repo, folder or file; or timm:NAME for one of timm's."),
+        typer.Option(
+            "--model", "-m", help="Checkpoint: name, Hub repo, folder or file; or timm:NAME for a timm model."
+        ),
     ],
     protocol: Annotated[
         str | None,
         typer.Option(
-            help="dino or cropmae, which has its own numbers per data set; dino_as_released. Default: that of the "
-            f"numbers in --out, else {DEFAULT_PROTOCOL}."
+            help="dino, dino_as_released or cropmae (tuned per dataset). Default: the protocol already used in "
+            f"--out, otherwise {DEFAULT_PROTOCOL}."
         ),
     ] = None,
     features: Annotated[
-        str, typer.Option(help="Of our checkpoints: teacher, student, or backward (refined from the top down).")
+        str, typer.Option(help="For Midway checkpoints: teacher, student, or backward (refined from the top down).")
     ] = "teacher",
     layer: Annotated[
-        int, typer.Option(help="Block from 0, negatives from the last; of backward features a level, -1 the lowest.")
+        int,
+        typer.Option(help="Block index from 0; -1 is the last. For backward features, the level; -1 is the lowest."),
     ] = -1,
     binary_masks: Annotated[
         bool,
-        typer.Option("--binary-masks", help="For davis: masks of one object, white on black (DAVIS-2016, 0 and 255)."),
+        typer.Option("--binary-masks", help="For davis: single-object masks with values 0 and 255, as in DAVIS-2016."),
     ] = False,
     options: Annotated[
         list[str] | None,
@@ -241,8 +261,8 @@ def propagation(
 ) -> None:
     """Evaluate features by label propagation from the first frame: J&F, mIoU or PCK.
 
-    Results record the protocol and its parameters; results of different protocols are not comparable. --out also gets
-    the predictions, as indexed PNGs named as in DAVIS.
+    Results record the protocol and its parameters; results of different protocols are not comparable. With --out,
+    predictions are saved as indexed PNGs in the DAVIS layout.
 
     Examples: evaluate propagation --dataset davis --root /data/DAVIS -m midway_vits_bdd100k -o results/davis
 
@@ -256,7 +276,7 @@ def propagation(
     if dataset not in PROPAGATED:
         raise ValueError(f"--dataset must be one of {', '.join(PROPAGATED)}, got {dataset!r}")
     if binary_masks and dataset != "davis":
-        raise ValueError(f"--binary-masks is for --dataset davis, whose masks are of objects; got {dataset!r}")
+        raise ValueError(f"--binary-masks applies only to --dataset davis, got {dataset!r}")
     if protocol is None:  # earlier releases had another default: a folder keeps its protocol
         found = {} if results.out is None else stored_protocol(results.out).get("propagation", {})
         protocol = str(found.get("name", DEFAULT_PROTOCOL)).partition(",")[0]
@@ -266,45 +286,52 @@ def propagation(
     encoder = load_encoder(model, device=choose_device(place.device), **how)
     with results.measuring() as measuring:
         result = evaluate_propagation(encoder, data, rules, **measuring)
-    results.show(result, [propagation_table(result)], "a line per video, predictions, pictures")
+    results.show(result, [propagation_table(result)], "per-video results, predictions, previews")
 
 
 # -- motion segmentation -----------------------------------------------------------------------------------------------
 
 
-@command(app, name="segment_motion")
+@app.command("segment_motion", hidden=True)
+@command(app)
 def segment_motion(
     dataset: Annotated[str, typer.Option(help="davis2016/val, stv2, fbms, " + WORLDS_HELP)],
     model: Annotated[
         list[str] | None,
-        typer.Option("--model", "-m", help="Segmenter that a run exported; any number. Default: the package's own."),
+        typer.Option(
+            "--model", "-m", help="An exported motion segmenter. Repeat to compare several. Default: the bundled one."
+        ),
     ] = None,
     merge: Annotated[
-        str, typer.Option(help="Merge masks to two by motion, or by looks as in the paper, which needs no flow.")
+        str,
+        typer.Option(
+            help="How to merge masks into object and background: motion, or appearance (as in the paper; needs no "
+            "flow)."
+        ),
     ] = "motion",
     steps: Annotated[int, typer.Option(help="Test-time adaptation steps per video (paper: 100).")] = 0,
     lr: Annotated[float, typer.Option(help="Learning rate of the adaptation; 1e-4 for large encoders.")] = 2e-3,
     flow: Annotated[
         str,
         typer.Option(
-            help="Source of optical flow: world (exact, of synthetic scenes), dis, raft_small, midway:NAME, ..."
+            help="Source of optical flow: world (ground truth of synthetic scenes), dis, raft_small, midway:NAME, ..."
         ),
     ] = WORLD,
     threshold: Annotated[bool, typer.Option(help="Also evaluate thresholded flow.")] = True,
-    size: Annotated[int, typer.Option(help="Short side in pixels that frames are resized to.")] = 128,
+    size: Annotated[int, typer.Option(help="Resize frames to this short side in pixels.")] = 128,
     device: Device = None,
     *,
     data: Clips,
     results: Results,
 ) -> None:
-    """Evaluate motion segmentation: J under the better assignment of masks to object and background.
+    """Evaluate moving-object segmentation: Jaccard index (J).
 
-    The first frame of a video does not count.
+    Uses the better assignment of the two masks to object and background. The first frame of each video is ignored.
 
-    Examples: evaluate segment_motion --dataset world:small/segment_motion -m runs/small-segment_motion/export
+    Examples: evaluate segment-motion --dataset world:small/segment_motion -m runs/small-segment_motion/export
 
-    evaluate segment_motion --dataset davis2016/val --root /data/DAVIS -m runs/davis/export --steps 100
-    --flow raft_large
+    evaluate segment-motion --dataset davis2016/val --root /data/DAVIS -m runs/davis/export --steps 100 --flow
+    raft_large
     """
     from midway_hub.apply import choose_device
     from midway_hub.motion_masks import BUNDLED, load_segmenter
@@ -318,7 +345,7 @@ def segment_motion(
         videos = motion.WorldVideos(*data.scenes(dataset))
     else:
         videos = motion.open_moving_videos(dataset, data.needed_root(dataset, takes_options=False))
-    how: Any = {"short_side": size, "merge": merge, "steps": steps, "lr": lr}
+    how: Any = {"short_side": size, "merge": "looks" if merge == "appearance" else merge, "steps": steps, "lr": lr}
     makers: list[motion.MaskMaker] = [
         motion.SegmenterMasks(load_segmenter(name).to(place), name=name, **how) for name in model or [BUNDLED]
     ]
@@ -334,24 +361,31 @@ def segment_motion(
 
 @command(app)
 def classification(
-    root: Annotated[Path, typer.Option(help="Folder of pictures: train/CLASS/ and val/CLASS/, or CLASS/ to be split.")],
-    model: Annotated[str, typer.Option("--model", "-m", help="Checkpoint: name, repo, folder or file.")],
-    features: Annotated[str, typer.Option(help="cls, mean (of the patches) or both.")] = "cls",
-    size: Annotated[int, typer.Option(help="Side in pixels of the square that pictures are cropped to.")] = 224,
+    root: Annotated[
+        Path, typer.Option(help="Image folder with train/CLASS/ and val/CLASS/, or with CLASS/ folders to split.")
+    ],
+    model: Annotated[str, typer.Option("--model", "-m", help="Checkpoint: name, Hub repo, folder or file.")],
+    features: Annotated[str, typer.Option(help="cls, mean (of the patch tokens) or both.")] = "cls",
+    size: Annotated[int, typer.Option(help="Side of the square crop in pixels.")] = 224,
     neighbors: Annotated[int, typer.Option("--neighbors", "--neighbours", help="Number of neighbours.")] = 20,
-    test_share: Annotated[float, typer.Option(help="Fraction of every class to test on, if there is no val/.")] = 0.2,
+    test_share: Annotated[
+        float,
+        typer.Option("--test-fraction", "--test-share", help="Fraction of each class to test on, if there is no val/."),
+    ] = 0.2,
     batch: Annotated[int, typer.Option(help="Batch size.")] = 16,
     out: Annotated[
         Path | None,
         typer.Option(
-            "--out", "-o", help="Output folder: results.json and features. An interrupted evaluation resumes."
+            "--out",
+            "-o",
+            help="Save results.json and the features in this folder. An interrupted evaluation resumes from it.",
         ),
     ] = None,
     as_json: Json = False,
     *,
     place: Place,
 ) -> None:
-    """Evaluate frozen features on your own classes, by k nearest neighbours and a linear classifier.
+    """Evaluate frozen features on your own classes: k-NN and linear probe accuracy.
 
     Example: evaluate classification --root flowers -m midway_vits_bdd100k -o results/flowers
     """
@@ -373,7 +407,7 @@ def classification(
 TRACKERS = ("track", "dynamics", "features", "flow", "lk", "still")  # the defaults
 BADJA_TRACKERS = ("track", "flow", "matching", "dis", "lk")
 ALL_TRACKERS = (*TRACKERS, "matching", "dis", "fit")
-TRACKED = "davis, kinetics, robotap, rgb_stacking, pickle (any other in their form), badja, " + WORLDS_HELP
+TRACKED = "davis, kinetics, robotap, rgb_stacking, pickle (any file in TAP-Vid's format), badja, " + WORLDS_HELP
 TRACKERS_HELP = (
     "track (as `midway-hub track`), dynamics, features (frame to frame), matching (the query's features), flow "
     "(chained), dis and lk (OpenCV), still, fit (as `midway-hub fit-video`; minutes per clip). Default: "
@@ -398,29 +432,38 @@ def tapvid(
     gap: Annotated[
         str | None, typer.Option(help="Seconds between frames, such as 0.16,0.5,1,2; default: every frame.")
     ] = None,
-    fps: Annotated[float | None, typer.Option(help="Frame rate, if the data set has none.")] = None,
+    fps: Annotated[float | None, typer.Option(help="Frame rate, if the dataset does not specify one.")] = None,
     resolution: Annotated[
-        str, typer.Option(help="256x256 (the benchmark's, default of its files), HEIGHTxWIDTH, or full.")
+        str, typer.Option(help="HEIGHTxWIDTH or original. Default: 256x256 for TAP-Vid files, as in the benchmark.")
     ] = "default",
     short_side: Annotated[
         int | None,
-        typer.Option(help="Short side for track, dynamics and features; default: original size, on badja 224."),
+        typer.Option(
+            "--size",
+            "--short-side",
+            help="Short side in pixels for track, dynamics and features. Default: original size (badja: 224).",
+        ),
     ] = None,
     draws: Annotated[int, typer.Option(help="Random directions per heatmap.")] = 8,
     refine: Annotated[bool, typer.Option(help="Refine points to subpatch precision.")] = True,
     occluded_beyond: Annotated[
         float | None,
-        typer.Option(help="Largest forward-backward error of a visible point, in patches; default: by confidence."),
+        typer.Option(
+            "--occlusion-threshold",
+            "--occluded-beyond",
+            help="Largest forward-backward error of a visible point, in patches; default: by confidence.",
+        ),
     ] = None,
     *,
     data: PointData,
     place: Place,
     results: Results,
 ) -> None:
-    """Evaluate tracking of any point (TAP-Vid): average Jaccard, delta_avg, occlusion accuracy, survival.
+    """Evaluate point tracking on TAP-Vid or BADJA.
 
-    Distances are in pixels of 256x256 frames. Results of different resolutions or queries are not comparable. Pickles
-    are read as data, without running any code. BADJA is scored by its own protocol, PCK.
+    Reports average Jaccard, delta_avg, occlusion accuracy and survival. Distances are in pixels of 256x256 frames.
+    Results for different resolutions or query modes are not comparable. Pickles are read as data, without running any
+    code. BADJA is scored by its own protocol, PCK.
 
     Examples: evaluate tapvid --dataset world -m midway_pico --gap 0.16,0.5,1,2
 
@@ -436,7 +479,7 @@ def tapvid(
     rule = TrackOptions(draws=draws, refine=refine, occluded_beyond=occluded_beyond)
     if dataset == BadjaVideos.name:
         if (queries, gap, fps, resolution) != ("first", None, None, "default"):
-            raise ValueError("badja has a fixed protocol; it takes none of --queries, --gap, --fps and --resolution")
+            raise ValueError("badja has a fixed protocol; remove --queries, --gap, --fps and --resolution")
         sequences = BadjaVideos(data.needed_root(dataset, takes_options=False))
         kinds = list(BADJA_TRACKERS) if trackers is None else words_of(trackers)
         with results.measuring() as options:
@@ -453,8 +496,8 @@ def tapvid(
         videos = PickledVideos(dataset, data.needed_root(dataset, takes_options=False))
     size = videos.size
     if resolution != "default":
-        wanted = "--resolution must be HEIGHTxWIDTH in pixels, such as 256x256, or full"
-        size = None if resolution == "full" else size_of(resolution, wanted)
+        wanted = "--resolution must be HEIGHTxWIDTH in pixels, such as 256x256, or original"
+        size = None if resolution in ("original", "full") else size_of(resolution, wanted)
     try:
         gaps = [float(seconds) for seconds in (gap or "").split(",") if gap]
     except ValueError:
@@ -481,7 +524,9 @@ def _trackers(
     from midway_hub.training.evaluation import trackers
 
     if not kinds or set(kinds) - set(ALL_TRACKERS):
-        raise ValueError(f"--trackers must be of {', '.join(ALL_TRACKERS)}; got {','.join(kinds)!r}")
+        raise ValueError(
+            f"--trackers must be a comma-separated list of {', '.join(ALL_TRACKERS)}; got {','.join(kinds)!r}"
+        )
     out = measuring.get("out")
     encoder = None if features is None else place.network(features)
     found: list[PointTracker] = []
@@ -490,9 +535,9 @@ def _trackers(
         prefix = f"{model}: " if len(models) > 1 else ""
         for kind in kinds:
             if kind == "dynamics" and not network.config.dynamics:
-                console.warning(f"{model} cannot track by {kind}: it has no dynamics")
+                console.warning(f"skipping the {kind} tracker: {model} has no dynamics")
             elif kind in ("track", "flow", "fit") and not network.has_flow_head:
-                console.warning(f"{model} cannot track by {kind}: it has no flow head")
+                console.warning(f"skipping the {kind} tracker: {model} has no flow head")
             elif kind == "track":
                 name = f"{prefix}track"
                 found.append(trackers.PointTracks(network, short_side=short_side, encoder=encoder, name=name))
@@ -515,25 +560,27 @@ def _trackers(
         "still": trackers.StandStill,
     }
     if not models and not found and not set(kinds) & set(peers):
-        raise ValueError(f"to track by {', '.join(kinds)} a network is needed; name one with --model")
+        raise ValueError(f"--trackers {','.join(kinds)} needs a checkpoint; choose one with --model")
     return [*found, *(peers[kind]() for kind in kinds if kind in peers)]
 
 
 @command(writing, panel="Data")
 def write_tapvid(
-    out: Annotated[Path, typer.Argument(help="The pickle to write, such as worlds.pkl.")],
+    file: PositionalOut = None,
+    out: Annotated[Path, typer.Option("--out", "-o", help="Output file.")] = Path("scenes.pkl"),
     dataset: Annotated[str, typer.Option(help=WORLDS_HELP)] = WORLD,
     *,
     data: PointClips,
 ) -> None:
-    """Write synthetic clips with exact tracks and occlusions in the format of TAP-Vid-DAVIS.
+    """Write synthetic clips with ground-truth tracks in the TAP-Vid-DAVIS format.
 
-    Any reader of that benchmark takes the file; here: evaluate tapvid --dataset pickle --root FILE --fps 6.
+    Any TAP-Vid reader can load the file, including: evaluate tapvid --dataset pickle --root FILE --fps 6
 
-    Example: write-tapvid worlds.pkl --worlds 4 --world-size 256x256
+    Example: write-tapvid -o scenes.pkl --scenes 4 --scene-size 256x256
     """
     from midway_hub.training.evaluation.tapvid_data import write_world_pickle
 
+    out = file or out
     videos = data.clips(dataset)
     with console.step_bars() as bars:
         write_world_pickle(videos, out, progress=bars)

@@ -1,6 +1,4 @@
-"""Commands about runs: recipes and trace before one; pretrain, flow, segmentation, segment_motion, resume, reproduce;
-report, export, submit and init.
-"""
+"""Commands that list recipes, start and resume runs, and write their results."""
 
 from __future__ import annotations
 
@@ -10,26 +8,42 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from midway_hub import _console as console
-from midway_hub.training.commands._common import Json, Overrides, Recipe, RunDir, command
+from midway_hub.training.commands._common import Json, Overrides, PositionalOut, Recipe, RunDir, command
 
 if TYPE_CHECKING:
     from midway_hub.training.engine.protocol import Plan
     from midway_hub.training.runs.run import TrainingRun
 
 app = typer.Typer()
+more = typer.Typer()  # the commands that --help lists last
+
+START_HERE = (
+    ("Check the installation (CPU, minutes)", "pretrain smoke"),
+    ("Continue pretraining on your videos (CPU)", "pretrain continue_pico data.path=VIDEOS"),
+    ("Continue from the paper's ViT-S (GPU)", "pretrain continue data.path=VIDEOS"),
+    ("Pretrain a small network from scratch (CPU)", "pretrain small/midway data.source=videos data.path=VIDEOS"),
+    ("Learn optical flow from your videos (GPU)", "flow flow_unsupervised_videos data.path=VIDEOS"),
+    ("Reproduce the paper's pretraining (GPUs)", "pretrain paper/bdd_vits data.path=BDD100K/videos/train"),
+)
+RECIPE_GROUPS = {
+    "": "General recipes, and stages of the bundled checkpoints",
+    "small": "Small versions of every method, for a CPU",
+    "paper": "Published experiments",
+}
+"""Table titles by the folder that a recipe is in."""
 
 
 @command(app, panel="Train")
 def recipes(
     show: Annotated[
         str | None,
-        typer.Option(help="Print this recipe (a name or a file) instead: every key, its value and what it means."),
+        typer.Option(help="Print this recipe (name or file) as YAML, with every key explained."),
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """List the recipes for pretraining, flow and segmentation.
+    """List the recipes, starting with the ones to try first.
 
-    Example: recipes --show smoke > mine.yaml
+    To write your own: recipes --show smoke > mine.yaml
     """
     from midway_hub.training.recipes import kind_of, list_recipes, read_recipe
     from midway_hub.training.runs.run import KINDS, settings_of
@@ -50,8 +64,16 @@ def recipes(
     rows = [(name, kind, " ".join(read_recipe(name, kind=kind).get("description", "").split())) for kind, name in found]
     if as_json:
         console.print_json({name: {"kind": kind, "description": text} for name, kind, text in rows})
-    else:
-        console.table("recipes", ["recipe", "for", "what it is"], rows)
+        return
+    console.table("Start here", ["goal", "python -m midway_hub.training ..."], START_HERE)
+    for folder, title in RECIPE_GROUPS.items():
+        group = [(name, _command_name(kind), text) for name, kind, text in rows if name.rpartition("/")[0] == folder]
+        console.table(title, ["recipe", "command", "description"], group)
+    console.say("New here? See the first table. `recipes --show NAME` explains every key of a recipe.")
+
+
+def _command_name(kind: str) -> str:
+    return kind.replace("_", "-")
 
 
 def _trains(kind: str, text: str) -> None:
@@ -60,8 +82,15 @@ def _trains(kind: str, text: str) -> None:
     def start(
         recipe: Recipe,
         overrides: Overrides = None,
-        run_dir: Annotated[Path | None, typer.Option(help="Where everything is written; default: runs/RECIPE.")] = None,
-        dry_run: Annotated[bool, typer.Option("--dry-run", help="Print every derived number, and do nothing.")] = False,
+        run_dir: Annotated[
+            Path | None,
+            typer.Option(
+                "--run-dir", "--out", "-o", help="Folder for checkpoints, logs and results. Default: runs/RECIPE."
+            ),
+        ] = None,
+        dry_run: Annotated[
+            bool, typer.Option("--dry-run", help="Print the steps, batch size and learning rate without training.")
+        ] = False,
         as_json: Json = False,
     ) -> None:
         from midway_hub.training.runs import run as runs
@@ -74,25 +103,31 @@ def _trains(kind: str, text: str) -> None:
             _run_and_report(run_class(config, run_dir or Path("runs") / recipe.replace("/", "-").removesuffix(".yaml")))
 
     start.__doc__ = text
-    command(app, panel="Train", name=kind)(start)
+    registered = command(app, panel="Train", name=_command_name(kind))(start)
+    if _command_name(kind) != kind:
+        app.command(kind, hidden=True)(registered)
 
 
 _trains(
     "pretrain",
-    """Pretrain by a recipe, from the start or from where the run directory's last checkpoint is.
+    """Pretrain a network on videos or synthetic scenes, without labels.
 
-    Several GPUs: engine.devices=N, torchrun, or `submit` for Slurm. SIGTERM saves, and exits with 75.
+    Ctrl+C or SIGTERM saves a checkpoint and exits with 75; the same command resumes from it. For several GPUs, use
+    engine.devices=N, torchrun, or `submit` on Slurm.
 
-    Examples: pretrain smoke --run-dir runs/smoke; pretrain paper/bdd_vits data.path=/data/bdd100k/videos/train
-    --dry-run
+    Examples: pretrain smoke
+
+    pretrain continue_pico data.path=VIDEOS steps=100
+
+    pretrain paper/bdd_vits data.path=/data/bdd100k/videos/train --dry-run
     """,
 )
 _trains(
     "flow",
-    """Finetune a network for optical flow by a recipe, from the start or from the last checkpoint.
+    """Finetune a network for optical flow.
 
-    start.weights says what it starts from: a registry name, a Hub repo, or the export of a pretraining run.
-    start.freeze=true trains the head alone, start.dynamics=reinitialised keeps the encoder only.
+    start.weights is the checkpoint to start from: a name, a Hub repo, or the export of a pretraining run.
+    start.freeze=true trains only the head; start.dynamics=reinitialised keeps only the encoder.
 
     Examples: flow flow_synthetic_small start.weights=runs/synthetic_small/export
 
@@ -102,7 +137,7 @@ _trains(
 )
 _trains(
     "segmentation",
-    """Train a segmentation head by a recipe, on frozen features or with the whole network.
+    """Train a segmentation head on frozen features, or finetune the whole network.
 
     Examples: segmentation segmentation_synthetic_small start.weights=runs/synthetic_small/export
 
@@ -111,21 +146,23 @@ _trains(
 )
 _trains(
     "segment_motion",
-    """Learn to mark what moves, without labels: masks of single frames that explain how a video moves.
+    """Train a moving-object segmenter on videos, without labels.
 
-    Examples: segment_motion small/segment_motion
+    The network predicts masks from single frames, and is trained so that they explain the optical flow.
 
-    segment_motion segment_motion_videos data.path=MY_VIDEOS --dry-run
+    Examples: segment-motion small/segment_motion
+
+    segment-motion segment_motion_videos data.path=VIDEOS --dry-run
     """,
 )
 
 
 @command(app, panel="Train")
 def resume(run_dir: RunDir, overrides: Overrides = None) -> None:
-    """Resume a run of any kind from its last checkpoint. The result is identical to an uninterrupted run.
+    """Resume a run from its last checkpoint.
 
-    Only what does not say what is learned may be overridden, e.g. engine.log_every or data.workers; and steps=N (or
-    epochs=N) makes a run longer.
+    The result is identical to an uninterrupted run. Overrides must not affect the result (e.g. engine.log_every,
+    data.workers), except that steps=N or epochs=N extends the run.
     """
     from midway_hub.training.recipes.configuration import lengthened
     from midway_hub.training.runs.run import kind, kind_of_run
@@ -137,16 +174,17 @@ def resume(run_dir: RunDir, overrides: Overrides = None) -> None:
     _run_and_report(run(config, run_dir, longer=longer is not None))
 
 
-@command(app, panel="Train")
+@command(more, panel="More")
 def reproduce(
-    name: Annotated[str, typer.Argument(help="What to make, e.g. midway_pico, or a chain's YAML file.")],
+    name: Annotated[str, typer.Argument(help="Checkpoint to train, e.g. midway_pico, or a YAML file of kind chain.")],
     overrides: Overrides = None,
-    out: Annotated[Path | None, typer.Option("--out", "-o", help="Where everything goes; default: runs/NAME.")] = None,
-    scale: Annotated[str | None, typer.Option(help="A reduced version, e.g. cpu for two cores.")] = None,
+    out: Annotated[Path | None, typer.Option("--out", "-o", help="Output folder. Default: runs/NAME.")] = None,
+    scale: Annotated[str | None, typer.Option(help="Size of the run, e.g. cpu for two cores.")] = None,
 ) -> None:
-    """Train a checkpoint from scratch: pretraining, then heads, to an exported, verified network with a card.
+    """Train a released checkpoint from scratch: pretraining, then its heads.
 
-    Stop it any time; the same command resumes it. Overrides apply to every stage.
+    The result is exported with a model card and verified. If interrupted, run the same command to resume. Overrides
+    apply to every stage.
 
     Example: reproduce midway_pico --scale cpu
     """
@@ -166,9 +204,9 @@ def reproduce(
         console.say(f"{made}: load it with MidwayNetwork.from_pretrained({str(made)!r})")
 
 
-@command(app, panel="Train")
+@command(more, panel="More")
 def trace(recipe: Recipe, overrides: Overrides = None) -> None:
-    """Print one step on the CPU as a reading map: shapes, losses, parameter groups, moving averages."""
+    """Run one pretraining step on the CPU and print its shapes, losses and parameter groups."""
     from midway_hub.training.runs.preparation import trace_run
     from midway_hub.training.runs.pretraining_config import load_config
 
@@ -200,13 +238,21 @@ def _show_plan(plan: Plan, *, as_json: bool) -> None:
         console.print_json({derived.name: derived.value for derived in plan.derived})
     else:
         console.table(
-            "the run", ["number", "value", "because"], [(d.name, text(d.value), d.reason) for d in plan.derived]
+            "Training plan",
+            ["quantity", "value", "derived from"],
+            [(d.name, text(d.value), d.reason) for d in plan.derived],
         )
 
 
 @command(app, panel="Results")
-def report(run_dir: RunDir, out: Annotated[Path | None, typer.Option("--out", "-o", help="Where to.")] = None) -> None:
-    """Write the page of a run: curves, sample crops, incidents. Works during a run."""
+def report(
+    run_dir: RunDir,
+    out: Annotated[Path | None, typer.Option("--out", "-o", help="Output file. Default: RUN_DIR/report.html.")] = None,
+) -> None:
+    """Write a run's HTML report: curves, sample crops and incidents.
+
+    Also works while the run is training.
+    """
     from midway_hub.training.report import write_report
 
     console.say(str(write_report(run_dir, out=out)))
@@ -215,45 +261,57 @@ def report(run_dir: RunDir, out: Annotated[Path | None, typer.Option("--out", "-
 @command(app, panel="Results")
 def export(
     run_dir: RunDir,
-    out: Annotated[Path, typer.Argument(help="Folder to write; must be new or empty.", show_default=False)],
-    step: Annotated[int | None, typer.Option(help="Which checkpoint; default: the newest whole one.")] = None,
-    dtype: Annotated[str, typer.Option(help="float32, float16 or bfloat16.")] = "float32",
+    folder: PositionalOut = None,
+    out: Annotated[
+        Path | None,
+        typer.Option("--out", "-o", help="Output folder, new or empty. Default: the run's name with -export."),
+    ] = None,
+    step: Annotated[
+        int | None, typer.Option(help="Step of the checkpoint to export. Default: the latest complete one.")
+    ] = None,
+    dtype: Annotated[str, typer.Option(help="Storage dtype: float32, float16 or bfloat16.")] = "float32",
     licence: Annotated[
         str | None, typer.Option("--license", "--licence", help="Licence of the weights, e.g. cc-by-4.0.")
     ] = None,
-    name: Annotated[str | None, typer.Option(help="What the card calls the network.")] = None,
-    best: Annotated[bool, typer.Option("--best", help="The best weights kept by evaluation.keep_best.")] = False,
+    name: Annotated[str | None, typer.Option(help="Model name for the model card.")] = None,
+    best: Annotated[
+        bool, typer.Option("--best", help="Export the best weights, as chosen by evaluation.keep_best.")
+    ] = False,
 ) -> None:
-    """Write a run's weights as a folder that MidwayNetwork.from_pretrained loads, with a card of measured facts."""
+    """Export a run's weights and a model card for MidwayNetwork.from_pretrained."""
     from midway_hub.training.runs.run import kind, kind_of_run
 
     run = kind(kind_of_run(run_dir))
+    out = out or folder or Path(f"{run_dir.resolve().name}-export")
     written = run.export(run_dir, out, step=step, dtype=dtype, licence=licence, name=name, best=best)
     console.say(f"{written}: load it with MidwayNetwork.from_pretrained({str(written)!r})")
 
 
-@command(app, panel="Results")
+@command(app, panel="Train")
 def submit(
     recipe: Recipe,
     overrides: Overrides = None,
-    run_dir: Annotated[Path, typer.Option(help="Where everything is written; all nodes must see it.")] = Path(
-        "runs/job"
-    ),
-    nodes: int = 1,
-    processes: Annotated[int, typer.Option(help="Training processes on every node, a GPU each.")] = 1,
-    gpus: Annotated[bool, typer.Option(help="Whether every process gets a GPU.")] = True,
-    cpus: Annotated[int, typer.Option(help="CPU cores of every process.")] = 8,
-    hours: Annotated[float, typer.Option(help="Time of one submission; the run is saved and queued again.")] = 24.0,
-    partition: str | None = None,
-    account: str | None = None,
-    qos: str | None = None,
+    run_dir: Annotated[
+        Path,
+        typer.Option("--run-dir", "--out", "-o", help="Folder for checkpoints, logs and results, shared by all nodes."),
+    ] = Path("runs/job"),
+    nodes: Annotated[int, typer.Option(help="Number of nodes.")] = 1,
+    processes: Annotated[int, typer.Option(help="Training processes per node, one GPU each.")] = 1,
+    gpus: Annotated[bool, typer.Option(help="Request a GPU for each process.")] = True,
+    cpus: Annotated[int, typer.Option(help="CPU cores per process.")] = 8,
+    hours: Annotated[
+        float, typer.Option(help="Time limit per job. The run is saved and requeued before it expires.")
+    ] = 24.0,
+    partition: Annotated[str | None, typer.Option(help="Slurm partition.")] = None,
+    account: Annotated[str | None, typer.Option(help="Slurm account.")] = None,
+    qos: Annotated[str | None, typer.Option(help="Slurm quality of service.")] = None,
     memory_gb: Annotated[float | None, typer.Option(help="Memory per node in GB; default: the cluster's.")] = None,
     constraint: Annotated[str | None, typer.Option(help="Required node features, e.g. 'a100|h100'.")] = None,
-    save_seconds: Annotated[int, typer.Option(help="Seconds before the time limit at which the run is saved.")] = 180,
-    cluster: Annotated[str, typer.Option(help="slurm, or local for processes on this machine.")] = "slurm",
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the sbatch script only.")] = False,
+    save_seconds: Annotated[int, typer.Option(help="Save a checkpoint this many seconds before the time limit.")] = 180,
+    cluster: Annotated[str, typer.Option(help="slurm, or local to run on this machine.")] = "slurm",
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only print the sbatch script.")] = False,
 ) -> None:
-    """Hand a run of any kind to Slurm: saved before its time is up, queued again, and resumed."""
+    """Submit a run to Slurm, with automatic requeueing and resuming."""
     from midway_hub.training.recipes import kind_of
     from midway_hub.training.runs import submit as jobs
     from midway_hub.training.runs.run import kind
@@ -279,19 +337,21 @@ def submit(
         return
     arguments = (name, recipe, *wanted, "--run-dir", str(run_dir))
     job = jobs.submit(arguments, run_dir=run_dir, resources=resources, cluster=cluster)  # type: ignore[arg-type]
-    console.say(f"job {job.job_id}; its output: {job.paths.stdout}")
+    console.say(f"submitted job {job.job_id}; log: {job.paths.stdout}")
 
 
-@command(app, panel="Results")
+@command(more, panel="More")
 def init(
     recipe: Annotated[
-        str, typer.Argument(help="A recipe of kind init, or of kind pretrain: what its training begins with.")
+        str, typer.Argument(help="A recipe of kind init, or a pretraining recipe for its initial weights.")
     ],
-    out: Annotated[Path, typer.Argument(help="Folder to write config.json, model.safetensors, ... into.")],
+    folder: PositionalOut = None,
+    out: Annotated[Path | None, typer.Option("--out", "-o", help="Output folder. Default: the recipe's name.")] = None,
 ) -> None:
-    """Write the seeded, untrained checkpoint that a recipe describes."""
+    """Write a recipe's untrained checkpoint, with seeded random weights."""
     from midway_hub.training.runs.chain import initialise
 
+    out = out or folder or Path(Path(recipe).stem)
     net = initialise(recipe, out)
     count = sum(parameter.numel() for parameter in net.parameters())
     console.say(f"{out}: {count / 1e6:.2f} M parameters, {net.dtype}, untrained")
