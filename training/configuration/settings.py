@@ -79,9 +79,9 @@ class Settings(BaseModel):
     def _is_of_its_kind(cls, value: Any, info: ValidationInfo) -> Any:
         annotation = cls.model_fields[info.field_name or ""].annotation
         if _holds_truth(value) and is_number(annotation):
-            raise ValueError("a truth value is not a number")
+            raise ValueError("expected a number, not a boolean")
         if isinstance(value, str) and not value.strip() and is_path(annotation):
-            raise ValueError("the path is empty; write . for the folder that you are in")
+            raise ValueError("the path is empty; use . for the current folder")
         return value
 
     @field_validator("*", mode="after")
@@ -105,7 +105,7 @@ def from_home(path: Path) -> Path:
     try:
         return path.expanduser()
     except RuntimeError:
-        raise ValueError(f"{path} begins with the home folder of a user that this machine does not know") from None
+        raise ValueError(f"cannot expand ~ in {path}: no such user; give the full path") from None
 
 
 def _expanded(value: Any) -> Any:
@@ -126,7 +126,7 @@ def did_you_mean(key: str, known: Iterable[str], *, prefix: Sequence[str] = ()) 
     close = difflib.get_close_matches(key, known, n=2)
     if close:
         return "; did you mean " + " or ".join(repr(".".join([*prefix, name])) for name in close) + "?"
-    return f"; there are: {', '.join(known)}"
+    return f"; choose from: {', '.join(known)}"
 
 
 # Quirks of released code, each a switch: on where weights were made so, else off.
@@ -136,17 +136,18 @@ class Oddities(Settings):
     """The `compat` section: what loop and data of a released recipe do otherwise. A method adds its own."""
 
     sampler_repeats_order: bool = False
-    """The sampler is never told the epoch: files come in the same order in every pass."""
+    """The sampler is not reseeded per epoch, so files come in the same order in every pass."""
 
     lr_counts_repeats: bool = False
-    """The learning rate is scaled as if every visit gave five pairs, also where it gives one."""
+    """The learning rate is scaled as if five pairs were sampled per video, even when only one is."""
 
     epochs_advance_by_repeats: bool = False
-    """The epoch counter moves by the number of pairs per visit, once in every pass over the files. The frozen last
-    layer and the logged epoch follow it; schedules are linear in the step all the same."""
+    """The epoch counter advances by `data.pairs_per_visit` after each pass over the files. This affects the logged
+    epoch and when the last layer is unfrozen; schedules still follow the step.
+    """
 
     same_seed_on_every_rank: bool = False
-    """Every process draws the same random numbers: for the frames of its pairs, for their views, for drop path."""
+    """All processes use the same random seed for frame sampling, augmentation and drop path."""
 
     def switched_on(self) -> list[str]:
         return [name for name in type(self).model_fields if getattr(self, name)]
@@ -156,17 +157,22 @@ class Compat(Oddities):
     """What the released code of Midway and its two-frame DINO does. Weights that the authors released were made so."""
 
     teacher_momentum_over_samples: bool = False
-    """The teacher momentum's cosine has one entry per sample but is read per step, so it hardly leaves its start."""
+    """The teacher momentum schedule has one entry per sample but is indexed by step, so it barely leaves its initial
+    value.
+    """
 
     weight_decay_first_group_only: bool = False
-    """The weight-decay schedule reaches the student's matrices alone; the dynamics' keep AdamW's default of 0.01."""
+    """The weight decay schedule applies only to the student's weight matrices; the dynamics keep AdamW's default of
+    0.01.
+    """
 
     warmup_ends_at_peak: bool = False
-    """The warm-up's table of W entries has both ends in it: its last entry is at the peak, one before the cosine starts
-    there, so that the rate rises by 1/(W - 1) of the peak at a time."""
+    """A warm-up of W steps includes both end points: the learning rate rises by 1/(W - 1) of the peak per step and
+    reaches the peak one step before the cosine starts.
+    """
 
     clip_student_only: bool = False
-    """Gradients of encoder and head are clipped, per tensor; those of the dynamics are not clipped."""
+    """Gradients of the encoder and head are clipped per tensor; those of the dynamics are not clipped."""
 
 
 # Keys as they were spelled before
@@ -201,7 +207,7 @@ def _twice(key: str, values: Mapping[str, Any]) -> bool:
 
 @cache
 def _note(old: str) -> None:
-    _log.warning("the key %s is spelled %s now; it is read as that", old, RENAMED[old])
+    _log.warning("the key %s has been renamed to %s; the old name still works", old, RENAMED[old])
 
 
 # What a type annotation admits
@@ -296,7 +302,7 @@ class KeywordsOf:
     def _known(self, values: Any) -> Any:
         if isinstance(values, Mapping):
             for key in [key for key in values if key in self._without]:
-                raise ValueError(f"leave {key} out of the {self._called}: {self._without[key]}")
+                raise ValueError(f"remove {key} from the {self._called} section: {self._without[key]}")
         return values
 
     def _given(self, section: BaseModel) -> dict[str, Any]:

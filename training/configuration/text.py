@@ -48,21 +48,21 @@ def parse_yaml(text: str, where: str) -> Any:
         return yaml.load(text, _Loader)
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
-        place = "" if mark is None else f" in line {mark.line + 1}, column {mark.column + 1}"
+        place = "" if mark is None else f" at line {mark.line + 1}, column {mark.column + 1}"
         raise YamlError(f"{where} is not valid YAML{place}: {error.problem or error.context}{_advice(error)}") from None
     except yaml.reader.ReaderError as error:
         seen = f"the character {chr(error.character)!r}" if isinstance(error.character, int) else "bytes"
         raise YamlError(
-            f"{where} is not valid YAML: {seen} at position {error.position} is not allowed in text"
+            f"{where} is not valid YAML: {seen} at position {error.position} is not allowed; remove it"
         ) from None
     except _RefusedError as error:
         raise YamlError(f"{where}: {error}") from None
     except (ValueError, OverflowError) as error:  # such as a number of more digits than Python reads
         raise YamlError(f"{where} is not valid YAML: {error}") from None
     except (LookupError, TypeError, AttributeError):  # PyYAML's, of `!!bool maybe` and `!!timestamp noon`
-        raise YamlError(f"{where} is not valid YAML: a value is not what its !!tag says") from None
+        raise YamlError(f"{where} is not valid YAML: a value does not match its !!tag; fix or remove the tag") from None
     except RecursionError:
-        raise YamlError(f"{where} is nested too deeply to be read") from None
+        raise YamlError(f"{where} is nested too deeply; flatten it") from None
 
 
 def read_yaml(path: Path) -> Any:
@@ -95,7 +95,7 @@ def flow_yaml(value: Any) -> str:
 def _advice(error: yaml.MarkedYAMLError) -> str:
     if "alias" in f"{error.problem} {error.context}" or "an anchor" in str(error.context):
         return "; text that begins with * or & needs quotes"
-    return "; YAML is indented with spaces" if "\\t" in str(error.problem) else ""
+    return "; indent YAML with spaces, not tabs" if "\\t" in str(error.problem) else ""
 
 
 class _Loader(yaml.SafeLoader):
@@ -114,11 +114,8 @@ class _Loader(yaml.SafeLoader):
             line = key.start_mark.line + 1
             if (key.tag, key.value) in lines:
                 first = lines[key.tag, key.value]
-                place = f"in lines {first} and {line}" if first != line else f"in line {first}"
-                raise _RefusedError(
-                    f"the key {key.value!r} stands twice, {place}; the first would be lost: put both together, or "
-                    "rename one"
-                )
+                place = f"on lines {first} and {line}" if first != line else f"on line {first}"
+                raise _RefusedError(f"duplicate key {key.value!r} {place}; merge the two entries or rename one")
             lines[key.tag, key.value] = line
         return node
 
@@ -137,11 +134,11 @@ def _refuse_endless(node: yaml.Node, sizes: dict[int, int | None]) -> int:
         sizes[id(node)] = 1 + sum(_refuse_endless(part, sizes) for part in held)
     size = sizes[id(node)]
     if size is None:
-        raise _RefusedError(f"the value in line {line} holds itself by an alias; write out what it should hold")
+        raise _RefusedError(f"the value on line {line} refers to itself through an alias; write it out instead")
     if size > _MOST_VALUES:
         raise _RefusedError(
-            f"the value in line {line} holds more than {_MOST_VALUES:,} values, counting every alias; write out what "
-            "is needed"
+            f"the value on line {line} expands to more than {_MOST_VALUES:,} values through aliases; write out only "
+            "what is needed"
         )
     return size
 
@@ -183,7 +180,7 @@ def overridden(
             path = [settings.spelled(part) for part in key.strip().split(".")]
             if not equals or not all(part.strip() for part in path):
                 raise ConfigError(
-                    f"{override!r} is not an override; write section.key=value, e.g. engine.precision=bf16"
+                    f"invalid override {override!r}; expected section.key=value, e.g. engine.precision=bf16"
                 )
             _assign(changed, path, _read(path, text, root, changed))
     return changed
@@ -210,7 +207,7 @@ def _read(path: Sequence[str], text: str, root: type[settings.Settings] | None, 
     try:
         return parse_yaml(text, repr(text)) if text.lstrip()[:1] in ("[", "{", '"', "'") else parse_scalar(text)
     except YamlError as error:
-        raise ConfigError(f"cannot read the override {'.'.join(path)}={text}: {error}") from None
+        raise ConfigError(f"cannot parse the override {'.'.join(path)}={text}: {error}") from None
 
 
 def _unquoted(text: str) -> str:
@@ -231,7 +228,7 @@ def _assign(values: dict[str, Any], path: Sequence[str], value: Any) -> None:
         if not isinstance(section, dict):
             above = ".".join(path[:depth])
             raise ConfigError(
-                f"{'.'.join(path)} lies below {above}, which is {section!r} and no section; give {above} as a whole"
+                f"cannot set {'.'.join(path)}: {above} is the value {section!r}, not a section; set {above} itself"
             )
     name, below = path[-1], section.get(path[-1])
     both = isinstance(value, dict) and isinstance(below, dict)
@@ -244,5 +241,5 @@ def _remove(values: dict[str, Any], path: str) -> None:
     for name in sections:
         parent = parent.get(name) if isinstance(parent, dict) else None
     if not isinstance(parent, dict) or key not in parent:
-        raise ConfigError(f"~{path} takes a key out that the recipe does not have")
+        raise ConfigError(f"cannot remove {path}: the recipe does not set it; drop ~{path}")
     del parent[key]

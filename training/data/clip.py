@@ -107,7 +107,7 @@ class SampleError(RuntimeError):
 def too_short(name: str, kept: str, frames: Frames, gap: object) -> SampleError:
     """Return the error about a video whose frames (`kept`, in words) hold no clip."""
     room = f"a gap of {gap}" if frames.kind == "pair" else f"{frames.count} frames that are {gap} apart"
-    return SampleError(name, f"too short: it has {kept}, which leaves no room for {room}", always=True)
+    return SampleError(name, f"too short for {room}: it has {kept}", always=True)
 
 
 def make_clips(

@@ -68,8 +68,9 @@ class Quarantine:
         rejected = sum(until > passes for until in self._until.values())
         if exceeds(rejected, self._items, self._max_rejected):
             raise TooManyRejectedError(
-                f"{rejected} of {self._items} items of the data cannot be read, more than the share "
-                f"data.max_rejected={self._max_rejected:g}; fix or remove them, or allow more:\n{self.listed()}"
+                f"{rejected} of {self._items} items cannot be read, more than "
+                f"data.max_rejected={self._max_rejected:g} allows; fix or remove them, or raise the limit:\n"
+                f"{self.listed()}"
             )
 
     def records(self) -> list[dict[str, str]]:
@@ -202,7 +203,7 @@ class VisitDataset(Dataset[Visited]):
     def _sample(self, clip: Clip, number: int) -> Any:
         height, width = clip.first.shape[:2]
         if min(height, width) < 2:
-            raise SampleError(clip.name, f"its frames are {width}x{height} pixels, too small for views", always=True)
+            raise SampleError(clip.name, f"its frames are {width}x{height} pixels, too small to crop", always=True)
         draw = draw_views(self._needs, (height, width), generator(self._seed, "views", number))
         if not self._makes and not clip.features:
             return self._flow.with_flow(clip) if self._flow is not None and self._flow.comes_with_data else clip, draw

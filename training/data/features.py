@@ -46,7 +46,7 @@ SHARD_BYTES = 2**28  # approximate size of a file, which is lost when a process 
 PIXELS = 4  # side of a patch in the small pictures
 OPEN = 256  # files that a process keeps open
 SHARED_FROM = 16  # videos per process from which processes share videos; fewer are shared file by file
-REMEDY = "delete it and run the same cache-features command again, which resumes"
+REMEDY = "delete it and run the same cache-features command again to recompute it"
 
 Dtype = Literal["float16", "float32"]
 Encode = Callable[[Tensor], Mapping[int, Tensor]]
@@ -87,13 +87,18 @@ class FeatureFacts:
 def read_facts(folder: Path) -> tuple[FeatureFacts, list[str]]:
     """Read the facts of a folder, and the names of its videos; errors as of `FeatureSource`."""
     if not folder.is_dir():
-        raise FileNotFoundError(f"data.path: there is no folder {folder}; the command cache-features makes one")
+        raise FileNotFoundError(f"data.path: folder {folder} not found; create it with the cache-features command")
     record = folder / RECORD
     if not record.is_file():
-        raise FeaturesError(f"{folder} holds no features ({RECORD} is missing); the command cache-features makes them")
+        raise FeaturesError(
+            f"{folder} contains no features ({RECORD} is missing); create them with the cache-features command"
+        )
     said = read_json(record, REMEDY, keys=("facts", "videos"))
     if not isinstance(said["facts"], dict) or said["facts"].get("format") != FORMAT:
-        raise FeaturesError(f"{record} is of another version of this package (wanted: {FORMAT}); recompute it")
+        raise FeaturesError(
+            f"{record} was written by another version of this package (expected {FORMAT}); run cache-features again "
+            "in a new folder"
+        )
     values: dict[str, Any] = {k: tuple(v) if isinstance(v, list) else v for k, v in said["facts"].items()}
     try:
         return FeatureFacts(**values), [str(name) for name in said["videos"]]
@@ -146,13 +151,16 @@ class FeatureSource:
         missing = [video for video in self.videos if video not in found]
         if missing:
             raise FeaturesError(
-                f"the features in {path} are not finished: {len(missing)} of {len(self.videos)} videos are missing, "
-                f"first {missing[0]}; run the same cache-features command again, it resumes"
+                f"the features in {path} are incomplete: {len(missing)} of {len(self.videos)} videos are missing "
+                f"(first: {missing[0]}); run the same cache-features command again to resume"
             )
         self._shards = [found[video] for video in self.videos]
         self._rows = [[_count_frames(shard) for shard in shards] for shards in self._shards]
         if not any(map(sum, self._rows)):
-            raise FeaturesError(f"{path} holds no frame: none of its {len(self.videos)} videos could be read")
+            raise FeaturesError(
+                f"{path} contains no frames: none of its {len(self.videos)} videos could be read; check the videos "
+                "and run cache-features again"
+            )
 
     def __len__(self) -> int:
         return len(self.videos)
@@ -314,7 +322,7 @@ def forecast_features(
     headers, reasons = read_headers([path for _, path in videos], writer.choice)
     seconds = next((rate for header in headers if (rate := _seconds_per_frame(header.path, writer, reasons))), None)
     if seconds is None:
-        raise FeaturesError(f"none of the videos that were looked at can be read; the first: {reasons[0]}")
+        raise FeaturesError(f"none of the sampled videos can be read; check data.path. First error: {reasons[0]}")
     frames = round(len(videos) / min(HEADERS, len(videos)) * sum(header.kept for header in headers))
     processes = min(processes, max(1, frames))
     size = frames * writer.facts.frame_bytes
@@ -387,8 +395,8 @@ def _stored(tokens: Tensor, facts: FeatureFacts) -> np.ndarray:
     dtype = getattr(torch, facts.dtype)
     if tokens.numel() and (largest := float(tokens.abs().max())) > torch.finfo(dtype).max:
         raise FeaturesError(
-            f"features of {facts.encoder} reach {largest:.3g}, and float16 ends at 65504: keep them with --dtype "
-            "float32, in a new folder"
+            f"features of {facts.encoder} reach {largest:.3g}, above float16's maximum of 65504; use --dtype float32 "
+            "and a new folder"
         )
     return tokens.to(dtype).cpu().numpy()
 

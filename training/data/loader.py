@@ -77,14 +77,16 @@ def read_micro_batches(
             quarantine.add(batch["rejected"], number * sampler.share / sampler.items)
             if any(found is None for found in batch.values()):
                 listed = quarantine.listed()
-                raise TooManyRejectedError(f"no item of the data gives what micro-batch {number} needs:\n{listed}")
+                raise TooManyRejectedError(
+                    f"no usable item was found for micro-batch {number}; fix or remove these:\n{listed}"
+                )
             yield batch
     except RuntimeError as error:
         if "DataLoader worker (pid" not in str(error):
             raise
         raise ReadingProcessDiedError(
-            f"a process that reads the data died ({error}). Usually memory ran out: lower data.workers "
-            f"({workers}) or data.prefetch ({prefetch}), or raise the limit of /dev/shm"
+            f"a data loader worker died ({error}), probably out of memory; lower data.workers ({workers}) or "
+            f"data.prefetch ({prefetch}), or enlarge /dev/shm"
         ) from error
 
 
@@ -278,28 +280,28 @@ class ReplaySettings(Settings):
     """Old data that is mixed into new data; settings that are not given here are those of `data`."""
 
     share: float = Field(0.0, ge=0, lt=1)
-    """Share of every micro-batch that is replayed, in whole visits, at least one; 0: nothing is."""
+    """Fraction of each micro-batch taken from the replay data, rounded to at least one video; 0 disables replay."""
 
     source: Literal["synthetic", "videos", "frames", "pack", "webdataset", "huggingface"] = "synthetic"
-    """As `data.source`."""
+    """Like `data.source`."""
 
     path: Place | None = None
-    """As `data.path`."""
+    """Like `data.path`."""
 
     pattern: str = "*"
-    """As `data.pattern`."""
+    """Like `data.pattern`."""
 
     gap: GapSettings | None = None
-    """As `data.gap`; null: that one."""
+    """Like `data.gap`; null: the same as `data.gap`."""
 
     world: WorldSettings | None = None
-    """As `data.world`; null: that one."""
+    """Like `data.world`; null: the same as `data.world`."""
 
     @model_validator(mode="after")
     def _comes_from_somewhere(self) -> ReplaySettings:
         check_place("replay", self.source, self.path)
         if self.path is not None and not self.share:
-            raise ValueError("replay.path is given, and replay.share=0 replays nothing of it; set replay.share")
+            raise ValueError("replay.path has no effect with replay.share=0; set e.g. replay.share=0.25")
         return self
 
     def visits(self, together: int) -> int:
@@ -308,8 +310,8 @@ class ReplaySettings(Settings):
             return 0
         if together < 2:
             raise ValueError(
-                f"replay.share={self.share:g} needs at least 2 visits in a micro-batch, one of them new, and there is "
-                f"{together}: raise data.visits_per_step, or lower engine.accumulate"
+                f"replay.share={self.share:g} needs at least 2 videos per micro-batch (one new, one replayed), got "
+                f"{together}; raise data.visits_per_step or lower engine.accumulate"
             )
         return min(together - 1, max(1, round(self.share * together)))
 

@@ -1,4 +1,4 @@
-"""The requirements of a method on its data: frames, groups of views, flow. The loader knows no method."""
+"""What a method requires of its data: frames, groups of views and flow. The loader depends only on these."""
 
 from abc import abstractmethod
 from collections.abc import Mapping
@@ -12,12 +12,12 @@ from midway_hub.training.configuration.settings import Settings
 
 def _ordered(interval: tuple[float, float]) -> tuple[float, float]:
     if interval[0] > interval[1]:
-        raise ValueError(f"the lower end {interval[0]} is above the upper end {interval[1]}; swap them")
+        raise ValueError(f"the minimum {interval[0]} is above the maximum {interval[1]}; swap them")
     return interval
 
 
 def within(low: float, high: float) -> AfterValidator:
-    """Declare that a setting is a range [least, most] between two bounds: `Annotated[Range, within(0, 1)]`.
+    """Declare that a setting is a range [min, max] between two bounds: `Annotated[Range, within(0, 1)]`.
 
     Args:
         low: Lowest allowed value.
@@ -30,7 +30,7 @@ def within(low: float, high: float) -> AfterValidator:
     def check(value: tuple[float, float], info: ValidationInfo) -> tuple[float, float]:
         if not low <= value[0] <= value[1] <= high:
             given = f"[{low:g}, {high:g}], got {list(value)}"
-            raise ValueError(f"{info.field_name} is a range [least, most] within {given}")
+            raise ValueError(f"{info.field_name} must be a range [min, max] within {given}")
         return value
 
     return AfterValidator(check)
@@ -52,15 +52,15 @@ class ColorRecipe(Settings):
     """Augmentations that differ between the views of a group; jitter and grayscale are the same for all."""
 
     blur: Probability
-    """Share of the views that are blurred."""
+    """Probability of Gaussian blur."""
 
     solarize: Probability
-    """Share of the views whose bright half is inverted."""
+    """Probability of solarization."""
 
 
 @dataclass(frozen=True)
 class Palette:
-    """How colours change in the views of a group."""
+    """The colour augmentation of a group of views."""
 
     jitter: tuple[float, float, float, float] = (0.4, 0.4, 0.2, 0.1)  # brightness, contrast, saturation, hue (turns)
     jitter_probability: float = 0.8  # share of the views whose colours are jittered
@@ -72,11 +72,11 @@ class Palette:
 class Frames:
     """Which frames of a video make up a clip.
 
-    `single`, `pair` and `window` are neighbours `data.gap` apart, the same for all of a window; a `sandwich` is past,
-    current and future at shares of the video's length.
+    The frames of a `single`, `pair` or `window` are `data.gap` apart, with one gap for the whole window. A `sandwich`
+    is a past, a current and a future frame, spaced by fractions of the video's length.
 
     Raises:
-        ValueError: `count` does not fit `kind`.
+        ValueError: `count` does not match `kind`.
     """
 
     kind: Literal["single", "pair", "window", "sandwich"]
@@ -87,7 +87,7 @@ class Frames:
     def __post_init__(self) -> None:
         fixed = {"single": 1, "pair": 2, "sandwich": 3}.get(self.kind)
         if (fixed is not None and self.count != fixed) or self.count < 1:
-            raise ValueError(f"a {self.kind} has {fixed or 'at least one'} frame(s), got count={self.count}")
+            raise ValueError(f"a {self.kind} must have {fixed or 'at least one'} frame(s), got count={self.count}")
 
     def __str__(self) -> str:
         return {"single": "1 frame", "pair": "2 frames"}.get(self.kind, f"{self.count} frames ({self.kind})")
@@ -98,10 +98,10 @@ PAIR = Frames("pair", 2)
 
 @dataclass(frozen=True)
 class Crops:
-    """One named group of views. In a batch they are (B, V, 3, h, w): all of the first frame, then of the next one, ...
+    """A named group of views, batched as (B, V, 3, h, w) and ordered by frame.
 
-    With `geometry`, `GROUP/to_frame` (B, V, 2, 3) is handed on, from pixels of a view to pixels of its frame; the first
-    pixel's middle is at 0.5.
+    With `geometry`, the batch also contains `GROUP/to_frame` (B, V, 2, 3), the affine map from view pixels to frame
+    pixels; the centre of the first pixel is at 0.5.
     """
 
     size: tuple[int, int]  # height and width of the views
@@ -129,7 +129,7 @@ class Crops:
         return bool(self.rotate) or self.scale != (1.0, 1.0) or bool(self.affine_flip)
 
     def of(self, frames: Frames) -> tuple[int, ...]:
-        """List the frames that the group is cut from.
+        """List the frames that the group is cropped from.
 
         Args:
             frames: The frames of a clip.
@@ -151,18 +151,20 @@ class Crops:
         which = self.of(frames)
         where = f"within {self.within}" if self.within else "of the frame"
         boxes = f"{self.count} box{'es' if self.count > 1 else ''}"
-        owner = "of one frame" if len(which) == 1 else "shared by all frames" if self.same_box else "of every frame"
+        owner = "of one frame" if len(which) == 1 else "shared by all frames" if self.same_box else "per frame"
         size = f"{self.size[0]} px" if self.size[0] == self.size[1] else f"{self.size[0]}x{self.size[1]} px"
         words = [f"{boxes} {owner}", size, f"area {_range(self.area)} {where}"]
-        words += [f"mirrored in {self.flip:.0%}"] if self.flip else []
-        words += [f"turned by up to {self.rotate:g} degrees, scaled by {_range(self.scale)}"] if self.has_affine else []
-        words += ["not shown" if not self.pixels else "colours changed" if self.color else "colours kept"]
+        words += [f"flipped with probability {self.flip:.0%}"] if self.flip else []
+        words += (
+            [f"rotated by up to {self.rotate:g} degrees, scaled by {_range(self.scale)}"] if self.has_affine else []
+        )
+        words += ["not shown" if not self.pixels else "colour augmentation" if self.color else "no colour augmentation"]
         return ", ".join(words)
 
 
 @dataclass(frozen=True)
 class Needs:
-    """All that a method asks of the data: loader, doctor and contact sheet read this and know no method.
+    """Everything that a method requires of the data; read by the loader, the doctor and the sample previews.
 
     Raises:
         ValueError: A group's name contains a slash, a group refers to a later group or a missing frame, or `flow_on` is
@@ -178,22 +180,24 @@ class Needs:
         count, seen = self.frames.count, set()
         for name, crops in self.crops.items():
             if "/" in name:
-                raise ValueError(f"a group of views cannot be called {name!r}: the slash is for what belongs to it")
+                raise ValueError(f"the name of a group of views must not contain a slash, got {name!r}")
             if crops.within is not None and crops.within not in seen:
-                raise ValueError(f"group {name} is cut from {crops.within!r}, which has to stand before it")
+                raise ValueError(f"group {name} is cropped from {crops.within!r}, which must be listed before it")
             if not all(0 <= frame < count for frame in crops.of(self.frames)):
-                raise ValueError(f"group {name} is cut from frames {crops.frames}; a clip has 0 to {count - 1}")
+                raise ValueError(
+                    f"group {name} uses frames {crops.frames}, but a clip only has frames 0 to {count - 1}"
+                )
             seen.add(name)
         if not self.flow:
             return
         on = self.crops.get(self.flow_on or "")
         if on is None or on.count != 1 or on.flip is not None or not (on.same_box or count == 1):
             raise ValueError(
-                f"flow goes with a group of one unmirrored box that all frames share, got flow_on={self.flow_on!r}"
+                f"flow_on must name a group with one unflipped box shared by all frames, got flow_on={self.flow_on!r}"
             )
 
     def describe(self) -> list[str]:
-        """Return one line per group of views, and one on flow, that say what they are."""
+        """Describe each group of views and the flow, one line each."""
         lines = [f"{name}: {crops.describe(self.frames)}" for name, crops in self.crops.items()]
         if self.flow:
             pairs = ", ".join(f"{i} to {j}" for i, j in self.flow)
@@ -202,11 +206,11 @@ class Needs:
 
 
 class Views(Settings):
-    """The `views` section of a method: sizes and ranges, of which its needs follow."""
+    """The `views` section of a method: the sizes and ranges that determine its `Needs`."""
 
     @abstractmethod
     def needs(self) -> Needs:
-        """Return what the method asks of the data."""
+        """Return what the method requires of the data."""
 
 
 def _range(interval: tuple[float, float]) -> str:

@@ -58,15 +58,15 @@ class Sampler:
     ) -> None:
         visits = run_length.visits_per_step
         if not 0 <= rank < world_size:
-            raise ValueError(f"rank {rank} is not one of {world_size} processes, numbered from 0")
+            raise ValueError(f"rank must be from 0 to {world_size - 1} for {world_size} processes, got {rank}")
         if visits % (world_size * accumulate):
             raise ValueError(
-                f"{visits} visits a step cannot be shared by {world_size} processes x {accumulate} micro-batches; make "
-                f"data.visits_per_step a multiple of {world_size * accumulate}"
+                f"data.visits_per_step={visits} is not divisible by {world_size} processes x {accumulate} "
+                f"micro-batches; use a multiple of {world_size * accumulate}"
             )
         if run_length.batch_size % visits:
             raise ValueError(
-                f"{run_length.batch_size} pairs a step cannot be shared by {visits} visits; make it a multiple"
+                f"the batch size ({run_length.batch_size} pairs) must be a multiple of the {visits} videos per step"
             )
         self.items, self.seed = items, seed
         self.pairs_per_visit = run_length.batch_size // visits

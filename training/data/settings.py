@@ -34,14 +34,15 @@ def check_place(section: str, source: str, path: Path | str | None) -> None:
     """Raise a ValueError where the `source` and `path` of a section do not go together."""
     if source == "synthetic" and path is not None:
         raise ValueError(
-            f"{section}.path is {_shown(path)}, but {section}.source=synthetic reads no files; set {section}.source too"
+            f"{section}.path is {_shown(path)}, but {section}.source=synthetic reads no files; add "
+            f"{section}.source=videos (or frames, pack)"
         )
     if source != "synthetic" and path is None:
-        raise ValueError(f"{section}.source={source} needs {section}.path: where the {source} are")
+        raise ValueError(f"{section}.source={source} needs a path; add {section}.path=FOLDER")
     if isinstance(path, str) and source not in _REMOTE:
         raise ValueError(
-            f"{section}.path is the address {redacted(path)}, and {section}.source={source} reads files; addresses are "
-            f"for {', '.join(_REMOTE)}"
+            f"{section}.path is the URL {redacted(path)}, but {section}.source={source} reads local files; download "
+            f"them, or use a source that takes URLs: {', '.join(_REMOTE)}"
         )
 
 
@@ -49,21 +50,21 @@ class GapSettings(Settings):
     """How far apart the two frames of a pair are: exactly one of the two ranges is given."""
 
     frames: tuple[int, int] | None = None
-    """Fewest and most frames from the first to the second, both drawn; uniform."""
+    """[min, max] gap in frames, inclusive; sampled uniformly."""
 
     seconds: tuple[float, float] | None = None
-    """Least and most seconds from the first to the second; uniform over the frames that lie there."""
+    """[min, max] gap in seconds; sampled uniformly over the frames in that range."""
 
     @model_validator(mode="after")
     def _one_range(self) -> GapSettings:
         if (self.frames is None) == (self.seconds is None):
             raise ValueError(
-                f"give exactly one of gap.frames and gap.seconds, got frames={self.frames} and seconds={self.seconds}; "
-                f"set the other one to null"
+                f"set exactly one of gap.frames and gap.seconds, got frames={self.frames} and seconds={self.seconds}; "
+                "set the other one to null"
             )
         low, high = self.range
         if not (0 < low <= high and math.isfinite(high)):
-            raise ValueError(f"a gap is [least, most] with 0 < least <= most, got [{low:g}, {high:g}] {self.unit}")
+            raise ValueError(f"a gap must be [min, max] with 0 < min <= max, got [{low:g}, {high:g}] {self.unit}")
         return self
 
     @property
@@ -86,90 +87,92 @@ class DataSettings(Settings):
     """Where frame pairs come from, how many are taken at a time, and who reads them."""
 
     source: Literal["synthetic", "videos", "frames", "pack", "features", "webdataset", "huggingface"] = "synthetic"
-    """`synthetic` scenes, rendered on the fly; `videos`; `frames` decoded to image files; a `pack`; `features` of
-    a frozen encoder, kept by `cache-features`; `webdataset` tar shards; or a `huggingface` data set."""
+    """`synthetic` (scenes rendered on the fly), `videos`, `frames` (image files), `pack` (from the pack command),
+    `features` (from cache-features), `webdataset` (tar shards) or `huggingface` (a dataset).
+    """
 
     path: Place | None = None
-    """Folder, `.txt` list or one video; for `frames` a folder of images or one folder per video; for `features` their
-    folder; a pack's folder or URL; for `webdataset` a folder, a list, a pattern such as
-    `https://host/{000..031}.tar` (any URL that fsspec knows) or `pipe:COMMAND`; for `huggingface` org/name or a
-    folder."""
+    """Location of the data. `videos`: a folder, a `.txt` list or one video. `frames`: a folder of images, or one
+    subfolder per video. `features`: their folder. `pack`: a folder or URL. `webdataset`: a folder, a list, a pattern
+    such as `https://host/{000..031}.tar` (any fsspec URL) or `pipe:COMMAND`. `huggingface`: org/name or a folder.
+    """
 
     pattern: str = "*"
-    """Which files below the folder to take, e.g. `*.mov`: matched against the end of their path."""
+    """Glob that selects files under the folder, e.g. `*.mov`; matched against the end of the path."""
 
     split: str = "train"
     """For `huggingface`: the split."""
 
     subset: str | None = None
-    """For `huggingface`: the subset (configuration) of a data set that has several."""
+    """For `huggingface`: the subset (configuration) of a dataset that has several."""
 
     column: str | None = None
-    """For `huggingface`: the column of videos; null: the first there is."""
+    """For `huggingface`: the video column; null: the first one."""
 
     mixed_shards: int = Field(default=8, ge=1)
-    """Shards whose videos are mixed at any time: more mix better, and need a larger cache."""
+    """Number of shards shuffled together; more shuffle better but need a larger cache."""
 
     cache: Path | None = None
-    """Folder that keeps shards from far away, for this run and others; several processes may share it. null: with the
-    caches of the Hugging Face Hub."""
+    """Folder for caching remote shards; runs and processes can share it. null: inside the Hugging Face cache."""
 
     cache_gib: float = Field(default=50.0, gt=0)
-    """Size that the cache may have; what was not used for longest goes first."""
+    """Maximum cache size in GiB; the least recently used shards are evicted first."""
 
     retries: int = Field(default=4, ge=0)
-    """How often in a row a request for a shard may fail before the run skips the shard."""
+    """Number of consecutive failed requests allowed before a shard is skipped."""
 
     gap: GapSettings = GapSettings(frames=(15, 30))
-    """Distance of the frames of a pair or window, each from the next."""
+    """Gap between the two frames of a pair, or between consecutive frames of a window."""
 
     frame_rate: float = Field(default=30.0, gt=0, allow_inf_nan=False)
-    """Frames per second that `frames` were decoded at, where their names tell no times."""
+    """For `frames`: the frame rate, unless the file names are timestamps."""
 
     frame_times: TimeUnit | None = None
-    """Unit of the times that `frames` are named by, as cameras write them: `s`, `ms`, `us` or `ns`; else null."""
+    """For `frames` named by timestamp: the unit (`s`, `ms`, `us` or `ns`); otherwise null."""
 
     pairs_per_visit: int = Field(default=5, ge=1)
-    """Pairs (clips, for methods of other lengths) taken each time a video is opened."""
+    """Pairs (or clips) sampled from a video each time it is opened, which is called a visit."""
 
     every_pair: bool = False
-    """For `frames`: an item is one first frame, so that a pass takes every frame once as the first."""
+    """For `frames`: use every frame as the first frame of a pair once per pass."""
 
     visits_per_step: int = Field(default=40, ge=1)
-    """Videos opened for one optimizer step, over all processes and accumulated micro-batches."""
+    """Videos opened per optimizer step, across all processes and micro-batches. The batch size is this times
+    `pairs_per_visit`.
+    """
 
     epoch_pairs: int | None = Field(default=None, ge=1)
-    """Pairs that count as one epoch; by default as many as the source has items (10,000 for `synthetic`)."""
+    """Pairs per epoch; defaults to the number of items in the source (10,000 for `synthetic`)."""
 
     workers: int = Field(default=2, ge=0)
-    """Reading processes of each training process; 0 reads in the training process itself."""
+    """Data loader workers per training process; 0 loads in the training process."""
 
     prefetch: int = Field(default=2, ge=1)
-    """Micro-batches that each reading process prepares ahead."""
+    """Micro-batches prefetched by each worker."""
 
     start_method: Literal["fork", "spawn", "forkserver"] | None = None
-    """How reading processes start; by default the platform's own way."""
+    """Multiprocessing start method of the workers; null: the platform's default."""
 
     reader: Literal["auto", "pyav", "torchcodec", "decord"] = "auto"
-    """Video reader; `auto` takes the fastest that is exact for the file."""
+    """Video reader; `auto` picks the fastest one that is frame-accurate for the file."""
 
     augment: Literal["cpu", "device"] = "cpu"
-    """Whether the reading processes make the views, or the training device does, a micro-batch at a time."""
+    """Where augmentation runs: in the data loader workers (`cpu`) or on the training `device`."""
 
     max_rejected: float = Field(default=0.05, ge=0, le=1)
-    """Share of the source's items that may turn out unreadable before the run stops."""
+    """Fraction of the items that may be unreadable before the run stops."""
 
     world: WorldSettings = WorldSettings()
-    """The synthetic scenes."""
+    """Settings of the synthetic scenes."""
 
     flow: FlowProviderSettings = FlowProviderSettings()
-    """Who tells how frames move, for methods that need to be told."""
+    """Source of optical flow, for methods that need it."""
 
     @field_validator("pattern")
     @classmethod
     def _pattern_matches_something(cls, value: str) -> str:
         if not value:
-            raise ValueError("pattern is empty and would match no file; '*' takes all")
+            raise ValueError("the pattern is empty; use '*' to match all files")
         return value
 
     @model_validator(mode="after")
@@ -177,17 +180,12 @@ class DataSettings(Settings):
         check_place("data", self.source, self.path)
         if self.frame_times is not None and self.source not in ("frames", "webdataset"):
             raise ValueError(
-                f"data.frame_times reads times out of names of decoded frames and needs data.source=frames, got "
-                f"{self.source}"
+                f"data.frame_times reads timestamps from file names and needs data.source=frames, got {self.source}"
             )
         if self.every_pair and self.source != "frames":
-            raise ValueError(
-                f"data.every_pair takes decoded frames one by one and needs data.source=frames, got {self.source}"
-            )
+            raise ValueError(f"data.every_pair needs data.source=frames, got {self.source}")
         if self.every_pair and self.pairs_per_visit != 1:
-            raise ValueError(
-                f"data.every_pair takes one pair per visit, got data.pairs_per_visit={self.pairs_per_visit}; make it 1"
-            )
+            raise ValueError(f"data.every_pair needs data.pairs_per_visit=1, got {self.pairs_per_visit}")
         return self
 
 

@@ -43,19 +43,19 @@ class LoadingSettings(Settings):
     """How examples are read."""
 
     batch_size: int = Field(8, ge=1)
-    """Examples of one optimizer step, over all processes and accumulated micro-batches."""
+    """Examples per optimizer step, across all processes and micro-batches."""
 
     epoch_examples: int | None = Field(None, ge=1)
-    """Examples that count as one epoch; by default all of them."""
+    """Examples per epoch; defaults to the whole dataset."""
 
     workers: int = Field(2, ge=0)
-    """Reading processes of each training process; 0 reads in the training process itself."""
+    """Data loader workers per training process; 0 loads in the training process."""
 
     prefetch: int = Field(2, ge=1)
-    """Micro-batches that each reading process prepares ahead."""
+    """Micro-batches prefetched by each worker."""
 
     max_rejected: float = Field(0.01, ge=0, le=1)
-    """Share of the examples that may turn out unreadable before the run stops."""
+    """Fraction of the examples that may be unreadable before the run stops."""
 
 
 class SupervisedBatches:

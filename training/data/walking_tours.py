@@ -144,7 +144,7 @@ def check_bdd100k(
         raise ValueError(f"samples must be at least 0, got {samples}")
     below = split_folder(Path(folder) / split)
     files, wanted = videos_in(below if below.is_dir() else Path(folder), (".mov",)), BDD_FILES[known]
-    remarks = () if len(files) == wanted else (f"{len(files)} .mov files, the {known} split has {wanted}",)
+    remarks = () if len(files) == wanted else (f"found {len(files)} .mov files, but the {known} split has {wanted}",)
     checked = []
     for place in np.unique(np.linspace(0, len(files) - 1, samples if files else 0).astype(int)):
         if progress:
@@ -156,7 +156,7 @@ def check_bdd100k(
 def videos_in(folder: Path, suffixes: Sequence[str] = VIDEO_SUFFIXES) -> tuple[Path, ...]:
     """List the videos of a flat folder in natural order; a FileNotFoundError says that there is none."""
     if not folder.is_dir():
-        raise FileNotFoundError(f"{folder} is not a folder; give the one that the videos are in")
+        raise FileNotFoundError(f"{folder} is not a folder; give the folder that contains the videos")
     return files_in(folder, suffixes)
 
 
@@ -184,8 +184,8 @@ def _readable(reader: FrameReader, spot: int) -> bool:
 def _differences(seconds: float, width: int, height: int, fps: float, wanted: Wanted) -> Iterator[str]:
     shortest, longest = wanted.seconds
     if not shortest - _SLACK <= seconds <= longest + _SLACK:
-        yield f"lasts {seconds / 60:.1f} min, known are {shortest / 60:.1f} to {longest / 60:.1f} min"
+        yield f"lasts {seconds / 60:.1f} min, expected {shortest / 60:.1f} to {longest / 60:.1f} min"
     if min(width, height) < wanted.short_side:
-        yield f"{width}x{height}, wanted a short side of at least {wanted.short_side}"
+        yield f"{width}x{height}, expected a short side of at least {wanted.short_side}"
     if wanted.fps is not None and abs(fps - wanted.fps) > 1:
-        yield f"{fps:.2f} frames per second, wanted about {wanted.fps:g}"
+        yield f"{fps:.2f} frames per second, expected about {wanted.fps:g}"

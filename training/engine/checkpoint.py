@@ -103,7 +103,7 @@ class Checkpoints:
                 manifest = verify(self.path(step))
             except CheckpointError as error:
                 wrong.append(str(error))
-                _log.error("%s; falling back to the checkpoint before", error)
+                _log.error("%s; falling back to the previous checkpoint", error)
                 continue
             differing = differences(self._run.complete(manifest["config"]), self._config)
             refuse_changes(differing, self._run.may_change, what="configuration", where=self.path(step))
@@ -116,8 +116,8 @@ class Checkpoints:
             step = None
             if wrong:
                 raise CheckpointError(
-                    f"no checkpoint in {self.folder} is whole: {'; '.join(wrong)}. Bring one back from a backup, or "
-                    "remove the folder to start from the beginning"
+                    f"every checkpoint in {self.folder} is damaged: {'; '.join(wrong)}. Restore one from a backup, or "
+                    "remove the folder to start over"
                 )
         remove_partials(self.folder)
         return step, wrong
@@ -131,7 +131,7 @@ class Checkpoints:
             step=step,
             network=safetensors.torch.load_file(place / "network.safetensors"),
             optimizer=torch.load(place / "optimizer.pt", map_location="cpu", weights_only=True),
-            engine=read_json(place / "engine.json", "remove this checkpoint: the run resumes from the one before"),
+            engine=read_json(place / "engine.json", "remove this checkpoint to resume from the previous one"),
             ranks=[safetensors.torch.load_file(path) for path in ranks],
             best=safetensors.torch.load_file(best) if best.exists() else {},
         )
@@ -144,7 +144,7 @@ def verify(folder: Path) -> dict[str, Any]:
         CheckpointError: The manifest or a file is missing, too short, or has changed.
     """
     try:
-        remedy = "the run resumes from the checkpoint before, if there is one"
+        remedy = "the run resumes from the previous checkpoint, if there is one"
         manifest = read_json(folder / MANIFEST, remedy, keys=("files", "config"))
         files = {name: (int(wanted["bytes"]), str(wanted["sha256"])) for name, wanted in manifest["files"].items()}
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
@@ -157,7 +157,7 @@ def verify(folder: Path) -> dict[str, Any]:
             raise CheckpointError(f"{path} is damaged: {path.stat().st_size} bytes instead of {size}")
         with path.open("rb") as file:
             if hashlib.file_digest(file, "sha256").hexdigest() != digest:
-                raise CheckpointError(f"{path} is damaged: its content is not what was written (sha256 differs)")
+                raise CheckpointError(f"{path} is damaged: sha256 mismatch")
     return manifest
 
 
@@ -218,7 +218,7 @@ class Best:
             self.facts, self.network = dict(facts), network
         else:
             _log.warning(
-                "the best weights so far (step %d) were kept by %s, now it is %s: they are let go",
+                "discarding the best weights so far (step %d): they were selected by %s, and the metric is now %s",
                 facts["step"],
                 before,
                 now,

@@ -183,8 +183,8 @@ class _Loop:
         collectives.on_rank_zero(lambda: self.directory.record.incident("not finite", self.done, {"ranks": ranks}))
         what = "; ".join(f"process {rank}: {', '.join(found['not_finite'])}" for rank, found in enumerate(ranks))
         if run.fabric.is_global_zero:
-            _log.warning("step %d was not taken; not finite in %s", self.done, what)
-        self.guard.stop_if_hopeless(f"At step {self.done}, not finite in {what}; see {self.directory.incidents}")
+            _log.warning("skipped step %d: NaN or infinity in %s", self.done, what)
+        self.guard.stop_if_hopeless(f"Step {self.done} had NaN or infinity in {what}; see {self.directory.incidents}")
 
     def _end(self, state: Literal["finished", "interrupted"]) -> Outcome:
         self.collectives.on_rank_zero(lambda: self.directory.record.end(state, self.done))
@@ -242,7 +242,8 @@ class _Loop:
         else:
             seed_all(seed + last.step, seeded_as)
             _log.warning(
-                "%d processes resume from a checkpoint of %d: weights and samples are the same, dropout is drawn again",
+                "resuming with %d processes from a checkpoint written by %d: weights and samples are the same, "
+                "dropout masks will differ",
                 size,
                 len(last.ranks),
             )

@@ -216,7 +216,7 @@ class Collectives:
         if failure is not None:
             raise failure
         if box[1] is not None:
-            raise RankZeroError(f"the first process failed: {box[1]}")
+            raise RankZeroError(f"rank 0 failed: {box[1]}")
         return box[0]
 
     def gather(self, value: T) -> list[T]:
@@ -266,9 +266,9 @@ class Interrupt:
             return
         name = signal.Signals(number).name
         if self.requested:
-            _log.error("%s again: ending now, without saving", name)
+            _log.error("second %s: exiting now without saving", name)
             os._exit(128 + number)
         self.requested = name
-        _log.warning("%s: finishing this step, saving, then stopping; once more ends at once", name)
+        _log.warning("%s: saving and stopping after this step; send it again to exit immediately", name)
         if self._cancellable:
             raise Cancelled

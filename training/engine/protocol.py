@@ -134,7 +134,7 @@ class RunLength:
     def __post_init__(self) -> None:
         for name, value in vars(self).items():
             if value < 1:
-                raise ValueError(f"{name} of a run must be at least 1, got {value}")
+                raise ValueError(f"{name} must be at least 1, got {value}")
 
     def epoch(self, step: int) -> int:
         """Return the epoch, from 0, that optimizer step `step` belongs to."""
@@ -170,8 +170,8 @@ def share_of_step(total: int, key: str, *, world_size: int, accumulate: int) -> 
     share, rest = divmod(total, world_size * accumulate)
     if rest or not share:
         raise ConfigError(
-            f"{key} {total} cannot be shared by {world_size} processes x {accumulate} micro-batches "
-            f"(engine.accumulate); make it a multiple of {world_size * accumulate}"
+            f"{key}={total} is not divisible by {world_size} processes x {accumulate} micro-batches "
+            f"(engine.accumulate); use a multiple of {world_size * accumulate}"
         )
     return share
 

@@ -104,9 +104,7 @@ class RunDirectory:
             write_json(self._data, data)
 
     def _read_data(self) -> dict[str, Any]:
-        remedy = (
-            "remove it to resume: it is rewritten, without the check that the data are those that the run began with"
-        )
+        remedy = "remove it to resume; this skips the check that the dataset is unchanged"
         return read_json(self._data, remedy, keys=("fingerprint", "rejected"))
 
     def _check_config(self) -> dict[str, Any] | None:
@@ -128,7 +126,7 @@ class RunDirectory:
 
 def read_config(file: Path) -> dict[str, Any]:
     """Read the `config.yaml` of a run; raises a `DamagedFileError` where it is not a configuration."""
-    remedy = "remove it: the run resumes by the configuration that its last checkpoint holds"
+    remedy = "remove it to resume with the configuration stored in the last checkpoint"
     try:
         found = read_yaml(file)
     except YamlError as error:
@@ -147,7 +145,7 @@ def stored_config(path: Path) -> dict[str, Any]:
     if (path / CONFIG).exists() or not steps:
         return read_config(path / CONFIG)
     manifest = path / "checkpoints" / f"step_{steps[-1]}" / MANIFEST
-    return read_json(manifest, f"bring {CONFIG} back from a backup", keys=("config",))["config"]
+    return read_json(manifest, f"restore {CONFIG} from a backup", keys=("config",))["config"]
 
 
 def drop_lines_after(path: Path, step: int) -> int:
@@ -170,7 +168,7 @@ def drop_lines_after(path: Path, step: int) -> int:
             break
         kept += len(line)
     if later := sum(map(belongs, content[kept:].splitlines())):
-        _log.warning("%s is damaged: %d of its lines, behind one that cannot be read, are lost", path, later)
+        _log.warning("%s is damaged: %d lines after an unreadable one are lost", path, later)
     if kept < len(content):
         with path.open("r+b") as file:
             file.truncate(kept)
@@ -203,7 +201,9 @@ class Lock:
             if error.errno in _HELD:
                 raise RunDirectoryInUseError(self._in_use(holder)) from error
             _log.warning(
-                "%s: this file system has no locks (%s); see to it that one job at a time uses it", self._path, error
+                "%s: this file system does not support locks (%s); make sure that only one job uses it at a time",
+                self._path,
+                error,
             )
             return
         self._descriptor = descriptor
@@ -246,7 +246,7 @@ class RunRecord:
         self._beat = 0.0
         self.facts: dict[str, Any] = {"id": uuid.uuid4().hex, "resumes": [], "incidents": []}
         if path.exists():
-            anew = "a new one is started"
+            anew = "starting a new one"
             try:
                 facts = read_json(path, anew, keys=self.facts)
                 for name in ("resumes", "incidents"):

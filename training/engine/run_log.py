@@ -107,8 +107,8 @@ class CollapseWatch:
             if step - since >= self._patience and name not in self._warned:
                 self._warned.add(name)
                 warnings[name] = (
-                    f"{name} has been at {means[name]:.4g} since step {since}; at {value:.4g} the network has "
-                    f"collapsed: every input gives the same output. {advice}"
+                    f"the network may have collapsed (same output for every input): {name} has been {means[name]:.4g} "
+                    f"since step {since}, and its value at collapse is {value:.4g}. {advice}"
                 )
         return warnings
 
@@ -171,8 +171,8 @@ def check_writers(settings: EngineSettings) -> None:
             importlib.import_module(package)
         except ImportError:
             raise ValueError(
-                f"engine.{package} is set, but the package {package} is not installed: {how_to_install(package)}, or "
-                f"leave engine.{package} out (metrics.jsonl has the same numbers)"
+                f"engine.{package} is set, but {package} is not installed: {how_to_install(package)}, or remove "
+                f"engine.{package} (metrics.jsonl has the same metrics)"
             ) from None
 
 

@@ -18,29 +18,32 @@ class EngineSettings(Settings):
     """Everything about carrying out a run that does not say what is learned."""
 
     accelerator: Literal["auto", "cpu", "cuda", "mps"] = "auto"
-    """Where tensors live; `auto` takes CUDA, then MPS, then the CPU."""
+    """Device type; `auto` tries CUDA, then MPS, then the CPU."""
 
     devices: PositiveInt | Literal["auto"] = "auto"
-    """Processes per node, one device each; `auto` is what torchrun or Slurm started, else every GPU, else one."""
+    """Processes per node, one device each. `auto` follows torchrun or Slurm; otherwise it uses every GPU, or one
+    process.
+    """
 
     nodes: PositiveInt | Literal["auto"] = "auto"
-    """Machines; `auto` is what torchrun or Slurm started, else one."""
+    """Number of nodes. `auto` follows torchrun or Slurm; otherwise it is 1."""
 
     strategy: Literal["auto", "ddp"] = "auto"
-    """`ddp` wraps the network for several processes even where there is one."""
+    """`ddp` uses DistributedDataParallel even with a single process."""
 
     precision: Literal["fp32", "bf16", "fp16", "auto"] = "fp32"
-    """Arithmetic of the forward pass (autocast); weights stay fp32, and fp16 scales its loss. `auto` is bf16 where the
-    device has commands for it, else fp32: a CPU without them takes many times as long in bf16."""
+    """Autocast precision of the forward pass; weights stay in fp32, and fp16 uses loss scaling. `auto` is bf16 if the
+    device supports it natively, otherwise fp32.
+    """
 
     tf32: bool = False
     """Compute float32 matrix products in TF32 on the tensor cores of NVIDIA GPUs (Ampere and later). false leaves
     torch's setting unchanged: by default only convolutions use TF32."""
 
     accumulate: PositiveInt = 1
-    """Micro-batches per optimizer step and process. Their gradients' mean is that of the whole batch where nothing is
-    drawn or measured per micro-batch: drop path and dropout are drawn again for each, and BatchNorm (in UperNet) takes
-    each one's own mean and variance."""
+    """Gradient accumulation: micro-batches per optimizer step and process. Equivalent to one large batch, except that
+    drop path, dropout and BatchNorm statistics (in UperNet) are per micro-batch.
+    """
 
     compile: bool | Literal["default", "reduce-overhead", "max-autotune", "max-autotune-no-cudagraphs"] = False
     """Compile the network's forward pass with torch.compile, in its default or in the named mode. On CUDA,
@@ -51,46 +54,46 @@ class EngineSettings(Settings):
     each operation that has no deterministic form there, such as the backward pass of `grid_sample`."""
 
     checkpoint_every_steps: PositiveInt | None = None
-    """Save whenever this many optimizer steps are done."""
+    """Save a checkpoint every this many optimizer steps."""
 
     checkpoint_every_minutes: PositiveFloat | None = 30.0
-    """Save when this much time went by since the last checkpoint."""
+    """Save a checkpoint when this many minutes have passed since the last one."""
 
     keep_last: PositiveInt = 2
-    """Newest checkpoints that stay; with two or more there is one to fall back to."""
+    """Number of recent checkpoints to keep; two or more leave a fallback if one is damaged."""
 
     keep_every_steps: PositiveInt | None = None
-    """Checkpoints at multiples of this many steps stay for good."""
+    """Permanently keep the checkpoints at multiples of this many steps."""
 
     log_every: PositiveInt = 50
-    """Optimizer steps between two lines of `metrics.jsonl`, each the mean over the steps between."""
+    """Write a line to `metrics.jsonl` every this many steps, averaged over those steps."""
 
     heartbeat_seconds: PositiveFloat = 30.0
-    """How often `run.json` says that the run is alive, and at which step."""
+    """How often `run.json` is updated with the run's status and step."""
 
     process_timeout_minutes: PositiveFloat = 30.0
-    """How long a process waits for another one in a collective operation before it gives up."""
+    """Timeout of collective operations between processes."""
 
     max_bad_steps: PositiveInt = 10
-    """Stop after this many steps in a row with a loss or gradient that is not finite."""
+    """Stop after this many consecutive steps with a non-finite loss or gradient."""
 
     max_bad_total: PositiveInt = 1000
-    """Stop after this many such steps in the whole run."""
+    """Stop after this many non-finite steps in total."""
 
     saved_incidents: NonNegativeInt = 3
-    """Steps that were not finite whose batch and random state are kept under `incidents/`."""
+    """Number of non-finite steps whose batch and random state are saved under `incidents/`."""
 
     collapse_patience_steps: PositiveInt = 2000
-    """Warn when a loss sat at its value of collapse for this many steps."""
+    """Warn when a loss has stayed at its collapse value for this many steps."""
 
     progress: bool = True
-    """Show a progress bar on a terminal, or lines in the log elsewhere."""
+    """Show a progress bar on a terminal, and log lines otherwise."""
 
     tensorboard: bool = False
-    """Write TensorBoard events under `tensorboard/` too."""
+    """Also write TensorBoard events under `tensorboard/`."""
 
     wandb: str | None = None
-    """Weights & Biases project to log to as well; none by default."""
+    """Name of a Weights & Biases project to also log to."""
 
     @model_validator(mode="after")
     def _suits_the_accelerator(self) -> Self:
@@ -131,8 +134,8 @@ def refuse_changes(
         return
     lines = "\n".join(f"  {key}: {_shown(old)} -> {_shown(new)}" for key, (old, new) in changed.items())
     raise ConfigurationChangedError(
-        f"{where} holds a run of another {what} (there -> asked for now):\n{lines}\n"
-        "Take these values back to resume it, or give the new ones a run directory of their own"
+        f"{where} contains a run with a different {what} (stored -> requested):\n{lines}\nRestore these values to "
+        "resume it, or start a new run with another --run-dir"
     )
 
 

@@ -53,8 +53,8 @@ class Feed:
                 batch = next(self._iterator)
         except StopIteration:
             raise RuntimeError(
-                f"the data ended before micro-batch {self._next}; {self._last} were asked for: "
-                "`iterate(first, last)` has to yield last - first of them, going through the files as often as it takes"
+                f"the data ended before micro-batch {self._next} of {self._last}; `iterate(first, last)` must yield "
+                "last - first micro-batches, cycling through the files as needed"
             ) from None
         self._next += 1
         self.waited += time.perf_counter() - begin
@@ -150,7 +150,7 @@ class OptimizerStep:
         gradients = [parameter.grad for parameter in self.parameters if parameter.grad is not None]
         if not gradients:
             raise RuntimeError(
-                "no trainable parameter got a gradient: no loss of the network depends on the optimizer's parameters"
+                "no trainable parameter received a gradient; check that the losses depend on the optimizer's parameters"
             )
         return torch.nn.utils.get_total_norm(gradients)
 
@@ -208,7 +208,8 @@ class _Forward(nn.Module):
         output: StepOutput = self.network(batch)
         if _TAKEN & output.losses.keys() or not output.losses:
             raise ValueError(
-                f"losses need names, other than {sorted(_TAKEN)}; the network returned {list(output.losses)}"
+                f"the network must return named losses, with names other than {sorted(_TAKEN)}; got "
+                f"{list(output.losses)}"
             )
         return output.losses, output.diagnostics
 
@@ -288,10 +289,10 @@ class Guard:
         most, most_in_all = self._settings.max_bad_steps, self._settings.max_bad_total
         if in_a_row >= most or total >= most_in_all:
             raise NonFiniteError(
-                f"{in_a_row} steps in a row and {total} in all had a loss or gradient that was not finite "
-                f"(engine.max_bad_steps {most}, engine.max_bad_total {most_in_all}); the weights are those of the last "
-                f"finite step. {last_report}. Look at the saved batches; a smaller learning rate, a longer warm-up, or "
-                "bf16 instead of fp16 are what helps most often"
+                f"training diverged: the loss or gradient was not finite in {in_a_row} consecutive steps and {total} "
+                f"in total (engine.max_bad_steps={most}, engine.max_bad_total={most_in_all}). The weights are those "
+                f"of the last finite step. {last_report}. Inspect the saved batches, and try a lower learning rate, a "
+                "longer warm-up, or bf16 instead of fp16"
             )
 
 

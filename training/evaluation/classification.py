@@ -62,9 +62,9 @@ def read_pictures(root: Path, *, test_share: float = 0.2) -> LabelledPictures:
             splits without one for training, or a class with a single picture where a share has to be split off.
     """
     if not 0 < test_share < 1:
-        raise ValueError(f"the share to measure on must lie between 0 and 1, got {test_share}")
+        raise ValueError(f"the test fraction must be between 0 and 1, got {test_share}")
     if not root.is_dir():
-        raise FileNotFoundError(f"there is no folder {root}; wanted one folder of pictures per class in it")
+        raise FileNotFoundError(f"folder {root} not found; expected a folder with one subfolder of images per class")
     names = folders(root)
     splits, inner = find_splits(names), find_splits(folders(root / names[0])) if names else {}
     are_splits = all(name.lower() in SPLITS for name in names)
@@ -72,7 +72,10 @@ def read_pictures(root: Path, *, test_share: float = 0.2) -> LabelledPictures:
         learnt, asked = splits.pop("train"), next(iter(splits.values()))
         train, test, split = _classes(root / learnt), _classes(root / asked), f"{learnt}/ and {asked}/"
     elif are_splits and len(names) > 1:
-        raise ValueError(f"{root} holds {' and '.join(names)}; wanted a split to train and one to test on, or classes")
+        raise ValueError(
+            f"{root} contains {' and '.join(names)}; expected a training split and a test split, or one folder per "
+            "class"
+        )
     elif "train" in inner and len(inner) > 1:
         learnt, asked = inner.pop("train"), next(iter(inner.values()))
         train, test, split = _classes(root, learnt), _classes(root, asked), f"{learnt}/ and {asked}/ of every class"
@@ -83,7 +86,10 @@ def read_pictures(root: Path, *, test_share: float = 0.2) -> LabelledPictures:
         test = {name: [path for path in pictures if path in chosen] for name, pictures in found.items()}
         split = f"{test_share:g} of every class by the files' names"
     if unknown := sorted({*test} - {*train}):
-        raise ValueError(f"{root}: the test has classes that training lacks: {', '.join(unknown[:8])} ({split})")
+        raise ValueError(
+            f"{root}: test classes missing from the training split: {', '.join(unknown[:8])} ({split}); add training "
+            "images for them or remove them"
+        )
     return LabelledPictures(root, tuple(train), _labelled(train, [*train]), _labelled(test, [*train]), split)
 
 
@@ -95,11 +101,13 @@ def _classes(root: Path, split: str = "") -> Classes:
         found[name] = sorted(pictures, key=lambda path: (str(path.parent), path.name))
     if len(found) == 1:
         raise ValueError(
-            f"{root} holds the one class {next(iter(found))!r}; a classifier needs two folders of pictures"
+            f"{root} contains only the class {next(iter(found))!r}; add a folder of images for at least one more"
         )
     if not all(found.values()) or not found:
         without = ", ".join(name for name, pictures in found.items() if not pictures)
-        raise FileNotFoundError(f"{root} holds no pictures of {without or 'classes, which are a folder each'}")
+        raise FileNotFoundError(
+            f"{root} contains no images for {without or 'any class'}; expected one folder of images per class"
+        )
     return found
 
 
@@ -109,7 +117,9 @@ def _labelled(pictures: Classes, classes: list[str]) -> Labelled:
 
 def _share(pictures: list[Path], root: Path, share: float) -> list[Path]:
     if len(pictures) < 2:
-        raise ValueError(f"{pictures[0].parent} holds one picture, and one to learn from and one to test are needed")
+        raise ValueError(
+            f"{pictures[0].parent} contains only one image; each class needs at least two, for training and testing"
+        )
     by_name = sorted(pictures, key=lambda path: hashlib.sha256(path.relative_to(root).as_posix().encode()).digest())
     return by_name[: min(max(1, round(share * len(pictures))), len(pictures) - 1)]
 
@@ -188,7 +198,7 @@ def _encoded(encoder: PictureEncoder, pictures: Sequence[Path], batch: int) -> I
             finite = features.isfinite().all(1)
             if not finite.all():
                 first = some[int(finite.int().argmin())]
-                raise ValueError(f"features of {first} are not finite; take --dtype float32, or check the weights")
+                raise ValueError(f"features of {first} are not finite; use --dtype float32, or check the weights")
             yield features
 
 
@@ -325,13 +335,16 @@ def evaluate_classification(
 
 def classification_tables(result: ClassificationEvaluation) -> list[Rows]:
     """Return the scores, and those of every class where there are not too many to look at."""
-    title = f"{result.data}, {result.train} pictures to learn from, {result.test} to test ({result.split}), in percent"
+    title = (
+        f"{result.data}: accuracy in percent, {result.train} training and {result.test} test images (split: "
+        f"{result.split})"
+    )
     numbers = result.numbers.items()
     rows = [[result.encoder, name, shown(score.top1), shown(score.mean_class)] for name, score in numbers]
-    rows.append(["commonest class", "-", shown(result.chance), "-"])
-    tables = [Rows(title, ["features", "read-out", "top-1", "mean of classes"], rows)]
+    rows.append(["majority class", "-", shown(result.chance), "-"])
+    tables = [Rows(title, ["features", "classifier", "top-1", "class mean"], rows)]
     if result.classes <= SHOWN_CLASSES:
         occurring = next(iter(result.numbers.values())).classes
         each = [[name, *(shown(score.classes[name]) for _, score in numbers)] for name in occurring]
-        tables.append(Rows("accuracy by class", ["class", *result.numbers], each))
+        tables.append(Rows("Accuracy by class", ["class", *result.numbers], each))
     return tables

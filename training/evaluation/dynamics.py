@@ -110,9 +110,9 @@ class Perturbation:
         self, network: MidwayNetwork, *, gates: bool = True, draws: int = 8, seed: int = 0, model: str = "network"
     ) -> None:
         if not network.config.dynamics:
-            raise ValueError(f"{model} is an encoder alone, without dynamics; only its features can be matched")
+            raise ValueError(f"{model} has no dynamics; evaluate it with feature matching instead")
         if gates and not network.config.gating:
-            raise ValueError(f"{model} has no gating units that could be on; measure it with gates off")
+            raise ValueError(f"{model} has no gating units; evaluate it with gates off")
         self.model, self.name = model, f"{model}: gates {'on' if gates else 'off'}"
         self.patch_size, self.image_processor = network.config.patch_size, network.image_processor
         self.draws, self.seed = draws, seed
@@ -215,8 +215,8 @@ def patch_sums(reading: Reading, truth: PatchTruth, *, patch_size: int) -> list[
         patch: how many, and the sums of error in pixels of the frame and of hits.
     """
     if reading.flow.shape != truth.flow.shape:
-        shapes = f"{tuple(reading.flow.shape)} for a truth of {tuple(truth.flow.shape)}"
-        raise ValueError(f"a coarse flow of {shapes}; both must be (2, h, w) of one grid")
+        shapes = f"shape {tuple(reading.flow.shape)} and ground truth of shape {tuple(truth.flow.shape)}"
+        raise ValueError(f"got coarse flow of {shapes}; both must be (2, h, w) on the same grid")
     need_finite(reading.flow, "a coarse flow")
     estimate, true = reading.flow.double()[:, truth.counts], truth.flow[:, truth.counts]
     off = torch.linalg.vector_norm(estimate - true, dim=0)
@@ -361,7 +361,7 @@ def coarse_strip(pair: PatchPicture, readings: Mapping[str, Reading], *, width: 
     panels = [
         (pair.sample.name, Image.fromarray(pair.sample.first)),
         ("second frame", Image.fromarray(pair.sample.second)),
-        ("truth (grey: does not count)", pair.draw(pair.truth.flow, largest=largest, valid=pair.truth.counts)),
+        ("ground truth (grey: ignored)", pair.draw(pair.truth.flow, largest=largest, valid=pair.truth.counts)),
     ]
     for way, reading in readings.items():
         count, error = patch_sums(reading, pair.truth, patch_size=pair.patch_size)[0][:2]
@@ -391,13 +391,15 @@ def dynamics_tables(result: DynamicsEvaluation) -> list[Rows]:
         rows.append([label, shown(scores.epe), ratio, *(shown(scores.hits[name]) for name in HITS), seconds])
         cells = [shown(value) for each in (sure, moving) for value in (each.epe, each.hits["hit_1"])]
         by_region.append([label, *cells, f"{moving.patches:.0f}"])
-    size = "own size" if result.short_side is None else f"short side {result.short_side}"
-    hidden = "not occluded" if result.occlusions else "inside the frame (occlusions unknown)"
+    size = "original size" if result.short_side is None else f"short side {result.short_side}"
+    hidden = "visible" if result.occlusions else "inside the frame (occlusions unknown)"
     title = f"{result.dataset}, {part(result.pairs, result.of, 'pairs')}, {size}; centres of patches that stay {hidden}"
-    regions_title = "the half of highest forward-backward confidence, and what moves by over half a patch"
+    regions_title = (
+        "Subsets: the most confident half (forward-backward check), and patches that move more than half a patch"
+    )
     return [
-        Rows(title, ["flow from", "EPE", "/zero", *(f"hit {name[4:]}" for name in HITS), "s/pair"], rows),
-        Rows(regions_title, ["flow from", "sure: EPE", "hit 1", "moving: EPE", "hit 1", "patches"], by_region),
+        Rows(title, ["method", "EPE", "EPE / zero flow", *(f"hit {name[4:]}" for name in HITS), "s/pair"], rows),
+        Rows(regions_title, ["method", "confident: EPE", "hit 1", "moving: EPE", "hit 1", "patches"], by_region),
     ]
 
 

@@ -78,7 +78,7 @@ class NetworkFlow:
         self.network, self.name = network, name
         self.tile = network.flow_head.window(tile)
         if self.tile is None and overlap is not None:
-            raise ValueError(f"overlap {overlap} is of tiles, and none are asked for; give a tile size as well")
+            raise ValueError(f"overlap={overlap} applies only to tiled flow; also give a tile size (--tile)")
         self.overlap = DEFAULT_OVERLAP if self.tile is not None and overlap is None else overlap
         self.settings: dict[str, Any] = {
             "kind": "flow head",
@@ -157,9 +157,9 @@ def build_baselines(
         elif name == "zero":
             peers.append(ZeroMotion())
         elif name != "matching":
-            raise ValueError(f"there is no baseline {name!r}; there are: zero, matching, {', '.join(PEERS)}")
+            raise ValueError(f"unknown baseline {name!r}; choose from: zero, matching, {', '.join(PEERS)}")
         elif network is None:
-            raise ValueError("the baseline matching compares features of a network; give a model")
+            raise ValueError("the `matching` baseline needs a network's features; choose one with --model")
         else:
             peers.append(FeatureMatching(network))
     return peers
@@ -251,10 +251,7 @@ def pixel_errors(estimate: np.ndarray, sample: FlowSample) -> PixelErrors:
     """
     scale, (height, width) = sample.flow_scale, sample.first.shape[:2]
     if np.shape(estimate) != (2, height, width):
-        raise ValueError(
-            f"{sample.name}: an estimate of shape {np.shape(estimate)} for frames of {height} x {width} pixels; "
-            f"wanted (2, {height}, {width})"
-        )
+        raise ValueError(f"{sample.name}: the estimate has shape {np.shape(estimate)}, expected (2, {height}, {width})")
     need_finite(np.asarray(estimate), f"{sample.name}: the estimate")
     cells = (height, scale, width, scale)
     flow = sample.flow.reshape(*cells, 2).transpose(0, 2, 1, 3, 4).reshape(height, width, scale * scale, 2)
@@ -388,7 +385,7 @@ def flow_strip(sample: FlowSample, estimate: np.ndarray, *, estimator: str, widt
     panels = [
         (sample.name, Image.fromarray(sample.first)),
         ("second frame", Image.fromarray(sample.second)),
-        (f"truth, up to {largest:.1f} px", flow_picture(truth, valid=valid, largest=largest)),
+        (f"ground truth, up to {largest:.1f} px", flow_picture(truth, valid=valid, largest=largest)),
         (estimator, flow_picture(estimate.transpose(1, 2, 0), largest=largest)),
         (caption, error_picture(error, valid=errors.valid, largest=LARGEST_ERROR)),
     ]
@@ -408,8 +405,8 @@ def flow_tables(result: FlowEvaluation) -> list[Rows]:
         by_region.append([name, *(shown(pooled[f"{region}/epe"]) for region in regions.values())])
     title = f"{result.dataset}, {part(result.pairs, result.of, 'pairs')}, {', '.join(result.resolutions)} px"
     tables = [
-        Rows(title, ["estimator", *errors, "EPE/image", "s/pair", "made on"], rows),
-        Rows("EPE by true speed, and where pixels stay visible", ["estimator", *regions], by_region),
+        Rows(title, ["estimator", *errors, "EPE/image", "s/pair", "input"], rows),
+        Rows("EPE by true speed (pixels per frame) and by occlusion", ["estimator", *regions], by_region),
     ]
     numbers = [found.numbers for found in result.estimators.values()]
     if len(numbers[0].pairs) > 1:
@@ -423,7 +420,7 @@ def flow_tables(result: FlowEvaluation) -> list[Rows]:
 
 def how(settings: Mapping[str, Any]) -> str:
     """Describe resolution and tiles of an estimate."""
-    size = f"short side {settings['short_side']}" if settings.get("short_side") else "own size"
+    size = f"short side {settings['short_side']}" if settings.get("short_side") else "original size"
     if not settings.get("tile"):
         return size
     height, width = settings["tile"]

@@ -127,7 +127,7 @@ def jhmdb_sequences(root: Path) -> SequenceSet:
     """
     frames, joints, splits = (root / name for name in ("Rename_Images", "joint_positions", "splits"))
     if not frames.is_dir():
-        raise FileNotFoundError(f"there is no folder {frames}; --root must be the folder of JHMDB")
+        raise FileNotFoundError(f"folder {frames} not found; --root must be the JHMDB folder")
     if splits.is_dir():
         names = [name for file in files_in(splits, (".txt",)) for name in _test_videos(file)]
     else:
@@ -164,7 +164,7 @@ def _with_masks(
 def read_names(file: Path) -> list[str]:
     """Return the lines of a list, empty ones left out; where there is none, a FileNotFoundError says what is wanted."""
     if not file.is_file():
-        raise FileNotFoundError(f"there is no list {file} of the videos; --root must be the data set's own folder")
+        raise FileNotFoundError(f"video list {file} not found; --root must be the folder of the unpacked dataset")
     return [line.strip() for line in read_lines(file) if line.strip()]
 
 
@@ -177,7 +177,7 @@ def joint_positions(file: Path) -> np.ndarray:
     if stored.ndim == 2:  # MATLAB drops the last axis of a video of one frame
         stored = stored[..., None]
     if stored.ndim != 3 or stored.shape[:2] != (2, JHMDB_JOINTS):
-        raise SampleError(str(file), f"pos_img must be (2, {JHMDB_JOINTS}, T), it is {stored.shape}", always=True)
+        raise SampleError(str(file), f"pos_img must have shape (2, {JHMDB_JOINTS}, T), got {stored.shape}", always=True)
     return stored.transpose(2, 1, 0) - 1
 
 
@@ -191,19 +191,19 @@ def read_mat_array(path: str | Path, name: str) -> np.ndarray:
 
     refuse_irregular(path)
     if not Path(path).exists():
-        raise SampleError(str(path), "there is no such file", always=True)
+        raise SampleError(str(path), "file not found", always=True)
     with Path(path).open("rb") as file:
         if not file.read(128).startswith(b"MATLAB 5.0"):
-            reason = "is not a MATLAB file of version 5; save it in MATLAB by save(..., '-v7')"
+            reason = "is not a version 5 MATLAB file; save it again in MATLAB with save(..., '-v7')"
             raise SampleError(str(path), reason, always=True)
     try:
         found = loadmat(path, variable_names=[name]).get(name)
         others = [] if _is_numbers(found) else [title for title, _, _ in whosmat(path)]
     except (matlab.MatReadError, ValueError, TypeError, KeyError, OSError) as error:
-        raise SampleError(str(path), f"is broken ({error})", always=True) from error
+        raise SampleError(str(path), f"is damaged ({error})", always=True) from error
     if not _is_numbers(found):
         there = ", ".join(others) or "nothing"
-        raise SampleError(str(path), f"holds no numbers called {name!r}, only {there}", always=True)
+        raise SampleError(str(path), f"contains no numeric array {name!r}, only {there}", always=True)
     return found
 
 
@@ -269,7 +269,7 @@ def fbms_sequences(root: Path) -> SequenceSet:
 def _folders(root: Path, name: str) -> list[Path]:
     found = [root / name for name in folders(root)]
     if not found:
-        raise FileNotFoundError(f"there are no folders of frames in {root}; the root must be the folder of {name}")
+        raise FileNotFoundError(f"no folders of frames in {root}; --root must be the {name} folder")
     return found
 
 

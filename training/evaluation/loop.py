@@ -21,7 +21,7 @@ from midway_hub.training.data.views.transforms import normalise
 from midway_hub.training.engine.run_directory import versions
 
 CONFIGURATION, RESULTS = "configuration.json", "results.json"
-_AGAIN = "remove the folder, or give another one, to measure again"
+_AGAIN = "remove the folder or choose another one to evaluate again"
 
 BEFORE = {"image_mean": [*IMAGENET.mean], "image_std": [*IMAGENET.std]}
 """Values of keys that earlier releases did not write."""
@@ -151,10 +151,10 @@ def by_name(methods: Sequence[T], what: str) -> dict[str, T]:
     for method in methods:
         name = method.name  # type: ignore[attr-defined]
         if name in found:
-            raise ValueError(f"two {what}s are called {name!r}; rename one")
+            raise ValueError(f"two {what}s are named {name!r}; rename one")
         found[name] = method
     if not found:
-        raise ValueError(f"nothing to measure: no {what} is given")
+        raise ValueError(f"nothing to evaluate; give at least one {what}")
     return found
 
 
@@ -172,12 +172,12 @@ def chosen_items(dataset: Dataset[Any], limit: int | None = None) -> list[int]:
     missing = dataset.missing()
     if missing:
         more = [f"and {len(missing) - 5} more"] if len(missing) > 5 else []
-        raise FileNotFoundError("\n  ".join([f"{dataset.name} lacks {len(missing)} files:", *missing[:5], *more]))
+        raise FileNotFoundError("\n  ".join([f"{dataset.name} is missing {len(missing)} files:", *missing[:5], *more]))
     if not len(dataset):
-        raise ValueError(f"{dataset.name} holds nothing to evaluate on")
+        raise ValueError(f"{dataset.name} contains no samples; check --root")
     published = getattr(dataset, "expected", None) or getattr(dataset, "published", None)
     if published not in (None, len(dataset)):
-        text = "%s has %d of the %d items that are published; numbers will not compare with others'"
+        text = "%s has %d of the %d published samples; results will not be comparable with published ones"
         logger.warning(text, dataset.name, len(dataset), published)
     return spread(len(dataset), limit)
 
@@ -193,7 +193,7 @@ def first_items(dataset: Dataset[Any], limit: int | None) -> range:
     """Return the indices of the first items; default: all."""
     count = len(dataset) if limit is None else min(limit, len(dataset))
     if count < 1:
-        raise ValueError(f"{dataset.name} gives {count} items to measure on; wanted at least 1")
+        raise ValueError(f"{dataset.name} has {count} samples to evaluate; at least 1 is needed")
     return range(count)
 
 
@@ -272,7 +272,7 @@ class EvaluationRecord:
         now = {"protocol": self.protocol, **shared}
         if found := changes(comparable(with_newer_keys(old, now)), comparable(now)):
             raise RecordMismatchError(
-                f"{file.parent} holds an evaluation of another configuration: {found}; use another folder"
+                f"{file.parent} contains an evaluation with different settings: {found}; use another folder"
             )
         file.parent.mkdir(parents=True, exist_ok=True)
         write_json(file, {"protocol": self.protocol, "measured": {**before["measured"], **self.measured}})
@@ -289,7 +289,7 @@ class EvaluationRecord:
                 found = json.loads(line)
                 found["measured"], found["index"]
             except (ValueError, KeyError, TypeError, RecursionError):
-                raise damaged(items, f"line {number} is not a measurement", _AGAIN) from None
+                raise damaged(items, f"line {number} is not a valid result", _AGAIN) from None
             yield found
 
 

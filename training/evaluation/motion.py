@@ -109,7 +109,7 @@ class WorldVideos:
 def open_moving_videos(name: str, root: Path) -> SequenceSet:
     """Open a data set by its name."""
     if name not in MOVING:
-        raise ValueError(f"there are no videos {name!r} with masks; there are: world, {', '.join(MOVING)}")
+        raise ValueError(f"unknown dataset {name!r}; choose from: world, {', '.join(MOVING)}")
     return MOVING[name](root)
 
 
@@ -127,7 +127,9 @@ def flow_teller(video: MovingVideo, provider: FlowProvider | None) -> motion_mas
             names = [(f"{video.name}/{first}", f"{video.name}/{second}")]
             return provider(frame(first), frame(second), names=names)[0].cpu().numpy()
         if not isinstance(video, WorldVideo):
-            raise ValueError(f"{video.name} does not know its flow; name an estimator: --flow dis or raft_small")
+            raise ValueError(
+                f"{video.name} has no ground-truth flow; choose an estimator, e.g. --flow dis or --flow raft_small"
+            )
         return video.flow(first, second)
 
     return tell
@@ -168,7 +170,7 @@ class SegmenterMasks:
         lr: float = 1e-4,
     ) -> None:
         if merge not in ("motion", "looks"):
-            raise ValueError(f"masks are merged by motion or by looks, got {merge!r}")
+            raise ValueError(f"merge must be 'motion' or 'looks' (--merge appearance), got {merge!r}")
         self.net, self.name, self._side, self._merge = net, name, short_side, merge
         self._steps, self._lr = steps, lr
         self.settings = {
@@ -262,7 +264,7 @@ def evaluate_motion(
     Args:
         provider: Tells flow, for those who ask; default: the videos do, as synthetic scenes can.
     """
-    named, panels = by_name(makers, "maker of masks"), dict[str, list[Panel]]()
+    named, panels = by_name(makers, "method"), dict[str, list[Panel]]()
     settings = {name: maker.settings for name, maker in named.items()}
     flow = {"provider": "the videos"} if provider is None else provider.fingerprint()
 
@@ -301,8 +303,8 @@ def measure_video(
         if truth.shape != found.shape:
             sizes = ["×".join(map(str, mask.shape)) for mask in (truth, found)]
             raise ValueError(
-                f"{video.name}: the mask of frame {number} is of {sizes[0]} pixels (height×width), the frame of "
-                f"{sizes[1]}; masks and frames have to be of one size"
+                f"{video.name}: the mask of frame {number} is {sizes[0]} pixels (height×width), but the frame is "
+                f"{sizes[1]}; resize the masks to match"
             )
         pairs.append(both_ways(found, truth))
         if number == counted[len(counted) // 2]:
@@ -313,7 +315,9 @@ def measure_video(
                 (maker.name, motion_masks.overlay_moving(frame, found)),
             )
     if panels is None:
-        raise ValueError(f"{video.name} has no mask of a frame after the first; there is nothing to measure")
+        raise ValueError(
+            f"{video.name} has no masks after the first frame, which is not scored; add some or remove the video"
+        )
     scores = np.array(pairs)
     return {
         "j": float(scores.mean(axis=0).max()),
@@ -333,5 +337,5 @@ def motion_table(result: MotionEvaluation) -> Rows:
         [name, f"{each.j:.1f}", f"{each.j_by_frame:.1f}", f"{each.j_unaided:.1f}"]
         for name, each in result.numbers.items()
     ]
-    header = ["masks by", "J", "J, chosen in every frame", "J, nothing chosen"]
+    header = ["method", "J (best mask per video)", "J (best mask per frame)", "J (as predicted)"]
     return Rows(f"{result.dataset}, {part(result.videos, result.of, 'videos')}", header, rows)

@@ -41,16 +41,16 @@ class ProbeSettings(Settings):
     """Probes during training, on held-out synthetic scenes and images."""
 
     every_steps: int = Field(default=0, ge=0)
-    """Optimizer steps between two measurements; 0: none but those asked for by hand."""
+    """Run the probes every this many optimizer steps; 0 disables them."""
 
     worlds: int = Field(default=32, ge=2)
-    """Number of held-out synthetic scenes, of the same kind as synthetic training data."""
+    """Number of held-out synthetic scenes, like those in synthetic training data."""
 
     size: int = Field(default=224, ge=32)
-    """Longest side in pixels of their centre crops, rounded down to whole patches."""
+    """Longest side of their centre crops in pixels, rounded down to a multiple of the patch size."""
 
     batch_size: int = Field(default=16, ge=1)
-    """Frame pairs that pass through the network at once."""
+    """Batch size in frame pairs."""
 
     coarse_flow: bool = True
     """End-point error of coarse flow: zero motion, feature matching, perturbation peaks of every level."""
@@ -62,19 +62,19 @@ class ProbeSettings(Settings):
     """Random directions per patch."""
 
     prediction: bool = True
-    """Error of the dense prediction per level, beside that of predicting no change."""
+    """Error of the dense prediction per level, compared with predicting no change."""
 
     dense: bool = True
-    """k-NN and linear read-out of what is where, from frozen patch features."""
+    """k-NN and linear segmentation probes on frozen patch features."""
 
     neighbors: int = Field(default=10, ge=1)
-    """k of the k-NN read-out."""
+    """Number of neighbours of the k-NN probe."""
 
     images: Path | None = None
-    """Folder of labelled images for the dense read-outs; default: the held-out scenes."""
+    """Folder of labelled images for the dense probes; default: the held-out scenes."""
 
     labels: Path | None = None
-    """Folder of their label maps: single-channel PNGs of the same names, 255 where nothing is labelled."""
+    """Folder of their label maps: single-channel PNGs with the same names, 255 for unlabelled pixels."""
 
     rank: bool = True
     """Effective rank of CLS and patch features: falls towards 1 when features collapse."""
@@ -83,7 +83,7 @@ class ProbeSettings(Settings):
     def _both_folders_or_none(self) -> ProbeSettings:
         if (self.images is None) != (self.labels is None):
             raise ValueError(
-                f"images and labels go together, got images={self.images} and labels={self.labels}; give both or none"
+                f"set both images and labels, or neither; got images={self.images} and labels={self.labels}"
             )
         return self
 
@@ -152,7 +152,9 @@ def held_out_pairs(
     sides = tuple(rendered.first.shape[-2:])
     height, width = (min(side, size) // patch_size * patch_size for side in sides)
     if not height or not width:
-        raise ValueError(f"held-out frames of {sides} do not hold a patch of {patch_size} pixels; make them larger")
+        raise ValueError(
+            f"held-out frames of {sides} are smaller than one patch of {patch_size} pixels; raise probes.size"
+        )
     top, left = (sides[0] - height) // 2, (sides[1] - width) // 2
 
     def crop(tensor: Tensor) -> Tensor:
@@ -399,7 +401,7 @@ class DenseProbe:
 
     def __init__(self, data: LabelledFrames, *, neighbors: int = 10, batch_size: int = 16) -> None:
         if len(data) < 2:
-            raise ValueError(f"a dense read-out needs at least 2 labelled frames to train and test, got {len(data)}")
+            raise ValueError(f"a dense probe needs at least 2 labelled frames, to train and test, got {len(data)}")
         self.data, self.neighbors, self.batch_size = data, neighbors, batch_size
 
     @torch.no_grad()
@@ -440,7 +442,7 @@ def patch_labels(labels: Tensor, patch_size: int) -> Tensor:
     """
     known = labels[labels != IGNORE]
     if not known.numel():
-        raise ValueError("no pixel is labelled: every label is 255; give labels from 0 to 254")
+        raise ValueError("every label is 255 (unlabelled); use 0 to 254 for classes")
     shares = [F.avg_pool2d((labels == label).float(), patch_size) for label in range(int(known.max()) + 1)]
     share, most = torch.stack(shares, dim=1).max(dim=1)
     return most.masked_fill(share == 0, IGNORE)
@@ -457,13 +459,14 @@ def read_labelled_folder(
     """
     for folder in (images, labels):
         if not folder.is_dir():
-            raise FileNotFoundError(f"there is no folder {folder}; probes.images and probes.labels name two folders")
+            raise FileNotFoundError(f"folder {folder} not found; check probes.images and probes.labels")
     pictures = sorted(path for path in files_below(images, links_last=True) if kind_of(path) == "image")
     pairs = [(path, (labels / path.relative_to(images)).with_suffix(".png")) for path in pictures]
     read = [_squares(picture, label, size // patch_size * patch_size) for picture, label in pairs if label.is_file()]
     if not read:
         raise ValueError(
-            f"none of the {len(pictures)} images in {images} has a label map in {labels}; wanted PNGs of the same names"
+            f"none of the {len(pictures)} images in {images} has a label map in {labels}; expected PNGs with the same "
+            "names"
         )
     frames, classes = (torch.from_numpy(np.stack(each)) for each in zip(*read, strict=True))
     return LabelledFrames(frames=normalise(frames.permute(0, 3, 1, 2), normalisation), labels=classes.long())
@@ -472,6 +475,8 @@ def read_labelled_folder(
 def _squares(picture: Path, label: Path, side: int) -> tuple[np.ndarray, np.ndarray]:
     frame, classes = Image.fromarray(read_picture(picture)), Image.fromarray(read_label_map(label, deep=True))
     if classes.size != frame.size:
-        raise ValueError(f"{label} is {classes.size} pixels, its image {frame.size}; they must be of one size")
+        raise ValueError(
+            f"{label} is {classes.size} pixels, but its image is {frame.size}; resize the label map to match"
+        )
     square = ImageOps.fit(frame, (side, side), Image.Resampling.BICUBIC)
     return np.array(square), np.array(ImageOps.fit(classes, (side, side), Image.Resampling.NEAREST))

@@ -100,7 +100,9 @@ def maps_encoder(network: ConvNetwork, *, name: str, layer: int = -1) -> Measure
     """Take a map, from 0 or backwards from -1, of a convolutional encoder that a run exported."""
     count = len(network.dims)
     if not -count <= layer < count:
-        raise ValueError(f"{name} has {count} maps, numbered from 0 (or from -1 backwards); there is no map {layer}")
+        raise ValueError(
+            f"layer {layer} is out of range: {name} has {count} feature maps, indexed from 0 (or from -1 for the last)"
+        )
     encode = FrameEncoder(
         lambda frames: network.encode(frames.to(network.dtype), layers=[layer]).layers[0], multiple=network.strides[-1]
     )
@@ -128,14 +130,14 @@ def module_encoder(module: nn.Module, *, name: str, layer: int = -1) -> Measured
         )
     channels, height, width = config["input_size"]
     if channels != 3:
-        raise ValueError(f"{name} takes frames of {channels} channels, wanted 3")
+        raise ValueError(f"{name} takes {channels} input channels; choose an RGB model with 3")
     try:
         own = normalisation(config["mean"], config["std"])
     except ValueError as error:
         raise ValueError(f"the pretrained_cfg of {name}: {error}") from error
     size = (height, width) if config.get("fixed_input_size") and not _takes_any_size(module) else None
     if size is not None:
-        logger.warning("%s takes frames of %d×%d pixels alone: they are resized to that", name, *size)
+        logger.warning("%s accepts only %d×%d pixels; frames are resized to that", name, *size)
     steps = [int(info["reduction"]) for info in getattr(module, "feature_info", None) or () if "reduction" in info]
     encode = FrameEncoder(_timm_features(module, name, layer), own, multiple=max(steps, default=1), size=size)
     return _described(module, encode, name, features="timm", layer=layer, tag=config.get("tag"))
@@ -215,7 +217,7 @@ def measure_objects(video: Propagation) -> dict[str, Any]:
     """DAVIS: J and F of each object in all frames but the first and the last."""
     item = video.item
     if len(item) < 3:
-        reason = f"has {len(item)} frames; the first and the last do not count, so wanted 3"
+        reason = f"has {len(item)} frames; at least 3 are needed, because the first and last are not scored"
         raise SampleError(item.name, reason, always=True)
     first = item.label_map(0)
     try:

@@ -65,7 +65,7 @@ def dilate(mask: np.ndarray, radius: int) -> np.ndarray:
 
 def _checked(found: np.ndarray, truth: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     if np.shape(found) != np.shape(truth) or np.ndim(found) != 2:
-        raise ValueError(f"masks must be (height, width) of one size, got {np.shape(found)} and {np.shape(truth)}")
+        raise ValueError(f"masks must have the same shape (height, width), got {np.shape(found)} and {np.shape(truth)}")
     return np.asarray(found, dtype=bool), np.asarray(truth, dtype=bool)
 
 
@@ -105,7 +105,7 @@ def score_frame(found: np.ndarray, truth: np.ndarray, ids: Sequence[int]) -> tup
 def statistics(values: Sequence[float]) -> Statistics:
     """Sum up J or F of one object, one value per frame, the sequence's first and last frame already left out."""
     if not len(values):
-        raise ValueError("there are no frames to sum up; the first and the last one do not count, so wanted at least 3")
+        raise ValueError("no frames to score; at least 3 are needed, because the first and last are not scored")
     over_time = np.asarray(values, dtype=np.float64)
     edges = np.floor(np.linspace(1, len(over_time), BINS + 1) + 0.5 + 1e-10).astype(int) - 1  # halves up
     first, last = over_time[edges[0] : edges[1] + 1], over_time[edges[-2] : edges[-1] + 1]
@@ -118,7 +118,7 @@ def davis_scores(objects: Iterable[Mapping[str, Sequence[float]]]) -> DavisScore
     """Return the numbers of a data set: of every object of every sequence, values `j` and `f` as for `statistics`."""
     objects = list(objects)
     if not objects:
-        raise ValueError("there are no objects to score; a sequence's first label map names them by numbers above 0")
+        raise ValueError("no objects to score; the first label map of a sequence must mark them with values above 0")
     j, f = (_means([statistics(item[key]) for item in objects]) for key in ("j", "f"))
     return DavisScores(jf_mean=(j.mean + f.mean) / 2, j=j, f=f, objects=len(objects))
 
@@ -156,7 +156,9 @@ def normalised_distances(found: np.ndarray, truth: np.ndarray) -> list[list[floa
     """
     found, truth = np.asarray(found, dtype=np.float64), np.asarray(truth, dtype=np.float64)
     if found.shape != truth.shape or found.ndim != 3 or found.shape[2] != 2:
-        raise ValueError(f"joints must be (frames, joints, 2) in both, got {found.shape} and {truth.shape}")
+        raise ValueError(
+            f"predicted and true joints must both have shape (frames, joints, 2), got {found.shape} and {truth.shape}"
+        )
     seen = np.isfinite(found).all(axis=2)
     distances: list[list[float]] = [[] for _ in range(truth.shape[1])]
     for frame in range(1, len(truth)):
@@ -174,7 +176,7 @@ def pose_scores(distances: Sequence[Sequence[float]]) -> PoseScores:
     """Return PCK of a data set, given the distances of each joint in all videos together."""
     counted = [np.asarray(of_joint) for of_joint in distances if len(of_joint)]
     if not counted:
-        raise ValueError("no joint was found in any frame but the first, so there is nothing to score")
+        raise ValueError("no joints to score after the first frame")
     return PoseScores(
         pck={f"{limit:g}": 100 * float(np.mean([(each <= limit).mean() for each in counted])) for limit in THRESHOLDS},
         keypoints=sum(map(len, counted)),

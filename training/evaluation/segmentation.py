@@ -71,15 +71,17 @@ class SegmentationMeter:
     def update(self, labels: np.ndarray, truth: np.ndarray, *, name: str = "the picture") -> None:
         """Add predicted class numbers (H, W); pixels whose truth (H, W) is 255 count nowhere."""
         if np.shape(labels) != np.shape(truth):
-            raise ValueError(f"{name}: labels of shape {np.shape(labels)} for a truth of {np.shape(truth)}")
+            raise ValueError(
+                f"{name}: the prediction has shape {np.shape(labels)}, but the ground truth has {np.shape(truth)}"
+            )
         counts, size = np.asarray(truth) != IGNORE, len(self.classes)
         right, found = np.asarray(truth)[counts].astype(np.int64), np.asarray(labels)[counts].astype(np.int64)
         for what, values in (("truth", right), ("prediction", found)):
             wrong = np.unique(values[(values < 0) | (values >= size)]).tolist()
             if wrong:
                 raise ValueError(
-                    f"{name}: the {what} holds {', '.join(map(str, wrong[:5]))}, which is not a class: there are 0 to "
-                    f"{size - 1}, and {IGNORE} for what does not count in the truth"
+                    f"{name}: the {what} contains invalid labels {', '.join(map(str, wrong[:5]))}; expected 0 to "
+                    f"{size - 1}, or {IGNORE} for ignored pixels in the ground truth"
                 )
         self._confusion += np.bincount(right * size + found, minlength=size * size).reshape(size, size)
 
@@ -90,7 +92,7 @@ class SegmentationMeter:
 
     def merge(self, state: Mapping[str, Any]) -> None:
         if state["classes"] != len(self.classes):
-            raise ValueError(f"counts of {state['classes']} classes do not go with those of {len(self.classes)}")
+            raise ValueError(f"cannot merge counts for {state['classes']} classes with counts for {len(self.classes)}")
         self._confusion.flat[state["cells"]] += np.array(state["counts"], dtype=np.int64)
 
     def result(self) -> SegmentationResult:
@@ -151,16 +153,18 @@ def check_classes(head: Sequence[str], dataset: Sequence[str], *, name: str) -> 
         lacks = [each for each in dataset if each not in head]
         beyond = [each for each in head if each not in dataset]
         raise ClassMismatchError(
-            f"the head tells {len(head)} classes apart, {name} has {len(dataset)}: the head lacks {_listed(lacks)} "
-            f"and has besides {_listed(beyond)}. "
-            "Evaluate on a data set of the head's classes, or train a head on this one"
+            f"the head has {len(head)} classes, but {name} has {len(dataset)}. Missing from the head: "
+            f"{_listed(lacks)}. Only in the head: {_listed(beyond)}. Evaluate on a dataset with the head's classes, "
+            "or train a head on this one"
         )
     pairs = enumerate(zip(head, dataset, strict=True))
-    differing = [f"{n} is {ours!r} in the head, {theirs!r} in {name}" for n, (ours, theirs) in pairs if ours != theirs]
+    differing = [
+        f"{n} is {ours!r} in the head but {theirs!r} in {name}" for n, (ours, theirs) in pairs if ours != theirs
+    ]
     if differing and set(head) == set(dataset):
         raise ClassMismatchError(
-            f"the head has the classes of {name} in another order: {_listed(differing)}. Every number would be wrong; "
-            "give the data set the head's list of classes"
+            f"the head and {name} order their classes differently: {_listed(differing)}. The scores would be wrong; "
+            "list the dataset's classes in the head's order"
         )
     return differing
 
@@ -206,7 +210,7 @@ def evaluate_segmentation(
     window = head.slide if slide == "default" else slide
     differing = check_classes(head.classes, classes, name=dataset.name)
     if differing:
-        logger.warning("classes are called differently, and taken to be the same: %s", "; ".join(differing))
+        logger.warning("these class names differ and are assumed to mean the same: %s", "; ".join(differing))
     settings = {
         "head": head.name,
         "features": head.features,
@@ -286,7 +290,7 @@ def segmentation_strip(
     panels = [
         (sample.name, Image.fromarray(sample.image)),
         ("truth", overlay_labels(grey, sample.labels, palette)),
-        (f"prediction, {right} of the pixels right", overlay_labels(grey, labels, palette)),
+        (f"prediction, {right} of pixels correct", overlay_labels(grey, labels, palette)),
     ]
     occurring = sorted({*np.unique(sample.labels).tolist(), *np.unique(labels).tolist()} - {IGNORE})
     sheet, legend = strip(panels, width=width), class_legend(classes, palette, occurring)
@@ -299,9 +303,9 @@ def segmentation_strip(
 def segmentation_tables(result: SegmentationEvaluation) -> list[Rows]:
     """Return the numbers in percent, one row; and IoU, accuracy and share of the pixels of every class."""
     numbers = result.numbers
-    header = ["head", "made on", "mIoU", "aAcc", "mAcc", *(f"mIoU {group}" for group in numbers.groups)]
+    header = ["head", "input", "mIoU", "aAcc", "mAcc", *(f"mIoU {group}" for group in numbers.groups)]
     values = [numbers.miou, numbers.accuracy, numbers.class_accuracy, *numbers.groups.values()]
-    title = f"{result.dataset}, {part(result.pictures, result.of, 'pictures')}"
+    title = f"{result.dataset}, {part(result.pictures, result.of, 'images')}"
     total = max(sum(numbers.pixels.values()), 1)
     by_class = [
         [name, shown(numbers.iou[name]), shown(numbers.recall[name]), f"{100 * pixels / total:.2f}"]
@@ -309,13 +313,13 @@ def segmentation_tables(result: SegmentationEvaluation) -> list[Rows]:
     ]
     return [
         Rows(title, header, [[result.settings["head"], how(result.settings), *map(shown, values)]]),
-        Rows("by class", ["class", "IoU", "Acc", "% of pixels"], by_class),
+        Rows("By class", ["class", "IoU", "Acc", "% of pixels"], by_class),
     ]
 
 
 def how(settings: dict[str, Any]) -> str:
     """Describe resolution and windows of a prediction."""
-    size = f"within {'x'.join(map(str, settings['scale']))}" if settings["scale"] else "own size"
+    size = f"within {'x'.join(map(str, settings['scale']))}" if settings["scale"] else "original size"
     if not settings["slide"]:
         return f"{size}, whole"
-    return f"{size}, windows of {settings['slide'][0]} every {settings['slide'][1]}"
+    return f"{size}, window {settings['slide'][0]}, stride {settings['slide'][1]}"

@@ -79,7 +79,9 @@ class BackboneMethod(Method):
         if TIMM in model:
             others = sorted(set(model) - {TIMM, "output_stride"})
             if others:
-                raise ValueError(f"with model.timm there is only output_stride beside it, got {', '.join(others)} too")
+                raise ValueError(
+                    f"with model.timm, the only other key allowed is output_stride; remove {', '.join(others)}"
+                )
             ConvConfig(**model)
         else:
             super().check_architecture(model)

@@ -1,4 +1,4 @@
-"""What pretraining methods declare and share: the step as the engine calls it, teacher, export; and their registry."""
+"""The base class of pretraining methods, and their registry."""
 
 import difflib
 from abc import abstractmethod
@@ -20,15 +20,18 @@ Architecture = MidwayConfig | Mapping[str, Any]
 
 
 class Method(Trainable):
-    """A pretraining method: it trains a network, which `self.network` holds.
+    """Base class of pretraining methods, which train `self.network`.
 
     A method is one file: its settings, its views, its network (an `nn.Module` whose forward maps a batch to losses),
-    and what follows a step. Decorate it with `register`, and import it in `methods/__init__.py` or as a plugin.
+    and its updates after each step. Decorate it with `register`, and import it in `methods/__init__.py` or as a plugin.
 
-    The network may have, beside its forward: `follows()`, the moving averages and what they follow; `after_update()`
-    and `after_rejection()`, called once per step that was taken or not; `owner(name)` and `lr_scale(name)`, which sort
-    parameters; `averages_buffers = False` where averages keep buffers of their own; `of_the_run`, the prefixes of
-    tensors that a run which continues from the weights begins from scratch, such as queues.
+    Besides `forward`, the network may define:
+
+    - `follows()`: maps each moving average to the module that it follows.
+    - `after_update()` and `after_rejection()`: called after a step that was applied or skipped.
+    - `owner(name)` and `lr_scale(name)`: a parameter's group and learning rate multiplier.
+    - `averages_buffers = False`: moving averages keep their own buffers.
+    - `of_the_run`: prefixes of tensors, such as queues, that are reset when a new run starts from these weights.
 
     Args:
         settings: The method's hyperparameters: an instance of the class attribute `settings`, or keywords for one.
@@ -42,13 +45,13 @@ class Method(Trainable):
         settings: The class of its settings.
         views: The class of its `views` section.
         oddities: The class of its `compat` section.
-        unit: What a sample is called.
+        unit: The name of a sample in logs, such as "pairs".
         dynamics: Whether it trains dynamics.
-        shares_batch_norm: Whether BatchNorm learns from the examples of all processes together.
-        formulas: What computes every loss, by the beginning of its name, for reading maps.
-        numbers: Its settings, as they were chosen.
-        network: What is trained.
-        continued: What it continues from; see `go_on`.
+        shares_batch_norm: Whether BatchNorm is synchronised across processes.
+        formulas: The function behind each loss, by name prefix, for the `trace` command.
+        numbers: The settings of this instance.
+        network: The module that is trained.
+        continued: The state of continued pretraining; see `go_on`.
 
     Raises:
         ValueError: Settings or architecture do not suit the method.
@@ -76,7 +79,7 @@ class Method(Trainable):
     ) -> None:
         self.numbers = self.settings.model_validate({} if settings is None else settings)
         if self.numbers.name != self.name:
-            raise ValueError(f"method {self.name} got the settings of method {self.numbers.name!r}")
+            raise ValueError(f"method {self.name} was given the settings of method {self.numbers.name!r}")
         self.run_length, self.compat, self.chosen_views = run_length, compat or self.oddities(), views or self.views()
         self.peak_learning_rate = self.numbers.peak_learning_rate(lr_batch_size or run_length.batch_size)
         self.warmup_steps = self.numbers.warmup_steps(run_length)
@@ -97,11 +100,12 @@ class Method(Trainable):
         """
         if model.get("encoder") is not None:
             raise ValueError(
-                f"method {cls.name} trains an encoder of its own, and model.encoder is "
-                f"{FrozenEncoderConfig.of(model['encoder'])}; method latent_dynamics trains dynamics on that"
+                f"method {cls.name} trains its own encoder, but model.encoder is "
+                f"{FrozenEncoderConfig.of(model['encoder'])}; to train dynamics on a frozen encoder, use the method "
+                "latent_dynamics"
             )
         if "timm" in model:
-            raise ValueError(f"method {cls.name} trains a ViT; leave out timm={model['timm']!r}")
+            raise ValueError(f"method {cls.name} trains a ViT; remove timm={model['timm']!r}")
         MidwayConfig(**{**model, "dynamics": cls.dynamics})
 
     def check_features(self, said: Mapping[str, Any]) -> None:
@@ -114,8 +118,8 @@ class Method(Trainable):
             ValueError: It cannot; by default a method trains on frames only.
         """
         raise ValueError(
-            f"data.path holds features of a frozen encoder, and method {self.name} trains an encoder on frames; "
-            "latent_dynamics trains on features"
+            f"data.path contains cached features, but method {self.name} trains on frames; use videos, or the method "
+            "latent_dynamics"
         )
 
     @abstractmethod
@@ -132,7 +136,7 @@ class Method(Trainable):
     @property
     @abstractmethod
     def readable(self) -> nn.Module:
-        """The part that probes read features of: it has `encode`, and a `config` with `patch_size` and `dynamics`."""
+        """The module that probes evaluate: it has `encode`, and a `config` with `patch_size` and `dynamics`."""
 
     @classmethod
     def needs_of(cls, views: Views, compat: Oddities) -> Needs:
@@ -148,7 +152,7 @@ class Method(Trainable):
         return views.needs()
 
     def needs(self) -> Needs:
-        """Return what the method asks of the data."""
+        """Return what the method requires of the data."""
         return self.needs_of(self.chosen_views, self.compat)
 
     def follows(self) -> Mapping[nn.Module, nn.Module]:
@@ -174,12 +178,12 @@ class Method(Trainable):
         return dict(model)
 
     def go_on(self, new: Collection[str], *, alone: int = 0, layer_decay: float = 1.0) -> None:
-        """Train on, with the weights that the network has been given; before an optimizer is made.
+        """Prepare to continue training from loaded weights; call it before `make_optimizer`.
 
         Args:
             new: Names of the trainable parameters that start from scratch.
-            alone: Optimizer steps in which they alone are trained; averages of the others rest as well.
-            layer_decay: Learning rate of an encoder's block as a share of the next one's.
+            alone: Number of initial steps that train only those; the others' moving averages are paused too.
+            layer_decay: Learning rate of each encoder block relative to the next one.
         """
         names = self._names()
         inside = names[self.readable]
@@ -199,7 +203,7 @@ class Method(Trainable):
         return {name: value for name, value in self.network.state_dict().items() if not name.startswith(others)}
 
     def encoder_names(self) -> tuple[str, ...]:
-        """Return the prefixes of the tensors that `export` hands over, then those of their averages."""
+        """Return the prefixes of the tensors that `export` includes, and those of their moving averages."""
         names = self._names()
         own = names[self.readable]
         return own, *(names[a] for a, s in self.follows().items() if own.startswith(names[s]))
@@ -240,7 +244,7 @@ class Method(Trainable):
             step: Optimizer step, from 0.
 
         Returns:
-            Gradient norms and clipped shares per part of the network: scalars on the device.
+            Gradient norms and clipped fractions per part of the network: scalars on the device.
         """
         gradients: dict[str, list[Tensor]] = {}
         for owner, _, parameter in self._owned:
@@ -319,14 +323,14 @@ class Method(Trainable):
 
 
 class HubMethod(Method):
-    """A method whose network wraps a `MidwayNetwork`, `network.model`: what probes read and what is exported."""
+    """A method whose network wraps a `MidwayNetwork`, `network.model`, which is probed and exported."""
 
     @property
     def readable(self) -> nn.Module:
         return self.network.model
 
     def export(self) -> MidwayNetwork:
-        """Return what was trained, in eval mode, on the CPU in fp32, without the method's heads and drop path."""
+        """Return the trained network, in eval mode, on the CPU in fp32, without the method's heads and drop path."""
         return exported_network(self.network.model)
 
 
@@ -350,14 +354,16 @@ def hub_network(
     """
     keywords = model.to_dict() if isinstance(model, MidwayConfig) else dict(model)
     if keywords.get("target_network", target_network) != target_network:
-        reason = "the target is encoded by a moving average" if target_network == "ema" else "there is one encoder"
+        reason = "the target is encoded by a moving average" if target_network == "ema" else "it uses a single encoder"
         raise ValueError(
             f"method {method} needs target_network {target_network!r}, got {keywords['target_network']!r}: {reason}"
         )
     if not isinstance(model, MidwayConfig) and "drop_path_rate" in keywords:
         raise ValueError("model.drop_path_rate is set by the method: use method.drop_path instead")
     if dynamics and not keywords.get("dynamics", True):
-        raise ValueError(f"method {method} trains dynamics, but model.dynamics is false; method dino has none")
+        raise ValueError(
+            f"method {method} trains dynamics, but model.dynamics is false; set it to true, or use the method dino"
+        )
     decided = {"dynamics": dynamics, "drop_path_rate": drop_path, "target_network": target_network}
     return MidwayConfig(**{**keywords, **decided})
 
@@ -397,10 +403,15 @@ def register(method: M) -> M:
     """
     known = METHODS.get(method.name, method)
     if (known.__module__, known.__qualname__) != (method.__module__, method.__qualname__):
-        raise ValueError(f"there is a method {method.name!r} already, {known.__module__}.{known.__qualname__}")
+        raise ValueError(
+            f"a method named {method.name!r} is already registered ({known.__module__}.{known.__qualname__}); choose "
+            "another name"
+        )
     said = method.settings.model_fields["name"].default
     if said != method.name:
-        raise ValueError(f"method {method.name} has settings of the name {said!r}; make its default the method's own")
+        raise ValueError(
+            f"the settings of method {method.name} have the default name {said!r}; change it to {method.name!r}"
+        )
     for name, field in method.settings.model_fields.items():  # a changed default keeps its base's description
         bases = [
             base.model_fields for base in method.settings.__mro__[1:] if issubclass(base, optimization.MethodSettings)
@@ -421,13 +432,13 @@ def method_class(name: object) -> type[Method]:
         Its class.
 
     Raises:
-        ValueError: There is no such method; the message lists those there are.
+        ValueError: The method is unknown; the message lists the registered ones.
     """
     if isinstance(name, str) and name in METHODS:
         return METHODS[name]
     near = difflib.get_close_matches(str(name), METHODS, n=2)
-    hint = f"did you mean {' or '.join(near)}? There are" if near else "methods"
-    raise ValueError(f"there is no method {name!r}; {hint}: {', '.join(sorted(METHODS))}")
+    hint = f"did you mean {' or '.join(near)}? Available methods" if near else "methods"
+    raise ValueError(f"unknown method {name!r}; {hint}: {', '.join(sorted(METHODS))}")
 
 
 def make_method(

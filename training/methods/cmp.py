@@ -107,10 +107,10 @@ class CmpViews(Views):
     """Height and width of the crop in pixels."""
 
     area: ShareRange = (0.48, 0.48)
-    """Area of the crop as a share of the frame: 384 pixels of frames of 416 rows and 16:9."""
+    """Crop area as a fraction of the frame; the default matches a 384-pixel crop of a 16:9 frame with 416 rows."""
 
     aspect: tuple[Positive, Positive] = (1.0, 1.0)
-    """Width over height of the crop."""
+    """Aspect ratio (width / height) of the crop."""
 
     def needs(self) -> Needs:
         """Return the group `image`, without augmentation, and flow to the other frame."""
@@ -122,11 +122,13 @@ class CmpCompat(Oddities):
     """What CMP's released code does otherwise."""
 
     initial_gain: bool = False
-    """After building, all convolutions are drawn again, normal with Xavier's deviation times 0.02, and BatchNorm's
-    weights around 1: other rules have no effect."""
+    """Reinitialise all convolutions with Xavier normal (gain 0.02) and BatchNorm weights around 1, overriding any other
+    initialisation.
+    """
 
     occluded_pixels_count: bool = False
-    """Guides and targets are taken wherever flow is known, hidden or not; the paper's flow is dense and unchecked."""
+    """Sample guidance points and targets at occluded pixels too; the paper's flow is dense and has no occlusion check.
+    """
 
 
 class CmpSettings(SgdSettings):
@@ -135,33 +137,36 @@ class CmpSettings(SgdSettings):
     lr_rule: ClassVar = "absolute"
     name: str = "cmp"
     base_lr: float = Field(0.1, gt=0)
-    """Learning rate at the start, whatever the batch."""
+    """Initial learning rate, not scaled by batch size."""
 
     min_lr: float = Field(0.0, ge=0)
     warmup_epochs: int | float = Field(0, ge=0)
     milestones: tuple[float, ...] = (4 / 7, 6 / 7)
     weight_decay: float = Field(1e-4, ge=0)
     largest_flow: float = Field(50.0, gt=0)
-    """Pixels that bins reach to, both ways; larger flow is taken for so much. It goes with the gap and the size."""
+    """Range of the flow bins in pixels, in both directions; larger flow is clipped. Adjust it with the frame gap and
+    size.
+    """
 
     bins: int = Field(99, ge=2)
-    """Bins of each axis."""
+    """Number of flow bins per axis."""
 
     background_ratio: float = Field(3.629e-5, gt=0, le=1)
-    """Share of the pixels that the regular grid of guides has."""
+    """Density of the regular grid of guidance points, as a fraction of the pixels."""
 
     guide_distance: int = Field(67, ge=3)
-    """Side in pixels of the window in which a guide between motion edges is the only one."""
+    """Window size in pixels for non-maximum suppression of the guidance points between motion edges."""
 
     most_guides: int | None = Field(None, ge=1)
-    """Guides of a picture at most; null: all."""
+    """Maximum guidance points per image; null: no limit."""
 
     features: int = Field(256, ge=1)
-    """Channels that the picture is encoded to."""
+    """Output channels of the image encoder."""
 
     decoder: Literal["plain", "skip", "demo"] = "plain"
-    """The decoder of the paper; `demo`: that of the released demo, which also reads the encoder's two finest maps (of a
-    ResNet at strides of 2 and 4); `skip`: the same on the two maps before the encoder's last."""
+    """The decoder: the paper's by default; `demo` is the released demo's, which also reads the encoder's two finest
+    maps (strides 2 and 4 in a ResNet); `skip` is the same on the two maps before the encoder's last.
+    """
 
     decoder_width: int = Field(128, ge=1)
 

@@ -37,17 +37,18 @@ class CrocoViews(Views):
     """Side of a crop in pixels."""
 
     area: ShareRange = (0.43, 0.43)
-    """Area of a crop as a share of the frame. The paper cuts 224 pixels out of pairs of about 256, unscaled: of a frame
-    of 16:9 that is this share."""
+    """Crop area as a fraction of the frame. The default matches the paper's unscaled 224-pixel crops of 16:9 frames
+    with about 256 rows.
+    """
 
     aspect: AspectRange = Field((1.0, 1.0), json_schema_extra={"before": [3 / 4, 4 / 3]})
-    """Width over height of a crop."""
+    """Aspect ratio (width / height) of a crop."""
 
     same_box: bool = False
-    """Whether the frames share the box. They then differ by motion alone, and copying is easy where that is small."""
+    """Use the same crop in both frames. They then differ only by motion, so copying is easy when motion is small."""
 
     jitter: float = Field(0.4, ge=0, le=1)
-    """How far brightness, contrast and saturation may change; the hue stays."""
+    """Jitter strength for brightness, contrast and saturation; hue is unchanged."""
 
     def needs(self) -> Needs:
         palette = Palette((self.jitter, self.jitter, self.jitter, 0.0), 1.0, 0.0)
@@ -61,13 +62,13 @@ class DecoderSettings(Settings):
     """Sizes of CroCo's decoder. The defaults are Midway's comparison's, as its parameters and cost give them away."""
 
     dim: int = Field(192, ge=4)
-    """Width; CroCo's own: 512 (small), 768 (base)."""
+    """Embedding dimension; CroCo uses 512 (small) or 768 (base)."""
 
     depth: int = Field(12, ge=1)
-    """Blocks; CroCo's own: 8, 12."""
+    """Number of blocks; CroCo uses 8 (small) or 12 (base)."""
 
     heads: int = Field(6, ge=1)
-    """Attention heads; CroCo's own: 16, 12. The width over them is a multiple of 4, as heads turn by place."""
+    """Number of attention heads; CroCo uses 16 (small) or 12 (base). RoPE needs dim / heads to be a multiple of 4."""
 
 
 class CrocoSettings(PlannedLonger):
@@ -81,7 +82,7 @@ class CrocoSettings(PlannedLonger):
     weight_decay: float = Field(0.05, ge=0)
     betas: tuple[float, float] = (0.9, 0.95)
     mask_ratio: float = Field(0.9, gt=0, lt=1)
-    """Share of the first frame's patches that are hidden, exactly as many in every frame."""
+    """Fraction of the first frame's patches that are masked; the count is the same for every sample."""
 
     decoder: DecoderSettings = DecoderSettings()
 

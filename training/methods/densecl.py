@@ -54,9 +54,7 @@ class FeatureQueue(nn.Module):
         keys = torch.cat([of_all_processes(part) for part in self._gathered])
         self.forget()
         if len(self.keys) % len(keys):
-            raise ValueError(
-                f"a queue of {len(self.keys)} keys cannot be filled by {len(keys)} at a time; make it a multiple"
-            )
+            raise ValueError(f"the queue size ({len(self.keys)}) must be a multiple of the batch size ({len(keys)})")
         places = (self.next + torch.arange(len(keys), device=keys.device)) % len(self.keys)
         self.keys[places] = keys
         self.next.copy_((self.next + len(keys)) % len(self.keys))
@@ -101,7 +99,7 @@ class DenseclViews(Views):
     """Side of a view in pixels."""
 
     area: ShareRange = (0.2, 1.0)
-    """Area of a view as a share of the frame."""
+    """Area of a view as a fraction of the frame."""
 
     flip_probability: Probability = 0.5
     blur_probability: Probability = 0.5
@@ -119,7 +117,7 @@ class NeckSettings(Settings):
 
     hidden: int = Field(2048, ge=1)
     out: int = Field(128, ge=1)
-    """Width of what is contrasted."""
+    """Output dimension of the projection heads."""
 
 
 class DenseclSettings(SgdSettings, ConstantTeacherSettings):
@@ -134,17 +132,17 @@ class DenseclSettings(SgdSettings, ConstantTeacherSettings):
     warmup_epochs: int | float = Field(0, ge=0)
     weight_decay: float = Field(1e-4, ge=0)
     teacher_momentum: float = Field(0.999, ge=0, le=1)
-    """Share of itself that the key encoder keeps in a step."""
+    """EMA momentum of the key encoder."""
 
     temperature: float = Field(0.2, gt=0)
     queue: int = Field(65536, ge=1)
-    """Keys in each of the two queues, a multiple of the pictures of a step."""
+    """Size of each of the two key queues; must be a multiple of the batch size."""
 
     dense_weight: float = Field(0.5, ge=0, le=1)
-    """Share of the dense loss; the rest is the global one's."""
+    """Weight of the dense loss; the global loss gets 1 minus this."""
 
     dense_warmup_steps: int = Field(0, ge=0)
-    """Steps before which the dense loss does not count."""
+    """Number of initial steps without the dense loss."""
 
     neck: NeckSettings = NeckSettings()
 
@@ -273,7 +271,7 @@ class Densecl(BackboneMethod):
     def make_network(self, model: Architecture) -> DenseclNetwork:
         if self.numbers.queue % self.run_length.batch_size:
             raise ValueError(
-                f"method.queue {self.numbers.queue} is not a multiple of the {self.run_length.batch_size} pictures "
-                "of a step, so that keys of one step would not leave together; change it, or the batch"
+                f"method.queue={self.numbers.queue} must be a multiple of the batch size "
+                f"({self.run_length.batch_size} images); change one of them"
             )
         return DenseclNetwork(make_backbone(model, self.name), self.numbers)

@@ -25,8 +25,8 @@ from midway_hub.training.methods.teachers import DinoHead, HeadSettings
 ADAMW_WEIGHT_DECAY = 0.01
 
 COLLAPSE_ADVICE = (
-    "the teacher says the same of every view. Lower method.base_lr or lengthen method.warmup_epochs; with small "
-    "batches raise method.teacher_momentum towards 1 or take fewer prototypes (method.head.prototypes)"
+    "The teacher gives the same output for every view. Lower method.base_lr or raise method.warmup_epochs; with "
+    "small batches, raise method.teacher_momentum towards 1 or lower method.head.prototypes"
 )
 
 
@@ -34,21 +34,21 @@ class LastLayerSettings(DecaySchedule, TeacherSettings):
     """Numbers of methods that compare a student with its moving average over prototypes (paper, Table 8)."""
 
     clip: float | None = Field(3.0, gt=0)
-    """Largest norm of the gradient of one parameter tensor; null does not clip."""
+    """Maximum gradient norm per parameter tensor; null disables clipping."""
 
     drop_path: float = Field(0.1, ge=0, lt=1)
     """Stochastic depth of the student's last block; it grows linearly from 0 at the first."""
 
     initial: EncoderInitial = EncoderInitial()
     freeze_last_layer_epochs: int = Field(1, ge=0)
-    """Epochs from the start in which the head's last layer does not move."""
+    """Number of initial epochs during which the head's last layer is frozen."""
 
     student_temperature: float = Field(0.1, gt=0)
     teacher_temperature: float = Field(0.04, gt=0)
     """Temperature of the teacher's distributions, constant over the run."""
 
     center_momentum: float = Field(0.9, ge=0, le=1)
-    """Share of itself that the centre keeps in a step."""
+    """EMA momentum of the teacher's centre."""
 
     head: HeadSettings = HeadSettings()
 
@@ -203,7 +203,7 @@ def require_views(batch: Mapping[str, Tensor], *names: str) -> list[Tensor]:
     """Return groups of views from a batch."""
     missing = [name for name in names if name not in batch]
     if missing:
-        raise ValueError(f"the batch holds the views {sorted(batch)}, but this method also takes {missing}")
+        raise ValueError(f"the batch contains the views {sorted(batch)}, but this method also needs {missing}")
     return [batch[name] for name in names]
 
 

@@ -35,14 +35,15 @@ class DoraCompat(Oddities):
     """What DoRA's released code does otherwise than its paper."""
 
     tracks_by_last_block: bool = Field(False, json_schema_extra={"before": True})
-    """Objects are found and tracked by what the teacher's last block sees; the paper takes the second-last one."""
+    """Find and track objects with the teacher's last block; the paper uses the second to last."""
 
     sums_leak_between_objects: bool = False
-    """The sum over frames is divided by their number but not set back between objects: earlier objects count again,
-    with a share of 1/T, in those after them."""
+    """The sum over frames is divided by their number T but not reset between objects, so each object's loss is added to
+    the next one's with weight 1/T.
+    """
 
     first_local_is_skipped: bool = False
-    """The test for the same view compares numbers of views: local view 0 is taken for the global one and left out."""
+    """The same-view check compares view indices, so local view 0 is mistaken for the global view and skipped."""
 
 
 class DoraViews(Views):
@@ -50,35 +51,36 @@ class DoraViews(Views):
 
     frames: int = Field(8, ge=2, le=8)
     global_size: ViewSize = 224
-    """Side of the global view in pixels; there is one of every frame, at the same place."""
+    """Side of the global view in pixels; there is one per frame, all at the same position."""
 
     local_size: ViewSize = 112
     """Side of a local view in pixels."""
 
     local_count: int = Field(6, ge=1, le=64)
-    """Local views of every frame, each at a place of its own."""
+    """Number of local views per frame, each at its own position."""
 
     clip_size: ViewSize | None = Field(300, json_schema_extra={"before": None})
-    """Side in pixels of the square that clips are shrunk to before views are cut from them, as in the released code;
-    null: views are cut from the frames as they are, with more detail."""
+    """Side in pixels of the square that clips are resized to before cropping views, as in the released code; null crops
+    from the original frames, which keeps more detail.
+    """
 
     clip_area: ShareRange = (0.2, 1.0)
-    """Area of the box that views are cut from, as a share of the frame."""
+    """Area of the initial crop that views are taken from, as a fraction of the frame."""
 
     global_area: ShareRange = (0.4, 1.0)
-    """Area of a global view as a share of that box."""
+    """Area of a global view as a fraction of the initial crop."""
 
     local_area: ShareRange = (0.05, 0.4)
-    """Area of a local view as a share of that box."""
+    """Area of a local view as a fraction of the initial crop."""
 
     global_blur: Probability = 0.1
-    """Share of the global views that are blurred."""
+    """Probability of blurring a global view."""
 
     local_blur: Probability = 0.5
-    """Share of the local views that are blurred."""
+    """Probability of blurring a local view."""
 
     flip_probability: Probability = 0.5
-    """Share of the clips whose global views are mirrored."""
+    """Probability of horizontally flipping a clip's global views."""
 
     def needs(self) -> Needs:
         """Return the groups `globals` and `locals`, and `clip`, which they are cut from."""
@@ -101,13 +103,13 @@ class DoraSettings(LastLayerSettings):
     name: str = "dora"
     min_lr: float = Field(1e-5, ge=0)
     objects: int = Field(3, ge=1)
-    """Heads of the last block whose attention gives an object each; drawn again for every clip."""
+    """Number of objects, each from one attention head of the last block; heads are resampled for every clip."""
 
     sinkhorn_iterations: int = Field(30, ge=1)
-    """Rounds that balance the assignment of patches to objects."""
+    """Sinkhorn iterations that balance the assignment of patches to objects."""
 
     sinkhorn_epsilon: float = Field(0.05, gt=0)
-    """Entropy of that assignment."""
+    """Entropy regularisation of that assignment."""
 
 
 class Seen(NamedTuple):
@@ -127,7 +129,7 @@ class DoraNetwork(CentredNetwork):
         super().__init__()
         if settings.objects > config.num_heads:
             raise ValueError(
-                f"method.objects is {settings.objects}, and the encoder has {config.num_heads} heads to take them from"
+                f"method.objects={settings.objects} exceeds the encoder's {config.num_heads} attention heads; lower it"
             )
         self.settings, self.compat = settings, compat
         self.model = MidwayNetwork(config)

@@ -92,7 +92,7 @@ class TransformerSettings(Settings):
     @model_validator(mode="after")
     def _heads_share_the_width(self) -> TransformerSettings:
         if self.dim % self.heads:
-            raise ValueError(f"dim {self.dim} is not a multiple of heads {self.heads}")
+            raise ValueError(f"dim ({self.dim}) must be a multiple of heads ({self.heads})")
         return self
 
 
@@ -102,16 +102,16 @@ class DynamoSettings(DinoSettings):
     name: str = "dynamo"
     dynamics_weight: float = Field(1.0, gt=0)
     covariance_weight: float = Field(0.0, ge=0)
-    """Weight of the covariance term; the original has 0.04 and no DINO objective that keeps features apart."""
+    """Weight of the covariance term; the original uses 0.04, and has no DINO objective to prevent collapse."""
 
     token: Token = "cls"
-    """What stands for a frame: its CLS token, or the mean of its patches."""
+    """Frame embedding: the CLS token, or the mean of the patch tokens."""
 
     num_latents: int = Field(10, ge=1)
-    """Motion latents, as many as Midway has."""
+    """Number of motion latents; the default matches Midway."""
 
     latent_dim: int = Field(192, ge=1)
-    """Width of a latent. At 192 the latents together can carry half of the target's token of 384 numbers."""
+    """Dimension of a latent. At 192, the latents can carry half of the target's 384-dimensional token."""
 
     inverse: TransformerSettings = TransformerSettings(depth=4, dim=192, heads=3)
     forward_model: TransformerSettings = TransformerSettings(depth=6, dim=384, heads=6)
@@ -173,10 +173,10 @@ class DynamoWindowViews(Views):
     """Whole frames of a window, at one size."""
 
     frames: int = Field(5, ge=2, le=8)
-    """Frames of a window: 2 on Kitchen, 5 on LIBERO, Block-push and Push-T."""
+    """Frames per window: 2 on Kitchen, 5 on LIBERO, Block-push and Push-T."""
 
     size: ViewSize = 224
-    """Side of the largest centred square of a frame, in pixels of the view."""
+    """Side of the view in pixels: the largest centred square of the frame, resized."""
 
     def needs(self) -> Needs:
         """Return the group `frames`, without augmentation."""
@@ -191,7 +191,7 @@ class DynamoWindowSettings(AdamWSettings, TeacherSettings):
     clips: ClassVar = "owner"
     name: str = "dynamo_window"
     base_lr: float = Field(1e-4, gt=0)
-    """Peak learning rate; that of the forward model stays there."""
+    """Peak learning rate; the forward model's stays constant at this value."""
 
     min_lr: float = Field(0.0, ge=0)
     """Learning rate of encoder and inverse model at the end of the run."""
@@ -201,20 +201,23 @@ class DynamoWindowSettings(AdamWSettings, TeacherSettings):
     """Weight decay; 1e-6 on Push-T."""
 
     clip: float | None = Field(0.1, gt=0)
-    """Largest norm of the gradient of encoder, inverse and forward model, each on its own; null does not clip."""
+    """Maximum gradient norm, applied separately to the encoder, inverse model and forward model; null disables
+    clipping.
+    """
 
     teacher_momentum: float = Field(0.99, ge=0, le=1)
-    """Share of itself that a target of `ema` keeps in a step, at the start; a cosine leads to 1."""
+    """Initial EMA momentum for `target=ema`; it rises to 1 on a cosine schedule."""
 
     target: Literal["stop_gradient", "ema"] = "stop_gradient"
-    """What is predicted: the encoder's own embedding without gradient, as in SimSiam, or that of its moving average."""
+    """Prediction target: the encoder's own embedding with stop-gradient (as in SimSiam), or that of its moving average.
+    """
 
     token: Token = "cls"
-    """What stands for a frame: its CLS token, or the mean of its patches (the original pools a ResNet-18)."""
+    """Frame embedding: the CLS token, or the mean of the patch tokens (the original pools a ResNet-18)."""
 
     covariance_weight: float = Field(0.04, ge=0)
     latent_dim: int = Field(64, ge=1)
-    """Width of the latent of a transition: 64 (Kitchen), 32 (LIBERO), 16 (Block-push), 8 (Push-T)."""
+    """Dimension of a transition's latent: 64 (Kitchen), 32 (LIBERO), 16 (Block-push), 8 (Push-T)."""
 
     inverse: TransformerSettings = TransformerSettings(depth=6, dim=120, heads=6)
     forward_model: TransformerSettings = TransformerSettings(depth=6, dim=120, heads=6)

@@ -70,11 +70,13 @@ class FlowAlignedCompat(Oddities):
     """What the released code of PooDLe, and of FlowE within it, does otherwise."""
 
     warps_before_undoing: bool = False
-    """The teacher's map is warped by flow first and its affine undone after that: the two commute only without one."""
+    """Warp the teacher's feature map by the flow before undoing its affine transform, although the two do not commute.
+    """
 
     grid_ends_at_centers: bool = False
-    """Warping counts places from the first pixel's middle to the last's, and samples as if from edge to edge: shifts
-    are off by up to half a pixel."""
+    """Normalise warping coordinates as for align_corners=True but sample as for False, which shifts them by up to half
+    a pixel.
+    """
 
 
 class FlowAlignedViews(Views):
@@ -84,16 +86,18 @@ class FlowAlignedViews(Views):
     """Height and width of the crop in pixels."""
 
     area: ShareRange = (0.16, 0.45)
-    """Area of the crop as a share of the frame: the 512x1024 of frames of 810 to 1350 rows that the code cuts."""
+    """Crop area as a fraction of the frame; the default matches the released code's 512x1024 crops of frames with 810
+    to 1350 rows.
+    """
 
     rotate: float = Field(10.0, ge=0, le=180)
-    """Degrees that affines turn by, both ways (FlowE's paper: 30)."""
+    """Maximum rotation of the affine transforms in degrees, in either direction (FlowE's paper: 30)."""
 
     scale: tuple[Positive, Positive] = (0.9, 1.1)
-    """Factors that affines enlarge by (FlowE's paper: 0.5 to 2)."""
+    """Range of the affine transforms' scale factor (FlowE's paper: 0.5 to 2)."""
 
     flip_probability: Probability = 0.5
-    """Share of the affines that mirror."""
+    """Probability that an affine transform includes a flip."""
 
     blur_probability: Probability = 0.5
     blur_radius: RadiusRange = (0.1, 2.0)
@@ -132,7 +136,7 @@ class FloweSettings(FlowAlignedSettings):
     name: str = "flowe"
     min_lr: float = Field(1e-4, ge=0)
     largest_error: float = Field(3.54, gt=0)
-    """Pixels that flow there and back may lead away, at most, where it counts."""
+    """Maximum forward-backward flow error of a valid pixel, in pixels."""
 
 
 class FlowAlignedNetwork(nn.Module):

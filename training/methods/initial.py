@@ -23,13 +23,15 @@ class EncoderInitial(Settings):
     """Initialisation of the encoder; the defaults are the paper's."""
 
     position_amplitude: float = Field(0.0, ge=0)
-    """Position embeddings of encoder and dynamics start as sines and cosines of this amplitude, as in MAE and CroCo,
-    and are learned further; the dynamics', unless `matching_std` sets them. 0: as in the paper, small random numbers
-    in the encoder and zeros in the dynamics."""
+    """Initialise the learned position embeddings with sines and cosines of this amplitude, as in MAE and CroCo; in the
+    dynamics, `matching_std` takes precedence. 0 follows the paper: small random values in the encoder, zeros in the
+    dynamics.
+    """
 
     patch_embedding: Literal["convolution", "normal"] = Field("convolution", json_schema_extra={"before": "normal"})
-    """What embeds patches starts as torch starts a convolution, as in the released code: weights and biases uniform
-    within 1/√n, n the numbers of a patch. `normal`: like every other matrix, without biases."""
+    """Initialisation of the patch embedding. The default is torch's for convolutions, as in the released code: weights
+    and biases uniform within ±1/√n for n values per patch. `normal`: like all other matrices, with zero bias.
+    """
 
     @model_validator(mode="before")
     @classmethod
@@ -44,14 +46,16 @@ class InitialSettings(EncoderInitial):
     """Initialisation of encoder and dynamics; the defaults are the paper's."""
 
     matching_std: float = Field(0.0, ge=0)
-    """The midway path starts as a comparison of the frames, with queries and keys of this standard deviation (0.4 is a
-    good one, with 32 numbers to a head): tokens attend to those like them in the other frame, motion tokens to all of
-    the target frame's, so that motion can be read off them at once. A small network then learns to infer motion in
-    some hundred steps, on its own, where it does not in thousands without. 0: drawn at random, as in the paper."""
+    """Initialise the midway path to match the two frames, with queries and keys of this standard deviation (0.4 works
+    well for a head dimension of 32): tokens attend to similar tokens in the other frame, and motion tokens to the whole
+    target frame. A small network then learns motion in a few hundred steps, which it otherwise fails to do in
+    thousands. 0: random initialisation, as in the paper.
+    """
 
     gate: float = GatingUnit.OPEN
-    """What gates of the forward predictor start from, before the sigmoid. The paper's 4 lets a patch's identity pass;
-    at -4 next to nothing passes, and what is predicted for a place has to be carried there."""
+    """Initial value of the forward predictor's gates, before the sigmoid. The paper's 4 passes each patch's own
+    features through; at -4 almost nothing passes, so predictions must come from other positions.
+    """
 
 
 @torch.no_grad()

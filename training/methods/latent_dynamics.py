@@ -33,8 +33,9 @@ class WholeFrameViews(Views):
     """Both frames of a pair as they are, at one size."""
 
     size: ViewSize | tuple[ViewSize, ViewSize] = 224
-    """Height and width in pixels, whole patches, of the largest centred part of a frame that has these proportions; one
-    number for a square."""
+    """Input height and width in pixels (one number for a square), multiples of the patch size. The input is the largest
+    centre crop with this aspect ratio.
+    """
 
     @property
     def height_and_width(self) -> tuple[int, int]:
@@ -53,24 +54,28 @@ class LatentDynamicsSettings(DecaySchedule, TeacherSettings):
     name: str = "latent_dynamics"
 
     clip: float | None = Field(3.0, gt=0)
-    """Largest norm of the gradient of one parameter tensor; null does not clip."""
+    """Maximum gradient norm per parameter tensor; null disables clipping."""
 
     initial: InitialSettings = InitialSettings()
-    """Where first weights differ from the paper's; what it says of an encoder's is not read."""
+    """Changes to the paper's weight initialisation; the keys for the encoder are ignored."""
 
     motion_token_std: float = Field(0.02, ge=0)
-    """Standard deviation of the normal that motion tokens start from."""
+    """Standard deviation of the motion tokens' normal initialisation."""
 
     window: Share = 1.0
-    """Share of the patch grid's area that a step predicts, somewhere else in every micro-batch and the same for all of
-    its pairs. Midway's own crops are 0.2 to 0.4 of a frame; less area takes less time."""
+    """Fraction of the patch grid predicted per step, at a random position per micro-batch. Midway's own crops cover 0.2
+    to 0.4 of a frame; smaller is faster.
+    """
 
     position_rate: float = Field(50.0, ge=0)
-    """For `model.predictor=warp`: factor of the learning rate of the positions that are taken off tokens."""
+    """For `model.predictor=warp`: learning rate multiplier of the position embeddings that are subtracted from the
+    tokens.
+    """
 
     smoothness: float = Field(0.015, ge=0)
-    """For `model.predictor=warp`: weight of the total variation of displacements. Without it, plain regions learn to
-    stretch over what comes into view; with much, small objects move with their background."""
+    """For `model.predictor=warp`: weight of the total variation loss on displacements. At 0, textureless regions
+    stretch over newly visible areas; if it is too high, small objects move with their background.
+    """
 
 
 class LatentDynamicsNetwork(nn.Module):
@@ -98,7 +103,7 @@ class LatentDynamicsNetwork(nn.Module):
             nn.init.normal_(self.model.dynamics.motion_tokens, std=settings.motion_token_std)
             initialise_dynamics(self.model, settings.initial)
         elif settings.window < 1:
-            raise ValueError("model.predictor=warp learns the positions of whole frames: set method.window=1")
+            raise ValueError("model.predictor=warp needs whole frames; set method.window=1")
 
     def owner(self, name: str) -> str:
         return "positions" if ".positions." in name else "dynamics"
@@ -172,8 +177,8 @@ class LatentDynamicsNetwork(nn.Module):
             assert self.model.config.encoder is not None
             encoder = FrozenEncoderConfig.of(self.model.config.encoder)
             raise ValueError(
-                f"the checkpoint is of dynamics on other weights than {encoder} has now: sha256 "
-                f"{bytes(state.tolist()).hex()}, found {encoder.sha256}; name the revision that the run began with"
+                f"the weights of {encoder} have changed since this checkpoint was trained (sha256 "
+                f"{bytes(state.tolist()).hex()}, now {encoder.sha256}); use the revision that the run started with"
             )
 
 
@@ -199,8 +204,8 @@ class LatentDynamics(HubMethod):
     def check_architecture(cls, model: Mapping[str, Any]) -> None:
         if model.get("encoder") is None:
             raise ValueError(
-                f"method {cls.name} trains dynamics on an encoder that is there: give model.encoder as timm:NAME, "
-                "transformers:ID or midway:NAME"
+                f"method {cls.name} needs a pretrained encoder; set model.encoder to timm:NAME, transformers:ID or "
+                "midway:NAME"
             )
         FrozenEncoderConfig.of(model["encoder"])
 
@@ -227,13 +232,13 @@ class LatentDynamics(HubMethod):
         missing = sorted(set(network.blocks) - set(said["blocks"]))
         if said["encoder_sha256"] != encoder.sha256:
             raise ValueError(
-                f"the features in data.path are of {said['encoder']}, and model.encoder is {encoder}, which has "
-                "other weights; name that encoder, or compute features of this one"
+                f"the features in data.path were computed with {said['encoder']}, but model.encoder is {encoder}, "
+                "which has different weights; use that encoder, or run cache-features with this one"
             )
         if missing or tuple(said["size"]) != self.chosen_views.height_and_width:
             (height, width), (rows, columns) = said["size"], self.chosen_views.height_and_width
             raise ValueError(
-                f"the features in data.path are of blocks {sorted(said['blocks'])} of frames of {height}×{width} "
-                f"pixels (height×width), and this run reads blocks {sorted(network.blocks)} of {rows}×{columns}; set "
-                "model.levels and views.size to what is there, or recompute features"
+                f"the features in data.path are from blocks {sorted(said['blocks'])} at {height}×{width} pixels "
+                f"(height×width), but this run needs blocks {sorted(network.blocks)} at {rows}×{columns}; set "
+                "model.levels and views.size to match, or run cache-features again"
             )

@@ -83,8 +83,8 @@ def _wanted_pairs(global_views: int, views: int, device: torch.device, frames: i
     """Whether teacher view q is compared with student view v, (Q, V)."""
     if global_views % frames or not 2 <= global_views <= views or (frames == 2 and views == 2):
         raise ValueError(
-            f"{global_views} global of {views} views cannot be compared; wanted are as many global views of one frame "
-            "as of the other, and at least 2 each, or local views"
+            f"cannot compare {global_views} global views out of {views}; both frames need the same number of global "
+            "views, and at least 2 each unless there are local views"
         )
     teacher, student = torch.arange(global_views, device=device)[:, None], torch.arange(views, device=device)
     same_box = (student - teacher) % (global_views // frames) == 0

@@ -23,11 +23,12 @@ class MidwaySettings(DinoSettings):
     name: str = "midway"
     initial: InitialSettings = InitialSettings()
     dynamics_weight: float = Field(1.0, gt=0)
-    """Weight of the prediction loss of every level; the levels are summed."""
+    """Weight of the prediction loss at each level; the levels are summed."""
 
     motion_token_std: float = Field(0.02, ge=0)
-    """Standard deviation of the normal that motion tokens start from. The paper's 0 makes them equal, and nothing in
-    the network ever tells equal tokens apart: they act as one."""
+    """Standard deviation of the motion tokens' normal initialisation. With the paper's 0 the tokens are identical and
+    stay so, acting as a single token.
+    """
 
 
 class MidwayPretrainingNetwork(DinoNetwork):

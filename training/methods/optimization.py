@@ -44,31 +44,31 @@ class MethodSettings(Settings):
     """Optimization of a pretraining method: what every one has."""
 
     lr_rule: ClassVar[Literal["linear", "sqrt", "absolute"]] = "linear"
-    """How the learning rate grows with the batch."""
+    """How the learning rate scales with the batch size."""
 
     reference_batch: ClassVar[int] = 256
-    """Batch that `base_lr` is for."""
+    """Batch size that `base_lr` refers to."""
 
     clips: ClassVar[Literal["tensor", "owner"]] = "tensor"
-    """What `clip` bounds the norm of: a gradient tensor, or those of an owner (encoder, dynamics, ...) together."""
+    """Whether `clip` applies per tensor or per part of the network (encoder, dynamics, ...)."""
 
     name: str
     """Name of the method."""
 
     base_lr: float = Field(5e-4, gt=0)
-    """Peak learning rate for a batch of the reference size (256 unless the method's paper has another rule)."""
+    """Peak learning rate at the reference batch size (256, unless the method's paper has another rule)."""
 
     min_lr: float = Field(1e-6, ge=0)
     """Learning rate at the end of the run."""
 
     warmup_epochs: int | float = Field(10, ge=0)
-    """Epochs in which the learning rate rises from 0 to its peak; at most the whole run."""
+    """Epochs of learning rate warm-up from 0, capped at the run length."""
 
     weight_decay: float = Field(0.04, ge=0)
-    """Weight decay at the start, on parameters of two or more dimensions."""
+    """Initial weight decay, applied to parameters with two or more dimensions."""
 
     clip: float | None = Field(None, gt=0)
-    """Largest norm of a gradient: of what, is the method's to say; null does not clip."""
+    """Maximum gradient norm (per tensor or per part, depending on the method); null disables clipping."""
 
     def peak_learning_rate(self, batch_size: int) -> float:
         share = batch_size / self.reference_batch
@@ -77,7 +77,7 @@ class MethodSettings(Settings):
     def explained_learning_rate(self, batch_size: int) -> str:
         """Return the formula behind the peak learning rate."""
         share = f"{batch_size}/{self.reference_batch}"
-        factor = {"linear": f" x {share}", "sqrt": f" x sqrt({share})", "absolute": ", whatever the batch"}
+        factor = {"linear": f" x {share}", "sqrt": f" x sqrt({share})", "absolute": ", not scaled by batch size"}
         return f"method.base_lr {self.base_lr:g}{factor[self.lr_rule]}"
 
     def warmup_steps(self, run_length: RunLength) -> int:
@@ -103,10 +103,10 @@ class AdamWSettings(MethodSettings):
     """Numbers of AdamW with a warm-up and a cosine."""
 
     betas: tuple[float, float] = (0.9, 0.999)
-    """AdamW's decay rates of the gradient's mean and square."""
+    """AdamW's betas."""
 
     eps: float = Field(1e-8, gt=0)
-    """What AdamW adds to the root of the gradient's mean square."""
+    """AdamW's epsilon."""
 
     @field_validator("betas")
     @classmethod
@@ -123,7 +123,7 @@ class DecaySchedule(AdamWSettings):
     """AdamW whose weight decay grows along a cosine, as in DINO."""
 
     weight_decay_end: float = Field(0.4, ge=0)
-    """Weight decay at the end of the run; a cosine leads there."""
+    """Final weight decay, reached on a cosine schedule."""
 
     def decay(self, step: float, run_length: RunLength) -> float:
         return cosine(step, start=self.weight_decay, end=self.weight_decay_end, steps=self.scheduled_steps(run_length))
@@ -133,8 +133,7 @@ class PlannedLonger(AdamWSettings):
     """AdamW whose schedules are planned for a longer run, and stop before their end."""
 
     planned: float = Field(1.0, ge=1)
-    """Length that all schedules (learning rate, weight decay, teacher momentum) are planned for, in lengths of the
-    run."""
+    """Length of all schedules (learning rate, weight decay, teacher momentum), as a multiple of the run length."""
 
     def scheduled_steps(self, run_length: RunLength) -> float:
         return run_length.steps * self.planned
@@ -144,10 +143,10 @@ class SgdSettings(MethodSettings):
     """Numbers of SGD with momentum."""
 
     momentum: float = Field(0.9, ge=0, lt=1)
-    """Share of the last update that is kept."""
+    """SGD momentum."""
 
     milestones: tuple[float, ...] = ()
-    """Shares of the run after which the learning rate is a tenth of what it was; none: a cosine to `min_lr`."""
+    """Fractions of the run at which the learning rate is divided by 10; empty: cosine decay to `min_lr`."""
 
     def learning_rate(self, step: float, run_length: RunLength, *, peak: float, reached: float | None = None) -> float:
         if not self.milestones:
@@ -164,7 +163,7 @@ class TeacherSettings(MethodSettings):
     """Numbers of a moving average of the network."""
 
     teacher_momentum: float = Field(0.996, ge=0, le=1)
-    """Share of itself that the teacher keeps in a step, at the start; a cosine leads to 1 at the schedule's end."""
+    """Initial EMA momentum of the teacher; it rises to 1 on a cosine schedule."""
 
     def momentum_at(self, step: float, steps: float) -> float:
         """Return the teacher's momentum at a step of a schedule of so many."""
@@ -175,7 +174,7 @@ class ConstantTeacherSettings(MethodSettings):
     """Numbers of a moving average that always moves as fast."""
 
     teacher_momentum: float = Field(0.99, ge=0, le=1)
-    """Share of itself that the teacher keeps in a step."""
+    """EMA momentum of the teacher."""
 
     def momentum_at(self, step: float, steps: float) -> float:
         return self.teacher_momentum
@@ -188,46 +187,46 @@ class OptimizationSettings(Settings):
     """`muon` orthogonalises the updates of matrices; for heads that are trained from random weights."""
 
     lr: float = Field(2e-5, gt=0)
-    """Peak learning rate, for the batch as it is."""
+    """Peak learning rate, not scaled by batch size."""
 
     min_lr: float = Field(0.0, ge=0)
     """Learning rate at the end of the run."""
 
     schedule: Literal["cosine", "poly"] = "cosine"
-    """From the peak to the end along half a cosine, or along a straight line (mmsegmentation's poly of power 1)."""
+    """Decay after the peak: cosine, or linear (mmsegmentation's poly with power 1)."""
 
     planned: float = Field(1.0, ge=1)
-    """Length that the schedule is planned for, in lengths of the run."""
+    """Length of the schedule, as a multiple of the run length."""
 
     warmup_epochs: float | None = Field(1.0, ge=0)
-    """Epochs in which the learning rate rises linearly from 0. Exactly one of this and `warmup_steps` is given."""
+    """Epochs of linear learning rate warm-up. Set exactly one of this and `warmup_steps`."""
 
     warmup_steps: int | None = Field(None, ge=0)
-    """Optimizer steps in which the learning rate rises."""
+    """Optimizer steps of linear learning rate warm-up."""
 
     warmup_start: float = Field(0.0, ge=0, le=1)
-    """Share of the learning rate that the rise starts from: 1e-6 in mmsegmentation."""
+    """Learning rate at the start of the warm-up, as a fraction of the peak (mmsegmentation: 1e-6)."""
 
     weight_decay: float = Field(0.05, ge=0)
-    """Weight decay on parameters of two or more dimensions."""
+    """Weight decay, applied to parameters with two or more dimensions."""
 
     betas: tuple[float, float] = (0.9, 0.95)
-    """AdamW's decay rates of the gradient's mean and square."""
+    """AdamW's betas."""
 
     layer_decay: float = Field(1.0, gt=0, le=1)
-    """Factor of the learning rate from each block to the one below it; 1 trains all at the same rate."""
+    """Layer-wise learning rate decay: each block's rate is this factor times the next block's; 1 disables it."""
 
     body_scale: float = Field(1.0, gt=0)
-    """Factor of the learning rate of encoder and dynamics against the head's, on top of `layer_decay`."""
+    """Learning rate multiplier of the encoder and dynamics relative to the head, on top of `layer_decay`."""
 
     clip: float | None = Field(None, gt=0)
-    """Largest norm of all gradients together; null does not clip."""
+    """Maximum global gradient norm; null disables clipping."""
 
     @model_validator(mode="after")
     def _one_warmup(self) -> OptimizationSettings:
         if (self.warmup_epochs is None) == (self.warmup_steps is None):
             raise ValueError(
-                f"give exactly one of warmup_epochs and warmup_steps, got {self.warmup_epochs} and "
+                f"set exactly one of warmup_epochs and warmup_steps, got {self.warmup_epochs} and "
                 f"{self.warmup_steps}; set the other to null"
             )
         return self

@@ -147,25 +147,26 @@ class PoodleSettings(FlowAlignedSettings):
     eps: float = Field(1e-6, gt=0)
     dense_weight: float = Field(0.5, ge=0)
     pooled_weight: float = Field(0.5, ge=0)
-    """Weight of the loss of sub-crops."""
+    """Weight of the pooled loss on sub-crops."""
 
     subcrops: int = Field(6, ge=1)
-    """Pairs of sub-crops of every frame."""
+    """Number of sub-crop pairs per frame."""
 
     subcrop_size: int = Field(192, ge=16)
     """Side in pixels that sub-crops are resized to."""
 
     subcrop_area: tuple[Share, Share] = (0.05, 0.3)
-    """Area of a sub-crop as a share of the crop."""
+    """Area of a sub-crop as a fraction of the crop."""
 
     subcrop_aspect: tuple[Positive, Positive] = (3 / 4, 4 / 3)
-    """Width over height of a sub-crop."""
+    """Aspect ratio (width / height) of a sub-crop."""
 
     subcrop_jitter: float = Field(0.1, ge=0, le=1)
-    """How far beside flow a sub-crop of the other frame may be, as a share of height and width."""
+    """Maximum offset of the other frame's sub-crop from where the flow points, as a fraction of height and width."""
 
     occlusion: tuple[float, float] = (0.1, 0.5)
-    """DDFlow's numbers: what of the squared lengths, and how many squared pixels, flow there and back may miss by."""
+    """DDFlow's occlusion thresholds on the forward-backward error: relative (alpha 1) and in squared pixels (alpha 2).
+    """
 
 
 class SpatialDecoder(nn.Module):

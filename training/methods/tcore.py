@@ -113,14 +113,13 @@ class TcoreCompat(Oddities):
     """What T-CoRe's released code does otherwise than its paper."""
 
     blur_probability_inverted: bool = False
-    """Views are blurred with the probability that they should be left sharp with: the first global view never, the
-    second in nine of ten."""
+    """The blur probability is inverted: the first global view is never blurred, the second nine times out of ten."""
 
     antialiased_positions: bool = False
     """Position embeddings are resized to local views with antialiasing."""
 
     uniform_drop_path: bool = False
-    """All blocks of the student are skipped as often as the last one."""
+    """Every student block uses the last block's drop path rate."""
 
 
 class TcoreViews(Views):
@@ -134,22 +133,24 @@ class TcoreViews(Views):
 
     local_count: int = Field(8, ge=1, le=64)
     global_area: ShareRange = (0.32, 1.0)
-    """Area of a global view as a share of the frame."""
+    """Area of a global view as a fraction of the frame."""
 
     local_area: ShareRange = (0.05, 0.32)
-    """Area of a local view as a share of the frame."""
+    """Area of a local view as a fraction of the frame."""
 
     flip_probability: Probability = 0.5
-    """Share of the local views that are mirrored; others never are, as patches are sought in other frames."""
+    """Probability of horizontally flipping a local view. Other views are never flipped, because their patches are
+    matched across frames.
+    """
 
     around: tuple[Share, Share] = (0.15, 0.25)
-    """How far past and future are from the current frame, as shares of the video's length."""
+    """Distance of the past and future frames from the current one, as fractions of the video's length."""
 
     global_1: ColorRecipe = ColorRecipe(blur=1.0, solarize=0.0)
-    """Recipe of the first global view, and of the past and future views that go with it."""
+    """Augmentation of the first global view and of its past and future views."""
 
     global_2: ColorRecipe = ColorRecipe(blur=0.1, solarize=0.2)
-    """Recipe of the second one."""
+    """Augmentation of the second global view."""
 
     local: ColorRecipe = ColorRecipe(blur=0.5, solarize=0.0)
 
@@ -174,46 +175,46 @@ class TcoreSettings(LastLayerSettings):
     clips: ClassVar = "owner"
     name: str = "tcore"
     base_lr: float = Field(2e-3, gt=0)
-    """Peak learning rate for a batch of 1024 clips; it grows with the batch's square root."""
+    """Peak learning rate for a batch of 1024 clips; it scales with the square root of the batch size."""
 
     teacher_momentum: float = Field(0.992, ge=0, le=1)
-    """Share of itself that the teacher keeps in a step, at the start; a cosine leads to 1 at the end of the run."""
+    """Initial EMA momentum of the teacher; it rises to 1 on a cosine schedule."""
 
     clip: float | None = Field(3.0, gt=0)
-    """Largest norm of the gradient of encoder, head and matching module, each on its own; null does not clip."""
+    """Maximum gradient norm, applied separately to the encoder, head and matching module; null disables clipping."""
 
     layer_decay: float = Field(0.9, gt=0, le=1)
-    """What the learning rate of a block is of that of the block after it."""
+    """Layer-wise learning rate decay: each block's rate is this factor times the next block's."""
 
     patch_embed_scale: float = Field(0.2, gt=0, le=1)
-    """What the learning rate of the patch embedding is multiplied by beside that."""
+    """Additional learning rate multiplier of the patch embedding."""
 
     matching_scale: float = Field(0.1, gt=0, le=1)
-    """What the learning rate of the matching module is of the others'."""
+    """Learning rate multiplier of the matching module."""
 
     masked_share: float = Field(0.5, ge=0, le=1)
-    """Share of the global views that the student sees masked."""
+    """Fraction of the student's global views that are masked."""
 
     mask_ratios: tuple[Share, Share] = (0.1, 0.5)
-    """Least and most share of the patches that are hidden in a masked view."""
+    """[min, max] fraction of the patches that are masked in such a view."""
 
     teacher_temperature: float = Field(0.07, gt=0)
     """Temperature of the teacher's distributions after its warm-up."""
 
     teacher_temperature_start: float = Field(0.04, gt=0)
     temperature_epochs: int = Field(30, ge=0)
-    """Epochs in which the teacher's temperature rises."""
+    """Epochs of teacher temperature warm-up."""
 
     dino_weight: float = Field(1.0, ge=0)
-    """Weight of the loss between views."""
+    """Weight of the DINO loss between views."""
 
     koleo_weight: float = Field(0.1, ge=0)
-    """Weight of what spreads the global views' features."""
+    """Weight of the KoLeo regulariser, which spreads the global views' features."""
 
     past_weight: float = Field(0.8, ge=0)
     future_weight: float = Field(0.8, ge=0)
     agreement_weight: float = Field(20.0, ge=0)
-    """Weight of the squared difference of the two completions."""
+    """Weight of the squared difference between the reconstructions from the past and from the future frame."""
 
     matching_heads: int = Field(16, ge=1)
 
@@ -442,8 +443,8 @@ class Tcore(LastLayerMethod):
         config = hub_network(keywords, self.name, target_network="ema", drop_path=self.numbers.drop_path)
         if config.embed_dim % self.numbers.matching_heads:
             raise ValueError(
-                f"model.embed_dim {config.embed_dim} is not a multiple of method.matching_heads "
-                f"{self.numbers.matching_heads}"
+                f"model.embed_dim ({config.embed_dim}) must be a multiple of method.matching_heads "
+                f"({self.numbers.matching_heads})"
             )
         return TcoreNetwork(config, self.numbers, self.compat)
 

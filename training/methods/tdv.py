@@ -40,7 +40,7 @@ class MotionEncoderSettings(Settings):
     depth: int = Field(12, ge=1)
     heads: int = Field(6, ge=1)
     lr_scale: float = Field(0.03, gt=0, json_schema_extra={"before": 1.0})
-    """What its learning rate is of the others'."""
+    """Learning rate multiplier of the motion encoder."""
 
 
 class TdvSettings(PlannedLonger, ConstantTeacherSettings):
@@ -50,24 +50,24 @@ class TdvSettings(PlannedLonger, ConstantTeacherSettings):
     clips: ClassVar = "owner"
     name: str = "tdv"
     base_lr: float = Field(1e-4, gt=0)
-    """Peak learning rate, whatever the batch."""
+    """Peak learning rate, not scaled by batch size."""
 
     min_lr: float = Field(0.0, ge=0)
     planned: float = Field(15.0, ge=1, json_schema_extra={"before": 1.0})
-    """Length that schedules are planned for, in lengths of the run: 3,000,000 steps, of which 200,000 are run."""
+    """Length of the schedules, as a multiple of the run length; the original plans 3,000,000 steps and runs 200,000."""
 
     warmup_epochs: int | float = Field(0.5, ge=0)
     weight_decay: float = Field(0.01, ge=0)
     clip: float | None = Field(1.0, gt=0, json_schema_extra={"before": None})
-    """Largest norm of all gradients together; null does not clip."""
+    """Maximum global gradient norm; null disables clipping."""
 
     feature_weight: float = Field(1.5, ge=0)
     prototype_weight: float = Field(1.5, ge=0)
-    """Weight of the cross-entropy over prototypes: half is that of CLS tokens, half the mean of patch tokens."""
+    """Weight of the cross-entropy over prototypes, split equally between CLS tokens and the mean over patch tokens."""
 
     temperature: float = Field(0.1, gt=0)
     center_momentum: float = Field(0.9, ge=0, le=1)
-    """Share of itself that the centre keeps in a step."""
+    """EMA momentum of the teacher's centre."""
 
     head: HeadSettings = HeadSettings(prototypes=32768)
     motion: MotionEncoderSettings = MotionEncoderSettings()

@@ -48,7 +48,9 @@ def _check_alike(average: nn.Module, source: nn.Module) -> None:
     shapes = [{name: tuple(p.shape) for name, p in module.named_parameters()} for module in (average, source)]
     if shapes[0] != shapes[1]:
         different = sorted(shapes[0].items() ^ shapes[1].items())
-        raise ValueError(f"a moving average needs the parameters of what it follows; these differ: {different[:4]}")
+        raise ValueError(
+            f"a moving average must have the same parameters as the module it follows; these differ: {different[:4]}"
+        )
 
 
 # The head that DINO compares views with (Caron et al. 2021, appendix C).
@@ -61,10 +63,10 @@ class HeadSettings(Settings):
     """Width of the two hidden layers."""
 
     bottleneck: int = Field(256, ge=1)
-    """Width of the unit vectors that are compared with the prototypes."""
+    """Dimension of the normalised bottleneck that is compared with the prototypes."""
 
     prototypes: int = Field(65536, ge=2)
-    """Number K of prototypes, the head's outputs."""
+    """Number of prototypes (K), the head's output dimension."""
 
 
 class DinoHead(nn.Module):
@@ -182,7 +184,7 @@ class ByolSettings(Settings):
 
     hidden: int = Field(4096, ge=1)
     out: int = Field(256, ge=1)
-    """Width of what is compared."""
+    """Output dimension."""
 
 
 def byol_head(width: int, settings: ByolSettings, *, first_bias: bool) -> nn.Sequential:

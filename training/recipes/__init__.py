@@ -30,7 +30,8 @@ def read_recipe(recipe: str | Path, *, kind: str = "pretrain") -> dict[str, Any]
     found = values.pop("kind", "pretrain")
     if found != kind:
         raise ValueError(
-            f"{recipe} is a recipe of kind {found!r}, wanted {kind!r}; there are: {', '.join(list_recipes(kind))}"
+            f"{recipe} is a {found!r} recipe, but this needs a {kind!r} recipe; choose one of: "
+            f"{', '.join(list_recipes(kind))}"
         )
     base = values.pop("base", None)
     values.setdefault("recipe", str(recipe))
@@ -54,7 +55,10 @@ def _read(recipe: str | Path) -> dict[str, Any]:
     refuse_irregular(path)
     values = read_yaml(path) if path.is_file() else load_recipe(str(recipe))
     if not isinstance(values, dict):
-        raise ValueError(f"{recipe} holds {type(values).__name__}; a recipe is a YAML mapping of sections")
+        raise ValueError(
+            f"{recipe} must contain a YAML mapping of sections, got {type(values).__name__}; `recipes --show smoke` "
+            "prints an example"
+        )
     return dict(respelled(values))
 
 

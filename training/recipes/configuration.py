@@ -37,16 +37,16 @@ class Configuration(Settings):
     """What every kind of run has in common; each kind adds sections of its own."""
 
     recipe: str
-    """Where the configuration came from: a recipe's name or a file."""
+    """Name or file of the recipe that this configuration came from."""
 
     description: str = ""
-    """One line on what the run is for."""
+    """One-line summary of the run."""
 
     seed: int = Field(default=0, ge=0)
-    """Seed of weights, sampling and augmentation."""
+    """Random seed for weights, sampling and augmentation."""
 
     epochs: int | None = Field(default=None, ge=1)
-    """Length of the run in epochs. Exactly one of `epochs` and `steps` is given."""
+    """Length of the run in epochs. Set exactly one of `epochs` and `steps`."""
 
     steps: int | None = Field(default=None, ge=1)
     """Length of the run in optimizer steps."""
@@ -58,8 +58,8 @@ class Configuration(Settings):
     def _one_length(self) -> Configuration:
         if (self.epochs is None) == (self.steps is None):
             raise ValueError(
-                f"give exactly one of epochs and steps, got epochs={self.epochs} and steps={self.steps}; "
-                "set the other to null"
+                f"set exactly one of epochs and steps, got epochs={self.epochs} and steps={self.steps}; set the other "
+                "to null"
             )
         return self
 
@@ -95,7 +95,7 @@ def read_values(
 def validate(
     section: type[S],
     values: Mapping[str, Any],
-    complaint: str = "the configuration cannot be run",
+    complaint: str = "invalid configuration",
     *,
     stored: bool = False,
 ) -> S:
@@ -153,19 +153,21 @@ def lengthened(old: Configuration, new: Configuration) -> str | None:
             continue
         if before is None or now is None:
             counted = "epochs" if old.steps is None else "steps"
-            raise ConfigError(f"the length of the run is counted in {counted}; make it longer with {counted}=N")
+            raise ConfigError(f"this run's length is set in {counted}; extend it with {counted}=N")
         if now < before:
-            raise ConfigError(f"the run is {before} {key} long; it can continue for longer, not stop at {key}={now}")
+            raise ConfigError(
+                f"a resumed run can be extended but not shortened; got {key}={now}, expected at least {before}"
+            )
         return (
-            f"{key}: {before} -> {now}. Schedules end at the new length from here on: the weights become those of "
-            f"a run of {before} {key} that continued, not those of one that was of {now} from the start"
+            f"{key}: {before} -> {now}. Schedules now end at the new length, so the result will differ from a run "
+            f"that had {key}={now} from the start."
         )
     return None
 
 
 def parse_settings(section: type[S], assignments: Sequence[str], *, over: Mapping[str, Any] | None = None) -> S:
     """Make one section of settings from `key=value` strings, read as overrides are and laid over the values `over`."""
-    return validate(section, overridden(over or {}, assignments, section), "these settings do not work")
+    return validate(section, overridden(over or {}, assignments, section), "invalid settings")
 
 
 def _place(location: Sequence[str | int], values: Any) -> tuple[str, ...]:
@@ -191,7 +193,7 @@ def _explain(path: Sequence[str], detail: Mapping[str, Any], values: Any, root: 
     if not where or isinstance(seen, Mapping):
         return f"{where}: {message}" if where else message
     number = detail["type"] in ("string_type", "path_type") and isinstance(seen, bool | int | float)
-    remedy = "; text that looks like one needs quotes in YAML" if number else ""
+    remedy = "; put it in quotes to make it a YAML string" if number else ""
     return f"{where}: {message}, got {seen!r}{remedy}"
 
 
@@ -217,10 +219,10 @@ def _lines(
     margin = "  " * len(path)
     for name, field in section_at(root, path, whole).model_fields.items():
         text, keywords = " ".join((field.description or "").split()), keywords_in(field)
-        text += f" There are: {', '.join(keywords.section.model_fields)}." if keywords else ""
+        text += f" Keys: {', '.join(keywords.section.model_fields)}." if keywords else ""
         yield from textwrap.wrap(text, WIDTH, initial_indent=f"{margin}# ", subsequent_indent=f"{margin}# ")
         if name not in values and name not in defaults and field.is_required():
-            yield f"{margin}# {name} has to be given"
+            yield f"{margin}# {name} is required"
             continue
         value = values[name] if name in values else defaults.get(name, _default(field))
         below = not keywords and any(map(is_section, arms(type_at(root, [*path, name], whole))))

@@ -1,15 +1,15 @@
-# Continuing from released weights on videos of one's own, with a GPU:
+# Continue pretraining released weights on your own videos, on a GPU:
 #   pretrain continue data.path=FOLDER start.weights=midway_vitb_bdd100k
-description: continue from the released ViT-S (or another checkpoint) on your own videos, a thousand steps on one GPU
+description: continue pretraining the released ViT-S (or another checkpoint) on your videos; 1,000 steps on one GPU
 steps: 1000
 start:
   weights: midway_vits_bdd100k
   layer_decay: 0.8
 method:
   name: midway
-  base_lr: 1.0e-4             # a fifth of the rate that it was pretrained with
+  base_lr: 1.0e-4             # a fifth of its pretraining rate
   warmup_epochs: 5            # 50 steps
-  teacher_momentum: 0.99      # so that some hundred steps reach the teacher, whose features are used
+  teacher_momentum: 0.99      # low, so that the teacher (used for features) catches up within a few hundred steps
   weight_decay_end: 0.04
   freeze_last_layer_epochs: 0
 data:

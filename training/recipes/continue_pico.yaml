@@ -1,14 +1,14 @@
-# Continuing from midway_pico on videos of one's own, a quarter of an hour on two CPU cores:
+# Continue pretraining midway_pico on your own videos, about 15 minutes on two CPU cores:
 #   pretrain continue_pico data.path=FOLDER
-description: continue from midway_pico on your own videos, minutes on two CPU cores
+description: continue pretraining midway_pico on your videos; minutes on two CPU cores
 steps: 300
 start: {weights: midway_pico}
 method:
   name: midway
-  base_lr: 1.28e-2            # x 4/256 = 2e-4, a fifth of what it was pretrained with
+  base_lr: 1.28e-2            # x 4/256 = 2e-4, a fifth of its pretraining rate
   min_lr: 1.0e-5
   warmup_epochs: 3            # 30 steps
-  teacher_momentum: 0.98      # so that some hundred steps reach the teacher, whose features are used
+  teacher_momentum: 0.98      # low, so that the teacher (used for features) catches up within a few hundred steps
   weight_decay_end: 0.04
   dynamics_weight: 0.1        # as in its pretraining
   drop_path: 0.0

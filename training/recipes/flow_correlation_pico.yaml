@@ -1,6 +1,6 @@
 # The first stage of midway_pico's flow: small frames, simple scenes; encoder and dynamics learn along with the head.
 kind: flow
-description: first flow finetuning of the network that comes with the package, with a correlation head, for one GPU
+description: "midway_pico's flow, first stage: a correlation head; for one GPU"
 steps: 12000
 start:
   model:

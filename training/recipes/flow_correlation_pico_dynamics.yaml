@@ -2,7 +2,7 @@
 # them. The encoder stays as it is. Planes and large motions, at the size that the dynamics were pretrained at.
 kind: flow
 base: flow_correlation_pico
-description: dynamics of the network that comes with the package, on planes and large motions, the flow head along with them
+description: midway_pico's dynamics and flow head, trained together on planes and large motion
 start: {freeze_encoder: true}
 data:
   world:

@@ -1,7 +1,7 @@
 # The last stage of midway_pico's flow: larger frames, down to a small rate.
 kind: flow
 base: flow_correlation_pico_middle
-description: last flow finetuning of the network that comes with the package, the head alone, on larger mixed scenes
+description: "midway_pico's flow, last stage: the head only, on larger mixed scenes"
 steps: 20000
 data:
   batch_size: 32

@@ -2,7 +2,7 @@
 # dynamics stay as they are, so that peaks, tracks and a segmentation head keep what they read.
 kind: flow
 base: flow_correlation_pico
-description: second flow finetuning of the network that comes with the package, the head alone, on mixed scenes
+description: "midway_pico's flow, second stage: the head only, on mixed scenes"
 start: {freeze: true}
 data:
   mixture:
@@ -13,7 +13,7 @@ data:
     - weight: 2               # large motions of large objects, which may leave the frame
       world: {objects: [1, 3], object_radius: [0.2, 0.8],
               motion: {displacement: [0.2, 0.5], object_shift: 0.5, background_shift: 0.15, still_camera: 0.3}}
-    - weight: 1               # many small things before a camera that often stands still
+    - weight: 1               # many small objects, often with a static camera
       world: {objects: [6, 14], object_radius: [0.03, 0.15], structures: 0.4,
               motion: {displacement: [0.01, 0.25], still_camera: 0.5}}
     - weight: 2               # thin and holed shapes

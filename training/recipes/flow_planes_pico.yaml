@@ -1,7 +1,7 @@
 # Flow by the DPT head of the paper on the easiest scenes: one textured plane that moves by up to a quarter of the frame. The head
 # learns to read off motion there in some hundred steps; on rich scenes it takes much longer to begin.
 kind: flow
-description: first flow finetuning of the small network that comes with the package, on moving planes, for one GPU
+description: "midway_pico_synthetic's flow, first stage: moving planes; for one GPU"
 steps: 4000
 start:
   model:

@@ -20,7 +20,7 @@ data:
     - weight: 1               # large motions of large objects, which may leave the frame
       world: {objects: [1, 3], object_radius: [0.2, 0.8],
               motion: {displacement: [0.2, 0.4], object_shift: 0.4, background_shift: 0.15, still_camera: 0.3}}
-    - weight: 1               # many small things before a camera that often stands still
+    - weight: 1               # many small objects, often with a static camera
       world: {objects: [5, 9], object_radius: [0.04, 0.2], structures: 0.4,
               motion: {displacement: [0.01, 0.2], still_camera: 0.5}}
     - weight: 2               # thin and holed shapes

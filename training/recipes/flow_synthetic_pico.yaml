@@ -1,6 +1,6 @@
 # Flow by the DPT head of the paper, on rich scenes, for the small network.
 kind: flow
-description: flow finetuning of the small network that comes with the package, on synthetic scenes, for one GPU
+description: "midway_pico_synthetic's flow, second stage: full synthetic scenes; for one GPU"
 steps: 12000
 start:
   model:

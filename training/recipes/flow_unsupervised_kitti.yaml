@@ -1,7 +1,7 @@
 # UFlow's numbers for KITTI (Jonschkowski et al. 2020): smoothness of second order, occlusion by flow there and back.
 kind: flow
 base: flow_unsupervised_videos
-description: flow learned from KITTI's frames without their ground truth; needs data.roots.kitti2012 and data.roots.kitti2015
+description: unsupervised flow on KITTI; needs data.roots.kitti2012 and data.roots.kitti2015
 steps: 100000
 data:
   source: files

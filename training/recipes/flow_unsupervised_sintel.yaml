@@ -1,7 +1,7 @@
 # UFlow's numbers for Sintel (Jonschkowski et al. 2020): smoothness of first order, occlusion by where the backward flow leads.
 kind: flow
 base: flow_unsupervised_videos
-description: flow learned from Sintel's frames without their ground truth; needs data.roots.sintel
+description: unsupervised flow on Sintel; needs data.roots.sintel
 steps: 100000
 data:
   source: files

@@ -1,8 +1,8 @@
-# Any folder of videos: data.path=FOLDER. To continue from flow that works: start.weights=midway_pico; `midway-hub adapt-flow` does that
-# to one video in minutes.
+# Trains on any folder of videos: data.path=FOLDER. To start from a trained flow head, add start.weights=midway_pico.
+# For a single video, `midway-hub adapt-flow` does the same in minutes.
 kind: flow
 base: flow_correlation_pico
-description: flow learned from your own videos without ground truth, for one GPU; needs data.path
+description: unsupervised flow on your videos, for one GPU; needs data.path
 steps: 20000
 data:
   source: videos

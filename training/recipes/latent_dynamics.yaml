@@ -1,7 +1,7 @@
-# Midway's dynamics on an encoder that is there and stays as it is. Compute its features once, then train on them:
+# Midway's dynamics on a frozen pretrained encoder. Cache its features once, then train on them:
 #   cache-features latent_dynamics data.source=videos data.path=VIDEOS -o features --fps 5
 #   pretrain latent_dynamics data.source=features data.path=features
-description: dynamics of the paper's sizes on a frozen encoder, by default DINOv2's ViT-S
+description: the paper's dynamics on a frozen encoder (DINOv2 ViT-S by default)
 epochs: 100
 method:
   name: latent_dynamics

@@ -2,7 +2,7 @@
 # A larger encoder sees more: start.weights=midway_vits_bdd100k (or timm:vit_small_patch8_224.dino, ...) with
 # task.decoder.layers=[5,7,9,11], on a GPU.
 kind: segment_motion
-description: masks of what moves in your own videos, learned from their motion alone
+description: moving-object segmentation learned from your videos, without labels; needs data.path
 steps: 2000
 start: {weights: motion_segmenter_pico}
 data:

@@ -1,7 +1,7 @@
-# The classes of midway_pico: UperNet on frozen features, so that flow stays as it is, and on the frame itself, whose outlines
-# tell the shapes.
+# midway_pico's segmentation head: UperNet on frozen features, which leaves flow unchanged, and on the frame itself, whose
+# edges identify the shapes.
 kind: segmentation
-description: segmentation head of the small network that comes with the package, on synthetic scenes, for one GPU
+description: midway_pico's segmentation head, on synthetic scenes; for one GPU
 steps: 4000
 start: {freeze: true}
 data:

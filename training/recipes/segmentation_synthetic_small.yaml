@@ -1,6 +1,6 @@
-# What a linear layer reads off a small network's frozen features: start.weights=FOLDER of a pretraining's export.
+# A linear probe on a small network's frozen features. Set start.weights to a pretraining run's export.
 kind: segmentation
-description: linear segmentation readout of a small network on synthetic scenes, minutes on two CPU cores
+description: linear segmentation probe of a small network on synthetic scenes, minutes on two CPU cores
 steps: 600
 start:
   freeze: true

@@ -1,6 +1,6 @@
-# Everything once, in under three minutes on two CPU cores: a tiny network, synthetic scenes, checkpoints, probes, report,
-# export. On real clips: pretrain smoke data.source=videos data.path=FOLDER
-description: the whole chain on two CPU cores in minutes; it is not meant to learn
+# A quick end-to-end check, under three minutes on two CPU cores: a tiny network, synthetic scenes, checkpoints, probes,
+# report and export. On real clips: pretrain smoke data.source=videos data.path=FOLDER
+description: a quick end-to-end check, minutes on two CPU cores; too short to learn anything
 steps: 30
 method:
   name: midway
@@ -16,7 +16,7 @@ data:
   visits_per_step: 4
   epoch_pairs: 80
   workers: 1
-  max_rejected: 0.5         # clips of all kinds may lie in the folder, broken ones too
+  max_rejected: 0.5         # tolerate a folder with unreadable clips
   world: {size: [96, 128]}
 views: {global_size: 64, local_size: 32, local_count: 2, dense_size: 64}
 engine:

@@ -1,5 +1,5 @@
 # The first stage of midway_pico: a small network on rich synthetic scenes, for one GPU, scenes rendered there.
-description: pretraining of the small network that comes with the package, on synthetic scenes, for one GPU
+description: midway_pico's pretraining on synthetic scenes; for one GPU
 steps: 20000
 method:
   name: midway

@@ -49,9 +49,9 @@ class Measured:
     def __post_init__(self) -> None:
         for name in ("reading", "augmenting", "step"):
             if not (math.isfinite(getattr(self, name)) and getattr(self, name) >= 0):
-                raise ValueError(f"{name} must be a finite time of at least 0 s, got {getattr(self, name)}")
+                raise ValueError(f"{name} must be a finite, non-negative time, got {getattr(self, name)}")
         if self.step == 0:
-            raise ValueError("a step takes longer than 0 s; measure it with more steps")
+            raise ValueError("the step time must be above 0 s; measure more steps")
 
 
 @dataclass(frozen=True)
@@ -170,17 +170,17 @@ def _problems(measured: Measured, plan: RunPlan, now: Forecast) -> Iterator[str]
         fits = int(room // measured.memory_per_pair) if measured.memory_per_pair else 0
         have, want = _gib(measured.memory), _gib(now.memory)
         if fits < 1:
-            yield f"memory: the weights with one pair need more than the {have} there are; take a smaller model"
+            yield f"memory: the model does not fit in {have}, even with one pair per batch; use a smaller model"
         else:
             accumulate = -(-plan.pairs // (plan.processes * fits))
             yield (
-                f"memory: {plan.micro_batch} pairs at a time need {want}, there are {have}; {fits} pairs fit: set "
-                f"engine.accumulate={accumulate}, which changes nothing but what drop path draws"
+                f"memory: a micro-batch of {plan.micro_batch} pairs needs {want}, but only {have} is available "
+                f"({fits} pairs fit); set engine.accumulate={accumulate}, which keeps the batch size"
             )
     if measured.free_disk is not None and now.disk > SAFE_SHARE * measured.free_disk:
         yield (
-            f"disk: {plan.checkpoints} checkpoints take {_gib(now.disk)}, {_gib(measured.free_disk)} are free; keep "
-            "fewer, or put the run directory elsewhere"
+            f"disk: {plan.checkpoints} checkpoints need {_gib(now.disk)}, but only {_gib(measured.free_disk)} is "
+            "free; lower engine.keep_last, or use another --run-dir"
         )
 
 
@@ -191,38 +191,38 @@ def summarise(
     now, best = diagnosis.forecast, next(iter(diagnosis.changes), None)
     timed = [
         ("reading", measured.reading, "on one core"),
-        ("reading from a pack", measured.reading_packed, "on one core: these frames as JPEG, short side 360"),
-        ("making views", measured.augmenting, "on one core"),
-        ("making views on the device", measured.augmenting_on_device, "a batch at a time"),
+        ("reading from a pack", measured.reading_packed, "on one core (JPEG, short side 360)"),
+        ("augmentation", measured.augmenting, "on one core"),
+        ("augmentation on the device", measured.augmenting_on_device, "in batches"),
         ("training step", measured.step, "on one device"),
         ("training step, bfloat16", measured.step_bf16, "on one device"),
     ]
-    rows = [(name, f"{1000 * s:.3g} ms a pair", f"{1 / s:.1f} pairs/s {where}") for name, s, where in timed if s]
+    rows = [(name, f"{1000 * s:.3g} ms per pair", f"{1 / s:.1f} pairs/s {where}") for name, s, where in timed if s]
     parts = [text_table(("part", "time", ""), rows, title="Measured on this machine")]
     if readers:
-        rates = ((name, f"{r:.2f} pairs/s a core" if isinstance(r, float) else r) for name, r in readers.items())
+        rates = ((name, f"{r:.2f} pairs/s per core" if isinstance(r, float) else r) for name, r in readers.items())
         parts.append(text_table(("reader", "rate"), rates, title="Video readers on these files"))
     expected = [
         ("one step", f"{now.step:.3g} s", f"data {now.data:.3g} s, device {now.compute:.3g} s"),
-        ("waiting for data", f"{now.wait:.0%}", f"with {plan.workers} workers a process"),
-        ("pairs per second", f"{plan.pairs / now.step:.1f}", f"{plan.pairs} pairs a step"),
-        ("the whole run", _duration(now.hours), f"{plan.steps:,} steps"),
-        ("memory", _gib(now.memory), f"of {_gib(measured.memory)}, {plan.micro_batch} pairs at a time"),
-        ("checkpoints", _gib(now.disk), f"{plan.checkpoints} kept; {_gib(measured.free_disk)} are free"),
+        ("waiting for data", f"{now.wait:.0%}", f"with {plan.workers} workers per process"),
+        ("pairs per second", f"{plan.pairs / now.step:.1f}", f"{plan.pairs} pairs per step"),
+        ("total time", _duration(now.hours), f"{plan.steps:,} steps"),
+        ("memory", _gib(now.memory), f"of {_gib(measured.memory)}, {plan.micro_batch} pairs per micro-batch"),
+        ("checkpoints", _gib(now.disk), f"{plan.checkpoints} kept; {_gib(measured.free_disk)} free"),
     ]
-    parts.append(text_table(("what", "expected", ""), expected, title="The run"))
-    parts += [f"Cannot work: {problem}." for problem in diagnosis.problems]
+    parts.append(text_table(("quantity", "estimate", ""), expected, title="Estimate for this run"))
+    parts += [f"Not enough {problem}." for problem in diagnosis.problems]
     if best is None:
-        return "\n\n".join([*parts, "Nothing that was tried makes the run notably faster."])
-    header = ("change", "how", "faster", "the whole run", "waiting for data")
+        return "\n\n".join([*parts, "None of the changes tested makes the run noticeably faster."])
+    header = ("change", "how", "speed-up", "total time", "waiting for data")
     changes = [
         (it.what, it.how, f"{it.factor:.1f}x", _duration(it.forecast.hours), f"{it.forecast.wait:.0%}")
         for it in diagnosis.changes
     ]
     gain = f"{_duration(now.hours)} -> {_duration(best.forecast.hours)}"
-    parts.append(f"Helps most: {best.what} ({best.how}): {gain}.\n{text_table(header, changes)}")
+    parts.append(f"Biggest gain: {best.what} ({best.how}): {gain}.\n{text_table(header, changes)}")
     if len(diagnosis.changes) > 1:
-        parts.append(f"All of them together: {_duration(diagnosis.together.hours)}.")
+        parts.append(f"With all changes: {_duration(diagnosis.together.hours)}.")
     return "\n\n".join(parts)
 
 
@@ -299,7 +299,7 @@ def examine(
     if source_with_reader is not None:
         progress("video readers")
         rates = measure_readers(source_with_reader, readers, pairs_per_visit=pairs_per_visit, seconds=seconds)
-    progress("views")
+    progress("augmentation")
     augmenting = measure_augmentation(pairs, needs, flow=flow, seconds=seconds)
     on_gpu = device.type == "cuda"
 
@@ -317,7 +317,7 @@ def examine(
     taken = low if low is not None and plan.precision != "fp32" else cost
     on_device = None
     if on_gpu:
-        progress("views on the device")
+        progress("augmentation on the device")
         on_device = measure_batched_augmentation(pairs, needs, device, batch=cost.batch, seconds=seconds)
     measured = Measured(
         reading=reading,
@@ -384,7 +384,10 @@ def measure_reading(source: ClipSource, *, pairs_per_visit: int, seconds: float 
         if spent > seconds or (not pairs and len(reasons) >= 20):
             break
     if not pairs:
-        raise NothingToMeasureError(f"{len(reasons)} of {len(source)} items were tried, none can be read: {reasons[0]}")
+        raise NothingToMeasureError(
+            f"none of the {len(reasons)} items tried (of {len(source)}) can be read; check data.path. First error: "
+            f"{reasons[0]}"
+        )
     return spent / read, pairs
 
 
@@ -518,7 +521,9 @@ def measure_step(
             optimizer.zero_grad(set_to_none=True)
             torch.cuda.empty_cache()
             if batch == 1:
-                raise RuntimeError("not even one frame pair fits into the device's memory") from error
+                raise RuntimeError(
+                    "out of device memory with a single frame pair; use a smaller model or smaller views"
+                ) from error
             batch //= 2
     per_pair = max(0, high - low) // max(1, batch - small)
     moments = (value for state in optimizer.state.values() for value in state.values())

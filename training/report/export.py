@@ -85,7 +85,7 @@ def export_run(
     if dtype not in DTYPES:
         raise ValueError(f"dtype must be one of {', '.join(DTYPES)}, got {dtype!r}")
     if best and step is not None:
-        raise ValueError(f"the best weights are of one step, and step {step} is wanted as well: leave out one of them")
+        raise ValueError(f"use either --best or --step, not both; got step {step}")
     need_empty(out)
     record = read_run(run_dir)
     if not record.config:
@@ -102,7 +102,7 @@ def export_run(
         write_card(folder, record, step=step, licence=licence, name=name or out.name, command=command, best=kept)
         _check(folder)
         need_empty(out)
-    _log.info("step %d of %s is in %s", step, record.directory, out)
+    _log.info("exported step %d of %s to %s", step, record.directory, out)
     return out
 
 
@@ -112,14 +112,14 @@ def set_export_aside(run_dir: Path) -> None:
     if export.exists() and steps:
         aside = run_dir / f"export_step_{steps[-1]}"
         export.rename(aside)
-        _log.info("the weights of step %d are in %s", steps[-1], aside)
+        _log.info("the export of step %d was moved to %s", steps[-1], aside)
 
 
 def _newest_whole(run_dir: Path, step: int | None) -> Path:
     """Return the folder of the checkpoint asked for, or of the newest whole one."""
     steps, wrong = checkpoint_steps(run_dir), []
     if step is not None and step not in steps:
-        raise ExportError(f"{run_dir} has no checkpoint of step {step}; there are: {steps or 'none'}")
+        raise ExportError(f"{run_dir} has no checkpoint at step {step}; available steps: {steps or 'none'}")
     for candidate in [step] if step is not None else reversed(steps):
         folder = run_dir / "checkpoints" / f"step_{candidate}"
         try:
@@ -128,7 +128,10 @@ def _newest_whole(run_dir: Path, step: int | None) -> Path:
         except CheckpointError as error:
             wrong.append(str(error))
             _log.warning("%s", error)
-    raise ExportError(f"{run_dir} has no whole checkpoint: {'; '.join(wrong) or 'there is none'}")
+    raise ExportError(
+        f"{run_dir} has no complete checkpoint ({'; '.join(wrong) or 'none was saved'}); resume the run until it "
+        "saves one"
+    )
 
 
 def _kept_best(checkpoint: Path) -> dict[str, Any]:
@@ -136,8 +139,8 @@ def _kept_best(checkpoint: Path) -> dict[str, Any]:
     best = read_json(checkpoint / "engine.json", "export another step").get("best")
     if best is None:
         raise ExportError(
-            f"{checkpoint} holds no best weights: the run kept none. Start it with evaluation.keep_best=flow/epe (or "
-            "another number that it measures) and evaluation.every_steps=N"
+            f"{checkpoint} contains no best weights; export without --best, or train with "
+            "evaluation.keep_best=flow/epe (or another metric) and evaluation.every_steps=N"
         )
     return best
 
@@ -146,7 +149,7 @@ def _restored(trainable: Trainable, weights: Path, run_dir: Path) -> PreTrainedM
     try:
         trainable.network.load_state_dict(load_file(weights))
     except RuntimeError as error:
-        raise ExportError(f"the checkpoint of {run_dir} does not fit its config.yaml: {error}") from error
+        raise ExportError(f"the checkpoint of {run_dir} does not match its config.yaml: {error}") from error
     exported = trainable.export()
     broken = [key for key, value in exported.state_dict().items() if not torch.isfinite(value).all()]
     if broken:
@@ -178,9 +181,9 @@ def _check(folder: Path) -> None:
     if isinstance(loaded, MidwayNetwork):
         failed = [f"{check.name}: {check.detail}" for check in verify_network(folder) if check.passed is False]
         if failed:
-            raise ExportError(f"the exported network does not pass its checks: {'; '.join(failed)}")
+            raise ExportError(f"the exported network failed verification: {'; '.join(failed)}")
     elif not torch.allclose(_features(loaded), load_file(folder / GOLDEN)["features"], rtol=1e-3, atol=1e-4):
-        raise ExportError("the exported encoder does not give the features of the one that was trained")
+        raise ExportError("the exported encoder's features differ from those of the trained one")
 
 
 def join_heads(network: MidwayNetwork, folder: Path) -> MidwayNetwork:
@@ -196,7 +199,7 @@ def join_heads(network: MidwayNetwork, folder: Path) -> MidwayNetwork:
     heads = {head: getattr(other.config, head) for head in ("flow_head", "segmentation_head")}
     heads = {head: config for head, config in heads.items() if config and getattr(network.config, head) is None}
     if not heads:
-        raise JoinError(f"{folder} has no head that the network lacks")
+        raise JoinError(f"{folder} has no head to add: the network already has all of its heads")
     ours, theirs = network.state_dict(), other.state_dict()
     dynamics = any("dynamics" in other.config.head_configs[head.removesuffix("_head")].requires for head in heads)
     read = {"student", "teacher", "dynamics"} if dynamics else {"student", "teacher"}
@@ -204,8 +207,8 @@ def join_heads(network: MidwayNetwork, folder: Path) -> MidwayNetwork:
     differing = [n for n in names if n not in ours or n not in theirs or not torch.equal(ours[n], theirs[n])]
     if differing:
         raise JoinError(
-            f"{folder} has another encoder or other dynamics ({', '.join(differing[:3])}, ...): heads are joined where "
-            "what they read is the same, as start.freeze=true and start.freeze_encoder=true leave it"
+            f"{folder} has a different encoder or dynamics ({', '.join(differing[:3])}, ...); heads can be combined "
+            "only if those weights are identical, so train with start.freeze=true or start.freeze_encoder=true"
         )
     joined = MidwayNetwork(MidwayConfig.from_dict(network.config.to_dict() | heads))
     joined.load_state_dict(ours | {name: value for name, value in theirs.items() if name.split(".")[0] in heads})
@@ -256,16 +259,16 @@ def write_card(
         _summary(record, step, best),
         _loading(config.get("model_type")),
         encoder_note(config),
-        "## Architecture\n\n" + markdown_table(("what", "value"), architecture),
-        "## Training\n\n" + markdown_table(("what", "value"), record.facts(step).items()),
-        "## Data\n\n" + markdown_table(("what", "value"), _data(record.data)),
+        "## Architecture\n\n" + markdown_table(("property", "value"), architecture),
+        "## Training\n\n" + markdown_table(("property", "value"), record.facts(step).items()),
+        "## Data\n\n" + markdown_table(("property", "value"), _data(record.data)),
         _measured(record, step, command),
         "## Versions\n\n" + markdown_table(("package", "version"), versions or [("all", "unknown")]),
         "## Licence",
         f"Weights: {markdown_text(licence)}." if licence else "No licence was stated for these weights.",
         made_from(origin["name"], origin["licence"], origin.get("citation")) if origin.get("licence") else "",
-        "## Not measured\n\nNothing but the numbers above is known of these weights. They are not for decisions that "
-        "affect people's safety or rights, and not for identifying people.",
+        "## Not measured\n\nThese weights have not been evaluated beyond the metrics above. They are not intended "
+        "for decisions that affect people's safety or rights, or for identifying people.",
     ]
     card = folder / CARD
     card.write_text("\n\n".join(filter(None, sections)) + "\n", encoding="utf-8")
@@ -273,14 +276,14 @@ def write_card(
 
 
 def _summary(record: RunRecord, step: int, best: Mapping[str, Any] | None) -> str:
-    text = f"{_what_it_is(record)}, by the recipe {markdown_code(record.recipe)}."
+    text = f"{_what_it_is(record)}, using the recipe {markdown_code(record.recipe)}."
     after = f"These are the weights after {step:,}" + (f" of {record.length:,} steps" if record.length else " steps")
     if best is not None:
         return (
-            f"{text}\n\n> **The best of the run, not its last.** {after}, chosen for their "
-            f"{markdown_code(best['name'])} of {best['value']:.5g}: they look better there than they are."
+            f"{text}\n\n> **Best weights of the run, not the last.** {after}, selected for their "
+            f"{markdown_code(best['name'])} of {best['value']:.5g}, which makes that figure optimistic."
         )
-    return f"{text}\n\n> **Not the end of the run.** {after}." if record.length and step < record.length else text
+    return f"{text}\n\n> **Intermediate checkpoint.** {after}." if record.length and step < record.length else text
 
 
 def _what_it_is(record: RunRecord) -> str:
@@ -292,10 +295,10 @@ def _what_it_is(record: RunRecord) -> str:
         return f"A network pretrained on video without labels, with {method}{onwards}"
     if kind == "segment_motion":
         start = name or "an untrained encoder"
-        return f"A segmenter of what moves, trained on the flow of videos without labels, from {start}"
+        return f"A moving-object segmenter, trained on the optical flow of unlabelled videos, starting from {start}"
     head = {"flow": "an optical flow head", "segmentation": "a segmentation head"}[kind]
-    trained = "the head alone" if record.setting("start", "freeze") else "everything"
-    return f"A network with {head}, {trained} trained with labels from {name or 'an untrained network'}"
+    trained = "only the head" if record.setting("start", "freeze") else "the whole network"
+    return f"A network with {head}, finetuned ({trained}) from {name or 'an untrained network'}"
 
 
 def _loading(kind: str) -> str:
@@ -309,7 +312,7 @@ def _data(data: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     fingerprint = data.get("fingerprint", {})
     yield from ((name, value) for name, value in fingerprint.items() if value != "" and not isinstance(value, Mapping))
     canonical = json.dumps(fingerprint, sort_keys=True).encode()
-    yield "sha256 of the whole fingerprint", hashlib.sha256(canonical).hexdigest() if fingerprint else "unknown"
+    yield "fingerprint sha256", hashlib.sha256(canonical).hexdigest() if fingerprint else "unknown"
     yield "rejected files", len(data.get("rejected", ()))
 
 
@@ -322,9 +325,9 @@ def _measured(record: RunRecord, step: int, command: str) -> str:
     if not rows:
         return "## Measured\n\nNothing was logged up to this step."
     return (
-        "## Measured\n\nLogged by the run itself, the last values up to the exported step; training losses are means "
-        f"over the steps since the line before. The command:\n\n{markdown_block(command)}\n\n"
-        + markdown_table(("number", "value", "step"), rows)
+        "## Measured\n\nThe last values logged up to the exported step; training losses are averaged over the "
+        f"logging interval. To reproduce:\n\n{markdown_block(command)}\n\n"
+        + markdown_table(("metric", "value", "step"), rows)
     )
 
 
@@ -341,7 +344,7 @@ def command_of(record: RunRecord, load: LoadRecipe | None = None) -> str:
     except (ValueError, OSError):
         wanted = None
     if wanted is None:
-        return f"{shlex.join(command)} config.yaml  # of the run"
+        return f"{shlex.join(command)} config.yaml  # from the run directory"
     settings = flatten(record.config)
     changed = [key for key in differences(wanted, record.config) if key in settings.keys() - {"recipe", "description"}]
     return shlex.join([*command, recipe, *(f"{key}={_value(key, settings[key])}" for key in changed)])

@@ -64,12 +64,12 @@ def write_report(
     settings, versions = (table(("name", "value"), flatten(each).items()) for each in (record.config, record.versions))
     how = {"steps": steps, "draw": draw, "colours": COLOURS}
     sections = {
-        "Incidents": table(("step", "what", "detail"), events),
+        "Incidents": table(("step", "event", "detail"), events),
         **{title: html(_PLOTS, plots=plots, **how) for title, plots in plots_of(record).items()},
         "Samples": embed(pictures),
         "Data": _data(record.data) if record.data else Markup(),
-        "Derived numbers": table(("number", "value", "because"), reasons),
-        "Settings": folded("Every setting", settings) + folded("Versions", versions),
+        "Training plan": table(("quantity", "value", "derived from"), reasons),
+        "Settings": folded("All settings", settings) + folded("Versions", versions),
     }
     path = Path(out) if out is not None else record.directory / REPORT
     name, state = record.directory.resolve().name, record.run.get("state", "unknown")
@@ -84,7 +84,7 @@ def _facts(record: RunRecord) -> dict[str, Any]:
     if losses := [loss for loss in record.series.get("loss", ()) if math.isfinite(loss)]:
         found["last loss"] = f"{losses[-1]:.4g}"
     if "started" in run:
-        found |= {"started": _moment(run["started"]), "last sign of life": _moment(run["heartbeat"]["time"])}
+        found |= {"started": _moment(run["started"]), "last heartbeat": _moment(run["heartbeat"]["time"])}
     return found
 
 
@@ -96,13 +96,13 @@ def _warnings(record: RunRecord) -> Iterator[str]:
         silent = time.time() - datetime.fromisoformat(run["heartbeat"]["time"]).timestamp()
         if silent > SILENT_AFTER:
             yield (
-                f"The run is marked as running, but gave no sign of life for {silent / 60:.0f} minutes before this "
-                "page was written. If its process is gone, `resume` continues from its last checkpoint."
+                f"The run is marked as running, but its last heartbeat was {silent / 60:.0f} minutes before this "
+                "report was written. If the process has died, use `resume` to continue from the last checkpoint."
             )
     if count := run.get("incident_count", len(run.get("incidents", ()))):
         yield f"Incidents: {count}. See below."
     if not record.steps:
-        yield "Nothing was logged yet: there are no curves."
+        yield "Nothing has been logged yet, so there are no curves."
     yield from record.unreadable
 
 
@@ -135,7 +135,7 @@ def _data(data: Mapping[str, Any]) -> Markup:
     rejected = [(each["file"], each["reason"]) for each in data.get("rejected", ())]
     return table(("fingerprint", ""), flatten(data.get("fingerprint", {})).items()) + (
         folded(f"{len(rejected)} files were rejected", table(("file", "reason"), rejected))
-        or Markup("<p>No file was rejected.</p>")
+        or Markup("<p>No files were rejected.</p>")
     )
 
 
@@ -171,7 +171,7 @@ TITLES = {
     "dino": "DINO",
     "error": "End-point error",
     "gradients": "Gradient norms",
-    "clipped": "Share of clipped gradients",
+    "clipped": "Fraction of gradients clipped",
 }
 LOGARITHMIC = {"total", "dynamics", "gradients", "others"}
 WIDEST_LINEAR = 30.0
@@ -248,7 +248,7 @@ def _place(name: str) -> tuple[str, str, str]:
     if len(words) == 1:
         return group, TITLES.get(group, name.replace("_", " ")), name
     if group == "speed":
-        return group, "Probes: seconds", "/".join(words[:-1])
+        return group, "Probe time (seconds)", "/".join(words[:-1])
     title = f"{words[0]}: {words[-1]}".replace("_", " ")  # all ways to get a number share a plot, baselines included
     return group, title, "/".join(words[1:-1]) or words[-1]
 

@@ -71,7 +71,7 @@ class RunRecord:
         facts["devices"] = ", ".join(f"{n} x {name}" if n > 1 else name for name, n in devices.items()) or "unknown"
         facts["precision"] = self.setting("engine", "precision") or "unknown"
         if hours := self._hours(step):
-            facts["hours of logged steps"] = f"{hours:.2f}"
+            facts["training hours"] = f"{hours:.2f}"
         facts["seed"] = self.config.get("seed", "unknown")
         if kind != "pretrain":
             facts["dynamics"] = self.setting("start", "dynamics")
@@ -82,7 +82,7 @@ class RunRecord:
             facts |= {name: value for name, value in said.items() if name.startswith(("weights of", "left out"))}
         if changes := run.get("lengths"):
             longer = (f"from {each['from']:,} to {each['to']:,} steps at step {each['step']:,}" for each in changes)
-            facts["made longer"] = "; ".join(longer)
+            facts["extended"] = "; ".join(longer)
         facts["resumes"] = len(run.get("resumes", ()))
         facts["incidents"] = run.get("incident_count", len(run.get("incidents", ())))
         quirks = [name for name, on in self.config.get("compat", {}).items() if on is True]
@@ -108,8 +108,8 @@ def read_run(run_dir: str | Path) -> RunRecord:
     directory = Path(run_dir)
     if not (directory / RUN).is_file() and not (directory / CONFIG).is_file():
         raise FileNotFoundError(
-            f"{directory} is not the directory of a run: it has neither {RUN} nor {CONFIG}. Give the folder that "
-            "`pretrain --run-dir` wrote"
+            f"{directory} is not a run directory: it contains neither {RUN} nor {CONFIG}. Give the folder that "
+            "training wrote, e.g. runs/smoke"
         )
     trouble: list[str] = []
 
@@ -121,13 +121,13 @@ def read_run(run_dir: str | Path) -> RunRecord:
             text = path.read_text(encoding="utf-8")
             value = json.loads(text) if path.suffix == ".json" else parse_yaml(text, name)
         except FileNotFoundError:
-            trouble.append(f"{name} is not there")
+            trouble.append(f"{name} is missing")
         except (OSError, ValueError, RecursionError) as error:
             trouble.append(f"{name} cannot be read: {error}")
         else:
             if isinstance(value, type(empty)):
                 return value
-            trouble.append(f"{name} holds a {type(value).__name__}, wanted a {type(empty).__name__}")
+            trouble.append(f"{name} contains a {type(value).__name__}, expected a {type(empty).__name__}")
         return empty
 
     steps, series = _columns(directory / METRICS, trouble)
@@ -158,7 +158,7 @@ def flatten(nested: Mapping[str, Any], separator: str = ".") -> dict[str, Any]:
 def _columns(path: Path, trouble: list[str]) -> tuple[list[int], dict[str, list[float]]]:
     """Read metrics. A step that was logged twice, before a crash and after the resume, has what was logged last."""
     if not path.is_file():
-        trouble.append(f"{path.name} is not there")
+        trouble.append(f"{path.name} is missing")
         return [], {}
     merged: dict[int, dict[str, float]] = {}
     bad = 0
@@ -171,7 +171,7 @@ def _columns(path: Path, trouble: list[str]) -> tuple[list[int], dict[str, list[
             except (ValueError, TypeError, KeyError, AttributeError):
                 bad += 1
     if bad:
-        trouble.append(f"{path.name}: lines that cannot be read: {bad} (a run that was killed may leave half of one)")
+        trouble.append(f"{path.name}: unreadable lines: {bad} (a killed run may leave a partial line)")
     steps = sorted(merged)
     names = dict.fromkeys(name for step in steps for name in merged[step])
     return steps, {name: [merged[step].get(name, math.nan) for step in steps] for name in names}

@@ -41,11 +41,11 @@ def trace_step(trainable: Method, batch: Mapping[str, Tensor], *, step: int = 0,
     idle = (name for name, p in network.named_parameters() if p.requires_grad and p.grad is None)
     frozen = (name for name, p in network.named_parameters() if not p.requires_grad and p not in averaged)
     sections: dict[str, tuple[Sequence[str], Iterable[Sequence[object]]]] = {
-        f"The batch of step {step}": (
+        f"Batch at step {step}": (
             ("group", "shape", "dtype"),
             [(name, _shape(tensor), str(tensor.dtype).removeprefix("torch.")) for name, tensor in batch.items()],
         ),
-        "Modules, in the order in which they run": (
+        "Modules, in execution order": (
             ("", "module", "class", "input", "output", "parameters", "times"),
             [
                 (number, call.name, call.kind, call.inputs, call.outputs, f"{call.parameters:,}", call.times)
@@ -72,14 +72,14 @@ def trace_step(trainable: Method, batch: Mapping[str, Tensor], *, step: int = 0,
         ),
         f"Schedules at step {step}": (("number", "value"), _numbers(rates)),
         "Moving averages": (
-            ("average", "follows", "parameters", "keeps of itself"),
+            ("average", "follows", "parameters", "momentum"),
             [
                 (names[average], names[source], f"{_count(average.parameters()):,}", momentum)
                 for average, source in follows.items()
             ],
         ),
         "Trainable, but without a gradient in this step": (("parameters of", "tensors"), _by_module(idle)),
-        "Frozen, and no moving average": (("parameters of", "tensors"), _by_module(frozen)),
+        "Frozen, and not a moving average": (("parameters of", "tensors"), _by_module(frozen)),
     }
     network.zero_grad(set_to_none=True)
     trainable.after_rejection(step)

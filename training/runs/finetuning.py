@@ -127,22 +127,22 @@ def what_is_kept(config: AnyConfig) -> Iterator[Derived]:
     try:
         found = hub.resolve(start.weights, revision=start.revision, local_files_only=True)
     except WeightsNotFoundError as error:
-        yield Derived("kept of the checkpoint", "known once it is here", str(error))
+        yield Derived("kept of the checkpoint", "known after the download", str(error))
         return
     old = MidwayConfig.from_pretrained(found.directory)
     old.target_network = "shared"
     new = base.headed(old, start, head, which, config.task.head)
     for part, text in base.inherit(base.meta_network(old), base.meta_network(new), start, which).described().items():
-        yield Derived(f"weights of the {part}", text, "start.weights: what fits by name, shape and meaning")
+        yield Derived(f"weights of the {part}", text, "start.weights: tensors with matching name, shape and meaning")
     if getattr(old, which) is not None:
         for key in base.inherited_keys(new, which):
-            why = "as asked for" if key in config.task.head else "as in the checkpoint"
+            why = "as configured" if key in config.task.head else "as in the checkpoint"
             yield Derived(f"task.head.{key}", getattr(new, which)[key], why)
 
 
 def _restored(config: AnyConfig, run_dir: Path) -> MidwayNetwork:
     """Make the network of a run that has begun, for weights to be loaded into."""
-    architecture = read_json(run_dir / ARCHITECTURE, "resume the run: that rewrites it")
+    architecture = read_json(run_dir / ARCHITECTURE, "resume the run to rewrite it")
     model, processor = MidwayNetwork(MidwayConfig.from_dict(architecture)), run_dir / PREPROCESSOR
     model.image_processor = read_processor(
         processor if processor.is_file() else None, patch_size=model.config.patch_size

@@ -112,14 +112,20 @@ class FeatureCache:
         processes: int | None = None,
     ) -> None:
         if config.data.source != "videos" or not isinstance(config.data.path, Path):
-            raise ConfigError(f"features are of videos: set data.source=videos and data.path, got {config.data.source}")
+            raise ConfigError(
+                f"cache-features reads videos, got data.source={config.data.source}; set data.source=videos and "
+                "data.path"
+            )
         if dtype not in get_args(features.Dtype):
-            raise ConfigError(f"features are kept as {' or '.join(get_args(features.Dtype))}, got {dtype!r}")
+            raise ConfigError(f"dtype must be {' or '.join(get_args(features.Dtype))}, got {dtype!r}")
         if fps is not None and every != 1:
-            raise ConfigError(f"every={every} and fps={fps:g} both thin frames out; give one of them")
+            raise ConfigError(f"use either --every or --fps, not both; got every={every} and fps={fps:g}")
         network = make_trainable(config, make_plan(config, items=1, world_size=1))[0].network
         if not isinstance(network, LatentDynamicsNetwork):
-            raise ConfigError(f"method {config.method.name} trains its encoder; features are kept for latent_dynamics")
+            raise ConfigError(
+                f"method {config.method.name} trains its encoder, so its features cannot be cached; use a "
+                "latent_dynamics recipe"
+            )
         place = choose_device(device)
         self.folder, self.videos = folder, find_videos(Path(config.data.path), config.data.pattern)
         self.rank, self.processes = this_process(world_size=processes)

@@ -95,11 +95,11 @@ class Pretraining(TrainingRun[RunConfig]):
             found |= run_probes([probe], self.trainable, self.fabric.device)[0]
         ratios = [value for name, value in found.items() if name.endswith("error_over_trivial")]
         if ratios:
-            verdict = "it predicts how things move" if min(ratios) < 1 else "it does not predict how things move"
-            told.append(f"{verdict}: its prediction error is {min(ratios):.2f} of that of copying the first frame")
+            verdict = "the dynamics predict motion" if min(ratios) < 1 else "the dynamics do not predict motion yet"
+            told.append(f"{verdict}: prediction error is {min(ratios):.2f}x that of copying the first frame")
         if (right := found.get("dense/linear/accuracy")) is not None:
             guess = found["dense/majority/accuracy"]
-            told.append(f"a linear read-out classifies {right:.0%} of the patches, guessing the commonest {guess:.0%}")
+            told.append(f"linear probe accuracy on patches is {right:.0%} (majority class: {guess:.0%})")
         return "; ".join(told) or None
 
     @classmethod
@@ -112,7 +112,7 @@ class Pretraining(TrainingRun[RunConfig]):
         except WeightsNotFoundError as error:
             if as_path(config.start.weights) is not None:
                 raise
-            told: tuple[Derived, ...] = (Derived("taken over", "known once the checkpoint is here", str(error)),)
+            told: tuple[Derived, ...] = (Derived("taken over", "known after the download", str(error)),)
         else:
             told = begun.told if begun is not None else ()
         return dataclasses.replace(plan, derived=(*plan.derived, *told))
@@ -196,7 +196,7 @@ def build_parts(
     method, begun = make_trainable(config, plan, begun=begun)
     if config.data.source == "features":
         if plan.replayed_visits:
-            raise ConfigError("replay.share mixes in frames, and data.source=features gives none; set replay.share=0")
+            raise ConfigError("replay needs frames, which data.source=features does not provide; set replay.share=0")
         method.check_features(source.fingerprint())
 
     def batches(source: ClipSource, data: DataSettings, visits: int, seed: int, part: str = "") -> ClipBatches:

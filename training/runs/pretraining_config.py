@@ -32,29 +32,30 @@ class RunConfig(Configuration):
     """Everything that decides what a pretraining run does. An epoch is a pass over the pairs."""
 
     method: SerializeAsAny[MethodSettings]
-    """Pretraining method: `name` and its own numbers."""
+    """Pretraining method: its `name` and hyperparameters."""
 
     start: ContinuedSettings = ContinuedSettings()
-    """The checkpoint that pretraining continues from, if it does."""
+    """Optional checkpoint to continue pretraining from."""
 
     model: MethodArchitecture = Field(default_factory=dict)
-    """Architecture: keyword arguments of `MidwayConfig`; for methods that take a convolutional encoder instead, `timm`,
-    its name there, and `output_stride`. A checkpoint to continue from brings its own."""
+    """Architecture: keyword arguments of `MidwayConfig`, or `timm` (a model name) and `output_stride` for methods with
+    a convolutional encoder. With `start.weights`, the checkpoint's architecture is used.
+    """
 
     data: DataSettings = DataSettings()
-    """Where frame pairs come from."""
+    """Source and sampling of frame pairs."""
 
     replay: ReplaySettings = ReplaySettings()
-    """Old data that are seen beside them."""
+    """Earlier data to mix into each batch, to reduce forgetting."""
 
     views: SerializeAsAny[Views] = Field(default_factory=dict, validate_default=True)  # type: ignore[arg-type]
-    """Crops and colour augmentation, as the method takes them."""
+    """Crops and colour augmentation; the keys depend on the method."""
 
     probes: ProbeSettings = ProbeSettings()
-    """Measurements while training."""
+    """Evaluation during training."""
 
     compat: SerializeAsAny[Oddities] = Field(default_factory=dict, validate_default=True)  # type: ignore[arg-type]
-    """The quirks of the method's released code."""
+    """Switches that reproduce quirks of the method's released code."""
 
     @field_validator("method", mode="before")
     @classmethod
@@ -63,7 +64,7 @@ class RunConfig(Configuration):
             return value
         name = value.get("name")
         if name not in METHODS:
-            raise ValueError(f"method.name is {name!r}; there are: {', '.join(sorted(METHODS))}")
+            raise ValueError(f"unknown method.name {name!r}; choose from: {', '.join(sorted(METHODS))}")
         return METHODS[name].settings.model_validate(value, context=info.context)
 
     @field_validator("model")
@@ -143,24 +144,29 @@ def _reasons(config: RunConfig, plan: Plan, items: int, world_size: int) -> Iter
     yield Derived("processes", world_size, "as launched")
     yield Derived("items in the data", items, f"data.source={data.source}")
     parts = f"({world_size} processes x {config.engine.accumulate} micro-batches)"
-    yield Derived("visits per micro-batch", plan.visits_per_micro_batch, f"{visits} visits a step / {parts}")
-    said = f"{visits} visits x {each} {unit} (data.pairs_per_visit)"
+    yield Derived(
+        "visits per micro-batch",
+        plan.visits_per_micro_batch,
+        f"{visits} videos per step (data.visits_per_step) / {parts}",
+    )
+    said = f"{visits} videos x {each} {unit} (data.pairs_per_visit)"
     yield Derived(f"{unit} per step", run_length.batch_size, said)
     if plan.replayed_visits:
         said = (
-            f"replay.share={config.replay.share:g} of every micro-batch, in whole visits, from {config.replay.source}"
+            f"replay.share={config.replay.share:g} of each micro-batch, rounded to whole videos, from "
+            f"{config.replay.source}"
         )
         yield Derived(f"of these {unit} replayed", plan.replayed_visits * each, said)
-    yield Derived(f"{unit} per epoch", pairs, "data.epoch_pairs" if data.epoch_pairs else "one per item of the data")
+    yield Derived(f"{unit} per epoch", pairs, "data.epoch_pairs" if data.epoch_pairs else "one per item in the dataset")
     yield Derived("steps per epoch", per_epoch, f"{pairs} {unit} / {new_visits * each}, rounded, at least 1")
     yield Derived("steps", run_length.steps, config.told_steps(per_epoch))
     passes = round(run_length.steps * new_visits / max(1, items), 2)
-    yield Derived("passes over the data", passes, f"{run_length.steps} steps x {new_visits} visits / {items} items")
+    yield Derived("passes over the data", passes, f"{run_length.steps} steps x {new_visits} videos / {items} items")
     yield Derived(f"{unit} seen", run_length.steps * run_length.batch_size, f"steps x {unit} per step")
     said = method.explained_learning_rate(plan.lr_batch_size)
     said += " (compat.lr_counts_repeats)" if config.compat.lr_counts_repeats else ""
     yield Derived("peak learning rate", method.peak_learning_rate(plan.lr_batch_size), said)
-    said = f"method.warmup_epochs {method.warmup_epochs} x {per_epoch} steps, at most all"
+    said = f"method.warmup_epochs {method.warmup_epochs} x {per_epoch} steps, capped at the run length"
     yield Derived("warm-up steps", method.warmup_steps(run_length), said)
     if run_length.epoch_stride > 1:
         said = "compat.epochs_advance_by_repeats: once per pass"
@@ -170,4 +176,4 @@ def _reasons(config: RunConfig, plan: Plan, items: int, world_size: int) -> Iter
 
 def check_architecture(keywords: Mapping[str, Any]) -> None:
     """Raise a ConfigError for keywords that `MidwayConfig` does not take, or that do not work together."""
-    validate(StartSettings, {"model": dict(keywords)}, "there is no such architecture")
+    validate(StartSettings, {"model": dict(keywords)}, "invalid architecture")

@@ -38,10 +38,10 @@ class MotionStart(WeightsSettings):
     that such a run exported (`motion_segmenter_pico`: the one in the package), which is then trained on."""
 
     model: Architecture = Field(default_factory=dict)
-    """Architecture of the encoder where `weights` is null: keyword arguments of `MidwayConfig`."""
+    """Encoder architecture if `weights` is null: keyword arguments of `MidwayConfig`."""
 
     freeze: bool = False
-    """Train the decoder alone, and leave the encoder as it was."""
+    """Freeze the encoder and train only the decoder."""
 
 
 class MotionEvaluation(EvaluationSettings):
@@ -50,10 +50,12 @@ class MotionEvaluation(EvaluationSettings):
     lowest: ClassVar[dict[str, bool]] = {"motion/j": False}
 
     dataset: str | tuple[str, ...] = "world"
-    """Videos with masks: `davis2016/val`, `stv2`, `fbms`, `folder`; `world`: clips of held-out synthetic scenes."""
+    """Videos with ground-truth masks: `davis2016/val`, `stv2`, `fbms`, `folder`, or `world` (held-out synthetic
+    scenes).
+    """
 
     limit: int = Field(default=16, ge=1)
-    """Videos, the first of each data set."""
+    """Evaluate only the first this many videos of each dataset."""
 
 
 class MotionConfig(Configuration):
@@ -62,16 +64,16 @@ class MotionConfig(Configuration):
     kind: Literal["segment_motion"] = "segment_motion"
 
     start: MotionStart = MotionStart()
-    """What the weights are before, and which of them are trained."""
+    """Initial weights, and which of them are trained."""
 
     task: MotionSettings = MotionSettings()
     """Decoder, loss and optimization."""
 
     data: MotionData = MotionData()
-    """Where frames come from, and who tells how they move."""
+    """Source of the frames and of their optical flow."""
 
     evaluation: MotionEvaluation = MotionEvaluation()
-    """Measurements while training."""
+    """Evaluation during training."""
 
 
 def make_motion_plan(config: MotionConfig, *, items: int, world_size: int) -> Plan:
@@ -90,17 +92,19 @@ def make_motion_plan(config: MotionConfig, *, items: int, world_size: int) -> Pl
 
 def _reasons(config: MotionConfig, run_length: RunLength, items: int, world_size: int) -> Iterator[Derived]:
     data, task, start = config.data, config.task, config.start
-    each = f"{data.visits_per_step} visits x {data.pairs_per_visit} clips (data.pairs_per_visit)"
+    each = f"{data.visits_per_step} videos x {data.pairs_per_visit} clips (data.pairs_per_visit)"
     yield Derived("processes", world_size, "as launched")
     yield Derived("items in the data", items, f"data.source={data.source}")
     yield Derived("clips per step", run_length.batch_size, each)
-    told = f"{data.frames} of each clip (data.frames), each with flow to the other{'s' * (data.frames > 2)}"
+    told = f"{data.frames} per clip (data.frames), each with flow to the other{'s' * (data.frames > 2)}"
     yield Derived("frames per step", data.frames * run_length.batch_size, told)
     yield Derived("steps", run_length.steps, config.told_steps(run_length.steps_per_epoch))
     yield Derived("size of a frame", "x".join(map(str, data.size)), "data.size")
     yield Derived("flow by", data.flow.provider, "data.flow.provider")
-    yield Derived("peak learning rate", task.optimization.lr, "task.optimization.lr, for the batch as it is")
-    yield Derived("warm-up steps", task.optimization.rising_steps(run_length), "task.optimization, at most all")
+    yield Derived("peak learning rate", task.optimization.lr, "task.optimization.lr, not scaled by batch size")
+    yield Derived(
+        "warm-up steps", task.optimization.rising_steps(run_length), "task.optimization, capped at the run length"
+    )
     yield Derived("starts from", start.weights or "an untrained encoder", "start.weights")
     yield Derived("trains", "the decoder" if start.freeze else "everything", f"start.freeze={start.freeze}")
 
@@ -150,7 +154,7 @@ class SegmentingMotion(TrainingRun[MotionConfig]):
         if name == "world":
             videos = motion.WorldVideos(self.config.data.world, held_out_seeds(evaluation.limit), frames=TAKEN)
         elif evaluation.root is None:
-            raise ConfigError(f"evaluation.dataset={name} needs evaluation.root: the folder that holds it")
+            raise ConfigError(f"evaluation.dataset={name} is read from files; set evaluation.root=FOLDER")
         else:
             videos = motion.open_moving_videos(name, evaluation.root)
 
@@ -190,12 +194,12 @@ def starting_segmenter(config: MotionConfig) -> MotionSegmenter:
     height, width = config.data.size
     if height % model.patch_size or width % model.patch_size:
         raise ConfigError(
-            f"data.size is {height}x{width}, and the encoder's patches are of {model.patch_size} pixels: make both "
-            "sides multiples of that"
+            f"data.size is {height}x{width}; both sides must be multiples of the encoder's patch size, "
+            f"{model.patch_size}"
         )
     return model
 
 
 def _restored(run_dir: Path) -> MotionSegmenter:
-    architecture = read_json(run_dir / ARCHITECTURE, "resume the run: that rewrites it")
+    architecture = read_json(run_dir / ARCHITECTURE, "resume the run to rewrite it")
     return MotionSegmenter(MotionSegmenterConfig.from_dict(architecture))

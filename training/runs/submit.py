@@ -44,16 +44,18 @@ class Resources:
     def __post_init__(self) -> None:
         for field in ("nodes", "processes", "cpus"):
             if getattr(self, field) < 1:
-                raise ValueError(f"{field} of a job must be at least 1, got {getattr(self, field)}")
+                raise ValueError(f"{field} must be at least 1, got {getattr(self, field)}")
         for field in ("hours", "memory_gb"):
             value = getattr(self, field)
             if value is not None and not 0 < value < math.inf:
-                raise ValueError(f"{field} of a job must be a positive number, got {value}")
+                raise ValueError(f"{field} must be a positive number, got {value}")
         for field in ("partition", "account", "qos", "constraint", "name"):
             _check_one_line(field, getattr(self, field) or "")
         seconds = 3600 * self.hours
         if not 0 < self.save_seconds < seconds:
-            raise ValueError(f"save_seconds must lie between 0 and the job's {seconds:g} s, got {self.save_seconds}")
+            raise ValueError(
+                f"save_seconds must be between 0 and the job's time limit of {seconds:g} s, got {self.save_seconds}"
+            )
 
 
 @dataclass(frozen=True)
@@ -89,8 +91,8 @@ def submit(
         executor = submitit.AutoExecutor(_log_folder(run_dir), cluster=cluster)
     except RuntimeError as error:
         raise SubmitError(
-            f"there is no Slurm on this machine ({error}); run this on a login node of the cluster, look at the script "
-            "with --dry-run, or start here with --cluster local"
+            f"Slurm was not found ({error}); run this on a login node, print the script with --dry-run, or run on "
+            "this machine with --cluster local"
         ) from error
     executor.update_parameters(**executor_parameters(resources))
     return executor.submit(TrainingJob(tuple(arguments)))
@@ -144,14 +146,16 @@ def _log_folder(run_dir: str | Path) -> str:
     folder = Path(run_dir).absolute()
     _check_one_line("the run directory", str(folder))
     if "%" in str(folder) or "\\" in str(folder):
-        raise ValueError(f"Slurm reads % and \\ in file names as patterns; choose another run directory than {folder}")
+        raise ValueError(
+            f"Slurm treats % and \\ in file names as patterns; choose a run directory without them, not {folder}"
+        )
     return str(folder / "slurm" / "%j")
 
 
 def _check_one_line(what: str, text: str) -> None:
     """Refuse control characters: no quoting keeps the rest of an `#SBATCH` line from being run after a line break."""
     if any(character < " " for character in text):
-        raise ValueError(f"{what} of a job must not contain line breaks or control characters, got {text!r}")
+        raise ValueError(f"{what} must not contain line breaks or control characters, got {text!r}")
 
 
 def _submitit() -> Any:
@@ -160,5 +164,5 @@ def _submitit() -> Any:
     except ModuleNotFoundError as error:
         if error.name != "submitit":
             raise
-        raise SubmitError(f"submitting needs submitit: {how_to_install('submitit')}") from error
+        raise SubmitError(f"`submit` requires submitit: {how_to_install('submitit')}") from error
     return submitit

@@ -74,7 +74,7 @@ class WarmStart:
     def read(cls, run_dir: Path) -> WarmStart:
         keys = [field.name for field in dataclasses.fields(cls)]
         found = read_json(
-            run_dir / START, "bring it back from a backup, or start from scratch in another folder", keys=keys
+            run_dir / START, "restore it from a backup, or start from scratch in another folder", keys=keys
         )
         told = tuple(Derived(**line) for line in found["told"])
         return cls(found["identity"], found["architecture"], tuple(found["new"]), found["alone"], told)
@@ -140,8 +140,8 @@ def architecture_from(checkpoint: Checkpoint, config: RunConfig) -> dict[str, An
         if not issubclass(method, BackboneMethod):
             others = ", ".join(sorted(name for name, each in METHODS.items() if issubclass(each, BackboneMethod)))
             raise ConfigError(
-                f"start.weights={checkpoint.name} is a convolutional encoder ({found.timm}) and has nothing to give "
-                f"method {method.name}, which trains a ViT; it can continue with {others}"
+                f"start.weights={checkpoint.name} is a convolutional encoder ({found.timm}), but method {method.name} "
+                f"trains a ViT; use one of these methods: {others}"
             )
         there = {"timm": found.timm, "output_stride": found.output_stride}
     else:
@@ -155,10 +155,10 @@ def architecture_from(checkpoint: Checkpoint, config: RunConfig) -> dict[str, An
     for name, wanted in said.items():
         if name not in free and wanted != there.get(name):
             seen = f"has {there[name]}" if name in there else "has none"
-            anew = ", or make new dynamics with start.dynamics=reinitialised" if name in DYNAMICS else ""
+            anew = ", or train new dynamics with start.dynamics=reinitialised" if name in DYNAMICS else ""
             raise ConfigError(
-                f"model.{name} is {wanted}, and start.weights={checkpoint.name} {seen}: leave it out, as a checkpoint "
-                f"brings its architecture{anew}"
+                f"model.{name} is {wanted}, but start.weights={checkpoint.name} {seen}; remove the key to use the "
+                f"checkpoint's architecture{anew}"
             )
     architecture = method.fitted({**there, **said}, checkpoint.name)
     try:
@@ -180,8 +180,8 @@ def _encoder(checkpoint: Checkpoint, config: RunConfig) -> dict[str, Any]:
     there = FrozenEncoderConfig.of(found or f"midway:{checkpoint.name}")
     if wanted is not None and FrozenEncoderConfig.of(wanted).source != there.source:
         raise ConfigError(
-            f"model.encoder is {FrozenEncoderConfig.of(wanted)}, and the dynamics of start.weights={checkpoint.name} "
-            f"stand on {there}: set model.encoder=null, as a checkpoint brings its encoder"
+            f"model.encoder is {FrozenEncoderConfig.of(wanted)}, but the dynamics of start.weights={checkpoint.name} "
+            f"were trained on {there}; set model.encoder=null to use the checkpoint's encoder"
         )
     return {} if found is None else {"encoder": found}
 
@@ -190,17 +190,19 @@ def _told(checkpoint: Checkpoint, method: Method, found: Inherited, config: RunC
     start, identity, own = config.start, checkpoint.identity, method.encoder_names()[0]
     yield Derived("starts from", checkpoint.name, f"start.weights: {identity['weights']}, sha256 {identity['sha256']}")
     for part, text in found.described(own).items():
-        yield Derived(f"weights of the {part}", text, "start.weights: a part is taken as a whole or not at all")
+        yield Derived(f"weights of the {part}", text, "start.weights: each part is loaded completely or not at all")
     here, there = ({n.split(".")[0] for n in net.state_dict()} for net in (method.readable, checkpoint.network))
     frozen = {"student"} if getattr(method.readable.config, "encoder", None) else set()  # it is read, and no part of it
     if others := sorted(there - here - {"teacher"} - frozen):
         names = ", ".join(name.replace("_", " ") for name in others)
         yield Derived("left out of the checkpoint", names, f"method {method.name} does not train it")
     yield Derived(
-        "steps of new parts alone", alone, "start.head_warmup_steps" if alone else "nothing starts from scratch"
+        "steps of new parts alone", alone, "start.head_warmup_steps" if alone else "no part is newly initialised"
     )
     if start.layer_decay != 1:
-        yield Derived("learning rate of a block", f"{start.layer_decay:g} of the next one's", "start.layer_decay")
+        yield Derived(
+            "learning rate of a block", f"{start.layer_decay:g} x that of the next block", "start.layer_decay"
+        )
 
 
 # Weights
@@ -295,12 +297,12 @@ def _why_new(
         asked = getattr(start, setting) == "reinitialised"
         return f"start.{setting}=reinitialised" if asked else "the checkpoint has none"
     if not wanted.keys() <= there.keys():
-        return "the checkpoint's is of another kind"
+        return "the checkpoint's is a different type"
     for name, tensor in wanted.items():
         if there[name].shape != tensor.shape:
             raise ConfigError(
-                f"the {part.replace('_', ' ')} of start.weights={checkpoint.name} has other sizes than the method's "
-                f"({name} is {shape_text(there[name])} there, {shape_text(tensor)} here): give method.* the sizes that "
-                "it was trained with, or begin from scratch with start.heads=reinitialised"
+                f"the {part.replace('_', ' ')} of start.weights={checkpoint.name} does not match the method's "
+                f"({name}: {shape_text(there[name])} in the checkpoint, {shape_text(tensor)} expected); set method.* "
+                "to the sizes it was trained with, or use start.heads=reinitialised"
             )
     return None

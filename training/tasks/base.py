@@ -29,16 +29,16 @@ from midway_hub.training.methods.optimization import Muon, OptimizationSettings,
 _log = logging.getLogger("midway_hub")
 
 DECIDED = {
-    "dynamics": "the method, or start.dynamics, says whether there are any",
-    "drop_path_rate": "the method's own, or start.drop_path",
-    "target_network": "the method says which encoders there are",
-    "pair_decoder": "method croco makes it of method.decoder",
-    "flow_head": "a run of kind flow makes it of task.head",
-    "segmentation_head": "a run of kind segmentation makes it of task.head",
-    "head_normalisation": "attach_head sets it",
+    "dynamics": "it is set by the method or by start.dynamics",
+    "drop_path_rate": "use the method's drop_path, or start.drop_path",
+    "target_network": "it is set by the method",
+    "pair_decoder": "the croco method builds it from method.decoder",
+    "flow_head": "flow finetuning builds it from task.head",
+    "segmentation_head": "segmentation training builds it from task.head",
+    "head_normalisation": "it is set by attach_head",
 }
 """Keyword arguments of `MidwayConfig` that a run decides elsewhere, and where."""
-_OF_WEIGHTS = {"encoder": "start.weights brings it: a folder that method latent_dynamics made names its encoder"}
+_OF_WEIGHTS = {"encoder": "it comes from start.weights: a latent_dynamics export names its encoder"}
 
 Architecture = Annotated[dict[str, Any], KeywordsOf(MidwayConfig, "model", without=DECIDED | _OF_WEIGHTS)]
 """Keyword arguments of `MidwayConfig`, but for what a run decides elsewhere."""
@@ -92,7 +92,9 @@ class WeightsSettings(Settings):
     """Which weights a run starts from."""
 
     weights: str | None = None
-    """Registry name, Hub repo, folder or file of a checkpoint; null: an untrained network of `model`."""
+    """Checkpoint to start from: name, Hub repo, folder or file; null: an untrained network with the architecture in
+    `model`.
+    """
 
     revision: str | None = None
     """Branch, tag or commit of a Hub repo."""
@@ -107,44 +109,48 @@ class ContinuedSettings(WeightsSettings):
     """Which weights pretraining continues from, and how gently."""
 
     heads: Literal["pretrained", "reinitialised"] = "pretrained"
-    """`pretrained` continues with the method's own heads where the checkpoint has them, in a `heads.safetensors` as
-    runs export it and `convert --keep-heads` writes it; `reinitialised` starts them from scratch."""
+    """`pretrained` loads the method's heads if the checkpoint has a `heads.safetensors` (from a run's export or
+    `convert --keep-heads`); `reinitialised` trains them from scratch.
+    """
 
     dynamics: Literal["pretrained", "reinitialised"] = "pretrained"
-    """`reinitialised` starts the dynamics from scratch, of the sizes that `model` says."""
+    """`reinitialised` trains the dynamics from scratch, with the sizes given in `model`."""
 
     head_warmup_steps: int | None = Field(None, ge=0)
-    """Optimizer steps from the start in which only heads (and dynamics) that start from scratch are trained, so that
-    they do not spoil the rest; null: a tenth of the run, at most 1000. Without such parts there are none."""
+    """Number of initial steps that train only the newly initialised heads and dynamics, to protect the pretrained
+    weights; null: a tenth of the run, at most 1000. Ignored if nothing is newly initialised.
+    """
 
     layer_decay: float = Field(1.0, gt=0, le=1)
-    """What the learning rate of an encoder's block is of that of the block after it; 1 trains all at the same rate."""
+    """Layer-wise learning rate decay: each encoder block's rate is this factor times the next block's; 1 disables it.
+    """
 
 
 class StartSettings(WeightsSettings):
     """What the weights are before the task, and which of them it trains."""
 
     model: Architecture = Field(default_factory=dict)
-    """Architecture where `weights` is null: keyword arguments of `MidwayConfig`. Weights bring their own."""
+    """Architecture if `weights` is null: keyword arguments of `MidwayConfig`. Otherwise the checkpoint's is used."""
 
     encoder: Literal["student", "teacher"] = "teacher"
-    """Which of a checkpoint's two encoders serves both frames from now on."""
+    """Which of the checkpoint's two encoders to use for both frames."""
 
     dynamics: Literal["pretrained", "reinitialised"] = "pretrained"
-    """`reinitialised` keeps the encoder alone of the checkpoint: the paper's "enc. only"."""
+    """`reinitialised` keeps only the checkpoint's encoder: the paper's "enc. only"."""
 
     freeze: bool = False
-    """Train the head alone: the rest stays in eval mode and bit for bit as it was."""
+    """Train only the head; everything else is frozen and in eval mode."""
 
     freeze_encoder: bool = False
-    """Train head and dynamics, and leave the encoder bit for bit as it was."""
+    """Freeze the encoder; train the head and the dynamics."""
 
     target_path: Literal["shared", "frozen"] = "shared"
-    """`frozen`: no gradient goes through the target frame, and what the dynamics embed and refine it by stays as it
-    was, as in the authors' finetuning; `shared` trains the target's side as the source's."""
+    """`frozen`: no gradient flows through the target frame, and the dynamics layers that embed and refine it are
+    frozen, as in the authors' finetuning. `shared` trains the target path like the source path.
+    """
 
     initial: InitialSettings = InitialSettings()
-    """Where first weights, of an untrained network or of new dynamics, differ from the paper's."""
+    """Changes to the paper's weight initialisation, for an untrained network or new dynamics."""
 
     drop_path: float = Field(0.0, ge=0, lt=1)
     """Stochastic depth of the last encoder block in training; it grows linearly from 0 at the first."""
@@ -178,7 +184,7 @@ def starting_network(
             pretrained = pretrained.with_shared_encoder(start.encoder)
     config = headed(pretrained.config, start, head, which, named)
     for task in pretrained.heads.keys() - config.head_configs.keys():
-        _log.warning("the checkpoint's %s_head is left out: training changes the features it reads", task)
+        _log.warning("dropping the checkpoint's %s_head: training changes the features that it reads", task)
     network = MidwayNetwork(config)
     if start.dynamics == "reinitialised":
         initialise_dynamics(network, start.initial)
@@ -188,7 +194,7 @@ def starting_network(
     network.image_processor = pretrained.image_processor
     if isinstance(network.student, FrozenEncoder) and isinstance(pretrained.student, FrozenEncoder):
         network.student.hold(pretrained.student.loaded())
-        _log.info("encoder: %s, which stays as it is", network.student.config)
+        _log.info("encoder: %s (frozen)", network.student.config)
     if start.weights is not None:
         for part, text in found.described().items():
             _log.info("%s: %s", part, text)
@@ -233,12 +239,15 @@ def headed(
     config = copy.deepcopy(config)
     config.update({"drop_path_rate": start.drop_path, "target_network": "shared"})
     if "decoder" in head.requires and config.pair_decoder is None:
-        raise ValueError(f"task.head.reads=decoder: {start.weights or 'start.model'} has none; croco trains one")
+        raise ValueError(
+            f"task.head.reads=decoder needs a pair decoder, but {start.weights or 'start.model'} has none; start from "
+            "a checkpoint pretrained with croco"
+        )
     if task == "flow" and "dynamics" in head.requires and not config.dynamics:
         if start.dynamics != "reinitialised":
             raise ValueError(
-                f"{start.weights} is an encoder alone, and flow is read off dynamics: start.dynamics=reinitialised "
-                "makes new ones"
+                f"{start.weights} has no dynamics, which this flow head reads; add start.dynamics=reinitialised to "
+                "train new ones"
             )
         config.dynamics = True
 
@@ -320,9 +329,9 @@ def inherit(there: MidwayNetwork, wanted: MidwayNetwork, start: StartSettings, w
         if name not in old:
             return "the checkpoint has none"
         if old[name].shape != new[name].shape:
-            return f"the checkpoint's is {shape_text(old[name])}, wanted is {shape_text(new[name])}"
+            return f"the checkpoint's is {shape_text(old[name])}, expected {shape_text(new[name])}"
         if part == "segmentation_head" and "classifier" in rest and classes[0] != classes[1]:
-            return "the checkpoint's is for other classes"
+            return "the checkpoint's has different classes"
         return None
 
     fresh = {name: why for name in new if (why := why_not(name))}
@@ -336,19 +345,19 @@ def meta_network(config: MidwayConfig) -> MidwayNetwork:
 
 
 def shape_text(tensor: Tensor) -> str:
-    return "x".join(map(str, tensor.shape)) or "one number"
+    return "x".join(map(str, tensor.shape)) or "a scalar"
 
 
 def _line(kept: int, fresh: Mapping[str, str]) -> str:
     if not fresh:
-        return f"all {kept} tensors are the checkpoint's"
+        return f"all {kept} tensors loaded from the checkpoint"
     reasons: dict[str, list[str]] = {}
     for name, why in fresh.items():
         reasons.setdefault(why, []).append(name)
     if not kept and len(reasons) == 1:
         return f"all {len(fresh)} tensors start from scratch: {next(iter(reasons))}"
     told = "; ".join(f"{some_of(names, 3)} ({why})" for why, names in reasons.items())
-    return f"{kept} tensors are the checkpoint's, {len(fresh)} start from scratch: {told}"
+    return f"{kept} tensors loaded from the checkpoint, {len(fresh)} start from scratch: {told}"
 
 
 # Training

@@ -24,33 +24,38 @@ class EvaluationSettings(Settings):
     """Measurements while training, on data that training never sees."""
 
     lowest: ClassVar[dict[str, bool]] = {}
-    """The numbers that are measured, and of each whether the lowest is best."""
+    """The available metrics, and for each whether lower is better."""
 
     every_steps: int = Field(default=0, ge=0)
-    """Optimizer steps between two measurements; 0: none."""
+    """Evaluate every this many optimizer steps; 0 disables evaluation."""
 
     dataset: str | tuple[str, ...] = "world"
-    """Name of a data set, such as `sintel/subval/clean`; `world`: held-out synthetic scenes of the training's kind. Of
-    several each number is measured on each, and its mean."""
+    """Dataset name, e.g. `sintel/subval/clean`, or `world` for held-out synthetic scenes like those in training. With
+    several datasets, each metric is reported per dataset and averaged.
+    """
 
     root: Path | None = None
-    """Folder of the data set."""
+    """Folder of the dataset."""
 
     limit: int = Field(default=64, ge=1)
-    """Pairs or pictures, the first of each data set."""
+    """Evaluate only the first this many pairs or images of each dataset."""
 
     keep_best: str | None = None
-    """Number by which the best weights so far are kept beside the last ones, such as `flow/epe`, in every checkpoint;
-    they are what the run exports. Null: the last weights alone."""
+    """Metric that selects the best weights, e.g. `flow/epe`. They are saved in every checkpoint beside the latest
+    weights, and are what the run exports. null: keep only the latest weights.
+    """
 
     @model_validator(mode="after")
     def _best_is_measured(self) -> EvaluationSettings:
         if self.keep_best is not None and self.keep_best not in self.lowest:
-            raise ValueError(f"keep_best={self.keep_best!r} is not measured; there are: {', '.join(self.lowest)}")
+            raise ValueError(f"unknown metric keep_best={self.keep_best!r}; choose from: {', '.join(self.lowest)}")
         if self.keep_best is not None and not self.every_steps:
-            raise ValueError(f"keep_best={self.keep_best!r} needs measurements: give every_steps, such as an epoch's")
+            raise ValueError(
+                f"keep_best={self.keep_best!r} needs evaluation during training; set every_steps, e.g. to the steps "
+                "in one epoch"
+            )
         if not self.dataset:
-            raise ValueError("dataset names no data set; `world` stands for held-out synthetic scenes")
+            raise ValueError("dataset is empty; name at least one, e.g. `world` for held-out synthetic scenes")
         return self
 
     def names(self) -> tuple[str, ...]:
@@ -71,8 +76,9 @@ class FlowEvaluation(EvaluationSettings):
     lowest: ClassVar = dict.fromkeys(("flow/epe", "flow/bad_1", "flow/fl_all", "flow/epe_over_zero"), True)
 
     overlap: float | None = Field(default=None, ge=0, lt=1)
-    """Estimate in tiles of the training crop that overlap by this share, such as CroCo v2's 0.7; null: as the head's
-    configuration says."""
+    """Evaluate in tiles of the training crop's size that overlap by this fraction (CroCo v2: 0.7); null: the head's
+    default.
+    """
 
 
 class SegmentationEvaluation(EvaluationSettings):
@@ -87,10 +93,10 @@ class TaskConfig(Configuration):
     """What finetuning runs have in common. An epoch is a pass over the examples."""
 
     start: StartSettings = StartSettings()
-    """What the weights are before, and which of them are trained."""
+    """Initial weights, and which of them are trained."""
 
     evaluation: EvaluationSettings = EvaluationSettings()
-    """Measurements while training."""
+    """Evaluation during training."""
 
 
 class FlowConfig(TaskConfig):
@@ -101,15 +107,15 @@ class FlowConfig(TaskConfig):
     """Head, loss and optimization."""
 
     data: FlowData = FlowData()
-    """Pairs with ground truth, or without for `task.supervision=unsupervised`."""
+    """Frame pairs with ground-truth flow, or without it for `task.supervision=unsupervised`."""
 
     evaluation: FlowEvaluation = FlowEvaluation()
-    """Measurements while training."""
+    """Evaluation during training."""
 
     @model_validator(mode="after")
     def _somebody_teaches(self) -> FlowConfig:
         if self.data.source == "videos" and self.task.supervision == "labels":
-            raise ValueError("data.source=videos has no true flow to learn from; add task.supervision=unsupervised")
+            raise ValueError("data.source=videos has no ground-truth flow; add task.supervision=unsupervised")
         return self
 
 
@@ -121,10 +127,10 @@ class SegmentationConfig(TaskConfig):
     """Head, loss and optimization."""
 
     data: SegmentationData = SegmentationData()
-    """Labelled pictures."""
+    """Labelled images."""
 
     evaluation: SegmentationEvaluation = SegmentationEvaluation()
-    """Measurements while training."""
+    """Evaluation during training."""
 
 
 AnyConfig: TypeAlias = FlowConfig | SegmentationConfig
@@ -148,9 +154,9 @@ def make_task_plan(config: AnyConfig, *, items: int, world_size: int) -> Plan:
         head = head_config(config.task, *config.data.classes())
         if head.min_batch_size > 1:
             raise ConfigError(
-                f"UperNet trains on at least 2 pictures at a time, and data.batch_size {data.batch_size} in "
-                f"{accumulate} micro-batches (engine.accumulate) on one process makes it 1: raise the one, lower the "
-                "other, or take several processes, whose BatchNorm is synchronised"
+                f"UperNet's BatchNorm needs at least 2 images per micro-batch, but data.batch_size={data.batch_size} "
+                f"with engine.accumulate={accumulate} gives 1; raise the batch size, lower accumulate, or use several "
+                "processes (BatchNorm is synchronised)"
             )
     per_epoch = max(1, round((data.epoch_examples or items) / data.batch_size))
     run_length = RunLength(config.total_steps(per_epoch), per_epoch, data.batch_size, data.batch_size)
@@ -170,8 +176,8 @@ def _reasons(config: AnyConfig, run_length: RunLength, items: int, world_size: i
     where = "data.crop" if isinstance(config, FlowConfig) else "data.pipeline.crop"
     where = "data.world.size" if data.source == "world" else where
     yield Derived("crop", "x".join(map(str, data.example_size())), where)
-    yield Derived("peak learning rate", optimization.lr, "task.optimization.lr, for the batch as it is")
-    said = "task.optimization.warmup_epochs or warmup_steps, at most all"
+    yield Derived("peak learning rate", optimization.lr, "task.optimization.lr, not scaled by batch size")
+    said = "task.optimization.warmup_epochs or warmup_steps, capped at the run length"
     yield Derived("warm-up steps", optimization.rising_steps(run_length), said)
     yield Derived("starts from", start.weights or "an untrained network", "start.weights")
     yield Derived("dynamics", start.dynamics, "start.dynamics")

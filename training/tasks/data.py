@@ -54,17 +54,18 @@ class TaskData(LoadingSettings):
     learned: ClassVar[Literal["flow", "segmentation"]]
 
     source: Literal["world", "files"] = "world"
-    """`world`: synthetic scenes made on the fly; `files`: published data sets."""
+    """`world`: synthetic scenes rendered on the fly; `files`: datasets on disk."""
 
     world: WorldSettings = WorldSettings()
-    """The synthetic scenes."""
+    """Settings of the synthetic scenes."""
 
     mixture: tuple[WorldShare, ...] = ()
-    """Families that training's scenes are of, each by what differs from `world`; none: `world` alone. What is measured
-    while training is `world`."""
+    """Families of training scenes, each given as overrides of `world`; empty: only `world`. Evaluation during training
+    always uses `world`.
+    """
 
     render: Literal["cpu", "device"] = "cpu"
-    """Where scenes are made: by the reading processes, or a batch at a time on the training device."""
+    """Where scenes are rendered: in the data loader workers, or in batches on the training device."""
 
     @model_validator(mode="after")
     def _mixture_makes_worlds(self) -> Self:
@@ -91,7 +92,7 @@ class TaskData(LoadingSettings):
 
     def described(self) -> str:
         """Return where the number of examples comes from, for the plan."""
-        return "data.epoch_examples, or 10,000 worlds" if self.source == "world" else "all of the data sets"
+        return "data.epoch_examples, or 10,000 scenes" if self.source == "world" else "all examples in the datasets"
 
     def save_pictures(self, examples: Examples, folder: Path, *, seed: int) -> None:
         for index in range(min(PICTURES, len(examples))):
@@ -114,16 +115,18 @@ class FlowTeacher(Settings):
     """Pairs of real videos among the examples, labelled by another network where it is certain."""
 
     videos: Path | None = None
-    """A folder, a `.txt` list or one video, read with `data.gap` and `data.augment`; null: no such pairs."""
+    """Videos to distil on: a folder, a `.txt` list or one video, read with `data.gap` and `data.augment`; null disables
+    distillation.
+    """
 
     weights: str = "midway_pico"
     """Checkpoint of the teacher."""
 
     share: float = Field(0.2, ge=0, le=1)
-    """Share of the examples."""
+    """Fraction of the examples that come from these videos."""
 
     max_scale: float = Field(0.5, gt=0)
-    """Pixels count whose error the teacher expects to be below this, in pixels."""
+    """Use only pixels where the teacher's expected error is below this many pixels."""
 
 
 class FlowData(TaskData):
@@ -132,29 +135,30 @@ class FlowData(TaskData):
     learned: ClassVar[Literal["flow", "segmentation"]] = "flow"
 
     source: Literal["world", "files", "videos"] = "world"  # type: ignore[assignment]
-    """`world`: synthetic scenes made on the fly; `files`: published data sets; `videos`: those at `path`, whose flow
-    nobody knows, for `task.supervision=unsupervised`."""
+    """`world`: synthetic scenes rendered on the fly; `files`: datasets on disk; `videos`: unlabelled videos at `path`,
+    for `task.supervision=unsupervised`.
+    """
 
     path: Path | None = None
-    """For `videos`: a folder, searched with all folders below it, a `.txt` list, or one video."""
+    """For `videos`: a folder (searched recursively), a `.txt` list, or one video."""
 
     gap: GapSettings = GapSettings(frames=(1, 2))
-    """For `videos`: distance of the two frames."""
+    """For `videos`: gap between the two frames."""
 
     parts: tuple[flow.FlowPart, ...] = ()
-    """For `files`: the data sets, and how often each of their pairs counts."""
+    """For `files`: the datasets and their repeat counts."""
 
     roots: dict[str, Path] = Field(default_factory=dict)
-    """Folder of each data set by the first part of its name: chairs, things, sintel, tartanair, ..."""
+    """Folder of each dataset, keyed by the first part of its name: chairs, things, sintel, tartanair, ..."""
 
     crop: tuple[int, int] = (320, 384)
-    """Height and width of a training crop in pixels; synthetic scenes are made at their own size."""
+    """Height and width of a training crop in pixels; synthetic scenes are rendered at their own size."""
 
     augment: flow.FlowAugment = flow.FlowAugment()
-    """Resizing, flips and colours, for `files`."""
+    """Resizing, flips and colour jitter, for `files`."""
 
     max_missing: float = Field(0.0, ge=0)
-    """Missing files per pair of a data set that are put up with."""
+    """Number of missing files per pair that a dataset may have before the run is refused."""
 
     teacher: FlowTeacher = FlowTeacher()
     """Distillation on real videos."""
@@ -163,8 +167,9 @@ class FlowData(TaskData):
     """Fog, defocus, noise and other corruptions of labelled pairs."""
 
     reuse: bool = False
-    """Make an epoch's examples once and keep them in memory (16 bytes a pixel, in every reading process); each visit
-    mirrors and recolours them. For heads whose steps are faster than rendering."""
+    """Generate one epoch of examples and keep them in memory (16 bytes per pixel in every worker), flipping and
+    recolouring them on each use. Helps when a training step is faster than rendering.
+    """
 
     def examples(self) -> Examples:
         found = super().examples()
@@ -179,17 +184,17 @@ class FlowData(TaskData):
     def _some_parts(self) -> FlowData:
         if self.source == "videos" and (self.reuse or self.teacher.videos or self.degrade != FlowDegradation()):
             raise ValueError(
-                "data.degrade, data.reuse and data.teacher go with labelled examples: data.source=world or files"
+                "data.degrade, data.reuse and data.teacher need labelled examples; set data.source=world or files"
             )
         if (self.source == "files") != bool(self.parts):
             raise ValueError(
-                f"data.source={self.source} with {len(self.parts)} data.parts; "
-                "name parts for source=files, and none for others"
+                f"data.source=files needs data.parts, and no other source takes them; got data.source={self.source} "
+                f"with {len(self.parts)} data.parts"
             )
         if (self.source == "videos") != (self.path is not None):
             raise ValueError(
-                f"data.source={self.source} with data.path={self.path}; data.path says where the videos of "
-                "source=videos lie, and is for nothing else"
+                "data.source=videos needs data.path=FOLDER, and no other source takes a path; got "
+                f"data.source={self.source} with data.path={self.path}"
             )
         return self
 
@@ -199,7 +204,7 @@ class FlowData(TaskData):
         for part in self.parts:
             family = part.name.split("/")[0]
             if part.root is None and family not in self.roots:
-                raise ConfigError(f"{part.name}: no folder is given; add data.roots.{family}=FOLDER")
+                raise ConfigError(f"{part.name} has no folder; add data.roots.{family}=FOLDER")
         mixed = flow.build_flow_mix(flow.FlowMixSettings(parts=self.parts, roots=self.roots))
         flow.check_flow_datasets([mixed], allowed=self.max_missing)
         return FlowExamples(mixed, self.augment, self.crop)
@@ -215,7 +220,7 @@ class FlowData(TaskData):
             return flow.PhotographedFlow()
         folder = root or self.roots.get(name.split("/")[0])
         if folder is None:
-            raise ConfigError(f"evaluation.dataset={name} needs evaluation.root: the folder that holds it")
+            raise ConfigError(f"evaluation.dataset={name} is read from files; set evaluation.root=FOLDER")
         return flow.build_flow_dataset(name, folder)
 
     def _panels(self, example: Example) -> list[tuple[str, Image.Image]]:
@@ -307,26 +312,26 @@ class SegmentationData(TaskData):
     learned: ClassVar[Literal["flow", "segmentation"]] = "segmentation"
 
     dataset: str | None = None
-    """For `files`: name of the data set, such as `bdd100k/train`, or `folder` for one's own."""
+    """For `files`: the dataset name, e.g. `bdd100k/train`, or `folder` for your own."""
 
     root: Path | None = None
-    """Folder of the data set."""
+    """Folder of the dataset."""
 
     options: Annotated[dict[str, Any], KeywordsOf(FolderLayout, "options")] = Field(default_factory=dict)
-    """Where a data set's files are and what their labels mean, where that is not the published way (`FolderLayout`)."""
+    """File layout and label encoding, if they differ from the published dataset's (keys of `FolderLayout`)."""
 
     pipeline: SegmentationPipeline = SegmentationPipeline()
-    """Resizing, crops and colours, for `files`."""
+    """Resizing, crops and colour jitter, for `files`."""
 
     @model_validator(mode="after")
     def _some_dataset(self) -> SegmentationData:
         if (self.source == "files") != (self.dataset is not None):
             raise ValueError(
-                f"data.source={self.source} with data.dataset={self.dataset}; name one for source=files, "
-                "none for worlds"
+                f"data.source=files needs data.dataset, and no other source takes one; got data.source={self.source} "
+                f"with data.dataset={self.dataset}"
             )
         if self.dataset is not None and self.dataset not in SEGMENTATION_DATASETS:
-            raise ValueError(f"there is no data set {self.dataset!r}; there are: {', '.join(SEGMENTATION_DATASETS)}")
+            raise ValueError(f"unknown dataset {self.dataset!r}; choose from: {', '.join(SEGMENTATION_DATASETS)}")
         return self
 
     def classes(self) -> tuple[tuple[str, ...], tuple[tuple[int, int, int], ...]]:
@@ -368,7 +373,7 @@ class SegmentationData(TaskData):
 
     def _open(self, name: str, root: Path | None, section: str) -> SegmentationDataset:
         if root is None:
-            raise ConfigError(f"{section}.dataset={name} needs {section}.root: the folder that holds it")
+            raise ConfigError(f"{section}.dataset={name} is read from files; set {section}.root=FOLDER")
         return build_segmentation_dataset(name, root, **self.options)
 
 

@@ -42,43 +42,49 @@ class UnsupervisedSettings(Settings):
     """What frames alone teach, and how much each of it counts."""
 
     photometric: float = Field(1.0, ge=0)
-    """Weight of the census distance of the source and the target moved back along the flow."""
+    """Weight of the census loss between the source and the target warped back by the flow."""
 
     scales: int = Field(1, ge=1, le=4)
-    """Sizes that frames are compared at, each half the one before: coarse ones tell the way to matches that are further
-    off than a pixel or two, which training for as long as UFlow's finds without."""
+    """Number of scales for the photometric loss, each half the size of the previous one. Coarse scales help short runs
+    find displacements beyond a pixel or two; runs as long as UFlow's do not need them.
+    """
 
     smoothness: float = Field(2.0, ge=0)
-    """Weight of the edge-aware smoothness; UFlow takes 2 of second order on KITTI, 4 of first order on Sintel."""
+    """Weight of the edge-aware smoothness loss; UFlow uses 2 (second order) on KITTI and 4 (first order) on Sintel."""
 
     smoothness_order: Literal[1, 2] = 2
-    """1 penalises all but shifts, 2 lets affine flow pass."""
+    """1 penalises everything but translation; 2 allows affine flow."""
 
     occlusion: Literal["none", "brox", "wang"] = "brox"
-    """What the target hides does not count: `brox` by flow there and back, `wang` by where the backward flow leads."""
+    """How occluded pixels are masked: `brox` (forward-backward consistency) or `wang` (range map of the backward flow).
+    """
 
     occlusion_from: float = Field(0.2, ge=0, le=1)
-    """Share of the run after which occlusion is looked for: the flow of the first steps would hide everything."""
+    """Fraction of the run after which occlusion masking starts; early flow would mask everything."""
 
     ignore_large_occlusion: bool = Field(False, json_schema_extra={"before": True})
-    """Ignore occlusion that would hide more than half of a frame: flow is not yet good enough to tell, and short runs
-    can end in flow that hides all. UFlow has no such rule."""
+    """Ignore an occlusion mask that covers more than half of a frame, which keeps short runs from collapsing to fully
+    occluded flow. UFlow has no such rule.
+    """
 
     self_supervision: float = Field(0.6, ge=0)
-    """Weight of agreeing, without the frames' border, with the flow between whole frames."""
+    """Weight of the self-supervision loss: flow of cropped frames should match flow of the full frames."""
 
     self_supervision_from: float = Field(0.5, ge=0, le=1)
-    """Share of the run after which it begins; it grows over the next tenth of the run."""
+    """Fraction of the run after which self-supervision starts; it ramps up over the next tenth of the run."""
 
     cut: float = Field(0.1, gt=0, lt=0.4)
-    """Of the shorter side, how much is cut off each side for it: UFlow's 64 of KITTI's 640 pixels."""
+    """Border cropped from each side for self-supervision, as a fraction of the short side (UFlow: 64 of 640 pixels on
+    KITTI).
+    """
 
     recolor: bool = True
-    """Whether the network sees frames with channels swapped and hue turned, both of a pair alike; the losses compare
-    frames as they are."""
+    """Swap the channels and shift the hue of the network's input, identically for both frames; the losses use the
+    original frames.
+    """
 
     divide_by_all_pixels: bool = False
-    """Divide self-supervision by all pixels instead of those that count, as the released code of UFlow does."""
+    """Average the self-supervision loss over all pixels instead of valid ones, as UFlow's released code does."""
 
     def ramp(self, done: float) -> float:
         """Return the weight of self-supervision after a share of the run."""
@@ -94,49 +100,55 @@ class FlowSettings(Settings):
         dict[str, Any],
         HeadKeywords(
             "flow",
-            without={"tile": "it is the crop that training uses, data.crop"},
+            without={"tile": "it is set by data.crop"},
             check=lambda **keywords: head_config("flow", keywords),
         ),
     ] = Field(default_factory=dict)
-    """The head: `kind` selects a registered one (default: `dpt`), the other keywords are those of its configuration.
-    Its tile is the training crop; what is not named here is that of the checkpoint's head, if that is of this kind."""
+    """The head: `kind` selects a registered type (default: `dpt`), and the other keys go to its configuration. Its tile
+    size is the training crop. Unset keys come from the checkpoint's head if it is of the same kind.
+    """
 
     supervision: Literal["labels", "unsupervised"] = "labels"
-    """`unsupervised` learns from the frames alone, by what `unsupervised` says; true flow is then only measured by."""
+    """`unsupervised` trains on the frames alone, with the losses in `unsupervised`; ground-truth flow is then used only
+    for evaluation.
+    """
 
     unsupervised: UnsupervisedSettings = UnsupervisedSettings()
-    """Losses without labels."""
+    """Losses for unsupervised training."""
 
     max_flow: float = Field(10_000.0, gt=0)
-    """Pixels that move further, in pixels, do not count in the loss."""
+    """Exclude pixels whose flow exceeds this many pixels from the loss."""
 
     dynamics_weight: float = Field(0.0, ge=0)
-    """Weight of pretraining's loss of the dense prediction, every level's, beside the flow's; the target's features are
-    not trained by it. Without it (the paper's 0) the predictor serves flow alone, and soon carries no patches: peaks of
-    a perturbation then stay where the patch was."""
+    """Weight of the pretraining prediction loss (all levels), added to the flow loss; it does not train the target's
+    features. At 0 (as in the paper) the predictor is trained for flow only, and perturbation peaks soon stop following
+    motion.
+    """
 
     updates: int | None = Field(None, ge=1, le=MOST_UPDATES)
-    """Iterations of a recurrent head in training; null: as its configuration says."""
+    """Iterations of a recurrent head during training; null: the head's default."""
 
     octaves: int = Field(0, ge=0, le=4)
-    """Of a correlation head: how often frames are halved before they are matched, as large ones are outside of training
-    (`task.head.first=coarse`). Refinement then learns to do the rest; sides are multiples of 8 * 2^octaves."""
+    """For a correlation head: number of times frames are halved before matching, as large frames are at inference
+    (`task.head.first=coarse`), so that refinement learns the rest. Sides must be multiples of 8 * 2^octaves.
+    """
 
     gamma: float = Field(0.8, gt=0, le=1)
-    """Of a recurrent head: how much less an estimate counts than the one that follows it (RAFT, equation 7)."""
+    """For a recurrent head: loss weight of each iteration relative to the next one (RAFT, equation 7)."""
 
     warm_start: float = Field(0.0, ge=0, le=1)
-    """Of a recurrent head: probability that a pair starts from flow that is right up to a factor between 0.5 and
-    1.5 of the whole frame's, as in a video from the flow before."""
+    """For a recurrent head: probability of starting from the true flow scaled by a random factor of 0.5 to 1.5, to
+    mimic a warm start from the previous pair of a video.
+    """
 
     occluded_weight: float = Field(1.0, ge=0)
-    """Of a recurrent head: how much pixels count that the target does not show, where the data says which."""
+    """For a recurrent head: loss weight of occluded pixels, if the data marks them."""
 
     scale_weight: float = Field(0.1, ge=0)
-    """Of a recurrent head: weight of the bounded Laplacian loss, which teaches it the scale alone."""
+    """For a recurrent head: weight of the bounded Laplacian loss, which trains only the predicted uncertainty."""
 
     optimization: OptimizationSettings = OptimizationSettings()
-    """Learning rate, schedule, decay."""
+    """Learning rate, schedule and weight decay."""
 
 
 class FlowNetwork(TaskNetwork):
@@ -367,7 +379,7 @@ def _compare(
         or valid.dtype != torch.bool
     ):
         raise ValueError(
-            f"wanted an estimate (B, {channels}, H, W), flow (B, 2, H, W) and valid (B, H, W) bool, got "
+            f"expected an estimate (B, {channels}, H, W), flow (B, 2, H, W) and valid (B, H, W) bool, got "
             f"{tuple(estimate.shape)}, {tuple(flow.shape)} and {tuple(valid.shape)} {valid.dtype}"
         )
     estimate = at_least_float32(estimate)

@@ -33,27 +33,29 @@ class MotionData(DataSettings):
     """Clips of two or three frames that follow each other, and the flow from each to the others."""
 
     frames: int = Field(default=3, ge=2, le=3)
-    """Frames of a clip: masks of a frame explain its flow to all others, of 2 to the one other, as in the paper."""
+    """Frames per clip. Each frame's masks must explain its flow to every other frame; the paper uses 2."""
 
     gap: GapSettings = GapSettings(frames=(1, 1))
-    """Distance of neighbours: with one frame, flow of a clip of three is of the gaps 1, 2, -1 and -2; where little
-    moves from frame to frame take more (FBMS: 3)."""
+    """Gap between consecutive frames of a clip. With a gap of 1, a clip of three has flow at offsets 1, 2, -1 and -2.
+    Use more for slow motion (FBMS: 3).
+    """
 
     pairs_per_visit: int = Field(default=2, ge=1)
-    """Clips taken each time a video is opened."""
+    """Clips sampled from a video each time it is opened."""
 
     visits_per_step: int = Field(default=4, ge=1)
-    """Videos opened for one optimizer step, over all processes and accumulated micro-batches."""
+    """Videos opened per optimizer step, across all processes and micro-batches."""
 
     size: tuple[ViewSize, ViewSize] = (128, 224)
-    """Height and width in pixels that frames are seen at, whole patches: of the largest centred part of a frame that
-    has these proportions, or of a part of that."""
+    """Input height and width in pixels, multiples of the patch size. The input is the largest centre crop with this
+    aspect ratio, or a part of it (see `area`).
+    """
 
     area: ShareRange = (1.0, 1.0)
-    """Area of what is seen as a share of the frame; below 1 its place is drawn."""
+    """Crop area as a fraction of the frame; below 1, the crop's position is random."""
 
     flow_size: tuple[ViewSize, ViewSize] | None = None
-    """Height and width that flow is compared at, in whose pixels it then is; null: `size`."""
+    """Height and width at which flow is compared, and in whose pixels it is measured; null: `size`."""
 
     def needs(self) -> Needs:
         """Return the group `frames`, without augmentation, and flow from each of them to the others."""
@@ -96,25 +98,25 @@ class MaskDecoderSettings(Settings):
     """What reads masks off the encoder: numbers of `MotionSegmenterConfig`."""
 
     layers: tuple[int, ...] = (-1,)
-    """Encoder blocks that are read; negatives count from the last."""
+    """Encoder blocks to read; negative indices count from the end."""
 
     reads: Literal["tokens", "keys"] = "tokens"
-    """What the blocks give, through the final norm, or the keys of their attention."""
+    """Read the blocks' outputs (after the final norm) or their attention keys."""
 
     encoder_stride: int | None = Field(None, ge=1)
-    """Pixels from a patch to the next; null: the patch size. Less makes patches overlap, and maps finer."""
+    """Patch stride in pixels; null: the patch size. A smaller stride gives overlapping patches and finer masks."""
 
     queries: int = Field(4, ge=2)
-    """Masks of a frame."""
+    """Number of masks per frame."""
 
     dim: int = Field(64, ge=8)
-    """Width."""
+    """Embedding dimension of the decoder."""
 
     blocks: int = Field(2, ge=0)
-    """Blocks in which queries look at the frame and at each other."""
+    """Number of decoder blocks, each with cross-attention and self-attention."""
 
     heads: int = Field(4, ge=1)
-    """Their attention heads."""
+    """Number of attention heads."""
 
 
 class MotionSettings(Settings):
@@ -123,23 +125,24 @@ class MotionSettings(Settings):
     name: Literal["segment_motion"] = "segment_motion"
 
     decoder: MaskDecoderSettings = MaskDecoderSettings()
-    """What reads masks off the encoder; a segmenter in `start.weights` brings its own."""
+    """The mask decoder. If `start.weights` is a segmenter, its decoder is used instead."""
 
     weight: float = Field(1.0, gt=0)
-    """What the loss is multiplied by."""
+    """Weight of the loss."""
 
     relative: bool = True
-    """Divide what masks leave of flow by what one motion of the whole frame leaves: clips in which much moves then
-    count as those in which little does. The paper takes squared pixels as they are."""
+    """Divide the flow residual by that of a single whole-frame motion, so that clips with large and small motion count
+    equally. The paper uses the raw squared error.
+    """
 
     largest_flow: float | None = Field(None, gt=0)
-    """Pixels that flow is cut off at, along either axis; null: it is taken as it is."""
+    """Clip flow to this many pixels per axis; null: no clipping."""
 
     ridge: float = Field(RIDGE, gt=0)
-    """What keeps the fit of empty masks solvable; the paper's code has none."""
+    """Ridge regularisation, which keeps the fit solvable for empty masks; the paper's code has none."""
 
     optimization: OptimizationSettings = OptimizationSettings()
-    """Learning rate, schedule, decay."""
+    """Learning rate, schedule and weight decay."""
 
 
 class MotionNetwork(TaskNetwork):

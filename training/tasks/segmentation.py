@@ -16,7 +16,7 @@ from midway_hub.training.engine.protocol import RunLength, StepOutput
 from midway_hub.training.methods.optimization import OptimizationSettings
 from midway_hub.training.tasks.base import HeadKeywords, Task, TaskNetwork
 
-DATA_DECIDES = dict.fromkeys(("classes", "palette"), "the data set says what its classes are")
+DATA_DECIDES = dict.fromkeys(("classes", "palette"), "the classes come from the dataset")
 
 
 def _check_head(**keywords: Any) -> None:
@@ -27,13 +27,13 @@ class AuxiliarySettings(Settings):
     """A second, smaller head that helps UperNet while it trains, and is not exported."""
 
     weight: float = Field(0.4, ge=0)
-    """Weight of its loss; 0 leaves it out."""
+    """Weight of the auxiliary loss; 0 disables the auxiliary head."""
 
     index: int = Field(2, ge=0, le=3)
-    """Which of the four maps it reads, from the finest."""
+    """Which of the four feature maps it reads, starting from the finest."""
 
     channels: int = Field(256, ge=1)
-    """Its width."""
+    """Number of channels."""
 
 
 class SegmentationSettings(Settings):
@@ -44,20 +44,22 @@ class SegmentationSettings(Settings):
     head: Annotated[dict[str, Any], HeadKeywords("segmentation", without=DATA_DECIDES, check=_check_head)] = Field(
         default_factory=dict
     )
-    """The head: keyword arguments of `SegmentationHeadConfig`. Its classes and palette are the data's; if `slide` is
-    not named, it is that of the checkpoint's head."""
+    """The head: keyword arguments of `SegmentationHeadConfig`. Classes and palette come from the dataset; `slide`
+    defaults to that of the checkpoint's head.
+    """
 
     auxiliary: AuxiliarySettings = AuxiliarySettings()
-    """The second head, for UperNet only."""
+    """The auxiliary head, for UperNet only."""
 
     mean_over: Literal["all", "valid"] = "all"
-    """Pixels that the cross-entropy is averaged over: all of the batch, ignored ones too, as mmsegmentation does, or
-    those with a label."""
+    """Pixels to average the cross-entropy over: all of them including ignored ones (as in mmsegmentation), or only
+    labelled ones.
+    """
 
     optimization: OptimizationSettings = OptimizationSettings(
         lr=3e-5, schedule="poly", warmup_epochs=None, warmup_steps=1500, warmup_start=1e-6, betas=(0.9, 0.999)
     )
-    """Learning rate, schedule, decay."""
+    """Learning rate, schedule and weight decay."""
 
 
 class SegmentationNetwork(TaskNetwork):

@@ -28,37 +28,37 @@ class FlowAugment(Settings):
     """Range of the resizing factor, as powers of 2."""
 
     stretch_probability: float = Field(default=0.8, ge=0, le=1)
-    """Probability that width and height are resized by different factors."""
+    """Probability that width and height are scaled by different factors."""
 
     stretch: float = Field(default=0.2, ge=0, le=2)
-    """Largest factor that each of them is resized by on top, as a power of 2."""
+    """Maximum additional scale factor per axis, as a power of 2."""
 
     margin: int = Field(default=8, ge=0)
-    """Pixels that resized frames are larger than the crop at least."""
+    """Minimum number of pixels by which resized frames exceed the crop."""
 
     horizontal_flip: float = Field(default=0.5, ge=0, le=1)
-    """Probability of swapping left and right."""
+    """Probability of a horizontal flip."""
 
     vertical_flip: float = Field(default=0.1, ge=0, le=1)
-    """Probability of swapping top and bottom."""
+    """Probability of a vertical flip."""
 
     brightness: float = Field(default=0.4, ge=0)
-    """Largest relative change of brightness."""
+    """Maximum relative change of brightness."""
 
     contrast: float = Field(default=0.4, ge=0)
-    """Largest relative change of contrast."""
+    """Maximum relative change of contrast."""
 
     saturation: float = Field(default=0.4, ge=0)
-    """Largest relative change of saturation."""
+    """Maximum relative change of saturation."""
 
     hue: float = Field(default=0.5 / 3.14, ge=0, le=0.5)
-    """Largest turn of the hue, in full turns."""
+    """Maximum hue shift, as a fraction of the colour wheel."""
 
     asymmetric_probability: float = Field(default=0.2, ge=0, le=1)
-    """Probability that the colours of the two frames change apart."""
+    """Probability of jittering the colours of the two frames independently."""
 
     last_crop_position: bool = True
-    """Whether the crop can lie at the right and lower edge; CroCo v2's cannot."""
+    """Allow crops that touch the right or bottom edge; CroCo v2 does not."""
 
 
 def augment_flow(sample: FlowSample, settings: FlowAugment, crop: Size, generator: np.random.Generator) -> FlowSample:
@@ -68,7 +68,7 @@ def augment_flow(sample: FlowSample, settings: FlowAugment, crop: Size, generato
     randomness, and as many numbers are drawn whatever the settings say.
     """
     if min(crop) < 1:
-        raise ValueError(f"a crop has at least 1 x 1 pixels, got {crop[0]} x {crop[1]}")
+        raise ValueError(f"the crop must be at least 1 x 1 pixels, got {crop[0]} x {crop[1]}")
     geometry = draw_geometry(settings, sample.first.shape[:2], crop, generator)
     asymmetric = generator.random() < settings.asymmetric_probability
     strengths = (settings.brightness, settings.contrast, settings.saturation, settings.hue)

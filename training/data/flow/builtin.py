@@ -26,7 +26,7 @@ class PhotographedFlow:
 
     def __getitem__(self, index: int) -> FlowSample:
         if index != 0:
-            raise IndexError(f"there is pair 0 alone, got {index}")
+            raise IndexError(f"index {index} is out of range for a dataset with one pair")
         from skimage.data import stereo_motorcycle
 
         left, right, disparity = stereo_motorcycle()
@@ -49,7 +49,7 @@ class WorldFlow(SceneSet):
 
     def __getitem__(self, index: int) -> FlowSample:
         if not 0 <= index < len(self):
-            raise IndexError(f"there are pairs 0 to {len(self) - 1}, got {index}")
+            raise IndexError(f"index {index} is out of range for {len(self)} pairs")
         seed = int(self.seeds[index])
         pairs = render_pairs(self.settings, [seed])
         first, second, flow = (

@@ -24,19 +24,19 @@ class FlowDegradation(Settings):
     """Probability of each corruption of a labelled pair; none by default."""
 
     grey: float = Field(0.0, ge=0, le=1)
-    """Both frames are greyscale."""
+    """Probability of converting both frames to greyscale."""
 
     fog: float = Field(0.0, ge=0, le=1)
-    """Uneven fog, which changes between the frames, hides the scene."""
+    """Probability of uneven fog that changes between the frames."""
 
     defocus: float = Field(0.0, ge=0, le=1)
-    """Both frames are blurred, not quite equally."""
+    """Probability of blurring both frames, by slightly different amounts."""
 
     noise: float = Field(0.0, ge=0, le=1)
-    """Sensor noise is added after the other corruptions."""
+    """Probability of sensor noise, added after the other corruptions."""
 
     still: float = Field(0.0, ge=0, le=1)
-    """The pair is one frame twice, or half of the time a blank frame twice, and its flow is zero."""
+    """Probability of replacing the pair with two identical frames (blank half of the time) and zero flow."""
 
 
 class DegradedExamples:

@@ -129,7 +129,7 @@ class PairList:
     def files(self, index: int) -> PairFiles:
         """Return the files of a pair without opening them."""
         if not 0 <= index < len(self):
-            raise IndexError(f"there are pairs 0 to {len(self) - 1}, got {index}")
+            raise IndexError(f"index {index} is out of range for {len(self)} pairs")
         start = int(self._ends[index - 1]) if index else 0
         return PairFiles(*self._text[start : int(self._ends[index])].decode("utf-8", "surrogateescape").split("\0"))
 
@@ -146,7 +146,7 @@ class PairList:
             self._check_size(files.invalid, invalid, valid, scale=1)
             valid &= ~invalid
         if not valid.any():
-            raise self._error(files.flow, "the flow is not known at any pixel (all NaN, infinite or marked invalid)")
+            raise self._error(files.flow, "the flow has no valid pixel (all are NaN, infinite or marked invalid)")
         occluded = None
         if files.occlusion:
             read = form.occluded
@@ -178,14 +178,14 @@ class PairList:
         scale = scale or self.form.flow_scale
         wanted = (scale * frame.shape[0], scale * frame.shape[1])
         if got.shape != wanted:
-            raise self._error(file, f"{_by(got)} pixels, but {wanted[0]}×{wanted[1]} (height×width) would fit")
+            raise self._error(file, f"{_by(got)} pixels, expected {wanted[0]}×{wanted[1]} (height×width)")
 
     def _read(self, file: str, reader: Callable[[Path], Any]) -> Any:
         path = self.root / file
         try:
             return reader(path)
         except FileNotFoundError:
-            raise self._error(file, "there is no such file") from None
+            raise self._error(file, "file not found") from None
         except (OSError, EOFError, ValueError, SyntaxError) as error:  # the last is what Pillow makes of broken PNGs
             raise self._error(file, str(error).removeprefix(f"{path}: ")) from error
 
@@ -202,7 +202,7 @@ def read_frame(path: Path) -> np.ndarray:
     with opened_picture(path, "frame") as (picture, _):
         stored = str(getattr(picture, "tile", ""))  # Pillow reads a 16-bit PNG as RGB, and tells it here alone
         if picture.mode.startswith(("I", "F")) or ";16" in stored:
-            raise ValueError("it has more than 8 bits per channel; frames have 8 (is it a flow file?)")
+            raise ValueError("expected a frame with 8 bits per channel, got more; is it a flow file?")
     return read_picture(path, "frame")
 
 
@@ -216,5 +216,5 @@ def read_mask(path: Path) -> np.ndarray:
             pixels = upright_pixels(picture, title)
         marks = pixels.max(axis=2) if pixels.ndim == 3 else pixels
     if marks.ndim != 2:
-        raise ValueError(f"a mask has shape (height, width), got {marks.shape}")
+        raise ValueError(f"expected a mask of shape (height, width), got {marks.shape}")
     return marks != 0

@@ -43,8 +43,8 @@ def _of_list(root: Path, listing: Path) -> Iterator[PairFiles]:
     for number, written in read_list(listing, columns=3, root=root)[0]:
         if len(written) != 3:
             raise ValueError(
-                f"{listing}, line {number} holds {len(written)} paths, wanted first frame, second frame, flow; part "
-                "them by tabs, or quote those with blanks"
+                f"{listing}, line {number} has {len(written)} paths, expected three: first frame, second frame, flow. "
+                "Separate them with tabs, or quote paths that contain spaces"
             )
         first, second, flow = written
         yield PairFiles(first, second, flow, Path(flow).with_suffix("").as_posix(), _folder_of(Path(flow)))
@@ -56,7 +56,7 @@ def _of_trees(root: Path, images: str, flow: str) -> Iterator[PairFiles]:
         if path.suffix.lower() in FLOW_SUFFIXES:
             stem, file = path.relative_to(root / flow).with_suffix("").as_posix(), path.relative_to(root).as_posix()
             if fields.setdefault(stem, file) != file:
-                raise ValueError(f"{root / fields[stem]} and {path} are the flow of one frame; keep one of them")
+                raise ValueError(f"{root / fields[stem]} and {path} are flow files for the same frame; remove one")
     frames, after = _frames(root, images) if fields else ({}, {})
     without_partner = [stem for stem in sorted(fields, key=natural_path_key) if stem in frames and stem not in after]
     for stem in sorted(fields.keys() - without_partner, key=natural_path_key):
@@ -71,7 +71,7 @@ def _of_trees(root: Path, images: str, flow: str) -> Iterator[PairFiles]:
         )
     if without_partner:
         shown = ", ".join(without_partner[:3])
-        logger.warning("%s: skipped %d flows that have no frame after theirs: %s", root, len(without_partner), shown)
+        logger.warning("%s: skipped %d flow files without a next frame: %s", root, len(without_partner), shown)
 
 
 def _frames(root: Path, images: str) -> tuple[dict[str, str], dict[str, str]]:

@@ -21,16 +21,16 @@ class FlowPart(Settings):
     """A data set of a mixture."""
 
     name: Annotated[str, AfterValidator(check_flow_name)]
-    """One of `FLOW_DATASETS`, such as `sintel/subtrain/clean`."""
+    """Dataset name, e.g. `sintel/subtrain/clean`; the `datasets` command lists them."""
 
     repeat: int = Field(default=1, ge=1)
-    """How often each of its pairs counts."""
+    """Number of times each of its pairs is repeated in the mixture."""
 
     root: Path | None = None
-    """Its folder; default: that of `roots`."""
+    """The dataset's folder; defaults to its entry in `roots`."""
 
     options: dict[str, Any] = Field(default_factory=dict)
-    """What its reader takes, such as `cameras`."""
+    """Options for the dataset's reader, e.g. `cameras`."""
 
 
 PAPER_MIX = tuple(
@@ -53,10 +53,10 @@ class FlowMixSettings(Settings):
     """A mixture of flow data sets."""
 
     parts: tuple[FlowPart, ...] = Field(default=PAPER_MIX, min_length=1)
-    """The data sets and how often each counts."""
+    """The datasets and their repeat counts."""
 
     roots: dict[str, Path] = Field(default_factory=dict)
-    """Folder of each data set by the first part of its name: chairs, things, sintel, tartanair, ..."""
+    """Folder of each dataset, keyed by the first part of its name: chairs, things, sintel, tartanair, ..."""
 
     @field_validator("roots")
     @classmethod
@@ -64,7 +64,7 @@ class FlowMixSettings(Settings):
         known = list(dict.fromkeys(name.split("/")[0] for name in FLOW_DATASETS))
         unknown = sorted(set(value) - set(known))
         if unknown:
-            raise ValueError(f"roots has {', '.join(unknown)}; there are {', '.join(known)}")
+            raise ValueError(f"unknown datasets in roots: {', '.join(unknown)}; choose from: {', '.join(known)}")
         return value
 
     def root_of(self, part: FlowPart) -> Path:
@@ -72,7 +72,7 @@ class FlowMixSettings(Settings):
         family = part.name.split("/")[0]
         root = part.root or self.roots.get(family)
         if root is None:
-            raise ValueError(f"{part.name}: no folder is given; set roots.{family} to where it is")
+            raise ValueError(f"{part.name} has no folder; set roots.{family}=FOLDER")
         return root
 
 
@@ -98,9 +98,11 @@ class MixedFlow:
         self.name, self.parts = name, tuple(parts)
         self.sparse = any(dataset.sparse for dataset, _ in self.parts)  # each sample says so itself
         self.counts = [PartCount(dataset.name, len(dataset), repeat) for dataset, repeat in self.parts]
-        for part in self.counts or [PartCount("a mixture without parts", 0, 1)]:
+        for part in self.counts or [PartCount("a mixture needs at least one part", 0, 1)]:
             if part.entries < 1:
-                raise ValueError(f"{part.name} has {part.pairs} pairs, {part.repeat} times each; wanted at least one")
+                raise ValueError(
+                    f"{part.name} has {part.pairs} pairs repeated {part.repeat} times; both must be at least 1"
+                )
         self._ends = np.cumsum([part.entries for part in self.counts])
 
     def __len__(self) -> int:
@@ -109,7 +111,7 @@ class MixedFlow:
     def locate(self, index: int) -> tuple[FlowDataset, int]:
         """Return the data set of an entry, and its number there."""
         if not 0 <= index < len(self):
-            raise IndexError(f"there are entries 0 to {len(self) - 1}, got {index}")
+            raise IndexError(f"index {index} is out of range for {len(self)} entries")
         part = int(np.searchsorted(self._ends, index, side="right"))
         dataset = self.parts[part][0]
         return dataset, (index - int(self._ends[part])) % len(dataset)  # counted from its end
@@ -146,7 +148,7 @@ class FlowCheck:
 
     def __str__(self) -> str:
         if not self.missing:
-            return f"{self.name}: {self.pairs} pairs, all files are there"
+            return f"{self.name}: {self.pairs} pairs, no files missing"
         return f"{self.name}: {self.pairs} pairs, {len(self.missing)} files are missing: {some_of(self.missing, 3)}"
 
 
@@ -162,12 +164,12 @@ def check_flow_datasets(datasets: Iterable[FlowDataset], *, allowed: float = 0.0
     for check in checks:
         logger.log(logging.WARNING if check.missing else logging.INFO, "%s", check)
         if check.expected not in (None, check.pairs) and not check.missing:
-            compared = f"{check.pairs} pairs are complete, but {check.expected} are published"
-            logger.warning("%s: %s; numbers will not compare with others'", check.name, compared)
+            compared = f"found {check.pairs} complete pairs, but the published dataset has {check.expected}"
+            logger.warning("%s: %s; results will not be comparable with published ones", check.name, compared)
     if any(len(check.missing) > allowed * check.pairs for check in checks):
         found = "\n".join(f"  {check}" for check in checks if check.missing)
         raise FileNotFoundError(
-            f"flow data sets are not complete (allowed are {allowed:g} missing files per pair):\n{found}\n"
-            "unpack their archives again, or allow more"
+            f"flow datasets are incomplete (the limit is {allowed:g} missing files per pair):\n{found}\nunpack their "
+            "archives again, or raise data.max_missing"
         )
     return checks

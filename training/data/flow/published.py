@@ -73,7 +73,9 @@ def chosen_of(option: str, chosen: Sequence[str], known: Iterable[str]) -> tuple
     """Return a user's choice, which may be a single name; raises a ValueError for unknown ones, or none."""
     chosen = (chosen,) if isinstance(chosen, str) else tuple(chosen)
     if not chosen or not set(chosen) <= set(known):
-        raise ValueError(f"{option} must be some of {', '.join(known)}, got {', '.join(map(str, chosen)) or 'none'}")
+        raise ValueError(
+            f"{option} must be one or more of {', '.join(known)}, got {', '.join(map(str, chosen)) or 'none'}"
+        )
     return chosen
 
 
@@ -91,13 +93,14 @@ def chairs_pairs(root: Path, *, part: str) -> Iterator[PairFiles]:
     file = next((root / name for name in SPLIT_FILES if (root / name).is_file()), None)
     if file is None:
         raise FileNotFoundError(
-            f"{root} has pairs, but neither {' nor '.join(SPLIT_FILES)}; download one from the data set's page into it"
+            f"{root} has pairs, but neither {' nor '.join(SPLIT_FILES)}; download one from the dataset's website into "
+            "that folder"
         )
     split = file.read_text(encoding="utf-8", errors="replace").split()
     if len(split) < numbers[-1] or set(split) - {"1", "2"}:
         raise ValueError(
-            f"{file} has {len(split)} lines ({', '.join(sorted(set(split))[:4])}); wanted 1 (training) or "
-            f"2 (validation) for each of the pairs 1 to {numbers[-1]}"
+            f"{file} has {len(split)} lines ({', '.join(sorted(set(split))[:4])}); expected 1 (training) or 2 "
+            f"(validation) for each of the pairs 1 to {numbers[-1]}"
         )
     for number in numbers:
         if split[number - 1] == part:
@@ -380,15 +383,15 @@ SETS: dict[str, FlowSet] = {
         )
         for split, meaning, expected in (
             ("train", "training", 1041),
-            ("subtrain", "training without two scenes", 943),
+            ("subtrain", "training set minus two scenes", 943),
             ("subval", "two scenes", 98),
         )
         for look in LOOKS
     },
     "kitti2012/train": _kitti(2012, "training", 194),
     "kitti2015/train": _kitti(2015, "training", 200),
-    "kitti2015/subtrain": _kitti(2015, "training without the last 10", 190, slice(KITTI_SUBVAL.start)),
-    "kitti2015/subval": _kitti(2015, "the last 10 of training", 10, KITTI_SUBVAL),
+    "kitti2015/subtrain": _kitti(2015, "training set minus the last 10", 190, slice(KITTI_SUBVAL.start)),
+    "kitti2015/subval": _kitti(2015, "last 10 of the training set", 10, KITTI_SUBVAL),
     "hd1k/train": FlowSet(
         "HD1K, training",
         f"{HD1K_IMAGES}/SSSSSS_NNNN.png and {HD1K_FLOWS}/SSSSSS_NNNN.png",
@@ -408,7 +411,7 @@ SETS: dict[str, FlowSet] = {
         )
         for split, meaning, expected in (
             ("train", "training", 19852),
-            ("subtrain", "training without a scene", 19472),
+            ("subtrain", "training set minus one scene", 19472),
             ("subval", "one scene", 380),
         )
     },

@@ -15,8 +15,8 @@ _SETS: dict[str, FlowSet] = {
     **SETS,
     **{
         name: FlowSet(
-            f"frames and flow of one's own, known at {known} pixels",
-            f"{IMAGES}/**/NAME.png and {FLOW}/**/NAME.flo (or another form of flow), or a list {LIST}",
+            f"your own frames and flow, valid at {known} pixels",
+            f"{IMAGES}/**/NAME.png and {FLOW}/**/NAME.flo (or another flow format), or a list {LIST}",
             folder_pairs,
             form,
         )
@@ -34,7 +34,7 @@ FLOW_DATASETS: dict[str, str] = {name: flow_set.description for name, flow_set i
 def register_flow_dataset(name: str, flow_set: FlowSet) -> None:
     """Register a data set for training, evaluation and the command `datasets`; a ValueError refuses a name in use."""
     if _SETS.get(name, flow_set) != flow_set:
-        raise ValueError(f"there is a flow data set {name!r} already; choose another name")
+        raise ValueError(f"a flow dataset named {name!r} is already registered; choose another name")
     _SETS[name] = flow_set
     FLOW_DATASETS[name] = flow_set.description
 
@@ -43,7 +43,7 @@ def check_flow_name(name: str) -> str:
     """Return the name of a data set, or raise a ValueError that names similar ones."""
     if name not in _SETS:
         of_family = [known for known in _SETS if known.startswith(f"{name}/")]
-        raise ValueError(f"unknown flow data set {name!r}{did_you_mean(name, of_family or _SETS)}")
+        raise ValueError(f"unknown flow dataset {name!r}{did_you_mean(name, of_family or _SETS)}")
     return name
 
 
@@ -61,7 +61,7 @@ def build_flow_dataset(name: str, root: Path, *, occlusions: bool = True, **opti
             raise ValueError(f"{name} has no option {option!r}{did_you_mean(option, known)}")
     root = Path(root)
     if not root.is_dir():
-        raise FileNotFoundError(f"{name}: there is no folder {root} (looked for {root.absolute()})")
+        raise FileNotFoundError(f"{name}: folder {root} not found (resolved to {root.absolute()}); check the path")
     # A choice of cameras or directions changes the number; leaving out masked pixels does not.
     expected = flow_set.expected if set(options) <= {"exclude_masked"} else None
     pairs = flow_set.find(root, **options)
@@ -71,6 +71,6 @@ def build_flow_dataset(name: str, root: Path, *, occlusions: bool = True, **opti
         deeper = (folder for folder in inside if next(iter(flow_set.find(root / folder, **options)), None) is not None)
         there = f"{', '.join(inside[:6])}{', ...' * (len(inside) > 6)}" if inside else "no folders"
         found = next(deeper, None)
-        hint = f"It holds {there}" if found is None else f"{root / found} has pairs: give that folder"
-        raise FileNotFoundError(f"{name}: no pair in {root}; looked for {flow_set.layout}. {hint}")
+        hint = f"It contains {there}" if found is None else f"{root / found} contains pairs; use that folder instead"
+        raise FileNotFoundError(f"{name}: no pairs found in {root}; expected {flow_set.layout}. {hint}")
     return made

@@ -55,8 +55,8 @@ class FlowAsked:
             self._provider = open_flow_provider(self.settings, device=self.device)
         if self._provider is None:
             raise ValueError(
-                "this method needs optical flow, and only synthetic scenes know their own: set data.flow.provider to "
-                "dis, raft_large, raft_small, ptlflow:NAME, midway:NAME or files"
+                "this method needs optical flow, which only synthetic scenes provide; set data.flow.provider to dis, "
+                "raft_large, raft_small, ptlflow:NAME, midway:NAME or files"
             )
         return self._provider
 
@@ -146,7 +146,7 @@ def crop_flow(flow: Tensor, valid: Tensor, box: Box, size: tuple[int, int]) -> t
     """
     top, left, height, width = box
     if min(top, left) < 0 or min(height, width) < 1 or top + height > flow.shape[1] or left + width > flow.shape[2]:
-        raise ValueError(f"the box {box} (top, left, height, width) is not within flow of {tuple(flow.shape)}")
+        raise ValueError(f"the box {box} (top, left, height, width) is outside the flow of shape {tuple(flow.shape)}")
     window = slice(top, top + height), slice(left, left + width)
     cut = flow[:, *window].float()
     known = valid[window] & cut.isfinite().all(dim=0)

@@ -32,43 +32,46 @@ class FlowProviderSettings(Settings):
     """Where a method that is told of flow has it from. Flow is computed on whole, unaugmented frames."""
 
     provider: str = WORLD
-    """`world` (the exact flow of synthetic scenes, which comes with the data; videos know none); `dis` (OpenCV);
-    `raft_large`, `raft_small` (torchvision); `ptlflow:NAME` (any model of ptlflow); `midway:NAME_OR_FOLDER` (a
-    checkpoint with a flow head); or `files` that were computed before."""
+    """`world` (ground truth, for synthetic scenes only); `dis` (OpenCV); `raft_large`, `raft_small` (torchvision);
+    `ptlflow:NAME` (any ptlflow model); `midway:NAME_OR_FOLDER` (a checkpoint with a flow head); or `files`
+    (precomputed).
+    """
 
     weights: str | None = None
-    """Of RAFT and ptlflow: a file, or `random` for tests; of ptlflow also one of its own names, such as `sintel`. null:
-    torchvision's weights, downloaded if need be, and ptlflow's `things`."""
+    """For RAFT and ptlflow: a weights file, or `random` for tests; ptlflow also takes its checkpoint names, e.g.
+    `sintel`. null: torchvision's default weights (downloaded if needed), or ptlflow's `things`.
+    """
 
     updates: int | None = Field(default=None, ge=1)
-    """Updates of RAFT (null: 12; PooDLe takes 24, FlowE's port 30) or of a checkpoint whose flow head has any (null: as
-    it was trained)."""
+    """Iterations of RAFT (null: 12; PooDLe uses 24, FlowE's port 30) or of a recurrent flow head (null: as in
+    training).
+    """
 
     path: Path | None = None
     """For `files`: a folder that mirrors the frames' names, with FOLDER/FIRST_SECOND.flo (or .npy, .npz, .png, .pfm,
-    .flo5) for every pair: the flow from frame 1 of `clip` to frame 16, counted from 0, is `clip/1_16.flo`, and
-    the flow back `clip/16_1.flo`."""
+    .flo5) for every pair: the flow from frame 1 of `clip` to frame 16, counted from 0, is `clip/1_16.flo`, and the
+    backward flow is `clip/16_1.flo`.
+    """
 
     cache: Path | None = None
-    """Folder that keeps what was computed, in 16 bits, for this run and others; several processes may share it. null:
-    recomputed every time."""
+    """Folder for caching computed flow in 16 bits; runs and processes can share it. null: no cache."""
 
     cache_gib: float = Field(default=20.0, gt=0)
-    """Size that the cache may have; what was not used for longest goes first."""
+    """Maximum cache size in GiB; the least recently used entries are evicted first."""
 
     occlusion: Literal["none", "forward_backward", "ddflow"] = "none"
-    """By what flow there and back tell that a pixel is hidden in the other frame, and so is not valid:
-    `forward_backward`, the distance between where they lead and where they began (FlowE); `ddflow`, that distance
-    compared with how long they are (DDFlow, PooDLe). Where the data know what is hidden, they say so themselves."""
+    """Occlusion test on the forward and backward flow: `forward_backward` thresholds the round-trip error (FlowE);
+    `ddflow` compares it with the flow's magnitude (DDFlow, PooDLe). Ground-truth occlusion is used if the data has it.
+    """
 
     occlusion_pixels: float = Field(default=FLOWE_PIXELS, gt=0)
-    """Largest distance in pixels that `forward_backward` lets pass."""
+    """Round-trip error threshold of `forward_backward`, in pixels."""
 
     occlusion_slope: float = Field(default=DDFLOW_SLOPE, ge=0)
-    """What `ddflow` lets pass of the squared lengths, alpha 1; PooDLe takes 0.1, UFlow 0.01."""
+    """Relative threshold of `ddflow` (alpha 1); PooDLe uses 0.1, UFlow 0.01."""
 
     occlusion_offset: float = Field(default=DDFLOW_OFFSET, ge=0)
-    """Squared pixels that `ddflow` always lets pass, alpha 2."""
+    """Absolute threshold of `ddflow` (alpha 2), in squared pixels."""
 
     @model_validator(mode="after")
     def _is_known(self) -> FlowProviderSettings:
@@ -76,20 +79,22 @@ class FlowProviderSettings(Settings):
         named = any(self.provider.startswith(prefix) and self.provider != prefix for prefix in prefixes)
         if not named and self.provider not in (WORLD, "dis", *RAFTS, FILES):
             known = (WORLD, *PEERS, f"{MIDWAY}NAME_OR_FOLDER", FILES)
-            raise ValueError(f"there is no flow provider {self.provider!r}{did_you_mean(self.provider, known)}")
+            raise ValueError(f"unknown flow provider {self.provider!r}{did_you_mean(self.provider, known)}")
         return self
 
     @model_validator(mode="after")
     def _fits_together(self) -> FlowProviderSettings:
         name = f"provider={self.provider}"
         if (self.provider == FILES) != (self.path is not None):
-            raise ValueError(f"the provider `files` and a path go together, got {name} and path={self.path}")
+            raise ValueError(
+                f"provider=files needs a path, and no other provider takes one; got {name} and path={self.path}"
+            )
         if self.weights is not None and not self.provider.startswith((*RAFTS, PTLFLOW)):
             raise ValueError(f"{name} takes no weights, got weights={self.weights}; set it to null")
         if self.updates is not None and not self.provider.startswith((*RAFTS, MIDWAY)):
-            raise ValueError(f"{name} makes no updates, got updates={self.updates}; set it to null")
+            raise ValueError(f"{name} is not iterative, got updates={self.updates}; set it to null")
         if self.cache is not None and self.provider in (WORLD, FILES):
-            raise ValueError(f"{name} computes nothing that a cache could keep; set cache to null")
+            raise ValueError(f"{name} computes nothing, so it cannot be cached; set cache to null")
         return self
 
 
@@ -110,7 +115,7 @@ def open_flow_provider(settings: FlowProviderSettings, *, device: torch.device |
         try:
             peer = make_peer(f"{name}{weights}", device=device, download=True)
         except ValueError as error:
-            raise ValueError(f"{error}. Here weights are named by data.flow.weights") from error
+            raise ValueError(f"{error}. In a recipe, set the weights with data.flow.weights") from error
         if isinstance(peer, RAFT) and settings.updates is not None:
             peer.updates = peer.settings["updates"] = settings.updates
         provider = (RaftFlow if isinstance(peer, RAFT) else PeerFlow)(peer, device)

@@ -56,12 +56,12 @@ def check_frames(first: Tensor, second: Tensor) -> None:
     for frames in (first, second):
         if frames.ndim != 4 or frames.shape[1] != 3 or frames.dtype != torch.uint8 or not frames.numel():
             raise ValueError(
-                f"flow is between frames (B, 3, H, W) uint8 RGB, got {tuple(frames.shape)} {frames.dtype}; "
-                "hand over the frames as they were read, not normalised views"
+                f"expected uint8 RGB frames of shape (B, 3, H, W), got {tuple(frames.shape)} {frames.dtype}; pass "
+                "decoded frames, not normalised views"
             )
     if first.shape != second.shape or first.device != second.device:
         raise ValueError(
-            f"flow is between frames of one shape and device, got {tuple(first.shape)} on {first.device} and "
+            f"both frames must have the same shape and device, got {tuple(first.shape)} on {first.device} and "
             f"{tuple(second.shape)} on {second.device}"
         )
 
@@ -175,14 +175,16 @@ class FilesFlow:
 
     def __init__(self, folder: Path) -> None:
         if not folder.is_dir():
-            raise FileNotFoundError(f"there is no folder of flow {folder}")
+            raise FileNotFoundError(f"flow folder {folder} not found; check data.flow.path")
         self.folder, self.device = folder, torch.device("cpu")
 
     def __call__(self, first: Tensor, second: Tensor, *, names: Names | None = None) -> Tensor:
         check_frames(first, second)
         if names is None or len(names) != len(first):
             said = "none" if names is None else f"{len(names)}"
-            raise ValueError(f"flow in files is found by the names of the frames: {len(first)} pairs, {said} of names")
+            raise ValueError(
+                f"precomputed flow is looked up by frame name; got {len(first)} pairs of frames and {said} of names"
+            )
         found = np.stack([self._read(*pair, (first.shape[2], first.shape[3])) for pair in names])
         return to_device(torch.from_numpy(found).permute(0, 3, 1, 2).contiguous(), first.device)
 
@@ -195,12 +197,12 @@ class FilesFlow:
         found = next((file for file in files if file.is_file()), None)
         if found is None:
             raise FileNotFoundError(
-                f"there is no flow from {first} to {second}: wanted {files[0]} (or {', '.join(FLOW_SUFFIXES[1:])})"
+                f"no flow found from {first} to {second}; expected {files[0]} (or {', '.join(FLOW_SUFFIXES[1:])})"
             )
         field = read_flow(found)
         if field.valid.shape != size:
             seen = "×".join(map(str, field.valid.shape))
-            raise FlowFileError(f"{found} is of {seen} pixels (height×width), its frames of {size[0]}×{size[1]}")
+            raise FlowFileError(f"{found} is {seen} pixels (height×width), but its frames are {size[0]}×{size[1]}")
         return field.with_unknown(np.nan)
 
 
@@ -230,7 +232,7 @@ class CachedFlow:
 
     def __init__(self, provider: FlowProvider, folder: Path, limit_bytes: int) -> None:
         if limit_bytes < 1:
-            raise ValueError(f"a cache of flow may have at least 1 byte, got {limit_bytes}")
+            raise ValueError(f"the flow cache size must be at least 1 byte, got {limit_bytes}")
         self.provider, self.folder, self.limit_bytes = provider, folder, limit_bytes
         self.device = provider.device
         self.hits = self.misses = self.damaged = 0
@@ -294,7 +296,7 @@ class CachedFlow:
                 self._make_room()
         except OSError as error:
             if not self._has_warned:
-                logger.warning("flow cannot be kept in %s (%s): it is computed every time", self.folder, error)
+                logger.warning("cannot cache flow in %s (%s); it will be recomputed each time", self.folder, error)
             self._has_warned = True
         return FlowField.of(half).with_unknown(np.nan)
 

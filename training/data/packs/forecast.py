@@ -49,9 +49,10 @@ class Forecast:
         rate = self.pairs_per_second
         return (
             f"{self.videos} video{'s' * (self.videos != 1)}, about {self.frames} frames of "
-            f"{self.bytes / max(1, self.frames) / 1e3:.0f} kB: {self.bytes / 1e9:.3g} GB ({self.free / 1e9:.3g} GB are "
-            f"free), {lasting} with {self.processes} process{'es' * (self.processes != 1)}"
-            + ("" if rate is None else f"; then about {rate:.0f} pairs a second per CPU core")
+            f"{self.bytes / max(1, self.frames) / 1e3:.0f} kB: {self.bytes / 1e9:.3g} GB "
+            f"({self.free / 1e9:.3g} GB free), {lasting} with {self.processes} "
+            f"process{'es' * (self.processes != 1)}"
+            + ("" if rate is None else f"; the pack will load at about {rate:.0f} pairs per second per CPU core")
         )
 
 
@@ -62,9 +63,11 @@ def forecast_files(files: Sequence[tuple[str, str]], folder: Path, settings: Pac
         samples = try_each(spread(headers, _SAMPLES), lambda header: _measure(header, settings), reasons)
     except OSError as error:
         place = tempfile.gettempdir()
-        raise PackError(f"the forecast packs samples in {place}, and could not: {error}; set TMPDIR") from error
+        raise PackError(
+            f"could not write the estimate's samples to {place}: {error}; set TMPDIR to a writable folder"
+        ) from error
     if not samples:
-        raise PackError(f"none of the videos that were sampled can be read; the first: {reasons[0]}")
+        raise PackError(f"none of the sampled videos can be read; check the inputs. First error: {reasons[0]}")
     scale = len(files) / min(HEADERS, len(files))
     pixels = sum(sample.frames * sample.header.stored_pixels for sample in samples)
     bytes_per_pixel = sum(sample.bytes for sample in samples) / pixels
@@ -96,8 +99,8 @@ def check_room(folder: Path, size: int, free: int, error: type[Exception], advic
     room = free + sum(path.stat().st_size for path in folder.rglob("*") if path.is_file())
     if size > room:
         raise error(
-            f"{folder} will take about {size / 1e9:.3g} GB, and there is room for {room / 1e9:.3g} GB; choose another "
-            f"disk, or {advice}"
+            f"{folder} needs about {size / 1e9:.3g} GB, but only {room / 1e9:.3g} GB is available; "
+            f"choose another disk, or {advice}"
         )
 
 

@@ -188,7 +188,7 @@ def _read_parts(file: IO[bytes], rows: np.ndarray) -> list[bytes]:
     for _, _, offset, length, crc32 in rows.tolist():
         part = data[offset - start : offset - start + length]
         if len(part) < length:
-            raise ValueError(f"is cut off: the file ends after {start + len(data)} bytes, wanted {end}")
+            raise ValueError(f"is truncated: the file has {start + len(data)} bytes, expected {end}")
         if zlib.crc32(part) != crc32:
             raise ValueError(f"has changed since it was packed (checksum of bytes {offset} to {offset + length})")
         parts.append(part)
@@ -270,8 +270,8 @@ def _rows_of(path: Path, frames: list[tuple[int, float]], gop: int) -> tuple[np.
         keys = [place for place, packet in enumerate(packets) if packet.is_keyframe]
         if times != sorted(times) or len(packets) != len(frames) or keys != list(range(0, len(frames), gop)):
             raise layout.PackError(
-                f"x264 made {len(packets)} packets with key frames at {keys[:5]} of {len(frames)} frames, wanted one "
-                f"every {gop}: this build of PyAV cannot make the form h264; use form=jpeg"
+                f"this PyAV build cannot write form=h264: x264 produced {len(packets)} packets for {len(frames)} "
+                f"frames with key frames at {keys[:5]}, expected one every {gop}; use form=jpeg"
             )
         rows = [
             (number, seconds, packet.pos, packet.size, zlib.crc32(bytes(packet)))
@@ -293,7 +293,7 @@ def _decode_gop(parts: Sequence[bytes], extradata: str) -> np.ndarray:
     if len(pictures) < len(parts):
         pictures += context.decode(None)
     if len(pictures) != len(parts) or pictures[-1].is_corrupt:
-        raise ValueError(f"{len(parts)} packets gave {len(pictures)} sound pictures")
+        raise ValueError(f"{len(parts)} packets decoded to {len(pictures)} valid frames")
     return to_rgb(pictures[-1]).to_ndarray()
 
 

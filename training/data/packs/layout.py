@@ -28,7 +28,7 @@ ROW = np.dtype([("number", "<i8"), ("seconds", "<f8"), ("offset", "<i8"), ("leng
 """A stored frame: its number and time in the original, and place and checksum of its bytes in the file."""
 _ONLY_IN = {"jpeg": ("jpeg_quality",), "h264": ("crf", "gop")}
 _CHANGE_NOTHING = ("processes", "max_rejected")
-_MENDED = "run the command pack again: it remakes this shard"
+_MENDED = "run the pack command again to rebuild this shard"
 
 
 class PackError(RuntimeError):
@@ -39,53 +39,54 @@ class PackSettings(Settings):
     """How videos are packed. All but `processes` and `max_rejected` decide what the pack holds."""
 
     form: Literal["jpeg", "h264"] = "jpeg"
-    """`jpeg`: tar shards of single pictures, fastest to read. `h264`: one MP4 per video whose key frames are `gop`
-    frames apart: a fifth to a third of the disk, a third to a half of the speed."""
+    """`jpeg`: tar shards of JPEG frames, the fastest to read. `h264`: one MP4 per video with a key frame every `gop`
+    frames; a fifth to a third of the size, at a third to half of the speed.
+    """
 
     short_side: int | None = Field(default=360, ge=16)
-    """Frames are made smaller so that their short side has this many pixels, never larger; null keeps their size."""
+    """Downscale frames to this short side in pixels (never upscale); null keeps the original size."""
 
     jpeg_quality: int = Field(default=90, ge=1, le=100)
-    """Quality of the JPEGs; below 90 their artefacts become something to learn."""
+    """JPEG quality; below 90 the network may learn the artefacts."""
 
     crf: int = Field(default=20, ge=0, le=51)
-    """Constant rate factor of x264; lower is better and larger, 6 less is twice the size."""
+    """x264 constant rate factor; lower is better and larger (6 lower doubles the size)."""
 
     gop: int = Field(default=5, ge=1, le=250)
-    """Frames from one key frame to the next in the form `h264`; a frame costs on average half as many to reach."""
+    """Key frame interval for `h264`; reading a frame decodes half as many on average."""
 
     every: int = Field(default=1, ge=1)
-    """Keep every n-th frame. Gaps between frames go by the original numbers, so some then cannot be drawn."""
+    """Keep every n-th frame. `data.gap` still counts original frames, so some gaps become unavailable."""
 
     fps: float | None = Field(default=None, gt=0)
-    """Keep at most this many frames per second, instead of every n-th."""
+    """Keep at most this many frames per second, instead of `every`."""
 
     max_frames: int | None = Field(default=None, ge=2)
-    """Frame budget of one video: a longer one is packed in runs of neighbouring frames, spread evenly over it."""
+    """Maximum frames per video; longer videos are packed as evenly spaced runs of consecutive frames."""
 
     run: int = Field(default=90, ge=2)
-    """Kept frames of one such run, at least. Pairs lie within runs, so it has to be longer than the longest gap."""
+    """Minimum frames in such a run. Pairs never cross runs, so it must exceed the largest gap."""
 
     shard_bytes: int = Field(default=1 << 30, ge=1)
-    """Videos are put together in shards of about this size; a shard is what one process makes at a time."""
+    """Approximate shard size in bytes; each process writes one shard at a time."""
 
     reader: str = "auto"
-    """Video reader of the originals."""
+    """Video reader for the source files."""
 
     processes: int | None = Field(default=None, ge=1)
-    """Packing processes; null takes one per usable CPU core."""
+    """Number of packing processes; null uses one per available CPU core."""
 
     max_rejected: float = Field(default=0.05, ge=0, le=1)
-    """Share of the videos that may be unreadable before packing stops."""
+    """Fraction of the videos that may be unreadable before packing stops."""
 
     @model_validator(mode="after")
     def _check(self) -> Self:
         if self.fps is not None and self.every != 1:
-            raise ValueError(f"every={self.every} and fps={self.fps:g} both thin frames out; set one of them")
+            raise ValueError(f"set either every or fps, not both; got every={self.every} and fps={self.fps:g}")
         if self.max_frames is not None and self.max_frames < self.run:
             raise ValueError(
-                f"max_frames={self.max_frames} is less than one run of {self.run} neighbouring frames: raise it, or "
-                f"lower run, which has to stay longer than the longest gap between the frames of a pair"
+                f"max_frames={self.max_frames} is less than run={self.run}; raise max_frames, or lower run (it must "
+                "exceed the largest gap between the frames of a pair)"
             )
         return self
 
@@ -214,7 +215,7 @@ class PackFolder:
         try:
             facts = self._record(PackFacts, FACTS, "pack again into an empty folder")
         except (FileNotFoundError, NotADirectoryError):
-            raise PackError(f"{self.name} is not a pack: it has no {FACTS}; make one with the command pack") from None
+            raise PackError(f"{self.name} is not a pack: it has no {FACTS}; create one with the pack command") from None
         if facts.layout != LAYOUT:
             seen = f"{self.name}/{FACTS} has layout {facts.layout}, this version reads {LAYOUT}"
             raise PackError(f"{seen}; pack the videos again")
@@ -229,7 +230,7 @@ class PackFolder:
         try:
             return self._record(Manifest, name, _MENDED)
         except FileNotFoundError:
-            raise PackError(f"shard {number} is not finished: there is no {self.name}/{name}") from None
+            raise PackError(f"shard {number} is incomplete: {self.name}/{name} is missing") from None
 
     def rows(self, number: int) -> np.ndarray:
         """Map a shard's rows into memory; a PackError says that they are damaged, an OSError that they are missing."""
@@ -237,7 +238,7 @@ class PackFolder:
         try:
             rows = np.load(path, mmap_mode="r", allow_pickle=False)
             if getattr(rows, "dtype", None) != ROW or rows.ndim != 1:
-                raise ValueError("it holds no rows of frames")
+                raise ValueError("it lists no frames")
         except (ValueError, EOFError) as error:
             raise PackError(f"{path} is damaged ({error}); {_MENDED}") from None
         return rows
@@ -249,9 +250,9 @@ class PackFolder:
             if not path.is_file():
                 yield f"{name} is missing"
             elif (size := path.stat().st_size) != expected.bytes:
-                yield f"{name} has {size} bytes of {expected.bytes}"
+                yield f"{name} has {size} bytes, expected {expected.bytes}"
             elif StoredFile.of(path) != expected:
-                yield f"{name} has another sha256 than when it was written: its bytes have changed"
+                yield f"{name} has changed since it was written (sha256 mismatch)"
 
     def publish(self, part: Path, name: str) -> StoredFile:
         """Move a finished part to its place, once it is surely on the disk."""

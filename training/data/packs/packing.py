@@ -126,8 +126,9 @@ def pack(
                 if len(done.rejected) > settings.max_rejected * done.files_total + 1e-9:
                     shown = "\n".join(f"  {rejected.file}: {rejected.reason}" for rejected in done.rejected[:_SHOWN])
                     raise PackError(
-                        f"{len(done.rejected)} of {done.files_total} videos cannot be read, more than max_rejected="
-                        f"{settings.max_rejected:g} allows; fix or remove them, or allow more and run again:\n{shown}"
+                        f"{len(done.rejected)} of {done.files_total} videos cannot be read, more than "
+                        f"max_rejected={settings.max_rejected:g} allows; fix or remove them, or raise the limit, and "
+                        f"run again:\n{shown}"
                     )
     return PackReport(
         folder=folder.path,
@@ -151,7 +152,7 @@ def find_videos(videos: StrPath | Sequence[StrPath], out: Path) -> list[tuple[st
     given = [videos] if isinstance(videos, str | os.PathLike) else list(videos)
     for place in map(Path, given):
         if place.is_dir() and out.resolve().is_relative_to(place.resolve()):
-            raise PackError(f"the pack {out} would lie in {place}, which is searched for videos; choose another folder")
+            raise PackError(f"the output {out} is inside the input folder {place}; choose another with -o")
     found = find_sources(given, kinds=("video",))
     if str(found.left_out):
         logger.warning("%s: %s", ", ".join(map(str, given)), found.left_out)
@@ -176,9 +177,11 @@ def _claimed(folder: PackFolder) -> Iterator[None]:
                         with suppress(OSError):  # where files that are open cannot be deleted
                             lock.unlink()
     except Timeout:
-        raise PackError(f"another process packs into {folder.path}; wait for it, or choose another folder") from None
+        raise PackError(
+            f"another process is packing into {folder.path}; wait for it, or choose another folder"
+        ) from None
     except (FileExistsError, NotADirectoryError):
-        raise PackError(f"{folder.path} must be a folder, and a file is in its place") from None
+        raise PackError(f"{folder.path} is a file, not a folder; choose another output") from None
 
 
 def _begin(folder: PackFolder, files: list[tuple[str, str]], settings: PackSettings) -> PackFacts:
@@ -189,14 +192,14 @@ def _begin(folder: PackFolder, files: list[tuple[str, str]], settings: PackSetti
         before, now = facts.settings | {"videos": dict(facts.videos)}, settings.content() | {"videos": dict(described)}
         if changed := changes(before, now):
             raise PackError(
-                f"{folder.path} holds a pack of other settings or videos: {changed}. Resume with the original ones, "
-                "or choose another folder"
+                f"{folder.path} contains a pack with different settings or videos: {changed}. Resume with the "
+                "original ones, or choose another folder"
             )
         check_room(folder.path, facts.bytes_expected, free_bytes(folder.path), PackError, _SMALLER)
         return facts
     if others := [entry.name for entry in entries(folder.path)]:
         shown = ", ".join(others[:_SHOWN])
-        raise PackError(f"{folder.path} is not a pack and holds other files ({shown}); choose another")
+        raise PackError(f"{folder.path} is not a pack and is not empty ({shown}); choose another folder")
     expected = forecast_files(files, folder.path, settings)
     logger.info("packing %s", expected.text)
     check_room(folder.path, expected.bytes, expected.free, PackError, _SMALLER)
@@ -266,8 +269,8 @@ def make_shard(task: ShardTask) -> Iterator[Step]:
             folder.write(manifest, Manifest(files=files, videos=videos, rejected=rejected).encoded())
     except OSError as error:
         raise PackError(
-            f"the pack could not be written: {error.strerror or error}. Finished shards are safe: make room, and run "
-            f"again to resume"
+            f"the pack could not be written: {error.strerror or error}. Finished shards are kept; free some space and "
+            "run again to resume"
         ) from error
 
 
@@ -280,11 +283,11 @@ def _pack_video(
         try:
             reader = open_video(path, reader=settings.reader, num_threads=1)
         except OSError as error:
-            raise PackError(f"{path} can no longer be read: {error}; bring it back and run again to resume") from error
+            raise PackError(f"{path} can no longer be read: {error}; restore it and run again to resume") from error
         with reader:
             kept = frames_to_keep(reader.timestamps, settings)
             if kept.size < 2:
-                seen = f"of its {len(reader)} these settings keep {kept.size}"
+                seen = f"but these settings keep {kept.size} of its {len(reader)}"
                 raise VideoError(f"{path}: a pair needs two frames, {seen}")
             writer.begin(name, packed_size(reader.width, reader.height, settings), run=kept.shape[1])
             for picture, number, seconds in stored_frames(reader, kept.ravel(), settings):
@@ -344,9 +347,9 @@ def run_tasks(work: Callable[[Task], Iterator[Result]], tasks: Sequence[Task], p
                 except EOFError:
                     process.join()
                     raise PackError(
-                        f"the process that worked on {task} died with exit code {process.exitcode} (-9: killed, often "
-                        f"for want of memory; -11: the video decoder crashed). What is finished is safe; run again to "
-                        f"resume, with fewer processes if memory is short"
+                        f"the worker for {task} died with exit code {process.exitcode} (-9: killed, often out of "
+                        "memory; -11: the video decoder crashed). Finished shards are kept; run again to resume, "
+                        "with fewer processes if memory is short"
                     ) from None
                 if kind == "error":
                     raise value

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 _DECODED = 2  # frames of each video that `verify` decodes
 _AT_ONCE = 16
-_REMEDY = "find all damage with verify; packing again with the same settings repairs it"
+_REMEDY = "run check-pack to find all damage, and pack again with the same settings to repair it"
 
 
 class PackSource:
@@ -59,8 +59,8 @@ class PackSource:
         self._items: list[tuple[int, PackedVideo]] = []
         if missing := [number for number in range(facts.shards) if not self._folder.is_finished(number)]:
             raise PackError(
-                f"pack {self._folder.name} is not finished: {len(missing)} of {facts.shards} shards are missing (the "
-                f"first is {missing[0]}); run the same pack command again, it resumes"
+                f"pack {self._folder.name} is incomplete: {len(missing)} of {facts.shards} shards are missing (the "
+                f"first is {missing[0]}); run the same pack command again to resume"
             )
         digest = hashlib.sha256()
         for number in range(facts.shards):
@@ -69,7 +69,10 @@ class PackSource:
             self._items += [(number, video) for video in manifest.videos]
             digest.update("".join(file.sha256 for file in manifest.files.values()).encode())
         if not self._items:
-            raise PackError(f"pack {self._folder.name} holds no video: all {len(self.rejected)} were rejected")
+            raise PackError(
+                f"pack {self._folder.name} contains no videos: all {len(self.rejected)} were rejected; check the "
+                "source videos and pack again"
+            )
         self._hash = digest.hexdigest()
 
     def __len__(self) -> int:
@@ -104,7 +107,7 @@ class PackSource:
                 clips = choose_frames(times[start : start + video.run], self.frames, self.gap.range, 1, generator)
                 chosen += [tuple(start + place for place in clip) for clip in clips or []]
         if len(chosen) < count:
-            kept = f"{len(rows)} frames in the pack, in runs of {video.run} (every, fps, max_frames and run say which)"
+            kept = f"{len(rows)} frames in the pack, in runs of {video.run} (set by every, fps, max_frames and run)"
             raise too_short(f"{self._folder.name}/{video.file}", kept, self.frames, self.gap)
         return chosen
 
@@ -217,10 +220,12 @@ class VerifyReport:
     def text(self) -> str:
         """The findings in lines, with what to do."""
         if self.ok:
-            return f"{self.folder}: all {self.shards} shards are sound, {self.frames} frames"
+            return f"{self.folder}: all {self.shards} shards are intact, {self.frames} frames"
         lines = [f"  shard {number}: {problem}" for number, found in self.problems.items() for problem in found]
         head = f"{self.folder}: {len(self.problems)} of {self.shards} shards are missing or damaged:"
-        return "\n".join([head, *lines, "Pack again with the same videos and settings: sound shards are kept."])
+        return "\n".join(
+            [head, *lines, "To repair it, pack again with the same videos and settings; intact shards are kept."]
+        )
 
 
 def verify(path: Path, *, processes: int = 1, progress: Callable[[int, int], None] | None = None) -> VerifyReport:
@@ -265,13 +270,13 @@ def _index_problems(folder: PackFolder, manifest: Manifest, rows: np.ndarray, se
         for number, _, offset, length, _ in rows[slice(*video.rows)].tolist()
     ]
     if len(expected) != len(rows):
-        yield f"its manifest does not fit its {len(rows)} rows"
+        yield f"its manifest does not match its {len(rows)} rows"
     elif settings.form == "jpeg" and expected:
         name = manifest.videos[0].file
         with tarfile.open(folder.path / name, "r:") as tar:
             members = [(member.name, member.offset_data, member.size) for member in tar]
         if members != expected:
-            yield f"the members of {name} are not those of its index"
+            yield f"the contents of {name} do not match its index"
 
 
 def _decode_problems(folder: PackFolder, manifest: Manifest, rows: np.ndarray, settings: PackSettings) -> Iterator[str]:

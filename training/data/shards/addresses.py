@@ -47,12 +47,14 @@ def expanded(address: str) -> str:
     """Fill in an address's environment variables; a ValueError names one, or a secret, that is missing."""
     if REMOVED in address:
         raise ValueError(
-            f"{address} was written down without its secrets; give data.path again, or name them by environment "
-            f"variables, such as ?token=$TOKEN, which are written as they stand"
+            f"{address} was saved without its credentials; pass data.path again, or use environment variables in it, "
+            "e.g. ?token=$TOKEN, which are saved unexpanded"
         )
     full = os.path.expandvars(address)
     if is_url(address) and (missing := _VARIABLE.search(full)):
-        raise ValueError(f"{redacted(address)} names {missing[0]}, which is not set in the environment")
+        raise ValueError(
+            f"{redacted(address)} uses the environment variable {missing[0]}, which is not set; export it and try again"
+        )
     return full
 
 

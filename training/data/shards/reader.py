@@ -97,7 +97,7 @@ def list_tar(file: IO[bytes], size: int) -> Listing:
             damage = damage or f"its header at byte {end} is damaged"
     whole = [member for member in members if member.offset + member.size <= size]
     if len(whole) < len(members):
-        damage = f"it is cut off: its last member ends at byte {members[-1].offset + members[-1].size} of {size}"
+        damage = f"it is truncated: its last member ends at byte {members[-1].offset + members[-1].size} of {size}"
     others = {_suffix(member.name) or "without extension" for member in whole} - {*IMAGE_SUFFIXES, *VIDEO_SUFFIXES}
     return Listing(tuple(samples_of(whole)), damage, tuple(sorted(others)))
 
@@ -196,7 +196,7 @@ class ShardReader:
             return shard._replace(samples=with_retries(address, lambda: self._count_rows(shard), self.retries))
         listing = self.listing(shard)
         if not listing.samples:
-            seen_there = f"it holds {', '.join(listing.others)}" if listing.others else "it is empty"
+            seen_there = f"it contains {', '.join(listing.others)}" if listing.others else "it is empty"
             raise ShardError(shard.name, f"has no videos and no frames: {listing.damage or seen_there}", always=True)
         return shard._replace(samples=len(listing.samples), damage=listing.damage)
 
@@ -216,7 +216,7 @@ class ShardReader:
             with suppress(ShardError):  # no room: it is remade
                 self.cache.opened(key, shard.name, len(data), lambda file, _: file.write(data)).close()
         if shard.samples not in (0, len(listing.samples)):
-            held = f"it holds {len(listing.samples)} videos, and held {shard.samples}"
+            held = f"it now has {len(listing.samples)} videos instead of {shard.samples}"
             raise ShardError(shard.name, f"has changed: {held}")
         return listing
 
@@ -241,12 +241,10 @@ class ShardReader:
     def _download(self, shard: Shard, file: IO[bytes], reserve: Reserve) -> None:
         then, now = shard.facts, facts_of(shard.address, self.retries)
         if now.size != then.size or (now.digest != then.digest and now.digest and then.digest):
-            raise ShardError(
-                shard.name, f"has changed: it has {now.size} bytes, and had {then.size} when it was listed"
-            )
+            raise ShardError(shard.name, f"has changed since it was listed: {now.size} bytes instead of {then.size}")
         copy(shard.address, file, now, self.retries, reserve)
         if now.tag != then.tag:
-            logger.info("%s is another version than the one that was listed", shard.name)
+            logger.info("%s has a different version than when it was listed", shard.name)
             self.cache.drop(self._listing_key(shard))
 
     def _listing_key(self, shard: Shard) -> str:
@@ -308,9 +306,9 @@ def video_column(schema: Schema, column: str | None, name: str) -> str:
     found = [column] if column is not None else [*videos, *of_bytes]
     if found and found[0] in of_bytes:
         return found[0]
-    wanted = "no column of videos" if column is None else f"no column {column!r} of videos"
+    wanted = "no video column" if column is None else f"no video column {column!r}"
     columns = ", ".join(f"{field.name} ({field.type})" for field in schema)
-    raise ShardError(name, f"has {wanted}; data.column is one of: {columns}", always=True)
+    raise ShardError(name, f"has {wanted}; set data.column to one of: {columns}", always=True)
 
 
 def write_tar(file: IO[bytes], column: str | None, name: str, tar: IO[bytes], reserve: Reserve) -> None:

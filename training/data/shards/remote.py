@@ -96,9 +96,9 @@ def copy(address: str, file: IO[bytes], facts: Facts, retries: int, reserve: Res
         file.write(data)
         digest.update(data)
     if facts.size is not None and written != facts.size:
-        raise ShardError(redacted(address), f"is cut short: {written} bytes came of {facts.size}")
+        raise ShardError(redacted(address), f"is truncated: received {written} of {facts.size} bytes")
     if facts.digest and facts.digest != f"sha256:{digest.hexdigest()}":
-        raise ShardError(redacted(address), "did not come as the server has it: its sha256 is another")
+        raise ShardError(redacted(address), "was corrupted in transfer (sha256 mismatch)")
 
 
 def with_retries(address: str, ask: Callable[[], T], retries: int) -> T:
@@ -119,9 +119,9 @@ def with_retries(address: str, ask: Callable[[], T], retries: int) -> T:
                 raise ShardError(redacted(address), _reason(error)) from None
             asked = asked_to_wait(status, headers) or 0.0
             if attempt == retries or asked > LONGEST_ASKED:
-                times = f" ({attempt + 1} times)" if attempt else ""
-                asks = f"; its server asks to wait for {asked:.0f} seconds" if asked else ""
-                raise ShardError(redacted(address), f"could not be had{times}: {_reason(error)}{asks}") from None
+                times = f" ({attempt + 1} attempts)" if attempt else ""
+                asks = f"; the server asked to retry after {asked:.0f} seconds" if asked else ""
+                raise ShardError(redacted(address), f"could not be downloaded{times}: {_reason(error)}{asks}") from None
             logger.info("%s: %s; retrying", redacted(address), _reason(error))
             time.sleep(max(asked, min(LONGEST_WAIT, FIRST_WAIT * 2**attempt) * random.uniform(0.5, 1.0)))
     raise AssertionError
@@ -142,7 +142,7 @@ def _blocks(address: str, size: int | None, retries: int) -> Iterator[bytes]:
         parts = files.cat_ranges([path] * len(starts), starts, ends, on_error="raise")
         for part, start, end in zip(parts, starts, ends, strict=True):
             if len(part) < end - start:
-                raise ConnectionError(f"the connection ended after {len(part)} of {end - start} bytes")
+                raise ConnectionError(f"the connection closed after {len(part)} of {end - start} bytes")
         return parts
 
     at = 0
@@ -170,7 +170,7 @@ def _printed(address: str) -> Iterator[bytes]:
         if running.returncode:
             errors.seek(0)
             words = redacted(errors.read().decode(errors="replace").strip().rpartition("\n")[2])
-            raise ShardError(redacted(address), f"the command ended with code {running.returncode}: {words}")
+            raise ShardError(redacted(address), f"the command exited with code {running.returncode}: {words}")
 
 
 def _file_system(address: str) -> tuple[Any, str]:
@@ -198,9 +198,9 @@ def _answer(error: BaseException) -> tuple[int, Mapping[str, str]]:
 def _reason(error: BaseException) -> str:
     """Describe an error in a line, without the secrets that libraries repeat."""
     if isinstance(error, FileNotFoundError) or _answer(error)[0] == 404:
-        return "is not there"
+        return "was not found"
     if isinstance(error, PermissionError):
-        return f"may not be read ({redacted(str(error)) or 'no permission'}); credentials come from the environment"
+        return f"is not accessible ({redacted(str(error)) or 'no permission'}); set credentials in the environment"
     lacking = isinstance(error, ImportError) and error.__cause__  # fsspec says which package, not how to get it
     text = explained(lacking or error).strip()
     return redacted(text.splitlines()[0] if text else type(error).__name__)
@@ -253,7 +253,7 @@ class ShardCache:
                     failed.write_text(error.reason, encoding="utf-8")
                     raise
         except OSError as error:
-            reason = f"cannot be kept in {self.folder}: {error.strerror or error}; data.cache names another folder"
+            reason = f"cannot be cached in {self.folder}: {error.strerror or error}; set data.cache to another folder"
             raise ShardError(name, reason) from None
 
     def found(self, key: str) -> IO[bytes] | None:
@@ -307,8 +307,8 @@ class ShardCache:
     def _extend(self, partial: Path, name: str, size: int) -> None:
         """Give a file its length, once there is room for it."""
         if size > self.limit_bytes:
-            held = f"more than the cache may hold (data.cache_gib={self.limit_bytes / 2**30:.3g}); raise that"
-            raise ShardError(name, f"has {size / 2**30:.3g} GiB, {held}", always=True)
+            held = f"more than the cache size (data.cache_gib={self.limit_bytes / 2**30:.3g}); raise it"
+            raise ShardError(name, f"is {size / 2**30:.3g} GiB, {held}", always=True)
         while True:
             with FileLock(self.folder / "lock"):
                 if self._make_room(size, partial):

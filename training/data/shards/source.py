@@ -72,7 +72,7 @@ def open_shards(settings: DataSettings, frames: Frames = PAIR, run: Path | None 
     names = [short_name(address) for address in addresses]
     addresses = [address for address, name in zip(addresses, names, strict=True) if fnmatch(name, settings.pattern)]
     if not addresses:
-        raise ValueError(f"no shard matches data.pattern={settings.pattern!r}; there are {', '.join(names[:3])}, ...")
+        raise ValueError(f"no shard matches data.pattern={settings.pattern!r}; found {', '.join(names[:3])}, ...")
     for address in filter(is_url, addresses):
         expanded(address)  # reports missing secrets before anything is read
     reader = ShardReader(open_cache(settings), settings.retries, column)
@@ -81,8 +81,8 @@ def open_shards(settings: DataSettings, frames: Frames = PAIR, run: Path | None 
     needed = sum(remote[: settings.mixed_shards + 2]) / 2**30
     if needed > settings.cache_gib:
         logger.warning(
-            "data.cache_gib=%.3g is less than the %.3g GiB of shards that are read at a time, which will be fetched "
-            "again and again; raise it, or lower data.mixed_shards (%d)",
+            "data.cache_gib=%.3g is less than the %.3g GiB of shards in use at once, so they will be downloaded "
+            "repeatedly; raise it, or lower data.mixed_shards (%d)",
             *(settings.cache_gib, needed, settings.mixed_shards),
         )
     return ShardSource(catalogue, reader, settings, frames)
@@ -137,7 +137,7 @@ class ShardSource:
     ) -> list[Clip]:
         (member,) = sample.members
         if not member.size:
-            raise SampleError(name, "is empty: the shard holds no video there", always=True)
+            raise SampleError(name, "is empty: the shard has no video at that position", always=True)
         gap, reader = self._settings.gap, self._settings.reader
         with as_file(file, member) as path:
             return clips_of_video(str(path), name, gap, count, generator, frames=self.frames, reader=reader)
@@ -187,13 +187,13 @@ def inspect_shards(
             shards = [[places[shard.address], *shard[1:]] for shard in found.shards]
             write_json(record, {"names": names, "shards": shards, "missing": found.missing})
             return found
-    remedy = "remove it to continue with the shards that are there now"
+    remedy = "remove it to continue with the current shards"
     said = read_json(record, remedy, keys=("names", "shards", "missing"))
     if names != said["names"]:
         others = sorted(set(names) ^ set(said["names"])) or names
         raise ValueError(
-            f"data.path names {len(names)} shards, and the run in {run} began with {len(said['names'])} or in another "
-            f"order (the first that differs: {others[0]}); name the same, or begin another run"
+            f"the shards in data.path ({len(names)}) differ from those that the run in {run} started with "
+            f"({len(said['names'])}), first at {others[0]}; use the same shards in the same order, or start a new run"
         )
     known = (Shard(addresses[place], Facts(*facts), *rest) for place, facts, *rest in said["shards"])
     return Catalogue(tuple(known), tuple((name, reason) for name, reason in said["missing"]))
@@ -216,9 +216,9 @@ def _inspect_all(addresses: Sequence[str], reader: ShardReader, max_missing: flo
                         raise ValueError(f"shard {error}") from None
                     shown = "".join(f"\n  {each}" for each in [*missing.values()][:_LISTED])
                     raise ValueError(
-                        f"{len(missing)} of {len(addresses)} shards and perhaps more are missing or hold no videos, "
-                        f"which is above the share data.max_rejected={max_missing:g}; fix or leave them out, or allow "
-                        f"more:{shown}"
+                        f"at least {len(missing)} of {len(addresses)} shards are missing or contain no videos, more "
+                        f"than data.max_rejected={max_missing:g} allows; fix or remove them, or raise the "
+                        f"limit:{shown}"
                     ) from None
     shards = tuple(found[address] for address in addresses if address in found)
     reasons = [(missing[address].file, missing[address].reason) for address in addresses if address in missing]
@@ -242,12 +242,10 @@ def find_shards(given: str) -> list[str]:
     parts = [one for part in ([given] if given.startswith(PIPE) else given.split("::")) for one in _expand_braces(part)]
     found = [shard for part in parts for shard in _shards_at(part, must_exist=len(parts) == 1)]
     if not found:
-        raise ValueError(f"{redacted(given)} names no shards; data.path wants tar files, or a folder of them")
+        raise ValueError(f"no shards found at {redacted(given)}; data.path must be tar files or a folder of them")
     for shard in found:
         if not shard.startswith(PIPE) and path_of(shard).lower().endswith(COMPRESSED):
-            raise ValueError(
-                f"{redacted(shard)} is compressed, so that nothing in it can be read alone; unpack it to .tar"
-            )
+            raise ValueError(f"{redacted(shard)} is compressed, which prevents random access; decompress it to .tar")
     return list(dict.fromkeys(found))
 
 
@@ -262,7 +260,7 @@ def _expand_braces(pattern: str) -> Iterator[str]:
         for one in braceexpand(re.sub(r"\$\{(\w+)\}", r"$\1\0", pattern), escape=False):
             yield re.sub(r"\$(\w+)\0", r"${\1}", one)
     except ValueError:
-        raise ValueError(f"the braces of {redacted(pattern)} do not match; write {{000..031}}") from None
+        raise ValueError(f"unbalanced braces in {redacted(pattern)}; write a range as {{000..031}}") from None
 
 
 def _shards_at(place: str, *, must_exist: bool = False) -> list[str]:
@@ -277,7 +275,7 @@ def _shards_at(place: str, *, must_exist: bool = False) -> list[str]:
     if path.is_dir():
         return _shards_among([str(file.absolute()) for file in finding.files_below(path)], str(path))
     if must_exist and not path.exists():
-        raise FileNotFoundError(f"data.path: there is no {path} (looked for {path.absolute()})")
+        raise FileNotFoundError(f"data.path: {path} not found (resolved to {path.absolute()}); check the path")
     if path.suffix.lower() != finding.LIST_SUFFIX:
         return [str(path.absolute())]
     lines, _ = finding.read_list(path)
@@ -290,7 +288,10 @@ def _shards_among(files: Iterable[str], folder: str) -> list[str]:
     shards = [file for file in files if path_of(file).lower().endswith((TAR, *COMPRESSED))]
     if not shards:
         seen = sorted({PurePosixPath(path_of(file)).suffix or "without extension" for file in files})
-        raise ValueError(f"folder {folder} holds no shards (.tar); it holds {', '.join(seen[:6]) or 'nothing'}")
+        raise ValueError(
+            f"folder {folder} contains no .tar shards (found {', '.join(seen[:6]) or 'nothing'}); check data.path and "
+            "data.source"
+        )
     return sorted(shards, key=finding.natural_path_key)
 
 
@@ -308,25 +309,27 @@ def find_dataset_files(place: str, split: str, subset: str | None = None) -> lis
 
     is_folder = Path(place).is_dir()
     if not is_folder and not _REPO.fullmatch(place):
-        raise FileNotFoundError(f"data.path: there is no folder {place}, and a data set of the Hub is called org/name")
+        raise FileNotFoundError(f"data.path: folder {place} not found; for a dataset on the Hub, use org/name")
     name, _, revision = (place, "", "") if is_folder else place.partition("@")
     try:
         with downloads(f"data set {redacted(place)}"):
             builder = load_dataset_builder(name, subset, revision=revision or None)
     except (DatasetNotFoundError, FileNotFoundError) as error:
-        raise FileNotFoundError(f"data.path: there is no data set {redacted(place)}: {_line(error)}") from None
+        raise FileNotFoundError(f"data.path: dataset {redacted(place)} not found: {_line(error)}") from None
     except ValueError as error:
-        raise ValueError(f"data set {redacted(place)}: {_line(error)}; data.subset says which") from None
+        raise ValueError(f"dataset {redacted(place)}: {_line(error)}; choose one with data.subset") from None
     files = {str(name): [str(file) for file in found] for name, found in (builder.config.data_files or {}).items()}
     split = split if split in files else finding.find_splits(files).get(finding.SPLITS.get(split.lower(), ""), split)
     if split not in files:
-        raise ValueError(f"data set {place} has no split {split!r}; data.split is one of: {', '.join(files) or 'none'}")
+        raise ValueError(
+            f"dataset {place} has no split {split!r}; set data.split to one of: {', '.join(files) or 'none'}"
+        )
     readable = (PARQUET, TAR, *finding.VIDEO_SUFFIXES)
     found = [file for file in files[split] if file.lower().endswith(readable) and not file.lower().endswith(COMPRESSED)]
     if not found:
         seen = sorted({Path(file).suffix or "without extension" for file in files[split]})
         wanted = " ".join(readable[:3])
-        raise ValueError(f"data set {place} has no videos in split {split}: no {wanted}, ..., but {seen}")
+        raise ValueError(f"dataset {place} has no videos in split {split}; expected {wanted}, ..., found {seen}")
     return found
 
 

@@ -43,7 +43,9 @@ def find_frame_folders(path: Path, pattern: str = "*") -> list[FrameFolder]:
     name a folder that is not there, or holds no image that matches the pattern (e.g. `frame_*.png`) or has an order.
     """
     if path.is_file():
-        raise ValueError(f"{path} is a file; data.source=frames wants a folder of images (data.source=videos reads it)")
+        raise ValueError(
+            f"data.source=frames needs a folder of images, but {path} is a file; for a video, use data.source=videos"
+        )
     folders: dict[str, list[str]] = {}
     items = [PurePosixPath(item.name) for item in find_files(path, "image")]
     for item in items:
@@ -51,7 +53,7 @@ def find_frame_folders(path: Path, pattern: str = "*") -> list[FrameFolder]:
             folders.setdefault(item.parent.as_posix(), []).append(item.name)
     if not folders:
         held = count_endings(Counter(item.suffix.lower() for item in items))
-        raise ValueError(f"no image of {path} matches data.pattern={pattern!r}; it holds {held}")
+        raise ValueError(f"no image in {path} matches data.pattern={pattern!r}; found {held}")
     return [video for folder in sorted(folders) for video in _videos_of(path, folder, folders[folder])]
 
 
@@ -62,10 +64,10 @@ def _videos_of(path: Path, folder: str, names: list[str]) -> Iterator[FrameFolde
         raise ValueError(f"folder {path / folder}: {error}, or choose files with data.pattern") from None
     if strays:
         shown = ", ".join(strays[:3])
-        logger.warning("%s: %d files are named unlike the frames and left out: %s", path / folder, len(strays), shown)
+        logger.warning("%s: skipped %d files that are not named like the frames: %s", path / folder, len(strays), shown)
     if len(found) > 1:
         forms = ", ".join(f"{series.form} ({len(series.names)})" for series in found[:4])
-        logger.info("%s holds %d videos: %s", path / folder, len(found), forms)
+        logger.info("%s contains %d videos: %s", path / folder, len(found), forms)
     for series in found:
         yield FrameFolder(folder, [*series.names], f"{folder}/{series.form}" if len(found) > 1 else folder, series)
 
@@ -90,7 +92,9 @@ def places_of(series: Series, unit: TimeUnit | None = None) -> Places:
     in_order, seconds = np.arange(len(series.names)), None
     if unit is not None:
         if series.stamps is None:
-            raise ValueError(f"data.frame_times={unit} needs times in the names, which {series.names[0]} has not")
+            raise ValueError(
+                f"data.frame_times={unit} needs timestamps in the file names, got {series.names[0]}; set it to null"
+            )
         scale = SECONDS[unit] * 10**series.decimals
         seconds = np.array([(stamp - series.stamps[0]) / scale for stamp in series.stamps])
     if series.numbers is None or len(series.numbers) < 2:
@@ -108,8 +112,8 @@ def places_of(series: Series, unit: TimeUnit | None = None) -> Places:
         return Places(frames, seconds, missing, f"{missing} frames are missing: {seen}")
     jumps = np.where(steps >= CUT * usual, np.ceil(steps / usual), 1).astype(np.int64)
     cuts = int((jumps > 1).sum())
-    cut = f", {cuts} of them taken for cuts" if cuts else ""
-    remark = f"its numbers rise in steps of {least:.6g} to {steps.max():.6g}{cut}"
+    cut = f", {cuts} of them treated as cuts" if cuts else ""
+    remark = f"its frame numbers increase in steps of {least:.6g} to {steps.max():.6g}{cut}"
     return Places(np.concatenate([[0], np.cumsum(jumps)]), seconds, 0, remark)
 
 
@@ -207,7 +211,9 @@ class FrameSource:
         self.path, self.gap, self.every_pair, self.frames = path, gap, every_pair, frames
         self._clock = Clock(gap, frame_rate, frame_times)
         if every_pair and frames.kind != "pair":
-            raise ValueError(f"data.every_pair takes pairs of frames, and this method takes {frames}; set it to false")
+            raise ValueError(
+                f"data.every_pair supports only frame pairs, but this method needs {frames}; set it to false"
+            )
         self.folders = find_frame_folders(path, pattern)
         self._places = [self._read_places(video) for video in self.folders]
         if not every_pair:
@@ -216,7 +222,9 @@ class FrameSource:
         self._ends = np.cumsum([len(firsts) for firsts in self._firsts])
         if not self._ends[-1]:
             longest = max(len(video.names) for video in self.folders)
-            raise ValueError(f"no folder of {path} is long enough for a gap of {gap}: the longest has {longest} frames")
+            raise ValueError(
+                f"no folder in {path} has enough frames for a gap of {gap} (the longest has {longest}); lower data.gap"
+            )
 
     def __len__(self) -> int:
         return int(self._ends[-1]) if self.every_pair else len(self.folders)
@@ -257,8 +265,8 @@ class FrameSource:
         except ValueError as error:
             raise ValueError(f"{where}: {error}") from None
         if places.missing:
-            logger.warning("%s: %s. No pair counts the frames around them as consecutive", where, places.remark)
+            logger.warning("%s: %s. Frames on either side are not treated as consecutive", where, places.remark)
         elif places.remark:
-            advice = "" if unit else "; data.frame_times=ns (or us, ms, s) reads them as times"
-            logger.info("%s: %s, and are taken in order%s", where, places.remark, advice)
+            advice = "" if unit else "; if they are timestamps, set data.frame_times=ns (or us, ms, s)"
+            logger.info("%s: %s; the frames are used in order%s", where, places.remark, advice)
         return places

@@ -18,7 +18,10 @@ from midway_hub.training.data.settings import GapSettings
 
 logger = logging.getLogger("midway_hub")
 
-OTHERS = {"image": "videos reads videos", "video": "frames reads decoded frames, data.source=pack packs"}
+OTHERS = {
+    "image": "for videos, use data.source=videos",
+    "video": "for a folder of frames use data.source=frames, and for a pack data.source=pack",
+}
 
 
 def find_files(path: Path, kind: Literal["image", "video"]) -> tuple[Source, ...]:
@@ -26,9 +29,9 @@ def find_files(path: Path, kind: Literal["image", "video"]) -> tuple[Source, ...
     try:
         found = find_sources(path, kinds=(kind,))
     except FileNotFoundError as error:
-        raise FileNotFoundError(f"data.path: {error} (looked for {path.absolute()})") from None
+        raise FileNotFoundError(f"data.path: {error} (resolved to {path.absolute()})") from None
     except ValueError as error:
-        raise ValueError(f"data.path: {error}; data.source={OTHERS[kind]}") from None
+        raise ValueError(f"data.path: {error}; {OTHERS[kind]}") from None
     if str(found.left_out):
         logger.warning("%s: %s", path, found.left_out)
     return found.items
@@ -46,7 +49,7 @@ def find_videos(path: Path, pattern: str = "*") -> list[tuple[str, str]]:
     found = [(item.name, str(item.paths[0])) for item in items if PurePosixPath(item.name).match(pattern)]
     if not found:
         others = Counter(PurePosixPath(item.name).suffix.lower() for item in items)
-        raise ValueError(f"no video of {path} matches data.pattern={pattern!r}; there are {count_endings(others)}")
+        raise ValueError(f"no video in {path} matches data.pattern={pattern!r}; found {count_endings(others)}")
     return found
 
 
@@ -80,7 +83,7 @@ class VideoSource:
         frames: Frames = PAIR,
     ) -> None:
         if reader != "auto" and (state := available_readers().get(reader, "unknown")).startswith(("not ", "cannot ")):
-            raise ValueError(f"data.reader={reader} cannot be used: {state}; data.reader=auto takes what is there")
+            raise ValueError(f"data.reader={reader} is unavailable: {state}; use data.reader=auto")
         self.gap, self.frames = gap, frames
         self._options = {"reader": reader, "index_cache": index_cache}
         self.files = find_videos(path, pattern)
@@ -117,7 +120,7 @@ def clips_of_video(
         times = numbers if gap.unit == "frames" else video.timestamps
         chosen = choose_frames(times, frames, gap.range, count, generator)
         if chosen is None:
-            kept = f"{len(video)} frames ({video.duration:.2f} s, {video.fps:.3g} a second)"
+            kept = f"{len(video)} frames ({video.duration:.2f} s, {video.fps:.3g} fps)"
             raise too_short(name, kept, frames, gap)
         places = np.unique(np.ravel(chosen))
         try:

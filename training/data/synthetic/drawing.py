@@ -38,7 +38,7 @@ def held_out_seeds(count: int, start: int = 0) -> range:
 def check_seed(seed: int) -> int:
     """Return a seed as an int, or refuse what is not in [0, 2^63)."""
     if isinstance(seed, bool) or not isinstance(seed, (int, np.integer)) or not 0 <= int(seed) <= LAST_SEED:
-        raise ValueError(f"the seed of a scene is an integer from 0 to 2^63 - 1, got {seed!r}")
+        raise ValueError(f"the seed of a scene must be an integer from 0 to 2^63 - 1, got {seed!r}")
     return int(seed)
 
 
@@ -61,7 +61,7 @@ class Draws:
         """Uniform numbers (B, *shape) in [0, 1)."""
         first, self._used = self._used, self._used + int(np.prod(shape, dtype=int))
         if self._used > self._numbers.shape[1]:
-            raise RuntimeError(f"a scene has {self._numbers.shape[1]} random numbers, but {self._used} were asked for")
+            raise RuntimeError(f"a scene has {self._numbers.shape[1]} random numbers, but {self._used} were requested")
         return self._numbers[:, first : self._used].reshape(len(self._numbers), *shape)
 
     def between(self, low: float, high: float, *shape: int) -> np.ndarray:

@@ -67,7 +67,10 @@ class Worlds:
             ValueError: They do not have the same layers, as where the number of objects is drawn.
         """
         if not torch.equal(self.looks.present, others.looks.present):
-            raise ValueError("scenes can only move as others of the same layers; fix objects, ground and wall")
+            raise ValueError(
+                "scenes that share their motion must have the same layers; use fixed values for objects, ground and "
+                "wall"
+            )
         moved = copy.copy(self)
         moved.motion, moved.lens = others.motion, others.lens
         return moved
@@ -114,7 +117,7 @@ class Worlds:
 def _chunks(settings: WorldSettings, seeds: Sequence[int], device: torch.device | str) -> Iterator[Worlds]:
     """Yield scenes in the portions that a device renders at once."""
     if not len(seeds):
-        raise ValueError("there are no scenes without seeds; give at least one seed")
+        raise ValueError("at least one seed is required")
     device = torch.device(device)
     portion = max(1, (CPU_PORTION if device.type == "cpu" else PORTION) // math.prod(settings.size))
     for start in range(0, len(seeds), portion):
@@ -269,7 +272,7 @@ def render_frames(
 def render_clip(settings: WorldSettings, seed: int, frames: int, *, device: torch.device | str = "cpu") -> WorldClip:
     """Render several consecutive frames of one scene, at least 2; the first two are those of `render_pairs`."""
     if frames < 2:
-        raise ValueError(f"a clip has at least 2 frames, got {frames}")
+        raise ValueError(f"a clip needs at least 2 frames, got {frames}")
     moments, pictures = Worlds(settings, [seed], torch.device(device)).clip(frames)
     flow, occluded = zip(*(correspondence(here, there) for here, there in pairwise(moments)), strict=True)
     back, back_occluded = zip(*(correspondence(there, here) for here, there in pairwise(moments)), strict=True)
@@ -310,7 +313,7 @@ def render_tracks(
     """
     if frames < 2 or points < 1 or rate < 1:
         raise ValueError(
-            f"a clip with tracks has at least 2 frames, 1 point and a rate of 1, got {frames}, {points} and {rate}"
+            f"a clip with tracks needs at least 2 frames, 1 point and a rate of 1, got {frames}, {points} and {rate}"
         )
     moments, pictures = Worlds(settings, [seed], torch.device(device)).clip(frames, last=rate)
     where, occluded = np.empty((points, frames, 2)), np.empty((points, frames), dtype=bool)
@@ -370,7 +373,7 @@ def render_known_motion(settings: WorldSettings, seed: int, motion: CameraMotion
     Equal seeds look alike, whatever the motion.
     """
     if frames < 2:
-        raise ValueError(f"a motion is seen in at least 2 frames, got {frames}")
+        raise ValueError(f"a motion needs at least 2 frames, got {frames}")
     scenes = Worlds(settings, [seed], torch.device("cpu"))
     still = {name: np.zeros_like(getattr(scenes.motion, name)) for name in ("camera_shift", "shift", "spin", "growth")}
     scenes.motion = replace(

@@ -27,9 +27,9 @@ def check_weights(name: str, weights: dict[str, float], known: tuple[str, ...]) 
     """Refuse weights of unknown things, negative weights, and weights that are all zero."""
     unknown = sorted(set(weights) - set(known))
     if unknown:
-        raise ValueError(f"{name} has {unknown}; there are {', '.join(known)}")
+        raise ValueError(f"unknown entries {unknown} in {name}; choose from: {', '.join(known)}")
     if min(weights.values(), default=0) < 0 or sum(weights.values()) <= 0:
-        raise ValueError(f"{name} must be at least 0 and not all 0, got {weights}")
+        raise ValueError(f"{name} must be non-negative and not all 0, got {weights}")
 
 
 ALL_SHAPES = dict.fromkeys(SHAPES, 1.0)
@@ -51,27 +51,29 @@ class TextureSettings(Settings):
     """Side of a tile in texels, a power of two."""
 
     weights: dict[str, float] = ALL_TEXTURES
-    """Share of tiles per family: leaves (dead leaves), fractal (1/f noise), gradient, grating, checkers, bricks,
-    patchwork (blots of every colour, unlike nature: none by default)."""
+    """Relative weight of each texture family: leaves (dead leaves), fractal (1/f noise), gradient, grating, checkers,
+    bricks, patchwork (unnatural blots of all colours; off by default).
+    """
 
     photographs: Path | None = None
-    """Folder of photographs, of which `photograph_share` of the tiles are cut; none by default. `scikit-image` stands
-    for those in the public domain that come with that package (extra `photographs`)."""
+    """Optional folder of photographs to crop `photograph_share` of the tiles from. `scikit-image` selects that
+    package's public-domain samples (install the extra `photographs`).
+    """
 
     photograph_share: float = Field(default=0.4, gt=0, le=1)
-    """Share of tiles cut from photographs, where a folder is given."""
+    """Fraction of the tiles cropped from photographs, if a folder is given."""
 
     sharpness: Annotated[Range, within(0.05, 4)] = (0.55, 1.0)
     """Texels per pixel of a layer in the first frame; below 1 a tile is enlarged."""
 
     recolor: float = Field(default=1.0, ge=0, le=1)
-    """How much contrast, brightness and tint of a tile change from layer to layer; 0 leaves them as they are."""
+    """Strength of the per-layer variation of a tile's contrast, brightness and tint; 0 disables it."""
 
     @model_validator(mode="after")
     def _valid(self) -> TextureSettings:
         check_weights("textures.weights", self.weights, tuple(ALL_TEXTURES))
         if self.tile_size < 32 or self.tile_size & (self.tile_size - 1):
-            raise ValueError(f"textures.tile_size must be a power of two from 32 on, got {self.tile_size}")
+            raise ValueError(f"textures.tile_size must be a power of two of at least 32, got {self.tile_size}")
         return self
 
 
@@ -79,49 +81,50 @@ class MotionSettings(Settings):
     """How camera and objects move from one frame to the next; all are drawn, then slowed down to `displacement`."""
 
     displacement: Annotated[Range, within(0, 1)] = (0.02, 0.25)
-    """Displacement of the fastest layer, in frame sides (the shorter one); a scene's own limit is uniform in it."""
+    """Range of the fastest layer's displacement, as a fraction of the frame's short side; sampled uniformly per scene.
+    """
 
     camera_shift: float = Field(default=0.25, ge=0, le=2)
-    """Largest sideways and vertical translation of the camera; the nearest objects are at distance 1.5."""
+    """Maximum sideways and vertical camera translation; the nearest objects are at distance 1.5."""
 
     camera_forward: float = Field(default=0.3, ge=0, le=1)
-    """Largest translation of the camera along its axis, forwards and backwards."""
+    """Maximum camera translation along its axis, forwards or backwards."""
 
     camera_turn: float = Field(default=5.0, ge=0, le=15)
-    """Largest yaw and pitch in degrees."""
+    """Maximum yaw and pitch in degrees."""
 
     camera_roll: float = Field(default=5.0, ge=0, le=30)
-    """Largest rotation around the camera's axis in degrees."""
+    """Maximum rotation around the camera's axis in degrees."""
 
     camera_zoom: float = Field(default=0.08, ge=0, le=0.5)
-    """Largest change of the focal length, relative."""
+    """Maximum relative change of the focal length."""
 
     still_camera: float = Field(default=0.15, ge=0, le=1)
-    """Probability that the camera does not move at all."""
+    """Probability of a static camera."""
 
     object_shift: float = Field(default=0.2, ge=0, le=1)
-    """Largest motion of an object of its own, in frame sides."""
+    """Maximum independent translation of an object, as a fraction of the frame's side."""
 
     object_turn: float = Field(default=25.0, ge=0, le=90)
-    """Largest rotation of an object of its own, in degrees."""
+    """Maximum independent rotation of an object, in degrees."""
 
     object_scale: float = Field(default=0.12, ge=0, le=0.5)
-    """Largest growth of an object of its own, relative."""
+    """Maximum independent relative change of an object's size."""
 
     background_shift: float = Field(default=0.0, ge=0, le=1)
-    """Largest motion of the background of its own, in frame sides."""
+    """Maximum independent translation of the background, as a fraction of the frame's side."""
 
     still_object: float = Field(default=0.25, ge=0, le=1)
-    """Probability that an object does not move of its own."""
+    """Probability that an object has no independent motion."""
 
     warp: float = Field(default=0.0, ge=0, le=0.05)
-    """Largest displacement of a smooth warp of the whole frame, in frame sides, as of cloth or water."""
+    """Maximum displacement of a smooth whole-frame warp (like cloth or water), as a fraction of the frame's side."""
 
     warp_probability: float = Field(default=1.0, ge=0, le=1)
     """Probability of such a warp."""
 
     snap: int = Field(default=0, ge=0)
-    """Rounds own motions, per axis, to whole multiples of so many pixels; 0 does not round."""
+    """Round independent motion to multiples of this many pixels per axis; 0 disables rounding."""
 
 
 class EffectSettings(Settings):
@@ -134,34 +137,34 @@ class EffectSettings(Settings):
     """Probability of motion blur."""
 
     blur_shutter: Annotated[Range, within(0, 1)] = (0.1, 0.4)
-    """Share of the time between two frames that the shutter is open."""
+    """Fraction of the frame interval during which the shutter is open."""
 
     blur_samples: int = Field(default=5, ge=3, le=31)
-    """Moments that a blurred frame is the mean of, an odd number."""
+    """Number of sub-frames averaged for motion blur; must be odd."""
 
     lighting_probability: float = Field(default=0.5, ge=0, le=1)
     """Probability that exposure, tint and a light gradient change from one frame to the next."""
 
     lighting_strength: float = Field(default=0.15, ge=0, le=1)
-    """Largest relative change of brightness at a pixel."""
+    """Maximum relative change of brightness at a pixel."""
 
     noise_probability: float = Field(default=0.5, ge=0, le=1)
     """Probability of sensor noise."""
 
     noise_strength: float = Field(default=0.03, ge=0, le=0.5)
-    """Largest standard deviation of the noise, of the full scale."""
+    """Maximum standard deviation of the noise, as a fraction of the full range."""
 
     compression_probability: float = Field(default=0.0, ge=0, le=1)
-    """Probability that both frames have gone through a JPEG encoder, on the CPU wherever they are rendered."""
+    """Probability of JPEG-compressing both frames; this always runs on the CPU."""
 
     compression_quality: Annotated[Range, within(1, 95)] = (30.0, 90.0)
-    """Quality of the encoder, as Pillow counts it."""
+    """JPEG quality, on Pillow's scale."""
 
     @field_validator("blur_samples")
     @classmethod
     def _odd(cls, value: int) -> int:
         if value % 2 == 0:
-            raise ValueError(f"effects.blur_samples must be odd, so that one is in the middle, got {value}")
+            raise ValueError(f"effects.blur_samples must be odd, got {value}")
         return value
 
 
@@ -172,42 +175,44 @@ class WorldSettings(Settings):
     """Height and width of the frames in pixels."""
 
     objects: Annotated[tuple[int, int], within(0, MAX_OBJECTS)] = (2, 5)
-    """Fewest and most objects."""
+    """[min, max] number of objects."""
 
     object_radius: Annotated[Range, within(0.01, 1)] = (0.1, 0.35)
-    """Radius of an object in frame sides; log-uniform."""
+    """Range of an object's radius, as a fraction of the frame's side; sampled log-uniformly."""
 
     depth: Annotated[Range, within(1, 100)] = (1.5, 8.0)
     """Distance of the objects; the background is at twice the largest one, so this sets the parallax."""
 
     ground_probability: float = Field(default=0.5, ge=0, le=1)
-    """Probability of a ground that reaches to a horizon."""
+    """Probability of a ground plane that extends to the horizon."""
 
     wall_probability: float = Field(default=0.25, ge=0, le=1)
     """Probability of a wall to the left or right, seen at an angle."""
 
     tilt: float = Field(default=20.0, ge=0, le=45)
-    """Largest angle in degrees that background and objects are turned away from facing the camera."""
+    """Maximum tilt of the background and objects away from the camera, in degrees."""
 
     shapes: dict[str, float] = ALL_SHAPES
-    """Weight of each shape of object; the classes besides background, ground and wall."""
+    """Relative weight of each object shape. The shapes are also the classes, with background, ground and wall."""
 
     structures: float = Field(default=0.0, ge=0, le=1)
-    """Probability that a thin or holed shape is cut out of an object's outline: a chair, a lattice, a branch, a mesh.
-    Its class stays that of the outline."""
+    """Probability of cutting a thin or perforated structure (chair, lattice, branch, mesh) out of an object's outline.
+    The class remains that of the outline.
+    """
 
     articulation: float = Field(default=0.0, ge=0, le=1)
-    """Probability that an object is a limb of the one before: a bar that is carried along and turns around a joint in
-    its middle. Its class stays its own."""
+    """Probability that an object is a limb of the previous one: a bar that moves with it and rotates around a central
+    joint. It keeps its own class.
+    """
 
     seconds: float = Field(default=0.5, gt=0, allow_inf_nan=False)
-    """Time that passes between two frames, for methods that read it; the motion does not depend on it."""
+    """Time between two frames, for methods that use it; it does not affect the motion."""
 
     textures: TextureSettings = TextureSettings()
-    """The textures."""
+    """Texture generation."""
 
     motion: MotionSettings = MotionSettings()
-    """The motion."""
+    """Camera and object motion."""
 
     effects: EffectSettings = EffectSettings()
     """Blur, light and noise."""
@@ -218,7 +223,7 @@ class WorldSettings(Settings):
         if min(self.size) < 16:
             raise ValueError(f"size must be at least 16 x 16 pixels, got {height} x {width}")
         if max(self.size) > 3 * min(self.size):
-            raise ValueError(f"size must not be longer than 3 to 1, got {height} x {width}")
+            raise ValueError(f"the aspect ratio of size must be at most 3:1, got {height} x {width}")
         check_weights("shapes", self.shapes, SHAPES)
         self._check_snapping()
         return self
@@ -229,8 +234,8 @@ class WorldSettings(Settings):
         reach = max(motion.object_shift, motion.background_shift) + 0.75 * motion.snap / min(self.size)
         if motion.snap and motion.displacement[0] < reach:
             raise ValueError(
-                f"motion.snap={motion.snap} needs a motion.displacement that slows nothing down: at least {reach:.3f} "
-                f"with these shifts, got {list(motion.displacement)}; raise it or shorten the shifts"
+                f"motion.snap={motion.snap} needs motion.displacement of at least {reach:.3f} with these shifts, got "
+                f"{list(motion.displacement)}; raise it or reduce the shifts"
             )
 
 

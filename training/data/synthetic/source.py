@@ -69,7 +69,7 @@ class WorldSource:
     def seeds(self, index: int, count: int, generator: np.random.Generator) -> list[int]:
         """Return the seeds, none of them held out, of the scenes that `clips` renders, so that a device can do it."""
         if not 0 <= index < self.length:
-            raise IndexError(f"there are items 0 to {self.length - 1}, got {index}")
+            raise IndexError(f"index {index} is out of range for {self.length} items")
         drawn = generator.integers(0, 1 << 64, size=count, dtype=np.uint64)
         keyed = [
             np.random.SeedSequence((self.seed, index, int(number))).generate_state(1, np.uint64) for number in drawn
@@ -108,7 +108,7 @@ class SceneSet:
 
     def __init__(self, settings: WorldSettings, seeds: Sequence[int]) -> None:
         if not len(seeds):
-            raise ValueError("there are no scenes without seeds; give at least one seed")
+            raise ValueError("at least one seed is required")
         self.settings, self.seeds = settings, seeds
 
     def __len__(self) -> int:
@@ -122,10 +122,11 @@ class WorldShare(Settings):
     """One family of a mixture."""
 
     weight: float = Field(1.0, gt=0)
-    """How often scenes are of it, relative to the others' weights."""
+    """Relative sampling weight of this family of scenes."""
 
     world: dict[str, Any] = Field(default_factory=dict)
-    """What differs from the base, such as {motion: {displacement: [0.2, 0.5]}}; frames have the base's size."""
+    """Overrides of the base settings, e.g. {motion: {displacement: [0.2, 0.5]}}; the frame size cannot be overridden.
+    """
 
 
 @dataclass(frozen=True)
@@ -148,7 +149,7 @@ class Mixture:
         families = tuple(WorldSettings.model_validate(merged(values, share.world)) for share in shares)
         for family in families:
             if family.size != base.size:
-                raise ValueError(f"scenes of a mixture have one size, {base.size}, got {family.size}")
+                raise ValueError(f"all scenes of a mixture must have size {base.size}, got {family.size}")
         return cls(families, tuple(share.weight for share in shares))
 
     def family(self, seeds: Sequence[int]) -> np.ndarray:

@@ -469,7 +469,7 @@ def find_photographs(folder: Path | None) -> list[Path]:
     found = sorted(files_in(folder))
     if not found:
         raise FileNotFoundError(
-            f"textures.photographs: no picture that Pillow opens in {folder}; name a folder of pictures or null"
+            f"textures.photographs: no readable images in {folder}; set it to a folder of images, or to null"
         )
     return found
 
@@ -480,13 +480,15 @@ def _of_scikit_image() -> list[Path]:
         import skimage
     except ImportError as error:
         raise FileNotFoundError(
-            f"textures.photographs=scikit-image: scikit-image is not installed; {how_to_install('skimage')}, or name a "
-            "folder of pictures, or null"
+            f"textures.photographs=scikit-image: scikit-image is not installed; {how_to_install('skimage')}, or set "
+            "it to a folder of images or null"
         ) from error
     folder = Path(skimage.__file__).parent / "data"
     found = [path for path in (folder / name for name in PUBLIC_DOMAIN) if path.is_file()]
     if not found:
-        raise FileNotFoundError(f"textures.photographs=scikit-image: none of its pictures is in {folder}")
+        raise FileNotFoundError(
+            f"textures.photographs=scikit-image: its sample images are missing from {folder}; reinstall scikit-image"
+        )
     return found
 
 

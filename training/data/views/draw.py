@@ -31,52 +31,54 @@ class DinoViews(Views):
     """Views of one frame or two that are compared. Defaults are the paper's (appendix B; areas are shares)."""
 
     frames: Annotated[int, Field(ge=1, le=2)] = 2
-    """Frames that views are taken of: 2 as in Midway's comparison, 1 as in DINO itself."""
+    """Number of frames to crop views from: 2 as in Midway's comparison, 1 as in the original DINO."""
 
     global_size: ViewSize = 224
-    """Side of a global view in pixels; there are two in every frame."""
+    """Side of a global view in pixels; there are two per frame."""
 
     local_size: ViewSize = 96
     """Side of a local view in pixels."""
 
     local_count: Annotated[int, Field(ge=1, le=64)] = 8
-    """Local views of every frame."""
+    """Number of local views per frame."""
 
     initial_area: ShareRange | None = (0.05, 0.2)
-    """Area of the crop that globals and locals are cut from, as a share of the frame; null cuts them from the frame."""
+    """Area of the initial crop that global and local views are taken from, as a fraction of the frame; null uses the
+    whole frame.
+    """
 
     global_area: ShareRange = (0.4, 1.0)
-    """Area of a global view as a share of the initial crop."""
+    """Area of a global view as a fraction of the initial crop."""
 
     local_area: ShareRange = (0.05, 0.4)
-    """Area of a local view as a share of the initial crop."""
+    """Area of a local view as a fraction of the initial crop."""
 
     aspect: AspectRange = (3 / 4, 4 / 3)
-    """Width over height of every box."""
+    """Aspect ratio (width / height) of every crop."""
 
     jitter: tuple[Strength, Strength, Strength, Annotated[float, Field(ge=0, le=0.5)]] = (0.4, 0.4, 0.2, 0.1)
-    """How far brightness, contrast, saturation and hue may change (hue in turns)."""
+    """Colour jitter strength: brightness, contrast, saturation and hue, as in torchvision's ColorJitter."""
 
     jitter_probability: Probability = 0.8
-    """Share of the views whose colours are jittered."""
+    """Probability of colour jitter."""
 
     grayscale_probability: Probability = 0.2
-    """Share of the views that lose their colours."""
+    """Probability of converting a view to greyscale."""
 
     blur_radius: RadiusRange = (0.1, 2.0)
     """Standard deviation of the Gaussian blur in pixels of the view."""
 
     flip_probability: Probability = 0.5
-    """Share of the global boxes and of the local views that are mirrored."""
+    """Probability of horizontally flipping a global crop or a local view."""
 
     global_1: ColorRecipe = ColorRecipe(blur=1.0, solarize=0.0)
-    """Recipe of the first global view of every frame, and of a dynamics view of the earlier frame."""
+    """Augmentation of each frame's first global view, and of the earlier frame's dynamics view."""
 
     global_2: ColorRecipe = ColorRecipe(blur=0.1, solarize=0.2)
-    """Recipe of the second global view of every frame, and of a dynamics view of the later frame."""
+    """Augmentation of each frame's second global view, and of the later frame's dynamics view."""
 
     local: ColorRecipe = ColorRecipe(blur=0.5, solarize=0.0)
-    """Recipe of local views."""
+    """Augmentation of the local views."""
 
     @model_validator(mode="before")
     @classmethod
@@ -125,16 +127,16 @@ class ViewSettings(DinoViews):
     """The views of Midway: those that are compared, and one crop that both frames share for the dynamics."""
 
     frames: Annotated[int, Field(ge=2, le=2)] = 2
-    """Frames of a sample: the dynamics are between two."""
+    """Frames per sample; the dynamics need two."""
 
     dense_size: ViewSize = 224
-    """Side of the view for the dynamics loss in pixels; there is one in either frame."""
+    """Side of the dynamics loss's view in pixels; there is one per frame."""
 
     dense_area: ShareRange = (0.2, 0.4)
-    """Area of the dynamics view as a share of the frame."""
+    """Area of the dynamics view as a fraction of the frame."""
 
     dense_color: bool = True
-    """Whether the dynamics views change their colours."""
+    """Apply colour augmentation to the dynamics views."""
 
     def needs(self) -> Needs:
         needs = super().needs()
@@ -256,7 +258,7 @@ def draw_views(needs: Needs, size: tuple[int, int], generator: np.random.Generat
     """
     height, width = size
     if min(height, width) < 2:
-        raise ValueError(f"frames are {height}×{width} pixels, views need at least 2×2; leave this file out")
+        raise ValueError(f"frames are {height}×{width} pixels, but at least 2×2 is needed; remove this file")
     keys = generator.integers(2**63, size=len(STREAMS))
     known = dict(zip(STREAMS, keys.tolist(), strict=True))
     firsts: dict[str, Box] = {}

@@ -39,11 +39,11 @@ def apply_views(clip: Clip, draw: ViewDraw) -> dict[str, Tensor]:
         return {name: torch.from_numpy(values) for name, values in clip.features.items()}
     for frame, number in zip(clip.pictures, clip.frames, strict=True):
         if frame.dtype != np.uint8:
-            raise ValueError(f"{clip.name}: frame {number} is {frame.dtype}, wanted uint8 grey levels from 0 to 255")
+            raise ValueError(f"{clip.name}: frame {number} is {frame.dtype}, expected uint8 values from 0 to 255")
         if frame.shape != (*draw.size, 3):
             raise ValueError(
-                f"{clip.name}: frame {number} has shape {frame.shape}, the views were drawn for {(*draw.size, 3)}; "
-                "draw for this size"
+                f"{clip.name}: frame {number} has shape {frame.shape}, but the views were sampled for "
+                f"{(*draw.size, 3)}; sample them for this size"
             )
     frames = torch.from_numpy(np.stack(clip.pictures)).permute(0, 3, 1, 2)[None]
     return {name: made[0] for name, made in apply_views_batched(frames, [draw]).items()}
@@ -96,15 +96,15 @@ def normalise(levels: Tensor, normalisation: Normalisation = IMAGENET) -> Tensor
 
 def _check(frames: Tensor, draws: Sequence[ViewDraw]) -> None:
     if frames.dtype != torch.uint8 or frames.ndim != 5 or frames.shape[2] != 3:
-        raise ValueError(f"frames are {frames.dtype} {tuple(frames.shape)}, wanted uint8 (B, T, 3, H, W)")
+        raise ValueError(f"frames are {frames.dtype} {tuple(frames.shape)}, expected uint8 (B, T, 3, H, W)")
     if len(draws) != len(frames) or not len(draws):
-        raise ValueError(f"{len(draws)} draws for {len(frames)} clips; wanted one draw per clip")
+        raise ValueError(f"{len(draws)} draws for {len(frames)} clips; expected one draw per clip")
     layouts = [{group: (len(crops), crops.size) for group, crops in draw.groups.items()} for draw in draws]
     for draw, layout in zip(draws, layouts, strict=True):
         if draw.size != tuple(frames.shape[3:]):
-            raise ValueError(f"the frames are {tuple(frames.shape[3:])}, views were drawn for {draw.size}")
+            raise ValueError(f"the frames are {tuple(frames.shape[3:])}, but the views were sampled for {draw.size}")
         if layout != layouts[0]:
-            raise ValueError(f"draws of one batch differ: {layout} and {layouts[0]}")
+            raise ValueError(f"all draws of a batch must have the same layout, got {layout} and {layouts[0]}")
 
 
 @contextmanager

@@ -209,17 +209,18 @@ def audit_network(
             latents that are not finite.
     """
     if not net.config.dynamics:
-        raise ValueError(
-            f"{model} is an encoder alone, without motion latents; an audit needs a checkpoint with dynamics"
-        )
+        raise ValueError(f"{model} has no dynamics to audit; choose a checkpoint with dynamics, e.g. midway_pico")
     if worlds < FEWEST_WORLDS:
-        raise ValueError(f"an audit needs at least {FEWEST_WORLDS} worlds to fit linear probes, got {worlds}")
+        raise ValueError(
+            f"an audit needs at least {FEWEST_WORLDS} scenes to fit its linear probes, got {worlds}; raise --scenes"
+        )
     network, patch = describe_network(net), net.config.patch_size
     pixels = net.config.image_size if size is None else size
     side = pixels // patch * patch
     if side < 3 * patch:
         raise ValueError(
-            f"frames of {pixels} pixels hold fewer than 3×3 patches of {patch}; wanted: {3 * patch} or more"
+            f"frames of {pixels} pixels contain fewer than 3×3 patches of {patch} pixels; use a size of at least "
+            f"{3 * patch}"
         )
     filmed = video_scenes(videos, max(12, worlds // 8), side, reader=reader) if videos else None
     half = worlds // 2

@@ -69,14 +69,14 @@ def _reasons(found: measure.LevelAudit, ungated: measure.LevelAudit | None) -> I
     yield f"It explains {share(found.picture)} of the colour layout of the target frame."
     if worlds.still_spread >= PICTURE:
         yield (
-            "Latents carry more than motion: between a frame and itself they vary across images by "
-            f"{share(worlds.still_spread)} of the variance over moving pairs."
+            "Latents carry more than motion: for pairs of identical frames, their variance across images is "
+            f"{share(worlds.still_spread)} of that for moving pairs."
         )
     if found.told >= MOTION:
         opposite, added = ("" if r >= ALIKE else "not " for r in (worlds.reversed_motion, worlds.composed_motion))
         yield (
             f"The probed motion is {opposite}reversed for reversed pairs (cosine {worlds.reversed_motion:.2f}), and "
-            f"{added}the sum of that of two half steps (R² {worlds.composed_motion:.2f})."
+            f"{added}the sum over two half steps (R² {worlds.composed_motion:.2f})."
         )
     if found.followed >= MOTION:
         yield (
@@ -102,7 +102,7 @@ def _reasons(found: measure.LevelAudit, ungated: measure.LevelAudit | None) -> I
 
 def _beside_no_motion(behaviour: measure.Behaviour) -> str:
     if math.isnan(behaviour.better):
-        return "cannot be judged: nothing moves"
+        return "cannot be judged, because nothing moves"
     if behaviour.better >= HELPS:
         return f"have {share(behaviour.better)} less error than assuming no motion"
     return "are no better than assuming no motion"
@@ -134,25 +134,25 @@ class Line:
 
 
 LINES = (
-    Line("told", "motion read off latents", "1", "0"),
-    Line("followed", "motion taken over by another picture", "near 1", "0"),
-    Line("picture", "target's picture read off latents", "0", "near 1"),
-    Line("pull", "target turns up in another picture", "0", "near 1"),
-    Line("still_spread", "still pairs differ by picture", "0", "near 1"),
-    Line("reversed_latents", "reversed pairs: latents opposite", "1", "-1"),
-    Line("reversed_motion", "reversed pairs: motion opposite", "1", "-1"),
-    Line("composed_motion", "two halves add up to the whole", "1", "0"),
-    Line("better", "prediction better than no motion", "above 0", "above 0"),
+    Line("told", "motion decoded from latents", "1", "0"),
+    Line("followed", "motion transfers to another image", "near 1", "0"),
+    Line("picture", "target appearance decoded from latents", "0", "near 1"),
+    Line("pull", "target appearance leaks into another image", "0", "near 1"),
+    Line("still_spread", "latents of static pairs vary with the image", "0", "near 1"),
+    Line("reversed_latents", "reversed pairs give opposite latents", "1", "-1"),
+    Line("reversed_motion", "reversed pairs give opposite motion", "1", "-1"),
+    Line("composed_motion", "two half steps add up to the full step", "1", "0"),
+    Line("better", "prediction beats zero motion", "above 0", "above 0"),
 )
 TAKEN = (
     "R² of a linear probe for known motion, mean of the components below",
     "reduction of the prediction error by latents of another image with the same motion, compared with wrong ones",
     "R² of a linear probe for the colour layout of the target",
     "how much closer latents move another frame's prediction to the frame that they were inferred from",
-    "variance of the latents between a frame and itself, over that of moving pairs",
+    "variance of the latents for pairs of identical frames, relative to that for moving pairs",
     "cosine between the latents of a pair and the negated ones of the reversed pair, relative to still pairs",
     "the same for the probed motion",
-    "R² of the motion probed over two half steps, added up, for that over the whole step",
+    "R² of the summed motion of two half steps, as an estimate of the full step's",
     "reduction of the prediction error, compared with the source frame as prediction",
 )
 """How the numbers of `LINES` are taken."""
@@ -161,7 +161,7 @@ TAKEN = (
 def motion_table(audit: measure.Audit, level: int) -> Rows:
     """Return how much of every component of motion, length and look is read off the latents of a level."""
     gated, *others = versions(audit, level)
-    header = ["R² of motion", "latents", *(["without gates"] if others else []), "shuffled pairs", "source alone"]
+    header = ["R² of motion", "latents", *(["without gates"] if others else []), "shuffled pairs", "source only"]
     rows = []
     for name, told in gated.motion.items():
         latents = [each.motion[name].latents for each in (gated, *others)]
@@ -187,7 +187,7 @@ def carried_table(audit: measure.Audit, level: int) -> Rows:
         ]
         for line in LINES
     ]
-    return Rows(f"Level {level}: motion or a picture", ["", *columns, "motion alone", "picture alone"], rows)
+    return Rows(f"Level {level}: motion or appearance?", ["", *columns, "if motion only", "if appearance only"], rows)
 
 
 def versions(audit: measure.Audit, level: int) -> list[measure.LevelAudit]:
@@ -222,13 +222,13 @@ def lent_row(observer: Observer, scenes: Scenes, drawn: Tensor | None, level: in
     own, with_lent, with_strange = F.fold(cut[nearest].mT, source.shape[1:], patch, stride=patch)
     panels = {
         "frame": source,
-        "its target": target,
+        "target": target,
         "own latents": own,
-        "lent latents": with_lent,
-        "a stranger's": with_strange,
-        "lender's source": lent[0],
-        "lender's target": lent[2],
-        **({} if drawn is None else {"drawn from latents": drawn[row]}),
+        "donor's latents": with_lent,
+        "control's latents": with_strange,
+        "donor's source": lent[0],
+        "donor's target": lent[2],
+        **({} if drawn is None else {"decoded image": drawn[row]}),
     }
     size = (PANEL, PANEL)
     return strip([(n, picture(f).resize(size, Image.Resampling.NEAREST)) for n, f in panels.items()], width=PANEL)
@@ -260,7 +260,7 @@ def motion_plots(found: measure.LevelAudit) -> Image.Image:
         axes.axline((0, 0), slope=1, color="silver", zorder=0)
         axes.scatter(true, read, s=7)
         limits = (-largest, largest)
-        axes.set(title=name, xlabel="true, pixels", ylabel="read, pixels", xlim=limits, ylim=limits, aspect="equal")
+        axes.set(title=name, xlabel="true (pixels)", ylabel="probed (pixels)", xlim=limits, ylim=limits, aspect="equal")
     file = io.BytesIO()
     figure.savefig(file, dpi=110)
     return Image.open(file).convert("RGB")
@@ -278,15 +278,15 @@ _TOP = """
 _LEVEL = """
 <p><b>Level {{ verdict.level }} {{ verdict }}.</b></p>
 <ul>{% for reason in verdict.reasons %}<li>{{ reason }}</li>{% endfor %}</ul>
-{% if verdict.weak %}<p class="warning">Told badly: {{ weak }}.</p>{% endif %}
+{% if verdict.weak %}<p class="warning">Poorly predicted: {{ weak }}.</p>{% endif %}
 """
 LENT = (
-    "Each row predicts the target of a frame, drawn with the patches whose features are nearest to the predicted ones. "
-    "{lender} With latents that carry motion the prediction resembles the frame's own target; with latents that carry "
-    "a picture, the lender's target."
+    "Each row shows predictions of a frame's target, drawn with the patches whose features are nearest to the "
+    "predicted ones. {lender} If the latents encode motion, the prediction from the donor's latents resembles the "
+    "frame's own target; if they encode appearance, it resembles the donor's target."
 )
-ALIKE_LENDER = "The lender is another image with exactly the same motion; the stranger moves differently."
-OTHER_MOMENTS = "Lender and stranger are other moments of the videos."
+ALIKE_LENDER = "The donor is another image with exactly the same motion; the control moves differently."
+OTHER_MOMENTS = "The donor and the control are other moments in the videos."
 
 
 def write_audit(
@@ -330,7 +330,7 @@ def _level(
     yield html(_LEVEL, verdict=verdict, weak=weak_words(verdict))
     yield _table(carried_table(audit, verdict.level))
     taken = [(line.name, how) for line, how in zip(LINES, TAKEN, strict=True)]
-    yield folded("How these numbers are taken", table(("number", "how it is taken"), taken))
+    yield folded("How these metrics are computed", table(("metric", "definition"), taken))
     yield _table(motion_table(audit, verdict.level))
 
     def sheet(scenes: Scenes, drawn: Tensor | None, rows: Sequence[int]) -> Image.Image:
@@ -339,7 +339,7 @@ def _level(
     plots = motion_plots(versions(audit, verdict.level)[0])
     worlds = sheet(seen.worlds, seen.drawn[number], most_telling(seen.worlds, net.config.patch_size, ROWS))
     pictures = [
-        ("Motion in held-out synthetic scenes, as the linear probe reads it.", plots),
+        ("Motion in held-out synthetic scenes: the linear probe's estimate against the ground truth.", plots),
         (f"Synthetic scenes. {LENT.format(lender=ALIKE_LENDER)}", worlds),
     ]
     if seen.videos is not None:

@@ -134,7 +134,7 @@ def video_scenes(paths: Sequence[str | Path], count: int, size: int, *, reader: 
     """
     clips = [source.clip for source in find_flow_sources(paths) if source.clip is not None]
     if not clips:
-        raise ValueError("an audit looks at videos or folders of frames, got images")
+        raise ValueError("an audit needs videos or folders of frames, got images")
     frames = [frame for clip in clips for frame in _moments(clip, max(1, -(-count // len(clips))), reader)]
     squares = [np.asarray(ImageOps.fit(Image.fromarray(frame), (size, size))) for frame in frames]
     return Scenes(torch.from_numpy(np.stack(squares)).permute(0, 3, 1, 2).unflatten(0, (-1, 3)).contiguous())

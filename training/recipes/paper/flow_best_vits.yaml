@@ -3,7 +3,7 @@
 # are of best or of last weights is not said.
 kind: flow
 base: paper/flow_vits
-description: optical flow as paper/flow_vits, the best epoch kept by Sintel's sub-validation (CroCo v2)
+description: optical flow as in paper/flow_vits, keeping the best epoch on Sintel's subval split (as in CroCo v2)
 evaluation:
   every_steps: 3750           # an epoch
   dataset: [sintel/subval/clean, sintel/subval/final]

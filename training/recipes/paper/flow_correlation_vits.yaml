@@ -3,7 +3,7 @@
 # theirs (`first: coarse`), which is about that of the crops. Say where the data is as for paper/flow_vits.
 kind: flow
 base: paper/flow_mixture
-description: optical flow as paper/flow_vits, by a recurrent correlation head on encoder and dynamics
+description: optical flow as in paper/flow_vits, with a recurrent correlation head
 task:
   head: {kind: correlation, updates: 12, hidden_dim: 96, context_dim: 96, motion_dim: 96, encoder_side: 320, first: coarse}
   dynamics_weight: 1.0        # keeps the dense prediction, and with it heatmaps and tracks

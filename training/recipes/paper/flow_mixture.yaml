@@ -1,7 +1,7 @@
 # What the recipes of flow share: CroCo v2's mixture and schedule (App. B.4), its crop too. Say where the data is:
 # data.roots.sintel=/data/Sintel data.roots.things=/data/FlyingThings data.roots.chairs=... data.roots.tartanair=...
 kind: flow
-description: the data and the schedule that the paper's flow recipes share
+description: the datasets and schedule shared by the paper's flow recipes
 epochs: 240
 start:
   weights: midway_vits_bdd100k

@@ -1,6 +1,6 @@
-# FlowE on BDD100K, as the port that PooDLe compares with: ResNet-50 dilated to a stride of 8, RAFT's flow of 30 updates.
+# FlowE on BDD100K, as the port that PooDLe compares with: ResNet-50 dilated to a stride of 8, RAFT's flow with 30 iterations.
 # Needs data.path: the folder of BDD100K's training videos; data.flow.weights: RAFT's, trained on FlyingThings.
-description: FlowE, ResNet-50, BDD100K, 100 epochs of a schedule of 300
+description: FlowE, ResNet-50, BDD100K, 100 epochs of a 300-epoch schedule
 epochs: 100
 method:
   name: flowe

@@ -1,6 +1,6 @@
-# PooDLe on BDD100K (32 GPUs x 4 pairs, about 30 h on 16 A100 by the authors): ResNet-50, RAFT's flow of 24 updates.
+# PooDLe on BDD100K (32 GPUs x 4 pairs, about 30 h on 16 A100 by the authors): ResNet-50, RAFT's flow with 24 iterations.
 # Needs data.path: the folder of BDD100K's training videos; data.flow.weights: RAFT's, trained on FlyingThings.
-description: PooDLe, ResNet-50, BDD100K, 100 epochs of a schedule of 300
+description: PooDLe, ResNet-50, BDD100K, 100 epochs of a 300-epoch schedule
 epochs: 100
 method:
   name: poodle

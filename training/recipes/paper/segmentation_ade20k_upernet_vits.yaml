@@ -1,8 +1,8 @@
 # iBOT's finetuning, which the paper follows: 160,000 steps of 16 crops, layer decay 0.9, drop path 0.1. The released
 # Walking Tours recipe names its evaluation otherwise: one GPU, 60,000 steps of 4 crops (steps=60000 data.batch_size=4).
-# Which of them ran is not known.
+# It is not known which was used.
 kind: segmentation
-description: ADE20K segmentation, UperNet, everything finetuned, 160,000 steps of 16 (or 60,000 of 4; paper Table 2)
+description: ADE20K segmentation, UperNet, fully finetuned, 160,000 steps at batch size 16 (or 60,000 at 4; paper Table 2)
 steps: 160000
 start:
   weights: midway_vits_wtvenice

@@ -1,3 +1,3 @@
 base: paper/table3_row6_full
-description: "ablations, BDD100K, 100 epochs: row 3 on three levels (paper Table 3, row 4)"
+description: "ablation, BDD100K, 100 epochs: row 3 on three levels (paper Table 3, row 4)"
 model: {refinement: false, gating: false}

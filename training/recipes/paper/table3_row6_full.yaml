@@ -2,5 +2,5 @@
 # by paper/segmentation_bdd_linear_vits and paper/flow_ablation_vits, each with start.weights=FOLDER, the export of the run;
 # for rows without backward layers the former with task.head.features=encoder, too.
 base: paper/bdd_vits
-description: "ablations, BDD100K, 100 epochs: Midway with all its components (paper Table 3, row 6)"
+description: "ablation, BDD100K, 100 epochs: Midway with all its components (paper Table 3, row 6)"
 epochs: 100

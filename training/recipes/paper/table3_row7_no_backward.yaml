@@ -1,3 +1,3 @@
 base: paper/table3_row6_full
-description: "ablations, BDD100K, 100 epochs: without backward layers (paper Table 3, row 7)"
+description: "ablation, BDD100K, 100 epochs: without backward layers (paper Table 3, row 7)"
 model: {backward: false}

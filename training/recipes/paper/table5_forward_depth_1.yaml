@@ -1,3 +1,3 @@
 base: paper/table3_row6_full
-description: "ablations, BDD100K, 100 epochs: a forward predictor of one layer (paper Table 5)"
+description: "ablation, BDD100K, 100 epochs: a forward predictor with one layer (paper Table 5)"
 model: {predictor_depth: 1}

@@ -1,3 +1,3 @@
 base: paper/table3_row6_full
-description: "ablations, BDD100K, 100 epochs: a midway path twice as wide (paper Table 5)"
+description: "ablation, BDD100K, 100 epochs: a midway path twice as wide (paper Table 5)"
 model: {motion_dim: 384}

@@ -1,5 +1,5 @@
 # TDV on Something-Something v2: ViT-S of patches of 14, frames a quarter of a second apart. The paper takes clips of 16
-# frames; two are enough for its loss, and 128 pairs are its 256 pictures.
+# frames; two are enough for its loss, and 128 pairs are its 256 images.
 # Needs data.path: the folder of the videos.
 description: TDV, ViT-S, Something-Something v2, 200,000 steps
 steps: 200000

@@ -1,6 +1,6 @@
-# CMP, small, on the ViT, told by the worlds' exact flow.
+# CMP on the small ViT, with the synthetic scenes' ground-truth flow.
 base: small/worlds
-description: CMP, small, minutes on two CPU cores
+description: CMP, minutes on two CPU cores
 method:
   name: cmp
   base_lr: 0.05

@@ -1,6 +1,6 @@
 # CroCo v2, small.
 base: small/worlds
-description: CroCo v2, small, minutes on two CPU cores
+description: CroCo v2, minutes on two CPU cores
 method:
   name: croco
   base_lr: 1.6e-2             # x 16/256 = 1e-3

@@ -1,6 +1,6 @@
 # DenseCL, small, on the ViT; model.timm takes a convolutional encoder, as the paper's.
 base: small/worlds
-description: DenseCL, small, minutes on two CPU cores
+description: DenseCL, minutes on two CPU cores
 method:
   name: densecl
   base_lr: 0.1

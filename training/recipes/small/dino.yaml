@@ -1,11 +1,11 @@
 # Two-frame DINO, small: what Midway is without its dynamics.
 base: small/worlds
-description: two-frame DINO, small, minutes on two CPU cores
+description: two-frame DINO, minutes on two CPU cores
 method:
   name: dino
   base_lr: 1.6e-2             # x 16/256 = 1e-3
   warmup_epochs: 1
-  teacher_momentum: 0.99      # so that 400 steps reach it
+  teacher_momentum: 0.99      # low, so that the teacher catches up within 400 steps
   weight_decay_end: 0.1
   drop_path: 0.0
   head: {hidden: 192, bottleneck: 48, prototypes: 512}

@@ -1,6 +1,6 @@
 # DynaMo itself, small: windows of whole frames, no augmentation.
 base: small/worlds
-description: the original DynaMo on windows of 4 frames, small, minutes on two CPU cores
+description: the original DynaMo on windows of 4 frames, minutes on two CPU cores
 method:
   name: dynamo_window
   base_lr: 1.0e-3

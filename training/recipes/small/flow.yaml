@@ -1,7 +1,7 @@
-# Flow for what the other small recipes export: start.weights=FOLDER. Of encoders without dynamics of their own, new ones
-# are made: start.dynamics=reinitialised.
+# Flow finetuning of another small recipe's export: start.weights=FOLDER. For an encoder without dynamics, add
+# start.dynamics=reinitialised.
 kind: flow
-description: flow finetuning of what the small recipes export, minutes on two CPU cores
+description: flow finetuning of a small recipe's export, minutes on two CPU cores
 steps: 300
 start:
   model:

@@ -1,7 +1,7 @@
-# As small/flow, with a small correlation head instead of the paper's: it is far better than standing still after three
-# hundred steps, where the DPT head has just begun.
+# Like small/flow, with a small correlation head instead of the paper's DPT. After 300 steps it is far better than zero
+# flow, while the DPT head has barely started to learn.
 kind: flow
-description: flow finetuning of what the small recipes export by a correlation head, minutes on two CPU cores
+description: flow finetuning of a small recipe's export with a correlation head, minutes on two CPU cores
 steps: 300
 start:
   model:

@@ -1,8 +1,8 @@
-# As small/flow_correlation, without being told how anything moves. The head starts from matches: how well flow explains
-# a frame tells the way within a pixel or two only. It reads frames alone, not the untrained network's dynamics.
+# Like small/flow_correlation, without ground truth. The head starts from feature matches, because the photometric loss
+# only has useful gradients within a pixel or two. It reads only the frames, not the untrained dynamics.
 kind: flow
 base: small/flow_correlation
-description: flow learned from frames alone, on synthetic scenes, about ten minutes on a CPU core
+description: unsupervised flow on synthetic scenes, about ten minutes on one CPU core
 steps: 1200
 data: {batch_size: 8, epoch_examples: 800}
 task:

@@ -1,6 +1,6 @@
-# FlowE, small, on the ViT, aligned by the worlds' exact flow.
+# FlowE on the small ViT, with the synthetic scenes' ground-truth flow.
 base: small/worlds
-description: FlowE, small, minutes on two CPU cores
+description: FlowE, minutes on two CPU cores
 method:
   name: flowe
   base_lr: 1.0e-3

@@ -1,11 +1,11 @@
 # Midway's dynamics on a frozen encoder, small: the bundled network's, which needs no download.
-description: dynamics on a frozen encoder, small, minutes on two CPU cores
+description: dynamics on a frozen encoder, minutes on two CPU cores
 steps: 400
 method:
   name: latent_dynamics
   base_lr: 1.6e-2             # x 16/256 = 1e-3
   warmup_epochs: 1
-  teacher_momentum: 0.99      # so that 400 steps reach it
+  teacher_momentum: 0.99      # low, so that the teacher catches up within 400 steps
   weight_decay_end: 0.1
   initial: {matching_std: 0.4, gate: -2}
 model:

@@ -1,11 +1,11 @@
 # Midway, small.
 base: small/worlds
-description: Midway, small, minutes on two CPU cores
+description: Midway, minutes on two CPU cores
 method:
   name: midway
   base_lr: 1.6e-2             # x 16/256 = 1e-3
   warmup_epochs: 1
-  teacher_momentum: 0.99      # so that 400 steps reach it
+  teacher_momentum: 0.99      # low, so that the teacher catches up within 400 steps
   weight_decay_end: 0.1
   drop_path: 0.0
   initial: {matching_std: 0.4, position_amplitude: 0.5, gate: -2, patch_embedding: normal}

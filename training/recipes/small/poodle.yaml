@@ -1,6 +1,6 @@
-# PooDLe, small, on the ViT, aligned by the worlds' exact flow.
+# PooDLe on the small ViT, with the synthetic scenes' ground-truth flow.
 base: small/worlds
-description: PooDLe, small, minutes on two CPU cores
+description: PooDLe, minutes on two CPU cores
 method:
   name: poodle
   base_lr: 1.0e-3

@@ -1,8 +1,7 @@
-# Segmentation from motion alone, small: the encoder that comes with the package learns to mark what moves in scenes of one
-# or two moving things, before a moving camera. It is told how
-# pixels move, and never where things are.
+# Moving-object segmentation, small: the bundled encoder learns to segment one or two moving objects in front of a moving
+# camera. It is given optical flow, but no masks.
 kind: segment_motion
-description: masks that explain flow (Guess What Moves), small, minutes on two CPU cores
+description: moving-object segmentation (Guess What Moves), minutes on two CPU cores
 steps: 200
 start: {weights: midway_pico}
 data:

@@ -1,11 +1,11 @@
 # T-CoRe, small.
 base: small/worlds
-description: T-CoRe, small, minutes on two CPU cores
+description: T-CoRe, minutes on two CPU cores
 method:
   name: tcore
   base_lr: 8.0e-3             # x sqrt(16/1024) = 1e-3
   warmup_epochs: 1
-  teacher_momentum: 0.99      # so that 400 steps reach it
+  teacher_momentum: 0.99      # low, so that the teacher catches up within 400 steps
   weight_decay_end: 0.1
   temperature_epochs: 2
   drop_path: 0.0

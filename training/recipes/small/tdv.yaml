@@ -1,6 +1,6 @@
 # TDV, small.
 base: small/worlds
-description: TDV, small, minutes on two CPU cores
+description: TDV, minutes on two CPU cores
 method:
   name: tdv
   base_lr: 1.0e-3

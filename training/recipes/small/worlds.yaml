@@ -1,9 +1,9 @@
-# What the small recipes share: scenes of textured things that move, and a small ViT. Not to be run by itself: a method's
-# own numbers are in its recipe.
-description: the scenes and the encoder that the small recipes share
+# Shared by the small recipes: scenes of moving textured objects, and a small ViT. Not meant to be run directly: each
+# method's hyperparameters are in its own recipe.
+description: the synthetic scenes and encoder shared by the small recipes; not meant to be run
 steps: 400
 method: {name: dino}
-# What follows the heads are sizes of dynamics: of Midway's, and of those that flow finetuning adds to the others.
+# The keys after num_heads size the dynamics: Midway's, or those that flow finetuning adds to other methods.
 model:
   {image_size: 64, patch_size: 8, embed_dim: 96, depth: 4, num_heads: 4, levels: [2, 1], num_motion_tokens: 4,
    motion_dim: 64, midway_depth: 2, midway_heads: 2, backward_heads: 4, predictor_depth: 2, predictor_heads: 4}
