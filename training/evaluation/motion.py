@@ -337,5 +337,5 @@ def motion_table(result: MotionEvaluation) -> Rows:
         [name, f"{each.j:.1f}", f"{each.j_by_frame:.1f}", f"{each.j_unaided:.1f}"]
         for name, each in result.numbers.items()
     ]
-    header = ["method", "J (best mask per video)", "J (best mask per frame)", "J (as predicted)"]
+    header = ["method", "J (assigned per video)", "J (assigned per frame)", "J (as predicted)"]
     return Rows(f"{result.dataset}, {part(result.videos, result.of, 'videos')}", header, rows)
