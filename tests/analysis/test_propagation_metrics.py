@@ -74,7 +74,7 @@ def test_an_object_found_where_the_truth_is_unknown_is_an_error_as_in_the_offici
 
 
 def test_masks_of_two_sizes_are_refused():
-    with pytest.raises(ValueError, match=r"of one size, got \(60, 80\) and \(5, 5\)"):
+    with pytest.raises(ValueError, match=r"got \(60, 80\) and \(5, 5\)"):
         region_similarity(rectangle(0, 0, 1, 1), np.zeros((5, 5), bool))
 
 
@@ -193,9 +193,9 @@ def test_objects_are_the_numbers_of_the_first_label_map():
 
 
 def test_nothing_to_score_is_said():
-    with pytest.raises(ValueError, match="there are no objects"):
+    with pytest.raises(ValueError, match="no objects"):
         davis_scores([])
-    with pytest.raises(ValueError, match="wanted at least 3"):
+    with pytest.raises(ValueError, match="at least 3"):
         statistics([])
 
 
@@ -239,9 +239,9 @@ def test_pck_is_the_mean_over_joints_of_the_share_within():
 
 
 def test_joints_of_two_shapes_or_none_at_all_are_refused():
-    with pytest.raises(ValueError, match="joints must be"):
+    with pytest.raises(ValueError, match=r"\(frames, joints, 2\)"):
         normalised_distances(np.zeros((2, 15, 2)), np.zeros((2, 14, 2)))
-    with pytest.raises(ValueError, match="no joint was found"):
+    with pytest.raises(ValueError, match="no joints"):
         pose_scores([[], []])
 
 
@@ -278,22 +278,22 @@ def test_arrays_of_matlab_files_are_read(matlab_file):
 
 
 def test_what_is_no_array_of_numbers_is_refused_with_what_there_is(matlab_file):
-    with pytest.raises(SampleError, match="no numbers called 'joints', only note, small, pos_img"):
+    with pytest.raises(SampleError, match="'joints', only note, small, pos_img"):
         read_mat_array(matlab_file, "joints")
-    with pytest.raises(SampleError, match="no numbers called 'note'"):
+    with pytest.raises(SampleError, match="array 'note'"):
         read_mat_array(matlab_file, "note")
 
 
 def test_a_cut_off_file_is_broken(matlab_file):
     matlab_file.write_bytes(matlab_file.read_bytes()[:-20])
-    with pytest.raises(SampleError, match="is broken"):
+    with pytest.raises(SampleError, match="is damaged"):
         read_mat_array(matlab_file, "pos_img")
 
 
 @pytest.mark.parametrize("content", [b"", b"\x89HDF\r\n", b"MATLAB 4" + bytes(200)])
 def test_files_of_other_versions_are_refused(tmp_path, content):
     (tmp_path / "joints.mat").write_bytes(content)
-    with pytest.raises(SampleError, match="not a MATLAB file of version 5"):
+    with pytest.raises(SampleError, match="version 5"):
         read_mat_array(tmp_path / "joints.mat", "pos_img")
 
 

@@ -82,7 +82,7 @@ def test_tiles_without_an_overlap_are_stored_with_the_one_that_is_used(flow_net)
 
 
 def test_an_overlap_without_tiles_is_refused(flow_net):
-    with pytest.raises(ValueError, match=r"overlap 0\.9 is of tiles, and none are asked for"):
+    with pytest.raises(ValueError, match=r"overlap=0\.9.*--tile"):
         NetworkFlow(flow_net, overlap=0.9)
 
 
@@ -284,9 +284,9 @@ def test_peers_are_built_by_name_in_order(tiny_net):
 @pytest.mark.parametrize(
     ("names", "message"),
     [
-        (["raft"], "there is no baseline 'raft'; there are: zero, matching, dis, raft_large, raft_small, ptlflow:NAME"),
-        (["matching"], "matching compares features of a network; give a model"),
-        (["zero=file.pth"], "there is no baseline 'zero=file.pth'; there are: zero"),
+        (["raft"], "'raft'.*zero, matching, dis, raft_large, raft_small, ptlflow:NAME"),
+        (["matching"], "matching.*--model"),
+        (["zero=file.pth"], "'zero=file.pth'.*zero"),
         (["raft_large"], r"raft_large were not found at .*raft_large_C_T_SKHT_V2-\w+\.pth: pass a"),
         (["zero", "raft_small"], "raft_small were not found"),
     ],

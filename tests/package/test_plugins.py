@@ -75,6 +75,6 @@ def test_a_name_is_given_once(monkeypatch):
         register_checkpoint(type(entry)("midway_pico", "Mine.", ("features",), {}, repo_id="you/it"))
     with pytest.raises(ValueError, match="weights of others come from a Hugging Face repository"):
         register_checkpoint(type(entry)("mine", "Mine.", ("features",), {}))
-    with pytest.raises(ValueError, match="there is a flow data set 'middlebury/train' already"):
+    with pytest.raises(ValueError, match="'middlebury/train' is already registered"):
         register_flow_dataset("middlebury/train", FlowSet("Mine", "anywhere", lambda root: ()))
     assert set(FLOW_DATASETS) == set(datasets._SETS)

@@ -231,7 +231,7 @@ def test_splits_are_no_classes_wherever_they_lie(tmp_path, files, split):
 
 def test_splits_without_one_to_train_on_are_named(tmp_path):
     make(tmp_path, "test/cat/0.png", "valid/cat/0.png")
-    with pytest.raises(ValueError, match="holds test and valid; wanted a split to train and one to test on"):
+    with pytest.raises(ValueError, match="test and valid"):
         read_pictures(tmp_path)
 
 

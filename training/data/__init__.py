@@ -1,1 +1,1 @@
-"""Training data: clips of videos, packs and synthetic scenes, their views, and labelled data sets."""
+"""Training data: clips of videos, packs and synthetic scenes, their views, and labelled datasets."""

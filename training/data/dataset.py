@@ -46,7 +46,7 @@ class Rejection(NamedTuple):
 
 
 class TooManyRejectedError(RuntimeError):
-    """More of the data is unreadable than `data.max_rejected` allows: the rest would be another data set."""
+    """More of the data is unreadable than `data.max_rejected` allows: the rest would be another dataset."""
 
 
 class Quarantine:

@@ -145,7 +145,7 @@ def labelled(scenes: WorldPairs, task: Task) -> dict[str, Tensor]:
     """Return what a task learns from: frames in grey levels, and the ground truth.
 
     Flow: `source` and `target` (B, 3, H, W), `flow` (B, 2, H, W), `valid` and `occluded` (B, H, W); points that become
-    occluded are valid too, as in the published data sets. Segmentation: `image` (B, 3, H, W) and `labels` (B, H, W).
+    occluded are valid too, as in the published datasets. Segmentation: `image` (B, 3, H, W) and `labels` (B, H, W).
     """
     if task == "segmentation":
         return {"image": scenes.first, "labels": scenes.labels}

@@ -49,8 +49,8 @@ Get them with a tool of your choice, subject to its and YouTube's terms, and put
 
 - Published at 3840x2160 and 60 frames per second, 59 min (wildlife) to 2 h 55 (bangkok), 1 h 38 on average.
 - The paper trains on Venice alone, at 720p and 30 frames per second: that copy is enough, and cheaper to decode.
-- List of ids: the data set `shawshankvkt/Walking_Tours` on the Hugging Face Hub, whose card also names the licence.
-- Faces and number plates are in the pictures; whether to blur them before training is for you to decide.
+- List of ids: the dataset `shawshankvkt/Walking_Tours` on the Hugging Face Hub, whose card also names the licence.
+- The videos show faces and number plates; decide whether to blur them before training.
 
 Then run this command again with the folder; and `pack` the videos before training:
 seeking in hours of video is slow."""

@@ -1,1 +1,1 @@
-"""The training loop and its safety: knows no method, no task and no data set."""
+"""The training loop and its safety: knows no method, no task and no dataset."""

@@ -152,7 +152,7 @@ class Derived:
 
 @dataclass(frozen=True)
 class Plan:
-    """How a configuration comes out on a data set and a number of processes."""
+    """How a configuration comes out on a dataset and a number of processes."""
 
     run_length: RunLength  # steps, epochs and batch of the run
     lr_batch_size: int  # pairs per step that the learning rate is scaled by

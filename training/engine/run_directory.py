@@ -121,7 +121,7 @@ class RunDirectory:
     def _check_data(self, fingerprint: Mapping[str, Any]) -> None:
         if self._data.exists():
             old, new = (self._run.comparable(found) for found in (self._read_data()["fingerprint"], fingerprint))
-            refuse_changes(differences(old, new, "data"), what="data set", where=self.path)
+            refuse_changes(differences(old, new, "data"), what="dataset", where=self.path)
 
 
 def read_config(file: Path) -> dict[str, Any]:

@@ -270,10 +270,10 @@ class DynamicsEvaluation:
 
     dataset: str
     pairs: int  # that were measured
-    of: int  # that the data set has
+    of: int  # that the dataset has
     short_side: int | None  # what frames were resized to; None: they were read as they are
     resolutions: dict[str, int]  # how many pairs there are of each size of frames, `HxW`
-    occlusions: bool  # whether the data set says what is occluded; patches that leave the frame never count
+    occlusions: bool  # whether the dataset says what is occluded; patches that leave the frame never count
     readers: dict[str, ReaderResult]
 
 

@@ -180,14 +180,14 @@ class PixelErrors:
 
 @dataclass(frozen=True)
 class FlowResult:
-    """Numbers of one estimator on one data set; NaN where no pixel counts.
+    """Numbers of one estimator on one dataset; NaN where no pixel counts.
 
     Names are `epe`, `l1`, `bad_0.5`, `bad_1`, `bad_3`, `bad_5`, `fl_all` over all valid pixels, and `REGION/epe` and so
     on over some of them: `speed_0_10`, `speed_10_40`, `speed_40` (true displacement in pixels), `occluded` and
-    `visible` (where the data set says). EPE and L1 are in pixels, all others in percent.
+    `visible` (where the dataset says). EPE and L1 are in pixels, all others in percent.
     """
 
-    pooled: dict[str, float]  # every pixel of the data set counts alike
+    pooled: dict[str, float]  # every pixel of the dataset counts alike
     per_image: dict[str, float]  # every image counts alike: the mean of the images' means
     sequences: dict[str, dict[str, float]]  # pooled numbers per sequence
     pixels: dict[str, int]  # that counted, per region
@@ -312,7 +312,7 @@ class FlowEvaluation:
 
     dataset: str
     pairs: int  # that were measured
-    of: int  # that the data set has
+    of: int  # that the dataset has
     resolutions: dict[str, int]  # how many pairs there are of each size of frames, `HxW`
     estimators: dict[str, EstimatorResult]
 

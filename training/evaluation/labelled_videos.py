@@ -65,12 +65,12 @@ class LabelledSequence:
 
 @dataclass(frozen=True)
 class SequenceSet:
-    """A data set of labelled videos; see `Dataset`."""
+    """A dataset of labelled videos; see `Dataset`."""
 
     name: str  # such as `davis2017/val`
     task: str  # what is measured: `davis`, `vip`, `jhmdb` or `motion`
     sequences: tuple[LabelledSequence, ...]
-    expected: int  # videos of the data set as it is published
+    expected: int  # videos of the dataset as it is published
     wanted: tuple[str, ...] = ()  # files and folders that should be there and are not, found while listing
 
     def __len__(self) -> int:
@@ -278,11 +278,11 @@ PROPAGATED: dict[str, Callable[[Path], SequenceSet]] = {
     "vip": vip_sequences,
     "jhmdb": jhmdb_sequences,
 }
-"""Data sets whose labels are followed, by name."""
+"""Datasets whose labels are followed, by name."""
 MOVING: dict[str, Callable[[Path], SequenceSet]] = {
     "davis2016/val": lambda root: davis_sequences(root, binary=True),
     "davis2016/train": lambda root: davis_sequences(root, split="train", binary=True),
     "stv2": stv2_sequences,
     "fbms": fbms_sequences,
 }
-"""Data sets of which it is known what moves, by name."""
+"""Datasets of which it is known what moves, by name."""

@@ -58,7 +58,7 @@ class Options(TypedDict, total=False):
     """Folder for results.json, a line per measurement, and pictures/. An interrupted evaluation resumes from it."""
 
     limit: int | None
-    """Largest number of items, evenly spread over the data set."""
+    """Largest number of items, evenly spread over the dataset."""
 
     pictures: int
     """Number of items to draw, with `out`; default: 8."""
@@ -102,7 +102,7 @@ def evaluate(
     protocol: Mapping[str, Any] | None = None,
     **options: Unpack[Options],
 ) -> T:
-    """Evaluate methods on the items of a data set, except where the folder holds the result.
+    """Evaluate methods on the items of a dataset, except where the folder holds the result.
 
     Args:
         task: One of `KINDS`.
@@ -165,7 +165,7 @@ def chosen_items(dataset: Dataset[Any], limit: int | None = None) -> list[int]:
     """Return the indices of the items to evaluate, at most `limit`, evenly spread.
 
     Raises:
-        ValueError: The data set is empty, or the limit is below 1.
+        ValueError: The dataset is empty, or the limit is below 1.
     """
     if limit is not None and limit < 1:
         raise ValueError(f"limit must be at least 1, got {limit}")
@@ -336,7 +336,7 @@ class Rows:
 
 
 def part(measured: int, of: int, what: str) -> str:
-    """Format how much of a data set was evaluated."""
+    """Format how much of a dataset was evaluated."""
     return f"{measured} {what}" if measured == of else f"{measured} of {of} {what}"
 
 

@@ -107,7 +107,7 @@ class WorldVideos:
 
 
 def open_moving_videos(name: str, root: Path) -> SequenceSet:
-    """Open a data set by its name."""
+    """Open a dataset by its name."""
     if name not in MOVING:
         raise ValueError(f"unknown dataset {name!r}; choose from: world, {', '.join(MOVING)}")
     return MOVING[name](root)
@@ -246,7 +246,7 @@ class MotionEvaluation:
 
     dataset: str
     videos: int  # that were measured
-    of: int  # that the data set has
+    of: int  # that the dataset has
     numbers: dict[str, MotionScores]  # by maker
     settings: dict[str, dict[str, Any]]  # what they depend on, by maker
     flow: dict[str, Any]  # who told how frames move

@@ -272,7 +272,7 @@ class PropagationEvaluation:
     dataset: str
     task: str  # `davis`, `vip` or `jhmdb`
     sequences: int  # videos that were measured
-    of: int  # that the data set has
+    of: int  # that the dataset has
     propagation: dict[str, Any]  # the protocol, its name first, with the normalisation that the encoder's frames got
     numbers: DavisScores | SegmentationResult | PoseScores  # DAVIS: J&F, J, F. VIP: mIoU. JHMDB: PCK. In percent
     encoder: str  # what tables call the encoder

@@ -115,7 +115,7 @@ def statistics(values: Sequence[float]) -> Statistics:
 
 
 def davis_scores(objects: Iterable[Mapping[str, Sequence[float]]]) -> DavisScores:
-    """Return the numbers of a data set: of every object of every sequence, values `j` and `f` as for `statistics`."""
+    """Return the numbers of a dataset: of every object of every sequence, values `j` and `f` as for `statistics`."""
     objects = list(objects)
     if not objects:
         raise ValueError("no objects to score; the first label map of a sequence must mark them with values above 0")
@@ -173,7 +173,7 @@ def normalised_distances(found: np.ndarray, truth: np.ndarray) -> list[list[floa
 
 
 def pose_scores(distances: Sequence[Sequence[float]]) -> PoseScores:
-    """Return PCK of a data set, given the distances of each joint in all videos together."""
+    """Return PCK of a dataset, given the distances of each joint in all videos together."""
     counted = [np.asarray(of_joint) for of_joint in distances if len(of_joint)]
     if not counted:
         raise ValueError("no joints to score after the first frame")

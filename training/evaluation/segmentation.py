@@ -50,7 +50,7 @@ logger = logging.getLogger("midway_hub")
 
 @dataclass(frozen=True)
 class SegmentationResult:
-    """Numbers of one network on one data set, in percent; NaN where nothing counts."""
+    """Numbers of one network on one dataset, in percent; NaN where nothing counts."""
 
     miou: float  # mean over classes that occur (in truth or prediction) of intersection over union
     accuracy: float  # share of the labelled pixels that are right (mmsegmentation's aAcc)
@@ -62,7 +62,7 @@ class SegmentationResult:
 
 
 class SegmentationMeter:
-    """Accumulates a confusion matrix over a data set; meters of several processes can be merged."""
+    """Accumulates a confusion matrix over a dataset; meters of several processes can be merged."""
 
     def __init__(self, classes: Sequence[str]) -> None:
         self.classes = tuple(classes)
@@ -137,11 +137,11 @@ def _mean(values: Any) -> float:
 
 
 class ClassMismatchError(ValueError):
-    """A head's classes are not those of a data set; the message says how they differ."""
+    """A head's classes are not those of a dataset; the message says how they differ."""
 
 
 def check_classes(head: Sequence[str], dataset: Sequence[str], *, name: str) -> list[str]:
-    """Compare the classes of a head with those of a data set called `name`, in order.
+    """Compare the classes of a head with those of a dataset called `name`, in order.
 
     Returns:
         One line per class of another name, for a warning: the classes may be the same under other names.
@@ -179,10 +179,10 @@ class SegmentationEvaluation:
 
     dataset: str
     pictures: int  # that were measured
-    of: int  # that the data set has
+    of: int  # that the dataset has
     numbers: SegmentationResult
     settings: dict[str, Any]  # what the numbers depend on: weights, head, resizing, window, precision, device
-    differing_names: list[str]  # classes that head and data set call differently
+    differing_names: list[str]  # classes that head and dataset call differently
 
 
 def evaluate_segmentation(

@@ -153,7 +153,7 @@ def _restored(config: AnyConfig, run_dir: Path) -> MidwayNetwork:
 class Evaluating:
     """The configuration's measurements as one of the engine's probes.
 
-    `open` opens a data set by its name, when it is first needed, and returns what measures a network on it.
+    `open` opens a dataset by its name, when it is first needed, and returns what measures a network on it.
     """
 
     name = EVALUATION
@@ -165,7 +165,7 @@ class Evaluating:
         self._probes: dict[str, Callable[[Any], dict[str, float]]] = {}
 
     def __call__(self, trainable: Trainable) -> dict[str, float]:
-        """Measure what is being trained; of several data sets each by its name, and the mean as if of one."""
+        """Measure what is being trained; of several datasets each by its name, and the mean as if of one."""
         self._probes = self._probes or {name: self._open(name) for name in self._names}
         model = cast(base.Task, trainable).network.model
         found = {name: probe(model) for name, probe in self._probes.items()}

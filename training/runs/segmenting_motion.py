@@ -148,7 +148,7 @@ class SegmentingMotion(TrainingRun[MotionConfig]):
             strip([("frame 1", frame), *flows]).save(folder / f"{index}.jpg", quality=85)
 
     def _open(self, name: str) -> Callable[[Any], dict[str, float]]:
-        """Return what measures J, from 0 to 1, on a data set of videos with masks."""
+        """Return what measures J, from 0 to 1, on a dataset of videos with masks."""
         evaluation, size = self.config.evaluation, min(self.config.data.size)
         videos: motion.MovingVideos
         if name == "world":

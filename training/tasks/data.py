@@ -1,4 +1,4 @@
-"""The `data` section of a finetuning run: labelled examples, from data sets or from synthetic scenes."""
+"""The `data` section of a finetuning run: labelled examples, from datasets or from synthetic scenes."""
 
 from __future__ import annotations
 
@@ -213,7 +213,7 @@ class FlowData(TaskData):
         return self.world.size if self.source == "world" else self.crop
 
     def held_out(self, name: str, root: Path | None, limit: int) -> flow.FlowDataset:
-        """Open what is measured on during training: held-out synthetic scenes, or a data set by its name."""
+        """Open what is measured on during training: held-out synthetic scenes, or a dataset by its name."""
         if name == "world":
             return flow.WorldFlow(self.world, held_out_seeds(limit))
         if name == flow.PhotographedFlow.name:
@@ -231,7 +231,7 @@ class FlowData(TaskData):
 
 
 class FlowExamples:
-    """Augmented pairs of frames for `SupervisedBatches`: of a data set, or of videos, whose flow nobody knows.
+    """Augmented pairs of frames for `SupervisedBatches`: of a dataset, or of videos, whose flow nobody knows.
 
     Every turn of a video draws another pair; `crop` is the height and width of an example.
     """
@@ -351,7 +351,7 @@ class SegmentationData(TaskData):
         return self.world.size if self.source == "world" else self.pipeline.crop
 
     def held_out(self, name: str, root: Path | None, limit: int) -> SegmentationDataset:
-        """Open what is measured on during training: held-out synthetic scenes, or a data set by its name."""
+        """Open what is measured on during training: held-out synthetic scenes, or a dataset by its name."""
         if name == "world":
             return WorldSegmentation(self.world, held_out_seeds(limit))
         return self._open(name, root or self.root, "evaluation")
@@ -378,7 +378,7 @@ class SegmentationData(TaskData):
 
 
 class SegmentationExamples:
-    """Augmented pictures of a data set for `SupervisedBatches`; `padding` is the colour of what lies beyond an edge."""
+    """Augmented pictures of a dataset for `SupervisedBatches`; `padding` is the colour of what lies beyond an edge."""
 
     def __init__(
         self, dataset: SegmentationDataset, pipeline: SegmentationPipeline, *, padding: Colour = PADDING

@@ -126,7 +126,7 @@ class SegmentationTask(Task):
 def head_config(
     settings: SegmentationSettings, classes: Sequence[str], palette: Sequence[Sequence[int]]
 ) -> SegmentationHeadConfig:
-    """Return the head for a data set's classes."""
+    """Return the head for a dataset's classes."""
     return SegmentationHeadConfig.of(
         {**settings.head, "classes": tuple(classes), "palette": tuple(map(tuple, palette))}
     )

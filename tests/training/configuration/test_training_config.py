@@ -85,7 +85,7 @@ def test_a_key_of_the_recipe_can_be_taken_out():
         == load_config("smoke").engine.__class__().log_every
     )
     for unknown in ("~method.nope", "~nope.nope", "~nope"):
-        with pytest.raises(ConfigError, match=f"{unknown} takes a key out that the recipe does not have"):
+        with pytest.raises(ConfigError, match="cannot remove"):
             load_config("smoke", [unknown])
 
 
@@ -112,14 +112,14 @@ def test_a_recipe_of_ones_own_may_be_a_file(tmp_path):
         ("model.embd_dim=48", r"unknown key 'model\.embd_dim'; did you mean 'model\.embed_dim'\?"),
         ("data.workers=many", r"data\.workers: .*integer.*got 'many'"),
         ("data.workers=-1", r"data\.workers: .*greater than or equal to 0, got -1"),
-        ("method.name=jepa", r"method\.name is 'jepa'; there are: cmp, croco, densecl, dino, dora"),
+        ("method.name=jepa", r"'jepa'.*cmp, croco, densecl, dino, dora"),
         ("model.embed_dim=50", r"embed_dim 50 is not a multiple of num_heads 4"),
         ("epochs=3", r"exactly one of epochs and steps, got epochs=3 and steps=30; set the other to null"),
         ("data.source=videos", r"data\.source=videos needs data\.path"),
-        ("data.gap.frames=[30,15]", r"0 < least <= most"),
+        ("data.gap.frames=[30,15]", "0 < min <= max"),
         ("engine.precision=fp8", r"engine\.precision: .*'fp32', 'bf16', 'fp16' or 'auto'.*got 'fp8'"),
-        ("data.gap.frames=[1, 3", r"cannot read the override data\.gap\.frames=\[1, 3"),
-        ("nonsense", r"'nonsense' is not an override; write section\.key=value"),
+        ("data.gap.frames=[1, 3", r"override data\.gap\.frames=\[1, 3"),
+        ("nonsense", r"'nonsense'.*section\.key=value"),
     ],
 )
 def test_what_is_wrong_in_a_configuration_is_named(override, wanted):
@@ -146,7 +146,7 @@ def test_a_recipe_of_another_kind_is_refused():
 
 def test_a_file_that_is_no_mapping_is_refused(tmp_path):
     (tmp_path / "list.yaml").write_text("- 1\n")
-    with pytest.raises(ValueError, match="holds list; a recipe is a YAML mapping"):
+    with pytest.raises(ValueError, match=r"YAML mapping.*got list"):
         load_config(tmp_path / "list.yaml")
 
 
@@ -230,7 +230,7 @@ def test_the_home_folder_is_found_in_every_path_of_overrides_and_files(tmp_path,
 
 
 def test_an_unknown_users_home_folder_is_named():
-    with pytest.raises(ConfigError, match="a user that this machine does not know"):
+    with pytest.raises(ConfigError, match="no such user"):
         load_config("smoke", ["data.source=videos", "data.path=~nobody-of-this-name/v"])
 
 
@@ -252,17 +252,17 @@ def test_a_number_is_the_same_in_a_file_and_as_an_override(tmp_path, written, va
         ("model.mlp_ratio=wide", r"model\.mlp_ratio: .*number.*got 'wide'"),
         ("model.initializer_range=.nan", r"model\.initializer_range: .*finite"),
         ("model.mlp_ratio=.inf", r"model\.mlp_ratio: .*finite"),
-        ("model.depth=true", r"model\.depth: a truth value is not a number"),
-        ("model.levels=[true]", r"model\.levels: a truth value is not a number"),
+        ("model.depth=true", r"model\.depth: .*boolean"),
+        ("model.levels=[true]", r"model\.levels: .*boolean"),
         ("model.levels=[a]", r"model\.levels\.0: .*integer.*got 'a'"),
         ("model.depth=2.5", r"model\.depth: .*integer.*got 2\.5"),
         ("model.gating=3", r"model\.gating: .*boolean"),
         ("model.dynamics=false", r"leave dynamics out of the model"),
-        ("steps=true", r"steps: a truth value is not a number"),
+        ("steps=true", r"steps: .*boolean"),
         ("method.base_lr=.inf", r"method\.base_lr: .*finite"),
-        ("steps.x=1", r"steps\.x lies below steps, which is 30 and no section"),
-        ("model..depth=1", r"is not an override"),
-        ("data.gap={frames: [1, 2], frames: [2, 3]}", r"'frames' stands twice"),
+        ("steps.x=1", r"steps\.x: steps is the value 30"),
+        ("model..depth=1", "invalid override"),
+        ("data.gap={frames: [1, 2], frames: [2, 3]}", "duplicate key 'frames'"),
     ],
 )
 def test_every_number_is_typed(override, wanted):
@@ -294,7 +294,7 @@ def test_a_number_of_a_head_is_typed_in_a_file(tmp_path):
 
 def test_a_number_where_a_file_should_hold_text_says_to_quote_it(tmp_path):
     (tmp_path / "mine.yaml").write_text("base: smoke\ndata: {source: videos, path: 012}\n")
-    with pytest.raises(ConfigError, match=r"data\.path: .*got 12; text that looks like one needs quotes"):
+    with pytest.raises(ConfigError, match=r"data\.path: .*got 12.*quotes"):
         load_config(tmp_path / "mine.yaml")
 
 
@@ -309,7 +309,7 @@ def test_a_number_where_a_file_should_hold_text_says_to_quote_it(tmp_path):
 )
 def test_a_recipe_with_a_doubled_key_is_refused(tmp_path, text):
     (tmp_path / "mine.yaml").write_text(text)
-    with pytest.raises(ValueError, match=r"mine\.yaml: the key '\w+' stands twice, in lines? \d"):
+    with pytest.raises(ValueError, match=r"mine\.yaml: duplicate key '\w+' on lines? \d"):
         load_config(tmp_path / "mine.yaml")
 
 
@@ -348,9 +348,9 @@ def test_a_run_may_become_longer_in_what_it_is_counted_in_and_never_shorter():
     old = load_config("smoke")
     assert lengthened(old, load_config("smoke", ["engine.log_every=1"])) is None
     assert lengthened(old, load_config("smoke", ["steps=60"])).startswith("steps: 30 -> 60")
-    with pytest.raises(ConfigError, match="30 steps long; it can continue for longer, not stop at steps=7"):
+    with pytest.raises(ConfigError, match=r"steps=7.*30"):
         lengthened(old, load_config("smoke", ["steps=7"]))
-    with pytest.raises(ConfigError, match=r"counted in steps; make it longer with steps=N"):
+    with pytest.raises(ConfigError, match="steps=N"):
         lengthened(old, load_config("smoke", ["steps=null", "epochs=2"]))
 
 
@@ -363,7 +363,7 @@ def test_options_of_a_data_set_are_read_as_overrides_are():
         "size": "short:240",
         "name": "*.png",
     }
-    with pytest.raises(ValueError, match="--set takes name=value, got 'x'"):
+    with pytest.raises(ValueError, match=r"--set .*got 'x'"):
         parsed_options(["x"])
 
 

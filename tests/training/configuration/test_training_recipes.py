@@ -69,7 +69,7 @@ def test_every_ablation_is_a_100_epoch_run_on_two_gpus_and_differs_in_model_or_m
 
 def test_the_base_row_of_table_3_is_dino_and_says_that_this_is_an_inference():
     assert pretraining("table3_row1_base").method.name == "dino"
-    assert "an inference" in read_recipe("paper/table3_row1_base")["description"]
+    assert "inferred" in read_recipe("paper/table3_row1_base")["description"]
 
 
 def test_walking_tours_runs_300_epochs_where_the_recipe_says_so():
@@ -111,7 +111,7 @@ def test_batches_that_are_in_doubt_are_named_in_recipe_and_card(recipe, card, it
 
     assert batch() == pairs
     assert batch(paper_s) == 200
-    assert f"{pairs} pairs a step (Table 8 says 200)" in pretraining(recipe).description
+    assert f"{pairs} pairs per step (Table 8 says 200)" in pretraining(recipe).description
     text = " ".join(card_of(card).split())
     assert f"Pairs per step: {pairs} by the released recipe" in text
     assert "200 by the paper's Table 8; which of them ran is not known" in text

@@ -49,11 +49,11 @@ def test_a_value_that_is_none_of_these_is_text_as_it_stands(text):
 @pytest.mark.parametrize(
     ("text", "wanted"),
     [
-        ("a: 1\nb: 2\na: 3\n", "'a' stands twice, in lines 1 and 3"),
-        ("m:\n  h: {p: 1, q: 2, p: 3}\n", "'p' stands twice, in line 2"),
-        ("- x: 1\n- y: 1\n  z: {k: [{d: 1,\n    d: 2}]}\n", "'d' stands twice, in lines 3 and 4"),
-        ("a: 1\n'a': 2\n", "'a' stands twice, in lines 1 and 2"),
-        ("data:\n  path: x\nengine: {}\n\ndata: {workers: 2}\n", "'data' stands twice, in lines 1 and 5"),
+        ("a: 1\nb: 2\na: 3\n", "'a' on lines 1 and 3"),
+        ("m:\n  h: {p: 1, q: 2, p: 3}\n", "'p' on line 2"),
+        ("- x: 1\n- y: 1\n  z: {k: [{d: 1,\n    d: 2}]}\n", "'d' on lines 3 and 4"),
+        ("a: 1\n'a': 2\n", "'a' on lines 1 and 2"),
+        ("data:\n  path: x\nengine: {}\n\ndata: {workers: 2}\n", "'data' on lines 1 and 5"),
     ],
 )
 def test_a_doubled_key_is_an_error_at_every_depth_that_names_both_lines(text, wanted):
@@ -70,7 +70,7 @@ def test_a_merged_mapping_may_be_overridden():
     ("content", "wanted"),
     [
         (b"\0" * 100, r"the character '\\x00' at position 0"),
-        (b"a: [1,\nb", "is not valid YAML in line 2"),
+        (b"a: [1,\nb", "is not valid YAML at line 2"),
         (b"a: *nobody", "undefined alias"),
         (b"a: !thing 1", "'!thing'"),
         (b"a: \xff", r"not UTF-8 text \(byte 3\)"),
@@ -102,7 +102,7 @@ def test_what_is_written_reads_back_the_same_by_every_reader(value):
 
 @pytest.mark.parametrize("text", ["a: &x {b: *x}\n", "&x [*x]\n", "a: &x\n  - b: [1, *x]\n", "&x {<<: *x}\n"])
 def test_a_value_that_holds_itself_is_refused_in_a_sentence(text):
-    with pytest.raises(YamlError, match=r"mine.yaml: the value in line \d+ holds itself by an alias; write out"):
+    with pytest.raises(YamlError, match=r"mine.yaml: .*line \d+ refers to itself"):
         parse_yaml(text, "mine.yaml")
 
 
@@ -110,7 +110,7 @@ def test_a_value_that_holds_itself_is_refused_in_a_sentence(text):
 def test_aliases_of_aliases_that_have_no_end_are_refused_before_they_are_written_out(many):
     lines = ["a0: &a0 {k: 1}"]
     lines += [f"a{n}: &a{n} " + many.format(", ".join([f"*a{n - 1}"] * 10)) for n in range(1, 9)]
-    with pytest.raises(YamlError, match=r"line 7 holds more than 1,000,000 values, counting every alias"):
+    with pytest.raises(YamlError, match=r"line 7 .*1,000,000 values"):
         parse_yaml("\n".join(lines), "mine.yaml")
 
 
@@ -130,9 +130,9 @@ def test_aliases_that_do_not_multiply_are_what_they_stand_for():
         ("pattern: *\n", "needs quotes"),
         ("name: &\n", "needs quotes"),
         ("a: *nothing\n", "needs quotes"),
-        ("a:\n\tb: 1\n", "indented with spaces"),
-        ("a: !!bool maybe\n", "not what its !!tag says"),
-        ("a: !!timestamp noon\n", "not what its !!tag says"),
+        ("a:\n\tb: 1\n", "with spaces"),
+        ("a: !!bool maybe\n", "!!tag"),
+        ("a: !!timestamp noon\n", "!!tag"),
         ("a: !!int twelve\n", ": .*twelve"),
     ],
 )

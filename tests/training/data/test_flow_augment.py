@@ -336,5 +336,5 @@ def test_a_crop_without_pixels_is_refused():
 
 
 def test_a_range_the_wrong_way_round_is_refused():
-    with pytest.raises(ValidationError, match=r"scale is a range \[least, most\]"):
+    with pytest.raises(ValidationError, match="scale must be a range"):
         FlowAugment(scale=(0.5, -0.2))

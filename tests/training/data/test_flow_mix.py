@@ -67,7 +67,7 @@ def test_an_entry_is_the_pair_of_its_part(roots):
         *(f"world {seed}" for seed in held_out_seeds(2)),
     ]
     np.testing.assert_array_equal(mix[4].flow, chairs[1].flow)
-    with pytest.raises(IndexError, match="entries 0 to 7, got 8"):
+    with pytest.raises(IndexError, match="index 8 is out of range for 8"):
         mix[8]
 
 
@@ -90,14 +90,14 @@ def test_a_mixture_is_sparse_if_a_part_is(roots, tmp_path):
 
 
 def test_a_part_without_folder_says_which_setting_gives_it():
-    with pytest.raises(ValueError, match=r"chairs/train: no folder is given; set roots\.chairs"):
+    with pytest.raises(ValueError, match=r"chairs/train .*roots\.chairs"):
         build_flow_mix(FlowMixSettings(parts=ABLATION_MIX, roots={}))
 
 
 def test_unknown_names_are_refused_when_settings_are_read():
     with pytest.raises(ValidationError, match="did you mean 'chairs/train'"):
         FlowPart(name="chairs/trian")
-    with pytest.raises(ValidationError, match="roots has chair; there are chairs"):
+    with pytest.raises(ValidationError, match=r"roots: chair; .*chairs"):
         FlowMixSettings(roots={"chair": "."})
 
 
@@ -139,7 +139,7 @@ def test_missing_files_are_counted_and_named_before_training(tmp_path, roots, ca
         ("sintel/subtrain/clean", 2, 2),
         ("chairs/train", 3, 0),
     ]
-    assert "chairs/train: 3 pairs, all files are there" in caplog.text
+    assert "chairs/train: 3 pairs, no files missing" in caplog.text
 
 
 def test_many_missing_files_are_named_in_part(tmp_path):

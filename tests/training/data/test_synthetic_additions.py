@@ -205,10 +205,10 @@ def test_a_warped_clip_stays_exact_to_its_end():
 @pytest.mark.parametrize(
     ("share", "message"),
     [
-        ({"world": {"size": [32, 32]}}, r"scenes of a mixture have one size, \(64, 80\), got \(32, 32\)"),
+        ({"world": {"size": [32, 32]}}, r"\(64, 80\), got \(32, 32\)"),
         ({"world": {"colour": 1}}, "colour"),
         ({"weight": 0}, "greater than 0"),
-        ({"world": {"objects": [3, 1]}}, "objects is a range"),
+        ({"world": {"objects": [3, 1]}}, "objects must be a range"),
     ],
 )
 def test_shares_that_make_no_scene_are_refused(share, message):

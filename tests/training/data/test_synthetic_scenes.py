@@ -183,7 +183,7 @@ def test_a_fingerprint_is_json_and_tells_sources_apart():
 def test_a_source_refuses_what_it_does_not_have():
     with pytest.raises(ValueError, match="length=0"):
         WorldSource(WORLD, length=0)
-    with pytest.raises(IndexError, match="items 0 to 9999, got 10000"):
+    with pytest.raises(IndexError, match="index 10000 is out of range"):
         WorldSource(WORLD).seeds(10_000, 1, np.random.default_rng())
 
 
@@ -240,7 +240,7 @@ def test_photographs_become_tiles(tmp_path):
 
 def test_a_folder_without_photographs_is_refused(tmp_path):
     settings = WORLD.model_copy(update={"textures": TextureSettings(tiles=4, tile_size=64, photographs=tmp_path)})
-    with pytest.raises(FileNotFoundError, match=r"no picture .* in .*name a folder of pictures or null"):
+    with pytest.raises(FileNotFoundError, match=r"textures\.photographs: no readable images"):
         render_pairs(settings, [0])
 
 
@@ -302,21 +302,21 @@ def test_a_sheet_shows_five_pictures_per_scene():
     ("section", "values", "message"),
     [
         (WorldSettings, {"size": (8, 64)}, "at least 16 x 16 pixels, got 8 x 64"),
-        (WorldSettings, {"size": (32, 128)}, "not be longer than 3 to 1, got 32 x 128"),
-        (WorldSettings, {"objects": (3, 2)}, r"objects is a range \[least, most\] within \[0, 29\], got \[3, 2\]"),
-        (WorldSettings, {"objects": (0, 30)}, "objects is a range"),
-        (WorldSettings, {"object_radius": (0.5, 0.2)}, "object_radius is a range"),
-        (WorldSettings, {"depth": (0.1, 2)}, r"depth is a range \[least, most\] within \[1, 100\]"),
+        (WorldSettings, {"size": (32, 128)}, "3:1, got 32 x 128"),
+        (WorldSettings, {"objects": (3, 2)}, r"objects .*within \[0, 29\], got \[3, 2\]"),
+        (WorldSettings, {"objects": (0, 30)}, "objects must be a range"),
+        (WorldSettings, {"object_radius": (0.5, 0.2)}, "object_radius must be a range"),
+        (WorldSettings, {"depth": (0.1, 2)}, r"depth .*within \[1, 100\]"),
         (WorldSettings, {"shapes": {"cow": 1}}, r"shapes has \['cow'\]; there are ellipse, box"),
         (WorldSettings, {"shapes": {"star": 0}}, "not all 0"),
         (WorldSettings, {"shape": {}}, "Extra inputs are not permitted"),
-        (WorldSettings, {"motion": {"snap": 16}}, "needs a motion.displacement that slows nothing down"),
-        (MotionSettings, {"displacement": (0.3, 0.1)}, "displacement is a range"),
-        (TextureSettings, {"tile_size": 100}, "a power of two from 32 on, got 100"),
+        (WorldSettings, {"motion": {"snap": 16}}, "needs motion.displacement of at least"),
+        (MotionSettings, {"displacement": (0.3, 0.1)}, "displacement must be a range"),
+        (TextureSettings, {"tile_size": 100}, "power of two .*got 100"),
         (TextureSettings, {"weights": {"leaves": -1}}, "at least 0"),
-        (TextureSettings, {"sharpness": (0, 1)}, "sharpness is a range"),
+        (TextureSettings, {"sharpness": (0, 1)}, "sharpness must be a range"),
         (EffectSettings, {"blur_samples": 4}, "must be odd"),
-        (EffectSettings, {"blur_shutter": (0.2, 2)}, "blur_shutter is a range"),
+        (EffectSettings, {"blur_shutter": (0.2, 2)}, "blur_shutter must be a range"),
         (EffectSettings, {"noise_probability": 2}, "less than or equal to 1"),
     ],
 )

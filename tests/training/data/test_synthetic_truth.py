@@ -124,7 +124,7 @@ def test_scenes_of_other_looks_move_exactly_alike():
 
 
 def test_scenes_of_other_layers_cannot_move_alike():
-    with pytest.raises(ValueError, match="of the same layers"):
+    with pytest.raises(ValueError, match="the same layers"):
         render_alike(WORLD, SEEDS, range(100, 116))
 
 

@@ -341,9 +341,7 @@ def test_as_many_bad_files_as_allowed_do_not_stop_the_run():
 @pytest.mark.parametrize("workers", [0, 1])
 def test_nothing_readable_at_all_is_an_error_even_where_all_may_be_rejected(workers):
     batches = make_batches(MadeUpSource(3, bad=range(3)), workers=workers, data={"max_rejected": 1.0})
-    with pytest.raises(
-        TooManyRejectedError, match=r"no item of the data gives what micro-batch 0 needs:\n  .*no index"
-    ):
+    with pytest.raises(TooManyRejectedError, match=r"micro-batch 0.*\n  .*no index"):
         finished(batches, 0, 1)
 
 
@@ -356,7 +354,7 @@ def test_a_single_video_with_damage_gives_other_pairs_and_says_so():
 def test_frames_too_small_for_views_are_rejected():
     batches = make_batches(MadeUpSource(sizes=((1, 40), (24, 32))), data={"max_rejected": 0.5})
     finished(batches, 0, 2)
-    assert batches.rejected()[0]["reason"] == "its frames are 40x1 pixels, too small for views"
+    assert batches.rejected()[0]["reason"] == "40x1 pixels, too small"
 
 
 @pytest.mark.whole
@@ -397,7 +395,7 @@ def test_an_unfinished_iteration_ends_its_workers():
 @pytest.mark.whole
 def test_a_killed_worker_is_an_error_that_says_what_to_do():
     batches = make_batches(KilledSource(), workers=1)
-    with pytest.raises(ReadingProcessDiedError, match=r"data died .* lower data.workers \(1\) or data.prefetch \(2\)"):
+    with pytest.raises(ReadingProcessDiedError, match=r"died .* lower data.workers \(1\) or data.prefetch \(2\)"):
         finished(batches, 0, 5)
 
 

@@ -86,7 +86,7 @@ def test_fewer_items_than_visits_of_a_step_are_taken_in_turn():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"world_size": 5}, "12 visits a step cannot be shared by 5 processes x 1 micro-batches; .* a multiple of 5"),
+        ({"world_size": 5}, r"data\.visits_per_step=12 .* 5 processes x 1 micro-batches; .* a multiple of 5"),
         ({"world_size": 2, "accumulate": 4}, "2 processes x 4 micro-batches; .* a multiple of 8"),
         ({"rank": 2, "world_size": 2}, "rank 2 is not one of 2 processes"),
     ],
@@ -98,7 +98,7 @@ def test_visits_that_cannot_be_shared_are_refused(options, message):
 
 def test_pairs_that_cannot_be_shared_among_visits_are_refused():
     run_length = RunLength(steps=1, steps_per_epoch=1, batch_size=10, visits_per_step=4)
-    with pytest.raises(ValueError, match="10 pairs a step cannot be shared by 4 visits"):
+    with pytest.raises(ValueError, match=r"10 pairs.* 4 videos"):
         Sampler(5, seed=0, run_length=run_length)
 
 

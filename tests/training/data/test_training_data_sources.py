@@ -141,7 +141,7 @@ def test_choice_of_frames_is_the_generators_alone(clips):
 
 def test_a_video_too_short_for_the_gap_is_rejected_with_its_numbers(clips):
     source = VideoSource(clips / "short.mp4", FRAMES)
-    with pytest.raises(SampleError, match=r"short.mp4: too short: it has 6 frames \(0.20 s, 30 a second\).*5-9 frames"):
+    with pytest.raises(SampleError, match=r"short.mp4: too short .*5-9 frames.*6 frames \(0.20 s, 30 fps\)"):
         source.clips(0, 5, draw())
 
 
@@ -200,7 +200,7 @@ def test_folders_that_link_to_each_other_are_searched_once(tmp_path):
 
 def test_a_reader_that_is_not_installed_is_refused_before_training(clips, monkeypatch):
     monkeypatch.setattr(videos, "available_readers", lambda: {"torchcodec": "not installed (pip install torchcodec)"})
-    with pytest.raises(ValueError, match=r"data.reader=torchcodec cannot be used: not installed"):
+    with pytest.raises(ValueError, match=r"data.reader=torchcodec .*not installed"):
         VideoSource(clips, FRAMES, reader="torchcodec")
 
 
@@ -362,7 +362,7 @@ def test_files_named_unlike_the_frames_are_left_out_and_named(tmp_path, caplog):
     assert FrameSource(tmp_path, GapSettings(frames=(1, 1)), every_pair=True).folders[0][1] == [
         f"{number}.png" for number in range(4)
     ]
-    assert "1 files are named unlike the frames and left out: cover.png" in caplog.text
+    assert "not named like the frames: cover.png" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -395,7 +395,10 @@ def test_timestamps_are_taken_in_order_and_no_pair_spans_a_cut(tmp_path, caplog,
         write_frames(tmp_path, [number], name=name)
     source = FrameSource(tmp_path, GapSettings(frames=(1, 1)), every_pair=True)
     assert all_pairs(source) == {(0, 1), (1, 2), (2, 3), (4, 5)}
-    assert "1 of them taken for cuts, and are taken in order; data.frame_times=" in caplog.text
+    assert (
+        "1 of them treated as cuts; the frames are used in order; if they are timestamps, set data.frame_times="
+        in caplog.text
+    )
     assert source.fingerprint()["videos_of_uneven_numbers"] == 1
 
 
@@ -424,7 +427,7 @@ def test_times_that_are_not_in_the_names_are_refused(tmp_path):
     write_frames(tmp_path, range(3), name="{}.png")
     for number, name in enumerate("abc"):
         write_frames(tmp_path / "b", [number], name=f"{name}.png")
-    with pytest.raises(ValueError, match=r"b: data.frame_times=ms needs times in the names, which a.png has not"):
+    with pytest.raises(ValueError, match=r"b: data.frame_times=ms .*got a.png"):
         FrameSource(tmp_path, FRAMES, frame_times="ms")
 
 
@@ -449,29 +452,29 @@ def test_frames_that_change_size_are_rejected(tmp_path):
 def test_a_folder_too_short_for_the_gap_is_rejected(decoded):
     source = FrameSource(decoded, GapSettings(frames=(5, 12)))
     assert source.clips(0, 1, draw())
-    with pytest.raises(SampleError, match="b: too short: it has 12 frames"):
+    with pytest.raises(SampleError, match=r"b: too short .*12 frames"):
         source.clips(1, 1, draw())
 
 
 @pytest.mark.parametrize(
     ("kind", "place", "options", "message"),
     [
-        (VideoSource, "nowhere", {}, r"data.path: there is no .*nowhere"),
+        (VideoSource, "nowhere", {}, r"data.path: .*nowhere"),
         (VideoSource, "empty", {}, r"empty holds no videos \(0 other files\)"),
-        (VideoSource, "DECODED", {}, r"holds no videos .*; it holds 32 \.png; data.source=frames reads decoded"),
+        (VideoSource, "DECODED", {}, r"32 \.png; .*data.source=frames"),
         (
             VideoSource,
             "CLIPS",
             {"pattern": "*.avi"},
-            r"no video of .* data.pattern='\*.avi'; there are 2 \.mp4, 1 \.mov",
+            r"data.pattern='\*.avi'.* 2 \.mp4, 1 \.mov",
         ),
         (VideoSource, "videos.txt", {}, r"videos.txt, line 1: there is no file .*gone.mp4"),
         (FrameSource, "nowhere", {}, "there is no"),
-        (FrameSource, "empty", {}, r"holds no images \(0 other files\); data.source=videos reads"),
-        (FrameSource, "CLIPS", {}, r"it holds 2 \.mp4, 1 \.md, 1 \.mov; data.source=videos reads videos"),
-        (FrameSource, "CLIPS/a.mov", {}, "a.mov is a file; data.source=frames wants a folder"),
-        (FrameSource, "DECODED", {"pattern": "img_*"}, r"no image of .* data.pattern='img_\*'; it holds 32 \.png"),
-        (FrameSource, "DECODED", {"every_pair": True}, "no folder of .* is long enough .* the longest has 20 frames"),
+        (FrameSource, "empty", {}, r"0 other files.*data.source=videos"),
+        (FrameSource, "CLIPS", {}, r"2 \.mp4, 1 \.md, 1 \.mov; .*data.source=videos"),
+        (FrameSource, "CLIPS/a.mov", {}, "a.mov is a file.*data.source=videos"),
+        (FrameSource, "DECODED", {"pattern": "img_*"}, r"data.pattern='img_\*'.* 32 \.png"),
+        (FrameSource, "DECODED", {"every_pair": True}, "the longest has 20"),
     ],
 )
 def test_places_without_data_are_refused_with_what_is_there(clips, decoded, tmp_path, kind, place, options, message):
@@ -512,7 +515,7 @@ def test_a_folder_that_is_no_pack_is_refused(clips):
     [
         ({"gap": {"frames": [15, 30], "seconds": [0.5, 1]}}, "exactly one of gap.frames and gap.seconds"),
         ({"gap": {}}, "exactly one of gap.frames and gap.seconds"),
-        ({"gap": {"frames": [30, 15]}}, r"0 < least <= most, got \[30, 15\] frames"),
+        ({"gap": {"frames": [30, 15]}}, r"got \[30, 15\] frames"),
         ({"gap": {"frames": [0, 3]}}, r"got \[0, 3\] frames"),
         ({"gap": {"seconds": [0.5, float("inf")]}}, "should be a finite number"),
         ({"gap": {"frames": [1.5, 3]}}, "integer"),
@@ -521,8 +524,8 @@ def test_a_folder_that_is_no_pack_is_refused(clips):
         ({"source": "videos", "path": "x", "every_pair": True}, "needs data.source=frames, got videos"),
         ({"source": "videos", "path": "x", "frame_times": "ms"}, "needs data.source=frames, got videos"),
         ({"source": "frames", "path": "x", "frame_times": "minutes"}, "'s', 'ms', 'us' or 'ns'"),
-        ({"source": "frames", "path": "x", "every_pair": True}, "got data.pairs_per_visit=5; make it 1"),
-        ({"pattern": ""}, "would match no file"),
+        ({"source": "frames", "path": "x", "every_pair": True}, "data.pairs_per_visit=1, got 5"),
+        ({"pattern": ""}, "pattern is empty"),
         ({"source": "video"}, "'synthetic', 'videos', 'frames', 'pack', 'features', 'webdataset' or 'huggingface'"),
         ({"workers": -1}, "greater than or equal to 0"),
         ({"max_rejected": 5}, "less than or equal to 1"),

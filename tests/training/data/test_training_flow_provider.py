@@ -88,13 +88,13 @@ class Counting:
             r"no flow provider 'raft_larg'; did you mean 'raft_large'",
         ),
         ({"provider": "raft_large=x.pth"}, "did you mean 'raft_large'"),
-        ({"provider": "midway:"}, "no flow provider 'midway:'"),
-        ({"provider": "files"}, "`files` and a path go together, got provider=files and path=None"),
-        ({"provider": "dis", "path": "."}, "`files` and a path go together"),
+        ({"provider": "midway:"}, "flow provider 'midway:'"),
+        ({"provider": "files"}, "got provider=files and path=None"),
+        ({"provider": "dis", "path": "."}, "provider=files needs a path"),
         ({"provider": "dis", "weights": "x.pth"}, "provider=dis takes no weights"),
-        ({"provider": "dis", "updates": 3}, "provider=dis makes no updates"),
-        ({"provider": "world", "cache": "c"}, "provider=world computes nothing that a cache could keep"),
-        ({"provider": "files", "path": ".", "cache": "c"}, "computes nothing that a cache could keep"),
+        ({"provider": "dis", "updates": 3}, "provider=dis is not iterative"),
+        ({"provider": "world", "cache": "c"}, "provider=world .*set cache to null"),
+        ({"provider": "files", "path": ".", "cache": "c"}, "set cache to null"),
         ({"provider": "dis", "cache_gib": 0}, "greater than 0"),
         ({"provider": "dis", "occlusion": "brox"}, "forward_backward"),
     ],
@@ -176,9 +176,7 @@ def test_raft_without_weights_says_how_to_name_them(tmp_path, monkeypatch):
     from torchvision.models.optical_flow import Raft_Small_Weights
 
     monkeypatch.setattr(Raft_Small_Weights.DEFAULT.value, "url", (tmp_path / "raft-00000000.pth").as_uri())
-    with pytest.raises(
-        ValueError, match=r"raft_small needs weights.*cannot be downloaded.*named by data\.flow\.weights"
-    ):
+    with pytest.raises(ValueError, match=r"raft_small needs weights.*cannot be downloaded.*data\.flow\.weights"):
         opened("raft_small")
 
 
@@ -254,7 +252,7 @@ def test_estimates_do_not_change_under_autocast():
         (noise().float() / 255, noise(), r"uint8 RGB, got \(2, 3, 40, 56\) torch\.float32"),
         (noise()[0], noise()[0], r"\(B, 3, H, W\)"),
         (noise()[:0], noise()[:0], r"got \(0, 3, 40, 56\)"),
-        (noise(), noise(2, 40, 48), r"one shape and device, got \(2, 3, 40, 56\) on cpu and \(2, 3, 40, 48\)"),
+        (noise(), noise(2, 40, 48), r"got \(2, 3, 40, 56\) on cpu and \(2, 3, 40, 48\)"),
     ],
 )
 def test_other_tensors_are_refused(first, second, message, tmp_path):
@@ -304,17 +302,17 @@ def test_files_that_are_missing_or_do_not_fit_are_sentences(folder):
     provider, frames = FilesFlow(folder), noise(1, 4, 5)
     with pytest.raises(ValueError, match="1 pairs, none of names"):
         provider(frames, frames)
-    with pytest.raises(ValueError, match="1 pairs, 2 of names"):
+    with pytest.raises(ValueError, match="1 pairs of frames and 2 of names"):
         provider(frames, frames, names=[("a", "b")] * 2)
-    with pytest.raises(FileNotFoundError, match=r"no flow from clip/1 to clip/2: wanted .*clip/1_2\.flo \(or \.pfm"):
+    with pytest.raises(FileNotFoundError, match=r"from clip/1 to clip/2; expected .*clip/1_2\.flo \(or \.pfm"):
         provider(frames, frames, names=[("clip/1", "clip/2")])
     write_flow(folder / "clip/1_2.flo", np.zeros((5, 4, 2)))
-    with pytest.raises(FlowFileError, match=r"1_2\.flo is of 5×4 pixels \(height×width\), its frames of 4×5"):
+    with pytest.raises(FlowFileError, match=r"1_2\.flo is 5×4 pixels .* 4×5"):
         provider(frames, frames, names=[("clip/1", "clip/2")])
     (folder / "clip/1_2.flo").write_bytes(b"PIEH")
     with pytest.raises(FlowFileError, match=r"1_2\.flo"):
         provider(frames, frames, names=[("clip/1", "clip/2")])
-    with pytest.raises(FileNotFoundError, match="no folder of flow"):
+    with pytest.raises(FileNotFoundError, match=r"flow folder .* not found"):
         opened("files", path=folder / "none")
 
 
@@ -476,7 +474,7 @@ def test_a_cache_that_cannot_be_written_still_answers(tmp_path, monkeypatch, cap
     for _ in range(2):
         torch.testing.assert_close(cached(first, second), Counting()(first, second), rtol=2**-11, atol=0)
     assert not [path for path in (tmp_path / "c").rglob("*") if path.is_file() and path.name != "provider.json"]
-    assert caplog.text.count("flow cannot be kept") == 1
+    assert caplog.text.count("cannot cache flow") == 1
 
 
 def _fill(folder: Path, seed: int, limit: int, answers) -> None:
@@ -673,5 +671,5 @@ def test_a_view_pixel_is_known_where_all_it_is_made_of_is():
 
 @pytest.mark.parametrize("box", [(-1, 0, 4, 4), (0, 5, 4, 4), (0, 0, 0, 4), (5, 0, 4, 4)])
 def test_a_box_beyond_the_frame_is_refused(box):
-    with pytest.raises(ValueError, match="is not within flow of"):
+    with pytest.raises(ValueError, match="is outside the flow"):
         crop_flow(constant(0, 0, 8, 8)[0], torch.ones(8, 8, dtype=torch.bool), box, (4, 4))

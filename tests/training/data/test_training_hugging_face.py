@@ -80,21 +80,17 @@ def test_folders_of_videos_and_of_shards_are_data_sets_too(clips, tmp_path, open
 def test_what_a_data_set_has_not_is_a_sentence(clips, tmp_path, opened):
     write_parquet(tmp_path / "set" / "train.parquet", {"text": ["a"], "video": clips[:1]})
     write_parquet(tmp_path / "texts" / "train.parquet", {"text": ["a"]})
-    with pytest.raises(ValueError, match=r"no column 'clip' of videos; data.column is one of: text \(string\), video"):
+    with pytest.raises(ValueError, match=r"column 'clip'.*data.column.*text \(string\), video"):
         opened(tmp_path / "set", column="clip")
-    with pytest.raises(
-        ValueError, match=r"^shard \S+/train.parquet: has no column of videos; data.column is one of: text"
-    ):
+    with pytest.raises(ValueError, match=r"^shard \S+/train.parquet: has no video column.*data.column.*text"):
         opened(tmp_path / "texts")
-    with pytest.raises(ValueError, match=r"has no split 'test'; data.split is one of: train"):
+    with pytest.raises(ValueError, match=r"no split 'test'.*data.split.*train"):
         opened(tmp_path / "set", split="test")
     (tmp_path / "csv").mkdir()
     (tmp_path / "csv" / "train.csv").write_text("a,b\n1,2\n")
-    with pytest.raises(ValueError, match=r"has no videos in split train: no .parquet .tar .*, but \['.csv'\]"):
+    with pytest.raises(ValueError, match=r"no videos in split train.* .parquet .tar .*\['.csv'\]"):
         opened(tmp_path / "csv")
-    with pytest.raises(
-        FileNotFoundError, match=r"there is no folder .*nowhere/at/all, and a data set of the Hub is called"
-    ):
+    with pytest.raises(FileNotFoundError, match=r"nowhere/at/all not found.*org/name"):
         opened(tmp_path / "nowhere" / "at" / "all")
 
 

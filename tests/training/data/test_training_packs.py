@@ -190,7 +190,7 @@ def test_the_forecast_is_within_a_factor_of_two_in_frames_and_bytes(clips, packs
     assert 0.8 < expected.frames / 253 < 1.25
     assert not (tmp_path / "new").exists()
     assert "4 videos" in expected.text
-    assert "pairs a second" in expected.text
+    assert "pairs per second" in expected.text
 
 
 @pytest.mark.slow
@@ -207,7 +207,7 @@ def test_the_forecast_holds_for_real_clips(sample_videos, tmp_path, form):
 def test_a_disk_without_room_is_refused_with_both_numbers(clips, tmp_path, monkeypatch):
     usage = shutil.disk_usage(tmp_path)._replace(free=10_000)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
-    with pytest.raises(PackError, match=r"take about \S+ GB, and there is room for 1e-05 GB; choose another disk"):
+    with pytest.raises(PackError, match=r"needs about \S+ GB, but only 1e-05 GB"):
         pack(clips, tmp_path / "pack", PackSettings(processes=1))
     assert not (tmp_path / "pack" / "pack.json").exists()
 
@@ -215,8 +215,8 @@ def test_a_disk_without_room_is_refused_with_both_numbers(clips, tmp_path, monke
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"every": 2, "fps": 10}, "both thin frames out"),
-        ({"max_frames": 50}, "less than one run of 90"),
+        ({"every": 2, "fps": 10}, "either every or fps"),
+        ({"max_frames": 50}, "less than run=90"),
         ({"form": "png"}, "'jpeg' or 'h264'"),
         ({"quality": 90}, "quality"),
         ({"short_side": 0}, "short_side"),
@@ -234,7 +234,7 @@ def test_a_damaged_index_of_a_pack_is_named(clips, packs, tmp_path, content):
     index = next((folder / "shards").glob("*.npy"))
     index.write_bytes(content)
     source = PackSource(folder, GapSettings(frames=(1, 2)))
-    with pytest.raises(SampleError, match=rf"{index} is damaged .*run the command pack again"):
+    with pytest.raises(SampleError, match=rf"{index} is damaged .*run the pack command again"):
         draw(source, 1)
 
 
@@ -244,5 +244,5 @@ def test_a_pack_with_a_damaged_manifest_says_which_and_what_to_do(packs, tmp_pat
     manifest = next((folder / "shards").glob("*.json"))
     for content in (b"", b"\0" * 10, b"[]"):
         manifest.write_bytes(content)
-        with pytest.raises(PackError, match=rf"{manifest} is damaged .*run the command pack again"):
+        with pytest.raises(PackError, match=rf"{manifest} is damaged .*run the pack command again"):
             PackSource(folder, GapSettings(frames=(1, 2)))

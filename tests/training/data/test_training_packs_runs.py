@@ -61,7 +61,7 @@ def test_a_killed_run_is_taken_up_and_gives_the_same_pack(clips, undisturbed, tm
     out = tmp_path / "pack"
     for frames in (31, 100):  # in the middle of the first and of the second video
         assert pack_in_process(clips, out, kill_after=frames, form=form, **ALONE).returncode == -9
-    with pytest.raises(PackError, match="not finished: 3 of 4 shards are missing"):
+    with pytest.raises(PackError, match="3 of 4 shards are missing"):
         PackSource(out, GAP)
     report = pack(clips, out, PackSettings(form=form, **ALONE))
     assert (report.shards_kept, report.shards_made) == (1, 3)
@@ -102,7 +102,7 @@ def test_a_full_disk_is_an_error_and_the_run_can_go_on(clips, undisturbed, tmp_p
     out = tmp_path / "pack"
     run = pack_in_process(clips, out, file_size=30_000, form=form, **ALONE)
     assert run.returncode == 1
-    assert "could not be written: File too large. Finished shards are safe: make room, and run again" in run.stderr
+    assert "could not be written: File too large.*run again" in run.stderr
     assert not (out / ".parts").exists()
     pack(clips, out, PackSettings(form=form, **ALONE))
     assert contents(out) == contents(undisturbed[form])
@@ -167,8 +167,8 @@ def test_a_clip_of_one_frame_is_left_out_with_the_reason(tmp_path):
             {},
             r"videos\.day/plain\.mp4 was \d+, now None; videos\.trimmed\.mp4 was .*; videos\.uneven\.mkv was",
         ),
-        ("", "notes", {}, r"is not a pack and holds other files \(mine.txt\)"),
-        ("", "CLIPS/pack", {}, "which is searched for videos; choose another folder"),
+        ("", "notes", {}, r"is not a pack .*\(mine.txt\)"),
+        ("", "CLIPS/pack", {}, "is inside the input folder"),
     ],
 )
 def test_folders_that_hold_or_would_hold_something_else_are_refused(
@@ -198,7 +198,7 @@ def test_settings_of_the_other_form_do_not_matter(clips, packed):
 
 
 def test_two_runs_in_one_folder_are_refused(clips, packed):
-    with FileLock(packed["jpeg"] / ".lock"), pytest.raises(PackError, match="another process packs into"):
+    with FileLock(packed["jpeg"] / ".lock"), pytest.raises(PackError, match="another process is packing"):
         pack(clips, packed["jpeg"], PackSettings(**ALONE))
 
 
@@ -208,7 +208,7 @@ def test_a_video_that_vanishes_stops_the_run_instead_of_being_left_out(clips, tm
     def remove(_: object) -> None:
         (videos / "whole.mp4").unlink(missing_ok=True)
 
-    with pytest.raises(PackError, match=r"whole.mp4 can no longer be read: .* bring it back and run again"):
+    with pytest.raises(PackError, match=r"whole.mp4 can no longer be read: .* run again"):
         pack(videos, tmp_path / "pack", PackSettings(**ALONE), progress=remove)
 
 
@@ -230,8 +230,8 @@ STORED = {"jpeg": "shards/00003.tar", "h264": "videos/whole.mp4.mp4"}
 @pytest.mark.parametrize(
     ("damage", "found", "read"),
     [
-        (_cut_off, r"has \d+ bytes of \d+", r"is cut off: the file ends after \d+ bytes, wanted \d+"),
-        (_bytes_changed, "has another sha256", "has changed since it was packed"),
+        (_cut_off, r"has \d+ bytes of \d+", r"truncated: .* \d+ bytes, expected \d+"),
+        (_bytes_changed, "sha256 mismatch", "has changed since it was packed"),
     ],
 )
 def test_damage_is_found_by_verify_and_by_reading_and_packing_again_mends_it(
@@ -243,7 +243,7 @@ def test_damage_is_found_by_verify_and_by_reading_and_packing_again_mends_it(
     assert list(report.problems) == [3]
     assert STORED[form] in report.problems[3][0]
     assert re.search(found, report.text)
-    with pytest.raises(SampleError, match=rf"{STORED[form]}: frame \d+ of whole.mp4 {read}.*packing again") as caught:
+    with pytest.raises(SampleError, match=rf"{STORED[form]}: frame \d+ of whole.mp4 {read}.*pack again") as caught:
         PackSource(out, GAP).clips(3, 60, np.random.default_rng(0))
     assert not caught.value.always
     assert pack(clips, out, PackSettings(form=form, **ALONE)).shards_made == 1
@@ -256,7 +256,7 @@ def test_a_missing_shard_and_a_damaged_manifest_are_found(packed):
     (packed["jpeg"] / "shards" / "00003.npy").unlink()
     problems = verify(packed["jpeg"]).problems
     assert [problems[number][0].split(str(packed["jpeg"]))[0] for number in (1, 2)] == [
-        "shard 1 is not finished: there is no ",
+        "shard 1 is incomplete",
         "",
     ]
     assert problems[3] == ["shards/00003.npy is missing"]
@@ -267,7 +267,7 @@ def test_an_index_that_does_not_fit_its_tar_file_is_found(packed):
     manifest = json.loads(path.read_text())
     manifest["videos"][0]["name"] = "day/other.mp4"
     path.write_text(json.dumps(manifest))
-    assert verify(packed["jpeg"]).problems == {0: ["the members of shards/00000.tar are not those of its index"]}
+    assert verify(packed["jpeg"]).problems == {0: ["shards/00000.tar do not match its index"]}
 
 
 def test_a_folder_that_is_no_pack_is_named(tmp_path):
@@ -282,5 +282,5 @@ def test_a_folder_that_is_no_pack_is_named(tmp_path):
 def test_a_process_that_dies_is_reported_with_what_it_worked_on(tmp_path):
     from midway_hub.training.data.packs.packing import run_tasks
 
-    with pytest.raises(PackError, match=r"worked on 7 died with exit code -9 .* run again to resume"):
+    with pytest.raises(PackError, match=r"for 7 died with exit code -9 .* run again to resume"):
         list(run_tasks(die_at_seven, [7, 8], processes=2))

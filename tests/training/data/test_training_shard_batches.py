@@ -118,7 +118,7 @@ def test_a_run_that_goes_on_does_without_what_it_did_without(batches, server, tm
     assert taken(batches(cache="new"), 0, 8) == first  # though all of it is there again
     assert taken(batches("third", cache="new"), 0, 8) == whole
     lines = (tmp_path / "run" / "misses.jsonl").read_text().splitlines()
-    assert all(json.loads(line)[3].startswith("could not be had: 503") for line in lines)
+    assert all(json.loads(line)[3].startswith("could not be downloaded: 503") for line in lines)
 
 
 @pytest.mark.whole

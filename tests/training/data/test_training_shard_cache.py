@@ -119,7 +119,7 @@ def test_an_open_file_can_be_read_after_it_has_gone(tmp_path):
 
 @pytest.mark.parametrize("sized", [True, False])
 def test_what_is_larger_than_the_cache_is_told(tmp_path, sized):
-    with pytest.raises(ShardError, match=r"7: has .* GiB, more than the cache may hold \(data.cache_gib=") as told:
+    with pytest.raises(ShardError, match=r"7: is .* GiB, .*data.cache_gib=") as told:
         get(ShardCache(tmp_path, SIZE // 2), 7, sized=sized)
     assert not told.value.passing
     assert held(tmp_path) < 200
@@ -130,10 +130,10 @@ def test_a_failure_is_told_at_once_for_a_while(tmp_path):
 
     def write(file, room):
         calls.append(1)
-        raise ShardError("far.tar", "is not there")
+        raise ShardError("far.tar", "was not found")
 
     for _ in range(3):
-        with pytest.raises(ShardError, match=r"far.tar: is not there"):
+        with pytest.raises(ShardError, match=r"far.tar: was not found"):
             cache.opened("key", "far.tar", 10, write)
     assert len(calls) == 1
     cache.forget_failures()
@@ -144,5 +144,5 @@ def test_a_failure_is_told_at_once_for_a_while(tmp_path):
 
 def test_a_folder_that_cannot_be_written_is_told(tmp_path):
     (tmp_path / "file").write_text("")
-    with pytest.raises(ShardError, match=r"0: cannot be kept in .*file/cache: .*; data.cache names another folder"):
+    with pytest.raises(ShardError, match=r"0: cannot be cached in .*file/cache: .*data.cache"):
         get(ShardCache(tmp_path / "file" / "cache", LIMIT), 0)

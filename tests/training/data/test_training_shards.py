@@ -85,9 +85,7 @@ def test_what_was_written_down_without_its_secret_is_asked_for_again(monkeypatch
     settings = DataSettings(source="webdataset", path="https://host/a.tar?token=abc")
     written = settings.model_dump(mode="json")["path"]
     assert written == "https://host/a.tar?token=REMOVED"
-    with pytest.raises(
-        ValueError, match=r"written down without its secrets; give data.path again, or name them by env"
-    ):
+    with pytest.raises(ValueError, match=r"without its credentials.*data.path"):
         expanded(written)
     monkeypatch.setenv("TOKEN", "abc")
     assert expanded("https://host/a.tar?token=$TOKEN") == "https://host/a.tar?token=abc"
@@ -214,9 +212,9 @@ def test_a_slow_bucket_with_a_missing_and_a_broken_shard_gives_the_others(shards
         for name, value in {"AWS_ENDPOINT_URL": bucket.url, **keys}.items():
             monkeypatch.setenv(name, value)
         far = opened("s3://bucket/{00..03}.tar")
-        assert far.left_out == (("s3://bucket/01.tar", "is not there"),)
+        assert far.left_out == (("s3://bucket/01.tar", "was not found"),)
         assert {shard.facts.tag.strip('"') for shard in far.shards} == {bucket.etag}
-        with pytest.raises(SampleError, match=r"^s3://bucket/02.tar: could not be had \(2 times\)"):
+        with pytest.raises(SampleError, match=r"^s3://bucket/02.tar: could not be downloaded \(2 attempts\)"):
             far.clips(VIDEOS, 1, np.random.default_rng(0))
         bucket.cut.clear()
         far.reader.cache.forget_failures()
@@ -240,7 +238,7 @@ def test_a_connection_that_ends_halfway_is_taken_up_again(shards, opened):
     with serving(shards) as server:
         far = opened(f"{server.url}/00.tar", retries=3)
         server.cut["00.tar"] = 0
-        with pytest.raises(SampleError, match=r"00.tar: could not be had \(4 times\)"):
+        with pytest.raises(SampleError, match=r"00.tar: could not be downloaded \(4 attempts\)"):
             far.clips(0, 1, np.random.default_rng(0))
         server.cut.clear()
         far.reader.cache.forget_failures()
@@ -255,9 +253,7 @@ def test_a_busy_server_is_asked_again_when_it_wants_to_be(shards, opened, monkey
         assert len(opened(f"{server.url}/00.tar")) == VIDEOS
         assert waits == [42]
         server.busy["01.tar"] = "86400"
-        with pytest.raises(
-            ValueError, match=r"01.tar: could not be had: 503.*; its server asks to wait for 86400 seconds"
-        ):
+        with pytest.raises(ValueError, match=r"01.tar: could not be downloaded: 503.*86400 seconds"):
             opened(f"{server.url}/01.tar")
 
 
@@ -266,7 +262,7 @@ def test_a_server_that_falls_silent_is_given_up(shards, opened, monkeypatch):
     with serving(shards) as server:
         far = opened(f"{server.url}/00.tar")
         server.silent["00.tar"] = 0.6
-        with pytest.raises(SampleError, match=r"00.tar: could not be had \(2 times\): .*[Tt]imeout"):
+        with pytest.raises(SampleError, match=r"00.tar: could not be downloaded \(2 attempts\): .*[Tt]imeout"):
             far.clips(0, 1, np.random.default_rng(0))
 
 
@@ -281,8 +277,8 @@ def test_missing_shards_are_named_and_the_others_used(shards, opened):
         far = opened(f"{server.url}/{{00..04}}.tar")
     assert len(far) == 3 * VIDEOS
     reasons = dict(far.left_out)
-    assert reasons[f"{server.url}/04.tar"] == "is not there"
-    assert reasons[f"{server.url}/01.tar"].startswith("could not be had (2 times): 503")
+    assert reasons[f"{server.url}/04.tar"] == "was not found"
+    assert reasons[f"{server.url}/01.tar"].startswith("could not be downloaded (2 attempts): 503")
 
 
 def test_a_run_keeps_the_shards_that_it_began_with(shards, tmp_path):
@@ -298,7 +294,7 @@ def test_a_run_keeps_the_shards_that_it_began_with(shards, tmp_path):
         assert goes_on.fingerprint() == began.fingerprint()
         assert goes_on.left_out == began.left_out
         assert numbers(goes_on) == numbers(began)
-        with pytest.raises(ValueError, match=r"names 3 shards, and the run in .* began with 4"):
+        with pytest.raises(ValueError, match=r"data.path \(3\) differ .*\(4\)"):
             build_source(DataSettings(path=f"{server.url}/{{00..02}}.tar", **settings), shards=tmp_path / "run")
     assert "secret" not in (tmp_path / "run" / "shards.json").read_text()
 
@@ -333,20 +329,20 @@ def test_a_pack_behind_a_url_gives_what_its_folder_gives(tmp_path, opened):
 @pytest.mark.parametrize(
     ("path", "message"),
     [
-        ("nowhere", r"data.path: there is no nowhere"),
-        ("texts", r"folder texts holds no shards \(.tar\); it holds .txt"),
-        ("a{0..", r"the braces of a\{0.. do not match"),
-        ("labels.tar", r"shard .*labels.tar: has no videos and no frames: it holds .cls, .txt"),
-        ("texts.txt", r"names no shards; data.path wants tar files"),
+        ("nowhere", "data.path: nowhere not found"),
+        ("texts", r"folder texts contains no .tar shards \(found .txt"),
+        ("a{0..", r"braces in a\{0.."),
+        ("labels.tar", r"shard .*labels.tar: has no videos and no frames: it contains .cls, .txt"),
+        ("texts.txt", "no shards found"),
         ("empty.tar", r"shard .*empty.tar: has no videos and no frames: it is empty"),
         ("zipped.tar", r"it is compressed; unpack it to .tar"),
-        ("zipped.tar.gz", r"zipped.tar.gz is compressed, so that nothing in it can be read alone; unpack it"),
+        ("zipped.tar.gz", "zipped.tar.gz is compressed"),
         (
             "http://CLOSED/{0..3}.tar",
-            r"of 4 shards and perhaps more are missing .*\n  http://[\d.:]+/\d.tar: cou",
+            r"of 4 shards are missing .*\n  http://[\d.:]+/\d.tar: cou",
         ),
-        ("http://CLOSED/0.tar?key=$NO_SUCH_KEY", r"names \$NO_SUCH_KEY, which is not set in the environment"),
-        ("pipe:echo no such key >&2; exit 3", r"the command ended with code 3: no such key"),
+        ("http://CLOSED/0.tar?key=$NO_SUCH_KEY", r"\$NO_SUCH_KEY, which is not set"),
+        ("pipe:echo no such key >&2; exit 3", "code 3: no such key"),
         ("nowhere://bucket/0.tar", r"Protocol not known: nowhere"),
     ],
 )
@@ -368,7 +364,7 @@ def test_what_cannot_be_read_is_a_sentence(tmp_path, monkeypatch, opened, path, 
 
 
 def test_an_address_is_refused_where_files_are_read():
-    with pytest.raises(ValueError, match=r"data.path is the address https://h/v.mp4\?key=REMOVED, and data"):
+    with pytest.raises(ValueError, match=r"data.path is the URL https://h/v.mp4\?key=REMOVED, but data"):
         DataSettings(source="videos", path="https://h/v.mp4?key=abc")
 
 

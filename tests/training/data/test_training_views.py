@@ -158,7 +158,7 @@ def test_read_only_frames_are_taken_without_a_warning(pairs, recwarn):
 
 def test_frames_that_are_not_uint8_are_refused(pairs):
     floats = Clip.of_pair(pairs[0].first / 255, pairs[0].second, "clip.mp4", (3, 18), 0.5)
-    with pytest.raises(ValueError, match=r"clip.mp4: frame 3 is float64, wanted uint8"):
+    with pytest.raises(ValueError, match=r"clip.mp4: frame 3 is float64"):
         apply_views(floats, draws_for(pairs)[0])
 
 
@@ -232,9 +232,9 @@ def test_batched_views_on_a_gpu_agree_with_those_of_the_cpu(pairs):
     ("frames", "count", "message"),
     [
         (torch.zeros(2, 2, 3, 120, 160), 2, "frames are torch.float32"),
-        (torch.zeros(2, 2, 120, 160, 3).byte(), 2, r"wanted uint8 \(B, T, 3, H, W\)"),
+        (torch.zeros(2, 2, 120, 160, 3).byte(), 2, r"expected uint8 \(B, T, 3, H, W\)"),
         (torch.zeros(2, 2, 3, 120, 160).byte(), 1, "1 draws for 2 clips"),
-        (torch.zeros(2, 2, 3, 60, 160).byte(), 2, "views were drawn for"),
+        (torch.zeros(2, 2, 3, 60, 160).byte(), 2, "views were sampled for"),
     ],
 )
 def test_batches_that_do_not_fit_their_draws_are_refused(pairs, frames, count, message):
@@ -244,7 +244,7 @@ def test_batches_that_do_not_fit_their_draws_are_refused(pairs, frames, count, m
 
 def test_draws_of_different_groups_are_refused_in_one_batch(pairs):
     mixed = [*draws_for(pairs[:1]), *draws_for(pairs[:1], groups=("dense",))]
-    with pytest.raises(ValueError, match="draws of one batch differ"):
+    with pytest.raises(ValueError, match="same layout"):
         batched(pairs[:2], mixed)
 
 

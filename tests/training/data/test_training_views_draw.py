@@ -207,7 +207,7 @@ def test_a_draw_survives_pickling_and_is_small():
 
 def test_frames_of_two_pixels_can_be_drawn_for_and_smaller_ones_are_refused():
     assert (draw(size=(2, 2)).groups["locals"].boxes[:, 2:] >= 1).all()
-    with pytest.raises(ValueError, match=r"1×1280 pixels, views need at least 2×2"):
+    with pytest.raises(ValueError, match=r"1×1280 pixels.*2×2"):
         draw(size=(1, 1280))
 
 
@@ -219,12 +219,12 @@ PAIR = Frames("pair", 2)
     [
         (
             {"crops": {"small": Crops((8, 8), within="large")}},
-            "group small is cut from 'large', which has to stand before",
+            "group small .*'large'.*before",
         ),
-        ({"crops": {"late": Crops((8, 8), frames=(2,))}}, r"group late is cut from frames \(2,\); a clip has 0 to 1"),
-        ({"crops": {"a/b": Crops((8, 8))}}, "cannot be called 'a/b'"),
-        ({"crops": {}, "flow": ((0, 1),), "flow_on": "none"}, "flow goes with a group of one unmirrored box"),
-        ({"crops": {"own": Crops((8, 8))}, "flow": ((0, 1),), "flow_on": "own"}, "that all frames share"),
+        ({"crops": {"late": Crops((8, 8), frames=(2,))}}, r"group late .*\(2,\).*0 to 1"),
+        ({"crops": {"a/b": Crops((8, 8))}}, "got 'a/b'"),
+        ({"crops": {}, "flow": ((0, 1),), "flow_on": "none"}, "flow_on must name a group"),
+        ({"crops": {"own": Crops((8, 8))}, "flow": ((0, 1),), "flow_on": "own"}, "shared by all frames"),
         (
             {"crops": {"flip": Crops((8, 8), same_box=True, flip=0.5)}, "flow": ((0, 1),), "flow_on": "flip"},
             "unmirrored",
@@ -279,7 +279,7 @@ def test_affines_stay_in_their_ranges_and_are_drawn_for_each_view():
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"global_area": (0.9, 0.4)}, "lower end 0.9 is above the upper end 0.4"),
+        ({"global_area": (0.9, 0.4)}, "minimum 0.9 is above the maximum 0.4"),
         ({"local_area": (0.0, 0.4)}, "greater than 0"),
         ({"dense_area": (0.2, 1.4)}, "less than or equal to 1"),
         ({"local_size": 8}, "greater than or equal to 16"),
@@ -296,7 +296,7 @@ def test_settings_out_of_range_are_refused(changes, message):
 
 def test_needs_describe_their_groups():
     lines = needs(ViewSettings(local_count=6), ("locals", "dense")).describe()
-    assert lines[1].startswith("locals: 6 boxes of every frame, 96 px, area 0.05–0.4 within initial")
+    assert lines[1].startswith("locals: 6 boxes per frame, 96 px, area 0.05–0.4 within initial")
     assert lines[2].startswith("dense: 1 box shared by all frames, 224 px, area 0.2–0.4 of the frame")
     assert len(lines) == 3
     assert "initial" not in " ".join(ViewSettings(initial_area=None).needs().describe())

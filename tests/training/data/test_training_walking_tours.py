@@ -54,8 +54,8 @@ def test_what_a_file_says_of_itself_is_held_against_what_is_known(tmp_path, clip
     assert venice.fps == pytest.approx(30)
     assert venice.seconds == pytest.approx(2)
     assert venice.remarks == (
-        "lasts 0.0 min, known are 59.0 to 175.0 min",
-        "128x96, wanted a short side of at least 720",
+        "lasts 0.0 min, expected 59.0 to 175.0 min",
+        "128x96, expected a short side of at least 720",
     )
 
 
@@ -63,7 +63,7 @@ def test_video_as_it_should_be_has_no_remarks(clip):
     wanted = Wanted(seconds=(1.0, 3.0), short_side=96, fps=30.0)
     assert check_video("clip", clip, wanted).remarks == ()
     slower = Wanted(seconds=(1.0, 3.0), short_side=96, fps=25.0)
-    assert check_video("clip", clip, slower).remarks == ("30.00 frames per second, wanted about 25",)
+    assert check_video("clip", clip, slower).remarks == ("30.00 frames per second, expected about 25",)
 
 
 def test_damage_in_the_middle_is_found(tmp_path):
@@ -89,7 +89,7 @@ def test_bdd_folder_is_counted_and_sampled_evenly(tmp_path, clip):
         shutil.copy(clip, tmp_path / f"{number}.mov")
     (tmp_path / "notes.txt").write_text("no video")
     check = check_bdd100k(tmp_path, samples=3)
-    assert check.remarks == ("9 .mov files, the train split has 70000",)
+    assert check.remarks == ("9 .mov files, but the train split has 70000",)
     assert [video.name for video in check.videos] == ["0.mov", "4.mov", "8.mov"]
     assert "9 .mov files" in str(check)
 
@@ -103,7 +103,7 @@ def test_bdd_folder_with_the_right_count_has_no_remark_on_it(tmp_path, clip, mon
 
 def test_folder_that_is_not_there_is_refused(tmp_path):
     for check in (check_walking_tours, check_bdd100k):
-        with pytest.raises(FileNotFoundError, match="nowhere is not a folder; give the one that the videos are in"):
+        with pytest.raises(FileNotFoundError, match="nowhere is not a folder"):
             check(tmp_path / "nowhere")
 
 

@@ -113,7 +113,7 @@ def test_weights_kept_by_another_number_or_data_set_are_let_go(caplog):
         other = Best(keep)
         other.load(first.facts, first.network)
         assert other.facts is None
-        assert "they are let go" in caplog.text
+        assert "discarding the best weights" in caplog.text
     same = Best(Keep("a", True, {"dataset": "x"}))
     same.load(json.loads(json.dumps(first.facts)), first.network)
     assert same.facts == first.facts
@@ -124,9 +124,9 @@ def test_weights_kept_by_another_number_or_data_set_are_let_go(caplog):
 
 def test_a_number_that_is_not_measured_or_never_is_refused():
     for override, message in (
-        (["evaluation.keep_best=flow/epa", "evaluation.every_steps=5"], "is not measured; there are: flow/epe, "),
-        (["evaluation.keep_best=flow/epe", "evaluation.every_steps=0"], "give every_steps"),
-        (["evaluation.dataset=[]"], "names no data set"),
+        (["evaluation.keep_best=flow/epa", "evaluation.every_steps=5"], "unknown metric .*flow/epe,"),
+        (["evaluation.keep_best=flow/epe", "evaluation.every_steps=0"], "set every_steps"),
+        (["evaluation.dataset=[]"], "dataset is empty"),
         (["evaluation.overlap=1"], "less than 1"),
     ):
         with pytest.raises(ConfigError, match=message):
@@ -199,7 +199,7 @@ def test_a_run_exports_its_best_weights_and_says_so_on_the_card(flow_run):
     exported = MidwayNetwork.from_pretrained(flow_run / "export").state_dict()
     assert all(torch.equal(stored[f"model.{name}"], value) for name, value in exported.items())
     card = (flow_run / "export" / "README.md").read_text()
-    assert f"The best of the run, not its last.** These are the weights after {best} of 4 steps" in card
+    assert f"Best weights of the run, not the last.** These are the weights after {best} of 4 steps" in card
 
 
 @pytest.mark.whole
@@ -217,5 +217,5 @@ def test_export_takes_the_last_or_the_best_as_asked(flow_run, tmp_path):
         out = export_run(flow_run, tmp_path / str(best), build=build, best=best)
         found = MidwayNetwork.from_pretrained(out).state_dict()
         assert all(torch.equal(weights[f"model.{name}"], value) for name, value in found.items())
-    with pytest.raises(ValueError, match="leave out one of them"):
+    with pytest.raises(ValueError, match="either --best or --step"):
         export_run(flow_run, tmp_path / "both", build=build, best=True, step=4)

@@ -195,14 +195,14 @@ def test_a_step_that_is_not_taken_leaves_the_logged_means_alone(job):
 
 def test_too_many_steps_in_a_row_end_the_run_with_a_report(job):
     job = replace(job, nan_steps=(1, 2, 3), engine={"max_bad_steps": 3, "saved_incidents": 2})
-    with pytest.raises(RuntimeError, match=r"3 steps in a row and 3 in all.*process 0: fit, grad_norm, loss"):
+    with pytest.raises(RuntimeError, match=r"3 consecutive steps and 3 in total.*process 0: fit, grad_norm, loss"):
         run(job)
     assert job.record()["state"] == "failed"
     assert job.names("incidents") == {"step_2", "step_3"}
 
 
 def test_too_many_steps_in_all_end_the_run_too(job):
-    with pytest.raises(RuntimeError, match="1 steps in a row and 2 in all"):
+    with pytest.raises(RuntimeError, match="1 consecutive steps and 2 in total"):
         run(replace(job, nan_steps=(1, 4), engine={"max_bad_total": 2}))
 
 
@@ -226,7 +226,7 @@ def test_overflows_that_do_not_end_become_incidents_and_a_loss_that_is_not_finit
     watch = Guard(EngineSettings(max_bad_steps=2), scaled=True)
     overflow = Step(loss_finite=True, gradient_finite=False)
     assert [watch.is_incident(overflow) for _ in range(22)] == [False] * 20 + [True] * 2
-    with pytest.raises(RuntimeError, match="2 steps in a row"):
+    with pytest.raises(RuntimeError, match="2 consecutive steps"):
         watch.stop_if_hopeless("")
     assert Guard(EngineSettings(), scaled=True).is_incident(Step(loss_finite=False, gradient_finite=False))
 
@@ -335,7 +335,7 @@ def test_wandb_goes_on_under_the_same_id(job, monkeypatch):
 
 def test_names_that_the_engine_uses_are_refused_as_losses(job, monkeypatch):
     monkeypatch.setattr(Net, "forward", lambda self, batch: StepOutput({"loss": self.student(batch["x"]).mean()}))
-    with pytest.raises(ValueError, match=r"other than \['grad_norm', 'loss'\]; the network returned \['loss'\]"):
+    with pytest.raises(ValueError, match=r"other than \['grad_norm', 'loss'\]; got \['loss'\]"):
         run(job)
 
 
@@ -346,7 +346,7 @@ def test_data_that_end_early_are_an_error_that_says_so():
 
     feed = Feed(Short(), 3, 9)
     feed.next()
-    with pytest.raises(RuntimeError, match=r"ended before micro-batch 4; 9 were asked for"):
+    with pytest.raises(RuntimeError, match="micro-batch 4 of 9"):
         feed.next()
 
 
@@ -395,7 +395,7 @@ def test_a_loss_at_its_value_of_collapse_is_warned_of_once_after_a_while():
     watch = CollapseWatch({"dino": (math.log(1024), "Lower the teacher's temperature.")}, patience=20)
     said = [watch.observe(step, {"dino": 6.93}) for step in range(0, 60, 10)]
     assert [bool(warning) for warning in said] == [False, False, True, False, False, False]
-    assert "at 6.931 the network has collapsed" in said[2]["dino"]
+    assert "its value at collapse is 6.931" in said[2]["dino"]
     assert "Lower the teacher's temperature." in said[2]["dino"]
     watch = CollapseWatch({"dino": (5.0, "")}, patience=20)  # one that leaves that value is not warned of
     assert not any(watch.observe(step, {"dino": 5.0 if step % 30 else 4.0}) for step in range(0, 90, 10))

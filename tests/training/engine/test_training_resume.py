@@ -158,7 +158,7 @@ def test_a_run_without_a_whole_checkpoint_does_not_silently_start_again(tmp_path
     job = job_in(tmp_path / "run", steps=4)
     run(job)
     (tmp_path / "run/checkpoints/step_4/optimizer.pt").write_bytes(b"")
-    with pytest.raises(RuntimeError, match=r"no checkpoint in .* is whole: .*optimizer\.pt is damaged: 0 bytes"):
+    with pytest.raises(RuntimeError, match=r"every checkpoint in .*optimizer\.pt is damaged: 0 bytes"):
         run(job)
 
 
@@ -176,7 +176,9 @@ def test_a_checkpoint_of_another_recipe_is_refused_key_by_key(tmp_path):
     checkpoints = tmp_path / "run/checkpoints"
     (checkpoints / "step_4").rename(tmp_path / "away")
     (tmp_path / "small/checkpoints/step_4").rename(checkpoints / "step_4")
-    with pytest.raises(ValueError, match=r"step_4 holds a run of another configuration(.|\n)*model.width: 8 -> 16"):
+    with pytest.raises(
+        ValueError, match=r"step_4 contains a run with a different configuration(.|\n)*model.width: 8 -> 16"
+    ):
         run(job_in(tmp_path / "run", steps=4))
 
 
@@ -244,7 +246,7 @@ def test_a_run_goes_on_with_another_number_of_processes_and_the_same_samples(tmp
     job = job_in(tmp_path / "run", dropout=0.0, kill_at_step=13)
     assert Started(job, 2).wait()[0] == -signal.SIGKILL
     run(replace(job, kill_at_step=None))
-    assert "1 processes resume from a checkpoint of 2" in caplog.text
+    assert "1 processes from a checkpoint written by 2" in caplog.text
     for name, value in whole.weights().items():
         torch.testing.assert_close(job.weights()[name], value, rtol=1e-4, atol=1e-5)
 

@@ -44,12 +44,12 @@ def test_the_lock_of_a_killed_job_is_no_obstacle(tmp_path, job):
 def test_another_configuration_is_refused_key_by_key(job):
     run(job)
     other = replace(job, width=32, engine={**job.engine, "precision": "bf16", "log_every": 1})
-    with pytest.raises(ValueError, match="run of another configuration") as caught:
+    with pytest.raises(ValueError, match="different configuration") as caught:
         run(other)
     assert 'engine.precision: null -> "bf16"' in str(caught.value)
     assert "model.width: 16 -> 32" in str(caught.value)
     assert "log_every" not in str(caught.value)
-    assert "a run directory of their own" in str(caught.value)
+    assert "--run-dir" in str(caught.value)
 
 
 def test_what_says_nothing_about_what_is_learned_may_change(tmp_path, job, caplog):
@@ -78,7 +78,7 @@ def test_other_data_are_refused(tmp_path, job):
     data = json.loads((tmp_path / "run/data.json").read_text())
     data["fingerprint"]["pairs"] = 99
     (tmp_path / "run/data.json").write_text(json.dumps(data))
-    with pytest.raises(ValueError, match=r"run of another data set(.|\n)*data.pairs: 99 -> 8"):
+    with pytest.raises(ValueError, match=r"different dataset(.|\n)*data.pairs: 99 -> 8"):
         run(job)
 
 
@@ -181,7 +181,7 @@ def test_differences_name_dotted_keys_new_and_gone_ones_too():
         ("data.json", b"\xff\xfe", "invalid UTF-8 at byte 0"),
         ("config.yaml", b"", "nothing instead of a mapping"),
         ("config.yaml", b"\0" * 200, r"the character '\x00' at position 0"),
-        ("config.yaml", b"model: {width: 16", "is not valid YAML in line 1"),
+        ("config.yaml", b"model: {width: 16", "is not valid YAML at line 1"),
         ("config.yaml", b"- 1\n", "a list instead of a mapping"),
     ],
 )
@@ -224,4 +224,4 @@ def test_lines_lost_behind_a_damaged_one_are_told(tmp_path, caplog):
     (tmp_path / "metrics.jsonl").write_bytes(lines[0] + b"\0\0\0\n" + lines[2] + lines[3])
     drop_lines_after(tmp_path / "metrics.jsonl", 3)
     assert (tmp_path / "metrics.jsonl").read_bytes() == lines[0]
-    assert f"{tmp_path / 'metrics.jsonl'} is damaged: 1 of its lines" in caplog.text
+    assert f"{tmp_path / 'metrics.jsonl'} is damaged: 1 lines" in caplog.text

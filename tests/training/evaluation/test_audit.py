@@ -190,7 +190,7 @@ def test_bad_input_is_a_sentence_and_leaves_no_folder(tmp_path, still_clip):
         write_audit(net, out, videos=[still_clip])
     with pytest.raises(VideoError, match=r"broken.mp4"):
         write_audit(net, out, videos=[broken])
-    with pytest.raises(ValueError, match="encoder alone, without motion latents"):
+    with pytest.raises(ValueError, match="has no dynamics"):
         write_audit(make_tiny_net(dynamics=False), out)
     with pytest.raises(ValueError, match="at least 40 worlds"):
         write_audit(net, out, worlds=8)

@@ -92,10 +92,10 @@ def test_folders_that_are_no_classes_are_refused(flat, tmp_path):
     paint(tmp_path / "one", 2)
     for name in ("red", "green"):
         (tmp_path / "one" / name).rename(tmp_path / f"was_{name}")
-    with pytest.raises(ValueError, match="holds the one class 'blue'"):
+    with pytest.raises(ValueError, match="only the class 'blue'"):
         read_pictures(tmp_path / "one")
     paint(tmp_path / "single", 1)
-    with pytest.raises(ValueError, match="holds one picture"):
+    with pytest.raises(ValueError, match="only one image"):
         read_pictures(tmp_path / "single")
     with pytest.raises(ValueError, match=r"between 0 and 1, got 1\.5"):
         read_pictures(flat, test_share=1.5)
@@ -105,7 +105,7 @@ def test_classes_that_training_lacks_are_named(tmp_path):
     paint(tmp_path / "train", 2)
     paint(tmp_path / "val", 1)
     (tmp_path / "val/red").rename(tmp_path / "val/yellow")
-    with pytest.raises(ValueError, match="lacks: yellow"):
+    with pytest.raises(ValueError, match="training split: yellow"):
         read_pictures(tmp_path)
 
 

@@ -170,12 +170,12 @@ def test_removing_gates_leaves_the_network_as_it_was_and_copies_no_weights():
 def test_an_encoder_alone_has_no_gates():
     with pytest.raises(ValueError, match="encoder alone"):
         without_gates(make_deep_net(**NARROW, dynamics=False))
-    with pytest.raises(ValueError, match="only its features can be matched"):
+    with pytest.raises(ValueError, match="has no dynamics"):
         Perturbation(make_deep_net(**NARROW, dynamics=False))
 
 
 def test_gates_that_are_not_there_cannot_be_on():
-    with pytest.raises(ValueError, match="has no gating units that could be on; measure it with gates off"):
+    with pytest.raises(ValueError, match="has no gating units"):
         Perturbation(make_deep_net(**NARROW, gating=False))
     assert Perturbation(make_deep_net(**NARROW, gating=False), gates=False).settings["gates"] == "none"
 
@@ -263,7 +263,7 @@ def test_a_reading_with_nan_or_of_another_grid_is_refused():
     truth = truth_of(permuted_pair())
     with pytest.raises(ValueError, match="a coarse flow holds 24 values that are NaN or infinite"):
         patch_sums(Reading(torch.full((2, *GRID), torch.nan), torch.ones(GRID)), truth, patch_size=16)
-    with pytest.raises(ValueError, match=r"\(2, 3, 5\) for a truth of \(2, 3, 4\)"):
+    with pytest.raises(ValueError, match=r"\(2, 3, 5\) .*\(2, 3, 4\)"):
         patch_sums(Reading(torch.zeros(2, 3, 5), torch.ones(3, 5)), truth, patch_size=16)
 
 
@@ -357,9 +357,9 @@ def test_tables_name_networks_where_there_are_several_and_dash_what_does_not_cou
 
 
 def test_what_makes_no_sense_is_refused():
-    with pytest.raises(ValueError, match="nothing to measure"):
+    with pytest.raises(ValueError, match="nothing to evaluate"):
         evaluate_dynamics(pairs(1), [])
-    with pytest.raises(ValueError, match="two readers are called 'zero'"):
+    with pytest.raises(ValueError, match="two readers are named 'zero'"):
         evaluate_dynamics(pairs(1), [StandStill(), StandStill()])
 
 
@@ -451,7 +451,7 @@ def test_the_command_reads_a_data_set_from_files_and_prints_one_json_document(ch
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (("--dataset", "sintel/subval/clean", "-m", "x"), "say where with --root FOLDER"),
+        (("--dataset", "sintel/subval/clean", "-m", "x"), "--root FOLDER"),
         ((*WORLDS, "-m", "x", "--gates", "half"), "--gates must be on, off, or on,off; got 'half'"),
         ((*WORLDS, "-m", "x", "--draws", "0"), "--draws must be at least 1, got 0"),
     ],

@@ -96,7 +96,10 @@ def test_tables_have_a_row_per_estimator_and_a_row_per_sequence():
 
 def test_the_table_says_resolution_tiles_and_overlap():
     result = evaluate_flow(pairs(1), [Constant(tile=[320, 384], overlap=0.9), Constant(name="small", short_side=32)])
-    assert [row[-1] for row in flow_tables(result)[0].rows] == ["own size, 320x384 tiles, overlap 0.9", "short side 32"]
+    assert [row[-1] for row in flow_tables(result)[0].rows] == [
+        "original size, 320x384 tiles, overlap 0.9",
+        "short side 32",
+    ]
 
 
 def test_an_interrupted_evaluation_goes_on_where_it_was(tmp_path):
@@ -198,13 +201,13 @@ def test_fewer_pairs_than_published_are_warned_of(caplog):
     data.expected = 22232
     with caplog.at_level("WARNING", logger="midway_hub"):
         evaluate_flow(data, [ZeroMotion()])
-    assert "in/memory has 2 of the 22232 items that are published" in caplog.text
+    assert "in/memory has 2 of the 22232" in caplog.text
 
 
 @pytest.mark.parametrize(
     ("estimators", "options", "message"),
     [
-        ([], {}, "no estimator is given"),
+        ([], {}, "at least one estimator"),
         ([ZeroMotion(), ZeroMotion()], {}, "two estimators are called 'zero'"),
         ([ZeroMotion()], {"limit": 0}, "limit must be at least 1, got 0"),
     ],
@@ -215,7 +218,7 @@ def test_what_makes_no_sense_is_refused(estimators, options, message):
 
 
 def test_an_empty_data_set_is_refused():
-    with pytest.raises(ValueError, match="in/memory holds nothing to evaluate on"):
+    with pytest.raises(ValueError, match="in/memory contains no samples"):
         evaluate_flow(InMemory([]), [ZeroMotion()])
 
 
@@ -356,16 +359,16 @@ def test_a_checkpoint_without_a_flow_head_still_serves_matching():
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (("--dataset", "sintel/subval/clean"), "say where with --root FOLDER"),
-        ((*WORLDS, "--world-size", "48"), "--world-size must be HEIGHTxWIDTH in pixels, such as 64x64; got '48'"),
-        ((*WORLDS, "--world-size=-64x64"), "--world-size must be HEIGHTxWIDTH in pixels, such as 64x64; got '-64x64'"),
+        (("--dataset", "sintel/subval/clean"), "--root FOLDER"),
+        ((*WORLDS, "--world-size", "48"), "--scene-size must be HEIGHTxWIDTH in pixels, such as 64x64; got '48'"),
+        ((*WORLDS, "--world-size=-64x64"), "--scene-size must be HEIGHTxWIDTH in pixels, such as 64x64; got '-64x64'"),
         (("--dataset", "world:midway_pico"), "midway_pico has no synthetic scenes"),
-        (("--dataset", "motorcycle", "--root", "."), "it takes neither --root nor --set"),
+        (("--dataset", "motorcycle", "--root", "."), "remove --root and --set"),
         (("--dataset", "world:flow_synthetic_smal"), "did you mean 'flow_synthetic_small'"),
-        ((*WORLDS, "--peers", "raft"), "there is no baseline 'raft'"),
+        ((*WORLDS, "--peers", "raft"), "unknown baseline 'raft'"),
         ((*WORLDS, "-m", "midway_pico_untrained"), "has no flow head"),
         ((*WORLDS, "--set", "noise=1"), "noise"),
-        (("--dataset", "sintel/train/clean", "--root", ".", "--set", "noise"), "--set takes name=value, got 'noise'"),
+        (("--dataset", "sintel/train/clean", "--root", ".", "--set", "noise"), "NAME=VALUE, got 'noise'"),
         ((*WORLDS, "-m", "midway_pico_untrained", "--dtype", "int8"), "--dtype must be one of float32"),
     ],
 )

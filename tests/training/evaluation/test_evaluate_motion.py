@@ -130,7 +130,7 @@ def test_scores_are_means_over_videos_without_their_first_frames(tmp_path):
 def test_masks_of_another_size_than_the_frames_are_refused(tmp_path):
     davis2016(tmp_path)
     videos = open_moving_videos("davis2016/val", tmp_path)
-    with pytest.raises(ValueError, match=r"mask of frame 1 is of 12×16 pixels .*, the frame of 6×8"):
+    with pytest.raises(ValueError, match=r"mask of frame 1 is 12×16 pixels .* 6×8"):
         evaluate_motion(videos, [Told("small", lambda number: np.zeros((6, 8), bool))])
 
 

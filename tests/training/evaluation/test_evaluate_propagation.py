@@ -152,7 +152,7 @@ def test_what_davis_lacks_is_named(davis):
 
 
 def test_a_folder_that_is_no_davis_is_refused(tmp_path):
-    with pytest.raises(FileNotFoundError, match=r"no list .*val\.txt of the videos"):
+    with pytest.raises(FileNotFoundError, match=r"val\.txt not found"):
         davis_sequences(tmp_path)
 
 
@@ -181,7 +181,7 @@ def test_joints_are_counted_from_0(jhmdb):
 
 def test_a_file_of_other_joints_is_refused(tmp_path):
     (tmp_path / "a.mat").write_bytes(mat_file(np.zeros((2, 14, 5))))
-    with pytest.raises(SampleError, match=r"pos_img must be \(2, 15, T\), it is \(2, 14, 5\)"):
+    with pytest.raises(SampleError, match=r"pos_img .*\(2, 15, T\), got \(2, 14, 5\)"):
         joint_positions(tmp_path / "a.mat")
 
 
@@ -387,7 +387,7 @@ def test_the_command_takes_binary_masks_of_davis_alone(model, davis, vip):
     assert code == 0, err
     assert json.loads(out)["dataset"] == "davis2016/val"
     code, _, err = command("--dataset", "vip", "--root", vip, "-m", model, *SMALL, "--binary-masks")
-    assert (code, "--binary-masks is for --dataset davis" in err) == (1, True)
+    assert (code, "--binary-masks applies only to --dataset davis" in err) == (1, True)
 
 
 def test_a_video_without_objects_is_refused(placed, davis):
@@ -400,7 +400,7 @@ def test_a_video_without_objects_is_refused(placed, davis):
 
 def test_a_class_that_vip_does_not_have_is_refused(placed, vip):
     save_labels(vip / "VIP_Fine/Annotations/Category_ids/videos7/000000000010.png", stripes(0, 4, 20))
-    with pytest.raises(ValueError, match=re.escape("videos7, frame 2: the truth holds 20")):
+    with pytest.raises(ValueError, match=re.escape("videos7, frame 2: the truth contains invalid labels 20")):
         evaluate_propagation(placed, vip_sequences(vip), PROTOCOL)
 
 
@@ -482,7 +482,7 @@ def test_models_of_timms_get_frames_as_they_were_trained_on_them(davis, timm_mod
 
 def test_a_model_of_one_size_says_so(timm_models, caplog):
     load_encoder("timm:beit_base_patch16_224")
-    assert "takes frames of 224×224 pixels alone: they are resized to that" in caplog.text
+    assert "only 224×224 pixels" in caplog.text
 
 
 def test_the_protocol_as_released_normalises_every_encoder_by_its_own_numbers(timm_models):
@@ -517,7 +517,7 @@ def test_what_timm_cannot_do_is_a_sentence(timm_models, name, layer, says):
     [
         ({"mean": (0.5, 0.5)}, "the pretrained_cfg of x: image_mean must be three finite numbers"),
         ({"std": (0, 0, 0)}, "the pretrained_cfg of x: image_std must be positive"),
-        ({"input_size": (1, 32, 32)}, "x takes frames of 1 channels, wanted 3"),
+        ({"input_size": (1, 32, 32)}, "x takes 1 input channels"),
     ],
 )
 def test_a_model_whose_frames_cannot_be_made_is_refused(timm_models, changes, says):

@@ -140,22 +140,22 @@ def test_another_configuration_in_the_folder_is_refused_with_the_difference(net,
 
 def test_another_number_of_classes_is_an_error_that_names_both(net):
     data = pictures(classes=(*CLASSES, "unicorn"))
-    wanted = r"the head tells 3 classes apart, in/memory has 4: the head lacks unicorn and has besides none"
+    wanted = "has 3 classes, but in/memory has 4. Missing from the head: unicorn. Only in the head: none"
     with pytest.raises(ClassMismatchError, match=wanted):
         evaluate_segmentation(net, data)
     assert data.reads == [0, 0, 0]
 
 
 def test_the_same_classes_in_another_order_are_an_error():
-    with pytest.raises(ClassMismatchError, match=r"another order: 0 is 'sky' in the head, 'tree' in x, 1 is 'tree'"):
+    with pytest.raises(ClassMismatchError, match="0 is 'sky' in the head but 'tree' in x, 1 is 'tree'"):
         check_classes(("sky", "tree"), ("tree", "sky"), name="x")
 
 
 def test_classes_of_other_names_are_a_warning_that_lists_them(net, caplog):
     with caplog.at_level(logging.WARNING, logger="midway_hub"):
         result = evaluate_segmentation(net, pictures(1, classes=("sky", "plant", "house")))
-    assert result.differing_names == ["1 is 'tree' in the head, 'plant' in in/memory"]
-    assert "'tree' in the head, 'plant' in in/memory" in caplog.text
+    assert result.differing_names == ["1 is 'tree' in the head but 'plant' in in/memory"]
+    assert "'tree' in the head but 'plant' in in/memory" in caplog.text
 
 
 def test_a_network_without_a_segmentation_head_says_what_to_do(tiny_net):
@@ -173,7 +173,7 @@ def test_tables_have_the_numbers_and_a_row_per_class(net):
     table, classes = segmentation_tables(result)
     assert table.rows[0] == [
         "linear",
-        "own size, whole",
+        "original size, whole",
         *(f"{value:.2f}" for value in (result.numbers.miou, result.numbers.accuracy, result.numbers.class_accuracy)),
     ]
     assert [row[0] for row in classes.rows] == list(CLASSES)
@@ -244,7 +244,7 @@ def checkpoint(tmp_path_factory):
 def test_the_command_measures_a_checkpoint_on_held_out_worlds(checkpoint, tmp_path):
     code, out, err = command(*WORLDS, "-m", checkpoint, "--slide", "48x32", "-o", tmp_path)
     assert code == 0, err
-    assert "world, 2 pictures" in out
+    assert "world, 2 images" in out
     assert all(name in out for name in WORLD_CLASSES)
     assert json.loads((tmp_path / "results.json").read_text())["settings"]["slide"] == [48, 32]
 
@@ -289,4 +289,4 @@ def test_the_command_refuses_a_head_of_other_classes_on_one_line(tmp_path):
     make_net().save_pretrained(tmp_path / "three")
     code, _, err = command(*WORLDS, "-m", tmp_path / "three")
     assert code == 1
-    assert f"the head tells 3 classes apart, world has {len(WORLD_CLASSES)}" in " ".join(err.split())
+    assert f"the head has 3 classes, but world has {len(WORLD_CLASSES)}" in " ".join(err.split())

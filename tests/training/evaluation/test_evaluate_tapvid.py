@@ -562,18 +562,18 @@ def test_the_bundled_network_is_tracked_with_in_every_way(tmp_path):
     ("arguments", "message"),
     [
         (("--dataset", "davos", "--root", "."), "'davos'"),
-        (("--dataset", "davis"), "davis is read from files: say where with --root"),
+        (("--dataset", "davis"), "davis is read from files; give its folder with --root"),
         (("--dataset", "davis", "--root", "."), "there is no *davis*.pkl in ."),
         (
             ("--dataset", "davis", "--root", ".", "-s", "a=1"),
-            "--set is for synthetic scenes; davis takes no options, got 'a=1'",
+            "not to davis; remove -s a=1",
         ),
         (("--dataset", "world", "--gap", "soon"), "--gap must be seconds, such as 0.16,0.5,1,2; got 'soon'"),
         (
             ("--dataset", "world", "--trackers", "eyes"),
-            "--trackers must be of track, dynamics, features, flow, lk, still",
+            "list of track, dynamics, features, flow, lk, still",
         ),
-        (("--dataset", "world", "--trackers", "flow"), "to track by flow a network is needed; name one with --model"),
+        (("--dataset", "world", "--trackers", "flow"), "--trackers flow needs a checkpoint"),
         (("--dataset", "world", "--resolution", "big"), "--resolution must be HEIGHTxWIDTH in pixels"),
     ],
 )

@@ -43,5 +43,5 @@ def test_a_damaged_configuration_is_named_with_what_to_do(folder, content, seen)
 def test_a_damaged_line_is_named_by_its_number(folder, line):
     items = folder / "per_pair.jsonl"
     items.write_text(items.read_text() + line + "\n" + json.dumps({"measured": "zero", "index": 2}) + "\n")
-    with pytest.raises(DamagedFileError, match=r"per_pair\.jsonl is damaged: line 2 is not a measurement"):
+    with pytest.raises(DamagedFileError, match=r"per_pair\.jsonl is damaged: line 2"):
         opened(folder)

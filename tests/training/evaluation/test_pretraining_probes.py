@@ -93,7 +93,7 @@ def test_pixels_that_leave_the_crop_or_are_occluded_are_not_visible():
 
 
 def test_frames_smaller_than_a_patch_are_refused():
-    with pytest.raises(ValueError, match=r"held-out frames of \(12, 80\) do not hold a patch of 16 pixels"):
+    with pytest.raises(ValueError, match=r"\(12, 80\) .*16 pixels"):
         held_out_pairs(rendered(height=12))
 
 
@@ -284,7 +284,7 @@ def test_a_patch_has_the_class_of_most_of_its_labelled_pixels():
 
 
 def test_frames_without_any_label_are_refused():
-    with pytest.raises(ValueError, match="no pixel is labelled"):
+    with pytest.raises(ValueError, match="every label is 255"):
         patch_labels(torch.full((1, 4, 4), 255), 2)
 
 
@@ -301,7 +301,7 @@ def test_the_dense_probe_reads_out_what_the_features_hold():
 
 
 def test_one_labelled_frame_is_not_enough_to_train_and_test():
-    with pytest.raises(ValueError, match="needs at least 2 labelled frames to train and test, got 1"):
+    with pytest.raises(ValueError, match=r"at least 2 labelled frames.*got 1"):
         DenseProbe(LabelledFrames(torch.zeros(1, 3, 16, 16), torch.zeros(1, 16, 16, dtype=torch.long)))
 
 
@@ -330,7 +330,7 @@ def test_images_are_read_with_the_label_maps_of_the_same_names(tmp_path):
     ("options", "message"),
     [
         ({"mode": "RGB"}, r"is a colour image \(mode RGB\)"),
-        ({"size": (40, 48)}, r"is \(40, 48\) pixels, its image \(80, 48\)"),
+        ({"size": (40, 48)}, r"\(40, 48\) pixels.*\(80, 48\)"),
     ],
 )
 def test_label_maps_that_do_not_fit_are_refused(tmp_path, options, message):
@@ -386,7 +386,7 @@ def test_labelled_folders_replace_the_worlds_in_the_dense_probe(pairs, tmp_path)
 @pytest.mark.parametrize(
     ("values", "message"),
     [
-        ({"images": "somewhere"}, "images and labels go together"),
+        ({"images": "somewhere"}, "both images and labels"),
         ({"worlds": 1}, "greater than or equal to 2"),
         ({"every": 10}, "Extra inputs are not permitted"),
     ],

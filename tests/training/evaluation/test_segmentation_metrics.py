@@ -99,18 +99,18 @@ def test_merged_meters_equal_one_meter():
 
 
 def test_counts_of_another_number_of_classes_do_not_merge():
-    with pytest.raises(ValueError, match="3 classes do not go with those of 4"):
+    with pytest.raises(ValueError, match="3 classes with counts for 4"):
         SegmentationMeter(CLASSES).merge(SegmentationMeter(CLASSES[:3]).state())
 
 
 @pytest.mark.parametrize(("labels", "truth", "what"), [([[4]], [[0]], "prediction"), ([[0]], [[7]], "truth")])
 def test_a_number_that_is_no_class_is_an_error_that_names_it(labels, truth, what):
-    with pytest.raises(ValueError, match=rf"picture 7: the {what} holds [47], which is not a class: there are 0 to 3"):
+    with pytest.raises(ValueError, match=f"picture 7: the {what} contains invalid labels [47]; expected 0 to 3"):
         SegmentationMeter(CLASSES).update(np.array(labels), np.array(truth), name="picture 7")
 
 
 def test_labels_of_another_size_are_an_error_that_names_both():
-    with pytest.raises(ValueError, match=r"labels of shape \(2, 3\) for a truth of \(3, 2\)"):
+    with pytest.raises(ValueError, match=r"\(2, 3\).*\(3, 2\)"):
         SegmentationMeter(CLASSES).update(np.zeros((2, 3), int), np.zeros((3, 2), int))
 
 

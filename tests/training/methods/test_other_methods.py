@@ -351,7 +351,7 @@ def test_a_queue_is_first_in_first_out_over_micro_batches():
     assert torch.equal(queue.keys, torch.cat([keys[6:9], keys[3:6]]))
     assert queue.next == 3
     queue.gather(keys[:4])
-    with pytest.raises(ValueError, match="a queue of 6 keys cannot be filled by 4 at a time"):
+    with pytest.raises(ValueError, match=r"\(6\) must be a multiple .*\(4\)"):
         queue.push()
 
 
@@ -384,7 +384,7 @@ def test_densecl_teaches_the_query_encoder_alone_and_fills_its_queues():
     assert torch.equal(method.network.whole_queue.keys, before)  # not before the step is taken
     method.after_update(0)
     assert (method.network.whole_queue.keys != before).any(dim=1).tolist() == [True] * 4 + [False] * 4
-    with pytest.raises(ValueError, match=r"method\.queue 10 is not a multiple of the 4 pictures of a step"):
+    with pytest.raises(ValueError, match=r"method\.queue=10 .*4 images"):
         make("densecl", queue=10)
 
 
@@ -932,14 +932,14 @@ def test_methods_of_maps_train_a_convolutional_encoder_and_hand_it_over(name, tm
     assert "timm" in (tmp_path / "run" / "export" / "README.md").read_text()
     measured = load_measured(str(tmp_path / "run" / "export"), layer=-2)
     assert measured.encode(torch.randn(1, 3, 64, 96)).shape == (1, 256, 4, 6)
-    with pytest.raises(ValueError, match="there is no map 9"):
+    with pytest.raises(ValueError, match="layer 9 is out of range"):
         load_measured(str(tmp_path / "run" / "export"), layer=9)
     with pytest.raises(ValueError, match=r"load_encoder"):
         MidwayNetwork.from_pretrained(tmp_path / "run" / "export")
 
 
 def test_a_convolutional_encoder_is_no_vit_and_a_name_that_timm_lacks_is_said():
-    with pytest.raises(ValueError, match="trains a ViT; leave out timm='resnet10t'"):
+    with pytest.raises(ValueError, match="remove timm='resnet10t'"):
         load_config("small/croco", ["model.timm=resnet10t"])
     with pytest.raises(ValueError, match="timm has no model 'resnet5o'; did you mean"):
         load_config("small/flowe", ["~model", "model.timm=resnet5o"])
@@ -971,5 +971,5 @@ def test_crocos_flow_is_read_off_its_own_decoder(tmp_path):
     assert [found.shape[1] for found in maps] == [96, 64, 64, 64]
     moved = network.pair_decoder.blocks[0].query.weight - pretrained.pair_decoder.blocks[0].query.weight
     assert moved.abs().max() < 0.05  # it began with the pretrained one
-    with pytest.raises(ValueError, match=r"task\.head\.reads=decoder: .* has none; croco trains one"):
+    with pytest.raises(ValueError, match=r"task\.head\.reads=decoder .*croco"):
         flow(flow.load("small/flow", [*options[1:], "task.head.reads=decoder"]), tmp_path / "none").run()

@@ -160,7 +160,7 @@ def test_alone_it_computes_what_batch_norm_does(training):
 def test_a_single_picture_at_a_time_is_refused_before_the_run_with_settings_that_exist(overrides):
     upernet = "task.head={name: upernet, layers: [0, 1, 1, 1], channels: 8}"
     config = load_task_config("segmentation", "segmentation_synthetic_small", [upernet, *overrides])
-    with pytest.raises(ConfigError, match=r"raise the one, lower the other, or take several processes"):
+    with pytest.raises(ConfigError, match="raise the batch size"):
         make_task_plan(config, items=100, world_size=1)
 
 

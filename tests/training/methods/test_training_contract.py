@@ -276,5 +276,5 @@ def test_two_methods_of_one_name_are_refused(middle):
     class Other(middle.method):
         pass
 
-    with pytest.raises(ValueError, match="there is a method 'middle' already"):
+    with pytest.raises(ValueError, match="'middle' is already registered"):
         register(Other)

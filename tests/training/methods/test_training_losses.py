@@ -45,7 +45,7 @@ def test_pairs_follow_the_number_of_boxes():
 
 @pytest.mark.parametrize(("global_views", "views"), [(3, 8), (0, 4), (6, 4), (2, 2)])
 def test_views_that_leave_nothing_to_compare_are_refused(global_views, views):
-    with pytest.raises(ValueError, match=f"{global_views} global of {views} views cannot be compared; wanted are as"):
+    with pytest.raises(ValueError, match=f"{global_views} global views out of {views}"):
         dino_pairs(global_views, views)
 
 

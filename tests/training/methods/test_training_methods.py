@@ -177,7 +177,7 @@ def test_losses_under_autocast_are_float32_and_close_to_full_precision():
 def test_views_that_are_missing_are_named():
     batch = views()
     del batch["dense"]
-    with pytest.raises(ValueError, match=r"the views \['globals', 'locals'\], but this method also takes \['dense'\]"):
+    with pytest.raises(ValueError, match=r"the views \['globals', 'locals'\], but this method also needs \['dense'\]"):
         make().network(batch)
 
 
@@ -453,10 +453,10 @@ def test_a_configuration_object_serves_as_architecture():
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ({"name": "mae"}, "there is no method 'mae'; methods:"),
-        ({"name": "dino", "settings": METHODS["midway"].settings()}, "method dino got the settings of method 'midway'"),
+        ({"name": "mae"}, "unknown method 'mae'"),
+        ({"name": "dino", "settings": METHODS["midway"].settings()}, "method dino .*'midway'"),
         ({"model": {"target_network": "shared"}}, "method midway needs target_network 'ema', got 'shared'"),
-        ({"model": {"dynamics": False}}, "method midway trains dynamics, but model.dynamics is false; method dino has"),
+        ({"model": {"dynamics": False}}, "method midway trains dynamics, but model.dynamics is false"),
         ({"model": {"drop_path_rate": 0.1}}, "use method.drop_path instead"),
         ({"settings": {"betas": (0.9, 1.0)}}, "betas must be at least 0 and below 1, got (0.9, 1.0)"),
     ],

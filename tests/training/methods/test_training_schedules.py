@@ -246,5 +246,5 @@ def test_an_average_follows_modules_that_were_moved_to_another_dtype():
 
 
 def test_an_average_of_another_architecture_is_refused():
-    with pytest.raises(ValueError, match="needs the parameters of what it follows; these differ"):
+    with pytest.raises(ValueError, match="these differ"):
         MovingAverage({nn.Linear(2, 3): nn.Linear(2, 4)})

@@ -160,7 +160,7 @@ def test_changes_together_beat_each_alone():
 def test_nothing_is_advised_where_nothing_helps():
     found = diagnose(Measured(reading=0.001, augmenting=0.001, step=0.1, cores=8), PLAN)
     assert found.changes == ()
-    assert "Nothing that was tried" in summarise(found, STARVED, PLAN)
+    assert "None of the changes tested" in summarise(found, STARVED, PLAN)
 
 
 def test_what_is_done_already_is_not_advised():
@@ -174,7 +174,7 @@ def test_what_is_done_already_is_not_advised():
 def test_batch_that_does_not_fit_gets_the_accumulation_that_does():
     measured = Measured(reading=0.1, augmenting=0.1, step=0.1, memory_fixed=GIB, memory_per_pair=GIB, memory=20 * GIB)
     (problem,) = diagnose(measured, RunPlan(steps=1, pairs=100, processes=2)).problems
-    assert "50 pairs at a time need 51.00 GiB, there are 20.00 GiB; 17 pairs fit" in problem
+    assert "50 pairs needs 51.00 GiB, but only 20.00 GiB is available (17 pairs fit)" in problem
     assert "engine.accumulate=3" in problem
     assert not diagnose(measured, RunPlan(steps=1, pairs=100, processes=2, accumulate=3)).problems
 
@@ -184,7 +184,7 @@ def test_model_that_does_not_fit_at_all_is_said_so():
         reading=0.1, augmenting=0.1, step=0.1, memory_fixed=9 * GIB, memory_per_pair=GIB, memory=9 * GIB
     )
     (problem,) = diagnose(measured, PLAN).problems
-    assert "take a smaller model" in problem
+    assert "smaller model" in problem
 
 
 def test_checkpoints_that_do_not_fit_are_said_so():
@@ -195,7 +195,7 @@ def test_checkpoints_that_do_not_fit_are_said_so():
 
 @pytest.mark.parametrize("changes", [{"reading": float("nan")}, {"augmenting": -1.0}, {"step": 0.0}])
 def test_impossible_times_are_refused(changes):
-    with pytest.raises(ValueError, match=r"must be a finite time|longer than 0 s"):
+    with pytest.raises(ValueError, match=r"non-negative time|above 0 s"):
         Measured(**{"reading": 1.0, "augmenting": 1.0, "step": 1.0, **changes})
 
 
@@ -204,9 +204,9 @@ def test_summary_has_the_numbers_the_problem_and_the_advice():
         reading=0.5, augmenting=0.1, step=0.01, reading_packed=0.01, cores=8, checkpoint=GIB, free_disk=GIB
     )
     text = summarise(diagnose(measured, PLAN), measured, PLAN, readers={"pyav": 2.04, "decord": "not installed"})
-    for said in ("500 ms a pair", "93%", "15.0 h", "2.04 pairs/s a core", "not installed", "Cannot work: disk"):
+    for said in ("500 ms per pair", "93%", "15.0 h", "2.04 pairs/s per core", "not installed", "Not enough disk"):
         assert said in text, said
-    assert "Helps most: pack the videos (`pack`, then data.source=pack): 15.0 h -> 2.8 h." in text
+    assert "Biggest gain: pack the videos (`pack`, then data.source=pack): 15.0 h -> 2.8 h." in text
 
 
 # -- the measuring -----------------------------------------------------------------------------------------------------
@@ -224,7 +224,7 @@ def test_items_that_cannot_be_read_are_passed_over():
 
 
 def test_data_of_which_nothing_can_be_read_is_an_error_with_the_reason():
-    with pytest.raises(NothingToMeasureError, match=r"3 of 3 items were tried, none can be read: .*moov atom"):
+    with pytest.raises(NothingToMeasureError, match=r"3 items tried \(of 3\).*moov atom"):
         measure_reading(Pairs(3, broken=(0, 1, 2)), pairs_per_visit=2)
 
 
@@ -301,7 +301,7 @@ def test_batch_is_halved_until_it_fits():
     cost = measure_step(tiny_method(), views, torch.device("cpu"), batch=10, steps=1)
     assert cost.batch == 2  # 10, 5, 2
     fits = 0
-    with pytest.raises(RuntimeError, match="not even one frame pair fits"):
+    with pytest.raises(RuntimeError, match="single frame pair"):
         measure_step(tiny_method(), views, torch.device("cpu"), batch=4, steps=1)
 
 

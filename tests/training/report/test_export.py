@@ -95,7 +95,7 @@ def test_a_run_that_kept_no_best_weights_says_how_to_keep_them(a_run, tmp_path):
     run, _ = a_run
     for folder in (run / "checkpoints").iterdir():
         assert (folder / "engine.json").is_file()
-    with pytest.raises(ExportError, match=r"holds no best weights: .*evaluation\.keep_best=flow/epe"):
+    with pytest.raises(ExportError, match=r"no best weights.*evaluation\.keep_best=flow/epe"):
         export_run(run, tmp_path / "out", build=build, best=True)
     assert not (tmp_path / "out").exists()
 
@@ -146,7 +146,7 @@ def test_card_holds_the_facts_of_the_run(newest):
         "| optimizer steps | 100 of 100 |",
         "| frame pairs seen | 2,000 |",
         "| devices | 2 x cpu (x86_64) |",
-        "| hours of logged steps | 0.01 |",  # 100 steps of 0.5 s
+        "| training hours | 0.01 |",  # 100 steps of 0.5 s
         "| quirks of the released code | clip_student_only |",
         "| items | 70 |",
         "| rejected files | 1 |",
@@ -156,7 +156,7 @@ def test_card_holds_the_facts_of_the_run(newest):
         "| embed_dim | 48 |",
     ):
         assert fact in card, fact
-    assert "Not the end of the run" not in card
+    assert "Intermediate checkpoint" not in card
     assert "learning_rate" not in card
 
 
@@ -183,7 +183,7 @@ def test_command_of_a_run_names_what_differs_from_its_recipe(tmp_path):
 
 def test_command_of_a_recipe_that_is_gone_points_to_the_run(tmp_path):
     record = read_run(write_run(tmp_path / "run", config={**CONFIG, "recipe": "gone.yaml"}))
-    assert command_of(record) == "python -m midway_hub.training pretrain config.yaml  # of the run"
+    assert command_of(record) == "python -m midway_hub.training pretrain config.yaml  # from the run directory"
 
 
 def test_cells_of_the_card_cannot_break_its_tables(newest, tmp_path):
@@ -219,8 +219,8 @@ def test_folder_with_files_is_refused_and_kept(a_run, tmp_path):
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"step": 7}, r"no checkpoint of step 7; there are: \[50, 100\]"),
-        ({"build": lambda config: build({**config, "method": {"name": "dino"}})}, "does not fit its config.yaml"),
+        ({"step": 7}, r"step 7.*\[50, 100\]"),
+        ({"build": lambda config: build({**config, "method": {"name": "dino"}})}, "does not match its config.yaml"),
     ],
 )
 def test_what_cannot_be_exported_leaves_nothing_behind(a_run, tmp_path, changes, message):
@@ -230,7 +230,7 @@ def test_what_cannot_be_exported_leaves_nothing_behind(a_run, tmp_path, changes,
 
 
 def test_run_without_a_checkpoint_is_named(tmp_path):
-    with pytest.raises(ExportError, match="has no whole checkpoint: there is none"):
+    with pytest.raises(ExportError, match="has no complete checkpoint"):
         export_run(write_run(tmp_path / "run"), tmp_path / "out", build=build)
 
 
@@ -252,7 +252,7 @@ def test_network_that_does_not_pass_its_checks_is_not_put_in_place(a_run, tmp_pa
         shutil.copy(folder / "model.safetensors", folder / "golden.safetensors")
 
     monkeypatch.setattr(export, "save_golden", save_other_golden)
-    with pytest.raises(ExportError, match="does not pass its checks: golden outputs"):
+    with pytest.raises(ExportError, match="failed verification: golden outputs"):
         export_run(a_run[0], tmp_path / "out", build=build)
     assert list(tmp_path.iterdir()) == []
 

@@ -90,7 +90,7 @@ def test_derived_numbers_are_shown_with_their_reasons(tmp_path):
     run = write_run(tmp_path / "run", lines=FEW)
     (run / "derived.json").write_text(json.dumps([{"name": "steps", "value": 100, "reason": "2 epochs x 50"}]))
     text = " ".join(read(write_report(run)).text)
-    assert "Derived numbers" in text
+    assert "Training plan" in text
     assert "2 epochs x 50" in text
 
 
@@ -98,8 +98,8 @@ def test_run_that_logged_nothing_has_a_page(tmp_path):
     run = write_run(tmp_path / "run", run={"state": "running"}, data=None, lines=[])
     parser = read(write_report(run))
     assert "svg" not in parser.tags
-    assert "Nothing was logged yet" in " ".join(parser.text)
-    assert "data.json is not there" in " ".join(parser.text)
+    assert "Nothing has been logged" in " ".join(parser.text)
+    assert "data.json is missing" in " ".join(parser.text)
 
 
 def test_half_a_line_and_a_broken_file_are_named_not_raised(tmp_path):
@@ -108,13 +108,13 @@ def test_half_a_line_and_a_broken_file_are_named_not_raised(tmp_path):
         lines.write('{"step": 11')
     (run / "run.json").write_text('{"state": "runn')
     text = " ".join(read(write_report(run)).text)
-    assert "metrics.jsonl: lines that cannot be read: 1" in text
+    assert "metrics.jsonl: unreadable lines: 1" in text
     assert "run.json cannot be read" in text
     assert "dynamics_8" in text
 
 
 def test_folder_that_is_no_run_is_refused(tmp_path):
-    with pytest.raises(FileNotFoundError, match=r"neither run\.json nor config\.yaml.*pretrain --run-dir"):
+    with pytest.raises(FileNotFoundError, match=r"neither run\.json nor config\.yaml"):
         write_report(tmp_path)
 
 
@@ -136,8 +136,8 @@ def test_run_without_a_sign_of_life_is_said_to_be_silent(tmp_path):
         run = {**RUN, "state": "running", "heartbeat": {"time": beat, "step": 50}}
         return " ".join(read(write_report(write_run(tmp_path / str(minutes), run=run, lines=[]))).text)
 
-    assert "no sign of life for 30 minutes" in page(30)
-    assert "no sign of life" not in page(1)
+    assert "last heartbeat was 30 minutes" in page(30)
+    assert "last heartbeat was" not in page(1)
 
 
 def test_steps_logged_again_after_a_resume_count_once(tmp_path):

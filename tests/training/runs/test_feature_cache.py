@@ -163,7 +163,7 @@ def test_a_killed_process_is_taken_up(clips, tmp_path, monkeypatch):
     assert ran.returncode == -signal.SIGKILL
     finished = {name: digest for name, digest in contents(folder).items() if "-of-" in name}
     assert finished
-    with pytest.raises(FeaturesError, match=r"not finished: \d of 3 videos are missing"):
+    with pytest.raises(FeaturesError, match=r"\d of 3 videos are missing"):
         open_source(config("features", folder))
     monkeypatch.setattr(store, "SHARD_BYTES", 400_000)
     cached(clips, folder, batch=8)
@@ -197,14 +197,14 @@ def test_a_video_that_cannot_be_read_is_told_and_left_out(clips, tmp_path):
 
 @pytest.mark.whole
 def test_features_that_do_not_suit_the_run_are_refused(features, tmp_path):
-    with pytest.raises(ValueError, match=r"are of midway:midway_pico, and model.encoder is timm:test_vit@untrained"):
+    with pytest.raises(ValueError, match=r"midway:midway_pico, but model.encoder is timm:test_vit@untrained"):
         build_parts(config("features", features, "model.encoder=timm:test_vit@untrained"))
-    with pytest.raises(ValueError, match=r"frames of 48×64 pixels .* and this run reads blocks \[0, 1, 2\] of 64×64"):
+    with pytest.raises(ValueError, match=r"48×64 pixels .* blocks \[0, 1, 2\] at 64×64"):
         build_parts(config("features", features, "views.size=64"))
     midway = load_config("small/midway", ["data.source=features", f"data.path={features}", "data.gap.frames=[2,8]"])
-    with pytest.raises(ValueError, match="method midway trains an encoder on frames; latent_dynamics trains on"):
+    with pytest.raises(ValueError, match=r"method midway trains on frames.*latent_dynamics"):
         build_parts(midway)
-    with pytest.raises(FeaturesError, match="holds no features"):
+    with pytest.raises(FeaturesError, match="contains no features"):
         build_parts(config("features", tmp_path))
 
 
@@ -223,7 +223,7 @@ def test_a_damaged_file_is_named(features, tmp_path):
 @pytest.mark.whole
 def test_what_cannot_be_begun_is_said_before_anything_is_written(clips, features, tmp_path):
     cache = FeatureCache(config("videos", clips), tmp_path / "f", device="cpu")
-    with pytest.raises(FeaturesError, match=r"will take about .* GB, and there is room for"):
+    with pytest.raises(FeaturesError, match=r"needs about .* GB, but only"):
         cache.write(replace(cache.forecast(), free=1000))
     assert not (tmp_path / "f").exists()
     with pytest.raises(FeaturesError, match=r"facts\.dtype was 'float32', now 'float16'"):
@@ -234,15 +234,15 @@ def test_what_cannot_be_begun_is_said_before_anything_is_written(clips, features
     write_clip(tmp_path / "one" / "a.mp4", 21)
     with pytest.raises(FeaturesError, match="videos_hash was"):
         cached(tmp_path / "one", tmp_path / "f", "views.size=32")
-    with pytest.raises(ConfigError, match="every=2 and fps=5 both thin frames out"):
+    with pytest.raises(ConfigError, match="every=2 and fps=5"):
         cached(clips, tmp_path / "f", every=2, fps=5)
-    with pytest.raises(ConfigError, match="features are kept as float16 or float32, got 'int8'"):
+    with pytest.raises(ConfigError, match="float16 or float32, got 'int8'"):
         cached(clips, tmp_path / "f", dtype="int8")
-    with pytest.raises(ConfigError, match="features are of videos"):
+    with pytest.raises(ConfigError, match=r"data.source=videos"):
         FeatureCache(load_config("small/latent_dynamics"), tmp_path / "f")
-    with pytest.raises(ConfigError, match=r"method midway trains an encoder of its own, and model\.encoder is timm:x"):
+    with pytest.raises(ConfigError, match=r"method midway .*model\.encoder is timm:x"):
         load_config("small/midway", ["model.encoder=timm:x"])
-    with pytest.raises(ConfigError, match=r"give model\.encoder as timm:NAME"):
+    with pytest.raises(ConfigError, match=r"model\.encoder to timm:NAME"):
         load_config("small/latent_dynamics", ["model.encoder=null"])
 
 
@@ -252,7 +252,7 @@ def test_a_checkpoint_of_another_encoder_is_refused(run, clips):
     state = weights(run)
     network.load_state_dict(state)
     state["_extra_state"] = state["_extra_state"].flip(0)
-    with pytest.raises(ValueError, match="the checkpoint is of dynamics on other weights than midway:midway_pico"):
+    with pytest.raises(ValueError, match="weights of midway:midway_pico have changed"):
         network.load_state_dict(state)
 
 
@@ -272,9 +272,9 @@ def test_a_run_goes_on_from_dynamics_on_their_encoder(run, features):
     state, before = build_parts(config(*begun)).method.network.state_dict(), weights(run)
     for name, value in before.items():
         torch.testing.assert_close(state[name], value, rtol=0, atol=0, msg=name)
-    with pytest.raises(ConfigError, match=r"stand on midway:midway_pico: set model\.encoder=null"):
+    with pytest.raises(ConfigError, match=r"midway:midway_pico; set model\.encoder=null"):
         build_parts(config(*begun, "model.encoder=timm:test_vit@untrained"))
-    with pytest.raises(ConfigError, match=r"data\.source=features gives none; set replay\.share=0"):
+    with pytest.raises(ConfigError, match=r"data\.source=features .*replay\.share=0"):
         build_parts(config("features", features, "replay.share=0.5"))
 
 
@@ -285,7 +285,7 @@ def test_numbers_beyond_float16_are_told_before_anything_is_written(clips, tmp_p
     encoder.layernorm.weight.data.fill_(1e5)
     encoder.save_pretrained(tmp_path / "loud")
     chosen = (f"model.encoder=transformers:{tmp_path / 'loud'}", "views.size=[28,42]")
-    with pytest.raises(FeaturesError, match=r"loud reach .*, and float16 ends at 65504: keep them with --dtype"):
+    with pytest.raises(FeaturesError, match=r"loud reach .*65504.*--dtype"):
         cached(clips, tmp_path / "f", *chosen)
     assert not (tmp_path / "f").exists()
     assert cached(clips, tmp_path / "f", *chosen, dtype="float32", every=8).frames == 14

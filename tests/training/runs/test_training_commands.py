@@ -24,9 +24,9 @@ def run_dir(tmp_path_factory):
     )
     assert code == 0, err
     assert "finished at step 4" in out
-    assert "it is not meant to learn" in out
-    assert "its prediction error is" in out
-    assert "a linear read-out classifies" in out
+    assert "too short to learn" in out
+    assert "prediction error is" in out
+    assert "linear probe accuracy" in out
     return folder
 
 

@@ -107,7 +107,7 @@ def test_a_recipes_architecture_gives_way_to_the_checkpoints_and_ones_own_does_n
     assert smoke().model["embed_dim"] == 48
     assert smoke(PICO).model == {}
     assert smoke("model.image_size=96", PICO).model == {"image_size": 96}
-    with pytest.raises(ConfigError, match=r"model.embed_dim is 96, and start.weights=midway_pico has 64: leave it out"):
+    with pytest.raises(ConfigError, match=r"model.embed_dim is 96, but start.weights=midway_pico has 64"):
         method_of(smoke(PICO, "model.embed_dim=96"))
     with pytest.raises(ConfigError, match=r"start\.dynamics=reinitialised"):
         method_of(smoke(PICO, "model.levels=[2]"))
@@ -131,7 +131,7 @@ def test_other_sizes_of_pictures_and_other_normalisation_leave_features_as_they_
 
 def test_it_says_beforehand_what_is_taken_over_and_what_starts_anew():
     lines = told(smoke(PICO, "steps=300"))
-    assert lines["weights of the encoder"] == "all 42 tensors are the checkpoint's"
+    assert lines["weights of the encoder"] == "all 42 tensors loaded from the checkpoint"
     assert lines["weights of the student head"] == "all 8 tensors start from scratch: the checkpoint has none"
     assert lines["left out of the checkpoint"] == "flow head, segmentation head"
     assert lines["steps of new parts alone"] == "30"
@@ -190,7 +190,7 @@ def test_a_run_that_has_begun_needs_its_start_no_more(tmp_path):
     assert "starts from" in (tmp_path / "run" / "report.html").read_text()
     card = (tmp_path / "run" / "export" / "README.md").read_text()
     assert record.run["start"]["sha256"] in card
-    assert "all 42 tensors are the checkpoint's" in card
+    assert "all 42 tensors loaded from the checkpoint" in card
     with pytest.raises(ConfigurationChangedError, match=r"start\.weights"):
         pretrain(smoke(PICO, "engine.keep_last=9", "start.head_warmup_steps=1"), tmp_path / "run")
 
@@ -204,9 +204,9 @@ def test_a_runs_export_holds_its_heads_in_a_file_of_their_own(tmp_path):
     assert not any("head" in name for name in load_file(export / "model.safetensors"))
     assert load_encoder(export).load_report.unexpected == ()
     lines = told(smoke(f"start.weights={export}"))
-    assert lines["weights of the student head"] == "all 8 tensors are the checkpoint's"
+    assert lines["weights of the student head"] == "all 8 tensors loaded from the checkpoint"
     assert lines["steps of new parts alone"] == "0"
-    with pytest.raises(ConfigError, match=r"student head .* has other sizes .* 32x128 there, 16x128 here.*reinit"):
+    with pytest.raises(ConfigError, match=r"student head .* 32x128 in the checkpoint, 16x128 expected.*reinit"):
         method_of(smoke(f"start.weights={export}", "method.head.bottleneck=16"))
     fresh = smoke(f"start.weights={export}", "method.head.bottleneck=16", "start.heads=reinitialised")
     assert told(fresh)["weights of the student head"] == "all 8 tensors start from scratch: start.heads=reinitialised"
@@ -238,7 +238,7 @@ def test_bad_starts_are_a_sentence(tmp_path):
     with pytest.raises(FileNotFoundError, match="There is no file or folder"):
         method_of(smoke(f"start.weights={tmp_path}/none"))
     ConvNetwork(ConvConfig(timm="resnet10t")).save_pretrained(tmp_path)
-    with pytest.raises(ConfigError, match=r"convolutional encoder \(resnet10t\) and has nothing to give method midway"):
+    with pytest.raises(ConfigError, match=r"convolutional encoder \(resnet10t\).*method midway"):
         method_of(smoke(f"start.weights={tmp_path}"))
 
 
@@ -273,8 +273,8 @@ def test_replay_is_shared_by_processes_and_its_videos_are_counted_apart(sample_v
     ("overrides", "message"),
     [
         (["replay.share=0.5", "replay.source=videos"], "replay.source=videos needs replay.path"),
-        (["replay.share=0.5", "replay.path=old"], "set replay.source too"),
-        (["replay.source=videos", "replay.path=old"], "replay.share=0 replays nothing"),
+        (["replay.share=0.5", "replay.path=old"], "replay.source=videos"),
+        (["replay.source=videos", "replay.path=old"], "no effect with replay.share=0"),
         (["replay.share=1.5"], "replay.share"),
     ],
 )
@@ -286,5 +286,5 @@ def test_replay_from_nowhere_is_refused(overrides, message):
 def test_replay_needs_something_there_and_room_for_it(tmp_path):
     with pytest.raises(FileNotFoundError, match="none"):
         build_parts(smoke("replay.share=0.5", "replay.source=videos", f"replay.path={tmp_path / 'none'}"))
-    with pytest.raises(ConfigError, match=r"needs at least 2 visits in a micro-batch.*data\.visits_per_step"):
+    with pytest.raises(ConfigError, match=r"at least 2 videos per micro-batch.*data\.visits_per_step"):
         build_parts(smoke("replay.share=0.5", "data.visits_per_step=1"))

@@ -53,7 +53,7 @@ def test_accumulation_and_processes_share_the_same_step():
 
 
 def test_visits_that_cannot_be_shared_are_refused_with_the_nearest_rule():
-    with pytest.raises(ConfigError, match=r"data\.visits_per_step 4 cannot be shared by 3 processes .* multiple of 3"):
+    with pytest.raises(ConfigError, match=r"data\.visits_per_step=4 .* 3 processes .* multiple of 3"):
         plan_of("smoke", items=100, world_size=3)
 
 

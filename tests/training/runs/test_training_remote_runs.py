@@ -74,7 +74,7 @@ def test_no_secret_is_in_what_a_run_leaves(guarded, tmp_path, caplog):
     assert "very-secret" not in said + caplog.text
     code, said = command("resume", run, "steps=4")
     assert code == 1
-    assert "was written down without its secrets; give data.path again" in " ".join(said.split())
+    assert "without its credentials" in " ".join(said.split())
     code, said = command("resume", run, "steps=4", guarded[1])
     assert code == 0, said
 
@@ -84,7 +84,7 @@ def test_shards_that_are_not_there_are_one_sentence(tmp_path):
         "pretrain", "smoke", "data.source=webdataset", "data.path=nowhere", "--run-dir", tmp_path / "a"
     )
     assert code == 1
-    assert "data.path: there is no nowhere" in said
+    assert "data.path: nowhere not found" in said
     assert "Traceback" not in said
     assert not (tmp_path / "a").exists()
 
@@ -95,7 +95,7 @@ def test_runs_on_faulty_shards_end_say_what_is_missing_and_resume_bit_by_bit(tmp
     shards = write_shards(tmp_path / "shards", 6, 4)
     with serving(shards, **faults()) as web:
         said = finish(tmp_path / "web", *training(f"{web.url}/{{00..05}}.tar", f"data.cache={tmp_path / 'one'}"))
-    assert f"{MISSING}: is not there" in said
+    assert f"{MISSING}: was not found" in said
     keys = {"AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "very-secret", "AWS_DEFAULT_REGION": "us-east-1"}
     with serving_s3(shards, **faults()) as s3:
         asked = (tmp_path / "s3", *training("s3://bucket/{00..05}.tar", f"data.cache={tmp_path / 'other'}"))

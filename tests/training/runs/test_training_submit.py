@@ -136,13 +136,13 @@ def test_signal_reaches_the_training_itself(tmp_path):
 
 def test_no_slurm_here_is_said_with_what_to_do(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(SubmitError, match=r"no Slurm on this machine.*login node.*--dry-run.*--cluster local"):
+    with pytest.raises(SubmitError, match=r"Slurm was not found.*login node.*--dry-run.*--cluster local"):
         submit(["pretrain", "smoke"], run_dir=tmp_path / "run", resources=Resources())
 
 
 def test_submitit_that_is_not_installed_is_named(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "submitit", None)
-    with pytest.raises(SubmitError, match=r"needs submitit: pip install '\.\[slurm\]'"):
+    with pytest.raises(SubmitError, match=r"requires submitit: pip install '\.\[slurm\]'"):
         sbatch_script(tmp_path, Resources())
 
 
@@ -154,9 +154,9 @@ def test_unknown_cluster_is_refused(tmp_path):
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"nodes": 0}, "nodes of a job must be at least 1, got 0"),
-        ({"processes": 0}, "processes of a job must be at least 1, got 0"),
-        ({"hours": 0.01}, "save_seconds must lie between 0 and the job's 36 s, got 180"),
+        ({"nodes": 0}, "nodes must be at least 1, got 0"),
+        ({"processes": 0}, "processes must be at least 1, got 0"),
+        ({"hours": 0.01}, "save_seconds .*36 s, got 180"),
     ],
 )
 def test_impossible_resources_are_refused(changes, message):

@@ -139,7 +139,7 @@ def test_bounds_of_the_scale_are_taken():
 
 def test_a_laplacian_without_a_scale_is_refused():
     estimate, flow, valid = batch()
-    with pytest.raises(ValueError, match=r"wanted an estimate \(B, 3, H, W\).* got \(2, 2, 3, 5\)"):
+    with pytest.raises(ValueError, match=r"expected an estimate \(B, 3, H, W\).* got \(2, 2, 3, 5\)"):
         bounded_laplacian(estimate[:, :2], flow, valid)
 
 
@@ -154,5 +154,5 @@ def test_a_laplacian_without_a_scale_is_refused():
     ],
 )
 def test_shapes_that_do_not_belong_together_are_refused(spoil):
-    with pytest.raises(ValueError, match=r"wanted an estimate .* and valid \(B, H, W\) bool, got"):
+    with pytest.raises(ValueError, match=r"expected an estimate .* and valid \(B, H, W\) bool, got"):
         bounded_laplacian(*spoil(*batch()))

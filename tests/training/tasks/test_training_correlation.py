@@ -192,12 +192,12 @@ def test_a_frozen_body_stays_bit_for_bit_and_heads_trained_apart_are_joined(save
     for name, value in joined.state_dict().items():
         origin = other if name.startswith("segmentation_head") else flow
         assert torch.equal(value, origin.state_dict()[name])
-    with pytest.raises(JoinError, match="has no head that the network lacks"):
+    with pytest.raises(JoinError, match="has no head to add"):
         join_heads(joined, tmp_path / "classes")
     with torch.no_grad():
         other.student.cls_token.add_(1)
     other.save_pretrained(tmp_path / "moved")
-    with pytest.raises(JoinError, match="another encoder or other dynamics"):
+    with pytest.raises(JoinError, match="different encoder or dynamics"):
         join_heads(flow, tmp_path / "moved")
 
 
@@ -207,7 +207,7 @@ def test_a_frozen_body_stays_bit_for_bit_and_heads_trained_apart_are_joined(save
         ("task.head={kind: correlation, layer_dims: [1, 1, 1, 1]}", "CorrelationHeadConfig has no option layer_dims"),
         ("task.head={levels: 3}", "FlowHeadConfig has no option levels"),
         ("task.head={kind: correlation, levels: 0}", "levels must be an integer from 1 to 8"),
-        ("task.head={kind: correlation, tile: [8, 8]}", "it is the crop that training uses"),
+        ("task.head={kind: correlation, tile: [8, 8]}", "it is set by data.crop"),
     ],
 )
 def test_a_wrong_head_says_what_is_wanted(override, message):

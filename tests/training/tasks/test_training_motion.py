@@ -53,7 +53,7 @@ def test_a_run_exports_a_segmenter_and_says_what_it_is(run):
     rows = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
     assert any(0 <= row.get("evaluation/motion/j", -1) <= 1 for row in rows)
     card = (run / "export" / "README.md").read_text()
-    assert "segmenter of what moves" in card
+    assert "moving-object segmenter" in card
     assert "training segment_motion small/segment_motion" in card
     assert len(list((run / "samples").iterdir())) == 3
 

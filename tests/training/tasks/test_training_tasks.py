@@ -126,7 +126,7 @@ def test_a_flow_head_goes_on_whatever_its_crop_tiles_and_bounds(tmp_path, change
     kept = head_tensors(again)
     assert all(torch.equal(kept[name], value) for name, value in head_tensors(first).items())
     assert again.config.flow_head == wanted.to_dict()
-    assert f"flow head: all {len(kept)} tensors are the checkpoint's" in caplog.text
+    assert f"flow head: all {len(kept)} tensors loaded from the checkpoint" in caplog.text
 
 
 def test_of_a_flow_head_of_another_width_what_fits_goes_on_and_the_rest_is_named(tmp_path, caplog):
@@ -142,7 +142,7 @@ def test_of_a_flow_head_of_another_width_what_fits_goes_on_and_the_rest_is_named
     assert fits != set(before)
     assert all(torch.equal(again[name], before[name]) for name in fits)
     (line,) = (message for message in caplog.messages if message.startswith("flow head"))
-    assert f"{len(fits)} tensors are the checkpoint's, {len(before) - len(fits)} start from scratch: " in line
+    assert f"{len(fits)} tensors loaded from the checkpoint, {len(before) - len(fits)} start from scratch: " in line
     assert "the checkpoint's is 8" in line
 
 
@@ -219,7 +219,7 @@ def test_new_dynamics_take_a_head_along_that_reads_them_alone(tmp_path, features
 
 def test_flow_of_an_encoder_alone_wants_new_dynamics(tmp_path):
     make_tiny_net(dynamics=False).save_pretrained(tmp_path / "dino")
-    with pytest.raises(ValueError, match=r"an encoder alone, .*start\.dynamics=reinitialised makes new ones"):
+    with pytest.raises(ValueError, match=r"has no dynamics.*start\.dynamics=reinitialised"):
         flow_network(tmp_path, net=str(tmp_path / "dino"))
     network = flow_network(tmp_path, net=str(tmp_path / "dino"), dynamics="reinitialised")
     assert network.predict_flow(BATCH["source"], BATCH["target"]).shape == (2, 3, 32, 48)
@@ -238,7 +238,7 @@ def test_a_dry_run_tells_what_is_kept_as_the_run_itself_does(tmp_path):
     assert rows["weights of the encoder"].startswith("all ")
     assert rows["weights of the dynamics"].startswith("all ")
     assert " start from scratch: flow_head." in rows["weights of the flow head"]
-    assert told["nobody/has_this"]["kept of the checkpoint"] == "known once it is here"
+    assert told["nobody/has_this"]["kept of the checkpoint"] == "known after the download"
 
 
 @pytest.mark.parametrize("freeze", [True, False])
@@ -247,7 +247,7 @@ def test_the_other_head_stays_where_nothing_else_is_trained(tmp_path, caplog, fr
     start = StartSettings(weights=str(tmp_path / "flow"), freeze=freeze)
     head = head_config(segmentation_settings(), CLASSES, PALETTE)
     assert starting_network(start, head, which="segmentation_head", seed=0).has_flow_head == freeze
-    assert ("flow_head is left out" in caplog.text) != freeze
+    assert ("dropping the checkpoint's flow_head" in caplog.text) != freeze
 
 
 @pytest.mark.parametrize(

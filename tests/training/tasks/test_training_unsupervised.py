@@ -193,9 +193,9 @@ def test_videos_teach_flow_without_labels(tmp_path):
 @pytest.mark.parametrize(
     ("overrides", "wanted"),
     [
-        (["data.source=videos", "data.path=x"], r"no true flow to learn from; add task\.supervision=unsupervised"),
-        (["data.source=videos"], r"data\.path says where the videos"),
-        (["data.path=x"], r"data\.path says where the videos"),
+        (["data.source=videos", "data.path=x"], r"task\.supervision=unsupervised"),
+        (["data.source=videos"], r"data\.source=videos needs data\.path"),
+        (["data.path=x"], r"data\.source=videos needs data\.path"),
     ],
 )
 def test_videos_need_a_place_and_a_loss_without_labels(overrides, wanted):

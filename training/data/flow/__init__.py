@@ -1,4 +1,4 @@
-"""Pairs of frames with ground-truth flow: data sets, mixtures of them, synthetic scenes, and their augmentation."""
+"""Pairs of frames with ground-truth flow: datasets, mixtures of them, synthetic scenes, and their augmentation."""
 
 from midway_hub.training.data.flow.augment import FlowAugment, augment_flow
 from midway_hub.training.data.flow.builtin import PhotographedFlow, WorldFlow

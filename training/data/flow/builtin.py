@@ -15,7 +15,7 @@ class PhotographedFlow:
 
     scikit-image includes it at a quarter of its size, 500x741, with the disparities that structured light gave: a
     still scene, seen from two places, 7 to 60 pixels apart. It tells whether flow trained on synthetic scenes holds for
-    photographs where no data set is at hand.
+    photographs where no dataset is at hand.
     """
 
     name = "motorcycle"

@@ -1,4 +1,4 @@
-"""Flow data sets of files: what they consist of, and how their pairs are read."""
+"""Flow datasets of files: what they consist of, and how their pairs are read."""
 
 import hashlib
 import inspect
@@ -60,7 +60,7 @@ class FlowDataset(Protocol):
 
 
 class PairFiles(NamedTuple):
-    """The files of a pair, relative to the folder of the data set; "" for one that the data set does not have."""
+    """The files of a pair, relative to the folder of the dataset; "" for one that the dataset does not have."""
 
     first: str
     second: str
@@ -76,7 +76,7 @@ class PairFiles(NamedTuple):
 
 @dataclass(frozen=True)
 class FileForm:
-    """How to understand the files of a data set; by default, flow is known at every pixel of the frames."""
+    """How to understand the files of a dataset; by default, flow is known at every pixel of the frames."""
 
     sparse: bool = False  # as in `FlowSample`
     flow_scale: int = 1
@@ -87,13 +87,13 @@ class FileForm:
 
 @dataclass(frozen=True)
 class FlowSet:
-    """A data set, or a split of one, before its folder is looked at."""
+    """A dataset, or a split of one, before its folder is looked at."""
 
     description: str
     layout: str  # where its files are expected below its folder
     find: Callable[..., Iterable[PairFiles]]  # lists the pairs of a folder; keywords with a default are users' options
     form: FileForm = FileForm()
-    expected: int | None = None  # number of pairs of the published data set, where that is known
+    expected: int | None = None  # number of pairs of the published dataset, where that is known
 
     def options(self) -> list[str]:
         """Return the names of the options for users."""

@@ -18,7 +18,7 @@ logger = logging.getLogger("midway_hub")
 
 
 class FlowPart(Settings):
-    """A data set of a mixture."""
+    """A dataset of a mixture."""
 
     name: Annotated[str, AfterValidator(check_flow_name)]
     """Dataset name, e.g. `sintel/subtrain/clean`; the `datasets` command lists them."""
@@ -50,7 +50,7 @@ ABLATION_MIX = tuple(FlowPart(name=name) for name in ("chairs/train", "things/tr
 
 
 class FlowMixSettings(Settings):
-    """A mixture of flow data sets."""
+    """A mixture of flow datasets."""
 
     parts: tuple[FlowPart, ...] = Field(default=PAPER_MIX, min_length=1)
     """The datasets and their repeat counts."""
@@ -77,7 +77,7 @@ class FlowMixSettings(Settings):
 
 
 class PartCount(NamedTuple):
-    """What a data set contributes to a mixture: `pairs`, each `repeat` times."""
+    """What a dataset contributes to a mixture: `pairs`, each `repeat` times."""
 
     name: str
     pairs: int
@@ -98,7 +98,7 @@ class MixedFlow:
         self.name, self.parts = name, tuple(parts)
         self.sparse = any(dataset.sparse for dataset, _ in self.parts)  # each sample says so itself
         self.counts = [PartCount(dataset.name, len(dataset), repeat) for dataset, repeat in self.parts]
-        for part in self.counts or [PartCount("a mixture needs at least one part", 0, 1)]:
+        for part in self.counts or [PartCount("a mixture without parts", 0, 1)]:
             if part.entries < 1:
                 raise ValueError(
                     f"{part.name} has {part.pairs} pairs repeated {part.repeat} times; both must be at least 1"
@@ -109,7 +109,7 @@ class MixedFlow:
         return int(self._ends[-1])
 
     def locate(self, index: int) -> tuple[FlowDataset, int]:
-        """Return the data set of an entry, and its number there."""
+        """Return the dataset of an entry, and its number there."""
         if not 0 <= index < len(self):
             raise IndexError(f"index {index} is out of range for {len(self)} entries")
         part = int(np.searchsorted(self._ends, index, side="right"))
@@ -139,12 +139,12 @@ def build_flow_mix(settings: FlowMixSettings) -> MixedFlow:
 
 @dataclass(frozen=True)
 class FlowCheck:
-    """Which files of a data set exist."""
+    """Which files of a dataset exist."""
 
     name: str
     pairs: int  # those with missing files included
     missing: tuple[str, ...]
-    expected: int | None = None  # pairs of the published data set, where that is known
+    expected: int | None = None  # pairs of the published dataset, where that is known
 
     def __str__(self) -> str:
         if not self.missing:
@@ -153,7 +153,7 @@ class FlowCheck:
 
 
 def check_flow_datasets(datasets: Iterable[FlowDataset], *, allowed: float = 0.0) -> list[FlowCheck]:
-    """Count and name missing files of data sets, and of each part of mixtures; warn of unpublished numbers of pairs.
+    """Count and name missing files of datasets, and of each part of mixtures; warn of unpublished numbers of pairs.
 
     More than `allowed` per pair are a FileNotFoundError; pairs with missing files raise a `SampleError` later.
     """

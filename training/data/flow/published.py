@@ -1,4 +1,4 @@
-"""The published flow data sets: where their files are, which make a pair, and what their splits are."""
+"""The published flow datasets: where their files are, which make a pair, and what their splits are."""
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
@@ -108,7 +108,7 @@ def chairs_pairs(root: Path, *, part: str) -> Iterator[PairFiles]:
             yield PairFiles(first, second, flow, name=f"{number:05d}")
 
 
-# FlyingThings3D (Mayer et al., 2016): the full data set, and its subset, whose layout is another
+# FlyingThings3D (Mayer et al., 2016): the full dataset, and its subset, whose layout is another
 
 TEST_PAIRS = 1024
 
@@ -287,7 +287,7 @@ def tartanair_pairs(
     """List pairs by environment and trajectory.
 
     An environment lies in a folder of its name twice (as the archives unpack) or once. `exclude_masked` leaves out the
-    pixels of the data set's masks (dynamic objects, occlusions).
+    pixels of the dataset's masks (dynamic objects, occlusions).
     """
     levels = chosen_of("levels", levels, TARTANAIR_LEVELS)
     for environment, level in product(folders(root), levels):

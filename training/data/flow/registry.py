@@ -28,11 +28,11 @@ _SETS: dict[str, FlowSet] = {
 }
 
 FLOW_DATASETS: dict[str, str] = {name: flow_set.description for name, flow_set in _SETS.items()}
-"""Description of each data set by name."""
+"""Description of each dataset by name."""
 
 
 def register_flow_dataset(name: str, flow_set: FlowSet) -> None:
-    """Register a data set for training, evaluation and the command `datasets`; a ValueError refuses a name in use."""
+    """Register a dataset for training, evaluation and the command `datasets`; a ValueError refuses a name in use."""
     if _SETS.get(name, flow_set) != flow_set:
         raise ValueError(f"a flow dataset named {name!r} is already registered; choose another name")
     _SETS[name] = flow_set
@@ -40,7 +40,7 @@ def register_flow_dataset(name: str, flow_set: FlowSet) -> None:
 
 
 def check_flow_name(name: str) -> str:
-    """Return the name of a data set, or raise a ValueError that names similar ones."""
+    """Return the name of a dataset, or raise a ValueError that names similar ones."""
     if name not in _SETS:
         of_family = [known for known in _SETS if known.startswith(f"{name}/")]
         raise ValueError(f"unknown flow dataset {name!r}{did_you_mean(name, of_family or _SETS)}")
@@ -48,10 +48,10 @@ def check_flow_name(name: str) -> str:
 
 
 def build_flow_dataset(name: str, root: Path, *, occlusions: bool = True, **options: Any) -> PairList:
-    """List the pairs of a data set, such as `sintel/subtrain/clean`, without opening any.
+    """List the pairs of a dataset, such as `sintel/subtrain/clean`, without opening any.
 
-    The folder `root` is the data set's own and holds what its archives unpack to. Options are what the reader of the
-    data set takes, such as `cameras=("left", "right")` for FlyingThings3D. A ValueError says that there is no such data
+    The folder `root` is the dataset's own and holds what its archives unpack to. Options are what the reader of the
+    dataset takes, such as `cameras=("left", "right")` for FlyingThings3D. A ValueError says that there is no such data
     set or option, a FileNotFoundError that there is no folder, or no pair in it, and what was looked for.
     """
     flow_set = _SETS[check_flow_name(name)]

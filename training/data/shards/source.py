@@ -295,14 +295,14 @@ def _shards_among(files: Iterable[str], folder: str) -> list[str]:
     return sorted(shards, key=finding.natural_path_key)
 
 
-# Data sets of the Hugging Face Hub
+# Datasets of the Hugging Face Hub
 
 
 def find_dataset_files(place: str, split: str, subset: str | None = None) -> list[str]:
     """List the files of a split that hold videos, as `datasets` finds them: Parquet, tar shards, or single videos.
 
-    The data set is `org/name`, `org/name@revision`, or a folder; `subset` is None for its only one. Errors say that
-    there is no such data set, split or subset, or no file that can be read.
+    The dataset is `org/name`, `org/name@revision`, or a folder; `subset` is None for its only one. Errors say that
+    there is no such dataset, split or subset, or no file that can be read.
     """
     from datasets import load_dataset_builder
     from datasets.exceptions import DatasetNotFoundError
@@ -312,7 +312,7 @@ def find_dataset_files(place: str, split: str, subset: str | None = None) -> lis
         raise FileNotFoundError(f"data.path: folder {place} not found; for a dataset on the Hub, use org/name")
     name, _, revision = (place, "", "") if is_folder else place.partition("@")
     try:
-        with downloads(f"data set {redacted(place)}"):
+        with downloads(f"dataset {redacted(place)}"):
             builder = load_dataset_builder(name, subset, revision=revision or None)
     except (DatasetNotFoundError, FileNotFoundError) as error:
         raise FileNotFoundError(f"data.path: dataset {redacted(place)} not found: {_line(error)}") from None

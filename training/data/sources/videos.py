@@ -1,4 +1,4 @@
-"""Clips from video files, opened once for several (paper, appendix A), and how files of a data set are found."""
+"""Clips from video files, opened once for several (paper, appendix A), and how files of a dataset are found."""
 
 import hashlib
 import logging

@@ -98,7 +98,7 @@ class WorldSource:
 
 
 class SceneSet:
-    """One scene per seed, rendered on access: what data sets of scenes have in common.
+    """One scene per seed, rendered on access: what datasets of scenes have in common.
 
     Args:
         seeds: `held_out_seeds` gives those that no training run sees.
