@@ -38,7 +38,7 @@ def check_place(section: str, source: str, path: Path | str | None) -> None:
             f"{section}.source=videos (or frames, pack)"
         )
     if source != "synthetic" and path is None:
-        raise ValueError(f"{section}.source={source} needs a path; add {section}.path=FOLDER")
+        raise ValueError(f"{section}.source={source} needs {section}.path; add {section}.path=FOLDER")
     if isinstance(path, str) and source not in _REMOTE:
         raise ValueError(
             f"{section}.path is the URL {redacted(path)}, but {section}.source={source} reads local files; download "

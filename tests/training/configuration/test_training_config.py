@@ -257,7 +257,7 @@ def test_a_number_is_the_same_in_a_file_and_as_an_override(tmp_path, written, va
         ("model.levels=[a]", r"model\.levels\.0: .*integer.*got 'a'"),
         ("model.depth=2.5", r"model\.depth: .*integer.*got 2\.5"),
         ("model.gating=3", r"model\.gating: .*boolean"),
-        ("model.dynamics=false", r"leave dynamics out of the model"),
+        ("model.dynamics=false", r"remove dynamics from the model"),
         ("steps=true", r"steps: .*boolean"),
         ("method.base_lr=.inf", r"method\.base_lr: .*finite"),
         ("steps.x=1", r"steps\.x: steps is the value 30"),

@@ -57,7 +57,7 @@ def test_a_value_that_is_none_of_these_is_text_as_it_stands(text):
     ],
 )
 def test_a_doubled_key_is_an_error_at_every_depth_that_names_both_lines(text, wanted):
-    with pytest.raises(YamlError, match=f"mine.yaml: the key {wanted}"):
+    with pytest.raises(YamlError, match=f"mine.yaml: duplicate key {wanted}"):
         parse_yaml(text, "mine.yaml")
 
 

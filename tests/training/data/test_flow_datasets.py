@@ -372,11 +372,11 @@ def deep_flow(root):
 @pytest.mark.parametrize(
     ("spoil", "file", "message"),
     [
-        (lambda root: (root / "f.flo").unlink(), "f.flo", "no such file"),
+        (lambda root: (root / "f.flo").unlink(), "f.flo", "not found"),
         (cut("a.png", 70), "a.png", "a.png"),
         (cut("f.flo", -1), "f.flo", "bytes"),
-        (deep_flow, "b.png", "more than 8 bits"),
-        (lambda root: Image.fromarray(np.zeros(SIZE, np.uint16)).save(root / "b.png"), "b.png", "more than 8 bits"),
+        (deep_flow, "b.png", "8 bits per channel"),
+        (lambda root: Image.fromarray(np.zeros(SIZE, np.uint16)).save(root / "b.png"), "b.png", "8 bits per channel"),
         (lambda root: write_flow(root / "f.flo", np.full((*SIZE, 2), np.nan)), "f.flo", "no valid pixel"),
         (lambda root: Image.new("RGB", (9, 6)).save(root / "b.png"), "b.png", r"6×9 pixels, but .*a\.png has 6×8"),
         (
@@ -412,9 +412,9 @@ def test_grey_frames_become_rgb(pair, tmp_path):
     [
         ("sintel/subtrian/clean", {}, "did you mean 'sintel/subtrain/clean'"),
         ("sintel/train", {}, "did you mean 'sintel/train/final' or 'sintel/train/clean'"),
-        ("nothing like it", {}, "there are: chairs/train"),
+        ("nothing like it", {}, "choose from: chairs/train"),
         ("spring/train", {"camera": "left"}, "did you mean 'cameras'"),
-        ("hd1k/train", {"look": "clean"}, "there are: occlusions"),
+        ("hd1k/train", {"look": "clean"}, "choose from: occlusions"),
         ("spring/train", {"cameras": ["left", "middle"]}, "cameras .*left, right, got left, middle"),
     ],
 )
@@ -424,7 +424,7 @@ def test_unknown_names_and_options_get_a_hint(name, options, message, tmp_path):
 
 
 def test_a_folder_that_is_not_there_is_named(tmp_path):
-    with pytest.raises(FileNotFoundError, match=r"there is no folder .*nowhere"):
+    with pytest.raises(FileNotFoundError, match="nowhere not found"):
         build_flow_dataset("hd1k/train", tmp_path / "nowhere")
 
 
@@ -466,7 +466,7 @@ def test_checking_warns_of_unpublished_numbers(trees, caplog):
         (check,) = check_flow_datasets([build_flow_dataset("hd1k/train", trees("hd1k").root)])
     assert check.pairs == 3
     assert check.expected == 1047
-    assert "hd1k/train: found 3 .*1047" in caplog.text
+    assert "hd1k/train: found 3 complete pairs, but the published dataset has 1047" in caplog.text
 
 
 def test_a_scene_is_what_render_pairs_makes():

@@ -354,7 +354,7 @@ def test_a_single_video_with_damage_gives_other_pairs_and_says_so():
 def test_frames_too_small_for_views_are_rejected():
     batches = make_batches(MadeUpSource(sizes=((1, 40), (24, 32))), data={"max_rejected": 0.5})
     finished(batches, 0, 2)
-    assert batches.rejected()[0]["reason"] == "40x1 pixels, too small"
+    assert batches.rejected()[0]["reason"] == "its frames are 40x1 pixels, too small to crop"
 
 
 @pytest.mark.whole

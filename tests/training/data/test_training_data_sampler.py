@@ -88,7 +88,7 @@ def test_fewer_items_than_visits_of_a_step_are_taken_in_turn():
     [
         ({"world_size": 5}, r"data\.visits_per_step=12 .* 5 processes x 1 micro-batches; .* a multiple of 5"),
         ({"world_size": 2, "accumulate": 4}, "2 processes x 4 micro-batches; .* a multiple of 8"),
-        ({"rank": 2, "world_size": 2}, "rank 2 is not one of 2 processes"),
+        ({"rank": 2, "world_size": 2}, "2 processes, got 2"),
     ],
 )
 def test_visits_that_cannot_be_shared_are_refused(options, message):

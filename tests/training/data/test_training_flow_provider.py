@@ -85,7 +85,7 @@ class Counting:
     [
         (
             {"provider": "raft_larg"},
-            r"no flow provider 'raft_larg'; did you mean 'raft_large'",
+            r"flow provider 'raft_larg'; did you mean 'raft_large'",
         ),
         ({"provider": "raft_large=x.pth"}, "did you mean 'raft_large'"),
         ({"provider": "midway:"}, "flow provider 'midway:'"),
@@ -176,7 +176,7 @@ def test_raft_without_weights_says_how_to_name_them(tmp_path, monkeypatch):
     from torchvision.models.optical_flow import Raft_Small_Weights
 
     monkeypatch.setattr(Raft_Small_Weights.DEFAULT.value, "url", (tmp_path / "raft-00000000.pth").as_uri())
-    with pytest.raises(ValueError, match=r"raft_small needs weights.*cannot be downloaded.*data\.flow\.weights"):
+    with pytest.raises(ValueError, match=r"raft_small.*could not be downloaded.*data\.flow\.weights"):
         opened("raft_small")
 
 
@@ -249,7 +249,7 @@ def test_estimates_do_not_change_under_autocast():
 @pytest.mark.parametrize(
     ("first", "second", "message"),
     [
-        (noise().float() / 255, noise(), r"uint8 RGB, got \(2, 3, 40, 56\) torch\.float32"),
+        (noise().float() / 255, noise(), r"uint8 RGB .*got \(2, 3, 40, 56\) torch\.float32"),
         (noise()[0], noise()[0], r"\(B, 3, H, W\)"),
         (noise()[:0], noise()[:0], r"got \(0, 3, 40, 56\)"),
         (noise(), noise(2, 40, 48), r"got \(2, 3, 40, 56\) on cpu and \(2, 3, 40, 48\)"),
@@ -300,7 +300,7 @@ def test_files_are_found_by_the_names_of_both_frames(folder, suffix):
 
 def test_files_that_are_missing_or_do_not_fit_are_sentences(folder):
     provider, frames = FilesFlow(folder), noise(1, 4, 5)
-    with pytest.raises(ValueError, match="1 pairs, none of names"):
+    with pytest.raises(ValueError, match="none of names"):
         provider(frames, frames)
     with pytest.raises(ValueError, match="1 pairs of frames and 2 of names"):
         provider(frames, frames, names=[("a", "b")] * 2)

@@ -230,7 +230,7 @@ STORED = {"jpeg": "shards/00003.tar", "h264": "videos/whole.mp4.mp4"}
 @pytest.mark.parametrize(
     ("damage", "found", "read"),
     [
-        (_cut_off, r"has \d+ bytes of \d+", r"truncated: .* \d+ bytes, expected \d+"),
+        (_cut_off, r"has \d+ bytes, expected \d+", r"truncated: .* \d+ bytes, expected \d+"),
         (_bytes_changed, "sha256 mismatch", "has changed since it was packed"),
     ],
 )
@@ -256,7 +256,7 @@ def test_a_missing_shard_and_a_damaged_manifest_are_found(packed):
     (packed["jpeg"] / "shards" / "00003.npy").unlink()
     problems = verify(packed["jpeg"]).problems
     assert [problems[number][0].split(str(packed["jpeg"]))[0] for number in (1, 2)] == [
-        "shard 1 is incomplete",
+        "shard 1 is incomplete: ",
         "",
     ]
     assert problems[3] == ["shards/00003.npy is missing"]
@@ -267,7 +267,7 @@ def test_an_index_that_does_not_fit_its_tar_file_is_found(packed):
     manifest = json.loads(path.read_text())
     manifest["videos"][0]["name"] = "day/other.mp4"
     path.write_text(json.dumps(manifest))
-    assert verify(packed["jpeg"]).problems == {0: ["shards/00000.tar do not match its index"]}
+    assert verify(packed["jpeg"]).problems == {0: ["the contents of shards/00000.tar do not match its index"]}
 
 
 def test_a_folder_that_is_no_pack_is_named(tmp_path):

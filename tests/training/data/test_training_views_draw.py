@@ -227,7 +227,7 @@ PAIR = Frames("pair", 2)
         ({"crops": {"own": Crops((8, 8))}, "flow": ((0, 1),), "flow_on": "own"}, "shared by all frames"),
         (
             {"crops": {"flip": Crops((8, 8), same_box=True, flip=0.5)}, "flow": ((0, 1),), "flow_on": "flip"},
-            "unmirrored",
+            "unflipped",
         ),
     ],
 )

@@ -89,9 +89,9 @@ def test_bdd_folder_is_counted_and_sampled_evenly(tmp_path, clip):
         shutil.copy(clip, tmp_path / f"{number}.mov")
     (tmp_path / "notes.txt").write_text("no video")
     check = check_bdd100k(tmp_path, samples=3)
-    assert check.remarks == ("9 .mov files, but the train split has 70000",)
+    assert check.remarks == ("found 9 .mov files, but the train split has 70000",)
     assert [video.name for video in check.videos] == ["0.mov", "4.mov", "8.mov"]
-    assert "9 .mov files" in str(check)
+    assert "found 9 .mov files" in str(check)
 
 
 def test_bdd_folder_with_the_right_count_has_no_remark_on_it(tmp_path, clip, monkeypatch):

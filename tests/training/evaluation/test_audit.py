@@ -192,7 +192,7 @@ def test_bad_input_is_a_sentence_and_leaves_no_folder(tmp_path, still_clip):
         write_audit(net, out, videos=[broken])
     with pytest.raises(ValueError, match="has no dynamics"):
         write_audit(make_tiny_net(dynamics=False), out)
-    with pytest.raises(ValueError, match="at least 40 worlds"):
+    with pytest.raises(ValueError, match="at least 40 scenes"):
         write_audit(net, out, worlds=8)
     with pytest.raises(ValueError, match="fewer than 3×3 patches"):
         write_audit(net, out, size=32)

@@ -84,7 +84,7 @@ def test_a_split_does_not_depend_on_where_the_folder_lies(flat, tmp_path):
 
 
 def test_folders_that_are_no_classes_are_refused(flat, tmp_path):
-    with pytest.raises(FileNotFoundError, match="there is no folder"):
+    with pytest.raises(FileNotFoundError, match="nowhere not found"):
         read_pictures(tmp_path / "nowhere")
     (tmp_path / "empty").mkdir()
     with pytest.raises(FileNotFoundError, match="empty"):

@@ -208,7 +208,7 @@ def test_fewer_pairs_than_published_are_warned_of(caplog):
     ("estimators", "options", "message"),
     [
         ([], {}, "at least one estimator"),
-        ([ZeroMotion(), ZeroMotion()], {}, "two estimators are called 'zero'"),
+        ([ZeroMotion(), ZeroMotion()], {}, "two estimators are named 'zero'"),
         ([ZeroMotion()], {"limit": 0}, "limit must be at least 1, got 0"),
     ],
 )

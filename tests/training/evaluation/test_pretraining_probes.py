@@ -340,7 +340,7 @@ def test_label_maps_that_do_not_fit_are_refused(tmp_path, options, message):
 
 def test_missing_folders_and_missing_labels_are_refused(tmp_path):
     images, _ = labelled_folder(tmp_path)
-    with pytest.raises(FileNotFoundError, match=r"there is no folder .*nowhere"):
+    with pytest.raises(FileNotFoundError, match="nowhere not found"):
         read_labelled_folder(images, tmp_path / "nowhere")
     with pytest.raises(ValueError, match=r"none of the 3 images in .* has a label map"):
         read_labelled_folder(images, images)

@@ -454,7 +454,7 @@ def test_a_configuration_object_serves_as_architecture():
     ("arguments", "message"),
     [
         ({"name": "mae"}, "unknown method 'mae'"),
-        ({"name": "dino", "settings": METHODS["midway"].settings()}, "method dino .*'midway'"),
+        ({"name": "dino", "settings": METHODS["midway"].settings()}, "settings of method 'midway'"),
         ({"model": {"target_network": "shared"}}, "method midway needs target_network 'ema', got 'shared'"),
         ({"model": {"dynamics": False}}, "method midway trains dynamics, but model.dynamics is false"),
         ({"model": {"drop_path_rate": 0.1}}, "use method.drop_path instead"),

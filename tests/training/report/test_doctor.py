@@ -190,7 +190,7 @@ def test_model_that_does_not_fit_at_all_is_said_so():
 def test_checkpoints_that_do_not_fit_are_said_so():
     measured = Measured(reading=0.1, augmenting=0.1, step=0.1, checkpoint=2 * GIB, free_disk=5 * GIB)
     (problem,) = diagnose(measured, PLAN).problems
-    assert "3 checkpoints take 6.00 GiB, 5.00 GiB are free" in problem
+    assert "3 checkpoints need 6.00 GiB, but only 5.00 GiB is free" in problem
 
 
 @pytest.mark.parametrize("changes", [{"reading": float("nan")}, {"augmenting": -1.0}, {"step": 0.0}])

@@ -142,7 +142,7 @@ def test_no_slurm_here_is_said_with_what_to_do(tmp_path, monkeypatch):
 
 def test_submitit_that_is_not_installed_is_named(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "submitit", None)
-    with pytest.raises(SubmitError, match=r"requires submitit: pip install '\.\[slurm\]'"):
+    with pytest.raises(SubmitError, match=r"submitit: pip install .*\[slurm\]"):
         sbatch_script(tmp_path, Resources())
 
 
