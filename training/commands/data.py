@@ -217,7 +217,7 @@ def check_labels(
 
     Exits with 1 if there is a problem. For a folder without -s classes=..., every value except 255 counts as a class.
 
-    Example: check-labels folder --root mine -s classes=[road,sky] -s encoding=zero_is_ignored
+    Example: check-labels folder --root mine -s "classes=['road','sky']" -s encoding=zero_is_ignored
     """
     from midway_hub.training.data.segmentation import build_segmentation_dataset, label_histogram
     from midway_hub.training.data.segmentation.datasets import FolderLayout

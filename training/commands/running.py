@@ -41,7 +41,7 @@ def recipes(
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """List the recipes, starting with the ones to try first.
+    """List the recipes, and which ones to start with.
 
     To write your own: recipes --show smoke > mine.yaml
     """
@@ -65,11 +65,12 @@ def recipes(
     if as_json:
         console.print_json({name: {"kind": kind, "description": text} for name, kind, text in rows})
         return
-    console.table("Start here", ["goal", "python -m midway_hub.training ..."], START_HERE)
     for folder, title in RECIPE_GROUPS.items():
         group = [(name, _command_name(kind), text) for name, kind, text in rows if name.rpartition("/")[0] == folder]
         console.table(title, ["recipe", "command", "description"], group)
-    console.say("New here? See the first table. `recipes --show NAME` explains every key of a recipe.")
+    # Last, because the lists scroll off the screen.
+    console.table("Start here", ["goal", "python -m midway_hub.training ..."], START_HERE)
+    console.say("`recipes --show NAME` explains every key of a recipe.")
 
 
 def _command_name(kind: str) -> str:

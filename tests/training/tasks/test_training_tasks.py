@@ -496,7 +496,7 @@ def test_a_mixture_without_folders_says_which_setting_names_one():
 
 
 def test_the_data_decide_the_classes_of_a_head():
-    with pytest.raises(ConfigError, match="leave classes out of the head"):
+    with pytest.raises(ConfigError, match="remove classes from the head"):
         load_task_config("segmentation", "segmentation_synthetic_small", ["task.head.classes=[a,b]"])
 
 
