@@ -1,4 +1,4 @@
-"""Apply a network to files: features, motion, flow, classes and tracks of images and clips.
+"""Apply a network to files: features, motion, flow, segmentation and tracks of images and clips.
 
 These functions do what `midway-hub features`, `motion`, `flow`, `segment` and `track` do. Every output is written
 atomically, and the next run skips those that are finished. Names are imported on first use, so that reading an output
@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from midway_hub.apply.flow_folder import write_flow_folder
     from midway_hub.apply.flow_outputs import write_pair_flow, write_video_flow
     from midway_hub.apply.jobs import Extraction, Failure, Progress, Written
+    from midway_hub.apply.keyframes import clip_labels
     from midway_hub.apply.label_folder import write_label_folder
     from midway_hub.apply.label_outputs import LabelLook, write_image_labels, write_video_labels
     from midway_hub.apply.labels import labels_of
@@ -43,6 +44,7 @@ _NAMES = {
     "apply.flow_folder": "write_flow_folder",
     "apply.flow_outputs": "write_pair_flow write_video_flow",
     "apply.jobs": "Extraction Failure Progress Written",
+    "apply.keyframes": "clip_labels",
     "apply.label_folder": "write_label_folder",
     "apply.label_outputs": "LabelLook write_image_labels write_video_labels",
     "apply.labels": "labels_of",

@@ -123,7 +123,7 @@ def check_flow_options(net: MidwayNetwork | FlowPeer, *, both: bool = False, **o
     if isinstance(net, MidwayNetwork):
         net.check_flow_options(**{name: value for name, value in options.items() if name != "size"})
     elif given := [name for name, value in options.items() if value not in ("default", None)]:
-        raise ValueError(f"{net.name} has no {' and no '.join(given)}: it takes whole frames at their original size")
+        raise ValueError(f"{net.name} does not support {' or '.join(given)}: it uses whole frames of the original size")
 
 
 def _network_flow(
@@ -132,7 +132,7 @@ def _network_flow(
     stream = net.flow_stream(tile=tile, **options)
     processor: MidwayImageProcessor | None = None
     source: Tensor | None = None
-    for frame in _of_one_size(map(load_frame, frames)):
+    for frame in of_one_size(map(load_frame, frames)):
         processor = processor or flow_processor(net, (frame.shape[-2], frame.shape[-1]), size, tile)
 
         # Inference mode must not span a `yield`, or a suspended generator raises when the interpreter exits.
@@ -163,7 +163,7 @@ def restore_flow(flow: Tensor, processor: MidwayImageProcessor, geometry: Geomet
 
 def _peer_flow(peer: FlowPeer, frames: Iterable[Any], both: bool) -> Iterator[FlowEstimate]:
     # A copy, since the caller may reuse its buffer for the next frame.
-    loaded = _of_one_size(load_frame(frame).to("cpu", copy=True) for frame in frames)
+    loaded = of_one_size(load_frame(frame).to("cpu", copy=True) for frame in frames)
     for (source, first), (target, second) in pairwise((frame, as_pixels(frame)) for frame in loaded):
         flow = peer(first, second)
         unreliable = is_unreliable(source[None], target[None], torch.from_numpy(flow)[None])
@@ -215,7 +215,7 @@ def check_size(number: int, size: Sequence[int], first: Sequence[int]) -> None:
         raise ValueError(f"the frames must be of one size (height×width): frame {number} is {now}, the first {before}")
 
 
-def _of_one_size(frames: Iterable[Frame]) -> Iterator[Frame]:
+def of_one_size(frames: Iterable[Frame]) -> Iterator[Frame]:
     """Pass on tensors (3, H, W) or arrays (H, W, 3), checking that their size stays the same."""
     first: Sequence[int] = ()
     for number, frame in enumerate(frames):
@@ -251,7 +251,7 @@ def flow_ahead(
     pool = ThreadPoolExecutor(workers, thread_name_prefix="flow")
     pending: deque[Future[list[tuple[np.ndarray, FlowEstimate]]]] = deque()
     try:
-        for chunk in _overlapping_chunks(_of_one_size(frames)):
+        for chunk in _overlapping_chunks(of_one_size(frames)):
             pending.append(pool.submit(estimate, chunk))
             if len(pending) > workers:
                 yield from pending.popleft().result()

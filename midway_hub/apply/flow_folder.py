@@ -47,7 +47,7 @@ class FlowFolder:
         failed: Why the files of a source are incomplete, by its name.
         beyond: Pairs of this run whose flow is probably wrong.
         reach: The maximum displacement that the network finds, in pixels of the last frames.
-        notes: What the user should know of single sources, such as where a video is cut off.
+        notes: Remarks on single sources, such as where a video is cut off.
         share: Which part of the sources this process worked on, such as "share 1 of 2"; empty: all.
     """
 
@@ -151,10 +151,8 @@ def write_flow_folder(
 
 
 def recorded_request(folder: Path) -> dict[str, Any]:
-    """Return how the flow in a folder was made; empty if it has no record, or a damaged one, which writing reports."""
-    with suppress(OSError, ValueError, TypeError):
-        return dict(read_json(folder / RECORD, keys=("request",))["request"])
-    return {}
+    """Return the settings that the flow in a folder was created with; empty if there are none."""
+    return writing.recorded_request(folder, RECORD)
 
 
 def _suffixes(formats: Sequence[str]) -> dict[str, bool]:
@@ -162,10 +160,10 @@ def _suffixes(formats: Sequence[str]) -> dict[str, bool]:
     suffixes: dict[str, bool] = {}
     for name in formats:
         if name not in FORMATS:
-            raise ValueError(f"flow files are {', '.join(FORMATS)}, got {name!r}")
+            raise ValueError(f"the format must be one of {', '.join(FORMATS)}, got {name!r}")
         suffix = ".png" if name == KITTI else f".{name}"
         if suffix in suffixes:
-            raise ValueError(f"formats {', '.join(formats)} would write two files NAME{suffix}; take one of them")
+            raise ValueError(f"formats {', '.join(formats)} would write two files NAME{suffix}; choose one of them")
         suffixes[suffix] = name == KITTI or suffix not in writing.PICTURE_SUFFIXES
     if not suffixes:
         raise ValueError(f"name at least one format of {', '.join(FORMATS)}")
@@ -295,7 +293,7 @@ class FlowJob:
         """Create the folder for pairs of these names; a ValueError refuses clashes among them or with other files."""
         counts = Counter(path.name for name in names for files in self._files(folder, name) for path in files)
         if doubled := [name for name, count in counts.items() if count > 1]:
-            raise ValueError(f"two frames would write {doubled[0]}; rename them, or leave out --both")
+            raise ValueError(f"two frames would write {doubled[0]}; rename them, or leave out --bidirectional")
         folder.parent.mkdir(parents=True, exist_ok=True)
         writing.folder_of_one_run(folder, counts, self.suffixes)
 
@@ -329,6 +327,6 @@ def _is_intact(path: Path, is_array: bool) -> bool:
             with Image.open(path) as picture:
                 picture.load()
     except (OSError, ValueError, SyntaxError) as error:
-        logger.info("%s is damaged and remade: %s", path, error)
+        logger.info("%s is damaged and will be written again: %s", path, error)
         return False
     return True

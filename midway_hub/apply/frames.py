@@ -31,8 +31,8 @@ class Clip:
 
     Attributes:
         indices: Numbers of the frames in the video.
-        names: What files that are made of each frame are called.
-        times: (frames + 1,) seconds since the first frame at which each is shown, and at which the last one goes.
+        names: The stem of each frame's output files.
+        times: (frames + 1,) seconds since the first frame at which each is shown, and at which the last one ends.
         fps: Frames per second, on average.
         note: Where the video was cut off; usually empty.
 
@@ -54,7 +54,7 @@ class Clip:
 
     @property
     def notes(self) -> dict[str, str]:
-        """The note, if there is one, as facts have it."""
+        """The note as an entry of a result; empty if there is none."""
         return {"note": self.note} if self.note else {}
 
     def frames(self, first: int = 0, last: int = -1, *, full_depth: bool = False) -> Iterator[np.ndarray]:
@@ -77,7 +77,7 @@ class Clip:
     def write(
         self, out: str | Path, pictures: Iterable[np.ndarray], progress: Callable[[int], None] = lambda done: None
     ) -> int:
-        """Write a video of what is made of the frames, each picture shown when its frame is; see `write_video`."""
+        """Write one image per frame as a video with the clip's timing; see `write_video`."""
         return write_video(out, pictures, fps=self.fps, shown_at=self.times, progress=progress)
 
 
@@ -94,7 +94,7 @@ def open_frames(
         raise ValueError(f"every must be at least 1 and start at least 0, got {every} and {start}")
     with open_video(source, reader=reader, stretch=stretch) as video:
         if start >= len(video):
-            raise ValueError(f"{source} has {len(video)} frames that can be read, from 0; none is number {start}")
+            raise ValueError(f"there is no frame {start}: {source} has {len(video)} readable frames, numbered from 0")
         yield Clip(video, every, start)
 
 
@@ -107,6 +107,13 @@ def read_images(images: Sequence[str | Path], *, stretch: bool = False) -> list[
 def as_pixels(frame: Tensor) -> np.ndarray:
     """Turn a frame (3, H, W) in [0, 1] into (H, W, 3) uint8."""
     return (frame.movedim(0, -1).numpy() * 255).round().astype(np.uint8, order="C")
+
+
+def queued(items: Iterable[T], waiting: deque[T]) -> Iterator[T]:
+    """Pass items on and append each to a queue, to pair them with results that come later."""
+    for item in items:
+        waiting.append(item)
+        yield item
 
 
 def ahead(items: Iterable[T], count: int = 2) -> Generator[T]:
@@ -162,7 +169,7 @@ class Frames(Clip):
             done += len(frames)
             yield inputs["pixel_values"]
         if done != len(self):
-            raise ValueError(f"{len(self)} frames were announced, {done} could be read")
+            raise ValueError(f"expected {len(self)} frames, but only {done} could be read")
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""The classes of many images and videos as a file each, in a folder that a later run can resume."""
+"""The segmentation of many images and videos, one file each, in a folder that a later run can resume."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -7,7 +7,9 @@ from typing import Any
 
 from midway_hub.apply import writing
 from midway_hub.apply.jobs import Report, Task, Written, as_steps, run_job
+from midway_hub.apply.keyframes import keyframe_interval
 from midway_hub.apply.label_outputs import DEFAULT_LOOK, LabelLook, write_image_labels, write_video_labels
+from midway_hub.apply.labels import caps_size
 from midway_hub.apply.provenance import head_request, network_request
 from midway_hub.apply.sources import Source
 from midway_hub.models.network import MidwayNetwork
@@ -26,7 +28,7 @@ class LabelFolder:
         done: Names of the sources that this run wrote.
         skipped: Names of the sources that were finished before.
         failed: Why a source has no output, by its name.
-        notes: What the user should know of single sources, such as where a video is cut off.
+        notes: Remarks on single sources, such as where a video is cut off.
         share: Which part of the sources this process worked on, such as "share 1 of 2"; empty: all.
     """
 
@@ -58,6 +60,7 @@ def write_label_folder(
     *,
     labels_out: str | Path | None = None,
     every: int = 1,
+    keyframes: int | None = None,
     reader: str = "auto",
     stretch: bool = False,
     look: LabelLook = DEFAULT_LOOK,
@@ -78,6 +81,8 @@ def write_label_folder(
         out: The output folder.
         labels_out: A folder for label maps: NAME.png for an image, NAME/000000.png for a video.
         every: Keep every k-th frame of a video.
+        keyframes: Run the encoder on every N-th kept frame of a video, as for `clip_labels`. Default: as the folder was
+            created; for a new one, `keyframe_interval`'s choice.
         reader: The video reader, as for `open_video`.
         stretch: Map the range of values of each source to the full scale, as for `open_video`.
         look: How the classes are drawn.
@@ -96,12 +101,15 @@ def write_label_folder(
         MissingHeadError: The network has no segmentation head.
     """
     net.require_segmentation_head()
+    if keyframes is None and not overwrite and (begun := recorded_request(Path(out))):
+        keyframes = begun.get("keyframes", 1)
     job = LabelJob(
         net=net,
         sources=sources,
         folder=Path(out),
         maps=None if labels_out is None else Path(labels_out),
         every=every,
+        keyframes=keyframe_interval(net, keyframes, every=every),
         reader=reader,
         stretch=stretch,
         look=look,
@@ -120,6 +128,11 @@ def write_label_folder(
     )
 
 
+def recorded_request(folder: Path) -> dict[str, Any]:
+    """Return the settings that the segmentation in a folder was created with; empty if there are none."""
+    return writing.recorded_request(folder, RECORD)
+
+
 @dataclass(frozen=True)
 class LabelTask(Task):
     """An image or a video; `output` is its overlay."""
@@ -136,6 +149,7 @@ class LabelJob:
     folder: Path
     maps: Path | None
     every: int
+    keyframes: int
     reader: str
     stretch: bool
     look: LabelLook
@@ -152,7 +166,9 @@ class LabelJob:
             "size": None,
             "slide": "default",
             **self.estimation,
+            **({"size": None} if self.estimation.get("size") == "original" and not caps_size(self.net) else {}),
             **({"stretch": True} if self.stretch else {}),
+            **({"keyframes": self.keyframes} if self.keyframes > 1 else {}),  # earlier releases have no such key
         }
         made_of = {source.name: writing.fingerprint_files(source.paths) for source in self.sources}
         writing.claim_folder(self.folder, RECORD, made_of, request, overwrite=self.overwrite)
@@ -176,6 +192,7 @@ class LabelJob:
             task.source.paths[0],
             task.output,
             every=self.every,
+            keyframes=self.keyframes,
             reader=self.reader,
             progress=lambda step, done, total: report(done=done, total=total),
             **options,
@@ -194,7 +211,7 @@ class LabelJob:
             file = f"{stem}{SUFFIXES[source.kind]}"
             first = taken.setdefault(file, source)
             if first is not source:
-                raise ValueError(f"{first} and {source} would both be written to {file}; give each a folder of its own")
+                raise ValueError(f"{first} and {source} would both be written to {file}; rename one of them")
             for folder in filter(None, (self.folder, self.maps)):
                 if (folder / file).resolve() in inputs:
                     raise ValueError(f"the output would overwrite the input {folder / file}; choose another folder")

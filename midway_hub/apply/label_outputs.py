@@ -1,5 +1,6 @@
-"""The classes of one image or one clip, written as an overlay and label maps."""
+"""The segmentation of one image or one clip, written as an overlay and label maps."""
 
+from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -9,7 +10,8 @@ import numpy as np
 from PIL import Image
 
 from midway_hub.apply import writing
-from midway_hub.apply.frames import open_frames, read_images
+from midway_hub.apply.frames import open_frames, queued, read_images
+from midway_hub.apply.keyframes import clip_labels, keyframe_interval
 from midway_hub.apply.labels import labels_of
 from midway_hub.media.drawing import inset
 from midway_hub.media.files import no_empty_folder
@@ -38,7 +40,7 @@ class LabelLook:
 
     Attributes:
         opacity: Opacity of the class colours over the frame, 0 to 1.
-        legend: List the classes that cover most in a corner.
+        legend: List the largest classes in a corner.
         beside: Show the frame to the left of the overlay.
     """
 
@@ -102,12 +104,12 @@ def write_image_labels(
     """
     place = writing.checked_picture(out)
     if labels_out is not None and Path(labels_out).suffix.lower() != ".png":
-        raise ValueError(f"label maps are written as .png, which keeps every number, got {labels_out}")
+        raise ValueError(f"label maps are written as .png, got {labels_out}")
     writing.check_places([image], (out, labels_out))
     (frame,) = read_images([image], stretch=stretch)
     labels = labels_of(net, frame, **estimation)
     head = net.segmentation_head.config
-    writing.save_picture(look.picture(as_uint8(frame), labels, head.palette, _legend(head, [labels])), place)
+    writing.save_picture(look.picture(as_uint8(frame), labels, head.palette, legend_of(head, [labels])), place)
     if labels_out is not None:
         writing.save_picture(label_map(labels, head.palette), Path(labels_out))
     return {
@@ -127,6 +129,7 @@ def write_video_labels(
     *,
     labels_out: str | Path | None = None,
     every: int = 1,
+    keyframes: int | None = None,
     reader: str = "auto",
     stretch: bool = False,
     look: LabelLook = DEFAULT_LOOK,
@@ -141,20 +144,22 @@ def write_video_labels(
         out: An .mp4, .webm or .gif.
         labels_out: A folder for the label maps: one .png per frame, named by its number.
         every: Keep every k-th frame.
+        keyframes: Run the encoder on every N-th kept frame, as for `clip_labels`; default: automatic.
         reader: The video reader, as for `open_video`.
         stretch: Map the clip's range of values to the full scale, as for `open_video`.
-        look: How the classes are drawn. The legend lists what covers most of some frames spread over the clip.
+        look: How the classes are drawn. The legend lists the largest classes of a few frames spread over the clip.
         progress: Called with the name of the step, the frames that are done, and their total.
         **estimation: `size` and `slide`, as for `labels_of`.
 
     Returns:
-        What was written, and any caveat about the classes (`meaning`).
+        What was written, the interval of the `keyframes`, and any caveat about the classes (`meaning`).
 
     Raises:
         ValueError: The extension is unsupported, or `labels_out` contains other .png files.
         MissingHeadError: The network has no segmentation head.
     """
     folder = None if labels_out is None else Path(labels_out)
+    interval = keyframe_interval(net, keyframes, every=every)
     writing.check_places([video], (out, labels_out))
     with (
         no_empty_folder(folder or Path(out).parent),
@@ -164,24 +169,33 @@ def write_video_labels(
             writing.folder_of_one_run(folder, (f"{number:06d}.png" for number in clip.indices))
         total = len(clip.indices)
 
-        # A few frames decide the legend; their labels are kept for when their turn comes.
+        # A few frames decide the legend.
         known: dict[int, np.ndarray] = {}
         for number, frame in clip.sample_frames(writing.SAMPLES, full_depth=True):
             known[number] = labels_of(net, frame, **estimation)
             progress("legend", len(known), min(writing.SAMPLES, total))
         head = net.segmentation_head.config
-        legend = _legend(head, [*known.values()])
+        legend = legend_of(head, [*known.values()])
+
+        def labelled_frames() -> Iterator[tuple[np.ndarray, np.ndarray]]:
+            frames = clip.frames(full_depth=True)
+            if interval == 1:
+                for number, frame in zip(clip.indices, frames, strict=True):
+                    yield frame, known.pop(number) if number in known else labels_of(net, frame, **estimation)
+                return
+            waiting = deque[np.ndarray]()
+            for labels in clip_labels(net, queued(frames, waiting), keyframes=interval, **estimation):
+                yield waiting.popleft(), labels
 
         def pictures() -> Iterator[np.ndarray]:
-            for number, frame in zip(clip.indices, clip.frames(full_depth=True), strict=True):
-                labels = known.pop(number) if number in known else labels_of(net, frame, **estimation)
+            for number, (frame, labels) in zip(clip.indices, labelled_frames(), strict=True):
                 if folder is not None:
                     writing.save_picture(label_map(labels, head.palette), folder / f"{number:06d}.png")
                 yield np.asarray(look.picture(as_uint8(frame), labels, head.palette, legend))
 
         done = clip.write(out, pictures(), lambda done: progress("classes", done, total))
     written = {"out": str(out), "labels": None if folder is None else str(folder)}
-    return {**written, "frames": done, "fps": round(clip.fps, 3), **clip.notes, **_meaning(head)}
+    return {**written, "frames": done, "fps": round(clip.fps, 3), "keyframes": interval, **clip.notes, **_meaning(head)}
 
 
 def _meaning(head: SegmentationHeadConfig) -> dict[str, str]:
@@ -189,8 +203,8 @@ def _meaning(head: SegmentationHeadConfig) -> dict[str, str]:
     return {"meaning": note} if note else {}
 
 
-def _legend(head: SegmentationHeadConfig, labels: Sequence[np.ndarray]) -> Image.Image:
-    """List the classes that cover most, as many as fit."""
+def legend_of(head: SegmentationHeadConfig, labels: Sequence[np.ndarray]) -> Image.Image:
+    """Draw a legend of the classes with the largest area in some label maps, as many as fit."""
     font_size, lines = legend_layout(labels[0].shape)
     room = max(1, lines - are_of_worlds(head.classes))  # such a legend has a heading
     return class_legend(head.classes, head.palette, most_common(np.stack(labels), room), font_size=font_size)

@@ -1,8 +1,9 @@
-"""Output files and folders: checks before any work, pictures, and records of what a folder was made from."""
+"""Output files and folders: checks before any work, images, and records of what a folder was made from."""
 
 import hashlib
 import os
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,13 +16,14 @@ PICTURE_SUFFIXES = (".png", ".jpg", ".jpeg", ".webp")
 SAMPLES = 6  # frames of a video that are looked at before it is written, to find one scale or one legend for all of it
 LOOK = "look"  # the part of a request that concerns pictures alone: a run that draws none has no such part
 ADVICE = "use another folder, or replace everything with --overwrite (overwrite=True)"
+OPTION_NAMES = {"both": "bidirectional"}  # command-line options whose key in a record differs
 
 Progress = Callable[[str, int, int], None]
 """Called with what is being done, how much of it is done, and how much there is."""
 
 
 class OutputExistsError(FileExistsError):
-    """An output is there already and was made from something else, or differently."""
+    """An output exists that was created from other inputs or with other settings."""
 
 
 def no_progress(what: str, done: int, total: int) -> None:
@@ -45,7 +47,7 @@ def check_places(inputs: Iterable[str | Path], outputs: Iterable[str | Path | No
         if path.resolve() in read:
             raise ValueError(f"the output would overwrite the input {path}; choose another name")
         if path.resolve() in written:
-            raise ValueError(f"{path} cannot be written: another result is written there; choose another name")
+            raise ValueError(f"two outputs would be written to {path}; choose another name for one of them")
         written.add(path.resolve())
 
 
@@ -55,7 +57,7 @@ def output_folder(path: str | os.PathLike[str]) -> Path:
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except (FileExistsError, NotADirectoryError):
-        raise NotADirectoryError(f"output {folder} must be a folder, and a file is in its place") from None
+        raise NotADirectoryError(f"output {folder} must be a folder, but it is a file") from None
     if not os.access(folder, os.W_OK | os.X_OK):
         raise PermissionError(f"output folder {folder} cannot be written to; choose another or change its permissions")
     return folder
@@ -75,8 +77,8 @@ def folder_of_one_run(folder: Path, names: Iterable[str], endings: Iterable[str]
     if others:
         shown = some_of(others, 3)
         raise ValueError(
-            f"folder {folder} holds {len(others)} files that this run would not write over ({shown}) and that would be "
-            "taken for its own; delete them, or choose another folder"
+            f"folder {folder} contains {len(others)} other files ({shown}) that could be mistaken for results of this "
+            "run; delete them, or choose another folder"
         )
     folder.mkdir(exist_ok=True)
     return folder
@@ -86,14 +88,14 @@ def folder_of_one_run(folder: Path, names: Iterable[str], endings: Iterable[str]
 
 
 def checked_picture(path: str | Path) -> Path:
-    """Return where to write a picture, or refuse an ending that no picture has with a ValueError."""
+    """Return the path of an output image; an unsupported extension is a ValueError."""
     if Path(path).suffix.lower() not in PICTURE_SUFFIXES:
-        raise ValueError(f"pictures are written as {' '.join(PICTURE_SUFFIXES)}, got {path}")
+        raise ValueError(f"images are written as {' '.join(PICTURE_SUFFIXES)}, got {path}")
     return Path(path)
 
 
 def save_picture(picture: Image.Image, path: Path) -> None:
-    """Write a picture that is whole or not there."""
+    """Write an image atomically."""
     with whole_file(path) as partial:
         picture.save(partial)
 
@@ -104,12 +106,12 @@ def save_picture(picture: Image.Image, path: Path) -> None:
 def claim_folder(
     folder: Path, record: str, made_of: Mapping[str, str], request: Mapping[str, Any], *, overwrite: bool
 ) -> None:
-    """Write down in a file `record` what a folder is to hold; refuse one that holds something else.
+    """Record the inputs and settings of a folder in its file `record`; refuse a folder with other results.
 
     `made_of` is a fingerprint of the inputs by name; `request`, as plain data, is what the files depend on beside that.
 
     Raises:
-        OutputExistsError: What it holds was made differently, of other files, or by something else.
+        OutputExistsError: Its files were created with other settings, from other inputs, or by another program.
     """
     held = None if overwrite else read_record(folder, record, OutputExistsError, ADVICE, keys=("request", "sources"))
     if held is not None:
@@ -126,16 +128,26 @@ def claim_folder(
     write_json(folder / record, {"request": dict(request), "sources": dict(made_of)})
 
 
+def recorded_request(folder: Path, record: str) -> dict[str, Any]:
+    """Return the request in a folder's record; empty if it is missing or damaged, which `claim_folder` reports."""
+    with suppress(OSError, ValueError, TypeError):
+        return dict(read_json(folder / record, keys=("request",))["request"])
+    return {}
+
+
 def _describe_changes(record: Mapping[str, Any], request: Mapping[str, Any]) -> str:
     """Say how a folder's record differs from a request, naming a switch as it is typed; empty if it does not."""
     changed = changes(record, request)
     if not changed:
         return ""
     for name, (old, new) in differences(record, request).items():
+        option = OPTION_NAMES.get(name, name)
         if old is None and new is True:
-            return f"it was created without --{name}"
+            return f"it was created without --{option}"
         if old is True and new is None:
-            return f"it was created with --{name}"
+            return f"it was created with --{option}"
+        if name == "keyframes":
+            return f"it was created with --keyframes {old or 1}, not {new or 1}"
     return f"it was created with other settings: {changed}"
 
 
@@ -155,9 +167,9 @@ def read_record(
     """Read how the files in a folder were made; None for an empty one. One with files and no record is refused."""
     others = entries(folder)  # listed first: another process writes its record before its files
     if (folder / record).exists():
-        return read_json(folder / record, f"how the files beside it were made is lost; {advice}", keys=keys)
+        return read_json(folder / record, f"the settings of the files in this folder are unknown; {advice}", keys=keys)
     if others:
-        raise error(f"{folder} holds {others[0].name} and no {record}, so something else made it; {advice}")
+        raise error(f"{folder} contains {others[0].name} but no {record}, so this command did not create it; {advice}")
     return None
 
 

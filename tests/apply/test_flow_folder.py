@@ -217,7 +217,7 @@ def test_another_format_may_be_added_later(tmp_path, run, clip):
     ("options", "message"),
     [
         (("--every", 2), "every was 1, now 2"),
-        (("--both",), "created without --both"),
+        (("--both",), "created without --bidirectional"),
         (("--stretch",), "created without --stretch"),
         (("--size", 48), "size was 'default', now 48"),
         (("--tile", "32x32"), "tile was 'default', now [32, 32]"),
@@ -245,11 +245,11 @@ def test_a_folder_that_something_else_made_is_refused_and_overwrite_leaves_no_st
     (tmp_path / "out").mkdir()
     (tmp_path / "out" / "thesis.tex").write_text("years of work")
     code, _, err = run(clip, "-o", tmp_path / "out")
-    assert (code, "holds thesis.tex and no flow.json" in err) == (1, True)
+    assert (code, "contains thesis.tex but no flow.json" in err) == (1, True)
     run(clip, "-o", tmp_path / "out", "--overwrite")
     code, facts, _ = run(clip, "-o", tmp_path / "out", "--overwrite", "--every", 2)
     assert code == 1
-    assert "that this run would not write over" in facts["failed"]["clip.mp4"]
+    assert "could be mistaken for results" in facts["failed"]["clip.mp4"]
     assert (tmp_path / "out" / "thesis.tex").read_text() == "years of work"
 
 
@@ -320,14 +320,14 @@ def test_a_list_that_makes_no_sense_is_refused_with_its_line(tmp_path, lines, me
     ("arguments", "message"),
     [
         (("CLIP", "CLIP2", "-o", "out.mp4"), "folder: -o out"),
-        (("CLIP", "-o", "out", "--format", "exr"), "flow files are flo, pfm"),
+        (("CLIP", "-o", "out", "--format", "exr"), "must be one of flo, pfm"),
         (("CLIP", "-o", "out", "--format", "png,kitti"), "would write two files NAME.png"),
         (("CLIP", "-o", "out", "--kitti"), "--format kitti"),
         (("CLIP", "-o", "out", "--size", "big"), "'big'"),
         (("CLIP", "-o", "out", "--size", "100000"), "8192"),
         (("CLIP", "-o", "out", "--tile", "100000x64"), "at most 8192"),
         (("CLIP", "-o", "out.npy"), "-o DIR --format npy"),
-        (("EMPTY", "-o", "out"), "holds no videos and no folder of two images or more"),
+        (("EMPTY", "-o", "out"), "contains no videos and no folder with at least two images"),
         (("NOTES", "-o", "out"), "is of type '.csv'"),
         (("gone.mp4", "-o", "out"), "there is no file gone.mp4"),
     ],
