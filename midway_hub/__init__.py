@@ -1,7 +1,9 @@
 """The Midway Network as a hub: recognition features and motion from one network.
 
-Names are loaded when first used: `import midway_hub` alone brings in neither torch nor transformers nor timm. Once it
-is imported, transformers' Auto classes know `model_type: "midway"`.
+`flow`, `segment`, `track`, `embed` and `motion` each do one task in one call, on files, images or arrays.
+
+Names are loaded on first use: `import midway_hub` imports neither torch nor transformers nor timm. It registers
+`model_type: "midway"` with transformers' Auto classes.
 """
 
 import gc
@@ -13,6 +15,7 @@ from midway_hub import _moved, _transformers
 from midway_hub._version import __version__
 
 if TYPE_CHECKING:
+    from midway_hub.api import FlowResult, SegmentationResult, TrackResult, embed, flow, motion, segment, track
     from midway_hub.apply import load_features, load_motion
     from midway_hub.apply.streaming import MotionStream
     from midway_hub.config import MidwayConfig
@@ -25,6 +28,7 @@ if TYPE_CHECKING:
     from midway_hub.registry import list_models
 
 _NAMES = {
+    "api": "FlowResult SegmentationResult TrackResult embed flow motion segment track",
     "apply": "MotionStream load_features load_motion",
     "config": "MidwayConfig",
     "media.video": "open_video",
@@ -41,6 +45,7 @@ __all__ = [
     "ClipOutput",
     "Features",
     "FlowOutput",
+    "FlowResult",
     "MidwayBackbone",
     "MidwayConfig",
     "MidwayImageProcessor",
@@ -48,12 +53,19 @@ __all__ = [
     "Motion",
     "MotionStream",
     "SegmentationOutput",
+    "SegmentationResult",
+    "TrackResult",
     "__version__",
+    "embed",
+    "flow",
     "list_models",
     "load_encoder",
     "load_features",
     "load_motion",
+    "motion",
     "open_video",
+    "segment",
+    "track",
 ]
 
 

@@ -12,9 +12,7 @@ from midway_hub.hub.weight_files import stored_type
 from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
 from midway_hub.models.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.registry import DEFAULT_MODEL
-
-BEST_MODEL = "midway_dinov2"  # the default for real footage; its encoder is downloaded on first use
+from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL
 
 logger = logging.getLogger("midway_hub")
 

@@ -11,8 +11,7 @@ from PIL import Image
 from typer.testing import CliRunner
 from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
-from midway_hub import MidwayNetwork
-from midway_hub.app import figures
+from midway_hub import MidwayNetwork, api
 from midway_hub.apply import clip_flow, flow_between, write_pair_flow, write_video_flow
 from midway_hub.apply.flow import flow_size, max_displacement
 from midway_hub.apply.flow_colours import ColourScale, FlowLook, moving_length, step_above
@@ -251,17 +250,14 @@ def test_frames_are_seen_at_the_size_that_suits_the_head(head, frame, options, s
 
 
 @pytest.mark.whole
-def test_command_page_and_demo_show_one_flow_of_a_pair(tmp_path, pico, monkeypatch):
+def test_the_command_and_the_function_give_one_flow_of_a_pair(tmp_path, pico, monkeypatch):
     frames = [frame.resize((256, 144)) for frame in sample_frames(213, 215)]
-    drawn = []
-    monkeypatch.setattr(figures, "draw_flow", lambda frames, estimates: (drawn.extend(estimates), ""))
-    figures.flow_pictures(pico, frames)
     for number, frame in enumerate(frames):
         frame.save(tmp_path / f"{number}.png")
     monkeypatch.setattr("midway_hub.cli.options.load_network", lambda model, **options: pico)
     pair = [str(tmp_path / f"{number}.png") for number in (0, 1)]
     assert CliRunner().invoke(app, ["flow", *pair, "-o", str(tmp_path / "out.npy"), "--json"]).exit_code == 0
-    np.testing.assert_allclose(drawn[0].flow, np.load(tmp_path / "out.npy"), atol=1e-3)
+    np.testing.assert_allclose(api.flow(*frames, model=pico).flow, np.load(tmp_path / "out.npy"), atol=1e-3)
 
 
 def sample_frames(*numbers):

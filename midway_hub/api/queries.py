@@ -1,0 +1,71 @@
+"""The points that `track` is given, in any of their forms, as coordinates and frames."""
+
+import os
+from numbers import Integral
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from PIL import Image
+from torch import Tensor
+
+from midway_hub.analysis.queries import read_queries
+from midway_hub.analysis.tracking import checked_points, checked_query_frames
+from midway_hub.apply.tracks import spread_points
+from midway_hub.media.files import shown
+from midway_hub.media.finding import kind_of
+
+WITH_FRAME = 3  # columns of points that name their frame
+
+
+def query_points(points: Any, size: tuple[int, int]) -> tuple[np.ndarray, np.ndarray]:
+    """Read the `points` of `track`.
+
+    Args:
+        points: As for `track`.
+        size: Height and width of the frames.
+
+    Returns:
+        x and y in pixels (N, 2) float64, and the frame of each point in the original video (N,) int64.
+
+    Raises:
+        ValueError: They are in none of these forms, or a mask has another size than the frames.
+    """
+    frames: Any = 0
+    if points is None or (isinstance(points, Integral) and not isinstance(points, bool)):
+        coordinates = spread_points(size, None if points is None else int(points), None)
+    elif isinstance(points, str | os.PathLike):
+        path = Path(points).expanduser()
+        if kind_of(path) != "image":
+            return read_queries(path)
+        coordinates = spread_points(size, None, path)
+    elif isinstance(points, Image.Image):
+        coordinates = spread_points(size, None, np.asarray(points if points.mode == "P" else points.convert("L")))
+    else:
+        array = _as_matrix(points)
+        if array.dtype == bool or array.shape == size:
+            coordinates = spread_points(size, None, array)
+        elif array.shape[1] in (2, WITH_FRAME):
+            coordinates = checked_points(array[:, :2])
+            frames = array[:, 2] if array.shape[1] == WITH_FRAME else 0
+        else:
+            raise ValueError(
+                f"points must be (N, 2) for x and y, (N, 3) for x, y and frame, or a mask of the frames' shape {size}; "
+                f"got shape {array.shape}"
+            )
+    return coordinates, checked_query_frames(frames, len(coordinates))
+
+
+def _as_matrix(points: Any) -> np.ndarray:
+    """Return numbers as an array with two axes; a single point becomes one row."""
+    if isinstance(points, Tensor):
+        points = points.detach().cpu()
+        points = points.float() if points.is_floating_point() else points  # NumPy has no bfloat16
+    try:
+        array = np.atleast_2d(points)
+    except ValueError:  # rows of different lengths
+        array = np.empty(0)
+    if array.ndim != 2 or array.dtype.kind not in "biuf":
+        got = f"shape {tuple(points.shape)}" if hasattr(points, "shape") else shown(points)
+        raise ValueError(f"points must be rows of (x, y) or (x, y, frame), a CSV file or a mask; got {got}")
+    return array
