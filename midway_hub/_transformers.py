@@ -3,6 +3,7 @@
 import functools
 import sys
 from collections.abc import Callable
+from importlib import import_module
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
@@ -13,6 +14,9 @@ from midway_hub import registry
 
 _OF_AUTO_CLASSES = ("trust_remote_code", "code_revision", "use_fast", "backend", "use_timm_backbone")
 """Arguments for Auto classes only."""
+
+_HUB_LOOKUPS = ("resolve_revision", "find_adapter_config_file")
+"""What `pipeline` calls with the name of a model before any Auto class sees it."""
 
 
 def _register_config(auto: ModuleType) -> None:
@@ -26,11 +30,15 @@ def _register_models(auto: ModuleType) -> None:
     from midway_hub.config import MidwayConfig
     from midway_hub.models.backbone import MidwayBackbone
     from midway_hub.models.network import MidwayNetwork
+    from midway_hub.models.semantic_segmentation import MidwayForSemanticSegmentation
 
     auto.AutoModel.register(MidwayConfig, MidwayNetwork, exist_ok=True)
     auto.AutoBackbone.register(MidwayConfig, MidwayBackbone, exist_ok=True)
+    auto.AutoModelForSemanticSegmentation.register(MidwayConfig, MidwayForSemanticSegmentation, exist_ok=True)
     _open_by_name(auto.AutoModel, MidwayNetwork, _from_auto=True)
     _open_by_name(auto.AutoBackbone, MidwayBackbone, _from_auto=True)
+    for segmenter in (auto.AutoModelForImageSegmentation, auto.AutoModelForSemanticSegmentation):  # the pipeline's two
+        _open_by_name(segmenter, MidwayForSemanticSegmentation, _from_auto=True)
 
 
 def _register_processor(auto: ModuleType) -> None:
@@ -41,19 +49,60 @@ def _register_processor(auto: ModuleType) -> None:
     _open_by_name(auto.AutoImageProcessor, MidwayImageProcessor)
 
 
-def _open_by_name(auto_class: Any, ours: Any, **more: Any) -> None:
+class _MissingComponent:
+    """Answers for registry names, so that pipelines do not ask the Hub for their optional components."""
+
+    @staticmethod
+    def from_pretrained(name: str, *args: Any, **kwargs: Any) -> Any:
+        raise OSError(f"{name} has no tokenizer and no video processor; use AutoImageProcessor")
+
+
+def _register_tokenizer(auto: ModuleType) -> None:
+    _open_by_name(auto.AutoTokenizer, _MissingComponent)
+
+
+def _register_video_processor(auto: ModuleType) -> None:
+    _open_by_name(auto.AutoVideoProcessor, _MissingComponent)
+
+
+def _register_pipelines(pipelines: ModuleType) -> None:
+    """Keep `pipeline` from looking for registry names on the Hub, and make it accept our segmentation model."""
+    for lookup in _HUB_LOOKUPS:
+        if hasattr(pipelines, lookup):
+            setattr(pipelines, lookup, _skipping_names(getattr(pipelines, lookup)))
+
+    # It logs an error for a model that is only registered. A copy, since Auto classes look for these in transformers.
+    segmentation = import_module("transformers.pipelines.image_segmentation")
+    key = "MODEL_FOR_SEMANTIC_SEGMENTATION_MAPPING_NAMES"
+    if hasattr(segmentation, key):
+        setattr(segmentation, key, {**getattr(segmentation, key), "midway": "MidwayForSemanticSegmentation"})
+
+
+def _skipping_names(lookup: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a function of a repository's name, so that it finds nothing for registry names."""
+
+    @functools.wraps(lookup)
+    def skipping(name: Any, *args: Any, **kwargs: Any) -> Any:
+        return None if registry.is_name(name) else lookup(name, *args, **kwargs)
+
+    return skipping
+
+
+def _open_by_name(auto_class: Any, midway_class: Any, **more: Any) -> None:
     """Make an Auto class load registry names with our class, instead of searching the Hub for them."""
-    theirs = auto_class.from_pretrained.__func__
-    if hasattr(theirs, "opens_midway_names"):
+    original = auto_class.from_pretrained.__func__
+    if hasattr(original, "opens_midway_names"):
         return
 
-    @functools.wraps(theirs)
+    @functools.wraps(original)
     def from_pretrained(cls: Any, pretrained_model_name_or_path: Any, *args: Any, **kwargs: Any) -> Any:
         if not registry.is_name(pretrained_model_name_or_path):
-            return theirs(cls, pretrained_model_name_or_path, *args, **kwargs)
+            return original(cls, pretrained_model_name_or_path, *args, **kwargs)
         for option in _OF_AUTO_CLASSES:
             kwargs.pop(option, None)
-        return ours.from_pretrained(pretrained_model_name_or_path, *args, **kwargs, **more)
+        if "_from_pipeline" in kwargs and kwargs.get("dtype") == "auto":
+            del kwargs["dtype"]  # its default; bundled weights are stored in float16 only to save space
+        return midway_class.from_pretrained(pretrained_model_name_or_path, *args, **kwargs, **more)
 
     from_pretrained.opens_midway_names = True  # type: ignore[attr-defined]  # so that it is wrapped once
     auto_class.from_pretrained = classmethod(from_pretrained)
@@ -63,6 +112,9 @@ REGISTRATIONS: dict[str, Callable[[ModuleType], None]] = {
     "transformers.models.auto.configuration_auto": _register_config,
     "transformers.models.auto.modeling_auto": _register_models,
     "transformers.models.auto.image_processing_auto": _register_processor,
+    "transformers.models.auto.tokenization_auto": _register_tokenizer,
+    "transformers.models.auto.video_processing_auto": _register_video_processor,
+    "transformers.pipelines": _register_pipelines,
 }
 
 

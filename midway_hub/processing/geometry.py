@@ -1,4 +1,4 @@
-"""Where a frame lies in the model input: the way there, and the way back for what the model says about it."""
+"""The placement of a frame in the model input, and its inverse for dense outputs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Placement:
     the model input. What is left on the right and at the bottom repeats the window's edge.
     """
 
-    source: Size  # size of the frame that came in
+    source: Size  # original size of the frame
     resized: Size  # its size after resizing
     offset: Size  # top left corner of the window in the resized frame; (0, 0) unless it is cropped
     kept: Size  # size of the window; the resized size unless it is cropped
@@ -44,19 +44,19 @@ class Geometry:
         return len(self.placements)
 
     def __getitem__(self, items: slice) -> Geometry:
-        """Return where some of the batch lie, as `[:1]` is the first."""
+        """Return the geometry of a slice of the batch, such as `[:1]` for its first item."""
         return Geometry(self.placements[items], self.model_size)
 
     @property
     def sizes(self) -> tuple[Size, ...]:
-        """The (height, width) that each image or clip came in."""
+        """The original (height, width) of each image or clip."""
         return tuple(placement.source for placement in self.placements)
 
 
 def place(source: Size, fit: str, size: Size | None, multiple: int) -> tuple[Placement, Size]:
     """Decide where a frame of (height, width) goes in the model input, and how large that is: a multiple of `multiple`.
 
-    `size` is what `fit` aims at, None for the frame's own; for "shortest", (side, side).
+    `size` is what `fit` aims at, None for the original size; for "shortest", (side, side).
     """
     size = size or source
     ratios = (size[0] / source[0], size[1] / source[1])
@@ -64,7 +64,7 @@ def place(source: Size, fit: str, size: Size | None, multiple: int) -> tuple[Pla
         if min(ratios) < 1:
             raise ValueError(
                 f"a frame of {by(source)} does not fit into size={size}: fit='pad' never shrinks a frame; "
-                f"take a larger size, or fit='contain'"
+                f"use a larger size, or fit='contain'"
             )
         placement = Placement(source, source, (0, 0), source)
     elif fit == "resize":
@@ -93,8 +93,7 @@ def from_model(dense: Tensor, placement: Placement, model_size: Size, mode: str,
     """Bring a dense output (..., h, w) back to the size of the frame it belongs to, with `fill` where that was cropped
     away; the inverse of `to_model`."""
     if mode == "nearest":
-        rows, columns = (_nearest(placement, axis, dense.shape[axis - 2], model_size[axis]) for axis in (0, 1))
-        out = dense.index_select(-2, rows.to(dense.device)).index_select(-1, columns.to(dense.device))
+        out = nearest_from_model(dense, placement, model_size)
     else:
         (top, left), (height, width) = placement.offset, placement.kept
         out = _interpolate(dense, model_size, mode)[..., :height, :width]
@@ -106,8 +105,14 @@ def from_model(dense: Tensor, placement: Placement, model_size: Size, mode: str,
     return out
 
 
+def nearest_from_model(dense: Tensor, placement: Placement, model_size: Size) -> Tensor:
+    """Do as `from_model` by nearest neighbours; pixels that were cropped away repeat the edge."""
+    rows, columns = (_nearest(placement, axis, dense.shape[axis - 2], model_size[axis]) for axis in (0, 1))
+    return dense.index_select(-2, rows.to(dense.device)).index_select(-1, columns.to(dense.device))
+
+
 def by(size: Size) -> str:
-    """A size as people write it: height×width."""
+    """Format a size as height×width."""
     return f"{size[0]}×{size[1]}"
 
 

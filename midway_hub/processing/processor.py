@@ -17,7 +17,18 @@ from transformers.image_processing_utils import BaseImageProcessor, BatchFeature
 
 from midway_hub.outputs import FlowOutput
 from midway_hub.processing.frames import load_clips, load_frames, nesting, stack
-from midway_hub.processing.geometry import FITS, UNDO_MODES, Geometry, Placement, Size, by, from_model, place, to_model
+from midway_hub.processing.geometry import (
+    FITS,
+    UNDO_MODES,
+    Geometry,
+    Placement,
+    Size,
+    by,
+    from_model,
+    nearest_from_model,
+    place,
+    to_model,
+)
 from midway_hub.processing.normalisation import IMAGENET, Normalisation
 from midway_hub.processing.validation import FLOATS, check_dense_tensor
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
@@ -59,7 +70,7 @@ class MidwayProcessorSettings(TypedDict, total=False):
 
 
 class MidwayImageProcessor(BaseImageProcessor):
-    """Turns frames of any kind and size into model input, and dense outputs back into the frames' own size.
+    """Turns frames of any kind and size into model input, and dense outputs back into the original size.
 
     Every frame becomes RGB in [0, 1], is fitted, padded on the right and at the bottom by repeating its edge until
     both sides are multiples of `multiple`, and normalised per channel. How it is fitted:
@@ -73,10 +84,10 @@ class MidwayImageProcessor(BaseImageProcessor):
     All of it is differentiable with respect to float tensors and stays on their device.
 
     Args:
-        fit: One of these five.
+        fit: One of the five modes above.
         size: (height, width) in pixels, or one number for a square (for "shortest": the short side). Optional for
             "pad", needed by the others.
-        multiple: Number that both sides of the model input are multiples of: the network's patch size.
+        multiple: Both sides of the model input are padded to a multiple of this, usually the patch size.
         image_mean: Mean that is subtracted, per RGB channel.
         image_std: Standard deviation that is divided by, per RGB channel.
         resample: "bicubic" or "bilinear", antialiased, without aligned corners, clamped to [0, 1].
@@ -106,7 +117,7 @@ class MidwayImageProcessor(BaseImageProcessor):
         self.fit = _choice("fit", fit, FITS)
         self.size = _target_size(size, fit)
         if not _is_count(multiple):
-            raise ValueError(f"multiple must be a whole number of at least 1, got {multiple!r}")
+            raise ValueError(f"multiple must be a positive integer, got {multiple!r}")
         self.multiple = int(multiple)
         checked = normalisation(image_mean, image_std)
         self.image_mean, self.image_std = checked.mean, checked.std
@@ -123,10 +134,10 @@ class MidwayImageProcessor(BaseImageProcessor):
         revision: str | None = None,
         **kwargs: Any,
     ) -> Any:
-        """Make the processor that a checkpoint was saved with; its weights are not fetched for it.
+        """Load the processor that a checkpoint was saved with, without downloading the weights.
 
-        A checkpoint that says nothing of its frames gets ImageNet's normalisation. `multiple` follows the network's
-        patch size where the file names none, or one that is not made of whole patches.
+        A checkpoint without a processor gets ImageNet's normalisation. `multiple` becomes the network's patch size if
+        the file has none, or one that is not a multiple of the patch size.
 
         Args:
             pretrained_model_name_or_path: As for `MidwayNetwork.from_pretrained`; or a processor's own `.json` file.
@@ -188,8 +199,8 @@ class MidwayImageProcessor(BaseImageProcessor):
         """Turn images or clips into one batch of model input.
 
         A frame is a path, an http(s) URL, a PIL image, a numpy array (H, W, C) or a torch tensor (C, H, W); the
-        notes of `midway_hub.processing` give other layouts and the number types. How deep frames are nested says what
-        they are:
+        notes of `midway_hub.processing` give other layouts and the dtypes. The nesting decides how frames are
+        batched:
 
         - a frame: a batch of one image;
         - a list of frames, an array (B, H, W, C), a tensor (B, C, H, W): a batch of images;
@@ -225,7 +236,7 @@ class MidwayImageProcessor(BaseImageProcessor):
         lengths = [item.shape[0] for item in items if item.ndim == 4]
         if len(set(lengths)) > 1:
             raise ValueError(
-                f"{name} hold {', '.join(map(str, lengths))} frames; clips of a batch must be equally long"
+                f"{name} have {', '.join(map(str, lengths))} frames; clips of a batch must have the same length"
             )
         fitted = [
             to_model(item, placement, geometry.model_size, self.resample)
@@ -252,24 +263,24 @@ class MidwayImageProcessor(BaseImageProcessor):
         fill: float = math.nan,
         vectors: bool = False,
     ) -> Tensor | FlowOutput | list[Tensor] | list[FlowOutput]:
-        """Bring dense outputs back to the size that each image or clip came in.
+        """Bring dense outputs back to the original size of each image or clip.
 
         Outputs on a coarser grid than the pixels are first interpolated to the model input. Padding is cut off and
         resizing undone (antialiased where that shrinks). Where nothing has to be interpolated, values are untouched.
 
         Args:
             dense: (B, ..., h, w), for example (B, C, h, w), (B, T, C, h, w) or labels (B, h, w). (h, w) is the size of
-                the model input or a whole fraction of it, such as the token grid. Or what `MidwayNetwork.flow` gave:
-                its vectors and their uncertainty then come in the frames' own pixels.
+                the model input or that divided by an integer, as of the token grid. Or a `FlowOutput`:
+                its vectors and their uncertainty then come in the original pixels.
             geometry: `inputs.geometry` of the batch it was computed from; `inputs.geometry[:1]` is that of its first
                 image.
             mode: "bilinear" or "bicubic" for floats, "nearest" for any type, such as labels.
-            fill: Value for pixels that fit="crop" cut away. Whole numbers have no NaN and must name one, such as 255.
+            fill: Value for pixels that fit="crop" cut away. Integer tensors have no NaN and need one, such as 255.
             vectors: A bare tensor's two channels are flow in pixels, to be rescaled as `undo_flow` does.
 
         Returns:
-            (B, ..., H, W) at the frames' own size; a list of (..., H, W) where the frames of the batch differ in size.
-            Of a `FlowOutput` another one, or a list of one per pair, each with B = 1.
+            (B, ..., H, W) at the original size; a list of (..., H, W) where the frames of the batch differ in size.
+            For a `FlowOutput`, another one, or a list with one per pair.
 
         Raises:
             TypeError: `dense` or `geometry` is of another type.
@@ -285,7 +296,7 @@ class MidwayImageProcessor(BaseImageProcessor):
     def undo_flow(
         self, flow: Tensor, geometry: Geometry, *, mode: str = "bilinear", fill: float = math.nan
     ) -> Tensor | list[Tensor]:
-        """Bring optical flow back to the frames' own size, its vectors rescaled to the frames' own pixels.
+        """Bring optical flow back to the original size, its vectors rescaled to the original pixels.
 
         Args:
             flow: (B, ..., 2, h, w) in pixels of the model input.
@@ -307,10 +318,43 @@ class MidwayImageProcessor(BaseImageProcessor):
         scaled = flow * scale.view(len(scale), *[1] * (flow.ndim - 4), 2, 1, 1)
         return self._undo(scaled.to(flow.dtype), geometry, mode, fill)
 
+    def post_process_semantic_segmentation(
+        self, outputs: Any, target_sizes: Sequence[Sequence[int]] | None = None
+    ) -> list[Tensor]:
+        """Turn logits into label maps, as the image processors of transformers do; its pipeline calls this.
+
+        Args:
+            outputs: The result of `MidwayForSemanticSegmentation` or of `MidwayNetwork.segment`.
+            target_sizes: The original (height, width) of every image, to undo padding and resizing; default: labels
+                keep the size of the model input.
+
+        Returns:
+            (H, W) int64 per image. Pixels that fit="crop" removed take the nearest label.
+
+        Raises:
+            ValueError: `outputs` has no logits, or `target_sizes` does not match the batch.
+        """
+        if "logits" not in outputs:
+            raise ValueError(
+                f"expected segmentation logits, got a {type(outputs).__name__}; load the model with "
+                "AutoModelForSemanticSegmentation, or pass its name to pipeline()"
+            )
+        labels = outputs["logits"].max(dim=1).indices
+        if target_sizes is None:
+            return list(labels)
+        if len(target_sizes) != len(labels):
+            raise ValueError(f"target_sizes has {len(target_sizes)} entries for a batch of {len(labels)} images")
+
+        restored = []
+        for label_map, (height, width) in zip(labels, target_sizes, strict=True):
+            placement, _ = place((int(height), int(width)), self.fit, self._target(), self.multiple)
+            restored.append(nearest_from_model(label_map, placement, (labels.shape[-2], labels.shape[-1])))
+        return restored
+
     def _undo_flow_output(
         self, output: FlowOutput, geometry: Geometry, mode: str, fill: float
     ) -> FlowOutput | list[FlowOutput]:
-        """Flow in the frames' own pixels, and the logarithm of its scale: plus that of the mean factor of x and y."""
+        """Flow in the original pixels, and the logarithm of its scale: plus that of the mean factor of x and y."""
         flow = self.undo_flow(output.flow, geometry, mode=mode, fill=fill)
         longer = _pixels_of_the_frame(output.uncertainty, geometry).log().mean(dim=1)
         uncertainty = self._undo(output.uncertainty + longer.view(-1, 1, 1), geometry, mode, fill)
@@ -353,7 +397,7 @@ class MidwayImageProcessor(BaseImageProcessor):
             seen = ", ".join(f"{by(size)} ({count} of them)" for size, count in Counter(sizes).items())
             largest = (max(size[0] for size in model_sizes), max(size[1] for size in model_sizes))
             raise ValueError(
-                f"{name} of different sizes cannot be one batch: {seen}. Take fit='contain', 'resize' or 'crop' with "
+                f"{name} of different sizes cannot be one batch: {seen}. Use fit='contain', 'resize' or 'crop' with "
                 f"one size=(height, width); or fit='pad' with size={largest}, which pads all of them to the largest; "
                 f"or process them one by one"
             )
@@ -412,7 +456,7 @@ def _values(file: Path) -> dict[str, Any]:
     kind = values.get("image_processor_type", values.get("feature_extractor_type"))
     if kind not in (None, ours) or (kind is None and any(name.startswith("do_") for name in values)):
         raise ValueError(
-            f"{file}: image_processor_type is {kind!r}, wanted {ours!r}; write its numbers anew: "
+            f"{file}: image_processor_type is {kind!r}, expected {ours!r}; save it again with "
             f"{ours}({_same_numbers(values)}).save_pretrained(FOLDER)"
         )
     return values
@@ -474,11 +518,11 @@ def normalisation(image_mean: Any, image_std: Any) -> Normalisation:
     mean, std = _three_numbers("image_mean", image_mean), _three_numbers("image_std", image_std)
     if min(std) <= 0:
         raise ValueError(f"image_std must be positive, got {std}")
-    scale = "of pixels from 0 to 1; numbers for pixels from 0 to 255 are divided by 255"
+    scale = "for pixels from 0 to 1 (divide values for 0 to 255 by 255)"
     if not all(-1 <= value <= 1 for value in mean):
-        raise ValueError(f"image_mean must be from -1 to 1, {scale}; got {mean}")
+        raise ValueError(f"image_mean must be from -1 to 1 {scale}; got {mean}")
     if not all(LEAST_STD <= value <= 1 for value in std):
-        raise ValueError(f"image_std must be from {LEAST_STD} to 1, {scale}; got {std}")
+        raise ValueError(f"image_std must be from {LEAST_STD} to 1 {scale}; got {std}")
     return Normalisation(mean, std)
 
 
@@ -495,7 +539,7 @@ def _three_numbers(name: str, values: Any) -> tuple[float, float, float]:
 def _check_dense(dense: Any, geometry: Any, mode: str, fill: float) -> None:
     """Refuse what cannot be brought back from the model input of `geometry`."""
     if not isinstance(dense, Tensor):
-        raise TypeError(f"dense must be a tensor, got {type(dense).__name__}; or what net.flow() returned")
+        raise TypeError(f"dense must be a tensor or the result of net.flow(), got {type(dense).__name__}")
     if not isinstance(geometry, Geometry):
         raise TypeError(f"geometry must be the inputs.geometry of a processed batch, got {type(geometry).__name__}")
     check_dense_tensor(dense, "dense")
@@ -504,15 +548,15 @@ def _check_dense(dense: Any, geometry: Any, mode: str, fill: float) -> None:
     if dense.ndim < 3 or 0 in shape:
         raise ValueError(f"dense must have shape (B, ..., h, w) and not be empty, got {shape}")
     if shape[0] != items:
-        raise ValueError(f"dense of shape {shape} holds {shape[0]} items along its first axis, the batch held {items}")
+        raise ValueError(f"dense of shape {shape} has {shape[0]} items along its first axis, but the batch had {items}")
     if height % shape[-2] or width % shape[-1] or height // shape[-2] != width // shape[-1]:
         raise ValueError(
-            f"dense is {by((shape[-2], shape[-1]))}, no whole fraction of the model input {by((height, width))}; "
-            f"was it computed from this batch?"
+            f"dense is {by((shape[-2], shape[-1]))}, which does not evenly divide the model input "
+            f"{by((height, width))}; was it computed from this batch?"
         )
     if dense.dtype not in FLOATS:
         if mode != "nearest":
-            raise ValueError(f"dense of dtype {dense.dtype} cannot be interpolated: take mode='nearest', or floats")
+            raise ValueError(f"dense of dtype {dense.dtype} cannot be interpolated: use mode='nearest', or floats")
         if math.isnan(fill) and any(placement.cropped for placement in geometry.placements):
             raise ValueError(f"dtype {dense.dtype} has no NaN for the cropped-away pixels: pass fill, such as fill=255")
 

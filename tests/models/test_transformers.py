@@ -1,3 +1,4 @@
+import logging
 import subprocess
 import sys
 import textwrap
@@ -180,3 +181,22 @@ def test_registering_twice_wraps_an_auto_class_once():
     before = AutoModel.from_pretrained.__func__
     _transformers.register_when_loaded()
     assert AutoModel.from_pretrained.__func__ is before
+
+
+def test_the_segmentation_pipeline_gives_the_masks_of_the_head(monkeypatch, tmp_path, caplog):
+    monkeypatch.setattr("socket.socket.connect", lambda *_: pytest.fail("the network was asked"))
+    monkeypatch.setattr(logging.getLogger("transformers"), "propagate", True)
+    monkeypatch.chdir(tmp_path)
+    segmenter = pipeline("image-segmentation", model="midway_pico", device="cpu")
+    assert "not supported" not in caplog.text
+    assert segmenter.model.dtype == torch.float32
+
+    image = Image.new("RGB", (51, 37), "navy")
+    image.paste("yellow", (25, 12, 45, 32))
+    pixels = segmenter.image_processor(image)["pixel_values"]
+    expected = segmenter.model.segment(pixels)
+    labels = expected.labels[0, :37, :51].numpy()
+    masks = {segment["label"]: np.asarray(segment["mask"]) > 0 for segment in segmenter(image)}
+    assert len(masks) == len(np.unique(labels)) > 1
+    for name, mask in masks.items():
+        assert np.array_equal(mask, labels == expected.classes.index(name))
