@@ -45,7 +45,7 @@ class Lines:
         """Write a last line if there was one before."""
         with self._lock:
             if self._told:
-                self._say("ended after {}")
+                self._say("took {}")
 
     def _say(self, state: str = "{} elapsed") -> None:
         assert self._step is not None
@@ -64,7 +64,7 @@ class Lines:
 
 @contextmanager
 def told(tell: Callable[[str], None]) -> Iterator[Lines]:
-    """Report the progress of a job, also while it does not report itself."""
+    """Report the progress of a job, with a line now and then even while it sends no updates."""
     lines, ended = Lines(tell), threading.Event()
 
     def watch() -> None:
@@ -82,8 +82,8 @@ def told(tell: Callable[[str], None]) -> Iterator[Lines]:
 
 
 def speed(rate: float) -> str:
-    """Format steps per second: `12.5 a second`, or below one `2.5 s each`."""
-    return f"{rate:.3g} a second" if rate > 1 else f"{1 / rate:.3g} s each"
+    """Format steps per second: `12.5/s`, or below one `2.5 s each`."""
+    return f"{rate:.3g}/s" if rate > 1 else f"{1 / rate:.3g} s each"
 
 
 def duration(seconds: float) -> str:

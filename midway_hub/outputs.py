@@ -1,7 +1,7 @@
 """What the network returns: dataclasses of named tensors.
 
 Letters in the shapes: B batch, T frames, D encoder width, N = h·w patches of an h×w grid, M motion tokens, Dm motion
-width, H×W pixels, K classes. `[,T]` stands for an axis that is there when a clip went in.
+width, H×W pixels, K classes. `[,T]` is an axis that exists only if the input was a clip.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from transformers.utils import ModelOutput
 
 @dataclass(frozen=True)
 class TensorRecord:
-    """Base of all outputs: the same operation on every tensor of a record."""
+    """Base of all outputs: a dataclass whose tensors can be moved or transformed together."""
 
     def map(self, function: Callable[[Tensor], Tensor]) -> Self:
         """Return a copy in which `function` was applied to every tensor, nested records and tuples included.
@@ -47,24 +47,23 @@ class TensorRecord:
         return self.map(lambda tensor: tensor.to(device=device, dtype=dtype))
 
     def detach(self) -> Self:
-        """Return a copy cut off from the autograd graph."""
+        """Return a copy that is detached from the autograd graph."""
         return self.map(Tensor.detach)
 
     def cpu(self) -> Self:
-        """Return a copy in main memory."""
+        """Return a copy on the CPU."""
         return self.map(Tensor.cpu)
 
 
 class NetworkOutput(TensorRecord, ModelOutput):
     """Base of what the network returns: a record that is also transformers' `ModelOutput`.
 
-    Fields are read by name (`output.last`), by key (`output["last"]`) or by position (`output[0]`), those that are None
-    left out of keys and positions; pipelines, `torch.export` and `DataParallel` know what to do with it.
+    Fields are read by name (`output.last`), by key (`output["last"]`) or by position (`output[0]`). Keys and positions
+    skip fields that are None. It works with pipelines, `torch.export` and `DataParallel`.
     """
 
     def __post_init__(self) -> None:
-        # Of transformers' own __post_init__ only the filling of the mapping: its other half guesses at fields that
-        # are not there, and allows one required field alone.
+        # Only fill the mapping: the __post_init__ of transformers allows just one required field.
         for field in fields(self):
             value = getattr(self, field.name)
             if value is not None:
@@ -73,7 +72,7 @@ class NetworkOutput(TensorRecord, ModelOutput):
 
 @dataclass(frozen=True)
 class Features(NetworkOutput):
-    """Encoder features of frames, each through the encoder's final norm.
+    """Encoder features of frames, after the encoder's final norm.
 
     Attributes:
         last: Features of the last block. As a grid: (B[,T], D, h, w); as tokens: (B[,T], 1+N, D), CLS first.
@@ -101,7 +100,8 @@ class Motion(NetworkOutput):
         source: Backward (top-down refined) features v of the source frame, each (B, 1+N, D), CLS first.
         target: Backward features of the target frame, each (B, 1+N, D).
         predicted: Predicted target features, each (B, 1+N, D).
-        target_context: Target tokens after the top midway path, (B, 1+N, Dm); of warping dynamics the encoder's last.
+        target_context: Target tokens after the top midway path, (B, 1+N, Dm); with warping dynamics, those of the
+            encoder's last block.
     """
 
     levels: tuple[int, ...]
@@ -125,7 +125,7 @@ class Motion(NetworkOutput):
             ValueError: This is not the motion of a clip.
         """
         if self.target_context.ndim != 4:
-            raise ValueError("pair() picks from the motion of a clip; this motion is not of a clip, use it as it is")
+            raise ValueError("pair() needs the motion of a clip; this motion is not of a clip, so use it directly")
         return self.map(lambda tensor: tensor[:, index])
 
 
@@ -133,12 +133,12 @@ class Motion(NetworkOutput):
 class ClipOutput(NetworkOutput):
     """What `MidwayNetwork.forward` returns for images, or for clips of T frames.
 
-    It is also made from features as `encode` returns them: `ClipOutput(features=..., motion=...)`.
+    It can also be built from the result of `encode`: `ClipOutput(features=..., motion=...)`.
 
     Attributes:
-        last_hidden_state: Teacher tokens after the last block, through the final norm, (B[,T], 1+N, D), CLS first.
-        pooler_output: Of these the CLS token, (B[,T], D).
-        feature_map: Of these the patches as a grid, (B[,T], D, h, w).
+        last_hidden_state: Teacher tokens after the last block and the final norm, (B[,T], 1+N, D), CLS first.
+        pooler_output: The CLS token, (B[,T], D).
+        feature_map: The patch tokens as a grid, (B[,T], D, h, w).
         motion: Motion of consecutive frames, (B, T-1, ...); None for images.
     """
 
@@ -178,14 +178,14 @@ class ClipOutput(NetworkOutput):
 
 @dataclass(frozen=True)
 class FlowOutput(NetworkOutput):
-    """Optical flow from source to target frame, at the size of the frames that came in.
+    """Optical flow from source to target frame, at the size of the input frames.
 
     Attributes:
         flow: (B, 2, H, W) in pixels; x to the right, then y downwards.
         uncertainty: (B, H, W), the Laplacian's log-scale: larger is less certain.
-        backward: (B, 2, H, W) from target to source, where both were asked for.
-        occluded: (B, H, W) bool, pixels of the source that the target does not show, by the disagreement of both.
-        backward_occluded: (B, H, W) bool, pixels of the target that the source does not show.
+        backward: (B, 2, H, W) from target to source, with `both=True`.
+        occluded: (B, H, W) bool, pixels of the source that are occluded in the target (forward-backward check).
+        backward_occluded: (B, H, W) bool, pixels of the target that are occluded in the source.
     """
 
     flow: Tensor
@@ -197,7 +197,7 @@ class FlowOutput(NetworkOutput):
 
 @dataclass(frozen=True)
 class SegmentationOutput(NetworkOutput):
-    """Semantic segmentation, at the size of the frames that came in.
+    """Semantic segmentation, at the size of the input frames.
 
     Attributes:
         logits: (B, K, H, W).

@@ -1,4 +1,4 @@
-"""Flow by several estimators side by side: the frame, then every one's colours under one scale, named and timed."""
+"""Flow by several estimators side by side: the frame, then each flow on one colour scale, with name and time."""
 
 import time
 from collections import deque

@@ -49,7 +49,7 @@ class Settings:
         for name in ("every", "batch"):
             value = getattr(self, name)
             if not isinstance(value, int) or isinstance(value, bool) or value < 1:
-                raise ValueError(f"{name} must be a whole number of at least 1, got {value!r}")
+                raise ValueError(f"{name} must be a positive integer, got {value!r}")
         if self.format not in FORMATS:
             raise ValueError(f"format must be one of {', '.join(FORMATS)}, got {self.format!r}")
         if self.reader != "auto" and self.reader not in READERS:
@@ -214,7 +214,7 @@ def _difference(output: Path, request: Mapping[str, Any]) -> str:
     try:
         return changes(json.loads(read_metadata(output)["request"]), request)
     except (ValueError, KeyError) as error:
-        return f"it is damaged, or no extracted file ({error})"
+        return f"it is damaged, or was not written by this command ({error})"
 
 
 @torch.inference_mode()

@@ -1,4 +1,4 @@
-"""Files of extracted features: arrays that grow on disk and become one file whole, and tables read from such files."""
+"""Files of extracted features: arrays that grow on disk and are saved atomically, and tables read from them."""
 
 import contextlib
 import json
@@ -164,7 +164,7 @@ def remove_leftovers(folder: Path) -> None:
         if name is None:
             continue
         if name["host"] != _HOST:
-            logger.warning("%s belongs to a process on %s; remove it if that one is dead", path, name["host"])
+            logger.warning("%s belongs to a process on %s; delete it if that process has ended", path, name["host"])
         elif not _lives(int(name["pid"]), name["process"]):
             shutil.rmtree(path, ignore_errors=True)
 
@@ -189,8 +189,8 @@ def _storage(folder: Path) -> Iterator[None]:
     except OSError as error:
         raise StorageError(
             error.errno,
-            f"could not write to {folder}: {error.strerror or error}. Finished files are whole; "
-            f"make room or choose another folder, and run again to resume",
+            f"could not write to {folder}: {error.strerror or error}. Finished files are intact; "
+            f"free some space or choose another folder, and run again to resume",
         ) from error
 
 
@@ -217,7 +217,7 @@ def read_metadata(path: StrPath) -> dict[str, str]:
         try:
             held = parquet.read_schema(path).metadata or {}
         except ArrowInvalid as error:
-            raise ValueError(f"{path} is truncated, damaged, or no parquet file: {error}") from error
+            raise ValueError(f"{path} is truncated, damaged, or not a Parquet file: {error}") from error
         return {name.decode(): text.decode() for name, text in held.items()}
     if path.suffix != ".npz":
         from midway_hub.hub.weight_files import check_safetensors
@@ -227,7 +227,7 @@ def read_metadata(path: StrPath) -> dict[str, str]:
         with zipfile.ZipFile(path) as archive, archive.open("metadata.npy") as entry:
             return json.loads(str(np.lib.format.read_array(entry, allow_pickle=False)))
     except (zipfile.BadZipFile, KeyError, ValueError, EOFError) as error:
-        raise ValueError(f"{path} is truncated, damaged, or not an extracted file: {error}") from error
+        raise ValueError(f"{path} is truncated, damaged, or not a feature or motion file: {error}") from error
 
 
 Kind = Literal["cls", "mean"]
@@ -337,13 +337,13 @@ class ExtractedFile:
 def find_extracted(place: Path, kind: str) -> list[ExtractedFile]:
     """Find the files that the command `kind` wrote, in a folder or as one file, and check that their rows compare."""
     if not place.exists():
-        raise FileNotFoundError(f"there is no folder {place}; `midway-hub {kind}` makes one")
+        raise FileNotFoundError(f"there is no folder {place}; `midway-hub {kind}` creates it")
     root = place if place.is_dir() else place.parent
     files: list[ExtractedFile] = []
     for path in _array_files(place):
         metadata = read_metadata(path)
         if metadata.get("kind") != kind:
-            raise ValueError(f"{path} holds no {kind} but {metadata.get('kind', 'something else')}; name their folder")
+            raise ValueError(f"{path} contains {metadata.get('kind', 'other data')}, not {kind}; pass another folder")
         if files and (differing := [key for key in SHARED if metadata.get(key) != files[0].metadata.get(key)]):
             raise ValueError(
                 f"{path} and {files[0].path} were made with different models or settings ({', '.join(differing)}) and "
@@ -353,7 +353,7 @@ def find_extracted(place: Path, kind: str) -> list[ExtractedFile]:
         files.append(ExtractedFile(path, source.as_posix(), metadata))
     if not files:
         formats = ", ".join(FORMATS)
-        raise ValueError(f"{place} holds no {kind}; wanted files that `midway-hub {kind}` wrote as {formats}")
+        raise ValueError(f"{place} contains no {kind}; expected files that `midway-hub {kind}` wrote as {formats}")
     return files
 
 

@@ -88,7 +88,7 @@ def extract_features(
     """
     wanted = tuple(dict.fromkeys(normalise_layers(layers, net.config.depth)))
     if isinstance(keep, str) or any(name not in KEEPABLE for name in keep):
-        raise ValueError(f"keep must be a sequence of names out of {', '.join(KEEPABLE)}, got {keep!r}")
+        raise ValueError(f"keep must be a sequence of names from {', '.join(KEEPABLE)}, got {keep!r}")
     if not keep and not wanted:
         raise ValueError("nothing would be stored: keep is empty and no layers are asked for")
     net.encoder(network)
@@ -159,11 +159,11 @@ def extract_motion(
 def forecast_features(
     net: MidwayNetwork, video: StrPath, *, every: int = 1, batch: int = 8, reader: str = "auto", limit: float = 60
 ) -> tuple[float, int | None]:
-    """Measure on its first frames how long the features of a video take at the frames' own size.
+    """Measure on its first frames how long the features of a video take at the original size.
 
     Returns:
-        Seconds, and the largest short side in pixels at which they take no more than `limit` seconds; None where the
-        frames' own does, or none does.
+        Seconds, and the largest short side in pixels at which they take no more than `limit` seconds; None if the
+        original size is fast enough, or if no size is.
     """
     with open_frames(Path(video), every=every, reader=reader) as clip:
         count, frames = len(clip.indices), list(islice(clip.frames(), batch))

@@ -44,7 +44,9 @@ class FlowLook:
 
     def __post_init__(self) -> None:
         if self.largest is not None and not 0 < self.largest < float("inf"):
-            raise ValueError(f"the scale of flow pictures must be a positive number of pixels, got {self.largest}")
+            raise ValueError(
+                f"the flow at which colours saturate must be a positive number of pixels, got {self.largest}"
+            )
 
     def picture(self, flow: np.ndarray, largest: float, frame: np.ndarray) -> Image.Image:
         """Draw flow with its legend and its frame.
@@ -146,7 +148,7 @@ def common_length(flow: np.ndarray) -> float:
 
 
 def moving_length(flow: np.ndarray) -> float:
-    """Return how far in pixels things move that move: the mean length of a flow (H, W, 2), weighted by length.
+    """Return the typical displacement of moving pixels: the mean length of a flow (H, W, 2), weighted by length.
 
     Where little of a frame moves, it lies far above the mean, and colours that are full there show it. The longest 1%
     of the vectors count as no longer than the others.

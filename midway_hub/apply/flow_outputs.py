@@ -148,7 +148,7 @@ def write_video_flow(
 def count_pairs(clip: Clip, source: object, every: int) -> int:
     """Return how many pairs the kept frames of a clip make; a ValueError refuses a clip that has none."""
     if len(clip.names) < 2:
-        raise ValueError(f"{source} has too few frames: every {every} of them gives one; flow needs two")
+        raise ValueError(f"{source} has too few frames: a stride of {every} leaves one, and flow needs two")
     return len(clip.names) - 1
 
 
@@ -191,7 +191,7 @@ def joined_notes(*notes: str) -> dict[str, str]:
 def _is_array_file(out: Path, *, kitti: bool) -> bool:
     suffix = out.suffix.lower()
     if kitti and suffix != ".png":
-        raise ValueError(f"KITTI's 16-bit flow is a .png, got {out}")
+        raise ValueError(f"KITTI's 16-bit flow must be a .png file, got {out}")
     if suffix in writing.PICTURE_SUFFIXES:
         return kitti
     if suffix not in FLOW_SUFFIXES:

@@ -1,4 +1,4 @@
-"""Features and latent actions as columns beside the episodes of a LeRobot data set, format v3.0.
+"""Features and latent actions as columns beside the episodes of a LeRobot dataset, format v3.0.
 
 In that format a parquet file holds the rows of several episodes, an .mp4 one camera's frames of several, and
 `meta/episodes` says where each begins (https://huggingface.co/docs/lerobot/lerobot-dataset-v3).
@@ -32,14 +32,14 @@ from midway_hub.processing import MidwayImageProcessor
 from midway_hub.processing.validation import need_finite
 
 INFO, STATS, EPISODES = Path("meta/info.json"), Path("meta/stats.json"), Path("meta/episodes")
-REMEDY = "fetch the data set again"
+REMEDY = "download the dataset again"
 ACTION, FEATURES = "latent_action", "features"
 HUGGING_FACE = b"huggingface"  # what its library calls the features that it writes into a file's schema
 
 
 @dataclass(frozen=True)
 class Episodes:
-    """A LeRobot data set on disk."""
+    """A LeRobot dataset on disk."""
 
     root: Path  # its folder
     info: Mapping[str, Any]  # `meta/info.json`
@@ -49,23 +49,23 @@ class Episodes:
 
     @classmethod
     def open(cls, root: Path) -> Episodes:
-        """Read what a data set says of itself.
+        """Read a dataset's metadata.
 
         Raises:
-            ValueError: It is none, of another version, damaged, without videos, or has such columns already.
+            ValueError: It is not a v3.0 dataset, is damaged, has no videos, or already has the new columns.
         """
         from pyarrow import parquet
 
         if not (root / INFO).is_file():
-            raise ValueError(f"{root} is not a LeRobot data set: it has no {INFO}")
+            raise ValueError(f"{root} is not a LeRobot dataset: it has no {INFO}")
         info = read_json(root / INFO, REMEDY, keys=("codebase_version", "features", "data_path", "video_path"))
         if not str(info["codebase_version"]).startswith("v3."):
-            raise ValueError(f"{root} is of format {info['codebase_version']}, wanted v3.0: lerobot converts it")
+            raise ValueError(f"{root} has format {info['codebase_version']}, expected v3.0; convert it with lerobot")
         keys = [key for key, feature in info["features"].items() if feature["dtype"] == "video"]
         if not keys:
             raise ValueError(f"{root} has no camera that is stored as a video")
         if taken := [name for name in info["features"] if name.split(".")[0] in (ACTION, FEATURES)]:
-            raise ValueError(f"{root} has a column {taken[0]} already; name the data set that it was made from")
+            raise ValueError(f"{root} already has a column {taken[0]}; pass the original dataset")
         wanted = ("episode_index", "data/", "videos/")
         rows: dict[int, Mapping[str, Any]] = {}
         for path in sorted(path for path in files_below(root / EPISODES) if path.suffix == ".parquet"):
@@ -91,7 +91,7 @@ class Episodes:
 
 @dataclass(frozen=True)
 class _Columns:
-    """What is asked for, and of which data set."""
+    """What is asked for, and of which dataset."""
 
     episodes: Episodes
     gap: int
@@ -113,11 +113,11 @@ def extract_lerobot(
     overwrite: bool = False,
     progress: Callable[[Progress], None] | None = None,
 ) -> Extraction:
-    """Write a LeRobot data set (v3.0) again with features and latent actions of every frame; it loads as any does.
+    """Write a copy of a LeRobot dataset (v3.0) with the features and latent actions of every frame.
 
-    New columns, of every camera: `latent_action`, the motion latents of the finest level from a frame to the one `gap`
+    New columns per camera: `latent_action`, the motion latents of the finest level from a frame to the one `gap`
     frames later, (M·Dm,); near an episode's end to its last frame. `features`, the frame's CLS token, (D,). Where there
-    are several cameras, their names follow: `latent_action.top`. Videos are linked, not copied, where that can be done.
+    are several cameras, their names follow: `latent_action.top`. Videos are linked, not copied, where possible.
 
     Args:
         net: A network with dynamics, in eval mode.
@@ -131,18 +131,18 @@ def extract_lerobot(
         progress: Called as the work proceeds.
 
     Returns:
-        What was done, by parquet file. The new data set can be loaded once none has failed.
+        What was done, by parquet file. The new dataset can be loaded once none has failed.
 
     Raises:
-        ValueError: No such data set, an option out of range, or a network without dynamics.
+        ValueError: No such dataset, an option out of range, or a network without dynamics.
         OutputExistsError: Files exist that were made with other settings.
     """
     net._require_dynamics()
     if isinstance(gap, bool) or not isinstance(gap, int) or gap < 1:
-        raise ValueError(f"the gap must be a whole number of frames from 1, got {gap!r}")
+        raise ValueError(f"the gap must be a positive number of frames, got {gap!r}")
     root, out = Path(dataset), Path(output)
     if out.resolve().is_relative_to(root.resolve()):
-        raise ValueError(f"{out} lies in the data set itself, which stays as it is; choose a folder beside it")
+        raise ValueError(f"{out} is inside the input dataset; choose a folder outside it")
     job = _Columns(Episodes.open(root), gap)
     settings = Settings(net, 1, batch, processor or net.image_processor, "parquet", reader)
     files = job.episodes.files()
@@ -191,7 +191,7 @@ def _add_columns(job: _Columns, settings: Settings, task: ArrayTask, folder: Pat
 
 
 def _write_like(held: Any, table: Any, path: Path) -> None:
-    """Write a table in the row groups of the file that it came from: data sets may have one per episode."""
+    """Write a table in the row groups of the file that it came from: datasets may have one per episode."""
     from pyarrow import parquet
 
     first = 0
@@ -210,7 +210,7 @@ def _frames_at(video: FrameReader, seconds: np.ndarray) -> np.ndarray:
         worst = int(off.argmax())
         raise ValueError(
             f"{video.path} has no frame at {seconds[worst]:.3f} s, the nearest is {off[worst]:.3f} s away: the rows of "
-            "the data set and this video do not belong together"
+            "the dataset and this video do not belong together"
         )
     return found
 
@@ -239,7 +239,7 @@ def _declared(written: bytes, added: Mapping[str, np.ndarray]) -> bytes:
 
 
 def _finish(episodes: Episodes, out: Path, made: list[Path]) -> None:
-    """Bring all else over, then say what the data set holds: from then on it loads."""
+    """Bring all else over, then say what the dataset holds: from then on it loads."""
     own = {INFO, STATS, *(path.relative_to(out) for path in made)}
     for path in sorted(files_below(episodes.root)):
         if (below := path.relative_to(episodes.root)) not in own:

@@ -1,4 +1,4 @@
-"""What a network knows of files, as pictures and videos: `midway-hub perturb`, `pca` and `trajectories`."""
+"""Visualisations of a network's features and motion: `midway-hub perturb`, `pca` and `trajectories`."""
 
 import math
 from collections.abc import Callable, Iterator, Sequence
@@ -36,7 +36,7 @@ class Response:
     """Where one level responds to a perturbed patch."""
 
     level: int  # the encoder block whose features are predicted
-    heatmap: np.ndarray  # (H, W) at the frames' own size; alignment, at most 1
+    heatmap: np.ndarray  # (H, W) at the original size; alignment, at most 1
     score: float  # the heatmap's highest value on the patch grid
     peak: Point  # centre of the patch with that value, x and y in pixels
     displacement: Point  # from the centre of the query's patch to the peak, in pixels
@@ -70,17 +70,17 @@ def query_points(
         net: A network with dynamics.
         frames: Source and target of one size, each as for `MidwayImageProcessor`.
         points: x and y in pixels of the source frame, counted from 0.
-        level: Ask this level alone; default: all.
+        level: Use only this level; default: all.
         draws: Random directions per point.
-        exact: Take the whole Jacobian instead of random directions.
-        size: Short side in pixels that the network sees the frames at; default: as they are.
-        progress: Called with what is being done, and how much of it, chunk by chunk. What it raises ends the work.
+        exact: Use the full Jacobian instead of random directions.
+        size: Short side in pixels of the network's input; default: the original size.
+        progress: Called with the step, the chunks that are done, and their total; an exception from it cancels.
 
     Raises:
         ValueError: Not two frames, a point outside the frame, a level that does not exist, or no dynamics.
     """
     if len(frames) != 2:
-        raise ValueError(f"a query goes from one frame to another, got {len(frames)} frames")
+        raise ValueError(f"a query needs two frames, got {len(frames)}")
     processor = net.image_processor.with_short_side(size, multiple=net.config.patch_size)
     inputs = processor(list(frames))
     places = PatchPlaces.of(inputs.geometry, net.config.patch_size)
@@ -142,7 +142,7 @@ def read_pair(
                 raise ValueError(f"{paths[0]} has frames 0 to {len(clip) - 1}, got the pair {wanted}")
             return [_as_image(frame) for frame in clip.get_frames(wanted, full_depth=True)]
     if pair is not None:
-        raise ValueError(f"a pair of frame numbers is picked from a video, got {len(paths)} images as well")
+        raise ValueError(f"frame numbers apply only to a video, but {len(paths)} images were given")
     return [_as_image(frame) for frame in read_images(paths, stretch=stretch)]
 
 
@@ -165,11 +165,11 @@ def write_perturbation(
     size: int | None = None,
     progress: Progress = no_progress,
 ) -> dict[str, Any]:
-    """Write where every level responds in one frame to patches of another; what is not described: see `query_points`.
+    """Write where every level responds in one frame to patches of another; other arguments are as for `query_points`.
 
     Args:
         frames: Source and target of one size.
-        out: A picture (.png .jpg .webp): a row per point, the heatmaps of all levels side by side on one scale.
+        out: An image (.png .jpg .webp): a row per point, the heatmaps of all levels side by side on one scale.
         names: What captions call the frames.
 
     Returns:
@@ -178,10 +178,10 @@ def write_perturbation(
     place = checked_picture(out)
     check_places([], [out])
     queries = query_points(net, frames, points, level=level, draws=draws, exact=exact, size=size, progress=progress)
-    how = "whole Jacobian" if exact else f"{draws} random directions"
+    how = "full Jacobian" if exact else f"{draws} random directions"
     score = f"cosine alignment, {how}"
     if net.config.predictor == "warp":
-        how = score = "the share that is carried there"
+        how = score = "share of the patch warped there"
     shown = [Image.fromarray(as_pixels(load_frame(frame))) for frame in frames]
     save_picture(perturbation_picture(shown, queries, names=names, how=score), place)
     found = [
@@ -248,7 +248,7 @@ class FeatureLook:
     Args:
         layer: Encoder block whose features are coloured, from 0; negatives count from the last.
         attention: Whether the last block's CLS attention is drawn as well.
-        size: Short side in pixels that the network sees frames at; default: as they are.
+        size: Short side in pixels of the network's input; default: the original size.
     """
 
     def __init__(
@@ -271,7 +271,7 @@ class FeatureLook:
         return FrameFeatures(grid.float().cpu(), attention, inputs.geometry)
 
     def settle(self, frames: Sequence[FrameFeatures]) -> dict[str, Any]:
-        """Fix the colours, and the heat's scale, by some frames; returns what to report of them."""
+        """Fit the colours and the heatmap's scale to some frames, and return statistics of the fit."""
         self._basis = PcaBasis.fit(frame.grid for frame in frames)
         facts: dict[str, Any] = {
             "layer": self.layer,
@@ -284,7 +284,7 @@ class FeatureLook:
         return facts
 
     def colours(self, found: FrameFeatures) -> Image.Image:
-        """Draw features in colours at the frame's own size; `settle` comes first."""
+        """Draw features in colours at the original size; `settle` comes first."""
         if self._basis is None:
             raise RuntimeError("the colours are not fixed yet; call settle() first")
         colours = self._basis.colours(found.grid).movedim(-1, 0)
@@ -307,7 +307,7 @@ class FeatureLook:
         text = ["Colours: the first three principal components as red, green, blue; one basis for all frames."]
         if not self._attention:
             return drawing.captioned_sheet(picture, text)
-        text.append("Heat: share of the CLS token's attention that a patch gets in the last block.")
+        text.append("Heatmap: the CLS token's attention to each patch in the last block.")
         return drawing.captioned_sheet(picture, text, legend=drawing.scale_bar(f"{self._top:.2g} and more"))
 
     def _own_size(self, maps: Tensor, geometry: Geometry) -> Tensor:
@@ -326,11 +326,11 @@ def write_image_features(
 ) -> dict[str, Any]:
     """Write the features of images, whose sizes may differ, as colours that mean the same in all of them.
 
-    `out` is a picture (.png .jpg .webp), a row per image; `layer`, `attention` and `size` are those of `FeatureLook`.
+    `out` is an image (.png .jpg .webp), a row per image; `layer`, `attention` and `size` are those of `FeatureLook`.
     `stretch` maps each image's range of values to the full scale.
     """
     if not images:
-        raise ValueError("no images to colour; give at least one")
+        raise ValueError("no images were given; pass at least one")
     place, shown = checked_picture(out), FeatureLook(net, **look)
     check_places(images, [out])
     pictures, found = [], []
@@ -395,17 +395,17 @@ def write_trajectories(
     stretch: bool = False,
     progress: Progress = no_progress,
 ) -> dict[str, Any]:
-    """Plot the path of a video's motion latents, level by level, and which of its moments move alike.
+    """Plot the path of a video's motion latents, level by level, and which of its steps have similar motion.
 
-    A moment is the step from one kept frame to the next. `out` is a picture (.png .jpg .webp), a row per level; `size`
-    is the short side in pixels that the network sees frames at, by default their own.
+    A moment is the step from one kept frame to the next. `out` is an image (.png .jpg .webp), a row per level; `size`
+    is the short side of the network's input in pixels; default: the original size.
 
     Returns:
         Per moment its frames and seconds; per level the moments' coordinates, each component's share of the variance,
         the nearest moment at least 0.25 s away with its distance, and the distance to the next moment.
 
     Raises:
-        ValueError: An unknown ending, fewer than three frames, too many of them, or no dynamics.
+        ValueError: An unknown extension, fewer than three frames, too many of them, or no dynamics.
     """
     place = checked_picture(out)
     check_places([video], [out])
@@ -415,7 +415,7 @@ def write_trajectories(
         if total < 2:
             raise ValueError(f"{video} gives {total + 1} frames; a trajectory needs at least 3")
         if total > MOST_MOMENTS:
-            raise ValueError(f"{video} has {total} moments, more than {MOST_MOMENTS}; take fewer with --every")
+            raise ValueError(f"{video} has {total} frame pairs, more than {MOST_MOMENTS}; use fewer with --every")
         pairs, parts = FramePairs(net), list[list[Tensor]]()
         for frame in clip.frames(full_depth=True):
             motion = pairs.push(processor(frame)["pixel_values"].to(net.device))[1]
@@ -453,7 +453,7 @@ def _trajectory_plots(paths: dict[int, MotionPath], nearest: dict[int, Tensor], 
         way.set_ylabel(f"second component ({shares[1]:.0f}%)")
         shown = matrix.imshow(path.distances.numpy(), cmap="inferno", extent=(*ends, *ends[::-1]), aspect="auto")
         figure.colorbar(shown, ax=matrix, label="RMS difference of latents")
-        matrix.set(title=f"level {level}: distance between moments", xlabel="seconds", ylabel="seconds")
+        matrix.set(title=f"level {level}: distance between frame pairs", xlabel="seconds", ylabel="seconds")
         known = (nearest[level] >= 0).nonzero()[:, 0]
         if len(known):
             first = int(known[path.distances[known, nearest[level][known]].argmin()])
@@ -463,7 +463,9 @@ def _trajectory_plots(paths: dict[int, MotionPath], nearest: dict[int, Tensor], 
             for moment, name in ((a, "a"), (b, "b")):
                 way.annotate(name, (x[moment], y[moment]), (8, 8), textcoords="offset points", color="red")
             matrix.scatter([times[b]], [times[a]], **ring)
-    text = f"a, b: the two moments at least {APART:g} s apart that move most alike; ringed on the right, too."
+    text = (
+        f"a, b: the two frame pairs at least {APART:g} s apart with the most similar motion; also circled on the right."
+    )
     return drawing.captioned_sheet(drawing.plotted(figure), [text])
 
 

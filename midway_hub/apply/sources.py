@@ -1,4 +1,4 @@
-"""Find the images, videos, frames and pairs that people name, and name the output of each."""
+"""Find the images, videos, frames and pairs among the inputs, and name the output of each."""
 
 import os
 import sys
@@ -65,7 +65,7 @@ class FlowSource:
 
 @dataclass(frozen=True)
 class LeftOut:
-    """What was skipped, which people may not expect."""
+    """What was skipped among the inputs."""
 
     # files in folders that are of no kind that was looked for: how many of each extension
     files: Mapping[str, int] = field(default_factory=dict)
@@ -175,8 +175,8 @@ def _in_folder(folder: Path, kinds: Sequence[Kind], *, frame_folders: bool) -> t
     )
     if not found:
         wanted = _wanted(kinds) + (" and no numbered frames of one clip" if frame_folders else "")
-        held = f"; it holds {finding.count_endings(others)}" if others else ""
-        raise ValueError(f"folder {folder} holds no {wanted} ({len(files)} other files){held}")
+        held = f"; it contains {finding.count_endings(others)}" if others else ""
+        raise ValueError(f"folder {folder} contains no {wanted} ({len(files)} other files){held}")
     return found, others
 
 
@@ -249,9 +249,9 @@ def _file(path: Path, name: str, kinds: Sequence[Kind], *, where: str = "") -> S
             *(finding.IMAGE_SUFFIXES[:7] if "image" in kinds else ()),
             *(finding.VIDEO_SUFFIXES[:7] if "video" in kinds else ()),
         ]
-        seen = "a folder" if path.is_dir() else f"of type {path.suffix!r}"
-        advice = "; `pip install pillow-heif` for such pictures" if path.suffix.lower() in finding.HEIF_SUFFIXES else ""
-        raise ValueError(f"{where}{path} is {seen}; wanted {_wanted(kinds)} ({' '.join(usual)}, ...){advice}")
+        seen = "is a folder" if path.is_dir() else f"has the extension {path.suffix!r}"
+        advice = "; run `pip install pillow-heif` to read it" if path.suffix.lower() in finding.HEIF_SUFFIXES else ""
+        raise ValueError(f"{where}{path} {seen}; expected {_wanted(kinds)} ({' '.join(usual)}, ...){advice}")
     return Source((path,), name, kind)
 
 
@@ -277,7 +277,7 @@ def _clips_below(folder: Path) -> list[FlowSource]:
     clips = [(_clip_name(place, folder), place) for place, count in frames.items() if count > 1]
     clips += [(name, path) for name, path in files if finding.kind_of(path) == "video"]
     if not clips:
-        raise ValueError(f"folder {folder} holds no videos and no folder of two images or more")
+        raise ValueError(f"folder {folder} contains no videos and no folder with at least two images")
     return [FlowSource(name, path) for name, path in clips]
 
 
@@ -295,7 +295,7 @@ def _in_list(listing: Path, kinds: Sequence[Kind], *, frame_folders: bool) -> tu
             found.append(_file(path, name, kinds, where=f"{listing}, line {number}: "))
     if not found:
         passed = f" ({comments} lines are comments)" if comments else ""
-        raise ValueError(f"list {listing} is empty: wanted one path per line, relative to the list's folder{passed}")
+        raise ValueError(f"list {listing} is empty: expected one path per line, relative to its folder{passed}")
     return _told_apart(found), comments
 
 
@@ -314,10 +314,10 @@ def _flow_in_list(listing: Path) -> list[FlowSource]:
         else:
             raise ValueError(
                 f"{listing}, line {number}: {' and '.join(written)} are neither two images, separated by a tab or "
-                "blanks, nor one video or folder of frames"
+                "spaces, nor one video or folder of frames"
             )
     if not pairs and not clips:
-        raise ValueError(f"list {listing} is empty: wanted two images (or one video) a line, relative to its folder")
+        raise ValueError(f"list {listing} is empty: expected two images or one video per line")
     return [*([FlowSource(listing.stem, pairs=tuple(pairs))] if pairs else []), *_told_apart(clips)]
 
 
@@ -346,7 +346,7 @@ def _without_collisions(items: Iterable[Found]) -> tuple[Found, ...]:
         if first is not item and [*map(Path.resolve, first.paths)] != [*map(Path.resolve, item.paths)]:
             raise ValueError(
                 f"{first} and {item} would both be written to {item.name}.*; run them with different output folders, "
-                f"or pass the folder above both"
+                f"or pass their common parent folder"
             )
     return tuple(kept.values())
 

@@ -1,15 +1,15 @@
-"""Frames of any kind and size to model input, and dense outputs back to the frames' own size.
+"""Converts frames of any kind and size to model input, and dense outputs back to the original size.
 
 A frame is a path, an http(s) URL, a PIL image, an array or a tensor. Files and PIL images are turned upright as their
 EXIF orientation says.
 
 Arrays: a numpy array is channels-last, (H, W), (H, W, C), (T, H, W, C) or (B, T, H, W, C); a torch tensor is
-channels-first, (H, W), (C, H, W), (T, C, H, W) or (B, T, C, H, W). C is 1 (grey), 3 (RGB) or 4 (RGBA). Where the
-customary place does not hold such a number and the other place holds 3, the other place is taken: a tensor
+channels-first, (H, W), (C, H, W), (T, C, H, W) or (B, T, C, H, W). C is 1 (grey), 3 (RGB) or 4 (RGBA). If the
+usual axis has another length and the other candidate has length 3, that one is used: a tensor
 (480, 640, 3) is read as (H, W, C), an array (3, 480, 640) as (C, H, W).
 
 Values: uint8 is 0..255, uint16 is 0..65535, floats are in [0, 1] already. Grey is repeated to RGB. Alpha is dropped, as
-`PIL.Image.convert("RGB")` does and training data was read; composite first where that matters.
+by `PIL.Image.convert("RGB")` and in training; composite the image first if that matters.
 """
 
 from midway_hub.processing.frames import load_clips, load_frame, load_frames

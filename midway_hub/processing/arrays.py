@@ -46,14 +46,14 @@ def _is_channels_last(array: np.ndarray | Tensor, name: str) -> bool:
     if elsewhere == 3:
         return not by_custom
     raise ValueError(
-        f"{name} has shape {tuple(array.shape)}: {there} channels where 1, 3 or 4 are wanted; "
-        f"{'a numpy array' if by_custom else 'a tensor'} holds "
+        f"{name} has shape {tuple(array.shape)}: {there} channels where 1, 3 or 4 are expected; "
+        f"{'a numpy array' if by_custom else 'a tensor'} must be "
         f"{layout(array)}. A stack of grey frames needs a channel axis of 1"
     )
 
 
 def layout(array: np.ndarray | Tensor) -> str:
-    """The shapes of one frame that are customary for this kind of array."""
+    """Return the usual shapes of one frame for this kind of array."""
     return "(H, W) or (H, W, C)" if isinstance(array, np.ndarray) else "(H, W) or (C, H, W)"
 
 
@@ -65,8 +65,8 @@ def _as_tensor(array: np.ndarray | Tensor, name: str) -> Tensor:
     elif array.dtype in (*_FULL_SCALE, *FLOATS):
         return array
     raise ValueError(
-        f"{name} is of dtype {array.dtype}; wanted uint8 (0..255), uint16 (0..65535) or floats in [0, 1]. "
-        f"Whole numbers 0..255 of another type: convert them to uint8"
+        f"{name} has dtype {array.dtype}; expected uint8 (0..255), uint16 (0..65535) or floats in [0, 1]. "
+        f"Convert integers from 0 to 255 to uint8"
     )
 
 
@@ -77,15 +77,19 @@ def _to_unit(pixels: Tensor, name: str) -> Tensor:
         return pixels.div_(full)
     values = pixels.detach()
     if not (finite := torch.isfinite(values)).all():
-        raise ValueError(f"{name} holds {int((~finite).sum())} values that are NaN or infinite of {values.numel()}")
+        raise ValueError(
+            f"{name} contains {int((~finite).sum())} values that are NaN or infinite, out of {values.numel()}"
+        )
     low, high = (float(bound) for bound in torch.aminmax(values))
     if low < -_TOLERANCE or high > 1 + _TOLERANCE:
         advice = "Clamp or rescale them"
         if low >= 0 and 2 < high <= 255:
             advice = "They look like 0..255: divide by 255, or pass uint8"
         elif low < -0.5:
-            advice = "They look normalised already: pass pixels, or hand the tensor to the network itself"
-        raise ValueError(f"{name} holds floats from {low:.4g} to {high:.4g}; wanted [0, 1]. {advice}")
+            advice = (
+                "They look normalised already: pass unnormalised pixels, or call the network on the tensor directly"
+            )
+        raise ValueError(f"{name} contains floats from {low:.4g} to {high:.4g}; expected [0, 1]. {advice}")
     return pixels
 
 

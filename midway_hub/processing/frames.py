@@ -1,4 +1,4 @@
-"""Frames and clips as people hold them, in files, arrays, lists and stacks, as float tensors in [0, 1]."""
+"""Loads frames and clips from files, arrays, lists and stacks as float tensors in [0, 1]."""
 
 import os
 from typing import Any
@@ -16,16 +16,19 @@ ACCEPTED = "a path, an http(s) URL, a PIL image, a numpy array (H, W, 3), a torc
 
 
 def load_frame(source: Any, *, name: str = "frame") -> Tensor:
-    """Read one picture: a path, an http(s) URL, a PIL image (its current frame), a numpy array or a torch tensor.
+    """Read one image: a path, an http(s) URL, a PIL image (its current frame), a numpy array or a torch tensor.
 
-    The notes of `midway_hub.processing` say how arrays are read; errors call it `name`.
+    Args:
+        source: The image; `midway_hub.processing` describes how arrays are read.
+        name: What error messages call it.
 
     Returns:
         (3, H, W) float32 in [0, 1], turned upright as its EXIF orientation says, on the device of a tensor, else on the
         CPU. A float tensor keeps its gradient.
 
     Raises:
-        TypeError, ValueError: Not a picture, a damaged one, an animation, too many pixels, or no such array.
+        TypeError: The source is of an unsupported type.
+        ValueError: The image is damaged, animated or too large, or the array has an unsupported shape or range.
         OSError: The file cannot be read, or the URL does not give an image (`FetchError`).
     """
     if isinstance(source, (str, os.PathLike)):
@@ -39,20 +42,20 @@ def load_frame(source: Any, *, name: str = "frame") -> Tensor:
         if source.ndim not in (2, 3):
             raise ValueError(f"{name} has shape {tuple(source.shape)}; one frame is {layout(source)}")
         return pixels_from_array(source, name)
-    raise TypeError(f"{name} is of type {type(source).__name__}; wanted {ACCEPTED}")
+    raise TypeError(f"{name} is of type {type(source).__name__}; expected {ACCEPTED}")
 
 
 def load_frames(source: Any, *, name: str = "frames") -> list[Tensor]:
-    """Read one picture, or a list or stack (T, H, W, C) or (T, C, H, W) of them; errors are those of `load_frame`.
+    """Read one image, or a list or stack (T, H, W, C) or (T, C, H, W) of them; errors are those of `load_frame`.
 
     Returns:
-        One (3, H, W) float32 tensor in [0, 1] per picture, in order; sizes may differ.
+        One (3, H, W) float32 tensor in [0, 1] per image, in order; sizes may differ.
     """
     depth = nesting(source, name)
     if depth == 0:
         return [load_frame(source, name=name)]
     if depth > 1:
-        raise ValueError(f"{name} holds clips (lists of frames); wanted single frames")
+        raise ValueError(f"{name} contains clips (lists of frames); expected single frames")
     if isinstance(source, (list, tuple)):
         return [load_frame(_flat(item, f"{name}[{i}]"), name=f"{name}[{i}]") for i, item in enumerate(source)]
     return list(pixels_from_array(source, name).unbind(0))
@@ -70,14 +73,14 @@ def load_clips(source: Any, *, name: str = "clips") -> list[Tensor]:
     if depth == 1:
         return [_load_clip(source, name)]
     if depth > 2:
-        raise ValueError(f"{name} is nested {depth} deep; wanted a list of clips, each a list of frames")
+        raise ValueError(f"{name} is nested {depth} deep; expected a list of clips, each a list of frames")
     if isinstance(source, (list, tuple)):
         return [_load_clip(item, f"{name}[{i}]") for i, item in enumerate(source)]
     return list(pixels_from_array(source, name).unbind(0))
 
 
 def nesting(source: Any, name: str = "frames") -> int:
-    """How deep frames lie in lists and stacks: 0 for a frame, 1 for a list of frames, 2 for a list of clips."""
+    """Return the nesting depth: 0 for a frame, 1 for a list of frames, 2 for a list of clips."""
     if isinstance(source, (list, tuple)):
         if not source:
             raise ValueError(f"{name} is empty; pass at least one frame")
@@ -96,7 +99,7 @@ def _load_clip(source: Any, name: str) -> Tensor:
     frames = load_frames(source, name=name)
     sizes = sorted({f"{frame.shape[-2]}×{frame.shape[-1]}" for frame in frames})
     if len(sizes) > 1:
-        raise ValueError(f"{name} holds frames of {', '.join(sizes)}; the frames of a clip must be of one size")
+        raise ValueError(f"{name} contains frames of {', '.join(sizes)}; the frames of a clip must be of one size")
     return stack(frames, name)
 
 
@@ -106,7 +109,7 @@ def stack(tensors: list[Tensor], name: str) -> Tensor:
         return tensors[0][None]
     devices = sorted({str(tensor.device) for tensor in tensors})
     if len(devices) > 1:
-        raise ValueError(f"{name} lie on {' and '.join(devices)}; move them to one device")
+        raise ValueError(f"{name} are on {' and '.join(devices)}; move them to one device")
     return torch.stack(tensors)
 
 

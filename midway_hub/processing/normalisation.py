@@ -24,7 +24,7 @@ class Normalisation:
     def of_transformers(cls, said: Mapping[str, Any]) -> Normalisation:
         """Return what an image processor of transformers does to pixels, in terms of pixels in [0, 1].
 
-        `said` is its `to_dict()`: steps that are switched off there do nothing, whatever numbers they have. A
+        `said` is its `to_dict()`: steps that are disabled there are ignored, whatever their values. A
         ValueError refuses a mean or standard deviation that is neither one number nor three.
         """
         rescaled = said.get("do_rescale", True)
@@ -43,7 +43,7 @@ class Normalisation:
         return (pixels - mean).div_(std)
 
     def undo(self, frames: Tensor) -> Tensor:
-        """Return normalised frames (..., 3, H, W) as they were, about [0, 1]."""
+        """Undo the normalisation of frames (..., 3, H, W); the result is roughly in [0, 1]."""
         mean, std = self._statistics(frames)
         return frames * std + mean
 
@@ -54,11 +54,11 @@ class Normalisation:
 
     @property
     def largest(self) -> float:
-        """How far from 0 the values of a normalised frame may lie."""
+        """The largest absolute value that a normalised frame can have."""
         return max(max(abs(mean), abs(1 - mean)) / std for mean, std in zip(self.mean, self.std, strict=True))
 
     def to_dict(self) -> dict[str, list[float]]:
-        """Return the numbers under the names that processors give them, JSON-able."""
+        """Return mean and standard deviation under the keys of `preprocessor_config.json`."""
         return {"image_mean": list(self.mean), "image_std": list(self.std)}
 
 

@@ -12,9 +12,13 @@ from midway_hub.processing.normalisation import Normalisation
 FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)  # types of number that networks compute with
 
 USUAL = 8.0
-"""Frames normalised by ImageNet's numbers lie within 3 of 0; random normal numbers, as trials have them, within 8."""
+"""Frames normalised with ImageNet's statistics lie within 3 of 0; random normal test inputs within 8."""
 
-PROCESSOR_HINT = "MidwayImageProcessor makes such tensors from any frames"
+PROCESSOR_HINT = "MidwayImageProcessor converts images to such tensors"
+FUNCTIONS_HINT = (
+    "For paths, PIL images and arrays, call midway_hub.flow, segment, track, embed or motion with model=net, such as "
+    'midway_hub.flow("a.png", "b.png", model=net); or convert them with net.image_processor, a MidwayImageProcessor'
+)
 
 
 def check_dense_tensor(tensor: Tensor, name: str) -> None:
@@ -22,11 +26,11 @@ def check_dense_tensor(tensor: Tensor, name: str) -> None:
     if tensor.is_nested:
         seen, advice = "a nested tensor", "stack frames of one size, or pass them one by one"
     elif tensor.device.type == "meta":
-        seen, advice = "a meta tensor, which has a shape but no values", "make it on the device that computes"
+        seen, advice = "a meta tensor, which has a shape but no values", "create it on the network's device"
     elif tensor.is_quantized:
         seen, advice = f"a quantised tensor of {tensor.dtype}", "pass its dequantize()"
     elif tensor.layout != torch.strided:
-        seen, advice = f"one of layout {tensor.layout}", "pass its to_dense()"
+        seen, advice = f"a tensor with layout {tensor.layout}", "pass its to_dense()"
     else:
         return
     raise ValueError(f"{name} must be a dense tensor, got {seen}; {advice}")
@@ -71,8 +75,8 @@ def need_finite(values: Tensor | np.ndarray, name: str, *, where: str = "") -> N
         if not broken:
             return
     raise ValueError(
-        f"{name} holds {broken} values that are NaN or infinite{where or f' of {total}'}; nothing was made of them. "
-        "In float16 numbers overflow: try float32; in float32, look for a broken weight: midway-hub verify"
+        f"{name} contains {broken} values that are NaN or infinite{where or f', out of {total}'}. float16 can "
+        "overflow, so try float32; if it happens in float32, check the weights with `midway-hub verify`"
     )
 
 
@@ -94,7 +98,7 @@ def check_frames(
     are normalised for the network.
     """
     if not isinstance(frames, Tensor):
-        raise TypeError(f"{name} must be a normalised tensor, got {type(frames).__name__}; {PROCESSOR_HINT}")
+        raise TypeError(f"{name} must be a normalised tensor, got {type(frames).__name__}. {FUNCTIONS_HINT}")
     if torch.jit.is_tracing():
         return
     check_dense_tensor(frames, name)
@@ -120,7 +124,7 @@ def check_weights(weights: Tensor) -> None:
             "it memory with net.to_empty(device=...) and weights with load_state_dict()"
         )
     if weights.dtype not in FLOATS:
-        raise ValueError(f"the network is in {weights.dtype}, which nothing computes with; call net.float()")
+        raise ValueError(f"the network is in {weights.dtype}, which is not supported for inference; call net.float()")
 
 
 def check_pair(source: Tensor, target: Tensor) -> None:
@@ -151,12 +155,10 @@ def check_values(frames: Tensor, name: str, normalisation: Callable[[], Normalis
     low, high = bounds(frames)
     if not (math.isfinite(low) and math.isfinite(high)):
         count = int((~torch.isfinite(frames)).sum())
-        raise ValueError(
-            f"{name} holds {count} values that are NaN or infinite of {frames.numel()}; frames must be finite"
-        )
+        raise ValueError(f"{name} contains {count} values that are NaN or infinite, out of {frames.numel()}")
     largest = max(-low, high)
     if largest > USUAL and largest > 2 * (usual := normalisation().largest):  # interpolation overshoots by less
         raise ValueError(
-            f"{name} must be normalised, and holds values from {low:.3g} to {high:.3g}; frames that are normalised for "
+            f"{name} must be normalised, but has values from {low:.3g} to {high:.3g}; frames that are normalised for "
             f"this network lie within {usual:.3g} of 0. {PROCESSOR_HINT}"
         )

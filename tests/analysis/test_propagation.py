@@ -654,8 +654,8 @@ def test_the_overlay_alone_is_an_mp4(model, first, clip, tmp_path):
 @pytest.mark.parametrize(
     ("changed", "wanted"),
     [
-        (["--start", "7"], "7 frames that can be read, from 0; none is number 7"),
         (["--protocol", "crw"], "protocol 'crw'"),
+        (["--start", "7"], "there is no frame 7"),
         (["--features", "deep"], "teacher, student, backward"),
         (["-o", "here.avi"], "-o must be an .mp4, or a folder"),
     ],
@@ -711,7 +711,7 @@ def test_a_folder_with_maps_of_another_run_is_refused_and_keeps_them(model, firs
     (out / "labels" / "notes.txt").write_text("mine")
     ran = run(*options)
     assert ran.exit_code == 1
-    assert f"holds 1 files that this run would not write over ({own})" in " ".join(ran.stderr.split())
+    assert f"contains 1 other files ({own})" in " ".join(ran.stderr.split())
     assert (out / "labels" / own).read_bytes() == b"mine"
 
 

@@ -156,7 +156,7 @@ def test_where_no_more_can_be_written_the_error_says_what_to_do_and_nothing_half
     command = [sys.executable, "-c", FULL_DISK, str(tmp_path), format, str(limit)]
     said = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     assert f"could not write to {tmp_path}: File too large" in said
-    assert "Finished files are whole; make room" in said
+    assert "Finished files are intact; free some space" in said
     assert list(tmp_path.iterdir()) == []
 
 

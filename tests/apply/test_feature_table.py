@@ -79,10 +79,10 @@ def test_what_is_no_table_is_refused(net, sources, tmp_path):
     with pytest.raises(FileNotFoundError, match="there is no folder"):
         load_features(tmp_path / "nowhere")
     (tmp_path / "empty").mkdir()
-    with pytest.raises(ValueError, match="holds no features"):
+    with pytest.raises(ValueError, match="contains no features"):
         load_features(tmp_path / "empty")
     extract_motion(net, sources / "clips/one.mp4", tmp_path / "motion", **SMALL)
-    with pytest.raises(ValueError, match="holds no features but motion"):
+    with pytest.raises(ValueError, match="contains motion, not features"):
         load_features(tmp_path / "motion")
     extract_features(net, sources / "still_0.png", tmp_path / "patches", keep=["last"], **SMALL)
     with pytest.raises(ValueError, match="written without 'cls'"):

@@ -163,16 +163,16 @@ def test_without_its_video_an_episode_is_reported_and_the_data_set_stays_unfinis
 
 
 def test_what_is_no_such_data_set_is_refused(net, dataset, tmp_path):
-    with pytest.raises(ValueError, match=r"is not a LeRobot data set: it has no meta.info\.json"):
+    with pytest.raises(ValueError, match=r"is not a LeRobot dataset: it has no meta.info\.json"):
         extract_lerobot(net, tmp_path, tmp_path.parent / "out")
-    with pytest.raises(ValueError, match=r"is of format v2\.1, wanted v3\.0"):
+    with pytest.raises(ValueError, match=r"has format v2\.1, expected v3\.0"):
         extract_lerobot(net, make_dataset(tmp_path / "old", version="v2.1"), tmp_path / "out")
     with pytest.raises(ValueError, match="has no camera that is stored as a video"):
         extract_lerobot(net, make_dataset(tmp_path / "blind", ()), tmp_path / "out")
-    with pytest.raises(ValueError, match="lies in the data set itself"):
+    with pytest.raises(ValueError, match="is inside the input dataset"):
         extract_lerobot(net, dataset, dataset / "more")
     extract_lerobot(net, dataset, tmp_path / "out", **SIZE)
-    with pytest.raises(ValueError, match="has a column latent_action already"):
+    with pytest.raises(ValueError, match="already has a column latent_action"):
         extract_lerobot(net, tmp_path / "out", tmp_path / "twice")
 
 

@@ -128,7 +128,7 @@ def test_a_damaged_or_foreign_file_in_an_outputs_place_is_not_taken_for_it(tiny_
     whole = output.read_bytes()
     for wrong in (whole[:-9], b"", b"notes of somebody"):
         output.write_bytes(wrong)
-        with pytest.raises(OutputExistsError, match="it is damaged, or no extracted file"):
+        with pytest.raises(OutputExistsError, match="it is damaged, or was not written"):
             extract_features(tiny_net, videos / "a.mp4", tmp_path / "out", format=format)
         assert output.read_bytes() == wrong
 
@@ -176,7 +176,7 @@ def test_features_that_are_not_finite_are_never_stored(tiny_net, videos, tmp_pat
         tiny_net.teacher.norm.bias[3] = torch.nan
     result = extract_features(tiny_net, videos, tmp_path / "out", keep=["cls"], batch=2)
     assert [failure.reason.split(";")[0] for failure in result.failed] == [
-        "cls holds 2 values that are NaN or infinite in rows 0 to 1"
+        "cls contains 2 values that are NaN or infinite in rows 0 to 1"
     ] * 3
     assert files(tmp_path / "out") == []
 
@@ -187,7 +187,7 @@ def test_a_disk_that_is_full_stops_the_run_and_keeps_what_is_finished(tiny_net, 
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (10_000, hard))
     try:
-        with pytest.raises(StorageError, match=r"could not write to .*out: .*Finished files are whole"):
+        with pytest.raises(StorageError, match=r"could not write to .*out: .*Finished files are intact"):
             extract_features(tiny_net, videos, tmp_path / "out")
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
@@ -198,7 +198,7 @@ def test_a_disk_that_is_full_stops_the_run_and_keeps_what_is_finished(tiny_net, 
 def test_a_file_where_the_output_folder_should_be_is_named(tiny_net, videos, tmp_path):
     (tmp_path / "out").write_text("a file")
     for output in (tmp_path / "out", tmp_path / "out" / "below"):
-        with pytest.raises(NotADirectoryError, match="must be a folder, and a file is in its place"):
+        with pytest.raises(NotADirectoryError, match="must be a folder, but it is a file"):
             extract_features(tiny_net, videos, output)
 
 
@@ -206,14 +206,14 @@ def test_a_file_where_the_output_folder_should_be_is_named(tiny_net, videos, tmp
     ("options", "message"),
     [
         ({"layers": [12]}, r"layers \[12\] do not exist: the encoder has blocks 0 to 11"),
-        ({"every": 0}, "every must be a whole number of at least 1, got 0"),
-        ({"batch": 0}, "batch must be a whole number of at least 1, got 0"),
-        ({"batch": 2.5}, "batch must be a whole number of at least 1, got 2.5"),
+        ({"every": 0}, "every must be a positive integer, got 0"),
+        ({"batch": 0}, "batch must be a positive integer, got 0"),
+        ({"batch": 2.5}, "batch must be a positive integer, got 2.5"),
         ({"format": "hdf5"}, "format must be one of safetensors, npz, parquet, got 'hdf5'"),
         ({"output_format": "map"}, "output_format must be 'grid' or 'tokens', got 'map'"),
         ({"network": "both"}, "network must be 'student' or 'teacher', got 'both'"),
-        ({"keep": ["patches"]}, r"keep must be a sequence of names out of last, cls, got \['patches'\]"),
-        ({"keep": "cls"}, "keep must be a sequence of names out of last, cls, got 'cls'"),
+        ({"keep": ["patches"]}, r"keep must be a sequence of names from last, cls, got \['patches'\]"),
+        ({"keep": "cls"}, "keep must be a sequence of names from last, cls, got 'cls'"),
         ({"keep": []}, "nothing would be stored: keep is empty and no layers are asked for"),
         ({"reader": "vlc"}, r"reader must be one of auto, .*pyav.*, got 'vlc'"),
         ({"rank": 2, "world_size": 2}, "rank must be between 0 and world_size - 1, got rank 2 of world_size 2"),

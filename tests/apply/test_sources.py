@@ -71,9 +71,9 @@ def test_nothing_to_read_is_an_error_that_says_what_was_looked_for(tmp_path):
     (tmp_path / "empty.txt").write_text("# nothing\n")
     with pytest.raises(ValueError, match="no inputs; pass images or videos"):
         find_sources([])
-    with pytest.raises(ValueError, match=r"text holds no images or videos \(1 other files\)"):
+    with pytest.raises(ValueError, match=r"text contains no images or videos \(1 other files\)"):
         find_sources(tmp_path / "text")
-    with pytest.raises(ValueError, match=r"empty.txt is empty: wanted one path per line"):
+    with pytest.raises(ValueError, match=r"empty.txt is empty: expected one path per line"):
         find_sources(tmp_path / "empty.txt")
 
 
@@ -89,7 +89,7 @@ def test_a_missing_file_is_named_and_in_a_list_so_is_the_line(tmp_path):
 
 def test_a_file_of_unknown_type_that_is_asked_for_by_name_is_refused(tmp_path):
     make(tmp_path, "notes.md")
-    with pytest.raises(ValueError, match=r"notes.md is of type '.md'; wanted images or videos \(.bmp"):
+    with pytest.raises(ValueError, match=r"notes.md has the extension '.md'; expected images or videos \(.bmp"):
         find_sources(tmp_path / "notes.md")
 
 
@@ -97,9 +97,9 @@ def test_a_list_that_names_a_folder_or_is_no_text_is_refused(tmp_path):
     make(tmp_path, "clips/a.mp4")
     (tmp_path / "list.txt").write_text("clips\n")
     (tmp_path / "binary.txt").write_bytes(b"\xff\xfe\x00")
-    with pytest.raises(ValueError, match=r"line 1: .*clips is a folder; wanted"):
+    with pytest.raises(ValueError, match=r"line 1: .*clips is a folder; expected"):
         find_sources(tmp_path / "list.txt")
-    with pytest.raises(ValueError, match=r"binary.txt is not UTF-8 text"):
+    with pytest.raises(ValueError, match=r"binary.txt is .* UTF-8"):
         find_sources(tmp_path / "binary.txt")
 
 

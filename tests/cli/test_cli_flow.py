@@ -253,7 +253,7 @@ def test_label_maps_of_another_run_are_neither_mixed_with_nor_deleted(tmp_path, 
     kept = (tmp_path / "maps/000003.png").read_bytes()
     ran = run(*options, "--every", 4)
     assert ran.exit_code == 1
-    assert "holds 2 files that this run would not write over (000003.png, 000006.png)" in ran.stderr
+    assert "contains 2 other files (000003.png, 000006.png)" in ran.stderr
     assert (tmp_path / "maps/000003.png").read_bytes() == kept
 
 
@@ -281,7 +281,7 @@ def test_a_checkpoint_without_the_head_is_one_line_that_says_so(tmp_path, comman
     [
         (("A", "B", "-o", "out.exr"), "flow between images is written as .flo .pfm"),
         (("A", "B", "-o", "out.flo", "--kitti"), "KITTI's 16-bit flow is a .png"),
-        (("A", "B", "-o", "out.flo", "--picture", "out.txt"), "pictures are written as .png"),
+        (("A", "B", "-o", "out.flo", "--picture", "out.txt"), "images are written as .png"),
         (("A", "B", "-o", "out.flo", "--tile", "32"), "--tile must be HEIGHTxWIDTH"),
         (("A", "B", "-o", "out.flo", "--overlap", "0.5"), "set tile as well"),
         (("A", "B", "-o", "out.png", "--scale", "0"), "must be a positive number of pixels"),
@@ -289,7 +289,7 @@ def test_a_checkpoint_without_the_head_is_one_line_that_says_so(tmp_path, comman
         (("A", "wide.png", "-o", "out.flo"), "the same size"),
         (("A", "nothing.png", "-o", "out.flo"), "nothing.png"),
         (("wide.png", "A", "-o", "wide.png"), "overwrite the input wide.png"),
-        (("A", "B", "-o", "out.png", "--picture", "out.png"), "another result is written there"),
+        (("A", "B", "-o", "out.png", "--picture", "out.png"), "two outputs would be written"),
         (("A", "B", "-o", "nowhere/out.flo"), "there is no folder nowhere"),
         (("CLIP", "-o", "CLIP"), "would overwrite the input"),
         (("CLIP", "-o", "out.flo"), "-o DIR --format flo"),
@@ -312,7 +312,7 @@ def test_what_flow_cannot_do_is_said_and_nothing_is_written(
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (("A", "-o", "out.mp4"), "pictures are written as .png"),
+        (("A", "-o", "out.mp4"), "images are written as .png"),
         (("A", "-o", "out.png", "--labels", "map.jpg"), "label maps are written as .png"),
         (("A", "-o", "out.png", "--slide", "big"), "--slide must be SIDExSTRIDE"),
         (("A", "-o", "out.png", "--opacity", "2"), "opacity must be from 0 to 1"),

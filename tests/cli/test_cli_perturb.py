@@ -147,7 +147,7 @@ def test_the_exact_way_needs_no_draws(tmp_path, model, images):
     facts = facts_of(
         "perturb", *images, "--size", 0, "--at", "3,20", "--exact", "--level", 2, "-o", tmp_path / "out.png"
     )
-    assert facts["measured_by"] == "whole Jacobian"
+    assert facts["measured_by"] == "full Jacobian"
     (found,) = facts["points"][0]["levels"]
     assert (found["level"], found["peak"]) == (2, [39.5, 23.5])
 
@@ -272,7 +272,7 @@ def test_frames_that_a_video_does_not_have_are_refused(tmp_path, model, clip):
 
 def test_a_picture_is_no_place_for_a_video(tmp_path, model, images):
     model(make_deep_net(**NARROW))
-    assert "pictures are written as .png" in error_of(
+    assert "images are written as .png" in error_of(
         "perturb", *images, "--size", 0, "--at", "1,1", "-o", tmp_path / "out.mp4"
     )
 

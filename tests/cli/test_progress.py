@@ -61,7 +61,7 @@ def test_a_line_says_how_much_of_how_much_how_fast_and_how_long_still(clock, sai
     lines.update("frames", 0, 400)
     clock.now += 10
     lines.update("frames", 50, 400, "clip.mp4")
-    assert said[-1] == "frames: 50 of 400, 5 a second, 1:10 left (clip.mp4), 0:10 elapsed"
+    assert said[-1] == "frames: 50 of 400, 5/s, 1:10 left (clip.mp4), 0:10 elapsed"
 
 
 def test_an_unknown_total_is_left_out(clock, said):
@@ -69,7 +69,7 @@ def test_an_unknown_total_is_left_out(clock, said):
     lines.update("downloading x, MB", 0, 0)
     clock.now += 4
     lines.update("downloading x, MB", 12, 0)
-    assert said == ["downloading x, MB: 12, 3 a second, 0:04 elapsed"]
+    assert said == ["downloading x, MB: 12, 3/s, 0:04 elapsed"]
 
 
 def test_a_short_job_says_nothing(clock, said):
@@ -84,7 +84,7 @@ def test_a_short_job_says_nothing(clock, said):
 def test_a_job_that_told_how_far_it_is_tells_how_far_it_came(clock, said):
     lines, _ = lines_at(clock, said, 5, total=5)
     lines.close()
-    assert said[-1] == "frames: 5 of 5, ended after 0:05"
+    assert said[-1] == "frames: 5 of 5, took 0:05"
 
 
 def test_a_job_that_does_not_report_for_long_is_told_of_all_the_same(said, monkeypatch):
@@ -132,12 +132,12 @@ def test_on_a_terminal_steps_are_bars(monkeypatch):
             bars("frames", done, 8)
             time.sleep(0.01)
     assert "3/8" in written.getvalue()
-    assert re.search(r"\d a second", written.getvalue())
+    assert re.search(r"\d/s", written.getvalue())
     assert "elapsed" not in written.getvalue()
 
 
 def test_speed_is_steps_a_second_or_seconds_a_step():
-    assert (speed(12.54), speed(0.4)) == ("12.5 a second", "2.5 s each")
+    assert (speed(12.54), speed(0.4)) == ("12.5/s", "2.5 s each")
 
 
 def test_downloads_are_told_to_whoever_asks_and_only_then(said):

@@ -29,7 +29,7 @@ HEADS = {
     "segmentation_head": {"classes": WORLD_CLASSES, "palette": WORLD_PALETTE, "layers": [2]},
 }
 SAID = "values that are NaN or infinite"
-ADVICE = "In float16 numbers overflow: try float32"
+ADVICE = "float16 can overflow, so try float32"
 
 
 @pytest.fixture
@@ -192,7 +192,7 @@ def infer(net):
 )
 def test_results_of_the_library_are_finite_or_an_error(net, what, compute):
     compute(net)
-    with pytest.raises(ValueError, match=rf"{what} holds \d+ {SAID}.*{ADVICE}"):
+    with pytest.raises(ValueError, match=rf"{what} contains \d+ {SAID}.*{ADVICE}"):
         compute(broken(net))
 
 
@@ -221,7 +221,7 @@ def test_one_value_that_is_not_finite_is_enough(kind, value):
     need_finite(zeros, "it")
     need_finite(zeros[:0], "it")
     zeros[1, 2] = value
-    with pytest.raises(ValueError, match=f"it holds 1 {SAID} of 12; nothing was made of them"):
+    with pytest.raises(ValueError, match=f"it contains 1 {SAID}, out of 12"):
         need_finite(zeros, "it")
 
 

@@ -390,7 +390,7 @@ GOOD = torch.zeros(1, 3, 32, 32)
         (torch.zeros(0, 3, 32, 32), "images is empty: shape (0, 3, 32, 32)"),
         (torch.zeros(1, 3, 32, 32, dtype=torch.uint8), "normalised floats of 16 to 64 bits, got torch.uint8"),
         (torch.zeros(1, 3, 30, 50), "multiples of 16; the nearest legal sizes are 16×48 or 32×64"),
-        (torch.full((1, 3, 32, 32), float("nan")), "3072 values that are NaN or infinite of 3072"),
+        (torch.full((1, 3, 32, 32), float("nan")), "3072 values that are NaN or infinite, out of 3072"),
         (torch.zeros(1, 3, 32, 32, device="meta"), "images must be a dense tensor, got a meta tensor"),
     ],
 )
@@ -406,8 +406,8 @@ def not_dense():
         warnings.simplefilter("ignore")  # torch's, that some of these kinds are young or old
         return {
             "meta": (GOOD.to("meta"), "got a meta tensor, which has a shape but no values"),
-            "sparse": (GOOD.to_sparse(), "got one of layout torch.sparse_coo; pass its to_dense()"),
-            "rows": (GOOD[0, 0].to_sparse_csr(), "got one of layout torch.sparse_csr; pass its to_dense()"),
+            "sparse": (GOOD.to_sparse(), "got a tensor with layout torch.sparse_coo; pass its to_dense()"),
+            "rows": (GOOD[0, 0].to_sparse_csr(), "got a tensor with layout torch.sparse_csr; pass its to_dense()"),
             "nested": (torch.nested.nested_tensor([GOOD[0], GOOD[0]]), "got a nested tensor; stack frames of one size"),
             "jagged": (
                 torch.nested.nested_tensor([GOOD[0], GOOD[0]], layout=torch.jagged),
@@ -465,7 +465,7 @@ def test_floats_of_every_usual_width_are_taken_by_a_network_of_any(tiny_net, dty
 def test_values_that_would_overflow_are_refused(tiny_net, value, dtype, network):
     frames = torch.zeros(1, 3, 32, 32, dtype=dtype)
     frames[0, 1, 2, 3] = value
-    with pytest.raises(ValueError, match=r"images must be normalised, and holds values from"):
+    with pytest.raises(ValueError, match=r"images must be normalised, but has values from"):
         tiny_net.to(network).encode(frames)
 
 
@@ -474,7 +474,7 @@ def test_values_that_would_overflow_are_refused(tiny_net, value, dtype, network)
 def test_a_single_value_that_is_not_finite_is_found(tiny_net, value, count, dtype):
     frames = torch.zeros(1, 3, 32, 32, dtype=dtype)
     frames[0, 1, 2, 3] = value
-    with pytest.raises(ValueError, match=f"images holds {count} values that are NaN or infinite of 3072"):
+    with pytest.raises(ValueError, match=f"images contains {count} values that are NaN or infinite, out of 3072"):
         tiny_net.encode(frames)
 
 
@@ -497,7 +497,7 @@ def test_a_single_value_that_is_not_finite_is_found(tiny_net, value, count, dtyp
 def test_pixels_that_nobody_normalised_are_refused_unless_the_networks_own_frames_have_such_values(call):
     net, pixels = MidwayNetwork.from_pretrained("midway_pico"), 255 * torch.rand(1, 3, 64, 64)
     with torch.no_grad():
-        with pytest.raises(ValueError, match=r"holds values from 0.* within 2.64 of 0. MidwayImageProcessor makes"):
+        with pytest.raises(ValueError, match=r"has values from 0.* within 2.64 of 0. MidwayImageProcessor"):
             call(net, pixels)
         net.image_processor = MidwayImageProcessor(multiple=8, image_mean=(0, 0, 0), image_std=(1 / 255,) * 3)
         call(net, pixels)
@@ -513,7 +513,7 @@ def test_sharp_edges_that_interpolation_overshoots_at_are_taken(tiny_net, std):
 def test_other_encoders_refuse_pixels_that_nobody_normalised():
     pixels = 255 * torch.rand(1, 3, 64, 64)
     for net in (ConvNetwork(ConvConfig(timm="resnet18")), load_segmenter("motion_segmenter_pico")):
-        with pytest.raises(ValueError, match="images must be normalised, and holds values from"):
+        with pytest.raises(ValueError, match="images must be normalised, but has values from"):
             net.encode(pixels)
 
 

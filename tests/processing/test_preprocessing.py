@@ -373,14 +373,14 @@ def test_a_repository_whose_processor_cannot_be_seen_is_not_taken_for_one_withou
         ('{"image_mean": "123"}', "image_mean must be three finite numbers.*got '123'"),
         ('{"image_std": [true, 1, 1]}', r"image_std must be three finite numbers.*got \[True"),
         ('{"image_std": [1' + 400 * "0" + ", 1, 1]}", "image_std must be three finite numbers"),
-        ('{"image_mean": [123.7, 116.3, 103.5]}', r"image_mean must be from -1 to 1.*divided by 255; got \(123.7"),
-        ('{"image_std": [58.4, 57.1, 57.4]}', r"image_std must be from 0.001 to 1.*divided by 255; got \(58.4"),
-        ('{"multiple": 0}', "multiple must be a whole number of at least 1, got 0"),
+        ('{"image_mean": [123.7, 116.3, 103.5]}', r"image_mean must be from -1 to 1.*by 255.; got \(123.7"),
+        ('{"image_std": [58.4, 57.1, 57.4]}', r"image_std must be from 0.001 to 1.*by 255.; got \(58.4"),
+        ('{"multiple": 0}', "multiple must be a positive integer, got 0"),
         ('{"fit": "squeeze"}', "fit must be one of pad, .*got 'squeeze'"),
         ('{"image_men": [0.5, 0.5, 0.5]}', "no argument 'image_men'; did you mean image_mean"),
         (
             '{"image_processor_type": "ViTImageProcessor", "image_mean": [0.5]}',
-            r"is 'ViTImageProcessor', wanted 'Midway",
+            r"is 'ViTImageProcessor', expected 'Midway",
         ),
         ('{"image_mean": [0.5, 0.5, 0.5]', "is damaged: line 1, column 31"),
         ("[0.5, 0.5, 0.5]", "a list instead of a mapping"),
@@ -411,9 +411,11 @@ def test_a_file_of_another_library_is_refused_with_the_processor_that_gives_the_
     theirs = getattr(transformers, kind)(do_resize=False, do_center_crop=False, **settings)
     (tiny_folder / FILE).unlink(missing_ok=True)
     theirs.save_pretrained(tiny_folder)
-    with pytest.raises(ValueError, match=f"image_processor_type is '{kind}.*, wanted 'MidwayImageProcessor'") as caught:
+    with pytest.raises(
+        ValueError, match=f"image_processor_type is '{kind}.*, expected 'MidwayImageProcessor'"
+    ) as caught:
         MidwayImageProcessor.from_pretrained(tiny_folder)
-    ours = eval(str(caught.value).split("anew: ")[1].removesuffix(".save_pretrained(FOLDER)"))
+    ours = eval(str(caught.value).split("save it again with ")[1].removesuffix(".save_pretrained(FOLDER)"))
     frame = np.random.default_rng(0).integers(0, 256, (32, 32, 3), dtype=np.uint8)
     torch.testing.assert_close(ours(frame)["pixel_values"], theirs(frame, return_tensors="pt")["pixel_values"].float())
 

@@ -601,23 +601,23 @@ def test_describe_without_a_size_is_general() -> None:
         ([picture(4, 4), picture(4, 4)[None]], ValueError, r"images\[1\] is a list or stack .*do not mix"),
         ([[picture(4, 4)], picture(4, 4)], ValueError, r"images\[1\] is a single frame; a clip is a list of frames"),
         ([[[picture(4, 4)]]], ValueError, "images is nested 3 deep"),
-        (3, TypeError, r"images is of type int; wanted a path, an http\(s\) URL, a PIL image, a numpy array"),
+        (3, TypeError, r"images is of type int; expected a path, an http\(s\) URL, a PIL image, a numpy array"),
         ([picture(4, 4), {}], TypeError, r"images\[1\] is of type dict"),
         (np.zeros((0, 4, 3), np.uint8), ValueError, r"images is empty: shape \(0, 4, 3\)"),
         (np.zeros((0, 4, 4, 3), np.uint8), ValueError, r"images is empty: shape \(0, 4, 4, 3\)"),
         (np.zeros(4, np.uint8), ValueError, r"images has shape \(4,\); one frame is \(H, W\) or \(H, W, C\)"),
-        (np.zeros((8, 8, 2), np.uint8), ValueError, r"shape \(8, 8, 2\): 2 channels where 1, 3 or 4 are wanted"),
-        (torch.zeros(5, 8, 8), ValueError, r"5 channels where .* a tensor holds \(H, W\) or \(C, H, W\)"),
-        (np.zeros((8, 8, 3), np.int64), ValueError, "dtype int64; wanted uint8 .*convert them to uint8"),
-        (torch.zeros(3, 8, 8, dtype=torch.complex64), ValueError, r"dtype torch\.complex64; wanted uint8"),
-        (np.zeros((8, 8, 3), bool), ValueError, "dtype bool; wanted uint8"),
-        (np.full((8, 8, 3), 200.0), ValueError, r"floats from 200 to 200; wanted \[0, 1\]. They look like 0..255"),
+        (np.zeros((8, 8, 2), np.uint8), ValueError, r"shape \(8, 8, 2\): 2 channels where 1, 3 or 4 are expected"),
+        (torch.zeros(5, 8, 8), ValueError, r"5 channels where .* a tensor must be \(H, W\) or \(C, H, W\)"),
+        (np.zeros((8, 8, 3), np.int64), ValueError, "dtype int64; expected uint8 .*to uint8"),
+        (torch.zeros(3, 8, 8, dtype=torch.complex64), ValueError, r"dtype torch\.complex64; expected uint8"),
+        (np.zeros((8, 8, 3), bool), ValueError, "dtype bool; expected uint8"),
+        (np.full((8, 8, 3), 200.0), ValueError, r"floats from 200 to 200; expected \[0, 1\]. They look like 0..255"),
         (torch.full((3, 8, 8), -1.5), ValueError, r"floats from -1\.5 .*look normalised already"),
         (torch.full((3, 8, 8), 1.2), ValueError, r"floats from 1\.2 to 1\.2; .*Clamp or rescale"),
         (
             [torch.zeros(3, 2, 2), torch.tensor([0, math.nan, math.inf, 0]).expand(3, 4, 4)],
             ValueError,
-            r"images\[1\] holds 24 values that are NaN or infinite of 48",
+            r"images\[1\] contains 24 values that are NaN or infinite, out of 48",
         ),
         ("nowhere.png", FileNotFoundError, r"images: there is no file nowhere\.png"),
         (".", IsADirectoryError, r"images: \. is a folder; pass the image files in it"),
@@ -639,17 +639,17 @@ def test_a_single_frame_is_no_clip() -> None:
 
 
 def test_the_frames_of_a_clip_must_be_of_one_size() -> None:
-    with pytest.raises(ValueError, match=r"clips\[1\] holds frames of 4×4, 4×5; the frames of a clip"):
+    with pytest.raises(ValueError, match=r"clips\[1\] contains frames of 4×4, 4×5; the frames of a clip"):
         MidwayImageProcessor()(clips=[[picture(4, 4)], [picture(4, 4), picture(4, 5)]])
 
 
 def test_the_clips_of_a_batch_must_be_equally_long() -> None:
-    with pytest.raises(ValueError, match="clips hold 1, 2 frames"):
+    with pytest.raises(ValueError, match="clips have 1, 2 frames"):
         MidwayImageProcessor()(clips=[[picture(4, 4)], [picture(4, 4)] * 2])
 
 
 def test_load_frames_refuses_clips() -> None:
-    with pytest.raises(ValueError, match="frames holds clips"):
+    with pytest.raises(ValueError, match="frames contains clips"):
         load_frames([[picture(4, 4)]])
 
 
@@ -661,7 +661,7 @@ PIXELS = torch.rand(3, 20, 30)
     [
         (lambda: PIXELS.to("meta"), "got a meta tensor, which has a shape but no values"),
         (lambda: torch.stack([PIXELS, PIXELS]).to("meta"), "got a meta tensor"),
-        (lambda: PIXELS.to_sparse(), "got one of layout torch.sparse_coo; pass its to_dense()"),
+        (lambda: PIXELS.to_sparse(), "got a tensor with layout torch.sparse_coo; pass its to_dense()"),
         (lambda: torch.nested.nested_tensor([PIXELS, PIXELS]), "got a nested tensor; stack frames of one size"),
         (lambda: torch.quantize_per_tensor(PIXELS, 0.1, 0, torch.quint8), "pass its dequantize()"),
         (lambda: [PIXELS, PIXELS.to("meta")], "got a meta tensor"),
@@ -677,7 +677,7 @@ def test_tensors_that_are_not_dense_are_no_frames(make, message: str) -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float8_e4m3fn, torch.complex64, torch.bool, torch.int64])
 def test_pixels_of_types_that_are_none_of_pictures_are_refused(dtype: torch.dtype) -> None:
-    with pytest.raises(ValueError, match=f"of dtype {dtype}; wanted uint8"):
+    with pytest.raises(ValueError, match=f"has dtype {dtype}; expected uint8"):
         load_frame(PIXELS.to(dtype))
 
 
@@ -762,8 +762,8 @@ def test_a_postscript_drawing_is_not_run(tmp_path: Path) -> None:
         ({"fit": "crop", "size": (0, 4)}, ValueError, r"size must be \(height, width\) in pixels, at least 1 each"),
         ({"fit": "crop", "size": {"height": 4}}, ValueError, r"size must be \(height, width\).* got \{'height': 4\}"),
         ({"fit": "crop", "size": (1, 2, 3)}, ValueError, r"size must be \(height, width\)"),
-        ({"multiple": 0}, ValueError, "multiple must be a whole number of at least 1, got 0"),
-        ({"multiple": True}, ValueError, "multiple must be a whole number"),
+        ({"multiple": 0}, ValueError, "multiple must be a positive integer, got 0"),
+        ({"multiple": True}, ValueError, "multiple must be a positive integer"),
         ({"image_mean": (0, 0)}, ValueError, r"image_mean must be three finite numbers.* got \(0, 0\)"),
         ({"image_mean": 0.5}, ValueError, "image_mean must be three finite numbers"),
         ({"image_std": (1, 1, math.nan)}, ValueError, "image_std must be three finite numbers"),
@@ -781,13 +781,13 @@ def test_unfit_settings_are_refused(settings: dict[str, object], error: type[Exc
 @pytest.mark.parametrize(
     ("dense", "options", "message"),
     [
-        (torch.rand(1, 2, 5, 5), {}, "dense is 5×5, no whole fraction of the model input 32×64"),
-        (torch.rand(1, 2, 32, 32), {}, "dense is 32×32, no whole fraction"),
-        (torch.rand(2, 2, 2, 4), {}, "holds 2 items along its first axis, the batch held 1"),
+        (torch.rand(1, 2, 5, 5), {}, "dense is 5×5, which does not evenly divide the model input 32×64"),
+        (torch.rand(1, 2, 32, 32), {}, "dense is 32×32, which does not evenly divide"),
+        (torch.rand(2, 2, 2, 4), {}, "has 2 items along its first axis, but the batch had 1"),
         (torch.rand(2, 4), {}, r"must have shape \(B, \.\.\., h, w\) and not be empty, got \(2, 4\)"),
         (torch.rand(1, 0, 2, 4), {}, "not be empty"),
         (torch.rand(1, 2, 2, 4), {"mode": "linear"}, "mode must be one of bilinear, bicubic, nearest, got 'linear'"),
-        (torch.ones(1, 2, 4, dtype=torch.int64), {}, r"dtype torch\.int64 cannot be interpolated: take mode='nearest'"),
+        (torch.ones(1, 2, 4, dtype=torch.int64), {}, r"dtype torch\.int64 cannot be interpolated: use mode='nearest'"),
         (torch.ones(1, 2, 4, dtype=torch.int64), {"mode": "nearest"}, r"has no NaN .*pass fill, such as fill=255"),
     ],
 )
@@ -801,7 +801,7 @@ def test_undo_refuses_what_does_not_belong(dense: torch.Tensor, options: dict[st
 def test_undo_wants_a_tensor_and_a_geometry() -> None:
     processor = MidwayImageProcessor()
     inputs = processor(picture(16, 16))
-    with pytest.raises(TypeError, match="dense must be a tensor, got ndarray"):
+    with pytest.raises(TypeError, match=r"dense must be a tensor.*got ndarray"):
         processor.undo(np.zeros((1, 1, 16, 16)), inputs.geometry)
     with pytest.raises(
         TypeError, match=r"geometry must be the inputs\.geometry of a processed batch, got MidwayInputs"

@@ -460,7 +460,7 @@ def test_a_folder_too_short_for_the_gap_is_rejected(decoded):
     ("kind", "place", "options", "message"),
     [
         (VideoSource, "nowhere", {}, r"data.path: .*nowhere"),
-        (VideoSource, "empty", {}, r"empty holds no videos \(0 other files\)"),
+        (VideoSource, "empty", {}, r"empty contains no videos \(0 other files\)"),
         (VideoSource, "DECODED", {}, r"32 \.png; .*data.source=frames"),
         (
             VideoSource,
