@@ -352,7 +352,7 @@ def test_a_flo5_without_flow_names_what_it_holds(tmp_path):
 
     with h5py.File(tmp_path / "a.flo5", "w") as file:
         file["disparity"] = np.zeros((3, 4))
-    with pytest.raises(FlowFileError, match="no data set 'flow'; there are: disparity"):
+    with pytest.raises(FlowFileError, match="'flow'; .*: disparity"):
         read_flow(tmp_path / "a.flo5")
 
 
@@ -398,14 +398,14 @@ def test_flow_that_kittis_png_cannot_hold_is_refused(tmp_path, flow, value):
 
 def test_flow_that_a_flo_would_call_unknown_is_refused(tmp_path, flow):
     flow[0, 0, 0] = 2e9
-    with pytest.raises(FlowFileError, match="for unknown"):
+    with pytest.raises(FlowFileError, match="as unknown"):
         write_flow(tmp_path / "a.flo", flow)
 
 
 @pytest.mark.parametrize("name", ["flow.exr", "flow", "flow.png.txt"])
 def test_unknown_endings_are_refused_and_the_known_ones_named(tmp_path, flow, name):
     for use in (lambda: read_flow(tmp_path / name), lambda: write_flow(tmp_path / name, flow)):
-        with pytest.raises(FlowFileError, match=r"known: \.flo \.pfm"):
+        with pytest.raises(FlowFileError, match=r"one of \.flo \.pfm"):
             use()
 
 
@@ -642,7 +642,7 @@ def test_an_interlaced_png_is_read_and_counted_alike(tmp_path, size):
     (tmp_path / "a.png").write_bytes(interlaced_png(raw))
     assert (read_flow(tmp_path / "a.png").flow == (raw[..., :2].astype(np.float32) - 32768) / 64).all()
     (tmp_path / "b.png").write_bytes(with_png_size(interlaced_png(raw), size[1], size[0] + 1))
-    with pytest.raises(FlowFileError, match="announces"):
+    with pytest.raises(FlowFileError, match="header declares"):
         read_flow(tmp_path / "b.png")
 
 

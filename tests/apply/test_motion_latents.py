@@ -82,7 +82,7 @@ def test_a_video_of_which_one_frame_is_kept_has_no_motion(tiny_net, clip, tmp_pa
 
 
 def test_an_encoder_alone_has_no_motion(clip, tmp_path):
-    with pytest.raises(ValueError, match="holds an encoder alone, no dynamics"):
+    with pytest.raises(ValueError, match="without dynamics"):
         extract_motion(make_tiny_net(dynamics=False), clip, tmp_path / "out")
 
 

@@ -249,5 +249,5 @@ def test_points_are_followed_from_each_frame_that_asks_for_them(tmp_path):
 
 
 def test_an_unfinished_or_missing_fit_is_said(tmp_path):
-    with pytest.raises(FileNotFoundError, match="there is none"):
+    with pytest.raises(FileNotFoundError, match="no fitted video: create one"):
         FittedVideo.load(tmp_path)

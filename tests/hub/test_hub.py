@@ -310,7 +310,7 @@ def test_a_repository_without_safetensors_says_what_it_holds_and_downloads_no_pi
     hub.put("org/old", {"config.json": CONFIG, "pytorch_model.bin": b"pickle"})
     error = cache.refused("org/old")
     assert "has neither model.safetensors nor model.safetensors.index.json" in error.message
-    assert "midway-hub convert pytorch_model.bin OUT" in error.message
+    assert "midway-hub convert pytorch_model.bin -o OUT" in error.message
     assert hub.bodies("pytorch_model.bin") == 0
 
 

@@ -59,7 +59,9 @@ DAMAGED = {
 def test_a_damaged_file_is_reported_with_its_size_and_left_alone(tmp_path: Path, damage: str) -> None:
     data = DAMAGED[damage]
     folder = write(tmp_path / "net", {"config.json": CONFIG, WEIGHTS: data})
-    said = rf"model\.safetensors \({len(data)} bytes\) is truncated, damaged or not a safetensors file: .*left alone"
+    said = (
+        rf"model\.safetensors \({len(data)} bytes\) is truncated, damaged or not a safetensors file: .*was not modified"
+    )
     with pytest.raises(CorruptWeightsError, match=said):
         resolve(folder)
     assert (folder / WEIGHTS).read_bytes() == data
@@ -179,7 +181,7 @@ def test_a_folder_without_configuration_says_what_it_holds(tmp_path: Path) -> No
 
 def test_a_folder_with_a_pickle_leads_to_convert(tmp_path: Path) -> None:
     folder = write(tmp_path / "net", {"config.json": CONFIG, "epoch.pth": b"x"})
-    with pytest.raises(FileNotFoundError, match=r"midway-hub convert .*epoch\.pth OUT"):
+    with pytest.raises(FileNotFoundError, match=r"midway-hub convert .*epoch\.pth -o OUT"):
         resolve(folder)
 
 
@@ -304,7 +306,7 @@ def test_a_file_without_configuration_says_what_is_missing(tmp_path: Path) -> No
 
 def test_a_pickle_leads_to_convert(tmp_path: Path) -> None:
     write(tmp_path, {"epoch.pth": b"x"})
-    with pytest.raises(ValueError, match=r"midway-hub convert .*epoch\.pth OUT"):
+    with pytest.raises(ValueError, match=r"midway-hub convert .*epoch\.pth -o OUT"):
         resolve(tmp_path / "epoch.pth")
 
 

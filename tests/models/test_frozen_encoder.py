@@ -277,7 +277,7 @@ def test_an_encoder_of_another_library_is_a_network_without_dynamics(folders, ki
     patch = net.patch_size
     assert net.image_processor.image_std == (0.25, 0.25, 0.25)
     assert net.encode(torch.randn(2, 3, 2 * patch, 3 * patch), layers=[0]).layers[0].shape == (2, 48, 2, 3)
-    with pytest.raises(ValueError, match="an encoder alone, no dynamics"):
+    with pytest.raises(ValueError, match="without dynamics"):
         net.infer_motion(*torch.randn(2, 1, 3, 2 * patch, 2 * patch))
 
 

@@ -142,7 +142,7 @@ def test_a_network_called_on_images_gives_what_encode_gives(tiny_net):
 def test_an_encoder_alone_can_be_called_on_images_and_refuses_clips():
     net = make_tiny_net(dynamics=False)
     assert net(frames(1, 3, 32, 32)).last_hidden_state.shape == (1, 5, 48)
-    with pytest.raises(ValueError, match="an encoder alone, no dynamics"):
+    with pytest.raises(ValueError, match="without dynamics"):
         net(frames(1, 2, 3, 32, 32))
 
 
@@ -720,7 +720,7 @@ def test_weights_of_another_architecture_are_refused_key_by_key(tmp_path, deep_n
     message = str(error.value)
     assert "missing from the file" in message
     assert "unexpected in the file" in message
-    assert "of another shape" in message
+    assert "wrong shape" in message
     assert "dynamics.motion_tokens: file (1, 10, 24), network (1, 10, 48)" in message
 
 

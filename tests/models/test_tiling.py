@@ -182,7 +182,7 @@ def test_a_prediction_of_another_size_is_refused():
 
 
 def test_no_windows_are_refused():
-    with pytest.raises(ValueError, match="no windows"):
+    with pytest.raises(ValueError, match="at least one window"):
         predict_in_windows(torch.clone, [torch.zeros(1, 3, 32, 32)], [], (32, 32))
 
 

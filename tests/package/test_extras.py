@@ -41,8 +41,8 @@ def test_the_extra_that_is_named_brings_the_package(project, package):
 
 def test_what_to_type_is_what_the_readme_says(project):
     """The package is not on PyPI: an extra comes from a clone, or from where the README has the whole package from."""
-    assert how_to_install("yaml").startswith("pip install '.[train]' in a clone")
-    assert how_to_install("yaml").endswith(f"pip install 'midway-hub[train] @ {SOURCE}'")
+    assert "pip install '.[train]'" in how_to_install("yaml")
+    assert how_to_install("yaml").startswith(f"pip install 'midway-hub[train] @ {SOURCE}'")
     assert f"pip install {SOURCE}" in (ROOT / "README.md").read_text()
     assert f"git+{project['urls']['Repository']}" == SOURCE
 

@@ -144,11 +144,11 @@ def test_a_bmp_of_four_bits_and_grey_is_refused_where_it_cannot_be_read(tmp_path
 
 def test_what_is_no_picture_or_cut_short_says_so(tmp_path):
     (tmp_path / "a.png").write_bytes(b"nonsense")
-    with pytest.raises(LabelMapError, match=r"a\.png cannot be read as a picture"):
+    with pytest.raises(LabelMapError, match=r"a\.png cannot be read as an image"):
         read_label_map(tmp_path / "a.png")
     whole = write_png(tmp_path / "b.png", numbers(200, (64, 64)), 8).read_bytes()
     (tmp_path / "b.png").write_bytes(whole[: len(whole) // 2])
-    with pytest.raises(LabelMapError, match=r"b\.png is broken"):
+    with pytest.raises(LabelMapError, match=r"b\.png is damaged"):
         read_label_map(tmp_path / "b.png")
     with pytest.raises(FileNotFoundError):
         read_label_map(tmp_path / "c.png")

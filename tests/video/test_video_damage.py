@@ -162,7 +162,7 @@ def test_frames_before_a_cut_are_right_wherever_it_falls(tmp_path, name, options
             with open_video(cut, num_threads=1) as reader:
                 assert last - 3 <= len(reader) <= last
                 assert [number_of(frame) for frame in reader.get_frames(range(len(reader)))] == list(range(len(reader)))
-                with pytest.raises(VideoError, match=rf"only the first {len(reader)} frames can: the file is cut off"):
+                with pytest.raises(VideoError, match=rf"only the first {len(reader)} frames .*: the file is cut off"):
                     reader.get_frames([len(reader)])
             assert f"only the first {len(reader)} frames can be read" in caplog.text
 

@@ -112,7 +112,7 @@ def test_the_list_of_a_video_that_was_cut_off_still_says_so_at_every_opening(sam
         caplog.clear()
         with open_video(sample_videos / "derived_truncated_faststart_udacity.mp4", index_cache=kept) as reader:
             assert "only the first 13 frames can be read" in caplog.text
-            with pytest.raises(VideoError, match="only the first 13 frames can"):
+            with pytest.raises(VideoError, match="only the first 13 frames"):
                 reader.get_frames([13])
 
 

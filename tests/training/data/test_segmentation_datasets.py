@@ -159,7 +159,7 @@ def test_label_files_that_cannot_be_right_are_named(tmp_path, spoil, message):
 
 def test_numbers_are_refused_where_colours_are_wanted(tmp_path):
     dataset = build_segmentation_dataset("folder", plain_tree(tmp_path, [0]), encoding="colours")
-    with pytest.raises(SampleError, match=r"holds numbers \(mode L\).*wants an RGB picture"):
+    with pytest.raises(SampleError, match=r"class indices \(mode L\).*wants an RGB picture"):
         dataset[0]
 
 
