@@ -213,7 +213,9 @@ def _cut_rows(picture: Image.Image) -> bool:
 
 def _not_numbers(path: str | Path, mode: str) -> LabelMapError:
     if mode in ("RGB", "RGBA"):
-        return LabelMapError(path, f"is a colour image (mode {mode}); expected one class index per pixel", "colours")
+        return LabelMapError(
+            path, f"is a colour image (mode {mode}); save class indices as an indexed or greyscale PNG", "colours"
+        )
     return LabelMapError(path, f"has mode {mode}; expected one integer per pixel (mode L or P)")
 
 

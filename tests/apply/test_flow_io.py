@@ -352,7 +352,7 @@ def test_a_flo5_without_flow_names_what_it_holds(tmp_path):
 
     with h5py.File(tmp_path / "a.flo5", "w") as file:
         file["disparity"] = np.zeros((3, 4))
-    with pytest.raises(FlowFileError, match="'flow'; .*: disparity"):
+    with pytest.raises(FlowFileError, match=r"'flow'; .*: disparity"):
         read_flow(tmp_path / "a.flo5")
 
 

@@ -334,7 +334,11 @@ def open_container(path: Path) -> Iterator[InputContainer]:
         container = av.open(str(path.absolute()), container_options=options, **_lenient_metadata(av.__version__))
     except (av.FFmpegError, OSError) as error:
         missing, _ = check_container(path)
-        hint = f"; the file is truncated ({missing} bytes are missing): copy or download it again" if missing else ""
+        hint = (
+            f"; the file is truncated ({missing} bytes are missing): copy or download it again"
+            if missing
+            else "; it is damaged or not a video: check that it plays"
+        )
         raise VideoError(f"{path}: cannot be opened as a video: {why(error)}{hint}") from error
     with container:
         yield container
