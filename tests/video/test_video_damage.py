@@ -217,7 +217,7 @@ NOT_VIDEOS = {
     "text.txt": (b"dear diary\n" * 100, "cannot be opened as a video"),
     "noise.mkv": (np.random.default_rng(0).bytes(4096), "cannot be opened as a video"),
     "start of a matroska.mkv": (b"\x1a\x45\xdf\xa3", "cannot be opened as a video"),
-    "start of a box.mp4": (b"\0\0\0\x20ftyp", "cannot be opened as a video.*is cut off"),
+    "start of a box.mp4": (b"\0\0\0\x20ftyp", "cannot be opened as a video.*is truncated"),
     "playlist.m3u8": (b"#EXTM3U\n#EXTINF:1,\nhttp://localhost:9/a.ts\n#EXT-X-ENDLIST\n", "cannot be opened|no video"),
 }
 
