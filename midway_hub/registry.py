@@ -99,9 +99,12 @@ class HeadSource:
         if not tasks:
             others = ", ".join(list_models(task=self.task or "flow"))
             wanted = "head" if self.task is None else f"{self.task} head"
-            raise ValueError(f"{self.name} has no {wanted}. These have one: {others}.")
+            raise ValueError(f"{self.name} has no {wanted}. Checkpoints that have one: {others}.")
         if self.settings and len(tasks) > 1:
-            raise ValueError(f"{self.name} has heads for {' and '.join(tasks)}; say with task= which settings are for.")
+            raise ValueError(
+                f"{self.name} has heads for {' and '.join(tasks)}; pass task= to choose which one the settings apply "
+                "to."
+            )
         return tasks
 
 
@@ -374,9 +377,9 @@ def register_checkpoint(entry: RegistryEntry) -> RegistryEntry:
         ValueError: Another entry has that name, or this one does not say where its weights are.
     """
     if _ENTRIES.get(entry.name, entry) != entry:
-        raise ValueError(f"there is a checkpoint {entry.name!r} already; choose another name")
+        raise ValueError(f"a checkpoint named {entry.name!r} is already registered; choose another name")
     if entry.base is None and (entry.bundled or entry.repo_id is None):
-        raise ValueError(f"{entry.name}: weights of others come from a Hugging Face repository; give repo_id")
+        raise ValueError(f"{entry.name}: third-party weights must come from a Hugging Face repository; set repo_id")
     _ENTRIES[entry.name] = entry
     return entry
 
@@ -411,7 +414,9 @@ def compose(name: str, summary: str, *, base: str, heads: Sequence[str | HeadSou
         bundled = bundled and part.bundled
         for task in source.tasks(part.task):
             if task in sources:
-                raise ValueError(f"{name} gets two {task} heads, from {sources[task].name} and {source.name}")
+                raise ValueError(
+                    f"{name} has two {task} heads, from {sources[task].name} and {source.name}; keep only one"
+                )
             sources[task] = replace(source, task=task)
             parameters.pop(f"{task} head", None)
             parameters |= {key: count for key, count in part.parameters.items() if key == f"{task} head"}
@@ -499,11 +504,11 @@ def head_configs(entry: RegistryEntry) -> dict[str, Any]:
 def suggest(name: str) -> str:
     """Say what to type instead of a name that is not registered."""
     if is_encoder(name):
-        return f"It is another library's encoder, {ENCODERS.get(name, name)}; MidwayNetwork.from_pretrained loads it."
+        return f"It is an external encoder, {ENCODERS.get(name, name)}; load it with MidwayNetwork.from_pretrained."
     if is_flow_baseline(name):
-        return "It is a flow baseline, which only `midway-hub flow` (--model, --compare) and --flow take."
+        return "It is a flow baseline; use it with `midway-hub flow` (--model, --compare) or with --flow."
     if name == MOTION_SEGMENTER:
-        return "It is a motion segmenter, which only `midway-hub segment-motion` takes."
+        return "It is a motion segmenter; use it with `midway-hub segment-motion`."
 
     # Compare without case and punctuation; a short name of an encoder also goes by its repository's name.
     known = {_letters(each): each for each in (*_ENTRIES, *ENCODERS, *FLOW_BASELINES)}
@@ -519,9 +524,9 @@ def suggest(name: str) -> str:
         guesses.insert(0, f"timm:{name}")
     question = f"Did you mean {' or '.join(map(repr, guesses))}? " if guesses else ""
     return (
-        f"{question}Registered names: {', '.join(_ENTRIES)}; encoders of other libraries: {', '.join(ENCODERS)}, "
-        f"timm:NAME, transformers:ID; flow baselines: {', '.join(FLOW_BASELINES)}, ptlflow:NAME. A Hub repository is "
-        "written 'owner/name'."
+        f"{question}Registered names: {', '.join(_ENTRIES)}; external encoders: {', '.join(ENCODERS)}, timm:NAME, "
+        f"transformers:ID; flow baselines: {', '.join(FLOW_BASELINES)}, ptlflow:NAME. For a Hub repository, use "
+        "'owner/name'."
     )
 
 

@@ -66,7 +66,7 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
                 self._require_head(name)
                 needed.update(self.heads[name].layers)
             else:
-                raise ValueError(f"heads must be of features, motion, {', '.join(TASKS)}, got {name!r}")
+                raise ValueError(f"heads must be chosen from features, motion, {', '.join(TASKS)}, got {name!r}")
         return EncodedFrame(self, self._checked(images, "images", any_size=True).clone(), sorted(needed))
 
     def encode(
@@ -302,7 +302,8 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
         batch, length = clips.shape[:2]
         if length < 2:
             raise ValueError(
-                f"pixel_values holds clips of {length} frame; motion needs at least 2. Images have shape (B, 3, H, W)"
+                f"pixel_values contains clips of {length} frame, but motion needs at least 2; pass single images with "
+                "shape (B, 3, H, W)"
             )
 
         frames = EncodedFrame(self, clips.flatten(0, 1))
@@ -330,13 +331,17 @@ def _latents_for(source: EncodedFrame, motion: Motion) -> tuple[Tensor, ...]:
     if not isinstance(motion, Motion):
         raise TypeError(f"motion must come from infer_motion(), got {type(motion).__name__}")
     if motion.target_context.ndim == 4:
-        raise ValueError("motion is that of a clip; pick one pair of frames with motion.pair(index)")
+        raise ValueError("motion covers a whole clip; select one pair of frames with motion.pair(index)")
     if motion.grid != source.grid:
-        raise ValueError(f"source has a patch grid of {source.grid}, the motion one of {motion.grid}")
+        raise ValueError(
+            f"source has a patch grid of {source.grid}, but motion has {motion.grid}; use frames of the same size"
+        )
     pairs = motion.latents[0].shape[0]
     batch = source.pixels.shape[0]
     if pairs not in (1, batch):
-        raise ValueError(f"source holds {batch} frames, the motion {pairs} pairs; wanted as many, or one pair for all")
+        raise ValueError(
+            f"source has {batch} frames, but motion has {pairs} pairs; expected one pair per frame, or a single pair"
+        )
     return tuple(latents.expand(batch, -1, -1) for latents in motion.latents)
 
 

@@ -133,7 +133,7 @@ def write_head(net: MidwayNetwork, task: str, directory: Path) -> None:
     """Write one head of a network into a folder; see `MidwayNetwork.save_head`."""
     taken = [name for name in (CONFIG, WEIGHTS, INDEX) if (directory / name).exists()]
     if taken and stored_type(directory) != HEAD_TYPE:
-        raise FileExistsError(f"{directory / taken[0]} belongs to another model; save the head in a folder of its own.")
+        raise FileExistsError(f"{directory / taken[0]} belongs to another model; save the head in a separate folder.")
 
     head = net.heads[task]
     trunk = Trunk.of_network(net)
@@ -256,8 +256,8 @@ def _build(stored: StoredHead, network: MidwayConfig) -> Head:
     if wrong := sorted(key for key in expected.keys() | found.keys() if expected.get(key) != found.get(key)):
         cause = f"the settings {dict(settings)}" if settings else "its configuration"
         raise ValueError(
-            f"The weights of {stored.name} do not fit {cause}; missing, unexpected or of another shape: "
-            f"{some_of(wrong)}."
+            f"The weights of {stored.name} do not match {cause}; keys that are missing, unexpected or have the wrong "
+            f"shape: {some_of(wrong)}."
         )
     head.load_state_dict(stored.weights)
     return head

@@ -64,14 +64,11 @@ def _checked_slide(slide: object) -> tuple[int, int]:
     pair = tuple(slide) if isinstance(slide, tuple | list) else ()
     if len(pair) != 2 or not all(type(number) is int for number in pair):
         raise ValueError(
-            "slide must be the side of the window and the step between windows in pixels, such as (512, 341), or None "
-            f"for whole frames; got {slide!r}"
+            f"slide must be (window size, step) in pixels, such as (512, 341), or None for whole frames; got {slide!r}"
         )
     side, step = pair
     if side < 1:
-        raise ValueError(f"slide needs windows of at least 1 pixel, got {side}")
+        raise ValueError(f"the window size in slide must be at least 1 pixel, got {side}")
     if not 1 <= step <= side:
-        raise ValueError(
-            f"slide must step by 1 to {side} pixels, the side of its window, got {step}; larger steps miss pixels"
-        )
+        raise ValueError(f"the step in slide must be between 1 and the window size {side}, got {step}")
     return side, step

@@ -137,7 +137,7 @@ def register_head(task: str, kind: str) -> Callable[[type[H]], type[H]]:
 
     def register(head: type[H]) -> type[H]:
         if task not in TASKS or getattr(head, "task", None) != task:
-            raise ValueError(f"{head.__name__} is no {task!r} head: derive it from FlowHead or SegmentationHead")
+            raise ValueError(f"{head.__name__} is not a {task!r} head; derive it from FlowHead or SegmentationHead")
         if not head.__module__.startswith(f"{heads.__name__}."):
             _import_builtin_heads()  # so that their names are taken
         taken = _registry[task].get(kind, head)

@@ -173,7 +173,9 @@ class DPT(nn.Module):
         """Map four (B, C_i, h, w), the first for the finest scale, to (B, channels, h · patch_size, w · patch_size) in
         fp32 or better; h and w may be odd."""
         if len(maps) != 4 or any(each.shape[-2:] != maps[0].shape[-2:] for each in maps[1:]):
-            raise ValueError(f"a DPT head reads four maps on one grid, got {[tuple(each.shape) for each in maps]}")
+            raise ValueError(
+                f"a DPT head needs four feature maps of the same size, got {[tuple(each.shape) for each in maps]}"
+            )
         height, width = (side * self.patch_size for side in maps[0].shape[-2:])
         levels = [reassemble(each) for reassemble, each in zip(self.reassemble, maps, strict=True)]
         # Each fusion doubles, or meets the next finer map where an odd grid was halved.

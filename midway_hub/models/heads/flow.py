@@ -44,11 +44,11 @@ class BaseFlowConfig(HeadConfig):
 
     def check_network(self, network: FeatureInfo) -> None:
         if "decoder" in self.requires and network.decoder_dim is None:
-            raise ValueError("flow_head.reads is 'decoder', and there is no pair_decoder; give both, or neither")
+            raise ValueError("flow_head.reads='decoder' needs a pair_decoder; set both or neither")
         if "dynamics" in self.requires and not network.levels:
             raise ValueError(
-                "a flow head reads the dynamics' predictions, and dynamics is false; a head of kind 'correlation' does "
-                "without them by flow_head.dynamics=false"
+                "this flow head needs the dynamics, but dynamics is false; enable them, or use a 'correlation' head "
+                "with flow_head.dynamics=false"
             )
 
 
@@ -149,8 +149,8 @@ class FlowHead(Head):
         """
         if tile not in ("default", None):
             raise ValueError(
-                f"tile={tile!r}: this checkpoint's flow head sees whole frames of any size and takes no windows; leave "
-                "the tile out"
+                f"tile={tile!r}: this checkpoint's flow head processes whole frames of any size and does not support "
+                "tiling; omit tile"
             )
         return None
 

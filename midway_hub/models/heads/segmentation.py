@@ -39,7 +39,7 @@ class SegmentationHeadConfig(HeadConfig):
 
     rules: ClassVar[Mapping[str, Rule]] = {
         "classes": (
-            f"2 to {IGNORE} different names",
+            f"2 to {IGNORE} distinct names",
             lambda value: (
                 isinstance(value, tuple)
                 and all(isinstance(name, str) for name in value)
@@ -54,7 +54,7 @@ class SegmentationHeadConfig(HeadConfig):
         "pool_scales": several(None, WIDTH),
         "neck": one_of("pyramid", "lateral", "spatial_prior", "none"),
         "slide": (
-            "the side of a window and a step that is not larger, in pixels, or None",
+            "(window size, step) in pixels with step <= window size, or None",
             lambda value: value is None or (several(2, WIDTH)[1](value) and value[1] <= value[0]),
         ),
     }
@@ -64,7 +64,7 @@ class SegmentationHeadConfig(HeadConfig):
             raise ValueError(f"palette has {len(self.palette)} colours for {len(self.classes)} classes")
         if not 0 < len(self.layers) <= LARGEST or len(self.pool_scales) > MOST_SCALES:
             raise ValueError(
-                f"a segmentation head reads 1 to {LARGEST} layers and pools to at most {MOST_SCALES} grids, got "
+                f"a segmentation head supports 1 to {LARGEST} layers and at most {MOST_SCALES} pool_scales, got "
                 f"{len(self.layers)} and {len(self.pool_scales)}"
             )
         self._head_class().check_config(self)
@@ -98,14 +98,14 @@ class SegmentationHeadConfig(HeadConfig):
         if not network.levels or not network.backward:
             missing = "backward layers" if network.levels else "dynamics"
             raise ValueError(
-                f"the segmentation head reads backward features, and this network has no {missing}; "
-                "read the encoder's blocks: features='encoder'"
+                f"the segmentation head needs backward features, but this network has no {missing}; set "
+                "features='encoder' to use the encoder's blocks"
             )
         wrong = [level for level in self.layers if level not in (*network.levels, -1)]
         if wrong:
             raise ValueError(
-                f"the segmentation head reads backward features of levels {wrong}; the dynamics have levels "
-                f"{', '.join(map(str, network.levels))} (or -1 for the last of them)"
+                f"the segmentation head needs backward features of levels {wrong}, but the dynamics have levels "
+                f"{', '.join(map(str, network.levels))} (or -1 for the last)"
             )
 
     def _head_class(self) -> Any:

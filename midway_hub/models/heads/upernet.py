@@ -45,8 +45,8 @@ class UperNet(SegmentationHead):
     def check_config(cls, config: SegmentationHeadConfig) -> None:
         if len(config.layers) != 4 or config.features != "encoder":
             raise ValueError(
-                f"upernet reads four encoder blocks, got {len(config.layers)} of the {config.features}: "
-                "the paper reads backward features with the linear head only"
+                f"upernet needs four encoder blocks, got {len(config.layers)} layers with "
+                f"features={config.features!r}; for backward features, use the linear head"
             )
 
     @classmethod
@@ -120,7 +120,7 @@ class SpatialPriorNeck(nn.Module):
     def forward(self, features: Sequence[Tensor], frames: Tensor | None = None) -> tuple[Tensor, ...]:
         _check_grid(features[-1])
         if frames is None:
-            raise ValueError("this segmentation head has a neck that reads frames beside patches; hand it both")
+            raise ValueError("this segmentation head needs the frames as well as the patch features; pass both")
         maps = []
         prior = frames
         for grid, stage, project, norm in zip(features, self.stages, self.projections, self.norms, strict=True):
@@ -166,8 +166,8 @@ def build_upernet(width: int, classes: int, *, channels: int, pool_scales: Seque
         from transformers.models.upernet.modeling_upernet import UperNetHead
     except ImportError as error:
         raise ImportError(
-            f"UperNet is made of UperNetHead in transformers.models.upernet.modeling_upernet, which transformers "
-            f"{transformers.__version__} does not have; install transformers 5.23, or use the linear head"
+            "UperNet needs transformers.models.upernet.modeling_upernet.UperNetHead, which is missing from "
+            f"transformers {transformers.__version__}; install transformers 5.23, or use the linear head"
         ) from error
     numbers = SimpleNamespace(pool_scales=tuple(pool_scales), hidden_size=channels, num_labels=classes)
     head = UperNetHead(numbers, in_channels=[width] * 4)
@@ -185,9 +185,9 @@ def check_pooled_batch(head: nn.Module, batch: int) -> None:
     alone = any(type(norm) is nn.BatchNorm2d and norm.training for block in pooled for norm in block.modules())
     if batch == 1 and alone:
         raise ValueError(
-            "UperNet trains on at least 2 frames at a time, got 1: its pooling to one position leaves BatchNorm a "
-            "single value per channel. Take batches of 2 or more, or call eval() on the head; in a run raise "
-            "data.batch_size, lower engine.accumulate, or take several processes, whose BatchNorm is synchronised"
+            "UperNet needs a training batch of at least 2 frames for BatchNorm, got 1. Use a larger batch, or call "
+            "eval() on the head; in a training run, raise data.batch_size, lower engine.accumulate, or use several "
+            "processes (BatchNorm is synchronised)"
         )
 
 
@@ -203,6 +203,6 @@ def _double(width: int) -> nn.Module:
 def _check_grid(features: Tensor) -> None:
     if min(features.shape[-2:]) < LEAST_GRID:
         raise ValueError(
-            f"UperNet's neck halves the patch grid, and this one is {features.shape[-2]}×{features.shape[-1]}; frames "
-            f"need at least {LEAST_GRID} patches along each side: segment() pads smaller ones"
+            f"UperNet needs at least {LEAST_GRID} patches along each side, got a grid of "
+            f"{features.shape[-2]}×{features.shape[-1]}; use segment(), which pads small frames"
         )
