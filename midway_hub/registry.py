@@ -18,8 +18,9 @@ IMAGENET_STD = (0.229, 0.224, 0.225)
 DEFAULT_MODEL = "midway_pico"
 BEST_MODEL = "midway_dinov2"  # does every task on real footage; downloads its encoder
 FLOW_MODEL = "midway_pico_flow"  # the default where people wait for flow
-MOTION_MODEL = "midway_dinov2_small"  # shows correspondence in its place
+MOTION_MODEL = "midway_dinov2_small"  # the encoder and the dynamics of BEST_MODEL
 FLOW_HEAD = "affine_flow_head"  # our best flow head; it reads pixels only
+SEGMENTATION_HEAD = "coco_segmentation_head"  # 27 classes of real scenes; it reads DINOv2-small
 MOTION_SEGMENTER = "motion_segmenter_pico"  # bundled, but no `MidwayNetwork`, and so without an entry
 
 TASKS = ("features", "motion", "flow", "segmentation")
@@ -299,6 +300,13 @@ _STORED = (
         sha256="fc0b8f4f2bda094f37bdfa7c40405d251caf1b3018d7f47c5832b7c1ec475650",
         parameters={"flow head": 257_511},
     ),
+    _head(
+        name=SEGMENTATION_HEAD,
+        summary="A segmentation head for COCO-Stuff's 27 groups of classes on DINOv2-small; inside the package.",
+        task=("segmentation",),
+        sha256="b5b11590145c6705196117ab9bbf80fad6b5658af033e2270c5076a26a241945",
+        parameters={"segmentation head": 71_707},
+    ),
 )
 _ENTRIES: dict[str, RegistryEntry] = {entry.name: entry for entry in _STORED}
 
@@ -561,10 +569,10 @@ _COMPOSED = (
         heads=[FLOW_HEAD],
     ),
     compose(
-        "midway_dinov2",
-        "Features, motion latents and accurate optical flow for real footage; fetches DINOv2-small.",
+        BEST_MODEL,
+        "Features, motion latents, accurate optical flow and segmentation for real footage; fetches DINOv2-small.",
         base=MOTION_MODEL,
-        heads=[_ACCURATE_FLOW],
+        heads=[_ACCURATE_FLOW, SEGMENTATION_HEAD],
     ),
     compose(
         "midway_vits_flow",

@@ -129,12 +129,16 @@ class StoredHead:
         return f"the {self.task} head of {self.source.name}"
 
 
-def write_head(net: MidwayNetwork, task: str, directory: Path) -> None:
-    """Write one head of a network into a folder; see `MidwayNetwork.save_head`."""
+def check_head_folder(directory: Path) -> None:
+    """Raise a FileExistsError if saving a head in a folder would overwrite another model."""
     taken = [name for name in (CONFIG, WEIGHTS, INDEX) if (directory / name).exists()]
     if taken and stored_type(directory) != HEAD_TYPE:
         raise FileExistsError(f"{directory / taken[0]} belongs to another model; save the head in a separate folder.")
 
+
+def write_head(net: MidwayNetwork, task: str, directory: Path) -> None:
+    """Write one head of a network into a folder; see `MidwayNetwork.save_head`."""
+    check_head_folder(directory)
     head = net.heads[task]
     trunk = Trunk.of_network(net)
     config = {

@@ -5,7 +5,7 @@ from torch import Tensor
 
 from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.heads.base import patch_map
-from midway_hub.models.windows import predict_in_windows, round_up, stepped_windows
+from midway_hub.models.windows import predict_in_windows, stepped_windows
 from midway_hub.outputs import SegmentationOutput
 from midway_hub.processing.validation import need_finite
 
@@ -46,18 +46,22 @@ def segment_frame(frame: EncodedFrame, slide: tuple[int, int] | None) -> Segment
     need_finite(logits, "the segmentation")  # argmax would hide it
     config = frame.net.segmentation_head.config
     return SegmentationOutput(
-        logits=logits, labels=logits.argmax(dim=1), classes=config.classes, palette=config.palette
+        logits=logits, labels=logits.max(dim=1).indices, classes=config.classes, palette=config.palette
     )
 
 
 def _pixel_logits(frame: EncodedFrame) -> Tensor:
-    """Pad a frame, classify it, and return logits (B, K, H, W) at its size."""
+    """Pad a frame or scale it down, as the head asks; classify it; and return logits (B, K, H, W) at its size."""
     height, width = frame.size
-    patch = frame.net.config.patch_size
-    least = frame.net.segmentation_head.min_grid * patch
-    padded = frame.padded(round_up((max(height, least), max(width, least)), patch))
-    logits = F.interpolate(head_logits(padded).float(), size=padded.size, mode="bilinear", align_corners=False)
-    return logits[..., :height, :width]
+    rows, columns = frame.net.segmentation_head.patch_grid(frame.size)
+    size = (rows * frame.net.config.patch_size, columns * frame.net.config.patch_size)
+    if size[0] >= height and size[1] >= width:
+        logits = head_logits(frame.padded(size))
+        return F.interpolate(logits.float(), size=size, mode="bilinear")[..., :height, :width]
+
+    pixels = F.interpolate(frame.pixels.float(), size=size, mode="bilinear", antialias=True)
+    logits = head_logits(frame.with_pixels(pixels.to(frame.pixels.dtype)))
+    return F.interpolate(logits.float(), size=frame.size, mode="bilinear")
 
 
 def _checked_slide(slide: object) -> tuple[int, int]:

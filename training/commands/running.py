@@ -185,9 +185,11 @@ def reproduce(
     """Train a released checkpoint from scratch: pretraining, then its heads.
 
     The result is exported with a model card and verified. If interrupted, run the same command to resume. Overrides
-    apply to every stage.
+    apply to every stage; NAME=PATH says where the data is (`recipes --show NAME` lists what a checkpoint needs).
 
-    Example: reproduce midway_pico --scale cpu
+    Examples: reproduce midway_pico --scale cpu
+
+    reproduce midway_dinov2 --scale cpu videos=clips images=coco/images/train2017 labels=coco/annotations/train2017
     """
     from midway_hub.training.engine.processes import EXIT_CODE
     from midway_hub.training.runs import chain as chains

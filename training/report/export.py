@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import glob
 import hashlib
 import json
@@ -25,6 +26,7 @@ from midway_hub.hub.verify import verify as verify_network
 from midway_hub.hub.weight_files import HEADS
 from midway_hub.media.files import differences, need_empty, read_json, remove_partials, whole_folder
 from midway_hub.models.auto import load_encoder
+from midway_hub.models.parts import IncompatibleHeadError
 from midway_hub.training.engine.checkpoint import BEST, CheckpointError, checkpoint_steps, verify
 from midway_hub.training.engine.protocol import Trainable
 from midway_hub.training.recipes.configuration import Configuration
@@ -186,34 +188,33 @@ def _check(folder: Path) -> None:
         raise ExportError("the exported encoder's features differ from those of the trained one")
 
 
-def join_heads(network: MidwayNetwork, folder: Path) -> MidwayNetwork:
-    """Return a network with the heads of another one, too, that read the same encoder and, if at all, dynamics.
+def join_heads(
+    network: MidwayNetwork, folder: Path, settings: Mapping[str, Mapping[str, Any]] | None = None
+) -> MidwayNetwork:
+    """Return a copy of a network with the heads that it lacks taken from another checkpoint.
 
     Args:
-        network: Whose heads win where both have one.
+        network: The network. It keeps its own heads.
+        folder: The other checkpoint.
+        settings: Values of the heads' configurations to override, by task.
 
     Raises:
-        JoinError: What a head reads is not the same bit for bit, or the other has no head to give.
+        JoinError: A head reads features of other weights, or the other checkpoint has no head to add.
     """
-    other = MidwayNetwork.from_pretrained(folder)
-    heads = {head: getattr(other.config, head) for head in ("flow_head", "segmentation_head")}
-    heads = {head: config for head, config in heads.items() if config and getattr(network.config, head) is None}
-    if not heads:
+    tasks = [task for task in MidwayConfig.from_pretrained(folder).head_configs if task not in network.heads]
+    if not tasks:
         raise JoinError(f"{folder} has no head to add: the network already has all of its heads")
-    ours, theirs = network.state_dict(), other.state_dict()
-    dynamics = any("dynamics" in other.config.head_configs[head.removesuffix("_head")].requires for head in heads)
-    read = {"student", "teacher", "dynamics"} if dynamics else {"student", "teacher"}
-    names = sorted(name for name in ours | theirs if name.split(".")[0] in read)
-    differing = [n for n in names if n not in ours or n not in theirs or not torch.equal(ours[n], theirs[n])]
-    if differing:
-        raise JoinError(
-            f"{folder} has a different encoder or dynamics ({', '.join(differing[:3])}, ...); heads can be combined "
-            "only if those weights are identical, so train with start.freeze=true or start.freeze_encoder=true"
-        )
-    joined = MidwayNetwork(MidwayConfig.from_dict(network.config.to_dict() | heads))
-    joined.load_state_dict(ours | {name: value for name, value in theirs.items() if name.split(".")[0] in heads})
-    joined.image_processor = network.image_processor
-    return joined.eval()
+
+    joined = copy.deepcopy(network).eval()
+    for task in tasks:
+        try:
+            joined.attach_head(folder, task=task, settings=(settings or {}).get(task))
+        except IncompatibleHeadError as error:
+            raise JoinError(
+                f"{folder} has a different encoder or dynamics; heads can be combined only if the weights that they "
+                "read are identical, so train with start.freeze=true or start.freeze_encoder=true"
+            ) from error
+    return joined
 
 
 # -- the card ----------------------------------------------------------------------------------------------------------

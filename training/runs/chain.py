@@ -6,10 +6,9 @@ A chain is pretraining, then heads, each stage from the one before it.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import reduce
 from itertools import pairwise
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import torch
 from pydantic import Field, field_validator, model_validator
@@ -83,6 +82,16 @@ def _untrained(recipe: str) -> MidwayNetwork:
     )
 
 
+class Input(Settings):
+    """A folder of data that a chain reads; the command line names it as `NAME=PATH`."""
+
+    description: str
+    """What the folder contains."""
+
+    default: Path | None = None
+    """Where it is expected; null: the chain can do without it."""
+
+
 class Stage(Settings):
     """One run of a chain."""
 
@@ -101,6 +110,9 @@ class Stage(Settings):
     scales: dict[str, tuple[str, ...]] = Field(default_factory=dict)
     """Overrides by scale, such as `cpu`."""
 
+    inputs: dict[str, str] = Field(default_factory=dict)
+    """The chain's inputs that it reads, each with the key of its recipe that takes the path."""
+
     @field_validator("kind")
     @classmethod
     def _known(cls, value: str) -> str:
@@ -117,8 +129,14 @@ class Chain(Settings):
     stages: tuple[Stage, ...] = Field(min_length=1)
     """In the order in which they run; the last one's network is the checkpoint."""
 
+    inputs: dict[str, Input] = Field(default_factory=dict)
+    """The folders of data that the stages read, by name."""
+
     join: tuple[str, ...] = ()
     """Stages whose heads the checkpoint has as well: what they were trained on is what the last one's was, frozen."""
+
+    join_settings: dict[str, dict[str, Any]] = Field(default_factory=dict)
+    """Values of the joined heads' configurations to override, by task."""
 
     dtype: str = "float16"
     """Precision of the checkpoint."""
@@ -134,6 +152,8 @@ class Chain(Settings):
                 raise ValueError(f"two parts of the chain are called {stage.name!r}")
             if stage.start is not None and stage.start not in before:
                 raise ValueError(f"stage {stage.name} starts from {stage.start!r}, before it are {before or 'none'}")
+            if undeclared := sorted(stage.inputs.keys() - self.inputs.keys()):
+                raise ValueError(f"stage {stage.name} reads {', '.join(undeclared)}; declare it under inputs")
             before.append(stage.name)
         unknown = [name for name in self.join if name not in before[:-1]]
         if unknown:
@@ -162,7 +182,7 @@ def reproduce(
     Args:
         out: Folder; every stage has one in it, and `export` is the checkpoint.
         scale: Which of the chain's reductions to run; default: the full chain.
-        overrides: `section.key=value` for every stage, such as `engine.devices=2`.
+        overrides: `section.key=value` for every stage, such as `engine.devices=2`. `NAME=PATH` names an input.
         progress: Called with a stage and `kept`, `started`, `finished` or `interrupted`, in the first process.
 
     Returns:
@@ -170,20 +190,20 @@ def reproduce(
 
     Raises:
         ValueError: The chain has no such scale.
+        FileNotFoundError: An input does not exist.
         ConfigError: A stage cannot be run, or asks for another number of processes than a distributed stage before it.
     """
     if scale is not None and scale not in chain.scales():
         raise ValueError(
             f"there is no scale {scale!r}; there are: {', '.join(chain.scales()) or 'none but the full one'}"
         )
-    remaining = {
-        stage.name: _config_of(stage, out, scale, overrides)
-        for stage in chain.stages
-        if not (out / stage.name / "export").is_dir()
-    }
+    paths, overrides = _split_inputs(chain, overrides)
+    stages = [stage for stage in chain.stages if not (out / stage.name / "export").is_dir()]
+    _check_inputs(chain, stages, paths)
+    remaining = {stage.name: _config_of(stage, out, scale, paths, overrides) for stage in stages}
     _check_processes(remaining)
     last = chain.stages[-1]
-    first = is_first_process(_config_of(last, out, scale, overrides).engine)
+    first = is_first_process(_config_of(last, out, scale, paths, overrides).engine)
     tell = progress if first else lambda stage, state: None
 
     for stage in chain.stages:
@@ -201,6 +221,12 @@ def reproduce(
         return None
     if (out / FINAL).exists():
         return out / FINAL
+
+    def with_joined_heads(network: MidwayNetwork) -> MidwayNetwork:
+        for name in chain.join:
+            network = join_heads(network, out / name / "export", chain.join_settings)
+        return network
+
     return kind(last.kind).export(
         out / last.name,
         out / FINAL,
@@ -208,12 +234,41 @@ def reproduce(
         licence=chain.license,
         name=Path(chain.recipe).stem,
         command=f"python -m midway_hub.training reproduce {chain.recipe}" + (f" --scale {scale}" if scale else ""),
-        finish=lambda network: reduce(join_heads, (out / name / "export" for name in chain.join), network),
+        finish=with_joined_heads,
     )
 
 
-def _config_of(stage: Stage, out: Path, scale: str | None, overrides: Sequence[str]) -> Configuration:
-    chosen = [*stage.scales.get(scale or "", ()), *overrides]
+def _split_inputs(chain: Chain, arguments: Sequence[str]) -> tuple[dict[str, Path], list[str]]:
+    """Return the paths of the chain's inputs, given or default, and the arguments that are overrides."""
+    paths = {name: each.default for name, each in chain.inputs.items() if each.default is not None}
+    overrides = []
+    for argument in arguments:
+        name, equals, path = argument.partition("=")
+        if equals and name in chain.inputs:
+            paths[name] = Path(path).expanduser()
+        else:
+            overrides.append(argument)
+    return paths, overrides
+
+
+def _check_inputs(chain: Chain, stages: Sequence[Stage], paths: Mapping[str, Path]) -> None:
+    """Name all missing data at once, before the first stage starts."""
+    needed = {name for stage in stages for name in stage.inputs}
+    missing = [
+        f"  {name}={path}: {chain.inputs[name].description}"
+        for name, path in paths.items()
+        if name in needed and not path.exists()
+    ]
+    if missing:
+        lines = "\n".join(missing)
+        raise FileNotFoundError(f"These folders do not exist. Add NAME=PATH to the command for each:\n{lines}")
+
+
+def _config_of(
+    stage: Stage, out: Path, scale: str | None, paths: Mapping[str, Path], overrides: Sequence[str]
+) -> Configuration:
+    inputs = [f"{key}={paths[name].absolute()}" for name, key in stage.inputs.items() if name in paths]
+    chosen = [*stage.scales.get(scale or "", ()), *inputs, *overrides]
     if stage.start is not None:
         chosen.append(f"start.weights={out / stage.start / 'export'}")
     return kind(stage.kind).load(stage.recipe, chosen)

@@ -1,5 +1,6 @@
 """The interface of segmentation heads, their configuration, and the layers that they share."""
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar
@@ -20,7 +21,7 @@ SHOWN_CLASSES = 8  # class names in a summary
 
 @dataclass(frozen=True)
 class SegmentationHeadConfig(HeadConfig):
-    """Configuration of the segmentation heads; `name` selects `linear` or `upernet`."""
+    """Configuration of the segmentation heads; `name` selects `linear`, `upernet` or `guided`."""
 
     name: str = "linear"
     classes: tuple[str, ...] = ()  # their names, in the order of the labels
@@ -152,6 +153,19 @@ class SegmentationHead(KaimingInitialised, Head):
         if self.config.requires == {"encoder"}:
             return normalise_layers(self.config.layers, self.feature_info.depth)
         return super().layers
+
+    @property
+    def max_patches(self) -> int | None:
+        """Frames with more patches than this are scaled down for the encoder; None: never."""
+        return None
+
+    def patch_grid(self, size: tuple[int, int]) -> tuple[int, int]:
+        """Return the height and width in patches at which the encoder sees a frame of that size in pixels."""
+        height, width = (max(math.ceil(side / self.feature_info.patch_size), self.min_grid) for side in size)
+        if self.max_patches is None or height * width <= self.max_patches:
+            return height, width
+        scale = math.sqrt(self.max_patches / (height * width))
+        return max(1, int(scale * height)), max(1, int(scale * width))
 
     def forward(self, features: Sequence[Tensor], frames: Tensor | None = None) -> Tensor:
         """Classify every cell.

@@ -12,6 +12,7 @@ import numpy as np
 from midway_hub.media.files import some_of
 from midway_hub.models.heads import IGNORE
 from midway_hub.training.configuration.settings import did_you_mean
+from midway_hub.training.data.segmentation import coco_stuff
 from midway_hub.training.data.synthetic.settings import CLASSES, PALETTE
 
 Colour = tuple[int, int, int]
@@ -92,11 +93,14 @@ sky #808080, building #800000, pole #c0c080, road #804080, pavement #0000c0, tre
 fence #404080, car #400080, pedestrian #404000, bicyclist #0080c0
 """)
 
+COCO_STUFF = ClassList.parsed(", ".join(f"{name} #{colour}" for name, (colour, _) in coco_stuff.GROUPS.items()))
+
 CLASS_LISTS: dict[str, ClassList] = {
     "ade20k": ADE20K,
     "bdd100k": CITYSCAPES,
     "camvid": CAMVID,
     "cityscapes": CITYSCAPES,
+    "coco_stuff": COCO_STUFF,
     "world": ClassList(CLASSES, PALETTE),
 }
 
@@ -233,8 +237,21 @@ def _colours(classes: ClassList, ignore: Collection[int] = ()) -> Encoding:
     return Encoding("colours", meaning, len(classes), coloured=True)
 
 
+def _coco_stuff(classes: ClassList, ignore: Collection[int] = ()) -> Encoding:
+    """Return the encoding that merges the 171 classes of COCO-Stuff's label maps into its 27 groups."""
+    if len(classes) != len(COCO_STUFF):
+        raise ValueError(
+            f"encoding coco_stuff has {len(COCO_STUFF)} classes, got {len(classes)}; set classes=coco_stuff"
+        )
+    meaning = dict.fromkeys(range(coco_stuff.LAST_VALUE + 1), IGNORE)
+    for label, (_, values) in enumerate(coco_stuff.GROUPS.values()):
+        meaning |= dict.fromkeys(values, label)
+    return Encoding("coco_stuff", meaning | dict.fromkeys((IGNORE, *ignore), IGNORE), len(classes))
+
+
 ENCODINGS: dict[str, Callable[..., Encoding]] = {
     **{name: partial(_numbers, name) for name in ("train_ids", "zero_is_ignored", "cityscapes_label_ids")},
+    "coco_stuff": _coco_stuff,
     "colours": _colours,
 }
 """By name, what makes an `Encoding` of the classes and, optionally, further values to `ignore`.
@@ -242,5 +259,6 @@ ENCODINGS: dict[str, Callable[..., Encoding]] = {
 - `train_ids`: values 0 to K-1 are the K classes.
 - `zero_is_ignored`: values 1 to K are the classes, 0 is ignored: mmsegmentation's `reduce_zero_label`.
 - `cityscapes_label_ids`: Cityscapes' own ids, of which 19 are classes and the others up to 33 ignored.
+- `coco_stuff`: COCO-Stuff's values 0 to 181, merged into its 27 groups.
 - `colours`: every class has its colour of the palette.
 """

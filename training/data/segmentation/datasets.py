@@ -266,6 +266,17 @@ _PUBLISHED: dict[str, tuple[FolderLayout, dict[str, tuple[str, int]]]] = {
         ),
         {"train": ("train", 2975), "val": ("val", 500)},
     ),
+    "coco_stuff": (
+        FolderLayout(
+            description="COCO 2017 with COCO-Stuff's label maps (stuffthingmaps), in 27 groups",
+            images="images/{}",
+            labels="annotations/{}",
+            image_suffixes=(".jpg",),
+            classes="coco_stuff",
+            encoding="coco_stuff",
+        ),
+        {"train": ("train2017", 118287), "val": ("val2017", 5000)},
+    ),
     "wt_sem": (  # a guess: its files are not documented
         FolderLayout(
             description="WT-Sem, Walking Tours labelled by OpenSeeD, 150 classes (layout and encoding to be checked)",

@@ -1,0 +1,126 @@
+"""A segmentation head for frozen encoders: an MLP classifies patches, and the image's edges guide the upsampling."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import ClassVar
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from midway_hub.models.encoders.base import FeatureInfo
+from midway_hub.models.heads.base import register_head
+from midway_hub.models.heads.segmentation import SegmentationHead, SegmentationHeadConfig
+from midway_hub.models.rules import LARGEST, WIDTH, Rule, between
+
+UPSAMPLING = 4  # cells per patch side at which probabilities are refined
+DILATIONS = (1, 2, 4)  # in cells; each adds the eight neighbours of a 3x3 window
+BANDWIDTH = 0.5  # of the affinities, relative to a cell's mean colour difference from its neighbours
+NOISE = 0.01  # colour difference, in normalised units, below which a region counts as flat
+LEAST_PROBABILITY = 1e-8  # keeps logits finite
+
+
+@dataclass(frozen=True)
+class GuidedHeadConfig(SegmentationHeadConfig):
+    """Configuration of the guided head."""
+
+    name: str = "guided"
+    hidden_dim: int = 256  # width of the MLP
+    refinements: int = 5  # rounds of edge-aware smoothing; 0 leaves the logits on the patch grid
+    max_patches: int = 1024  # frames with more patches are scaled down for the encoder
+
+    rules: ClassVar[Mapping[str, Rule]] = {
+        "hidden_dim": WIDTH,
+        "refinements": between(0, 64),
+        "max_patches": between(1, LARGEST**2),
+    }
+
+
+@register_head("segmentation", "guided")
+class GuidedHead(SegmentationHead):
+    """A linear layer plus an MLP on standardised patch features, followed by `refine`."""
+
+    config: GuidedHeadConfig
+    config_class = GuidedHeadConfig
+
+    def __init__(self, config: GuidedHeadConfig, network: FeatureInfo) -> None:
+        super().__init__(config, network)
+        self.classifier = PatchClassifier(network.embed_dim * len(config.layers), config)
+
+    @property
+    def max_patches(self) -> int:
+        return self.config.max_patches
+
+    def pyramid(self, features: Sequence[Tensor], frames: Tensor | None = None) -> tuple[Tensor, ...]:
+        """Return the joint features, and the frames if they are given."""
+        joint = torch.cat(list(features), dim=1)
+        return (joint,) if frames is None else (joint, frames)
+
+    def decode(self, maps: Sequence[Tensor]) -> Tensor:
+        features, *frames = maps
+        logits = self.classifier(features.flatten(2).transpose(1, 2).flatten(0, 1))
+        logits = logits.unflatten(0, (features.shape[0], *features.shape[2:])).permute(0, 3, 1, 2)
+        if not frames or not self.config.refinements:
+            return logits
+        return refine(logits.float(), frames[0].float(), self.config.refinements)
+
+
+class PatchClassifier(nn.Module):
+    """Maps patch features (N, D) to logits (N, K)."""
+
+    def __init__(self, width: int, config: GuidedHeadConfig) -> None:
+        super().__init__()
+        self.norm = nn.BatchNorm1d(width, affine=False)
+        self.linear = nn.Linear(width, len(config.classes))
+        self.hidden = nn.Linear(width, config.hidden_dim)
+        self.dropout = nn.Dropout(config.dropout)
+        self.output = nn.Linear(config.hidden_dim, len(config.classes), bias=False)
+
+    def forward(self, features: Tensor) -> Tensor:
+        features = self.norm(features)
+        return self.linear(features) + self.output(self.dropout(F.gelu(self.hidden(features))))
+
+
+def refine(logits: Tensor, frames: Tensor, rounds: int) -> Tensor:
+    """Upsample logits so that class boundaries follow the edges of the image.
+
+    Every cell repeatedly takes the mean of its neighbours' probabilities, weighted by how alike their colours are
+    (pixel-adaptive mask refinement; Araslanov and Roth, 2020). Nothing is learned, so it serves any classes.
+
+    Args:
+        logits: (B, K, h, w), on the patch grid.
+        frames: (B, 3, H, W), normalised.
+        rounds: How often to average.
+
+    Returns:
+        Log-probabilities (B, K, 4h, 4w).
+    """
+    size = (UPSAMPLING * logits.shape[2], UPSAMPLING * logits.shape[3])
+    probabilities = F.interpolate(logits, size, mode="bilinear").softmax(1).contiguous()
+
+    # Affinities. Resizing to twice the size and pooling approximates area interpolation, which cannot be exported.
+    colours = F.avg_pool2d(F.interpolate(frames, (2 * size[0], 2 * size[1]), mode="bilinear"), 2)
+    differences = torch.stack([(neighbour - colours).abs().mean(1) for neighbour in _neighbours(colours)], dim=1)
+    affinities = (-differences / (BANDWIDTH * differences.mean(1, keepdim=True) + NOISE)).softmax(1).split(1, dim=1)
+
+    for _ in range(rounds):
+        total = torch.zeros_like(probabilities)
+        for neighbour, affinity in zip(_neighbours(probabilities), affinities, strict=True):
+            total.addcmul_(neighbour, affinity)
+        probabilities = total
+    return probabilities.clamp(min=LEAST_PROBABILITY).log()
+
+
+def _neighbours(maps: Tensor) -> list[Tensor]:
+    """Return maps (B, C, h, w) as they are, and shifted to each neighbour."""
+    height, width = maps.shape[2:]
+    radius = max(DILATIONS)
+    padded = F.pad(maps, (radius,) * 4, mode="replicate")
+    corners = [
+        (radius + dilation * y, radius + dilation * x)
+        for dilation in DILATIONS
+        for y in (-1, 0, 1)
+        for x in (-1, 0, 1)
+        if x or y
+    ]
+    return [maps, *(padded[..., top : top + height, left : left + width] for top, left in corners)]
