@@ -180,7 +180,7 @@ def overridden(
             path = [settings.spelled(part) for part in key.strip().split(".")]
             if not equals or not all(part.strip() for part in path):
                 raise ConfigError(
-                    f"invalid override {override!r}; expected section.key=value, e.g. engine.precision=bf16"
+                    f"invalid override {override!r}; expected section.key=value, e.g. data.path=videos or steps=100"
                 )
             _assign(changed, path, _read(path, text, root, changed))
     return changed

@@ -1,14 +1,17 @@
 """Recipes: YAML files that say how weights are made, by name."""
 
 import copy
+import difflib
 import functools
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from midway_hub.media.files import refuse_irregular
-from midway_hub.training.configuration.settings import did_you_mean, respelled
+from midway_hub.training.configuration.settings import respelled
 from midway_hub.training.configuration.text import merged, parse_yaml, read_yaml
+
+_COMMANDS = {"chain": "reproduce", "segment_motion": "segment-motion"}  # other kinds are run by a command of their name
 
 
 def list_recipes(kind: str | None = None) -> list[str]:
@@ -18,9 +21,9 @@ def list_recipes(kind: str | None = None) -> list[str]:
 
 
 def load_recipe(name: str) -> dict[str, Any]:
-    """Read a recipe of the package as it is written; a ValueError names near ones, or all, where there is none."""
+    """Read a recipe of the package as it is written; raises a ValueError for an unknown name."""
     if name not in _found():
-        raise ValueError(f"unknown recipe {name!r}{did_you_mean(name, sorted(_found()))}")
+        raise ValueError(f"unknown recipe {name!r}; {_advice(name)}")
     return copy.deepcopy(_parsed(name))
 
 
@@ -29,9 +32,10 @@ def read_recipe(recipe: str | Path, *, kind: str = "pretrain") -> dict[str, Any]
     values = _read(recipe)
     found = values.pop("kind", "pretrain")
     if found != kind:
+        command = _COMMANDS.get(found, found)
         raise ValueError(
-            f"{recipe} is a {found!r} recipe, but this needs a {kind!r} recipe; choose one of: "
-            f"{', '.join(list_recipes(kind))}"
+            f"{recipe} is a recipe of kind {found!r}, expected {kind!r}; run it with the `{command}` command, or "
+            "choose another from `recipes`"
         )
     base = values.pop("base", None)
     values.setdefault("recipe", str(recipe))
@@ -48,6 +52,18 @@ def giving_way(under: Mapping[str, Any], over: Mapping[str, Any]) -> dict[str, A
 def kind_of(recipe: str | Path) -> str:
     """Return the kind of a recipe, by name or path: `pretrain` where it does not say."""
     return str(_read(recipe).get("kind", "pretrain"))
+
+
+def _advice(name: str) -> str:
+    """Say what to give instead of an unknown recipe."""
+    path = Path(name)
+    if path.suffix in (".yaml", ".yml"):
+        return f"the file {path.absolute()} does not exist"
+    if path.is_dir():
+        return f"it is a folder. Name a recipe first, e.g. `pretrain continue_pico data.path={name}`"
+    close = difflib.get_close_matches(name, _found(), n=2)
+    guess = f"did you mean {' or '.join(map(repr, close))}? " if close else ""
+    return f"{guess}`python -m midway_hub.training recipes` lists them all"
 
 
 def _read(recipe: str | Path) -> dict[str, Any]:

@@ -187,7 +187,10 @@ def _explain(path: Sequence[str], detail: Mapping[str, Any], values: Any, root: 
     where, message, seen = ".".join(path), detail["msg"].removeprefix("Value error, "), detail["input"]
     if detail["type"] == "extra_forbidden":
         known = list(section_at(root, path[:-1], values).model_fields)
-        return f"unknown key {where!r}{did_you_mean(path[-1], known, prefix=path[:-1])}"
+        advice = did_you_mean(path[-1], known, prefix=path[:-1])
+        if issubclass(root, Configuration) and not advice.endswith("?"):
+            advice += " (`recipes --show RECIPE` explains every key)"
+        return f"unknown key {where!r}{advice}"
     if detail["type"] == "missing":
         return f"{where}: missing; {message}"
     if not where or isinstance(seen, Mapping):

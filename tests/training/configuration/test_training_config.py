@@ -140,7 +140,9 @@ def test_a_recipe_that_is_not_there_names_near_ones():
 
 
 def test_a_recipe_of_another_kind_is_refused():
-    with pytest.raises(ValueError, match=r"pico_untrained is a recipe of kind .init., wanted .pretrain."):
+    with pytest.raises(
+        ValueError, match=r"pico_untrained is a recipe of kind .init., expected .pretrain.*`init` command"
+    ):
         load_config("pico_untrained")
 
 
@@ -445,3 +447,10 @@ def test_the_same_command_goes_on_with_a_run_as_it_began():
     assert as_begun(asked, began) == began
     assert as_begun(Task(loss=Loss(power=3)), began).loss.power == 3
     assert as_begun(asked, Task(loss=Loss(power=3))) == asked
+
+
+def test_a_folder_or_a_missing_file_in_place_of_a_recipe_is_explained(tmp_path):
+    with pytest.raises(ValueError, match=re.escape(f"data.path={tmp_path}")):
+        load_config(tmp_path)
+    with pytest.raises(ValueError, match=r"mine\.yaml does not exist"):
+        load_config(tmp_path / "mine.yaml")

@@ -45,11 +45,11 @@ def test_the_checkpoint_that_a_recipe_makes_is_what_the_registry_describes(tmp_p
         assert getattr(net.config, name) == value
 
 
-def test_an_unknown_recipe_lists_those_there_are(tmp_path):
+def test_an_unknown_recipe_says_how_to_list_them(tmp_path):
     ran = command("init", "pico", str(tmp_path / "made"))
     assert ran.exit_code == 1
-    assert "unknown recipe 'pico'; choose from:" in ran.stderr
-    assert "pico_untrained" in ran.stderr
+    assert "unknown recipe 'pico'" in ran.stderr
+    assert "midway_hub.training recipes" in ran.stderr
     with pytest.raises(ValueError, match=r"unknown recipe '\.\./x'"):
         load_recipe("../x")
 

@@ -9,7 +9,10 @@ from safetensors.torch import load_file
 from training_runs import command
 
 from midway_hub import MidwayNetwork
+from midway_hub.training.commands.running import START_HERE
 from midway_hub.training.engine.run_directory import read_config
+from midway_hub.training.recipes import list_recipes
+from midway_hub.training.runs.run import KINDS, kind
 
 PROBED = ("probes.every_steps=4", "probes.worlds=4")
 QUICK = ("steps=4", "engine.log_every=2", "engine.checkpoint_every_steps=2", "data.workers=0")
@@ -260,3 +263,12 @@ def test_the_doctor_measures_and_advises(sample_videos):
     assert code == 0, err
     assert "Video readers on these files" in out
     assert "pack" in out
+
+
+def test_every_recipe_is_listed_and_the_ones_to_start_with_load():
+    listed = command("recipes")[1]
+    assert all(name in listed for kind in KINDS for name in list_recipes(kind))
+    for _, line in START_HERE:
+        assert line in listed
+        name, recipe, *overrides = line.split()
+        kind(name).load(recipe, overrides)
