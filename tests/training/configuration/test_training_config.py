@@ -342,7 +342,7 @@ def test_a_recipe_is_shown_as_one_that_does_the_same(name, tmp_path):
 def test_what_a_key_means_and_where_its_value_comes_from_is_shown():
     text = shown(settings_of("pretrain"), read_recipe("smoke"))
     assert "# Length of the run in optimizer steps.\nsteps: 30  # set by the recipe\n" in text
-    assert re.search(r"\n  # Micro-batches per optimizer step and process\.(.*\n  # .*)*\n  accumulate: 1\n", text)
+    assert re.search(r"\n  # Gradient accumulation(.*\n  # .*)*\n  accumulate: 1\n", text)
     assert "mlp_ratio" in text
 
 

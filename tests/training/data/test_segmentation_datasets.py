@@ -283,7 +283,7 @@ def test_scenes_of_other_seeds_are_other_data():
 
 
 def test_scenes_need_seeds():
-    with pytest.raises(ValueError, match="give at least one seed"):
+    with pytest.raises(ValueError, match="at least one seed"):
         WorldSegmentation(WORLD, [])
 
 

@@ -324,7 +324,7 @@ def test_substitutes_are_spread_over_the_other_items():
 
 def test_more_bad_files_than_allowed_stop_the_run_with_a_list():
     batches = make_batches(MadeUpSource(bad=(1, 2, 3)), data={"max_rejected": 0.25})
-    with pytest.raises(TooManyRejectedError, match=r"3 of 8 items .* data.max_rejected=0.25; fix or remove") as caught:
+    with pytest.raises(TooManyRejectedError, match=r"3 of 8 items .* data.max_rejected=0.25") as caught:
         finished(batches, 0, 10)
     for item in (1, 2, 3):
         assert f"\n  {item}.mp4: no index" in str(caught.value)

@@ -147,7 +147,7 @@ def test_a_video_too_short_for_the_gap_is_rejected_with_its_numbers(clips):
 
 def test_a_truncated_video_is_rejected_for_good(sample_videos):
     source = VideoSource(sample_videos / "derived_truncated_nomoov_pancake.mov", FRAMES)
-    with pytest.raises(SampleError, match="the file is cut off") as caught:
+    with pytest.raises(SampleError, match="the file is truncated") as caught:
         source.clips(0, 5, draw())
     assert caught.value.always
     assert caught.value.reason.count("derived_truncated") == 0

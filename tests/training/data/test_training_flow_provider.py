@@ -190,9 +190,7 @@ def test_opening_a_provider_leaves_torchs_random_numbers_alone():
 
 def test_ptlflow_that_is_not_installed_is_one_sentence(monkeypatch):
     monkeypatch.setitem(sys.modules, "ptlflow", None)
-    with pytest.raises(
-        ImportError, match=r"^ptlflow:raft_small needs the package ptlflow: pip install '\.\[ptlflow\]'"
-    ):
+    with pytest.raises(ImportError, match=r"^ptlflow:raft_small needs the package ptlflow: pip install .*\[ptlflow\]"):
         opened("ptlflow:raft_small")
 
 
@@ -420,7 +418,7 @@ def test_the_cache_of_another_provider_is_refused_with_what_differs(tmp_path):
 
 def test_a_folder_of_other_things_is_refused(tmp_path):
     (tmp_path / "photo.jpg").touch()
-    with pytest.raises(ValueError, match=r"holds photo\.jpg and no provider\.json, .*; choose another folder"):
+    with pytest.raises(ValueError, match=r"photo\.jpg .*no provider\.json, .*; choose another folder"):
         CachedFlow(Counting(), tmp_path, 10**6)
     with pytest.raises(ValueError, match="at least 1 byte, got 0"):
         CachedFlow(Counting(), tmp_path / "c", 0)

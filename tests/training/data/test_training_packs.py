@@ -154,7 +154,7 @@ def test_a_frame_budget_keeps_runs_and_no_pair_leaves_its_run(clips, tmp_path):
 
 def test_a_gap_that_the_pack_cannot_give_is_an_error_that_names_the_settings(clips, tmp_path):
     pack(clips / "whole.mp4", tmp_path / "pack", PackSettings(every=40, processes=1))
-    with pytest.raises(SampleError, match=r"every, fps, max_frames.* no room for a gap of 15-30 frames") as caught:
+    with pytest.raises(SampleError, match=r"a gap of 15-30 frames.*every, fps, max_frames") as caught:
         PackSource(tmp_path / "pack", GAP).clips(0, 5, np.random.default_rng(0))
     assert caught.value.always
 

@@ -149,7 +149,7 @@ def test_a_clip_of_one_frame_is_left_out_with_the_reason(tmp_path):
     write_clip(tmp_path / "videos" / "short.mp4", 1)
     write_clip(tmp_path / "videos" / "long.mp4", 30)
     report = pack(tmp_path / "videos", tmp_path / "pack", PackSettings(max_rejected=0.5, **ALONE))
-    assert [r.reason for r in report.rejected] == ["a pair needs two frames, of its 1 these settings keep 1"]
+    assert [r.reason for r in report.rejected] == ["a pair needs two frames, but these settings keep 1 of its 1"]
 
 
 @pytest.mark.parametrize(
@@ -230,7 +230,7 @@ STORED = {"jpeg": "shards/00003.tar", "h264": "videos/whole.mp4.mp4"}
 @pytest.mark.parametrize(
     ("damage", "found", "read"),
     [
-        (_cut_off, r"has \d+ bytes, expected \d+", r"truncated: .* \d+ bytes, expected \d+"),
+        (_cut_off, r"has \d+ bytes, expected \d+", r"is truncated: .* \d+ bytes, expected \d+"),
         (_bytes_changed, "sha256 mismatch", "has changed since it was packed"),
     ],
 )

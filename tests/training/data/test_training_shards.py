@@ -154,7 +154,7 @@ def test_of_a_shard_that_is_cut_off_the_whole_videos_are_used(shards, tmp_path, 
     assert len(source) == whole
     ((file, reason),) = source.left_out
     assert file.endswith("cut.tar")
-    assert reason.startswith(f"only {whole} of its videos are used: it is cut off")
+    assert reason.startswith(f"only {whole} of its videos are used: it is truncated")
 
 
 def test_what_lies_behind_a_damaged_header_is_used_though_the_standard_library_sees_an_end(shards, tmp_path):

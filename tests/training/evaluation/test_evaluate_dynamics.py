@@ -168,7 +168,7 @@ def test_removing_gates_leaves_the_network_as_it_was_and_copies_no_weights():
 
 
 def test_an_encoder_alone_has_no_gates():
-    with pytest.raises(ValueError, match="has no dynamics"):
+    with pytest.raises(ValueError, match="only an encoder"):
         without_gates(make_deep_net(**NARROW, dynamics=False))
     with pytest.raises(ValueError, match="has no dynamics"):
         Perturbation(make_deep_net(**NARROW, dynamics=False))

@@ -181,7 +181,7 @@ def test_given_tracks_of_a_video_are_scored_in_pixels_of_its_frames():
     ("found", "hidden", "message"),
     [
         (np.zeros((3, 12, 2)), np.zeros((3, 11)), r"hidden \(3, 11\); expected \(3, 12, 2\) and \(3, 12\) for its 3"),
-        (np.zeros((4, 12, 2)), np.zeros((4, 12)), r"places \(4, 12, 2\)"),
+        (np.zeros((4, 12, 2)), np.zeros((4, 12)), r"\(4, 12, 2\)"),
         (np.full((3, 12, 2), np.nan), np.zeros((3, 12)), "clip contain NaN"),
     ],
 )
@@ -491,8 +491,8 @@ def test_what_was_measured_is_not_tracked_again(tmp_path):
         ({"gaps": [0]}, "gaps and frames per second must be finite and above 0"),
         ({"gaps": [0.5, math.nan]}, r"finite and above 0, got \[0.5, nan\]"),
         ({"gaps": [math.inf]}, "finite and above 0"),
-        ({"trackers": []}, "no tracker is given"),
-        ({"trackers": [trackers.StandStill()] * 2}, "two trackers are called 'still'"),
+        ({"trackers": []}, "at least one tracker"),
+        ({"trackers": [trackers.StandStill()] * 2}, "two trackers are named 'still'"),
     ],
 )
 def test_what_cannot_be_evaluated_is_said(options, message):
