@@ -1,1 +1,1 @@
-"""The interactive page, and static pages of results."""
+"""The web app, the demo, and static HTML reports."""

@@ -1,7 +1,8 @@
-"""The clip that a user looks at: a video or two frames, bundled or uploaded within limits."""
+"""The clips of the demo and the web app: a video or two images, and the uploads that they come from."""
 
 import shutil
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from uuid import uuid4
@@ -16,14 +17,21 @@ from midway_hub.media.picture_files import read_picture
 from midway_hub.media.tiff import is_tiff_stack
 from midway_hub.media.video import VideoError, open_images, open_video
 from midway_hub.media.video.writer import write_video
+from midway_hub.samples import sample_clip
 
 SHORT_SIDE = 720  # larger frames are reduced to this short side in pixels
 MAX_RATIO = 4
-PROBES, THUMBNAIL, CUT = 12, (48, 48), 40
-"""Number of places where a video's motion is measured, size of the pictures for it, and the difference of a cut."""
-PREVIEW_SIDE = 360
+PROBES = 12  # positions at which a video's motion is measured
+THUMBNAIL = (48, 48)  # size in pixels of the frames for that
+CUT = 40  # mean difference of their grey levels that counts as a cut
+PREVIEW_SIDE = 360  # short side in pixels of the copy of a video that browsers cannot play
 PLAYED = {"h264": "mp4", "av1": "mp4", "libdav1d": "mp4", "vp8": "webm", "vp9": "webm"}
 """Codecs that browsers play, and their containers."""
+
+# What the demo and the web app show of the sample clip: one shot, in which a man moves between cars.
+SAMPLE_START = 30
+SAMPLE_TARGET_GAP = 4  # frames
+SAMPLE_QUERY = (0.545, 0.13)  # his face
 
 
 class Clip:
@@ -36,10 +44,12 @@ class Clip:
         source: First frame to show.
         gap: Frames from one to the next for optical flow.
         far: Frames to a target for correspondence.
+        query: The point whose correspondence is shown first, as fractions of the width and height.
         stretched: Frames of more than 8 bits use a narrow range, which is stretched to show them.
     """
 
     source, gap, far = 0, 1, 1
+    query = (0.5, 0.5)
     stretched = False
 
     def __init__(self, name: str, times: Sequence[float], own_size: tuple[int, int]) -> None:
@@ -50,7 +60,7 @@ class Clip:
     @property
     def remark(self) -> str:
         """What to append to a description of the clip."""
-        return "; its narrow range of values is stretched" if self.stretched else ""
+        return ", contrast stretched" if self.stretched else ""
 
     def __len__(self) -> int:
         return len(self.times) - 1
@@ -69,7 +79,7 @@ class VideoClip(Clip):
     def __init__(self, path: Path, name: str) -> None:
         with open_video(path) as video:
             if len(video) < 2:
-                raise ValueError(f"{name} has {len(video)} frame; motion needs at least 2")
+                raise ValueError(f"{name} has only {len(video)} frame; use a video with at least 2 frames")
             times = [*map(float, video.timestamps), video.duration]
             super().__init__(name, times, (video.width, video.height))
             self.fps, self.stretched = video.fps, video.has_narrow_range()
@@ -97,8 +107,18 @@ class VideoClip(Clip):
         return sorted(found)[3 * len(found) // 4][1]
 
 
+def open_sample(path: Path | None = None) -> VideoClip:
+    """Open the sample clip, or a copy of it at `path`, at the shot that is shown first."""
+    path = path or sample_clip()
+    clip = VideoClip(path, path.name)
+    clip.source = SAMPLE_START
+    clip.far = SAMPLE_TARGET_GAP
+    clip.query = SAMPLE_QUERY
+    return clip
+
+
 class FramePair(Clip):
-    """Two pictures as consecutive frames."""
+    """Two images as consecutive frames."""
 
     def __init__(self, paths: Sequence[Path], names: Sequence[str]) -> None:
         images = [Image.fromarray(read_picture(path, name)) for path, name in zip(paths, names, strict=True)]
@@ -106,7 +126,7 @@ class FramePair(Clip):
             seen = " and ".join(
                 f"{name} {image.width}×{image.height}" for name, image in zip(names, images, strict=True)
             )
-            raise ValueError(f"the two frames must be of one size (width×height), got {seen}; resize one of them")
+            raise ValueError(f"The two images must have the same size, got {seen}. Resize one of them.")
         super().__init__(" → ".join(names), (0.0, 1.0, 2.0), images[0].size)
         with open_images(paths) as pair:
             self.stretched = pair.stretch = pair.has_narrow_range()
@@ -139,20 +159,26 @@ class Uploads:
         kept = self.folder / uuid4().hex
         try:
             kept.mkdir(parents=True)
-            # The page serves this folder: with its own ending, a file could run in the browser.
+            # The page serves this folder: with its original extension, a file could run in the browser.
             paths = [Path(shutil.move(file, kept / f"upload_{number}.bin")) for number, file in enumerate(files)]
             return self._clip(paths, [Path(file).name for file in files], progress)
         except BaseException:
             shutil.rmtree(kept, ignore_errors=True)
             raise
 
-    def fresh_folder(self, name: str) -> Path:
-        """Return a new folder for results, instead of the earlier one of that name."""
-        for old in self.folder.glob(f"{name}_*"):
+    @contextmanager
+    def result_folder(self, name: str) -> Iterator[Path]:
+        """Create a folder for a result. On success it replaces earlier ones of that name; on failure it is deleted."""
+        earlier = list(self.folder.glob(f"{name}_*"))
+        folder = self.folder / f"{name}_{uuid4().hex}"  # a new URL, since browsers cache the old one
+        folder.mkdir(parents=True)
+        try:
+            yield folder
+        except BaseException:
+            shutil.rmtree(folder, ignore_errors=True)
+            raise
+        for old in earlier:
             shutil.rmtree(old, ignore_errors=True)
-        fresh = self.folder / f"{name}_{uuid4().hex}"  # a new address, since browsers cache the old one
-        fresh.mkdir(parents=True)
-        return fresh
 
     def clear(self, *, keep: Path | None = None) -> None:
         """Delete all files, except the folder of the clip at `keep`."""
@@ -165,20 +191,26 @@ class Uploads:
     def _clip(self, paths: list[Path], names: list[str], progress: Progress) -> tuple[Clip, Path | None]:
         size = sum(path.stat().st_size for path in paths) / 1e6
         if size > self.limits.megabytes:
-            raise ValueError(f"{', '.join(names)}: {size:.0f} MB; at most {self.limits.megabytes:g} MB are taken")
+            raise ValueError(
+                f"{', '.join(names)}: {size:.0f} MB is over the limit of {self.limits.megabytes:g} MB. "
+                "Upload a shorter or smaller video."
+            )
         pictures = [
             kind_of(name) == "image" and not is_tiff_stack(path) for name, path in zip(names, paths, strict=True)
         ]
         if len(paths) == 2 and all(pictures):
             return _checked(FramePair(paths, names)), None
         if len(paths) != 1 or any(pictures):
-            raise ValueError(f"wanted one video, or two pictures of one size; got {', '.join(names) or 'nothing'}")
+            raise ValueError(f"Upload one video, or select two images together; got {', '.join(names) or 'nothing'}.")
         try:
             clip = VideoClip(paths[0], names[0])
         except VideoError as error:  # users know the file by another name
             raise VideoError(str(error).replace(str(paths[0]), names[0])) from None
         if clip.times[-1] > self.limits.seconds:
-            raise ValueError(f"{clip.name} lasts {clip.times[-1]:.1f} s; at most {self.limits.seconds:g} s are taken")
+            raise ValueError(
+                f"{clip.name} is {clip.times[-1]:.1f} s long, and the limit is {self.limits.seconds:g} s. "
+                "Upload a shorter video."
+            )
         return _checked(clip), playable(clip, progress)
 
 
@@ -186,8 +218,8 @@ def _checked(clip: Clip) -> Clip:
     width, height = clip.own_size
     if max(width, height) > MAX_RATIO * min(width, height):
         raise ValueError(
-            f"{clip.name} has frames of {width}×{height} pixels (width×height); one side may be at most {MAX_RATIO} "
-            "times the other: crop it"
+            f"{clip.name} is {width}×{height} pixels, and the maximum aspect ratio is {MAX_RATIO}:1. "
+            "Crop it and upload it again."
         )
     return clip
 
@@ -202,7 +234,11 @@ def playable(clip: VideoClip, progress: Progress) -> Path:
     small = (np.asarray(frame.resize(size)) for frame in clip.frames(range(len(clip))))
     count = len(clip)
     write_video(
-        out, small, fps=clip.fps, shown_at=clip.times, progress=lambda done: progress("copy to play", done, count)
+        out,
+        small,
+        fps=clip.fps,
+        shown_at=clip.times,
+        progress=lambda done: progress("converting for playback", done, count),
     )
     return out
 

@@ -1,8 +1,9 @@
-"""Figures of what a network computes for a clip, shown by the interactive page and by `midway-hub demo`."""
+"""Figures of what a network computes for a clip, shown by the web app and by `midway-hub demo`."""
 
 import functools
 import math
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from itertools import chain, tee
 from pathlib import Path
 from typing import Any
@@ -13,37 +14,53 @@ import torch.nn.functional as F
 from PIL import Image
 from torch import Tensor
 
+from midway_hub import api
 from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.analysis.tracking import PatchPlaces, TrackOptions, track_points
-from midway_hub.analysis.tracks import TrackedFrame
+from midway_hub.analysis.tracks import TrackedFrame, Tracks
 from midway_hub.app.clips import Clip, VideoClip
-from midway_hub.apply.flow import FlowEstimate, clip_flow
 from midway_hub.apply.flow_colours import FlowLook, common_length, common_scale, step_above
-from midway_hub.apply.labels import labels_of
 from midway_hub.apply.pictures import FeatureLook
 from midway_hub.apply.tracks import DEFAULT_LOOK
 from midway_hub.apply.writing import Progress, no_progress
 from midway_hub.media.drawing import mark_box, mark_ring, overlay_heat
 from midway_hub.media.flow import draw_arrows
-from midway_hub.media.labels import most_common, overlay_labels
+from midway_hub.media.labels import are_of_worlds
 from midway_hub.media.video.writer import write_video
-from midway_hub.models.flow_peers import FlowPeer
+from midway_hub.models.layers.flow import occluded
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.outputs import Motion
-from midway_hub.registry import FLOW_MODEL, MOTION_MODEL, get_entry
+from midway_hub.registry import BEST_MODEL, offline_flow_models
 
-Place = tuple[float, float]  # A point as shares of a frame's width and height, from the top left
-Panels = list[tuple[str, Image.Image]]  # pictures with captions
+Place = tuple[float, float]  # a point as fractions of a frame's width and height, from the top left
+Panels = list[tuple[str, Image.Image]]  # images with captions
 
-FILM_SIDE, FILM_FRAMES = 360, 16  # short side in pixels, and number of frames, of videos of flow and tracks
-INPUT_SIDE = 224
-DRAWS, COARSE_DRAWS = 6, 4
+FILM_SIDE = 360  # maximum short side in pixels of the frames for videos
+FILM_FRAMES = 16  # frames per video
+MIN_SECONDS = 2.0  # shorter videos play in slow motion
+INPUT_SIDE = 224  # short side in pixels of the network's input for correspondence and features
+DRAWS = 6  # random perturbations per patch
+COARSE_DRAWS = 4  # the same, when all patches are perturbed
+OCCLUSION_COLOUR = (255, 60, 60)
+
+
+# -- what a model can show ---------------------------------------------------------------------------------------------
+def has_real_classes(net: MidwayNetwork) -> bool:
+    """Return whether a network segments real scenes; the classes of synthetic ones mean nothing elsewhere."""
+    return net.has_segmentation_head and not are_of_worlds(net.segmentation_head.config.classes)
+
+
+def synthetic_note(model: str) -> str:
+    """Return a sentence of warning for the features and correspondence of a toy encoder, or else an empty string."""
+    if model not in offline_flow_models():
+        return ""
+    return f"This model's encoder was trained on synthetic scenes only; use {BEST_MODEL} for real footage."
 
 
 # -- which frames ------------------------------------------------------------------------------------------------------
 def choose_moment(net: MidwayNetwork, clip: Clip) -> None:
-    """Set a clip's first frame and gaps, so that motion is visible and within the network's reach.
+    """Set a clip's first frame and gaps, so that motion is visible, but not too large for the network.
 
     Flow is shown between neighbouring frames, or up to 0.2 s apart where these differ by less than 1% of the short
     side; correspondence at a displacement of about 20%, at most 0.4 s apart.
@@ -55,8 +72,8 @@ def choose_moment(net: MidwayNetwork, clip: Clip) -> None:
     near, far = (min(max(1, round(seconds * clip.fps)), last) for seconds in (0.2, 0.4))
     if net.has_flow_head:
         frames = [reduced(frame, 240) for frame in clip.frames(range(clip.source, clip.source + 2))]
-        (estimate,) = clip_flow(net, frames)
-        moved = max(common_length(estimate.flow) / min(frames[0].size), 1e-4)
+        flow = api.flow(*frames, model=net, progress=False).flow
+        moved = max(common_length(flow) / min(frames[0].size), 1e-4)
         near, far = min(near, math.ceil(0.01 / moved)), min(far, math.ceil(0.2 / moved))
     clip.gap, clip.far = near, far
     if near > 1:
@@ -64,11 +81,16 @@ def choose_moment(net: MidwayNetwork, clip: Clip) -> None:
     clip.source = max(0, min(clip.source, last - far))
 
 
-def reduced(frame: Image.Image, side: int = FILM_SIDE) -> Image.Image:
-    """Reduce a frame to a short side; both are even, as videos need."""
-    scale = min(1.0, side / min(frame.size))
+def reduced(frame: Image.Image, side: int | None = None) -> Image.Image:
+    """Downscale a frame to a short side, by default `FILM_SIDE`; both sides are even, as videos need."""
+    scale = min(1.0, (side or FILM_SIDE) / min(frame.size))
     width, height = (max(2, round(length * scale / 2) * 2) for length in frame.size)
     return frame.resize((width, height))
+
+
+def to_pixels(places: Sequence[Place], size: tuple[int, int]) -> np.ndarray:
+    """Convert points to coordinates (N, 2) inside a frame of a width and height."""
+    return np.clip(np.array(places).reshape(-1, 2) * size - 0.5, 0, np.array(size) - 1)
 
 
 def corners(frame: Image.Image, later: Image.Image, *, grid: tuple[int, int] = (4, 3)) -> list[Place]:
@@ -96,47 +118,59 @@ def corners(frame: Image.Image, later: Image.Image, *, grid: tuple[int, int] = (
 
 
 # -- flow and tracks, as videos ----------------------------------------------------------------------------------------
-def film_numbers(clip: Clip, source: int, gap: int, length: int = FILM_FRAMES) -> range:
-    """Return the numbers of at most `length` frames from `source` on, `gap` apart, and of the one after them."""
+def film_numbers(clip: Clip, source: int, gap: int, length: int | None = None) -> range:
+    """Return the frame numbers of at most `length` pairs, by default `FILM_FRAMES`, from `source` on, `gap` apart."""
+    length = length or FILM_FRAMES
     gap = min(gap, len(clip) - 1 - source)
     return range(source, min(source + length * gap + 1, len(clip)), gap)
 
 
-def flow_pictures(
-    net: MidwayNetwork | FlowPeer,
-    frames: Sequence[Image.Image],
-    *,
-    occlusion: bool = False,
-    progress: Progress = no_progress,
+def occlusions(
+    model: MidwayNetwork | str, frames: Sequence[Image.Image], flows: np.ndarray, progress: Progress = no_progress
+) -> np.ndarray:
+    """Return the pixels (T-1, H, W) that are hidden in the next frame, by comparing `flows` with the backward flow."""
+    backward = api.flow(frames[::-1], model=model, progress=lambda _, *counts: progress("backward flow", *counts))
+    forward, back = (torch.from_numpy(each.copy()).movedim(-1, 1) for each in (flows, backward.flow[::-1]))
+    return occluded(forward, back).numpy()
+
+
+def draw_flow(
+    frames: Sequence[Image.Image], flows: np.ndarray, reliable: np.ndarray, hidden: np.ndarray | None = None
 ) -> tuple[list[np.ndarray], str]:
-    """Draw the flow between consecutive frames: arrows over each frame, colours beside it, occlusions in red.
+    """Draw flow as arrows over each frame, and in colours beside it.
+
+    Args:
+        frames: T frames.
+        flows: (T-1, H, W, 2) in pixels.
+        reliable: (T-1,) bool.
+        hidden: (T-1, H, W) bool, the occlusions to mark in red.
 
     Returns:
-        The pictures, and a sentence on their scale and on flow that is unreliable.
+        The images, and sentences on their colour scale and on unreliable flow.
     """
-    estimates: list[FlowEstimate] = []
-    progress("flow", 0, len(frames) - 1)
-    for estimate in clip_flow(net, frames, both=occlusion):
-        estimates.append(estimate)
-        progress("flow", len(estimates), len(frames) - 1)
-    pictures, words = draw_flow(frames, estimates)
-    if beyond := sum(estimate.out_of_reach for estimate in estimates):
-        which = "" if len(estimates) == 1 else f" in {beyond} of {len(estimates)} steps"
-        words += f" The flow{which} does not explain the frames: there is a cut, or the motion is too large."
-    return pictures, words
+    scale = colour_scale(flows, reliable)
+    style = FlowLook(scale, beside=True)
+    images = []
+    for position, flow in enumerate(flows):
+        arrows = np.array(draw_arrows(frames[position], flow, largest=scale))
+        if hidden is not None:
+            arrows[hidden[position]] = OCCLUSION_COLOUR
+        images.append(np.asarray(style.picture(flow, scale, arrows)))
+    words = f"Full colour means {scale:g} px of motion or more, at {frames[0].width}×{frames[0].height} pixels."
+    return images, f"{words} {unreliable_note(reliable)}".strip()
 
 
-def draw_flow(frames: Sequence[Image.Image], estimates: Sequence[FlowEstimate]) -> tuple[list[np.ndarray], str]:
-    """Draw flow in one scale for all frames, see `flow_pictures`."""
-    largest = step_above(common_scale([estimate.flow for estimate in estimates]))
-    style, pictures = FlowLook(largest, beside=True), []
-    for frame, estimate in zip(frames, estimates, strict=False):
-        shown = np.asarray(draw_arrows(frame, estimate.flow, largest=largest))
-        if estimate.occluded is not None:
-            shown = np.where(estimate.occluded[..., None], (255, 60, 60), shown).astype(np.uint8)
-        pictures.append(np.asarray(style.picture(estimate.flow, largest, shown)))
-    size = f"{frames[0].width}×{frames[0].height}"
-    return pictures, f"Saturated colours stand for {largest:g} pixels or more from frame to frame, of {size}."
+def colour_scale(flows: np.ndarray, reliable: np.ndarray) -> float:
+    """Return the displacement in pixels at which colours saturate; unreliable pairs count only if all are."""
+    return step_above(common_scale([*(flows[reliable] if reliable.any() else flows)]))
+
+
+def unreliable_note(reliable: np.ndarray) -> str:
+    """Return a sentence on the pairs of frames whose flow is unreliable, or an empty string."""
+    if reliable.all():
+        return ""
+    which = "" if len(reliable) == 1 else f" for {(~reliable).sum()} of {len(reliable)} frame pairs"
+    return f"The flow is probably wrong{which}: there is a cut, or the motion is too large."
 
 
 def track_film(
@@ -148,51 +182,56 @@ def track_film(
     *,
     method: Any = None,
     progress: Progress = no_progress,
-) -> str:
-    """Write a video of point tracks, and return a sentence on how many points were tracked.
+) -> tuple[Tracks, str]:
+    """Track points by a chosen method, and write the video frame by frame.
 
     Args:
-        numbers: Numbers of the frames, and of the one after them.
+        numbers: Numbers of the frames.
         points: Query points in the first frame.
+        method: As for `TrackOptions`.
+
+    Returns:
+        The tracks in pixels and frame numbers of the original clip, and a sentence on them.
     """
-    chosen, trail, total = TrackOptions(method=method).for_network(net), list[TrackedFrame](), len(numbers) - 1
-    frames = map(reduced, clip.frames(numbers[:-1]))
+    method = TrackOptions(method=method).for_network(net).method
+    frames = map(reduced, clip.frames(numbers))
     first = next(frames)
-    seen, shown = tee(chain([first], frames))
-    places = np.clip(np.array(points) * first.size - 0.5, 0, np.array(first.size) - 1)
+    tracked, shown = tee(chain([first], frames))
+    steps: list[TrackedFrame] = []
 
-    def pictures() -> Iterable[np.ndarray]:
-        progress("tracks", 0, total)
-        for step, frame in zip(track_points(net, seen, places, method=chosen.method), shown, strict=False):
-            trail.append(step)
-            progress("tracks", len(trail), total)
-            yield np.asarray(DEFAULT_LOOK.picture(np.asarray(frame), trail))
+    def images() -> Iterable[np.ndarray]:
+        progress("track", 0, len(numbers))
+        following = track_points(net, tracked, to_pixels(points, first.size), method=method)
+        for step, frame in zip(following, shown, strict=False):
+            steps.append(step)
+            progress("track", len(steps), len(numbers))
+            yield np.asarray(DEFAULT_LOOK.picture(np.asarray(frame), steps))
 
-    write_film(out, pictures(), clip, numbers)
-    tracked = int((~trail[-1].lost).sum())
-    by = {"flow": "by optical flow", "similarity": "by feature similarity", "dynamics": "by the dynamics"}
-    return f"{tracked} of {len(points)} points tracked to the last of {total} frames, {by[str(chosen.method)]}."
+    write_film(out, images(), clip, numbers)
+
+    small = Tracks.collect(steps)
+    scale = np.divide(clip.own_size, first.size, dtype=np.float32)
+    tracks = replace(
+        small,
+        positions=(small.positions + 0.5) * scale - 0.5,
+        frames=np.array(numbers),
+        about={"seconds": [round(clip.times[number], 6) for number in numbers]},
+    )
+    by = {"flow": "optical flow", "similarity": "feature similarity", "dynamics": "the dynamics"}[str(method)]
+    visible = (~tracks.lost[-1]).sum()
+    return tracks, f"Tracked by {by} over {len(numbers)} frames. Points visible at the end: {visible} of {len(points)}."
 
 
-def write_film(out: Path, pictures: Iterable[np.ndarray], clip: Clip, numbers: range) -> None:
-    """Write a video of one picture per frame, except for the last, in slow motion if it is shorter than 2 seconds."""
+def write_film(out: Path, images: Iterable[np.ndarray], clip: Clip, numbers: range) -> None:
+    """Write a video of one image per frame or per pair, in slow motion if it is shorter than `MIN_SECONDS`."""
     length = clip.times[numbers[-1]] - clip.times[numbers[0]]
-    slower = max(1.0, 2 / length)
-    times = [slower * (clip.times[number] - clip.times[numbers[0]]) for number in numbers]
-    write_video(out, pictures, fps=(len(numbers) - 1) / times[-1], shown_at=times)
+    slowdown = max(1.0, MIN_SECONDS / length)
+    times = [slowdown * (clip.times[number] - clip.times[numbers[0]]) for number in numbers]
+    times.append(2 * times[-1] - times[-2])  # the last frame lasts as long as the one before
+    write_video(out, images, fps=len(numbers) / times[-1], shown_at=times)
 
 
 # -- correspondence ----------------------------------------------------------------------------------------------------
-def for_correspondence(name: str, net: MidwayNetwork, *, offline: bool = False) -> tuple[str, MidwayNetwork]:
-    """Return the network to ask, and its name: the default one's own dynamics fail on real footage."""
-    if name in (FLOW_MODEL, get_entry(FLOW_MODEL).base):
-        try:
-            return MOTION_MODEL, MidwayNetwork.from_pretrained(MOTION_MODEL, local_files_only=offline).to(net.device)
-        except OSError:
-            name += f", which knows synthetic scenes alone: the encoder of {MOTION_MODEL} could not be downloaded"
-    return name, net
-
-
 class Pair:
     """A source and a target frame of one size, and `patches`, which cover them.
 
@@ -215,8 +254,7 @@ class Pair:
 
     def patches_at(self, places: Sequence[Place]) -> list[int]:
         """Return the patches at some points, counted row by row."""
-        size = np.array(self.frames[0].size)
-        return self.patches.tokens(self.patches.of_points((np.array(places) * size - 0.5).clip(0, size - 1))).tolist()
+        return self.patches.tokens(self.patches.of_points(to_pixels(places, self.frames[0].size))).tolist()
 
     def responses(self, places: Sequence[Place], progress: Progress = no_progress) -> dict[int, Tensor]:
         """Perturb the patches at some points of the source frame.
@@ -240,7 +278,7 @@ class Pair:
 
     def coarse_flow(self, progress: Progress) -> np.ndarray:
         """Return flow (height, width, 2) in pixels, constant in each patch, from the peaks of all heatmaps."""
-        level, told = self.net.config.levels[-1], functools.partial(progress, "directions")
+        level, told = self.net.config.levels[-1], functools.partial(progress, "heatmaps")
         heatmaps = perturbation_heatmaps(self.net, self.motion, level=level, draws=COARSE_DRAWS, progress=told)
         flow = coarse_flow(heatmaps.cpu(), patch_size=self.net.config.patch_size, rule="soft")
         return self._processor.undo_flow(flow[None], self._geometry, mode="nearest")[0].movedim(0, -1).numpy()
@@ -257,18 +295,18 @@ def correspondence(pair: Pair, places: Sequence[Place], progress: Progress = no_
     large = {level: pair.in_pixels(maps) for level, maps in responses.items()}
     found = []
     for number, box in enumerate(pair.patches.boxes(pair.patches_at(places))):
-        panels = [("query", mark_box(pair.frames[0], box))]
+        panels = [("Query patch", mark_box(pair.frames[0], box))]
         for order, (level, maps) in enumerate(responses.items()):
             ((x, y),) = pair.patches.to_points(pair.patches.centres(maps[number].argmax()[None]))
             end = {0: ", coarse", len(responses) - 1: ", fine"}.get(order, "") if len(responses) > 1 else ""
-            caption = f"response at level {level}{end}: peak at {x:.0f}, {y:.0f}"
+            caption = f"Response at level {level}{end}: peak at {x:.0f}, {y:.0f}"
             heat = overlay_heat(pair.frames[1], large[level][number], top=top)
             panels.append((caption, mark_ring(heat, (x, y), (box[2] - box[0]) * 2 / 3)))
         found.append(panels)
     return found, top
 
 
-# -- features and classes ----------------------------------------------------------------------------------------------
+# -- features ----------------------------------------------------------------------------------------------------------
 def features(net: MidwayNetwork, clip: Clip, count: int, progress: Progress = no_progress) -> list[Panels]:
     """Show evenly spaced frames beside their features: three principal components as red, green and blue."""
     numbers = sorted(set(np.linspace(0, len(clip) - 1, count).round().astype(int).tolist()))
@@ -284,15 +322,3 @@ def features(net: MidwayNetwork, clip: Clip, count: int, progress: Progress = no
         name, colours = f"{clip.times[number]:.2f} s", look.colours(each).resize(frame.size, Image.Resampling.NEAREST)
         rows.append([(name, frame), (f"{name}, features", colours)])
     return rows
-
-
-def classes(
-    net: MidwayNetwork, frame: Image.Image, *, opacity: float = 0.6, progress: Progress = no_progress
-) -> tuple[Panels, dict[str, tuple[int, int, int]]]:
-    """Show the classes of a frame's pixels, and return the colours of the most common ones with their shares."""
-    progress("classes", 0, 1)
-    labels, head = labels_of(net, frame, size=min(384, *frame.size)), net.segmentation_head.config
-    progress("classes", 1, 1)
-    shown = {f"{head.classes[label]} {(labels == label).mean():.0%}": label for label in most_common(labels, 20)}
-    panels = [("frame", frame), ("classes", overlay_labels(frame, labels, head.palette, opacity=opacity))]
-    return panels, {name: head.palette[label] for name, label in shown.items()}

@@ -1,4 +1,4 @@
-"""HTML fragments of the interactive page: pictures, players, legends and messages. All text is escaped."""
+"""HTML fragments of the web app: images, players, legends, messages and links. All text is escaped."""
 
 import base64
 import io
@@ -28,13 +28,25 @@ def jpeg(picture: Image.Image, quality: int = 90) -> bytes:
 
 def video(path: Path, label: str, *, plays: bool = False) -> str:
     """Return a player with controls for a file that the page may serve; muted, since browsers autoplay only that."""
-    # A relative address also works behind a proxy that serves the page from a folder.
-    source = f"gradio_api/file={quote(str(path))}"
     start = "autoplay " * plays
     return (
-        f'<video {start}controls loop muted playsinline preload="auto" aria-label="{escape(label)}" src="{source}">'
-        "</video>"
+        f'<video class="mw-video" {start}controls loop muted playsinline preload="auto" aria-label="{escape(label)}" '
+        f'src="{_url(path)}"></video>'
     )
+
+
+def downloads(files: Mapping[str, Path]) -> str:
+    """Return download links for files that the page may serve, given by what they contain."""
+    links = (
+        f'<a href="{_url(path)}" download="{escape(path.name)}">{escape(label)}: {escape(path.name)}</a>'
+        for label, path in files.items()
+    )
+    return f'<p class="mw-downloads">Download {"".join(links)}</p>'
+
+
+def _url(path: Path) -> str:
+    # A relative URL also works behind a proxy that serves the page from a subfolder.
+    return f"gradio_api/file={quote(str(path))}"
 
 
 def grid(panels: Iterable[tuple[str, Image.Image]]) -> str:
@@ -68,7 +80,7 @@ def facts(values: dict[str, str]) -> str:
 def heat_bar(top: float, what: str) -> str:
     """Return the colour scale of heatmaps from 0 to `top`."""
     stops = ", ".join(f"rgb({red:.0f} {green:.0f} {blue:.0f})" for red, green, blue in HEAT)
-    alt = f"colour scale from dark, 0, to bright, {top:.2f}"
+    alt = f"colour scale from 0 (dark) to {top:.2f} (bright)"
     return (
         f'<div class="mw-bar">{escape(what)}: 0 <span role="img" aria-label="{alt}" '
         f'style="background: linear-gradient(to right, {stops})"></span> {top:.2f}</div>'
@@ -85,7 +97,7 @@ def legend(colours: Mapping[str, tuple[int, int, int]]) -> str:
 
 def picker(picture: Image.Image, caption: str) -> str:
     """Return a frame to select points in; `picker.js` reports clicks, and Enter after the arrow keys."""
-    label = f"{caption}. Click a point; or move the cross with the arrow keys and press Enter."
+    label = f"{caption}. Click a point, or move the marker with the arrow keys and press Enter."
     box = f'<div class="mw-picker" tabindex="0" role="application" aria-label="{escape(label)}">'
     return (
         f'{box}{image(picture, caption)}<div class="mw-aim"></div></div>'

@@ -6,7 +6,7 @@ let current = null, updated = 0;
 function panels(place, count) {
   const grid = place.querySelector('.mw-grid');
   if (grid && grid.children.length === count) return [...grid.children];
-  const use = 'Live picture. Click a point to track it; or move the cross with the arrow keys and press Enter.';
+  const use = 'Live video. Click a point to track it, or move the marker with the arrow keys and press Enter.';
   const one = `<figure><div class="mw-picker" tabindex="0" role="application" aria-label="${use}"><img alt="">` +
     '<div class="mw-aim"></div></div><figcaption class="mw-caption"></figcaption></figure>';
   place.innerHTML = `<p class="mw-soft"></p><div class="mw-grid">${one.repeat(count)}</div>`;
@@ -49,11 +49,11 @@ async function show(place, user, run) {
 async function send(place, user, run) {
   let stream;
   try {
-    if (!navigator.mediaDevices) throw new Error('browsers allow cameras only on pages of this machine or over https');
+    if (!navigator.mediaDevices) throw new Error('browsers allow camera access only on localhost or over HTTPS');
     stream = await navigator.mediaDevices.getUserMedia({video: {width: {ideal: 640}, height: {ideal: 480}}});
   } catch (error) {
     current = null;
-    say(place, `Your camera cannot be used: ${error.message}.`, true);
+    say(place, `Could not open your webcam: ${error.message}.`, true);
     return;
   }
   const video = document.createElement('video'), canvas = document.createElement('canvas');
@@ -66,7 +66,7 @@ async function send(place, user, run) {
   for (let sent = -1; current === run && place.isConnected;) {
     if (!stream.active) {
       current = null;
-      say(place, 'Your camera gives no more pictures: is it still there? Press “Start” to try again.', true);
+      say(place, 'Your webcam stopped sending frames. Check that it is connected, then press “Start”.', true);
       return;
     }
     const number = video.requestVideoFrameCallback ? presented : video.getVideoPlaybackQuality().totalVideoFrames;

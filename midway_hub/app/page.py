@@ -1,4 +1,4 @@
-"""The interactive page: its controls for clip, model and frames, and what its tabs share."""
+"""The layout of the web app, and its controls for the clip, the frames and the model."""
 
 import shutil
 from pathlib import Path
@@ -7,9 +7,8 @@ from uuid import uuid4
 
 import gradio as gr
 
-from midway_hub.app import html, tabs
-from midway_hub.app.clips import VideoClip
-from midway_hub.app.figures import choose_moment
+from midway_hub.app import html, results, tabs
+from midway_hub.app.clips import open_sample
 from midway_hub.app.session import UPLOAD, Model, Models, PageOptions, Session, Sessions, StoppedError
 from midway_hub.app.tabs import Context, steps
 from midway_hub.apply.writing import no_progress
@@ -17,45 +16,55 @@ from midway_hub.registry import get_entry, list_models
 from midway_hub.samples import sample_clip
 
 TITLE = "Midway Network"
-INTRO = "Optical flow, point tracks, correspondence and features of a video, from one network."
+INTRO = "Segmentation, optical flow and point tracks from one network. Upload a video, or explore the sample clip."
 TRANSFERS_LIVE = 600  # seconds after which Gradio deletes its copies of transferred files
 
 
 class Controls:
-    """The controls for clip, model and frames."""
+    """The controls for the clip and its frames, placed in `above`, and for the model, placed in `below`."""
 
-    def __init__(self, context: Context, models: Models, options: PageOptions, start: Session) -> None:
+    def __init__(
+        self, context: Context, models: Models, options: PageOptions, start: Session, above: gr.Column, below: gr.Column
+    ) -> None:
         self.context, self.models, self.options = context, models, options
-        names = list(dict.fromkeys([options.model, *list_models()]))
+        self.names = list(dict.fromkeys([start.model.name, *list_models()]))
         licences = {name: get_entry(name).licence for name in list_models()}
-        choices = [(f"{name} ({licences.get(name, 'licence unknown')})", name) for name in names]
+        choices = [(f"{name} ({licences.get(name, 'licence unknown')})", name) for name in self.names]
         limits = options.limits
-        with gr.Row():
-            self.source = gr.Slider(
-                0, len(start.clip) - 2, start.source, step=1, label="Source frame", buttons=[], elem_id="mw-source"
-            )
-            self.gap = gr.Slider(
-                1, len(start.clip) - 1, start.gap, step=1, label="Gap to the next frame", buttons=[], elem_id="mw-gap"
-            )
-        self.trouble, self.warning = gr.HTML(elem_id="mw-trouble"), gr.HTML(_warning(start.model), elem_id="mw-warning")
-        with gr.Row():
+        last = len(start.clip) - 1
+
+        with above:
+            with gr.Row():
+                with gr.Column(min_width=280):
+                    self.files = gr.File(
+                        label=f"A video (up to {limits.megabytes:g} MB, {limits.seconds:g} s) or two images",
+                        file_count="multiple",
+                        file_types=["video", "image"],
+                        height=130,
+                        elem_id="mw-upload",
+                    )
+                    bundled = gr.Button("Use the sample clip", size="sm", elem_id="mw-bundled")
+                with gr.Column(min_width=260):
+                    self.film = gr.HTML(_film(start), elem_id="mw-film")
+                with gr.Column(min_width=260):
+                    slider: dict[str, Any] = {"step": 1, "buttons": []}
+                    self.source = gr.Slider(
+                        0, last - 1, start.source, label="Start frame", elem_id="mw-source", **slider
+                    )
+                    self.gap = gr.Slider(1, last, start.gap, label="Frame step", elem_id="mw-gap", **slider)
+            self.trouble = gr.HTML(elem_id="mw-trouble")
+            self.warning = gr.HTML(_warning(start.model), elem_id="mw-warning")
+
+        with below, gr.Row():
             with gr.Column(min_width=260):
-                self.files = gr.File(
-                    label=f"Your video, or two frames: at most {limits.megabytes:g} MB and {limits.seconds:g} s",
-                    file_count="multiple",
-                    file_types=["video", "image"],
-                    height=180,
-                    elem_id="mw-upload",
-                )
-                bundled = gr.Button("Back to the sample clip", size="sm", elem_id="mw-bundled")
-            with gr.Column(min_width=260):
-                self.film = gr.HTML(_film(start), elem_id="mw-film")
-            with gr.Column(min_width=260):
-                model = gr.Dropdown(choices, value=options.model, label="Model and its licence", elem_id="mw-model")
+                model = gr.Dropdown(choices, value=start.model.name, label="Model (licence)", elem_id="mw-model")
                 with gr.Row(visible=options.any_model):
-                    other = gr.Textbox(label="Or a Hub repo, folder, file", scale=4, min_width=160, elem_id="mw-other")
+                    label = "Or a Hugging Face repository, folder or file"
+                    other = gr.Textbox(label=label, scale=4, min_width=160, elem_id="mw-other")
                     load = gr.Button("Load", scale=1, min_width=70, elem_id="mw-load")
+            with gr.Column(min_width=260):
                 self.about = gr.HTML(html.facts(start.model.facts), elem_id="mw-about")
+
         self.shown = [self.trouble, self.warning, self.film, self.about, self.source, self.gap, context.changed]
         upload: dict[str, Any] = {"concurrency_id": UPLOAD, "concurrency_limit": 4, "show_progress_on": self.film}
         self.files.upload(self.upload, self.files, [self.files, *self.shown], **upload)
@@ -99,12 +108,14 @@ class Controls:
         progress(0, desc=f"loading {name}")
         try:
             if not name:
-                raise ValueError("no model is named: write a Hub repository (owner/name), a folder or a file")
-            if not self.options.any_model and name not in (self.options.model, *list_models()):
-                raise ValueError(f"this page offers the models of its list only, got {name!r}")
+                raise ValueError("Enter a Hugging Face repository (owner/name), a folder or a file.")
+            if not self.options.any_model and name not in self.names:
+                raise ValueError(f"{name!r} is not available on this server. Choose a model from the list.")
             session.use(self.models.load(name))
         except html.FAILURES as error:
-            return self._failed(error)
+            # Shown beside the model's controls, which are far from the top of the page.
+            about = html.error(error) + html.facts(session.model.facts)
+            return tuple(about if component is self.about else gr.skip() for component in self.shown)
         return self._all(session)
 
     def scrub(self, source: float, gap: float, request: gr.Request) -> str:
@@ -134,34 +145,35 @@ def _warning(model: Model) -> str:
 def _film(session: Session) -> str:
     clip, (width, height) = session.clip, session.clip.own_size
     if session.film is None:
-        return html.grid([(f"{clip.name}: two frames of {width}×{height}{clip.remark}", next(clip.frames([0])))])
+        return html.grid([(f"{clip.name}: two images of {width}×{height}{clip.remark}", next(clip.frames([0])))])
     facts = f"{clip.name}: {len(clip)} frames of {width}×{height}, {clip.times[-1]:.2f} s{clip.remark}"
     player = html.video(session.film, f"The clip, {facts}")
-    return f'<div class="mw-film">{player}<span class="mw-caption">{html.escape(facts)}</span></div>'
+    return f'{player}<span class="mw-caption">{html.escape(facts)}</span>'
 
 
-def build_page(options: PageOptions, folder: Path) -> tuple[gr.Blocks, Sessions]:
+def build_page(options: PageOptions, models: Models, first: Model, folder: Path) -> tuple[gr.Blocks, Sessions]:
     """Build the page.
 
     Args:
-        folder: Folder of all uploads, which the page may serve.
+        first: The model that users start with.
+        folder: Folder of all uploads and results, which the page may serve.
     """
-    models = Models(options.device, offline=options.offline, default=options.model)
-    first = models.load(options.model)
-    bundled = VideoClip(Path(shutil.copy(sample_clip(), folder)), "bikes.mp4, the sample clip")
-    choose_moment(first.net, bundled)
-    sessions = Sessions(bundled, lambda: models.load(options.model), folder, options.limits)
+    sample = open_sample(Path(shutil.copy(sample_clip(), folder)))
+    sessions = Sessions(sample, lambda: first, folder, options.limits)
     start = sessions.of("start")
-    if not options.live.first and first.net.has_flow_head:  # the first result is there when the page opens
-        chosen = (tabs.HEAD, False)
-        made = tabs.flow(start, no_progress, *chosen)
-        sessions.ready |= {("flow",): made, ("flow", *start.key, *chosen): made}
+    opening = tabs.LIVE if options.live.first else tabs.OVERVIEW
+    if opening == tabs.OVERVIEW and first.net.has_flow_head:  # computed once, so that every user sees it at once
+        overview = results.overview(start, no_progress)
+        sessions.ready |= {(opening,): overview, (opening, *start.key): overview}
+
     with gr.Blocks(title=TITLE, analytics_enabled=False, delete_cache=(60, TRANSFERS_LIVE)) as page:
         gr.Markdown(f"# {TITLE}\n{INTRO}")
-        context = Context(sessions, gr.State(""), gr.State(tabs.LIVE if options.live.first else "flow"))
-        with gr.Tabs(selected=tabs.LIVE if options.live.first else None):
+        context = Context(sessions, gr.State(""), gr.State(opening))
+        above = gr.Column()
+        with gr.Tabs(selected=opening):
             tabs.build(context, page, models, start, options.live)
-        Controls(context, models, options, start)
+        below = gr.Column()
+        Controls(context, models, options, start, above, below)
 
         def leave(request: gr.Request) -> None:
             sessions.close(str(request.session_hash))

@@ -1,9 +1,10 @@
-"""The interactive page's server, and its options."""
+"""The web app's server."""
 
 from __future__ import annotations
 
 import importlib.util
 import ipaddress
+import logging
 import os
 import socket
 import tempfile
@@ -15,12 +16,13 @@ from typing import TYPE_CHECKING, Any
 
 from midway_hub._console import stop_signals
 from midway_hub.app.clips import Limits
-from midway_hub.app.session import PageOptions
+from midway_hub.app.session import Models, PageOptions
 from midway_hub.plugins import how_to_install
 
 if TYPE_CHECKING:
     import gradio as gr
 
+logger = logging.getLogger("midway_hub")
 
 MIN_GRADIO = "6.31"
 SYSTEM_FONTS = ["system-ui", "Segoe UI", "Roboto", "Helvetica Neue", "Noto Sans", "Arial", "sans-serif"]
@@ -30,14 +32,14 @@ SYSTEM_MONO = ["ui-monospace", "SFMono-Regular", "Menlo", "Consolas", "monospace
 def need_gradio() -> None:
     """Raise an ImportError that says what to install if Gradio is missing or too old."""
     if importlib.util.find_spec("gradio") is None:
-        raise ImportError(f"the page needs Gradio, which is not installed: {how_to_install('gradio')}")
+        raise ImportError(f"the web app needs Gradio, which is not installed: {how_to_install('gradio')}")
     from importlib.metadata import version
 
     from packaging.version import Version
 
     if Version(version("gradio")) < Version(MIN_GRADIO):
         raise ImportError(
-            f"the page needs Gradio {MIN_GRADIO} or later, got {version('gradio')}: pip install -U gradio"
+            f"the web app needs Gradio {MIN_GRADIO} or later, got {version('gradio')}: pip install -U gradio"
         )
 
 
@@ -49,11 +51,15 @@ def serve(
     share: bool = False,
     open_browser: bool = False,
     ready: Callable[[str, str | None], None] = lambda address, public: None,
+    loaded: Callable[[str], None] = lambda name: None,
+    warn: Callable[[str], None] = logger.warning,
 ) -> None:
-    """Serve the page until SIGINT or SIGTERM, then delete all uploads.
+    """Serve the web app until SIGINT or SIGTERM, then delete all uploads.
 
     Args:
         ready: Called with the page's address, and the public one if any.
+        loaded: Called with the name of the model that users start with.
+        warn: Called with a message if that is the offline fallback of the default model.
 
     Raises:
         OSError: The port is in use, or the network cannot be loaded.
@@ -68,7 +74,10 @@ def serve(
 
         for name in ("kept", "transfers"):
             (folder / name).mkdir()
-        page, sessions = build_page(options, folder / "kept")
+        models = Models(options.device, offline=options.offline)
+        first = models.load_default(options.model, warn)
+        loaded(first.name)
+        page, sessions = build_page(options, models, first, folder / "kept")
         stack.callback(page.close, verbose=False)
         stack.callback(sessions.close_all)  # first, since the process waits for running computations
         _, address, public = launch(page, folder / "kept", host=host, port=port, share=share, limits=options.limits)

@@ -1,8 +1,9 @@
-"""The users of the page: networks that they share, and each one's clip, frames and running computations."""
+"""The users of the web app: the networks that they share, and each one's clip, frames and running computations."""
 
 from __future__ import annotations
 
 import base64
+import logging
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
@@ -10,7 +11,6 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from functools import cached_property
 from pathlib import Path
 from typing import Any, TypeVar
 from uuid import uuid4
@@ -21,16 +21,18 @@ from torch import nn
 
 from midway_hub._device_lock import device_lock
 from midway_hub.app.clips import Clip, Limits, Uploads, VideoClip
-from midway_hub.app.figures import Pair, Place, choose_moment, for_correspondence
+from midway_hub.app.figures import Pair, Place, choose_moment, has_real_classes
 from midway_hub.app.html import escape, jpeg
 from midway_hub.apply.tracks import DEFAULT_LOOK
 from midway_hub.apply.writing import Progress
 from midway_hub.live import FrameSource, Live, PushedFrames, Recent, View, Watcher
 from midway_hub.live.recording import RecentScale, aligned, tinted
 from midway_hub.live.watching import SHORT_SIDE, LiveMethod
-from midway_hub.media.labels import are_of_worlds
+from midway_hub.models.auto import load_default
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import FLOW_MODEL, get_entry, list_models
+
+logger = logging.getLogger("midway_hub")
 
 
 # -- options -----------------------------------------------------------------------------------------------------------
@@ -49,9 +51,9 @@ class LiveOptions:
 
 @dataclass(frozen=True)
 class PageOptions:
-    """The page."""
+    """The web app."""
 
-    model: str = FLOW_MODEL  # the default network, as for `MidwayNetwork.from_pretrained`
+    model: str | None = None  # the model that users start with, as for `load_default`
     device: Any = "cpu"  # where networks run
     offline: bool = False  # use cached weights only
     # whether users may load repositories, folders and files: only for those who may read all of the server's files
@@ -155,55 +157,67 @@ def stoppable(net: Network) -> Network:
 # -- networks ----------------------------------------------------------------------------------------------------------
 @dataclass(frozen=True)
 class Model:
-    """A network and its name."""
+    """A network and its name; `notice` says why it was loaded in place of the default model."""
 
     name: str
     net: MidwayNetwork
-    offline: bool = False
-
-    @cached_property
-    def for_correspondence(self) -> Model:
-        name, net = for_correspondence(self.name, self.net, offline=self.offline)
-        return Model(name, net if net is self.net else stoppable(net))
+    notice: str | None = None
 
     @property
     def warning(self) -> str | None:
-        if self.name not in list_models() or get_entry(self.name).trained:
-            return None
-        return "This model is UNTRAINED: its weights are random numbers. The page shows that everything runs, no more."
+        if self.name in list_models() and not get_entry(self.name).trained:
+            return "This model is untrained: its weights are random, so its results are meaningless."
+        return self.notice
 
     @property
     def has_classes(self) -> bool:
-        """Whether it segments real scenes; the classes of synthetic ones mean nothing elsewhere."""
-        return self.net.has_segmentation_head and not are_of_worlds(self.net.segmentation_head.config.classes)
+        return has_real_classes(self.net)
 
     @property
     def facts(self) -> dict[str, str]:
         count = sum(parameter.numel() for parameter in self.net.parameters()) / 1e6
-        parts = {"dynamics": self.net.config.dynamics, "flow head": self.net.has_flow_head}
+        parts = {
+            "dynamics": self.net.config.dynamics,
+            "flow head": self.net.has_flow_head,
+            "segmentation head": self.net.has_segmentation_head,
+        }
         has = ", ".join(["encoder", *(part for part, there in parts.items() if there)])
         facts = {"parts": has, "size": f"{count:.1f} M parameters, on {self.net.device}"}
         if self.name not in list_models():
-            return {"licence": "not in the registry: ask whoever made it", **facts}
+            return {"licence": "unknown; this model is not in the registry", **facts}
         entry = get_entry(self.name)
-        return {"summary": entry.summary, "licence": entry.licence, "by": entry.citation, **facts}
+        return {"summary": entry.summary, "licence": entry.licence, "credit": entry.citation, **facts}
 
 
 class Models:
     """Loads networks once for all users, and keeps the default and the two used last."""
 
-    def __init__(self, device: torch.device | str, *, offline: bool = False, default: str = FLOW_MODEL) -> None:
-        self.device, self._offline, self._default = device, offline, default
+    def __init__(self, device: torch.device | str, *, offline: bool = False) -> None:
+        self.device = device
+        self._offline = offline
+        self._default: Model | None = None
         self._kept: OrderedDict[str, Future[Model]] = OrderedDict()
         self._lock = threading.Lock()
 
+    def load_default(self, name: str | None, warn: Callable[[str], None] = logger.warning) -> Model:
+        """Load the model that users start with; see `load_default` for None and the offline fallback."""
+        notices: list[str] = []
+        options: dict[str, Any] = {"device": "cpu", "local_files_only": self._offline}
+        net, name = load_default(name, fallback=FLOW_MODEL, warn=notices.append, **options)
+        for notice in notices:
+            warn(notice)
+        self._default = Model(name, self._prepared(net), " ".join(notices) or None)
+        return self._default
+
     def load(self, name: str) -> Model:
         """Load a network by name, without blocking those who load another."""
+        if self._default is not None and name == self._default.name:
+            return self._default
         with self._lock:
             found = self._kept.get(name)
             loading = self._kept.setdefault(name, Future())
             self._kept.move_to_end(name)
-            for other in [each for each in self._kept if each != self._default][:-2]:
+            for other in list(self._kept)[:-2]:
                 del self._kept[other]
         if found is None:
             try:
@@ -216,8 +230,11 @@ class Models:
 
     def _load(self, name: str) -> Model:
         net = MidwayNetwork.from_pretrained(name, device="cpu", local_files_only=self._offline)
+        return Model(name, self._prepared(net))
+
+    def _prepared(self, net: MidwayNetwork) -> MidwayNetwork:
         with device_lock(self.device):
-            return Model(name, stoppable(net.to(self.device)), self._offline)
+            return stoppable(net.to(self.device))
 
 
 # -- users -------------------------------------------------------------------------------------------------------------
@@ -301,16 +318,16 @@ class Session:
 
     def pair(self) -> tuple[Pair, int]:
         """Return the source and target frame for correspondence, and the target's number."""
-        net = self.model.for_correspondence.net  # may download, so outside of the lock
         with self.lock:
             target = min(self.source + self.far, len(self.clip) - 1)
-            return Pair(net, list(self.clip.frames([self.source, target]))), target
+            return Pair(self.model.net, list(self.clip.frames([self.source, target]))), target
 
     def _open(self, clip: Clip, film: Path | None) -> None:
         self.works.stop(but=UPLOAD)
         self.clip, self.film = clip, film
         self.source, self.gap, self.far = clip.source, clip.gap, clip.far
-        self.place, self.points = (0.5, 0.5), list[Place]()
+        self.place, self.points = clip.query, list[Place]()
+        self.shown.clear()  # the files of earlier results are deleted with their clip
 
 
 class Sessions:
@@ -353,7 +370,7 @@ class Sessions:
 
 
 # -- live view ---------------------------------------------------------------------------------------------------------
-STOPPED = "Stopped. What was seen can still be saved."
+STOPPED = "Stopped. You can still save the recording."
 TIMEOUT, ABANDONED = 1.0, 60.0
 """Seconds until an empty reply to a browser, and until one that does not ask any more counts as gone."""
 
@@ -376,7 +393,7 @@ class LiveSession:
         with self._lock:
             if self._left:
                 opened.close()
-                raise RuntimeError("the page was left")
+                raise RuntimeError("the page was closed")
             self.clip, before = clip, self.live  # after a double click there are two starts
             self.recent, self._scale, self.run = Recent(), RecentScale(), uuid4().hex
             self.live, run = Live(opened, watchers, flow=flow, patience=ABANDONED), self.run
@@ -447,9 +464,9 @@ class LiveSession:
                 caption += f", {int((~watched.points.lost).sum())} of {len(watched.ids)} points tracked"
             data = f"data:image/jpeg;base64,{base64.b64encode(picture).decode()}"
             panels.append({"picture": data, "caption": caption})
-        words = f"{view.rate:.1f} frames per second, {view.dropped:.0%} of the frames dropped."
+        words = f"{view.rate:.1f} frames per second, {view.dropped:.0%} of frames dropped."
         if any(watched.flow is not None for watched in view.watched):
-            words += f" Saturated colours: {largest:g} px of motion."
+            words += f" Full colour means {largest:g} px of motion or more."
         return {"panels": panels, "words": words}
 
 

@@ -1,8 +1,7 @@
-"""The tabs of the interactive page: flow, tracks, correspondence, features, segmentation, live view."""
+"""The tabs of the web app: overview, segmentation, flow, tracks, correspondence, features and the live view."""
 
 import base64
 import importlib.util
-import shutil
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -11,24 +10,22 @@ from typing import Any
 
 import gradio as gr
 import numpy as np
-from PIL import Image
 
 from midway_hub.analysis.tracks import TrackedFrame
-from midway_hub.app import figures, html
+from midway_hub.app import figures, html, results
 from midway_hub.app.clips import VideoClip
+from midway_hub.app.results import COARSE, DIS, HEAD, METHODS
 from midway_hub.app.session import LiveOptions, Model, Models, Session, Sessions, StoppedError, live_place
-from midway_hub.apply.flow import FlowEstimate
 from midway_hub.apply.tracks import DEFAULT_LOOK
 from midway_hub.apply.writing import Progress
 from midway_hub.live import FrameSource, PushedFrames, Watcher, play_video
 from midway_hub.live.recording import KEPT_SECONDS
 from midway_hub.models.flow_peers import is_peer, make_peer
-from midway_hub.registry import list_models, offline_flow_models
+from midway_hub.registry import offline_flow_models
 
+OVERVIEW = "overview"
 LIVE = "live"
-HEAD, COARSE, DIS = "the flow head", "correspondence (coarse)", "DIS (OpenCV)"
-BY_FLOW, BY_FEATURES, BY_DYNAMICS = "optical flow", "feature similarity", "dynamics (the paper's rule)"
-METHODS = {BY_FLOW: "flow", BY_FEATURES: "similarity", BY_DYNAMICS: "dynamics"}
+AUTOMATIC = "automatic"
 MAX_POINTS = 12
 PICKER, SCRIPT = (Path(__file__).with_name(name).read_text(encoding="utf-8") for name in ("picker.js", "live.js"))
 
@@ -117,52 +114,60 @@ def steps(progress: gr.Progress) -> Progress:
 
 
 def build(context: Context, page: gr.Blocks, models: Models, start: Session, live: LiveOptions) -> None:
+    """Add all tabs; `start` is the session that a new user sees."""
 
-    def clear_points(request: gr.Request) -> None:
+    def clear_points(request: gr.Request) -> str:
         session = context.session(request)
         session.points.clear()
         session.shown.pop("tracks", None)
+        return _query_points(session)
 
     def show_tab(request: gr.Request) -> gr.Tab:
         return gr.Tab(visible=context.session(request).model.has_classes)
 
+    with gr.Tab("Overview", id=OVERVIEW) as tab:
+        is_ready = (OVERVIEW,) in context.sessions.ready
+        context.result(tab, OVERVIEW, results.overview, after=[] if is_ready else [page.load(lambda: None)])
+    with gr.Tab("Segmentation", id="segmentation", visible=start.model.has_classes) as tab:
+        gr.Markdown("**Semantic segmentation** of the start frame: the class of every pixel.")
+        opacity = gr.Slider(0, 1, value=0.6, step=0.1, buttons=[], label="Overlay opacity")
+        context.result(tab, "segmentation", results.segmentation, [opacity])
+    context.changed.change(show_tab, None, tab, show_progress="hidden")
     with gr.Tab("Flow", id="flow") as tab:
-        gr.Markdown("**Optical flow** between neighbouring frames: the hue is the direction, the saturation the speed.")
+        gr.Markdown("**Optical flow** between consecutive frames. Hue shows the direction, saturation the speed.")
         with gr.Row():
             dis = [DIS] if importlib.util.find_spec("cv2") else []
-            estimator = gr.Radio([HEAD, COARSE, *dis], value=HEAD, label="Estimated by", scale=3)
-            occlusion = gr.Checkbox(False, label="Occlusions in red", info="pixels that the next frame does not show")
-        context.result(tab, "flow", flow, [estimator, occlusion])
+            estimator = gr.Radio([HEAD, COARSE, *dis], value=HEAD, label="Flow method", scale=3)
+            occlusion = gr.Checkbox(False, label="Show occlusions in red", info="Pixels hidden in the next frame")
+        context.result(tab, "flow", results.flow, [estimator, occlusion])
     with gr.Tab("Tracks", id="tracks") as tab:
-        gr.Markdown("**Point tracks.** Click points in the source frame to track them; a faint cross marks a lost one.")
-        with gr.Row():
-            with gr.Column():
-                clicked = _picker(context, start, "tracks", _query_points, _add_point)
-                clear = gr.Button("Remove all points", size="sm", elem_id="mw-tracks-clear")
-            with gr.Column():
-                method = gr.Radio(list(METHODS), value=None, label="Tracked by")
-                length = gr.Slider(2, 240, figures.FILM_FRAMES, step=1, buttons=[], label="Number of frames")
-                cleared = clear.click(clear_points, None, None, show_progress="hidden")
-                context.result(tab, "tracks", tracks, [method, length], after=[clicked, cleared])
-    with gr.Tab("Correspondence", id="correspondence") as tab:
         gr.Markdown(
-            "**Click a patch of the source frame** to see where it is in a later one: how strongly the prediction of "
-            "every target patch responds when the features of this patch are perturbed."
+            f"**Point tracks.** Click up to {MAX_POINTS} points in the start frame. A faint cross marks a point that "
+            "is hidden or lost."
         )
         with gr.Row():
             with gr.Column():
-                clicked = _picker(context, start, "correspondence", _source_frame, Session.put_place)
+                picker, clicked = _picker(context, start, "tracks", _query_points, _add_point)
+                clear = gr.Button("Clear points", size="sm", elem_id="mw-tracks-clear")
+                cleared = clear.click(clear_points, None, picker, show_progress="hidden")
+                method = gr.Radio([AUTOMATIC, *METHODS], value=AUTOMATIC, label="Tracking method")
+                length = gr.Slider(2, 240, figures.FILM_FRAMES, step=1, buttons=[], label="Number of frames")
+            with gr.Column():
+                context.result(tab, "tracks", results.tracks, [method, length], after=[clicked, cleared])
+    with gr.Tab("Correspondence", id="correspondence") as tab:
+        gr.Markdown(
+            "**Click a patch of the start frame** to find it in a later frame. The heatmap shows how much the "
+            "prediction for each patch of that frame changes when the features of your patch are perturbed."
+        )
+        with gr.Row():
+            with gr.Column():
+                _, clicked = _picker(context, start, "correspondence", _source_frame, Session.put_place)
             with gr.Column(scale=2):
-                context.result(tab, "correspondence", correspondence, after=[clicked])
+                context.result(tab, "correspondence", results.correspondence, after=[clicked])
     with gr.Tab("Features", id="features") as tab:
-        gr.Markdown("**Patch features** in colour: their first principal components, in one basis for all frames.")
+        gr.Markdown("**Patch features**, reduced to three colours by PCA. Similar colours mean similar features.")
         count = gr.Slider(2, 12, value=4, step=1, buttons=[], label="Number of frames")
-        context.result(tab, "features", features, [count])
-    with gr.Tab("Segmentation", id="segmentation", visible=start.model.has_classes) as tab:
-        gr.Markdown("**The class of every pixel** of the source frame.")
-        opacity = gr.Slider(0, 1, value=0.6, step=0.1, buttons=[], label="Opacity of the colours")
-        context.result(tab, "segmentation", segmentation, [opacity])
-    context.changed.change(show_tab, None, tab, show_progress="hidden")
+        context.result(tab, "features", results.features, [count])
     with gr.Tab("Live", id=LIVE):
         _live(context, page, models, start.model, live)
 
@@ -173,8 +178,8 @@ def _picker(
     kind: str,
     draw: Callable[[Session], str],
     put: Callable[[Session, figures.Place], None],
-) -> Any:
-    """Add the source frame to select points in; returns the event of a selection."""
+) -> tuple[gr.HTML, Any]:
+    """Add the start frame to select points in; returns it, and the event of a selection."""
     shown = gr.HTML(draw(start), elem_id=f"mw-{kind}-source", js_on_load=PICKER)
 
     def show(request: gr.Request) -> str:
@@ -187,7 +192,7 @@ def _picker(
         return draw(session)
 
     context.changed.change(show, None, shown, show_progress="hidden")
-    return shown.select(select, None, shown, show_progress="hidden", trigger_mode="multiple")
+    return shown, shown.select(select, None, shown, show_progress="hidden", trigger_mode="multiple")
 
 
 def _source_frame(session: Session) -> str:
@@ -199,7 +204,7 @@ def _query_points(session: Session) -> str:
     points = np.array(session.points, np.float32).reshape(-1, 2)
     now = TrackedFrame(0, points * frame.size - 0.5, np.ones(len(points), np.float32), np.zeros(len(points), bool))
     drawn = DEFAULT_LOOK.picture(np.asarray(frame), [now]).crop((0, 0, *frame.size))
-    which = f"{len(points)} points" if len(points) else "points are chosen automatically until you click some"
+    which = f"{len(points)} selected" if len(points) else "corners are tracked until you click a point"
     return html.picker(drawn, f"Frame {session.source}: {which}")
 
 
@@ -208,71 +213,10 @@ def _add_point(session: Session, place: figures.Place) -> None:
         session.points.append(place)
 
 
-# -- results -----------------------------------------------------------------------------------------------------------
-def flow(session: Session, progress: Progress, estimator: str, occlusion: bool) -> str:
-    """Show optical flow as a video, or as a picture where there is only one pair of frames."""
-    with session.lock:
-        clip, net, numbers = session.clip, session.model.net, figures.film_numbers(session.clip, *session.frames)
-    if estimator == HEAD and not net.has_flow_head:
-        having = ", ".join(list_models(task="flow"))
-        raise ValueError(f"{session.model.name} has no flow head. Models that have one: {having}")
-    if estimator == COARSE:
-        pair = figures.Pair(net, [figures.reduced(frame) for frame in clip.frames(numbers[:2])])
-        pictures, words = figures.draw_flow(pair.frames, [FlowEstimate(pair.coarse_flow(progress), None, False)])
-    else:
-        frames = [figures.reduced(frame) for frame in clip.frames(numbers)]
-        used = net if estimator == HEAD else make_peer("dis")
-        pictures, words = figures.flow_pictures(used, frames, occlusion=occlusion, progress=progress)
-    if len(pictures) == 1:
-        return html.status(words) + html.grid([("Source frame, and flow to the next", Image.fromarray(pictures[0]))])
-    out = session.uploads.fresh_folder("flow") / "flow.mp4"
-    figures.write_film(out, pictures, clip, numbers)
-    return _player(out, words)
-
-
-def tracks(session: Session, progress: Progress, method: str | None, length: float) -> str:
-    with session.lock:
-        clip, model, points = session.clip, session.model, list(session.points)
-        numbers = figures.film_numbers(clip, *session.frames, int(length))
-    out = session.uploads.fresh_folder("tracks") / "tracks.mp4"
-    options: dict[str, Any] = {"method": METHODS.get(method or ""), "progress": progress}
-    try:
-        words = figures.track_film(
-            model.net, clip, numbers, points or figures.corners(*clip.frames(numbers[:2])), out, **options
-        )
-    except BaseException:
-        shutil.rmtree(out.parent, ignore_errors=True)
-        raise
-    return _player(out, words)
-
-
-def _player(out: Path, words: str) -> str:
-    return f'{html.status(words)}<div class="mw-film">{html.video(out, words, plays=True)}</div>'
-
-
-def correspondence(session: Session, progress: Progress) -> str:
-    pair, target = session.pair()
-    (panels,), top = figures.correspondence(pair, [session.place], progress)
-    words = f"From frame {session.source} to frame {target}. By {session.model.for_correspondence.name}."
-    return html.status(words) + html.grid(panels) + html.heat_bar(top, "Response")
-
-
-def features(session: Session, progress: Progress, count: float) -> str:
-    with session.lock:
-        net, clip = session.model.net, session.clip
-    rows = figures.features(net, clip, int(count), progress)
-    return html.grid([panel for row in rows for panel in row])
-
-
-def segmentation(session: Session, progress: Progress, opacity: float) -> str:
-    with session.lock:
-        net, frame = session.model.net, next(session.clip.frames([session.source]))
-    panels, colours = figures.classes(net, frame, opacity=opacity, progress=progress)
-    return html.grid(panels) + html.legend(colours)
-
-
 # -- live view ---------------------------------------------------------------------------------------------------------
-OWN_CAMERA, CLIP, NONE = "this browser's camera", "the clip, played like a camera", "none"
+OWN_CAMERA = "webcam"
+CLIP = "current video"
+NONE = "none"
 
 
 def _live(context: Context, page: gr.Blocks, models: Models, first: Model, options: LiveOptions) -> None:
@@ -283,14 +227,14 @@ def _live(context: Context, page: gr.Blocks, models: Models, first: Model, optio
     dis = ["dis"] if importlib.util.find_spec("cv2") else []
     others = list(dict.fromkeys([*options.compare, *dis, *offline_flow_models()]))
     gr.Markdown(
-        "**Real time.** Press “Start”, then click points to track them. Moving regions have the colours of flow."
+        "**Live tracking.** Press “Start”, then click points to track them. Moving regions are tinted by their flow."
     )
     with gr.Row(equal_height=True):
         source = gr.Radio(sources, value=sources[0], label="Source", scale=4, min_width=320)
         compared = gr.Dropdown(
             [NONE, *((DIS if name == "dis" else name, name) for name in others)],
             value=next(iter(options.compare), NONE),
-            label="Second estimator, for comparison",
+            label="Compare with",
             elem_id="mw-live-compared",
             scale=2,
             min_width=240,
@@ -300,7 +244,7 @@ def _live(context: Context, page: gr.Blocks, models: Models, first: Model, optio
         start = gr.Button("Start", variant="primary", elem_id="mw-live-start", min_width=130)
         stop = gr.Button("Stop", elem_id="mw-live-stop", min_width=130)
         undo = gr.Button("Undo point", elem_id="mw-live-undo", min_width=130)
-        clear = gr.Button("Remove all points", elem_id="mw-live-clear", min_width=130)
+        clear = gr.Button("Clear points", elem_id="mw-live-clear", min_width=130)
 
     # Gradio passes the script's arguments as one list, and no request.
     def live_view(asked: list[str]) -> dict[str, Any]:
@@ -331,13 +275,13 @@ def _live(context: Context, page: gr.Blocks, models: Models, first: Model, optio
 
     def begin(source: str, compared: str, flow: bool, request: gr.Request) -> tuple[Any, ...]:
         session = context.session(request)
-        opener: Callable[[], FrameSource] = partial(PushedFrames, "your camera")
+        opener: Callable[[], FrameSource] = partial(PushedFrames, "your webcam")
         try:
             if source == options.name and options.source is not None:
                 opener = options.source
             elif source == CLIP:
                 if not isinstance(session.clip, VideoClip):
-                    raise ValueError(f"{session.clip.name} is two frames; only a video can be played")
+                    raise ValueError(f"The live view needs a video, but {session.clip.name} are two images.")
                 opener = partial(play_video, session.clip.path, loop=True, name=session.clip.name)
             clip = session.clip if source == CLIP else None
             run = session.live.start(opener, watchers(session, compared), flow=flow, clip=clip)
@@ -366,9 +310,8 @@ def _live(context: Context, page: gr.Blocks, models: Models, first: Model, optio
     def keep(source: str, request: gr.Request, progress: gr.Progress = gr.Progress()) -> tuple[Any, ...]:  # noqa: B008
         session = context.session(request)
         try:
-            with session.work(LIVE) as work:
-                folder, told = session.uploads.fresh_folder(LIVE), work.watched(steps(progress))
-                made = session.live.recent.save(folder, name=source, progress=told)
+            with session.work(LIVE) as work, session.uploads.result_folder(LIVE) as folder:
+                made = session.live.recent.save(folder, name=source, progress=work.watched(steps(progress)))
         except StoppedError:
             return gr.skip(), ""
         except html.FAILURES as error:

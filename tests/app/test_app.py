@@ -1,4 +1,4 @@
-"""What the page does, without a browser: clips, pairs, uploads, sessions, and what the command refuses."""
+"""What the web app does, without a browser: clips, pairs, uploads, sessions, and what the command refuses."""
 
 import os
 import re
@@ -6,6 +6,8 @@ import socket
 import threading
 import types
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from urllib.parse import unquote
 
 import av
 import numpy as np
@@ -15,16 +17,19 @@ from conftest import make_deep_net, make_tiny_net
 from PIL import Image
 from typer.testing import CliRunner
 
+from midway_hub import api
 from midway_hub._device_lock import device_lock
-from midway_hub.app import figures, server
+from midway_hub.analysis.tracks import Tracks
+from midway_hub.app import figures, results, server
 from midway_hub.app.clips import Clip, FramePair, Limits, Uploads, VideoClip
 from midway_hub.app.figures import Pair, choose_moment, film_numbers
 from midway_hub.app.session import UPLOAD, Model, Models, Session, Sessions, StoppedError, Works, stoppable
 from midway_hub.apply.writing import no_progress
 from midway_hub.cli import app as command
+from midway_hub.media.labels import read_label_map
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.registry import DEFAULT_MODEL
+from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL
 
 SIZE = (96, 64)
 
@@ -181,7 +186,7 @@ def test_coarse_flow_is_in_pixels_of_the_frame(tiny_net, monkeypatch):
     assert flow.shape == (128, 192, 2)
     assert np.allclose(flow[:, :160], (32, 0))
     assert np.allclose(flow[:, 160:], 0)
-    assert seen == [("directions", 4 * token, 96) for token in range(24)]
+    assert seen == [("heatmaps", 4 * token, 96) for token in range(24)]
 
 
 # -- uploads -------------------------------------------------------------------------------------------------------
@@ -209,7 +214,7 @@ def test_what_browsers_do_not_play_gets_a_copy_that_they_do(uploads, tmp_path):
     assert film != clip.path
     with av.open(str(film)) as container:
         assert container.streams.video[0].codec_context.name == "h264"
-    assert seen[-1] == ("copy to play", 4, 4)
+    assert seen[-1] == ("converting for playback", 4, 4)
 
 
 def test_no_served_file_keeps_an_ending_that_browsers_run(uploads, video):
@@ -227,13 +232,13 @@ def test_two_pictures_are_two_frames(uploads, picture):
 @pytest.mark.parametrize(
     ("make", "says"),
     [
-        (lambda v, p: [v(count=60)], r"clip.mp4 lasts 6.0 s; at most 5 s"),
-        (lambda v, p: [p("a.png")], r"wanted one video, or two pictures of one size; got a.png"),
-        (lambda v, p: [v(), p("a.png")], r"wanted one video"),
-        (lambda v, p: [p("a.png"), p("b.png", (64, 64))], r"of one size .* a.png 96×64 and b.png 64×64"),
-        (lambda v, p: [v(count=1)], r"clip.mp4 has 1 frame"),
+        (lambda v, p: [v(count=60)], r"clip.mp4 .* 6.0 s .* 5 s"),
+        (lambda v, p: [p("a.png")], r"two images .* got a.png"),
+        (lambda v, p: [v(), p("a.png")], r"got clip.mp4, a.png"),
+        (lambda v, p: [p("a.png"), p("b.png", (64, 64))], r"a.png 96×64 and b.png 64×64"),
+        (lambda v, p: [v(count=1)], r"clip.mp4 .* 1 frame"),
         (lambda v, p: [], r"got nothing"),
-        (lambda v, p: [v(size=(500, 100))], r"500×100 pixels .* at most 4 times the other"),
+        (lambda v, p: [v(size=(500, 100))], r"500×100 .* 4:1"),
     ],
 )
 def test_what_does_not_fit_is_refused_and_deleted(uploads, video, picture, make, says):
@@ -247,7 +252,7 @@ def test_what_does_not_fit_is_refused_and_deleted(uploads, video, picture, make,
 def test_too_large_uploads_are_refused(uploads, tmp_path):
     large = tmp_path / "large.mp4"
     large.write_bytes(os.urandom(1_500_000))
-    with pytest.raises(ValueError, match=r"large\.mp4: 2 MB; at most 1 MB are taken"):
+    with pytest.raises(ValueError, match=r"large\.mp4: 2 MB .* 1 MB"):
         uploads.take([large], no_progress)
 
 
@@ -309,7 +314,7 @@ def test_what_the_bundled_model_has_and_its_licence_are_told(session):
 
 def test_an_untrained_model_is_called_so():
     name = "midway_pico_untrained"
-    assert "UNTRAINED" in Model(name, MidwayNetwork.from_pretrained(name)).warning
+    assert "untrained" in Model(name, MidwayNetwork.from_pretrained(name)).warning
 
 
 def test_a_model_of_ones_own_has_no_known_licence(tiny_net):
@@ -337,8 +342,8 @@ def loads(monkeypatch):
 
 
 def test_nobody_waits_for_a_model_that_another_user_loads(loads):
-    networks = Models("cpu", default="first")
-    networks.load("first")
+    networks = Models("cpu")
+    networks.load_default("first")
     loads.slow["large"] = threading.Event()
     with ThreadPoolExecutor(2) as others:
         waiting = [others.submit(networks.load, "large") for _ in range(2)]
@@ -360,10 +365,23 @@ def test_a_model_that_could_not_be_loaded_is_tried_again(loads, monkeypatch):
 
 
 def test_the_model_that_users_start_with_stays_whatever_else_is_used(loads):
-    networks = Models("cpu", default="first")
+    networks = Models("cpu")
+    networks.load_default("first")
     for name in ("first", "a", "b", "c", "d", "first", "d", "c"):
         networks.load(name)
     assert loads.names == ["first", "a", "b", "c", "d"]
+
+
+def test_without_its_encoder_the_default_model_gives_way_to_a_bundled_one_and_says_so(tmp_path, monkeypatch):
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
+    warnings = []
+    networks = Models("cpu", offline=True)
+    model = networks.load_default(None, warnings.append)
+    assert model.name == FLOW_MODEL
+    assert warnings == [model.warning]
+    assert "midway_dinov2" in model.warning
+    with pytest.raises(OSError, match="dinov2"):
+        networks.load_default("midway_dinov2")
 
 
 # -- long work -----------------------------------------------------------------------------------------------------
@@ -491,14 +509,6 @@ def test_what_is_asked_for_after_its_user_has_left_is_not_begun(session):
 
 
 @pytest.fixture
-def tabs():
-    pytest.importorskip("gradio", reason="the page needs the extra `app`")
-    from midway_hub.app import tabs
-
-    return tabs
-
-
-@pytest.fixture
 def with_heads(session):
     flow = {"layer_dims": (8, 8, 8, 8), "feature_dim": 8, "last_dim": 8}
     classes = {"classes": ("road", "<sky>"), "palette": ((128, 64, 128), (70, 130, 180))}
@@ -511,48 +521,65 @@ def films(session):
     return {path.name: len(VideoClip(path, "film")) for path in session.uploads.folder.rglob("*.mp4")}
 
 
+def downloads(html):
+    """The files that a result links to, by name."""
+    links = re.findall(r'href="gradio_api/file=([^"]+)" download="([^"]+)"', html)
+    return {name: Path(unquote(url)) for url, name in links}
+
+
 @pytest.mark.parametrize("occlusion", [False, True])
-def test_flow_is_a_moving_picture_of_neighbouring_frames(tabs, with_heads, occlusion):
-    html = tabs.flow(with_heads, no_progress, tabs.HEAD, occlusion)
-    assert "<video autoplay" in html
-    assert "Saturated colours stand for" in html
+def test_flow_is_a_moving_picture_of_neighbouring_frames(with_heads, occlusion):
+    html = results.flow(with_heads, no_progress, results.HEAD, occlusion)
+    assert "autoplay" in html
+    assert np.load(downloads(html)["flow.npy"]).shape == (9, SIZE[1], SIZE[0], 2)
     assert films(with_heads) == {"flow.mp4": 9}
 
 
-def test_occlusions_are_marked_in_red(with_heads, pico):
+def test_occlusions_are_marked_in_red(pico):
     frames = [Image.fromarray(frame) for frame in textures([0, 12])]
-    (plain,), _ = figures.flow_pictures(pico, frames)
-    (marked,), _ = figures.flow_pictures(pico, frames, occlusion=True)
+    result = api.flow(frames, model=pico)
+    hidden = figures.occlusions(pico, frames, result.flow)
+    (plain,), _ = figures.draw_flow(frames, result.flow, result.reliable)
+    (marked,), _ = figures.draw_flow(frames, result.flow, result.reliable, hidden)
+    assert hidden[0, :, :8].mean() > 0.9  # what leaves the frame on the left
     red = (marked[:, :128] == (255, 60, 60)).all(axis=2)
     assert 0 < red.mean() < 0.5
     assert np.array_equal(plain[:, :128][~red], marked[:, :128][~red])
 
 
-def test_flow_without_a_head_names_models_that_have_one_and_is_read_off_the_correspondence(tabs, session, tiny_net):
+def test_flow_without_a_head_names_models_that_have_one_and_is_read_off_the_correspondence(session, tiny_net):
     session.use(Model("/some/folder", tiny_net))
-    with pytest.raises(ValueError, match=rf"/some/folder has no flow head. Models that have one: .*{DEFAULT_MODEL}"):
-        tabs.flow(session, no_progress, tabs.HEAD, False)
-    assert tabs.flow(session, no_progress, tabs.COARSE, False).count("<img") == 1
+    with pytest.raises(ValueError, match=rf"/some/folder has no flow head. .*{DEFAULT_MODEL}"):
+        results.flow(session, no_progress, results.HEAD, False)
+    assert results.flow(session, no_progress, results.COARSE, False).count("<img") == 1
 
 
-def test_flow_of_dis_needs_no_flow_head(tabs, session, tiny_net):
+def test_flow_of_dis_needs_no_flow_head(session, tiny_net):
     pytest.importorskip("cv2", reason="DIS needs the extra `peers`")
     session.use(Model("/some/folder", tiny_net))
-    assert "<video" in tabs.flow(session, no_progress, tabs.DIS, False)
+    html = results.flow(session, no_progress, results.DIS, False)
+    assert "<video" in html
+    assert f"Model: {results.DIS}." in html
 
 
-def test_motion_beyond_the_networks_reach_is_told(pico, monkeypatch):
-    monkeypatch.setattr("midway_hub.apply.flow.is_unreliable", lambda *_: True)
-    _, words = figures.flow_pictures(pico, [Image.fromarray(frame) for frame in textures([0, 4, 8])])
-    assert "in 2 of 2 steps" in words
+def test_unreliable_flow_is_reported_and_does_not_set_the_colours():
+    flows = np.stack([np.full((64, 96, 2), (speed, 0), np.float32) for speed in (3, 50)])
+    frames = [Image.fromarray(frame) for frame in make_frames(3)]
+    _, words = figures.draw_flow(frames, flows, np.array([True, False]))
+    assert "1 of 2" in words
+    assert " 3 px" in words
 
 
-def test_classes_have_a_legend_of_shares(tabs, with_heads):
-    html = tabs.segmentation(with_heads, no_progress, 0.6)
+def test_classes_have_a_legend_of_shares(with_heads):
+    html = results.segmentation(with_heads, no_progress, 0.6)
     assert html.count("<img") == 2
     shares = [int(share) for share in re.findall(r"</span>[^<]* (\d+)%</li>", html)]
     assert sum(shares) in (99, 100, 101)
     assert "<sky>" not in html
+    files = downloads(html)
+    with np.load(files["labels.npz"]) as stored:
+        assert stored["names"].tolist() == ["road", "<sky>"]
+        assert np.array_equal(stored["labels"], read_label_map(files["labels.png"]))
 
 
 def test_only_classes_of_real_scenes_are_shown(session, with_heads, pico):
@@ -568,55 +595,88 @@ def test_only_classes_of_real_scenes_are_shown(session, with_heads, pico):
         ((1,), ["level 1:"]),
     ],
 )
-def test_only_ends_of_several_levels_are_called_coarse_and_fine(tabs, session, levels, named):
+def test_only_ends_of_several_levels_are_called_coarse_and_fine(session, levels, named):
     session.use(Model("/some/folder", make_deep_net(levels=levels)))
-    html = tabs.correspondence(session, no_progress)
+    html = results.correspondence(session, no_progress)
     assert all(words in html for words in named)
     assert ("coarse:" in html, "fine:" in html) == (len(levels) > 1, len(levels) > 1)
 
 
-def test_features_of_every_frame_asked_for_are_shown_beside_it(tabs, with_heads):
-    html = tabs.features(with_heads, no_progress, 3)
+def test_features_of_every_frame_asked_for_are_shown_beside_it(with_heads):
+    html = results.features(with_heads, no_progress, 3)
     assert re.findall(r"<figcaption[^>]*>([\d.]+ s), features", html) == ["0.00 s", "0.40 s", "0.90 s"]
 
 
 @pytest.mark.parametrize("method", [None, "similarity", "dynamics"])
-def test_tracks_become_a_video_that_leaves_with_the_session(tabs, with_heads, method):
+def test_tracks_become_a_video_that_leaves_with_the_session(with_heads, method):
     with_heads.choose_frames(2, 1)
     with_heads.points.append((0.5, 0.5))
-    by = {None: None, "similarity": tabs.BY_FEATURES, "dynamics": tabs.BY_DYNAMICS}[method]
-    html = tabs.tracks(with_heads, no_progress, by, 4)
-    assert "of 1 points tracked to the last of 4 frames" in html
+    by = {None: None, "similarity": results.BY_FEATURES, "dynamics": results.BY_DYNAMICS}[method]
+    html = results.tracks(with_heads, no_progress, by, 4)
+    assert Tracks.load(downloads(html)["tracks.csv"]).positions.shape == (4, 1, 2)
     assert films(with_heads) == {"tracks.mp4": 4}
     with_heads.uploads.clear()
     assert films(with_heads) == {}
 
 
-def test_points_are_chosen_where_none_were_clicked(tabs, with_heads):
-    assert re.search(r"of \d+ points tracked", tabs.tracks(with_heads, no_progress, None, 2))
+def test_points_are_chosen_where_none_were_clicked(with_heads):
+    assert re.search(r"at the end: \d+ of [1-9]", results.tracks(with_heads, no_progress, None, 2))
 
 
-def compute(tabs, kind, session, progress):
-    options = {"flow": (tabs.HEAD, False), "coarse": (tabs.COARSE, False), "segmentation": (0.6,)}
-    options |= {"features": (3,), "tracks": (tabs.BY_DYNAMICS, 4)}
-    return getattr(tabs, "flow" if kind == "coarse" else kind)(session, progress, *options.get(kind, ()))
+def test_downloaded_tracks_are_in_pixels_and_frames_of_the_original_video(with_heads, monkeypatch):
+    monkeypatch.setattr(figures, "FILM_SIDE", 32)
+    with_heads.choose_frames(3, 2)
+    with_heads.points.append((0.75, 0.25))
+    table = downloads(results.tracks(with_heads, no_progress, None, 3))["tracks.csv"]
+    tracks = Tracks.load(table)
+    assert tracks.frames.tolist() == [3, 5, 7]
+    assert tracks.positions[0, 0].tolist() == pytest.approx([71.5, 15.5])
+    assert table.read_text().splitlines()[1].startswith("3,0.3,")
 
 
-KINDS = ("correspondence", "flow", "coarse", "segmentation", "features", "tracks")
+def test_a_result_is_computed_again_after_its_files_went_with_an_upload(session, video):
+    sample = session.clip
+    session.shown["flow"] = session.key
+    session.open_uploaded([video("one.mp4")], no_progress)
+    session.open_bundled(sample)
+    assert session.shown == {}
+
+
+def test_a_new_result_replaces_the_files_of_the_one_before_unless_it_fails(uploads):
+    with uploads.result_folder("flow") as first:
+        pass
+    with pytest.raises(StoppedError), uploads.result_folder("flow"):
+        raise StoppedError
+    assert list(uploads.folder.iterdir()) == [first]
+    with uploads.result_folder("flow") as second:
+        pass
+    assert list(uploads.folder.iterdir()) == [second]
+
+
+def compute(kind, session, progress):
+    options = {"flow": (results.HEAD, False), "coarse": (results.COARSE, False), "segmentation": (0.6,)}
+    options |= {"features": (3,), "tracks": (results.BY_DYNAMICS, 4)}
+    return getattr(results, "flow" if kind == "coarse" else kind)(session, progress, *options.get(kind, ()))
+
+
+KINDS = ("overview", "correspondence", "flow", "coarse", "segmentation", "features", "tracks")
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_every_result_tells_its_progress(tabs, with_heads, kind):
+def test_every_result_reports_progress_names_its_model_and_can_be_downloaded(with_heads, kind):
     told = []
-    with with_heads.work(kind) as work:
-        compute(tabs, kind, with_heads, work.watched(lambda *step: told.append(step)))
-    done = [step[1] for step in told]
-    assert done == sorted(done)
+    with_heads.choose_frames(7, 1)
+    html = compute(kind, with_heads, lambda *step: told.append(step))
+    assert told
     assert all(done <= total for _, done, total in told)
+    assert "Model: /some/folder." in html
+    files = set(downloads(html).values())
+    assert files
+    assert files == {path for path in with_heads.uploads.folder.rglob("*") if path.is_file()}
 
 
 @pytest.mark.parametrize(("kind", "at"), [*((kind, 1) for kind in KINDS), ("flow", 2), ("features", 2), ("tracks", 2)])
-def test_every_computation_ends_at_the_next_layer_and_leaves_no_file(tabs, with_heads, kind, at):
+def test_every_computation_ends_at_the_next_layer_and_leaves_no_file(with_heads, kind, at):
     net = stoppable(with_heads.model.net)
     told, passed = [], []
     for module in net.modules():
@@ -629,14 +689,14 @@ def test_every_computation_ends_at_the_next_layer_and_leaves_no_file(tabs, with_
 
     def begin():
         with with_heads.work(kind) as work:
-            compute(tabs, kind, with_heads, work.watched(stop))
+            compute(kind, with_heads, work.watched(stop))
             pytest.fail("it continued to its end")
 
     with pytest.raises(StoppedError):
         begin()
     assert len(told) == at
     assert passed.count(at) <= 1
-    assert films(with_heads) == {}
+    assert list(with_heads.uploads.folder.glob("*")) == []
 
 
 def test_two_users_responses_at_once_are_what_each_would_see_alone(pico, uploads, video):

@@ -12,12 +12,15 @@ import pytest
 from PIL import Image
 from served_page import CHROMIUM, FLAGS, serving
 
+from midway_hub import MidwayNetwork
+from midway_hub.analysis.tracks import Tracks
 from midway_hub.media.video.writer import write_video
 
 playwright = pytest.importorskip("playwright.sync_api", reason="driving a browser needs playwright")
 
 PATIENCE = 240_000
 RESULT = "img, video"
+WIDTH, HEIGHT = 640, 272  # of the sample clip
 
 pytestmark = [
     pytest.mark.slow,
@@ -49,7 +52,7 @@ def page(server, browser):
     asked = []
     opened.on("request", lambda request: asked.append(request.url))
     opened.goto(server[0])
-    opened.wait_for_selector("#mw-flow video")
+    opened.wait_for_selector("#mw-overview video")
     yield opened
     opened.close()
     elsewhere = [url for url in asked if urlsplit(url).scheme in ("http", "https", "ws", "wss")]
@@ -71,7 +74,7 @@ def click_at(page, kind, x, y):
     page.click(f"#mw-{kind}-source img", position={"x": x * box["width"], "y": y * box["height"]})
 
 
-def slide(page, name="Source frame"):
+def slide(page, name="Start frame"):
     page.get_by_role("slider", name=name).focus()
     page.keyboard.press("ArrowRight")
 
@@ -87,19 +90,66 @@ def open_tab(page, name):
         page.locator(".overflow-dropdown").get_by_text(name).click()
 
 
-def test_the_page_opens_on_flow_that_moves_and_shows_what_the_model_is(page):
-    plays(page, "#mw-flow")
+def test_the_page_opens_with_the_upload_box_and_the_overview_on_its_first_screen(page):
+    plays(page, "#mw-overview")
+    upload, overview = (page.locator(place).bounding_box() for place in ("#mw-upload", "#mw-overview video"))
+    assert upload["y"] + upload["height"] < overview["y"]
+    assert overview["y"] + overview["height"] < page.viewport_size["height"]
+    says(page, "#mw-overview", "Model: midway_pico_flow.")
     assert "Apache-2.0" in page.inner_text("#mw-about")
-    assert page.get_by_label("Model and its licence").input_value() == "midway_pico_flow (Apache-2.0)"
-    assert page.get_by_role("tab", name="Segmentation").count() == 0  # its classes are of synthetic scenes
+    assert page.get_by_label("Model (licence)").input_value() == "midway_pico_flow (Apache-2.0)"
+    assert page.get_by_role("tab", name="Segmentation").count() == 0  # it has no such head
+
+
+def test_by_default_every_tab_opens_with_a_result_of_midway_dinov2_that_can_be_downloaded(browser, tmp_path):
+    try:
+        MidwayNetwork.from_pretrained("midway_dinov2")  # the server is offline, and reads the cache
+    except OSError:
+        pytest.skip("facebook/dinov2-small could not be downloaded")
+    expected = {
+        "overview": {"overview.mp4", "overview.gif"},
+        "segmentation": {"segmentation.png", "labels.png", "labels.npz"},
+        "flow": {"flow.mp4", "flow.npy"},
+        "tracks": {"tracks.mp4", "tracks.csv"},
+        "correspondence": {"correspondence.png"},
+        "features": {"features.png"},
+    }
+    with serving(tmp_path, "app") as (address, _):
+        page = browser.new_page(viewport={"width": 1280, "height": 900})
+        page.set_default_timeout(PATIENCE)
+        page.goto(address)
+        for kind, names in expected.items():
+            open_tab(page, kind.capitalize())
+            page.wait_for_selector(f"#mw-{kind} a[download], #mw-{kind} [role=alert]")
+            text = page.inner_text(f"#mw-{kind}")
+            assert "Model: midway_dinov2." in text
+            assert "probably wrong" not in text
+            assert download_all(page, kind, tmp_path / "downloads") == names
+            page.screenshot(path=tmp_path / f"{kind}.png", full_page=True)
+        page.close()
+    assert np.load(tmp_path / "downloads" / "flow.npy").shape == (16, HEIGHT, WIDTH, 2)
+    assert Tracks.load(tmp_path / "downloads" / "tracks.csv").lost[-1].mean() < 0.5
+
+
+def download_all(page, kind, folder):
+    """Click every link of a result, and return the names of the files."""
+    names = set()
+    for link in page.locator(f"#mw-{kind} a[download]").all():
+        with page.expect_download() as started:
+            link.click()
+        path = folder / started.value.suggested_filename
+        started.value.save_as(path)
+        assert path.stat().st_size > 100
+        names.add(path.name)
+    return names
 
 
 def test_the_clip_plays(page):
     page.evaluate("document.querySelector('#mw-film video').play()")
     page.wait_for_function("document.querySelector('#mw-film video').currentTime > 0.2")
     facts = page.evaluate("(v => [v.videoWidth, v.videoHeight, v.duration])(document.querySelector('#mw-film video'))")
-    assert facts[:2] == [1280, 720]
-    assert facts[2] == pytest.approx(1.52, abs=0.05)
+    assert facts[:2] == [WIDTH, HEIGHT]
+    assert facts[2] == pytest.approx(10, abs=0.05)
 
 
 def peak(page, before=None):
@@ -119,13 +169,13 @@ def test_a_click_shows_responses_near_the_point_and_keys_do_the_same(page):
     for x, y in ((0.25, 0.3), (0.75, 0.7)):
         click_at(page, "correspondence", x, y)
         shown = peak(page, shown)
-        assert np.abs(np.subtract(place_of(shown), (1280 * x, 720 * y))).max() <= 130
+        assert np.abs(np.subtract(place_of(shown), (WIDTH * x, HEIGHT * y))).max() <= 65
     page.focus("#mw-correspondence-source .mw-picker")
     for _ in range(10):
         page.keyboard.press("ArrowLeft")
     page.keyboard.press("Enter")
     shown = peak(page, shown)
-    assert np.abs(np.subtract(place_of(shown), (1280 * 0.3, 360))).max() <= 130
+    assert np.abs(np.subtract(place_of(shown), (WIDTH * 0.3, HEIGHT / 2))).max() <= 65
 
 
 def test_a_broken_upload_shows_a_message_and_the_page_goes_on(page, server, tmp_path):
@@ -143,29 +193,32 @@ def test_two_pictures_are_looked_at_and_deleted_once_they_are_read(page, server,
     for name, shade in (("first.png", 80), ("second.png", 120)):
         Image.radial_gradient("L").point(lambda value, shade=shade: value // 2 + shade).save(tmp_path / name)
     page.set_input_files("#mw-upload input[type=file]", [str(tmp_path / name) for name in ("first.png", "second.png")])
-    says(page, "#mw-film", "two frames of 256×256")
+    says(page, "#mw-film", "two images of 256×256")
+    says(page, "#mw-overview", "Frames 0 to 1.")
+    open_tab(page, "Flow")
     page.wait_for_selector("#mw-flow img")
-    assert [path for path in server[1].rglob("*.png") if path.is_file()] == []
+    assert {path.name for path in server[1].rglob("*.png")} == {"flow.png"}
 
 
 def test_an_uploaded_video_is_shown_and_deleted_when_its_user_leaves(page, server, tmp_path):
     frames = [np.full((64, 96, 3), shade, np.uint8) for shade in range(0, 200, 10)]
     write_video(tmp_path / "street.mp4", frames, fps=10)
-    first = page.get_attribute("#mw-flow video", "src")
+    first = page.evaluate("document.querySelector('#mw-overview video').src")
     page.set_input_files("#mw-upload input[type=file]", str(tmp_path / "street.mp4"))
     says(page, "#mw-film", "street.mp4: 20 frames of 96×64")
     page.wait_for_function("document.querySelector('#mw-film video').readyState >= 3")
     assert page.evaluate("document.querySelector('#mw-film video').videoWidth") == 96
     page.wait_for_function(
-        "before => ![before, null].includes(document.querySelector('#mw-flow video')?.src)", arg=first
+        "before => ![before, undefined].includes(document.querySelector('#mw-overview video')?.src)", arg=first
     )
-    plays(page, "#mw-flow")
-    assert {path.name for path in _uploaded(server[1])} >= {"upload_0.mp4", "flow.mp4"}
+    plays(page, "#mw-overview")
+    assert {path.name for path in _uploaded(server[1])} >= {"upload_0.mp4", "overview.mp4"}
     page.goto("about:blank")
     deadline = time.monotonic() + 30
-    while len(_uploaded(server[1])) > 1 and time.monotonic() < deadline:
+    while len(_uploaded(server[1])) > 2 and time.monotonic() < deadline:
         time.sleep(0.2)
-    assert [path.name for path in _uploaded(server[1])] == ["flow.mp4"]  # that of the sample clip, for the next user
+    # Those of the sample clip stay for the next user.
+    assert sorted(path.name for path in _uploaded(server[1])) == ["overview.gif", "overview.mp4"]
 
 
 def test_an_upload_beyond_the_limit_shows_a_message(page, tmp_path):
@@ -186,26 +239,28 @@ def load(page, name):
 
 
 def test_what_a_model_lacks_is_said_plainly(page):
+    open_tab(page, "Flow")
     load(page, "midway_pico_untrained")
-    says(page, "#mw-warning", "UNTRAINED")
-    says(page, "#mw-flow [role=alert]", "midway_pico_untrained has no flow head. Models that have one: midway_pico")
+    says(page, "#mw-warning", "untrained")
+    says(page, "#mw-flow [role=alert]", "midway_pico_untrained has no flow head")
 
 
 def test_a_model_that_is_not_there_shows_a_message_and_the_one_before_stays(page):
     load(page, "./no/such/model.safetensors")
-    page.wait_for_selector("#mw-trouble [role=alert]")
-    assert "no/such/model" in page.inner_text("#mw-trouble")
+    says(page, "#mw-about [role=alert]", "no/such/model")
     assert "Apache-2.0" in page.inner_text("#mw-about")
 
 
 def test_tracks_play_as_a_video_and_clicked_points_replace_those_chosen(page):
     open_tab(page, "Tracks")
     shorten(page, 4)
-    says(page, "#mw-tracks", "points tracked to the last of 4 frames")
+    says(page, "#mw-tracks", "over 4 frames")
     plays(page, "#mw-tracks")
     click_at(page, "tracks", 0.4, 0.6)
-    says(page, "#mw-tracks-source", "1 points")
-    says(page, "#mw-tracks", "of 1 points tracked")
+    says(page, "#mw-tracks-source", "1 selected")
+    says(page, "#mw-tracks", "of 1.")
+    page.click("#mw-tracks-clear")
+    says(page, "#mw-tracks-source", "corners are tracked")
 
 
 def shorten(page, frames):
@@ -216,7 +271,7 @@ def shorten(page, frames):
 
 # -- long computations -------------------------------------------------------------------------------------------------
 
-TABS = {"flow": "Flow", "features": "Features", "tracks": "Tracks", "correspondence": "Correspondence"}
+KINDS = ("overview", "flow", "features", "tracks", "correspondence")
 PROGRESS = ".progress-level-inner, .progress-text"
 
 
@@ -236,10 +291,10 @@ def passes(server):
 
 
 def begin(page, kind, passes):
-    """Start a computation: by opening its tab, or, for the flow that is there at once, by another frame."""
+    """Start a computation: by opening its tab, or, for the overview that is there at once, by another frame."""
     before = passes()
-    open_tab(page, TABS[kind])
-    if kind == "flow":
+    open_tab(page, kind.capitalize())
+    if kind == "overview":
         slide(page)
     elif page.locator(f"#mw-{kind}").locator(RESULT).count():
         page.click(f"#mw-{kind}-run")
@@ -262,7 +317,7 @@ def ends(passes):
         assert time.monotonic() < deadline, "it is still being computed"
 
 
-@pytest.mark.parametrize("kind", TABS)
+@pytest.mark.parametrize("kind", KINDS)
 def test_long_work_shows_progress_and_cancel_really_ends_it(page, slow, passes, kind):
     slow(0.05)
     begin(page, kind, passes)
@@ -283,7 +338,7 @@ def test_of_many_points_the_newest_is_shown(page, slow, passes):
         time.sleep(0.1)
     slow(0)
     ends(passes)
-    page.wait_for_function("document.querySelector('#mw-correspondence').innerText.match(/peak at (7|8|9|10)\\d\\d,/)")
+    page.wait_for_function("document.querySelector('#mw-correspondence').innerText.match(/peak at 4\\d\\d,/)")
 
 
 def test_what_other_visitors_do_does_not_wait_for_long_work(page, browser, server, slow, passes):
@@ -293,7 +348,7 @@ def test_what_other_visitors_do_does_not_wait_for_long_work(page, browser, serve
     visitor = browser.new_page()
     visitor.set_default_timeout(20_000)
     visitor.goto(server[0])
-    plays(visitor, "#mw-flow")
+    plays(visitor, "#mw-overview")
     slide(visitor)
     open_tab(visitor, "Correspondence")
     says(visitor, "#mw-correspondence-source", "Frame")
@@ -309,7 +364,7 @@ def test_work_ends_when_its_browser_is_gone(browser, server, slow, passes, kind,
     page = browser.new_page()
     page.set_default_timeout(PATIENCE)
     page.goto(server[0])
-    page.wait_for_selector("#mw-flow video")
+    page.wait_for_selector("#mw-overview video")
     slow(0.05)
     begin(page, kind, passes)
     leave(page)
@@ -321,7 +376,7 @@ def test_work_ends_when_its_browser_is_gone(browser, server, slow, passes, kind,
 def test_another_frame_ends_the_work_and_starts_it_anew(page, slow, passes):
     open_tab(page, "Tracks")
     shorten(page, 4)
-    says(page, "#mw-tracks", "of 4 frames")
+    says(page, "#mw-tracks", "over 4 frames")
     first = page.get_attribute("#mw-tracks video", "src")
     slow(0.05)
     begin(page, "tracks", passes)
@@ -337,7 +392,7 @@ def test_stopping_the_server_ends_work_and_deletes_every_file(browser, tmp_path)
         page = browser.new_page()
         page.set_default_timeout(PATIENCE)
         page.goto(address)
-        page.wait_for_selector("#mw-flow video")
+        page.wait_for_selector("#mw-overview video")
         (tmp_path / "seconds").write_text("0.05")
         done = tmp_path / "passes"
         begin(page, "tracks", lambda: done.stat().st_size if done.exists() else 0)
@@ -351,8 +406,8 @@ def test_every_tab_is_shown_in_full_width_and_every_picture_is_described(server,
     page = browser.new_page(viewport={"width": width, "height": 900}, color_scheme=scheme)
     page.set_default_timeout(PATIENCE)
     page.goto(server[0])
-    for kind, tab in TABS.items():
-        open_tab(page, tab)
+    for kind in KINDS:
+        open_tab(page, kind.capitalize())
         page.locator(f"#mw-{kind}").locator(RESULT).first.wait_for()
         shot = tmp_path / f"{scheme}_{width}_{kind}.png"
         page.screenshot(path=shot, full_page=True)

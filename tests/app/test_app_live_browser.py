@@ -100,7 +100,7 @@ def is_open(film):
 
 def test_points_are_clicked_undone_and_cleared_while_it_runs(page):
     assert page.locator("#mw-live .mw-picker").count() == 2  # the network and DIS
-    assert re.search(r"[\d.]+ frames per second, \d+% of the frames dropped", page.inner_text("#mw-live"))
+    assert re.search(r"[\d.]+ frames per second, \d+% of frames dropped", page.inner_text("#mw-live"))
     for number, x in enumerate((0.5, 0.6, 0.7), start=1):
         click_at(page, x, 0.5)
         says(page, f"of {number} points tracked")
@@ -123,7 +123,7 @@ def test_who_looks_beside_the_model_is_chosen_while_it_runs(page):
     click_at(page, 0.5, 0.5)
     says(page, "of 1 points tracked")
     for choice, panels in (("none", 1), ("DIS (OpenCV)", 2)):
-        page.get_by_label("Second estimator").click()
+        page.get_by_label("Compare with").click()
         page.get_by_role("option", name=choice).click()
         page.wait_for_function(
             "count => document.querySelectorAll('#mw-live .mw-picker img[src]').length == count", arg=panels
@@ -145,9 +145,9 @@ def test_visitors_have_points_of_their_own_and_do_not_stop_each_other(page, serv
 
 
 def test_flow_is_shown_or_not(page):
-    says(page, "Saturated colours")
+    says(page, "Full colour")
     page.get_by_label("Show flow").uncheck()
-    page.wait_for_function("!document.querySelector('#mw-live').innerText.includes('Saturated colours')")
+    page.wait_for_function("!document.querySelector('#mw-live').innerText.includes('Full colour')")
 
 
 def test_what_was_seen_is_downloaded(page, tmp_path):
@@ -184,7 +184,7 @@ def test_the_source_is_let_go_of_when_it_is_stopped_and_when_the_browser_leaves(
 
 
 def test_the_browsers_own_camera_is_looked_at_and_let_go_of(page):
-    page.get_by_label("this browser's camera").check()
+    page.get_by_label("webcam", exact=True).check()
     page.click("#mw-live-start")
     colour = """() => { const image = document.querySelector('#mw-live img'), c = document.createElement('canvas');
         if (!image?.naturalWidth) return [0, 0, 0];
@@ -199,12 +199,12 @@ def test_the_browsers_own_camera_is_looked_at_and_let_go_of(page):
 
 
 def test_a_webcam_that_is_gone_is_told(page):
-    page.get_by_label("this browser's camera").check()
+    page.get_by_label("webcam", exact=True).check()
     page.click("#mw-live-start")
     page.wait_for_function("window.webcam?.active")
     says(page, "frames per second")
     page.evaluate("window.webcam.getTracks().forEach(track => track.stop())")
-    says(page, "Your camera gives no more pictures")
+    says(page, "webcam stopped")
 
 
 @pytest.mark.parametrize(("scheme", "width"), [("light", 1280), ("dark", 390)])

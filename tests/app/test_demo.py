@@ -4,48 +4,48 @@ import re
 
 import numpy as np
 import pytest
-from conftest import make_tiny_net
 from PIL import Image
 
-from midway_hub.app import figures
+from midway_hub.app import figures, overview
 from midway_hub.app.demo import run_demo
 from midway_hub.media.drawing import heat_colours, overlay_heat
 from midway_hub.media.video import open_video
 
 
+def shrink(patch):
+    patch.setattr(figures, "FILM_SIDE", 96)
+    patch.setattr(figures, "FILM_FRAMES", 3)
+    patch.setattr(figures, "INPUT_SIDE", 64)
+
+
 @pytest.fixture(scope="module")
 def page(tmp_path_factory):
-    """The demo as it runs by default, with fewer frames."""
+    """The demo as it runs by default where nothing can be downloaded, with fewer and smaller frames."""
     seen, out = [], tmp_path_factory.mktemp("demo")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(figures, "FILM_SIDE", 128)
-        patch.setattr(figures.film_numbers, "__defaults__", (3,))
-        patch.setattr(figures, "MOTION_MODEL", "midway_pico")  # which downloads nothing
-        path = run_demo(out=out, frames=2, progress=lambda *step: seen.append(step))
+        shrink(patch)
+        patch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path_factory.mktemp("empty_cache")))
+        path = run_demo(out=out, frames=2, offline=True, progress=lambda *step: seen.append(step))
     return path, seen
 
 
 @pytest.mark.whole
-def test_the_page_opens_on_flow_and_shows_every_file_it_made(page):
+def test_the_page_opens_with_the_overview_and_shows_every_file_it_made(page):
     html = page[0].read_text()
     headings = re.findall(r"<h2>([^<]*)</h2>", html)
-    assert headings == ["Optical flow", "Point tracks", "Correspondence", "Features", "Details"]
+    assert headings == ["Overview", "Optical flow", "Point tracks", "Correspondence", "Features", "Details"]
     shown = set(re.findall(r'src="([^"]+)"', html))
-    assert shown == {path.name for path in page[0].parent.iterdir()} - {"index.html"}
-    assert {"flow.mp4", "tracks.mp4", "correspondence_0.png", "features_1.png", "scale.png"} <= shown
+    assert shown == {path.name for path in page[0].parent.iterdir()} - {"index.html", "overview.gif"}
+    assert {"overview.mp4", "flow.mp4", "tracks.mp4", "correspondence_0.png", "features_1.png", "scale.png"} <= shown
     assert all('alt="' in tag for tag in re.findall(r"<img[^>]+>", html))
-    assert html.count("<video") == html.count("autoplay loop muted") == 2
+    assert html.count("<video") == html.count("autoplay loop muted") == 3
 
 
-def test_the_default_network_leaves_correspondence_to_another_where_that_can_be_had(tiny_net, tmp_path, monkeypatch):
-    assert figures.for_correspondence("mine", tiny_net) == ("mine", tiny_net)
-    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
-    name, net = figures.for_correspondence("midway_pico_fast", tiny_net, offline=True)
-    assert net is tiny_net
-    assert "the encoder of midway_dinov2_small could not be downloaded" in name
-    monkeypatch.setattr(figures, "MOTION_MODEL", "midway_pico")
-    name, net = figures.for_correspondence("midway_pico_fast", tiny_net)
-    assert net.load_report.source == f"registry name {name}" == "registry name midway_pico"
+@pytest.mark.whole
+def test_the_page_says_that_the_fallback_ran_and_what_it_lacks(page):
+    html = page[0].read_text()
+    assert re.search(r'class="warning"[^>]*>[^<]*midway_dinov2[^<]*midway_pico_flow', html)
+    assert "no segmentation head" in html
 
 
 @pytest.mark.whole
@@ -55,25 +55,39 @@ def test_the_page_needs_nothing_from_elsewhere_and_advises_no_option(page):
     assert "<script" not in html
     body = html.partition("</head>")[2]
     assert re.findall(r"(?<=\s)--\w+", body) == ["--model"]  # of the command that made it
-    assert "synthetic" not in html
     assert "untrained" not in html
 
 
 @pytest.mark.whole
-def test_untrained_weights_are_labelled_as_such(tmp_path):
-    page = run_demo(out=tmp_path, frames=2, model="midway_pico_untrained")
+def test_untrained_weights_are_labelled_as_such(tmp_path, monkeypatch):
+    shrink(monkeypatch)
+    monkeypatch.setattr(figures, "FILM_FRAMES", 1)
+    monkeypatch.setattr(figures, "corners", lambda *frames, **options: [(0.5, 0.5)])
+    page = run_demo(out=tmp_path, frames=2, draws=1, model="midway_pico_untrained")
     html = page.read_text()
-    assert "untrained random numbers" in html
+    assert "This model is untrained" in html
     assert "<h2>Optical flow</h2>" not in html  # it has no flow head
 
 
 @pytest.mark.whole
-def test_classes_of_real_scenes_are_shown(tmp_path, monkeypatch):
-    classes = {"classes": ("road", "sky"), "palette": ((128, 64, 128), (70, 130, 180))}
-    make_tiny_net(segmentation_head=classes).save_pretrained(tmp_path / "net")
-    html = run_demo(out=tmp_path / "out", frames=2, model=str(tmp_path / "net")).read_text()
-    assert "<h2>Segmentation</h2>" in html
-    assert 'alt="road' in html or 'alt="sky' in html
+def test_by_default_midway_dinov2_finds_the_man_and_the_cars_of_the_sample_clip(tmp_path, monkeypatch):
+    monkeypatch.setattr(figures, "FILM_SIDE", 168)
+    monkeypatch.setattr(figures, "FILM_FRAMES", 1)
+    monkeypatch.setattr(figures, "INPUT_SIDE", 56)
+    drawn, names = [], []
+    write = overview.write_overview
+    monkeypatch.setattr(overview, "write_overview", lambda *args, **kw: drawn.append(args[0]) or write(*args, **kw))
+    html = run_demo(out=tmp_path, frames=2, draws=1, loaded=names.append).read_text()
+    if names != ["midway_dinov2"]:
+        pytest.skip("facebook/dinov2-small could not be downloaded")
+
+    assert "Model: midway_dinov2" in html
+    assert re.findall(r"<h2>([^<]*)</h2>", html)[:4] == ["Overview", "Segmentation", "Optical flow", "Point tracks"]
+    (predictions,) = drawn
+    classes = {predictions.segmentation.names[label] for label in np.unique(predictions.segmentation.labels)}
+    assert {"person", "vehicle"} <= classes
+    assert predictions.flow.reliable.all()
+    assert predictions.tracks.visible[-1].mean() > 0.7
 
 
 @pytest.mark.whole
@@ -86,7 +100,7 @@ def test_the_page_says_what_ran_on_what(page):
 
 @pytest.mark.whole
 def test_progress_is_told_to_its_end(page):
-    assert {("flow", 3, 3), ("tracks", 3, 3), ("features", 2, 2), ("heatmaps", 24, 24)} <= set(page[1])
+    assert {("flow", 3, 3), ("track", 4, 4), ("features", 2, 2), ("heatmaps", 24, 24)} <= set(page[1])
 
 
 @pytest.mark.whole

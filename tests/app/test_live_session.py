@@ -72,7 +72,7 @@ def test_who_left_while_the_source_was_opened_does_not_hold_it():
         session.leave()
         return source
 
-    with pytest.raises(RuntimeError, match="the page was left"):
+    with pytest.raises(RuntimeError, match="closed"):
         session.start(opened, watchers(), flow=True)
     assert source.take() is None
     assert looking() == []

@@ -1,0 +1,205 @@
+"""The animation that the demo and the web app open with: segmentation, optical flow and tracks side by side."""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+from PIL import Image, ImageDraw, ImageFont
+
+from midway_hub import api
+from midway_hub.analysis.tracks import TrackedFrame
+from midway_hub.app import figures
+from midway_hub.app.clips import Clip
+from midway_hub.apply.tracks import TrackLook
+from midway_hub.apply.writing import Progress, no_progress
+from midway_hub.media.drawing import INK, PAPER, inset, stacked, strip
+from midway_hub.media.flow import flow_picture, flow_wheel
+from midway_hub.media.labels import overlay_labels
+from midway_hub.media.video.writer import write_video
+from midway_hub.models.network import MidwayNetwork
+
+VIDEO_NAME = "overview.mp4"
+GIF_NAME = "overview.gif"
+
+KEYFRAMES = 4  # frames from one pass of the segmentation to the next; flow fills in those between
+GRID_POINTS = 100  # approximate number of tracked points
+TRAIL = 8  # frames
+
+PANEL_BOX = (432, 360)  # width and height in pixels that a frame is scaled to fit
+MIN_PANEL_WIDTH = 280  # pixels that titles and legends need
+WHEEL_SIDE = 72  # pixels of the colour wheel
+FONT_SIZE = 14  # pixels
+LINE_HEIGHT = 20  # pixels
+MAX_CLASSES = 10  # in the legend
+MIN_CLASS_SHARE = 0.005  # of all pixels, for a class to be in the legend
+
+Colour = tuple[int, int, int]
+LegendEntry = tuple[str, Colour | None]  # text, and the colour of the box in front of it
+
+
+@dataclass(frozen=True)
+class Predictions:
+    """What a network predicts for part of a clip; a result is None if the network lacks the part for it.
+
+    Attributes:
+        clip: The clip.
+        numbers: The numbers of the frames in the clip.
+        frames: These frames, downscaled; the results are in their pixels.
+    """
+
+    clip: Clip
+    numbers: range
+    frames: list[Image.Image]
+    segmentation: api.SegmentationResult | None
+    flow: api.FlowResult | None
+    tracks: api.TrackResult | None
+
+
+def has_overview(net: MidwayNetwork) -> bool:
+    """Return whether a network has a part for at least one of the panels."""
+    return figures.has_real_classes(net) or net.has_flow_head or net.config.dynamics
+
+
+def predict(net: MidwayNetwork, clip: Clip, numbers: range, progress: Progress = no_progress) -> Predictions:
+    """Run segmentation, optical flow and tracking on the frames of a clip that have these numbers."""
+    frames = [figures.reduced(frame) for frame in clip.frames(numbers)]
+    segmentation = None
+    if figures.has_real_classes(net):
+        segmentation = api.segment(frames, model=net, keyframes=KEYFRAMES, progress=progress)
+
+    flow = None
+    tracks = None
+    if net.has_flow_head:
+        flow = api.flow(frames, model=net, progress=progress)
+        width, height = frames[0].size
+        points_per_row = min(width, math.ceil(math.sqrt(GRID_POINTS * width / height)))
+        tracks = api.track(frames, points_per_row, model=net, progress=progress)
+    elif net.config.dynamics:
+        # The dynamics take a pass per point, so only a few corners are tracked.
+        corners = figures.to_pixels(figures.corners(*frames[:2]), frames[0].size)
+        tracks = api.track(frames, corners, model=net, progress=progress)
+    return Predictions(clip, numbers, frames, segmentation, flow, tracks)
+
+
+def write_overview(predictions: Predictions, folder: Path, *, model: str) -> tuple[Path, Path]:
+    """Draw the predictions side by side with their legends, and write the animation as an MP4 and as a GIF.
+
+    Args:
+        predictions: At least one of its results must be present.
+        folder: An existing folder.
+        model: The name that is written below the panels.
+
+    Returns:
+        The paths of the MP4 and the GIF.
+    """
+    # The last frame has no flow and is left out, unless there is only one pair: then both frames show its flow.
+    frames = predictions.frames[: max(2, len(predictions.frames) - 1)]
+    size = _panel_size(frames[0].size)
+    width = max(size[0], MIN_PANEL_WIDTH)
+
+    columns: dict[str, list[Image.Image]] = {}
+    if predictions.segmentation is not None:
+        columns["Segmentation"] = _segmentation_panels(predictions.segmentation, frames, size, width)
+    if predictions.flow is not None:
+        columns["Optical flow"] = _flow_panels(predictions.flow, frames, size, width)
+    if predictions.tracks is not None:
+        columns["Point tracks"] = _track_panels(predictions.tracks, frames, size, width)
+
+    rows = [strip([*zip(columns, panels, strict=True)], width=width) for panels in zip(*columns.values(), strict=True)]
+    footer = _legend([(f"Model: {model}", None)], rows[0].width)
+    images = [np.asarray(stacked([row, footer], gap=0)) for row in rows]
+
+    times = predictions.clip.times
+    seconds = max(figures.MIN_SECONDS, times[predictions.numbers[-1]] - times[predictions.numbers[0]])
+    paths = (folder / VIDEO_NAME, folder / GIF_NAME)
+    for path in paths:
+        write_video(path, images, fps=len(images) / seconds)
+    return paths
+
+
+def describe(predictions: Predictions) -> str:
+    """Return sentences on which frames are shown, which panels are missing, and flow that is unreliable."""
+    numbers = predictions.numbers
+    step = f", in steps of {numbers.step}" if numbers.step > 1 else ""
+    sentences = [f"Frames {numbers[0]} to {numbers[-1]}{step}."]
+    if predictions.segmentation is None:
+        sentences.append("This model has no segmentation head for real scenes.")
+    if predictions.flow is None:
+        sentences.append("This model has no flow head.")
+    else:
+        sentences.append(figures.unreliable_note(predictions.flow.reliable))
+    return " ".join(sentences).strip()
+
+
+# -- panels ------------------------------------------------------------------------------------------------------------
+def _segmentation_panels(
+    result: api.SegmentationResult, frames: Sequence[Image.Image], size: tuple[int, int], width: int
+) -> list[Image.Image]:
+    labels = np.asarray(result.labels)
+    shares = np.bincount(labels.ravel(), minlength=len(result.names))[: len(result.names)] / labels.size
+    largest = np.argsort(-shares, kind="stable")[:MAX_CLASSES].tolist()
+    entries = [(result.names[label], result.palette[label]) for label in largest if shares[label] >= MIN_CLASS_SHARE]
+    legend = _legend(entries, width)
+    overlays = (overlay_labels(frame, each, result.palette) for frame, each in zip(frames, labels, strict=False))
+    return [_panel(overlay.resize(size), legend) for overlay in overlays]
+
+
+def _flow_panels(
+    result: api.FlowResult, frames: Sequence[Image.Image], size: tuple[int, int], width: int
+) -> list[Image.Image]:
+    scale = figures.colour_scale(result.flow, result.reliable)
+    wheel = flow_wheel(scale, size=WHEEL_SIDE)
+    panels = []
+    for position in range(len(frames)):
+        pair = min(position, len(result.flow) - 1)
+        image = inset(flow_picture(result.flow[pair], largest=scale).resize(size), wheel)
+        text = "hue: direction, saturation: speed" if result.reliable[pair] else "unreliable: cut or fast motion"
+        panels.append(_panel(image, _legend([(text, None)], width)))
+    return panels
+
+
+def _track_panels(
+    result: api.TrackResult, frames: Sequence[Image.Image], size: tuple[int, int], width: int
+) -> list[Image.Image]:
+    style = TrackLook(trail=TRAIL, numbers=False)
+    points = (result.tracks + 0.5) * np.divide(size, frames[0].size) - 0.5
+    steps: list[TrackedFrame] = []
+    panels = []
+    for position, frame in enumerate(frames):
+        visible = result.visible[position]
+        steps.append(TrackedFrame(position, points[position], result.confidence[position], ~visible))
+        image = style.picture(np.asarray(frame.resize(size)), steps).crop((0, 0, *size))  # without its own caption
+        legend = _legend([(f"{visible.sum()} of {len(visible)} points visible", None)], width)
+        panels.append(_panel(image, legend))
+    return panels
+
+
+def _panel_size(frame: tuple[int, int]) -> tuple[int, int]:
+    scale = min(PANEL_BOX[0] / frame[0], PANEL_BOX[1] / frame[1])
+    return max(1, round(frame[0] * scale)), max(1, round(frame[1] * scale))
+
+
+def _panel(image: Image.Image, legend: Image.Image) -> Image.Image:
+    return stacked([image, legend], gap=4)
+
+
+def _legend(entries: Sequence[LegendEntry], width: int) -> Image.Image:
+    """Draw entries from left to right, in as many lines of `width` pixels as they need."""
+    font = ImageFont.load_default(size=FONT_SIZE)
+    legend = Image.new("RGB", (width, LINE_HEIGHT * max(1, len(entries))), PAPER)
+    draw = ImageDraw.Draw(legend)
+    left = 0.0
+    top = 0
+    for text, colour in entries:
+        indent = 2 if colour is None else LINE_HEIGHT
+        length = indent + font.getlength(text)
+        if left and left + length > width:
+            left = 0
+            top += LINE_HEIGHT
+        if colour is not None:
+            draw.rectangle([left + 2, top + 3, left + LINE_HEIGHT - 5, top + LINE_HEIGHT - 4], tuple(colour), INK)
+        draw.text((left + indent, top + LINE_HEIGHT / 2), text, fill=INK, font=font, anchor="lm")
+        left += length + FONT_SIZE / 2
+    return legend.crop((0, 0, width, top + LINE_HEIGHT))
