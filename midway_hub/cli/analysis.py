@@ -129,6 +129,8 @@ def pca(
     from midway_hub.media.finding import files_in
     from midway_hub.media.video.writer import VIDEO_ENDINGS
 
+    if out is None:
+        opt.check_last_input(inputs)
     paths = opt.fetched(inputs)
     clip = None
     images: list[Path] = []

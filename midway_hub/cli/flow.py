@@ -131,6 +131,8 @@ def flow(
     from midway_hub.apply.flow_folder import recorded_request
 
     # Decide what is read and written.
+    if out is None:
+        opt.check_last_input(inputs)
     sources = find_flow_sources(opt.fetched(inputs))
     clip = sources[0].clip
     several = len(sources) > 1 or len(sources[0].pairs) > 1
@@ -170,6 +172,8 @@ def flow(
         "overlap": overlap,
     }
     if iterations is not None:
+        if iterations < 1:
+            raise ValueError(f"--iterations must be at least 1, got {iterations}")
         estimation["updates"] = iterations
     if bidirectional:
         estimation["both"] = True

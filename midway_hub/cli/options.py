@@ -227,6 +227,13 @@ def points_of(text: str) -> list[tuple[float, float]]:
         raise ValueError(f"--points must be X,Y;X,Y in pixels, such as '120,80;300,95'; got {text!r}") from None
 
 
+def check_last_input(inputs: list[str]) -> None:
+    """Refuse a missing file after other inputs, which is usually an output that was given without -o."""
+    last = inputs[-1]
+    if len(inputs) > 1 and "://" not in last and not Path(last).expanduser().exists():
+        raise FileNotFoundError(f"there is no file {last}; check the path, or write -o {last} if it is the output")
+
+
 def best_dtype(device: str | None, *, task: str | None = None) -> str:
     """Return the name of the precision that `--dtype best` stands for."""
     from midway_hub.models.devices import choose_device

@@ -72,6 +72,8 @@ def segment(
     }
 
     # Decide what is read and written. A folder of images that is written to a video is a clip of frames.
+    if out is None:
+        opt.check_last_input(inputs)
     inputs = opt.fetched(inputs)
     sources = find_sources(inputs).items
     if out is None:
@@ -145,7 +147,8 @@ def propagate(
 ) -> None:
     """Propagate object masks from one frame through a video.
 
-    This is semi-supervised video object segmentation by nearest neighbours in feature space.
+    This is semi-supervised video object segmentation by nearest neighbours in feature space. On a CPU it takes seconds
+    per frame; --size 224 is about three times faster, with coarser masks.
 
     Examples:
       midway-hub propagate clip.mp4 --labels first.png

@@ -12,6 +12,7 @@ from midway_hub.cli.results import show
 from midway_hub.registry import FLOW_MODEL
 
 METHOD_PANEL = "Tracking method"
+COORDINATE_SUFFIXES = (".csv", ".npz", ".json")
 
 
 def track(
@@ -117,6 +118,8 @@ def track(
 
     if out is None and tracks is None:
         out = Path("tracks.mp4")
+    if out is not None and out.suffix.lower() in COORDINATE_SUFFIXES:
+        raise ValueError(f"-o is the video of the tracks; to write coordinates, use --tracks {out}")
     check_places([text for text in points or () if _is_file(text)], (out, tracks))
     queries, query_frames = _queries(points, query_frame) if points else (None, [query_frame])
     side = opt.short_side(size)
