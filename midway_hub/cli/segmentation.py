@@ -1,6 +1,7 @@
 """The `segment`, `propagate` and `segment-motion` commands."""
 
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -10,7 +11,9 @@ from midway_hub import _console as console
 from midway_hub.analysis.propagation_protocols import DEFAULT_PROTOCOL, FrameSize, adjusted, find_protocol
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
-from midway_hub.registry import DEFAULT_MODEL, MOTION_SEGMENTER
+from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL, MOTION_SEGMENTER, get_entry, list_models
+
+CLASSES_PANEL = "Your own classes"
 
 Opacity = Annotated[float, Option(help="Opacity of the overlay, from 0 to 1.", rich_help_panel=opt.OUTPUT_PANEL)]
 
@@ -24,7 +27,39 @@ def segment(
             default="segmentation.png, segmentation.mp4 or segmentation/",
         ),
     ] = None,
-    model: opt.BestModel = None,
+    model: opt.BestEncoder = None,
+    examples: Annotated[
+        Path | None,
+        Option(
+            help="Learn your own classes from a few labelled images: a folder with images/NAME.jpg, labels/NAME.png "
+            "(label maps or colour masks) and optionally classes.txt (one name per line).",
+            metavar="FOLDER",
+            rich_help_panel=CLASSES_PANEL,
+        ),
+    ] = None,
+    save_head: Annotated[
+        Path | None,
+        Option(help="Save the head fitted to --examples, for --head.", metavar="FOLDER", rich_help_panel=CLASSES_PANEL),
+    ] = None,
+    head: Annotated[
+        str | None,
+        Option(
+            help="Use this segmentation head: a folder, a registry name or a Hub repository. It must have been trained "
+            "on the encoder of --model.",
+            metavar="NAME",
+            rich_help_panel=CLASSES_PANEL,
+        ),
+    ] = None,
+    keyframes: Annotated[
+        int | None,
+        Option(
+            min=1,
+            max=opt.MAX_COUNT,
+            help="For videos: run the encoder on every N-th frame and at cuts, and propagate the result by optical "
+            "flow. 1 segments every frame.",
+            show_default="automatic",
+        ),
+    ] = None,
     slide: opt.SlideText = "default",
     labels: Annotated[
         Path | None,
@@ -39,7 +74,7 @@ def segment(
     ] = False,
     legend: opt.Legend = True,
     overwrite: opt.Overwrite = False,
-    size: opt.Size = None,
+    size: Annotated[str | None, opt.size_option(f"{opt.ORIGINAL}; at most 540 for {BEST_MODEL} and --examples")] = None,
     *,
     frames: opt.Frames,
     runtime: opt.FastRuntime,
@@ -47,12 +82,14 @@ def segment(
 ) -> None:
     """Label every pixel of images and videos with its class.
 
-    With a folder as output, run the command again to resume. Without --model, it continues with the model that the
-    folder was started with.
+    The default model predicts the 27 groups of COCO-Stuff, such as person, vehicle and sky. With a folder as output,
+    run the command again to resume. Without --model, it continues with the model that the folder was started with.
 
     Examples:
       midway-hub segment street.jpg
       midway-hub segment clip.mp4 -o overlay.mp4 --labels labels/
+      midway-hub segment clip.mp4 --examples labelled/ --save-head my_head
+      midway-hub segment other.mp4 --head my_head
     """
     from midway_hub.apply import (
         LabelLook,
@@ -64,10 +101,14 @@ def segment(
     )
     from midway_hub.media.video.writer import VIDEO_ENDINGS
 
+    if examples is not None and head is not None:
+        raise ValueError(f"--examples fits a new head and --head loads one; remove either {examples} or {head}")
+    if save_head is not None and examples is None:
+        raise ValueError(f"--save-head {save_head} saves a head fitted to labelled images; add --examples FOLDER")
     options: dict[str, Any] = {
         "labels_out": labels,
         "look": LabelLook(opacity=opacity, legend=legend, beside=side_by_side),
-        "size": opt.short_side(size),
+        "size": None if size is None else opt.short_side(size) or opt.ORIGINAL,
         "slide": opt.slide_of(slide),
     }
 
@@ -86,29 +127,47 @@ def segment(
     if len(sources) != 1 and not to_folder:
         raise ValueError(f"-o {out} is one file, but there are {len(sources)} inputs; use a folder: -o {out.stem}")
 
-    resumed = _load_recorded(runtime, out) if model is None and to_folder and not overwrite else None
-    name, net = resumed or runtime.load_or_default(model, fallback=DEFAULT_MODEL)
+    # Load the model, and give it the user's classes.
+    resumes = model is None and examples is None and head is None and to_folder and not overwrite
+    eager = replace(runtime, compiled=False)  # compiled below, together with the new head
+    resumed = _load_recorded(eager, out) if resumes else None
+    name, net = resumed or eager.load_or_default(model, fallback=DEFAULT_MODEL)
+    used = {"model": name}
+    if examples is not None:
+        net = _fit_head(net, examples, save=save_head)
+        used["head"] = f"fitted to {examples}" if save_head is None else str(save_head)
+    elif head is not None:
+        with console.download_lines():
+            net.attach_head(head, task="segmentation", local_files_only=runtime.offline)
+        used["head"] = head
+    if runtime.compiled:
+        net.compile()
 
     with console.step_bars() as bars:
-        reading: dict[str, Any] = {**vars(frames), "progress": bars}
+        reading: dict[str, Any] = {**vars(frames), "keyframes": keyframes, "progress": bars}
         if to_folder:
             facts = write_label_folder(net, sources, out, overwrite=overwrite, **reading, **options).facts()
         elif sources[0].kind == "image":
             facts = write_image_labels(net, sources[0].paths[0], out, stretch=frames.stretch, **options)
         else:
             facts = write_video_labels(net, sources[0].paths[0], out, **reading, **options)
-    show({"model": name, **facts}, as_json=as_json)
+    show({**used, **facts}, as_json=as_json)
+
+
+def _fit_head(net: Any, examples: Path, *, save: Path | None) -> Any:
+    """Return a copy of a network with a segmentation head fitted to labelled images."""
+    from midway_hub.segmentation import fit_examples
+
+    with console.step_bars() as bars:
+        return fit_examples(net, examples, save=save, progress=partial(bars, "examples"))
 
 
 def _load_recorded(runtime: opt.Runtime, folder: Path) -> tuple[str, Any] | None:
     """Return the name and network of the bundled checkpoint that a folder of overlays was started with, if any."""
-    from midway_hub.apply.label_folder import RECORD
-    from midway_hub.media.files import read_json
-    from midway_hub.registry import get_entry, list_models
+    from midway_hub.apply.label_folder import recorded_request
 
-    try:
-        digest = read_json(folder / RECORD, keys=("request",))["request"]["network_sha256"]
-    except (OSError, ValueError, TypeError, KeyError):  # a new folder, or a damaged record, which writing reports
+    digest = recorded_request(folder).get("network_sha256")
+    if digest is None:
         return None
     candidates = [name for name in list_models(task="segmentation") if get_entry(name).bundled]
     return runtime.load_matching(digest, candidates)

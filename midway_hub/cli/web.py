@@ -10,7 +10,6 @@ from typer import Argument, Option
 from midway_hub import _console as console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
-from midway_hub.registry import FLOW_MODEL
 
 if TYPE_CHECKING:
     from midway_hub.app.session import PageOptions
@@ -43,10 +42,20 @@ def demo(
     from midway_hub.apply import choose_device
 
     device = str(choose_device(runtime.device))
-    model = model or FLOW_MODEL
+    names: list[str] = []
     with console.step_bars() as progress:
-        page = run_demo(video, out=out, model=model, device=device, frames=frames, progress=progress)
-    show({"model": model, "open": str(page.absolute())}, as_json=as_json)
+        page = run_demo(
+            video,
+            out=out,
+            model=model,
+            device=device,
+            offline=runtime.offline,
+            frames=frames,
+            progress=progress,
+            loaded=names.append,
+            warn=console.warning,
+        )
+    show({"model": names[0], "open": str(page.absolute())}, as_json=as_json)
 
 
 def app(
@@ -77,7 +86,7 @@ def app(
         if value <= 0:
             raise ValueError(f"{name} must be above 0, got {value:g}")
     options = PageOptions(
-        model=model or FLOW_MODEL,
+        model=model,
         device=choose_device(runtime.device),
         offline=runtime.offline,
         any_model=is_loopback(host) and not share,
@@ -91,9 +100,11 @@ def serve_app(options: PageOptions, **server_options: Any) -> None:
     from midway_hub.app.server import serve
 
     def ready(address: str, public: str | None) -> None:
-        console.say(f"open {address} (model {options.model}; press Ctrl+C to stop)")
+        console.say(f"open {address} (press Ctrl+C to stop)")
         if public:
             console.say(f"public link: {public}")
 
-    serve(options, ready=ready, **server_options)
+    serve(
+        options, ready=ready, loaded=lambda name: console.say(f"model {name}"), warn=console.warning, **server_options
+    )
     console.say("stopped")

@@ -1,21 +1,26 @@
-"""Which checkpoint `flow` takes where none is named."""
+"""Which model a command uses and where it writes if neither is named."""
 
 import json
+from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
+from user_files import write_user_files
 
+from midway_hub import MidwayNetwork
 from midway_hub.cli import app
-from midway_hub.registry import FLOW_MODEL, offline_flow_models
-from midway_hub.samples import sample_clip
+from midway_hub.hub.connection import WeightsError
+from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL, FLOW_MODEL, offline_flow_models
 
 OTHERS = [name for name in offline_flow_models() if name != FLOW_MODEL]
 
 
 @pytest.mark.parametrize("other", OTHERS)
 def test_a_folder_goes_on_with_the_checkpoint_that_began_it(tmp_path, other):
+    frames = write_user_files(tmp_path) / "frames"
+
     def flow(*options):
-        arguments = ["flow", str(sample_clip()), "-o", str(tmp_path), "--every", "125", "--size", "64", "--json"]
+        arguments = ["flow", str(frames), "-o", str(tmp_path / "out"), "--every", "3", "--json"]
         ran = CliRunner().invoke(app, [*arguments, *options])
         return "refused" if ran.exit_code else json.loads(ran.stdout)["pairs"]
 
@@ -24,3 +29,63 @@ def test_a_folder_goes_on_with_the_checkpoint_that_began_it(tmp_path, other):
     assert flow("-m", FLOW_MODEL) == "refused"
     assert flow("--overwrite") == 1
     assert flow("-m", FLOW_MODEL) == 0
+
+
+@pytest.fixture
+def requested(tmp_path, monkeypatch):
+    """Work in a folder of files, where the best model cannot be downloaded; returns the names that are asked for."""
+    monkeypatch.chdir(write_user_files(tmp_path))
+    names, load = [], MidwayNetwork.from_pretrained
+
+    def load_offline(name, **options):
+        names.append(name)
+        if name == BEST_MODEL:
+            raise WeightsError("no connection")
+        return load(name, **options)
+
+    monkeypatch.setattr(MidwayNetwork, "from_pretrained", load_offline)
+    return names
+
+
+def run(line):
+    ran = CliRunner().invoke(app, [*line.split(), "--json"])
+    assert ran.exit_code == 0, ran.stderr
+    return json.loads(ran.stdout), ran.stderr
+
+
+@pytest.mark.parametrize(
+    ("line", "fallback", "out"),
+    [
+        ("segment a.png", DEFAULT_MODEL, "segmentation.png"),
+        ("pca clip.mp4 --every 3", DEFAULT_MODEL, "pca.mp4"),
+        ("perturb a.png b.png --at 9,9 --draws 1", DEFAULT_MODEL, "perturbation.png"),
+        ("propagate frames --labels mask.png --size original", DEFAULT_MODEL, "propagation.mp4"),
+        ("track frames --grid 2 --size original --every 3", FLOW_MODEL, "tracks.mp4"),
+    ],
+)
+def test_the_best_model_is_the_default_and_offline_the_former_one(requested, line, fallback, out):
+    facts, notes = run(line)
+    assert requested[:2] == [BEST_MODEL, fallback]
+    assert (facts["model"], facts["out"]) == (fallback, out)
+    assert Path(out).is_file()
+    assert fallback in notes
+
+
+def test_a_named_model_is_never_replaced(requested):
+    assert CliRunner().invoke(app, ["segment", "a.png", "-m", BEST_MODEL]).exit_code == 1
+    assert requested == [BEST_MODEL]
+
+
+@pytest.mark.parametrize("line", ["features a.png", "motion a.png b.png"])
+def test_extraction_keeps_its_model_and_names_the_better_one(requested, line):
+    facts, notes = run(line)
+    assert (facts["model"], requested) == (DEFAULT_MODEL, [DEFAULT_MODEL])
+    assert BEST_MODEL in notes
+    assert BEST_MODEL not in run(f"{line} -m {DEFAULT_MODEL}")[1]
+
+
+@pytest.mark.parametrize("line", ["segment a.png b.png", "index frames --length 0.04 --frame-interval 0.04"])
+def test_other_folders_continue_with_their_model_too(requested, line):
+    run(f"{line} -m midway_pico_synthetic")
+    assert run(line)[0]["model"] == "midway_pico_synthetic"
+    assert BEST_MODEL not in requested

@@ -1,0 +1,68 @@
+"""Options agree across commands, earlier spellings keep working, and the help's examples are valid."""
+
+import inspect
+import shlex
+
+import pytest
+from typer.main import get_group
+from typer.testing import CliRunner
+
+from midway_hub.cli import app
+from midway_hub.cli.options import short_side
+
+COMMANDS = get_group(app).commands
+
+
+def parsed(line):
+    name, *arguments = shlex.split(line)
+    return COMMANDS[name].make_context(name, arguments).params
+
+
+@pytest.mark.parametrize(
+    ("line", "old", "new"),
+    [
+        ("flow a.mp4 {}", "--both", "--bidirectional"),
+        ("flow a.mp4 {} 3", "--updates", "--iterations"),
+        ("flow a.mp4 {} 3", "--scale", "--max-flow"),
+        ("flow a.mp4 {} a.png", "--picture", "--preview"),
+        ("curate index --keep 0.5 {} a.png", "--picture", "--preview"),
+        ("track a.mp4 {} 2", "--occluded-beyond", "--occlusion-threshold"),
+        ("track a.mp4 {} 2", "--top", "--top-k"),
+        ("index a.mp4 {} 1", "--apart", "--frame-interval"),
+        ("audit net {} 9", "--worlds", "--scenes"),
+        ("adapt-flow a.mp4 {} 9", "--smooth", "--smoothness"),
+    ],
+)
+def test_an_earlier_spelling_works_and_is_hidden(line, old, new):
+    shown = (
+        CliRunner().invoke(app, [line.split()[0], "--help"], env={"COLUMNS": "200"}).stdout.replace(",", " ").split()
+    )
+    assert new in shown
+    assert old not in shown
+    assert parsed(line.format(old)) == parsed(line.format(new))
+
+
+def test_every_spelling_of_the_original_size_turns_resizing_off():
+    assert [short_side(text, default=224) for text in ("original", "own", "0", "64", None)] == [
+        None,
+        None,
+        None,
+        64,
+        224,
+    ]
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_a_command_needs_no_output_and_has_examples_that_parse(name):
+    assert [each.name for each in COMMANDS[name].params if each.required and "-o" in each.opts] == []
+    examples = inspect.cleandoc(COMMANDS[name].help).partition("Examples:\n")[2].splitlines()
+    assert examples[0].split()[:2] == ["midway-hub", name]
+    for example in examples:
+        parsed(example.strip().removeprefix("midway-hub "))  # raises a usage error
+
+
+def test_the_list_of_commands_starts_with_the_main_ones_and_shows_an_example_of_each():
+    shown = CliRunner().invoke(app, ["--help"], env={"COLUMNS": "200"}).stdout
+    examples = [line.split("$ midway-hub ")[1].split()[0] for line in shown.splitlines() if "$ midway-hub " in line]
+    assert examples[:5] == ["demo", "app", "flow", "segment", "track"]
+    assert sorted(examples) == sorted(COMMANDS)
