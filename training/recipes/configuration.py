@@ -59,7 +59,7 @@ class Configuration(Settings):
         if (self.epochs is None) == (self.steps is None):
             raise ValueError(
                 f"set exactly one of epochs and steps, got epochs={self.epochs} and steps={self.steps}; set the other "
-                "to null"
+                "to null, e.g. steps=null"
             )
         return self
 

@@ -355,7 +355,8 @@ def _line(kept: int, fresh: Mapping[str, str]) -> str:
     for name, why in fresh.items():
         reasons.setdefault(why, []).append(name)
     if not kept and len(reasons) == 1:
-        return f"all {len(fresh)} tensors start from scratch: {next(iter(reasons))}"
+        subject = "its tensor starts" if len(fresh) == 1 else f"all {len(fresh)} tensors start"
+        return f"{subject} from scratch: {next(iter(reasons))}"
     told = "; ".join(f"{some_of(names, 3)} ({why})" for why, names in reasons.items())
     return f"{kept} tensors loaded from the checkpoint, {len(fresh)} start from scratch: {told}"
 
