@@ -19,6 +19,7 @@ from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.processing.geometry import place
 
+FLOW_SCALE = 0.5  # of the size that frames are tracked at; flow only proposes, and alignment gives the precision
 MIN_FLOW_SIDE = 64  # pixels; frames are not reduced below this for flow
 
 
@@ -78,7 +79,7 @@ class FlowTracker:
     Args:
         net: A network with a flow head.
         size: Short side in pixels that frames are tracked at; None: the original size, which is most accurate. Unless
-            it is None, a head that is not lightweight estimates flow at half of it.
+            it is None, flow is estimated at half of it.
         encoder: Its features identify the points; default: the network's own, see `pretrained_encoder`.
         when_lost: As for `TrackOptions`.
     """
@@ -95,7 +96,7 @@ class FlowTracker:
         self.net = net
         self.encoder = pretrained_encoder(net) if encoder is None else encoder
         self.when_lost = when_lost
-        self._flow = StreamingFlow(net, scale=1.0 if size is None or net.flow_head.lightweight else 0.5)
+        self._flow = StreamingFlow(net, scale=1.0 if size is None else FLOW_SCALE)
         self._processor = MidwayImageProcessor().with_short_side(size, multiple=1)
         self._normaliser = MidwayImageProcessor(multiple=1)
         self._size = size

@@ -6,23 +6,51 @@ from typing import Self
 import torch
 from torch import Tensor
 
-from midway_hub.analysis.patch_matching import RADIUS, cell_centres, compare, inside, patches, sample
+from midway_hub.analysis.patch_matching import NOISE, RADIUS, cell_centres, compare, inside, patches, sample
 
 PROBES = 256  # about as many patches per frame test the flow
-VERIFIED = 0.7  # distinctive similarity of a probe's two ends that confirms its flow
+MIN_PROBES = 16  # that a change of exposure is estimated from
+VERIFIED = 0.7  # similarity of a probe's two ends that confirms its flow
 CONTINUOUS = 0.4  # mean correlation of the textured probes below which there is a cut or a blank frame
 REACH = 24.0  # pixels of distance to a probe that count like one pixel of difference in motion
+
+
+@dataclass(frozen=True)
+class ExposureChange:
+    """A change of brightness or contrast over the whole frame, as in a fade."""
+
+    gain: Tensor  # scalar
+    offset: Tensor  # (C,)
+
+    @classmethod
+    def fit(cls, before: Tensor, after: Tensor) -> Self | None:
+        """Fit a robust line (Theil-Sen) to colours (K, C) of the same surfaces; None if it explains too little."""
+        if len(before) < MIN_PROBES:
+            return None
+        half = len(before) // 2
+        gain = ((after - after.roll(half, 0)) / (before - before.roll(half, 0))).nanmedian()
+        offset = (after - gain * before).median(0).values
+
+        # Changes add up over a video, so one that is mostly noise must not be applied.
+        residual = (after - gain * before - offset).abs().median()
+        is_significant = gain > 0 and residual < (after - before).abs().median() / 2
+        return cls(gain, offset) if is_significant else None
+
+    def __call__(self, images: Tensor) -> Tensor:
+        """Return images (B, C, H, W) as they appear after the change."""
+        return self.gain * images + self.offset[:, None, None]
 
 
 @dataclass(frozen=True)
 class FrameMotion:
     """The flow from one frame to another, and the positions at which their pixels confirm it."""
 
-    source: Tensor  # (1, C, H, W), normalised
+    source: Tensor  # (1, C, H, W), normalised, with the exposure of the target
     target: Tensor  # (1, C, H, W)
     flow: Tensor  # (1, 2, h, w) of any resolution, in pixels of the frames
     anchors: Tensor  # (K, 2), textured positions of the source whose flow is confirmed
     continuity: float  # about 1 if the flow explains the target, about 0 if the frames are unrelated or blank
+    exposure: ExposureChange | None = None
 
     @classmethod
     def measure(cls, source: Tensor, target: Tensor, flow: Tensor | None) -> Self:
@@ -37,12 +65,20 @@ class FrameMotion:
         step = (height * width / PROBES) ** 0.5
         probes = cell_centres((max(1, round(height / step)), max(1, round(width / step))), (height, width), source)
         ends = probes + sample(flow, probes, (height, width))
-        similarity = compare(patches(source, probes, RADIUS), patches(target, ends, RADIUS))
+        before, after = patches(source, probes, RADIUS), patches(target, ends, RADIUS)
+        similarity = compare(before, after)
 
         # Flat patches match anything, so they have no say. Correlation ignores a change of exposure.
         weights = similarity.texture * inside(ends, (height, width))
         continuity = (weights * similarity.correlation).sum() / weights.sum().clamp_min(1e-6)
-        return cls(source, target, flow, probes[similarity.distinctive > VERIFIED], float(continuity))
+
+        # Everything else compares brightness too, so bring the source to the exposure of the target.
+        matched = similarity.correlation > VERIFIED
+        exposure = ExposureChange.fit(before[matched].mean((2, 3)), after[matched].mean((2, 3)))
+        if exposure is not None:
+            source = exposure(source)
+            similarity = compare(exposure(before), after)
+        return cls(source, target, flow, probes[similarity.distinctive > VERIFIED], float(continuity), exposure)
 
     @property
     def size(self) -> tuple[int, int]:
@@ -53,6 +89,11 @@ class FrameMotion:
     def is_cut(self) -> bool:
         """Whether the target does not continue the source."""
         return self.continuity < CONTINUOUS
+
+    @property
+    def is_blank(self) -> bool:
+        """Whether the target shows nothing but noise."""
+        return bool(self.target.var((2, 3), correction=0).mean() < NOISE)
 
     def at(self, positions: Tensor) -> Tensor:
         """Return the flow (P, 2) at positions (P, 2) of the source."""

@@ -123,7 +123,8 @@ class OnlineTracker:
         return points
 
     def _advance(self, points: Points, motion: FrameMotion) -> Points:
-        features = None if self._encoder is None else self._feature_map()
+        # An encoder describes a blank frame by its position embedding, in which it would recognise points.
+        features = None if self._encoder is None or motion.is_blank else self._feature_map()
         chunks = [advance(points[start : start + CHUNK], motion, features) for start in range(0, len(points), CHUNK)]
         if self._when_lost != "stop":
             for chunk in chunks:

@@ -47,8 +47,8 @@ RIGIDITY_DECAY = 0.95  # per frame in which a lost point is neither covered nor 
 MAX_DISTORTION = 0.6  # distance of a warp from the identity at which its template is renewed
 COLOUR_CHANGE = 0.7  # root mean square of normalised pixels, some 40 grey levels, that makes a point another one
 DRIFT = 20.0  # variance in square pixels of a step between unrelated patches
-FEATURE_VARIANCE = 0.02  # square cells, of a position that features give
-MAX_GAIN = 0.5  # errors of features persist from frame to frame, so they never replace a visible point's position
+FEATURE_VARIANCE = 0.5  # square cells, of a position that features give; no less, since their errors persist
+MAX_GAIN = 0.5  # so that features alone never decide a visible point's position
 SEARCH_PERIOD = 4  # frames between searches for a point's query
 
 
@@ -138,6 +138,8 @@ def advance(points: Points, motion: FrameMotion, features: FeatureMap | None) ->
         features: Of the target frame, if there is a pretrained encoder.
     """
     frame, moving = motion.target, ~points.adrift
+    if motion.exposure is not None and not motion.is_cut:
+        points = replace(points, template=motion.exposure(points.template), query=motion.exposure(points.query))
 
     # Predict: follow the pixels, and continue the motion of the surface.
     followed, step_similarity = _follow(points.followed, motion)

@@ -1,6 +1,7 @@
 """Point tracks of a video file, written as an annotated video and as coordinates."""
 
 import colorsys
+import logging
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from itertools import pairwise
@@ -40,6 +41,8 @@ GREY = (150, 150, 150)
 DEFAULT_GRID = 10  # points per row when none are given
 
 Colour = tuple[int, int, int]
+
+logger = logging.getLogger("midway_hub")
 
 
 def point_colours(count: int) -> list[Colour]:
@@ -222,6 +225,8 @@ def write_video_tracks(
     chosen = TrackOptions(**options).for_network(net)
 
     with open_video(video, reader=reader, stretch=stretch) as opened:
+        if len(opened) < 2:
+            logger.warning("%s has only one frame, so no point moves; pass a video or a folder of frames", video)
         clip = Clip(opened, every)
         height, width = opened.height, opened.width
         start = spread_points((height, width), grid, mask) if points is None else checked_points(points)
@@ -286,7 +291,9 @@ def spread_points(size: tuple[int, int], grid: int | None, mask: str | Path | np
     pixels = read_binary_mask(mask) if isinstance(mask, str | Path) else np.asarray(mask)
     if pixels.shape != size:
         shape = "×".join(map(str, pixels.shape))
-        raise ValueError(f"the mask is {shape} pixels (height×width), but the frames are {size[0]}×{size[1]}")
+        raise ValueError(
+            f"the mask is {shape} pixels (height×width), but the frames are {size[0]}×{size[1]}; resize it to match"
+        )
     return mask_points(pixels, grid)
 
 

@@ -10,6 +10,7 @@ from conftest import make_tiny_net
 
 from midway_hub import MidwayNetwork
 from midway_hub.analysis import online_tracker
+from midway_hub.analysis.frame_motion import ExposureChange
 from midway_hub.analysis.patch_matching import RADIUS, align, compare, crop, patches, sample, search
 from midway_hub.analysis.point_features import FeatureMap
 from midway_hub.analysis.tracking import grid_points, track_points
@@ -67,7 +68,7 @@ class Knowing:
 
     device, has_flow_head, load_report = torch.device("cpu"), True, None
     image_processor = MidwayImageProcessor()
-    flow_head = SimpleNamespace(lightweight=False, options=frozenset())
+    flow_head = SimpleNamespace(options=frozenset())
 
     def __init__(self, scene: Scene, error: float = 0, shrunk: int = 1, width: int = 64) -> None:
         self.scene, self.error, self.shrunk, self.pairs, self.encoded = scene, error, shrunk, -1, 0
@@ -163,6 +164,27 @@ def test_features_remove_the_drift_that_pixels_cannot():
     assert np.linalg.norm(with_features - points, axis=1).mean() < np.linalg.norm(alone - points, axis=1).mean() / 2
 
 
+def test_features_are_not_consulted_in_a_blank_frame():
+    class Blinking(Scene):
+        def frame(self, number):
+            return super().frame(number) * (number != 2)
+
+    _, lost, net = track(Blinking([(0, 0)] * 3), [(64, 50)], width=384, when_lost="stop")
+    assert lost[:, 0].tolist() == [False, False, True]
+    assert net.encoded == 2
+
+
+def test_a_change_of_exposure_is_estimated_despite_outliers_and_noise_is_not_taken_for_one():
+    before, noise = torch.randn(2, 100, 3, generator=torch.Generator().manual_seed(0))
+    after = 0.6 * before - 0.5
+    after[:15] = noise[:15]
+    change = ExposureChange.fit(before, after)
+    assert change.gain.item() == pytest.approx(0.6, abs=1e-3)
+    assert change.offset.tolist() == pytest.approx([-0.5] * 3, abs=1e-3)
+    assert ExposureChange.fit(before, before + 0.05 * noise) is None
+    assert ExposureChange.fit(before, before) is None
+
+
 def test_a_filter_tells_a_point_from_a_similar_one():
     features = torch.randn(1, 256, 8, 8, generator=torch.Generator().manual_seed(0))
     features[..., 5, 6] = features[..., 2, 2] + 0.5 * features[..., 5, 6]
@@ -239,6 +261,15 @@ def test_points_are_found_as_soon_as_the_scene_returns(net, gap, filler):
     assert tracks.lost[gap].all()
     assert not tracks.lost[gap[-1] + 1 :].any()
     assert errors[gap[-1] + 1 :].max() < 0.3
+
+
+@pytest.mark.parametrize("exposure", [[1, 1, 1, *[0.5] * 7], [1, 0.75, 0.5, 0.25, 0, 0.25, 0.5, 0.75, 1, 1]])
+def test_points_survive_a_jump_in_exposure_and_a_fade_through_black(net, exposure):
+    tracks, errors = edited(net, lambda t, frame: frame * exposure[t])
+    lit = np.array(exposure) > 0
+    assert tracks.lost[~lit].all()
+    assert not tracks.lost[lit].any()
+    assert errors[lit].max() < 0.3
 
 
 def test_a_plain_post_hides_points_without_carrying_them_away(net):

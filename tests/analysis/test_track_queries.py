@@ -4,12 +4,14 @@ import numpy as np
 import pytest
 import torch
 from conftest import make_tiny_net
+from PIL import Image
 from video_clips import write_clip
 
 from midway_hub.analysis import tracking
 from midway_hub.analysis.queries import mask_points, read_queries
 from midway_hub.analysis.tracking import VideoFrames, track_points
 from midway_hub.analysis.tracks import Tracks
+from midway_hub.apply.tracks import write_video_tracks
 from midway_hub.media.video import open_video
 
 OPTIONS = {"method": "similarity", "size": None, "when_lost": "ignore"}
@@ -127,6 +129,13 @@ def test_ambiguous_csv_files_are_refused_with_the_cause(tmp_path, text, cause):
     (tmp_path / "points.csv").write_text(text)
     with pytest.raises(ValueError, match=cause):
         read_queries(tmp_path / "points.csv")
+
+
+def test_a_clip_of_one_frame_gets_a_warning(net, tmp_path, caplog):
+    Image.fromarray(FRAMES[0]).save(tmp_path / "photo.png")
+    written = write_video_tracks(net, tmp_path / "photo.png", None, tracks_out=tmp_path / "tracks.csv", **OPTIONS)
+    assert written["frames"] == 1
+    assert "photo.png has only one frame" in caplog.text
 
 
 def test_points_of_a_mask_are_inside_it_however_thin_it_is():
