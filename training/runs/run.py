@@ -116,7 +116,7 @@ class TrainingRun(Run, Generic[C]):
         """Return a sentence on whether a finished run has learned, by what was measured; None: nothing tells."""
         found = last_values(self.directory, "evaluation/")
         told = [f"{name} {value:.3g}" for name, value in found.items() if not name.endswith("seconds")]
-        return f"last measured on held-out data: {', '.join(told[:4])}" if told else None
+        return f"latest held-out metrics: {', '.join(told[:4])}" if told else None
 
     # -- alike in all ----------------------------------------------------------------------------------------------
 
@@ -170,12 +170,16 @@ class TrainingRun(Run, Generic[C]):
         return self.outcome if self.fabric.is_global_zero else None
 
     def _write_results(self) -> None:
+        _log.info("training finished; writing the report and the export")
         write_report(self.directory)
         if (self.directory / "export").exists():
             return
         best = self.keep is not None and (self.outcome.checkpoint / BEST).exists()
         if self.keep is not None and not best:
-            _log.warning("%s was never measured: the last weights are exported", self.keep.name.partition("/")[2])
+            _log.warning(
+                "%s was never evaluated; exporting the last weights instead of the best",
+                self.keep.name.partition("/")[2],
+            )
         self.export(self.directory, self.directory / "export", name=Path(self.config.recipe).stem, best=best)
 
     @classmethod
@@ -223,7 +227,7 @@ def last_values(run_dir: Path, prefix: str) -> dict[str, float]:
 def kind(name: str) -> type[TrainingRun[Any]]:
     """Return the kind of runs of a name."""
     if name not in KINDS:
-        raise ValueError(f"there are no runs of kind {name!r}; kinds: {', '.join(KINDS)}")
+        raise ValueError(f"unknown kind of run {name!r}; choose from: {', '.join(KINDS)}")
     return _imported(KINDS[name])
 
 

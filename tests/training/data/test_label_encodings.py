@@ -82,13 +82,13 @@ def test_labels_come_as_bytes_of_the_size_that_came_in():
 @pytest.mark.parametrize(
     ("encoding", "classes", "raw", "message"),
     [
-        ("train_ids", STREET, (0, 19, 19), r"1 value of no class: 19 at 2 pixels; .*one too high.*zero_is_ignored"),
-        ("train_ids", STREET, (7, 26, 33), r"2 values of no class: 26 at 1 pixels, 33 .*cityscapes_label_ids"),
-        ("train_ids", STREET, (0, 254), r"254 is left of 255 where 1 was subtracted.*ignore=\[254\]"),
-        ("train_ids", STREET, (0, 100), r"the 19 classes are 0 to 18; is the list of classes"),
+        ("train_ids", STREET, (0, 19, 19), r"1 invalid label: 19 at 2 pixels; .*off by one.*zero_is_ignored"),
+        ("train_ids", STREET, (7, 26, 33), r"2 invalid labels: 26 at 1 pixels, 33 .*cityscapes_label_ids"),
+        ("train_ids", STREET, (0, 254), r"254 is probably 255.*ignore=\[254\]"),
+        ("train_ids", STREET, (0, 100), r"the 19 classes are 0 to 18; check the class list"),
         ("zero_is_ignored", ADE, (0, 151), r"151 at 1 pixels; with zero_is_ignored the 150 classes are 1 to 150"),
         ("cityscapes_label_ids", STREET, (7, 40), r"40 at 1 pixels; label ids are 0 to 33.*instanceIds"),
-        ("train_ids", STREET, range(60, 80), r"20 values of no class: .*64 at 1 pixels and 15 more"),
+        ("train_ids", STREET, range(60, 80), r"20 invalid labels: .*64 at 1 pixels and 15 more"),
     ],
 )
 def test_values_of_no_class_are_refused_with_the_likely_mistake(encoding, classes, raw, message):
@@ -97,7 +97,7 @@ def test_values_of_no_class_are_refused_with_the_likely_mistake(encoding, classe
 
 
 def test_colours_of_no_class_are_refused_by_their_name():
-    with pytest.raises(LabelError, match=r"1 value of no class: #010203 at 4 pixels; .*resized, blended"):
+    with pytest.raises(LabelError, match=r"1 invalid label: #010203 at 4 pixels; .*resizing, blending"):
         encode("colours", STREET)(np.full((2, 2, 3), (1, 2, 3), dtype=np.uint8))
 
 
@@ -107,7 +107,7 @@ def test_colours_that_two_classes_share_tell_nothing():
 
 
 def test_label_ids_need_the_19_classes():
-    with pytest.raises(ValueError, match="is of 19 classes, got 150"):
+    with pytest.raises(ValueError, match="needs 19 classes, got 150"):
         encode("cityscapes_label_ids", ADE)
 
 
@@ -126,7 +126,7 @@ def test_arrays_of_another_form_are_refused(encoding, raw, message):
 
 @pytest.mark.parametrize("ignore", [[-1], [256]])
 def test_ignored_values_are_bytes(ignore):
-    with pytest.raises(ValueError, match=r"ignore names values from 0 to 255, got \[(-1|256)\]"):
+    with pytest.raises(ValueError, match=r"ignore must list values from 0 to 255, got \[(-1|256)\]"):
         encode("train_ids", STREET, ignore=ignore)
 
 
@@ -163,7 +163,7 @@ def test_lists_of_ones_own_get_colours_that_differ():
     [
         (("cityscape",), "unknown class list 'cityscape'; did you mean 'cityscapes'"),
         ((["road"],), "2 to 255 classes .* got 1"),
-        ((["road", "sky", "road"],), "but road is there more than once"),
+        ((["road", "sky", "road"],), "duplicated: road"),
         ((["road", "sky"], [(1, 2, 3)]), "2 classes need as many colours, got 1"),
         ((["road", "sky"], [(1, 2, 3), (1, 2, 300)]), r"from 0 to 255, got \(1, 2, 300\)"),
     ],

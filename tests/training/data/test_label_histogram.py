@@ -53,26 +53,26 @@ def test_every_value_is_counted_in_pixels_and_pictures(tmp_path):
 def test_labels_in_order_raise_no_suspicion(tmp_path):
     found = report(tmp_path, [*range(19), 255])
     assert found.warnings == ()
-    assert "nothing looks wrong" in found.table()
+    assert "no problems found" in found.table()
 
 
 @pytest.mark.parametrize(
     ("maps", "options", "words"),
     [
-        ([range(1, 20)], {}, ("one too high", "'road' (0) is in no picture", "value 19", "zero_is_ignored")),
+        ([range(1, 20)], {}, ("off by one", "'road' (0) never occurs", "value 19", "zero_is_ignored")),
         ([[7, 8, 11, 26, 33]], {}, ("encoding=cityscapes_label_ids",)),
         (
             [[*range(19), 255]],
             {"encoding": "cityscapes_label_ids"},
-            ("nothing from 19 to 33", "encoding=train_ids"),
+            ("no value from 19 to 33", "encoding=train_ids"),
         ),
         ([[0, 1, 4]], {"classes": "ade20k"}, ("0 is read as 'wall'", "zero_is_ignored")),
         (
             [[0, 1, 149, 255]],
             {"classes": "ade20k", "encoding": "zero_is_ignored"},
-            ("255 beside the ignored 0", "encoding=train_ids"),
+            ("255 occurs", "encoding=train_ids"),
         ),
-        ([[0, 1]], {"classes": ["a", "b", "c", "d"]}, ("2 classes with no pixel in the data set: c, d",)),
+        ([[0, 1]], {"classes": ["a", "b", "c", "d"]}, ("2 classes with no pixels in the dataset: c, d",)),
     ],
 )
 def test_mistakes_are_noticed(tmp_path, maps, options, words):
@@ -82,12 +82,12 @@ def test_mistakes_are_noticed(tmp_path, maps, options, words):
 def test_values_of_no_class_are_counted_rather_than_raised(tmp_path):
     found = report(tmp_path, [0, 0, 0, 40])
     assert (row(found, 40).name, row(found, 40).label) == ("(no class)", None)
-    assert about(found, "25.00% of the pixels have values of no class (40), which stop training")
+    assert about(found, "25.00% of the pixels have invalid labels (40), which would stop training")
 
 
 def test_ade20k_files_read_as_they_are_meant_raise_no_suspicion_but_of_absent_classes(tmp_path):
     found = report(tmp_path, [0, *range(1, 150)], classes="ade20k", encoding="zero_is_ignored")
-    assert found.warnings == ("1 class with no pixel in the data set: flag",)
+    assert found.warnings == ("1 class with no pixels in the dataset: flag",)
 
 
 @pytest.mark.parametrize(("ignored", "noticed"), [(5, False), (6, True)])
@@ -103,7 +103,7 @@ def test_absent_classes_have_a_row(tmp_path):
 def test_maps_in_which_nothing_counts_are_counted_and_named(tmp_path):
     found = report(tmp_path, [255, 255], [0, 255], [255, 255])
     assert found.all_ignored == ("0", "2")
-    assert about(found, "2 pictures in which every pixel is ignored: 0, 2")
+    assert about(found, "2 images in which every pixel is ignored: 0, 2")
 
 
 def test_maps_that_cannot_be_read_are_counted_and_named(tmp_path):
@@ -125,18 +125,18 @@ def test_colours_are_counted_by_their_names(tmp_path):
     Image.fromarray(np.array([[(128, 64, 128), (1, 2, 3)]], dtype=np.uint8)).save(tmp_path / "labels/0.png")
     found = label_histogram(dataset)
     assert row(found, "#804080").name == "road"
-    assert about(found, "#010203", "which stop training")
+    assert about(found, "#010203", "which would stop training")
 
 
 def test_a_limit_spreads_over_the_data_set(tmp_path):
     found = report(tmp_path, *([number] for number in range(9)), limit=3)
     assert [item.value for item in found.values if item.pixels] == ["0", "4", "8"]
     assert (found.looked_at, found.pictures) == (3, 9)
-    assert about(found, "16 classes with no pixel in the 3 pictures looked at")
+    assert about(found, "16 classes with no pixels in the 3 images checked")
 
 
 def test_a_limit_of_nothing_is_refused(tmp_path):
-    with pytest.raises(ValueError, match="limit is a number of pictures of at least 1, got 0"):
+    with pytest.raises(ValueError, match="at least 1 image, got 0"):
         report(tmp_path, [0], limit=0)
 
 
@@ -152,7 +152,7 @@ def test_the_report_is_plain_data_and_text(tmp_path):
     assert json.loads(json.dumps(found.to_dict()))["looked_at"] == 1
     assert "read as train_ids" in found.table()
     assert "traffic light" in found.table()
-    assert "\n! 50.00% of the pixels have values of no class (19)" in found.table()
+    assert "\n! 50.00% of the pixels have invalid labels (19)" in found.table()
 
 
 def test_scenes_are_counted_by_their_class_numbers():
@@ -176,4 +176,4 @@ def test_real_camvid_files_show_their_void(shared):
     found = label_histogram(build_segmentation_dataset("folder", root, classes="camvid"))
     assert about(found, "(11)", "if 11 is void, ignore=[11]")
     fine = label_histogram(build_segmentation_dataset("folder", root, classes="camvid", ignore=[11]))
-    assert fine.warnings == ("1 class with no pixel in the data set: fence",)
+    assert fine.warnings == ("1 class with no pixels in the dataset: fence",)

@@ -143,9 +143,9 @@ def jpeg_labels(path):
         (jpeg_labels, "is a JPEG"),
         (lambda path: path.write_bytes(b"nonsense"), "cannot be read as an image"),
         (lambda path: path.write_bytes(path.read_bytes()[:45]), "is damaged|cannot be read as an image"),
-        (Path.unlink, "there is no such file"),
-        (lambda path: label_map(path, [0], size=(6, 4)), r"sizes 4x6 and 6x4; both need one size \(.*images/0.png\)"),
-        (lambda path: label_map(path, [3, 19]), "1 value of no class: 19 at 12 pixels; .*one too high"),
+        (Path.unlink, "file not found"),
+        (lambda path: label_map(path, [0], size=(6, 4)), r"4x6 and 6x4 \(.*images/0.png\)"),
+        (lambda path: label_map(path, [3, 19]), "1 invalid label: 19 at 12 pixels; .*off by one"),
     ],
 )
 def test_label_files_that_cannot_be_right_are_named(tmp_path, spoil, message):
@@ -159,14 +159,14 @@ def test_label_files_that_cannot_be_right_are_named(tmp_path, spoil, message):
 
 def test_numbers_are_refused_where_colours_are_wanted(tmp_path):
     dataset = build_segmentation_dataset("folder", plain_tree(tmp_path, [0]), encoding="colours")
-    with pytest.raises(SampleError, match=r"class indices \(mode L\).*wants an RGB picture"):
+    with pytest.raises(SampleError, match=r"class indices \(mode L\).*needs an RGB image"):
         dataset[0]
 
 
 def test_a_picture_that_is_gone_is_named(tmp_path):
     dataset = build_segmentation_dataset("folder", plain_tree(tmp_path, [0]))
     (tmp_path / "images/0.png").unlink()
-    with pytest.raises(SampleError, match=r"images/0\.png: there is no such file"):
+    with pytest.raises(SampleError, match=r"images/0\.png: file not found"):
         dataset[0]
 
 
@@ -184,7 +184,7 @@ def test_missing_files_are_counted_and_named_before_training(tmp_path):
     for number in range(7):
         (tmp_path / f"labels/{number}.png").unlink()
     dataset = build_segmentation_dataset("folder", tmp_path)
-    wanted = r"folder: 7 files missing for its 8 pictures: .*labels/0\.png.*labels/4\.png and 2 more; complete"
+    wanted = r"folder: 7 files missing for its 8 images: .*labels/0\.png.*labels/4\.png and 2 more; complete"
     with pytest.raises(FileNotFoundError, match=wanted):
         check_segmentation_dataset(dataset)
 
@@ -194,7 +194,7 @@ def test_a_data_set_with_fewer_pictures_than_published_is_noticed(tmp_path, capl
     label_map(tmp_path / "labels/sem_seg/masks/val/a1.png", [0])
     with caplog.at_level(logging.WARNING, "midway_hub"):
         check_segmentation_dataset(build_segmentation_dataset("bdd100k/val", tmp_path))
-    assert "bdd100k/val has 1 pictures here, the published data set has 1000" in caplog.text
+    assert "bdd100k/val has 1 images, but the published dataset has 1000" in caplog.text
 
 
 def test_a_complete_data_set_passes_in_silence(tmp_path, caplog):
@@ -217,13 +217,13 @@ def test_published_sizes_are_the_data_sets():
         (
             "bdd100k/vall",
             {},
-            r"unknown segmentation data set .*; did you mean 'bdd100k/val'.*'folder' reads",
+            r"unknown segmentation dataset .*; did you mean 'bdd100k/val'.*'folder' reads",
         ),
         ("folder", {"encodng": "colours"}, "folder has no option 'encodng'; did you mean 'encoding'"),
         ("folder", {"encoding": "train_id"}, "unknown encoding 'train_id'; did you mean 'train_ids'"),
         ("folder", {"classes": "ade"}, "unknown class list 'ade'; did you mean 'ade20k'|there are"),
         ("wt_sem/val", {"reduce_zero_label": True}, "takes encoding='zero_is_ignored' or 'train_ids'"),
-        ("ade20k/val", {"encoding": "cityscapes_label_ids"}, "is of 19 classes, got 150"),
+        ("ade20k/val", {"encoding": "cityscapes_label_ids"}, "needs 19 classes, got 150"),
     ],
 )
 def test_unknown_names_and_options_get_a_hint(tmp_path, name, options, message):
@@ -234,7 +234,7 @@ def test_unknown_names_and_options_get_a_hint(tmp_path, name, options, message):
 def test_an_empty_folder_says_what_was_looked_for(tmp_path):
     (tmp_path / "pictures").mkdir()
     wanted = (
-        r"looked in .* for images/10k/val/\*\*/\*{\.jpg} and labels/sem_seg/masks/val/.*; the folder holds pictures/"
+        r"looked in .* for images/10k/val/\*\*/\*{\.jpg} and labels/sem_seg/masks/val/.*; the folder contains pictures/"
     )
     with pytest.raises(FileNotFoundError, match=wanted):
         build_segmentation_dataset("bdd100k/val", tmp_path)
@@ -247,7 +247,7 @@ def test_a_root_one_too_high_is_noticed(tmp_path):
 
 
 def test_a_root_that_is_not_there_is_named(tmp_path):
-    with pytest.raises(FileNotFoundError, match=r"there is no folder .*nowhere"):
+    with pytest.raises(FileNotFoundError, match="nowhere not found"):
         build_segmentation_dataset("bdd100k/val", tmp_path / "nowhere")
 
 
@@ -316,5 +316,5 @@ def test_real_camvid_files_have_sky_above_and_road_below(shared):
 
 def test_real_camvid_files_do_not_pass_for_eleven_classes_without_void(shared):
     dataset = build_segmentation_dataset("folder", shared / "data/segmentation/camvid", classes="camvid")
-    with pytest.raises(SampleError, match=r"1 value of no class: 11 at 7,980 pixels; .*if 11 is void, ignore=\[11\]"):
+    with pytest.raises(SampleError, match=r"1 invalid label: 11 at 7,980 pixels; .*if 11 is void, ignore=\[11\]"):
         dataset[0]

@@ -20,7 +20,7 @@ Colour = tuple[int, int, int]
 
 @dataclass(frozen=True)
 class ClassList:
-    """The classes of a data set, in the order of their labels."""
+    """The classes of a dataset, in the order of their labels."""
 
     names: tuple[str, ...]  # one per class
     palette: tuple[Colour, ...]  # red, green and blue of each
@@ -28,16 +28,16 @@ class ClassList:
     def __post_init__(self) -> None:
         if not 2 <= len(self.names) <= IGNORE:
             raise ValueError(
-                f"a segmentation has 2 to {IGNORE} classes ({IGNORE} is not a class), got {len(self.names)}"
+                f"segmentation needs 2 to {IGNORE} classes (the value {IGNORE} means ignored), got {len(self.names)}"
             )
         twice = sorted({name for name in self.names if self.names.count(name) > 1})
         if twice:
-            raise ValueError(f"classes have names of their own, but {', '.join(twice)} is there more than once")
+            raise ValueError(f"class names must be unique; duplicated: {', '.join(twice)}")
         if len(self.palette) != len(self.names):
             raise ValueError(f"{len(self.names)} classes need as many colours, got {len(self.palette)}")
         for colour in self.palette:
             if len(colour) != 3 or not all(isinstance(part, int) and 0 <= part <= 255 for part in colour):
-                raise ValueError(f"a colour is red, green and blue from 0 to 255, got {colour!r}")
+                raise ValueError(f"a colour must be three RGB values from 0 to 255, got {colour!r}")
 
     def __len__(self) -> int:
         return len(self.names)
@@ -161,8 +161,7 @@ class Encoding:
             found, counts = np.unique(values[unknown], return_counts=True)
             shown = [f"{self.show(value)} at {count:,} pixels" for value, count in zip(found, counts, strict=True)]
             raise LabelError(
-                f"{len(found)} value{'s' * (len(found) > 1)} of no class: {some_of(shown)}; "
-                + self.explain(found.tolist())
+                f"{len(found)} invalid label{'s' * (len(found) > 1)}: {some_of(shown)}; " + self.explain(found.tolist())
             )
         return result
 
@@ -187,38 +186,39 @@ class Encoding:
     def explain(self, unknown: Collection[int]) -> str:
         """Guess why a label map holds values that are not classes, and say what to do."""
         if self.coloured:
-            return "every colour must be the palette's; a picture that was resized, blended or saved as JPEG has others"
+            return "every colour must be in the palette; resizing, blending or saving as JPEG introduces others"
         if self.name == "cityscapes_label_ids":
             return "label ids are 0 to 33; is this an instance map (*_instanceIds.png)?"
         count, first = self.classes, int(self.name == "zero_is_ignored")
         if set(unknown) == {254}:
             return (
-                "254 is left of 255 where 1 was subtracted from every label: ignore=[254], or encode the labels again"
+                "254 is probably 255 after 1 was subtracted from every label; set ignore=[254], or encode the labels "
+                "again"
             )
         if first == 0 and set(unknown) == {count}:
             return (
-                f"the {count} classes are 0 to {count - 1}, so these labels look one too high: if 0 is 'other' in "
-                f"them, take encoding=zero_is_ignored; if {count} is void, ignore=[{count}]"
+                f"the {count} classes are 0 to {count - 1}, so these labels seem to be off by one; if 0 means "
+                f"'other', use encoding=zero_is_ignored; if {count} is void, ignore=[{count}]"
             )
         if first == 0 and count == len(CITYSCAPES_LABEL_IDS) and max(unknown) <= LAST_LABEL_ID:
-            return "these look like Cityscapes' label ids (*_labelIds.png): take encoding=cityscapes_label_ids"
+            return "these look like Cityscapes' label ids (*_labelIds.png); use encoding=cityscapes_label_ids"
         return (
-            f"with {self.name} the {count} classes are {first} to {count - 1 + first}; is the list of classes the one "
-            "of these labels? ignore=[...] names values that count nowhere"
+            f"with {self.name} the {count} classes are {first} to {count - 1 + first}; check the class list, or "
+            "exclude values with ignore=[...]"
         )
 
 
 def _numbers(name: str, classes: ClassList, ignore: Collection[int] = ()) -> Encoding:
     """Return an encoding of one number per class; 255 and the values of `ignore` are ignored."""
     if not all(0 <= value <= 255 for value in ignore):
-        raise ValueError(f"ignore names values from 0 to 255, got {list(ignore)}")
+        raise ValueError(f"ignore must list values from 0 to 255, got {list(ignore)}")
     numbers: Sequence[int] = range(len(classes))
     void: dict[int, int] = {}
     if name == "zero_is_ignored":
         numbers, void = range(1, len(classes) + 1), {0: IGNORE}
     elif name == "cityscapes_label_ids":
         if len(classes) != len(CITYSCAPES_LABEL_IDS):
-            raise ValueError(f"encoding {name} is of {len(CITYSCAPES_LABEL_IDS)} classes, got {len(classes)}")
+            raise ValueError(f"encoding {name} needs {len(CITYSCAPES_LABEL_IDS)} classes, got {len(classes)}")
         numbers, void = CITYSCAPES_LABEL_IDS, dict.fromkeys(range(LAST_LABEL_ID + 1), IGNORE)
     meaning = void | {value: label for label, value in enumerate(numbers)}
     return Encoding(name, meaning | dict.fromkeys((IGNORE, *ignore), IGNORE), len(classes))
@@ -231,7 +231,9 @@ def _colours(classes: ClassList, ignore: Collection[int] = ()) -> Encoding:
         value = red << 16 | green << 8 | blue
         if value in meaning:
             pair = f"{classes.names[meaning[value]]!r} and {classes.names[label]!r}"
-            raise ValueError(f"classes {pair} share the colour #{value:06x}, so that colours cannot tell them apart")
+            raise ValueError(
+                f"classes {pair} share the colour #{value:06x}; give them different colours, or use another encoding"
+            )
         meaning[value] = label
     meaning = {0: IGNORE} | meaning | dict.fromkeys(ignore, IGNORE)
     return Encoding("colours", meaning, len(classes), coloured=True)

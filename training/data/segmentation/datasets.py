@@ -1,4 +1,4 @@
-"""Segmentation data sets: published ones by name, one's own folders, and synthetic scenes."""
+"""Segmentation datasets: published ones by name, one's own folders, and synthetic scenes."""
 
 import hashlib
 import logging
@@ -56,24 +56,24 @@ class SegmentationDataset(Protocol):
 
 
 def check_segmentation_dataset(dataset: SegmentationDataset) -> None:
-    """Refuse a data set with missing files by a FileNotFoundError; warn of an unpublished number of images."""
+    """Refuse a dataset with missing files by a FileNotFoundError; warn of an unpublished number of images."""
     missing = dataset.missing()
     if missing:
         raise FileNotFoundError(
-            f"{dataset.name}: {len(missing)} file{'s' * (len(missing) > 1)} missing for its {len(dataset)} pictures: "
-            f"{some_of(missing)}; complete the data set, or remove what belongs to these files"
+            f"{dataset.name}: {len(missing)} file{'s' * (len(missing) > 1)} missing for its {len(dataset)} images: "
+            f"{some_of(missing)}; complete the dataset, or remove the incomplete samples"
         )
     published = getattr(dataset, "published", None)
     if published not in (None, len(dataset)):
-        seen = f"{len(dataset)} pictures here, the published data set has {published}"
+        seen = f"{len(dataset)} images, but the published dataset has {published}"
         logger.warning("%s has %s: results cannot be compared with published ones", dataset.name, seen)
 
 
 # -- files -------------------------------------------------------------------------------------------------------------
 
 _ADVICE = {
-    "colours": "; name the folder or suffix of the label maps, or take encoding=colours if every class has its colour",
-    "numbers": ": encoding=colours wants an RGB picture; try encoding=train_ids",
+    "colours": "; set the folder or suffix of the label maps, or use encoding=colours if each class has its own colour",
+    "numbers": ": encoding=colours needs an RGB image; try encoding=train_ids",
     "deep": ". Is it an instance or panoptic map? If not, save it with 8 bits",
 }
 
@@ -83,11 +83,11 @@ def _read(reader: Callable[[str | Path], np.ndarray], path: str | Path) -> np.nd
     try:
         return reader(path)
     except FileNotFoundError:
-        reason = "there is no such file"
+        reason = "file not found"
     except label_files.LabelMapError as error:
         reason = error.reason + _ADVICE.get(error.seen, "")
     except (OSError, ValueError) as error:
-        reason = f"cannot be read as a picture ({error})"
+        reason = f"cannot be read as an image ({error})"
     raise SampleError(str(path), reason, always=True)
 
 
@@ -137,7 +137,7 @@ class LabelledFolder:
         image, raw = read_image(item.image), self.raw_labels(index)
         if image.shape[:2] != raw.shape[:2]:
             seen = " and ".join(f"{array.shape[1]}x{array.shape[0]}" for array in (raw, image))
-            reason = f"label map and picture have sizes {seen}; both need one size ({item.image})"
+            reason = f"the label map and its image differ in size: {seen} ({item.image}); resize the label map to match"
             raise SampleError(item.labels, reason, always=True)
         try:
             return LabelledImage(image, self.encoding(raw), item.name)
@@ -189,41 +189,41 @@ def _expected(name: str, folder: Path, suffixes: Sequence[str]) -> str:
     return str(next((place for place in places if place.is_symlink() or place.exists()), places[0]))
 
 
-# -- data sets by name -------------------------------------------------------------------------------------------------
+# -- datasets by name -------------------------------------------------------------------------------------------------
 
 
 class FolderLayout(Settings):
-    """Where a data set's files are below its root, and what their labels mean."""
+    """Where a dataset's files are below its root, and what their labels mean."""
 
-    description: str = "pictures and label maps of one's own"
-    """What it is."""
+    description: str = "your own images and label maps"
+    """One-line description, for the `datasets` command."""
 
     images: str = "images"
-    """Folder of the pictures, below the root."""
+    """Image folder, relative to the root."""
 
     labels: str = "labels"
-    """Folder of the label maps, below the root."""
+    """Label map folder, relative to the root."""
 
     image_suffixes: tuple[str, ...] = IMAGE_SUFFIXES
-    """What pictures' names end in; the rest of the path below `images` names the picture."""
+    """Suffixes of the image files; the rest of the path under `images` is the sample's name."""
 
     label_suffix: str = ".png"
-    """What label maps' names end in, after the picture's name."""
+    """Suffix of the label maps, after the sample's name."""
 
     classes: str | tuple[str, ...] = "cityscapes"
-    """Name of a list of classes (`CLASS_LISTS`), or the names themselves in the order of their labels."""
+    """Name of a class list (`CLASS_LISTS`), or the class names in label order."""
 
     palette: tuple[tuple[int, int, int], ...] | None = None
-    """Colours of the classes, where others than the list's are wanted."""
+    """Class colours, to override those of the class list."""
 
     encoding: str = "train_ids"
-    """What the values of label maps mean (`ENCODINGS`)."""
+    """How the values of label maps encode classes (`ENCODINGS`)."""
 
     ignore: tuple[int, ...] = ()
-    """Values of label maps that count nowhere, besides those of the encoding."""
+    """Label values to ignore, in addition to those that the encoding ignores."""
 
     published: int | None = Field(default=None, ge=1)
-    """How many pictures the complete data set has."""
+    """Number of images in the complete dataset."""
 
     @field_validator("encoding")
     @classmethod
@@ -247,7 +247,7 @@ _PUBLISHED: dict[str, tuple[FolderLayout, dict[str, tuple[str, int]]]] = {
     ),
     "bdd100k": (
         FolderLayout(
-            description="BDD100K's 10K images, 19 classes (a download apart from the videos)",
+            description="BDD100K's 10K images, 19 classes (downloaded separately from the videos)",
             images="images/10k/{}",
             labels="labels/sem_seg/masks/{}",
             image_suffixes=(".jpg",),
@@ -288,7 +288,7 @@ _PUBLISHED: dict[str, tuple[FolderLayout, dict[str, tuple[str, int]]]] = {
         {"train": ("train", 25910), "val": ("val", 6170)},
     ),
 }
-"""Layouts of published data sets (paper App. B.4), and the folder and number of images of each split."""
+"""Layouts of published datasets (paper App. B.4), and the folder and number of images of each split."""
 
 
 SEGMENTATION_DATASETS: dict[str, FolderLayout] = {
@@ -308,15 +308,15 @@ SEGMENTATION_DATASETS: dict[str, FolderLayout] = {
 
 
 def build_segmentation_dataset(name: str, root: str | Path, **options: Any) -> LabelledFolder:
-    """Find the files of a data set, one of `SEGMENTATION_DATASETS`, in its folder.
+    """Find the files of a dataset, one of `SEGMENTATION_DATASETS`, in its folder.
 
-    Options are fields of `FolderLayout` that differ from the data set's own, such as `encoding="train_ids"` and
+    Options are fields of `FolderLayout` that differ from the dataset's own, such as `encoding="train_ids"` and
     `label_suffix="_gtFine_labelTrainIds.png"` for Cityscapes' train ids. A FileNotFoundError says that there is no file
-    of the data set, a ValueError that a name or an option is unknown or does not fit.
+    of the dataset, a ValueError that a name or an option is unknown or does not fit.
     """
     if name not in SEGMENTATION_DATASETS:
         near = did_you_mean(name, SEGMENTATION_DATASETS)
-        raise ValueError(f"unknown segmentation data set {name!r}{near}; 'folder' reads any pictures and label maps")
+        raise ValueError(f"unknown segmentation dataset {name!r}{near} ('folder' reads your own images and label maps)")
     for option in options:
         if option == "reduce_zero_label":
             raise ValueError(f"{name} takes encoding='zero_is_ignored' or 'train_ids', not reduce_zero_label")
@@ -335,16 +335,16 @@ def build_segmentation_dataset(name: str, root: str | Path, **options: Any) -> L
 
 def _nothing_found(root: Path, layout: FolderLayout) -> str:
     if not root.is_dir():
-        return f"there is no folder {root} (looked for {root.absolute()})"
+        return f"folder {root} not found (resolved to {root.absolute()}); check the path"
     looked = (
-        f"no files; looked in {root} for {layout.images}/**/*{{{','.join(layout.image_suffixes)}}} and "
+        f"no files found; looked in {root} for {layout.images}/**/*{{{','.join(layout.image_suffixes)}}} and "
         f"{layout.labels}/**/*{layout.label_suffix}"
     )
     deeper = [root / name for name in folders(root) if (root / name / layout.images.split("/")[0]).is_dir()]
     if deeper:
         return f"{looked}; is the root {' or '.join(map(str, deeper[:3]))}?"
     there = [f"{entry.name}/" if entry.is_dir() else entry.name for entry in entries(root)]
-    return f"{looked}; the folder holds {some_of(there, 8) or 'nothing'}"
+    return f"{looked}; the folder contains {some_of(there, 8) or 'nothing'}"
 
 
 # -- synthetic scenes --------------------------------------------------------------------------------------------------

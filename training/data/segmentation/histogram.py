@@ -32,7 +32,7 @@ class ValueCount:
 
 @dataclass(frozen=True)
 class LabelHistogram:
-    """What the label maps of a data set hold."""
+    """What the label maps of a dataset hold."""
 
     dataset: str  # its name
     encoding: str  # how values were read
@@ -46,9 +46,9 @@ class LabelHistogram:
     def table(self) -> str:
         """Return the report as text: a row per value, then the warnings."""
         rows = [(item.value, item.name, f"{item.pixels:,}", f"{item.share:.3%}", item.pictures) for item in self.values]
-        title = f"{self.dataset}: labels of {self.looked_at} of {self.pictures} pictures, read as {self.encoding}"
+        title = f"{self.dataset}: labels of {self.looked_at} of {self.pictures} images, read as {self.encoding}"
         table = text_table(("value", "class", "pixels", "share", "pictures"), rows, title=title)
-        return "\n".join([table, *([f"! {warning}" for warning in self.warnings] or ["nothing looks wrong"])])
+        return "\n".join([table, *([f"! {warning}" for warning in self.warnings] or ["no problems found"])])
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self)
@@ -63,12 +63,12 @@ def label_histogram(
 ) -> LabelHistogram:
     """Count the values of label maps and say what looks wrong; unknown values and broken files are counted as well.
 
-    Files are counted as they are, other data sets by their class numbers; of many, `limit` pictures, spread over the
-    data set. With `by_number`, every number but 255 is a class named by itself, as before classes are named, and none
+    Files are counted as they are, other datasets by their class numbers; of many, `limit` pictures, spread over the
+    dataset. With `by_number`, every number but 255 is a class named by itself, as before classes are named, and none
     is reported missing. `progress` is called with the number of pictures done and to do.
     """
     if limit is not None and limit < 1:
-        raise ValueError(f"limit is a number of pictures of at least 1, got {limit}")
+        raise ValueError(f"limit must be at least 1 image, got {limit}")
     count = len(dataset) if limit is None else min(limit, len(dataset))
     files = dataset if isinstance(dataset, LabelledFolder) else None
     classes = tuple(f"class {number}" for number in range(IGNORE)) if by_number else dataset.classes
@@ -99,10 +99,10 @@ def label_histogram(
         share = pixels[value] / max(1, pixels.total())
         values.append(ValueCount(encoding.show(value), label, name, pixels[value], share, seen_in[value]))
     absent = [item.name for item in values if item.label not in (None, IGNORE) and not item.pixels]
-    where = "the data set" if count == len(dataset) else f"the {count} pictures looked at"
+    where = "the dataset" if count == len(dataset) else f"the {count} images checked"
     lists = (
-        (absent, "class" if len(absent) == 1 else "classes", f"with no pixel in {where}"),
-        (all_ignored, f"picture{'s' * (len(all_ignored) > 1)}", "in which every pixel is ignored"),
+        (absent, "class" if len(absent) == 1 else "classes", f"with no pixels in {where}"),
+        (all_ignored, f"image{'s' * (len(all_ignored) > 1)}", "in which every pixel is ignored"),
         (unreadable, f"label map{'s' * (len(unreadable) > 1)}", "that cannot be read"),
     )
     warnings = _suspicions(encoding, pixels, classes)
@@ -112,7 +112,7 @@ def label_histogram(
 
 
 def _suspicions(encoding: Encoding, pixels: Mapping[int, int], classes: Sequence[str]) -> list[str]:
-    """Say what looks wrong about how many pixels of a data set have each value."""
+    """Say what looks wrong about how many pixels of a dataset have each value."""
     total, present = sum(pixels.values()), set(pixels)
     if not total:
         return ["no label could be read"]
@@ -123,7 +123,7 @@ def _suspicions(encoding: Encoding, pixels: Mapping[int, int], classes: Sequence
         share = sum(pixels[value] for value in unknown) / total
         shown = ", ".join(map(encoding.show, unknown[:8])) + ", ..." * (len(unknown) > 8)
         found.append(
-            f"{share:.2%} of the pixels have values of no class ({shown}), which stop training: "
+            f"{share:.2%} of the pixels have invalid labels ({shown}), which would stop training: "
             + encoding.explain(unknown)
         )
     if ignored > MUCH_IGNORED * total:
@@ -133,19 +133,21 @@ def _suspicions(encoding: Encoding, pixels: Mapping[int, int], classes: Sequence
     count, numbers = len(classes), present - {IGNORE}
     if encoding.name == "train_ids" and 0 not in present and count in numbers:
         found.append(
-            f"labels look one too high: {classes[0]!r} (0) is in no picture, but there is a value {count}; "
-            "take encoding=zero_is_ignored"
+            f"labels seem to be off by one: {classes[0]!r} (0) never occurs, but the value {count} does; use "
+            "encoding=zero_is_ignored"
         )
     if encoding.name == "train_ids" and 0 in present and tuple(classes) == ADE20K.names:
         found.append(
-            "0 is read as 'wall', but in ADE20K's own files it is 'other' and 'wall' is 1: take "
-            "encoding=zero_is_ignored unless these labels were reduced already"
+            "0 is read as 'wall', but in ADE20K's own files it is 'other' and 'wall' is 1; use "
+            "encoding=zero_is_ignored unless these labels are already reduced"
         )
     if encoding.name == "zero_is_ignored" and IGNORE in present:
         found.append(
-            "there is a value 255 beside the ignored 0: if these labels were reduced already, "
-            f"0 is {classes[0]!r} and every class is read one too low; take encoding=train_ids then"
+            "the value 255 occurs in addition to the ignored 0. If these labels are already reduced, 0 is "
+            f"{classes[0]!r} and every class is off by one; in that case use encoding=train_ids"
         )
     if encoding.name == "cityscapes_label_ids" and IGNORE in present and numbers and max(numbers) < count:
-        found.append(f"there is 255 and nothing from {count} to 33: these look like train ids, take encoding=train_ids")
+        found.append(
+            f"255 occurs, but no value from {count} to 33; these look like train ids, so use encoding=train_ids"
+        )
     return found

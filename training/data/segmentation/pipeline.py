@@ -28,7 +28,7 @@ class SegmentationPipeline(Settings):
     """Sizes and probabilities of the pipeline (mmsegmentation's)."""
 
     scale: tuple[int, int] = (2048, 1024)
-    """Largest long and short side of a resized picture: (2048, 512) for ADE20K, (2048, 1024) for driving."""
+    """Maximum long and short side of a resized image: (2048, 512) for ADE20K, (2048, 1024) for driving datasets."""
 
     ratio_range: tuple[float, float] = (0.5, 2.0)
     """For training, `scale` is multiplied by a number drawn from this range."""
@@ -37,10 +37,10 @@ class SegmentationPipeline(Settings):
     """Height and width of a training crop."""
 
     cat_max_ratio: float = Field(default=0.75, gt=0, le=1)
-    """Share of a crop's labelled pixels above which one class is too much, and another crop is tried; 1 tries none."""
+    """Retry a crop if one class covers more than this fraction of its labelled pixels; 1 disables this."""
 
     flip: float = Field(default=0.5, ge=0, le=1)
-    """Probability of mirroring left and right."""
+    """Probability of a horizontal flip."""
 
     photometric: bool = True
     """Whether brightness, contrast, saturation and hue are distorted."""
@@ -49,9 +49,9 @@ class SegmentationPipeline(Settings):
     def _valid(self) -> SegmentationPipeline:
         low, high = self.ratio_range
         if not 0 < low <= high:
-            raise ValueError(f"ratio_range is (least, most) above 0, got {self.ratio_range}")
+            raise ValueError(f"ratio_range must be (min, max), both above 0, got {self.ratio_range}")
         if min(*self.scale, *self.crop) < 1:
-            raise ValueError(f"scale and crop are sizes of at least 1, got {self.scale} and {self.crop}")
+            raise ValueError(f"scale and crop must be at least 1, got {self.scale} and {self.crop}")
         return self
 
 
