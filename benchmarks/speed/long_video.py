@@ -3,12 +3,14 @@
     python benchmarks/speed/long_video.py                          # a made clip of 720p, 600 frames
     python benchmarks/speed/long_video.py --frames 36000 --every 30 --rounds 1      # twenty minutes
     python benchmarks/speed/long_video.py --frames 20400 --memory 500
+    python benchmarks/speed/long_video.py --segment                # peak memory of segmentation
     python benchmarks/speed/long_video.py --video holiday.mp4 --device cuda
 
 `features` decodes the next frames while a batch is computed, so that it comes near the slower of the two wherever
 these do not want the same cores. All see frames at 224 pixels. The plain loops read by PyAV and, where it is installed,
 by torchcodec. `--memory N` watches what the process holds while every frame goes through the bundled network, and while
-the video is opened, read and closed N times.
+the video is opened, read and closed N times. `--segment` reports the peak memory of what `midway-hub segment` runs
+with its defaults, after a tenth of the frames and after all.
 """
 
 from __future__ import annotations
@@ -28,9 +30,10 @@ from rich.console import Console
 from rich.table import Table
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.apply import extract_features
+from midway_hub.apply import extract_features, write_video_labels
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
+from midway_hub.registry import BEST_MODEL
 
 BATCH = 8
 
@@ -121,6 +124,18 @@ def memory_over_frames(video: Path) -> str:
     return f"every frame through the bundled network: {early} MiB after a twentieth of them, {late} MiB after all"
 
 
+def memory_of_segmentation(video: Path, device: torch.device) -> None:
+    """Segment every frame into an overlay video, and print the peak memory early and at the end."""
+
+    def note(step: str, done: int, total: int) -> None:
+        if step != "legend" and done in (total // 10, total):
+            print(f"{BEST_MODEL}, {done} frames: peak {process_memory('VmHWM') // 1024} MiB", flush=True)
+
+    net = MidwayNetwork.from_pretrained(BEST_MODEL, device=device)
+    with tempfile.TemporaryDirectory() as folder:
+        write_video_labels(net, video, Path(folder) / "overlay.mp4", progress=note)
+
+
 def memory_over_videos(video: Path, times: int) -> str:
     """A video opened, read and closed: what the process holds early, and at the end."""
     early = 0
@@ -171,11 +186,14 @@ def main() -> None:
     parser.add_argument("--device", default="cpu")
     parser.add_argument("--rounds", type=int, default=3, help="timed runs of every case; one is without a warm-up")
     parser.add_argument("--memory", type=int, metavar="N", help="watch memory instead, and open the video N times")
+    parser.add_argument("--segment", action="store_true", help="report the peak memory of segmentation instead")
     wanted = parser.parse_args()
     torch.manual_seed(0)
     with tempfile.TemporaryDirectory() as folder:
         video = wanted.video or made_clip(Path(folder), wanted.frames)
-        if wanted.memory:
+        if wanted.segment:
+            memory_of_segmentation(video, torch.device(wanted.device))
+        elif wanted.memory:
             print(memory_over_frames(video), memory_over_videos(video, wanted.memory), sep="\n")
         else:
             table = speed(video, wanted.every, wanted.rounds, torch.device(wanted.device))
