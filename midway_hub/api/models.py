@@ -14,6 +14,7 @@ from midway_hub.models.devices import choose_device
 from midway_hub.models.flow_peers import FlowPeer, is_peer, make_peer
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL
+from midway_hub.segmentation import fit_examples
 
 CACHED_MODELS = 4
 
@@ -72,8 +73,6 @@ def _load_peer(name: str, device: torch.device) -> FlowPeer:
 
 @lru_cache(maxsize=1)
 def _fit(net: MidwayNetwork, examples: Path, version: str) -> MidwayNetwork:
-    from midway_hub.segmentation import fit_examples
-
     return fit_examples(net, examples)
 
 

@@ -56,7 +56,7 @@ def label_processor(net: MidwayNetwork, frame: tuple[int, int], size: LabelSize 
 
 def caps_size(net: MidwayNetwork) -> bool:
     """Return whether the default size of a network's input may be below the original size."""
-    return getattr(net.segmentation_head, "max_patches", None) is not None
+    return net.segmentation_head.max_patches is not None
 
 
 def restore_labels(labels: Tensor, processor: MidwayImageProcessor, geometry: Geometry) -> np.ndarray:
