@@ -14,7 +14,7 @@ from PIL import Image
 from torch import Tensor
 
 from midway_hub.apply.frames import FOLDER_FPS, numbered_pictures, open_frames
-from midway_hub.apply.sources import find_sources
+from midway_hub.apply.sources import find_sources, missing_file
 from midway_hub.media.download import cached_download
 from midway_hub.media.finding import files_in, kind_of
 from midway_hub.media.video.writer import write_video
@@ -217,7 +217,7 @@ def _local_image(item: Any) -> Any:
         return item
     path = _local_path(item)
     if not path.exists():
-        raise FileNotFoundError(f"there is no file {path}")
+        raise missing_file(path)
     if path.is_dir() or kind_of(path) == "video":
         raise ValueError(f"expected an image, got the clip {path}; pass videos and folders alone, one per call")
     return path.absolute()

@@ -29,6 +29,7 @@ def query_points(points: Any, size: tuple[int, int]) -> tuple[np.ndarray, np.nda
         x and y in pixels (N, 2) float64, and the frame of each point in the original video (N,) int64.
 
     Raises:
+        FileNotFoundError: They name a file that does not exist.
         ValueError: They are in none of these forms, or a mask has another size than the frames.
     """
     frames: Any = 0
@@ -36,6 +37,10 @@ def query_points(points: Any, size: tuple[int, int]) -> tuple[np.ndarray, np.nda
         coordinates = spread_points(size, None if points is None else int(points), None)
     elif isinstance(points, str | os.PathLike):
         path = Path(points).expanduser()
+        if not path.exists():
+            raise FileNotFoundError(
+                f"there is no file {path}; pass the points as a list such as [(10, 20)], a CSV file or a mask"
+            )
         if kind_of(path) != "image":
             return read_queries(path)
         coordinates = spread_points(size, None, path)

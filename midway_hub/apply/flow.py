@@ -123,7 +123,8 @@ def check_flow_options(net: MidwayNetwork | FlowPeer, *, both: bool = False, **o
     if isinstance(net, MidwayNetwork):
         net.check_flow_options(**{name: value for name, value in options.items() if name != "size"})
     elif given := [name for name, value in options.items() if value not in ("default", None)]:
-        raise ValueError(f"{net.name} does not support {' or '.join(given)}: it uses whole frames of the original size")
+        names = " or ".join(given).replace("updates", "updates (--iterations)")
+        raise ValueError(f"{net.name} does not support {names}: it uses whole frames of the original size")
 
 
 def _network_flow(
@@ -212,7 +213,9 @@ def check_size(number: int, size: Sequence[int], first: Sequence[int]) -> None:
     """Raise a ValueError unless frame `number` has the (height, width) of the first frame."""
     if tuple(size) != tuple(first):
         now, before = (f"{height}×{width}" for height, width in (size, first))
-        raise ValueError(f"the frames must be of one size (height×width): frame {number} is {now}, the first {before}")
+        raise ValueError(
+            f"the frames must be of one size (height×width): frame {number} is {now}, the first {before}; resize them"
+        )
 
 
 def of_one_size(frames: Iterable[Frame]) -> Iterator[Frame]:

@@ -148,7 +148,8 @@ def write_video_flow(
 def count_pairs(clip: Clip, source: object, every: int) -> int:
     """Return how many pairs the kept frames of a clip make; a ValueError refuses a clip that has none."""
     if len(clip.names) < 2:
-        raise ValueError(f"{source} has too few frames: a stride of {every} leaves one, and flow needs two")
+        advice = "got one" if every == 1 else f"but --every {every} leaves one; use a smaller value"
+        raise ValueError(f"{source} has too few frames: flow needs two, {advice}")
     return len(clip.names) - 1
 
 
@@ -196,7 +197,7 @@ def _is_array_file(out: Path, *, kitti: bool) -> bool:
         return kitti
     if suffix not in FLOW_SUFFIXES:
         known = dict.fromkeys((*FLOW_SUFFIXES, *writing.PICTURE_SUFFIXES))
-        raise ValueError(f"flow between images is written as {' '.join(known)}, got {out}")
+        raise ValueError(f"unsupported extension of {out}; flow between images is written as {' '.join(known)}")
     return True
 
 

@@ -90,8 +90,8 @@ def open_frames(
     Raises:
         ValueError: There is no such frame; and as `open_video`.
     """
-    if every < 1 or start < 0:
-        raise ValueError(f"every must be at least 1 and start at least 0, got {every} and {start}")
+    if start < 0:
+        raise ValueError(f"start must be at least 0, got {start}")
     with open_video(source, reader=reader, stretch=stretch) as video:
         if start >= len(video):
             raise ValueError(f"there is no frame {start}: {source} has {len(video)} readable frames, numbered from 0")

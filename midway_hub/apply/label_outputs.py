@@ -104,7 +104,7 @@ def write_image_labels(
     """
     place = writing.checked_picture(out)
     if labels_out is not None and Path(labels_out).suffix.lower() != ".png":
-        raise ValueError(f"label maps are written as .png, got {labels_out}")
+        raise ValueError(f"unsupported extension of {labels_out}; label maps are written as .png")
     writing.check_places([image], (out, labels_out))
     (frame,) = read_images([image], stretch=stretch)
     labels = labels_of(net, frame, **estimation)

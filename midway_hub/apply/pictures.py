@@ -88,7 +88,7 @@ def query_points(
     source, target = inputs["pixel_values"].to(net.device).split(1)
     there, back = net.infer_motion(source, target), net.infer_motion(target, source)
     if level is not None and level not in there.levels:
-        raise ValueError(f"level {level} is not one of the network's levels {there.levels}")
+        raise ValueError(f"level {level} is not one of the network's levels; use {' or '.join(map(str, there.levels))}")
     levels = there.levels if level is None else (level,)
     heatmaps = partial(jacobian_heatmaps if exact else partial(perturbation_heatmaps, draws=draws), net)
     calls = 2 * len(levels)  # of equal length: every level is asked there and back

@@ -13,6 +13,7 @@ from midway_hub.media.files import refuse_irregular
 from midway_hub.media.video.images import numbered_pictures
 
 RECORD = "flow.json"  # marks folders that flow was written into: a search for clips skips them
+SHOWN_SUFFIXES = 7  # extensions per kind of file that an error lists
 
 Kind = Literal["image", "video", "pair"]
 StrPath = str | os.PathLike[str]
@@ -175,7 +176,7 @@ def _in_folder(folder: Path, kinds: Sequence[Kind], *, frame_folders: bool) -> t
     )
     if not found:
         wanted = _wanted(kinds) + (" and no numbered frames of one clip" if frame_folders else "")
-        held = f"; it contains {finding.count_endings(others)}" if others else ""
+        held = f"; it contains {finding.count_endings(others)}" if others else f"; expected {_usual_suffixes(kinds)}"
         raise ValueError(f"folder {folder} contains no {wanted} ({len(files)} other files){held}")
     return found, others
 
@@ -239,19 +240,23 @@ def _files(folder: Path, *, links_last: bool = False) -> list[tuple[str, Path]]:
     return sorted(found, key=lambda item: finding.natural_path_key(item[0]))
 
 
+def missing_file(path: Path, *, where: str = "") -> FileNotFoundError:
+    """Return the error for an input that does not exist; `where` is put in front of the message."""
+    advice = (
+        "wildcards are not expanded here, so pass the folder or the files" if "*" in path.name else "check the path"
+    )
+    return FileNotFoundError(f"{where}there is no file {path}; {advice}")
+
+
 def _file(path: Path, name: str, kinds: Sequence[Kind], *, where: str = "") -> Source:
     if not path.exists():
-        raise FileNotFoundError(f"{where}there is no file {path}")
+        raise missing_file(path, where=where)
     refuse_irregular(path)
     kind = finding.kind_of(path)
     if path.is_dir() or kind is None or kind not in kinds:
-        usual = [
-            *(finding.IMAGE_SUFFIXES[:7] if "image" in kinds else ()),
-            *(finding.VIDEO_SUFFIXES[:7] if "video" in kinds else ()),
-        ]
         seen = "is a folder" if path.is_dir() else f"has the extension {path.suffix!r}"
         advice = "; run `pip install pillow-heif` to read it" if path.suffix.lower() in finding.HEIF_SUFFIXES else ""
-        raise ValueError(f"{where}{path} {seen}; expected {_wanted(kinds)} ({' '.join(usual)}, ...){advice}")
+        raise ValueError(f"{where}{path} {seen}; expected {_wanted(kinds)} ({_usual_suffixes(kinds)}){advice}")
     return Source((path,), name, kind)
 
 
@@ -349,6 +354,14 @@ def _without_collisions(items: Iterable[Found]) -> tuple[Found, ...]:
                 f"or pass their common parent folder"
             )
     return tuple(kept.values())
+
+
+def _usual_suffixes(kinds: Sequence[Kind]) -> str:
+    usual = [
+        *(finding.IMAGE_SUFFIXES[:SHOWN_SUFFIXES] if "image" in kinds else ()),
+        *(finding.VIDEO_SUFFIXES[:SHOWN_SUFFIXES] if "video" in kinds else ()),
+    ]
+    return f"{' '.join(usual)}, ..."
 
 
 def _wanted(kinds: Sequence[Kind]) -> str:

@@ -90,7 +90,7 @@ def folder_of_one_run(folder: Path, names: Iterable[str], endings: Iterable[str]
 def checked_picture(path: str | Path) -> Path:
     """Return the path of an output image; an unsupported extension is a ValueError."""
     if Path(path).suffix.lower() not in PICTURE_SUFFIXES:
-        raise ValueError(f"images are written as {' '.join(PICTURE_SUFFIXES)}, got {path}")
+        raise ValueError(f"unsupported extension of {path}; images are written as {' '.join(PICTURE_SUFFIXES)}")
     return Path(path)
 
 

@@ -194,7 +194,7 @@ def test_a_comparison_of_a_video_is_a_video(folder, tmp_path):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        (("-m", "dis", "--size", "64"), "dis has no size"),
+        (("-m", "dis", "--size", "64"), "dis does not support size"),
         (("-m", "dis", "--updates", "3"), "dis does not support"),
         (("-m", "dis", "--fast"), "--fast applies only to Midway checkpoints"),
         (("-m", "dis", "--compile"), "--compile applies only to Midway checkpoints"),
@@ -220,7 +220,7 @@ def test_options_that_do_not_go_together_are_refused(folder, tmp_path, options, 
 @pytest.mark.parametrize(
     ("model", "options", "message"),
     [
-        ("dis", ("--size", "64"), "dis has no size"),
+        ("dis", ("--size", "64"), "dis does not support size"),
         ("net", ("--iterations", "999"), "from 1 to 256, got 999"),
         ("net", ("--tile", "32x48"), "takes no windows; leave the tile out"),
         ("dpt", ("--updates", "3"), "does not support updates"),

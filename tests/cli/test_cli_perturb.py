@@ -243,7 +243,7 @@ def test_without_json_a_table_says_where_every_level_felt_it(tmp_path, model, im
     [
         (("--at", "3"), "--at must be X,Y in pixels, such as 120,80; got '3'"),
         (("--at", "61,3"), "lies outside the frame of 61×45 pixels"),
-        (("--at", "3,3", "--level", "7"), "level 7 is not one of the network's levels (8, 5, 2)"),
+        (("--at", "3,3", "--level", "7"), "use 8 or 5 or 2"),
         (("--at", "3,3", "--level", "fine"), "--level must be an encoder block such as 2, or all; got 'fine'"),
         (("--at", "3,3", "--draws", "0"), "must be at least 1, got 0"),
         (("--at", "3,3", "--pair", "0,1"), "--pair"),
