@@ -31,7 +31,7 @@ PLAYED = {"h264": "mp4", "av1": "mp4", "libdav1d": "mp4", "vp8": "webm", "vp9": 
 # What the demo and the web app show of the sample clip: one shot, in which a man moves between cars.
 SAMPLE_START = 30
 SAMPLE_TARGET_GAP = 4  # frames
-SAMPLE_QUERY = (0.545, 0.13)  # his face
+SAMPLE_QUERIES = ((0.445, 0.14), (0.45, 0.47), (0.07, 0.53), (0.78, 0.15))  # his face and tie, and two cars
 
 
 class Clip:
@@ -44,12 +44,12 @@ class Clip:
         source: First frame to show.
         gap: Frames from one to the next for optical flow.
         far: Frames to a target for correspondence.
-        query: The point whose correspondence is shown first, as fractions of the width and height.
+        queries: Points whose correspondence is shown, as fractions of the width and height; may be empty.
         stretched: Frames of more than 8 bits use a narrow range, which is stretched to show them.
     """
 
     source, gap, far = 0, 1, 1
-    query = (0.5, 0.5)
+    queries: Sequence[tuple[float, float]] = ()
     stretched = False
 
     def __init__(self, name: str, times: Sequence[float], own_size: tuple[int, int]) -> None:
@@ -113,7 +113,7 @@ def open_sample(path: Path | None = None) -> VideoClip:
     clip = VideoClip(path, path.name)
     clip.source = SAMPLE_START
     clip.far = SAMPLE_TARGET_GAP
-    clip.query = SAMPLE_QUERY
+    clip.queries = SAMPLE_QUERIES
     return clip
 
 

@@ -181,7 +181,7 @@ class _Sections:
     def correspondence(self) -> Markup:
         numbers = [self.clip.source, self.clip.source + self.clip.far]
         source, target = self.clip.frames(numbers)
-        points = figures.corners(source, target, grid=(2, 2))
+        points = self.clip.queries or figures.corners(source, target, grid=(2, 2))
         rows, top = figures.correspondence(figures.Pair(self.net, [source, target], self.draws), points, self.progress)
         names = [self._save(strip(panels), f"correspondence_{number}.png") for number, panels in enumerate(rows)]
         seconds = self.clip.times[numbers[1]] - self.clip.times[numbers[0]]

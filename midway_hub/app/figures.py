@@ -20,7 +20,7 @@ from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.analysis.tracking import PatchPlaces, TrackOptions, track_points
 from midway_hub.analysis.tracks import TrackedFrame, Tracks
 from midway_hub.app.clips import Clip, VideoClip
-from midway_hub.apply.flow_colours import FlowLook, common_length, common_scale, step_above
+from midway_hub.apply.flow_colours import FlowLook, common_length, moving_length, step_above
 from midway_hub.apply.pictures import FeatureLook
 from midway_hub.apply.tracks import DEFAULT_LOOK
 from midway_hub.apply.writing import Progress, no_progress
@@ -37,7 +37,7 @@ Place = tuple[float, float]  # a point as fractions of a frame's width and heigh
 Panels = list[tuple[str, Image.Image]]  # images with captions
 
 FILM_SIDE = 360  # maximum short side in pixels of the frames for videos
-FILM_FRAMES = 16  # frames per video
+FILM_FRAMES = 12  # frames per video
 MIN_SECONDS = 2.0  # shorter videos play in slow motion
 INPUT_SIDE = 224  # short side in pixels of the network's input for correspondence and features
 DRAWS = 6  # random perturbations per patch
@@ -161,8 +161,9 @@ def draw_flow(
 
 
 def colour_scale(flows: np.ndarray, reliable: np.ndarray) -> float:
-    """Return the displacement in pixels at which colours saturate; unreliable pairs count only if all are."""
-    return step_above(common_scale([*(flows[reliable] if reliable.any() else flows)]))
+    """Return the displacement in pixels at which colours saturate: that of a typical pair, reliable if any is."""
+    typical = np.median([moving_length(flow) for flow in (flows[reliable] if reliable.any() else flows)])
+    return step_above(float(typical))
 
 
 def unreliable_note(reliable: np.ndarray) -> str:

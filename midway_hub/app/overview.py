@@ -14,8 +14,8 @@ from midway_hub.app import figures
 from midway_hub.app.clips import Clip
 from midway_hub.apply.tracks import TrackLook
 from midway_hub.apply.writing import Progress, no_progress
-from midway_hub.media.drawing import INK, PAPER, inset, stacked, strip
-from midway_hub.media.flow import flow_picture, flow_wheel
+from midway_hub.media.drawing import INK, PAPER, stacked, strip
+from midway_hub.media.flow import flow_picture
 from midway_hub.media.labels import overlay_labels
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.network import MidwayNetwork
@@ -23,13 +23,14 @@ from midway_hub.models.network import MidwayNetwork
 VIDEO_NAME = "overview.mp4"
 GIF_NAME = "overview.gif"
 
+FRAME_SIDE = 240  # maximum short side in pixels of the frames; the panels show no more detail
+TRACKING_SIDE = 168  # the same for tracking, which is the slowest of the three
 KEYFRAMES = 4  # frames from one pass of the segmentation to the next; flow fills in those between
 GRID_POINTS = 100  # approximate number of tracked points
 TRAIL = 8  # frames
 
 PANEL_BOX = (432, 360)  # width and height in pixels that a frame is scaled to fit
 MIN_PANEL_WIDTH = 280  # pixels that titles and legends need
-WHEEL_SIDE = 72  # pixels of the colour wheel
 FONT_SIZE = 14  # pixels
 LINE_HEIGHT = 20  # pixels
 MAX_CLASSES = 10  # in the legend
@@ -64,22 +65,23 @@ def has_overview(net: MidwayNetwork) -> bool:
 
 def predict(net: MidwayNetwork, clip: Clip, numbers: range, progress: Progress = no_progress) -> Predictions:
     """Run segmentation, optical flow and tracking on the frames of a clip that have these numbers."""
-    frames = [figures.reduced(frame) for frame in clip.frames(numbers)]
+    frames = [figures.reduced(frame, FRAME_SIDE) for frame in clip.frames(numbers)]
     segmentation = None
     if figures.has_real_classes(net):
         segmentation = api.segment(frames, model=net, keyframes=KEYFRAMES, progress=progress)
 
     flow = None
     tracks = None
+    width, height = frames[0].size
+    side = min(TRACKING_SIDE, width, height)
     if net.has_flow_head:
         flow = api.flow(frames, model=net, progress=progress)
-        width, height = frames[0].size
         points_per_row = min(width, math.ceil(math.sqrt(GRID_POINTS * width / height)))
-        tracks = api.track(frames, points_per_row, model=net, progress=progress)
+        tracks = api.track(frames, points_per_row, model=net, size=side, progress=progress)
     elif net.config.dynamics:
         # The dynamics take a pass per point, so only a few corners are tracked.
         corners = figures.to_pixels(figures.corners(*frames[:2]), frames[0].size)
-        tracks = api.track(frames, corners, model=net, progress=progress)
+        tracks = api.track(frames, corners, model=net, size=side, progress=progress)
     return Predictions(clip, numbers, frames, segmentation, flow, tracks)
 
 
@@ -150,14 +152,25 @@ def _flow_panels(
     result: api.FlowResult, frames: Sequence[Image.Image], size: tuple[int, int], width: int
 ) -> list[Image.Image]:
     scale = figures.colour_scale(result.flow, result.reliable)
-    wheel = flow_wheel(scale, size=WHEEL_SIDE)
     panels = []
     for position in range(len(frames)):
         pair = min(position, len(result.flow) - 1)
-        image = inset(flow_picture(result.flow[pair], largest=scale).resize(size), wheel)
-        text = "hue: direction, saturation: speed" if result.reliable[pair] else "unreliable: cut or fast motion"
-        panels.append(_panel(image, _legend([(text, None)], width)))
+        speed = f"full colour: {scale:g} px or more" if result.reliable[pair] else "unreliable: cut or fast motion"
+        image = flow_picture(result.flow[pair], largest=scale).resize(size)
+        panels.append(_panel(image, _flow_legend(["hue: direction of motion", speed], width)))
     return panels
+
+
+def _flow_legend(lines: Sequence[str], width: int) -> Image.Image:
+    """Draw a small colour wheel with lines of text beside it."""
+    side = LINE_HEIGHT * len(lines)
+    steps = np.linspace(-1, 1, side)
+    vectors = np.stack(np.meshgrid(steps, steps), axis=-1)
+    vectors[np.linalg.norm(vectors, axis=-1) > 1] = 0  # zero flow is white
+    legend = Image.new("RGB", (width, side), PAPER)
+    legend.paste(flow_picture(vectors, largest=1), (2, 0))
+    legend.paste(stacked([_legend([(line, None)], width) for line in lines], gap=0), (side + 6, 0))
+    return legend
 
 
 def _track_panels(

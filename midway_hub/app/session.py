@@ -326,7 +326,8 @@ class Session:
         self.works.stop(but=UPLOAD)
         self.clip, self.film = clip, film
         self.source, self.gap, self.far = clip.source, clip.gap, clip.far
-        self.place, self.points = clip.query, list[Place]()
+        self.place = clip.queries[0] if clip.queries else (0.5, 0.5)
+        self.points = list[Place]()
         self.shown.clear()  # the files of earlier results are deleted with their clip
 
 

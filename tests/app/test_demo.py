@@ -6,14 +6,14 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from midway_hub.app import figures, overview
+from midway_hub.app import clips, figures, overview
 from midway_hub.app.demo import run_demo
 from midway_hub.media.drawing import heat_colours, overlay_heat
 from midway_hub.media.video import open_video
 
 
 def shrink(patch):
-    patch.setattr(figures, "FILM_SIDE", 96)
+    patch.setattr(overview, "FRAME_SIDE", 96)
     patch.setattr(figures, "FILM_FRAMES", 3)
     patch.setattr(figures, "INPUT_SIDE", 64)
 
@@ -62,6 +62,7 @@ def test_the_page_needs_nothing_from_elsewhere_and_advises_no_option(page):
 def test_untrained_weights_are_labelled_as_such(tmp_path, monkeypatch):
     shrink(monkeypatch)
     monkeypatch.setattr(figures, "FILM_FRAMES", 1)
+    monkeypatch.setattr(clips, "SAMPLE_QUERIES", [(0.5, 0.5)])
     monkeypatch.setattr(figures, "corners", lambda *frames, **options: [(0.5, 0.5)])
     page = run_demo(out=tmp_path, frames=2, draws=1, model="midway_pico_untrained")
     html = page.read_text()
@@ -71,7 +72,7 @@ def test_untrained_weights_are_labelled_as_such(tmp_path, monkeypatch):
 
 @pytest.mark.whole
 def test_by_default_midway_dinov2_finds_the_man_and_the_cars_of_the_sample_clip(tmp_path, monkeypatch):
-    monkeypatch.setattr(figures, "FILM_SIDE", 168)
+    monkeypatch.setattr(overview, "FRAME_SIDE", 168)
     monkeypatch.setattr(figures, "FILM_FRAMES", 1)
     monkeypatch.setattr(figures, "INPUT_SIDE", 56)
     drawn, names = [], []
