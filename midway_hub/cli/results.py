@@ -11,6 +11,7 @@ from midway_hub import _console as console
 # Programs read the JSON keys, so they are fixed. Text shows these labels, and for other keys the key with spaces.
 LABELS = {
     "by_one_motion_percent": "explained by a single motion (%)",
+    "classes": "classes (share of pixels)",
     "colours_full_at": "colours saturate at (px)",
     "differs_from_torch_by": "difference from PyTorch",
     "explained": "explained variance",
@@ -33,7 +34,7 @@ LABELS = {
     "on_pairs_held_back": "held-out pairs",
     "out": "output",
     "picture": "preview",
-    "reach": "max displacement (px)",
+    "reach": "largest trackable motion (px)",
     "share": "shard",
     "share_of_last_frame": "area in the last frame",
     "takes": "inputs",
