@@ -280,7 +280,7 @@ def test_a_checkpoint_without_the_head_is_one_line_that_says_so(tmp_path, comman
     ("arguments", "message"),
     [
         (("A", "B", "-o", "out.exr"), "flow between images is written as .flo .pfm"),
-        (("A", "B", "-o", "out.flo", "--kitti"), "KITTI's 16-bit flow is a .png"),
+        (("A", "B", "-o", "out.flo", "--kitti"), "must be a .png"),
         (("A", "B", "-o", "out.flo", "--picture", "out.txt"), "images are written as .png"),
         (("A", "B", "-o", "out.flo", "--tile", "32"), "--tile must be HEIGHTxWIDTH"),
         (("A", "B", "-o", "out.flo", "--overlap", "0.5"), "set tile as well"),

@@ -222,7 +222,7 @@ def test_options_that_do_not_go_together_are_refused(folder, tmp_path, options, 
     [
         ("dis", ("--size", "64"), "dis does not support size"),
         ("net", ("--iterations", "999"), "from 1 to 256, got 999"),
-        ("net", ("--tile", "32x48"), "takes no windows; leave the tile out"),
+        ("net", ("--tile", "32x48"), "omit tile"),
         ("dpt", ("--updates", "3"), "does not support updates"),
         ("dpt", ("--overlap", "0.5"), "set tile as well"),
         ("dpt", ("--tile", "32x48", "--overlap", "1"), "overlap must be at least 0 and below 1, got 1.0"),
