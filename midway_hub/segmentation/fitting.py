@@ -4,25 +4,26 @@ from __future__ import annotations
 
 import copy
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+import numpy as np
 import torch
-import torch.nn.functional as F
 
-from midway_hub.models.heads.base import build_head
-from midway_hub.models.heads.guided import GuidedHeadConfig
+from midway_hub.models.heads.guided import GuidedHead, GuidedHeadConfig
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.parts import check_head_folder
+from midway_hub.segmentation.crops import LabelledFeatures, crop_loss, encode_labelled, label_weights
 from midway_hub.segmentation.examples import Examples, read_examples
-from midway_hub.segmentation.patches import Patches, labelled_patches
 
 STEPS = 300
-BATCH_SIZE = 512  # patches
-LEARNING_RATE = 3e-3
+BATCH_SIZE = 16  # crops
+LEARNING_RATE = 4e-3
 WEIGHT_DECAY = 1.0
 DROPOUT = 0.3
+HIDDEN_DIM = 64
+DILATIONS = (2, 1, 1)  # little smoothing, which keeps thin objects
 MIRROR_UP_TO = 10  # with at most so many examples, their mirror images are used as well
 
 
@@ -57,15 +58,23 @@ def fit_examples(
     if save is not None:
         check_head_folder(Path(save).expanduser())
     labelled = read_examples(Path(examples).expanduser())
-    config = GuidedHeadConfig(classes=labelled.classes, palette=labelled.palette, dropout=DROPOUT, refinements=0)
+    depth = network.config.depth
+    config = GuidedHeadConfig(
+        classes=labelled.classes,
+        palette=labelled.palette,
+        layers=tuple(sorted({max(3 * depth // 4 - 1, 0), depth - 1})),  # the earlier block locates boundaries better
+        hidden_dim=HIDDEN_DIM,
+        dropout=DROPOUT,
+        dilations=DILATIONS,
+    )
 
     with torch.inference_mode(False), torch.random.fork_rng(devices=()):
         torch.default_generator.manual_seed(0)
+        head = GuidedHead(config, network.config.feature_info)
         fitted = copy.deepcopy(network).eval()
-        head = build_head("segmentation", config, fitted.config.feature_info)
         fitted.set_head(head)
-        patches = _encode(fitted, labelled, progress)
-        _fit(head.get_submodule("classifier").cpu().float(), patches)
+        encoded = _encode(fitted, labelled, progress)
+        _fit(head.cpu().float(), encoded)
 
     # Attaching it from files records where the head came from
     with TemporaryDirectory() as temporary:
@@ -74,30 +83,36 @@ def fit_examples(
         return fitted.attach_head(folder)
 
 
-def _encode(net: MidwayNetwork, examples: Examples, progress: Callable[[int, int], None] | None) -> Patches:
+def _encode(
+    net: MidwayNetwork, examples: Examples, progress: Callable[[int, int], None] | None
+) -> list[LabelledFeatures]:
     """Encode the examples at the size at which the head would see them."""
     flips = (False, True) if len(examples.images) <= MIRROR_UP_TO else (False,)
-    parts = []
+    encoded = []
     for done, (image, labels) in enumerate(zip(examples.images, examples.labels, strict=True), start=1):
         grid = net.segmentation_head.patch_grid((image.shape[0], image.shape[1]))
-        for flip in flips:
-            parts.append(labelled_patches(net, image, labels, classes=len(examples.classes), grid=grid, flip=flip))
+        encoded += [encode_labelled(net, image, labels, grid=grid, flip=flip) for flip in flips]
         if progress is not None:
             progress(done, len(examples.images))
-    return Patches.concatenate(parts)
+    return encoded
 
 
 @torch.enable_grad()
-def _fit(classifier: torch.nn.Module, patches: Patches) -> None:
-    optimizer = torch.optim.AdamW(classifier.parameters(), weight_decay=WEIGHT_DECAY)
+def _fit(head: GuidedHead, encoded: Sequence[LabelledFeatures]) -> None:
+    optimizer = torch.optim.AdamW(head.parameters(), weight_decay=WEIGHT_DECAY)
     schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, LEARNING_RATE, total_steps=STEPS, pct_start=0.1)
-    batches = torch.multinomial(patches.sampling_weights(), STEPS * BATCH_SIZE, replacement=True).split(BATCH_SIZE)
+    weights = label_weights(each.labels for each in encoded)
+    generator = np.random.default_rng(0)
 
-    classifier.train()
-    for batch in batches:
-        loss = F.cross_entropy(classifier(patches.features[batch].float()), patches.shares[batch])
+    head.train()
+    for indices in generator.integers(len(encoded), size=(STEPS, BATCH_SIZE)):
+        crops = [encoded[index].crop(generator) for index in indices]
+        features = torch.from_numpy(np.stack([crop.features for crop in crops])).float().permute(0, 3, 1, 2)
+        labels = torch.from_numpy(np.stack([crop.labels for crop in crops])).long()
+
+        loss = crop_loss(head([features]), labels, weights[labels])
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
         schedule.step()
-    classifier.eval()
+    head.eval()

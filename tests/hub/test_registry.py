@@ -37,7 +37,7 @@ def test_a_pattern_selects_names() -> None:
 
 def test_a_task_selects_names_that_can_do_it() -> None:
     assert list_models(task="motion") == NAMES
-    assert list_models(task="segmentation") == ["midway_pico", "midway_pico_synthetic"]
+    assert list_models(task="segmentation") == ["midway_pico", "midway_pico_synthetic", "midway_dinov2"]
     assert list_models("*vit*", task="flow") == ["midway_vits_flow"]
 
 

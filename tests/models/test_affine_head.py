@@ -80,7 +80,8 @@ def test_a_batch_and_a_clip_of_any_size_give_the_same_flow(size):
 
 @pytest.fixture(scope="module", params=["midway_pico_flow", "midway_dinov2"])
 def bundled(request):
-    return MidwayNetwork.from_pretrained("midway_pico_fast", heads=get_entry(request.param).heads).requires_grad_(False)
+    heads = [head for head in get_entry(request.param).heads if head.task == "flow"]
+    return MidwayNetwork.from_pretrained("midway_pico_fast", heads=heads).requires_grad_(False)
 
 
 @pytest.fixture(scope="module")

@@ -1,20 +1,15 @@
 # Everything that makes midway_pico_flow, whose head is also that of midway_dinov2 and midway_vits_flow. The bundled
-# weights are of `--scale cpu data.world.textures.photographs=PHOTOS`, with the photographs that the card names.
+# weights are of `--scale cpu photographs=PHOTOS`, with the photographs that the card names.
 kind: chain
 description: the affine flow head, finetuned from the pyramid head of midway_pico_fast
 license: apache-2.0
+inputs:
+  photographs: {description: "a folder of photographs, the textures of the synthetic scenes"}
 stages:
   - name: coarse
     kind: flow
     recipe: flow_affine
+    inputs: &textures {photographs: data.world.textures.photographs}
     scales: {cpu: []}
-  - name: decay
-    kind: flow
-    recipe: flow_affine_decay
-    start: coarse
-    scales: {cpu: []}
-  - name: both
-    kind: flow
-    recipe: flow_affine_last
-    start: decay
-    scales: {cpu: []}
+  - {name: decay, kind: flow, recipe: flow_affine_decay, start: coarse, inputs: *textures}
+  - {name: both, kind: flow, recipe: flow_affine_last, start: decay, inputs: *textures}

@@ -107,6 +107,9 @@ class Stage(Settings):
     start: str | None = None
     """The stage whose weights it starts from; of the first: none."""
 
+    overrides: tuple[str, ...] = ()
+    """Overrides of the recipe at every scale."""
+
     scales: dict[str, tuple[str, ...]] = Field(default_factory=dict)
     """Overrides by scale, such as `cpu`."""
 
@@ -268,7 +271,7 @@ def _config_of(
     stage: Stage, out: Path, scale: str | None, paths: Mapping[str, Path], overrides: Sequence[str]
 ) -> Configuration:
     inputs = [f"{key}={paths[name].absolute()}" for name, key in stage.inputs.items() if name in paths]
-    chosen = [*stage.scales.get(scale or "", ()), *inputs, *overrides]
+    chosen = [*stage.overrides, *stage.scales.get(scale or "", ()), *inputs, *overrides]
     if stage.start is not None:
         chosen.append(f"start.weights={out / stage.start / 'export'}")
     return kind(stage.kind).load(stage.recipe, chosen)

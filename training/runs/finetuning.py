@@ -13,6 +13,7 @@ from midway_hub.media.files import read_json, write_text
 from midway_hub.models.heads.base import HeadConfig
 from midway_hub.models.heads.dpt import FlowHeadConfig
 from midway_hub.processing import read_processor
+from midway_hub.training.data.segmentation.cached import CachedExamples
 from midway_hub.training.engine.processes import processes_wanted
 from midway_hub.training.engine.protocol import Derived, Plan, RunLength, Trainable
 from midway_hub.training.evaluation.flow import flow_probe
@@ -35,6 +36,9 @@ from midway_hub.training.tasks.segmentation import SegmentationTask, head_config
 ARCHITECTURE = "architecture.json"
 """What the run's network is made of: a checkpoint is loaded into it without the weights that the run started from."""
 
+FEATURES = "features"
+"""The folder of a run's directory in which `data.cache` keeps encoded images; it may be deleted at any time."""
+
 
 class Finetuning(TrainingRun[AnyConfig]):
     """A run that trains a head, with or without what it stands on."""
@@ -52,6 +56,8 @@ class Finetuning(TrainingRun[AnyConfig]):
         restored = self.resumes and (self.directory / ARCHITECTURE).is_file()
         model = _restored(config, self.directory) if restored else None
         self.trainable = task = build_task(config, self.plan.run_length, model=model)
+        if isinstance(self.examples, CachedExamples):
+            self.examples.encode(task.network.model.to(fabric.device), self.directory / FEATURES)
         normalisation = task.network.model.image_processor.normalisation
         self.batches = config.data.batches(self.examples, normalisation=normalisation, **self.share())
         if fabric.world_size > 1:
@@ -109,7 +115,8 @@ def build_task(config: AnyConfig, run_length: RunLength, *, model: MidwayNetwork
     made = model or base.starting_network(config.start, head, which=which, seed=config.seed, named=config.task.head)
     if isinstance(config, FlowConfig):
         return FlowTask(made, config.task, run_length, freeze=config.start.freeze)
-    return SegmentationTask(made, config.task, run_length, freeze=config.start.freeze)
+    first_unlisted = None if config.data.cache is None else config.data.cache.first_unlisted
+    return SegmentationTask(made, config.task, run_length, freeze=config.start.freeze, first_unlisted=first_unlisted)
 
 
 def head_of(config: AnyConfig) -> tuple[base.HeadName, HeadConfig]:

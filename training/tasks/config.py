@@ -8,6 +8,7 @@ from typing import ClassVar, Literal, TypeAlias
 
 from pydantic import Field, model_validator
 
+from midway_hub.segmentation.crops import CROP
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.engine.protocol import Derived, Keep, Plan, RunLength, share_of_step
@@ -132,6 +133,12 @@ class SegmentationConfig(TaskConfig):
     evaluation: SegmentationEvaluation = SegmentationEvaluation()
     """Evaluation during training."""
 
+    @model_validator(mode="after")
+    def _cached_features_stay_valid(self) -> SegmentationConfig:
+        if self.data.cache is not None and not self.start.freeze:
+            raise ValueError("data.cache needs an encoder that does not change; add start.freeze=true")
+        return self
+
 
 AnyConfig: TypeAlias = FlowConfig | SegmentationConfig
 
@@ -175,7 +182,10 @@ def _reasons(config: AnyConfig, run_length: RunLength, items: int, world_size: i
     yield Derived("examples seen", run_length.steps * run_length.batch_size, "steps x data.batch_size")
     where = "data.crop" if isinstance(config, FlowConfig) else "data.pipeline.crop"
     where = "data.world.size" if data.source == "world" else where
-    yield Derived("crop", "x".join(map(str, data.example_size())), where)
+    if isinstance(config, SegmentationConfig) and config.data.cache is not None:
+        yield Derived("crop", f"{CROP}x{CROP} patches", "data.cache")
+    else:
+        yield Derived("crop", "x".join(map(str, data.example_size())), where)
     yield Derived("peak learning rate", optimization.lr, "task.optimization.lr, not scaled by batch size")
     said = "task.optimization.warmup_epochs or warmup_steps, capped at the run length"
     yield Derived("warm-up steps", optimization.rising_steps(run_length), said)

@@ -28,6 +28,7 @@ from midway_hub.training.data.segmentation import (
     check_segmentation_dataset,
     class_list,
 )
+from midway_hub.training.data.segmentation.cached import CachedExamples, CacheSettings
 from midway_hub.training.data.segmentation.datasets import FolderLayout
 from midway_hub.training.data.segmentation.pipeline import PADDING, Colour, padding_for
 from midway_hub.training.data.settings import GapSettings
@@ -323,8 +324,14 @@ class SegmentationData(TaskData):
     pipeline: SegmentationPipeline = SegmentationPipeline()
     """Resizing, crops and colour jitter, for `files`."""
 
+    cache: CacheSettings | None = None
+    """For `files` and a frozen encoder: encode each image once and train on crops of its features, in place of
+    `pipeline`. This is fast enough for a CPU. The head sees no pixels in training."""
+
     @model_validator(mode="after")
     def _some_dataset(self) -> SegmentationData:
+        if self.cache is not None and self.source != "files":
+            raise ValueError(f"data.cache needs data.source=files, got {self.source}")
         if (self.source == "files") != (self.dataset is not None):
             raise ValueError(
                 f"data.source=files needs data.dataset, and no other source takes one; got data.source={self.source} "
@@ -345,7 +352,20 @@ class SegmentationData(TaskData):
     def _examples_of_files(self) -> Examples:
         dataset = self._open(self.dataset or "", self.root, "data")
         check_segmentation_dataset(dataset)
-        return SegmentationExamples(dataset, self.pipeline)
+        if self.cache is None:
+            return SegmentationExamples(dataset, self.pipeline)
+
+        partial = None
+        if self.cache.partial is not None:
+            layout = self.options | {"images": "images", "labels": "labels", "published": None}
+            partial = build_segmentation_dataset(self.dataset or "", self.cache.partial, **layout)
+            check_segmentation_dataset(partial)
+        return CachedExamples(dataset, partial, self.cache)
+
+    def save_pictures(self, examples: Examples, folder: Path, *, seed: int) -> None:
+        if isinstance(examples, CachedExamples):  # features cannot be drawn
+            examples = SegmentationExamples(examples.dataset, self.pipeline)
+        super().save_pictures(examples, folder, seed=seed)
 
     def example_size(self) -> tuple[int, int]:
         return self.world.size if self.source == "world" else self.pipeline.crop

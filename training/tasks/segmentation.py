@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from midway_hub import MidwayNetwork
 from midway_hub.models.heads import IGNORE
 from midway_hub.models.heads.segmentation import AuxiliaryHead, SegmentationHeadConfig
+from midway_hub.segmentation.crops import crop_loss
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.engine.protocol import RunLength, StepOutput
 from midway_hub.training.methods.optimization import OptimizationSettings
@@ -65,8 +66,11 @@ class SegmentationSettings(Settings):
 class SegmentationNetwork(TaskNetwork):
     """A network with a segmentation head, its auxiliary head, and the loss."""
 
-    def __init__(self, model: MidwayNetwork, settings: SegmentationSettings, *, freeze: bool) -> None:
+    def __init__(
+        self, model: MidwayNetwork, settings: SegmentationSettings, *, freeze: bool, first_unlisted: int | None = None
+    ) -> None:
         super().__init__(model, "segmentation_head", freeze=freeze)
+        self.first_unlisted = first_unlisted
         self.settings = settings
         config = model.segmentation_head.config
         wanted = model.segmentation_head.has_auxiliary_loss and settings.auxiliary.weight > 0
@@ -84,12 +88,17 @@ class SegmentationNetwork(TaskNetwork):
 
         Args:
             batch: `image` (B, 3, H, W) normalised, `labels` (B, H, W), 255 where no class counts.
+                Or what `CachedExamples` returns.
 
         Returns:
             The loss `segmentation`, and `auxiliary` with UperNet; as a diagnostic the pixel `accuracy`.
         """
         labels = batch["labels"].long()
         head = self.model.segmentation_head
+        if "features" in batch:
+            logits = head(batch["features"].float().chunk(len(head.config.layers), dim=1))
+            return StepOutput({"segmentation": crop_loss(logits, labels, batch["weights"], self.first_unlisted)})
+
         pixels = self.model.head_pixels("segmentation", batch["image"])
         maps = head.pyramid(self.model.segmentation_features(batch["image"]), pixels)
         logits = _at_size(head.decode(maps), labels)
@@ -115,9 +124,16 @@ class SegmentationTask(Task):
     network: SegmentationNetwork
 
     def __init__(
-        self, model: MidwayNetwork, settings: SegmentationSettings, run_length: RunLength, *, freeze: bool = False
+        self,
+        model: MidwayNetwork,
+        settings: SegmentationSettings,
+        run_length: RunLength,
+        *,
+        freeze: bool = False,
+        first_unlisted: int | None = None,
     ) -> None:
-        super().__init__(SegmentationNetwork(model, settings, freeze=freeze), settings.optimization, run_length)
+        network = SegmentationNetwork(model, settings, freeze=freeze, first_unlisted=first_unlisted)
+        super().__init__(network, settings.optimization, run_length)
 
     def beside(self) -> nn.Module | None:
         return self.network.auxiliary

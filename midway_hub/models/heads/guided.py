@@ -11,11 +11,10 @@ from torch import Tensor, nn
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.heads.base import register_head
 from midway_hub.models.heads.segmentation import SegmentationHead, SegmentationHeadConfig
-from midway_hub.models.rules import LARGEST, WIDTH, Rule, between
+from midway_hub.models.rules import LARGEST, WIDTH, Rule, between, several
 
 UPSAMPLING = 4  # cells per patch side at which probabilities are refined
-DILATIONS = (1, 2, 4)  # in cells; each adds the eight neighbours of a 3x3 window
-BANDWIDTH = 0.5  # of the affinities, relative to a cell's mean colour difference from its neighbours
+BANDWIDTH = 0.3  # of the affinities, relative to a cell's mean colour difference from its neighbours
 NOISE = 0.01  # colour difference, in normalised units, below which a region counts as flat
 LEAST_PROBABILITY = 1e-8  # keeps logits finite
 
@@ -26,12 +25,12 @@ class GuidedHeadConfig(SegmentationHeadConfig):
 
     name: str = "guided"
     hidden_dim: int = 256  # width of the MLP
-    refinements: int = 5  # rounds of edge-aware smoothing; 0 leaves the logits on the patch grid
+    dilations: tuple[int, ...] = (4, 2, 1)  # of each round of edge-aware smoothing, in quarters of a patch
     max_patches: int = 1024  # frames with more patches are scaled down for the encoder
 
     rules: ClassVar[Mapping[str, Rule]] = {
         "hidden_dim": WIDTH,
-        "refinements": between(0, 64),
+        "dilations": several(None, between(1, 64)),
         "max_patches": between(1, LARGEST**2),
     }
 
@@ -53,16 +52,16 @@ class GuidedHead(SegmentationHead):
 
     def pyramid(self, features: Sequence[Tensor], frames: Tensor | None = None) -> tuple[Tensor, ...]:
         """Return the joint features, and the frames if they are given."""
-        joint = torch.cat(list(features), dim=1)
+        joint = torch.cat(list(features), dim=1) if len(features) > 1 else features[0]
         return (joint,) if frames is None else (joint, frames)
 
     def decode(self, maps: Sequence[Tensor]) -> Tensor:
         features, *frames = maps
         logits = self.classifier(features.flatten(2).transpose(1, 2).flatten(0, 1))
         logits = logits.unflatten(0, (features.shape[0], *features.shape[2:])).permute(0, 3, 1, 2)
-        if not frames or not self.config.refinements:
+        if not frames or not self.config.dilations:
             return logits
-        return refine(logits.float(), frames[0].float(), self.config.refinements)
+        return refine(logits.float(), frames[0].float(), self.config.dilations)
 
 
 class PatchClassifier(nn.Module):
@@ -81,7 +80,7 @@ class PatchClassifier(nn.Module):
         return self.linear(features) + self.output(self.dropout(F.gelu(self.hidden(features))))
 
 
-def refine(logits: Tensor, frames: Tensor, rounds: int) -> Tensor:
+def refine(logits: Tensor, frames: Tensor, dilations: Sequence[int]) -> Tensor:
     """Upsample logits so that class boundaries follow the edges of the image.
 
     Every cell repeatedly takes the mean of its neighbours' probabilities, weighted by how alike their colours are
@@ -90,7 +89,7 @@ def refine(logits: Tensor, frames: Tensor, rounds: int) -> Tensor:
     Args:
         logits: (B, K, h, w), on the patch grid.
         frames: (B, 3, H, W), normalised.
-        rounds: How often to average.
+        dilations: The distance to the eight neighbours in each round, in cells.
 
     Returns:
         Log-probabilities (B, K, 4h, 4w).
@@ -98,29 +97,28 @@ def refine(logits: Tensor, frames: Tensor, rounds: int) -> Tensor:
     size = (UPSAMPLING * logits.shape[2], UPSAMPLING * logits.shape[3])
     probabilities = F.interpolate(logits, size, mode="bilinear").softmax(1).contiguous()
 
-    # Affinities. Resizing to twice the size and pooling approximates area interpolation, which cannot be exported.
+    # Resizing to twice the size and pooling approximates area interpolation, which cannot be exported.
     colours = F.avg_pool2d(F.interpolate(frames, (2 * size[0], 2 * size[1]), mode="bilinear"), 2)
-    differences = torch.stack([(neighbour - colours).abs().mean(1) for neighbour in _neighbours(colours)], dim=1)
-    affinities = (-differences / (BANDWIDTH * differences.mean(1, keepdim=True) + NOISE)).softmax(1).split(1, dim=1)
+    affinities = {dilation: _affinities(colours, dilation) for dilation in sorted(set(dilations))}
 
-    for _ in range(rounds):
+    for dilation in dilations:
         total = torch.zeros_like(probabilities)
-        for neighbour, affinity in zip(_neighbours(probabilities), affinities, strict=True):
+        for neighbour, affinity in zip(_neighbours(probabilities, dilation), affinities[dilation], strict=True):
             total.addcmul_(neighbour, affinity)
         probabilities = total
     return probabilities.clamp(min=LEAST_PROBABILITY).log()
 
 
-def _neighbours(maps: Tensor) -> list[Tensor]:
-    """Return maps (B, C, h, w) as they are, and shifted to each neighbour."""
+def _affinities(colours: Tensor, dilation: int) -> tuple[Tensor, ...]:
+    """Return the weight (B, 1, h, w) of each of `_neighbours`; they sum to 1."""
+    differences = torch.stack([(other - colours).abs().mean(1) for other in _neighbours(colours, dilation)], dim=1)
+    bandwidth = BANDWIDTH * differences.mean(1, keepdim=True) + NOISE
+    return (-differences / bandwidth).softmax(1).split(1, dim=1)
+
+
+def _neighbours(maps: Tensor, dilation: int) -> list[Tensor]:
+    """Return maps (B, C, h, w) shifted to each position of a dilated 3x3 window."""
     height, width = maps.shape[2:]
-    radius = max(DILATIONS)
-    padded = F.pad(maps, (radius,) * 4, mode="replicate")
-    corners = [
-        (radius + dilation * y, radius + dilation * x)
-        for dilation in DILATIONS
-        for y in (-1, 0, 1)
-        for x in (-1, 0, 1)
-        if x or y
-    ]
-    return [maps, *(padded[..., top : top + height, left : left + width] for top, left in corners)]
+    padded = F.pad(maps, (dilation,) * 4, mode="replicate")
+    offsets = (0, dilation, 2 * dilation)
+    return [padded[..., top : top + height, left : left + width] for top in offsets for left in offsets]

@@ -165,7 +165,8 @@ class SegmentationHead(KaimingInitialised, Head):
         if self.max_patches is None or height * width <= self.max_patches:
             return height, width
         scale = math.sqrt(self.max_patches / (height * width))
-        return max(1, int(scale * height)), max(1, int(scale * width))
+        rows = min(max(1, round(scale * height)), self.max_patches)
+        return rows, min(max(1, round(scale * width)), self.max_patches // rows)
 
     def forward(self, features: Sequence[Tensor], frames: Tensor | None = None) -> Tensor:
         """Classify every cell.

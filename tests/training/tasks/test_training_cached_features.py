@@ -1,0 +1,76 @@
+"""`data.cache`: a segmentation head is trained on features that are computed once."""
+
+import numpy as np
+import pytest
+import yaml
+from conftest import make_tiny_net
+from PIL import Image
+from training_runs import command
+
+from midway_hub import MidwayNetwork
+from midway_hub.apply.labels import labels_of
+from midway_hub.training.data.segmentation import cached
+from midway_hub.training.recipes.configuration import ConfigError
+from midway_hub.training.runs.finetuning import SegmentationFinetuning
+
+PERSON, SKY = 0, 156  # values of COCO-Stuff's label maps
+
+
+def scene(edge):
+    right = np.tile(np.arange(128) >= edge, (96, 1))
+    return np.where(right[..., None], (30, 30, 200), (200, 30, 30)).astype(np.uint8), right
+
+
+def write(images, labels, background):
+    images.mkdir(parents=True)
+    labels.mkdir(parents=True)
+    for edge in (40, 88):
+        image, right = scene(edge)
+        Image.fromarray(image).save(images / f"{edge}.jpg")
+        Image.fromarray(np.where(right, background, PERSON).astype(np.uint8)).save(labels / f"{edge}.png")
+
+
+def test_a_chain_trains_a_head_on_its_inputs_and_encodes_each_view_once(tmp_path, monkeypatch):
+    make_tiny_net().save_pretrained(tmp_path / "start")
+    write(tmp_path / "coco/images/train2017", tmp_path / "coco/annotations/train2017", SKY)
+    write(tmp_path / "things/images", tmp_path / "things/labels", 255)
+    overrides = [
+        *("steps=30", f"start.weights={tmp_path / 'start'}", "task.head.layers=[-1]", "data.batch_size=4"),
+        *("data.cache.short_sides=[96,112]", "data.cache.partial_short_side=96", "task.optimization.warmup_steps=2"),
+    ]
+    inputs = {"coco": "data.root", "things": "data.cache.partial"}
+    chain = {
+        "kind": "chain",
+        "inputs": {name: {"description": name} for name in inputs},
+        "stages": [{"name": "head", "kind": "segmentation", "recipe": "segmentation_coco", "inputs": inputs}],
+    }
+    (tmp_path / "chain.yaml").write_text(yaml.safe_dump(chain))
+
+    paths = [f"{name}={tmp_path / name}" for name in inputs]
+    code, _, err = command("reproduce", tmp_path / "chain.yaml", *paths, *overrides, "--out", tmp_path / "out")
+    assert code == 0, err
+    assert len(list((tmp_path / "out/head/features").iterdir())) == 6
+
+    net = MidwayNetwork.from_pretrained(tmp_path / "out/export")
+    image, right = scene(70)
+    names = np.array(net.segmentation_head.config.classes)[labels_of(net, image)]
+    assert (names == np.where(right, "sky", "person")).mean() > 0.85
+
+    monkeypatch.delattr(cached, "encode_labelled")
+    examples = SegmentationFinetuning.load_stored(tmp_path / "out/head").data.examples()
+    examples.encode(MidwayNetwork.from_pretrained(tmp_path / "out/head/export"), tmp_path / "out/head/features")
+    assert 27 in examples.example(5, np.random.default_rng(0))["labels"]  # any stuff
+
+
+def test_an_encoder_that_trains_cannot_be_cached():
+    with pytest.raises(ConfigError, match=r"start\.freeze=true"):
+        SegmentationFinetuning.load("segmentation_coco", ["start.freeze=false"])
+
+
+def test_all_missing_inputs_are_named_before_a_stage_starts(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    code, _, err = command("reproduce", "midway_dinov2", "--scale", "cpu", "things=nowhere", f"labels={tmp_path}")
+    assert code == 1
+    assert all(name in err for name in ("videos=", "images=", "things=nowhere"))
+    assert "labels=" not in err
+    assert not any(tmp_path.iterdir())

@@ -1,0 +1,133 @@
+"""Segmentation examples as crops of cached feature maps: a frozen encoder runs once per image, not once per step."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from pydantic import Field
+from safetensors.numpy import load_file, save_file
+
+from midway_hub._progress import told
+from midway_hub.media.files import whole_file
+from midway_hub.models.heads import IGNORE
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.parts import Trunk
+from midway_hub.segmentation.crops import LabelledFeatures, encode_labelled, label_weights
+from midway_hub.training.configuration.settings import Settings
+from midway_hub.training.data.segmentation.datasets import SegmentationDataset
+
+logger = logging.getLogger("midway_hub")
+
+
+class CacheSettings(Settings):
+    """Which views of the images are encoded. They are kept in memory, and in the run directory for resuming."""
+
+    short_sides: tuple[int, ...] = Field((336, 252), min_length=1)
+    """Each image is encoded once per entry, at that short side in pixels; every second view is mirrored."""
+
+    limit: int = Field(2000, ge=1)
+    """Images to use at most of each dataset, evenly spaced. A view of ViT-S features takes about 1 MB."""
+
+    partial: Path | None = None
+    """A further folder of `images/` and `labels/` in which only the classes before `first_unlisted` are labelled, such
+    as COCO's things. Their other pixels are trained to be any of the remaining classes."""
+
+    first_unlisted: int = Field(1, ge=1)
+    """The first class that is not labelled in `partial`."""
+
+    partial_short_side: int = Field(280, ge=1)
+    """Short side in pixels at which the images of `partial` are encoded, once each."""
+
+    unlisted_weight: float = Field(0.5, ge=0)
+    """Factor of the loss weight of those other pixels."""
+
+
+@dataclass(frozen=True)
+class _View:
+    dataset: SegmentationDataset
+    index: int
+    short_side: int
+    flip: bool
+
+
+class CachedExamples:
+    """`Examples` of `features` (D, h, w), `labels` and `weights` (4h, 4w). Call `encode` before reading any."""
+
+    def __init__(
+        self, dataset: SegmentationDataset, partial: SegmentationDataset | None, settings: CacheSettings
+    ) -> None:
+        self.dataset = dataset
+        self._partial = partial
+        self._settings = settings
+        self._encoded: list[LabelledFeatures] = []
+        self._weights = np.zeros(IGNORE + 1, dtype=np.float32)
+
+        self._views = [
+            _View(dataset, index, side, flip=number % 2 == 1)
+            for number, side in enumerate(settings.short_sides)
+            for index in self._chosen(dataset)
+        ]
+        if partial is not None:
+            side = settings.partial_short_side
+            self._views += [_View(partial, index, side, flip=False) for index in self._chosen(partial)]
+
+    def __len__(self) -> int:
+        return len(self._views)
+
+    def encode(self, net: MidwayNetwork, folder: Path) -> None:
+        """Encode every view, or read it from a folder in which it was cached before."""
+        head = net.segmentation_head.config
+        source = json.dumps([Trunk.of_network(net).hashes("segmentation", head.requires), head.features, head.layers])
+        folder.mkdir(parents=True, exist_ok=True)
+
+        self._encoded = []
+        with told(logger.info) as progress:
+            for view in self._views:
+                self._encoded.append(self._encode_view(net, view, folder, source))
+                progress.update("encoding images", len(self._encoded), len(self))
+
+        self._weights = label_weights(each.labels for each in self._encoded).numpy()
+        self._weights[len(self.dataset.classes)] *= self._settings.unlisted_weight
+
+    def example(self, index: int, generator: np.random.Generator) -> dict[str, np.ndarray]:
+        crop = self._encoded[index].crop(generator)
+        return {
+            "features": crop.features.transpose(2, 0, 1),
+            "labels": crop.labels,
+            "weights": self._weights[crop.labels],
+        }
+
+    def fingerprint(self) -> dict[str, Any]:
+        partial = {} if self._partial is None else {"partial": dict(self._partial.fingerprint())}
+        return {**self.dataset.fingerprint(), **partial}
+
+    def _chosen(self, dataset: SegmentationDataset) -> list[int]:
+        count = min(len(dataset), self._settings.limit)
+        return [number * len(dataset) // count for number in range(count)]
+
+    def _encode_view(self, net: MidwayNetwork, view: _View, folder: Path, source: str) -> LabelledFeatures:
+        sample = view.dataset[view.index]
+        labels = sample.labels
+        if view.dataset is self._partial:
+            labels = np.where(labels == IGNORE, np.uint8(len(view.dataset.classes)), labels)
+        scale = view.short_side / min(labels.shape) / net.patch_size
+        grid = (round(scale * labels.shape[0]), round(scale * labels.shape[1]))
+
+        # The file is named by all that its contents depend on, so it cannot be stale
+        key = hashlib.sha256(f"{source} {labels.shape} {grid} {view.flip}".encode())
+        key.update(sample.image.tobytes())
+        key.update(labels.tobytes())
+        path = folder / f"{key.hexdigest()}.safetensors"
+        if path.is_file():
+            return LabelledFeatures(**load_file(path))
+
+        encoded = encode_labelled(net, sample.image, labels, grid=grid, flip=view.flip)
+        with whole_file(path) as partial:
+            save_file(vars(encoded), partial)
+        return encoded
