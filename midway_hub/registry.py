@@ -304,8 +304,8 @@ _STORED = (
         name=SEGMENTATION_HEAD,
         summary="A segmentation head for COCO-Stuff's 27 groups of classes on DINOv2-small; inside the package.",
         task=("segmentation",),
-        sha256="b5b11590145c6705196117ab9bbf80fad6b5658af033e2270c5076a26a241945",
-        parameters={"segmentation head": 71_707},
+        sha256="ce106295d4af65e19748dfe79372597ab0c2db180a5c62f2c85f19c8fa6978d0",
+        parameters={"segmentation head": 224_539},
     ),
 )
 _ENTRIES: dict[str, RegistryEntry] = {entry.name: entry for entry in _STORED}

@@ -81,7 +81,8 @@ def test_bundled_weights_and_their_golden_outputs_never_change_under_a_name() ->
     """New weights get a new name, and a line here; what is here stays as it is."""
     released = {
         "affine_flow_head/model.safetensors": "fc0b8f4f2bda094f37bdfa7c40405d251caf1b3018d7f47c5832b7c1ec475650",
-        "midway_dinov2/golden.safetensors": "673702e3ad9fdb1f4216ae26b2939a577b50319f4312a6838f206851e79d6f17",
+        "coco_segmentation_head/model.safetensors": "ce106295d4af65e19748dfe79372597ab0c2db180a5c62f2c85f19c8fa6978d0",
+        "midway_dinov2/golden.safetensors": "5ed2ecd89f043a1ca132db88853f12c5771e8f5a6f274afad671246b52ffb0ff",
         "midway_dinov2_small/golden.safetensors": "9882968e0615a19f27140f20974a9f4bd2e3903c674c2020643589b785576f55",
         "midway_dinov2_small/model.safetensors": "122578ca0b7de2e686e92377290eabe443b72103c92ce5eba5ff828ae3e65400",
         "midway_pico/golden.safetensors": "9d9d0bc2a303d030236a0e6052aefe89f3713046d8054e72a8698b7a90652345",

@@ -132,7 +132,7 @@ def test_ignored_values_are_bytes(ignore):
 
 @pytest.mark.parametrize("name", sorted(ENCODINGS))
 def test_encodings_survive_pickling(name):
-    made = encode(name, STREET)
+    made = encode(name, class_list("coco_stuff") if name == "coco_stuff" else STREET)
     assert pickle.loads(pickle.dumps(made)) == made
 
 

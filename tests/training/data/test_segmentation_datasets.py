@@ -208,6 +208,7 @@ def test_published_sizes_are_the_data_sets():
     assert published == {
         **{"bdd100k/train": 7000, "bdd100k/val": 1000, "cityscapes/train": 2975, "cityscapes/val": 500},
         **{"ade20k/train": 20210, "ade20k/val": 2000, "wt_sem/train": 25910, "wt_sem/val": 6170, "folder": None},
+        **{"coco_stuff/train": 118287, "coco_stuff/val": 5000},
     }
 
 
