@@ -1,4 +1,4 @@
-"""Recipes that make a checkpoint from nothing: seeded, untrained weights, and chains of runs.
+"""Recipes that make a checkpoint from scratch: seeded, untrained weights, and chains of runs.
 
 A chain is pretraining, then heads, each stage from the one before it.
 """
@@ -77,8 +77,8 @@ def _untrained(recipe: str) -> MidwayNetwork:
             return Pretraining.rebuild(values).export().eval()
     names = ", ".join(sorted({*list_recipes("init"), *list_recipes("pretrain")}))
     raise ValueError(
-        f"{recipe} is a recipe of kind {found!r}, which begins with the weights of another run; init makes the "
-        f"untrained network of {names}"
+        f"{recipe} is a recipe of kind {found!r}, which starts from trained weights; init accepts "
+        f"these recipes: {names}"
     )
 
 
@@ -120,7 +120,7 @@ class Stage(Settings):
     @classmethod
     def _known(cls, value: str) -> str:
         if value not in KINDS:
-            raise ValueError(f"stages are of kind {', '.join(KINDS)}, got {value!r}")
+            raise ValueError(f"the kind of a stage must be one of {', '.join(KINDS)}, got {value!r}")
         return value
 
 
@@ -152,15 +152,15 @@ class Chain(Settings):
         before: list[str] = []
         for stage in self.stages:
             if stage.name in before or stage.name == FINAL:
-                raise ValueError(f"two parts of the chain are called {stage.name!r}")
+                raise ValueError(f"a stage cannot be called {stage.name!r}: that name is taken")
             if stage.start is not None and stage.start not in before:
-                raise ValueError(f"stage {stage.name} starts from {stage.start!r}, before it are {before or 'none'}")
+                raise ValueError(f"stage {stage.name} starts from {stage.start!r}, which is not an earlier stage")
             if undeclared := sorted(stage.inputs.keys() - self.inputs.keys()):
                 raise ValueError(f"stage {stage.name} reads {', '.join(undeclared)}; declare it under inputs")
             before.append(stage.name)
         unknown = [name for name in self.join if name not in before[:-1]]
         if unknown:
-            raise ValueError(f"join names {', '.join(unknown)}; before the last stage are {before[:-1] or 'none'}")
+            raise ValueError(f"join names {', '.join(unknown)}; it takes only stages before the last one")
         return self
 
     def scales(self) -> list[str]:
@@ -198,7 +198,7 @@ def reproduce(
     """
     if scale is not None and scale not in chain.scales():
         raise ValueError(
-            f"there is no scale {scale!r}; there are: {', '.join(chain.scales()) or 'none but the full one'}"
+            f"unknown scale {scale!r}; omit --scale, or choose from: {', '.join(chain.scales()) or 'none'}"
         )
     paths, overrides = _split_inputs(chain, overrides)
     stages = [stage for stage in chain.stages if not (out / stage.name / "export").is_dir()]

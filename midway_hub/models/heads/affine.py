@@ -89,7 +89,6 @@ class AffineHead(RecurrentHead):
     config_class = AffineHeadConfig
     loss = "multiscale_robust"
     warm_starts = False
-    lightweight = True
 
     def __init__(self, config: AffineHeadConfig, network: FeatureInfo) -> None:
         super().__init__(config, network)

@@ -98,7 +98,6 @@ class FlowHead(Head):
         options: See above.
         loss: The supervised loss that trains it: `sequence_l1`, `multiscale_robust` or `laplacian`.
         warm_starts: Whether a clip's previous flow is passed as `initial`. If not, pairs are independent.
-        lightweight: Whether it is fast enough that callers need not shrink frames for it.
         reads_pixels: Whether `prepare` reads the pixels, and not the tokens alone.
         config_in_digest: Whether results depend on more of the configuration than the weights show.
         multiple: Frames are padded to multiples of this many pixels.
@@ -109,7 +108,6 @@ class FlowHead(Head):
     options: ClassVar[frozenset[str]] = frozenset()
     loss: ClassVar[str] = "sequence_l1"
     warm_starts: ClassVar[bool] = False
-    lightweight: ClassVar[bool] = False
     reads_pixels: ClassVar[bool] = True
     config_in_digest: ClassVar[bool] = True
     multiple: int = STRIDE

@@ -97,7 +97,6 @@ class PyramidHead(RecurrentHead):
     config_class = PyramidHeadConfig
     loss = "multiscale_robust"
     warm_starts = False
-    lightweight = True
 
     def __init__(self, config: PyramidHeadConfig, network: FeatureInfo) -> None:
         super().__init__(config, network)

@@ -72,7 +72,7 @@ def test_a_chain_ends_in_a_verified_network_with_both_heads(chain, tmp_path):
 def test_an_unknown_scale_names_those_there_are(chain, tmp_path):
     code, _, err = command("reproduce", chain, "--scale", "huge", "--out", tmp_path / "out")
     assert code == 1
-    assert "there are: tiny" in err
+    assert "choose from: tiny" in err
 
 
 @pytest.mark.parametrize(
