@@ -117,9 +117,10 @@ class _Segmenter:
         processor = label_processor(self._net, (frame.shape[-2], frame.shape[-1]), self._size)
         inputs = processor([frame])
         output = self._net.segment(inputs["pixel_values"].to(self._net.device), slide=self._slide)
+        size = _reduced(inputs.geometry.model_size, SCORE_SIDE)
         return _Keyframe(
             labels=restore_labels(output.labels, processor, inputs.geometry),
-            scores=resized(output.logits, _reduced(inputs.geometry.model_size, SCORE_SIDE)).softmax(1),
+            scores=F.interpolate(output.logits, size, mode="bilinear").softmax(1),  # smooth, so no antialiasing
             present=output.labels.flatten().bincount(minlength=len(output.classes)) > 0,
             geometry=inputs.geometry,
         )

@@ -128,6 +128,18 @@ def test_segmentation_of_an_image_and_of_images_that_differ_in_size(net, tmp_pat
         several.save(tmp_path / "labels.npy")
 
 
+def test_a_head_is_fitted_to_examples_without_changing_the_network(net, tmp_path):
+    mask = (FRAMES[0, ..., 0] > 128).astype(np.uint8)
+    for name, pixels in (("images", FRAMES[0]), ("labels", mask)):
+        (tmp_path / name).mkdir()
+        Image.fromarray(pixels).save(tmp_path / name / "a.png")
+    (tmp_path / "classes.txt").write_text("other\nred\n")
+    result = mh.segment(FRAMES[0], model=net, examples=tmp_path)
+    assert result.names == {0: "other", 1: "red"}
+    assert (result.labels == mask).mean() > max(mask.mean(), 1 - mask.mean())
+    assert net.segmentation_head.config.classes == HEAD["classes"]
+
+
 def test_keyframes_of_a_stream_are_drawn_on_their_own_frames(net, files):
     whole = mh.segment(files / "clip.mp4", model=net, keyframes=2)
     streamed = list(mh.segment(files / "clip.mp4", model=net, keyframes=2, stream=True))
@@ -229,6 +241,7 @@ def test_only_the_default_model_falls_back_when_it_cannot_be_downloaded(net, mon
         ("embed", [FRAMES], {"model": 3}, TypeError, "model.*int"),
         ("segment", [FRAMES], {"size": (4, 4)}, ValueError, r"\(4, 4\)"),
         ("track", [FRAMES[0]], {}, ValueError, "one image"),
+        ("track", [FRAMES, "10,20"], {}, FileNotFoundError, "10,20"),
         ("track", [FRAMES, np.ones((2, 5))], {}, ValueError, r"\(2, 5\)"),
         ("track", [FRAMES, [(1, 2, 7)]], {"stream": True}, ValueError, "frame 7"),
     ],

@@ -328,7 +328,7 @@ def test_a_list_that_makes_no_sense_is_refused_with_its_line(tmp_path, lines, me
         (("CLIP", "-o", "out", "--tile", "100000x64"), "at most 8192"),
         (("CLIP", "-o", "out.npy"), "-o DIR --format npy"),
         (("EMPTY", "-o", "out"), "contains no videos and no folder with at least two images"),
-        (("NOTES", "-o", "out"), "is of type '.csv'"),
+        (("NOTES", "-o", "out"), "has the extension '.csv'"),
         (("gone.mp4", "-o", "out"), "there is no file gone.mp4"),
     ],
 )
