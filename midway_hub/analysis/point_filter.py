@@ -47,7 +47,7 @@ RIGIDITY_DECAY = 0.95  # per frame in which a lost point is neither covered nor 
 MAX_DISTORTION = 0.6  # distance of a warp from the identity at which its template is renewed
 COLOUR_CHANGE = 0.7  # root mean square of normalised pixels, some 40 grey levels, that makes a point another one
 DRIFT = 20.0  # variance in square pixels of a step between unrelated patches
-FEATURE_VARIANCE = 0.5  # square cells, of a position that features give; no less, since their errors persist
+FEATURE_VARIANCE = 0.2  # square cells, of a position that features give; no less, since their errors persist
 MAX_GAIN = 0.5  # so that features alone never decide a visible point's position
 SEARCH_PERIOD = 4  # frames between searches for a point's query
 

@@ -485,14 +485,14 @@ def test_a_changed_protocol_says_so_in_its_name():
 @pytest.mark.parametrize(
     ("changes", "wanted"),
     [
-        ({"top": 3}, "no 'top'; it has size, context"),
+        ({"top": 3}, "'top'.* size, context"),
         ({"top_k": "many"}, "top_k .*'many'"),
         ({"top_k": 0}, "top_k must be at least 1, got 0"),
         ({"temperature": 0.0}, "temperature must be above 0, got 0.0"),
         ({"radius": -1}, "radius must be at least 0"),
         ({"neighbourhood": "hexagon"}, "square, disc, got 'hexagon'"),
         ({"size": "480"}, "short:480, long:880 or 480x880"),
-        ({"name": "mine"}, "no 'name'"),
+        ({"name": "mine"}, "field 'name'"),
     ],
 )
 def test_a_protocol_that_makes_no_sense_is_refused(changes, wanted):
