@@ -128,7 +128,7 @@ def flow(
             yield estimate.flow
 
     flows = stack(fields(), _pairs(frames))
-    if not all(reliable):
+    if not all(reliable) and not callable(progress):  # a caller that reports progress reports this too
         which = "this pair" if len(reliable) == 1 else f"{reliable.count(False)} of {len(reliable)} pairs"
         logger.warning("The flow of %s is probably wrong (a cut, or very large motion); see result.reliable.", which)
     index = slice(None) if target is None else (0, ...)
