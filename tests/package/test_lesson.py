@@ -22,10 +22,10 @@ def test_the_lesson_runs_and_its_steps_get_better():
         if shown:
             assert isinstance(names["shown"], Image.Image)
             assert len(names["shown"].getcolors(2**24)) > 10
-    errors = {name: names["unexplained"](flow) for name, flow in names["results"].items()}
+    errors = {name: names["photometric_error"](flow) for name, flow in names["results"].items()}
     assert errors["arg max over all pairs"] > errors["within a window"] > errors["coarse to fine"]
-    assert errors["coarse to fine"] > errors["after 8 updates"] > errors["the whole head"]
-    assert torch.equal(names["results"]["standing still"], torch.zeros(1, 2, 32, 56))
+    assert errors["coarse to fine"] > errors["after 8 updates"] > errors["full resolution"]
+    assert torch.equal(names["results"]["zero flow"], torch.zeros(1, 2, 32, 56))
 
 
 def test_its_outputs_are_stored():
