@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Draws the documentation's pictures from the sample clip, with the commands that the guide shows.
-#   docs/pictures/make.sh                 all of them, in a few minutes
+# Draws the documentation's pictures from the sample clip, with the default models.
+#   docs/pictures/make.sh                 all of them
 #   docs/pictures/make.sh flow tracks     only these
 # It needs `midway-hub`: from `make demo`, or on the PATH.
 set -euo pipefail
@@ -47,6 +47,12 @@ draw_flow() {
   keep flow.mp4
 }
 
+draw_segmentation() {
+  excerpt 187 189 walk
+  midway-hub segment walk.mp4 --side-by-side -o segmentation.mp4
+  keep segmentation.mp4
+}
+
 draw_tracks() {
   excerpt 31 41 street
   midway-hub track street.mp4 --grid 18 -o tracks.mp4
@@ -55,44 +61,29 @@ draw_tracks() {
 
 draw_correspondence() {
   excerpt 35 42 street
-  midway-hub perturb street.mp4 --pair 0,5 --at 370,35 --at 372,170 -m midway_dinov2_small -o correspondence.png
+  midway-hub perturb street.mp4 --pair 0,5 --at 370,35 --at 372,170 -o correspondence.png
   keep correspondence.png
 }
 
 draw_pca() {
-  excerpt 120 124 cyclist
-  midway-hub pca cyclist.mp4 -m dinov2_small --size 336 -o pca.mp4
+  excerpt 122 124 cyclist
+  midway-hub pca cyclist.mp4 --size 336 -o pca.mp4
   keep pca.mp4
 }
 
 draw_trajectories() {
   excerpt 187 242 walk
-  midway-hub trajectories walk.mp4 --size 128 -o trajectories.png
+  midway-hub trajectories walk.mp4 -m midway_dinov2 --size 168 --every 2 -o trajectories.png
   keep trajectories.png
 }
 
-# The README's animation: tracks beside flow.
+# The README's animation: segmentation, flow and tracks side by side.
 draw_first() {
-  excerpt 187 212 walk
-  midway-hub track walk.mp4 --grid 10 -o tracks.mp4
-  midway-hub flow walk.mp4 --no-side-by-side --no-legend --max-flow 12 -o flow.mp4
-  python - "$here/first.gif" <<'PY'
-import sys
-
-import numpy as np
-from PIL import Image
-
-from midway_hub import open_video
-
-with open_video("tracks.mp4") as tracks, open_video("flow.mp4") as flow:
-    numbers = range(0, len(flow), 2)
-    frames = np.concatenate([tracks.get_frames(numbers)[:, : flow.height], flow.get_frames(numbers)], axis=2)
-first, *rest = (Image.fromarray(frame).resize((800, 170), Image.Resampling.LANCZOS).quantize(128) for frame in frames)
-first.save(sys.argv[1], save_all=True, append_images=rest, duration=160, loop=0)
-PY
+  midway-hub demo --frames 2 -o demo
+  cp demo/overview.gif "$here/first.gif"
 }
 
-[ $# -gt 0 ] || set -- first flow tracks correspondence pca trajectories
+[ $# -gt 0 ] || set -- first flow segmentation tracks correspondence pca trajectories
 for name in "$@"; do
   "draw_$name"
 done

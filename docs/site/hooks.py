@@ -1,4 +1,4 @@
-"""Gathers the site's pages from where they live in the repository, so that links between them hold in both places."""
+"""Collect the site's pages from the repository, so that their links work both there and on the site."""
 
 from __future__ import annotations
 
@@ -16,8 +16,11 @@ PAGES = (
     *("model_cards/*.md", "benchmarks/results/machines/*.md"),
 )
 REFERENCE = {
+    "Tasks": tuple(f"midway_hub.{name}" for name in ("flow", "segment", "track", "embed", "motion")),
+    "Results": tuple(f"midway_hub.{name}" for name in ("FlowResult", "SegmentationResult", "TrackResult")),
+    "Fitting a segmentation head": ("midway_hub.segmentation",),
     "The network": ("midway_hub.MidwayNetwork", "midway_hub.MidwayConfig", "midway_hub.MidwayBackbone"),
-    "What it returns": tuple(
+    "Network outputs": tuple(
         f"midway_hub.{name}" for name in ("Features", "Motion", "ClipOutput", "FlowOutput", "SegmentationOutput")
     ),
     "Frames and videos": (
@@ -28,35 +31,35 @@ REFERENCE = {
         *("midway_hub.models.pretrained.MidwayPreTrainedModel", "midway_hub.models.pretrained.LoadReport"),
         *("midway_hub.list_models", "midway_hub.load_encoder", "midway_hub.registry"),
     ),
-    "Features of many videos": ("midway_hub.apply", "midway_hub.load_features", "midway_hub.load_motion"),
-    "Seeing motion": (
+    "Processing files": ("midway_hub.apply", "midway_hub.load_features", "midway_hub.load_motion"),
+    "Analysis": (
         *("midway_hub.analysis.perturbation", "midway_hub.analysis.tracking"),
         "midway_hub.analysis.propagation",
     ),
     "Heads": ("midway_hub.models.heads.base", "midway_hub.models.heads.flow", "midway_hub.models.frames"),
-    "Exported parts": ("midway_hub.export.runtime", "midway_hub.export.writing"),
+    "Export": ("midway_hub.export.runtime", "midway_hub.export.writing"),
     "Training": ("midway_hub.training.methods.base", "midway_hub.training.data.needs"),
 }
-"""Pages of the reference, and whose docstrings are on them."""
+"""The pages of the API reference, and the objects that each documents."""
 
 
 def on_config(config: Any) -> Any:
-    """Gather the pages in a folder of their own, and list the reference in the navigation."""
+    """Copy the pages to a temporary folder, and add the API reference to the navigation."""
     config.docs_dir = tempfile.mkdtemp(prefix="site-")
     gathered = [path for pattern in PAGES for path in sorted(ROOT.glob(pattern))]
     for path in gathered:
-        target = Path(config.docs_dir, _place(path))
+        target = Path(config.docs_dir, _site_path(path))
         target.parent.mkdir(parents=True, exist_ok=True)
         if path.suffix == ".md":
-            target.write_text(_leading(path, gathered, config.extra["repository"]), encoding="utf-8")
-        elif path.suffix == ".ipynb":  # whose links mkdocs leaves as they are
+            target.write_text(_for_site(path, gathered, config.extra["repository"]), encoding="utf-8")
+        elif path.suffix == ".ipynb":  # mkdocs does not rewrite links in notebooks
             text = re.sub(r"(\]\((?!\w+:)[^)#\s]+)\.(?:md|ipynb)\b", r"\1.html", path.read_text(encoding="utf-8"))
             target.write_text(text, encoding="utf-8")
         else:
             shutil.copyfile(path, target)
     for name in ("iframe-worker.js", "wide.css"):
         shutil.copy(Path(__file__).with_name(name), config.docs_dir)
-    pages = []
+    pages = [{"Overview": "docs/api.md"}]
     for title, names in REFERENCE.items():
         place = f"reference/{title.lower().replace(' ', '_')}.md"
         Path(config.docs_dir, place).parent.mkdir(exist_ok=True)
@@ -67,24 +70,24 @@ def on_config(config: Any) -> Any:
 
 
 def on_post_build(config: Any) -> None:
-    """Take the folder away."""
+    """Delete the temporary folder."""
     shutil.rmtree(config.docs_dir)
 
 
-def _place(path: Path) -> str:
-    """Where a file of the repository lies on the site: at the same place, but for the first page."""
+def _site_path(path: Path) -> str:
+    """Return a file's path on the site, which is that in the repository except for the README."""
     place = path.relative_to(ROOT).as_posix()
     return "index.md" if place == "README.md" else place
 
 
-def _leading(page: Path, gathered: Sequence[Path], repository: str) -> str:
+def _for_site(page: Path, gathered: Sequence[Path], repository: str) -> str:
     """Return a page's text for the site.
 
-    Links to files that are on no page lead to the repository; broken ones stay as they are. What tests read behind the
-    language of code is left out.
+    Links to files that are not pages point to the repository; broken links are left for mkdocs to report. The `run`
+    marker of code blocks, which only the tests read, is removed.
     """
 
-    def lead(found: re.Match[str]) -> str:
+    def relink(found: re.Match[str]) -> str:
         target = (page.parent / found["file"]).resolve()
         if target in gathered:
             return found[0].replace("README.md", "index.md") if target == ROOT / "README.md" else found[0]
@@ -92,5 +95,5 @@ def _leading(page: Path, gathered: Sequence[Path], repository: str) -> str:
             return found[0]
         return f"]({repository}/blob/main/{target.relative_to(ROOT).as_posix()}{found['part'] or ''})"
 
-    text = re.sub(r"^(```\w+) (run|notest)$", r"\1", page.read_text(encoding="utf-8"), flags=re.MULTILINE)
-    return re.sub(r"\]\((?!\w+:|#)(?P<file>[^)#\s]+)(?P<part>#[^)]*)?\)", lead, text)
+    text = re.sub(r"^(```\w+) run$", r"\1", page.read_text(encoding="utf-8"), flags=re.MULTILINE)
+    return re.sub(r"\]\((?!\w+:|#)(?P<file>[^)#\s]+)(?P<part>#[^)]*)?\)", relink, text)

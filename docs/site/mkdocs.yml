@@ -1,13 +1,13 @@
 # The documentation as a site: `make docs`. Pages are the repository's own files, gathered by hooks.py.
 site_name: midway_hub
-site_description: One network that knows what is in a video and how it moves.
+site_description: Optical flow, segmentation, point tracks, embeddings and motion latents for video.
 docs_dir: pages
 site_dir: ../../site
-use_directory_urls: false      # the site opens from a folder, too
+use_directory_urls: false      # so that the site also opens without a server
 hooks: [hooks.py]
 theme:
   name: material
-  font: false                  # nothing is fetched from elsewhere
+  font: false                  # load nothing from other hosts
   features: [navigation.tabs, navigation.top, navigation.indexes, content.code.copy, toc.follow]
   palette:
     - {media: "(prefers-color-scheme: light)", scheme: default, primary: teal, accent: deep orange, toggle: {icon: material/weather-night, name: Dark}}
@@ -47,32 +47,38 @@ markdown_extensions:
   - toc: {permalink: true}
 validation: {links: {not_found: warn, anchors: warn, unrecognized_links: warn, absolute_links: warn}, nav: {omitted_files: ignore, not_found: warn}}
 nav:
-  - Start: index.md
-  - Examples:
-      - examples/README.md
-      - Features of a folder: examples/features.ipynb
-      - Flow of a video: examples/flow.ipynb
-      - See motion: examples/motion.ipynb
-      - A classifier on your own labels: examples/classify.ipynb
-      - Finetune flow: examples/finetune_flow.ipynb
-      - Pretrain on your own videos: examples/pretrain.ipynb
-      - A backbone in transformers: examples/transformers.ipynb
-      - Measure a network: examples/evaluate.ipynb
-  - Use it:
+  - Home: index.md
+  - Use:
+      - Installation: docs/installation.md
       - Guide: docs/guide.md
+      - Inputs and outputs: docs/files.md
       - Checkpoints: docs/checkpoints.md
       - Troubleshooting: docs/troubleshooting.md
-  - Train and measure:
-      - Training: docs/training.md
-      - Data of your own: docs/data.md
-      - Other methods: docs/relatives.md
+  - Model:
+      - The model: docs/model.md
+      - Benchmarks: docs/numbers.md
+  - Train:
+      - Pretraining: docs/training.md
+      - Finetuning: docs/finetuning.md
+      - Training data: docs/data.md
+      - Baselines: docs/baselines.md
       - Evaluation: docs/evaluation.md
-      - Numbers: docs/numbers.md
+  - Notebooks:
+      - examples/README.md
+      - Optical flow: examples/flow.ipynb
+      - Segmentation: examples/segment.ipynb
+      - Tracks and motion: examples/motion.ipynb
+      - Embeddings: examples/features.ipynb
+      - Classification: examples/classify.ipynb
+      - Finetuning flow: examples/finetune_flow.ipynb
+      - Pretraining: examples/pretrain.ipynb
+      - transformers: examples/transformers.ipynb
+      - Evaluation: examples/evaluate.ipynb
+      - From correlation to motion latents: examples/lesson.ipynb
   - Develop:
       - Architecture: docs/architecture.md
-      - Add a method, a data set, a checkpoint: docs/extending.md
-      - "The lesson: from correlation to motion latents": examples/lesson.ipynb
+      - Extending: docs/extending.md
       - Contributing: CONTRIBUTING.md
       - Security: SECURITY.md
-      - Changes: CHANGELOG.md
+      - Changelog: CHANGELOG.md
   - Reference: []

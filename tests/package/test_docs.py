@@ -1,89 +1,82 @@
-import os
+"""The text of the documentation: links and anchors lead somewhere, and the commands and options that it shows exist."""
+
+import json
 import re
-import subprocess
-import sys
-from contextlib import ExitStack
+from functools import cache
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
+import typer
 from conftest import ROOT
+from doc_pages import PAGES, blocks_of, commands_of
 
-from midway_hub import registry
-from midway_hub.models.heads import base as heads
-from midway_hub.training.data.flow import FLOW_DATASETS
-from midway_hub.training.data.flow import registry as datasets
-from midway_hub.training.methods import METHODS
+from midway_hub.cli import app
+from midway_hub.training.__main__ import app as training_app
 
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md", *sorted((ROOT / "docs").glob("*.md"))]
+TEXTS = [*PAGES, *sorted(ROOT.glob("model_cards/*.md")), *sorted(ROOT.glob("examples/*.ipynb"))]
+PROGRAMS = {"midway-hub": app, "python -m midway_hub.cli": app, "python -m midway_hub.training": training_app}
 
-
-RUNS_LONG = {"checkpoints.md", "data.md", "training.md"}
+every_text = pytest.mark.parametrize("page", TEXTS, ids=lambda page: page.relative_to(ROOT).as_posix())
 
 
-def blocks_of(page: Path) -> list[tuple[str, str]]:
-    """What of a page is to be run, in order: `python`, and what is marked `bash run`."""
-    return re.findall(r"^```(python|bash run)\n(.*?)^```", page.read_text(), flags=re.MULTILINE | re.DOTALL)
+def cells_of(notebook: Path, kind: str) -> list[str]:
+    cells = json.loads(notebook.read_text(encoding="utf-8"))["cells"]
+    return ["".join(cell["source"]) for cell in cells if cell["cell_type"] == kind]
 
 
-def python_blocks(page: Path) -> list[str]:
-    return [code for language, code in blocks_of(page) if language == "python"]
+def prose_of(page: Path) -> str:
+    if page.suffix == ".ipynb":
+        return "\n".join(cells_of(page, "markdown"))
+    return re.sub(r"(?ms)^```.*?^```", "", page.read_text(encoding="utf-8"))
 
 
-@pytest.fixture
-def nothing_registered_stays():
-    """Pages show how to register things; other tests are not to see these."""
-    heads.head_classes("flow")  # imports the built-in heads, which must stay
-    with ExitStack() as stack:
-        for known in (METHODS, FLOW_DATASETS, datasets._SETS, registry._ENTRIES, heads._registry["flow"]):
-            stack.enter_context(patch.dict(known))
-        yield
-
-
-@pytest.mark.parametrize(
-    "page",
-    [
-        pytest.param(page, marks=pytest.mark.slow if page.name in RUNS_LONG else pytest.mark.whole, id=page.name)
-        for page in PAGES
-        if blocks_of(page)
-    ],
-)
-def test_the_code_on_the_page_runs(page, tmp_path, monkeypatch, nothing_registered_stays):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
-    names: dict = {}
-    for language, code in blocks_of(page):
-        if language == "python":
-            exec(compile(code, page.name, "exec"), names)
-        else:
-            done = subprocess.run(["bash", "-e", "-c", code], capture_output=True, text=True, check=False)
-            assert done.returncode == 0, f"{code}\n{done.stdout}\n{done.stderr}"
-
-
-def test_every_block_of_the_guide_is_one_that_runs():
-    guide = ROOT / "docs" / "guide.md"
-    assert guide.read_text().count("```") == 2 * len(blocks_of(guide))
-
-
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_links_to_files_lead_somewhere(page):
-    links = [link for link in re.findall(r"\]\(([^)]+)\)", page.read_text(encoding="utf-8")) if "://" not in link]
-    for file, _, heading in (link.partition("#") for link in links):
-        target = page.parent / file if file else page
-        assert target.exists()
-        assert not heading or heading in headings_of(target)
-
-
-def headings_of(page):
-    """The names under which a page's headings are linked to: lower case, blanks as dashes, other signs left out."""
-    headings = re.findall(r"^#+ (.+)$", page.read_text(encoding="utf-8"), flags=re.MULTILINE)
+def anchors_of(page: Path) -> set[str]:
+    """Return the anchors of a page's headings, as GitHub makes them."""
+    headings = re.findall(r"(?m)^#+ (.+)$", prose_of(page))
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-def test_shapes_named_in_the_readme_are_those_it_prints(tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(tmp_path)
-    block = python_blocks(ROOT / "README.md")[0]
-    exec(compile(block, "README.md", "exec"), {})
-    printed = re.findall(r"torch.Size\(\[([\d, ]+)\]\)", capsys.readouterr().out)
-    named = re.findall(r"print\(.*?# \(([\d, ]+)\)", block)
-    assert printed == named
+def command_lines_of(page: Path) -> list[str]:
+    """Return the page's inline code and its shell commands."""
+    if page.suffix == ".ipynb":
+        code = "\n".join(cells_of(page, "code")).replace("\\\n", " ")
+        shell = re.findall(r"(?m)^!([^|\n]+)", code)
+    else:
+        shell = [block.code for block in blocks_of(page) if block.language.startswith("bash")]
+    inline = re.findall(r"`([^`\n]+)`", prose_of(page))
+    return [*inline, *(" ".join(words) for code in shell for words in commands_of(code))]
+
+
+@cache
+def command_tree(program: str):
+    return typer.main.get_command(PROGRAMS[program])
+
+
+@every_text
+def test_links_lead_to_files_and_headings(page):
+    links = [link for link in re.findall(r"\]\(([^)]+)\)", prose_of(page)) if "://" not in link]
+    for file, _, anchor in (link.partition("#") for link in links):
+        target = page.parent / file if file else page
+        assert target.exists(), file
+        assert not anchor or anchor in anchors_of(target), f"{file}#{anchor}"
+
+
+@every_text
+def test_commands_and_their_options_exist(page):
+    for line in command_lines_of(page):
+        if not (match := re.search(rf"({'|'.join(PROGRAMS)}) ([a-z].*)", line)):
+            continue
+        command = command_tree(match[1])
+        words = match[2].split()
+        while hasattr(command, "commands") and words and words[0].islower():
+            assert words[0] in command.commands, line
+            command = command.commands[words.pop(0)]
+        known = {name for parameter in command.params for name in (*parameter.opts, *parameter.secondary_opts)}
+        assert {word for word in words if re.match(r"--?[a-z]", word)} <= {*known, "--help"}, line
+
+
+@every_text
+def test_files_of_the_repository_that_are_named_exist(page):
+    for line in command_lines_of(page):
+        for name in re.findall(r"(?<![\w/])(?:benchmarks|docs|midway_hub|tests|training)/[\w/]+\.\w+", line):
+            assert (ROOT / name).exists(), name

@@ -71,8 +71,8 @@ def imports_of(path):
             yield from (argument.value for argument in node.args if isinstance(argument, ast.Constant))
 
 
-def test_the_guide_lists_every_extra(project):
-    rows = re.findall(r"^\| (`.*?) \|", (ROOT / "docs" / "guide.md").read_text(), re.MULTILINE)
+def test_the_installation_page_lists_every_extra(project):
+    rows = re.findall(r"^\| (`.*?) \|", (ROOT / "docs" / "installation.md").read_text(), re.MULTILINE)
     listed = set(re.findall(r"`(\w+)`", " ".join(rows)))
     assert set(project["optional-dependencies"]) - {"dev", "docs"} <= listed
 

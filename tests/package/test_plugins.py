@@ -6,7 +6,7 @@ import sys
 
 import pytest
 from conftest import ROOT
-from test_docs import python_blocks
+from doc_pages import python_blocks
 
 from midway_hub import list_models, registry
 from midway_hub.registry import get_entry, register_checkpoint

@@ -41,6 +41,13 @@ def test_the_reference_shows_signatures_and_examples(site):
     assert "MidwayNetwork.from_pretrained" in text
 
 
+def test_the_reference_has_the_five_functions_and_fit_examples(site):
+    tasks = (site / "reference" / "tasks.html").read_text()
+    assert all(f'id="midway_hub.{name}"' in tasks for name in ("flow", "segment", "track", "embed", "motion"))
+    fitting = (site / "reference" / "fitting_a_segmentation_head.html").read_text()
+    assert 'id="midway_hub.segmentation.fit_examples"' in fitting
+
+
 def public(name):
     """The object of a name, and of a module what it defines for others."""
     module, _, last = name.rpartition(".")

@@ -1,0 +1,125 @@
+"""The snippets of the documentation run: Python blocks and blocks marked `bash run`, in this process, on tiny files."""
+
+import re
+import shutil
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+import torch
+from conftest import ROOT
+from doc_pages import DOCS, FRAMES, PAGES, Block, blocks_of, commands_of, write_example_datasets, write_example_files
+from typer.testing import CliRunner
+
+import midway_hub
+from midway_hub import registry
+from midway_hub.cli import app
+from midway_hub.models.heads import base as heads
+from midway_hub.training.__main__ import app as training_app
+from midway_hub.training.data.flow import FLOW_DATASETS
+from midway_hub.training.data.flow import registry as datasets
+from midway_hub.training.methods import METHODS
+
+WALKTHROUGHS = {"extending.md", "training.md", "finetuning.md", "data.md"}
+"""Pages whose blocks build on each other. On all others, each block must run by itself."""
+SLOW = {"checkpoints.md", "training.md", "finetuning.md", "data.md", "evaluation.md"}
+
+TWO_STEPS = ["steps=2", "data.workers=0"]
+SHORTENED = {
+    "midway-hub adapt-flow": ["--steps", "2", "--size", "64"],
+    "midway-hub fit-video": ["--frames", "3", "--size", "48", "--steps", "4"],
+    "midway-hub segment-motion": ["--steps", "2", "--size", "64"],
+    "midway-hub propagate": ["--size", "112"],
+    "midway-hub index": ["--size", "112"],
+    "midway-hub motion": ["--size", "112"],
+    "midway-hub trajectories": ["--size", "112"],
+    "midway-hub demo": ["--frames", "2"],
+    "python -m midway_hub.training pretrain": TWO_STEPS,
+    "python -m midway_hub.training flow": TWO_STEPS,
+    "python -m midway_hub.training segmentation": TWO_STEPS,
+}
+"""Arguments that are added to slow commands."""
+
+
+def cases():
+    for page in PAGES:
+        mark = pytest.mark.slow if page.name in SLOW else pytest.mark.whole
+        blocks = blocks_of(page)
+        if page.name in WALKTHROUGHS:
+            yield pytest.param(blocks, marks=mark, id=page.stem)
+            continue
+        for block in blocks:
+            if block.runs:
+                yield pytest.param([block], marks=mark, id=f"{page.stem}: {block.heading} ({block.language})")
+
+
+@pytest.fixture(scope="module")
+def example_files(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("examples")
+    write_example_files(folder)
+    return folder
+
+
+@pytest.fixture
+def folder(example_files, tmp_path, monkeypatch):
+    """A working directory with the example files. torch.hub loads this clone, and registrations are undone."""
+    monkeypatch.chdir(shutil.copytree(example_files, tmp_path / "work"))
+    load = partial(torch.hub.load, str(ROOT), source="local")
+    monkeypatch.setattr(torch.hub, "load", lambda repository, *args, **kwargs: load(*args, **kwargs))
+    heads.head_classes("flow")  # imports the built-in heads, which must stay registered
+    with ExitStack() as stack:
+        for known in (METHODS, FLOW_DATASETS, datasets._SETS, registry._ENTRIES, heads._registry["flow"]):
+            stack.enter_context(patch.dict(known))
+        yield Path.cwd()
+
+
+def run_command(words: list[str]) -> None:
+    if words[0] == "midway-hub":
+        program, start = app, 1
+    else:
+        assert words[:3] == ["python", "-m", "midway_hub.training"]
+        program, start = training_app, 3
+    result = CliRunner().invoke(program, [*words[start:], *SHORTENED.get(" ".join(words[: start + 1]), [])])
+    assert result.exit_code == 0, f"{words}\n{result.output}\n{result.exception!r}"
+
+
+def run_block(block: Block, names: dict) -> None:
+    if block.language == "python":
+        exec(compile(block.code, block.page.name, "exec"), names)
+    elif block.language == "bash run":
+        for words in commands_of(block.code):
+            run_command(words)
+    elif file := re.match(r"# (\w+\.yaml)\n", block.code):
+        Path(file[1]).write_text(block.code)
+
+
+@pytest.mark.parametrize("blocks", list(cases()))
+def test_a_snippet_runs(blocks, folder):
+    if blocks[0].page.name in WALKTHROUGHS:
+        write_example_datasets(folder)
+    names: dict = {}
+    for block in blocks:
+        run_block(block, names)
+
+
+@pytest.mark.whole
+def test_the_five_calls_return_the_shapes_that_the_readme_states(folder):
+    calls = re.findall(r"(?m)^(mh\..+?) +# (\(.+?\))", (ROOT / "README.md").read_text(encoding="utf-8"))
+    assert len(calls) == 5
+    sizes = {"H": 96, "W": 160, "T": FRAMES, "N": 60}  # a grid of 10 by 6 points
+    for call, shape in calls:
+        assert eval(call, {"mh": midway_hub}).shape == eval(shape, sizes), call
+
+
+def test_every_snippet_of_the_guide_is_run():
+    assert {block.language for block in blocks_of(DOCS / "guide.md")} == {"python", "bash run", "text"}
+
+
+def test_the_guide_makes_all_files_that_its_snippets_read(example_files, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (block,) = [block for block in blocks_of(DOCS / "guide.md") if block.heading == "Example files"]
+    run_block(block, {})
+    made, supplied = ({path.relative_to(root) for path in root.rglob("*")} for root in (tmp_path, example_files))
+    assert made >= supplied

@@ -1,0 +1,97 @@
+"""The pages of the documentation, their code blocks, and tiny stand-ins for the files that these name."""
+
+import re
+import shlex
+import shutil
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+from conftest import ROOT
+from PIL import Image
+
+from midway_hub import open_video
+from midway_hub.media.flow import write_flow
+from midway_hub.media.video.writer import write_video
+from midway_hub.samples import sample_clip
+
+DOCS = ROOT / "docs"
+PAGES = [*sorted(ROOT.glob("*.md")), *sorted(DOCS.glob("*.md")), ROOT / "examples" / "README.md"]
+FRAMES = 7  # the fewest that `adapt-flow` takes
+FPS = 2  # so that a clip is longer than one moment of `index`
+SHIFT = 4  # pixels between the frames of the flow dataset
+
+
+class Block(NamedTuple):
+    page: Path
+    heading: str
+    language: str
+    code: str
+
+    @property
+    def runs(self) -> bool:
+        return self.language in ("python", "bash run")
+
+
+def blocks_of(page: Path) -> list[Block]:
+    """Return a page's fenced blocks, each with the heading above it."""
+    blocks = []
+    heading = ""
+    pattern = r"(?ms)^#+ (?P<heading>[^\n]+)|^```(?P<language>[\w ]*)\n(?P<code>.*?)^```"
+    for match in re.finditer(pattern, page.read_text(encoding="utf-8")):
+        if match["heading"]:
+            heading = match["heading"]
+        else:
+            blocks.append(Block(page, heading, match["language"], match["code"]))
+    return blocks
+
+
+def python_blocks(page: Path) -> list[str]:
+    return [block.code for block in blocks_of(page) if block.language == "python"]
+
+
+def commands_of(code: str) -> list[list[str]]:
+    """Split shell code into the words of each command."""
+    lines = code.replace("\\\n", " ").splitlines()
+    return [words for line in lines if (words := shlex.split(line, comments=True))]
+
+
+def write_example_files(folder: Path) -> None:
+    """Write the files that the guide's snippets name, with frames of 160×96 pixels."""
+    with open_video(sample_clip()) as video:
+        walk, street = (video.get_frames(range(first, first + FRAMES))[:, 40:232:2, :320:2] for first in (200, 140))
+    for name in ("videos", "labelled/images", "labelled/labels"):
+        (folder / name).mkdir(parents=True)
+
+    write_video(folder / "videos/walk.mp4", walk, fps=FPS)
+    write_video(folder / "videos/street.mp4", street, fps=FPS)
+    shutil.copy(folder / "videos/walk.mp4", folder / "clip.mp4")
+    for name, frame in {"a.png": walk[0], "b.png": walk[2], "street.jpg": street[0]}.items():
+        Image.fromarray(frame).save(folder / name)
+
+    mask = Image.new("L", (160, 96))
+    mask.paste(1, (20, 10, 80, 70))
+    mask.save(folder / "mask.png")
+    mask.save(folder / "labelled/labels/a.png")
+    shutil.copy(folder / "a.png", folder / "labelled/images")
+
+
+def write_example_datasets(folder: Path) -> None:
+    """Add the datasets that the training pages name, and make the videos long enough to draw pairs from."""
+    image = np.asarray(Image.open(folder / "a.png"))
+    for video in (folder / "videos").iterdir():
+        write_video(video, [np.roll(image, shift, axis=1) for shift in range(24)], fps=12)
+    for split in ("train", "val"):
+        for name in ("flow/{}/images", "flow/{}/flow", "labels/{}/images", "labels/{}/labels"):
+            (folder / name.format(split)).mkdir(parents=True)
+        for number in range(5):
+            frame = Image.fromarray(np.roll(image, number * SHIFT, axis=1))
+            frame.save(folder / f"flow/{split}/images/{number}.png")
+            frame.save(folder / f"labels/{split}/images/{number}.png")
+            shutil.copy(folder / "mask.png", folder / f"labels/{split}/labels/{number}.png")
+        for number in range(4):
+            write_flow(folder / f"flow/{split}/flow/{number}.flo", np.full((96, 160, 2), (SHIFT, 0), np.float32))
+    for name, pixels in {"upright": image, "flipped": image[::-1]}.items():
+        (folder / "classes" / name).mkdir(parents=True)
+        for number in range(5):
+            Image.fromarray(np.roll(pixels, number * SHIFT, axis=1)).save(folder / f"classes/{name}/{number}.png")
