@@ -31,7 +31,7 @@ PLAYED = {"h264": "mp4", "av1": "mp4", "libdav1d": "mp4", "vp8": "webm", "vp9": 
 # What the demo and the web app show of the sample clip: one shot, in which a man moves between cars.
 SAMPLE_START = 30
 SAMPLE_TARGET_GAP = 4  # frames
-SAMPLE_QUERIES = ((0.445, 0.14), (0.45, 0.47), (0.07, 0.53), (0.78, 0.15))  # his face and tie, and two cars
+SAMPLE_QUERIES = ((0.445, 0.14), (0.45, 0.47), (0.07, 0.53), (0.235, 0.29))  # his face and tie, and two cars
 
 
 class Clip:
@@ -44,7 +44,7 @@ class Clip:
         source: First frame to show.
         gap: Frames from one to the next for optical flow.
         far: Frames to a target for correspondence.
-        queries: Points whose correspondence is shown, as fractions of the width and height; may be empty.
+        queries: Points of frame `source` to track and match, as fractions of the width and height; may be empty.
         stretched: Frames of more than 8 bits use a narrow range, which is stretched to show them.
     """
 

@@ -194,7 +194,7 @@ class _Sections:
         return self._section("Correspondence", caption, names, scale, f"colour scale from 0 to {top:.2f}")
 
     def features(self, count: int) -> Markup:
-        rows = figures.features(self.net, self.clip, count, self.progress)
+        rows = figures.features(self.net, self.clip, count, self.progress, source=self.clip.source, gap=self.clip.gap)
         names = [self._save(strip(panels), f"features_{number}.png") for number, panels in enumerate(rows)]
         caption = (
             "The first three principal components of the patch features as red, green and blue. All frames share one "

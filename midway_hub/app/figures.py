@@ -263,6 +263,7 @@ class Pair:
         Returns:
             By level, coarse to fine, the responses of all target patches, (points, rows, columns).
         """
+        progress("heatmaps", 0, 1)  # the encoder runs first
         tokens, levels, found = self.patches_at(places), self.motion.levels, dict[int, Tensor]()
 
         def told(done: int, total: int) -> None:
@@ -308,9 +309,22 @@ def correspondence(pair: Pair, places: Sequence[Place], progress: Progress = no_
 
 
 # -- features ----------------------------------------------------------------------------------------------------------
-def features(net: MidwayNetwork, clip: Clip, count: int, progress: Progress = no_progress) -> list[Panels]:
-    """Show evenly spaced frames beside their features: three principal components as red, green and blue."""
-    numbers = sorted(set(np.linspace(0, len(clip) - 1, count).round().astype(int).tolist()))
+def features(
+    net: MidwayNetwork,
+    clip: Clip,
+    count: int,
+    progress: Progress = no_progress,
+    *,
+    source: int = 0,
+    gap: int = 1,
+) -> list[Panels]:
+    """Show `count` frames beside their features: three principal components as red, green and blue.
+
+    The frames are spread over the part of the clip that the videos show. Across several shots, the components would
+    tell the shots apart instead of the objects in them.
+    """
+    part = film_numbers(clip, source, gap, max(FILM_FRAMES, count - 1))
+    numbers = [part[position] for position in np.unique(np.linspace(0, len(part) - 1, count).round().astype(int))]
     look, frames, found = FeatureLook(net, size=INPUT_SIDE), [], []
     for done, frame in enumerate(clip.frames(numbers)):
         progress("features", done, len(numbers))

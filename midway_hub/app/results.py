@@ -77,7 +77,7 @@ def flow(session: Session, progress: Progress, estimator: str, occlusion: bool) 
 
 
 def tracks(session: Session, progress: Progress, method: str | None, length: float) -> str:
-    """Show the tracks of the points that the user clicked, or else of corners."""
+    """Show the tracks of the points that the user clicked, or else of some that are chosen automatically."""
     with session.lock:
         clip, model, points = session.clip, session.model, list(session.points)
         numbers = figures.film_numbers(clip, *session.frames, int(length) - 1)
@@ -85,6 +85,8 @@ def tracks(session: Session, progress: Progress, method: str | None, length: flo
     with session.uploads.result_folder("tracks") as folder:
         video = folder / "tracks.mp4"
         table = folder / "tracks.csv"
+        if not points and numbers.start == clip.source:
+            points = list(clip.queries)
         points = points or figures.corners(*clip.frames(numbers[:2]))
         chosen = METHODS.get(method or "")
         tracked, words = figures.track_film(model.net, clip, numbers, points, video, method=chosen, progress=progress)
@@ -109,9 +111,10 @@ def features(session: Session, progress: Progress, count: float) -> str:
     """Show evenly spaced frames beside the principal components of their features."""
     with session.lock:
         clip, model = session.clip, session.model
+        source, gap = session.frames
 
     with session.uploads.result_folder("features") as folder:
-        rows = figures.features(model.net, clip, int(count), progress)
+        rows = figures.features(model.net, clip, int(count), progress, source=source, gap=gap)
         image = _save(stacked([strip(row) for row in rows]), folder / "features.png")
     panels = [panel for row in rows for panel in row]
     return _result(model.name, figures.synthetic_note(model.name), html.grid(panels), {"Image": image})

@@ -204,7 +204,7 @@ def _query_points(session: Session) -> str:
     points = np.array(session.points, np.float32).reshape(-1, 2)
     now = TrackedFrame(0, points * frame.size - 0.5, np.ones(len(points), np.float32), np.zeros(len(points), bool))
     drawn = DEFAULT_LOOK.picture(np.asarray(frame), [now]).crop((0, 0, *frame.size))
-    which = f"{len(points)} selected" if len(points) else "corners are tracked until you click a point"
+    which = f"{len(points)} selected" if len(points) else "points are chosen automatically until you click one"
     return html.picker(drawn, f"Frame {session.source}: {which}")
 
 

@@ -128,7 +128,7 @@ def test_by_default_every_tab_opens_with_a_result_of_midway_dinov2_that_can_be_d
             page.screenshot(path=tmp_path / f"{kind}.png", full_page=True)
         page.close()
     assert np.load(tmp_path / "downloads" / "flow.npy").shape == (12, HEIGHT, WIDTH, 2)
-    assert Tracks.load(tmp_path / "downloads" / "tracks.csv").lost[-1].mean() < 0.5
+    assert Tracks.load(tmp_path / "downloads" / "tracks.csv").lost[-1].sum() <= 1
 
 
 def download_all(page, kind, folder):
@@ -260,7 +260,7 @@ def test_tracks_play_as_a_video_and_clicked_points_replace_those_chosen(page):
     says(page, "#mw-tracks-source", "1 selected")
     says(page, "#mw-tracks", "of 1.")
     page.click("#mw-tracks-clear")
-    says(page, "#mw-tracks-source", "corners are tracked")
+    says(page, "#mw-tracks-source", "chosen automatically")
 
 
 def shorten(page, frames):
