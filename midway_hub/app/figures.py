@@ -72,7 +72,7 @@ def choose_moment(net: MidwayNetwork, clip: Clip) -> None:
     near, far = (min(max(1, round(seconds * clip.fps)), last) for seconds in (0.2, 0.4))
     if net.has_flow_head:
         frames = [reduced(frame, 240) for frame in clip.frames(range(clip.source, clip.source + 2))]
-        flow = api.flow(*frames, model=net, progress=False).flow
+        flow = api.flow(*frames, model=net, progress=no_progress).flow
         moved = max(common_length(flow) / min(frames[0].size), 1e-4)
         near, far = min(near, math.ceil(0.01 / moved)), min(far, math.ceil(0.2 / moved))
     clip.gap, clip.far = near, far

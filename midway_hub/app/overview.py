@@ -34,7 +34,7 @@ MIN_PANEL_WIDTH = 280  # pixels that titles and legends need
 FONT_SIZE = 14  # pixels
 LINE_HEIGHT = 20  # pixels
 MAX_CLASSES = 10  # in the legend
-MIN_CLASS_SHARE = 0.005  # of all pixels, for a class to be in the legend
+MIN_CLASS_SHARE = 0.001  # of all pixels, for a class to be in the legend
 
 Colour = tuple[int, int, int]
 LegendEntry = tuple[str, Colour | None]  # text, and the colour of the box in front of it

@@ -137,8 +137,10 @@ def build(context: Context, page: gr.Blocks, models: Models, start: Session, liv
         gr.Markdown("**Optical flow** between consecutive frames. Hue shows the direction, saturation the speed.")
         with gr.Row():
             dis = [DIS] if importlib.util.find_spec("cv2") else []
-            estimator = gr.Radio([HEAD, COARSE, *dis], value=HEAD, label="Flow method", scale=3)
-            occlusion = gr.Checkbox(False, label="Show occlusions in red", info="Pixels hidden in the next frame")
+            estimator = gr.Radio([HEAD, COARSE, *dis], value=HEAD, label="Flow method", scale=3, min_width=240)
+            occlusion = gr.Checkbox(
+                False, label="Show occlusions in red", info="Pixels hidden in the next frame", min_width=220
+            )
         context.result(tab, "flow", results.flow, [estimator, occlusion])
     with gr.Tab("Tracks", id="tracks") as tab:
         gr.Markdown(
