@@ -31,15 +31,23 @@ class StreamingFlow:
         scale: Factor by which frames are reduced for it.
         max_updates: Limit on the iterations of a head that starts from the previous flow; default: none.
         encode: As for `MidwayNetwork.flow_stream`.
+        polished: As for `FlowStream.push`.
     """
 
     def __init__(
-        self, net: MidwayNetwork, *, scale: float = 1.0, max_updates: int | None = None, encode: Encode | None = None
+        self,
+        net: MidwayNetwork,
+        *,
+        scale: float = 1.0,
+        max_updates: int | None = None,
+        encode: Encode | None = None,
+        polished: bool = True,
     ) -> None:
         net.require_flow_head()
         self._net = net
         self._scale = scale
         self._encode = encode
+        self._polished = polished
         self._options: dict[str, Any] = {}
         self._stream: FlowStream | None = None
 
@@ -55,7 +63,7 @@ class StreamingFlow:
             if self._stream is None:
                 self._stream = self._net.flow_stream(encode=self._encode, **self._options)
                 self._stream.push(self._input(previous))
-            output = self._stream.push(self._input(frame))
+            output = self._stream.push(self._input(frame), polished=self._polished)
         assert output is not None
         return output.flow.float()
 
@@ -96,7 +104,8 @@ class FlowTracker:
         self.net = net
         self.encoder = pretrained_encoder(net) if encoder is None else encoder
         self.when_lost = when_lost
-        self._flow = StreamingFlow(net, scale=1.0 if size is None else FLOW_SCALE)
+        # Points are aligned one by one, so polishing the flow costs time and gains nothing.
+        self._flow = StreamingFlow(net, scale=1.0 if size is None else FLOW_SCALE, polished=False)
         self._processor = MidwayImageProcessor().with_short_side(size, multiple=1)
         self._normaliser = MidwayImageProcessor(multiple=1)
         self._size = size

@@ -183,13 +183,13 @@ class FlowEstimator:
         at_once = max(1, PIXELS_AT_ONCE // (self.window[0] * self.window[1]))
         return predict_in_windows(predict, frames, offsets, self.window, weigh=confidence, at_once=at_once)
 
-    def output(self, source: EncodedFrame, target: EncodedFrame, estimate: Tensor) -> FlowOutput:
+    def output(self, source: EncodedFrame, target: EncodedFrame, estimate: Tensor, polished: bool = True) -> FlowOutput:
         """Finish an estimate, and add the backward flow and occlusions if both directions are wanted."""
-        flow, scale = self._finished(source, target, estimate)
+        flow, scale = self._finished(source, target, estimate, polished)
         uncertainty = torch.log(bounded_scale(scale, self.head.config.scale_bounds))
         if not self.both:
             return FlowOutput(flow=flow, uncertainty=uncertainty)
-        backward, _ = self._finished(target, source, self.estimate(target, source))
+        backward, _ = self._finished(target, source, self.estimate(target, source), polished)
         return FlowOutput(
             flow=flow,
             uncertainty=uncertainty,
@@ -198,13 +198,15 @@ class FlowEstimator:
             backward_occluded=occluded(backward, flow),
         )
 
-    def _finished(self, source: EncodedFrame, target: EncodedFrame, estimate: Tensor) -> tuple[Tensor, Tensor]:
+    def _finished(
+        self, source: EncodedFrame, target: EncodedFrame, estimate: Tensor, polished: bool
+    ) -> tuple[Tensor, Tensor]:
         """Crop and polish an estimate; return flow (B, 2, H, W) and raw scale (B, H, W)."""
         height, width = source.size
         estimate = estimate[..., :height, :width].float()
         need_finite(estimate, "the flow")
         flow = estimate[:, :2]
-        if self.head.config.polish:
+        if polished and self.head.config.polish:
             first, second = (self.net.head_pixels("flow", frame.pixels) for frame in (source, target))
             flow = polish(first, second, flow, self.head.config.polish)
         return flow, estimate[:, 2]
@@ -231,12 +233,13 @@ class FlowStream:
         self._windows: deque[PreparedFrame] = deque()  # of the previous frame, in the order of their use
 
     @torch.no_grad()
-    def push(self, frame: Frames) -> FlowOutput | None:
+    def push(self, frame: Frames, *, polished: bool = True) -> FlowOutput | None:
         """Take the next frame.
 
         Args:
             frame: (B, 3, H, W), normalised, or the result of `encode_frame`. A tensor is kept until the next call, and
                 must not be modified before.
+            polished: Whether to run the Lucas-Kanade steps that the head's `polish` setting asks for.
 
         Returns:
             The flow from the previous frame to this one; None for the first frame.
@@ -258,7 +261,7 @@ class FlowStream:
             estimate = self._in_shared_windows(source, target)
         else:
             estimate = estimator.estimate(source, target, self._initial(source, target))
-        output = estimator.output(source, target, estimate)
+        output = estimator.output(source, target, estimate, polished)
 
         self._previous = target
         self._flow = output.flow if self._warm_start else None

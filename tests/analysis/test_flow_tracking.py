@@ -80,7 +80,7 @@ class Knowing:
     def flow_stream(self, encode):
         return self
 
-    def push(self, frame):
+    def push(self, frame, polished=True):
         assert SIZE[0] // frame.shape[-2] == self.shrunk
         self.pairs += 1
         return SimpleNamespace(flow=self.scene.flow(self.pairs - 1, self.pairs, self.error, self.shrunk))
