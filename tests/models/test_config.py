@@ -105,15 +105,15 @@ SEGMENTATION = {"classes": ["a", "b"], "palette": [[0, 0, 0], [1, 1, 1]]}
         ({"segmentation_head": {**SEGMENTATION, "channels": 10**9}}, "channels must be an integer from 1 to 8192"),
         (
             {"segmentation_head": {**SEGMENTATION, "pool_scales": [1] * 1000}},
-            "pools to at most 64 grids, got 1 and 1000",
+            "64 pool_scales, got 1 and 1000",
         ),
         (
             {"segmentation_head": {**SEGMENTATION, "classes": "ab"}},
-            "classes must be 2 to 255 different names, got 'ab'",
+            "classes must be 2 to 255 distinct names, got 'ab'",
         ),
         (
             {"segmentation_head": {**SEGMENTATION, "classes": [1, 2]}},
-            "classes must be 2 to 255 different names, got (1, 2)",
+            "classes must be 2 to 255 distinct names, got (1, 2)",
         ),
         (
             {"segmentation_head": {**SEGMENTATION, "palette": [[0, 0, 0], [1, 1, 999]]}},
@@ -124,7 +124,7 @@ SEGMENTATION = {"classes": ["a", "b"], "palette": [[0, 0, 0], [1, 1, 1]]}
             "layers must be a list of values, each an integer",
         ),
         ({"segmentation_head": {**SEGMENTATION, "dropout": float("nan")}}, "dropout must be at least 0 and below 1"),
-        ({"segmentation_head": {**SEGMENTATION, "slide": [64]}}, "slide must be the side of a window and a step"),
+        ({"segmentation_head": {**SEGMENTATION, "slide": [64]}}, "or None, got (64,)"),
     ],
     ids=str,
 )

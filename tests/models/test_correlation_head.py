@@ -347,8 +347,8 @@ def test_flow_is_carried_on_along_itself():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"tile": (64, 64)}, "sees whole frames of any size and takes no windows"),
-        ({"tile": "training"}, "takes no windows"),
+        ({"tile": (64, 64)}, "does not support tiling"),
+        ({"tile": "training"}, "does not support tiling"),
         ({"overlap": 0.5}, r"overlap=0.5 applies only"),
         ({"updates": 0}, "updates must be an integer from 1 to 256, got 0"),
         ({"updates": 2.0}, r"got 2\.0"),
@@ -437,7 +437,7 @@ def test_configurations_that_do_not_work_are_refused(values, message):
 
 def test_a_head_without_kind_is_the_papers():
     assert FlowHeadConfig.of({}).kind == "dpt"
-    with pytest.raises(ValueError, match=r"does without them by flow_head\.dynamics=false"):
+    with pytest.raises(ValueError, match=r"flow_head\.dynamics=false"):
         MidwayConfig(**{**SMALL, "dynamics": False, "flow_head": CORRELATION})
 
 

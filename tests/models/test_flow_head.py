@@ -123,9 +123,9 @@ def test_every_parameter_of_dpt_gets_a_gradient():
 
 def test_dpt_refuses_maps_of_several_grids():
     dpt = DPT([6] * 4, layer_dims=(4, 4, 4, 4), feature_dim=4, last_dim=4)
-    with pytest.raises(ValueError, match=r"reads four maps on one grid, got \[\(1, 6, 2, 2\), .*\(1, 6, 2, 3\)\]"):
+    with pytest.raises(ValueError, match=r"four feature maps .*, got \[\(1, 6, 2, 2\), .*\(1, 6, 2, 3\)\]"):
         dpt([torch.randn(1, 6, 2, 2 + (index == 3)) for index in range(4)])
-    with pytest.raises(ValueError, match="reads four maps on one grid"):
+    with pytest.raises(ValueError, match="four feature maps"):
         dpt([torch.randn(1, 6, 2, 2)] * 3)
 
 
@@ -498,7 +498,7 @@ def test_half_precision_weights_are_saved_and_loaded(tmp_path):
 
 
 def test_a_flow_head_without_dynamics_is_refused():
-    with pytest.raises(ValueError, match="a flow head reads the dynamics' predictions, and dynamics is false"):
+    with pytest.raises(ValueError, match="dynamics is false"):
         MidwayConfig(**TINY, dynamics=False, flow_head=HEAD)
 
 

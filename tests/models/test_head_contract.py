@@ -232,7 +232,7 @@ def test_a_kind_cannot_be_taken_twice_nor_for_another_task():
     other = type("Other", (head_classes("flow")["pyramid"],), {})
     with pytest.raises(ValueError, match="'pyramid' is already registered"):
         register_head("flow", "pyramid")(other)
-    with pytest.raises(ValueError, match="Other is no 'segmentation' head"):
+    with pytest.raises(ValueError, match="Other is not a 'segmentation' head"):
         register_head("segmentation", "other")(other)
     with pytest.raises(ValueError, match="got 'other'"):
         build_head("flow", {"kind": "other"}, MidwayConfig().feature_info)

@@ -525,7 +525,7 @@ def test_a_network_without_values_or_of_a_type_that_nothing_computes_with_says_s
 
 
 def test_encode_refuses_what_is_no_tensor(tiny_net):
-    with pytest.raises(TypeError, match="images must be a normalised tensor, got str; MidwayImageProcessor"):
+    with pytest.raises(TypeError, match=r"images must be a normalised tensor, got str.*midway_hub"):
         tiny_net.encode("frame.jpg")
 
 
@@ -553,13 +553,13 @@ def test_infer_motion_refuses_frames_that_differ(tiny_net):
 
 def test_predict_refuses_motion_that_does_not_go_with_the_source(tiny_net):
     motion = tiny_net.infer_motion(GOOD.repeat(2, 1, 1, 1), GOOD.repeat(2, 1, 1, 1))
-    with pytest.raises(ValueError, match=r"patch grid of \(3, 2\), the motion one of \(2, 2\)"):
+    with pytest.raises(ValueError, match=r"patch grid of \(3, 2\), but motion has \(2, 2\)"):
         tiny_net.predict(torch.zeros(2, 3, 48, 32), motion)
-    with pytest.raises(ValueError, match="source holds 3 frames, the motion 2 pairs"):
+    with pytest.raises(ValueError, match=r"3 frames.* 2 pairs"):
         tiny_net.predict(torch.zeros(3, 3, 32, 32), motion)
     with pytest.raises(TypeError, match="motion must come from infer_motion"):
         tiny_net.predict(GOOD, motion.latents)
-    with pytest.raises(ValueError, match=r"pick one pair of frames with motion\.pair\(index\)"):
+    with pytest.raises(ValueError, match=r"motion\.pair\(index\)"):
         tiny_net.predict(GOOD, tiny_net(GOOD.repeat(1, 2, 1, 1, 1).reshape(1, 2, 3, 32, 32)).motion)
 
 
@@ -569,7 +569,7 @@ def test_pair_refuses_motion_that_is_not_of_a_clip(tiny_net):
 
 
 def test_forward_wants_images_or_clips_of_two_frames(tiny_net):
-    with pytest.raises(ValueError, match="clips of 1 frame; motion needs at least 2"):
+    with pytest.raises(ValueError, match="clips of 1 frame"):
         tiny_net(torch.zeros(1, 1, 3, 32, 32))
     with pytest.raises(ValueError, match=r"\(B, 3, H, W\) or \(B, T, 3, H, W\), got \(3, 32, 32\)"):
         tiny_net(GOOD[0])
@@ -865,7 +865,7 @@ def test_precisions_that_cannot_be_are_refused(tmp_path, tiny_net, asked, messag
 
 @pytest.mark.parametrize("device", ["gpu", "cuda:99", "cuda:x", "meta", "", "cpu:7", 99, "hal9000"])
 def test_a_device_that_is_not_there_is_refused_with_those_that_are(device):
-    with pytest.raises(ValueError, match=r"device '.*' (is|holds) .*; use 'cpu'"):  # before anything is fetched
+    with pytest.raises(ValueError, match=r"device '.*'.*; use 'cpu'"):  # before anything is fetched
         MidwayNetwork.from_pretrained("org/never-asked-for", device=device)
 
 

@@ -114,7 +114,7 @@ def test_every_batch_norm_of_upernet_can_be_synchronised():
 
 def test_training_upernet_on_a_single_frame_says_why_it_cannot():
     net = tiny_net_with(UPERNET).train()
-    with pytest.raises(ValueError, match="at least 2 frames at a time, got 1"):
+    with pytest.raises(ValueError, match=r"at least 2 frames .*got 1"):
         net.predict_classes(frames(1, 3, 64, 64))
     net.segmentation_head.eval()
     assert net.predict_classes(frames(1, 3, 64, 64)).shape == (1, 3, 16, 16)
@@ -125,13 +125,13 @@ def test_training_upernet_on_a_single_frame_says_why_it_cannot():
 
 def test_a_grid_that_no_neck_can_halve_is_refused():
     net = tiny_net_with(UPERNET)
-    with pytest.raises(ValueError, match=r"this one is 1×4; frames need at least 2 patches along each side"):
+    with pytest.raises(ValueError, match=r"at least 2 patches .* 1×4"):
         net.predict_classes(frames(1, 3, 16, 64))
 
 
 def test_a_transformers_without_upernet_is_named(monkeypatch):
     monkeypatch.setitem(sys.modules, "transformers.models.upernet.modeling_upernet", None)
-    with pytest.raises(ImportError, match=r"UperNetHead in transformers.models.upernet.modeling_upernet, which"):
+    with pytest.raises(ImportError, match=r"UperNetHead"):
         head_of(UPERNET)
     head_of(LINEAR)
 
@@ -169,9 +169,9 @@ def test_heads_start_as_in_mmsegmentation_inside_a_network_as_well():
     [
         ({**LINEAR, "layers": (12,)}, {}, r"layers \[12\] do not exist: the encoder has blocks 0 to 3"),
         (UPERNET, {"depth": 3}, r"layers \[3\] do not exist: the encoder has blocks 0 to 2"),
-        (BACKWARD, {"dynamics": False}, "reads backward features, and this network has no dynamics"),
-        (BACKWARD, {"backward": False}, "reads backward features, and this network has no backward layers"),
-        ({**BACKWARD, "layers": (2, 3)}, {}, r"of levels \[3\]; the dynamics have levels 2, 1, 0 \(or -1"),
+        (BACKWARD, {"dynamics": False}, "this network has no dynamics"),
+        (BACKWARD, {"backward": False}, "this network has no backward layers"),
+        ({**BACKWARD, "layers": (2, 3)}, {}, r"of levels \[3\], but the dynamics have levels 2, 1, 0 \(or -1"),
     ],
 )
 def test_a_network_without_what_the_head_reads_is_refused_when_it_is_made(head, network, message):
@@ -316,8 +316,8 @@ def test_the_heads_own_slide_is_the_default():
         ((512, 341.5), r"got \(512, 341.5\)"),
         ((True, True), r"got \(True, True\)"),
         ("512", "got '512'"),
-        ((512, 513), "step by 1 to 512 pixels, the side of its window, got 513"),
-        ((512, 0), "step by 1 to 512 pixels, the side of its window, got 0"),
+        ((512, 513), "window size 512, got 513"),
+        ((512, 0), "window size 512, got 0"),
         ((0, 0), "at least 1 pixel"),
     ],
 )

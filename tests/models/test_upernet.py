@@ -159,7 +159,7 @@ def test_the_spatial_prior_adds_each_layers_patches_to_the_map_of_its_turn():
 
 
 def test_a_head_that_reads_frames_says_so_when_it_gets_none():
-    with pytest.raises(ValueError, match="reads frames beside patches; hand it both"):
+    with pytest.raises(ValueError, match="needs the frames"):
         SpatialPriorNeck(12)([frames(1, 12, 4, 6)] * 4)
 
 

@@ -71,9 +71,9 @@ def test_a_name_is_given_once(monkeypatch):
     assert get_entry("midway_vits_kitchen").repo_id == "you/midway-vits-kitchen"
     assert list_models("*kitchen*") == ["midway_vits_kitchen"]
     entry = get_entry("midway_vits_bdd100k")
-    with pytest.raises(ValueError, match="there is a checkpoint 'midway_pico' already"):
+    with pytest.raises(ValueError, match="'midway_pico' is already registered"):
         register_checkpoint(type(entry)("midway_pico", "Mine.", ("features",), {}, repo_id="you/it"))
-    with pytest.raises(ValueError, match="weights of others come from a Hugging Face repository"):
+    with pytest.raises(ValueError, match="repo_id"):
         register_checkpoint(type(entry)("mine", "Mine.", ("features",), {}))
     with pytest.raises(ValueError, match="'middlebury/train' is already registered"):
         register_flow_dataset("middlebury/train", FlowSet("Mine", "anywhere", lambda root: ()))

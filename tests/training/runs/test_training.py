@@ -74,7 +74,7 @@ def test_a_recipe_without_a_seed_takes_the_seed_0(tmp_path):
         ("kind: init\n", "model: missing"),
         ("kind: init\nmodel: midway_pico_untrained\nsede: 1\n", "did you mean 'seed'"),
         ("kind: init\nmodel: midway_pico_untrained\ndtype: int8\n", "dtype: "),
-        ("kind: flow\nbase: flow_synthetic_small\n", "of kind 'flow', which begins with the weights of another run"),
+        ("kind: flow\nbase: flow_synthetic_small\n", "of kind 'flow', which starts from trained weights"),
     ],
 )
 def test_a_recipe_that_gives_no_untrained_network_says_why(tmp_path, text, wanted):
