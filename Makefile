@@ -28,7 +28,7 @@ $(READY): $(DEMO)
 	$(INSTALL) -e '.[dev]'
 	touch $@
 
-demo: $(DEMO)  ## a page of what the bundled checkpoint finds in the sample clip: midway-demo/index.html
+demo: $(DEMO)  ## segmentation, flow and tracks of the sample clip: midway-demo/index.html
 	$(BIN)/midway-hub demo --out midway-demo
 
 test: lint  ## lint, types, and every test that is done in a moment
