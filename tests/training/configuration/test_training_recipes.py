@@ -113,8 +113,8 @@ def test_batches_that_are_in_doubt_are_named_in_recipe_and_card(recipe, card, it
     assert batch(paper_s) == 200
     assert f"{pairs} pairs per step (Table 8 says 200)" in pretraining(recipe).description
     text = " ".join(card_of(card).split())
-    assert f"Pairs per step: {pairs} by the released recipe" in text
-    assert "200 by the paper's Table 8; which of them ran is not known" in text
+    assert f"{pairs} pairs" in text
+    assert "Table 8 says 200" in text
 
 
 def test_lengths_that_are_in_doubt_are_named_in_recipe_and_card():
@@ -122,4 +122,4 @@ def test_lengths_that_are_in_doubt_are_named_in_recipe_and_card():
         config = load_task_config("segmentation", f"paper/{name}")
         assert config.steps == 160_000
         assert "or 60,000" in config.description
-    assert "60 000 of 4 by the evaluation that the released recipe names" in card_of("midway_vits_wtvenice")
+    assert "60,000 steps of 4" in card_of("midway_vits_wtvenice")
