@@ -19,6 +19,8 @@ import argparse
 import importlib.util
 import tempfile
 from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
@@ -190,7 +192,8 @@ def main() -> None:
     wanted = parser.parse_args()
     torch.manual_seed(0)
     with tempfile.TemporaryDirectory() as folder:
-        video = wanted.video or made_clip(Path(folder), wanted.frames)
+        with ProcessPoolExecutor(1, get_context("spawn")) as pool:  # so that making the clip does not count as memory
+            video = wanted.video or pool.submit(made_clip, Path(folder), wanted.frames).result()
         if wanted.segment:
             memory_of_segmentation(video, torch.device(wanted.device))
         elif wanted.memory:

@@ -28,7 +28,7 @@ from midway_hub.registry import FLOW_MODEL
 DEFAULT_INTERVAL = 5  # frames from one keyframe to the next
 MIN_ENCODER_WIDTH = 384  # ViT-S; a smaller encoder costs no more than the flow
 FLOW_SIDE = 128  # short side in pixels at which flow is estimated
-SCORE_SIDE = 360  # short side in pixels at which scores are carried, at most
+SCORE_SIDE = 192  # short side in pixels at which scores are carried, at most; about twice that of the heads
 INVERSION_STEPS = 2  # fixed-point iterations that turn forward flow into backward flow
 MATCH_TOLERANCE = 0.2  # difference of normalised pixels at which a keyframe's weight falls by a factor of e
 

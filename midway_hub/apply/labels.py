@@ -10,7 +10,7 @@ from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import Geometry, MidwayImageProcessor, load_frame
 
 UNLABELLED = 255  # the label of pixels that the processor cropped away
-MAX_DEFAULT_SIDE = 540  # pixels; logits have the size of the input, and take 1.3 GB for a photo of 12 megapixels
+MAX_DEFAULT_SIDE = 432  # pixels; logits have the size of the input, and take 1.3 GB for a photo of 12 megapixels
 
 LabelSize = int | Literal["original"] | None
 Slide = tuple[int, int] | Literal["default"] | None

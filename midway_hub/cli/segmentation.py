@@ -74,7 +74,7 @@ def segment(
     ] = False,
     legend: opt.Legend = True,
     overwrite: opt.Overwrite = False,
-    size: Annotated[str | None, opt.size_option(f"{opt.ORIGINAL}; at most 540 for {BEST_MODEL} and --examples")] = None,
+    size: Annotated[str | None, opt.size_option(f"{opt.ORIGINAL}; at most 432 for {BEST_MODEL} and --examples")] = None,
     *,
     frames: opt.Frames,
     runtime: opt.FastRuntime,

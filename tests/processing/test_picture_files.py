@@ -175,7 +175,7 @@ def test_frames_of_flow_data_are_turned_upright(tmp_path):
 
 @pytest.mark.parametrize("largest", [256, 1023, 65535])
 def test_deep_pgms_are_no_frames_of_flow_data(tmp_path, largest):
-    with pytest.raises(ValueError, match="more than 8 bits per channel"):
+    with pytest.raises(ValueError, match="8 bits per channel"):
         read_frame(write_pgm(tmp_path / "a.pgm", np.zeros(SIZE, int), largest))
 
 

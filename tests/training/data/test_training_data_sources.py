@@ -351,7 +351,7 @@ def test_two_cameras_in_one_folder_are_two_videos(tmp_path, caplog, forms):
     source = FrameSource(tmp_path, GapSettings(frames=(1, 1)), every_pair=True)
     assert all_pairs(source, seeds=1) == {(first + n, first + n + 1) for first in (0, 100) for n in range(3)}
     assert source.clips(0, 1, draw())[0].name == f"./{forms[0].format('*')}"
-    assert f"holds 2 videos: {forms[0].format('*')} (4), {forms[1].format('*')} (4)" in caplog.text
+    assert f"contains 2 videos: {forms[0].format('*')} (4), {forms[1].format('*')} (4)" in caplog.text
     only = FrameSource(tmp_path, GapSettings(frames=(1, 1)), pattern=forms[0].format("*"), every_pair=True)
     assert all_pairs(only, seeds=1) == {(0, 1), (1, 2), (2, 3)}
 
