@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from numbers import Integral
-from typing import Any, Literal, TypedDict, TypeVar, Unpack, overload
+from typing import Any, Literal, TypedDict, Unpack, overload
 
 import numpy as np
 from torch import Tensor
@@ -33,7 +33,6 @@ DEFAULT_SIDE = 224  # short side in pixels of the network's input for tracks, em
 BATCH = 8  # frames per forward pass of the encoder
 
 Size = int | Literal["original"] | None
-T = TypeVar("T")
 
 logger = logging.getLogger("midway_hub")
 
@@ -107,7 +106,7 @@ def flow(
         >>> mh.flow("a.png", "b.png").flow.shape
         (480, 640, 2)
     """
-    short_side = _short_side(size, default="default")
+    short_side: int | Literal["default"] | None = "default" if size is None else _short_side(size)
     frames = open_pairs(source, target, task="flow", every=every, stream=stream)
     net, name = get_flow_estimator(model, device)
 
@@ -188,7 +187,7 @@ def segment(
         >>> result.names[result.labels[0, 0]]
         'sky'
     """
-    short_side: LabelSize = _short_side(size, default=None) or size
+    short_side: LabelSize = None if size is None else _short_side(size) or "original"
     frames = open_source(source, every=every, stream=stream, any_names=True)
     net, name = get_network(model, device) if examples is None else get_fitted_network(model, device, examples)
     if keyframes is None:
@@ -255,7 +254,7 @@ def track(
         >>> mh.track("clip.mp4", [(120, 80), (300, 95)]).tracks.shape
         (250, 2, 2)
     """
-    short_side = _short_side(size, default=DEFAULT_SIDE)
+    short_side = _short_side(size)
     frames = open_source(source, every=every, stream=stream)
     if frames.count == 1:
         raise ValueError("track needs a video or several frames, got one image")
@@ -398,10 +397,10 @@ def motion(
     return stacked if target is None else stacked[0]
 
 
-def _short_side(size: Size, *, default: T) -> int | T | None:
+def _short_side(size: Size) -> int | None:
     """Translate `size` for the functions of `midway_hub.apply`, where None means the original size."""
     if size is None:
-        return default
+        return DEFAULT_SIDE
     if isinstance(size, str) and size == "original":
         return None
     if not isinstance(size, Integral) or isinstance(size, bool) or not 1 <= int(size) <= MAX_SIZE:
@@ -412,7 +411,7 @@ def _short_side(size: Size, *, default: T) -> int | T | None:
 def _processor(net: MidwayNetwork, size: Size) -> MidwayImageProcessor:
     if size is None and net.image_processor.fit != "pad":  # the checkpoint prescribes a size
         return net.image_processor
-    return net.image_processor.with_short_side(_short_side(size, default=DEFAULT_SIDE))
+    return net.image_processor.with_short_side(_short_side(size))
 
 
 def _batch(frames: FrameSource) -> int:

@@ -185,7 +185,7 @@ def check_positive(name: str, value: Any) -> None:
 
 def _open_path(path: Path, every: int, *, any_names: bool) -> FrameSource:
     if path.is_dir():
-        return FrameList(_images_in(path, any_names=any_names), every)
+        return FrameList(list(_images_in(path, any_names=any_names)), every)
     found = find_sources(path).items
     if len(found) == 1 and found[0].kind == "video":
         return VideoFile(found[0].paths[0], every)

@@ -3,7 +3,7 @@
 import os
 from functools import lru_cache
 from pathlib import Path
-from typing import cast
+from typing import TypeAlias, cast
 
 import torch
 
@@ -19,7 +19,7 @@ from midway_hub.segmentation import fit_examples
 CACHED_MODELS = 4
 
 Model = str | os.PathLike[str] | MidwayNetwork | None
-Device = str | torch.device | None
+Device: TypeAlias = str | torch.device | None
 
 
 def get_network(model: Model, device: Device, *, fallback: str = DEFAULT_MODEL) -> tuple[MidwayNetwork, str]:
