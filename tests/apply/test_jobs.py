@@ -298,7 +298,7 @@ def test_motion_files_are_read_as_one_table(tiny_net, videos, tmp_path, format):
     assert tuple(table.latents) == tuple(motion.levels)
     for latents, wanted in zip(table.latents.values(), motion.latents, strict=True):
         np.testing.assert_allclose(latents[-1], wanted[0], atol=1e-4)
-    with pytest.raises(ValueError, match="no features but motion"):
+    with pytest.raises(ValueError, match="contains motion, not features"):
         load_features(tmp_path / "out")
 
 

@@ -175,7 +175,7 @@ def test_features_that_are_not_finite_are_never_stored(tiny_net, videos, tmp_pat
     with torch.no_grad():
         tiny_net.teacher.norm.bias[3] = torch.nan
     result = extract_features(tiny_net, videos, tmp_path / "out", keep=["cls"], batch=2)
-    assert [failure.reason.split(";")[0] for failure in result.failed] == [
+    assert [failure.reason.split(".")[0] for failure in result.failed] == [
         "cls contains 2 values that are NaN or infinite in rows 0 to 1"
     ] * 3
     assert files(tmp_path / "out") == []

@@ -140,7 +140,7 @@ def test_fast_is_half_the_size_and_half_the_precision_where_there_is_one(folder,
     code, _, err = run(*pair(folder), "-o", tmp_path / "fast.npy", "-m", folder / "net", "--fast")
     assert code == 0
     dtype = "bfloat16" if native_bfloat16() else "float32"
-    assert f"fast: size half, {dtype}" in " ".join(err.split())
+    assert f"--fast uses --size half --dtype {dtype}" in " ".join(err.split())
     from midway_hub import MidwayNetwork
 
     net = MidwayNetwork.from_pretrained(folder / "net", dtype=dtype)
@@ -290,7 +290,7 @@ def test_fast_halves_the_frames_of_videos_too(folder, tmp_path, suffix, monkeypa
     for name, options in {"own": (), "half": ("--fast",), "updates": ("--fast", "--updates", "3")}.items():
         code, _, err = run(tmp_path / "clip.mp4", "-o", tmp_path / f"{name}{suffix}", "-m", folder / "net", *options)
         assert code == 0, err
-        assert ("fast: size half" in " ".join(err.split())) == bool(options)
+        assert ("--fast uses --size half" in " ".join(err.split())) == bool(options)
     (own, _), (half, by_default), (again, told) = seen
     assert half == again == max(64, own // 2) < own
     assert (by_default, told) == (None, 3)

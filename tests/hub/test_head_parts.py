@@ -144,7 +144,7 @@ def test_settings_override_the_configuration_and_count_in_provenance():
 @pytest.mark.parametrize(
     ("source", "options", "message"),
     [
-        (FAST, {"settings": {"hidden_dim": 8}}, "do not fit the settings {'hidden_dim': 8}"),
+        (FAST, {"settings": {"hidden_dim": 8}}, "do not match the settings {'hidden_dim': 8}"),
         (FAST, {"settings": {"iters": 8}}, "iters"),
         (FAST, {"settings": {"updates": 0}}, "updates.*got 0"),
         (FAST, {"settings": 3}, "settings.*got 3"),

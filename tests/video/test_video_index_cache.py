@@ -171,7 +171,7 @@ def test_a_changed_file_is_walked_through_anew(clip, kept, walks, change):
 def test_a_file_that_was_cut_off_since_its_list_was_made_is_an_error(clip, kept):
     cached_index(clip, None, kept)
     os.truncate(clip, clip.stat().st_size - 500)
-    with pytest.raises(VideoError, match="the file is cut off, 500 bytes of it are missing"):
+    with pytest.raises(VideoError, match="500 bytes are missing"):
         open_video(clip, index_cache=kept)
 
 

@@ -87,7 +87,7 @@ class Frames:
     def __post_init__(self) -> None:
         fixed = {"single": 1, "pair": 2, "sandwich": 3}.get(self.kind)
         if (fixed is not None and self.count != fixed) or self.count < 1:
-            raise ValueError(f"a {self.kind} must have {fixed or 'at least one'} frame(s), got count={self.count}")
+            raise ValueError(f"a {self.kind} needs a frame count of {fixed or 'at least 1'}, got count={self.count}")
 
     def __str__(self) -> str:
         return {"single": "1 frame", "pair": "2 frames"}.get(self.kind, f"{self.count} frames ({self.kind})")

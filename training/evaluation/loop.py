@@ -172,7 +172,8 @@ def chosen_items(dataset: Dataset[Any], limit: int | None = None) -> list[int]:
     missing = dataset.missing()
     if missing:
         more = [f"and {len(missing) - 5} more"] if len(missing) > 5 else []
-        raise FileNotFoundError("\n  ".join([f"{dataset.name} is missing {len(missing)} files:", *missing[:5], *more]))
+        heading = f"{dataset.name} is missing {len(missing)} file{'s' * (len(missing) > 1)}:"
+        raise FileNotFoundError("\n  ".join([heading, *missing[:5], *more]))
     if not len(dataset):
         raise ValueError(f"{dataset.name} contains no samples; check --root")
     published = getattr(dataset, "expected", None) or getattr(dataset, "published", None)

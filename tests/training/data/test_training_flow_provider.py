@@ -126,7 +126,7 @@ def test_dis_finds_a_shift_and_is_the_estimator_of_the_command_line():
 
 def test_dis_without_opencv_says_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "cv2", None)
-    with pytest.raises(ImportError, match=r"dis needs OpenCV: pip install '\.\[peers\]'"):
+    with pytest.raises(ImportError, match=r"dis needs OpenCV: .*pip install '\.\[peers\]'"):
         opened("dis")
 
 

@@ -102,7 +102,7 @@ def test_a_full_disk_is_an_error_and_the_run_can_go_on(clips, undisturbed, tmp_p
     out = tmp_path / "pack"
     run = pack_in_process(clips, out, file_size=30_000, form=form, **ALONE)
     assert run.returncode == 1
-    assert "could not be written: File too large.*run again" in run.stderr
+    assert "could not be written: File too large" in run.stderr
     assert not (out / ".parts").exists()
     pack(clips, out, PackSettings(form=form, **ALONE))
     assert contents(out) == contents(undisturbed[form])

@@ -261,7 +261,7 @@ def test_all_patches_of_all_pairs_count_alike():
 
 def test_a_reading_with_nan_or_of_another_grid_is_refused():
     truth = truth_of(permuted_pair())
-    with pytest.raises(ValueError, match="a coarse flow holds 24 values that are NaN or infinite"):
+    with pytest.raises(ValueError, match="a coarse flow contains 24 values that are NaN or infinite"):
         patch_sums(Reading(torch.full((2, *GRID), torch.nan), torch.ones(GRID)), truth, patch_size=16)
     with pytest.raises(ValueError, match=r"\(2, 3, 5\) .*\(2, 3, 4\)"):
         patch_sums(Reading(torch.zeros(2, 3, 5), torch.ones(3, 5)), truth, patch_size=16)

@@ -191,7 +191,7 @@ def test_a_strip_of_a_finer_truth_has_panels_of_one_size():
 
 def test_missing_files_are_counted_and_named_before_anything_is_measured():
     estimator = Constant()
-    with pytest.raises(FileNotFoundError, match=r"in/memory lacks 7 files:\n  0\.png\n(.*\n)+.* and 2 more"):
+    with pytest.raises(FileNotFoundError, match=r"in/memory is missing 7 files:\n  0\.png\n(.*\n)+.* and 2 more"):
         evaluate_flow(InMemory(shifted_pairs(1), missing=[f"{n}.png" for n in range(7)]), [estimator])
     assert estimator.calls == 0
 
@@ -223,7 +223,7 @@ def test_an_empty_data_set_is_refused():
 
 
 def test_an_estimate_with_nan_stops_the_evaluation_and_is_not_kept(tmp_path):
-    with pytest.raises(ValueError, match=r"pair 0: the estimate holds .* NaN"):
+    with pytest.raises(ValueError, match=r"pair 0: the estimate contains .* NaN"):
         evaluate_flow(pairs(1), [Constant((np.nan, 0), name="broken")], out=tmp_path)
     assert not (tmp_path / "per_pair.jsonl").exists()
 
@@ -283,7 +283,7 @@ def test_the_probe_gives_what_the_evaluation_gives():
 
 
 def test_a_probe_needs_something_to_measure_on():
-    with pytest.raises(ValueError, match="in/memory gives 0 items"):
+    with pytest.raises(ValueError, match="in/memory has 0 samples"):
         flow_probe(InMemory([]))
 
 

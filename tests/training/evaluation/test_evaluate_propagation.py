@@ -308,7 +308,7 @@ def test_the_table_carries_the_protocols_name(placed, davis, vip, jhmdb):
 
 def test_missing_files_are_named_before_anything_is_measured(placed, davis):
     (davis / "Annotations/480p/still/00003.png").unlink()
-    with pytest.raises(FileNotFoundError, match=r"davis2017/val lacks 1 files:\n  .*00003\.png"):
+    with pytest.raises(FileNotFoundError, match=r"davis2017/val is missing 1 file:\n  .*00003\.png"):
         evaluate_propagation(placed, davis_sequences(davis), PROTOCOL)
 
 

@@ -164,7 +164,7 @@ def test_a_network_without_a_segmentation_head_says_what_to_do(tiny_net):
 
 
 def test_missing_files_are_named_before_anything_is_measured(net):
-    with pytest.raises(FileNotFoundError, match=r"in/memory lacks 1 files:\n  a\.png"):
+    with pytest.raises(FileNotFoundError, match=r"in/memory is missing 1 file:\n  a\.png"):
         evaluate_segmentation(net, pictures(missing=["a.png"]))
 
 
@@ -279,7 +279,7 @@ def test_real_camvid_pictures_are_measured_and_drawn(shared, tmp_path):
         *("-o", tmp_path / "out"),
     )
     assert code == 0, err
-    assert "2 of 5 pictures" in out
+    assert "2 of 5 images" in out
     numbers = json.loads((tmp_path / "out" / "results.json").read_text())["numbers"]
     assert sum(numbers["pixels"].values()) > 2 * 0.8 * 360 * 480
     assert len(list((tmp_path / "out" / "pictures").iterdir())) == 1

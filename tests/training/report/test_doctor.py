@@ -279,7 +279,7 @@ def test_examination_measures_every_part_of_a_run(tmp_path):
     assert measured.step_bf16 is None  # not asked for, and no faster on a CPU
     assert found.batch == 2
     assert found.readers["pyav"] > 0
-    assert said == ["reading", "video readers", "views", "training step, fp32"]
+    assert said == ["reading", "video readers", "augmentation", "training step, fp32"]
     network = tiny_method().network
     held = 4 * sum(value.numel() for value in network.state_dict().values())
     trained = sum(parameter.numel() for parameter in network.parameters() if parameter.requires_grad)
