@@ -128,5 +128,5 @@ def test_the_command_says_what_is_wrong_with_one_picture(tmp_path):
     options = ("-m", tmp_path / "net", "--flow", "dis", "--device", "cpu", "-o", tmp_path / "out")
     ran = command("segment-motion", tmp_path / "video", *options)
     assert ran.exit_code == 1
-    assert "has 1 frame" in ran.stderr
+    assert "the video has 1" in ran.stderr
     assert not (tmp_path / "out").exists()
