@@ -17,6 +17,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from midway_hub._memory import release_free_memory
 from midway_hub.apply.flow import of_one_size
 from midway_hub.apply.labels import LabelSize, Slide, label_processor, labels_of, restore_labels
 from midway_hub.apply.reliability import is_unreliable
@@ -114,6 +115,7 @@ class _Segmenter:
 
     @torch.inference_mode()
     def keyframe(self, frame: Tensor) -> _Keyframe:
+        release_free_memory()  # memory peaks in the encoder
         processor = label_processor(self._net, (frame.shape[-2], frame.shape[-1]), self._size)
         inputs = processor([frame])
         output = self._net.segment(inputs["pixel_values"].to(self._net.device), slide=self._slide)
