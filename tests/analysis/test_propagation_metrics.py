@@ -298,7 +298,7 @@ def test_files_of_other_versions_are_refused(tmp_path, content):
 
 
 def test_a_missing_file_is_named(tmp_path):
-    with pytest.raises(SampleError, match=r"joints\.mat: there is no such file"):
+    with pytest.raises(SampleError, match=r"joints\.mat: file not found"):
         read_mat_array(tmp_path / "joints.mat", "pos_img")
 
 
