@@ -238,7 +238,7 @@ def test_needs_that_cannot_be_met_are_refused(arguments, message):
 
 @pytest.mark.parametrize(("kind", "count"), [("single", 2), ("pair", 1), ("sandwich", 2), ("window", 0)])
 def test_a_clip_has_the_frames_of_its_kind(kind, count):
-    with pytest.raises(ValueError, match=rf"a {kind} must have"):
+    with pytest.raises(ValueError, match=rf"a {kind} needs"):
         Frames(kind, count)
 
 
