@@ -5,6 +5,7 @@ from torch import Tensor
 
 from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.heads.base import patch_map
+from midway_hub.models.layers.flow import resized
 from midway_hub.models.windows import predict_in_windows, stepped_windows
 from midway_hub.outputs import SegmentationOutput
 from midway_hub.processing.validation import need_finite
@@ -59,8 +60,7 @@ def _pixel_logits(frame: EncodedFrame) -> Tensor:
         logits = head_logits(frame.padded(size))
         return F.interpolate(logits.float(), size=size, mode="bilinear")[..., :height, :width]
 
-    pixels = F.interpolate(frame.pixels.float(), size=size, mode="bilinear", antialias=True)
-    logits = head_logits(frame.with_pixels(pixels.to(frame.pixels.dtype)))
+    logits = head_logits(frame.with_pixels(resized(frame.pixels, size)))
     return F.interpolate(logits.float(), size=frame.size, mode="bilinear")
 
 
