@@ -1,10 +1,12 @@
 """Conversion of NumPy arrays and tensors, in any usual layout and dtype, to RGB pixels."""
 
+import math
+
 import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub.processing.validation import FLOATS
+from midway_hub.processing.validation import FLOATS, bounds
 
 _CHANNELS = (1, 3, 4)
 
@@ -75,12 +77,10 @@ def _to_unit(pixels: Tensor, name: str) -> Tensor:
     pixels = pixels.to(torch.float32, memory_format=torch.contiguous_format)
     if full is not None:
         return pixels.div_(full)
-    values = pixels.detach()
-    if not (finite := torch.isfinite(values)).all():
-        raise ValueError(
-            f"{name} contains {int((~finite).sum())} values that are NaN or infinite, out of {values.numel()}"
-        )
-    low, high = (float(bound) for bound in torch.aminmax(values))
+    low, high = bounds(pixels)
+    if not (math.isfinite(low) and math.isfinite(high)):
+        broken = int((~pixels.isfinite()).sum())
+        raise ValueError(f"{name} contains {broken} values that are NaN or infinite, out of {pixels.numel()}")
     if low < -_TOLERANCE or high > 1 + _TOLERANCE:
         advice = "Clamp or rescale them"
         if low >= 0 and 2 < high <= 255:
