@@ -1,4 +1,4 @@
-"""Photometric corruptions that make synthetic pairs of frames as hard as real footage."""
+"""Corruptions that make synthetic pairs of frames as hard as real footage."""
 
 import numpy as np
 import torch
@@ -18,6 +18,10 @@ DEFOCUS_SIGMA = (0.5, 2.0)  # pixels
 DEFOCUS_KERNEL = 9  # pixels
 DEFOCUS_CHANGE = (0.7, 1.3)  # factor on sigma in each frame
 NOISE_SIGMA = (0.3, 4.0)  # grey levels
+EXPOSURE_GAIN = (0.3, 2.0)  # above 1, highlights are clipped
+EXPOSURE_GAMMA = (0.7, 2.2)
+REFLECTION_STRENGTH = (0.01, 0.15)  # contrast of a reflection relative to the scene's
+BONNET_HEIGHT = (0.04, 0.22)  # share of the frame's height that a bonnet covers in the middle
 
 
 class FlowDegradation(Settings):
@@ -31,6 +35,15 @@ class FlowDegradation(Settings):
 
     defocus: float = Field(0.0, ge=0, le=1)
     """Probability of blurring both frames, by slightly different amounts."""
+
+    exposure: float = Field(0.0, ge=0, le=1)
+    """Probability of under- or overexposing both frames."""
+
+    reflection: float = Field(0.0, ge=0, le=1)
+    """Probability of a faint static image over both frames, like a reflection in a windscreen; the flow ignores it."""
+
+    bonnet: float = Field(0.0, ge=0, le=1)
+    """Probability of a static surface that covers the bottom of both frames, like the bonnet of a car."""
 
     noise: float = Field(0.0, ge=0, le=1)
     """Probability of sensor noise, added after the other corruptions."""
@@ -55,12 +68,18 @@ class DegradedExamples:
         example = self.examples.example(index, generator)
         if generator.random() < settings.still:
             example = _still_pair(example, generator)
+        if generator.random() < settings.bonnet:
+            example = _add_bonnet(example, generator)
 
         frames = torch.from_numpy(np.stack([example["source"], example["target"]])).float()
         if generator.random() < settings.defocus:
             frames = _defocus(frames, generator)
         if generator.random() < settings.fog:
             frames = _add_fog(frames, generator)
+        if generator.random() < settings.reflection:
+            frames = _add_reflection(frames, generator)
+        if generator.random() < settings.exposure:
+            frames = _expose(frames, generator)
         if generator.random() < settings.noise:
             noise = torch.from_numpy(generator.standard_normal(frames.shape, np.float32))
             frames = frames + generator.uniform(*NOISE_SIGMA) * noise
@@ -79,6 +98,37 @@ def _still_pair(example: Example, generator: np.random.Generator) -> Example:
     if "occluded" in example:
         still["occluded"] = np.zeros_like(example["occluded"])
     return {**example, **still}
+
+
+def _add_bonnet(example: Example, generator: np.random.Generator) -> Example:
+    """Cover the bottom of both frames, up to a curved edge, with a part of the source frame turned upside down."""
+    _, height, width = example["source"].shape
+    y, x = np.mgrid[:height, :width]
+    share = generator.uniform(*BONNET_HEIGHT) * (1 - generator.uniform(0, 3) * (x / width - 0.5) ** 2)
+    edge = height * (1 - share)
+    covered = y > edge
+
+    contrast = generator.uniform(0.1, 0.8)
+    surface = contrast * example["source"][:, ::-1] + generator.uniform(0, 255 * (1 - contrast))
+    changed = {name: np.where(covered, surface.astype(np.uint8), example[name]) for name in ("source", "target")}
+    changed["flow"] = np.where(covered, np.float32(0), example["flow"])
+    if "occluded" in example:
+        changed["occluded"] = ~covered & (example["occluded"] | (y + example["flow"][1] > edge))
+    return {**example, **changed}
+
+
+def _log_uniform(bounds: tuple[float, float], generator: np.random.Generator) -> float:
+    return float(np.exp(generator.uniform(*np.log(bounds))))
+
+
+def _add_reflection(frames: Tensor, generator: np.random.Generator) -> Tensor:
+    reflection = frames[0].flip(1, 2)
+    return frames + _log_uniform(REFLECTION_STRENGTH, generator) * (reflection - reflection.mean())
+
+
+def _expose(frames: Tensor, generator: np.random.Generator) -> Tensor:
+    curved = (frames.clamp(0, 255) / 255) ** _log_uniform(EXPOSURE_GAMMA, generator)
+    return (255 * _log_uniform(EXPOSURE_GAIN, generator) * curved).clamp(max=255)
 
 
 def _defocus(frames: Tensor, generator: np.random.Generator) -> Tensor:

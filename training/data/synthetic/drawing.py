@@ -25,6 +25,8 @@ SLACK = 1.02  # a circle lies within the polygon through CIRCLE points that are 
 VERTICAL = 0.3  # cameras rise and sink less than they go sideways, and stay above the ground
 WATCHED = 0.35  # distance from the horizon, in frame sides, at which ground and wall are as sharp as was drawn
 LOOK_DOWN, LEAN = np.radians(10), np.radians(6)
+FAINT_CONTRAST = (0.02, 0.4)  # factor on the contrast of a faint layer
+STREAK_DENSITY = (0.01, 0.3)  # factor on the texels per unit of length along streaks
 REACH = 40.0  # how far ground and wall are seen, in units of space
 
 
@@ -372,8 +374,8 @@ class Looks:
         return replace(self, **{name: change(getattr(self, name)) for name in names})
 
 
-def draw_looks(settings: WorldSettings, draws: Draws, later: Draws, placement: Placement) -> Looks:
-    """Draw the looks of placed layers."""
+def draw_looks(settings: WorldSettings, draws: Draws, later: Draws, surface: Draws, placement: Placement) -> Looks:
+    """Draw the looks of placed layers; `surface` decides which of them are faint or streaked."""
     scenes, layers = placement.present.shape
     objects = layers - len(PLANES)
     label = np.concatenate(
@@ -384,10 +386,12 @@ def draw_looks(settings: WorldSettings, draws: Draws, later: Draws, placement: P
     outline = np.zeros((scenes, layers), dtype=np.int64)
     outline[:, len(PLANES) :] = placement.shape * VARIANTS + draws.whole(0, VARIANTS - 1, objects)
     density = draws.log_between(*settings.textures.sharpness, layers) * placement.scale
+    texture = _draw_texture(settings.textures, draws, density)
+    colour = _fade(_draw_colour(settings.textures.recolor, draws, layers), settings.textures.faint, surface)
     paint = np.concatenate(
         [
-            _draw_texture(settings.textures, draws, density),
-            _draw_colour(settings.textures.recolor, draws, layers),
+            _streak(texture, settings.textures.streaks, surface),
+            colour,
             _draw_light(settings.effects.shading, draws, layers),
             draws.whole(0, settings.textures.tiles - 1, layers, 1),
             density[..., None],
@@ -421,11 +425,29 @@ def _draw_texture(settings: TextureSettings, draws: Draws, density: np.ndarray) 
     return np.stack([cosine, -sine * mirror, start[..., 0], sine, cosine * mirror, start[..., 1]], axis=-1)
 
 
+def _streak(texture: np.ndarray, probability: float, draws: Draws) -> np.ndarray:
+    """Stretch some of the textures (B, K, 6) towards the horizon: along v on the ground, along u on the wall."""
+    density = np.where(draws.happens(probability, 2), draws.log_between(*STREAK_DENSITY, 2), 1.0)
+    streaked = texture.copy()
+    streaked[:, PLANES.index("ground"), [1, 4]] *= density[:, :1]
+    streaked[:, PLANES.index("wall"), [0, 3]] *= density[:, 1:]
+    return streaked
+
+
 def _draw_colour(amount: float, draws: Draws, layers: int) -> np.ndarray:
     """Change contrast, brightness and tint around mid grey: (B, K, 6)."""
     contrast = 1 + amount * (draws.between(-0.4, 0.3, layers, 1) + draws.signed(0.15, layers, 3))
     middle = 0.5 + amount * (draws.signed(0.2, layers, 1) + draws.signed(0.08, layers, 3))
     return np.concatenate([contrast, middle - 0.5 * contrast], axis=-1)
+
+
+def _fade(colour: np.ndarray, probability: float, draws: Draws) -> np.ndarray:
+    """Replace some layers' gain and offset (B, K, 6) by a low contrast around a colour from dark to bright."""
+    layers = colour.shape[1]
+    faint = draws.happens(probability, layers, 1)
+    contrast = colour[..., :3] * draws.log_between(*FAINT_CONTRAST, layers, 1)
+    middle = draws.between(0.05, 0.95, layers, 1) * (1 + draws.signed(0.2, layers, 3))
+    return np.where(faint, np.concatenate([contrast, middle - 0.5 * contrast], axis=-1), colour)
 
 
 def _draw_light(probability: float, draws: Draws, layers: int) -> np.ndarray:

@@ -52,7 +52,8 @@ class Worlds:
         placement = draw_placement(settings, draws, later)
         used = np.logical_or.reduce(placement.present, axis=0)  # by any of the scenes
         self.motion = placement.motion.trimmed(used)
-        self.looks = draw_looks(settings, draws, later, placement).trimmed(used).to(device)
+        surface = Draws(seeds, LATER_NUMBERS, block=4)
+        self.looks = draw_looks(settings, draws, later, surface, placement).trimmed(used).to(device)
         self.effects = draw_effects(settings.effects, draws, later)
         self.atlas = atlas(settings.textures, device)
         height, width = settings.size

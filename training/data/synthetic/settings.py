@@ -69,6 +69,12 @@ class TextureSettings(Settings):
     recolor: float = Field(default=1.0, ge=0, le=1)
     """Strength of the per-layer variation of a tile's contrast, brightness and tint; 0 disables it."""
 
+    faint: float = Field(default=0.0, ge=0, le=1)
+    """Probability that a layer has almost no contrast, at any brightness, like sky, asphalt or a painted surface."""
+
+    streaks: float = Field(default=0.0, ge=0, le=1)
+    """Probability that the texture of the ground or wall is stretched towards the horizon, like the lanes of a road."""
+
     @model_validator(mode="after")
     def _valid(self) -> TextureSettings:
         check_weights("textures.weights", self.weights, tuple(ALL_TEXTURES))
