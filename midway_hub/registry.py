@@ -297,8 +297,8 @@ _STORED = (
         name=FLOW_HEAD,
         summary="A flow head for small and large motion that reads pixels only; inside the package.",
         task=("flow",),
-        sha256="fc0b8f4f2bda094f37bdfa7c40405d251caf1b3018d7f47c5832b7c1ec475650",
-        parameters={"flow head": 257_511},
+        sha256="c7e0ad74eed7b622e12c379d0e7650c79d28585ca9623b19283b50d3ec8a13de",
+        parameters={"flow head": 308_981},
     ),
     _head(
         name=SEGMENTATION_HEAD,
@@ -559,7 +559,7 @@ def _letters(name: str) -> str:
 
 # Compositions
 
-_ACCURATE_FLOW = HeadSource(FLOW_HEAD, settings={"updates": 2, "polish": 3})
+_ACCURATE_FLOW = HeadSource(FLOW_HEAD, settings={"updates": 3})
 
 _COMPOSED = (
     compose(

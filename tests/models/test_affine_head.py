@@ -9,9 +9,12 @@ from PIL import Image
 from midway_hub import MidwayNetwork
 from midway_hub.apply import flow_between
 from midway_hub.models.flow_peers import DIS
-from midway_hub.models.heads.affine import AffineAttention
+from midway_hub.models.heads import affine
 from midway_hub.models.heads.base import build_head
-from midway_hub.models.layers.flow import places
+from midway_hub.models.heads.global_update import SHARPNESS, AffineAttention, match_all_pairs
+from midway_hub.models.layers.correlation import unit
+from midway_hub.models.layers.flow import places, splat, warp
+from midway_hub.models.layers.lucas_kanade import lucas_kanade
 from midway_hub.registry import get_entry
 from midway_hub.training.data.flow import PhotographedFlow
 
@@ -48,26 +51,64 @@ def test_attention_fills_a_hole_from_the_confident_cells():
     assert (fitted[:, 1] - truth).abs().max() < 0.2
 
 
+def test_all_pairs_matching_finds_any_displacement_and_doubts_cells_without_a_partner():
+    source = unit(noise(1, 32, 8, 20))
+    target = source.roll((3, 11), (2, 3))
+    target[..., 3, 11] = -source[..., 0, 0]
+    matches = match_all_pairs(SHARPNESS * source, target)
+    assert (matches.flow[0, :, 1:5, :9] - torch.tensor([11, 3]).view(2, 1, 1)).abs().max() < 1e-3
+    assert (matches.flow[0, :, 5:, 9:] - torch.tensor([-9, -5]).view(2, 1, 1)).abs().max() < 1e-3
+    assert matches.cues[0, 0, 0, 0] < 0.1 * matches.cues[0, 0, 1:].min()
+
+
+def test_splatting_is_the_transpose_of_warping_also_for_flow_that_leaves_the_frame():
+    first, second, flow = noise(2, 6, 7, 9).split(2, 1)
+    flow = 4 * flow
+    torch.testing.assert_close((splat(first, flow) * second).sum((2, 3)), (first * warp(second, flow)).sum((2, 3)))
+
+
+def test_lucas_kanade_on_larger_cells_finds_a_subpixel_shift():
+    x, y = places(torch.empty(1, 1, 32, 48)).split(1, 1)
+    source = (x / 2).sin() + (y / 2).cos()
+    target = ((x - 0.3) / 2).sin() + ((y + 0.2) / 2).cos()
+    step = lucas_kanade((source + target) / 2, target - source, reach=1, ridge=0, most=1, cell=4)
+    assert step.shape == (1, 2, 8, 12)
+    assert (step[0, :, 2:-2, 2:-2] - torch.tensor([0.3, -0.2]).view(2, 1, 1)).abs().max() < 0.02
+
+
 @pytest.mark.parametrize(
-    ("side", "fine_levels", "updates", "cells"),
+    ("side", "networks", "updates", "cells", "matched"),
     [
-        (256, 2, 1, [8] * 3 + [16] * 3 + [32, 64]),
-        (256, 2, 2, [8] * 5 + [16] * 5 + [32] * 7 + [64] * 2),
-        (64, 2, 2, [8] * 7 + [16] * 2),
-        (64, 0, 1, [8] * 3 + [16] * 3),
+        (256, "both", 1, [8, 16, 32, 64], [8, 16]),
+        (256, "both", 2, [8, 16, 32, 64, 128], [8, 16]),
+        (256, "both", 3, [8, 16, 32, 64, 128], [8, 16, 32]),
+        (64, "both", 3, [8, 16, 32], [8]),
+        (64, "coarse", 1, [8, 16], [8, 16]),
+        (256, "fine", 1, [8, 16, 32, 64], []),
     ],
 )
-def test_updates_and_fine_levels_decide_the_steps_at_each_level(side, fine_levels, updates, cells):
+def test_updates_and_networks_decide_the_levels(side, networks, updates, cells, matched):
     frames = noise(2, 3, side, side).split(1)
     with torch.no_grad():
-        sequence = untrained(fine_levels=fine_levels).flow_sequence(*frames, updates=updates)[0]
-    assert [estimate.shape[-1] for estimate in sequence.coarse[::3]] == cells
+        sequence = untrained(networks=networks).flow_sequence(*frames, updates=updates)[0]
+    assert list(dict.fromkeys(estimate.shape[-1] for estimate in sequence.coarse)) == cells
+    assert [matching.keys.shape[-1] for matching in sequence.matchings] == matched
     assert sequence.fine[-1].shape == (1, 3, side, side)
 
 
+def test_levels_too_large_for_all_pairs_matching_go_without_it(monkeypatch):
+    monkeypatch.setattr(affine, "MAX_MATCHED", 100)
+    with torch.no_grad():
+        sequence = untrained().flow_sequence(*noise(2, 3, 264, 296).split(1))[0]
+    assert [matching.keys.shape[-2:] for matching in sequence.matchings] == [(9, 10)]
+    assert sequence.fine[-1].isfinite().all()
+
+
+@pytest.mark.parametrize("updates", [1, 3])
 @pytest.mark.parametrize("size", [(1, 1), (37, 61), (168, 88), (9, 2100)])
-def test_a_batch_and_a_clip_of_any_size_give_the_same_flow(size):
-    net = untrained().requires_grad_(False)
+def test_a_batch_and_a_clip_of_any_size_give_the_same_flow(size, updates):
+    torch.manual_seed(0)
+    net = untrained(updates=updates).requires_grad_(False)
     frames = F.interpolate(noise(3, 3, 8, 8), size, mode="bilinear")
     batch = net.flow(frames[:2], frames[1:]).flow
     assert batch.shape == (2, 2, *size)

@@ -19,13 +19,16 @@ stages:
     kind: flow
     recipe: flow_affine
     inputs: &textures {photographs: data.world.textures.photographs}
-  - {name: decay, kind: flow, recipe: flow_affine_decay, start: coarse, inputs: *textures}
-  - {name: both, kind: flow, recipe: flow_affine_last, start: decay, inputs: *textures}
+  - {name: fine, kind: flow, recipe: flow_affine_fine, start: coarse, inputs: *textures}
+  - {name: both, kind: flow, recipe: flow_affine_both, start: fine, inputs: *textures}
+  - {name: decay, kind: flow, recipe: flow_affine_decay, start: both, inputs: *textures}
+  - {name: roads, kind: flow, recipe: flow_affine_roads, start: decay, inputs: *textures}
+  - {name: flow, kind: flow, recipe: flow_affine_last, start: roads, inputs: *textures}
   - name: segmentation
     kind: segmentation
     recipe: segmentation_coco
     start: dynamics
     inputs: {images: data.options.images, labels: data.options.labels, things: data.cache.partial}
     scales: {cpu: [data.cache.limit=500]}
-join: [both]
-join_settings: {flow: {updates: 2, polish: 3}}
+join: [flow]
+join_settings: {flow: {updates: 3}}

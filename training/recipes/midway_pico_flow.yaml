@@ -11,5 +11,8 @@ stages:
     recipe: flow_affine
     inputs: &textures {photographs: data.world.textures.photographs}
     scales: {cpu: []}
-  - {name: decay, kind: flow, recipe: flow_affine_decay, start: coarse, inputs: *textures}
-  - {name: both, kind: flow, recipe: flow_affine_last, start: decay, inputs: *textures}
+  - {name: fine, kind: flow, recipe: flow_affine_fine, start: coarse, inputs: *textures}
+  - {name: both, kind: flow, recipe: flow_affine_both, start: fine, inputs: *textures}
+  - {name: decay, kind: flow, recipe: flow_affine_decay, start: both, inputs: *textures}
+  - {name: roads, kind: flow, recipe: flow_affine_roads, start: decay, inputs: *textures}
+  - {name: flow, kind: flow, recipe: flow_affine_last, start: roads, inputs: *textures}

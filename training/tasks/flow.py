@@ -17,8 +17,8 @@ from torch.optim import Optimizer
 
 from midway_hub import MidwayNetwork
 from midway_hub.models.heads.base import head_config
-from midway_hub.models.heads.flow import MOST_UPDATES, FlowSequence, bounded_scale
-from midway_hub.models.layers.flow import resize_flow
+from midway_hub.models.heads.flow import MOST_UPDATES, FlowSequence, Matching, bounded_scale
+from midway_hub.models.layers.flow import resize_flow, warp
 from midway_hub.models.layers.flow_losses import cut_border, estimate_losses, self_supervision, visibility
 from midway_hub.models.windows import pad_to, round_up
 from midway_hub.outputs import Motion
@@ -34,6 +34,8 @@ from midway_hub.training.tasks.base import HeadKeywords, Task, TaskNetwork
 
 MAX_FLOW = 10_000.0  # pixels; larger true flow does not count
 LOSSES = ("laplacian", "sequence_l1", "multiscale_robust")  # what a head may declare as its `loss`
+MATCHING_WEIGHT = 0.5  # of the cross-entropy of a head's all-pairs matchings
+BALANCE_OFFSET = 0.3  # added to a pair's robust error before it is inverted; limits the weight of the easiest pairs
 
 _log = logging.getLogger("midway_hub")
 
@@ -108,6 +110,9 @@ class FlowSettings(Settings):
     size is the training crop. Unset keys come from the checkpoint's head if it is of the same kind.
     """
 
+    frozen: tuple[str, ...] = ()
+    """Submodules of the head that are not trained, such as `coarse` of the `affine` head."""
+
     supervision: Literal["labels", "unsupervised"] = "labels"
     """`unsupervised` trains on the frames alone, with the losses in `unsupervised`; ground-truth flow is then used only
     for evaluation.
@@ -144,6 +149,9 @@ class FlowSettings(Settings):
     occluded_weight: float = Field(1.0, ge=0)
     """For a recurrent head: loss weight of occluded pixels, if the data marks them."""
 
+    balance: bool = False
+    """For a recurrent head: weight each pair by the inverse of its error, so that hard pairs do not dominate."""
+
     scale_weight: float = Field(0.1, ge=0)
     """For a recurrent head: weight of the bounded Laplacian loss, which trains only the predicted uncertainty."""
 
@@ -161,6 +169,11 @@ class FlowNetwork(TaskNetwork):
             raise ValueError(f"{type(head).__name__}.loss must be one of {', '.join(LOSSES)}, got {head.loss!r}")
         if settings.octaves and "octaves" not in head.options:
             _log.warning("task.octaves has no effect on a head of kind %s", head.config.kind)
+        parts = dict(head.named_children())
+        for name in settings.frozen:
+            if name not in parts:
+                raise ValueError(f"task.frozen: the head has no submodule {name!r}; choose from: {', '.join(parts)}")
+            parts[name].requires_grad_(False)
         self.settings = settings
         self.done = 0.0
         self._frame_losses = FrameLosses(settings.unsupervised, settings.gamma, model.image_processor.normalisation)
@@ -211,12 +224,18 @@ class FlowNetwork(TaskNetwork):
         losses = {"flow": loss, **self._dynamics_losses(motion, target)}
         if head.loss != "laplacian" and settings.scale_weight:  # the other losses leave the uncertainty untrained
             losses["scale"] = settings.scale_weight * likelihood(torch.cat([last[:, :2].detach(), last[:, 2:]], 1))
+        if sequence.matchings:
+            visible = valid & ~batch["occluded"] if "occluded" in batch else valid
+            losses["matching"] = MATCHING_WEIGHT * matching_cross_entropy(sequence.matchings, flow, visible)
         return StepOutput(losses, _diagnostics(last, flow, valid))
 
     def _sequence_loss(self, sequence: FlowSequence, batch: Mapping[str, Tensor]) -> Tensor:
         settings = self.settings
         occluded = batch.get("occluded")
         weights = None if occluded is None else torch.where(occluded, settings.occluded_weight, 1.0)
+        if settings.balance:
+            balance = balancing_weights(sequence.fine[-1][:, :2], batch["flow"], batch["valid"])
+            weights = balance if weights is None else balance * weights
         options: dict[str, Any] = {"gamma": settings.gamma, "max_flow": settings.max_flow, "weights": weights}
         if self.model.flow_head.loss == "multiscale_robust":
             estimates = [*sequence.coarse, sequence.fine[-1][:, :2]]
@@ -358,13 +377,48 @@ def multiscale_robust(
     counted = (valid & (lengths(flow) < max_flow))[:, None]
     truth = torch.cat([torch.where(counted, flow, 0.0), counted, counted if weights is None else weights[:, None]], 1)
     total = flow.new_zeros(())
+    by_size = {estimate.shape[-2:]: estimate for estimate in estimates}
+    sampled = {size: _at_cells(truth, estimate) for size, estimate in by_size.items()}
     for estimate in estimates:
-        cell = 2 ** round(math.log2(flow.shape[-1] / estimate.shape[-1]))
-        whole = pad_to(truth, round_up((flow.shape[-2], flow.shape[-1]), cell))
-        centres = F.interpolate(whole, size=estimate.shape[-2:], mode="bilinear")
-        error = ((cell * estimate - centres[:, :2]).abs().sum(1) + 0.05) ** 0.7
+        centres, cell = sampled[estimate.shape[-2:]]
+        error = _robust((cell * estimate - centres[:, :2]).abs().sum(1))
         total = gamma * total + _mean(error * centres[:, 3], centres[:, 2] == 1)
     return total
+
+
+def matching_cross_entropy(matchings: Sequence[Matching], flow: Tensor, visible: Tensor) -> Tensor:
+    """Sum over matchings of the negative log-probability of the true match, at the pixels (B, H, W) that have one."""
+    counted = (visible & flow.isfinite().all(1))[:, None]
+    truth = torch.cat([torch.where(counted, flow, 0.0), counted], 1)
+    total = flow.new_zeros(())
+    for matching in matchings:
+        centres, cell = _at_cells(truth, matching.keys)
+        logit = (matching.queries * warp(matching.keys, centres[:, :2] / cell, outside="border")).sum(1)
+
+        # Every fourth cell: neighbours teach much the same, and each costs a softmax over the whole frame
+        logits = matching.queries[..., ::2, ::2].flatten(2).mT @ matching.keys.flatten(2)
+        log_partition = logits.float().logsumexp(2)
+        total = total + _mean(log_partition - logit[:, ::2, ::2].flatten(1), centres[:, 2, ::2, ::2].flatten(1) == 1)
+    return total
+
+
+@torch.no_grad()
+def balancing_weights(estimate: Tensor, flow: Tensor, valid: Tensor) -> Tensor:
+    """Return loss weights (B, H, W) that are constant within a pair, and fall with its mean error."""
+    error, _, counted = _compare(estimate, flow, valid, MAX_FLOW, channels=2)
+    means = (_robust(error) * counted).sum((1, 2)) / counted.sum((1, 2)).clamp(min=1)
+    return (1 / (means + BALANCE_OFFSET))[:, None, None].expand_as(error)
+
+
+def _robust(error: Tensor) -> Tensor:
+    return (error + 0.05) ** 0.7
+
+
+def _at_cells(maps: Tensor, grid: Tensor) -> tuple[Tensor, int]:
+    """Sample maps (B, C, H, W) at the cell centres of a pyramid level (B, C', h, w); also return a cell's side."""
+    cell = 2 ** round(math.log2(maps.shape[-1] / grid.shape[-1]))
+    whole = pad_to(maps, round_up((maps.shape[-2], maps.shape[-1]), cell))
+    return F.interpolate(whole, size=grid.shape[-2:], mode="bilinear"), cell
 
 
 def _compare(

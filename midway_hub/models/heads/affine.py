@@ -1,17 +1,15 @@
-"""Optical flow for large motion: the pyramid head, with a network of its own for the coarse levels.
+"""Optical flow for large motion and fine detail: two networks, each for its own levels of an image pyramid.
 
-The coarse network alternates the pyramid head's local steps with global updates. These search a wider window, and
-extrapolate flow into regions that cannot be matched (no texture, fog, pixels that leave the frame) by affine motion
-models, which every cell fits to the cells that it attends to. The finest levels, where most of the time goes, take
-local steps only.
+Both take the pyramid head's local steps. The coarse network, for cells of 16 pixels and more, alternates them with
+global updates. The fine network, for cells of 8 and 4 pixels, ends with a step on the frames at their full size. It
+receives only flow and its uncertainty, so that the two can be trained apart, each on small frames.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import ClassVar
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import ClassVar, NamedTuple
 
 import torch
 import torch.nn.functional as F
@@ -19,7 +17,15 @@ from torch import Tensor, nn
 
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.heads.base import HeadInput, register_head
-from midway_hub.models.heads.flow import FlowSequence, FrameFeatures, RecurrentHead, Tile
+from midway_hub.models.heads.flow import FlowSequence, FrameFeatures, Matching, RecurrentHead, Tile
+from midway_hub.models.heads.global_update import (
+    MAX_MATCHED,
+    SHARPNESS,
+    Descriptors,
+    GlobalUpdate,
+    Matches,
+    match_all_pairs,
+)
 from midway_hub.models.heads.pyramid import (
     FlowState,
     PyramidHead,
@@ -28,51 +34,55 @@ from midway_hub.models.heads.pyramid import (
     coarse_to_fine,
     image_pyramid,
     normed,
-    soft_peak,
 )
 from midway_hub.models.layers.conv import channels_last
-from midway_hub.models.layers.correlation import local_correlation, unit
-from midway_hub.models.layers.flow import constant, places, warp
-from midway_hub.models.rules import LARGEST, Rule, between
+from midway_hub.models.layers.flow import doubled, halved, splat, upsample_convex, warp
+from midway_hub.models.layers.lucas_kanade import lucas_kanade
+from midway_hub.models.rules import LARGEST, Rule, between, one_of
 from midway_hub.outputs import TensorRecord
 
 DISPLACEMENT_SHARE = 0.4  # of the frames' short side, up to which motion is found
-MAX_KEYS = 512  # attention reads a regular subset of about so many cells, so its cost is linear in the frame's area
-KEY_DIM = 12
-MESSAGE_DIM = 5  # learned values that attention carries besides the moments of the fit
-SIGMAS = (2.0, 6.0)  # initial radius of each attention head, in key spacings
-RIDGE = 0.3  # on the affine slopes, in squared key spacings
-KEEP_LOGIT = 2.0  # initial preference for the current flow among the candidates
+ITERATIONS = 2  # of the coarse network per level
+FINE_LEVELS = 2  # levels of the fine network
+FINEST_NEIGHBOURS = ((0, 0), (0, -2), (0, 2), (-2, 0), (2, 0))
+CELL = 4  # pixels per cell of the fine network's last level
+RIDGE = 2e-4  # of the Lucas-Kanade step at full size
+LARGEST_GATE = 2.0  # a proposed step at full size is scaled by 0 to this
+RESIDUAL_SCALE = 0.02  # pixels per unit of the learned residual
 
 
 @dataclass(frozen=True)
 class AffineHeadConfig(PyramidHeadConfig):
-    """The pyramid head with global updates on its coarse levels; `updates` trades time for accuracy."""
+    """Pyramid networks with global updates; `updates` trades time for accuracy."""
 
     kind: str = "affine"
     global_dim: int = 48  # width of the global update
-    global_radius: int = 4  # cells that it searches to each side
-    fine_levels: int = 2  # levels of the fine network; 0 trains the coarse one alone, on small frames
+    global_radius: int = 3  # cells that its window reaches to each side
+    networks: str = "both"  # `coarse` or `fine` runs that network on all levels, to train it alone on small frames
     scale_bounds: tuple[float, float] = (0.05, 64.0)
 
     rules: ClassVar[Mapping[str, Rule]] = {
         "global_dim": between(2, LARGEST),
         "global_radius": between(0, 16),
-        "fine_levels": between(0, 8),
+        "networks": one_of("both", "coarse", "fine"),
     }
 
 
 @dataclass(frozen=True)
 class PyramidFeatures(TensorRecord):
-    """What the head computes once per frame.
+    """What the head computes once per frame; None for a network that does not run.
 
     Attributes:
+        pixels: The frame (B, 3, H, W).
+        grey: Its intensities (B, 1, H, W).
         coarse: The coarse network's features of its levels.
-        fine: The fine network's features of its levels, if it has any.
-        shared: The image of the fine network's coarsest level, which the coarse network joins for `updates` above 1.
+        fine: The fine network's features of its levels.
+        shared: The image of the fine network's coarsest level, which the coarse network joins for `updates` above 2.
     """
 
-    coarse: FrameFeatures
+    pixels: Tensor
+    grey: Tensor
+    coarse: FrameFeatures | None
     fine: FrameFeatures | None
     shared: Tensor | None
 
@@ -81,8 +91,8 @@ class PyramidFeatures(TensorRecord):
 class AffineHead(RecurrentHead):
     """Flow from pixels only.
 
-    A coarse level takes a local step, then `updates` times a global update and another local step. A fine level takes
-    `updates` local steps. With more than one update, the coarse network continues one level further.
+    With `updates` of 2, the last coarse level takes a second iteration, and the fine network adds a level with cells of
+    2 pixels. Every further update is an iteration of the coarse network on cells of 8 pixels.
     """
 
     config: AffineHeadConfig
@@ -92,193 +102,194 @@ class AffineHead(RecurrentHead):
 
     def __init__(self, config: AffineHeadConfig, network: FeatureInfo) -> None:
         super().__init__(config, network)
-        self.coarse = PyramidHead(config, network)
-        self.global_update = GlobalUpdate(config)
-        self.fine = PyramidHead(config, network)
+        self.coarse = CoarseNetwork(config, network)
+        self.fine = FineNetwork(config, network)
 
     def initialised_from(self, key: str) -> str:
-        """Both networks start from a trained pyramid head."""
-        return key.removeprefix("coarse.").removeprefix("fine.")
+        """The local steps of both networks start from a trained pyramid head."""
+        return key.removeprefix("coarse.local.").removeprefix("fine.local.")
 
     def max_displacement(self, short_side: int | None = None, tile: Tile = "default") -> float:
         return DISPLACEMENT_SHARE * (short_side or min(self.config.tile))
 
     def prepare(self, frame: HeadInput) -> PyramidFeatures:
         images = image_pyramid(frame.pixels)
-        fine_images = images[: self.config.fine_levels]
-        first_coarse = min(self.config.fine_levels, len(images) - 1)  # in small frames, both run on the last level
+        fine_images = {"both": images[:FINE_LEVELS], "coarse": [], "fine": images}[self.config.networks]
+        first_coarse = min(len(fine_images), len(images) - 1)  # in small frames, both run on the last level
+        has_coarse = self.config.networks != "fine"
         return PyramidFeatures(
-            coarse=self.coarse.extract_features(images[first_coarse:]),
-            fine=self.fine.extract_features(fine_images) if fine_images else None,
-            shared=images[first_coarse - 1] if first_coarse == len(fine_images) > 0 else None,
+            pixels=frame.pixels,
+            grey=frame.pixels.float().mean(1, keepdim=True),
+            coarse=self.coarse.local.extract_features(images[first_coarse:]) if has_coarse else None,
+            fine=self.fine.local.extract_features(fine_images) if fine_images else None,
+            shared=fine_images[-1] if first_coarse == len(fine_images) > 0 else None,
         )
 
     def forward(
         self, source: PyramidFeatures, target: PyramidFeatures, *, updates: int, initial: Tensor | None = None
     ) -> FlowSequence:
         """Estimate flow from the coarsest level to the finest."""
-        levels = coarse_to_fine(source.coarse, target.coarse)
-        if updates > 1 and source.shared is not None and target.shared is not None:
-            levels.append(
-                (self.coarse.extract_features([source.shared]), self.coarse.extract_features([target.shared]))
-            )
+        coarse_levels = self._coarse_levels(source, target, updates)
+        fine_levels = coarse_to_fine(source.fine, target.fine) if source.fine and target.fine else []
+        state = FlowState.start((coarse_levels or fine_levels)[0][0], initial)
 
         # Large motion
-        state = FlowState.start(levels[0][0], initial)
-        for first, second in levels:
-            source_descriptors = self.global_update.describe(first)
-            target_descriptors = self.global_update.describe(second)
-            state = self.coarse.step(first, second, state.at_level(first))
-            for _ in range(updates):
-                state = self.global_update(source_descriptors, target_descriptors, state)
-                state = self.coarse.step(first, second, state)
-        if source.fine is None or target.fine is None:
-            return self.coarse.upsample(state)
+        state, matchings = self.coarse(coarse_levels, state)
+        if not fine_levels:
+            return replace(self.coarse.local.upsample(state), matchings=matchings)
+        if coarse_levels:
+            state = replace(state, hidden=self.fine.first_hidden(self.coarse.local.scale(state.hidden)))
 
         # Precision and boundaries
-        for first, second in coarse_to_fine(source.fine, target.fine):
-            state = state.at_level(first)
-            for _ in range(updates):
-                state = self.fine.step(first, second, state)
-        return self.fine.upsample(state)
+        state = self.fine(fine_levels, source.grey, target.grey, state)
+        if updates > 1:
+            return replace(self.fine.refine(source.pixels, target.pixels, state), matchings=matchings)
+        return replace(self.fine.local.upsample(state), matchings=matchings)
+
+    def _coarse_levels(self, source: PyramidFeatures, target: PyramidFeatures, updates: int) -> list[CoarseLevel]:
+        """List the coarse network's levels, the coarsest first."""
+        if source.coarse is None or target.coarse is None:
+            return []
+        *coarser, last = coarse_to_fine(source.coarse, target.coarse)
+        levels = [CoarseLevel(*level, ITERATIONS) for level in coarser]
+        levels.append(CoarseLevel(*last, min(updates, ITERATIONS)))
+        if updates > ITERATIONS and source.shared is not None and target.shared is not None:
+            first, second = (self.coarse.local.extract_features([frame.shared]) for frame in (source, target))
+            levels.append(CoarseLevel(first, second, updates - ITERATIONS))
+        return levels
 
 
-class GlobalUpdate(nn.Module):
-    """Each cell chooses softly among its flow, the best match in a wide window, and affine fits to other cells."""
+class CoarseLevel(NamedTuple):
+    """Both frames' features at one level, and the number of iterations there."""
 
-    def __init__(self, config: AffineHeadConfig) -> None:
+    source: FrameFeatures
+    target: FrameFeatures
+    iterations: int
+
+
+class CoarseNetwork(nn.Module):
+    """Finds large motion. An iteration is a global update followed by a local step."""
+
+    def __init__(self, config: AffineHeadConfig, network: FeatureInfo) -> None:
         super().__init__()
-        dim = config.global_dim
-        candidates = 2 + len(SIGMAS)
-        self.radius = config.global_radius
-        projection = nn.Conv2d(config.hidden_dim, 2 * config.match_dim, 3, padding=1)
-        self.descriptor = nn.Sequential(
-            nn.Conv2d(config.hidden_dim, config.hidden_dim, 3, padding=1), nn.ReLU(inplace=True), projection
-        )
-        self.read_hidden = nn.Conv2d(config.hidden_dim, dim, 1)
-        self.read_volume = nn.Conv2d((2 * self.radius + 1) ** 2, dim, 1)
-        self.mix_volume = nn.Conv2d(dim, dim, 3, padding=1)
-        self.fit = AffineAttention(dim)
-        self.read_cues = nn.Conv2d(4 * candidates + len(SIGMAS) * MESSAGE_DIM, dim, 1)
-        self.mix_cues = nn.Conv2d(dim, dim, 3, padding=1)
-        self.choose = Readout(dim, candidates + 1)
-        self.write = nn.Conv2d(dim, config.hidden_dim, 1)
+        self.local = PyramidHead(config, network)
+        self.collisions = Collisions(config.hidden_dim)
+        self.descriptors = Descriptors(config.hidden_dim, config.global_dim, config.match_dim)
+        self.global_update = GlobalUpdate(config.hidden_dim, config.global_dim, config.global_radius)
 
-        # Start close to the identity, so that trained local steps keep working
-        with torch.no_grad():
-            projection.weight.mul_(0.1)
-            projection.bias.zero_()
-            self.write.weight.zero_()
-            self.write.bias.zero_()
-            self.choose.bias[0] = KEEP_LOGIT
+    def forward(self, levels: Sequence[CoarseLevel], state: FlowState) -> tuple[FlowState, tuple[Matching, ...]]:
+        """Return the state after the last level, and the all-pairs matchings for the loss."""
+        matches = Matches.none(state.flow)
+        matchings = []
+        for first, second, iterations in levels:
+            source = self.descriptors(first)
+            target = self.descriptors(second)
+            if source.shape[-2] * source.shape[-1] <= MAX_MATCHED:
+                matching = Matching(queries=SHARPNESS * source, keys=target)
+                matches = match_all_pairs(matching.queries, matching.keys)
+                matchings.append(matching)
+            else:
+                matches = matches.at_level(source)
 
-    def describe(self, level: FrameFeatures) -> Tensor:
-        """Return unit descriptors (B, C, h, w) that see more context than the level's matching features."""
-        match = F.pad(level.match, (0, 0, 0, 0, 0, level.match.shape[1]))
-        return unit(self.descriptor(normed(level.context)).float() + match)
-
-    def forward(self, source: Tensor, target: Tensor, state: FlowState) -> FlowState:
-        """Update the state, given both frames' descriptors."""
-        flow = state.flow.detach()
-
-        # First candidate: the best match in a window
-        volume = local_correlation(source, warp(target, flow), self.radius, scaled=False)
-        matched = flow + soft_peak(volume, self.radius)
-        features = self.read_hidden(normed(state.hidden)) + self.read_volume(2 * volume.to(state.hidden.dtype))
-        features = features + self.mix_volume(features.relu()).relu_()
-
-        # Further candidates: affine fits
-        fitted, messages = self.fit(normed(features), flow)
-        candidates = torch.cat([flow[:, None], matched.detach()[:, None], fitted], 1)
-
-        # How well each candidate matches, and how it differs from the current flow
-        with torch.no_grad():
-            cosines = torch.stack([(source * warp(target, each)).sum(1) for each in candidates.unbind(1)], 1)
-            cost = 4 * (1.01 - cosines).sqrt()
-            change = candidates - flow[:, None]
-            cues = torch.cat([cost - 2, F.softsign(change.abs().sum(2)), F.softsign(change).flatten(1, 2)], 1)
-        features = features + self.read_cues(channels_last(torch.cat([cues, messages], 1)).to(features.dtype))
-        features = features + self.mix_cues(features.relu()).relu_()
-
-        # Average the candidates, weighted by learned logits and by their cost
-        logits, trust = self.choose(features).split([candidates.shape[1], 1], 1)
-        weights = (logits + (trust - 1) * (cost - cost[:, :1])).softmax(1)
-        chosen = (weights[:, :, None] * candidates).sum(1)
-        return FlowState(
-            flow=chosen,
-            hidden=state.hidden + self.write(features),
-            estimates=(*state.estimates, matched, fitted[:, 0], chosen),
-        )
+            for _ in range(iterations):
+                state = self.global_update(source, target, matches, self.collisions(state).at_level(first))
+                state = self.local.step(first, second, state)
+        return state, tuple(matchings)
 
 
-class AffineAttention(nn.Module):
-    """Fits an affine motion model for every cell by weighted least squares, with attention as the weights.
+class FineNetwork(nn.Module):
+    """Makes flow precise and its boundaries sharp, with one local step per level."""
 
-    The logit of a key is its similarity to the query, plus its confidence, minus a multiple of the squared distance
-    that the query chooses. The fit needs only weighted means of coordinates, flow and their products, so one call of
-    attention with these as values computes all fits.
-    """
+    def __init__(self, config: AffineHeadConfig, network: FeatureInfo) -> None:
+        super().__init__()
+        dim = config.hidden_dim
+        self.read_scale = nn.Conv2d(1, dim, 1)
+        self.local = PyramidHead(config, network)
+        self.collisions = Collisions(dim)
+        self.detail = DetailStep(dim)
+
+        # Cells of 2 pixels are so many that their network is half as wide
+        narrow = replace(config, hidden_dim=max(2, dim // 2), match_dim=max(2, config.match_dim // 2), radius=1)
+        self.narrow = nn.Conv2d(dim, narrow.hidden_dim, 1)
+        self.finest = PyramidHead(narrow, network, FINEST_NEIGHBOURS)
+        del self.finest.scale  # the uncertainty is `local`'s, with or without this level
+
+    def first_hidden(self, scale: Tensor) -> Tensor:
+        """Make a hidden state of the coarse flow's raw scale (B, 1, h, w)."""
+        return channels_last(self.read_scale((scale.detach() / 2 + 2).to(self.read_scale.weight.dtype)))
+
+    def forward(
+        self, levels: Sequence[tuple[FrameFeatures, FrameFeatures]], source: Tensor, target: Tensor, state: FlowState
+    ) -> FlowState:
+        """Return the state after the levels and the detail step, given both frames' intensities (B, 1, H, W)."""
+        for first, second in levels:
+            state = self.local.step(first, second, self.collisions(state).at_level(first))
+        return self.detail(source, target, state)
+
+    def refine(self, source: Tensor, target: Tensor, state: FlowState) -> FlowSequence:
+        """Bring the last state to the size of the frames (B, 3, H, W), through a step on cells of 2 pixels."""
+        flow = upsample_convex(state.flow, self.local.weights(state.hidden), 2)
+        scale = doubled(doubled(self.local.scale(state.hidden)))
+        hidden = doubled(self.narrow(normed(state.hidden)))
+
+        first, second = (self.finest.extract_features([frame]) for frame in (source, target))
+        state = self.finest.step(first, second, FlowState(flow, hidden, (*state.estimates, flow)))
+        flow = upsample_convex(state.flow, self.finest.weights(state.hidden), 2)
+        return FlowSequence(coarse=state.estimates, fine=(torch.cat([flow, scale], 1),), hidden=state.hidden)
+
+
+class Collisions(nn.Module):
+    """Tells each cell which other cells land where it does: of two that do, one is occluded or wrong."""
 
     def __init__(self, dim: int) -> None:
         super().__init__()
-        self.query = nn.Linear(dim, len(SIGMAS) * (KEY_DIM + 1))
-        self.key_value = nn.Linear(dim, len(SIGMAS) * (KEY_DIM + 1 + MESSAGE_DIM))
+        self.certainty = Readout(dim, 1)
+        self.read = nn.Conv2d(4, dim, 1)
+        for parameter in self.read.parameters():
+            nn.init.zeros_(parameter)
 
-    def forward(self, features: Tensor, flow: Tensor) -> tuple[Tensor, Tensor]:
-        """Map features (B, C, h, w) and flow (B, 2, h, w) to each head's fit (B, heads, 2, h, w) and messages."""
-        batch, _, height, width = flow.shape
-        heads = len(SIGMAS)
-        stride = min(math.ceil(math.sqrt(height * width / MAX_KEYS)), height, width)
-
-        # Coordinates count key spacings from the centre
-        centre = constant([(width - 1) / 2, (height - 1) / 2], flow).view(1, 2, 1, 1)
-        coordinates = (places(flow) - centre) / stride
-        query_xy = _tokens(coordinates, 1)[:, None]
-        key_xy = _tokens(coordinates, stride)[:, None].expand(batch, heads, -1, -1)
-        key_flow = _tokens(flow, stride)[:, None].expand(-1, heads, -1, -1)
-
-        # -a |p - q|^2 is 2a p.q - a |q|^2, up to a term that the softmax ignores
-        query, log_precision = _split_heads(self.query(_tokens(features, 1))).split([KEY_DIM, 1], 3)
-        projected = _split_heads(self.key_value(_tokens(features, stride)))
-        key, confidence, message = projected.split([KEY_DIM, 1, MESSAGE_DIM], 3)
-        precision = (2 * (log_precision / 2).tanh()).exp() / (2 * constant(SIGMAS, flow).view(-1, 1, 1) ** 2)
-        query = torch.cat([query * KEY_DIM**-0.5, 2 * precision * query_xy, -precision, torch.ones_like(precision)], 3)
-        key = torch.cat([key, key_xy, key_xy.square().sum(3, keepdim=True), 2 * confidence], 3)
-
-        # Weighted moments, in fp32: variances are differences of large numbers
-        x, y = key_xy.split(1, 3)
-        value = torch.cat([x, y, x * x, x * y, y * y, key_flow, x * key_flow, y * key_flow, message], 3)
-        with torch.autocast(flow.device.type, enabled=False):
-            means = F.scaled_dot_product_attention(query, key, value, scale=1.0)
-        moments, message = means.transpose(2, 3).contiguous().split([value.shape[3] - MESSAGE_DIM, MESSAGE_DIM], 2)
-
-        fitted = _evaluate_fit(moments, query_xy.transpose(2, 3))
-        return fitted.unflatten(3, (height, width)), message.flatten(1, 2).unflatten(2, (height, width))
+    def forward(self, state: FlowState) -> FlowState:
+        """Add to the hidden state how many cells land there, and how their mean flow and certainty differ."""
+        flow = state.flow.detach()
+        own = torch.cat([torch.ones_like(flow[:, :1]), flow, self.certainty(state.hidden)], 1)
+        landed = warp(splat(own, flow), flow)
+        count = landed[:, :1]
+        difference = (landed[:, 1:] - count * own[:, 1:]) / (count + 0.1)
+        cues = 2 * F.softsign(torch.cat([count - 1, difference], 1))
+        return replace(state, hidden=state.hidden + self.read(channels_last(cues).to(state.hidden.dtype)))
 
 
-def _evaluate_fit(moments: Tensor, coordinates: Tensor) -> Tensor:
-    """Solve the normal equations of moments (B, heads, 11, N); return the flow at coordinates (1, 1, 2, N)."""
-    x, y, xx, xy, yy, flow, x_flow, y_flow = moments.split([1, 1, 1, 1, 1, 2, 2, 2], 2)
+class DetailStep(nn.Module):
+    """Corrects flow by a gated Lucas-Kanade step on the frames at full size; the levels see them halved at best."""
 
-    # Covariances
-    xx = xx - x * x + RIDGE
-    xy = xy - x * y
-    yy = yy - y * y + RIDGE
-    x_flow = x_flow - x * flow
-    y_flow = y_flow - y * flow
+    def __init__(self, dim: int) -> None:
+        super().__init__()
+        self.read = nn.Conv2d(8, dim, 1)
+        self.mix = nn.Conv2d(dim, dim, 3, padding=1)
+        self.change = Readout(dim, 4)
+        with torch.no_grad():  # start close to the identity
+            for parameter in self.parameters():
+                parameter.mul_(0.1)
 
-    determinant = xx * yy - xy * xy
-    slope_x = (yy * x_flow - xy * y_flow) / determinant
-    slope_y = (xx * y_flow - xy * x_flow) / determinant
-    at_x, at_y = coordinates.split(1, 2)
-    return flow + slope_x * (at_x - x) + slope_y * (at_y - y)
+    def forward(self, source: Tensor, target: Tensor, state: FlowState) -> FlowState:
+        """Update a state with cells of `CELL` pixels, given both frames' intensities (B, 1, H, W)."""
+        fixed = CELL * state.flow.detach()
 
+        # Proposals in pixels: a Lucas-Kanade step, and the mean of the neighbours after theirs
+        warped = warp(target, F.interpolate(fixed, scale_factor=CELL, mode="bilinear"), outside="border")
+        difference = warped - source
+        gradient_step = lucas_kanade((warped + source) / 2, difference, reach=1, ridge=RIDGE, most=1.0, cell=CELL)
+        padded = F.pad(fixed + gradient_step, (2,) * 4, mode="replicate")
+        around = padded[..., 2:-2, :-4] + padded[..., 2:-2, 4:] + padded[..., :-4, 2:-2] + padded[..., 4:, 2:-2]
+        steps = torch.stack([gradient_step, (around / 4 - fixed).clamp(-1, 1)], 1)
 
-def _tokens(maps: Tensor, stride: int) -> Tensor:
-    """Return every `stride`-th cell of maps (B, C, h, w) as tokens (B, N, C)."""
-    return maps[..., stride // 2 :: stride, stride // 2 :: stride].flatten(2).transpose(1, 2)
+        # Update the state
+        cues = torch.cat([steps.flatten(1, 2), 2 * F.pixel_unshuffle(halved(difference.abs()), 2)], 1)
+        hidden = state.hidden + self.read(channels_last(4 * F.softsign(4 * cues)).to(state.hidden.dtype))
+        hidden = hidden + self.mix(hidden.relu()).relu_()
 
-
-def _split_heads(tokens: Tensor) -> Tensor:
-    """Map tokens (B, N, heads * C) to (B, heads, N, C) in fp32."""
-    return tokens.float().unflatten(2, (len(SIGMAS), -1)).transpose(1, 2)
+        # Add the gated proposals and a residual
+        residual, gates = self.change(hidden).split([2, 2], 1)
+        gated = LARGEST_GATE * (gates / 4 - 1.5).sigmoid()[:, :, None] * steps
+        flow = state.flow + (RESIDUAL_SCALE * residual + gated.sum(1)) / CELL
+        return FlowState(flow=flow, hidden=hidden, estimates=(*state.estimates, flow))

@@ -56,6 +56,14 @@ AnyFlowHeadConfig: TypeAlias = BaseFlowConfig
 
 
 @dataclass(frozen=True)
+class Matching:
+    """Descriptors (B, C, h, w) of the source and of the target, whose products are the logits of all-pairs matching."""
+
+    queries: Tensor
+    keys: Tensor
+
+
+@dataclass(frozen=True)
 class FlowSequence:
     """The estimates of a flow head, first to last.
 
@@ -64,11 +72,13 @@ class FlowSequence:
         fine: Estimates (B, 3, H, W): flow in pixels, x then y, and the raw scale of a Laplacian around it. The last
             one is the result, and has the size of the frames.
         hidden: The recurrent state (B, C, h, w), if there is one.
+        matchings: The all-pairs matchings on the way, if there are any. Only losses read them.
     """
 
     coarse: tuple[Tensor, ...]
     fine: tuple[Tensor, ...]
     hidden: Tensor | None = None
+    matchings: tuple[Matching, ...] = ()
 
     @classmethod
     def of(cls, flow: Tensor) -> FlowSequence:

@@ -35,6 +35,8 @@ LARGEST_GATE = 1.5  # a proposed step is scaled by 0 to this
 RESIDUAL_SCALE = 0.02  # cells per unit of the learned residual
 DISPLACEMENT_SHARE = 1 / 4  # of the frames' short side, up to which motion is found
 
+Offsets = Sequence[tuple[int, int]]  # rows and columns of cells, at most 4 each; the first is (0, 0)
+
 
 @dataclass(frozen=True)
 class PyramidHeadConfig(RecurrentHeadConfig):
@@ -98,14 +100,14 @@ class PyramidHead(RecurrentHead):
     loss = "multiscale_robust"
     warm_starts = False
 
-    def __init__(self, config: PyramidHeadConfig, network: FeatureInfo) -> None:
+    def __init__(self, config: PyramidHeadConfig, network: FeatureInfo, offsets: Offsets = NEIGHBOURS) -> None:
         super().__init__(config, network)
         dim = config.hidden_dim
         self.stem = nn.Conv2d(3, dim, 4, 2, 1, bias=False)
         self.mix = nn.Conv2d(dim, dim, 3, padding=1)
         self.match = nn.Conv2d(dim, config.match_dim, 1, bias=False)
         self.context = nn.Conv2d(dim, dim, 1)
-        self.propagate = Propagation(dim)
+        self.propagate = Propagation(dim, offsets)
         self.search = Search(dim, config.radius)
         self.weights = Readout(dim, 9 * 4)
         self.scale = Readout(dim, 1)
@@ -150,8 +152,9 @@ class PyramidHead(RecurrentHead):
     def upsample(self, state: FlowState) -> FlowSequence:
         """Bring flow from 1/4 to 1/2 of the frame by convex upsampling, then bilinearly to its full size."""
         flow = 2 * upsample_convex(state.flow, self.weights(state.hidden), 2)
-        half = torch.cat([flow, doubled(self.scale(state.hidden))], 1)
-        return FlowSequence(coarse=state.estimates, fine=(doubled(half),), hidden=state.hidden)
+        scale = doubled(self.scale(state.hidden))
+        full = torch.cat([doubled(flow), doubled(scale)], 1)  # torch resizes exactly three channels at half the speed
+        return FlowSequence(coarse=state.estimates, fine=(full,), hidden=state.hidden)
 
 
 def image_pyramid(frames: Tensor) -> list[Tensor]:
@@ -183,9 +186,10 @@ class Readout(nn.Conv2d):
 class Propagation(nn.Module):
     """Each cell chooses softly among its own flow, its neighbours' and no motion, by how well these match."""
 
-    def __init__(self, dim: int) -> None:
+    def __init__(self, dim: int, offsets: Offsets) -> None:
         super().__init__()
-        count = len(NEIGHBOURS) + 1
+        self.offsets = offsets
+        count = len(offsets) + 1
         self.describe = Readout(dim, 2)  # how sure a cell is, and a number that cells of one surface share
         self.read = nn.Conv2d(4 * count, dim, 1)
         self.mix = nn.Conv2d(dim, dim, 3, padding=1)
@@ -195,8 +199,8 @@ class Propagation(nn.Module):
         self, source: FrameFeatures, target: FrameFeatures, flow: Tensor, hidden: Tensor
     ) -> tuple[Tensor, Tensor]:
         """Map flow (B, 2, h, w) in cells and the state (B, C, h, w) to new ones."""
-        candidates = neighbours(flow)  # (B, K, 2, h, w)
-        certainty, surface = neighbours(self.describe(hidden)).unbind(2)
+        candidates = neighbours(flow, self.offsets)  # (B, K, 2, h, w)
+        certainty, surface = neighbours(self.describe(hidden), self.offsets).unbind(2)
 
         # How well each candidate matches, and how far it is from the cell's own flow
         with torch.no_grad():
@@ -294,11 +298,11 @@ def soft_peak(volume: Tensor, radius: int) -> Tensor:
     return sums[:, :2] / sums[:, 2:]
 
 
-def neighbours(maps: Tensor) -> Tensor:
-    """Stack maps (B, C, h, w) as seen from each of `NEIGHBOURS`, and zeros: (B, K, C, h, w)."""
+def neighbours(maps: Tensor, offsets: Offsets = NEIGHBOURS) -> Tensor:
+    """Stack maps (B, C, h, w) as seen from each offset, and zeros: (B, K, C, h, w)."""
     height, width = maps.shape[-2:]
     padded = F.pad(maps, (4,) * 4, mode="replicate")
-    shifted = [padded[..., 4 + y : 4 + y + height, 4 + x : 4 + x + width] for y, x in NEIGHBOURS]
+    shifted = [padded[..., 4 + y : 4 + y + height, 4 + x : 4 + x + width] for y, x in offsets]
     return torch.stack([*shifted, torch.zeros_like(maps)], 1)
 
 

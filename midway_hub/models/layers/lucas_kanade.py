@@ -53,19 +53,20 @@ def _error(residual: Tensor) -> Tensor:
 
 
 def lucas_kanade(
-    warped: Tensor, residual: Tensor, reach: int = REACH, ridge: float = RIDGE, most: float = MOST
+    warped: Tensor, residual: Tensor, reach: int = REACH, ridge: float = RIDGE, most: float = MOST, cell: int = 2
 ) -> Tensor:
     """Solve each window's normal equations for the change of flow.
 
     Args:
         warped: Intensities (B, 1, H, W) whose gradients are used.
         residual: The warped target minus the source, (B, 1, H, W).
-        reach: Radius of a window in cells of 2x2 pixels; a power of 2.
+        reach: Radius of a window in cells; a power of 2.
         ridge: Added to the diagonal of the structure tensor.
         most: Upper limit of a step's length in pixels.
+        cell: Side of a cell in pixels; a power of 2.
 
     Returns:
-        (B, 2, H/2, W/2) in pixels.
+        (B, 2, H / cell, W / cell) in pixels.
     """
     # Central differences
     padded = F.pad(warped, (1, 1, 1, 1), mode="replicate")
@@ -74,7 +75,7 @@ def lucas_kanade(
 
     # Covariances over each window of the gradients x and y, and the residual e
     products = (dx * dx, dx * dy, dy * dy, dx * residual, dy * residual)
-    x, y, e, xx, xy, yy, xe, ye = _means(dx, dy, residual, *products, reach=reach)
+    x, y, e, xx, xy, yy, xe, ye = _means(dx, dy, residual, *products, reach=reach, cell=cell)
     xx = xx - x * x + ridge
     xy = xy - x * y
     yy = yy - y * y + ridge
@@ -87,10 +88,13 @@ def lucas_kanade(
     return change * (most / length.clamp_min(most))
 
 
-def _means(*maps: Tensor, reach: int = REACH) -> tuple[Tensor, ...]:
-    """Return the means of maps (B, 1, H, W) over windows, each (B, 1, H/2, W/2), borders repeated; torch's own pooling
-    takes ten times as long on a CPU."""
-    cells = F.pad(torch.cat([halved(each) for each in maps], 1), (reach,) * 4, mode="replicate")
+def _means(*maps: Tensor, reach: int = REACH, cell: int = 2) -> tuple[Tensor, ...]:
+    """Return the means of maps (B, 1, H, W) over the window of each cell, borders repeated; torch's own pooling takes
+    ten times as long on a CPU."""
+    cells = torch.cat([halved(each) for each in maps], 1)
+    for _ in range(cell.bit_length() - 2):
+        cells = halved(cells)
+    cells = F.pad(cells, (reach,) * 4, mode="replicate")
     return (_sums(_sums(cells, -1, reach), -2, reach) / (2 * reach + 1) ** 2).split(1, 1)
 
 

@@ -1,4 +1,6 @@
-"""What trains the affine head: its start from a pyramid head, and degraded examples."""
+"""What trains the affine head: its start from a pyramid head, its losses, and degraded examples."""
+
+import math
 
 import numpy as np
 import pytest
@@ -6,10 +8,12 @@ import torch
 
 from midway_hub import MidwayNetwork
 from midway_hub.models.heads.affine import AffineHeadConfig
-from midway_hub.training.data.synthetic.settings import SHIFT_ONLY
+from midway_hub.models.heads.flow import Matching
+from midway_hub.training.data.synthetic import WorldSettings, render_pairs
+from midway_hub.training.data.synthetic.settings import CLEAR, PLANES, SHIFT_ONLY, STILL
 from midway_hub.training.tasks.base import StartSettings, freeze_idle, starting_network
 from midway_hub.training.tasks.data import FlowData
-from midway_hub.training.tasks.flow import FlowNetwork, FlowSettings
+from midway_hub.training.tasks.flow import FlowNetwork, FlowSettings, balancing_weights, matching_cross_entropy
 
 
 def started(weights="midway_pico_fast", **settings):
@@ -24,23 +28,92 @@ def example(seed=0, **degrade):
 def test_both_networks_start_from_the_pyramid_head_and_later_from_their_own_weights(tmp_path):
     pyramid = MidwayNetwork.from_pretrained("midway_pico_fast").flow_head.state_dict()
     net = started()
-    torch.testing.assert_close(net.flow_head.coarse.state_dict(), pyramid, rtol=0, atol=0)
-    torch.testing.assert_close(net.flow_head.fine.state_dict(), pyramid, rtol=0, atol=0)
+    torch.testing.assert_close(net.flow_head.coarse.local.state_dict(), pyramid, rtol=0, atol=0)
+    torch.testing.assert_close(net.flow_head.fine.local.state_dict(), pyramid, rtol=0, atol=0)
 
-    net.flow_head.coarse.stem.weight.data.add_(1)
+    net.flow_head.coarse.local.stem.weight.data.add_(1)
     net.save_pretrained(tmp_path)
     torch.testing.assert_close(started(str(tmp_path)).flow_head.state_dict(), net.flow_head.state_dict())
 
 
-@pytest.mark.parametrize("fine_levels", [0, 2])
-def test_the_fine_network_is_trained_only_if_it_has_levels(fine_levels):
-    net = started(fine_levels=fine_levels)
-    freeze_idle(FlowNetwork(net, FlowSettings(), freeze=False))
-    assert all(parameter.requires_grad for parameter in net.flow_head.global_update.parameters())
-    assert {parameter.requires_grad for parameter in net.flow_head.fine.parameters()} == {fine_levels > 0}
+@pytest.mark.parametrize(
+    ("networks", "frozen", "trained"),
+    [
+        ("both", (), {"coarse", "fine"}),
+        ("coarse", (), {"coarse"}),
+        ("fine", (), {"fine"}),
+        ("both", ("coarse",), {"fine"}),
+    ],
+)
+def test_a_network_is_trained_whole_if_it_runs_and_is_not_frozen(networks, frozen, trained):
+    net = started(networks=networks)
+    freeze_idle(FlowNetwork(net, FlowSettings(updates=2, frozen=frozen), freeze=False))
+    for name, parameter in net.flow_head.named_parameters():
+        if not name.startswith(("coarse.local.scale", "coarse.local.weights", "fine.read_scale")):
+            assert parameter.requires_grad == (name.split(".")[0] in trained), name
 
 
-@pytest.mark.parametrize("name", ["grey", "fog", "defocus", "noise"])
+def test_freezing_an_unknown_part_names_the_known_ones():
+    with pytest.raises(ValueError, match=r"task\.frozen.*'corse'.*coarse, fine"):
+        FlowNetwork(started(), FlowSettings(frozen=("corse",)), freeze=False)
+
+
+def test_the_matching_loss_is_the_cross_entropy_of_the_true_match_at_visible_pixels():
+    source = torch.eye(24).view(1, 24, 4, 6)
+    matching = Matching(queries=3 * source, keys=source.roll(1, 3))
+    flow = torch.zeros(1, 2, 16, 24)
+    flow[:, 0] = 4
+    flow[..., 16:] = torch.nan
+    visible = torch.ones(1, 16, 24, dtype=torch.bool)
+    log_partition = math.log(math.exp(3) + 23)
+    assert float(matching_cross_entropy([matching], flow, visible)) == pytest.approx(log_partition - 3, abs=1e-4)
+    assert float(matching_cross_entropy([matching], 0 * flow, visible)) == pytest.approx(log_partition, abs=1e-4)
+    assert float(matching_cross_entropy([matching], flow, ~visible)) == 0
+
+
+def test_balancing_weighs_a_hard_pair_less_and_ignores_invalid_pixels():
+    flow = torch.tensor([0.1, 10.0, 0.1]).view(3, 1, 1, 1).repeat(1, 2, 4, 4)
+    flow[2, :, 0] = torch.nan
+    easy, hard, holed = balancing_weights(torch.zeros_like(flow), flow, flow[:, 0].isfinite())
+    assert (easy > 10 * hard).all()
+    torch.testing.assert_close(holed, easy)
+
+
+def test_faint_layers_lose_their_contrast_and_keep_their_motion():
+    plain, faint = (
+        render_pairs(WorldSettings.model_validate({**SHIFT_ONLY.model_dump(), "textures": {"faint": share}}), [3])
+        for share in (0, 1)
+    )
+    assert faint.first.float().std((2, 3)).max() < 0.45 * plain.first.float().std((2, 3)).max()
+    assert torch.equal(faint.flow, plain.flow)
+
+
+def test_streaks_make_the_ground_look_the_same_after_driving_forward():
+    driving = STILL.model_dump() | {"camera_forward": 1.0, "still_camera": 0.0}
+    changes = []
+    for share in (0, 1):
+        textures = {"streaks": share}
+        settings = WorldSettings(objects=(0, 0), ground_probability=1, motion=driving, effects=CLEAR, textures=textures)
+        pairs = render_pairs(settings, range(4))
+        changes.append(
+            (pairs.first.float() - pairs.second).abs().mean(1)[pairs.labels == PLANES.index("ground")].mean()
+        )
+    assert changes[1] < 0.5 * changes[0]
+
+
+def test_a_bonnet_is_static_and_hides_what_moves_beneath_it():
+    clean = example()
+    covered = example(bonnet=1)
+    assert clean["flow"][:, -1, 32].any()
+    assert not covered["flow"][:, -1, 32].any()
+    assert not covered["occluded"][-1, 32]
+    np.testing.assert_equal(covered["source"][:, -1, 32], covered["target"][:, -1, 32])
+    for key in ("source", "target", "flow"):
+        np.testing.assert_equal(covered[key][:, :48], clean[key][:, :48])
+        assert covered[key].dtype == clean[key].dtype
+
+
+@pytest.mark.parametrize("name", ["grey", "fog", "defocus", "exposure", "reflection", "noise"])
 def test_a_corruption_changes_the_frames_reproducibly_and_keeps_the_labels(name):
     clean = example()
     degraded = example(**{name: 1})
