@@ -67,6 +67,13 @@ def test_splatting_is_the_transpose_of_warping_also_for_flow_that_leaves_the_fra
     torch.testing.assert_close((splat(first, flow) * second).sum((2, 3)), (first * warp(second, flow)).sum((2, 3)))
 
 
+def test_splatting_drops_cells_whose_flow_is_not_finite():
+    flow = torch.zeros(1, 2, 1, 4)
+    flow[0, 0, 0, 1] = torch.nan
+    flow[0, 1, 0, 2] = torch.inf
+    assert splat(torch.ones(1, 1, 1, 4), flow).flatten().tolist() == [1, 0, 0, 1]
+
+
 def test_lucas_kanade_on_larger_cells_finds_a_subpixel_shift():
     x, y = places(torch.empty(1, 1, 32, 48)).split(1, 1)
     source = (x / 2).sin() + (y / 2).cos()
@@ -76,22 +83,25 @@ def test_lucas_kanade_on_larger_cells_finds_a_subpixel_shift():
     assert (step[0, :, 2:-2, 2:-2] - torch.tensor([0.3, -0.2]).view(2, 1, 1)).abs().max() < 0.02
 
 
+# Estimates by the width of their grid: 6 per coarse iteration, 3 per local step, 1 for the detail step and 1 for the
+# start of the finest level
 @pytest.mark.parametrize(
-    ("side", "networks", "updates", "cells", "matched"),
+    ("side", "networks", "updates", "estimates", "matched"),
     [
-        (256, "both", 1, [8, 16, 32, 64], [8, 16]),
-        (256, "both", 2, [8, 16, 32, 64, 128], [8, 16]),
-        (256, "both", 3, [8, 16, 32, 64, 128], [8, 16, 32]),
-        (64, "both", 3, [8, 16, 32], [8]),
-        (64, "coarse", 1, [8, 16], [8, 16]),
-        (256, "fine", 1, [8, 16, 32, 64], []),
+        (256, "both", 1, {8: 12, 16: 6, 32: 3, 64: 4}, [8, 16]),
+        (256, "both", 2, {8: 12, 16: 12, 32: 3, 64: 4, 128: 4}, [8, 16]),
+        (256, "both", 3, {8: 12, 16: 12, 32: 9, 64: 4, 128: 4}, [8, 16, 32]),
+        (64, "both", 3, {8: 15, 16: 4, 32: 4}, [8]),
+        (64, "coarse", 1, {8: 12, 16: 6}, [8, 16]),
+        (256, "fine", 1, {8: 3, 16: 3, 32: 3, 64: 4}, []),
     ],
 )
-def test_updates_and_networks_decide_the_levels(side, networks, updates, cells, matched):
+def test_updates_and_networks_decide_the_steps_at_each_level(side, networks, updates, estimates, matched):
     frames = noise(2, 3, side, side).split(1)
     with torch.no_grad():
         sequence = untrained(networks=networks).flow_sequence(*frames, updates=updates)[0]
-    assert list(dict.fromkeys(estimate.shape[-1] for estimate in sequence.coarse)) == cells
+    widths = [estimate.shape[-1] for estimate in sequence.coarse]
+    assert widths == [width for width, count in estimates.items() for _ in range(count)]
     assert [matching.keys.shape[-1] for matching in sequence.matchings] == matched
     assert sequence.fine[-1].shape == (1, 3, side, side)
 

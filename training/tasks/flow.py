@@ -393,12 +393,15 @@ def matching_cross_entropy(matchings: Sequence[Matching], flow: Tensor, visible:
     total = flow.new_zeros(())
     for matching in matchings:
         centres, cell = _at_cells(truth, matching.keys)
-        logit = (matching.queries * warp(matching.keys, centres[:, :2] / cell, outside="border")).sum(1)
+        true_keys = warp(matching.keys, centres[:, :2] / cell, outside="border")
 
         # Every fourth cell: neighbours teach much the same, and each costs a softmax over the whole frame
-        logits = matching.queries[..., ::2, ::2].flatten(2).mT @ matching.keys.flatten(2)
-        log_partition = logits.float().logsumexp(2)
-        total = total + _mean(log_partition - logit[:, ::2, ::2].flatten(1), centres[:, 2, ::2, ::2].flatten(1) == 1)
+        queries = matching.queries[..., ::2, ::2].flatten(2)
+        true_logits = (queries * true_keys[..., ::2, ::2].flatten(2)).sum(1)
+        has_match = centres[:, 2, ::2, ::2].flatten(1) == 1
+
+        logits = queries.mT @ matching.keys.flatten(2)
+        total = total + _mean(logits.float().logsumexp(2) - true_logits, has_match)
     return total
 
 

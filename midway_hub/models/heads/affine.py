@@ -216,7 +216,8 @@ class FineNetwork(nn.Module):
 
     def first_hidden(self, scale: Tensor) -> Tensor:
         """Make a hidden state of the coarse flow's raw scale (B, 1, h, w)."""
-        return channels_last(self.read_scale((scale.detach() / 2 + 2).to(self.read_scale.weight.dtype)))
+        centred = scale.detach() / 2 + 2  # raw scales are mostly negative
+        return channels_last(self.read_scale(centred.to(self.read_scale.weight.dtype)))
 
     def forward(
         self, levels: Sequence[tuple[FrameFeatures, FrameFeatures]], source: Tensor, target: Tensor, state: FlowState
@@ -280,8 +281,12 @@ class DetailStep(nn.Module):
         difference = warped - source
         gradient_step = lucas_kanade((warped + source) / 2, difference, reach=1, ridge=RIDGE, most=1.0, cell=CELL)
         padded = F.pad(fixed + gradient_step, (2,) * 4, mode="replicate")
-        around = padded[..., 2:-2, :-4] + padded[..., 2:-2, 4:] + padded[..., :-4, 2:-2] + padded[..., 4:, 2:-2]
-        steps = torch.stack([gradient_step, (around / 4 - fixed).clamp(-1, 1)], 1)
+        left = padded[..., 2:-2, :-4]
+        right = padded[..., 2:-2, 4:]
+        up = padded[..., :-4, 2:-2]
+        down = padded[..., 4:, 2:-2]
+        smooth_step = ((left + right + up + down) / 4 - fixed).clamp(-1, 1)
+        steps = torch.stack([gradient_step, smooth_step], 1)
 
         # Update the state
         cues = torch.cat([steps.flatten(1, 2), 2 * F.pixel_unshuffle(halved(difference.abs()), 2)], 1)

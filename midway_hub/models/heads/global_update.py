@@ -53,7 +53,9 @@ class Matches:
         height, width = like.shape[-2:]
         if self.flow.shape[-2:] == (height, width):
             return self
-        return Matches(flow=doubled(2 * self.flow)[..., :height, :width], cues=doubled(self.cues)[..., :height, :width])
+        flow = doubled(2 * self.flow)[..., :height, :width]
+        cues = doubled(self.cues)[..., :height, :width]
+        return Matches(flow=flow, cues=cues)
 
 
 @torch.no_grad()

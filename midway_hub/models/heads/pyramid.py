@@ -298,7 +298,7 @@ def soft_peak(volume: Tensor, radius: int) -> Tensor:
     return sums[:, :2] / sums[:, 2:]
 
 
-def neighbours(maps: Tensor, offsets: Offsets = NEIGHBOURS) -> Tensor:
+def neighbours(maps: Tensor, offsets: Offsets) -> Tensor:
     """Stack maps (B, C, h, w) as seen from each offset, and zeros: (B, K, C, h, w)."""
     height, width = maps.shape[-2:]
     padded = F.pad(maps, (4,) * 4, mode="replicate")

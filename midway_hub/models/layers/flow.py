@@ -59,17 +59,19 @@ def warp(maps: Tensor, flow: Tensor, *, outside: str = "zeros") -> Tensor:
     x = torch.linspace(1 / width - 1, 1 - 1 / width, width, device=maps.device, dtype=torch.float32)
     y = torch.linspace(1 / height - 1, 1 - 1 / height, height, device=maps.device, dtype=torch.float32)
     across, down = flow.float().unbind(1)
-    where = torch.stack([x.add(across, alpha=2 / width), y[:, None].add(down, alpha=2 / height)], 1).permute(0, 2, 3, 1)
+    x = x.add(across, alpha=2 / width)
+    y = y[:, None].add(down, alpha=2 / height)
+    where = torch.stack([x, y], 1).permute(0, 2, 3, 1)
     return sample(maps.float(), where, outside)
 
 
 def splat(maps: Tensor, flow: Tensor) -> Tensor:
     """Move maps (B, C, h, w) along flow (B, 2, h, w) in cells, and sum them bilinearly where they land.
 
-    This is the transpose of `warp`. What leaves the frame is dropped. The result is in fp32.
+    This is the transpose of `warp`. What leaves the frame, or has NaN as its flow, is dropped. The result is in fp32.
     """
     batch, channels, height, width = maps.shape
-    x, y = (places(flow) + flow.float()).flatten(2).split(1, 1)
+    x, y = (places(flow) + flow.float()).nan_to_num(-1.0).flatten(2).split(1, 1)
 
     # A margin of one cell before the frame and two behind it takes what leaves
     x = x.clamp(-1, width) + 1
@@ -83,7 +85,8 @@ def splat(maps: Tensor, flow: Tensor) -> Tensor:
     total = values.new_zeros(batch, channels, (height + 3) * stride)
     for row, row_share in ((0, top + 1 - y), (stride, y - top)):
         for column, column_share in ((0, left + 1 - x), (1, x - left)):
-            total = total.scatter_add(2, (corner + row + column).expand_as(values), values * (row_share * column_share))
+            index = (corner + row + column).expand_as(values)
+            total = total.scatter_add(2, index, values * (row_share * column_share))
     return total.unflatten(2, (height + 3, stride))[..., 1:-2, 1:-2]
 
 

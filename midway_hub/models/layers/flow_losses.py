@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.autograd import Function
 from torch.autograd.function import once_differentiable
 
-from midway_hub.models.layers.flow import constant, occluded, places, resize_flow, warp
+from midway_hub.models.layers.flow import constant, occluded, places, resize_flow, splat, warp
 
 Occlusion = Literal["none", "brox", "wang"]
 RADIUS = 3  # of the census transform: 7x7 neighbours
@@ -151,19 +151,7 @@ def smoothness(source: Tensor, flow: Tensor, *, order: int = 2) -> Tensor:
 
 def range_map(flow: Tensor) -> Tensor:
     """Return how often flow (B, 2, H, W) points at each pixel, (B, H, W) float32 (Wang et al. 2018, section 3.2)."""
-    batch, _, height, width = flow.shape
-    where = (places(flow) + flow.float()).flatten(2)
-    corner = where.floor()
-    counts = flow.new_zeros(batch, height * width, dtype=torch.float32)
-    for dy in (0, 1):
-        for dx in (0, 1):
-            x = corner[:, 0] + dx
-            y = corner[:, 1] + dy
-            share = (1 - (where[:, 0] - x).abs()) * (1 - (where[:, 1] - y).abs())
-            inside = (x >= 0) & (x < width) & (y >= 0) & (y < height)
-            index = torch.where(inside, y * width + x, 0).long()
-            counts.scatter_add_(1, index, torch.where(inside, share, 0.0))
-    return counts.view(batch, height, width)
+    return splat(torch.ones_like(flow[:, :1]), flow)[:, 0]
 
 
 @torch.no_grad()
