@@ -9,6 +9,7 @@ data:
   workers: 0
   epoch_examples: 6000
   reuse: true
+  augment: {vertical_flip: 0.5}
   degrade: {grey: 0.12, fog: 0.12, defocus: 0.06, exposure: 0.2, reflection: 0.15, bonnet: 0.1, noise: 0.2, still: 0.02}
   mixture:
     - weight: 3               # driving: forward motion over a ground plane

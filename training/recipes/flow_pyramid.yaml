@@ -9,6 +9,7 @@ data:
   workers: 0
   epoch_examples: 6000
   reuse: true
+  augment: {vertical_flip: 0.5}
   teacher: {share: 0.1}       # with data.teacher.videos=CLIPS
   gap: {frames: [1, 3]}
   augment: {spatial_probability: 1.0, scale: [-1.0, 0.0], asymmetric_probability: 0.0}

@@ -156,7 +156,7 @@ class FlowData(TaskData):
     """Height and width of a training crop in pixels; synthetic scenes are rendered at their own size."""
 
     augment: flow.FlowAugment = flow.FlowAugment()
-    """Resizing, flips and colour jitter, for `files`."""
+    """Resizing, flips and colour jitter, for `files`; the flips also apply to `reuse`."""
 
     max_missing: float = Field(0.0, ge=0)
     """Number of missing files per pair that a dataset may have before the run is refused."""
@@ -178,7 +178,7 @@ class FlowData(TaskData):
             pairs = FlowExamples(VideoSource(self.teacher.videos, self.gap), self.augment, self.example_size())
             found = TaughtExamples(found, pairs, self.teacher)
         if self.reuse:
-            found = ReusedExamples(found)
+            found = ReusedExamples(found, self.augment)
         return found if self.degrade == FlowDegradation() else DegradedExamples(found, self.degrade)
 
     @model_validator(mode="after")
@@ -289,8 +289,9 @@ class TaughtExamples:
 class ReusedExamples:
     """Examples of flow that depend on their number alone and are made once; visits vary them cheaply."""
 
-    def __init__(self, examples: Examples) -> None:
+    def __init__(self, examples: Examples, augment: flow.FlowAugment) -> None:
         self.examples, self.fingerprint = examples, examples.fingerprint
+        self.augment = augment
         self._kept: dict[int, Example] = {}
 
     def __len__(self) -> int:
@@ -299,7 +300,8 @@ class ReusedExamples:
     def example(self, index: int, draw: np.random.Generator, /) -> Example:
         if index not in self._kept:
             self._kept[index] = self.examples.example(index, generator(len(self), "reused", index))
-        x, y = draw.choice((1, -1), 2)
+        x = -1 if draw.random() < self.augment.horizontal_flip else 1
+        y = -1 if draw.random() < self.augment.vertical_flip else 1
         found = {name: array[..., ::y, ::x] for name, array in self._kept[index].items()}
         order, contrast = draw.permutation(3), min(1.0, draw.uniform(0.2, 1.6))
         levels = (contrast * np.arange(256) + draw.uniform(0, 255 * (1 - contrast))).astype(np.uint8)

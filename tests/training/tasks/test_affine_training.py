@@ -1,6 +1,7 @@
 """What trains the affine head: its start from a pyramid head, its losses, and degraded examples."""
 
 import math
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -9,6 +10,8 @@ import torch
 from midway_hub import MidwayNetwork
 from midway_hub.models.heads.affine import AffineHeadConfig
 from midway_hub.models.heads.flow import Matching
+from midway_hub.models.layers.flow import warp
+from midway_hub.training.data.flow.degrade import DegradedExamples, FlowDegradation
 from midway_hub.training.data.synthetic import WorldSettings, render_pairs
 from midway_hub.training.data.synthetic.settings import CLEAR, PLANES, SHIFT_ONLY, STILL
 from midway_hub.training.tasks.base import StartSettings, freeze_idle, starting_network
@@ -101,10 +104,33 @@ def test_streaks_make_the_ground_look_the_same_after_driving_forward():
     assert changes[1] < 0.5 * changes[0]
 
 
+def test_lane_markings_brighten_a_small_part_of_the_ground_and_move_with_it():
+    driving = STILL.model_dump() | {"camera_forward": 1.0, "still_camera": 0.0}
+    settings = {"objects": (0, 0), "ground_probability": 1, "motion": driving, "effects": CLEAR}
+    plain, marked = (
+        render_pairs(WorldSettings(**settings, textures={"markings": share}), range(4)) for share in (0, 1)
+    )
+    assert torch.equal(marked.flow, plain.flow)
+
+    first = marked.first.float() - plain.first
+    second = marked.second.float() - plain.second
+    painted = first.mean(1) > 20
+    ground = plain.labels == PLANES.index("ground")
+    assert first.min() >= -1
+    assert 0.005 < painted[ground].float().mean() < 0.1
+    assert painted[~ground].float().mean() < 1e-3  # pixels at the ground's edge
+
+    visible = painted & ~plain.occluded
+    errors = [(each - first).abs().mean(1)[visible].mean() for each in (warp(second, marked.flow), second)]
+    assert errors[0] < 0.5 * errors[1]
+
+
 def test_a_bonnet_is_static_and_hides_what_moves_beneath_it():
-    clean = example()
-    covered = example(bonnet=1)
-    assert clean["flow"][:, -1, 32].any()
+    frames = example()
+    road = np.stack([np.zeros((64, 64)), np.linspace(-8, 8, 64).clip(0)[:, None].repeat(64, 1)]).astype(np.float32)
+    clean = {**frames, "flow": road}
+    source = SimpleNamespace(example=lambda index, generator: clean, fingerprint=dict)
+    covered = DegradedExamples(source, FlowDegradation(bonnet=1)).example(0, np.random.default_rng(0))
     assert not covered["flow"][:, -1, 32].any()
     assert not covered["occluded"][-1, 32]
     np.testing.assert_equal(covered["source"][:, -1, 32], covered["target"][:, -1, 32])
@@ -113,11 +139,26 @@ def test_a_bonnet_is_static_and_hides_what_moves_beneath_it():
         assert covered[key].dtype == clean[key].dtype
 
 
-@pytest.mark.parametrize("name", ["grey", "fog", "defocus", "exposure", "reflection", "noise"])
+@pytest.mark.parametrize(("horizontal", "vertical"), [(1, 0), (0, 1)])
+def test_reused_examples_are_flipped_as_the_augmentation_says(horizontal, vertical):
+    def flow(**augment):
+        examples = FlowData(world=WorldSettings(size=(32, 32)), reuse=True, augment=augment).examples()
+        return examples.example(0, np.random.default_rng(0))["flow"]
+
+    x, y = 1 - 2 * horizontal, 1 - 2 * vertical
+    expected = flow(horizontal_flip=0, vertical_flip=0)[:, ::y, ::x] * np.array([x, y]).reshape(2, 1, 1)
+    np.testing.assert_equal(flow(horizontal_flip=horizontal, vertical_flip=vertical), expected)
+
+
+def test_scenes_without_a_road_get_no_bonnet():
+    np.testing.assert_equal(example(bonnet=1), example())
+
+
+@pytest.mark.parametrize("name", ["grey", "fog", "defocus", "exposure", "reflection", "shadows", "noise"])
 def test_a_corruption_changes_the_frames_reproducibly_and_keeps_the_labels(name):
-    clean = example()
-    degraded = example(**{name: 1})
-    np.testing.assert_equal(degraded, example(**{name: 1}))
+    clean = example(seed=1)
+    degraded = example(seed=1, **{name: 1})
+    np.testing.assert_equal(degraded, example(seed=1, **{name: 1}))
     for key, values in clean.items():
         assert (degraded[key].shape, degraded[key].dtype) == (values.shape, values.dtype)
         assert np.array_equal(degraded[key], values) == (key not in ("source", "target"))

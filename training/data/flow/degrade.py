@@ -21,6 +21,8 @@ NOISE_SIGMA = (0.3, 4.0)  # grey levels
 EXPOSURE_GAIN = (0.3, 2.0)  # above 1, highlights are clipped
 EXPOSURE_GAMMA = (0.7, 2.2)
 REFLECTION_STRENGTH = (0.01, 0.15)  # contrast of a reflection relative to the scene's
+SHADOW_STRENGTH = (0.05, 0.5)  # standard deviation of the logarithm of brightness where it changes most
+SHADOW_CELLS = (4, 24)  # rows of the grid that the change is interpolated from
 BONNET_HEIGHT = (0.04, 0.22)  # share of the frame's height that a bonnet covers in the middle
 
 
@@ -42,8 +44,11 @@ class FlowDegradation(Settings):
     reflection: float = Field(0.0, ge=0, le=1)
     """Probability of a faint static image over both frames, like a reflection in a windscreen; the flow ignores it."""
 
+    shadows: float = Field(0.0, ge=0, le=1)
+    """Probability of shadows and highlights that differ between the frames, as on shiny or turning objects."""
+
     bonnet: float = Field(0.0, ge=0, le=1)
-    """Probability of a static surface that covers the bottom of both frames, like the bonnet of a car."""
+    """Probability of a static surface, like the bonnet of a car, over the bottom of frames that show a road there."""
 
     noise: float = Field(0.0, ge=0, le=1)
     """Probability of sensor noise, added after the other corruptions."""
@@ -68,12 +73,14 @@ class DegradedExamples:
         example = self.examples.example(index, generator)
         if generator.random() < settings.still:
             example = _still_pair(example, generator)
-        if generator.random() < settings.bonnet:
+        if generator.random() < settings.bonnet and _shows_road(example["flow"]):
             example = _add_bonnet(example, generator)
 
         frames = torch.from_numpy(np.stack([example["source"], example["target"]])).float()
         if generator.random() < settings.defocus:
             frames = _defocus(frames, generator)
+        if generator.random() < settings.shadows:
+            frames = _add_shadows(frames, generator)
         if generator.random() < settings.fog:
             frames = _add_fog(frames, generator)
         if generator.random() < settings.reflection:
@@ -98,6 +105,15 @@ def _still_pair(example: Example, generator: np.random.Generator) -> Example:
     if "occluded" in example:
         still["occluded"] = np.zeros_like(example["occluded"])
     return {**example, **still}
+
+
+def _shows_road(flow: np.ndarray) -> bool:
+    """Tell whether flow (2, H, W) is that of driving: vertical at the bottom, and much smaller at the horizon.
+
+    With bonnets in other scenes, a network learns to take any plain strip at the bottom of a frame for static.
+    """
+    _, _, middle, _, bottom = np.array_split(np.abs(flow), 5, axis=1)
+    return bool(np.median(bottom[1]) > 2 * np.median(middle[1]) + 0.5 * np.median(middle[0]))
 
 
 def _add_bonnet(example: Example, generator: np.random.Generator) -> Example:
@@ -126,6 +142,18 @@ def _add_reflection(frames: Tensor, generator: np.random.Generator) -> Tensor:
     return frames + _log_uniform(REFLECTION_STRENGTH, generator) * (reflection - reflection.mean())
 
 
+def _add_shadows(frames: Tensor, generator: np.random.Generator) -> Tensor:
+    """Multiply each frame by its own smooth noise, in a few regions."""
+    rows = round(_log_uniform(SHADOW_CELLS, generator))
+    noise = _interpolated(generator.standard_normal((2, 1, rows, 2 * rows)), frames)
+    regions = _interpolated(generator.uniform(-1, 1.5, (1, 1, 3, 6)), frames).clamp(0, 1)
+    return frames * (_log_uniform(SHADOW_STRENGTH, generator) * regions * noise).exp()
+
+
+def _interpolated(grid: np.ndarray, frames: Tensor) -> Tensor:
+    return F.interpolate(torch.from_numpy(grid).float(), frames.shape[-2:], mode="bicubic")
+
+
 def _expose(frames: Tensor, generator: np.random.Generator) -> Tensor:
     curved = (frames.clamp(0, 255) / 255) ** _log_uniform(EXPOSURE_GAMMA, generator)
     return (255 * _log_uniform(EXPOSURE_GAIN, generator) * curved).clamp(max=255)
@@ -141,5 +169,5 @@ def _add_fog(frames: Tensor, generator: np.random.Generator) -> Tensor:
     rows = int(generator.integers(*FOG_CELLS))
     grid = generator.uniform(0.3, 1.0, (1, 1, rows, 2 * rows)) * generator.uniform(*FOG_DENSITY)
     grid = grid + generator.normal(0, generator.uniform(0, FOG_CHANGE), (2, 1, rows, 2 * rows))
-    density = F.interpolate(torch.from_numpy(grid).float(), frames.shape[-2:], mode="bicubic").clamp(0, FOG_DENSITY[1])
+    density = _interpolated(grid, frames).clamp(0, FOG_DENSITY[1])
     return frames + density * (generator.uniform(*FOG_COLOUR) - frames)

@@ -27,6 +27,9 @@ WATCHED = 0.35  # distance from the horizon, in frame sides, at which ground and
 LOOK_DOWN, LEAN = np.radians(10), np.radians(6)
 FAINT_CONTRAST = (0.02, 0.4)  # factor on the contrast of a faint layer
 STREAK_DENSITY = (0.01, 0.3)  # factor on the texels per unit of length along streaks
+MARKING_OPACITY = (0.4, 0.9)
+LANE_WIDTH = (1.5, 4.0)  # in units of space; cameras are 0.6 to 1.6 above the ground
+DASH_PERIOD = (4.0, 12.0)  # in units of space
 REACH = 40.0  # how far ground and wall are seen, in units of space
 
 
@@ -344,6 +347,7 @@ TEXTURE = slice(0, 6)  # (u, v, 1) to texels: three numbers for x, three for y
 GAIN, OFFSET = slice(6, 9), slice(9, 12)  # what a texture's R, G and B are multiplied by, and what is added
 LIGHT = slice(12, 16)  # light along u, along v and towards the camera; and how far the layer bulges, 0 to 1
 TILE, DENSITY = 16, 17  # which tile, and texels per unit of u and v
+MARKINGS = slice(18, 23)  # opacity (0 for none), lanes per unit of u and their phase, dashes per unit of v and theirs
 
 
 @dataclass(frozen=True)
@@ -355,7 +359,7 @@ class Looks:
     nearest: Tensor  # (B, K) inverse depth below which a layer is not seen
     outline: Tensor  # (B, K) int32 row of `silhouettes`, of the objects
     structure: Tensor  # (B, K) int32 row of `structures` that an object is cut out by, -1 for none
-    paint: Tensor  # (B, K, 18) what colours depend on, by the columns above
+    paint: Tensor  # (B, K, 23) what colours depend on, by the columns above
     planes: int  # how many of the layers are planes: they come first and have no outline
 
     def rows(self, index: Tensor) -> Looks:
@@ -375,7 +379,7 @@ class Looks:
 
 
 def draw_looks(settings: WorldSettings, draws: Draws, later: Draws, surface: Draws, placement: Placement) -> Looks:
-    """Draw the looks of placed layers; `surface` decides which of them are faint or streaked."""
+    """Draw the looks of placed layers; `surface` decides which of them are faint, streaked or marked."""
     scenes, layers = placement.present.shape
     objects = layers - len(PLANES)
     label = np.concatenate(
@@ -395,6 +399,7 @@ def draw_looks(settings: WorldSettings, draws: Draws, later: Draws, surface: Dra
             _draw_light(settings.effects.shading, draws, layers),
             draws.whole(0, settings.textures.tiles - 1, layers, 1),
             density[..., None],
+            _draw_markings(settings.textures.markings, surface, layers),
         ],
         axis=-1,
     )
@@ -432,6 +437,16 @@ def _streak(texture: np.ndarray, probability: float, draws: Draws) -> np.ndarray
     streaked[:, PLANES.index("ground"), [1, 4]] *= density[:, :1]
     streaked[:, PLANES.index("wall"), [0, 3]] *= density[:, 1:]
     return streaked
+
+
+def _draw_markings(probability: float, draws: Draws, layers: int) -> np.ndarray:
+    """Draw the ground's lane markings: (B, K, 5), zeros for the other layers."""
+    opacity = draws.happens(probability) * draws.between(*MARKING_OPACITY)
+    lanes = 1 / draws.between(*LANE_WIDTH)
+    dashes = 1 / draws.between(*DASH_PERIOD)
+    markings = np.zeros((len(opacity), layers, 5))
+    markings[:, PLANES.index("ground")] = np.stack([opacity, lanes, draws.between(0, 6), dashes, draws.unit()], axis=-1)
+    return markings
 
 
 def _draw_colour(amount: float, draws: Draws, layers: int) -> np.ndarray:

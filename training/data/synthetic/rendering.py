@@ -11,7 +11,17 @@ import torch
 from PIL import Image
 from torch import Tensor
 
-from midway_hub.training.data.synthetic.drawing import DENSITY, GAIN, LIGHT, OFFSET, TEXTURE, TILE, Draws, Looks
+from midway_hub.training.data.synthetic.drawing import (
+    DENSITY,
+    GAIN,
+    LIGHT,
+    MARKINGS,
+    OFFSET,
+    TEXTURE,
+    TILE,
+    Draws,
+    Looks,
+)
 from midway_hub.training.data.synthetic.settings import EffectSettings, MotionSettings
 from midway_hub.training.data.synthetic.surfaces import Atlas, silhouettes, structure_distance
 from midway_hub.training.data.transfer import to_device
@@ -19,6 +29,9 @@ from midway_hub.training.data.transfer import to_device
 LAYER_MASK = 31
 LEAST = 1e-6
 BEHIND_ALL = 1e-30
+LINE_WIDTH = 0.05  # of a lane marking, as a share of the lane's width
+DASH_LENGTH = 0.3  # as a share of the dashes' period
+SOLID_EVERY = 3  # one in so many lane markings is solid
 
 
 @dataclass(frozen=True)
@@ -220,9 +233,8 @@ def _hidden(places: Places, layer: Tensor) -> Tensor:
 
 def render(moment: Moment, atlas: Atlas) -> Tensor:
     """Return the colours of one moment, (3, B, H, W) in [0, 1]."""
-    places, paint = moment.places, moment.looks.paint.clone()
-    paint[..., DENSITY] *= moment.seen.per_pixel
-    paint = paint.flatten(0, 1)
+    places = moment.places
+    paint = torch.cat([moment.looks.paint, moment.seen.per_pixel[..., None]], dim=-1).flatten(0, 1)
     order = places.order().mul_(places.cover > 0)
     first = order.amax(dim=1)
     second = order.mul_(order != first[:, None]).amax(dim=1)
@@ -247,16 +259,36 @@ def _flat(order: Tensor, places: Places) -> tuple[Tensor, Tensor]:
 
 
 def _colours(places: Places, paint: Tensor, atlas: Atlas, row: Tensor, index: Tensor) -> Tensor:
-    """Colours (3, M) of points on layers, numbered as `_flat` does."""
+    """Colours (3, M) of points on layers, numbered as `_flat` does; `paint` ends with `Camera.per_pixel`."""
     u, v, near, radius = (
         values.view(-1).index_select(0, index) for values in (places.u, places.v, places.near, places.radius)
     )
     rows = paint.index_select(0, row)
     x, y = (rows[:, i] * u + rows[:, i + 1] * v + rows[:, i + 2] for i in (TEXTURE.start, TEXTURE.start + 3))
-    footprint = rows[:, DENSITY] / near.sqrt().mul_(near)
-    texture = atlas.sample(rows[:, TILE].int(), torch.stack([x, y], dim=1), footprint)
+    footprint = rows[:, -1] / near.sqrt().mul_(near)
+    texture = atlas.sample(rows[:, TILE].int(), torch.stack([x, y], dim=1), rows[:, DENSITY] * footprint)
     colours = torch.addcmul(rows[:, OFFSET].T, rows[:, GAIN].T, texture)
+    if paint[:, MARKINGS.start].any():
+        colours = torch.lerp(colours, torch.ones_like(colours), _markings(rows[:, MARKINGS], u, v, footprint))
     return colours.mul_(_shade(rows[:, LIGHT], u.div_(radius), v.div_(radius)))
+
+
+def _markings(markings: Tensor, u: Tensor, v: Tensor, footprint: Tensor) -> Tensor:
+    """How much of each pixel lane markings cover, 0 to 1; `footprint` is its side in units of u and v."""
+    opacity, lanes, lane_phase, dashes, dash_phase = markings.unbind(1)
+    across = lanes * u + lane_phase
+    on_line = _stripes(across, LINE_WIDTH, lanes * footprint)
+    on_dash = _stripes(dashes * v + dash_phase, DASH_LENGTH, dashes * footprint)
+    solid = across.round() % SOLID_EVERY == 0
+    return opacity * on_line * torch.where(solid, 1.0, on_dash)
+
+
+def _stripes(place: Tensor, width: float, footprint: Tensor) -> Tensor:
+    """How much of each pixel is covered by stripes around the whole numbers; all lengths are in periods."""
+    footprint = footprint.clamp(LEAST, 1)
+    distance = (place - place.round()).abs()
+    overlap = ((width + footprint) / 2 - distance).clamp(0, width)
+    return (overlap / footprint).clamp(max=1)
 
 
 def _shade(light: Tensor, x: Tensor, y: Tensor) -> Tensor:

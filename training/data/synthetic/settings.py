@@ -75,6 +75,9 @@ class TextureSettings(Settings):
     streaks: float = Field(default=0.0, ge=0, le=1)
     """Probability that the texture of the ground or wall is stretched towards the horizon, like the lanes of a road."""
 
+    markings: float = Field(default=0.0, ge=0, le=1)
+    """Probability that the ground has solid and dashed lane markings."""
+
     @model_validator(mode="after")
     def _valid(self) -> TextureSettings:
         check_weights("textures.weights", self.weights, tuple(ALL_TEXTURES))

@@ -195,7 +195,7 @@ KINDS = (_chair, _lattice, _branch, _chair, _mesh)
 OPPONENT = np.array([[1, 1, 1], [1, 0, -1], [-1, 2, -1]]) / np.sqrt([[3], [2], [6]])
 """Rows: lightness, red against blue, green against both. The principal axes of the colours of natural images."""
 SMALLEST = 16
-NOT_IN_TILES = {"sharpness", "recolor", "faint", "streaks"}
+NOT_IN_TILES = {"sharpness", "recolor", "faint", "streaks", "markings"}
 """Settings of how tiles are used, not of what they are: families that differ in these share a pool."""
 SCIKIT_IMAGE = Path("scikit-image")
 PUBLIC_DOMAIN = (
