@@ -297,8 +297,8 @@ _STORED = (
         name=FLOW_HEAD,
         summary="A flow head for small and large motion that reads pixels only; inside the package.",
         task=("flow",),
-        sha256="c7e0ad74eed7b622e12c379d0e7650c79d28585ca9623b19283b50d3ec8a13de",
-        parameters={"flow head": 308_981},
+        sha256="22ec8dc395ce8a2e2310122aa56afdce62a142c9002482f55efa973bf7f17ec8",
+        parameters={"flow head": 331_687},
     ),
     _head(
         name=SEGMENTATION_HEAD,

@@ -6,14 +6,14 @@ import torch
 import torch.nn.functional as F
 from PIL import Image
 
-from midway_hub import MidwayNetwork
+from midway_hub import MidwayNetwork, open_video
 from midway_hub.apply import flow_between
 from midway_hub.models.flow_peers import DIS
 from midway_hub.models.heads import affine
 from midway_hub.models.heads.base import build_head
-from midway_hub.models.heads.global_update import SHARPNESS, AffineAttention, match_all_pairs
+from midway_hub.models.heads.global_update import SHARPNESS, AffineAttention, leaving, match_all_pairs
 from midway_hub.models.layers.correlation import unit
-from midway_hub.models.layers.flow import places, splat, warp
+from midway_hub.models.layers.flow import halved_antialiased, places, splat, warp
 from midway_hub.models.layers.lucas_kanade import lucas_kanade
 from midway_hub.registry import get_entry
 from midway_hub.training.data.flow import PhotographedFlow
@@ -59,6 +59,21 @@ def test_all_pairs_matching_finds_any_displacement_and_doubts_cells_without_a_pa
     assert (matches.flow[0, :, 1:5, :9] - torch.tensor([11, 3]).view(2, 1, 1)).abs().max() < 1e-3
     assert (matches.flow[0, :, 5:, 9:] - torch.tensor([-9, -5]).view(2, 1, 1)).abs().max() < 1e-3
     assert matches.cues[0, 0, 0, 0] < 0.1 * matches.cues[0, 0, 1:].min()
+
+
+def test_leaving_rises_from_the_outermost_cell_to_one_cell_beyond_it():
+    candidates = torch.tensor([[0, 0], [1.5, 0], [0, -1]]).view(1, 3, 2, 1, 1).expand(-1, -1, -1, 2, 3)
+    still, right, up = leaving(candidates)[0].tolist()
+    assert still == [[0, 0, 0], [0, 0, 0]]
+    assert right == [[0, 0.5, 1], [0, 0.5, 1]]
+    assert up == [[1, 1, 1], [0, 0, 0]]
+
+
+def test_antialiased_halving_is_torchs_away_from_the_border():
+    maps = noise(1, 3, 12, 16)
+    expected = F.interpolate(maps, scale_factor=0.5, mode="bilinear", antialias=True)
+    torch.testing.assert_close(halved_antialiased(maps)[..., 1:-1, 1:-1], expected[..., 1:-1, 1:-1])
+    torch.testing.assert_close(halved_antialiased(torch.ones(1, 3, 4, 6)), torch.ones(1, 3, 2, 3))
 
 
 def test_splatting_is_the_transpose_of_warping_also_for_flow_that_leaves_the_frame():
@@ -154,6 +169,14 @@ def test_strong_expansion_is_followed_also_where_pixels_leave_the_frame(bundled,
     errors = np.linalg.norm(flow_between(bundled, [frame, zoomed]) - truth, axis=2)
     assert errors[20:220, 40:440].mean() < 1.5
     assert errors[:, :40].mean() < 0.25 * np.linalg.norm(truth[:, :40], axis=2).mean()
+
+
+def test_a_road_with_shadows_moves_down_to_the_bonnet(bundled, sample_videos):
+    with open_video(sample_videos / "udacity_highway_720p.mp4") as video:
+        down = flow_between(bundled, list(video.get_frames([25, 26])))[:, 400:900, 1]
+    assert 20 < np.median(down[560:600]) < 32
+    assert 35 < np.median(down[620:660]) < 65
+    assert abs(np.median(down[700:])) < 3
 
 
 def test_it_beats_dis_on_photographs_and_its_uncertainty_ranks_its_errors(bundled, pair):

@@ -22,8 +22,9 @@ stages:
   - {name: fine, kind: flow, recipe: flow_affine_fine, start: coarse, inputs: *textures}
   - {name: both, kind: flow, recipe: flow_affine_both, start: fine, inputs: *textures}
   - {name: decay, kind: flow, recipe: flow_affine_decay, start: both, inputs: *textures}
-  - {name: roads, kind: flow, recipe: flow_affine_roads, start: decay, inputs: *textures}
-  - {name: flow, kind: flow, recipe: flow_affine_last, start: roads, inputs: *textures}
+  - {name: tiny, kind: flow, recipe: flow_affine_tiny, start: decay, inputs: *textures}
+  - {name: coarse_last, kind: flow, recipe: flow_affine_coarse_last, start: tiny, inputs: *textures}
+  - {name: flow, kind: flow, recipe: flow_affine_last, start: coarse_last, inputs: *textures}
   - name: segmentation
     kind: segmentation
     recipe: segmentation_coco

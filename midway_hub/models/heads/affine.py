@@ -36,7 +36,7 @@ from midway_hub.models.heads.pyramid import (
     normed,
 )
 from midway_hub.models.layers.conv import channels_last
-from midway_hub.models.layers.flow import doubled, halved, splat, upsample_convex, warp
+from midway_hub.models.layers.flow import doubled, halved, halved_antialiased, splat, upsample_convex, warp
 from midway_hub.models.layers.lucas_kanade import lucas_kanade
 from midway_hub.models.rules import LARGEST, Rule, between, one_of
 from midway_hub.outputs import TensorRecord
@@ -45,6 +45,7 @@ DISPLACEMENT_SHARE = 0.4  # of the frames' short side, up to which motion is fou
 ITERATIONS = 2  # of the coarse network per level
 FINE_LEVELS = 2  # levels of the fine network
 FINEST_NEIGHBOURS = ((0, 0), (0, -2), (0, 2), (-2, 0), (2, 0))
+STOP_PENALTY = 4.0  # see `Propagation`
 CELL = 4  # pixels per cell of the fine network's last level
 RIDGE = 2e-4  # of the Lucas-Kanade step at full size
 LARGEST_GATE = 2.0  # a proposed step at full size is scaled by 0 to this
@@ -113,7 +114,7 @@ class AffineHead(RecurrentHead):
         return DISPLACEMENT_SHARE * (short_side or min(self.config.tile))
 
     def prepare(self, frame: HeadInput) -> PyramidFeatures:
-        images = image_pyramid(frame.pixels)
+        images = image_pyramid(frame.pixels, halved_antialiased)
         fine_images = {"both": images[:FINE_LEVELS], "coarse": [], "fine": images}[self.config.networks]
         first_coarse = min(len(fine_images), len(images) - 1)  # in small frames, both run on the last level
         has_coarse = self.config.networks != "fine"
@@ -172,10 +173,10 @@ class CoarseNetwork(nn.Module):
 
     def __init__(self, config: AffineHeadConfig, network: FeatureInfo) -> None:
         super().__init__()
-        self.local = PyramidHead(config, network)
+        self.local = PyramidHead(config, network, stop_penalty=STOP_PENALTY)
         self.collisions = Collisions(config.hidden_dim)
         self.descriptors = Descriptors(config.hidden_dim, config.global_dim, config.match_dim)
-        self.global_update = GlobalUpdate(config.hidden_dim, config.global_dim, config.global_radius)
+        self.global_update = GlobalUpdate(config.hidden_dim, config.global_dim, config.match_dim, config.global_radius)
 
     def forward(self, levels: Sequence[CoarseLevel], state: FlowState) -> tuple[FlowState, tuple[Matching, ...]]:
         """Return the state after the last level, and the all-pairs matchings for the loss."""
@@ -204,7 +205,7 @@ class FineNetwork(nn.Module):
         super().__init__()
         dim = config.hidden_dim
         self.read_scale = nn.Conv2d(1, dim, 1)
-        self.local = PyramidHead(config, network)
+        self.local = PyramidHead(config, network, stop_penalty=STOP_PENALTY)
         self.collisions = Collisions(dim)
         self.detail = DetailStep(dim)
 

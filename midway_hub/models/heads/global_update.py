@@ -88,12 +88,14 @@ class Descriptors(nn.Module):
         super().__init__()
         self.near = nn.Conv2d(hidden_dim, dim, 3, padding=1)
         self.far = nn.Conv2d(dim, dim, 3, padding=2, dilation=2)
+        self.mix = nn.Conv2d(dim, dim, 3, padding=1)
         self.project = nn.Conv2d(dim, 2 * match_dim, 1)
 
     def forward(self, level: FrameFeatures) -> Tensor:
         """Return (B, 2 * match_dim, h, w) in fp32."""
         maps = self.near(normed(level.context)).relu_()
         maps = maps + self.far(maps).relu_()
+        maps = maps + self.mix(maps).relu_()
         match = F.pad(level.match, (0, 0, 0, 0, 0, level.match.shape[1]))
         return unit(self.project(maps).float() + match)
 
@@ -101,10 +103,11 @@ class Descriptors(nn.Module):
 class GlobalUpdate(nn.Module):
     """Each cell chooses among its flow and two matches, then between the result and affine fits to other cells."""
 
-    def __init__(self, hidden_dim: int, dim: int, radius: int) -> None:
+    def __init__(self, hidden_dim: int, dim: int, match_dim: int, radius: int) -> None:
         super().__init__()
         self.radius = radius
         self.read_hidden = nn.Conv2d(hidden_dim, dim, 1)
+        self.read_source = nn.Conv2d(2 * match_dim, dim, 1, bias=False)
         self.read_volume = nn.Conv2d((2 * radius + 1) ** 2, dim, 1)
         self.choose_match = Choice(dim, proposals=2, cues=2)
         self.fit = AffineAttention(dim)
@@ -123,6 +126,7 @@ class GlobalUpdate(nn.Module):
         volume = local_correlation(source, warp(target, flow), self.radius, scaled=False)
         nearby = flow + soft_peak(volume, self.radius)
         features = self.read_hidden(normed(state.hidden)) + self.read_volume(2 * volume.to(state.hidden.dtype))
+        features = features + self.read_source(4 * source.to(state.hidden.dtype))
         candidates = torch.stack([flow, nearby.detach(), matches.flow], 1)
         matched, features = self.choose_match(source, target, candidates, matches.cues, features)
 
@@ -142,9 +146,9 @@ class Choice(nn.Module):
 
     def __init__(self, dim: int, proposals: int, cues: int) -> None:
         super().__init__()
-        self.read = nn.Conv2d(1 + 4 * proposals + cues, dim, 1)
+        self.read = nn.Conv2d(2 + 5 * proposals + cues, dim, 1)
         self.mix = nn.Conv2d(dim, dim, 3, padding=1)
-        self.choose = Readout(dim, proposals + 2)
+        self.choose = Readout(dim, proposals + 3)
         with torch.no_grad():
             self.choose.bias[0] = KEEP_LOGIT
 
@@ -152,20 +156,29 @@ class Choice(nn.Module):
         self, source: Tensor, target: Tensor, candidates: Tensor, cues: Tensor, features: Tensor
     ) -> tuple[Tensor, Tensor]:
         """Map candidates (B, K, 2, h, w), further cues (B, cues, h, w) and features to flow and new features."""
-        # How well each candidate matches, and how it differs from the current flow
+        # How well each candidate matches, and how it differs from the current flow. Outside the frame nothing matches.
         with torch.no_grad():
             planes = source.contiguous()
             cosines = torch.stack([(planes * warp(target, each)).sum(1) for each in candidates.unbind(1)], 1)
             cost = 4 * (1.01 - cosines).sqrt()
+            outside = leaving(candidates)
             change = candidates[:, 1:] - candidates[:, :1]
             distance = torch.log1p(change.abs().sum(2))
-        cues = torch.cat([cost - 2, distance, F.softsign(change).flatten(1, 2), cues], 1)
+        cues = torch.cat([cost - 2, distance, F.softsign(change).flatten(1, 2), cues, 2 * outside], 1)
         features = features + self.read(channels_last(cues).to(features.dtype))
         features = features + self.mix(features.relu()).relu_()
 
-        logits, trust = self.choose(features).split([candidates.shape[1], 1], 1)
-        weights = (logits + (trust - 1) * (cost - cost[:, :1])).softmax(1)
+        logits, trust, outside_logit = self.choose(features).split([candidates.shape[1], 1, 1], 1)
+        weights = (logits + (trust - 1) * (cost - cost[:, :1]) + 2 * outside_logit * outside).softmax(1)
         return (weights[:, :, None] * candidates).sum(1), features
+
+
+def leaving(candidates: Tensor) -> Tensor:
+    """Tell how far candidate flows (B, K, 2, h, w) leave the frame: (B, K, h, w), 0 inside and 1 from a cell beyond."""
+    height, width = candidates.shape[-2:]
+    half = constant([(width - 1) / 2, (height - 1) / 2], candidates).view(2, 1, 1)
+    beyond = (places(candidates) + candidates - half).abs() - half
+    return beyond.amax(2).clamp(0, 1)
 
 
 class AffineAttention(nn.Module):

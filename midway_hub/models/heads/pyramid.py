@@ -7,7 +7,7 @@ neighbours' flow (PatchMatch), search a window around the best (a cost volume), 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -100,14 +100,16 @@ class PyramidHead(RecurrentHead):
     loss = "multiscale_robust"
     warm_starts = False
 
-    def __init__(self, config: PyramidHeadConfig, network: FeatureInfo, offsets: Offsets = NEIGHBOURS) -> None:
+    def __init__(
+        self, config: PyramidHeadConfig, network: FeatureInfo, offsets: Offsets = NEIGHBOURS, *, stop_penalty: float = 0
+    ) -> None:
         super().__init__(config, network)
         dim = config.hidden_dim
         self.stem = nn.Conv2d(3, dim, 4, 2, 1, bias=False)
         self.mix = nn.Conv2d(dim, dim, 3, padding=1)
         self.match = nn.Conv2d(dim, config.match_dim, 1, bias=False)
         self.context = nn.Conv2d(dim, dim, 1)
-        self.propagate = Propagation(dim, offsets)
+        self.propagate = Propagation(dim, offsets, stop_penalty=stop_penalty)
         self.search = Search(dim, config.radius)
         self.weights = Readout(dim, 9 * 4)
         self.scale = Readout(dim, 1)
@@ -157,12 +159,12 @@ class PyramidHead(RecurrentHead):
         return FlowSequence(coarse=state.estimates, fine=(full,), hidden=state.hidden)
 
 
-def image_pyramid(frames: Tensor) -> list[Tensor]:
-    """Return frames (B, 3, H, W) at 1/2, 1/4, ... of their size, padded to even sides."""
+def image_pyramid(frames: Tensor, halve: Callable[[Tensor], Tensor] = halved) -> list[Tensor]:
+    """Return frames (B, 3, H, W) at 1/2, 1/4, ... of their size, padded to even sides; `halve` makes 1/4 and less."""
     images = [halved(frames)]
     while 2 * min(images[-1].shape[-2:]) > COARSEST:
         height, width = images[-1].shape[-2:]
-        images.append(halved(pad_to(images[-1], round_up((height, width), 4))))
+        images.append(halve(pad_to(images[-1], round_up((height, width), 4))))
     return images
 
 
@@ -184,11 +186,16 @@ class Readout(nn.Conv2d):
 
 
 class Propagation(nn.Module):
-    """Each cell chooses softly among its own flow, its neighbours' and no motion, by how well these match."""
+    """Each cell chooses softly among its own flow, its neighbours' and no motion, by how well these match.
 
-    def __init__(self, dim: int, offsets: Offsets) -> None:
+    `stop_penalty` is subtracted from the logit of no motion, per cell of the current flow. Streaks and plain surfaces
+    match no motion however fast they move.
+    """
+
+    def __init__(self, dim: int, offsets: Offsets, *, stop_penalty: float = 0) -> None:
         super().__init__()
         self.offsets = offsets
+        self.stop_penalty = stop_penalty
         count = len(offsets) + 1
         self.describe = Readout(dim, 2)  # how sure a cell is, and a number that cells of one surface share
         self.read = nn.Conv2d(4 * count, dim, 1)
@@ -214,8 +221,11 @@ class Propagation(nn.Module):
 
         # Average the candidates, weighted by learned logits and by the cues
         logits, trust = self.choose(hidden).split([candidates.shape[1], 4], 1)
-        shares = (logits + (cues * (trust[:, :, None] - 1)).sum(1)).softmax(1)
-        return (shares[:, :, None] * candidates).sum(1), hidden
+        logits = logits + (cues * (trust[:, :, None] - 1)).sum(1)
+        if self.stop_penalty:
+            penalty = self.stop_penalty * flow.abs().sum(1, keepdim=True)
+            logits = torch.cat([logits[:, :-1], logits[:, -1:] - penalty], 1)
+        return (logits.softmax(1)[:, :, None] * candidates).sum(1), hidden
 
 
 def matching_cost(source: Tensor, target: Tensor, candidates: Tensor) -> Tensor:

@@ -142,6 +142,13 @@ def halved(maps: Tensor) -> Tensor:
     return (rows[..., ::2] + rows[..., 1::2]) / 4
 
 
+def halved_antialiased(maps: Tensor) -> Tensor:
+    """Halve maps with the filter (1, 3, 3, 1) / 8. `halved` turns fine periodic textures into false coarse ones."""
+    padded = F.pad(maps, (1, 1, 1, 1), mode="replicate")
+    rows = padded[..., :-3:2, :] + 3 * (padded[..., 1:-2:2, :] + padded[..., 2:-1:2, :]) + padded[..., 3::2, :]
+    return (rows[..., :-3:2] + 3 * (rows[..., 1:-2:2] + rows[..., 2:-1:2]) + rows[..., 3::2]) / 64
+
+
 def resized(frames: Tensor, size: tuple[int, int]) -> Tensor:
     """Resize frames (B, 3, H, W) with antialiasing, in fp32: torch has no such resizing of bfloat16 on CPUs."""
     if frames.shape[-2:] == size:
