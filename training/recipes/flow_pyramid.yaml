@@ -9,10 +9,9 @@ data:
   workers: 0
   epoch_examples: 6000
   reuse: true
-  augment: {vertical_flip: 0.5}
   teacher: {share: 0.1}       # with data.teacher.videos=CLIPS
   gap: {frames: [1, 3]}
-  augment: {spatial_probability: 1.0, scale: [-1.0, 0.0], asymmetric_probability: 0.0}
+  augment: {vertical_flip: 0.5, spatial_probability: 1.0, scale: [-1.0, 0.0], asymmetric_probability: 0.0}
   mixture:
     - weight: 4
       world: {structures: 0.25, articulation: 0.1, motion: {displacement: [0.01, 0.25]}}
