@@ -23,6 +23,7 @@ TOLERANCE_INT8 = 0.05  # the same with 8-bit weights
 BLOCK = 32  # number of 8-bit weights that share a scale
 MIN_PATCHES = 5  # per side of an input
 MAX_PATCHES = 512  # per side of a dynamic input
+MAX_OPTIMIZED_NODES = 5000  # larger graphs only have their constants folded: onnxscript's rewrites take quadratic time
 TRACED = (14, 20)  # the patch grid that a dynamic export is traced at
 COMPARED = ((9, 21), (16, 12), (14, 14))  # the patch grids that it is compared with PyTorch at
 
@@ -188,9 +189,16 @@ def _program(module: PartOfNetwork, patch: int, size: tuple[int, int] | None) ->
 
 
 def _write_onnx(program: ExportedProgram, about: About, path: Path) -> None:
+    from onnxscript import optimizer
+
     logging.getLogger("onnxscript").setLevel(logging.ERROR)  # it logs every constant that it does not fold
-    made = torch.onnx.export(program, dynamo=True, verbose=False, output_names=list(about.outputs))
+    optimize = len(program.graph.nodes) <= MAX_OPTIMIZED_NODES
+    made = torch.onnx.export(program, dynamo=True, verbose=False, optimize=optimize, output_names=list(about.outputs))
     assert made is not None
+    if not optimize:
+        optimizer.inline(made.model)
+        optimizer.fold_constants(made.model, onnx_shape_inference=True)
+        optimizer.remove_unused_nodes(made.model)
     made.model.metadata_props[KEY] = about.to_json()
     made.save(path)
 
