@@ -169,7 +169,9 @@ class Choice(nn.Module):
         features = features + self.mix(features.relu()).relu_()
 
         logits, trust, outside_logit = self.choose(features).split([candidates.shape[1], 1, 1], 1)
-        weights = (logits + (trust - 1) * (cost - cost[:, :1]) + 2 * outside_logit * outside).softmax(1)
+        extra_cost = cost - cost[:, :1]
+        logits = logits + (trust - 1) * extra_cost + 2 * outside_logit * outside
+        weights = logits.softmax(1)
         return (weights[:, :, None] * candidates).sum(1), features
 
 

@@ -444,8 +444,10 @@ def _draw_markings(probability: float, draws: Draws, layers: int) -> np.ndarray:
     opacity = draws.happens(probability) * draws.between(*MARKING_OPACITY)
     lanes = 1 / draws.between(*LANE_WIDTH)
     dashes = 1 / draws.between(*DASH_PERIOD)
+    lane_phase = draws.between(0, 6)  # several lanes, so that the solid lines fall anywhere
+    dash_phase = draws.unit()
     markings = np.zeros((len(opacity), layers, 5))
-    markings[:, PLANES.index("ground")] = np.stack([opacity, lanes, draws.between(0, 6), dashes, draws.unit()], axis=-1)
+    markings[:, PLANES.index("ground")] = np.stack([opacity, lanes, lane_phase, dashes, dash_phase], axis=-1)
     return markings
 
 

@@ -269,7 +269,8 @@ def _colours(places: Places, paint: Tensor, atlas: Atlas, row: Tensor, index: Te
     texture = atlas.sample(rows[:, TILE].int(), torch.stack([x, y], dim=1), rows[:, DENSITY] * footprint)
     colours = torch.addcmul(rows[:, OFFSET].T, rows[:, GAIN].T, texture)
     if paint[:, MARKINGS.start].any():
-        colours = torch.lerp(colours, torch.ones_like(colours), _markings(rows[:, MARKINGS], u, v, footprint))
+        cover = _markings(rows[:, MARKINGS], u, v, footprint)
+        colours = torch.lerp(colours, torch.ones_like(colours), cover)
     return colours.mul_(_shade(rows[:, LIGHT], u.div_(radius), v.div_(radius)))
 
 
