@@ -22,7 +22,6 @@ from pathlib import Path
 import numpy as np
 import torch
 import torch.nn.functional as F
-from mixed_clips import scenes
 from PIL import Image, ImageDraw
 from rich.progress import track
 from torch import Tensor
@@ -34,6 +33,7 @@ from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.media.drawing import strip
 from midway_hub.training.data.flow import PhotographedFlow, WorldFlow, build_flow_dataset
 from midway_hub.training.data.flow.files import FlowSample
+from midway_hub.training.data.mixed_clips import scene_settings
 from midway_hub.training.data.synthetic import held_out_seeds
 
 Networks = dict[str, MidwayNetwork]
@@ -128,7 +128,7 @@ def main() -> None:
     clips = [masked_clip(clip, arguments.out) for clip in track(arguments.clips, "masks")]
     networks = {name: MidwayNetwork.from_pretrained(name) for name in arguments.models}
     sets = {
-        "scenes": WorldFlow(scenes(arguments.out / "textures"), held_out_seeds(arguments.scenes)),
+        "scenes": WorldFlow(scene_settings(arguments.out / "textures"), held_out_seeds(arguments.scenes)),
         "motorcycle": PhotographedFlow(),
         **({"pairs": build_flow_dataset("folder", arguments.pairs)} if arguments.pairs else {}),
     }

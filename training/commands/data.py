@@ -1,6 +1,8 @@
-"""Commands about data: pack, check-pack, cache-features, walking-tours, bdd100k, doctor."""
+"""Commands about data: pack, check-pack, cache-features, prepare-data, walking-tours, bdd100k, doctor."""
 
 import dataclasses
+from collections import Counter
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -127,6 +129,50 @@ def cache_features(
         console.warning(
             f"training will skip these videos; to retry one, delete its files in {out} and run this command again"
         )
+
+
+@command(app, panel="Data")
+def prepare_data(
+    name: Annotated[str, typer.Argument(help="Checkpoint, e.g. midway_dinov2, or a YAML file of kind chain.")],
+    out: Annotated[Path, typer.Option("--out", "-o", help="Output folder. Finished files in it are kept.")] = Path(
+        "data"
+    ),
+    coco: Annotated[
+        Path | None,
+        typer.Option(help="A local copy of COCO 2017, with or without COCO-Stuff's label maps. Default: download."),
+    ] = None,
+) -> None:
+    """Get the public images and clips that a released checkpoint was trained on, for `reproduce`.
+
+    Prints the licences of the files, and the command that trains on them. Exits with 1 if a file could not be
+    prepared; running the command again retries only those.
+
+    Example: prepare-data midway_dinov2 --coco /datasets/coco
+    """
+    from midway_hub.training.data.manifests import read_manifest
+    from midway_hub.training.data.manifests.prepare import prepare_manifest
+    from midway_hub.training.runs.chain import command_line, read_chain
+
+    chain = read_chain(name)
+    inputs = {key: each.prepared for key, each in chain.inputs.items() if each.prepared is not None}
+    if not inputs:
+        console.say(f"{name} lists no data to prepare.")
+
+    failed = 0
+    for manifest in dict.fromkeys(path.parts[0] for path in inputs.values()):
+        with console.step_bars() as bars:
+            failures = prepare_manifest(manifest, out, coco=coco, progress=partial(bars, manifest))
+        licences = Counter(row["licence"] for row in read_manifest(manifest) if row["name"] not in failures)
+        counts = ", ".join(f"{count} {licence}" for licence, count in licences.most_common())
+        console.say(f"{out / manifest}: {counts or 'no files'}")
+        for file, reason in failures.items():
+            console.warning(f"{manifest}/{file} is missing: {reason}")
+        failed += len(failures)
+
+    scale = "cpu" if "cpu" in chain.scales() else None
+    console.say(f"To train: {command_line(chain, scale, [f'{key}={out / path}' for key, path in inputs.items()])}")
+    if failed:
+        raise typer.Exit(1)
 
 
 @command(app, panel="Data")

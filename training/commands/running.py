@@ -182,10 +182,11 @@ def reproduce(
     out: Annotated[Path | None, typer.Option("--out", "-o", help="Output folder. Default: runs/NAME.")] = None,
     scale: Annotated[str | None, typer.Option(help="Size of the run, e.g. cpu for two cores.")] = None,
 ) -> None:
-    """Train a released checkpoint from scratch: pretraining, then its heads.
+    """Run the stages that made a released checkpoint: pretraining, then its heads.
 
-    The result is exported with a model card and verified. If interrupted, run the same command to resume. Overrides
-    apply to every stage; NAME=PATH says where the data is (`recipes --show NAME` lists what a checkpoint needs).
+    The result is exported with a model card and verified. If interrupted, run the same command to resume; a folder
+    that was made with other settings or data is refused. Overrides apply to every stage that trains. NAME=PATH says
+    where the data are: `recipes --show NAME` lists the stages and their inputs, and `prepare-data NAME` gets the data.
 
     Examples: reproduce midway_pico --scale cpu
 

@@ -122,7 +122,12 @@ class ConfigurationChangedError(ValueError):
 
 
 def refuse_changes(
-    differing: Mapping[str, tuple[Any, Any]], may_change: Iterable[str] = (), *, what: str, where: Path
+    differing: Mapping[str, tuple[Any, Any]],
+    may_change: Iterable[str] = (),
+    *,
+    what: str,
+    where: Path,
+    remedy: str = "Restore these values to resume it, or start a new run with another --run-dir",
 ) -> None:
     """Raise a `ConfigurationChangedError` that lists what changed, but for what is at or below a key that may.
 
@@ -134,8 +139,7 @@ def refuse_changes(
         return
     lines = "\n".join(f"  {key}: {_shown(old)} -> {_shown(new)}" for key, (old, new) in changed.items())
     raise ConfigurationChangedError(
-        f"{where} contains a run with a different {what} (stored -> requested):\n{lines}\nRestore these values to "
-        "resume it, or start a new run with another --run-dir"
+        f"{where} contains a run with a different {what} (stored -> requested):\n{lines}\n{remedy}"
     )
 
 

@@ -11,7 +11,8 @@ from midway_hub.media.files import refuse_irregular
 from midway_hub.training.configuration.settings import respelled
 from midway_hub.training.configuration.text import merged, parse_yaml, read_yaml
 
-_COMMANDS = {"chain": "reproduce", "segment_motion": "segment-motion"}  # other kinds are run by a command of their name
+# Other kinds are run by a command of their name
+_COMMANDS = {"chain": "reproduce", "clips": "reproduce", "segment_motion": "segment-motion"}
 
 
 def list_recipes(kind: str | None = None) -> list[str]:

@@ -1,7 +1,5 @@
-# Makes midway_dinov2_small; its card names the videos.
-#   python benchmarks/quality/mixed_clips.py VIDEOS --out clips
-#   cache-features midway_dinov2_small data.source=videos data.path=clips -o features
-#   pretrain midway_dinov2_small data.source=features data.path=features
+# Makes midway_dinov2_small, as the stage `dynamics` of `reproduce midway_dinov2`. It expects clips of four frames, which
+# the stage before it makes with the recipe mixed_clips.
 description: warping dynamics on frozen DINOv2-small, minutes on one CPU core
 steps: 400
 method:

@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import copy
 import glob
-import hashlib
-import json
 import logging
-import math
-import shlex
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Literal
 
@@ -19,18 +15,16 @@ from torch import Tensor
 from transformers import PreTrainedModel
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.hub.cards import CARD, card_header, encoder_note, made_from
-from midway_hub.hub.markdown import markdown_block, markdown_code, markdown_table, markdown_text
 from midway_hub.hub.verify import GOLDEN, save_golden
 from midway_hub.hub.verify import verify as verify_network
 from midway_hub.hub.weight_files import HEADS
-from midway_hub.media.files import differences, need_empty, read_json, remove_partials, whole_folder
+from midway_hub.media.files import need_empty, read_json, remove_partials, whole_folder
 from midway_hub.models.auto import load_encoder
 from midway_hub.models.parts import IncompatibleHeadError
 from midway_hub.training.engine.checkpoint import BEST, CheckpointError, checkpoint_steps, verify
 from midway_hub.training.engine.protocol import Trainable
-from midway_hub.training.recipes.configuration import Configuration
-from midway_hub.training.report.record import RunRecord, flatten, read_run
+from midway_hub.training.report.card import ChainFacts, LoadRecipe, command_of, write_card
+from midway_hub.training.report.record import read_run
 
 _log = logging.getLogger("midway_hub")
 
@@ -60,6 +54,7 @@ def export_run(
     load: LoadRecipe | None = None,
     best: bool = False,
     finish: Callable[[Any], Any] = lambda network: network,
+    chain: ChainFacts | None = None,
 ) -> Path:
     """Write a run's weights as a network of the hub, with processor, golden outputs and a card.
 
@@ -78,6 +73,7 @@ def export_run(
         load: Reads recipes of the run's kind, so that the command says in what the run differs from its recipe.
         best: Take the best weights that the run has kept (`evaluation.keep_best`) instead of the last ones.
         finish: What is done to the network before it is written, such as giving it heads of other runs.
+        chain: The chain whose last stage the run is; the card then describes all of its stages.
 
     Raises:
         ExportError: There is no whole checkpoint, it does not fit the configuration or holds no best weights where
@@ -101,7 +97,8 @@ def export_run(
     with whole_folder(out) as folder:
         _write(trained, trainable.heads(), folder, getattr(torch, dtype))
         command = command or command_of(record, load)
-        write_card(folder, record, step=step, licence=licence, name=name or out.name, command=command, best=kept)
+        name = name or out.name
+        write_card(folder, record, step=step, licence=licence, name=name, command=command, best=kept, chain=chain)
         _check(folder)
         need_empty(out)
     _log.info("exported step %d of %s to %s", step, record.directory, out)
@@ -215,143 +212,3 @@ def join_heads(
                 "read are identical, so train with start.freeze=true or start.freeze_encoder=true"
             ) from error
     return joined
-
-
-# -- the card ----------------------------------------------------------------------------------------------------------
-
-
-LoadRecipe = Callable[[str, Sequence[str]], Configuration]
-"""From a recipe and dotted overrides to the configuration of a run of one kind."""
-
-_TAGS = ["midway", "video", "self-supervised-learning", "vision-transformer"]
-_ARCHITECTURE = (
-    *("timm", "output_stride", "embed_dim", "depth", "num_heads", "dynamics", "motion_dim", "num_motion_tokens"),
-    *("levels", "patch_size", "image_size", "positions", "num_registers"),
-)
-_OF_OWN_ENCODERS = ("num_heads", "positions", "num_registers")
-"""What says nothing of a network on somebody else's encoder."""
-
-_NO_RESULTS = ("epoch", "time", "seconds", "per_second", "wait", "memory", "grad", "learning_rate", "decay", "momentum")
-
-
-def write_card(
-    folder: Path,
-    record: RunRecord,
-    *,
-    step: int,
-    licence: str | None,
-    name: str,
-    command: str,
-    best: Mapping[str, Any] | None = None,
-) -> Path:
-    """Write the model card of the network that a run made and that is saved in `folder`.
-
-    `step` is that of the weights. Where they are the best of the run, `best` has the `name` of the number that says so
-    and its `value`.
-    """
-    config = json.loads((folder / "config.json").read_text(encoding="utf-8"))
-    origin = record.origin
-    omitted = _OF_OWN_ENCODERS if config.get("encoder") else ()
-    architecture = [(name, config[name]) for name in _ARCHITECTURE if name in config and name not in omitted]
-    versions = [(package, version) for package, version in record.versions.items() if version is not None]
-    sections = [
-        card_header(license=licence, base_model=origin.get("repo_id"), tags=_TAGS),
-        f"# {markdown_text(name)}",
-        _summary(record, step, best),
-        _loading(config.get("model_type")),
-        encoder_note(config),
-        "## Architecture\n\n" + markdown_table(("property", "value"), architecture),
-        "## Training\n\n" + markdown_table(("property", "value"), record.facts(step).items()),
-        "## Data\n\n" + markdown_table(("property", "value"), _data(record.data)),
-        _measured(record, step, command),
-        "## Versions\n\n" + markdown_table(("package", "version"), versions or [("all", "unknown")]),
-        "## Licence",
-        f"Weights: {markdown_text(licence)}." if licence else "No licence was stated for these weights.",
-        made_from(origin["name"], origin["licence"], origin.get("citation")) if origin.get("licence") else "",
-        "## Not measured\n\nThese weights have not been evaluated beyond the metrics above. They are not intended "
-        "for decisions that affect people's safety or rights, or for identifying people.",
-    ]
-    card = folder / CARD
-    card.write_text("\n\n".join(filter(None, sections)) + "\n", encoding="utf-8")
-    return card
-
-
-def _summary(record: RunRecord, step: int, best: Mapping[str, Any] | None) -> str:
-    text = f"{_what_it_is(record)}, using the recipe {markdown_code(record.recipe)}."
-    after = f"These are the weights after {step:,}" + (f" of {record.length:,} steps" if record.length else " steps")
-    if best is not None:
-        return (
-            f"{text}\n\n> **Best weights of the run, not the last.** {after}, selected for their "
-            f"{markdown_code(best['name'])} of {best['value']:.5g}, which makes that figure optimistic."
-        )
-    return f"{text}\n\n> **Intermediate checkpoint.** {after}." if record.length and step < record.length else text
-
-
-def _what_it_is(record: RunRecord) -> str:
-    kind, weights = record.config.get("kind", "pretrain"), record.setting("start", "weights")
-    name = markdown_code(Path(weights).name or weights) if weights else None
-    if kind == "pretrain":
-        onwards = f", continuing from {name}" if name else ""
-        method = markdown_code(record.setting("method", "name"))
-        return f"A network pretrained on video without labels, with {method}{onwards}"
-    if kind == "segment_motion":
-        start = name or "an untrained encoder"
-        return f"A moving-object segmenter, trained on the optical flow of unlabelled videos, starting from {start}"
-    head = {"flow": "an optical flow head", "segmentation": "a segmentation head"}[kind]
-    trained = "only the head" if record.setting("start", "freeze") else "the whole network"
-    return f"A network with {head}, finetuned ({trained}) from {name or 'an untrained network'}"
-
-
-def _loading(kind: str) -> str:
-    if kind == "midway_motion_segmenter":
-        return "## Loading\n\n```bash\nmidway-hub segment-motion VIDEO --model path/to/this/folder\n```"
-    name, call = ("MidwayNetwork", "MidwayNetwork.from_pretrained") if kind == "midway" else ("load_encoder",) * 2
-    return f'## Loading\n\n```python\nfrom midway_hub import {name}\n\nnet = {call}("path/to/this/folder")\n```'
-
-
-def _data(data: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    fingerprint = data.get("fingerprint", {})
-    yield from ((name, value) for name, value in fingerprint.items() if value != "" and not isinstance(value, Mapping))
-    canonical = json.dumps(fingerprint, sort_keys=True).encode()
-    yield "fingerprint sha256", hashlib.sha256(canonical).hexdigest() if fingerprint else "unknown"
-    yield "rejected files", len(data.get("rejected", ()))
-
-
-def _measured(record: RunRecord, step: int, command: str) -> str:
-    rows = []
-    for metric, values in record.series.items():
-        logged = [(v, at) for at, v in zip(record.steps, values, strict=True) if at <= step and math.isfinite(v)]
-        if logged and not any(word in metric for word in _NO_RESULTS):
-            rows.append((metric, f"{logged[-1][0]:.5g}", f"{logged[-1][1]:,}"))
-    if not rows:
-        return "## Measured\n\nNothing was logged up to this step."
-    return (
-        "## Measured\n\nThe last values logged up to the exported step; training losses are averaged over the "
-        f"logging interval. To reproduce:\n\n{markdown_block(command)}\n\n"
-        + markdown_table(("metric", "value", "step"), rows)
-    )
-
-
-def command_of(record: RunRecord, load: LoadRecipe | None = None) -> str:
-    """Put together the command that makes a run again: its recipe, and every setting in which the run differs.
-
-    The place of the data is left for the reader to fill in. Without `load`, or where there is no such recipe any more,
-    the command is that of the run's own `config.yaml`.
-    """
-    command = ["python", "-m", "midway_hub.training", record.config.get("kind", "pretrain")]
-    recipe = record.recipe
-    try:
-        wanted = load(recipe, ()).to_dict() if load else None
-    except (ValueError, OSError):
-        wanted = None
-    if wanted is None:
-        return f"{shlex.join(command)} config.yaml  # from the run directory"
-    settings = flatten(record.config)
-    changed = [key for key in differences(wanted, record.config) if key in settings.keys() - {"recipe", "description"}]
-    return shlex.join([*command, recipe, *(f"{key}={_value(key, settings[key])}" for key in changed)])
-
-
-def _value(key: str, value: Any) -> str:
-    if not isinstance(value, str):
-        return json.dumps(value)
-    return "PATH" if key.endswith(("path", "images", "labels", "root")) or ".roots." in key else value

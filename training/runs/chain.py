@@ -5,6 +5,7 @@ A chain is pretraining, then heads, each stage from the one before it.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
@@ -15,19 +16,27 @@ from pydantic import Field, field_validator, model_validator
 
 from midway_hub.config import MidwayConfig
 from midway_hub.hub.verify import save_golden
-from midway_hub.media.files import need_empty
+from midway_hub.media.files import differences, need_empty, read_json, write_json
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import get_entry
 from midway_hub.training.configuration.settings import Settings
-from midway_hub.training.configuration.text import ConfigError
+from midway_hub.training.configuration.text import ConfigError, overridden
+from midway_hub.training.data.manifests import list_manifests
+from midway_hub.training.data.mixed_clips import MixedClipsConfig
 from midway_hub.training.engine.processes import is_first_process, processes_wanted
+from midway_hub.training.engine.settings import ConfigurationChangedError, refuse_changes
 from midway_hub.training.recipes import kind_of, list_recipes, read_recipe
-from midway_hub.training.recipes.configuration import Configuration, validate
+from midway_hub.training.recipes.configuration import validate
+from midway_hub.training.report.card import ChainFacts, StageFacts
 from midway_hub.training.report.export import join_heads
+from midway_hub.training.report.record import read_run
 from midway_hub.training.runs.pretraining import Pretraining
 from midway_hub.training.runs.run import KINDS, kind
+from midway_hub.training.runs.stages import ClipsStage, StageFolder, TrainingStage
 
 FINAL = "export"
+EXPORT_RECORD = "export.json"  # the settings that `export` was made with
+CLIPS = "clips"  # the kind of a stage that makes data
 
 
 class InitConfig(Settings):
@@ -91,6 +100,17 @@ class Input(Settings):
     default: Path | None = None
     """Where it is expected; null: the chain can do without it."""
 
+    prepared: Path | None = None
+    """The data of the bundled weights, as a path in the output of `prepare-data`: the name of a manifest, and
+    optionally a folder in it."""
+
+    @field_validator("prepared")
+    @classmethod
+    def _manifest_exists(cls, value: Path | None) -> Path | None:
+        if value is not None and not set(value.parts[:1]) & set(list_manifests()):
+            raise ValueError(f"prepared must start with one of {', '.join(list_manifests())}")
+        return value
+
 
 class Stage(Settings):
     """One run of a chain."""
@@ -99,7 +119,7 @@ class Stage(Settings):
     """What its folder is called."""
 
     kind: str
-    """`pretrain`, `flow` or `segmentation`."""
+    """`pretrain`, `flow`, `segmentation` or `segment_motion` to train; `clips` to make training data."""
 
     recipe: str
     """Name of the recipe."""
@@ -114,13 +134,16 @@ class Stage(Settings):
     """Overrides by scale, such as `cpu`."""
 
     inputs: dict[str, str] = Field(default_factory=dict)
-    """The chain's inputs that it reads, each with the key of its recipe that takes the path."""
+    """The chain's inputs and the earlier `clips` stages that it reads, each with the key that takes the path."""
+
+    added: bool = False
+    """Whether an earlier release of the chain lacked this stage. Folders of that release continue without it."""
 
     @field_validator("kind")
     @classmethod
     def _known(cls, value: str) -> str:
-        if value not in KINDS:
-            raise ValueError(f"the kind of a stage must be one of {', '.join(KINDS)}, got {value!r}")
+        if value not in (*KINDS, CLIPS):
+            raise ValueError(f"the kind of a stage must be one of {', '.join(KINDS)}, {CLIPS}; got {value!r}")
         return value
 
 
@@ -149,16 +172,23 @@ class Chain(Settings):
 
     @model_validator(mode="after")
     def _starts_are_there(self) -> Chain:
-        before: list[str] = []
-        for stage in self.stages:
-            if stage.name in before or stage.name == FINAL:
+        trained: list[str] = []
+        data = set(self.inputs)
+        for number, stage in enumerate(self.stages):
+            taken = {FINAL, *(earlier.name for earlier in self.stages[:number])}
+            if stage.name in taken or (stage.kind == CLIPS and stage.name in data):
                 raise ValueError(f"a stage cannot be called {stage.name!r}: that name is taken")
-            if stage.start is not None and stage.start not in before:
-                raise ValueError(f"stage {stage.name} starts from {stage.start!r}, which is not an earlier stage")
-            if undeclared := sorted(stage.inputs.keys() - self.inputs.keys()):
+            if stage.start is not None and stage.start not in trained:
+                raise ValueError(f"stage {stage.name} starts from {stage.start!r}, which is not an earlier training")
+            if undeclared := sorted(stage.inputs.keys() - data):
                 raise ValueError(f"stage {stage.name} reads {', '.join(undeclared)}; declare it under inputs")
-            before.append(stage.name)
-        unknown = [name for name in self.join if name not in before[:-1]]
+            if stage.kind == CLIPS:
+                data.add(stage.name)
+            else:
+                trained.append(stage.name)
+        if self.stages[-1].kind == CLIPS:
+            raise ValueError(f"the last stage, {self.stages[-1].name}, must train the checkpoint")
+        unknown = [name for name in self.join if name not in trained[:-1]]
         if unknown:
             raise ValueError(f"join names {', '.join(unknown)}; it takes only stages before the last one")
         return self
@@ -166,10 +196,30 @@ class Chain(Settings):
     def scales(self) -> list[str]:
         return sorted({scale for stage in self.stages for scale in stage.scales})
 
+    def without_added_stages(self) -> Chain:
+        """Return the chain as the earlier release ran it: later stages read what the added ones would have read."""
+        added = {stage.name: stage for stage in self.stages if stage.added}
+        stages = []
+        for stage in self.stages:
+            if not stage.added:
+                start = None if stage.start in added else stage.start
+                inputs = {
+                    next(iter(added[name].inputs)) if name in added and name not in self.inputs else name: key
+                    for name, key in stage.inputs.items()
+                }
+                stages.append(stage.model_copy(update={"start": start, "inputs": inputs}))
+        return self.model_copy(update={"stages": tuple(stages)})
+
 
 def read_chain(name: str) -> Chain:
     """Read a chain by its name, or from a YAML file; raises a `ConfigError` or ValueError where there is none."""
     return validate(Chain, read_recipe(name, kind="chain"), "the chain cannot be run")
+
+
+def command_line(chain: Chain, scale: str | None, arguments: Sequence[str]) -> str:
+    """Return the shell command that runs a chain at a scale, with inputs and overrides."""
+    options = ["--scale", scale] if scale else []
+    return shlex.join(["python", "-m", "midway_hub.training", "reproduce", chain.recipe, *options, *arguments])
 
 
 def reproduce(
@@ -182,10 +232,15 @@ def reproduce(
 ) -> Path | None:
     """Run a chain: what is finished is kept, what was interrupted resumes.
 
+    Every stage is checked before the first step: its data, the packages that it needs, and, if its folder exists, that
+    this was made with the same settings and data.
+
     Args:
+        chain: The stages.
         out: Folder; every stage has one in it, and `export` is the checkpoint.
         scale: Which of the chain's reductions to run; default: the full chain.
-        overrides: `section.key=value` for every stage, such as `engine.devices=2`. `NAME=PATH` names an input.
+        overrides: `section.key=value` for every stage that trains, such as `engine.devices=2`. `NAME=PATH` names an
+            input.
         progress: Called with a stage and `kept`, `started`, `finished` or `interrupted`, in the first process.
 
     Returns:
@@ -193,51 +248,63 @@ def reproduce(
 
     Raises:
         ValueError: The chain has no such scale.
-        FileNotFoundError: An input does not exist.
+        FileNotFoundError: An input does not exist, or lacks what a stage reads.
         ConfigError: A stage cannot be run, or asks for another number of processes than a distributed stage before it.
+        ConfigurationChangedError: `out` was made with other settings or data; it is left as it is.
     """
     if scale is not None and scale not in chain.scales():
         raise ValueError(
             f"unknown scale {scale!r}; omit --scale, or choose from: {', '.join(chain.scales()) or 'none'}"
         )
-    paths, overrides = _split_inputs(chain, overrides)
-    stages = [stage for stage in chain.stages if not (out / stage.name / "export").is_dir()]
-    _check_inputs(chain, stages, paths)
-    remaining = {stage.name: _config_of(stage, out, scale, paths, overrides) for stage in stages}
-    _check_processes(remaining)
-    last = chain.stages[-1]
-    first = is_first_process(_config_of(last, out, scale, paths, overrides).engine)
-    tell = progress if first else lambda stage, state: None
+    existing = [stage for stage in chain.stages if (out / stage.name).is_dir()]
+    if existing and not any(stage.added for stage in existing):
+        chain = chain.without_added_stages()
 
+    # Check everything
+    paths, settings = _split_inputs(chain, overrides)
+    folders = _stage_folders(chain, out, scale, paths, settings)
+    remaining = [stage for stage in chain.stages if not folders[stage.name].finished]
+    _check_inputs(chain, remaining, paths)
+    _check_processes({stage.name: folders[stage.name] for stage in remaining})
+    _check_stages(chain, folders)
+    _check_export(chain, out, remaining)
+
+    # Run the stages that are not finished
+    last = folders[chain.stages[-1].name]
+    assert isinstance(last, TrainingStage)
+    is_first = is_first_process(last.training.engine)
+    report = progress if is_first else lambda stage, state: None
     for stage in chain.stages:
-        if stage.name not in remaining:
-            tell(stage, "kept")
+        if stage not in remaining:
+            report(stage, "kept")
             continue
-        tell(stage, "started")
-        run = kind(stage.kind)(remaining[stage.name], out / stage.name)
-        run.run()
-        tell(stage, run.outcome.state)
-        if run.outcome.state != "finished":
+        report(stage, "started")
+        state = folders[stage.name].run()
+        report(stage, state)
+        if state != "finished":
             return None
 
-    if not first:
+    if not is_first:
         return None
     if (out / FINAL).exists():
         return out / FINAL
 
+    # Export the last stage's network, with the heads of other stages
     def with_joined_heads(network: MidwayNetwork) -> MidwayNetwork:
         for name in chain.join:
-            network = join_heads(network, out / name / "export", chain.join_settings)
+            network = join_heads(network, folders[name].output, chain.join_settings)
         return network
 
-    return kind(last.kind).export(
-        out / last.name,
+    write_json(out / EXPORT_RECORD, _export_settings(chain))
+    return last.training.export(
+        last.folder,
         out / FINAL,
         dtype=chain.dtype,
         licence=chain.license,
         name=Path(chain.recipe).stem,
-        command=f"python -m midway_hub.training reproduce {chain.recipe}" + (f" --scale {scale}" if scale else ""),
+        command=command_line(chain, scale, overrides),
         finish=with_joined_heads,
+        chain=_facts(chain, folders, paths),
     )
 
 
@@ -254,34 +321,97 @@ def _split_inputs(chain: Chain, arguments: Sequence[str]) -> tuple[dict[str, Pat
     return paths, overrides
 
 
+def _stage_folders(
+    chain: Chain, out: Path, scale: str | None, inputs: Mapping[str, Path], overrides: Sequence[str]
+) -> dict[str, StageFolder]:
+    """Configure every stage, by name."""
+    paths = dict(inputs)
+    folders: dict[str, StageFolder] = {}
+    for stage in chain.stages:
+        settings = [*stage.overrides, *stage.scales.get(scale or "", ())]
+        settings += [f"{key}={paths[name].absolute()}" for name, key in stage.inputs.items() if name in paths]
+        if stage.kind == CLIPS:
+            values = overridden(read_recipe(stage.recipe, kind=CLIPS), settings, MixedClipsConfig)
+            folders[stage.name] = ClipsStage(validate(MixedClipsConfig, values), out / stage.name)
+            paths[stage.name] = folders[stage.name].output
+            continue
+
+        settings += overrides
+        if stage.start is not None:
+            settings.append(f"start.weights={folders[stage.start].output}")
+        run_class = kind(stage.kind)
+        run = run_class(run_class.load(stage.recipe, settings), out / stage.name)
+        folders[stage.name] = TrainingStage(run, follows=stage.start is not None)
+    return folders
+
+
 def _check_inputs(chain: Chain, stages: Sequence[Stage], paths: Mapping[str, Path]) -> None:
-    """Name all missing data at once, before the first stage starts."""
+    """Name all missing data at once."""
     needed = {name for stage in stages for name in stage.inputs}
-    missing = [
-        f"  {name}={path}: {chain.inputs[name].description}"
-        for name, path in paths.items()
-        if name in needed and not path.exists()
-    ]
-    if missing:
-        lines = "\n".join(missing)
-        raise FileNotFoundError(f"These folders do not exist. Add NAME=PATH to the command for each:\n{lines}")
+    missing = [name for name, path in paths.items() if name in needed and not path.exists()]
+    if not missing:
+        return
+    lines = [f"  {name}={paths[name]}: {chain.inputs[name].description}" for name in missing]
+    if any(chain.inputs[name].prepared for name in missing):
+        lines.append(f"For the data of the bundled weights: python -m midway_hub.training prepare-data {chain.recipe}")
+    raise FileNotFoundError("\n".join(["These folders do not exist. Add NAME=PATH to the command for each:", *lines]))
 
 
-def _config_of(
-    stage: Stage, out: Path, scale: str | None, paths: Mapping[str, Path], overrides: Sequence[str]
-) -> Configuration:
-    inputs = [f"{key}={paths[name].absolute()}" for name, key in stage.inputs.items() if name in paths]
-    chosen = [*stage.overrides, *stage.scales.get(scale or "", ()), *inputs, *overrides]
-    if stage.start is not None:
-        chosen.append(f"start.weights={out / stage.start / 'export'}")
-    return kind(stage.kind).load(stage.recipe, chosen)
-
-
-def _check_processes(configs: Mapping[str, Configuration]) -> None:
+def _check_processes(folders: Mapping[str, StageFolder]) -> None:
     """Refuse a change in the number of processes once there are several: all of them go through every later stage."""
-    counts = [(name, processes_wanted(config.engine)) for name, config in configs.items()]
+    counts = [
+        (name, processes_wanted(each.training.engine))
+        for name, each in folders.items()
+        if isinstance(each, TrainingStage)
+    ]
     for (earlier, before), (later, after) in pairwise(counts):
         if before > 1 and after != before:
             raise ConfigError(
                 f"stage {earlier} uses {before} processes and stage {later} uses {after}; set engine.devices for all"
             )
+
+
+def _check_stages(chain: Chain, folders: Mapping[str, StageFolder]) -> None:
+    """Check every stage, and refuse one that was made from the output of a stage that has to run again."""
+    for stage in chain.stages:
+        folder = folders[stage.name]
+        data = [name for name in stage.inputs if name not in chain.inputs]
+        pending = [name for name in (stage.start, *data) if name is not None and not folders[name].finished]
+        if pending and folder.started:
+            raise ConfigurationChangedError(
+                f"{folder.folder} was made from the output of stage {pending[0]}, which is no longer in "
+                f"{folders[pending[0]].folder}; restore that, or delete {folder.folder} too"
+            )
+        folder.check(with_data=not set(data) & set(pending))
+
+
+def _check_export(chain: Chain, out: Path, remaining: Sequence[Stage]) -> None:
+    """Refuse a checkpoint that other stages or other settings made."""
+    if not (out / FINAL).exists():
+        return
+    remedy = f"Delete {out / FINAL} to export again, or choose another --out"
+    if remaining:
+        raise ConfigurationChangedError(f"{out / FINAL} is older than stage {remaining[0].name}. {remedy}")
+    if (out / EXPORT_RECORD).is_file():  # earlier releases wrote none
+        changes = differences(read_json(out / EXPORT_RECORD, remedy), _export_settings(chain))
+        refuse_changes(changes, what="export", where=out, remedy=remedy)
+
+
+def _export_settings(chain: Chain) -> dict[str, Any]:
+    settings = chain.model_dump(mode="json", include={"join", "join_settings", "dtype", "license"})
+    return {"last_stage": chain.stages[-1].name, **settings}
+
+
+def _facts(chain: Chain, folders: Mapping[str, StageFolder], paths: Mapping[str, Path]) -> ChainFacts:
+    """Collect what the card says about a finished chain."""
+    stages = []
+    for stage in chain.stages:
+        folder = folders[stage.name]
+        if isinstance(folder, ClipsStage):
+            stages.append(StageFacts(stage.name, stage.recipe, folder.config.description, "", None))
+        elif isinstance(folder, TrainingStage):
+            config = folder.training.config
+            start = f"stage {stage.start}" if stage.start else config.start.weights or "random weights"
+            stages.append(StageFacts(stage.name, stage.recipe, config.description, start, read_run(folder.folder)))
+    inputs = [(name, str(path), chain.inputs[name].description) for name, path in paths.items()]
+    return ChainFacts(chain.recipe, chain.description, stages, inputs)

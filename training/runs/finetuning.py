@@ -65,6 +65,15 @@ class Finetuning(TrainingRun[AnyConfig]):
         self.probes = [Evaluating(config.evaluation, self._open)] if config.evaluation.every_steps else []
         self.keep = config.evaluation.best_by()
 
+    def inspect_data(self) -> dict[str, Any]:
+        config, evaluation = self.config, self.config.evaluation
+        examples = config.data.examples()
+        make_task_plan(config, items=len(examples), world_size=processes_wanted(config.engine))
+        for name in evaluation.names() if evaluation.every_steps else ():
+            if name != "world":  # read one sample, since some datasets open nothing before that
+                config.data.held_out(name, evaluation.root, evaluation.limit)[0]
+        return dict(examples.fingerprint())
+
     def on_open(self) -> None:
         super().on_open()
         model = cast(base.Task, self.trainable).network.model

@@ -65,6 +65,14 @@ class Pretraining(TrainingRun[RunConfig]):
         self.alike = config.compat.same_seed_on_every_rank
         self.probes = [Probing(config)] if config.probes.every_steps else []
 
+    def inspect_data(self) -> dict[str, Any]:
+        config = self.config
+        source = open_source(config)
+        plan = make_plan(config, items=len(source), world_size=processes_wanted(config.engine))
+        if not plan.replayed_visits:
+            return source.fingerprint()
+        return {**source.fingerprint(), "replay": open_source(_replay_config(config)).fingerprint()}
+
     def on_open(self) -> None:
         super().on_open()
         if self.begun is not None:
@@ -219,9 +227,14 @@ def build_parts(
     new = batches(source, config.data, visits - replayed, config.seed)
     if not replayed:
         return Parts(plan, method, new, begun)
-    old, seed = config.replay.data(config.data), replay_seed(config.seed)
-    again = open_source(config.model_copy(update={"data": old, "seed": seed}), directory=directory, part=REPLAY)
-    return Parts(plan, method, ReplayedBatches(new, batches(again, old, replayed, seed, REPLAY)), begun)
+    replay = _replay_config(config)
+    again = open_source(replay, directory=directory, part=REPLAY)
+    return Parts(plan, method, ReplayedBatches(new, batches(again, replay.data, replayed, replay.seed, REPLAY)), begun)
+
+
+def _replay_config(config: RunConfig) -> RunConfig:
+    """Return the configuration with the replayed data and their seed in place of the run's own."""
+    return config.model_copy(update={"data": config.replay.data(config.data), "seed": replay_seed(config.seed)})
 
 
 class Probing:

@@ -45,7 +45,7 @@ KINDS = {
     "segment_motion": "segmenting_motion.SegmentingMotion",
 }
 """The kinds of runs, and the class of each in this package, which is imported when it is used."""
-_OTHER_RECIPES = {"init": "chain.InitConfig", "chain": "chain.Chain"}
+_OTHER_RECIPES = {"init": "chain.InitConfig", "chain": "chain.Chain", "clips": "chain.MixedClipsConfig"}
 
 VIDEO_INDEX = "video_index"
 """Folder of a run's directory that keeps the videos' lists of frames; it may be deleted at any time."""
@@ -94,6 +94,14 @@ class TrainingRun(Run, Generic[C]):
     @abstractmethod
     def open(self) -> None:
         """Open the data and make what is trained: sets `plan`, `trainable`, `batches` and `probes`."""
+
+    @abstractmethod
+    def inspect_data(self) -> dict[str, Any]:
+        """Check that the data can be opened and suit the run, without starting it or writing anything.
+
+        Returns:
+            The fingerprint of the training data, as in the run's `data.json`, except for how samples are drawn.
+        """
 
     @abstractmethod
     def save_samples(self, folder: Path) -> None:

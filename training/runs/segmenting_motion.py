@@ -129,6 +129,14 @@ class SegmentingMotion(TrainingRun[MotionConfig]):
         self.probes = [Evaluating(config.evaluation, self._open)] if config.evaluation.every_steps else []
         self.keep = config.evaluation.best_by()
 
+    def inspect_data(self) -> dict[str, Any]:
+        config = self.config
+        source = open_clips(config)
+        make_motion_plan(config, items=len(source), world_size=processes_wanted(config.engine))
+        for name in config.evaluation.names() if config.evaluation.every_steps else ():
+            self._open(name)
+        return source.fingerprint()
+
     def on_open(self) -> None:
         super().on_open()
         model = cast(MotionTask, self.trainable).network.model

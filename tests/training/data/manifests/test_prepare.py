@@ -1,0 +1,149 @@
+"""The manifests, and preparing their data from a server on loopback or a local copy of COCO."""
+
+import functools
+import shlex
+import shutil
+import threading
+from collections import Counter
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import numpy as np
+import pytest
+from huggingface_hub import constants
+from PIL import Image
+from training_runs import command
+from video_clips import numbers_of, write_clip
+
+from midway_hub import open_video
+from midway_hub.hub.cards import card_of
+from midway_hub.media.download import UnreachableError
+from midway_hub.training.data import manifests
+from midway_hub.training.data.manifests import list_manifests, prepare, read_manifest, urls_of
+from midway_hub.training.data.manifests.prepare import prepare_manifest
+from midway_hub.training.runs.chain import _split_inputs, _stage_folders, read_chain
+
+LABELS = np.repeat([[0, 90, 91, 156]], 4, axis=0).astype(np.uint8)
+MANIFESTS = {
+    "coco_stuff": "name\tsource\tlicence\n1\tcoco\tCC-BY-2.0\n2\tcoco\tCC-BY-NC-2.0\n",
+    "coco_things": "name\tsource\tlicence\n2\tcoco\tCC-BY-NC-2.0\n",
+    "photographs": "name\tsource\tlicence\n1\topen_images\tCC-BY-2.0\n2\topen_images\tCC-BY-2.0\n",
+    "clips": "name\tsource\tlicence\tpath\tstart\tseconds\twidth\theight\n"
+    "walk\tgithub\tCC0-1.0\tclip.mp4\t0.5\t0.2\t128\t96\nsmall\tgithub\tMIT\tclip.mp4\t0\t0.2\t64\t48\n",
+}
+
+
+class Handler(SimpleHTTPRequestHandler):
+    def log_message(self, *arguments):
+        self.server.requests.append(self.path)
+
+
+@pytest.fixture
+def server(tmp_path, monkeypatch):
+    """A server in place of every source, with small manifests of what it serves from its `folder`."""
+    folder = tmp_path / "served"
+    for name, split in (("1", "train2017"), ("2", "val2017")):
+        (folder / split).mkdir(parents=True)
+        (folder / "annotations" / split).mkdir(parents=True)
+        Image.new("RGB", (4, 4), "red").save(folder / split / f"{name}.jpg")
+        Image.fromarray(LABELS).save(folder / "annotations" / split / f"{name}.png")
+    shutil.make_archive(folder / "maps", "zip", folder / "annotations")
+    write_clip(folder / "clip.mp4", 30)
+    for name, text in MANIFESTS.items():
+        (folder / f"{name}.tsv").write_text(text)
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), functools.partial(Handler, directory=folder)) as server:
+        server.folder, server.requests = folder, []
+        url = f"http://127.0.0.1:{server.server_port}"
+        images = (f"{url}/train2017/{{name}}.jpg", f"{url}/val2017/{{name}}.jpg")
+        monkeypatch.setattr(
+            manifests, "SOURCES", {"coco": images, "open_images": images, "github": (f"{url}/{{path}}",)}
+        )
+        monkeypatch.setattr(manifests, "FOLDER", folder)
+        monkeypatch.setattr(prepare, "LABEL_MAPS_URL", f"{url}/maps.zip")
+        monkeypatch.setattr(constants, "HF_ASSETS_CACHE", tmp_path / "cache")
+        monkeypatch.chdir(tmp_path)
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+def test_prepared_data_suit_the_printed_command(server):
+    code, out, err = command("prepare-data", "midway_dinov2")
+    assert code == 0, err
+    assert "1 CC-BY-2.0, 1 CC-BY-NC-2.0" in out
+
+    chain = read_chain("midway_dinov2")
+    inputs, _ = _split_inputs(chain, shlex.split(out.partition("reproduce")[2]))
+    assert set(inputs) == set(chain.inputs)
+    folders = _stage_folders(chain, Path("out"), "cpu", inputs, ())
+    fingerprint = folders["segmentation"].training.inspect_data()
+    assert (fingerprint["pictures"], fingerprint["partial"]["pictures"]) == (2, 1)
+    assert len(folders["coarse"].training.inspect_data()["photographs"]) == 2
+
+
+def test_labels_of_things_have_no_stuff(server):
+    assert prepare_manifest("coco_stuff", Path("data")) == prepare_manifest("coco_things", Path("data")) == {}
+    assert np.array_equal(Image.open("data/coco_stuff/labels/2.png"), LABELS)
+    assert np.asarray(Image.open("data/coco_things/labels/2.png"))[0].tolist() == [0, 90, 255, 255]
+    assert server.requests.count("/maps.zip") == 1
+
+
+def test_clips_are_cut_and_scaled(server):
+    assert prepare_manifest("clips", Path("data")) == {}
+    with open_video("data/clips/walk.mp4") as video:
+        assert numbers_of(video.get_frames(range(len(video)))) == list(range(15, 21))
+    with open_video("data/clips/small.mp4") as video:
+        assert video.get_frames([0]).shape == (1, 48, 64, 3)
+
+
+@pytest.mark.parametrize("removed", ["maps.zip", "annotations"])
+def test_local_coco_needs_no_download(server, removed):
+    (server.folder / removed).rename("removed")
+    assert prepare_manifest("coco_stuff", Path("data"), coco=server.folder) == {}
+    assert Path("data/coco_stuff/images/2.jpg").read_bytes() == (server.folder / "val2017/2.jpg").read_bytes()
+    assert server.requests == []
+
+
+def test_wrong_coco_folder_is_refused(server):
+    with pytest.raises(FileNotFoundError, match="nowhere"):
+        prepare_manifest("coco_stuff", Path("data"), coco=Path("nowhere"))
+
+
+@pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.write_bytes(b"\xff\xd8\xff\xe0 cut off")])
+def test_only_failed_files_are_retried(server, damage):
+    image = server.folder / "train2017/1.jpg"
+    content = image.read_bytes()
+    damage(image)
+    code, _, err = command("prepare-data", "midway_pico_flow")
+    assert code == 1
+    assert "photographs/1" in err
+    assert [path.name for path in Path("data/photographs").iterdir()] == ["2.jpg"]
+
+    image.write_bytes(content)
+    server.requests.clear()
+    assert command("prepare-data", "midway_pico_flow")[0] == 0
+    assert server.requests == ["/train2017/1.jpg"]
+
+
+def test_unreachable_source_stops_at_once(server):
+    server.shutdown()
+    server.server_close()
+    with pytest.raises(UnreachableError, match=str(server.server_port)):
+        prepare_manifest("photographs", Path("data"))
+
+
+def test_manifests_match_the_cards():
+    rows = {name: read_manifest(name) for name in list_manifests()}
+    counts = {name: len({row["name"] for row in each}) for name, each in rows.items()}
+    assert counts == {"clips": 33, "coco_stuff": 154, "coco_things": 300, "photographs": 700}
+    assert all(urls_of(row) for each in rows.values() for row in each)
+
+    licences = Counter(row["licence"] for row in rows["coco_stuff"] + rows["coco_things"])
+    order = ("BY", "BY-SA", "BY-ND", "BY-NC", "BY-NC-SA", "BY-NC-ND")
+    assert " | ".join(str(licences[f"CC-{name}-2.0"]) for name in order) in card_of("midway_dinov2")
+
+
+def test_unknown_manifest_is_refused():
+    with pytest.raises(ValueError, match="imagenet"):
+        read_manifest("imagenet")

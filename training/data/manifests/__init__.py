@@ -1,0 +1,54 @@
+"""Lists of the public images and clips that the bundled weights were trained on: identifiers, sources and licences."""
+
+import csv
+from pathlib import Path
+
+FOLDER = Path(__file__).parent
+
+SOURCES = {
+    "coco": (
+        "http://images.cocodataset.org/train2017/{name}.jpg",
+        "http://images.cocodataset.org/val2017/{name}.jpg",
+    ),
+    "open_images": (
+        "https://open-images-dataset.s3.amazonaws.com/train/{name}.jpg",
+        "https://open-images-dataset.s3.amazonaws.com/validation/{name}.jpg",
+    ),
+    "nips_2017": (  # a public copy of the development set of the NIPS 2017 adversarial competition
+        "https://github.com/dongyp13/Translation-Invariant-Attacks/raw/6555251ccae73d155e5cd58d6f92ff1fdfae5072"
+        "/dataset/images/{name}.png",
+    ),
+    "github": ("https://github.com/{path}",),
+}
+"""URL templates by the `source` column, to be filled in from a row. The file is at one of them."""
+
+Row = dict[str, str]
+
+
+def list_manifests() -> list[str]:
+    """Return the names of all manifests, sorted."""
+    return sorted(path.stem for path in FOLDER.glob("*.tsv"))
+
+
+def read_manifest(name: str) -> list[Row]:
+    """Read a manifest.
+
+    Args:
+        name: One of `list_manifests()`.
+
+    Returns:
+        One row per file, with its `name`, `source` and `licence`. A clip also has its `path` at the source, the
+        `start` and length of the excerpt in `seconds`, and its `width` and `height` in pixels.
+
+    Raises:
+        ValueError: There is no such manifest.
+    """
+    if name not in list_manifests():
+        raise ValueError(f"unknown manifest {name!r}; choose from: {', '.join(list_manifests())}")
+    with (FOLDER / f"{name}.tsv").open(encoding="utf-8", newline="") as file:
+        return list(csv.DictReader(file, delimiter="\t"))
+
+
+def urls_of(row: Row) -> list[str]:
+    """Return the URLs to try for a row of a manifest, in order."""
+    return [template.format(**row) for template in SOURCES[row["source"]]]

@@ -1,0 +1,202 @@
+"""Turn a manifest into a folder of training data, from a local copy of COCO or from the files' sources."""
+
+import io
+import logging
+import zipfile
+from collections.abc import Callable, Iterator
+from functools import cached_property
+from pathlib import Path
+from typing import TypeVar
+
+import numpy as np
+from PIL import Image
+
+from midway_hub.media.download import FetchError, UnreachableError, cached_download, fetch
+from midway_hub.media.files import whole_file
+from midway_hub.media.picture_files import read_picture
+from midway_hub.media.video import open_video
+from midway_hub.media.video.writer import write_video
+from midway_hub.training.data.manifests import Row, read_manifest, urls_of
+
+logger = logging.getLogger("midway_hub")
+
+T = TypeVar("T")
+
+LABEL_MAPS_URL = "http://calvin.inf.ed.ac.uk/wp-content/uploads/data/cocostuffdataset/stuffthingmaps_trainval2017.zip"
+LABEL_MAPS_MAX_BYTES = 2**30
+LABEL_MAPS_TIMEOUT = 7200.0  # seconds
+SPLITS = ("train2017", "val2017")
+FIRST_STUFF = 91  # smaller values of a COCO-Stuff label map are things
+UNLABELLED = 255
+
+
+def prepare_manifest(
+    name: str,
+    out: Path,
+    *,
+    coco: Path | None = None,
+    progress: Callable[[int, int], None] = lambda done, total: None,
+) -> dict[str, str]:
+    """Write the files of a manifest into `out / name`. Files that are there already are kept.
+
+    Args:
+        name: One of `list_manifests()`.
+        out: Folder for the data of all manifests.
+        coco: A local copy of COCO 2017. What it lacks is downloaded.
+        progress: Called with the number of rows done, and their total.
+
+    Returns:
+        The reason for each file that could not be prepared, by its name.
+
+    Raises:
+        ValueError: There is no such manifest.
+        FileNotFoundError: `coco` contains no part of COCO 2017.
+        FetchError: A source does not answer, or the label maps cannot be downloaded.
+    """
+    rows = read_manifest(name)
+    dataset = CocoFiles(coco, downloads=out)
+    folder = out / name
+
+    failures = {}
+    for done, row in enumerate(rows, start=1):
+        try:
+            if row["source"] == "coco":
+                _write_labelled_image(row, folder, dataset, things_only=name == "coco_things")
+            elif "seconds" in row:
+                _write_clip(row, folder)
+            else:
+                _write_photograph(row, folder)
+        except ValueError as error:  # this file is missing or damaged at its source; the others may be fine
+            failures[row["name"]] = str(error)
+        progress(done, len(rows))
+    return failures
+
+
+class CocoFiles:
+    """Images of COCO 2017 and their COCO-Stuff label maps, read from a local copy where it has them.
+
+    Args:
+        root: A folder with `SPLIT/` or `images/SPLIT/`, and the label maps in `annotations/SPLIT/` or as their zip
+            file; None: download everything.
+        downloads: Folder in which the zip file is kept if it has to be downloaded.
+
+    Raises:
+        FileNotFoundError: `root` contains none of these.
+    """
+
+    IMAGE_FOLDERS = ("images", ".")
+    LABEL_FOLDERS = ("annotations", "stuffthingmaps")
+
+    def __init__(self, root: Path | None, *, downloads: Path) -> None:
+        self._root = root
+        self._downloads = downloads
+        if root is not None and not any(self._local((*self.IMAGE_FOLDERS, *self.LABEL_FOLDERS), "")):
+            raise FileNotFoundError(
+                f"{root} is not a copy of COCO 2017: expected train2017/ or images/train2017/ in it. Correct the "
+                "path, or omit it to download the images"
+            )
+
+    def image(self, row: Row) -> bytes:
+        """Return the JPEG file of a row; raises a ValueError if no source has it."""
+        for path in self._local(self.IMAGE_FOLDERS, f"{row['name']}.jpg"):
+            return path.read_bytes()
+        return _download(row, fetch)
+
+    def label_map(self, row: Row) -> bytes:
+        """Return the PNG file of a row's labels; raises a ValueError if no source has it."""
+        file_name = f"{row['name']}.png"
+        for path in self._local(self.LABEL_FOLDERS, file_name):
+            return path.read_bytes()
+        for split in SPLITS:
+            member = zipfile.Path(self._archive, f"{split}/{file_name}")
+            if member.exists():
+                return member.read_bytes()
+        raise ValueError(f"{self._archive.filename} does not contain {file_name}")
+
+    def _local(self, folders: tuple[str, ...], file_name: str) -> Iterator[Path]:
+        if self._root is not None:
+            paths = (self._root / folder / split / file_name for folder in folders for split in SPLITS)
+            yield from filter(Path.exists, paths)
+
+    @cached_property
+    def _archive(self) -> zipfile.ZipFile:
+        file_name = LABEL_MAPS_URL.rpartition("/")[2]
+        path = self._downloads / file_name
+        if self._root is not None and (self._root / file_name).is_file():
+            path = self._root / file_name
+        if not path.is_file():
+            logger.info("downloading COCO-Stuff's label maps (about 660 MB) to %s", path)
+            content = fetch(
+                LABEL_MAPS_URL, max_bytes=LABEL_MAPS_MAX_BYTES, timeout=LABEL_MAPS_TIMEOUT, accept=("application/",)
+            )
+            _write_file(path, content)
+        try:
+            return zipfile.ZipFile(path)
+        except zipfile.BadZipFile as error:
+            raise OSError(f"{path} is damaged: {error}; delete it to download it again") from error
+
+
+def _write_labelled_image(row: Row, folder: Path, dataset: CocoFiles, *, things_only: bool) -> None:
+    image_path = folder / "images" / f"{row['name']}.jpg"
+    labels_path = folder / "labels" / f"{row['name']}.png"
+    if image_path.is_file() and labels_path.is_file():
+        return
+
+    image = dataset.image(row)
+    read_picture(image, row["name"])  # refuses a damaged file
+    label_map = dataset.label_map(row)
+    if things_only:
+        label_map = _without_stuff(label_map)
+    _write_file(labels_path, label_map)
+    _write_file(image_path, image)
+
+
+def _without_stuff(label_map: bytes) -> bytes:
+    labels = np.array(Image.open(io.BytesIO(label_map)))
+    labels[labels >= FIRST_STUFF] = UNLABELLED
+    file = io.BytesIO()
+    Image.fromarray(labels).save(file, "PNG")
+    return file.getvalue()
+
+
+def _write_photograph(row: Row, folder: Path) -> None:
+    path = folder / (row["name"] + Path(urls_of(row)[0]).suffix)
+    if not path.is_file():
+        image = _download(row, fetch)
+        read_picture(image, row["name"])  # refuses a damaged file
+        _write_file(path, image)
+
+
+def _write_clip(row: Row, folder: Path) -> None:
+    path = folder / f"{row['name']}.mp4"
+    if path.is_file():
+        return
+
+    size = (int(row["width"]), int(row["height"]))
+    with open_video(_download(row, cached_download)) as video:
+        first = round(float(row["start"]) * video.fps)
+        indices = range(first, min(first + round(float(row["seconds"]) * video.fps), len(video)))
+        if not indices:
+            raise ValueError(f"{row['path']} ends before second {row['start']}")
+        frames = (Image.fromarray(frame).resize(size, Image.Resampling.LANCZOS) for frame in video.get_frames(indices))
+        folder.mkdir(parents=True, exist_ok=True)
+        write_video(path, map(np.asarray, frames), fps=video.fps)
+
+
+def _download(row: Row, get: Callable[[str], T]) -> T:
+    """Return the file of a row from the first of its URLs that has it; raises a ValueError if none does."""
+    errors = []
+    for url in urls_of(row):
+        try:
+            return get(url)
+        except UnreachableError:
+            raise  # every further file would wait for the same timeout
+        except FetchError as error:
+            errors.append(str(error))
+    raise ValueError("; ".join(errors))
+
+
+def _write_file(path: Path, content: bytes) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with whole_file(path) as partial:
+        partial.write_bytes(content)
