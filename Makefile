@@ -5,9 +5,9 @@ PYTEST_ARGS ?= -n 2 --dist loadfile
 # Marks of tests that `make test` does without; pyproject.toml says what they mean.
 LEAVE_OUT ?= slow or whole
 # Each leans on another dependency: timm, transformers, onnx, typer, submitit, datasets, huggingface_hub, fabric.
-LOWEST_TESTS ?= tests/models/test_frozen_encoder.py tests/models/test_transformers.py tests/models/test_exporting.py \
-  tests/cli/test_command_line.py tests/training/runs/test_training_submit.py \
-  tests/training/data/test_training_hugging_face.py tests/hub/test_hub.py tests/training/engine/test_training_engine.py
+LOWEST_TESTS ?= tests/models/encoders/test_frozen.py tests/test_transformers.py tests/models/test_network_tracing.py \
+  tests/cli/test_command_line.py tests/training/runs/test_submit.py \
+  tests/training/data/shards/test_source_hugging_face.py tests/hub/test_repository.py tests/training/engine/test_step.py
 VENV := .venv
 LOWEST := .venv-lowest
 BIN := $(VENV)/bin
