@@ -2,26 +2,20 @@
 
 import functools
 import gc
-import io
-import os
-import pickle
 import re
 import signal
+from collections import Counter
 from pathlib import Path
 
 import pytest
 import torch
 import typer.testing
+from locations import SHARED
+from tiny_networks import make_deep_net, make_tiny_net
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # So shells start what runs in the background, and the processes that tests interrupt would inherit it.
     signal.signal(signal.SIGINT, signal.default_int_handler)
-
-TESTS = Path(__file__).resolve().parent
-ROOT = TESTS.parent
-MODULES = os.pathsep.join([str(TESTS), str(TESTS / "support")])
-"""Where other processes find what tests share, for their PYTHONPATH."""
-SHARED = ROOT.parent / "shared"
 
 
 def pytest_configure() -> None:
@@ -34,6 +28,20 @@ def pytest_collection_finish() -> None:
     gc.freeze()
     gc.set_threshold(20_000)
     gc.enable()
+
+
+def pytest_runtest_setup(item) -> None:
+    if item.get_closest_marker("gpu") and not torch.cuda.is_available():
+        pytest.skip("needs a CUDA device")
+
+
+def pytest_terminal_summary(terminalreporter) -> None:
+    """Count the skipped tests by reason; `-rs` lists them by line."""
+    reasons = Counter(
+        report.longrepr[2].removeprefix("Skipped: ") for report in terminalreporter.stats.get("skipped", ())
+    )
+    for reason, count in reasons.most_common():
+        terminalreporter.write_line(f"{count:4} skipped: {reason}")
 
 
 @pytest.fixture(scope="session")
@@ -56,23 +64,6 @@ def _seeded() -> None:
     (torch.manual_seed if torch.cuda.is_available() else torch.default_generator.manual_seed)(0)
 
 
-TINY = {
-    "embed_dim": 48,
-    "depth": 4,
-    "levels": (2, 1, 0),
-    "num_heads": 4,
-    "motion_dim": 24,
-    "midway_depth": 1,
-    "midway_heads": 3,
-    "backward_heads": 4,
-    "predictor_depth": 2,
-    "predictor_heads": 4,
-    "image_size": 64,
-}
-DEEP = {"depth": 12, "levels": (8, 5, 2)}
-"""The paper's blocks, for tests of layers and levels. Making, saving and loading take longer with them."""
-
-
 @pytest.fixture
 def tiny_net():
     """A random network small enough for any test, with a student and a teacher that differ."""
@@ -82,35 +73,3 @@ def tiny_net():
 @pytest.fixture
 def deep_net():
     return make_deep_net()
-
-
-def make_deep_net(**changes):
-    return make_tiny_net(**DEEP | changes)
-
-
-def make_tiny_net(**changes):
-    """Build a tiny network whose every weight is random, zero-initialised ones and EMA copies included."""
-    net, generator = pickle.loads(_pickled_tiny_net(pickle.dumps(changes)))
-    torch.set_rng_state(generator)
-    return net
-
-
-@functools.lru_cache(maxsize=32)
-def _pickled_tiny_net(changes: bytes) -> bytes:
-    from midway_hub import MidwayConfig, MidwayNetwork
-
-    torch.manual_seed(0)
-    net = MidwayNetwork(MidwayConfig(**TINY | pickle.loads(changes)))
-    with torch.no_grad():
-        for parameter in net.parameters():
-            parameter.add_(0.05 * torch.randn_like(parameter))
-    file = io.BytesIO()
-    _TensorsAsArrays(file).dump((net.eval(), torch.get_rng_state()))
-    return file.getvalue()
-
-
-class _TensorsAsArrays(pickle.Pickler):
-    """Torch's own pickles of many small tensors load as slowly as the network is built."""
-
-    def reducer_override(self, value):
-        return (torch.tensor, (value.numpy(),)) if type(value) is torch.Tensor else NotImplemented

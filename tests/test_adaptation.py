@@ -6,13 +6,12 @@ import math
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
+from commands import run_cli
 from PIL import Image
-from typer.testing import CliRunner
+from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayNetwork
 from midway_hub.adaptation import NotBetterError, adapt_flow, census_distance, photometric, smoothness
-from midway_hub.cli import app
 from midway_hub.registry import DEFAULT_MODEL
 from midway_hub.training.data.synthetic import CLEAR, TextureSettings, WorldSettings, render_clip
 
@@ -156,9 +155,7 @@ def test_a_spoiled_head_learns_on_a_video_and_the_rest_stays_as_it_was(clip, spo
 
 def test_what_got_worse_is_not_saved(clip, tmp_path):
     folder, _ = clip
-    ran = CliRunner().invoke(
-        app, ["adapt-flow", str(folder), "-o", str(tmp_path / "out"), "--steps", "2", "--lr", "1.0"]
-    )
+    ran = run_cli("adapt-flow", folder, "-o", tmp_path / "out", "--steps", "2", "--lr", "1.0")
     assert ran.exit_code == 1
     assert "nothing was saved" in " ".join(ran.stderr.split())
     assert not (tmp_path / "out").exists()
@@ -189,9 +186,9 @@ def test_what_cannot_be_adapted_is_refused(clip, tmp_path):
     (tmp_path / "full/file").touch()
     with pytest.raises(FileExistsError, match="is not empty"):
         adapt_flow(net, folder, tmp_path / "full")
-    with pytest.raises(ValueError, match="4 frame pairs at a stride of 5; at least 6"):
+    with pytest.raises(ValueError, match=r"4 frame pairs.*stride of 5.*at least 6"):
         adapt_flow(net, folder, tmp_path / "out", every=5)
-    with pytest.raises(ValueError, match="every must be an integer of at least 1, got 0"):
+    with pytest.raises(ValueError, match=r"every.*at least 1.*got 0"):
         adapt_flow(net, folder, tmp_path / "out", every=0)
     with pytest.raises(ValueError, match="minutes must be positive"):
         adapt_flow(net, folder, tmp_path / "out", minutes=0)

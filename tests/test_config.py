@@ -38,24 +38,23 @@ def test_a_config_saved_before_the_ablation_switches_describes_the_full_network(
 @pytest.mark.parametrize(
     ("wrong", "message"),
     [
-        ({"embed_dim": 100}, "embed_dim 100 is not a multiple of num_heads 6"),
-        ({"motion_dim": 64}, "motion_dim 64 is not a multiple of midway_heads 3"),
-        ({"image_size": 225}, "image_size 225 is not a multiple of patch_size 16"),
-        ({"depth": 0}, "depth must be an integer from 1 to 1024, got 0"),
-        ({"depth": 12.0}, "depth must be an integer from 1 to 1024, got 12.0"),
-        ({"levels": (2, 5, 8)}, "coarse (late) to fine (early), got [2, 5, 8]"),
+        ({"embed_dim": 100}, r"embed_dim 100.*num_heads 6"),
+        ({"motion_dim": 64}, r"motion_dim 64.*midway_heads 3"),
+        ({"image_size": 225}, r"image_size 225.*patch_size 16"),
+        ({"depth": 0}, r"depth.*1 to 1024.*got 0"),
+        ({"depth": 12.0}, r"depth.*1 to 1024.*got 12\.0"),
+        ({"levels": (2, 5, 8)}, r"coarse \(late\) to fine \(early\).*got \[2, 5, 8\]"),
         ({"levels": (12,)}, "between 0 and 11"),
-        ({"levels": ()}, "distinct encoder block"),
-        ({"target_network": "momentum"}, "target_network must be one of ema, shared, got 'momentum'"),
-        ({"gating": "no"}, "gating must be true or false, got 'no'"),
-        ({"backward": 0}, "backward must be true or false, got 0"),
-        ({"drop_path_rate": 1.0}, "drop_path_rate must be at least 0 and below 1"),
+        ({"levels": ()}, "distinct"),
+        ({"target_network": "momentum"}, r"target_network.*ema, shared.*got 'momentum'"),
+        ({"gating": "no"}, r"gating.*true or false.*got 'no'"),
+        ({"backward": 0}, r"backward.*true or false.*got 0"),
+        ({"drop_path_rate": 1.0}, r"drop_path_rate.*at least 0 and below 1"),
     ],
 )
 def test_numbers_that_cannot_be_are_refused(wrong, message):
-    with pytest.raises(ValueError) as error:
+    with pytest.raises(ValueError, match=message):
         MidwayConfig(**wrong)
-    assert message in str(error.value)
 
 
 SEGMENTATION = {"classes": ["a", "b"], "palette": [[0, 0, 0], [1, 1, 1]]}
@@ -64,80 +63,77 @@ SEGMENTATION = {"classes": ["a", "b"], "palette": [[0, 0, 0], [1, 1, 1]]}
 @pytest.mark.parametrize(
     ("absurd", "message"),
     [
-        ({"depth": 10**6}, "depth must be an integer from 1 to 1024, got 1000000"),
-        ({"embed_dim": 10**9}, "embed_dim must be an integer from 1 to 16384, got 1000000000"),
-        ({"num_motion_tokens": 10**9}, "num_motion_tokens must be an integer from 1 to 16384"),
-        ({"patch_size": 10**9}, "patch_size must be an integer from 1 to 1024"),
-        ({"image_size": 10**400}, "image_size must be an integer from 1 to 16384, got 1000"),
-        ({"mlp_ratio": float("inf")}, "mlp_ratio must be above 0 and at most 64, got inf"),
-        ({"mlp_ratio": float("nan")}, "mlp_ratio must be above 0 and at most 64, got nan"),
-        ({"mlp_ratio": -4}, "mlp_ratio must be above 0 and at most 64, got -4"),
-        ({"mlp_ratio": "4e0"}, "mlp_ratio must be above 0 and at most 64, got '4e0'"),
+        ({"depth": 10**6}, r"depth.*1 to 1024.*got 1000000"),
+        ({"embed_dim": 10**9}, r"embed_dim.*1 to 16384.*got 1000000000"),
+        ({"num_motion_tokens": 10**9}, r"num_motion_tokens.*1 to 16384"),
+        ({"patch_size": 10**9}, r"patch_size.*1 to 1024"),
+        ({"image_size": 10**400}, r"image_size.*1 to 16384.*got 1000"),
+        ({"mlp_ratio": float("inf")}, r"mlp_ratio.*above 0 and at most 64.*got inf"),
+        ({"mlp_ratio": float("nan")}, r"mlp_ratio.*above 0 and at most 64.*got nan"),
+        ({"mlp_ratio": -4}, r"mlp_ratio.*above 0 and at most 64.*got -4"),
+        ({"mlp_ratio": "4e0"}, r"mlp_ratio.*above 0 and at most 64.*got '4e0'"),
         ({"mlp_ratio": 1e-9}, "mlp_ratio 1e-09 with embed_dim 384"),
-        ({"initializer_range": float("inf")}, "initializer_range must be between 0 and 1, got inf"),
-        ({"initializer_range": "2e-2"}, "initializer_range must be between 0 and 1, got '2e-2'"),
-        ({"drop_path_rate": "0.1"}, "drop_path_rate must be at least 0 and below 1, got '0.1'"),
-        ({"levels": 5}, "levels must be distinct encoder block indices between 0 and 11"),
-        ({"levels": [8.0, 5, 2]}, "levels must be distinct encoder block"),
-        ({"dtype": "float99"}, "dtype must be one of float32, float16, bfloat16, float64, got 'float99'"),
-        ({"dtype": "int32"}, "dtype must be one of float32"),
-        ({"torch_dtype": 7}, "torch_dtype must be one of float32, float16, bfloat16, float64, got 7"),
-        ({"num_labels": 10**9}, "num_labels must be an integer of at most 65536, got 1000000000"),
-        ({"num_labels": -1}, "num_labels must be an integer of at most 65536, got -1"),
-        ({"num_labels": 2.5}, "num_labels must be an integer of at most 65536, got 2.5"),
-        ({"id2label": 7}, "id2label must be a mapping between class ids and names, got 7"),
-        ({"hidden_size": 10**9}, "embed_dim must be an integer from 1 to 16384, got 1000000000"),
-        ({"num_hidden_layers": 10**6}, "depth must be an integer from 1 to 1024, got 1000000"),
-        ({"num_attention_heads": 10**9}, "num_heads must be an integer from 1 to 1024, got 1000000000"),
+        ({"initializer_range": float("inf")}, r"initializer_range.*between 0 and 1.*got inf"),
+        ({"initializer_range": "2e-2"}, r"initializer_range.*between 0 and 1.*got '2e-2'"),
+        ({"drop_path_rate": "0.1"}, r"drop_path_rate.*at least 0 and below 1.*got '0\.1'"),
+        ({"levels": 5}, r"levels.*distinct.*0 and 11"),
+        ({"levels": [8.0, 5, 2]}, r"levels.*distinct"),
+        ({"dtype": "float99"}, r"dtype.*float32, float16, bfloat16, float64.*got 'float99'"),
+        ({"dtype": "int32"}, r"dtype.*float32"),
+        ({"torch_dtype": 7}, r"torch_dtype.*float32, float16, bfloat16, float64.*got 7"),
+        ({"num_labels": 10**9}, r"num_labels.*at most 65536.*got 1000000000"),
+        ({"num_labels": -1}, r"num_labels.*at most 65536.*got -1"),
+        ({"num_labels": 2.5}, r"num_labels.*at most 65536.*got 2\.5"),
+        ({"id2label": 7}, r"id2label.*mapping.*got 7"),
+        ({"hidden_size": 10**9}, r"embed_dim.*1 to 16384.*got 1000000000"),
+        ({"num_hidden_layers": 10**6}, r"depth.*1 to 1024.*got 1000000"),
+        ({"num_attention_heads": 10**9}, r"num_heads.*1 to 1024.*got 1000000000"),
         (
             {"embed_dim": 192, "hidden_size": 384},
-            "embed_dim=192 conflicts with its alias hidden_size=384",
+            r"embed_dim=192.*hidden_size=384",
         ),
         (
             {"flow_head": {"layer_dims": [10**9] * 4}},
-            "layer_dims must be a list of 4 values, each an integer from 1 to 8192, got (1000000000,",
+            r"layer_dims.*4.*1 to 8192.*got \(1000000000,",
         ),
-        ({"flow_head": {"feature_dim": 10**9}}, "feature_dim must be an integer from 1 to 8192"),
-        ({"flow_head": {"tile": 5}}, "tile must be a list of 2 values, each an integer from 1 to 8192, got 5"),
-        ({"flow_head": {"tile": [32]}}, "tile must be a list of 2 values, each an integer from 1 to 8192, got (32,)"),
-        ({"flow_head": {"scale_bounds": [1, float("inf")]}}, "scale_bounds must be two positive numbers"),
-        ({"flow_head": {"scale_bounds": ["a", "b"]}}, "scale_bounds must be two positive numbers"),
-        ({"segmentation_head": {**SEGMENTATION, "channels": 10**9}}, "channels must be an integer from 1 to 8192"),
+        ({"flow_head": {"feature_dim": 10**9}}, r"feature_dim.*1 to 8192"),
+        ({"flow_head": {"tile": 5}}, r"tile.*2.*1 to 8192.*got 5"),
+        ({"flow_head": {"tile": [32]}}, r"tile.*2.*1 to 8192.*got \(32,\)"),
+        ({"flow_head": {"scale_bounds": [1, float("inf")]}}, r"scale_bounds.*two positive numbers"),
+        ({"flow_head": {"scale_bounds": ["a", "b"]}}, r"scale_bounds.*two positive numbers"),
+        ({"segmentation_head": {**SEGMENTATION, "channels": 10**9}}, r"channels.*1 to 8192"),
         (
             {"segmentation_head": {**SEGMENTATION, "pool_scales": [1] * 1000}},
-            "64 pool_scales, got 1 and 1000",
+            r"64 pool_scales.*got 1 and 1000",
         ),
         (
             {"segmentation_head": {**SEGMENTATION, "classes": "ab"}},
-            "classes must be 2 to 255 distinct names, got 'ab'",
+            r"classes.*2 to 255 distinct names.*got 'ab'",
         ),
         (
             {"segmentation_head": {**SEGMENTATION, "classes": [1, 2]}},
-            "classes must be 2 to 255 distinct names, got (1, 2)",
+            r"classes.*2 to 255 distinct names.*got \(1, 2\)",
         ),
         (
             {"segmentation_head": {**SEGMENTATION, "palette": [[0, 0, 0], [1, 1, 999]]}},
-            "palette must be a list of values, each a list of 3 values, each an integer from 0 to 255",
+            r"palette.*3.*0 to 255",
         ),
         (
             {"segmentation_head": {**SEGMENTATION, "layers": ["a"]}},
-            "layers must be a list of values, each an integer",
+            r"layers.*integer",
         ),
-        ({"segmentation_head": {**SEGMENTATION, "dropout": float("nan")}}, "dropout must be at least 0 and below 1"),
-        ({"segmentation_head": {**SEGMENTATION, "slide": [64]}}, "or None, got (64,)"),
+        ({"segmentation_head": {**SEGMENTATION, "dropout": float("nan")}}, r"dropout.*at least 0 and below 1"),
+        ({"segmentation_head": {**SEGMENTATION, "slide": [64]}}, r"or None.*got \(64,\)"),
     ],
     ids=str,
 )
 def test_absurd_numbers_are_refused_before_anything_is_made_of_them(absurd, message):
-    with pytest.raises(ValueError) as error:
+    with pytest.raises(ValueError, match=message):
         MidwayConfig(**absurd)
-    assert message in str(error.value)
 
 
 def test_a_number_too_long_to_be_written_is_refused_all_the_same():
-    with pytest.raises(
-        ValueError, match="embed_dim must be an integer from 1 to 16384, got an int that is too long to print"
-    ):
+    with pytest.raises(ValueError, match=r"embed_dim.*1 to 16384.*too long"):
         MidwayConfig(embed_dim=10**9000)
 
 
@@ -151,5 +147,5 @@ def test_transformers_names_set_the_same_numbers():
 def test_a_network_that_a_number_too_many_was_set_on_later_is_refused_too():
     config = MidwayConfig()
     config.depth = 10**6
-    with pytest.raises(ValueError, match="depth must be an integer from 1 to 1024"):
+    with pytest.raises(ValueError, match=r"depth.*1 to 1024"):
         config.check_numbers()

@@ -6,7 +6,7 @@ import textwrap
 from pathlib import Path
 
 import pytest
-from conftest import ROOT
+from locations import ROOT
 
 from midway_hub.registry import get_entry, list_models
 

@@ -5,10 +5,9 @@ import json
 import numpy as np
 import pytest
 import torch
+from commands import run_cli
 from PIL import Image
-from typer.testing import CliRunner
 
-from midway_hub.cli.commands import app
 from midway_hub.models.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
 from midway_hub.motion_masks import (
     Moves,
@@ -95,7 +94,7 @@ def test_the_packages_own_segmenter_marks_frames_of_any_encoder_size():
 
 
 def command(*arguments):
-    ran = CliRunner().invoke(app, [str(argument) for argument in arguments])
+    ran = run_cli(*arguments)
     if ran.exception is not None and not isinstance(ran.exception, SystemExit):
         raise ran.exception
     return ran

@@ -6,7 +6,18 @@ from importlib import import_module
 
 import pytest
 
-from midway_hub._moved import HOMES
+from midway_hub._moved import HOMES, _Loader
+
+pytestmark = pytest.mark.filterwarnings("ignore:midway_hub:DeprecationWarning")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _forget_old_modules():
+    """An old name warns only when it is first imported, so a later test that used one would pass."""
+    yield
+    for name, module in list(sys.modules.items()):
+        if name.startswith("midway_hub.") and isinstance(module.__spec__.loader, _Loader):
+            del sys.modules[name]
 
 
 @pytest.mark.parametrize("name", sorted(HOMES))
@@ -40,13 +51,11 @@ def test_an_old_module_gives_what_it_gave_and_refuses_what_it_never_had():
         ("data.views", "ColourRecipe GROUPS"),
     ],
 )
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_names_of_the_first_release_are_there(module, names):
     found = import_module(f"midway_hub.training.{module}")
     assert [name for name in names.split() if not hasattr(found, name)] == []
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_importing_an_old_module_replaces_nothing():
     from midway_hub.training.evaluation import flow
 

@@ -5,8 +5,8 @@ import subprocess
 import sys
 
 import pytest
-from conftest import ROOT
 from doc_pages import python_blocks
+from locations import ROOT
 
 from midway_hub import list_models, registry
 from midway_hub.registry import get_entry, register_checkpoint

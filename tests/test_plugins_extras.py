@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 import typer
-from conftest import ROOT
-from typer.testing import CliRunner
+from commands import invoke
+from locations import ROOT
 
 from midway_hub import _console as console
 from midway_hub.plugins import EXTRAS, SOURCE, explained, how_to_install
@@ -100,7 +100,7 @@ def test_a_command_that_lacks_a_package_names_the_extra(monkeypatch, package):
     app = typer.Typer()
     app.callback()(lambda: None)
     console.command(app)(use)
-    result = CliRunner().invoke(app, ["use"])
+    result = invoke(app, "use")
     assert result.exit_code == 1
     assert how_to_install(package) in result.stderr
 

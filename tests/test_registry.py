@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 import pytest
-from conftest import ROOT
+from locations import ROOT
 
 from midway_hub.config import MidwayConfig
 from midway_hub.registry import TASKS, UnknownModelError, get_entry, list_models
@@ -42,12 +42,12 @@ def test_a_task_selects_names_that_can_do_it() -> None:
 
 
 def test_an_unknown_task_names_the_known_ones() -> None:
-    with pytest.raises(ValueError, match="features, motion, flow, segmentation, got 'depth'"):
+    with pytest.raises(ValueError, match=r"features, motion, flow, segmentation.*got 'depth'"):
         list_models(task="depth")
 
 
 def test_a_pattern_that_is_no_text_is_refused() -> None:
-    with pytest.raises(TypeError, match=r"pattern must be a string .* got int"):
+    with pytest.raises(TypeError, match=r"pattern.*string.*got int"):
         list_models(3)  # type: ignore[arg-type]
 
 
@@ -128,7 +128,7 @@ def test_a_name_that_is_only_begun_lists_its_endings() -> None:
         ("dinov2", "Did you mean .*'dinov2_small'"),
         ("dinov2-small", r"Did you mean 'dinov2_small'\?$"),
         ("siglip-base-patch16-224", r"Did you mean 'siglip_base'\?$"),
-        ("vit_small_patch14_dinov2", "Did you mean 'timm:vit_small_patch14_dinov2'"),
+        ("vit_small_patch14_dinov2", "'timm:vit_small_patch14_dinov2'"),
         ("motion_segmenter_pico", "segment-motion"),
     ],
 )

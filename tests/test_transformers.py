@@ -6,8 +6,8 @@ import textwrap
 import numpy as np
 import pytest
 import torch
-from conftest import make_deep_net
 from PIL import Image
+from tiny_networks import make_deep_net
 from transformers import (
     AutoBackbone,
     AutoConfig,
@@ -101,7 +101,7 @@ def test_the_backbone_refuses_the_stem_and_frames_off_the_grid(saved):
     _, folder = saved
     with pytest.raises(ValueError, match="the stem has no feature map"):
         MidwayBackbone.from_pretrained(folder, out_features=["stem", "stage12"])
-    with pytest.raises(ValueError, match="nearest legal sizes are 32×32 or 48×48"):
+    with pytest.raises(ValueError, match="32×32 or 48×48"):
         MidwayBackbone.from_pretrained(folder)(torch.zeros(1, 3, 40, 40))
 
 

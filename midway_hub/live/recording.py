@@ -13,7 +13,7 @@ import numpy as np
 from PIL import Image, ImageChops
 
 from midway_hub.analysis.tracks import TrackedFrame, Tracks, checked_tracks_file
-from midway_hub.apply.flow_files import common_length, step_above
+from midway_hub.apply.flow_colours import common_length, step_above
 from midway_hub.apply.tracks import DEFAULT_LOOK, TrackLook
 from midway_hub.apply.writing import Progress, check_places, no_progress
 from midway_hub.live.watching import Live, View, Watched

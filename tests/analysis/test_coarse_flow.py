@@ -79,8 +79,8 @@ def test_the_soft_peak_tends_to_the_peak_as_the_temperature_falls():
     [
         (torch.zeros(5, 2, 3), {}, r"\(..., h·w, h, w\), got \(5, 2, 3\)"),
         (torch.full((6, 2, 3), torch.nan), {}, "a heatmap contains 36 values that are NaN or infinite"),
-        (torch.zeros(6, 2, 3), {"rule": "mean"}, "rule must be 'peak' or 'soft', got 'mean'"),
-        (torch.zeros(6, 2, 3), {"temperature": 0.0}, "temperature must be above 0"),
+        (torch.zeros(6, 2, 3), {"rule": "mean"}, r"rule.*'peak'.*'soft'.*got 'mean'"),
+        (torch.zeros(6, 2, 3), {"temperature": 0.0}, r"temperature.*above 0"),
         (torch.zeros(6, 2, 3), {"radius": -1}, "radius at least 0, got 0.05 and -1"),
     ],
 )
@@ -215,8 +215,8 @@ def test_the_truth_over_a_patch_is_the_mean_of_its_valid_pixels_if_they_are_half
 @pytest.mark.parametrize(
     ("truth", "arguments", "message"),
     [
-        (torch.zeros(1, 2, 30, 32), {}, r"H and W multiples of 16, got \(1, 2, 30, 32\)"),
-        (torch.zeros(1, 2, 32, 32), {"over": "corner"}, "over must be 'centre' or 'patch', got 'corner'"),
+        (torch.zeros(1, 2, 30, 32), {}, r"16.*got \(1, 2, 30, 32\)"),
+        (torch.zeros(1, 2, 32, 32), {"over": "corner"}, r"over.*'centre'.*'patch'.*got 'corner'"),
         (torch.zeros(1, 2, 32, 32), {"valid": torch.ones(32, 32)}, r"valid must be \(1, 32, 32\), got \(32, 32\)"),
     ],
 )

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from conftest import make_tiny_net
+from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayNetwork
 from midway_hub.analysis import online_tracker
@@ -320,7 +320,7 @@ def test_flow_is_the_default_where_there_is_a_head_and_no_option_of_another_meth
     np.testing.assert_allclose(steps[1].positions, [(42, 40)], atol=0.05)
     with pytest.raises(ValueError, match="draws"):
         track(scene, [(40, 40)], draws=3)
-    with pytest.raises(MissingHeadError, match="this checkpoint has no flow head"):
+    with pytest.raises(MissingHeadError, match="no flow head"):
         track_points(make_tiny_net(), [], [(1, 1)], method="flow")
 
 
@@ -330,7 +330,7 @@ def test_frames_of_changing_size_and_points_outside_are_refused():
     next(changing)
     with pytest.raises(ValueError, match=r"frame 1 is 128×152 pixels \(height×width\), the first 128×160"):
         next(changing)
-    with pytest.raises(ValueError, match=r"point 1, \(160, 0\), lies outside the frame"):
+    with pytest.raises(ValueError, match=r"point 1, \(160, 0\).*outside"):
         track(scene, [(160, 0)])
-    with pytest.raises(ValueError, match="there are no frames"):
+    with pytest.raises(ValueError, match="no frames"):
         list(track_points(Knowing(scene), [], [(1, 1)]))

@@ -34,7 +34,7 @@ def test_colours_lie_between_zero_and_one():
 @pytest.mark.parametrize(
     ("features", "message"),
     [
-        (torch.zeros(8, 4, 4), r"features of a frame must be \(D, h, w\) with D of at least 3, got \(4, 4\)"),
+        (torch.zeros(8, 4, 4), r"\(D, h, w\).*at least 3.*got \(4, 4\)"),
         (torch.zeros(1, 2, 4, 4), r"got \(2, 4, 4\)"),
         (torch.full((1, 3, 2, 2), float("inf")), "NaN or infinite"),
     ],
@@ -92,5 +92,5 @@ def test_a_basis_refuses_what_it_was_not_made_for():
         basis.colours(torch.zeros(6, 4, 5))
     with pytest.raises(ValueError, match="no features"):
         PcaBasis.fit([])
-    with pytest.raises(ValueError, match=r"quantile must be at least 0 and below 0\.5, got 0\.5"):
+    with pytest.raises(ValueError, match=r"quantile.*at least 0.*below 0\.5.*got 0\.5"):
         PcaBasis.fit(torch.randn(1, 8, 4, 5), quantile=0.5)

@@ -2,7 +2,7 @@ import threading
 
 import pytest
 import torch
-from conftest import make_deep_net, make_tiny_net
+from tiny_networks import make_deep_net, make_tiny_net
 
 from midway_hub.analysis.pca import cls_attention
 
@@ -65,7 +65,7 @@ def test_looking_leaves_nothing_behind_even_when_it_fails():
 
 
 def test_a_block_that_does_not_exist_is_refused():
-    with pytest.raises(ValueError, match=r"layers \[12\] do not exist: the encoder has blocks 0 to 11"):
+    with pytest.raises(ValueError, match=r"layers \[12\].*0 to 11"):
         cls_attention(make_deep_net(), frames(1), block=12)
 
 

@@ -2,7 +2,7 @@ import math
 
 import pytest
 import torch
-from conftest import make_tiny_net
+from tiny_networks import make_tiny_net
 
 from midway_hub.analysis.pca import motion_path, nearest_moments
 from midway_hub.apply.streaming import FramePairs

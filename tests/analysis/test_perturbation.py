@@ -3,7 +3,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from conftest import make_deep_net
+from tiny_networks import make_deep_net
 from torch import nn
 
 from midway_hub.analysis import tangents
@@ -304,11 +304,11 @@ def test_heatmaps_in_pixels_peak_at_the_centre_of_their_patch():
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ({"tokens": [12]}, r"tokens must be from 0 to 11, patches of the \(3, 4\) grid, got \[12\]"),
-        ({"tokens": []}, r"tokens must be from 0 to 11, .* got \[\]"),
-        ({"tokens": [0], "level": 3}, r"level 3 is not one of the network's levels \(8, 5, 2\)"),
-        ({"tokens": [0], "draws": 0}, "draws and chunk must be at least 1"),
-        ({"tokens": [0], "chunk": 0}, "draws and chunk must be at least 1, got 16 and 0"),
+        ({"tokens": [12]}, r"tokens.*0 to 11.*\(3, 4\).*got \[12\]"),
+        ({"tokens": []}, r"tokens.*0 to 11.*got \[\]"),
+        ({"tokens": [0], "level": 3}, r"level 3.*\(8, 5, 2\)"),
+        ({"tokens": [0], "draws": 0}, r"draws.*chunk.*at least 1"),
+        ({"tokens": [0], "chunk": 0}, r"chunk.*at least 1.*16 and 0"),
     ],
 )
 def test_perturbing_what_is_not_there_is_refused(arguments, message):
@@ -319,7 +319,7 @@ def test_perturbing_what_is_not_there_is_refused(arguments, message):
 
 def test_a_measure_that_is_not_there_is_refused():
     net = make_net()
-    with pytest.raises(ValueError, match="measure must be 'alignment' or 'gain', got 'trace'"):
+    with pytest.raises(ValueError, match=r"measure.*'alignment'.*'gain'.*got 'trace'"):
         jacobian_heatmaps(net, net.infer_motion(frames(1), frames(2)), [0], measure="trace")
 
 

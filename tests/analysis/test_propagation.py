@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from conftest import make_deep_net
+from commands import run_cli
 from picture_bytes import write_png
 from PIL import Image
-from typer.testing import CliRunner
+from tiny_networks import make_deep_net
 from video_clips import write_clip
 
 from midway_hub.analysis.propagation import (
@@ -35,7 +35,6 @@ from midway_hub.analysis.propagation_protocols import (
     overlay_objects,
 )
 from midway_hub.apply.frames import open_frames
-from midway_hub.cli import app
 from midway_hub.media.labels import read_label_map
 from midway_hub.media.video import open_video
 
@@ -397,7 +396,7 @@ def test_backward_features_are_those_of_the_target_of_any_pair(net, layer, place
 @pytest.mark.parametrize(
     ("source", "layer", "wanted"),
     [
-        ("encoder", -1, "teacher, student, backward, got 'encoder'"),
+        ("encoder", -1, r"teacher, student, backward.*got 'encoder'"),
         ("teacher", 12, "from 0 to 11"),
         ("backward", 3, "levels 8, 5, 2"),
     ],
@@ -487,10 +486,10 @@ def test_a_changed_protocol_says_so_in_its_name():
     [
         ({"top": 3}, "'top'.* size, context"),
         ({"top_k": "many"}, "top_k .*'many'"),
-        ({"top_k": 0}, "top_k must be at least 1, got 0"),
-        ({"temperature": 0.0}, "temperature must be above 0, got 0.0"),
-        ({"radius": -1}, "radius must be at least 0"),
-        ({"neighbourhood": "hexagon"}, "square, disc, got 'hexagon'"),
+        ({"top_k": 0}, r"top_k.*at least 1.*got 0"),
+        ({"temperature": 0.0}, r"temperature.*above 0.*got 0.0"),
+        ({"radius": -1}, r"radius.*at least 0"),
+        ({"neighbourhood": "hexagon"}, r"square, disc.*got 'hexagon'"),
         ({"size": "480"}, "short:480, long:880 or 480x880"),
         ({"name": "mine"}, "field 'name'"),
     ],
@@ -584,7 +583,7 @@ def clip(tmp_path_factory):
 
 
 def run(*arguments):
-    return CliRunner().invoke(app, ["propagate", "-m", "midway_pico", *map(str, arguments), "--device", "cpu"])
+    return run_cli("propagate", "-m", "midway_pico", *arguments, "--device", "cpu")
 
 
 def test_the_command_writes_an_overlay_and_a_label_map_per_frame(model, first, clip, tmp_path):

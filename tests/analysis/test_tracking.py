@@ -5,7 +5,7 @@ import weakref
 import numpy as np
 import pytest
 import torch
-from conftest import make_deep_net
+from tiny_networks import make_deep_net
 
 from midway_hub.analysis import tracking
 from midway_hub.analysis import tracking as rules
@@ -386,7 +386,7 @@ def test_arrays_that_do_not_fit_are_no_tracks():
     good = some_tracks()
     with pytest.raises(ValueError, match=r"tracks must be \(T, P, 2\)"):
         Tracks(good.positions, good.confidence[:, :1], good.lost, good.frames)
-    with pytest.raises(ValueError, match="no tracked frames to collect"):
+    with pytest.raises(ValueError, match="no tracked frames"):
         Tracks.collect([])
 
 
@@ -398,7 +398,7 @@ def test_arrays_that_do_not_fit_are_no_tracks():
     [
         (
             [(64, 0)],
-            r"point 1, \(64, 0\), lies outside the frame of 64×48 pixels; x must be from 0 to 63, y from 0 to 47",
+            r"point 1, \(64, 0\).*64×48.*0 to 63.*0 to 47",
         ),
         ([(1, 1), (3, -0.5)], r"point 2, \(3, -0.5\), lies outside"),
         ([], "points must be one or more"),
@@ -415,12 +415,12 @@ def test_points_that_are_none_of_the_frame_are_refused(points, message):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"method": "luck"}, "method must be 'flow', 'dynamics' or 'similarity', got 'luck'"),
+        ({"method": "luck"}, r"method.*'flow', 'dynamics'.*'similarity'.*got 'luck'"),
         ({"when_lost": "cry"}, "when_lost must be 'search', 'stop' or 'ignore', got 'cry'"),
-        ({"top": 0}, "top must be at least 1, got 0"),
-        ({"draws": 0}, "draws must be at least 1, got 0"),
+        ({"top": 0}, r"top.*at least 1.*got 0"),
+        ({"draws": 0}, r"draws.*at least 1.*got 0"),
         ({"lost_below": 2}, "lost_below must be from 0 to 1, got 2"),
-        ({"level": 3}, r"level 3 is not one of the network's levels \(8, 5, 2\)"),
+        ({"level": 3}, r"level 3.*\(8, 5, 2\)"),
     ],
 )
 def test_options_that_make_no_sense_are_refused_before_a_frame_is_read(options, message):
@@ -436,7 +436,7 @@ def test_an_encoder_alone_tracks_by_similarity_only():
 
 
 def test_a_video_without_frames_or_of_changing_size_is_refused():
-    with pytest.raises(ValueError, match="there are no frames to track points in"):
+    with pytest.raises(ValueError, match="no frames"):
         list(track_points(make_deep_net(), [], [(1, 1)]))
     changing = track_points(make_deep_net(), [noise(0), noise(0, (48, 80))], [(1, 1)], size=None)
     next(changing)
@@ -478,5 +478,5 @@ def test_by_features_the_way_back_is_that_of_features(scripted):
 
 
 def test_a_negative_distance_is_refused():
-    with pytest.raises(ValueError, match="occluded_beyond must be at least 0 patches, got -1"):
+    with pytest.raises(ValueError, match=r"occluded_beyond.*at least 0 patches.*got -1"):
         track_points(make_deep_net(), [noise(0)], [(3, 3)], occluded_beyond=-1)

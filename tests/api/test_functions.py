@@ -8,9 +8,9 @@ import pickle
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
 from PIL import Image
 from safetensors.numpy import load_file
+from tiny_networks import make_tiny_net
 
 import midway_hub as mh
 from midway_hub import _progress

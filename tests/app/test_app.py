@@ -13,9 +13,9 @@ import av
 import numpy as np
 import pytest
 import torch
-from conftest import make_deep_net, make_tiny_net
+from commands import run_cli
 from PIL import Image
-from typer.testing import CliRunner
+from tiny_networks import make_deep_net, make_tiny_net
 
 from midway_hub import api
 from midway_hub._device_lock import device_lock
@@ -25,7 +25,6 @@ from midway_hub.app.clips import Clip, FramePair, Limits, Uploads, VideoClip
 from midway_hub.app.figures import Pair, choose_moment, film_numbers
 from midway_hub.app.session import UPLOAD, Model, Models, Session, Sessions, StoppedError, Works, stoppable
 from midway_hub.apply.writing import no_progress
-from midway_hub.cli import app as command
 from midway_hub.media.labels import read_label_map
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.network import MidwayNetwork
@@ -719,7 +718,7 @@ def test_two_users_responses_at_once_are_what_each_would_see_alone(pico, uploads
 
 def test_without_gradio_the_command_names_the_extra(monkeypatch):
     monkeypatch.setattr(server.importlib.util, "find_spec", lambda name: None)
-    result = CliRunner().invoke(command, ["app", "--no-open"])
+    result = run_cli("app", "--no-open")
     assert result.exit_code == 1
     assert "pip install '.[app]'" in result.stderr
 
@@ -737,7 +736,7 @@ def test_a_port_that_is_taken_is_refused_at_once():
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         port = taken.getsockname()[1]
-        result = CliRunner().invoke(command, ["app", "--no-open", "--port", str(port)])
+        result = run_cli("app", "--no-open", "--port", port)
     assert result.exit_code == 1
     assert f"cannot listen on 127.0.0.1:{port}" in result.stderr
     assert "--port" in result.stderr
@@ -745,7 +744,7 @@ def test_a_port_that_is_taken_is_refused_at_once():
 
 @pytest.mark.parametrize("wrong", ["--max-mb", "--max-seconds"])
 def test_limits_of_nothing_are_refused(wrong):
-    result = CliRunner().invoke(command, ["app", wrong, "0"])
+    result = run_cli("app", wrong, "0")
     assert result.exit_code == 1
     assert f"{wrong} must be above 0" in result.stderr
 
@@ -763,7 +762,7 @@ def test_limits_of_nothing_are_refused(wrong):
 def test_only_users_of_this_machine_may_name_any_model(monkeypatch, arguments, alone):
     seen = types.SimpleNamespace()
     monkeypatch.setattr(server, "serve", lambda options, **rest: vars(seen).update(options=options, **rest))
-    result = CliRunner().invoke(command, ["app", *arguments])
+    result = run_cli("app", *arguments)
     assert result.exit_code == 0, result.output
     assert seen.options.any_model is alone
     assert seen.share is ("--share" in arguments)

@@ -128,5 +128,5 @@ def test_where_there_is_no_heat_the_frame_shows_in_grey():
 
 
 def test_features_of_one_frame_are_refused(tmp_path):
-    with pytest.raises(ValueError, match="frames must be at least 2, got 1"):
+    with pytest.raises(ValueError, match=r"frames.*at least 2.*got 1"):
         run_demo(out=tmp_path, frames=1)

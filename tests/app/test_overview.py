@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from conftest import make_tiny_net
 from PIL import Image
+from tiny_networks import make_tiny_net
 
 from midway_hub.app import overview
 from midway_hub.app.clips import Clip

@@ -5,10 +5,10 @@ import csv
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
+from extraction import SMALL, make_video
 from PIL import Image
 from safetensors.numpy import load_file
-from test_features import SMALL, make_video
+from tiny_networks import make_tiny_net
 
 from midway_hub import load_features
 from midway_hub.apply import extract_features, extract_motion

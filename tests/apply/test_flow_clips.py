@@ -6,16 +6,15 @@ from itertools import pairwise
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
+from commands import run_cli
 from PIL import Image
-from typer.testing import CliRunner
+from tiny_networks import make_tiny_net
 from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
 from midway_hub import MidwayNetwork, api
 from midway_hub.apply import clip_flow, flow_between, write_pair_flow, write_video_flow
 from midway_hub.apply.flow import flow_size, max_displacement
 from midway_hub.apply.flow_colours import ColourScale, FlowLook, moving_length, step_above
-from midway_hub.cli import app
 from midway_hub.media.video import open_video
 from midway_hub.media.video.pyav_reader import PyAVReader
 from midway_hub.processing import MidwayImageProcessor
@@ -182,7 +181,7 @@ def test_a_video_whose_motion_grows_says_from_where_on_its_colours_stand_for_wha
 @pytest.mark.parametrize("name", ["--max-flow", "--scale"])
 def test_the_scale_may_be_fixed(tmp_path, net, clip, monkeypatch, name):
     monkeypatch.setattr("midway_hub.cli.options.load_network", lambda model, **options: net)
-    ran = CliRunner().invoke(app, ["flow", str(clip), "-o", str(tmp_path / "out.mp4"), name, "7", "--json"])
+    ran = run_cli("flow", clip, "-o", tmp_path / "out.mp4", name, "7", "--json")
     facts = json.loads(ran.stdout)
     assert facts["colours_full_at"] == 7
     assert "colours_grew" not in facts
@@ -256,7 +255,7 @@ def test_the_command_and_the_function_give_one_flow_of_a_pair(tmp_path, pico, mo
         frame.save(tmp_path / f"{number}.png")
     monkeypatch.setattr("midway_hub.cli.options.load_network", lambda model, **options: pico)
     pair = [str(tmp_path / f"{number}.png") for number in (0, 1)]
-    assert CliRunner().invoke(app, ["flow", *pair, "-o", str(tmp_path / "out.npy"), "--json"]).exit_code == 0
+    assert run_cli("flow", *pair, "-o", tmp_path / "out.npy", "--json").exit_code == 0
     np.testing.assert_allclose(api.flow(*frames, model=pico).flow, np.load(tmp_path / "out.npy"), atol=1e-3)
 
 
@@ -323,15 +322,15 @@ def test_the_note_is_a_field_of_json_and_a_line_of_stderr(tmp_path, lost, pico, 
     for number, frame in enumerate(shifted(60)):
         frame.save(tmp_path / f"{number}.png")
     command = ["flow", str(tmp_path / "0.png"), str(tmp_path / "1.png"), "-o", str(tmp_path / "out.flo")]
-    facts = json.loads(CliRunner().invoke(app, [*command, "--json"]).stdout)
+    facts = json.loads(run_cli(*command, "--json").stdout)
     assert facts["reach"] == 20.0
     assert facts["note"].startswith("motion was probably too large in this pair")
-    ran = CliRunner().invoke(app, command)
+    ran = run_cli(*command)
     assert "note: motion was probably too large" in ran.stderr
     assert "too large" not in ran.stdout
     monkeypatch.setattr("midway_hub.cli.options.load_network", lambda model, **options: pico)
     near = [*command[:-1], str(tmp_path / "near.flo"), "--json"]
-    assert "note" not in json.loads(CliRunner().invoke(app, near).stdout)
+    assert "note" not in json.loads(run_cli(*near).stdout)
 
 
 @pytest.mark.whole

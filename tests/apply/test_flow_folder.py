@@ -7,9 +7,9 @@ import shutil
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
 from network_commands import command_on
 from PIL import Image
+from tiny_networks import make_tiny_net
 from video_clips import numbered_frame, write_clip
 
 from midway_hub.apply import find_flow_sources, flow_between, write_flow_folder

@@ -13,10 +13,11 @@ import av
 import numpy as np
 import pytest
 import torch
-from conftest import ROOT, make_tiny_net
+from commands import run_cli
+from locations import ROOT
 from network_commands import command_on
 from PIL import Image
-from typer.testing import CliRunner
+from tiny_networks import make_tiny_net
 from video_clips import numbered_frame, write_clip
 
 from midway_hub import MidwayNetwork, open_video
@@ -31,7 +32,6 @@ from midway_hub.apply import (
     write_flow_folder,
     write_video_flow,
 )
-from midway_hub.cli import app
 from midway_hub.media.flow import read_flow
 
 COMMANDS = ["features", "motion", "flow", "segment"]
@@ -339,7 +339,7 @@ def test_the_best_precision_for_flow_on_a_gpu_is_float16_unless_the_folder_has_a
     if begun:
         (tmp_path / "out").mkdir()
         (tmp_path / "out" / "flow.json").write_text(json.dumps({"request": {"dtype": begun}, "sources": {}}))
-    ran = CliRunner().invoke(app, ["flow", str(videos), "-o", str(tmp_path / "out"), "--dtype", "best"])
+    ran = run_cli("flow", videos, "-o", tmp_path / "out", "--dtype", "best")
     assert f"loading in {wanted}" in ran.stderr
 
 

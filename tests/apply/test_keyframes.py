@@ -4,8 +4,8 @@ import json
 
 import numpy as np
 import pytest
-from conftest import make_tiny_net
 from PIL import Image
+from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayConfig, SegmentationOutput
 from midway_hub.apply import OutputExistsError, clip_labels, find_sources, keyframes, write_label_folder

@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
 from network_commands import command_on
 from PIL import Image
+from tiny_networks import make_tiny_net
 from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
 from midway_hub import MidwayNetwork

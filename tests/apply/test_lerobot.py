@@ -7,13 +7,12 @@ import numpy as np
 import pyarrow as pa
 import pytest
 import torch
-from conftest import make_tiny_net
+from commands import run_cli
 from pyarrow import parquet
-from typer.testing import CliRunner
+from tiny_networks import make_tiny_net
 from video_clips import write_clip
 
 from midway_hub.apply import OutputExistsError, extract_lerobot
-from midway_hub.cli import app
 from midway_hub.media.video import open_video
 
 RATE, LENGTHS = 10, (5, 3)
@@ -178,8 +177,6 @@ def test_what_is_no_such_data_set_is_refused(net, dataset, tmp_path):
 
 def test_options_that_its_columns_do_not_have_are_refused(dataset, tmp_path):
     for option in (("--keep", "cls"), ("--network", "student"), ("--layers", "1"), (dataset,)):
-        ran = CliRunner().invoke(
-            app, list(map(str, ("features", dataset, "--format", "lerobot", *option, "-o", tmp_path / "out")))
-        )
+        ran = run_cli(*("features", dataset, "--format", "lerobot", *option, "-o", tmp_path / "out"))
         assert ran.exit_code == 1
         assert "--format lerobot takes one" in ran.stderr.replace("\n", " ")

@@ -5,10 +5,10 @@ import json
 import numpy as np
 import pytest
 import torch
-from conftest import make_deep_net, make_tiny_net
+from extraction import assert_same, decode, make_video
 from PIL import Image
 from safetensors.numpy import load_file
-from test_features import assert_same, decode, make_video
+from tiny_networks import make_deep_net, make_tiny_net
 
 from midway_hub import MidwayImageProcessor
 from midway_hub.apply import extract_motion, read_metadata

@@ -11,10 +11,11 @@ from pathlib import Path
 
 import pytest
 import torch
-from conftest import MODULES, ROOT, make_tiny_net
+from extraction import SMALL, assert_same, make_video
+from locations import MODULES
 from PIL import Image
 from safetensors.numpy import load_file
-from test_features import SMALL, assert_same, make_video
+from tiny_networks import make_tiny_net
 
 from midway_hub.apply import (
     OutputExistsError,
@@ -269,7 +270,6 @@ def test_a_device_is_checked_by_name():
 
 
 @pytest.mark.gpu
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 def test_with_cuda_a_process_takes_the_gpu_of_its_local_rank(monkeypatch):
     monkeypatch.setenv("LOCAL_RANK", str(torch.cuda.device_count() - 1))
     assert choose_device() == torch.device("cuda", torch.cuda.device_count() - 1)
@@ -278,7 +278,7 @@ def test_with_cuda_a_process_takes_the_gpu_of_its_local_rank(monkeypatch):
 WORKER = """
 import sys
 import torch
-from conftest import make_tiny_net
+from tiny_networks import make_tiny_net
 from midway_hub.apply import extract_features
 torch.set_num_threads(1)
 result = extract_features(make_tiny_net(), sys.argv[1], sys.argv[2], batch=1)
@@ -289,8 +289,7 @@ print(len(result.done), "done", len(result.skipped), "skipped", len(result.faile
 def worker(tmp_path: Path, *before: str) -> tuple[list[str], dict[str, str]]:
     """Return command and environment of a process that extracts `videos` to `out`."""
     (tmp_path / "worker.py").write_text(WORKER)
-    places = [str(Path(__file__).parent), MODULES, str(ROOT), os.environ.get("PYTHONPATH", "")]
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, places))}
+    environment = {**os.environ, "PYTHONPATH": MODULES}
     command = [sys.executable, *before, str(tmp_path / "worker.py"), str(tmp_path / "videos"), str(tmp_path / "out")]
     return command, environment
 

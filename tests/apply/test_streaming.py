@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
 from PIL import Image
+from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayImageProcessor, MotionStream
 from midway_hub.apply.flow import flow_between

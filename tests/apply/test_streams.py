@@ -6,8 +6,9 @@ import sys
 
 import numpy as np
 import pytest
-from conftest import ROOT, make_tiny_net
+from locations import ROOT
 from small_heads import CORRELATION
+from tiny_networks import make_tiny_net
 from video_clips import numbered_frame
 
 from midway_hub import MidwayNetwork, MotionStream

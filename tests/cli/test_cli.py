@@ -6,12 +6,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from commands import run_cli
 from PIL import Image
 from safetensors.numpy import load_file
-from typer.testing import CliRunner
 
 from midway_hub import list_models
-from midway_hub.cli import app
 from midway_hub.samples import sample_clip
 
 SAMPLE = str(sample_clip())
@@ -33,7 +32,7 @@ def installed(*arguments: object, **environment: str) -> Ran:
 
 def cli(*arguments: object, **environment: str) -> Ran:
     """Run the command in this process, which has imported everything already; else as `installed`."""
-    ran = CliRunner().invoke(app, [str(argument) for argument in arguments], env={"COLUMNS": "120", **environment})
+    ran = run_cli(*arguments, env={"COLUMNS": "120", **environment})
     if ran.exception is not None and not isinstance(ran.exception, SystemExit):
         raise ran.exception
     return Ran(ran.exit_code, ran.stdout, ran.stderr)

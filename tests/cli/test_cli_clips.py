@@ -5,12 +5,11 @@ import json
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
+from commands import run_cli
 from PIL import Image
-from typer.testing import CliRunner
+from tiny_networks import make_tiny_net
 
 from midway_hub.apply.pictures import read_pair
-from midway_hub.cli import app
 from midway_hub.media.video import open_video
 from midway_hub.processing import load_frame
 
@@ -18,7 +17,7 @@ FRAMES = 4
 
 
 def run(line):
-    return CliRunner().invoke(app, line.split())
+    return run_cli(*line.split())
 
 
 def facts_of(line):

@@ -3,14 +3,13 @@ import json
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
+from commands import run_cli
 from PIL import Image
-from typer.testing import CliRunner
+from tiny_networks import make_tiny_net
 from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
 from midway_hub import MidwayConfig
 from midway_hub.apply import flow_between, labels_of
-from midway_hub.cli import app
 from midway_hub.media.flow import flow_picture, read_flow
 from midway_hub.media.labels import WORLD_CLASSES, class_legend, classes_note
 from midway_hub.media.video import open_video
@@ -64,7 +63,7 @@ def clip(tmp_path_factory):
 
 
 def run(*arguments):
-    return CliRunner().invoke(app, [*map(str, arguments), "--device", "cpu"])
+    return run_cli(*arguments, "--device", "cpu")
 
 
 def facts_of(*arguments):

@@ -7,15 +7,14 @@ import time
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
+from commands import run_cli
 from PIL import Image
 from small_heads import CORRELATION
-from typer.testing import CliRunner
+from tiny_networks import make_tiny_net
 from video_clips import write_clip
 
 from midway_hub.apply import clip_flow, flow_between
 from midway_hub.apply.comparison import compare_video, options_by_kind
-from midway_hub.cli import app
 from midway_hub.media.flow import read_flow
 from midway_hub.media.video import open_video
 from midway_hub.models.flow_peers import DIS, is_peer, make_peer
@@ -42,7 +41,7 @@ def folder(tmp_path_factory):
 
 
 def run(*arguments):
-    ran = CliRunner().invoke(app, ["flow", *map(str, arguments)])
+    ran = run_cli("flow", *arguments)
     if ran.exception is not None and not isinstance(ran.exception, SystemExit):
         raise ran.exception
     return ran.exit_code, ran.stdout, ran.stderr

@@ -9,10 +9,9 @@ import time
 
 import numpy as np
 import pytest
-from typer.testing import CliRunner
+from commands import run_cli
 
 from midway_hub.analysis.tracks import Tracks
-from midway_hub.cli import app
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
 
@@ -27,7 +26,7 @@ def film(tmp_path):
 
 
 def run(*arguments):
-    return CliRunner().invoke(app, ["live", *map(str, arguments)])
+    return run_cli("live", *arguments)
 
 
 @pytest.mark.whole

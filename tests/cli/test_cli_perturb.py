@@ -9,15 +9,14 @@ from contextlib import contextmanager
 import numpy as np
 import pytest
 import torch
-from conftest import make_deep_net
+from commands import run_cli
 from PIL import Image
-from typer.testing import CliRunner
+from tiny_networks import make_deep_net
 from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
 from midway_hub.analysis.pca import motion_path
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.apply.pictures import FeatureLook, perturbation_picture, read_pair, touch_points
-from midway_hub.cli import app
 from midway_hub.media.drawing import captioned_sheet
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
@@ -77,7 +76,7 @@ def clip(tmp_path_factory):
 
 
 def run(command, *arguments):
-    return CliRunner().invoke(app, [command, "-m", "midway_pico", *map(str, arguments), "--device", "cpu"])
+    return run_cli(command, "-m", "midway_pico", *arguments, "--device", "cpu")
 
 
 def facts_of(*arguments):

@@ -6,11 +6,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from commands import run_cli
 from PIL import Image
-from typer.testing import CliRunner
 from user_files import write_user_files
-
-from midway_hub.cli import app
 
 
 @pytest.fixture(autouse=True)
@@ -19,7 +17,7 @@ def _in_folder(tmp_path, monkeypatch):
 
 
 def segment(line):
-    ran = CliRunner().invoke(app, ["segment", *line.split(), "-m", "midway_pico", "--json"])
+    ran = run_cli("segment", *line.split(), "-m", "midway_pico", "--json")
     assert ran.exit_code == 0, ran.stderr
     return json.loads(ran.stdout)
 

@@ -3,15 +3,14 @@ import json
 
 import numpy as np
 import pytest
-from conftest import make_tiny_net
+from commands import run_cli
 from PIL import Image
-from typer.testing import CliRunner
+from tiny_networks import make_tiny_net
 from video_clips import HEIGHT, WIDTH, write_clip
 
 from midway_hub.analysis.tracking import grid_points, track_points
 from midway_hub.analysis.tracks import TrackedFrame, Tracks
 from midway_hub.apply import TrackLook, point_colours
-from midway_hub.cli import app
 from midway_hub.media.video import open_video
 
 
@@ -33,7 +32,7 @@ def clip(tmp_path_factory):
 
 
 def run(*arguments):
-    return CliRunner().invoke(app, ["track", "-m", "midway_pico_flow", *map(str, arguments), "--device", "cpu"])
+    return run_cli("track", "-m", "midway_pico_flow", *arguments, "--device", "cpu")
 
 
 def facts_of(*arguments):

@@ -6,8 +6,8 @@ Where that is meant, say so in CHANGELOG.md and write the list again: `python te
 import sys
 from pathlib import Path
 
+from commands import run_cli
 from typer.main import get_command
-from typer.testing import CliRunner
 
 from midway_hub.cli import app
 
@@ -38,7 +38,7 @@ def test_no_word_of_the_command_lines_changes_unnoticed():
 
 def test_the_shell_completes_names_of_checkpoints():
     typed = {"COMP_WORDS": "midway-hub flow --model midway_vits_b", "COMP_CWORD": "3"}
-    said = CliRunner().invoke(app, env={"_MIDWAY_HUB_COMPLETE": "complete_bash", **typed}, prog_name="midway-hub")
+    said = run_cli(env={"_MIDWAY_HUB_COMPLETE": "complete_bash", **typed}, prog_name="midway-hub")
     assert said.output.split() == ["midway_vits_bdd100k"]
 
 

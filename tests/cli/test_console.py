@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 import typer
-from typer.testing import CliRunner
+from commands import invoke
 
 from midway_hub import _console as console
 from midway_hub.samples import sample_clip
@@ -28,7 +28,7 @@ def test_an_interruption_is_one_line_and_code_130():
     def work() -> None:
         raise KeyboardInterrupt
 
-    ran = CliRunner().invoke(app_of(work))
+    ran = invoke(app_of(work))
     assert ran.exit_code == 130
     assert ran.stderr.count("\n") == 1
     assert "interrupted" in ran.stderr
@@ -88,7 +88,7 @@ def test_paths_begin_at_home(tmp_path, monkeypatch):
         seen.append(out)
 
     for given in ("~", "~/x", "x"):
-        assert CliRunner().invoke(app_of(work), ["--out", given]).exit_code == 0
+        assert invoke(app_of(work), "--out", given).exit_code == 0
     assert seen == [tmp_path, tmp_path / "x", Path("x")]
 
 
@@ -101,6 +101,6 @@ def test_a_slow_command_leaves_stdout_to_its_json(monkeypatch):
             time.sleep(0.01)
         console.print_json({"done": 2})
 
-    ran = CliRunner().invoke(app_of(work))
+    ran = invoke(app_of(work))
     assert json.loads(ran.stdout) == {"done": 2}
     assert "frames: 1 of 2" in ran.stderr

@@ -4,11 +4,10 @@ import json
 from pathlib import Path
 
 import pytest
-from typer.testing import CliRunner
+from commands import run_cli
 from user_files import write_user_files
 
 from midway_hub import MidwayNetwork
-from midway_hub.cli import app
 from midway_hub.hub.connection import WeightsError
 from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL, FLOW_MODEL, offline_flow_models
 
@@ -21,7 +20,7 @@ def test_a_folder_goes_on_with_the_checkpoint_that_began_it(tmp_path, other):
 
     def flow(*options):
         arguments = ["flow", str(frames), "-o", str(tmp_path / "out"), "--every", "3", "--json"]
-        ran = CliRunner().invoke(app, [*arguments, *options])
+        ran = run_cli(*arguments, *options)
         return "refused" if ran.exit_code else json.loads(ran.stdout)["pairs"]
 
     assert flow("-m", other) == 1
@@ -48,7 +47,7 @@ def requested(tmp_path, monkeypatch):
 
 
 def run(line):
-    ran = CliRunner().invoke(app, [*line.split(), "--json"])
+    ran = run_cli(*line.split(), "--json")
     assert ran.exit_code == 0, ran.stderr
     return json.loads(ran.stdout), ran.stderr
 
@@ -72,7 +71,7 @@ def test_the_best_model_is_the_default_and_offline_the_former_one(requested, lin
 
 
 def test_a_named_model_is_never_replaced(requested):
-    assert CliRunner().invoke(app, ["segment", "a.png", "-m", BEST_MODEL]).exit_code == 1
+    assert run_cli("segment", "a.png", "-m", BEST_MODEL).exit_code == 1
     assert requested == [BEST_MODEL]
 
 

@@ -2,8 +2,8 @@
 
 import numpy as np
 import pytest
+from commands import invoke, run_cli
 from PIL import Image
-from typer.testing import CliRunner
 
 from midway_hub.app.demo import sample_clip
 from midway_hub.cli import app
@@ -45,7 +45,7 @@ FAILING = [
 @pytest.mark.parametrize(("command", "line"), FAILING, ids=[line.replace(str(SAMPLE), "SAMPLE") for _, line in FAILING])
 def test_a_command_that_fails_leaves_no_empty_folder(here, command, line):
     before = sorted(here.rglob("*"))
-    result = CliRunner().invoke(command, line.split())
+    result = invoke(command, *line.split())
     assert result.exit_code == 1, result.output
     assert sorted(here.rglob("*")) == before
 
@@ -53,7 +53,7 @@ def test_a_command_that_fails_leaves_no_empty_folder(here, command, line):
 @pytest.mark.parametrize("line", ["demo broken/a.mp4 -o out", "features broken -o out", "demo -m nothing -o out/deep"])
 def test_a_folder_that_was_there_stays_empty_as_it_was(here, line):
     (here / "out").mkdir()
-    assert CliRunner().invoke(app, line.split()).exit_code == 1
+    assert run_cli(*line.split()).exit_code == 1
     assert list((here / "out").iterdir()) == []
 
 

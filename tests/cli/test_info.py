@@ -5,12 +5,11 @@ import shutil
 from pathlib import Path
 
 import pytest
-from conftest import make_tiny_net
+from commands import run_cli
 from hub_files import TINY, WEIGHTS
 from safetensors.torch import load_file, save_file
-from typer.testing import CliRunner
+from tiny_networks import make_tiny_net
 
-from midway_hub.cli import app
 from midway_hub.cli.checkpoints import excerpt
 from midway_hub.hub import write_model_card
 from midway_hub.hub.cards import describe
@@ -38,7 +37,7 @@ def saved(tmp_path):
 
 
 def info(*arguments):
-    result = CliRunner().invoke(app, ["info", *map(str, arguments)])
+    result = run_cli("info", *arguments)
     assert result.exit_code == 0, result.stderr
     return result.stdout
 
@@ -146,7 +145,7 @@ def test_a_registered_name_shows_its_card(name):
 def test_what_cannot_be_described_says_why(tmp_path, make, says):
     for name in ("old.pth", "half.safetensors"):
         (tmp_path / name).write_bytes(b"0123")
-    result = CliRunner().invoke(app, ["info", str(make(tmp_path))])
+    result = run_cli("info", make(tmp_path))
     assert result.exit_code == 1
     assert says in " ".join(result.stderr.split())
 

@@ -4,11 +4,10 @@ import shlex
 
 import numpy as np
 import pytest
-from typer.testing import CliRunner
+from commands import run_cli
 from user_files import write_user_files
 
 import midway_hub as mh
-from midway_hub.cli import app
 
 SMALL = "midway_pico"
 FLOATS = np.full((48, 64, 3), 200.0)
@@ -68,7 +67,7 @@ def message_of(mistake):
         with pytest.raises((ValueError, TypeError, OSError)) as raised:
             mistake()
         return str(raised.value)
-    ran = CliRunner().invoke(app, shlex.split(mistake), env={"COLUMNS": "200"})
+    ran = run_cli(*shlex.split(mistake), env={"COLUMNS": "200"})
     assert isinstance(ran.exception, SystemExit), ran.exception  # a failure, and no traceback
     return " ".join(ran.stderr.replace("│", " ").split())
 

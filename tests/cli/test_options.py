@@ -4,8 +4,8 @@ import inspect
 import shlex
 
 import pytest
+from commands import run_cli
 from typer.main import get_group
-from typer.testing import CliRunner
 
 from midway_hub.cli import app
 from midway_hub.cli.options import short_side
@@ -34,9 +34,7 @@ def parsed(line):
     ],
 )
 def test_an_earlier_spelling_works_and_is_hidden(line, old, new):
-    shown = (
-        CliRunner().invoke(app, [line.split()[0], "--help"], env={"COLUMNS": "200"}).stdout.replace(",", " ").split()
-    )
+    shown = run_cli(line.split()[0], "--help", env={"COLUMNS": "200"}).stdout.replace(",", " ").split()
     assert new in shown
     assert old not in shown
     assert parsed(line.format(old)) == parsed(line.format(new))
@@ -62,7 +60,7 @@ def test_a_command_needs_no_output_and_has_examples_that_parse(name):
 
 
 def test_the_list_of_commands_starts_with_the_main_ones_and_shows_an_example_of_each():
-    shown = CliRunner().invoke(app, ["--help"], env={"COLUMNS": "200"}).stdout
+    shown = run_cli("--help", env={"COLUMNS": "200"}).stdout
     examples = [line.split("$ midway-hub ")[1].split()[0] for line in shown.splitlines() if "$ midway-hub " in line]
     assert examples[:5] == ["demo", "app", "flow", "segment", "track"]
     assert sorted(examples) == sorted(COMMANDS)

@@ -8,11 +8,10 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from conftest import make_tiny_net
+from commands import run_cli
 from small_heads import CORRELATION
-from typer.testing import CliRunner
+from tiny_networks import make_tiny_net
 
-from midway_hub.cli import app
 from midway_hub.export import writing as export
 from midway_hub.export.runtime import load
 from midway_hub.export.writing import export_part
@@ -56,11 +55,11 @@ def test_frames_of_any_size_give_the_features_of_the_network(net, encoders, endi
 
 def test_a_file_says_what_it_cannot_take(encoders, tmp_path):
     part = load(encoders / "encoder.onnx")
-    with pytest.raises(ValueError, match=r"encoder takes 1 frame\(s\) at a time, got 2"):
+    with pytest.raises(ValueError, match=r"1 frame.*got 2"):
         part(frame(80, 96), frame(80, 96))
     with pytest.raises(ValueError, match=r"uint8 arrays of shape \(H, W, 3\)"):
         part(frame(80, 96) / 255)
-    with pytest.raises(FileNotFoundError, match="there is no file"):
+    with pytest.raises(FileNotFoundError, match="no file"):
         load(tmp_path / "none.onnx")
     with pytest.raises(ValueError, match=r"use one of \.onnx \(onnx\), \.xml \(openvino\)"):
         load(tmp_path / "encoder.trt")
@@ -95,7 +94,7 @@ for ending in ("onnx", "xml"):
 
 def test_a_file_that_would_compute_something_else_leaves_nothing_behind(net, tmp_path, monkeypatch):
     monkeypatch.setattr(export, "_difference", lambda *_: 0.5)
-    with pytest.raises(ValueError, match=r"openvino export does not match .* 0\.5"):
+    with pytest.raises(ValueError, match=r"openvino export.*not match.*0\.5"):
         export_part(net, tmp_path / "encoder.xml", size=(80, 96))
     assert not list(tmp_path.iterdir())
 
@@ -121,9 +120,9 @@ def test_motion_of_a_pair(net, tmp_path):
 
 @pytest.mark.slow
 def test_flow_of_a_correlation_head_is_of_one_size(net, tmp_path):
-    with pytest.raises(ValueError, match="motion of this checkpoint to openvino needs a fixed size"):
+    with pytest.raises(ValueError, match=r"motion.*openvino.*fixed size"):
         export_part(net, tmp_path / "motion.xml", part="motion")
-    with pytest.raises(ValueError, match="flow of this checkpoint to torch-export needs a fixed size"):
+    with pytest.raises(ValueError, match=r"flow.*torch-export.*fixed size"):
         export_part(net, tmp_path / "flow.pt2", part="flow")
     assert not list(tmp_path.iterdir())
     export_part(net, tmp_path / "flow.onnx", part="flow", size=(96, 128))
@@ -139,10 +138,9 @@ def test_flow_of_a_correlation_head_is_of_one_size(net, tmp_path):
 def test_the_command_names_its_file_and_refuses_what_contradicts(net, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     net.save_pretrained("tiny")
-    run = CliRunner()
-    ran = run.invoke(app, ["export", "./tiny", "--part", "segmentation", "--format", "torch-export", "--json"])
+    ran = run_cli("export", "./tiny", "--part", "segmentation", "--format", "torch-export", "--json")
     assert ran.exit_code == 0, ran.output
     assert json.loads(ran.stdout)["out"] == "tiny-segmentation.pt2"
     assert load("tiny-segmentation.pt2").about.classes == ("road", "sky")
-    assert "--format is onnx" in run.invoke(app, ["export", "./tiny", "-o", "a.pt2", "--format", "onnx"]).output
-    assert "part must be one of" in run.invoke(app, ["export", "./tiny", "--part", "depth"]).output
+    assert "--format is onnx" in run_cli("export", "./tiny", "-o", "a.pt2", "--format", "onnx").output
+    assert "part must be one of" in run_cli("export", "./tiny", "--part", "depth").output

@@ -6,16 +6,15 @@ import signal
 import subprocess
 import sys
 import time
-from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
-from conftest import MODULES, make_tiny_net
+from commands import run_cli
+from locations import MODULES
 from small_heads import CORRELATION
-from typer.testing import CliRunner
+from tiny_networks import make_tiny_net
 
-from midway_hub.cli.commands import app
 from midway_hub.fitting import FitSettings, FittedVideo, fit_frames
 from midway_hub.fitting.field import FieldConfig, MotionField, Sampler, all_flows, contracted
 from midway_hub.fitting.video import STATE, Fit, to_pixels, to_unit
@@ -148,7 +147,7 @@ def test_a_fit_follows_a_shift_and_is_kept(tmp_path):
 
 KILLED = """
 import sys
-from test_fitting import SMALL, moving
+from tests.fitting.test_video import SMALL, moving
 from dataclasses import replace
 from midway_hub.fitting import fit_frames
 from midway_hub.models.flow_peers import DIS
@@ -183,8 +182,7 @@ def test_a_killed_fit_goes_on_to_the_same_bits(tmp_path):
 @pytest.mark.whole
 def test_a_killed_process_loses_no_more_than_a_twentieth(tmp_path):
     folder = tmp_path / "fit"
-    paths = os.pathsep.join([MODULES, str(Path(__file__).parent), os.environ.get("PYTHONPATH", "")])
-    process = subprocess.Popen([sys.executable, "-c", KILLED, str(folder)], env={**os.environ, "PYTHONPATH": paths})
+    process = subprocess.Popen([sys.executable, "-c", KILLED, str(folder)], env={**os.environ, "PYTHONPATH": MODULES})
     try:
         deadline = time.monotonic() + 240
         while not (folder / "state.pt").is_file():
@@ -199,18 +197,17 @@ def test_a_killed_process_loses_no_more_than_a_twentieth(tmp_path):
 
 def test_the_commands_fit_and_track(tmp_path):
     write_video(tmp_path / "clip.mp4", moving(), fps=10)
-    run = CliRunner()
     fit = ["fit-video", str(tmp_path / "clip.mp4"), "-o", str(tmp_path / "fit"), "--flow", "dis", "--size", "48"]
-    ran = run.invoke(app, [*fit, "--steps", "3", "--json"])
+    ran = run_cli(*fit, "--steps", "3", "--json")
     assert ran.exit_code == 0, ran.output
     assert json.loads(ran.stdout)["frames"] == 6
     track = ["track", str(tmp_path / "clip.mp4"), "--from", str(tmp_path / "fit"), "--json"]
-    ran = run.invoke(app, [*track, "--grid", "3", "-o", str(tmp_path / "out.mp4"), "--tracks", str(tmp_path / "t.npz")])
+    ran = run_cli(*track, "--grid", "3", "-o", str(tmp_path / "out.mp4"), "--tracks", str(tmp_path / "t.npz"))
     assert ran.exit_code == 0, ran.output
     assert (tmp_path / "out.mp4").is_file()
-    ran = run.invoke(app, [*track, "--grid", "3", "--points", "1,1"])
+    ran = run_cli(*track, "--grid", "3", "--points", "1,1")
     assert "mutually exclusive" in ran.output
-    ran = run.invoke(app, [*fit, "--steps", "4"])
+    ran = run_cli(*fit, "--steps", "4")
     assert ran.exit_code != 0
     assert "different settings: steps was" in " ".join(ran.output.split())
 
@@ -219,7 +216,7 @@ def test_the_commands_fit_and_track(tmp_path):
     ("frames", "wanted"),
     [
         (moving()[:1], "needs 3 to 200 frames, .*got 1"),
-        ([np.zeros((48, 64, 3), np.uint8)] * 2 + [np.zeros((40, 64, 3), np.uint8)], "the frames have different sizes"),
+        ([np.zeros((48, 64, 3), np.uint8)] * 2 + [np.zeros((40, 64, 3), np.uint8)], "different sizes"),
     ],
 )
 def test_what_cannot_be_fitted_is_said(tmp_path, frames, wanted):

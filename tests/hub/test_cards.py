@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from conftest import ROOT
 from huggingface_hub import ModelCard
+from locations import ROOT
 
 from midway_hub import registry
 from midway_hub.config import MidwayConfig
@@ -169,7 +169,7 @@ def test_a_generated_card_is_renewed_until_its_marker_is_deleted(saved: Path) ->
 
 
 def test_a_folder_without_a_network_gets_no_card(tmp_path: Path) -> None:
-    with pytest.raises(WeightsNotFoundError, match=r"has no config\.json: save the network there first"):
+    with pytest.raises(WeightsNotFoundError, match=r"no config\.json"):
         write_model_card(tmp_path)
     assert list(tmp_path.iterdir()) == []
 

@@ -8,15 +8,14 @@ from pathlib import Path
 import pytest
 import torch
 from authors_checkpoint import build_authors_checkpoint
-from conftest import ROOT
+from commands import run_cli
 from huggingface_hub import constants
+from locations import ROOT
 from PIL import Image
 from safetensors.torch import load_file
 from transformers import AutoConfig, AutoImageProcessor, AutoModel
-from typer.testing import CliRunner
 
 from midway_hub import MidwayBackbone, MidwayNetwork, registry
-from midway_hub.cli import app
 from midway_hub.hub import origin_of, resolve
 from midway_hub.hub.verify import golden_outputs, save_golden, verify, weights_digest
 from midway_hub.hub.weight_files import WEIGHTS, hash_file
@@ -43,7 +42,7 @@ def attached():
 
 
 def cli(*arguments):
-    result = CliRunner().invoke(app, list(map(str, arguments)))
+    result = run_cli(*arguments)
     assert result.exit_code == 0, result.output
     return result.stdout
 
@@ -88,7 +87,7 @@ def test_results_of_other_settings_are_not_taken_for_its_own(tmp_path):
     command = ["flow", str(tmp_path / "clip"), "-o", str(tmp_path / "out"), "--model"]
     cli(*command, "mine")
     cli(*command, "mine")
-    refused = CliRunner().invoke(app, [*command, "plain"])
+    refused = run_cli(*command, "plain")
     assert refused.exit_code == 1
     assert "--overwrite" in refused.stderr
 

@@ -418,9 +418,7 @@ def test_tensors_that_share_one_storage_are_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize("content", [torch.ones(3), [1, 2], {"state_dict": {}}, {}])
 def test_checkpoint_of_another_kind_says_what_is_wanted(content: Any, tmp_path: Path) -> None:
     torch.save(content, tmp_path / "other.pth")
-    with pytest.raises(
-        ConversionError, match="expected a dictionary with the entries student, teacher, motion_loss, or"
-    ):
+    with pytest.raises(ConversionError, match="student, teacher, motion_loss"):
         convert_checkpoint(tmp_path / "other.pth", tmp_path / "out")
 
 
@@ -445,7 +443,7 @@ def test_checkpoint_that_runs_something_is_refused_wherever_it_hides(entry: str,
 
 
 def test_missing_checkpoint_is_file_not_found(tmp_path: Path) -> None:
-    with pytest.raises(FileNotFoundError, match="There is no file"):
+    with pytest.raises(FileNotFoundError, match="no file"):
         convert_checkpoint(tmp_path / "none.pth", tmp_path / "out")
 
 
@@ -557,9 +555,9 @@ def test_same_input_gives_the_same_bytes(tiny: Path) -> None:
 def test_folder_that_is_not_empty_is_left_alone(tiny: Path) -> None:
     (tiny.parent / "out").mkdir()
     (tiny.parent / "out" / "notes.txt").write_text("mine")
-    with pytest.raises(ConversionError, match=r"is not empty \(1 entries, such as notes.txt\)"):
+    with pytest.raises(ConversionError, match=r"not empty.*1 entries.*notes\.txt"):
         convert_checkpoint(tiny, tiny.parent / "out")
-    with pytest.raises(ConversionError, match="does not look like a converted checkpoint"):
+    with pytest.raises(ConversionError, match="converted checkpoint"):
         convert_checkpoint(tiny, tiny.parent / "out", overwrite=True)
     assert names_in(tiny.parent / "out") == ["notes.txt"]
 

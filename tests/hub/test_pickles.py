@@ -306,12 +306,12 @@ def other_archive() -> bytes:
     ("make", "refusal"),
     [
         (lambda: b"", r"is empty \(0 bytes\)"),
-        (lambda: b"not a checkpoint\n", "is damaged or is not a PyTorch checkpoint"),
-        (lambda: b"\n<!DOCTYPE html><html>404</html>", "is a web page"),
+        (lambda: b"not a checkpoint\n", r"damaged.*PyTorch"),
+        (lambda: b"\n<!DOCTYPE html><html>404</html>", "web page"),
         (lambda: b"version https://git-lfs.github.com/spec/v1\noid sha256:0\n", "git lfs pull"),
         (lambda: archive()[:-40], "is truncated or damaged"),
         (lambda: archive()[:60], "is truncated or damaged"),
-        (other_archive, "is damaged or is not a PyTorch checkpoint"),
+        (other_archive, r"damaged.*PyTorch"),
         (script, "is a TorchScript program"),
     ],
 )

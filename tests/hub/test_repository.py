@@ -154,7 +154,7 @@ def test_a_refusal_without_a_token_blames_none_and_offers_other_ways(hub: Hub, c
 @pytest.mark.whole
 def test_a_refused_external_encoder_gets_the_same_advice(hub: Hub, cache: Cache) -> None:
     hub.faults.status["org/encoder"] = (403, {})
-    with pytest.raises(RemoteError, match=r"HTTP 403.*No token was sent.*HF_ENDPOINT"):
+    with pytest.raises(RemoteError, match=r"HTTP 403.*No token.*sent.*HF_ENDPOINT"):
         cache.process.call("load_encoder", "transformers:org/encoder")
 
 

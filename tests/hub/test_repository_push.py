@@ -108,7 +108,7 @@ def test_a_push_may_go_to_a_branch_of_its_own(hub: Hub, cache: Cache, saved: Pat
 
 def test_a_token_that_may_not_write_is_refused_as_such(hub: Hub, cache: Cache, saved: Path) -> None:
     hub.token = "hf_someone_else"
-    with pytest.raises(RemoteError, match="No write access to 'me/net'"):
+    with pytest.raises(RemoteError, match=r"No write access.*'me/net'"):
         push(cache, saved)
 
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from conftest import MODULES
 from hub_client import QUIET
 from hub_server import Hub
+from locations import MODULES
 from transformers import Dinov2Config, Dinov2Model
 
 pytestmark = pytest.mark.whole  # every test runs whole commands or processes
@@ -33,7 +33,7 @@ def pushed(shared_hub: Hub, tmp_path_factory: pytest.TempPathFactory) -> tuple[d
         tmp_path_factory.mktemp("pusher"),
         """
         import torch
-        from conftest import make_tiny_net
+        from tiny_networks import make_tiny_net
         net = make_tiny_net()
         net.push_to_hub("me/net", token="hf_me")
         print(float(net.encode(torch.ones(1, 3, 32, 32)).last.detach().double().sum()))
@@ -96,7 +96,7 @@ def test_how_frames_are_made_goes_to_the_hub_and_back_with_the_network(hub, tmp_
         hub,
         tmp_path / "pusher",
         """
-        from conftest import make_tiny_net
+        from tiny_networks import make_tiny_net
         from midway_hub import MidwayImageProcessor
         net = make_tiny_net()
         net.image_processor = MidwayImageProcessor(image_mean=(0.5, 0.4, 0.3), image_std=(0.5, 0.25, 0.1))

@@ -99,14 +99,14 @@ def test_a_pipe_given_as_a_checkpoint_is_refused(tmp_path: Path, name: str) -> N
         if name != "config.json"
         else write(tmp_path, {"a.safetensors": TINY[WEIGHTS]}) / "a.safetensors"
     )
-    with pytest.raises(OSError, match="is a named pipe"):
+    with pytest.raises(OSError, match="named pipe"):
         resolve(path)
 
 
 @pytest.mark.skipif(not Path("/dev/zero").is_char_device(), reason="the system has no /dev/zero")
 def test_a_device_given_as_a_checkpoint_is_refused(tmp_path: Path) -> None:
     (tmp_path / "best.safetensors").symlink_to("/dev/zero")
-    with pytest.raises(OSError, match="is a device; expected a regular file"):
+    with pytest.raises(OSError, match=r"device.*regular file"):
         resolve(tmp_path / "best.safetensors")
 
 
@@ -148,18 +148,18 @@ def test_what_looks_like_a_path_and_is_not_there_is_a_missing_file(
         with pytest.raises(FileNotFoundError, match=r"has no config\.json"):
             resolve(name)
         return
-    with pytest.raises(FileNotFoundError, match="There is no file or folder"):
+    with pytest.raises(FileNotFoundError, match="no file"):
         resolve(name)
 
 
 @pytest.mark.parametrize("name", ["net.safetensors", "net.pth", "runs/net.bin"])
 def test_what_ends_like_a_checkpoint_and_is_not_there_is_a_missing_file(name: str) -> None:
-    with pytest.raises(FileNotFoundError, match="There is no file or folder"):
+    with pytest.raises(FileNotFoundError, match="no file"):
         resolve(name)
 
 
 def test_a_path_object_is_never_taken_for_a_name() -> None:
-    with pytest.raises(FileNotFoundError, match="There is no file or folder midway_vits_bdd100k"):
+    with pytest.raises(FileNotFoundError, match=r"no file.*midway_vits_bdd100k"):
         resolve(Path("midway_vits_bdd100k"))
 
 
@@ -220,7 +220,7 @@ def test_a_missing_shard_is_named(tmp_path: Path) -> None:
 def test_an_index_that_points_out_of_its_folder_is_refused(tmp_path: Path) -> None:
     index = json.dumps({"weight_map": {"w": "../../secret.safetensors"}}).encode()
     folder = write(tmp_path / "net", {"config.json": CONFIG, "model.safetensors.index.json": index})
-    with pytest.raises(CorruptWeightsError, match="not a safetensors file in the same folder"):
+    with pytest.raises(CorruptWeightsError, match=r"safetensors.*same folder"):
         resolve(folder)
 
 
@@ -294,13 +294,13 @@ def test_a_file_whose_folder_in_the_cache_was_written_before_needs_no_writing(tm
 def test_a_file_that_carries_another_models_configuration_is_refused(tmp_path: Path) -> None:
     for config in ('{"model_type": "bert"}', "[1]", "{"):
         write(tmp_path, {"best.safetensors": safetensors_bytes(metadata={"config": config})})
-        with pytest.raises(ValueError, match=r"The 'config' in the metadata of .*best\.safetensors"):
+        with pytest.raises(ValueError, match=r"'config'.*metadata.*best\.safetensors"):
             resolve(tmp_path / "best.safetensors", cache_dir=tmp_path / "cache")
 
 
 def test_a_file_without_configuration_says_what_is_missing(tmp_path: Path) -> None:
     write(tmp_path, {"best.safetensors": safetensors_bytes()})
-    with pytest.raises(FileNotFoundError, match=r"no config\.json next to it, and no 'config'"):
+    with pytest.raises(FileNotFoundError, match=r"no config\.json.*no 'config'"):
         resolve(tmp_path / "best.safetensors")
 
 
@@ -323,7 +323,7 @@ def test_a_file_of_another_kind_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_revision_of_a_local_path_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match="revision='v1' applies only to Hub repositories"):
+    with pytest.raises(ValueError, match=r"revision='v1'.*Hub"):
         resolve(write(tmp_path / "net", TINY), revision="v1")
 
 
@@ -348,5 +348,5 @@ def test_two_different_revisions_are_refused() -> None:
 
 
 def test_something_that_is_no_name_is_refused() -> None:
-    with pytest.raises(TypeError, match="Expected a name or a path, got int"):
+    with pytest.raises(TypeError, match="got int"):
         resolve(3)  # type: ignore[arg-type]

@@ -5,8 +5,8 @@ import sys
 
 import pytest
 import torch
-from conftest import make_deep_net, make_tiny_net
 from safetensors.torch import load_file, save_file
+from tiny_networks import make_deep_net, make_tiny_net
 
 from midway_hub import MidwayNetwork
 from midway_hub.hub.verify import GOLDEN, named_input, save_golden, verify

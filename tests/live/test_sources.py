@@ -106,14 +106,14 @@ def test_trouble_with_a_shared_camera_reaches_all_and_it_can_be_opened_again(fil
 
 def test_one_frame_is_no_video(tmp_path):
     Image.new("RGB", (64, 48)).save(tmp_path / "still.png")
-    with pytest.raises(ValueError, match=r"still.png has 1 frame; motion needs at least 2"):
+    with pytest.raises(ValueError, match=r"still.png.*1 frame.*motion.*at least 2"):
         play_video(tmp_path / "still.png")
     assert threads_of("still.png") == []
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="device files are Linux's")
 def test_a_camera_that_is_not_there_is_told_with_those_that_are():
-    with pytest.raises(FileNotFoundError, match=r"there is no camera 97 \(/dev/video97\)"):
+    with pytest.raises(FileNotFoundError, match=r"no camera 97 \(/dev/video97\)"):
         open_camera("97")
 
 

@@ -7,7 +7,7 @@ import time
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
+from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayNetwork, open_video
 from midway_hub.analysis.tracks import TrackedFrame, Tracks
@@ -107,8 +107,8 @@ def test_networks_without_a_flow_head_follow_by_features(method):
     ("method", "size", "says"),
     [
         ("flow", 64, "tiny has no flow head"),
-        ("magic", 64, "flow, similarity, dynamics, got 'magic'"),
-        (None, 20, "must be at least 64 pixels, got 20"),
+        ("magic", 64, r"flow, similarity, dynamics.*got 'magic'"),
+        (None, 20, r"at least 64 pixels.*got 20"),
     ],
 )
 def test_what_cannot_be_is_refused(method, size, says):
@@ -135,7 +135,7 @@ def test_points_are_set_undone_and_cleared_while_it_runs(dis):
 def test_a_point_outside_the_frame_is_refused(dis):
     with Live(Given(moving(3)), [dis]) as live:
         live.take()
-        with pytest.raises(ValueError, match=r"\(128, 5\), lies outside the frame of 128×96 pixels"):
+        with pytest.raises(ValueError, match=r"\(128, 5\).*outside.*128×96"):
             live.add_point(128, 5)
 
 

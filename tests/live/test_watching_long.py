@@ -1,6 +1,6 @@
 """A long look: memory stays where it is, and at the end everything is let go of.
 
-python -m pytest --log-cli-level=info tests/live/test_watching_long.py        # tells what was held, and how fast it went
+python -m pytest --log-cli-level=info tests/live/test_watching_long.py  # tells what was held, and how fast it went
 """
 
 import gc

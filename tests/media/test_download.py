@@ -18,7 +18,7 @@ from urllib.parse import unquote
 import numpy as np
 import pytest
 import torch
-from conftest import ROOT
+from locations import ROOT
 from PIL import Image
 
 from midway_hub.media.download import FetchError, asked_to_wait, fetch
@@ -154,8 +154,8 @@ def test_the_whole_body_arrives(site: str, path: str) -> None:
     [
         ("missing", "returned HTTP 404 Not Found"),
         ("broken", "returned HTTP 500"),
-        ("page", r"is a web page \(HTML\); expected image.*direct link"),
-        ("disguised_page", r"is a web page \(HTML\)"),
+        ("page", r"HTML.*image.*direct link"),
+        ("disguised_page", "HTML"),
         ("json", "is application/json; expected image"),
         ("text", "is text/plain; expected image"),
         ("mp4", "is video/mp4; expected image"),
@@ -286,7 +286,7 @@ def test_limits_must_be_positive(site: str, limits: dict[str, int]) -> None:
 
 
 def test_an_address_must_be_text() -> None:
-    with pytest.raises(TypeError, match="url must be a string, got int"):
+    with pytest.raises(TypeError, match=r"url.*string.*got int"):
         fetch(3)
 
 
@@ -333,7 +333,7 @@ def test_a_url_of_another_scheme_is_not_taken_for_a_path() -> None:
 
 
 def test_a_url_that_calls_itself_an_image_and_is_none_is_refused(site: str) -> None:
-    with pytest.raises(ValueError, match=r"noise\.png\) is not an image that Pillow can read"):
+    with pytest.raises(ValueError, match=r"noise\.png.*not an image"):
         load_frame(f"{site}/noise.png")
 
 

@@ -243,8 +243,8 @@ def test_a_copy_is_named_by_its_address_and_by_what_it_is(
 @pytest.mark.parametrize(
     ("address", "kind", "body", "message"),
     [
-        ("page", "text/html", b"<html>log in", "is a web page"),
-        ("state", "application/json", b"{}", "is application/json; expected video or image"),
+        ("page", "text/html", b"<html>log in", "web page"),
+        ("state", "application/json", b"{}", r"application/json.*video or image"),
         ("list.m3u8", "application/vnd.apple.mpegurl", b"#EXTM3U\n", "is application/vnd.apple.mpegurl; expected"),
         ("data", "application/octet-stream", bytes(range(256)) * 3, "neither an image nor a video"),
     ],

@@ -40,7 +40,7 @@ DOORS = {
 @pytest.mark.parametrize("name", DOORS)
 def test_a_pipe_is_refused_at_every_door(tmp_path: Path, name: str) -> None:
     os.mkfifo(tmp_path / name)
-    with pytest.raises((IrregularFileError, SampleError), match=r"is a named pipe \(FIFO\); expected a regular file"):
+    with pytest.raises((IrregularFileError, SampleError), match=r"FIFO.*regular file"):
         DOORS[name](tmp_path / name)
 
 

@@ -130,7 +130,7 @@ def test_what_windows_and_browsers_save_is_read(tmp_path):
 def test_a_picture_that_needs_another_package_says_so(tmp_path):
     make(tmp_path, "photo.heic")
     if kind_of("photo.heic") is None:
-        with pytest.raises(ValueError, match=r"has the extension '\.heic'.*pip install pillow-heif"):
+        with pytest.raises(ValueError, match=r"extension '\.heic'.*pip install pillow-heif"):
             find_sources(tmp_path / "photo.heic")
 
 

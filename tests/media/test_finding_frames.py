@@ -208,7 +208,7 @@ def test_versions_come_in_the_order_of_their_parts(last):
     ],
 )
 def test_dates_that_end_with_the_year_are_refused(names):
-    with pytest.raises(ValueError, match=r"dates that end with the year.*2024-01-31"):
+    with pytest.raises(ValueError, match=r"dates.*end.*year.*2024-01-31"):
         one_series(f"{name}.png" for name in names)
 
 

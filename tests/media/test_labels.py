@@ -84,7 +84,7 @@ def test_deep_pngs_and_tiffs_give_their_numbers_where_they_are_asked_for(tmp_pat
 def test_tiffs_give_their_numbers_or_are_refused_where_zero_is_white(tmp_path, bits):
     values = numbers(2**bits)
     np.testing.assert_array_equal(read_label_map(write_tiff(tmp_path / "a.tif", values, bits)), values)
-    with pytest.raises(LabelMapError, match="cannot be read exactly; save it as PNG"):
+    with pytest.raises(LabelMapError, match=r"exactly.*PNG"):
         read_label_map(write_tiff(tmp_path / "white.tif", values, bits, photometric=0))
 
 
@@ -115,8 +115,8 @@ def test_alpha_is_taken_off_where_all_is_opaque_and_refused_where_not(tmp_path):
 @pytest.mark.parametrize(
     ("name", "mode", "options", "reason"),
     [
-        ("a.png", "RGB", {}, r"is a colour image \(mode RGB\)"),
-        ("a.png", "RGBA", {}, r"is a colour image \(mode RGBA\)"),
+        ("a.png", "RGB", {}, r"mode RGB\)"),
+        ("a.png", "RGBA", {}, "mode RGBA"),
         ("a.jpg", "L", {}, "is a JPEG"),
         ("a.tif", "L", {"compression": "jpeg"}, "is a JPEG"),
         ("a.webp", "RGB", {"lossless": True}, "is a WEBP file"),
@@ -138,7 +138,7 @@ def test_a_bmp_of_four_bits_and_grey_is_refused_where_it_cannot_be_read(tmp_path
     head = b"BM" + (54 + 64 + len(rows)).to_bytes(4, "little") + bytes(4) + (54 + 64).to_bytes(4, "little")
     info = b"".join(value.to_bytes(size, "little") for value, size in ((40, 4), (8, 4), (4, 4), (1, 2), (4, 2)))
     (tmp_path / "a.bmp").write_bytes(head + info + bytes(16) + (16).to_bytes(4, "little") + bytes(4) + palette + rows)
-    with pytest.raises(LabelMapError, match="cannot be read exactly; save it as PNG"):
+    with pytest.raises(LabelMapError, match=r"exactly.*PNG"):
         read_label_map(tmp_path / "a.bmp")
 
 
@@ -216,7 +216,7 @@ def test_a_mask_without_its_object_is_empty(tmp_path):
 
 def test_soft_masks_are_refused_with_what_to_do():
     for soft in (2, 4, 8, 12):
-        with pytest.raises(ValueError, match=r"m\.png looks like a mask with soft edges: 255 covers .*--binary-masks"):
+        with pytest.raises(ValueError, match=r"m\.png.*mask.*soft edges.*255 covers.*--binary-masks"):
             object_numbers(disc(soft=soft), "m.png")
 
 

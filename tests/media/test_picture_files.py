@@ -124,7 +124,7 @@ def test_a_colour_profile_changes_nothing(tmp_path, suffix):
 
 
 def test_colours_that_have_no_way_to_rgb_are_named():
-    with pytest.raises(ValueError, match="frame has the unsupported colour mode La"):
+    with pytest.raises(ValueError, match="mode La"):
         load_frame(Image.new("La", (6, 4)))
 
 

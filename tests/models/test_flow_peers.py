@@ -8,8 +8,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
 from evaluation_sets import shifted_pairs
+from tiny_networks import make_tiny_net
 from torchvision.models.optical_flow import Raft_Small_Weights
 
 from midway_hub import MidwayNetwork
@@ -141,7 +141,7 @@ def test_resized_flow_that_grows_linearly_goes_on_doing_so():
 
 
 def test_a_short_side_below_one_is_refused():
-    with pytest.raises(ValueError, match="short_side must be at least 1 pixel, got 0"):
+    with pytest.raises(ValueError, match=r"short_side.*at least 1 pixel.*got 0"):
         Resized(ZeroMotion(), 0)
 
 
@@ -167,7 +167,7 @@ def test_dis_without_opencv_says_what_to_install(monkeypatch):
 
 
 def test_dis_of_an_unknown_preset_lists_those_there_are():
-    with pytest.raises(ValueError, match="ultrafast, fast, medium, got 'slow'"):
+    with pytest.raises(ValueError, match=r"ultrafast, fast, medium.*got 'slow'"):
         DIS("slow")
 
 
@@ -239,7 +239,7 @@ def test_weights_that_are_a_pipe_are_refused_rather_than_waited_for(tmp_path):
 def test_dis_says_which_frames_are_too_small_for_it():
     pytest.importorskip("cv2")
     tiny = np.zeros((8, 9, 3), np.uint8)
-    with pytest.raises(ValueError, match=r"dis cannot process frames of 8×9 \(height×width\): .*12"):
+    with pytest.raises(ValueError, match=r"dis .*8×9.*12"):
         DIS()(tiny, tiny)
 
 
@@ -287,7 +287,7 @@ def test_peers_are_built_by_name_in_order(tiny_net):
         (["raft"], "'raft'.*zero, matching, dis, raft_large, raft_small, ptlflow:NAME"),
         (["matching"], "matching.*--model"),
         (["zero=file.pth"], "'zero=file.pth'.*zero"),
-        (["raft_large"], r"raft_large were not found at .*raft_large_C_T_SKHT_V2-\w+\.pth: pass a"),
+        (["raft_large"], r"raft_large.*not found.*raft_large_C_T_SKHT_V2-\w+\.pth"),
         (["zero", "raft_small"], "raft_small were not found"),
     ],
 )

@@ -4,8 +4,8 @@ from collections import Counter
 
 import pytest
 import torch
-from conftest import TINY, make_tiny_net
 from small_heads import CORRELATION
+from tiny_networks import TINY, make_tiny_net
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.models.heads.base import build_head

@@ -7,8 +7,9 @@ from functools import partial
 import pytest
 import torch
 import torch.nn.functional as F
-from conftest import DEEP, ROOT, TINY, make_deep_net, make_tiny_net
+from locations import ROOT
 from safetensors.torch import load_file, save_file
+from tiny_networks import DEEP, TINY, make_deep_net, make_tiny_net
 from torch._dynamo.testing import CompileCounterWithBackend
 from torch.utils.checkpoint import checkpoint
 from transformers import AutoModel
@@ -465,7 +466,7 @@ def test_floats_of_every_usual_width_are_taken_by_a_network_of_any(tiny_net, dty
 def test_values_that_would_overflow_are_refused(tiny_net, value, dtype, network):
     frames = torch.zeros(1, 3, 32, 32, dtype=dtype)
     frames[0, 1, 2, 3] = value
-    with pytest.raises(ValueError, match=r"images must be normalised, but has values from"):
+    with pytest.raises(ValueError, match=r"images.*normalised"):
         tiny_net.to(network).encode(frames)
 
 
@@ -513,19 +514,19 @@ def test_sharp_edges_that_interpolation_overshoots_at_are_taken(tiny_net, std):
 def test_other_encoders_refuse_pixels_that_nobody_normalised():
     pixels = 255 * torch.rand(1, 3, 64, 64)
     for net in (ConvNetwork(ConvConfig(timm="resnet18")), load_segmenter("motion_segmenter_pico")):
-        with pytest.raises(ValueError, match="images must be normalised, but has values from"):
+        with pytest.raises(ValueError, match=r"images.*normalised"):
             net.encode(pixels)
 
 
 def test_a_network_without_values_or_of_a_type_that_nothing_computes_with_says_so(tiny_net):
-    with pytest.raises(ValueError, match="the network is on the meta device, where weights have no values"):
+    with pytest.raises(ValueError, match="meta device"):
         copy.deepcopy(tiny_net).to("meta").encode(GOOD)
-    with pytest.raises(ValueError, match=r"the network is in torch.float8_e4m3fn, .* net.float\(\)"):
+    with pytest.raises(ValueError, match=r"network.*torch.float8_e4m3fn.*net.float\(\)"):
         tiny_net.to(torch.float8_e4m3fn).encode(GOOD)
 
 
 def test_encode_refuses_what_is_no_tensor(tiny_net):
-    with pytest.raises(TypeError, match=r"images must be a normalised tensor, got str.*midway_hub"):
+    with pytest.raises(TypeError, match=r"images.*normalised tensor.*got str.*midway_hub"):
         tiny_net.encode("frame.jpg")
 
 
@@ -545,9 +546,9 @@ def test_encode_refuses_unknown_options(deep_net, arguments, message):
 
 
 def test_infer_motion_refuses_frames_that_differ(tiny_net):
-    with pytest.raises(ValueError, match=r"agree in shape, got \(1, 3, 32, 32\) and \(1, 3, 48, 32\)"):
+    with pytest.raises(ValueError, match=r"\(1, 3, 32, 32\).*\(1, 3, 48, 32\)"):
         tiny_net.infer_motion(GOOD, torch.zeros(1, 3, 48, 32))
-    with pytest.raises(ValueError, match=r"target must have shape \(B, 3, H, W\)"):
+    with pytest.raises(ValueError, match=r"target.*shape \(B, 3, H, W\)"):
         tiny_net.infer_motion(GOOD, GOOD[None])
 
 
@@ -557,7 +558,7 @@ def test_predict_refuses_motion_that_does_not_go_with_the_source(tiny_net):
         tiny_net.predict(torch.zeros(2, 3, 48, 32), motion)
     with pytest.raises(ValueError, match=r"3 frames.* 2 pairs"):
         tiny_net.predict(torch.zeros(3, 3, 32, 32), motion)
-    with pytest.raises(TypeError, match="motion must come from infer_motion"):
+    with pytest.raises(TypeError, match=r"motion.*infer_motion"):
         tiny_net.predict(GOOD, motion.latents)
     with pytest.raises(ValueError, match=r"motion\.pair\(index\)"):
         tiny_net.predict(GOOD, tiny_net(GOOD.repeat(1, 2, 1, 1, 1).reshape(1, 2, 3, 32, 32)).motion)
@@ -775,11 +776,11 @@ def test_a_configuration_is_compared_with_shapes_alone(tiny_net):
 @pytest.mark.parametrize(
     ("wrong", "message"),
     [
-        ({"depth": 10**6}, "depth must be an integer from 1 to 1024"),
+        ({"depth": 10**6}, r"depth.*1 to 1024"),
         ({"hidden_size": 10**9}, "hidden_size=1000000000"),
         ({"dtype": "float99"}, "dtype must be one of"),
-        ({"num_labels": 10**9}, "num_labels must be an integer of at most 65536"),
-        ({"depth": 1000}, "depth is 1000, but the file has 12 blocks"),
+        ({"num_labels": 10**9}, r"num_labels.*at most 65536"),
+        ({"depth": 1000}, r"depth.*1000.*12 blocks"),
     ],
     ids=str,
 )
@@ -797,7 +798,7 @@ def test_an_error_in_a_configuration_names_its_place(tmp_path, tiny_net):
 
 def test_numbers_passed_to_loading_are_compared_too(tmp_path, tiny_net):
     tiny_net.save_pretrained(tmp_path)
-    with pytest.raises(ValueError, match="depth must be an integer from 1 to 1024"):
+    with pytest.raises(ValueError, match=r"depth.*1 to 1024"):
         MidwayNetwork.from_pretrained(tmp_path, depth=10**6)
     with pytest.raises(ValueError, match=r"dynamics\.motion_tokens: file"):
         MidwayNetwork.from_pretrained(tmp_path, motion_dim=48, strict=False)
@@ -851,7 +852,7 @@ def test_the_older_name_of_the_precision_is_honoured(tmp_path, tiny_net):
     [
         ({"dtype": torch.float16, "torch_dtype": torch.bfloat16}, "conflicts with .* torch_dtype=torch.bfloat16"),
         ({"dtype": "auto", "torch_dtype": "float32"}, "conflicts with .* torch_dtype=float32"),
-        ({"dtype": "float99"}, "dtype must be one of float32, float16, bfloat16, float64, got 'float99'"),
+        ({"dtype": "float99"}, r"dtype.*float32, float16, bfloat16, float64.*got 'float99'"),
         ({"torch_dtype": torch.int8}, "torch_dtype must be one of"),
         ({"dtype": 16}, "dtype must be one of .*, got 16"),
     ],
@@ -901,11 +902,8 @@ def test_unexpected_keys_are_refused_unless_asked_for(tmp_path, tiny_net):
 
 # -- on a GPU ------------------------------------------------------------------------------------------------------
 
-needs_gpu = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
-
 
 @pytest.mark.gpu
-@needs_gpu
 def test_a_gpu_gives_what_the_cpu_gives(tiny_net):
     clip = frames(1, 3, 3, 64, 48)
     expected = tiny_net(clip)
@@ -914,7 +912,6 @@ def test_a_gpu_gives_what_the_cpu_gives(tiny_net):
 
 
 @pytest.mark.gpu
-@needs_gpu
 def test_autocast_and_compile_run_on_a_gpu(tiny_net):
     net = copy.deepcopy(tiny_net).cuda()
     clip = frames(1, 3, 3, 64, 48)

@@ -5,7 +5,7 @@ import warnings
 
 import pytest
 import torch
-from conftest import make_tiny_net
+from tiny_networks import make_tiny_net
 from torch import nn
 from torch.export import Dim, export
 

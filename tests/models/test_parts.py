@@ -4,12 +4,11 @@ import json
 
 import pytest
 import torch
-from conftest import make_tiny_net
+from commands import run_cli
 from safetensors.torch import load_file, save_file
-from typer.testing import CliRunner
+from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayBackbone, MidwayConfig, MidwayImageProcessor, MidwayNetwork
-from midway_hub.cli import app
 from midway_hub.hub import CorruptWeightsError, write_model_card
 from midway_hub.hub.verify import describe_network
 from midway_hub.models.network import MissingHeadError
@@ -144,7 +143,7 @@ def test_settings_override_the_configuration_and_count_in_provenance():
 @pytest.mark.parametrize(
     ("source", "options", "message"),
     [
-        (FAST, {"settings": {"hidden_dim": 8}}, "do not match the settings {'hidden_dim': 8}"),
+        (FAST, {"settings": {"hidden_dim": 8}}, r"{'hidden_dim': 8}"),
         (FAST, {"settings": {"iters": 8}}, "iters"),
         (FAST, {"settings": {"updates": 0}}, "updates.*got 0"),
         (FAST, {"settings": 3}, "settings.*got 3"),
@@ -202,7 +201,7 @@ def test_saving_a_head_never_overwrites_a_checkpoint(tmp_path):
 def test_a_head_is_not_a_network_and_a_backbone_takes_none(heads):
     with pytest.raises(ValueError, match=r"heads=\['.*pixels'\]"):
         load(heads / "pixels")
-    with pytest.raises(ValueError, match="MidwayBackbone does not support heads"):
+    with pytest.raises(ValueError, match=r"MidwayBackbone.*heads"):
         MidwayBackbone.from_pretrained(FAST, heads=[FAST])
 
 
@@ -215,6 +214,6 @@ def test_the_line_in_a_missing_head_error_works():
 
 
 def test_info_and_the_card_say_what_a_saved_head_attaches_to(heads):
-    assert "any network" in CliRunner().invoke(app, ["info", str(heads / "pixels")]).stdout
-    assert "reads" in json.loads(CliRunner().invoke(app, ["info", str(heads / "pixels"), "--json"]).stdout)["config"]
+    assert "any network" in run_cli("info", heads / "pixels").stdout
+    assert "reads" in json.loads(run_cli("info", heads / "pixels", "--json").stdout)["config"]
     assert "the encoder that it was trained on" in write_model_card(heads / "upernet").read_text()

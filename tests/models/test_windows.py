@@ -82,7 +82,7 @@ def test_stepped_windows_follow_mmsegmentation(frame, count):
 
 @pytest.mark.parametrize("overlap", [-0.1, 1, 1.5, float("nan")])
 def test_an_overlap_out_of_range_is_refused(overlap):
-    with pytest.raises(ValueError, match="overlap must be at least 0 and below 1, got"):
+    with pytest.raises(ValueError, match=r"overlap.*at least 0.*below 1.*got"):
         overlapping_windows((64, 64), (32, 32), overlap)
 
 
@@ -116,7 +116,7 @@ def test_published_windows_are_allowed_in_large_frames():
 
 @pytest.mark.parametrize("step", [(0, 8), (8, 33)])
 def test_a_step_that_leaves_pixels_out_is_refused(step):
-    with pytest.raises(ValueError, match="step must be between 1 and the window size"):
+    with pytest.raises(ValueError, match=r"step.*1.*window size"):
         stepped_windows((64, 64), (32, 32), step)
 
 

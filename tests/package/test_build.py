@@ -2,7 +2,7 @@ import shutil
 import subprocess
 import sys
 
-from conftest import ROOT
+from locations import ROOT
 
 
 def test_a_checkout_without_symbolic_links_fails_to_build(tmp_path):

@@ -9,9 +9,9 @@ from unittest.mock import patch
 
 import pytest
 import torch
-from conftest import ROOT
+from commands import invoke
 from doc_pages import DOCS, FRAMES, PAGES, Block, blocks_of, commands_of, write_example_datasets, write_example_files
-from typer.testing import CliRunner
+from locations import ROOT
 
 import midway_hub
 from midway_hub import registry
@@ -81,7 +81,7 @@ def run_command(words: list[str]) -> None:
     else:
         assert words[:3] == ["python", "-m", "midway_hub.training"]
         program, start = training_app, 3
-    result = CliRunner().invoke(program, [*words[start:], *SHORTENED.get(" ".join(words[: start + 1]), [])])
+    result = invoke(program, *words[start:], *SHORTENED.get(" ".join(words[: start + 1]), []))
     assert result.exit_code == 0, f"{words}\n{result.output}\n{result.exception!r}"
 
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 import typer
-from conftest import ROOT
 from doc_pages import PAGES, blocks_of, commands_of
+from locations import ROOT
 
 from midway_hub.cli import app
 from midway_hub.training.__main__ import app as training_app

@@ -4,7 +4,7 @@ import json
 import runpy
 
 import pytest
-from conftest import ROOT
+from locations import ROOT
 
 EXAMPLES = ROOT / "examples"
 NOTEBOOKS = sorted(path.stem for path in EXAMPLES.glob("*.ipynb"))

@@ -4,7 +4,7 @@ import json
 
 import pytest
 import torch
-from conftest import ROOT
+from locations import ROOT
 from PIL import Image
 
 pytestmark = pytest.mark.whole  # every test runs whole commands or processes

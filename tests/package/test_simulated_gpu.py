@@ -8,7 +8,7 @@ import sys
 import gpu_scenarios
 import pytest
 import torch
-from conftest import ROOT
+from locations import ROOT
 
 pytestmark = pytest.mark.whole
 

@@ -8,7 +8,7 @@ import subprocess
 import sys
 
 import pytest
-from conftest import ROOT
+from locations import ROOT
 
 pytestmark = pytest.mark.whole  # every test runs whole commands or processes
 

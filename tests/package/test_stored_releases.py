@@ -6,12 +6,11 @@ from pathlib import Path
 
 import pytest
 import torch
-from conftest import TESTS
+from commands import run_training
+from locations import TESTS
 from safetensors.torch import load_file
-from typer.testing import CliRunner
 
 from midway_hub import MidwayNetwork
-from midway_hub.training.__main__ import app
 from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.runs.run import kind, kind_of_run
 
@@ -66,7 +65,7 @@ def test_an_evaluation_is_taken_up_by_the_same_command(stored):
     lines = Path("evaluations/flow/per_pair.jsonl")
     measured, *rest = lines.read_text().splitlines(keepends=True)
     lines.write_text(measured)
-    ran = CliRunner().invoke(app, [*command.split(), "--pictures", "0"])
+    ran = run_training(*command.split(), "--pictures", "0")
     assert ran.exit_code == 0, ran.output
     assert lines.read_text().startswith(measured)
     assert len(lines.read_text().splitlines()) == 1 + len(rest)

@@ -7,7 +7,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from conftest import ROOT
+from locations import ROOT
 
 from midway_hub.training.recipes import list_recipes
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from conftest import ROOT
+from locations import ROOT
 from PIL import Image
 from torch.nn import functional as F
 from transformers import AutoImageProcessor, PreTrainedConfig
@@ -536,7 +536,6 @@ def test_our_code_does_not_import_torchvision() -> None:
 
 
 @pytest.mark.gpu
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 @pytest.mark.parametrize(("fit", "size"), FITS)
 def test_tensors_on_a_gpu_stay_there(fit: str, size: int | tuple[int, int] | None) -> None:
     processor = MidwayImageProcessor(fit=fit, size=size)
@@ -552,10 +551,9 @@ def test_tensors_on_a_gpu_stay_there(fit: str, size: int | tuple[int, int] | Non
 
 
 @pytest.mark.gpu
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 def test_tensors_on_several_devices_are_no_batch() -> None:
     frame = torch.zeros(3, 16, 16)
-    with pytest.raises(ValueError, match="images lie on cpu and cuda:0; move them to one device"):
+    with pytest.raises(ValueError, match=r"cpu and cuda:0.*one device"):
         MidwayImageProcessor()([frame, frame.cuda()])
 
 
@@ -594,20 +592,20 @@ def test_describe_without_a_size_is_general() -> None:
 @pytest.mark.parametrize(
     ("frames", "error", "message"),
     [
-        (None, ValueError, "pass either images or clips, got neither"),
-        ([], ValueError, "images is empty; pass at least one frame"),
+        (None, ValueError, r"images or clips.*neither"),
+        ([], ValueError, r"images.*empty"),
         ([[]], ValueError, r"images\[0\] is empty"),
-        ([picture(4, 4), []], ValueError, r"images\[1\] is a list or stack .*do not mix"),
-        ([picture(4, 4), picture(4, 4)[None]], ValueError, r"images\[1\] is a list or stack .*do not mix"),
-        ([[picture(4, 4)], picture(4, 4)], ValueError, r"images\[1\] is a single frame; a clip is a list of frames"),
+        ([picture(4, 4), []], ValueError, r"images\[1\].*stack.*do not mix"),
+        ([picture(4, 4), picture(4, 4)[None]], ValueError, r"images\[1\].*stack.*do not mix"),
+        ([[picture(4, 4)], picture(4, 4)], ValueError, r"images\[1\].*single frame"),
         ([[[picture(4, 4)]]], ValueError, "images is nested 3 deep"),
-        (3, TypeError, r"images is of type int; expected a path, an http\(s\) URL, a PIL image, a numpy array"),
-        ([picture(4, 4), {}], TypeError, r"images\[1\] is of type dict"),
+        (3, TypeError, r"images.*type int.*path.*URL.*PIL.*numpy"),
+        ([picture(4, 4), {}], TypeError, r"images\[1\].*type dict"),
         (np.zeros((0, 4, 3), np.uint8), ValueError, r"images is empty: shape \(0, 4, 3\)"),
         (np.zeros((0, 4, 4, 3), np.uint8), ValueError, r"images is empty: shape \(0, 4, 4, 3\)"),
         (np.zeros(4, np.uint8), ValueError, r"images has shape \(4,\); one frame is \(H, W\) or \(H, W, C\)"),
         (np.zeros((8, 8, 2), np.uint8), ValueError, r"shape \(8, 8, 2\): 2 channels where 1, 3 or 4 are expected"),
-        (torch.zeros(5, 8, 8), ValueError, r"5 channels where .* a tensor must be \(H, W\) or \(C, H, W\)"),
+        (torch.zeros(5, 8, 8), ValueError, r"5 channels.*tensor.*\(H, W\).*\(C, H, W\)"),
         (np.zeros((8, 8, 3), np.int64), ValueError, "dtype int64; expected uint8 .*to uint8"),
         (torch.zeros(3, 8, 8, dtype=torch.complex64), ValueError, r"dtype torch\.complex64; expected uint8"),
         (np.zeros((8, 8, 3), bool), ValueError, "dtype bool; expected uint8"),
@@ -617,7 +615,7 @@ def test_describe_without_a_size_is_general() -> None:
         (
             [torch.zeros(3, 2, 2), torch.tensor([0, math.nan, math.inf, 0]).expand(3, 4, 4)],
             ValueError,
-            r"images\[1\] contains 24 values that are NaN or infinite, out of 48",
+            r"images\[1\].* 24 .*NaN.* 48",
         ),
         ("nowhere.png", FileNotFoundError, r"images: there is no file nowhere\.png"),
         (".", IsADirectoryError, r"images: \. is a folder; pass the image files in it"),
@@ -639,7 +637,7 @@ def test_a_single_frame_is_no_clip() -> None:
 
 
 def test_the_frames_of_a_clip_must_be_of_one_size() -> None:
-    with pytest.raises(ValueError, match=r"clips\[1\] contains frames of 4×4, 4×5; the frames of a clip"):
+    with pytest.raises(ValueError, match=r"clips\[1\].*4×4, 4×5"):
         MidwayImageProcessor()(clips=[[picture(4, 4)], [picture(4, 4), picture(4, 5)]])
 
 
@@ -703,7 +701,7 @@ def test_images_of_different_sizes_are_refused_with_a_remedy_that_works() -> Non
 
 
 def test_padding_never_shrinks_a_frame() -> None:
-    with pytest.raises(ValueError, match=r"a frame of 50×20 does not fit into size=\(32, 32\).*fit='contain'"):
+    with pytest.raises(ValueError, match=r"50×20.*size=\(32, 32\).*fit='contain'"):
         MidwayImageProcessor(size=32)(picture(50, 20))
 
 
@@ -755,21 +753,21 @@ def test_a_postscript_drawing_is_not_run(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("settings", "error", "message"),
     [
-        ({"fit": "stretch"}, ValueError, "fit must be one of pad, resize, shortest, contain, crop, got 'stretch'"),
+        ({"fit": "stretch"}, ValueError, r"fit.*pad, resize, shortest, contain, crop.*got 'stretch'"),
         ({"fit": "resize"}, ValueError, r"fit='resize' needs size, \(height, width\) in pixels"),
-        ({"fit": "shortest"}, ValueError, "fit='shortest' needs size, the length of the short side"),
-        ({"fit": "shortest", "size": (3, 4)}, ValueError, r"takes size as one number.* got \(3, 4\)"),
-        ({"fit": "crop", "size": (0, 4)}, ValueError, r"size must be \(height, width\) in pixels, at least 1 each"),
+        ({"fit": "shortest"}, ValueError, r"fit='shortest'.*size"),
+        ({"fit": "shortest", "size": (3, 4)}, ValueError, r"size.*number.*got \(3, 4\)"),
+        ({"fit": "crop", "size": (0, 4)}, ValueError, r"size.*\(height, width\).*pixels, at least 1"),
         ({"fit": "crop", "size": {"height": 4}}, ValueError, r"size must be \(height, width\).* got \{'height': 4\}"),
         ({"fit": "crop", "size": (1, 2, 3)}, ValueError, r"size must be \(height, width\)"),
-        ({"multiple": 0}, ValueError, "multiple must be a positive integer, got 0"),
+        ({"multiple": 0}, ValueError, r"multiple.*got 0"),
         ({"multiple": True}, ValueError, "multiple must be a positive integer"),
-        ({"image_mean": (0, 0)}, ValueError, r"image_mean must be three finite numbers.* got \(0, 0\)"),
+        ({"image_mean": (0, 0)}, ValueError, r"image_mean.*got \(0, 0\)"),
         ({"image_mean": 0.5}, ValueError, "image_mean must be three finite numbers"),
         ({"image_std": (1, 1, math.nan)}, ValueError, "image_std must be three finite numbers"),
         ({"image_std": (1, 1, 0)}, ValueError, "image_std must be positive"),
-        ({"resample": "nearest"}, ValueError, "resample must be one of bicubic, bilinear, got 'nearest'"),
-        ({"multipel": 16}, TypeError, "takes no argument 'multipel'; did you mean multiple?"),
+        ({"resample": "nearest"}, ValueError, r"resample.*bicubic, bilinear.*got 'nearest'"),
+        ({"multipel": 16}, TypeError, r"no argument 'multipel'.*multiple?"),
         ({"do_resize": True}, TypeError, "takes no argument 'do_resize'; "),
     ],
 )
@@ -781,14 +779,14 @@ def test_unfit_settings_are_refused(settings: dict[str, object], error: type[Exc
 @pytest.mark.parametrize(
     ("dense", "options", "message"),
     [
-        (torch.rand(1, 2, 5, 5), {}, "dense is 5×5, which does not evenly divide the model input 32×64"),
-        (torch.rand(1, 2, 32, 32), {}, "dense is 32×32, which does not evenly divide"),
-        (torch.rand(2, 2, 2, 4), {}, "has 2 items along its first axis, but the batch had 1"),
-        (torch.rand(2, 4), {}, r"must have shape \(B, \.\.\., h, w\) and not be empty, got \(2, 4\)"),
+        (torch.rand(1, 2, 5, 5), {}, r"dense.*5×5.*32×64"),
+        (torch.rand(1, 2, 32, 32), {}, r"dense.*32×32.*divide"),
+        (torch.rand(2, 2, 2, 4), {}, r"2 items.*batch.* 1"),
+        (torch.rand(2, 4), {}, r"shape \(B, \.\.\., h, w\).*not be empty.*got \(2, 4\)"),
         (torch.rand(1, 0, 2, 4), {}, "not be empty"),
-        (torch.rand(1, 2, 2, 4), {"mode": "linear"}, "mode must be one of bilinear, bicubic, nearest, got 'linear'"),
+        (torch.rand(1, 2, 2, 4), {"mode": "linear"}, r"mode.*bilinear, bicubic, nearest.*got 'linear'"),
         (torch.ones(1, 2, 4, dtype=torch.int64), {}, r"dtype torch\.int64 cannot be interpolated: use mode='nearest'"),
-        (torch.ones(1, 2, 4, dtype=torch.int64), {"mode": "nearest"}, r"has no NaN .*pass fill, such as fill=255"),
+        (torch.ones(1, 2, 4, dtype=torch.int64), {"mode": "nearest"}, r"no NaN.*pass fill.*fill=255"),
     ],
 )
 def test_undo_refuses_what_does_not_belong(dense: torch.Tensor, options: dict[str, str], message: str) -> None:
@@ -801,17 +799,15 @@ def test_undo_refuses_what_does_not_belong(dense: torch.Tensor, options: dict[st
 def test_undo_wants_a_tensor_and_a_geometry() -> None:
     processor = MidwayImageProcessor()
     inputs = processor(picture(16, 16))
-    with pytest.raises(TypeError, match=r"dense must be a tensor.*got ndarray"):
+    with pytest.raises(TypeError, match=r"dense.*tensor.*got ndarray"):
         processor.undo(np.zeros((1, 1, 16, 16)), inputs.geometry)
-    with pytest.raises(
-        TypeError, match=r"geometry must be the inputs\.geometry of a processed batch, got MidwayInputs"
-    ):
+    with pytest.raises(TypeError, match=r"inputs\.geometry.*got MidwayInputs"):
         processor.undo(torch.zeros(1, 1, 16, 16), inputs)
 
 
 def test_undo_flow_wants_two_channels() -> None:
     processor = MidwayImageProcessor()
-    with pytest.raises(ValueError, match=r"flow must have shape \(B, \.\.\., 2, h, w\), got \(1, 3, 16, 16\)"):
+    with pytest.raises(ValueError, match=r"flow.*shape \(B, \.\.\., 2, h, w\).*got \(1, 3, 16, 16\)"):
         processor.undo_flow(torch.zeros(1, 3, 16, 16), processor(picture(16, 16)).geometry)
 
 

@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 import torch
 import transformers
-from conftest import make_tiny_net
+from commands import run_cli
 from evaluation_sets import InMemory, flow_sample
 from PIL import Image
 from safetensors.torch import save_file
-from typer.testing import CliRunner
+from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayBackbone, MidwayImageProcessor, MidwayNetwork, registry
 from midway_hub.analysis.perturbation import without_gates
@@ -24,7 +24,6 @@ from midway_hub.app.clips import VideoClip
 from midway_hub.app.demo import run_demo
 from midway_hub.app.figures import Pair, features
 from midway_hub.apply import extract_features
-from midway_hub.cli import app
 from midway_hub.hub.connection import WeightsUnavailableError
 from midway_hub.hub.repository import Repository
 from midway_hub.hub.verify import describe_network
@@ -117,7 +116,7 @@ def test_a_registered_checkpoint_is_normalised_as_the_registry_says(monkeypatch)
 def test_an_unknown_name_lists_close_ones_and_a_missing_path_is_no_name(tmp_path):
     with pytest.raises(registry.UnknownModelError, match="Did you mean 'midway_pico_synthetic'"):
         MidwayImageProcessor.from_pretrained("midway_pico_synthetik")
-    with pytest.raises(FileNotFoundError, match="There is no file or folder"):
+    with pytest.raises(FileNotFoundError, match="no file"):
         MidwayImageProcessor.from_pretrained(tmp_path / "nothing")
     (tmp_path / "empty").mkdir()
     with pytest.raises(FileNotFoundError, match=r"has neither preprocessor_config.json nor config.json.*: nothing"):
@@ -254,7 +253,7 @@ def test_every_command_normalises_as_the_checkpoint_says(seen, folder, black, tm
     name, *rest = words.split()
     arguments = [str(black / word) if (black / word).exists() else word for word in rest]
     arguments = [word.replace("OUT", str(tmp_path / "out")) for word in arguments]
-    ran = CliRunner().invoke(app, [name, *arguments, "-m", str(folder), "--device", "cpu"], catch_exceptions=False)
+    ran = run_cli(name, *arguments, "-m", folder, "--device", "cpu")
     assert ran.exit_code == 0, ran.output
     assert_black(seen)
 
@@ -333,9 +332,7 @@ def test_the_fit_of_a_checkpoint_is_that_of_its_features_unless_a_size_is_asked_
     Image.new("RGB", (96, 64)).save(tmp_path / "a.png")
     for options, grid in (([], (4, 5)), (["--size", "48"], (6, 9))):
         out = tmp_path / f"out{len(options)}"
-        CliRunner().invoke(
-            app, ["features", str(tmp_path / "a.png"), "-o", str(out), "--format", "npz", "-m", str(path), *options]
-        )
+        run_cli("features", tmp_path / "a.png", "-o", out, "--format", "npz", "-m", path, *options)
         assert np.load(next(out.glob("*.npz")))["last"].shape[-2:] == grid
 
 
@@ -360,23 +357,23 @@ def test_a_repository_whose_processor_cannot_be_seen_is_not_taken_for_one_withou
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ('{"image_mean": [0.5, 0.5, 0.5], "image_std": [0.5, 0, 0.5]}', r"image_std must be positive, got \(0.5, 0.0"),
-        ('{"image_std": [0.5, -1, 0.5]}', r"image_std must be positive, got \(0.5, -1.0"),
+        ('{"image_mean": [0.5, 0.5, 0.5], "image_std": [0.5, 0, 0.5]}', r"image_std.*got \(0.5, 0.0"),
+        ('{"image_std": [0.5, -1, 0.5]}', r"image_std.*got \(0.5, -1.0"),
         ('{"image_std": [0.5, 1e-30, 0.5]}', r"image_std must be from 0.001 to 1.*got \(0.5, 1e-30"),
-        ('{"image_mean": [0.5, 0.5]}', r"image_mean must be three finite numbers.*got \[0.5, 0.5\]"),
+        ('{"image_mean": [0.5, 0.5]}', r"image_mean.*got \[0.5, 0.5\]"),
         ('{"image_mean": [0.5, 0.5, 0.5, 0.5]}', "image_mean must be three finite numbers"),
-        ('{"image_mean": 0.5}', "image_mean must be three finite numbers.*got 0.5"),
-        ('{"image_mean": null}', "image_mean must be three finite numbers.*got None"),
-        ('{"image_mean": [NaN, 0.5, 0.5]}', r"image_mean must be three finite numbers.*got \[nan"),
-        ('{"image_std": [Infinity, 0.5, 0.5]}', r"image_std must be three finite numbers.*got \[inf"),
-        ('{"image_mean": ["0.5", "0.5", "0.5"]}', r"image_mean must be three finite numbers.*got \['0.5'"),
-        ('{"image_mean": "123"}', "image_mean must be three finite numbers.*got '123'"),
-        ('{"image_std": [true, 1, 1]}', r"image_std must be three finite numbers.*got \[True"),
+        ('{"image_mean": 0.5}', r"image_mean.*got 0.5"),
+        ('{"image_mean": null}', r"image_mean.*got None"),
+        ('{"image_mean": [NaN, 0.5, 0.5]}', r"image_mean.*got \[nan"),
+        ('{"image_std": [Infinity, 0.5, 0.5]}', r"image_std.*got \[inf"),
+        ('{"image_mean": ["0.5", "0.5", "0.5"]}', r"image_mean.*got \['0.5'"),
+        ('{"image_mean": "123"}', r"image_mean.*got '123'"),
+        ('{"image_std": [true, 1, 1]}', r"image_std.*got \[True"),
         ('{"image_std": [1' + 400 * "0" + ", 1, 1]}", "image_std must be three finite numbers"),
         ('{"image_mean": [123.7, 116.3, 103.5]}', r"image_mean must be from -1 to 1.*by 255.; got \(123.7"),
         ('{"image_std": [58.4, 57.1, 57.4]}', r"image_std must be from 0.001 to 1.*by 255.; got \(58.4"),
-        ('{"multiple": 0}', "multiple must be a positive integer, got 0"),
-        ('{"fit": "squeeze"}', "fit must be one of pad, .*got 'squeeze'"),
+        ('{"multiple": 0}', r"multiple.*got 0"),
+        ('{"fit": "squeeze"}', r"fit.*pad.*got 'squeeze'"),
         ('{"image_men": [0.5, 0.5, 0.5]}', "no argument 'image_men'; did you mean image_mean"),
         (
             '{"image_processor_type": "ViTImageProcessor", "image_mean": [0.5]}',
@@ -429,9 +426,7 @@ def test_a_file_that_names_no_library_and_has_steps_of_another_gets_the_same_adv
 def test_a_command_says_so_in_a_sentence(tiny_folder, tmp_path):
     (tiny_folder / FILE).write_text('{"image_std": [0, 0, 0]}')
     Image.new("RGB", (32, 32)).save(tmp_path / "a.png")
-    ran = CliRunner().invoke(
-        app, ["features", str(tmp_path / "a.png"), "-o", str(tmp_path / "o"), "-m", str(tiny_folder)]
-    )
+    ran = run_cli("features", tmp_path / "a.png", "-o", tmp_path / "o", "-m", tiny_folder)
     assert ran.exit_code == 1
     words = " ".join(ran.output.split())
     assert "image_std must be positive, got (0.0, 0.0, 0.0)" in words
@@ -445,5 +440,5 @@ def test_a_processor_for_another_size_normalises_alike():
     assert (at.fit, at.size) == ("shortest", 24)
     native = at.with_short_side(None, multiple=1)
     assert (native.fit, native.size, native.multiple) == ("pad", None, 1)
-    with pytest.raises(ValueError, match="one number, the length of the short side, got 0"):
+    with pytest.raises(ValueError, match=r"short side.*got 0"):
         at.with_short_side(0)

@@ -7,9 +7,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
+from commands import run_cli, run_training
 from PIL import Image
-from typer.testing import CliRunner
+from tiny_networks import make_tiny_net
 from video_clips import numbered_frame, write_clip
 
 from midway_hub import _console
@@ -17,9 +17,7 @@ from midway_hub.analysis.pca import cls_attention, motion_path
 from midway_hub.analysis.perturbation import jacobian_heatmaps, perturbation_heatmaps
 from midway_hub.analysis.tracks import Tracks
 from midway_hub.apply import flow_between, labels_of
-from midway_hub.cli import app
 from midway_hub.processing.validation import need_finite
-from midway_hub.training.__main__ import app as training_app
 from midway_hub.training.data.synthetic import CLASSES as WORLD_CLASSES
 from midway_hub.training.data.synthetic import PALETTE as WORLD_PALETTE
 
@@ -109,9 +107,7 @@ def run(name, inputs, tmp_path, model, *more, as_json=True):
         str(inputs / word) if (inputs / word).is_file() else str(tmp_path / word) if word.startswith("out") else word
         for word in COMMANDS[name]
     ]
-    ran = CliRunner().invoke(
-        app, [*words, "--model", str(model), "--device", "cpu", *more, *(["--json"] if as_json else [])]
-    )
+    ran = run_cli(*words, "--model", model, "--device", "cpu", *more, *["--json"] if as_json else [])
     return ran, [path for path in (tmp_path / "out").rglob("*") if path.is_file()]
 
 
@@ -159,7 +155,7 @@ WORLDS = (
 )
 def test_an_evaluation_counts_nothing_that_is_not_finite(task, options, checkpoints, tmp_path):
     words = ["evaluate", task, *WORLDS, *options, "-m", str(checkpoints / "nan"), "-o", str(tmp_path / "out"), "--json"]
-    ran = CliRunner().invoke(training_app, words)
+    ran = run_training(*words)
     said = " ".join((ran.stdout + ran.stderr).split())
     assert ran.exit_code == 1, said
     assert SAID in said

@@ -10,15 +10,15 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from conftest import ROOT, make_tiny_net
+from commands import run_cli
+from locations import ROOT
 from PIL import Image
-from typer.testing import CliRunner
+from tiny_networks import make_tiny_net
 from video_clips import numbered_frame, write_clip
 
 from midway_hub import MidwayNetwork
 from midway_hub.app.demo import sample_clip
 from midway_hub.apply import OutputExistsError, find_sources
-from midway_hub.cli import app
 from midway_hub.media.drawing import strip
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
@@ -49,7 +49,7 @@ WORLD = WorldSettings(size=(96, 96))
 
 
 def run(*arguments):
-    return CliRunner().invoke(app, list(map(str, arguments)))
+    return run_cli(*arguments)
 
 
 def told(*arguments) -> dict:
@@ -271,7 +271,7 @@ def test_another_checkpoint_is_refused_by_index_and_by_search(net, tmp_path):
 KILLED = """
 import os, signal, sys
 sys.path[:0] = sys.argv[3:]
-from conftest import make_tiny_net
+from tiny_networks import make_tiny_net
 from midway_hub.retrieval.search import build_index
 def die(progress):
     if progress.file == 2:

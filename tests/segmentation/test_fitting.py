@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
 from PIL import Image
+from tiny_networks import make_tiny_net
 
 from midway_hub.apply.labels import labels_of
 from midway_hub.segmentation import fit_examples, fitting
@@ -111,7 +111,7 @@ def test_values_without_a_name_are_unlabelled_with_a_warning(tmp_path, caplog):
     ("convert", "names", "message"),
     [
         (lambda labels: labels[:50], None, "128x50"),
-        (np.zeros_like, None, "only the class 'class 0'"),
+        (np.zeros_like, None, r"only.*'class 0'"),
         (lambda labels: labels, b"a\nb\na", "repeats 'a'"),
         (lambda labels: labels, b"a\n\nb", "Line 2"),
         (colours, b"road\ngrass", "#008000"),

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
-from conftest import ROOT
+from locations import ROOT
 from PIL import Image
 
 from midway_hub import open_video

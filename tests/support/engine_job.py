@@ -21,7 +21,7 @@ from typing import Any, ClassVar
 import pytest
 import safetensors.torch
 import torch
-from conftest import MODULES
+from locations import MODULES
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 

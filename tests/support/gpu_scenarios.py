@@ -16,9 +16,9 @@ from pathlib import Path
 
 import numpy as np
 import torch
+from commands import invoke
 from PIL import Image
 from safetensors.torch import load_file
-from typer.testing import CliRunner
 
 from midway_hub import MidwayNetwork, open_video
 from midway_hub.analysis.coarse_flow import coarse_flow, flow_scores
@@ -53,7 +53,7 @@ TEXTURED_FRAMES = (140, 141, 142)  # of the sample clip
 
 
 def run(app, line):
-    result = CliRunner().invoke(app, line.split(), catch_exceptions=False)
+    result = invoke(app, *line.split())
     assert result.exit_code == 0, result.output
 
 

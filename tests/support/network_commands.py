@@ -1,8 +1,6 @@
 import json
 
-from typer.testing import CliRunner
-
-from midway_hub.cli import app
+from commands import run_cli
 
 
 def command_on(net, monkeypatch, name):
@@ -10,7 +8,7 @@ def command_on(net, monkeypatch, name):
     monkeypatch.setattr("midway_hub.cli.options.load_network", lambda name, **options: net)
 
     def command(*arguments):
-        ran = CliRunner().invoke(app, [name, "-m", "in memory", *map(str, arguments), "--device", "cpu", "--json"])
+        ran = run_cli(name, "-m", "in memory", *arguments, "--device", "cpu", "--json")
         return ran.exit_code, json.loads(ran.stdout) if ran.stdout else None, ran.stderr
 
     return command

@@ -9,17 +9,26 @@ import sys
 import time
 from pathlib import Path
 
-from conftest import ROOT
-from typer.testing import CliRunner
+from commands import run_training
+from locations import ROOT
 
-from midway_hub.training.__main__ import app
+SMALL = (
+    "data.world.size=[32,48]",
+    "data.world.textures.tiles=4",
+    "data.batch_size=4",
+    "data.workers=0",
+    "engine.accelerator=cpu",
+    "engine.devices=1",
+    "engine.checkpoint_every_steps=2",
+    "engine.log_every=1",
+    "evaluation.limit=2",
+)
+"""Overrides that make a finetuning run on synthetic scenes take a moment."""
 
 
 def command(*arguments: object) -> tuple[int, str, str]:
     """Run a command here, where everything is imported already; its exit code, output and errors."""
-    ran = CliRunner().invoke(app, [str(argument) for argument in arguments])
-    if ran.exception is not None and not isinstance(ran.exception, SystemExit):
-        raise ran.exception
+    ran = run_training(*arguments)
     return ran.exit_code, ran.stdout, ran.stderr
 
 

@@ -1,6 +1,7 @@
 """Clips made on the spot whose frames carry their number, and thumbnails to recognise real frames by."""
 
 from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from fractions import Fraction
 from pathlib import Path
 
@@ -57,17 +58,23 @@ def write_clip(
     if key in _ENCODED:
         path.write_bytes(_ENCODED[key])
         return path
-    with av.open(str(path), "w", options=muxer or {}) as container:
-        stream = container.add_stream(codec, rate=rate, options=options or {})
-        stream.width, stream.height, stream.pix_fmt = WIDTH, HEIGHT, pixel_format
-        stream.codec_context.time_base = Fraction(1, rate)
-        stream.codec_context.thread_count = 1
-        for number in range(frames):
-            frame = av.VideoFrame.from_ndarray(numbered_frame(first + number), format="rgb24")
-            frame.pts = times[number]
-            frame.time_base = Fraction(1, rate)
-            container.mux(stream.encode(frame))
-        container.mux(stream.encode(None))
+
+    def encode() -> None:
+        with av.open(str(path), "w", options=muxer or {}) as container:
+            stream = container.add_stream(codec, rate=rate, options=options or {})
+            stream.width, stream.height, stream.pix_fmt = WIDTH, HEIGHT, pixel_format
+            stream.codec_context.time_base = Fraction(1, rate)
+            stream.codec_context.thread_count = 1
+            for number in range(frames):
+                frame = av.VideoFrame.from_ndarray(numbered_frame(first + number), format="rgb24")
+                frame.pts = times[number]
+                frame.time_base = Fraction(1, rate)
+                container.mux(stream.encode(frame))
+            container.mux(stream.encode(None))
+
+    # As root, SVT-AV1 gives its calling thread real-time priority for good, which starves every other process
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(encode).result()
     _ENCODED[key] = path.read_bytes()
     return path
 

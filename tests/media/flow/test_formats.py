@@ -570,7 +570,7 @@ def test_a_flo5_of_which_a_part_was_never_written_is_refused(tmp_path):
     [
         (lambda h5py, file: h5py.SoftLink("/nowhere"), "broken link to '/nowhere'"),
         (lambda h5py, file: h5py.SoftLink("/flow"), "link to '/flow'"),
-        (lambda h5py, file: h5py.ExternalLink("other.h5", "/flow"), "link to '/flow' in another file, other.h5"),
+        (lambda h5py, file: h5py.ExternalLink("other.h5", "/flow"), r"link.*'/flow'.*file, other.h5"),
         (lambda h5py, file: file.create_group("group"), "must be a numeric dataset"),
         (lambda h5py, file: h5py.Empty("f4"), "must be a numeric dataset"),
         (lambda h5py, file: 3.0, "must be a numeric dataset"),

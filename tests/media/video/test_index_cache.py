@@ -257,7 +257,7 @@ def test_where_lists_cannot_be_kept_videos_open_as_ever_and_it_is_said_once(clip
 
 
 def test_failures_are_not_kept(tmp_path, kept):
-    with pytest.raises(FileNotFoundError, match="there is no video file"):
+    with pytest.raises(FileNotFoundError, match="no video file"):
         open_video(tmp_path / "gone.mp4", index_cache=kept)
     (tmp_path / "no video.mp4").write_bytes(b"no video" * 100)
     for _ in range(2):
@@ -269,7 +269,7 @@ def test_failures_are_not_kept(tmp_path, kept):
 def test_a_video_that_is_gone_is_not_found_by_its_list(clip, kept):
     cached_index(clip, None, kept)
     clip.unlink()
-    with pytest.raises(FileNotFoundError, match="there is no video file"):
+    with pytest.raises(FileNotFoundError, match="no video file"):
         open_video(clip, index_cache=kept)
 
 

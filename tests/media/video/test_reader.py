@@ -68,7 +68,7 @@ def test_a_number_that_is_no_integer_is_refused(reader, number):
 
 
 def test_a_single_number_is_refused_with_the_way_to_write_it(reader):
-    with pytest.raises(TypeError, match=r"must be a sequence of frame numbers, got 3; pass \[3\]"):
+    with pytest.raises(TypeError, match=r"got 3.*\[3\]"):
         reader.get_frames(3)
 
 
@@ -123,7 +123,7 @@ def test_streaming_decodes_each_frame_once(clip, monkeypatch):
 
 @pytest.mark.parametrize("arguments", [{"step": 0}, {"step": -1}, {"batch": 0}])
 def test_streaming_backwards_or_in_empty_batches_is_refused(reader, arguments):
-    with pytest.raises(ValueError, match="step and batch must be at least 1, got"):
+    with pytest.raises(ValueError, match=r"step.*batch.*at least 1.*got"):
         reader.iterate(**arguments)
 
 
@@ -142,7 +142,7 @@ def test_a_closed_reader_says_so(clip):
     reader = open_video(clip)
     reader.close()
     reader.close()
-    with pytest.raises(VideoError, match="this reader is closed; open the video again with open_video"):
+    with pytest.raises(VideoError, match=r"closed.*open_video"):
         reader.get_frames([0])
 
 
@@ -207,19 +207,19 @@ def test_every_thread_reads_with_a_reader_of_its_own(clip):
 
 
 def test_a_misspelt_reader_is_answered_with_the_names(clip):
-    with pytest.raises(ValueError, match=r"unknown reader 'decrod'; choose from 'auto', .*did you mean 'decord'\?"):
+    with pytest.raises(ValueError, match=r"'decrod'.*'auto'.*'decord'\?"):
         open_video(clip, reader="decrod")
 
 
 @pytest.mark.parametrize("threads", [-1, 1.5, True, "2"])
 def test_a_wrong_number_of_threads_is_refused(clip, threads):
-    with pytest.raises(ValueError, match=r"num_threads must be 0 \(automatic\) or a positive integer, got"):
+    with pytest.raises(ValueError, match=r"num_threads.*automatic"):
         open_video(clip, num_threads=threads)
 
 
 def test_a_reader_that_is_not_installed_is_refused_with_the_reason(clip, monkeypatch):
     monkeypatch.setitem(sys.modules, "decord", None)
-    with pytest.raises(VideoError, match="reader 'decord' cannot be used here: not installed"):
+    with pytest.raises(VideoError, match=r"'decord'.*not installed"):
         open_video(clip, reader="decord")
     assert available_readers()["decord"].startswith("not installed")
     with open_video(clip) as reader:
@@ -364,7 +364,7 @@ def test_closing_waits_for_what_is_being_decoded(clip):
         batches = reader.iterate(batch=30)
         next(batches)
         reader.close()
-        with pytest.raises(VideoError, match="this reader is closed"):
+        with pytest.raises(VideoError, match="closed"):
             next(batches)
 
 

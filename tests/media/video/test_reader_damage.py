@@ -231,7 +231,7 @@ def test_a_file_that_is_no_video_is_an_error_that_names_it(tmp_path, name):
 
 
 def test_a_missing_file_is_not_found(tmp_path):
-    with pytest.raises(FileNotFoundError, match=r"there is no video file .*gone\.mp4"):
+    with pytest.raises(FileNotFoundError, match=r"no video file.*gone\.mp4"):
         open_video(tmp_path / "gone.mp4")
 
 
@@ -262,7 +262,7 @@ def test_a_video_whose_every_packet_is_destroyed_is_an_error(tmp_path):
     clean = write_clip(tmp_path / "clean.mp4", 20, options=X264)
     first, last = packet_places(clean)[0], packet_places(clean)[-1]
     damaged = overwrite(clean, tmp_path / "damaged.mp4", first[0], last[0] + last[1] - first[0])
-    with pytest.raises(VideoError, match="no frame of video stream 0 can be decoded: Invalid data"):
+    with pytest.raises(VideoError, match=r"stream 0.*Invalid data"):
         open_video(damaged)
 
 

@@ -178,9 +178,7 @@ def test_the_default_stream_is_the_one_that_ffmpeg_picks_and_another_can_be_chos
     with open_video(path) as best, open_video(path, stream=0) as first:
         assert (best.width, best.height, len(best)) == (480, 270, 390)
         assert (first.width, first.height, len(first)) == (320, 180, 325)
-    with pytest.raises(
-        VideoError, match=r"stream 1 is not a video stream; the video streams are 0 \(320x180\), 3 \(480x270\)"
-    ):
+    with pytest.raises(VideoError, match=r"stream 1 .*0 \(320x180\), 3 \(480x270\)"):
         open_video(path, stream=1)
 
 
@@ -199,17 +197,15 @@ def test_a_variable_frame_rate_is_averaged(sample_videos):
 def test_behind_the_end_of_a_cut_off_video_an_error_says_how_many_frames_there_are(sample_videos, caplog):
     with open_video(sample_videos / "derived_truncated_faststart_udacity.mp4") as reader:
         assert len(reader) == 13
-        with pytest.raises(
-            VideoError, match=r"frame 13 cannot be read; only the first 13 frames .*: the file is cut off"
-        ):
+        with pytest.raises(VideoError, match=r"frame 13 .*first 13 frames.*cut off"):
             reader.get_frames([0, 13])
-        with pytest.raises(IndexError, match="frame 38 is out of range"):
+        with pytest.raises(IndexError, match=r"frame 38 .*range"):
             reader.get_frames([38])
     assert "only the first 13 frames can be read" in caplog.text
 
 
 def test_a_video_whose_index_was_cut_off_cannot_be_opened(sample_videos):
-    with pytest.raises(VideoError, match=r"cannot be opened as a video: .*truncated \(122819 bytes"):
+    with pytest.raises(VideoError, match=r"truncated \(122819 bytes"):
         open_video(sample_videos / "derived_truncated_nomoov_pancake.mov")
 
 

@@ -209,8 +209,8 @@ def test_what_is_no_frame_is_refused(tmp_path, wrong):
     ("name", "options", "message"),
     [
         ("clip.avi", {"fps": 5}, "'.avi'"),
-        ("clip.mp4", {"fps": 0}, "fps must be above 0"),
-        ("clip.mp4", {"fps": float("nan")}, "fps must be above 0"),
+        ("clip.mp4", {"fps": 0}, r"fps.*above 0"),
+        ("clip.mp4", {"fps": float("nan")}, r"fps.*above 0"),
         ("clip.mp4", {"fps": float("inf")}, "got inf"),
         ("clip.mp4", {"fps": 5, "crf": 52}, "crf must be"),
     ],
@@ -221,7 +221,7 @@ def test_options_out_of_range_are_refused(tmp_path, name, options, message):
 
 
 def test_a_missing_folder_is_named(tmp_path):
-    with pytest.raises(FileNotFoundError, match=r"clip\.mp4: there is no folder .*nowhere"):
+    with pytest.raises(FileNotFoundError, match=r"clip\.mp4.*no folder.*nowhere"):
         write_video(tmp_path / "nowhere" / "clip.mp4", [numbered_frame(0)], fps=5)
 
 

@@ -2,8 +2,8 @@
 
 import numpy as np
 import pytest
-from conftest import make_tiny_net
 from PIL import Image
+from tiny_networks import make_tiny_net
 from video_clips import HEIGHT, WIDTH, write_clip
 
 from midway_hub.analysis.propagation import network_features

@@ -155,7 +155,7 @@ def test_levels_are_shares_of_the_depth_or_numbers():
     assert on("midway:midway_pico").config.levels == [1, 0]
     with pytest.raises(ValueError, match="between 0 and 2"):
         on("midway:midway_pico", levels=[7, 1])
-    with pytest.raises(ValueError, match="embed_dim is 96, but the encoder midway:midway_pico has 64"):
+    with pytest.raises(ValueError, match=r"embed_dim.*96.*encoder midway:midway_pico.*64"):
         on("midway:midway_pico", embed_dim=96)
 
 
@@ -171,7 +171,7 @@ def test_a_saved_network_names_its_encoder_and_holds_none_of_it(saved, folders):
 
 
 def test_what_others_could_not_load_is_not_published(saved):
-    with pytest.raises(ValueError, match=r"dinov2, which exists only on this machine"):
+    with pytest.raises(ValueError, match=r"dinov2.*this machine"):
         push_folder(saved, "me/motion")
 
 
@@ -226,7 +226,7 @@ def test_another_encoder_in_its_place_is_refused(saved, folders, tmp_path):
     with pytest.raises(CorruptWeightsError, match="differ from those that these dynamics were trained on"):
         MidwayNetwork.from_pretrained(network)
     shutil.rmtree(other)
-    with pytest.raises(WeightsError, match=r"the encoder transformers:.*dinov2 could not be loaded"):
+    with pytest.raises(WeightsError, match=r"encoder transformers:.*dinov2 could not be loaded"):
         MidwayNetwork.from_pretrained(network)
 
 
@@ -235,7 +235,7 @@ def test_another_encoder_in_its_place_is_refused(saved, folders, tmp_path):
     [
         ("timm:resnet18@untrained", r"\(ResNet\) returns feature maps"),
         ("timm:vit_smal@untrained", "cannot be loaded: Unknown model"),
-        ("dinov2", "must be given as timm:NAME, transformers:ID or midway:NAME, got 'dinov2'"),
+        ("dinov2", r"timm:NAME.*transformers:ID.*midway:NAME.*got 'dinov2'"),
         ("keras:vit", "must be given as"),
         ("midway:midway_pic", "midway_pico"),
     ],

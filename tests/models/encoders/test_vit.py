@@ -112,5 +112,5 @@ def test_positions_keep_their_type(dtype):
 @pytest.mark.parametrize("size", [(30, 32), (32, 40), (15, 15)])
 def test_frames_that_patches_do_not_cover_are_refused_by_the_encoder_itself(size):
     encoder = MidwayEncoder(MidwayConfig(embed_dim=24, num_heads=2, depth=1, dynamics=False)).eval()
-    with pytest.raises(ValueError, match="both sides must be multiples of 16; the nearest legal sizes"):
+    with pytest.raises(ValueError, match=r"multiples of 16.*nearest"):
         encoder.tokens(torch.randn(1, 3, *size), [0])

@@ -8,10 +8,11 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 import torch
-from conftest import ROOT, TINY
+from commands import invoke, run_cli
+from locations import ROOT
 from PIL import Image
 from small_heads import CORRELATION
-from typer.testing import CliRunner
+from tiny_networks import TINY
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.cli import app
@@ -86,7 +87,7 @@ def clip(tmp_path_factory):
 
 
 def run(program, line, **places):
-    done = CliRunner().invoke(program, [word.format(**places) for word in line.split()], catch_exceptions=False)
+    done = invoke(program, *[word.format(**places) for word in line.split()])
     assert done.exit_code == 0, done.output
     return json.loads(done.stdout)
 
@@ -185,7 +186,7 @@ def test_a_command_that_learns_from_flow_runs_or_says_that_untrained_flow_is_no_
     kind, line, refusal, saved, clip, tmp_path
 ):
     words = [word.format(net=saved("flow", kind), clip=clip, out=tmp_path / "out") for word in line.split()]
-    done = CliRunner().invoke(app, [*words, "--device", "cpu", "--json"], catch_exceptions=False)
+    done = run_cli(*words, "--device", "cpu", "--json")
     if done.exit_code:
         assert re.search(refusal, " ".join(done.output.split())), done.output
     else:
@@ -232,7 +233,7 @@ def test_a_kind_cannot_be_taken_twice_nor_for_another_task():
     other = type("Other", (head_classes("flow")["pyramid"],), {})
     with pytest.raises(ValueError, match="'pyramid' is already registered"):
         register_head("flow", "pyramid")(other)
-    with pytest.raises(ValueError, match="Other is not a 'segmentation' head"):
+    with pytest.raises(ValueError, match=r"Other.*not a 'segmentation' head"):
         register_head("segmentation", "other")(other)
     with pytest.raises(ValueError, match="got 'other'"):
         build_head("flow", {"kind": "other"}, MidwayConfig().feature_info)

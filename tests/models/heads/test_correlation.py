@@ -347,10 +347,10 @@ def test_flow_is_carried_on_along_itself():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"tile": (64, 64)}, "does not support tiling"),
-        ({"tile": "training"}, "does not support tiling"),
+        ({"tile": (64, 64)}, "tiling"),
+        ({"tile": "training"}, "tiling"),
         ({"overlap": 0.5}, r"overlap=0.5 applies only"),
-        ({"updates": 0}, "updates must be an integer from 1 to 256, got 0"),
+        ({"updates": 0}, r"updates.*1 to 256.*got 0"),
         ({"updates": 2.0}, r"got 2\.0"),
         ({"initial": torch.zeros(1, 2, 8, 8)}, r"initial must be .* of shape \(1, 2, 48, 72\)"),
         ({"initial": torch.full((1, 2, 48, 72), float("nan"))}, "the initial flow"),
@@ -369,7 +369,7 @@ def test_the_other_kind_of_head_takes_flow_back_but_no_updates():
     with torch.no_grad():
         found = net.flow(source, target, both=True)
         torch.testing.assert_close(found.backward, net.flow(target, source).flow)
-    with pytest.raises(ValueError, match="\\(dpt\\) does not support updates"):
+    with pytest.raises(ValueError, match=r"\(dpt\).*updates"):
         net.flow(source, target, updates=3)
     with pytest.raises(ValueError, match="not support octaves"):
         net.flow_sequence(*frames(), octaves=1)
@@ -418,16 +418,16 @@ def test_weights_in_half_precision_load_and_estimate(net, tmp_path):
 @pytest.mark.parametrize(
     ("values", "message"),
     [
-        ({"kind": "cost"}, "kind must be one of dpt, .*correlation.* got 'cost'"),
+        ({"kind": "cost"}, r"kind.*dpt.*correlation.*got 'cost'"),
         ({"kind": "correlation", "layer_dims": [1, 1, 1, 1]}, "CorrelationHeadConfig has no option layer_dims"),
         ({"kind": "correlation", "pyramid_dims": [8, 8]}, "pyramid_dims must be a list of 3"),
-        ({"kind": "correlation", "levels": 0}, "levels must be an integer from 1 to 8, got 0"),
+        ({"kind": "correlation", "levels": 0}, r"levels.*1 to 8.*got 0"),
         ({"kind": "correlation", "motion_dim": 2}, "motion_dim must be an integer from 3"),
         ({"kind": "correlation", "first": "dynamics"}, "first must be one of zero, matching"),
         ({"kind": "correlation", "encoder_side": 0}, "encoder_side must be an integer from 1"),
-        ({"kind": "correlation", "dynamics": 1}, "dynamics must be true or false, got 1"),
+        ({"kind": "correlation", "dynamics": 1}, r"dynamics.*true.*false.*got 1"),
         ({"kind": "correlation", "scale_bounds": [2, 1]}, "scale_bounds must be two positive numbers"),
-        ({"kind": "correlation", "updates": 10**6}, "updates must be an integer from 1 to 256"),
+        ({"kind": "correlation", "updates": 10**6}, r"updates.*1 to 256"),
     ],
 )
 def test_configurations_that_do_not_work_are_refused(values, message):

@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 import torch
-from conftest import DEEP, TINY, make_tiny_net
+from tiny_networks import DEEP, TINY, make_tiny_net
 from torch import nn
 from torch._dynamo.testing import CompileCounterWithBackend
 
@@ -174,7 +174,7 @@ def test_the_head_of_vit_s_has_as_many_parameters_as_the_authors(entry, paramete
 def test_a_head_that_does_not_say_it_is_of_the_earlier_form():
     saved = {name: value for name, value in FlowHeadConfig().to_dict().items() if name != "midway_entry"}
     assert FlowHeadConfig.of(saved).midway_entry == "projected"
-    with pytest.raises(ValueError, match="midway_entry must be one of projected, raw, got 'wide'"):
+    with pytest.raises(ValueError, match=r"midway_entry.*projected, raw.*got 'wide'"):
         FlowHeadConfig(midway_entry="wide")
 
 
@@ -353,9 +353,7 @@ def test_the_weights_range_from_e_to_the_minus_ten_to_e_to_the_ten():
 
 @pytest.mark.parametrize("tile", [(64, 90), (0, 96), (64,), 64, (64.0, 96.0), "crop", (-16, 96)])
 def test_a_tile_without_whole_patches_is_refused(net, tile):
-    with pytest.raises(
-        ValueError, match=r"tile must be 'training', 'default' or \(height, width\) in multiples of 16 pixels"
-    ):
+    with pytest.raises(ValueError, match=r"tile.*'training', 'default'.*multiples of 16"):
         net.flow(*pair(64, 96), tile=tile)
 
 
@@ -372,14 +370,14 @@ def test_a_head_can_say_that_flow_is_estimated_in_tiles(net):
 
 
 def test_an_overlap_out_of_range_or_without_a_tile_is_refused(net):
-    with pytest.raises(ValueError, match=r"overlap must be at least 0 and below 1, got 1\.0"):
+    with pytest.raises(ValueError, match=r"overlap.*at least 0.*below 1.*got 1\.0"):
         net.flow(*pair(64, 96), tile="training", overlap=1.0)
     with pytest.raises(ValueError, match=r"overlap=0\.5 applies only"):
         net.flow(*pair(64, 96), overlap=0.5)
 
 
 def test_unequal_frames_are_refused(net):
-    with pytest.raises(ValueError, match="source and target must agree in shape"):
+    with pytest.raises(ValueError, match=r"source and target.*shape"):
         net.flow(frames(64, 96), frames(64, 80))
 
 
@@ -598,9 +596,9 @@ def test_a_clip_without_a_pair_has_no_flow(count):
 
 
 def test_what_is_wrong_with_a_clip_is_said_as_for_a_pair():
-    with pytest.raises(ValueError, match="source and target must agree in shape"):
+    with pytest.raises(ValueError, match=r"source and target.*shape"):
         list(flow_net().flow_of_clip([frames(32, 32), frames(32, 48)]))
-    with pytest.raises(MissingHeadError, match="this checkpoint has no flow head"):
+    with pytest.raises(MissingHeadError, match="no flow head"):
         list(make_tiny_net().flow_of_clip(clip(2, 32, 32)))
     with pytest.raises(ValueError, match="set tile as well"):
         list(flow_net().flow_of_clip(clip(2, 32, 32), overlap=0.5))

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from conftest import make_tiny_net
+from tiny_networks import make_tiny_net
 from transformers import AutoModel
 
 from midway_hub import MidwayNetwork

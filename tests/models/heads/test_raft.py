@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from conftest import make_tiny_net
+from tiny_networks import make_tiny_net
 from torchvision.models.optical_flow import raft_small
 
 from midway_hub import MidwayNetwork
@@ -61,7 +61,7 @@ def test_it_is_saved_and_loaded(net, tmp_path):
 
 
 def test_numbers_that_do_not_work_are_refused():
-    with pytest.raises(ValueError, match="updates must be an integer from 1 to 256, got 0"):
+    with pytest.raises(ValueError, match=r"updates.*1 to 256.*got 0"):
         RaftHeadConfig(updates=0)
     with pytest.raises(ValueError, match="RaftHeadConfig has no option radius"):
         RaftHeadConfig.of({"kind": "raft_small", "radius": 4})

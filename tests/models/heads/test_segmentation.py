@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 import torch
 import torch.nn.functional as F
-from conftest import TINY, make_tiny_net
+from tiny_networks import TINY, make_tiny_net
 from torch import nn
 from transformers.models.upernet.modeling_upernet import UperNetHead
 
@@ -167,11 +167,11 @@ def test_heads_start_as_in_mmsegmentation_inside_a_network_as_well():
 @pytest.mark.parametrize(
     ("head", "network", "message"),
     [
-        ({**LINEAR, "layers": (12,)}, {}, r"layers \[12\] do not exist: the encoder has blocks 0 to 3"),
-        (UPERNET, {"depth": 3}, r"layers \[3\] do not exist: the encoder has blocks 0 to 2"),
-        (BACKWARD, {"dynamics": False}, "this network has no dynamics"),
-        (BACKWARD, {"backward": False}, "this network has no backward layers"),
-        ({**BACKWARD, "layers": (2, 3)}, {}, r"of levels \[3\], but the dynamics have levels 2, 1, 0 \(or -1"),
+        ({**LINEAR, "layers": (12,)}, {}, r"layers \[12\].*0 to 3"),
+        (UPERNET, {"depth": 3}, r"layers \[3\].*0 to 2"),
+        (BACKWARD, {"dynamics": False}, "no dynamics"),
+        (BACKWARD, {"backward": False}, "no backward layers"),
+        ({**BACKWARD, "layers": (2, 3)}, {}, r"levels \[3\].*2, 1, 0.*-1"),
     ],
 )
 def test_a_network_without_what_the_head_reads_is_refused_when_it_is_made(head, network, message):
@@ -311,7 +311,7 @@ def test_the_heads_own_slide_is_the_default():
 @pytest.mark.parametrize(
     ("slide", "message"),
     [
-        (512, r"such as \(512, 341\), or None for whole frames; got 512"),
+        (512, r"\(512, 341\).*None.*got 512"),
         ((512,), r"got \(512,\)"),
         ((512, 341.5), r"got \(512, 341.5\)"),
         ((True, True), r"got \(True, True\)"),

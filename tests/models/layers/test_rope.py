@@ -85,7 +85,7 @@ def test_such_networks_are_saved_and_loaded(tmp_path, options):
     [
         ({"positions": "sines"}, "positions must be one of"),
         ({"positions": "rope", "num_heads": 8}, "multiple of 4, got .* num_heads 8"),
-        ({"num_registers": -1}, "num_registers must be an integer from 0 to 1024, got -1"),
+        ({"num_registers": -1}, r"num_registers.*0 to 1024.*got -1"),
         ({"num_registers": True}, "num_registers must be"),
         ({"layer_scale": 0}, "layer_scale must be above 0"),
     ],

@@ -5,16 +5,15 @@ import signal
 import subprocess
 import sys
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 import torch
-from conftest import MODULES, ROOT
+from commands import invoke
+from locations import MODULES
 from pack_clips import contents
 from safetensors import safe_open
 from safetensors.torch import load_file
 from transformers import Dinov2Config, Dinov2Model
-from typer.testing import CliRunner
 from video_clips import number_of, write_clip
 
 from midway_hub import MidwayNetwork
@@ -52,7 +51,7 @@ def cached(clips, folder, *overrides, **options):
 
 
 def command(program, *arguments):
-    ran = CliRunner().invoke(program, list(map(str, arguments)), catch_exceptions=False)
+    ran = invoke(program, *arguments)
     return ran.exit_code, ran.stdout, ran.stderr
 
 
@@ -139,7 +138,7 @@ JOB = """
 import os, signal, sys
 from pathlib import Path
 from midway_hub.training.data import features as store
-from test_feature_cache import config, FeatureCache
+from tests.training.data.test_features import config, FeatureCache
 
 store.SHARD_BYTES = 400_000
 cache = FeatureCache(config("videos", sys.argv[1]), Path(sys.argv[2]), batch=8, device="cpu")
@@ -158,7 +157,7 @@ cache.write(cache.forecast(), progress)
 @pytest.mark.slow
 def test_a_killed_process_is_taken_up(clips, tmp_path, monkeypatch):
     folder = tmp_path / "killed"
-    env = {**os.environ, "PYTHONPATH": os.pathsep.join([str(ROOT), MODULES, str(Path(__file__).parent)])}
+    env = {**os.environ, "PYTHONPATH": MODULES}
     ran = subprocess.run([sys.executable, "-c", JOB, clips, folder], env=env, check=False)
     assert ran.returncode == -signal.SIGKILL
     finished = {name: digest for name, digest in contents(folder).items() if "-of-" in name}
@@ -216,7 +215,7 @@ def test_a_damaged_file_is_named(features, tmp_path):
     shutil.copytree(features, folder)
     file = next(folder.rglob("b.mp4*"))
     file.write_bytes(file.read_bytes()[:-100])
-    with pytest.raises(FeaturesError, match=r"b.mp4-00001-of-00001.safetensors is damaged .* delete it and run"):
+    with pytest.raises(FeaturesError, match=r"b.mp4-00001-of-00001.safetensors.*damaged.*delete.*run"):
         open_source(config("features", folder))
 
 

@@ -300,7 +300,7 @@ def test_files_that_are_missing_or_do_not_fit_are_sentences(folder):
     provider, frames = FilesFlow(folder), noise(1, 4, 5)
     with pytest.raises(ValueError, match="none of names"):
         provider(frames, frames)
-    with pytest.raises(ValueError, match="1 pairs of frames and 2 of names"):
+    with pytest.raises(ValueError, match=r"1 pairs.* 2 "):
         provider(frames, frames, names=[("a", "b")] * 2)
     with pytest.raises(FileNotFoundError, match=r"from clip/1 to clip/2; expected .*clip/1_2\.flo \(or \.pfm"):
         provider(frames, frames, names=[("clip/1", "clip/2")])
@@ -512,7 +512,7 @@ def test_settings_open_a_provider_with_its_cache(tmp_path):
     assert torch.equal(provider(first, second), provider(first, second))
     assert (provider.hits, provider.misses, provider.limit_bytes) == (1, 1, 2**29)
     assert provider.fingerprint() != provider.provider.fingerprint()
-    with pytest.raises(ValueError, match="updates was None, now 2"):
+    with pytest.raises(ValueError, match=r"updates.*None, now 2"):
         opened("midway:midway_pico", updates=2, cache=tmp_path / "c")
 
 

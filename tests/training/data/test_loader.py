@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from conftest import MODULES
+from locations import MODULES
 from pair_sources import (
     FaultySource,
     GreySource,
@@ -238,7 +238,6 @@ def test_device_takes_frames_of_several_sizes_and_keeps_their_order():
 
 @pytest.mark.gpu
 @pytest.mark.parametrize("augment", ["cpu", "device"])
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device")
 def test_pinned_micro_batches_give_the_same_views_on_a_gpu(augment):
     sizes = ((24, 32), (20, 20))
     options = {"groups": GROUPS, "data": {"augment": augment}}
@@ -412,7 +411,7 @@ def test_ctrl_c_ends_the_run_and_its_workers(tmp_path):
         textwrap.dedent(
             """
             import multiprocessing
-            from test_training_data_loader import make_batches
+            from tests.training.data.test_loader import make_batches
 
             if __name__ == "__main__":
                 for number, batch in enumerate(make_batches(workers=2).iterate(0, 10**6)):
@@ -421,7 +420,7 @@ def test_ctrl_c_ends_the_run_and_its_workers(tmp_path):
             """
         )
     )
-    environment = os.environ | {"PYTHONPATH": f"{MODULES}{os.pathsep}{Path(__file__).parent}"}
+    environment = os.environ | {"PYTHONPATH": MODULES}
     with subprocess.Popen(
         [sys.executable, str(script)],
         stdout=subprocess.PIPE,

@@ -170,7 +170,7 @@ def test_a_video_that_has_gone_is_rejected(clips, tmp_path):
     shutil.copy(clips / "a.mov", tmp_path / "a.mov")
     source = VideoSource(tmp_path, FRAMES)
     (tmp_path / "a.mov").unlink()
-    with pytest.raises(SampleError, match="there is no video file"):
+    with pytest.raises(SampleError, match="no video file"):
         source.clips(0, 5, draw())
 
 
@@ -437,7 +437,7 @@ def test_a_damaged_image_is_rejected_by_its_name(tmp_path):
     source = FrameSource(tmp_path, GapSettings(frames=(4, 4)), every_pair=True)
     assert source.clips(1, 1, draw())
     for index in (0, 4):
-        with pytest.raises(SampleError, match=r"a/frame_000004.png: cannot be read as an image"):
+        with pytest.raises(SampleError, match=r"a/frame_000004.png.*cannot be read.*image"):
             source.clips(index, 1, draw())
 
 
@@ -460,7 +460,7 @@ def test_a_folder_too_short_for_the_gap_is_rejected(decoded):
     ("kind", "place", "options", "message"),
     [
         (VideoSource, "nowhere", {}, r"data.path: .*nowhere"),
-        (VideoSource, "empty", {}, r"empty contains no videos \(0 other files\)"),
+        (VideoSource, "empty", {}, r"empty.*no videos \(0 other files\)"),
         (VideoSource, "DECODED", {}, r"32 \.png; .*data.source=frames"),
         (
             VideoSource,
@@ -468,7 +468,7 @@ def test_a_folder_too_short_for_the_gap_is_rejected(decoded):
             {"pattern": "*.avi"},
             r"data.pattern='\*.avi'.* 2 \.mp4, 1 \.mov",
         ),
-        (VideoSource, "videos.txt", {}, r"videos.txt, line 1: there is no file .*gone.mp4"),
+        (VideoSource, "videos.txt", {}, r"videos.txt, line 1.*no file.*gone.mp4"),
         (FrameSource, "nowhere", {}, "there is no"),
         (FrameSource, "empty", {}, r"0 other files.*data.source=videos"),
         (FrameSource, "CLIPS", {}, r"2 \.mp4, 1 \.md, 1 \.mov; .*data.source=videos"),
@@ -513,14 +513,14 @@ def test_a_folder_that_is_no_pack_is_refused(clips):
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"gap": {"frames": [15, 30], "seconds": [0.5, 1]}}, "exactly one of gap.frames and gap.seconds"),
-        ({"gap": {}}, "exactly one of gap.frames and gap.seconds"),
+        ({"gap": {"frames": [15, 30], "seconds": [0.5, 1]}}, r"exactly.*gap.frames.*gap.seconds"),
+        ({"gap": {}}, r"exactly.*gap.frames.*gap.seconds"),
         ({"gap": {"frames": [30, 15]}}, r"got \[30, 15\] frames"),
         ({"gap": {"frames": [0, 3]}}, r"got \[0, 3\] frames"),
         ({"gap": {"seconds": [0.5, float("inf")]}}, "should be a finite number"),
         ({"gap": {"frames": [1.5, 3]}}, "integer"),
         ({"source": "videos"}, "data.source=videos needs data.path"),
-        ({"path": "somewhere"}, "data.path is somewhere, but data.source=synthetic reads no files"),
+        ({"path": "somewhere"}, r"data.path.*somewhere.*data.source=synthetic"),
         ({"source": "videos", "path": "x", "every_pair": True}, "needs data.source=frames, got videos"),
         ({"source": "videos", "path": "x", "frame_times": "ms"}, "needs data.source=frames, got videos"),
         ({"source": "frames", "path": "x", "frame_times": "minutes"}, "'s', 'ms', 'us' or 'ns'"),

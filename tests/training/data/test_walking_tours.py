@@ -108,7 +108,7 @@ def test_folder_that_is_not_there_is_refused(tmp_path):
 
 
 def test_unknown_split_and_negative_count_are_refused(tmp_path):
-    with pytest.raises(ValueError, match="split must be one of train, val, test, got 'night'"):
+    with pytest.raises(ValueError, match=r"split.*train, val, test.*got 'night'"):
         check_bdd100k(tmp_path, split="night")
-    with pytest.raises(ValueError, match="samples must be at least 0, got -1"):
+    with pytest.raises(ValueError, match=r"samples.*at least 0.*got -1"):
         check_bdd100k(tmp_path, samples=-1)

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import safetensors.torch
 import torch
-from conftest import make_tiny_net
 from engine_job import Job, run
+from tiny_networks import make_tiny_net
 from torch import nn
 
 from midway_hub import MidwayNetwork

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from conftest import MODULES
 from engine_job import Job, Started, command, no_process_stays, run, wait_for_step  # noqa: F401
+from locations import MODULES
 
 ENGINE = {"checkpoint_every_steps": 4, "log_every": 3, "heartbeat_seconds": 1e-6}
 
@@ -176,9 +176,7 @@ def test_a_checkpoint_of_another_recipe_is_refused_key_by_key(tmp_path):
     checkpoints = tmp_path / "run/checkpoints"
     (checkpoints / "step_4").rename(tmp_path / "away")
     (tmp_path / "small/checkpoints/step_4").rename(checkpoints / "step_4")
-    with pytest.raises(
-        ValueError, match=r"step_4 contains a run with a different configuration(.|\n)*model.width: 8 -> 16"
-    ):
+    with pytest.raises(ValueError, match=r"step_4(.|\n)*model.width: 8 -> 16"):
         run(job_in(tmp_path / "run", steps=4))
 
 

@@ -11,8 +11,8 @@ import engine_job
 import pytest
 import safetensors.torch
 import torch
-from conftest import MODULES, ROOT
 from engine_job import Job, run
+from locations import MODULES, ROOT
 from torch import nn
 
 from midway_hub.training.engine.checkpoint import BEST

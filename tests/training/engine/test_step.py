@@ -139,8 +139,6 @@ def _sync_is_an_error(mode: str = "error"):
 @pytest.mark.gpu
 @pytest.mark.parametrize("precision", ["fp32", "fp16"])
 def test_a_step_waits_for_the_gpu_once(job, monkeypatch, precision):
-    if not torch.cuda.is_available():
-        pytest.skip("needs a CUDA device")
     read = one_step.read_from_device
 
     def allowed(vector):

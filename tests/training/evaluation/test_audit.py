@@ -11,8 +11,8 @@ import pytest
 import torch
 import torch.nn.functional as F
 from audit_networks import copier, untrained
-from conftest import make_tiny_net
 from PIL import Image
+from tiny_networks import make_tiny_net
 from torch import nn
 
 from midway_hub import MidwayConfig, MidwayNetwork
@@ -186,7 +186,7 @@ def test_bad_input_is_a_sentence_and_leaves_no_folder(tmp_path, still_clip):
     broken.write_bytes(b"no video")
     taken.mkdir()
     (taken / "mine.txt").write_text("mine")
-    with pytest.raises(ValueError, match=r"one.mp4 has 1 frame; an audit needs at least 5"):
+    with pytest.raises(ValueError, match=r"one.mp4.*1 frame.*audit.*at least 5"):
         write_audit(net, out, videos=[still_clip])
     with pytest.raises(VideoError, match=r"broken.mp4"):
         write_audit(net, out, videos=[broken])

@@ -4,11 +4,10 @@ import json
 
 import numpy as np
 import pytest
-from conftest import make_tiny_net
+from commands import run_training
 from PIL import Image
-from typer.testing import CliRunner
+from tiny_networks import make_tiny_net
 
-from midway_hub.training.__main__ import app
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.evaluation.badja import BadjaVideos
 from midway_hub.training.evaluation.tapvid import Queries
@@ -47,7 +46,7 @@ def root(tmp_path):
 
 
 def run(*arguments):
-    return CliRunner().invoke(app, ["evaluate", "tapvid", "--dataset", "badja", *map(str, arguments)])
+    return run_training("evaluate", "tapvid", "--dataset", "badja", *arguments)
 
 
 @pytest.mark.parametrize("folder", [".", "badja"])

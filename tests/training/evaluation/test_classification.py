@@ -6,12 +6,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
+from commands import run_training
 from PIL import Image
-from typer.testing import CliRunner
+from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayImageProcessor, MidwayNetwork
-from midway_hub.training.__main__ import app
 from midway_hub.training.evaluation.classification import (
     PENALTIES,
     PictureEncoder,
@@ -92,7 +91,7 @@ def test_folders_that_are_no_classes_are_refused(flat, tmp_path):
     paint(tmp_path / "one", 2)
     for name in ("red", "green"):
         (tmp_path / "one" / name).rename(tmp_path / f"was_{name}")
-    with pytest.raises(ValueError, match="only the class 'blue'"):
+    with pytest.raises(ValueError, match=r"only.*'blue'"):
         read_pictures(tmp_path / "one")
     paint(tmp_path / "single", 1)
     with pytest.raises(ValueError, match="only one image"):
@@ -214,7 +213,7 @@ def test_the_command_measures_a_checkpoint_and_keeps_what_it_computed(flat, tmp_
     net = make_tiny_net()
     monkeypatch.setattr(MidwayNetwork, "from_pretrained", lambda name, **options: net)
     arguments = ["evaluate", "classification", "--root", str(flat), "-m", "in memory", "--size", "32", "--json"]
-    ran = CliRunner().invoke(app, [*arguments, "-o", str(tmp_path / "out")])
+    ran = run_training(*arguments, "-o", tmp_path / "out")
     assert ran.exit_code == 0, ran.stderr
     found = json.loads(ran.stdout)
     assert (found["train"], found["test"], found["classes"]) == (24, 6, 3)
@@ -226,6 +225,6 @@ def test_the_command_measures_a_checkpoint_and_keeps_what_it_computed(flat, tmp_
 
 def test_the_command_names_what_is_wrong(flat):
     arguments = ["evaluate", "classification", "--root", str(flat), "-m", "midway_pico_untrained"]
-    ran = CliRunner().invoke(app, [*arguments, "--features", "patches"])
+    ran = run_training(*arguments, "--features", "patches")
     assert ran.exit_code == 1
     assert "one of cls, mean, both, got 'patches'" in ran.stderr

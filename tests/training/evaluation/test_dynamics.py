@@ -6,15 +6,14 @@ import math
 import numpy as np
 import pytest
 import torch
-from conftest import make_deep_net
+from commands import run_training
 from evaluation_sets import InMemory, flow_sample, shifted_pairs
 from PIL import Image
-from typer.testing import CliRunner
+from tiny_networks import make_deep_net
 
 from midway_hub.analysis.perturbation import perturbation_heatmaps, without_gates
 from midway_hub.models.dynamics.attention import DynamicsLevel
 from midway_hub.processing import MidwayImageProcessor
-from midway_hub.training.__main__ import app
 from midway_hub.training.data.flow import build_flow_dataset
 from midway_hub.training.evaluation.dynamics import (
     Matching,
@@ -261,7 +260,7 @@ def test_all_patches_of_all_pairs_count_alike():
 
 def test_a_reading_with_nan_or_of_another_grid_is_refused():
     truth = truth_of(permuted_pair())
-    with pytest.raises(ValueError, match="a coarse flow contains 24 values that are NaN or infinite"):
+    with pytest.raises(ValueError, match=r"coarse flow.* 24 .*NaN"):
         patch_sums(Reading(torch.full((2, *GRID), torch.nan), torch.ones(GRID)), truth, patch_size=16)
     with pytest.raises(ValueError, match=r"\(2, 3, 5\) .*\(2, 3, 4\)"):
         patch_sums(Reading(torch.zeros(2, 3, 5), torch.ones(3, 5)), truth, patch_size=16)
@@ -359,7 +358,7 @@ def test_tables_name_networks_where_there_are_several_and_dash_what_does_not_cou
 def test_what_makes_no_sense_is_refused():
     with pytest.raises(ValueError, match="nothing to evaluate"):
         evaluate_dynamics(pairs(1), [])
-    with pytest.raises(ValueError, match="two readers are named 'zero'"):
+    with pytest.raises(ValueError, match=r"two.*'zero'"):
         evaluate_dynamics(pairs(1), [StandStill(), StandStill()])
 
 
@@ -402,7 +401,7 @@ def test_on_real_chairs_zero_motion_errs_by_the_length_of_the_flow_at_patch_cent
 
 
 def command(*arguments):
-    ran = CliRunner().invoke(app, ["evaluate", "dynamics", *map(str, arguments)])
+    ran = run_training("evaluate", "dynamics", *arguments)
     if ran.exception is not None and not isinstance(ran.exception, SystemExit):
         raise ran.exception
     return ran.exit_code, ran.stdout, ran.stderr

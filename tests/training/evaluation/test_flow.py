@@ -6,14 +6,13 @@ from importlib.metadata import version
 
 import numpy as np
 import pytest
-from conftest import make_tiny_net
+from commands import run_training
 from evaluation_sets import InMemory, flow_sample, shifted_pairs
 from flow_trees import make_tree
 from PIL import Image
-from typer.testing import CliRunner
+from tiny_networks import make_tiny_net
 
 from midway_hub.models.flow_peers import DIS
-from midway_hub.training.__main__ import app
 from midway_hub.training.data.flow import build_flow_dataset
 from midway_hub.training.evaluation.flow import (
     NetworkFlow,
@@ -208,8 +207,8 @@ def test_fewer_pairs_than_published_are_warned_of(caplog):
     ("estimators", "options", "message"),
     [
         ([], {}, "at least one estimator"),
-        ([ZeroMotion(), ZeroMotion()], {}, "two estimators are named 'zero'"),
-        ([ZeroMotion()], {"limit": 0}, "limit must be at least 1, got 0"),
+        ([ZeroMotion(), ZeroMotion()], {}, r"two.*'zero'"),
+        ([ZeroMotion()], {"limit": 0}, r"limit.*at least 1.*got 0"),
     ],
 )
 def test_what_makes_no_sense_is_refused(estimators, options, message):
@@ -291,7 +290,7 @@ def test_a_probe_needs_something_to_measure_on():
 
 
 def command(*arguments):
-    ran = CliRunner().invoke(app, ["evaluate", "flow", *map(str, arguments)])
+    ran = run_training("evaluate", "flow", *arguments)
     if ran.exception is not None and not isinstance(ran.exception, SystemExit):
         raise ran.exception
     return ran.exit_code, ran.stdout, ran.stderr

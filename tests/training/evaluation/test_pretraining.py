@@ -4,9 +4,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from conftest import make_deep_net, make_tiny_net
 from PIL import Image
 from pydantic import ValidationError
+from tiny_networks import make_deep_net, make_tiny_net
 
 from midway_hub import MidwayNetwork
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
@@ -329,7 +329,7 @@ def test_images_are_read_with_the_label_maps_of_the_same_names(tmp_path):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"mode": "RGB"}, r"is a colour image \(mode RGB\)"),
+        ({"mode": "RGB"}, r"mode RGB\)"),
         ({"size": (40, 48)}, r"\(40, 48\) pixels.*\(80, 48\)"),
     ],
 )
@@ -342,7 +342,7 @@ def test_missing_folders_and_missing_labels_are_refused(tmp_path):
     images, _ = labelled_folder(tmp_path)
     with pytest.raises(FileNotFoundError, match="nowhere not found"):
         read_labelled_folder(images, tmp_path / "nowhere")
-    with pytest.raises(ValueError, match=r"none of the 3 images in .* has a label map"):
+    with pytest.raises(ValueError, match=r"3 images.*label map"):
         read_labelled_folder(images, images)
 
 

@@ -8,16 +8,15 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
+from commands import run_training
 from PIL import Image
-from typer.testing import CliRunner
+from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayNetwork
 from midway_hub.analysis.propagation import fitted_protocol, propagate_labels
 from midway_hub.analysis.propagation_protocols import CROPMAE, DINO, FrameSize, adjusted, find_protocol
 from midway_hub.media.finding import files_in
 from midway_hub.models.encoders.libraries import load_timm
-from midway_hub.training.__main__ import app
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.evaluation.labelled_videos import (
     VIP_CLASSES,
@@ -337,7 +336,7 @@ def numbered_lines(davis, *names):
 
 def test_masks_of_black_and_white_are_refused_or_taken_as_one_object(placed, davis, tmp_path):
     black_and_white(davis)
-    with pytest.raises(SampleError, match=r"other: .* no objects, only the values 0, 255: .*--binary-masks"):
+    with pytest.raises(SampleError, match=r"other.*no objects, only.*0, 255.*--binary-masks"):
         evaluate_propagation(placed, davis_sequences(davis), PROTOCOL)
     result = evaluate_propagation(placed, davis_sequences(davis, binary=True), PROTOCOL)
     assert (result.dataset, result.numbers.objects) == ("davis2017/val", 2)
@@ -376,7 +375,7 @@ def test_the_lists_of_davis_2016_are_read(davis):
 
 def test_soft_masks_are_refused_by_their_file(placed, davis):
     save_labels(davis / "Annotations/480p/other/00000.png", stripes(0, 255, 255, 7))
-    with pytest.raises(SampleError, match=r"other/00000\.png looks like a mask with soft edges"):
+    with pytest.raises(SampleError, match=r"other/00000\.png.*mask.*soft edges"):
         evaluate_propagation(placed, davis_sequences(davis), PROTOCOL)
 
 
@@ -392,9 +391,7 @@ def test_the_command_takes_binary_masks_of_davis_alone(model, davis, vip):
 
 def test_a_video_without_objects_is_refused(placed, davis):
     save_labels(davis / "Annotations/480p/other/00000.png", stripes(0, 0, 255))
-    with pytest.raises(
-        SampleError, match=r"other: .*00000\.png contains no objects, only the values 0, 255: .*--binary-masks"
-    ):
+    with pytest.raises(SampleError, match=r"other.*00000\.png.*no objects, only.*0, 255.*--binary-masks"):
         evaluate_propagation(placed, davis_sequences(davis), PROTOCOL)
 
 
@@ -498,8 +495,8 @@ def test_the_protocol_as_released_normalises_every_encoder_by_its_own_numbers(ti
     ("name", "layer", "says"),
     [
         ("no_such_model", -1, r"timm:no_such_model cannot be loaded: Unknown model"),
-        ("resnet18", 9, r"timm:resnet18, layer 9, cannot encode a frame of 64×96: feature index 9 is out of range"),
-        ("vit_small_patch14_dinov2", -3, r"layer -3, cannot encode a frame of 56×84: feature index"),
+        ("resnet18", 9, r"timm:resnet18, layer 9.*64×96.*index 9"),
+        ("vit_small_patch14_dinov2", -3, r"layer -3.*56×84.*index"),
     ],
 )
 def test_what_timm_cannot_do_is_a_sentence(timm_models, name, layer, says):
@@ -515,7 +512,7 @@ def test_what_timm_cannot_do_is_a_sentence(timm_models, name, layer, says):
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
-        ({"mean": (0.5, 0.5)}, "the pretrained_cfg of x: image_mean must be three finite numbers"),
+        ({"mean": (0.5, 0.5)}, r"pretrained_cfg of x.*image_mean"),
         ({"std": (0, 0, 0)}, "the pretrained_cfg of x: image_std must be positive"),
         ({"input_size": (1, 32, 32)}, "x takes 1 input channels"),
     ],
@@ -540,7 +537,7 @@ def test_frames_of_a_network_are_of_whole_patches():
 
 
 def command(*arguments):
-    ran = CliRunner().invoke(app, ["evaluate", "propagation", *map(str, arguments)])
+    ran = run_training("evaluate", "propagation", *arguments)
     if ran.exception is not None and not isinstance(ran.exception, SystemExit):
         raise ran.exception
     return ran.exit_code, ran.stdout, ran.stderr

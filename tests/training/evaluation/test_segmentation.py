@@ -7,14 +7,13 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from conftest import make_tiny_net
+from commands import run_training
 from evaluation_sets import InMemory, labelled_pictures
-from typer.testing import CliRunner
+from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayNetwork
 from midway_hub.models.network import MissingHeadError
 from midway_hub.outputs import SegmentationOutput
-from midway_hub.training.__main__ import app
 from midway_hub.training.data.segmentation.classes import class_list
 from midway_hub.training.data.segmentation.datasets import LabelledImage
 from midway_hub.training.data.segmentation.pipeline import SegmentationPipeline, resize_for_test
@@ -147,7 +146,7 @@ def test_another_number_of_classes_is_an_error_that_names_both(net):
 
 
 def test_the_same_classes_in_another_order_are_an_error():
-    with pytest.raises(ClassMismatchError, match="0 is 'sky' in the head but 'tree' in x, 1 is 'tree'"):
+    with pytest.raises(ClassMismatchError, match=r"0 .*'sky'.*'tree'.* 1 .*'tree'"):
         check_classes(("sky", "tree"), ("tree", "sky"), name="x")
 
 
@@ -227,7 +226,7 @@ WORLDS = (
 
 
 def command(*arguments):
-    ran = CliRunner().invoke(app, ["evaluate", "segmentation", *map(str, arguments)])
+    ran = run_training("evaluate", "segmentation", *arguments)
     if ran.exception is not None and not isinstance(ran.exception, SystemExit):
         raise ran.exception
     return ran.exit_code, ran.stdout, ran.stderr

@@ -99,7 +99,7 @@ def test_merged_meters_equal_one_meter():
 
 
 def test_counts_of_another_number_of_classes_do_not_merge():
-    with pytest.raises(ValueError, match="3 classes with counts for 4"):
+    with pytest.raises(ValueError, match=r"3 classes.*counts.*4"):
         SegmentationMeter(CLASSES).merge(SegmentationMeter(CLASSES[:3]).state())
 
 

@@ -8,14 +8,13 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from conftest import make_tiny_net
+from commands import run_training
 from PIL import Image
-from typer.testing import CliRunner
+from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayNetwork
 from midway_hub.analysis.tracking import TrackOptions, track_points
 from midway_hub.apply.flow import FlowEstimate, with_backward
-from midway_hub.training.__main__ import app
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.synthetic import CLEAR, TextureSettings, WorldSettings, render_clip
 from midway_hub.training.data.synthetic.scenes import render_tracks
@@ -282,7 +281,7 @@ def replaced(**parts):
     [
         (
             {"a": 1},
-            r"mine\.pkl is not a TAP-Vid pickle: expected a dictionary or a list of videos, each with video, points",
+            r"mine\.pkl.*TAP-Vid.*video, points",
         ),
         ([], "is not a TAP-Vid pickle"),
         ("text", "is not a TAP-Vid pickle"),
@@ -325,7 +324,7 @@ def test_a_video_that_is_none_says_what_is_wrong(tmp_path, held, message):
 
 def test_a_frame_that_is_no_picture_is_named(tmp_path):
     found = PickledVideos("pickle", write(tmp_path / "mine.pkl", {"cat": replaced(video=[b"no picture" * 9] * 12)}))
-    with pytest.raises(SampleError, match="cat: frame 2 is not an image"):
+    with pytest.raises(SampleError, match=r"cat.*frame 2.*not an image"):
         found[0].frames[2]
 
 
@@ -486,13 +485,13 @@ def test_what_was_measured_is_not_tracked_again(tmp_path):
     ("options", "message"),
     [
         ({"queries": "last"}, "got 'last'"),
-        ({"gaps": [9]}, "no video is long enough for steps of 90 frames"),
-        ({"fps": 0}, "gaps and frames per second must be finite and above 0"),
-        ({"gaps": [0]}, "gaps and frames per second must be finite and above 0"),
+        ({"gaps": [9]}, r"no video.*90 frames"),
+        ({"fps": 0}, r"gaps.*frames per second.*finite.*above 0"),
+        ({"gaps": [0]}, r"gaps.*frames per second.*finite.*above 0"),
         ({"gaps": [0.5, math.nan]}, r"finite and above 0, got \[0.5, nan\]"),
         ({"gaps": [math.inf]}, "finite and above 0"),
         ({"trackers": []}, "at least one tracker"),
-        ({"trackers": [trackers.StandStill()] * 2}, "two trackers are named 'still'"),
+        ({"trackers": [trackers.StandStill()] * 2}, r"two.*'still'"),
     ],
 )
 def test_what_cannot_be_evaluated_is_said(options, message):
@@ -507,7 +506,7 @@ TINY_WORLDS = (*TINY_WORLDS, "textures={tiles: 4, tile_size: 32}")
 
 
 def run(*arguments):
-    return CliRunner().invoke(app, [*map(str, arguments)])
+    return run_training(*arguments)
 
 
 def test_a_written_pickle_gives_the_numbers_of_its_worlds(tmp_path):

@@ -9,8 +9,8 @@ import engine_job
 import pytest
 import torch
 import torch.distributed as dist
-from conftest import make_tiny_net
 from engine_job import no_process_stays  # noqa: F401
+from tiny_networks import make_tiny_net
 from torch import nn
 
 from midway_hub import MidwayNetwork

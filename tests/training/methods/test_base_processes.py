@@ -8,7 +8,7 @@ import time
 
 import pytest
 import torch
-from conftest import ROOT
+from locations import ROOT
 from safetensors.torch import load_file
 
 from midway_hub.training.methods import METHODS

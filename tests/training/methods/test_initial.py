@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from conftest import make_tiny_net
+from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.training.engine.protocol import RunLength

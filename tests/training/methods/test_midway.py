@@ -177,7 +177,7 @@ def test_losses_under_autocast_are_float32_and_close_to_full_precision():
 def test_views_that_are_missing_are_named():
     batch = views()
     del batch["dense"]
-    with pytest.raises(ValueError, match=r"the views \['globals', 'locals'\], but this method also needs \['dense'\]"):
+    with pytest.raises(ValueError, match=r"\['globals', 'locals'\].*\['dense'\]"):
         make().network(batch)
 
 

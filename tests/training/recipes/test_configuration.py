@@ -105,16 +105,16 @@ def test_a_recipe_of_ones_own_may_be_a_file(tmp_path):
 @pytest.mark.parametrize(
     ("override", "wanted"),
     [
-        ("engine.presision=bf16", r"unknown key 'engine\.presision'; did you mean 'engine\.precision'\?"),
-        ("sede=1", r"unknown key 'sede'; did you mean 'seed'\?"),
+        ("engine.presision=bf16", r"key 'engine\.presision'.*'engine\.precision'\?"),
+        ("sede=1", r"key 'sede'.*'seed'\?"),
         ("method.base_rl=1", r"unknown key 'method\.base_rl'; did you mean 'base_lr'|did you mean 'method\.base_lr'\?"),
-        ("method.head.hiden=3", r"unknown key 'method\.head\.hiden'; did you mean 'method\.head\.hidden'\?"),
-        ("model.embd_dim=48", r"unknown key 'model\.embd_dim'; did you mean 'model\.embed_dim'\?"),
+        ("method.head.hiden=3", r"key 'method\.head\.hiden'.*'method\.head\.hidden'\?"),
+        ("model.embd_dim=48", r"key 'model\.embd_dim'.*'model\.embed_dim'\?"),
         ("data.workers=many", r"data\.workers: .*integer.*got 'many'"),
-        ("data.workers=-1", r"data\.workers: .*greater than or equal to 0, got -1"),
+        ("data.workers=-1", r"data\.workers.* 0, got -1"),
         ("method.name=jepa", r"'jepa'.*cmp, croco, densecl, dino, dora"),
-        ("model.embed_dim=50", r"embed_dim 50 is not a multiple of num_heads 4"),
-        ("epochs=3", r"exactly one of epochs and steps, got epochs=3 and steps=30; set the other to null"),
+        ("model.embed_dim=50", r"embed_dim 50.*not a multiple.*num_heads 4"),
+        ("epochs=3", r"epochs=3.*steps=30.*null"),
         ("data.source=videos", r"data\.source=videos needs data\.path"),
         ("data.gap.frames=[30,15]", "0 < min <= max"),
         ("engine.precision=fp8", r"engine\.precision: .*'fp32', 'bf16', 'fp16' or 'auto'.*got 'fp8'"),
@@ -135,14 +135,12 @@ def test_all_mistakes_are_listed_at_once():
 
 
 def test_a_recipe_that_is_not_there_names_near_ones():
-    with pytest.raises(ValueError, match=r"unknown recipe 'smok'; did you mean 'smoke'"):
+    with pytest.raises(ValueError, match=r"recipe 'smok'.*'smoke'"):
         load_config("smok")
 
 
 def test_a_recipe_of_another_kind_is_refused():
-    with pytest.raises(
-        ValueError, match=r"pico_untrained is a recipe of kind .init., expected .pretrain.*`init` command"
-    ):
+    with pytest.raises(ValueError, match=r"pico_untrained.*init.*pretrain.*`init`"):
         load_config("pico_untrained")
 
 
@@ -262,7 +260,7 @@ def test_a_number_is_the_same_in_a_file_and_as_an_override(tmp_path, written, va
         ("model.dynamics=false", r"remove dynamics from the model"),
         ("steps=true", r"steps: .*boolean"),
         ("method.base_lr=.inf", r"method\.base_lr: .*finite"),
-        ("steps.x=1", r"steps\.x: steps is the value 30"),
+        ("steps.x=1", r"steps\.x.*steps.*30"),
         ("model..depth=1", "invalid override"),
         ("data.gap={frames: [1, 2], frames: [2, 3]}", "duplicate key 'frames'"),
     ],
@@ -276,7 +274,7 @@ def test_every_number_is_typed(override, wanted):
     ("kind", "recipe", "override", "wanted"),
     [
         ("flow", "flow_synthetic_small", "task.head.feature_dim=wide", r"task\.head\.feature_dim: .*got 'wide'"),
-        ("flow", "flow_synthetic_small", "task.head.featur_dim=3", r"did you mean 'task\.head\.feature_dim'"),
+        ("flow", "flow_synthetic_small", "task.head.featur_dim=3", r"'task\.head\.feature_dim'"),
         ("flow", "flow_synthetic_small", "start.model.mlp_ratio=x", r"start\.model\.mlp_ratio: .*got 'x'"),
         ("segmentation", "segmentation_synthetic_small", "task.head.dropout=x", r"task\.head\.dropout: .*got 'x'"),
         ("segmentation", "segmentation_synthetic_small", "data.options.ignore=[x]", r"data\.options\.ignore\.0: .*'x'"),

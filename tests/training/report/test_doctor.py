@@ -6,7 +6,7 @@ from dataclasses import asdict, replace
 import numpy as np
 import pytest
 import torch
-from conftest import TINY
+from tiny_networks import TINY
 
 from midway_hub.training.data.clip import Clip, SampleError
 from midway_hub.training.data.packs.forecast import usable_cores

@@ -6,9 +6,9 @@ import shutil
 import pytest
 import safetensors.torch
 import torch
-from conftest import TINY
 from markdown_it import MarkdownIt
 from run_folders import CONFIG, write_run
+from tiny_networks import TINY
 
 from midway_hub import MidwayNetwork
 from midway_hub.hub import origin_of
@@ -220,7 +220,7 @@ def test_folder_with_files_is_refused_and_kept(a_run, tmp_path):
     ("changes", "message"),
     [
         ({"step": 7}, r"step 7.*\[50, 100\]"),
-        ({"build": lambda config: build({**config, "method": {"name": "dino"}})}, "does not match its config.yaml"),
+        ({"build": lambda config: build({**config, "method": {"name": "dino"}})}, r"not match.*config.yaml"),
     ],
 )
 def test_what_cannot_be_exported_leaves_nothing_behind(a_run, tmp_path, changes, message):

@@ -4,7 +4,7 @@ import re
 
 import pytest
 import torch
-from conftest import TINY
+from tiny_networks import TINY
 from torch import nn
 
 from midway_hub.training.engine.protocol import RunLength

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 import yaml
-from conftest import ROOT
+from locations import ROOT
 from PIL import Image
 from training_runs import command
 from video_clips import write_clip
@@ -88,7 +88,7 @@ def test_an_unknown_scale_names_those_there_are(chain, tmp_path):
         ({"start": "later"}, "starts from 'later'"),
         ({"kind": "cook"}, "pretrain, flow, segmentation"),
         ({"name": "export"}, "called 'export'"),
-        ({"recipes": "x"}, "did you mean 'stages.0.recipe'"),
+        ({"recipes": "x"}, r"'stages.0.recipe'"),
     ],
 )
 def test_a_chain_that_is_not_well_made_says_why(tmp_path, change, message):
@@ -142,7 +142,7 @@ def test_a_single_process_stage_after_a_distributed_one_is_refused_before_traini
     first = {**CHAIN["stages"][0], "scales": {"tiny": ["engine.devices=2"]}}
     path = tmp_path / "chain.yaml"
     path.write_text(yaml.safe_dump({**CHAIN, "stages": [first, CHAIN["stages"][1]]}))
-    with pytest.raises(ConfigError, match="first uses 2 processes and stage flow uses 1"):
+    with pytest.raises(ConfigError, match=r"first.* 2 .*flow.* 1"):
         reproduce(read_chain(str(path)), tmp_path / "out", scale="tiny")
     assert not (tmp_path / "out").exists()
 

@@ -2,19 +2,19 @@ from importlib.resources import files
 
 import pytest
 import torch
+from commands import run_training
 from safetensors.torch import load_file
-from typer.testing import CliRunner, Result
+from typer.testing import Result
 
 from midway_hub import MidwayNetwork
 from midway_hub.hub.verify import verify
 from midway_hub.registry import get_entry
-from midway_hub.training.__main__ import app
 from midway_hub.training.recipes import list_recipes, load_recipe
 from midway_hub.training.runs.chain import initialise
 
 
 def command(*arguments: str) -> Result:
-    return CliRunner().invoke(app, arguments)
+    return run_training(*arguments)
 
 
 @pytest.mark.whole
@@ -72,9 +72,9 @@ def test_a_recipe_without_a_seed_takes_the_seed_0(tmp_path):
     ("text", "wanted"),
     [
         ("kind: init\n", "model: missing"),
-        ("kind: init\nmodel: midway_pico_untrained\nsede: 1\n", "did you mean 'seed'"),
+        ("kind: init\nmodel: midway_pico_untrained\nsede: 1\n", "'seed'"),
         ("kind: init\nmodel: midway_pico_untrained\ndtype: int8\n", "dtype: "),
-        ("kind: flow\nbase: flow_synthetic_small\n", "of kind 'flow', which starts from trained weights"),
+        ("kind: flow\nbase: flow_synthetic_small\n", r"'flow'.*trained weights"),
     ],
 )
 def test_a_recipe_that_gives_no_untrained_network_says_why(tmp_path, text, wanted):

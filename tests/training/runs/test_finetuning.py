@@ -6,25 +6,14 @@ import shutil
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
 from PIL import Image
-from training_runs import command
+from tiny_networks import make_tiny_net
+from training_runs import SMALL, command
 
 from midway_hub import MidwayImageProcessor, MidwayNetwork
 from midway_hub.media.flow import write_flow
 from midway_hub.training.data.views.transforms import normalise
 
-SMALL = (
-    "data.world.size=[32,48]",
-    "data.world.textures.tiles=4",
-    "data.batch_size=4",
-    "data.workers=0",
-    "engine.accelerator=cpu",
-    "engine.devices=1",
-    "engine.checkpoint_every_steps=2",
-    "engine.log_every=1",
-    "evaluation.limit=2",
-)
 FLOW = ("task.head={layer_dims: [8, 8, 8, 8], feature_dim: 8, last_dim: 8}",)
 
 

@@ -5,7 +5,7 @@ import random
 import shutil
 
 import pytest
-from conftest import make_tiny_net
+from tiny_networks import make_tiny_net
 from training_runs import finish, kill_after, last_weights
 
 from midway_hub.registry import bundled_folder, get_entry

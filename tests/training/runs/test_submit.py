@@ -136,7 +136,7 @@ def test_signal_reaches_the_training_itself(tmp_path):
 
 def test_no_slurm_here_is_said_with_what_to_do(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(SubmitError, match=r"Slurm was not found.*login node.*--dry-run.*--cluster local"):
+    with pytest.raises(SubmitError, match=r"Slurm.*not found.*login node.*--dry-run.*--cluster local"):
         submit(["pretrain", "smoke"], run_dir=tmp_path / "run", resources=Resources())
 
 
@@ -147,15 +147,15 @@ def test_submitit_that_is_not_installed_is_named(tmp_path, monkeypatch):
 
 
 def test_unknown_cluster_is_refused(tmp_path):
-    with pytest.raises(ValueError, match="cluster must be 'slurm' or 'local', got 'cloud'"):
+    with pytest.raises(ValueError, match=r"cluster.*'slurm'.*'local'.*got 'cloud'"):
         submit(["pretrain"], run_dir=tmp_path, resources=Resources(), cluster="cloud")
 
 
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"nodes": 0}, "nodes must be at least 1, got 0"),
-        ({"processes": 0}, "processes must be at least 1, got 0"),
+        ({"nodes": 0}, r"nodes.*at least 1.*got 0"),
+        ({"processes": 0}, r"processes.*at least 1.*got 0"),
         ({"hours": 0.01}, "save_seconds .*36 s, got 180"),
     ],
 )

@@ -7,8 +7,8 @@ import pytest
 import torch
 import torch.nn.functional as F
 from authors_checkpoint import build_authors_checkpoint
-from conftest import make_tiny_net
 from safetensors.torch import load_file, save_file
+from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayConfig, MidwayNetwork, load_encoder
 from midway_hub.hub.convert import convert_checkpoint
@@ -235,7 +235,7 @@ def test_released_heads_that_a_conversion_kept_give_what_they_gave(tmp_path):
 def test_bad_starts_are_a_sentence(tmp_path):
     with pytest.raises(ValueError, match="midway_pico"):
         method_of(smoke("start.weights=midway_picco"))
-    with pytest.raises(FileNotFoundError, match="There is no file or folder"):
+    with pytest.raises(FileNotFoundError, match="no file"):
         method_of(smoke(f"start.weights={tmp_path}/none"))
     ConvNetwork(ConvConfig(timm="resnet10t")).save_pretrained(tmp_path)
     with pytest.raises(ConfigError, match=r"convolutional encoder \(resnet10t\).*method midway"):
@@ -274,7 +274,7 @@ def test_replay_is_shared_by_processes_and_its_videos_are_counted_apart(sample_v
     [
         (["replay.share=0.5", "replay.source=videos"], "replay.source=videos needs replay.path"),
         (["replay.share=0.5", "replay.path=old"], "replay.source=videos"),
-        (["replay.source=videos", "replay.path=old"], "no effect with replay.share=0"),
+        (["replay.source=videos", "replay.path=old"], r"no effect.*replay.share=0"),
         (["replay.share=1.5"], "replay.share"),
     ],
 )

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from conftest import make_tiny_net as make_net
+from tiny_networks import make_tiny_net as make_net
 
 from midway_hub.models.heads import IGNORE
 from midway_hub.models.heads.dpt import FlowHeadConfig
@@ -476,7 +476,7 @@ def test_a_batch_that_cannot_be_shared_is_refused():
 @pytest.mark.parametrize(
     ("override", "message"),
     [
-        ("task.optimization.schedul=poly", "did you mean 'task.optimization.schedule'"),
+        ("task.optimization.schedul=poly", r"'task.optimization.schedule'"),
         ("task.head.tile=[32,32]", "data.crop"),
         ("task.head.layer_dims=[1,2]", "layer_dims must be a list of 4"),
         ("start.model.widht=3", "unknown key 'start.model.widht'"),

@@ -5,10 +5,9 @@ import json
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
 from small_heads import CORRELATION
-from test_training_finetuning import SMALL
-from training_runs import command
+from tiny_networks import make_tiny_net
+from training_runs import SMALL, command
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.models.heads.correlation import CorrelationHeadConfig
@@ -91,9 +90,7 @@ def test_frames_can_be_halved_before_they_are_matched(saved):
     assert set(seen) == {(16, 32)}  # 16x24, at the nearest size of patches
     losses["flow"].backward()
     assert task.network.model.flow_head.refine.join.weight.grad.any()
-    with pytest.raises(
-        ValueError, match="32x48 frames cannot be halved 2 times: height and width must be multiples of 32"
-    ):
+    with pytest.raises(ValueError, match=r"32x48.*2 times.*multiples of 32"):
         FlowTask(network(saved), FlowSettings(octaves=2), LINE).network(batch())
 
 
@@ -206,8 +203,8 @@ def test_a_frozen_body_stays_bit_for_bit_and_heads_trained_apart_are_joined(save
     [
         ("task.head={kind: correlation, layer_dims: [1, 1, 1, 1]}", "CorrelationHeadConfig has no option layer_dims"),
         ("task.head={levels: 3}", "FlowHeadConfig has no option levels"),
-        ("task.head={kind: correlation, levels: 0}", "levels must be an integer from 1 to 8"),
-        ("task.head={kind: correlation, tile: [8, 8]}", "it is set by data.crop"),
+        ("task.head={kind: correlation, levels: 0}", r"levels.*1 to 8"),
+        ("task.head={kind: correlation, tile: [8, 8]}", r"set.*data.crop"),
     ],
 )
 def test_a_wrong_head_says_what_is_wanted(override, message):

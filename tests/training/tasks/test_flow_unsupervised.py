@@ -5,10 +5,9 @@ import json
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
 from small_heads import CORRELATION
-from test_training_finetuning import SMALL
-from training_runs import command
+from tiny_networks import make_tiny_net
+from training_runs import SMALL, command
 
 from midway_hub.adaptation import photometric
 from midway_hub.app.demo import sample_clip

@@ -5,8 +5,8 @@ import json
 import numpy as np
 import pytest
 import torch
-from conftest import make_tiny_net
 from PIL import Image
+from tiny_networks import make_tiny_net
 from training_runs import command
 
 from midway_hub.models.motion_segmenter import MotionSegmenter

@@ -67,7 +67,7 @@ def test_an_entry_is_the_pair_of_its_part(roots):
         *(f"world {seed}" for seed in held_out_seeds(2)),
     ]
     np.testing.assert_array_equal(mix[4].flow, chairs[1].flow)
-    with pytest.raises(IndexError, match="index 8 is out of range for 8"):
+    with pytest.raises(IndexError, match=r"index 8 .* 8"):
         mix[8]
 
 

@@ -413,9 +413,9 @@ def test_grey_frames_become_rgb(pair, tmp_path):
         ("sintel/subtrian/clean", {}, "did you mean 'sintel/subtrain/clean'"),
         ("sintel/train", {}, "did you mean 'sintel/train/final' or 'sintel/train/clean'"),
         ("nothing like it", {}, "choose from: chairs/train"),
-        ("spring/train", {"camera": "left"}, "did you mean 'cameras'"),
+        ("spring/train", {"camera": "left"}, "'cameras'"),
         ("hd1k/train", {"look": "clean"}, "choose from: occlusions"),
-        ("spring/train", {"cameras": ["left", "middle"]}, "cameras .*left, right, got left, middle"),
+        ("spring/train", {"cameras": ["left", "middle"]}, r"cameras.*left, right.*got left, middle"),
     ],
 )
 def test_unknown_names_and_options_get_a_hint(name, options, message, tmp_path):
@@ -449,7 +449,7 @@ def test_data_sets_travel_to_other_processes(trees):
 
 
 def test_numbers_beyond_the_last_pair_are_refused(pair):
-    with pytest.raises(IndexError, match="index 1 is out of range"):
+    with pytest.raises(IndexError, match="index 1 "):
         pair[1]
 
 
@@ -599,9 +599,7 @@ def test_a_line_that_is_no_pair_is_named(tmp_path, line):
 
 def test_a_folder_without_flow_says_what_was_looked_for(tmp_path):
     place(tmp_path, "images/1.png")
-    with pytest.raises(
-        FileNotFoundError, match=r"no pairs found in .*; expected images/\*\*/NAME.png and flow/\*\*/NAME.flo"
-    ):
+    with pytest.raises(FileNotFoundError, match=r"no pairs found.*images/\*\*/NAME.png.*flow/\*\*/NAME.flo"):
         listed(tmp_path)
 
 

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 import yaml
-from conftest import make_tiny_net
 from PIL import Image
+from tiny_networks import make_tiny_net
 from training_runs import command
 
 from midway_hub import MidwayNetwork

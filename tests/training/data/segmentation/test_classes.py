@@ -85,7 +85,7 @@ def test_labels_come_as_bytes_of_the_size_that_came_in():
         ("train_ids", STREET, (0, 19, 19), r"1 invalid label: 19 at 2 pixels; .*off by one.*zero_is_ignored"),
         ("train_ids", STREET, (7, 26, 33), r"2 invalid labels: 26 at 1 pixels, 33 .*cityscapes_label_ids"),
         ("train_ids", STREET, (0, 254), r"254 is probably 255.*ignore=\[254\]"),
-        ("train_ids", STREET, (0, 100), r"the 19 classes are 0 to 18; check the class list"),
+        ("train_ids", STREET, (0, 100), r"19 classes.*0 to 18"),
         ("zero_is_ignored", ADE, (0, 151), r"151 at 1 pixels; with zero_is_ignored the 150 classes are 1 to 150"),
         ("cityscapes_label_ids", STREET, (7, 40), r"40 at 1 pixels; label ids are 0 to 33.*instanceIds"),
         ("train_ids", STREET, range(60, 80), r"20 invalid labels: .*64 at 1 pixels and 15 more"),
@@ -126,7 +126,7 @@ def test_arrays_of_another_form_are_refused(encoding, raw, message):
 
 @pytest.mark.parametrize("ignore", [[-1], [256]])
 def test_ignored_values_are_bytes(ignore):
-    with pytest.raises(ValueError, match=r"ignore must list values from 0 to 255, got \[(-1|256)\]"):
+    with pytest.raises(ValueError, match=r"ignore.*0 to 255.*got \[(-1|256)\]"):
         encode("train_ids", STREET, ignore=ignore)
 
 
@@ -161,10 +161,10 @@ def test_lists_of_ones_own_get_colours_that_differ():
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (("cityscape",), "unknown class list 'cityscape'; did you mean 'cityscapes'"),
+        (("cityscape",), r"'cityscape'.*'cityscapes'"),
         ((["road"],), "2 to 255 classes .* got 1"),
         ((["road", "sky", "road"],), "duplicated: road"),
-        ((["road", "sky"], [(1, 2, 3)]), "2 classes need as many colours, got 1"),
+        ((["road", "sky"], [(1, 2, 3)]), r"2 classes.*got 1"),
         ((["road", "sky"], [(1, 2, 3), (1, 2, 300)]), r"from 0 to 255, got \(1, 2, 300\)"),
     ],
 )

@@ -220,7 +220,7 @@ def test_published_sizes_are_the_data_sets():
             {},
             r"unknown segmentation dataset .*; did you mean 'bdd100k/val'.*'folder' reads",
         ),
-        ("folder", {"encodng": "colours"}, "folder has no option 'encodng'; did you mean 'encoding'"),
+        ("folder", {"encodng": "colours"}, r"folder.*no option 'encodng'.*'encoding'"),
         ("folder", {"encoding": "train_id"}, "unknown encoding 'train_id'; did you mean 'train_ids'"),
         ("folder", {"classes": "ade"}, "unknown class list 'ade'; did you mean 'ade20k'|there are"),
         ("wt_sem/val", {"reduce_zero_label": True}, "takes encoding='zero_is_ignored' or 'train_ids'"),

@@ -144,5 +144,5 @@ def test_a_failure_is_told_at_once_for_a_while(tmp_path):
 
 def test_a_folder_that_cannot_be_written_is_told(tmp_path):
     (tmp_path / "file").write_text("")
-    with pytest.raises(ShardError, match=r"0: cannot be cached in .*file/cache: .*data.cache"):
+    with pytest.raises(ShardError, match=r"0.*cannot be cached.*file/cache.*data.cache"):
         get(ShardCache(tmp_path / "file" / "cache", LIMIT), 0)

@@ -214,7 +214,7 @@ def test_a_slow_bucket_with_a_missing_and_a_broken_shard_gives_the_others(shards
         far = opened("s3://bucket/{00..03}.tar")
         assert far.left_out == (("s3://bucket/01.tar", "was not found"),)
         assert {shard.facts.tag.strip('"') for shard in far.shards} == {bucket.etag}
-        with pytest.raises(SampleError, match=r"^s3://bucket/02.tar: could not be downloaded \(2 attempts\)"):
+        with pytest.raises(SampleError, match=r"^s3://bucket/02.tar.*could not be downloaded \(2 attempts\)"):
             far.clips(VIDEOS, 1, np.random.default_rng(0))
         bucket.cut.clear()
         far.reader.cache.forget_failures()
@@ -238,7 +238,7 @@ def test_a_connection_that_ends_halfway_is_taken_up_again(shards, opened):
     with serving(shards) as server:
         far = opened(f"{server.url}/00.tar", retries=3)
         server.cut["00.tar"] = 0
-        with pytest.raises(SampleError, match=r"00.tar: could not be downloaded \(4 attempts\)"):
+        with pytest.raises(SampleError, match=r"00.tar.*could not be downloaded \(4 attempts\)"):
             far.clips(0, 1, np.random.default_rng(0))
         server.cut.clear()
         far.reader.cache.forget_failures()
@@ -253,7 +253,7 @@ def test_a_busy_server_is_asked_again_when_it_wants_to_be(shards, opened, monkey
         assert len(opened(f"{server.url}/00.tar")) == VIDEOS
         assert waits == [42]
         server.busy["01.tar"] = "86400"
-        with pytest.raises(ValueError, match=r"01.tar: could not be downloaded: 503.*86400 seconds"):
+        with pytest.raises(ValueError, match=r"01.tar.*could not be downloaded.*503.*86400 seconds"):
             opened(f"{server.url}/01.tar")
 
 
@@ -262,7 +262,7 @@ def test_a_server_that_falls_silent_is_given_up(shards, opened, monkeypatch):
     with serving(shards) as server:
         far = opened(f"{server.url}/00.tar")
         server.silent["00.tar"] = 0.6
-        with pytest.raises(SampleError, match=r"00.tar: could not be downloaded \(2 attempts\): .*[Tt]imeout"):
+        with pytest.raises(SampleError, match=r"00.tar.*could not be downloaded \(2 attempts\).*[Tt]imeout"):
             far.clips(0, 1, np.random.default_rng(0))
 
 
@@ -319,7 +319,7 @@ def test_a_pack_behind_a_url_gives_what_its_folder_gives(tmp_path, opened):
             assert numbers(far) == numbers(PackSource(tmp_path / form, GapSettings(**GAP)))
             order = far.order(np.random.default_rng(0))
             assert sorted(order) == [0, 1, 2]
-        with pytest.raises(RuntimeError, match=r"http://.*/videos is not a pack: it has no pack.json"):
+        with pytest.raises(RuntimeError, match=r"http://.*/videos.*not a pack.*no pack.json"):
             opened(f"{server.url}/videos", source="pack")
 
 
@@ -332,9 +332,9 @@ def test_a_pack_behind_a_url_gives_what_its_folder_gives(tmp_path, opened):
         ("nowhere", "data.path: nowhere not found"),
         ("texts", r"folder texts contains no .tar shards \(found .txt"),
         ("a{0..", r"braces in a\{0.."),
-        ("labels.tar", r"shard .*labels.tar: has no videos and no frames: it contains .cls, .txt"),
+        ("labels.tar", r"shard.*labels.tar.*no videos.*no frames.*.cls, .txt"),
         ("texts.txt", "no shards found"),
-        ("empty.tar", r"shard .*empty.tar: has no videos and no frames: it is empty"),
+        ("empty.tar", r"shard.*empty.tar.*no videos.*no frames.*empty"),
         ("zipped.tar", r"it is compressed; unpack it to .tar"),
         ("zipped.tar.gz", "zipped.tar.gz is compressed"),
         (

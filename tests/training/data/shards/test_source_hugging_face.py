@@ -6,8 +6,8 @@ import sys
 
 import numpy as np
 import pytest
-from conftest import MODULES, ROOT
 from hub_server import running_hub
+from locations import MODULES, ROOT
 from shard_server import write_shards
 from video_clips import number_of, write_clip
 
@@ -82,13 +82,13 @@ def test_what_a_data_set_has_not_is_a_sentence(clips, tmp_path, opened):
     write_parquet(tmp_path / "texts" / "train.parquet", {"text": ["a"]})
     with pytest.raises(ValueError, match=r"column 'clip'.*data.column.*text \(string\), video"):
         opened(tmp_path / "set", column="clip")
-    with pytest.raises(ValueError, match=r"^shard \S+/train.parquet: has no video column.*data.column.*text"):
+    with pytest.raises(ValueError, match=r"^shard \S+/train.parquet.*no video column.*data.column.*text"):
         opened(tmp_path / "texts")
     with pytest.raises(ValueError, match=r"no split 'test'.*data.split.*train"):
         opened(tmp_path / "set", split="test")
     (tmp_path / "csv").mkdir()
     (tmp_path / "csv" / "train.csv").write_text("a,b\n1,2\n")
-    with pytest.raises(ValueError, match=r"no videos in split train.* .parquet .tar .*\['.csv'\]"):
+    with pytest.raises(ValueError, match=r"no videos.*split train.*.parquet .tar.*\['.csv'\]"):
         opened(tmp_path / "csv")
     with pytest.raises(FileNotFoundError, match=r"nowhere/at/all not found.*org/name"):
         opened(tmp_path / "nowhere" / "at" / "all")

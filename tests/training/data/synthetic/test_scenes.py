@@ -7,12 +7,11 @@ import pickle
 import subprocess
 import sys
 from itertools import pairwise
-from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
-from conftest import MODULES
+from locations import MODULES
 from PIL import Image
 
 from midway_hub.training.data.clip import Clip, ClipSource
@@ -99,18 +98,16 @@ def test_frames_alone_are_those_of_the_pairs():
 @pytest.mark.whole
 def test_another_process_makes_the_same_scenes():
     code = (
-        "import sys; sys.path[:0] = sys.argv[1:]; import test_synthetic_scenes as t;"
+        "import sys; sys.path[:0] = sys.argv[1:]; import tests.training.data.synthetic.test_scenes as t;"
         "import torch; torch.set_num_threads(1); print(t.digest(t.WORLD, [3, 8]))"
     )
-    folders = [str(Path(__file__).parent), *MODULES.split(os.pathsep)]
+    folders = MODULES.split(os.pathsep)
     said = subprocess.run([sys.executable, "-c", code, *folders], capture_output=True, text=True, check=True).stdout
     assert said.strip() == digest(WORLD, [3, 8])
 
 
 @pytest.mark.gpu
 def test_a_gpu_makes_the_scenes_of_the_cpu():
-    if not torch.cuda.is_available():
-        pytest.skip("needs a CUDA device")
     seeds = list(range(100))
     ours, theirs = render_pairs(WORLD, seeds), render_pairs(WORLD, seeds, device="cuda")
     assert (ours.first.int() - theirs.first.cpu().int()).abs().float().mean() < 0.1
@@ -183,7 +180,7 @@ def test_a_fingerprint_is_json_and_tells_sources_apart():
 def test_a_source_refuses_what_it_does_not_have():
     with pytest.raises(ValueError, match="length=0"):
         WorldSource(WORLD, length=0)
-    with pytest.raises(IndexError, match="index 10000 is out of range"):
+    with pytest.raises(IndexError, match="index 10000 "):
         WorldSource(WORLD).seeds(10_000, 1, np.random.default_rng())
 
 

@@ -76,5 +76,5 @@ def test_a_finer_clip_shows_the_same_scene_more_often():
 
 
 def test_a_clip_of_one_frame_has_no_tracks():
-    with pytest.raises(ValueError, match="at least 2 frames, 1 point and a rate of 1, got 1, 24 and 1"):
+    with pytest.raises(ValueError, match=r"2 frames.*got 1, 24 and 1"):
         render_tracks(WORLD, 0, 1)

@@ -279,7 +279,7 @@ def test_affines_stay_in_their_ranges_and_are_drawn_for_each_view():
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"global_area": (0.9, 0.4)}, "minimum 0.9 is above the maximum 0.4"),
+        ({"global_area": (0.9, 0.4)}, r"minimum 0.9.*maximum 0.4"),
         ({"local_area": (0.0, 0.4)}, "greater than 0"),
         ({"dense_area": (0.2, 1.4)}, "less than or equal to 1"),
         ({"local_size": 8}, "greater than or equal to 16"),

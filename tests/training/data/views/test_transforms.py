@@ -222,7 +222,6 @@ def test_batched_views_are_exact_under_autocast_and_low_matmul_precision(pairs, 
 
 
 @pytest.mark.gpu
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 def test_batched_views_on_a_gpu_agree_with_those_of_the_cpu(pairs):
     draws = draws_for(pairs)
     assert_nearly_equal(batched(pairs, draws, "cuda"), batched(pairs, draws))

@@ -1,0 +1,37 @@
+"""Inputs and comparisons for the tests of feature extraction."""
+
+from pathlib import Path
+
+import av
+import numpy as np
+
+from midway_hub import MidwayImageProcessor
+
+SMALL = {"processor": MidwayImageProcessor(fit="resize", size=(64, 96))}
+
+
+def make_video(path: Path, frames: int = 7, size: tuple[int, int] = (64, 96), seed: int = 0) -> Path:
+    """Write a video of random blobs; every frame differs from every other."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    random = np.random.default_rng(seed)
+    with av.open(str(path), "w") as container:
+        stream = container.add_stream("libx264", rate=10, options={"crf": "10", "preset": "ultrafast"})
+        stream.height, stream.width, stream.pix_fmt = (*size, "yuv420p")
+        for _ in range(frames):
+            coarse = random.integers(0, 256, (size[0] // 16, size[1] // 16, 3), dtype=np.uint8)
+            picture = np.ascontiguousarray(coarse.repeat(16, axis=0).repeat(16, axis=1))
+            container.mux(stream.encode(av.VideoFrame.from_ndarray(picture, format="rgb24")))
+        container.mux(stream.encode())
+    return path
+
+
+def decode(path: Path) -> np.ndarray:
+    with av.open(str(path)) as container:
+        return np.stack([frame.to_ndarray(format="rgb24") for frame in container.decode(video=0)])
+
+
+def assert_same(found: dict[str, np.ndarray], wanted: dict[str, np.ndarray]) -> None:
+    assert found.keys() == wanted.keys()
+    for name, values in wanted.items():
+        assert found[name].dtype == values.dtype
+        np.testing.assert_allclose(found[name], values, rtol=1e-4, atol=1e-5, err_msg=name)

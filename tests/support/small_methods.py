@@ -1,0 +1,25 @@
+"""Pretraining methods on a tiny encoder."""
+
+import torch
+
+from midway_hub import MidwayConfig, MidwayNetwork
+from midway_hub.training.engine.protocol import RunLength
+from midway_hub.training.methods import make_method
+
+VIT = {"embed_dim": 48, "depth": 3, "num_heads": 4, "image_size": 32, "patch_size": 8}
+LINE = RunLength(steps=20, steps_per_epoch=10, batch_size=4, visits_per_step=4)
+HEAD = {"hidden": 24, "bottleneck": 16, "prototypes": 32}
+
+
+def make(name, *, compat=None, run_length=LINE, model=None, views=None, **settings):
+    torch.manual_seed(0)
+    return make_method(name, settings, {**VIT, **(model or {})}, run_length, compat, views=views)
+
+
+def double(*shape, seed=0):
+    return torch.randn(*shape, dtype=torch.float64, generator=torch.Generator().manual_seed(seed))
+
+
+def encoder(**options):
+    torch.manual_seed(0)
+    return MidwayNetwork(MidwayConfig(**VIT, dynamics=False, target_network="shared", **options)).eval().student

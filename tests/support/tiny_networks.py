@@ -1,0 +1,55 @@
+"""Random networks that are small enough for any test."""
+
+import functools
+import io
+import pickle
+
+import torch
+
+TINY = {
+    "embed_dim": 48,
+    "depth": 4,
+    "levels": (2, 1, 0),
+    "num_heads": 4,
+    "motion_dim": 24,
+    "midway_depth": 1,
+    "midway_heads": 3,
+    "backward_heads": 4,
+    "predictor_depth": 2,
+    "predictor_heads": 4,
+    "image_size": 64,
+}
+DEEP = {"depth": 12, "levels": (8, 5, 2)}
+"""The paper's blocks, for tests of layers and levels. Making, saving and loading take longer with them."""
+
+
+def make_deep_net(**changes):
+    return make_tiny_net(**DEEP | changes)
+
+
+def make_tiny_net(**changes):
+    """Build a tiny network whose every weight is random, zero-initialised ones and EMA copies included."""
+    net, generator = pickle.loads(_pickled_tiny_net(pickle.dumps(changes)))
+    torch.set_rng_state(generator)
+    return net
+
+
+@functools.lru_cache(maxsize=32)
+def _pickled_tiny_net(changes: bytes) -> bytes:
+    from midway_hub import MidwayConfig, MidwayNetwork
+
+    torch.manual_seed(0)
+    net = MidwayNetwork(MidwayConfig(**TINY | pickle.loads(changes)))
+    with torch.no_grad():
+        for parameter in net.parameters():
+            parameter.add_(0.05 * torch.randn_like(parameter))
+    file = io.BytesIO()
+    _TensorsAsArrays(file).dump((net.eval(), torch.get_rng_state()))
+    return file.getvalue()
+
+
+class _TensorsAsArrays(pickle.Pickler):
+    """Torch's own pickles of many small tensors load as slowly as the network is built."""
+
+    def reducer_override(self, value):
+        return (torch.tensor, (value.numpy(),)) if type(value) is torch.Tensor else NotImplemented
