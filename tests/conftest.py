@@ -4,9 +4,11 @@ import functools
 import gc
 import re
 import signal
-from collections import Counter
+from collections import Counter, defaultdict
+from collections.abc import Iterator
 from pathlib import Path
 
+import processes
 import pytest
 import torch
 import typer.testing
@@ -24,9 +26,24 @@ def pytest_configure() -> None:
     gc.disable()  # imports and collection make millions of objects that stay; searching them took a tenth of the time
 
 
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects by marks
+def pytest_collection_modifyitems(items) -> None:
+    """Leave `keep` evenly spaced cases of a test marked `matrix` where they are, and move the others to a later tier."""
+    matrices = defaultdict(list)
+    for item in items:
+        if item.get_closest_marker("matrix"):
+            matrices[item.function].append(item)
+    for cases in matrices.values():
+        keep = cases[0].get_closest_marker("matrix").kwargs["keep"]
+        kept = {round(number * (len(cases) - 1) / max(keep - 1, 1)) for number in range(keep)}
+        for index, case in enumerate(cases):
+            if index not in kept:
+                case.add_marker("slow" if case.get_closest_marker("whole") else "whole")
+
+
 def pytest_collection_finish() -> None:
     gc.freeze()
-    gc.set_threshold(20_000)
+    gc.set_threshold(100_000, 20, 20)
     gc.enable()
 
 
@@ -59,9 +76,13 @@ def sample_videos(shared: Path) -> Path:
 
 
 @pytest.fixture(autouse=True)
-def _seeded() -> None:
+def _isolated() -> Iterator[None]:
+    """Seed torch before a test, and kill the processes that it leaves: pytest would wait for them at its end."""
     # Without a GPU, `torch.manual_seed` records the whole call stack for later: milliseconds, thousands of times.
     (torch.manual_seed if torch.cuda.is_available() else torch.default_generator.manual_seed)(0)
+    yield
+    while processes.RUNNING:
+        processes.RUNNING.pop().kill()
 
 
 @pytest.fixture

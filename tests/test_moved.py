@@ -20,13 +20,13 @@ def _forget_old_modules():
             del sys.modules[name]
 
 
-@pytest.mark.parametrize("name", sorted(HOMES))
-def test_a_module_that_moved_is_found_by_its_old_name(name):
-    for home in HOMES[name]:
-        assert __import__(home), "the table names a module that is gone"
-    sys.modules.pop(f"midway_hub.{name}", None)
-    with pytest.warns(DeprecationWarning, match="has moved to"):
-        __import__(f"midway_hub.{name}")
+def test_every_old_module_is_found_and_warns():
+    for name, homes in HOMES.items():
+        for home in homes:
+            import_module(home)
+        sys.modules.pop(f"midway_hub.{name}", None)
+        with pytest.warns(DeprecationWarning, match=rf"midway_hub\.{name} has moved"):
+            import_module(f"midway_hub.{name}")
 
 
 def test_an_old_module_gives_what_it_gave_and_refuses_what_it_never_had():

@@ -1,12 +1,9 @@
 """Modules of others that add to the package, as `docs/extending.md` has them."""
 
-import os
-import subprocess
-import sys
-
 import pytest
 from doc_pages import python_blocks
 from locations import ROOT
+from processes import run_python
 
 from midway_hub import list_models, registry
 from midway_hub.registry import get_entry, register_checkpoint
@@ -17,14 +14,8 @@ from midway_hub.training.data.flow import registry as datasets
 
 
 def training(folder, *arguments, plugins):
-    return subprocess.run(
-        [sys.executable, "-m", "midway_hub.training", *arguments],
-        cwd=folder,
-        env={**os.environ, "MIDWAY_HUB_PLUGINS": plugins, "COLUMNS": "200"},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    environment = {"MIDWAY_HUB_PLUGINS": plugins, "COLUMNS": "200"}
+    return run_python("-m", "midway_hub.training", *arguments, cwd=folder, env=environment)
 
 
 @pytest.mark.whole
@@ -40,17 +31,7 @@ def test_the_command_line_knows_a_data_set_and_a_method_of_ones_own(tmp_path):
 
 @pytest.mark.whole
 def test_doors_to_training_leave_every_word_as_it_is():
-    command = [
-        sys.executable,
-        "-c",
-        "from midway_hub.cli import main; main()",
-        "pack",
-        "-o",
-        "packed",
-        "--",
-        "-clip.mp4",
-    ]
-    said = subprocess.run(command, capture_output=True, text=True, check=False)
+    said = run_python("-m", "midway_hub.cli", "pack", "-o", "packed", "--", "-clip.mp4")
     assert said.returncode == 1
     assert "-clip.mp4" in said.stderr
     assert "No such option" not in said.stderr

@@ -341,6 +341,7 @@ def test_large_frames_are_pushed_through_a_few_directions_at_a_time():
 # -- progress, interruption, threads -------------------------------------------------------------------------------
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("heatmaps", [perturbation_heatmaps, jacobian_heatmaps])
 @pytest.mark.parametrize("tokens", [[5], [0, 3, 11], None])
 def test_progress_counts_every_direction_chunk_by_chunk_and_changes_nothing(heatmaps, tokens):
@@ -354,6 +355,7 @@ def test_progress_counts_every_direction_chunk_by_chunk_and_changes_nothing(heat
     torch.testing.assert_close(found, heatmaps(net, motion, tokens, chunk=4), rtol=0, atol=0)
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("heatmaps", [perturbation_heatmaps, jacobian_heatmaps])
 @pytest.mark.parametrize("after", [0, 4, 12])
 @pytest.mark.parametrize("tokens", [[5], None])

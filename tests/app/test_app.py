@@ -661,6 +661,7 @@ def compute(kind, session, progress):
 KINDS = ("overview", "correspondence", "flow", "coarse", "segmentation", "features", "tracks")
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_result_reports_progress_names_its_model_and_can_be_downloaded(with_heads, kind):
     told = []

@@ -45,6 +45,7 @@ def numbered(count):
 # -- one pass ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("target_network", ["shared", "ema"])
 @pytest.mark.parametrize("options", [{}, {"size": 48}, {"size": None}, {"tile": (32, 32), "size": 64}])
 def test_flow_of_a_clip_is_the_flow_of_its_pairs(target_network, options):
@@ -231,6 +232,7 @@ def test_pictures_that_no_player_shows_are_reduced():
 # -- one default size, and what is in reach ------------------------------------------------------------------------
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize(
     ("head", "frame", "options", "size"),
     [

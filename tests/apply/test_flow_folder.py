@@ -213,6 +213,7 @@ def test_another_format_may_be_added_later(tmp_path, run, clip):
     assert (code, facts["pairs"]) == (0, 5), err
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize(
     ("options", "message"),
     [

@@ -3,7 +3,6 @@
 import csv
 import json
 import os
-import subprocess
 import sys
 import threading
 from codecs import BOM_UTF8
@@ -14,9 +13,9 @@ import numpy as np
 import pytest
 import torch
 from commands import run_cli
-from locations import ROOT
 from network_commands import command_on
 from PIL import Image
+from processes import Python
 from tiny_networks import make_tiny_net
 from video_clips import numbered_frame, write_clip
 
@@ -89,6 +88,7 @@ def test_every_process_does_its_share_and_a_later_run_finds_all_done(run, videos
     assert outputs(out) == before
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("command", COMMANDS)
 @pytest.mark.parametrize("under_torchrun", [False, True])
 def test_a_failure_is_reported_and_stops_no_other_source(run, videos, tmp_path, monkeypatch, command, under_torchrun):
@@ -136,9 +136,8 @@ for command in sys.argv[2:]:
 @pytest.mark.whole
 def test_two_processes_at_once_write_what_one_writes(net, run, videos, tmp_path):
     net.save_pretrained(tmp_path / "net")
-    environment = {**os.environ, "PYTHONPATH": str(ROOT), "WORLD_SIZE": "2", "OMP_NUM_THREADS": "1"}
-    command = [sys.executable, "-c", WORKER, str(tmp_path / "net"), *COMMANDS]
-    processes = [subprocess.Popen(command, cwd=tmp_path, env={**environment, "RANK": rank}) for rank in "01"]
+    command = ["-c", WORKER, tmp_path / "net", *COMMANDS]
+    processes = [Python(*command, cwd=tmp_path, env={"WORLD_SIZE": "2", "RANK": rank}) for rank in "01"]
     assert [process.wait() for process in processes] == [0, 0]
 
     for name in COMMANDS:

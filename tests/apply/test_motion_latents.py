@@ -30,6 +30,7 @@ def clip(tmp_path):
     return make_video(tmp_path / "clip.mp4", frames=8)
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("batch", [1, 3, 8])
 @pytest.mark.parametrize("target_network", ["ema", "shared"])
 def test_motion_of_a_video_is_that_of_its_pairs_one_by_one(clip, tmp_path, batch, target_network):

@@ -3,10 +3,8 @@
 import os
 import resource
 import shutil
-import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -14,6 +12,7 @@ import torch
 from extraction import SMALL, assert_same, make_video
 from locations import MODULES
 from PIL import Image
+from processes import Python, run_python
 from safetensors.numpy import load_file
 from tiny_networks import make_tiny_net
 
@@ -310,17 +309,15 @@ def test_torchrun_gives_every_process_its_share(tiny_net, videos, tmp_path):
 def test_killed_half_way_it_keeps_what_is_finished_and_the_next_run_does_the_rest(tmp_path):
     for seed in range(6):
         make_video(tmp_path / "videos" / f"{seed}.mp4", frames=40, seed=seed)
-    command, environment = worker(tmp_path)
-    with subprocess.Popen(command, env=environment) as process:
-        while not list((tmp_path / "out").glob("*.safetensors")):
-            assert process.poll() is None, "it ended before it could be killed"
-            time.sleep(0.002)
-        process.send_signal(signal.SIGKILL)
+    command = ["-c", WORKER, tmp_path / "videos", tmp_path / "out"]
+    process = Python(*command)
+    process.wait_until(lambda: list((tmp_path / "out").glob("*.safetensors")))
+    process.kill()
     before = times(tmp_path / "out")
     finished = [name for name in before if name.endswith(".safetensors")]
     assert 1 <= len(finished) < 6
 
-    said = subprocess.run(command, env=environment, capture_output=True, text=True, check=True).stdout
+    said = run_python(*command).stdout
     after = times(tmp_path / "out")
     assert said == f"{6 - len(finished)} done {len(finished)} skipped 0 failed\n"
     assert sorted(after) == outputs(*(f"{seed}.mp4" for seed in range(6)))

@@ -75,6 +75,7 @@ def camera(dtype):
         yield buffer
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("dtype", [np.uint8, np.float32])
 @pytest.mark.parametrize("model", ["midway_pico_fast", "midway_pico", "dis"])
 def test_the_caller_may_reuse_its_buffer(model, dtype):

@@ -216,6 +216,7 @@ def test_options_that_do_not_go_together_are_refused(folder, tmp_path, options, 
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize(
     ("model", "options", "message"),
     [

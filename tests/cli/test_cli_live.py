@@ -3,13 +3,12 @@
 import json
 import os
 import signal
-import subprocess
-import sys
 import time
 
 import numpy as np
 import pytest
 from commands import run_cli
+from processes import Python
 
 from midway_hub.analysis.tracks import Tracks
 from midway_hub.media.video import open_video
@@ -44,25 +43,14 @@ def test_a_video_is_watched_without_a_browser(film, tmp_path):
 @pytest.mark.slow
 @pytest.mark.skipif(os.name != "posix", reason="signals are POSIX's")
 def test_ctrl_c_is_the_way_to_end_and_the_video_is_whole(film, tmp_path):
-    command = [
-        sys.executable,
-        "-m",
-        "midway_hub.cli",
-        "live",
-        film,
-        "--loop",
-        "--headless",
-        "-o",
-        tmp_path / "live.mp4",
-    ]
-    process = subprocess.Popen([*command, "--size", "64"], stderr=subprocess.PIPE, text=True)
-    deadline = time.monotonic() + 120
-    while not [path for path in tmp_path.glob(".live*") if path.stat().st_size] and time.monotonic() < deadline:
-        time.sleep(0.2)
+    process = Python(
+        "-m", "midway_hub.cli", "live", film, "--loop", "--headless", "-o", tmp_path / "live.mp4", "--size", 64
+    )
+    process.wait_until(lambda: [path for path in tmp_path.glob(".live*") if path.stat().st_size])
     time.sleep(1)
     process.send_signal(signal.SIGINT)
-    _, said = process.communicate(timeout=60)
-    assert (process.returncode, "Traceback" in said) == (0, False), said
+    code, said = process.wait(), process.stderr
+    assert (code, "Traceback" in said) == (0, False), said
     assert said.endswith("note: stopped; the frames so far were saved\n"), said
     with open_video(tmp_path / "live.mp4") as video:
         assert len(video) >= 1

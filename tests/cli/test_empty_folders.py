@@ -42,6 +42,7 @@ FAILING = [
 ]
 
 
+@pytest.mark.matrix(keep=3)
 @pytest.mark.parametrize(("command", "line"), FAILING, ids=[line.replace(str(SAMPLE), "SAMPLE") for _, line in FAILING])
 def test_a_command_that_fails_leaves_no_empty_folder(here, command, line):
     before = sorted(here.rglob("*"))

@@ -1,17 +1,12 @@
 """Whole videos fitted: bijections, the sampler, resuming, tracks, and the command."""
 
 import json
-import os
-import signal
-import subprocess
-import sys
-import time
 
 import numpy as np
 import pytest
 import torch
 from commands import run_cli
-from locations import MODULES
+from processes import Python
 from small_heads import CORRELATION
 from tiny_networks import make_tiny_net
 
@@ -182,16 +177,9 @@ def test_a_killed_fit_goes_on_to_the_same_bits(tmp_path):
 @pytest.mark.whole
 def test_a_killed_process_loses_no_more_than_a_twentieth(tmp_path):
     folder = tmp_path / "fit"
-    process = subprocess.Popen([sys.executable, "-c", KILLED, str(folder)], env={**os.environ, "PYTHONPATH": MODULES})
-    try:
-        deadline = time.monotonic() + 240
-        while not (folder / "state.pt").is_file():
-            assert process.poll() is None
-            assert time.monotonic() < deadline
-            time.sleep(0.05)
-    finally:
-        process.send_signal(signal.SIGKILL)
-        process.wait()
+    process = Python("-c", KILLED, folder)
+    process.wait_until((folder / "state.pt").is_file)
+    process.kill()
     assert torch.load(folder / "state.pt", weights_only=True)["step"] >= 100
 
 

@@ -109,6 +109,7 @@ def test_the_untrained_checkpoint_says_so_before_anything_else() -> None:
     assert "Reported by" not in card
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("name", list_models())
 def test_the_numbers_of_parameters_are_those_of_the_network(name: str) -> None:
     entry = get_entry(name)

@@ -53,6 +53,7 @@ def tiny(built: Path, tmp_path: Path) -> Path:
 # What is converted.
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize(
     "prefixes", [(a, b, c) for a in ("module.", "") for b in ("module.", "") for c in ("module.", "")]
 )
@@ -309,6 +310,7 @@ def _no_square(entries: dict[str, Any]) -> None:
     entries["student"]["module.backbone.pos_embed"] = torch.ones(1, 196, 24)
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize(
     ("edit", "lines"),
     [

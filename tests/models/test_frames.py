@@ -33,6 +33,7 @@ def everything(net, source, target):
     return net.encode(target).last, motion.latents, net.flow(source, target).flow, net.segment(target).logits
 
 
+@pytest.mark.matrix(keep=2)
 @torch.no_grad()
 @pytest.mark.parametrize("target_network", ["shared", "ema"])
 @pytest.mark.parametrize(("flow", "segmentation"), [(DPT, LINEAR), (CORRELATION, UPERNET), (PYRAMID, BACKWARD)])

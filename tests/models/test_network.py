@@ -1,6 +1,7 @@
 import copy
 import json
 import pickle
+import shutil
 import warnings
 from functools import partial
 
@@ -479,6 +480,7 @@ def test_a_single_value_that_is_not_finite_is_found(tiny_net, value, count, dtyp
         tiny_net.encode(frames)
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize(
     "call",
     [
@@ -725,9 +727,16 @@ def test_weights_of_another_architecture_are_refused_key_by_key(tmp_path, deep_n
     assert "dynamics.motion_tokens: file (1, 10, 24), network (1, 10, 48)" in message
 
 
-def edited(folder, net, **changes):
-    """Save a network whose config.json says something else."""
-    net.save_pretrained(folder)
+@pytest.fixture(scope="module")
+def deep_folder(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("deep")
+    make_deep_net().save_pretrained(folder)
+    return folder
+
+
+def edited(folder, saved, **changes):
+    """Copy a saved network, with changes to its config.json."""
+    shutil.copytree(saved, folder, dirs_exist_ok=True)
     config = json.loads((folder / "config.json").read_text())
     (folder / "config.json").write_text(json.dumps({**config, **changes}))
     return folder
@@ -756,10 +765,10 @@ def edited(folder, net, **changes):
     ids=str,
 )
 def test_a_configuration_that_contradicts_its_weights_is_refused_before_it_takes_memory(
-    tmp_path, deep_net, wrong, message
+    tmp_path, deep_folder, wrong, message
 ):
     with pytest.raises(ValueError) as error:
-        MidwayNetwork.from_pretrained(edited(tmp_path, deep_net, **wrong))
+        MidwayNetwork.from_pretrained(edited(tmp_path, deep_folder, **wrong))
     assert message in str(error.value)
     assert "Correct config.json" in str(error.value)
 
@@ -784,15 +793,15 @@ def test_a_configuration_is_compared_with_shapes_alone(tiny_net):
     ],
     ids=str,
 )
-def test_absurd_configurations_are_refused_at_every_door(tmp_path, deep_net, door, wrong, message):
+def test_absurd_configurations_are_refused_at_every_door(tmp_path, deep_folder, door, wrong, message):
     with pytest.raises(ValueError, match=message):
-        door.from_pretrained(edited(tmp_path, deep_net, **wrong))
+        door.from_pretrained(edited(tmp_path, deep_folder, **wrong))
 
 
-def test_an_error_in_a_configuration_names_its_place(tmp_path, tiny_net):
+def test_an_error_in_a_configuration_names_its_place(tmp_path, deep_folder):
     for wrong in ({"depth": 10**6}, {"grid_size": 5}, {"id2label": {"a": "b"}}, {"rope_scaling": 5, "rope_theta": 7}):
         with pytest.raises(ValueError) as error:
-            MidwayNetwork.from_pretrained(edited(tmp_path, tiny_net, **wrong))
+            MidwayNetwork.from_pretrained(edited(tmp_path, deep_folder, **wrong))
         assert f"the configuration in {tmp_path} is invalid" in str(error.value)
 
 

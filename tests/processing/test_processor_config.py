@@ -230,6 +230,7 @@ def black(tmp_path_factory):
     return place
 
 
+@pytest.mark.matrix(keep=3)
 @pytest.mark.parametrize(
     "words",
     [
@@ -264,6 +265,7 @@ def black_pair():
     return sample
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize(
     "look",
     [
@@ -354,6 +356,7 @@ def test_a_repository_whose_processor_cannot_be_seen_is_not_taken_for_one_withou
 # -- what is odd -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.matrix(keep=3)
 @pytest.mark.parametrize(
     ("text", "says"),
     [

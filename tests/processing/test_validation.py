@@ -115,6 +115,7 @@ def refuse_constant(text):
     raise AssertionError(f"JSON has no {text}")
 
 
+@pytest.mark.matrix(keep=3)
 @pytest.mark.parametrize("name", COMMANDS)
 def test_a_command_makes_nothing_of_what_a_broken_weight_gives(name, checkpoints, inputs, tmp_path):
     ran, written = run(name, inputs, tmp_path, checkpoints / "nan")
@@ -127,6 +128,7 @@ def test_a_command_makes_nothing_of_what_a_broken_weight_gives(name, checkpoints
         json.loads(ran.stdout, parse_constant=refuse_constant)
 
 
+@pytest.mark.matrix(keep=3)
 @pytest.mark.parametrize("name", IN_HALF)
 def test_a_command_makes_nothing_of_what_overflowed_in_float16(name, checkpoints, inputs, tmp_path):
     ran, written = run(name, inputs, tmp_path, checkpoints / "overflow", "--dtype", "float16")

@@ -1,18 +1,16 @@
 """Moments of videos by motion and looks: what is found, how an index grows, what is kept of many."""
 
 import json
-import os
 import signal
-import subprocess
-import sys
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
-from commands import run_cli
-from locations import ROOT
+from commands import run_cli, run_training
 from PIL import Image
+from processes import run_python
+from small_scenes import FEW_TILES
 from tiny_networks import make_tiny_net
 from video_clips import numbered_frame, write_clip
 
@@ -45,7 +43,7 @@ from midway_hub.training.data.synthetic import WorldSettings, held_out_seeds
 from midway_hub.training.data.synthetic.scenes import KNOWN_MOTIONS, render_known_motion
 
 MOTIONS = ("pan left", "tilt up", "zoom in", "roll clockwise")
-WORLD = WorldSettings(size=(96, 96))
+WORLD = WorldSettings(size=(96, 96), textures=FEW_TILES)
 
 
 def run(*arguments):
@@ -270,7 +268,6 @@ def test_another_checkpoint_is_refused_by_index_and_by_search(net, tmp_path):
 
 KILLED = """
 import os, signal, sys
-sys.path[:0] = sys.argv[3:]
 from tiny_networks import make_tiny_net
 from midway_hub.retrieval.search import build_index
 def die(progress):
@@ -285,8 +282,7 @@ def test_a_killed_run_is_taken_up_where_it_was(net, tmp_path):
     (tmp_path / "videos").mkdir()
     for name in "abc":
         write_clip(tmp_path / "videos" / f"{name}.mp4", 12, rate=10)
-    command = [sys.executable, "-c", KILLED, tmp_path / "videos", tmp_path / "index", ROOT / "tests", ROOT]
-    assert subprocess.run(command, check=False, env=os.environ).returncode == -signal.SIGKILL
+    assert run_python("-c", KILLED, tmp_path / "videos", tmp_path / "index").returncode == -signal.SIGKILL
     with pytest.raises(FileNotFoundError, match="there is no finished index in"):
         MomentIndex.open(tmp_path / "index")
     again = build_index(net, tmp_path / "videos", tmp_path / "index")
@@ -324,9 +320,8 @@ def test_a_curated_list_has_neither_copies_nor_stills_and_is_what_training_reads
 def test_pretraining_runs_on_a_curated_list(indexed, tmp_path):
     told("curate", indexed, "--keep", 0.5, "-o", tmp_path / "list.txt")
     data = ("data.source=videos", f"data.path={tmp_path / 'list.txt'}", "data.gap.frames=[1,2]", "data.workers=0")
-    command = [sys.executable, "-m", "midway_hub.training", "pretrain", "smoke", "steps=2", *data]
-    ran = subprocess.run([*command, "--run-dir", tmp_path / "run"], capture_output=True, text=True, check=False)
-    assert ran.returncode == 0, ran.stderr
+    ran = run_training("pretrain", "smoke", "steps=2", *data, "--run-dir", tmp_path / "run")
+    assert ran.exit_code == 0, ran.stderr
     assert json.loads((tmp_path / "run" / "data.json").read_text())["fingerprint"]["items"] == 9
 
 

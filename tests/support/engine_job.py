@@ -7,10 +7,8 @@ import copy
 import functools
 import json
 import multiprocessing
-import multiprocessing.forkserver
 import os
 import signal
-import socket
 import sys
 import time
 from collections.abc import Iterator
@@ -21,7 +19,7 @@ from typing import Any, ClassVar
 import pytest
 import safetensors.torch
 import torch
-from locations import MODULES
+from processes import fork_server, torchrun_environments
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
@@ -247,7 +245,7 @@ def child(job: Job, environment: dict[str, str], errors: str) -> None:
     os.environ.update(environment)
     os.dup2(os.open(errors, os.O_WRONLY | os.O_CREAT | os.O_TRUNC), 2)
     torch.set_num_threads(1)
-    # By the method inherited from `_context`, loader workers would each import torch again.
+    # By the method inherited from the fork server, loader workers would each import torch again.
     multiprocessing.set_start_method(job.worker_method, force=True)
     outcome, _ = run(job)
     sys.exit(outcome.exit_code)
@@ -260,14 +258,9 @@ class Started:
 
     def __init__(self, job: Job, size: int = 1) -> None:
         self._errors = [Path(f"{job.run_directory}.{rank}.err") for rank in range(size)]
-        environments: list[dict[str, str]] = [{}]
-        if size > 1:
-            common = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(_free_port()), "TORCHELASTIC_RUN_ID": "test"}
-            common |= {"WORLD_SIZE": str(size), "LOCAL_WORLD_SIZE": str(size)}
-            environments = [common | {"RANK": str(rank), "LOCAL_RANK": str(rank)} for rank in range(size)]
-        context = _context()
+        environments = torchrun_environments(size)
         self.processes = [
-            context.Process(target=child, args=(job, environment, str(errors)))
+            fork_server().Process(target=child, args=(job, environment, str(errors)))
             for environment, errors in zip(environments, self._errors, strict=True)
         ]
         for process in self.processes:
@@ -316,24 +309,6 @@ def wait_for_step(run_directory: Path, step: int, *, seconds: float = 60.0) -> N
                 return
         time.sleep(0.005)
     raise TimeoutError(f"step {step} was not reached in {seconds} s")
-
-
-@functools.cache
-def _context() -> Any:
-    context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["engine_job"])
-    before = dict(os.environ)
-    os.environ |= {"PYTHONPATH": MODULES, "OMP_NUM_THREADS": "1"}
-    multiprocessing.forkserver.ensure_running()
-    os.environ.clear()
-    os.environ |= before
-    return context
-
-
-def _free_port() -> int:
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        return listener.getsockname()[1]
 
 
 def main() -> None:

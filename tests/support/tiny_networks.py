@@ -34,7 +34,7 @@ def make_tiny_net(**changes):
     return net
 
 
-@functools.lru_cache(maxsize=32)
+@functools.cache
 def _pickled_tiny_net(changes: bytes) -> bytes:
     from midway_hub import MidwayConfig, MidwayNetwork
 

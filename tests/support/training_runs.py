@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import signal
-import subprocess
-import sys
-import time
 from pathlib import Path
 
 from commands import run_training
-from locations import ROOT
+from processes import Python, torchrun_environments
 
 SMALL = (
     "data.world.size=[32,48]",
@@ -32,37 +28,27 @@ def command(*arguments: object) -> tuple[int, str, str]:
     return ran.exit_code, ran.stdout, ran.stderr
 
 
-def start(run_dir: Path, *arguments: object, **environment: str) -> subprocess.Popen:
-    """Start a command that trains in a process of its own; what it says is in one pipe."""
-    return subprocess.Popen(
-        [sys.executable, "-m", "midway_hub.training", *map(str, arguments), "--run-dir", str(run_dir)],
-        env={**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1", **environment},
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        start_new_session=True,
-    )
+def start(run_dir: Path, *arguments: object, processes: int = 1, **environment: str) -> list[Python]:
+    """Start a command that trains, in one process or in several as torchrun would."""
+    line = ["-m", "midway_hub.training", *arguments, f"engine.devices={processes}", "--run-dir", run_dir]
+    return [Python(*line, env=environment | ranked) for ranked in torchrun_environments(processes)]
 
 
-def finish(run_dir: Path, *arguments: object, **environment: str) -> str:
-    """Run such a process to its end, and return what it said."""
-    running = start(run_dir, *arguments, **environment)
-    said, _ = running.communicate(timeout=500)
-    assert running.returncode == 0, said
-    return said
+def finish(run_dir: Path, *arguments: object, **options) -> str:
+    """Run such a command to its end, and return what its first process printed."""
+    running = start(run_dir, *arguments, **options)
+    for process in running:
+        assert process.wait() == 0, process.stderr
+    return running[0].stdout + running[0].stderr
 
 
-def kill_after(steps: int, run_dir: Path, *arguments: object, **environment: str) -> None:
+def kill_after(steps: int, run_dir: Path, *arguments: object, **options) -> None:
     """Kill -9 every process of a run that logs each step, once it has done so many."""
-    running, metrics = start(run_dir, *arguments, **environment), run_dir / "metrics.jsonl"
-    deadline = time.monotonic() + 400
-    while time.monotonic() < deadline and running.poll() is None:
-        if metrics.exists() and metrics.read_text().count("\n") >= steps:
-            break
-        time.sleep(0.01)
-    os.killpg(running.pid, signal.SIGKILL)
-    running.communicate()
-    assert running.returncode == -signal.SIGKILL
+    running = start(run_dir, *arguments, **options)
+    metrics = run_dir / "metrics.jsonl"
+    running[0].wait_until(lambda: metrics.exists() and metrics.read_text().count("\n") >= steps)
+    codes = [process.kill() for process in running]
+    assert codes[0] == -signal.SIGKILL
 
 
 def last_weights(run_dir: Path, step: int) -> bytes:

@@ -102,7 +102,7 @@ def packet_places(path: Path) -> list[tuple[int, int, bool]]:
 def thumbnails(frames: Iterable[np.ndarray], size: int) -> Iterator[np.ndarray]:
     """Mean grey of size x size parts of RGB frames, as (size, size) uint16 in 256ths of a level."""
     for frame in frames:
-        grey = (frame[..., 0].astype(np.uint16) + frame[..., 1] + frame[..., 2]) / 3
-        rows, columns = (np.linspace(0, n, size + 1).astype(int) for n in grey.shape)
-        sums = np.add.reduceat(np.add.reduceat(grey, rows[:-1], axis=0), columns[:-1], axis=1)
+        rows, columns = (np.linspace(0, n, size + 1).astype(int) for n in frame.shape[:2])
+        bands = np.stack([band.sum(axis=0, dtype=np.uint32) for band in np.split(frame, rows[1:-1])])
+        sums = np.add.reduceat(bands.sum(axis=2), columns[:-1], axis=1) / 3
         yield np.round(256 * sums / np.outer(np.diff(rows), np.diff(columns))).astype(np.uint16)

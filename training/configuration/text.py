@@ -32,6 +32,7 @@ _CORE = (  # with the characters that each begins with; what looks like both is 
     ("merge", re.compile(r"<<\Z"), ["<"]),
 )
 _MOST_VALUES = 1_000_000  # with every alias written out
+_MOST_BRACKETS = 100  # that are open at once
 
 
 class YamlError(ValueError):
@@ -106,6 +107,11 @@ class _Loader(yaml.SafeLoader):
         if node is not None:
             _refuse_endless(node, {})
         return node
+
+    def fetch_flow_collection_start(self, token_class: Any) -> None:
+        if self.flow_level >= _MOST_BRACKETS:  # PyYAML's scanner takes quadratic time in the number of open brackets
+            raise RecursionError
+        super().fetch_flow_collection_start(token_class)
 
     def compose_mapping_node(self, anchor: Any) -> Any:
         node = super().compose_mapping_node(anchor)

@@ -44,6 +44,7 @@ def assert_only_right_frames(frames: dict[int, np.ndarray], clean: Path) -> None
     assert wrong == []
 
 
+@pytest.mark.matrix(keep=3)
 @pytest.mark.parametrize("order", ["forward", "backward", "random", "damage first"])
 @pytest.mark.parametrize("threads", [1, 2])
 @pytest.mark.parametrize("options", [X264, OPEN_GOP, NO_B_FRAMES], ids=["B-frames", "open GOP", "no B-frames"])

@@ -63,6 +63,7 @@ def made(tmp_path_factory):
     return make
 
 
+@pytest.mark.matrix(keep=3)
 @pytest.mark.parametrize("clip", CLIPS)
 def test_frames_in_random_order_are_the_ones_asked_for(made, clip):
     with open_video(made(clip), num_threads=1) as reader:

@@ -89,7 +89,13 @@ def assert_frames_are(numbers, frames: np.ndarray, videos: Path, clip: str) -> N
         assert distances[number] <= distances[nearest] + 1e-9, f"{clip}: asked for frame {number}, got {nearest}"
 
 
-@pytest.mark.parametrize("clip", SOUND)
+def case(clip: str, *before: str):
+    """A case of a test for each clip; those that take seconds to decode are left to CI."""
+    marks = [pytest.mark.whole] if FRAME_COUNTS[clip] > 100 and "pattern" not in clip else []
+    return pytest.param(*before, clip, marks=marks)
+
+
+@pytest.mark.parametrize("clip", [case(clip) for clip in SOUND])
 def test_a_video_has_the_frames_and_times_that_ffmpeg_puts_out(sample_videos, clip):
     times, _ = decode_from_start(sample_videos, clip)
     with open_clip(sample_videos, clip, num_threads=1) as reader:
@@ -100,7 +106,7 @@ def test_a_video_has_the_frames_and_times_that_ffmpeg_puts_out(sample_videos, cl
 
 
 @pytest.mark.parametrize(
-    ("name", "clip"), [(name, clip) for name in READERS for clip in SOUND if clip not in REFUSED.get(name, {})]
+    ("name", "clip"), [case(clip, name) for name in READERS for clip in SOUND if clip not in REFUSED.get(name, {})]
 )
 def test_every_reader_returns_exactly_the_frames_asked_for(sample_videos, name, clip):
     skip_without(name)

@@ -63,6 +63,7 @@ def moving(clip, out, **options):
     (out.with_suffix("") / "overlay.mp4").rename(out)
 
 
+@pytest.mark.matrix(keep=3)
 @pytest.mark.parametrize("every", [1, 2])
 @pytest.mark.parametrize("write", [flow, compared, tracks, features, classes, objects, moving])
 def test_pictures_made_of_frames_are_shown_when_these_are(clip, tmp_path, write, every):

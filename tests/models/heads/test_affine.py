@@ -100,6 +100,7 @@ def test_lucas_kanade_on_larger_cells_finds_a_subpixel_shift():
 
 # Estimates by the width of their grid: 6 per coarse iteration, 3 per local step, 1 for the detail step and 1 for the
 # start of the finest level
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize(
     ("side", "networks", "updates", "estimates", "matched"),
     [
@@ -129,6 +130,7 @@ def test_levels_too_large_for_all_pairs_matching_go_without_it(monkeypatch):
     assert sequence.fine[-1].isfinite().all()
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("updates", [1, 3])
 @pytest.mark.parametrize("size", [(1, 1), (37, 61), (168, 88), (9, 2100)])
 def test_a_batch_and_a_clip_of_any_size_give_the_same_flow(size, updates):
@@ -155,6 +157,7 @@ def pair():
     return PhotographedFlow()[0]
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("level", [None, 0, 128, 255])
 def test_two_equal_frames_give_no_flow(bundled, pair, level):
     frame = pair.first[:360, :480] if level is None else np.full((360, 480, 3), level, np.uint8)

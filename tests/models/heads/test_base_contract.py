@@ -47,6 +47,11 @@ def documented_head():
         yield
 
 
+def in_ci(task, kind, *more):
+    """A case of a test that takes long for every head: CI runs it for one head of each task."""
+    return pytest.param(task, kind, *more, marks=[] if kind in (DOCUMENTED, "linear") else [pytest.mark.slow])
+
+
 def keywords(task, kind):
     return {KIND_KEYS[task]: kind, **SMALL.get(kind, {})}
 
@@ -92,6 +97,7 @@ def run(program, line, **places):
     return json.loads(done.stdout)
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize(("task", "kind"), HEADS)
 def test_a_saved_network_and_a_saved_head_give_the_same_results(task, kind, saved, tmp_path):
     frames = torch.randn(2, 1, 3, 37, 53)
@@ -106,6 +112,7 @@ def test_a_saved_network_and_a_saved_head_give_the_same_results(task, kind, save
     torch.testing.assert_close(result(net, task, *frames), expected)
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize(("task", "kind"), HEADS)
 def test_threads_do_not_mix_their_frames(task, kind):
     net = network(task, kind)
@@ -116,6 +123,7 @@ def test_threads_do_not_mix_their_frames(task, kind):
     torch.testing.assert_close(together, alone, atol=1e-3, rtol=1e-3)
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize(("task", "kind"), HEADS)
 def test_training_accepts_the_head_and_reaches_its_weights(task, kind):
     net = network(task, kind).train()
@@ -151,7 +159,11 @@ FOR_ALL = {"demo": "demo {clip} -o {out}.html --frames 3 --model {net}"}
 
 @pytest.mark.whole
 @pytest.mark.parametrize(
-    ("task", "kind", "name"), [(task, kind, name) for task, kind in HEADS for name in COMMANDS[task] | FOR_ALL]
+    ("task", "kind", "name"),
+    [
+        *((task, kind, name) for task, kind in HEADS for name in COMMANDS[task]),
+        *(in_ci(task, kind, name) for task, kind in HEADS for name in FOR_ALL),
+    ],
 )
 def test_a_command_writes_its_output(task, kind, name, saved, clip, tmp_path):
     if name == "compare":
@@ -161,6 +173,7 @@ def test_a_command_writes_its_output(task, kind, name, saved, clip, tmp_path):
     assert any(path.is_file() and path.stat().st_size for path in tmp_path.rglob("*"))
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("kind", [kind for task, kind in HEADS if task == "flow"])
 def test_the_flow_command_writes_the_networks_flow(kind, saved, clip, tmp_path):
     line = "flow {clip}/0.png {clip}/1.png -o {out} --model {net} --device cpu --json"
@@ -208,7 +221,7 @@ def test_flow_is_evaluated(kind, saved):
 
 
 @pytest.mark.whole
-@pytest.mark.parametrize(("task", "kind"), HEADS)
+@pytest.mark.parametrize(("task", "kind"), [in_ci(*head) for head in HEADS])
 def test_an_export_computes_what_the_network_does(task, kind, saved, tmp_path):
     line = "export {net} --part {task} --size 80x96 -o {out} --json"
     run(app, line, net=saved(task, kind), task=task, out=tmp_path / "head.pt2")

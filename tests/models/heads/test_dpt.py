@@ -521,6 +521,7 @@ def count_encodings(net, monkeypatch):
     return seen
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("target_network", ["shared", "ema"])
 @pytest.mark.parametrize(
     ("size", "options"),

@@ -58,6 +58,7 @@ def test_training_both_ways_pairs_every_level_with_the_other_frame(net):
     torch.testing.assert_close(both[1:], net.predict_flow(target, source), atol=0.01, rtol=0)
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float16"])
 @pytest.mark.parametrize("shift", [0, 3, 30])
 def test_shifts_up_to_its_reach_are_found(pair, shift, dtype):

@@ -182,6 +182,7 @@ def test_a_network_without_what_the_head_reads_is_refused_when_it_is_made(head, 
 # -- whole frames ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.matrix(keep=2)
 @BOTH
 @pytest.mark.parametrize("target_network", ["ema", "shared"])
 def test_any_frame_is_segmented_at_its_own_size(head, target_network):
@@ -364,6 +365,7 @@ def test_gradients_flow_through_sliding_windows():
 # -- kept in checkpoints ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.matrix(keep=2)
 @BOTH
 @pytest.mark.parametrize("target_network", ["ema", "shared"])
 def test_a_head_survives_saving_and_loading(head, target_network, tmp_path):

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -12,19 +13,20 @@ from midway_hub import MidwayNetwork
 from midway_hub.training.commands.running import START_HERE
 from midway_hub.training.engine.run_directory import read_config
 from midway_hub.training.recipes import list_recipes
+from midway_hub.training.report.page import draw
 from midway_hub.training.runs.run import KINDS, kind
 
+SCENES = ("data.world.size=[64,64]", "data.world.textures.tiles=4", "data.world.textures.tile_size=64")
 PROBED = ("probes.every_steps=4", "probes.worlds=4")
-QUICK = ("steps=4", "engine.log_every=2", "engine.checkpoint_every_steps=2", "data.workers=0")
+QUICK = ("steps=4", "engine.log_every=2", "engine.checkpoint_every_steps=2", "data.workers=0", *SCENES)
 
 
 @pytest.fixture(scope="module")
 def run_dir(tmp_path_factory):
     """A finished run of four steps on synthetic worlds."""
     folder = tmp_path_factory.mktemp("runs") / "quick"
-    code, out, err = command(
-        "pretrain", "smoke", *QUICK, "probes.every_steps=4", "probes.worlds=4", "--run-dir", folder
-    )
+    with patch("midway_hub.training.report.page.draw", draw):  # with plots, unlike the other runs
+        code, out, err = command("pretrain", "smoke", *QUICK, *PROBED, "--run-dir", folder)
     assert code == 0, err
     assert "finished at step 4" in out
     assert "too short to learn" in out

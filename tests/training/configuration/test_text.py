@@ -74,8 +74,8 @@ def test_a_merged_mapping_may_be_overridden():
         (b"a: *nobody", "undefined alias"),
         (b"a: !thing 1", "'!thing'"),
         (b"a: \xff", r"not UTF-8 text \(byte 3\)"),
-        (b"[" * 5000, "nested too deeply"),
-        (b"a: " + b"9" * 5000, "digits"),
+        pytest.param(b"[" * 5000, "nested too deeply", id="nested"),
+        pytest.param(b"a: " + b"9" * 5000, "digits", id="long number"),
     ],
 )
 def test_what_is_no_yaml_is_one_sentence_with_the_files_name(tmp_path, content, wanted):

@@ -1,16 +1,13 @@
 """Training dynamics on a frozen encoder: on features that were computed once, or with the encoder in the loop."""
 
-import os
 import signal
-import subprocess
-import sys
 from dataclasses import replace
 
 import pytest
 import torch
 from commands import invoke
-from locations import MODULES
 from pack_clips import contents
+from processes import run_python
 from safetensors import safe_open
 from safetensors.torch import load_file
 from transformers import Dinov2Config, Dinov2Model
@@ -157,8 +154,7 @@ cache.write(cache.forecast(), progress)
 @pytest.mark.slow
 def test_a_killed_process_is_taken_up(clips, tmp_path, monkeypatch):
     folder = tmp_path / "killed"
-    env = {**os.environ, "PYTHONPATH": MODULES}
-    ran = subprocess.run([sys.executable, "-c", JOB, clips, folder], env=env, check=False)
+    ran = run_python("-c", JOB, clips, folder)
     assert ran.returncode == -signal.SIGKILL
     finished = {name: digest for name, digest in contents(folder).items() if "-of-" in name}
     assert finished

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 import torch
+from small_scenes import FEW_TILES
 
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
 from midway_hub.training.data.clip import SampleError
@@ -12,7 +13,7 @@ from midway_hub.training.data.synthetic import WorldSettings, held_out_seeds
 from midway_hub.training.engine.protocol import RunLength
 
 CPU = torch.device("cpu")
-WORLD = WorldSettings(size=(32, 48))
+WORLD = WorldSettings(size=(32, 48), textures=FEW_TILES)
 
 
 class Numbered:

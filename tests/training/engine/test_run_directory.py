@@ -170,6 +170,7 @@ def test_differences_name_dotted_keys_new_and_gone_ones_too():
     assert differences(old, new) == {"a.b": (1, 2), "gone": (3, None), "new": (None, {"x": None, "y": 4})}
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize(
     ("name", "content", "seen"),
     [

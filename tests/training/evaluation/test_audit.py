@@ -2,15 +2,13 @@
 
 import json
 import re
-import subprocess
-import sys
-from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
 from audit_networks import copier, untrained
+from commands import run_cli
 from PIL import Image
 from tiny_networks import make_tiny_net
 from torch import nn
@@ -227,11 +225,8 @@ def test_one_page_and_its_numbers_are_written(tmp_path, noise):
 @pytest.mark.slow
 def test_the_command_says_what_it_found(tmp_path, noise):
     make_tiny_net(depth=2, levels=(1, 0)).save_pretrained(tmp_path / "net")
-    command = [Path(sys.executable).with_name("midway-hub"), "audit", tmp_path / "net", "--videos", noise]
-    ran = subprocess.run(
-        [*map(str, command), "--worlds", "40", "-o", str(tmp_path / "out")], capture_output=True, text=True, check=False
-    )
-    assert ran.returncode == 0, ran.stderr
+    ran = run_cli("audit", tmp_path / "net", "--videos", noise, "--worlds", 40, "-o", tmp_path / "out")
+    assert ran.exit_code == 0, ran.stderr
     assert "Level 1 says nothing." in ran.stdout
     assert "Level 0 says nothing." in ran.stdout
     assert (tmp_path / "out" / "index.html").is_file()

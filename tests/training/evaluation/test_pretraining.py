@@ -6,6 +6,7 @@ import pytest
 import torch
 from PIL import Image
 from pydantic import ValidationError
+from small_scenes import FEW_TILES
 from tiny_networks import make_deep_net, make_tiny_net
 
 from midway_hub import MidwayNetwork
@@ -101,7 +102,7 @@ def test_frames_smaller_than_a_patch_are_refused():
 def test_a_rendered_synthetic_world_can_be_probed():
     from midway_hub.training.data.synthetic import WorldSettings, held_out_seeds, render_pairs
 
-    made = held_out_pairs(render_pairs(WorldSettings(size=(64, 64)), held_out_seeds(2)))
+    made = held_out_pairs(render_pairs(WorldSettings(size=(64, 64), textures=FEW_TILES), held_out_seeds(2)))
     assert made.source.shape == (2, 3, 64, 64)
     found = CoarseFlowProbe(made, perturbation_pairs=0)(make_tiny_net())
     assert found["coarse_flow/all/zero/epe"] > 0

@@ -442,6 +442,7 @@ def timm_models(monkeypatch):
     return timm
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize(
     ("name", "size"),
     [

@@ -2,16 +2,15 @@
 
 import copy
 import os
-import subprocess
-import sys
 
-import engine_job
 import pytest
 import torch
 import torch.distributed as dist
 from engine_job import no_process_stays  # noqa: F401
+from processes import fork_server, free_port
 from tiny_networks import make_tiny_net
 from torch import nn
+from training_runs import finish
 
 from midway_hub import MidwayNetwork
 from midway_hub.training.engine.protocol import RunLength
@@ -74,7 +73,7 @@ def take_part(rank, port, folder, count, options):
     [(2, {}), (4, {"neck": "lateral"}), (3, {"neck": "pyramid"}), (2, {"features": "linear"})],
 )
 def test_two_processes_compute_what_one_does_on_all_pictures(tmp_path, count, options):
-    context, port = engine_job._context(), engine_job._free_port()
+    context, port = fork_server(), free_port()
     processes = [
         context.Process(target=take_part, args=(rank, port, str(tmp_path), count, options)) for rank in range(2)
     ]
@@ -131,7 +130,7 @@ def encode_a_share(rank, port, folder):
 
 @pytest.mark.whole
 def test_pictures_are_encoded_beside_those_of_other_processes_and_come_back_in_their_order(tmp_path):
-    context, port = engine_job._context(), engine_job._free_port()
+    context, port = fork_server(), free_port()
     processes = [context.Process(target=encode_a_share, args=(rank, port, str(tmp_path))) for rank in range(2)]
     for process in processes:
         process.start()
@@ -176,19 +175,16 @@ def test_a_linear_head_and_upernet_without_that_pooling_take_single_pictures():
 def test_upernet_trains_on_two_processes_with_a_picture_each_and_exports_plain_batch_norm(tmp_path):
     make_tiny_net().save_pretrained(tmp_path / "net")
     options = [
-        *(f"start.weights={tmp_path / 'net'}", "steps=2", "data.batch_size=2", "data.workers=0", "engine.devices=2"),
+        *(
+            f"start.weights={tmp_path / 'net'}",
+            "steps=2",
+            "data.batch_size=2",
+            "data.workers=0",
+        ),
         *("engine.accelerator=cpu", "data.world.size=[32,48]", "data.world.textures.tiles=4", "evaluation.limit=2"),
         *("evaluation.every_steps=2", "task.head={name: upernet, layers: [0, 1, 1, 2], channels: 8}"),
     ]
-    command = [sys.executable, "-m", "midway_hub.training", "segmentation", "segmentation_synthetic_small", *options]
-    ran = subprocess.run(
-        [*command, "--run-dir", str(tmp_path / "run")],
-        capture_output=True,
-        text=True,
-        timeout=300,
-        env={**os.environ, "OMP_NUM_THREADS": "1"},
-    )
-    assert ran.returncode == 0, ran.stderr
+    finish(tmp_path / "run", "segmentation", "segmentation_synthetic_small", *options, processes=2)
     net = MidwayNetwork.from_pretrained(tmp_path / "run" / "export")
     assert all(
         type(module) is nn.BatchNorm2d

@@ -25,7 +25,7 @@ from midway_hub.training.runs.pretraining_config import RunConfig, load_config, 
 
 NAMES = sorted(METHODS)
 RUNS = [pytest.param(name, marks=[] if name in ("midway", "cmp") else pytest.mark.whole) for name in NAMES]
-"""All of them, for tests that train, export and load: without the marked ones a method of pairs and one of maps."""
+"""All methods; `make test` takes steps of one that trains on pairs and of one that trains on feature maps."""
 TINY = (
     "model.levels=[1]",
     "model.motion_dim=16",
@@ -77,29 +77,34 @@ def test_there_is_a_small_recipe_for_every_method():
     assert set(NAMES) <= small
 
 
-@pytest.mark.whole
-@pytest.mark.parametrize("name", RUNS)
-def test_a_run_that_went_on_from_a_checkpoint_has_the_same_weights_bit_by_bit(name, tmp_path):
-    config = tiny(name, "engine.checkpoint_every_steps=2", "engine.keep_last=4")
-    pretrain(config, tmp_path / "run")
-    whole = load_file(tmp_path / "run" / "checkpoints" / "step_4" / "network.safetensors")
-    shutil.rmtree(tmp_path / "run" / "checkpoints" / "step_4")
-    shutil.rmtree(tmp_path / "run" / "export")
-    pretrain(config, tmp_path / "run")
-    again = load_file(tmp_path / "run" / "checkpoints" / "step_4" / "network.safetensors")
-    assert whole.keys() == again.keys()
-    assert all(torch.equal(whole[key], again[key]) for key in whole)
+@pytest.fixture(scope="module", params=NAMES)
+def finished(request, tmp_path_factory):
+    """The configuration and the folder of a run of four steps, for each method."""
+    config = tiny(request.param, "method.warmup_epochs=0", "engine.checkpoint_every_steps=2", "engine.keep_last=4")
+    folder = tmp_path_factory.mktemp(request.param) / "run"
+    pretrain(config, folder)
+    return config, folder
+
+
+def last_weights(folder):
+    return load_file(folder / "checkpoints" / "step_4" / "network.safetensors")
 
 
 @pytest.mark.whole
-@pytest.mark.parametrize("name", RUNS)
-def test_what_is_exported_is_what_was_trained(name, tmp_path):
-    config = tiny(name, "method.warmup_epochs=0")
-    pretrain(config, tmp_path / "run")
-    loaded = load_encoder(tmp_path / "run" / "export")
+def test_resumed_run_has_the_same_weights(finished, tmp_path):
+    config, folder = finished
+    resumed = shutil.copytree(folder, tmp_path / "run", ignore=shutil.ignore_patterns("step_4"))
+    pretrain(config, resumed)
+    torch.testing.assert_close(last_weights(resumed), last_weights(folder), rtol=0, atol=0)
+
+
+@pytest.mark.whole
+def test_what_is_exported_is_what_was_trained(finished):
+    config, folder = finished
+    loaded = load_encoder(folder / "export")
     method = build_parts(config).method
     fresh = method.export()
-    method.network.load_state_dict(load_file(tmp_path / "run" / "checkpoints" / "step_4" / "network.safetensors"))
+    method.network.load_state_dict(last_weights(folder))
     images = torch.randn(2, 3, 64, 64)
     with torch.no_grad():
         features, trained, untrained = (says(net, images) for net in (loaded, method.export(), fresh))
@@ -114,7 +119,7 @@ def says(net, images):
     return net.infer_motion(images[:1], images[1:]).predicted[-1]
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", RUNS)
 def test_every_trainable_parameter_moves_and_every_average_follows(name):
     method, before, after = steps(tiny(name, "steps=8", "method.warmup_epochs=0", *_unfrozen(name)), 3)
     still = [
@@ -140,7 +145,7 @@ def _unfrozen(name):
     )
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", RUNS)
 def test_every_field_of_a_methods_sections_is_read(name, monkeypatch):
     read = defaultdict(set)
     original = Settings.__getattribute__
@@ -163,7 +168,7 @@ def test_every_field_of_a_methods_sections_is_read(name, monkeypatch):
         assert set(section.model_fields) - seen - loop - {"name"} == set(), section.__name__
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", RUNS)
 def test_a_step_reads_as_a_map(name):
     text = trace_run(tiny(name))
     assert "Losses (their sum is minimised)" in text
@@ -171,7 +176,7 @@ def test_a_step_reads_as_a_map(name):
     assert " -\n" not in losses.replace("  ", " "), "every loss says where its formula is"
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", RUNS)
 def test_losses_are_finite_and_exact_in_half_precision(name):
     parts = build_parts(tiny(name))
     batch = parts.batches.finish(next(iter(parts.batches.iterate(0, 1))), CPU)
@@ -183,10 +188,11 @@ def test_losses_are_finite_and_exact_in_half_precision(name):
     sum(output.losses.values()).backward()
 
 
-STATELESS = ("croco", "dino", "dynamo", "midway", "tdv", "densecl")
+STATELESS = ("dino", "croco", "dynamo", "midway", "tdv", "densecl")
 """Methods whose samples do not meet within a micro-batch, so that two micro-batches make one batch."""
 
 
+@pytest.mark.matrix(keep=1)
 @pytest.mark.parametrize("name", STATELESS)
 def test_two_micro_batches_leave_the_centres_and_queues_of_one_batch(name):
     overrides = ["method.warmup_epochs=0", *(["method.mask_ratio=0.5"] if name == "croco" else [])]
@@ -260,6 +266,7 @@ def middle():
     del METHODS["middle"]
 
 
+@pytest.mark.whole
 def test_a_method_of_three_frames_from_outside_needs_nothing_but_its_registration(middle, tmp_path):
     values = load_config("small/croco", [*TINY, *ENCODER, "steps=3"]).to_dict()
     values |= {"method": {"name": "middle", "base_lr": 0.05, "warmup_epochs": 0}, "views": {"size": 32}, "compat": {}}

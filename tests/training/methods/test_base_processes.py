@@ -1,15 +1,9 @@
 """Every method in processes of its own: killed and resumed, and shared by two processes."""
 
-import os
-import signal
-import subprocess
-import sys
-import time
-
 import pytest
 import torch
-from locations import ROOT
 from safetensors.torch import load_file
+from training_runs import finish, start
 
 from midway_hub.training.methods import METHODS
 
@@ -27,22 +21,8 @@ MEET_IN_A_BATCH = ("dora", "tcore", "poodle", "cmp")
 process for itself: two are not one."""
 
 
-def start(name, run_dir, *overrides):
-    command = [sys.executable, "-m", "midway_hub.training", "pretrain", f"small/{name}", *TINY, *OWN.get(name, ENCODER)]
-    environment = {**os.environ, "OMP_NUM_THREADS": "1"}
-    return subprocess.Popen(
-        [*command, *overrides, "--run-dir", str(run_dir)],
-        env=environment,
-        cwd=ROOT,
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.PIPE,
-        text=True,
-    )
-
-
-def finish(process):
-    _, said = process.communicate(timeout=240)
-    assert process.returncode == 0, said[-2000:]
+def arguments(name, *overrides):
+    return ("pretrain", f"small/{name}", *TINY, *OWN.get(name, ENCODER), *overrides)
 
 
 def weights(run_dir, step):
@@ -52,17 +32,12 @@ def weights(run_dir, step):
 @pytest.mark.parametrize("workers", [0, 2])
 @pytest.mark.parametrize("name", NAMES)
 def test_a_run_that_was_killed_ends_with_the_weights_of_one_that_was_not(name, workers, tmp_path):
-    options = ["steps=8", "engine.checkpoint_every_steps=2", f"data.workers={workers}"]
-    finish(start(name, tmp_path / "whole", *options))
-    killed = start(name, tmp_path / "killed", *options)
-    deadline = time.monotonic() + 120
-    while not (tmp_path / "killed" / "checkpoints" / "step_4").is_dir():
-        assert killed.poll() is None or (tmp_path / "killed" / "export").exists()
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
-    killed.send_signal(signal.SIGKILL)
-    killed.communicate()
-    finish(start(name, tmp_path / "killed", *options))
+    line = arguments(name, "steps=8", "engine.checkpoint_every_steps=2", f"data.workers={workers}")
+    finish(tmp_path / "whole", *line)
+    (killed,) = start(tmp_path / "killed", *line)
+    killed.wait_until((tmp_path / "killed" / "checkpoints" / "step_4").is_dir)
+    killed.kill()
+    finish(tmp_path / "killed", *line)
     whole, again = weights(tmp_path / "whole", 8), weights(tmp_path / "killed", 8)
     assert whole.keys() == again.keys()
     assert all(torch.equal(whole[key], again[key]) for key in whole)
@@ -71,9 +46,9 @@ def test_a_run_that_was_killed_ends_with_the_weights_of_one_that_was_not(name, w
 @pytest.mark.parametrize("name", [name for name in NAMES if name not in MEET_IN_A_BATCH])
 def test_two_processes_learn_what_one_does(name, tmp_path):
     own = {"croco": ["method.mask_ratio=0.5"]}.get(name, [])
-    options = ["steps=3", "method.warmup_epochs=0", "data.workers=0", *own]
-    finish(start(name, tmp_path / "one", *options))
-    finish(start(name, tmp_path / "two", *options, "engine.devices=2"))
+    line = arguments(name, "steps=3", "method.warmup_epochs=0", "data.workers=0", *own)
+    finish(tmp_path / "one", *line)
+    finish(tmp_path / "two", *line, processes=2)
     one, two = weights(tmp_path / "one", 3), weights(tmp_path / "two", 3)
     states = [key for key in one if any(word in key for word in ("centre", "queue", "running_mean"))]
     assert states or name in ("croco", "dynamo_window", "latent_dynamics")

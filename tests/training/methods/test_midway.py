@@ -391,6 +391,7 @@ ABLATIONS = {
 }
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("model", ABLATIONS.values(), ids=ABLATIONS.keys())
 def test_every_ablation_trains_a_step_without_an_unused_parameter(model):
     method = make(model=model)

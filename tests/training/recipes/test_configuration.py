@@ -325,6 +325,7 @@ def test_overrides_of_a_section_join_it_and_later_ones_win():
     assert config.data.gap.frames == (1, 2)
 
 
+@pytest.mark.matrix(keep=10)
 @pytest.mark.parametrize("name", list_recipes())
 def test_a_recipe_is_shown_as_one_that_does_the_same(name, tmp_path):
     kind = kind_of(name)

@@ -209,6 +209,7 @@ def finished(finished_once, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path / "copy")
 
 
+@pytest.mark.whole
 def test_same_command_keeps_every_stage(finished):
     Path("out").rename("moved")
     before = snapshot("moved")
@@ -216,6 +217,7 @@ def test_same_command_keeps_every_stage(finished):
     assert snapshot("moved") == before
 
 
+@pytest.mark.whole
 def test_data_may_be_deleted_afterwards(finished_once, monkeypatch):
     monkeypatch.chdir(finished_once)
     Path("videos").rename("elsewhere")
@@ -244,6 +246,7 @@ def add_photograph():
         (lambda: shutil.rmtree("out/classes"), with_data(), TRIAL, "out/export"),
     ],
 )
+@pytest.mark.whole
 def test_other_settings_or_data_are_refused(finished, prepare, chain, arguments, named):
     if prepare:
         prepare()
@@ -253,6 +256,7 @@ def test_other_settings_or_data_are_refused(finished, prepare, chain, arguments,
     assert snapshot("out") == before
 
 
+@pytest.mark.whole
 def test_folder_of_an_earlier_release_continues(finished):
     Path("out/clips/clips").rename("their_videos")
     shutil.rmtree("out/clips")
@@ -290,6 +294,7 @@ def test_missing_inputs_point_to_prepare_data(tmp_path, monkeypatch):
         reproduce(read_chain("midway_dinov2"), Path("out"))
 
 
+@pytest.mark.whole
 def test_card_has_the_command_and_every_stage(finished_once):
     card = (finished_once / "out" / "export" / "README.md").read_text()
     assert shlex.join(["reproduce", "with_data", *TRIAL]) in card

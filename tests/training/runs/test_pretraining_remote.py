@@ -46,7 +46,7 @@ def test_a_dry_run_counts_the_videos_in_shards(guarded):
 def test_shards_from_afar_are_replayed_beside_new_worlds(guarded, tmp_path):
     source, path, gap, cache = guarded
     old = [source.replace("data", "replay", 1), path.replace("data", "replay", 1), "replay.share=0.5"]
-    config = load_config("smoke", [*old, gap, cache, "data.workers=0"])
+    config = load_config("smoke", [*old, gap, cache, "data.workers=0", "data.world.textures.tiles=2"])
     assert config.model_dump(mode="json")["replay"]["path"].endswith("?token=REMOVED")
     first, second = build_parts(config, directory=tmp_path).batches.iterate(0, 2)
     assert {clip[0].split()[0] for clip in first["new"]["clips"]} == {"world"}

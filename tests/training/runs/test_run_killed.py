@@ -33,10 +33,10 @@ MOTION = ("segment_motion", "small/segment_motion", *SMALL, "data.size=[32,48]",
 def test_a_killed_run_ends_with_the_weights_of_one_that_was_not(run, workers, processes, tmp_path):
     make_tiny_net().save_pretrained(tmp_path / "net")
     told = [option.replace("WEIGHTS", str(tmp_path / "net")) for option in run]
-    asked = (*told, *EACH, f"data.workers={workers}", f"engine.devices={processes}")
-    finish(tmp_path / "whole", *asked)
-    kill_after(random.randint(4, STEPS - 2), tmp_path / "killed", *asked)
-    finish(tmp_path / "killed", *asked)
+    asked = (*told, *EACH, f"data.workers={workers}")
+    finish(tmp_path / "whole", *asked, processes=processes)
+    kill_after(random.randint(4, STEPS - 2), tmp_path / "killed", *asked, processes=processes)
+    finish(tmp_path / "killed", *asked, processes=processes)
     assert last_weights(tmp_path / "killed", STEPS) == last_weights(tmp_path / "whole", STEPS)
     assert len(json.loads((tmp_path / "killed" / "run.json").read_text())["resumes"]) == 1
 

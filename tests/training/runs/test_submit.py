@@ -9,6 +9,7 @@ import time
 
 import pytest
 from lightning_fabric.plugins.environments import SLURMEnvironment
+from processes import run_python
 from training_runs import command
 
 from midway_hub.training.runs.submit import Resources, SubmitError, executor_parameters, sbatch_script, submit
@@ -128,7 +129,7 @@ def test_signal_reaches_the_training_itself(tmp_path):
     shell = tmp_path / "python"
     shell.write_text('#!/bin/sh\necho "$$ $@"\nexit 75\n')
     shell.chmod(0o755)
-    done = subprocess.run([sys.executable, "-c", script, str(shell)], capture_output=True, text=True)
+    done = run_python("-c", script, shell)
     before, after = done.stdout.splitlines()
     assert after == f"{before} -u -m midway_hub.training pretrain smoke"  # the same process, another program
     assert done.returncode == 75

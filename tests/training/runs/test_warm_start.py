@@ -76,6 +76,7 @@ def test_every_method_goes_on_from_a_released_network(name):
     assert all(loss.isfinite() for loss in method.network.train()(batch).losses.values())
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("name", sorted(METHODS))
 def test_every_method_takes_up_its_own_heads(name, tmp_path):
     before = method_of(small(name, "seed=1"))

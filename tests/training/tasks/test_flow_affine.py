@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from small_scenes import FEW_TILES, SHIFTING
 
 from midway_hub import MidwayNetwork
 from midway_hub.models.heads.affine import AffineHeadConfig
@@ -24,7 +25,7 @@ def started(weights="midway_pico_fast", **settings):
 
 
 def example(seed=0, **degrade):
-    examples = FlowData(world=SHIFT_ONLY, reuse=True, degrade=degrade).examples()
+    examples = FlowData(world=SHIFTING, reuse=True, degrade=degrade).examples()
     return examples.example(0, np.random.default_rng(seed))
 
 
@@ -84,7 +85,9 @@ def test_balancing_weighs_a_hard_pair_less_and_ignores_invalid_pixels():
 
 def test_faint_layers_lose_their_contrast_and_keep_their_motion():
     plain, faint = (
-        render_pairs(WorldSettings.model_validate({**SHIFT_ONLY.model_dump(), "textures": {"faint": share}}), [3])
+        render_pairs(
+            WorldSettings.model_validate({**SHIFT_ONLY.model_dump(), "textures": {**FEW_TILES, "faint": share}}), [3]
+        )
         for share in (0, 1)
     )
     assert faint.first.float().std((2, 3)).max() < 0.45 * plain.first.float().std((2, 3)).max()
@@ -95,7 +98,7 @@ def test_streaks_make_the_ground_look_the_same_after_driving_forward():
     driving = STILL.model_dump() | {"camera_forward": 1.0, "still_camera": 0.0}
     changes = []
     for share in (0, 1):
-        textures = {"streaks": share}
+        textures = {**FEW_TILES, "streaks": share}
         settings = WorldSettings(objects=(0, 0), ground_probability=1, motion=driving, effects=CLEAR, textures=textures)
         pairs = render_pairs(settings, range(4))
         changes.append(
@@ -108,7 +111,7 @@ def test_lane_markings_brighten_a_small_part_of_the_ground_and_move_with_it():
     driving = STILL.model_dump() | {"camera_forward": 1.0, "still_camera": 0.0}
     settings = {"objects": (0, 0), "ground_probability": 1, "motion": driving, "effects": CLEAR}
     plain, marked = (
-        render_pairs(WorldSettings(**settings, textures={"markings": share}), range(4)) for share in (0, 1)
+        render_pairs(WorldSettings(**settings, textures={**FEW_TILES, "markings": share}), range(4)) for share in (0, 1)
     )
     assert torch.equal(marked.flow, plain.flow)
 
@@ -142,7 +145,9 @@ def test_a_bonnet_is_static_and_hides_what_moves_beneath_it():
 @pytest.mark.parametrize(("horizontal", "vertical"), [(1, 0), (0, 1)])
 def test_reused_examples_are_flipped_as_the_augmentation_says(horizontal, vertical):
     def flow(**augment):
-        examples = FlowData(world=WorldSettings(size=(32, 32)), reuse=True, augment=augment).examples()
+        examples = FlowData(
+            world=WorldSettings(size=(32, 32), textures=FEW_TILES), reuse=True, augment=augment
+        ).examples()
         return examples.example(0, np.random.default_rng(0))["flow"]
 
     x, y = 1 - 2 * horizontal, 1 - 2 * vertical

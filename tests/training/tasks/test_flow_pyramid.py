@@ -5,12 +5,12 @@ import copy
 import numpy as np
 import pytest
 import torch
+from small_scenes import SHIFTING
 
 from midway_hub import MidwayNetwork
 from midway_hub.app.demo import sample_clip
 from midway_hub.apply import flow_between
 from midway_hub.models.layers.flow import warp
-from midway_hub.training.data.synthetic.settings import SHIFT_ONLY
 from midway_hub.training.methods.optimization import Muon
 from midway_hub.training.tasks.data import FlowData
 from midway_hub.training.tasks.flow import multiscale_robust
@@ -43,7 +43,7 @@ def test_muon_steps_alike_in_all_directions_and_resumes_exactly():
 
 
 def test_reused_examples_keep_true_flow_and_do_not_depend_on_earlier_visits():
-    data = FlowData(world=SHIFT_ONLY, reuse=True)
+    data = FlowData(world=SHIFTING, reuse=True)
     examples, motions = data.examples(), set()
     for visit in range(24):
         found, fresh = (each.example(visit % 3, np.random.default_rng(visit)) for each in (examples, data.examples()))
@@ -56,7 +56,7 @@ def test_reused_examples_keep_true_flow_and_do_not_depend_on_earlier_visits():
 
 @pytest.mark.parametrize(("max_scale", "counts"), [(0.1, False), (17, True)])
 def test_pairs_of_videos_get_the_teachers_flow_where_it_is_certain(max_scale, counts):
-    data = FlowData(world=SHIFT_ONLY, teacher={"videos": sample_clip(), "share": 1, "max_scale": max_scale})
+    data = FlowData(world=SHIFTING, teacher={"videos": sample_clip(), "share": 1, "max_scale": max_scale})
     found = data.examples().example(5, np.random.default_rng(0))
     frames = [found[name].transpose(1, 2, 0) for name in ("source", "target")]
     expected = flow_between(MidwayNetwork.from_pretrained("midway_pico"), frames)

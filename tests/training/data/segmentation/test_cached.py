@@ -30,6 +30,7 @@ def write(images, labels, background):
         Image.fromarray(np.where(right, background, PERSON).astype(np.uint8)).save(labels / f"{edge}.png")
 
 
+@pytest.mark.whole
 def test_a_chain_trains_a_head_on_its_inputs_and_encodes_each_view_once(tmp_path, monkeypatch):
     make_tiny_net().save_pretrained(tmp_path / "start")
     write(tmp_path / "coco/images/train2017", tmp_path / "coco/annotations/train2017", SKY)
