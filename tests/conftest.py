@@ -28,7 +28,7 @@ def pytest_configure() -> None:
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects by marks
 def pytest_collection_modifyitems(items) -> None:
-    """Leave `keep` evenly spaced cases of a test marked `matrix` where they are, and move the others to a later tier."""
+    """Leave `keep` evenly spaced cases of a test marked `matrix` where they are, and move the others one tier on."""
     matrices = defaultdict(list)
     for item in items:
         if item.get_closest_marker("matrix"):
