@@ -32,7 +32,7 @@ def segment(
         Path | None,
         Option(
             help="Learn your own classes from a few labelled images: a folder with images/NAME.jpg, labels/NAME.png "
-            "(label maps or colour masks) and optionally classes.txt (one name per line).",
+            "and optionally classes.txt (one name per line), or an export of CVAT, labelme, Label Studio or Roboflow.",
             metavar="FOLDER",
             rich_help_panel=CLASSES_PANEL,
         ),

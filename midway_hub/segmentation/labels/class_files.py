@@ -1,0 +1,199 @@
+"""Class files: `classes.txt`, and the lists of CVAT, labelme, Label Studio, Roboflow and YOLO."""
+
+import colorsys
+import csv
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from midway_hub.media.finding import read_lines
+from midway_hub.models.heads import IGNORE
+
+CLASS_FILE = "classes.txt"
+TOOL_CLASS_FILES = ("labelmap.txt", "_classes.csv", "class_names.txt", "labels.txt", "label_colors.txt", "obj.names")
+YOLO_CLASS_FILES = ("data.yaml", "data.yml", "dataset.yaml", "dataset.yml")
+
+UNLABELLED = "_unlabelled_"  # stands for the pixels that nobody painted: 0, black, or outside all shapes
+IGNORED = "__ignore__"  # labelme's name for regions that are no class
+BACKGROUND = "background"
+GOLDEN_RATIO = 0.618034  # hues this far apart stay distinct
+
+_COMMENT = re.compile(r"#(\s|$|label:)")
+_TABLE_ROW = re.compile(r'"?\d+"?\s*([,;:\t]).*')
+_VALUE_HEADERS = ("pixel value", "pixel_value", "value", "id", "index")
+_COLOUR_LINES = (
+    re.compile(r"(?P<name>.*?)[\s,;:]*#(?P<hex>[0-9a-fA-F]{6})"),  # road #804080
+    re.compile(r"(?P<name>.*?)\s*:\s*(?P<rgb>\d+\s*,\s*\d+\s*,\s*\d+)\s*(:.*)?"),  # road:128,64,128:: (CVAT)
+    re.compile(r"(?P<rgb>\d+\s+\d+\s+\d+)\s+(?P<name>.+)"),  # 128 64 128 road (CamVid, CVAT's Cityscapes)
+)
+
+Colour = tuple[int, int, int]
+
+
+@dataclass(frozen=True)
+class LabelClass:
+    """A class, and the value that stands for it in label files."""
+
+    value: int
+    name: str
+    colour: Colour | None = None
+
+
+@dataclass(frozen=True)
+class ClassFile:
+    """The classes that a folder lists.
+
+    Attributes:
+        source: Where the list comes from, for messages.
+        classes: In the order of the file; empty if the folder lists none.
+        sparse: Whether unpainted pixels are unlabelled, rather than background.
+    """
+
+    source: str = CLASS_FILE
+    classes: tuple[LabelClass, ...] = ()
+    sparse: bool = False
+
+
+def read_classes(files: Sequence[Path], names: Sequence[str]) -> ClassFile:
+    """Read the class file among the files of a folder.
+
+    Args:
+        files: The files to choose from.
+        names: File names in order of precedence. A file that contains only `_unlabelled_` leaves naming the classes to
+            the next one.
+
+    Returns:
+        The classes, which are empty if there is no class file.
+
+    Raises:
+        ValueError: A class file is malformed, or two files of the same name differ.
+    """
+    sparse = False
+    for name in names:
+        paths = [path for path in files if path.name.lower() == name]
+        lists = [read_class_file(path) for path in paths]
+        for path, classes in zip(paths, lists, strict=True):
+            if classes != lists[0]:
+                raise ValueError(f"{paths[0]} and {path} list different classes. Pass the folder of one of them.")
+
+        classes = lists[0] if lists else ()
+        sparse |= any(each.name == UNLABELLED and each.value == 0 for each in classes)
+        if any(each.name != UNLABELLED for each in classes):
+            return ClassFile(source=paths[0].name, classes=classes, sparse=sparse)
+    return ClassFile(sparse=sparse)
+
+
+def read_class_file(path: Path) -> tuple[LabelClass, ...]:
+    """Read one class file, whose format is recognised from its contents.
+
+    Args:
+        path: A list of names with optional colours, a table of values and names, or YOLO's YAML file.
+
+    Returns:
+        The classes. In a list, they have the values 0, 1, 2, ...
+
+    Raises:
+        ValueError: A line is malformed, a name or value is repeated, or there are too many classes.
+    """
+    lines = {number: line.strip() for number, line in enumerate(read_lines(path), start=1)}
+    lines = {number: line for number, line in lines.items() if not _COMMENT.match(line)}
+    if path.suffix.lower() in (".yaml", ".yml"):
+        classes = _parse_yaml(path)
+    elif path.suffix.lower() == ".csv" or _is_table([line for line in lines.values() if line]):
+        classes = _parse_table(path, lines)
+    else:
+        classes = _parse_list(path, lines)
+
+    if len(classes) > IGNORE:
+        raise ValueError(f"{path} lists {len(classes)} classes; at most {IGNORE} are supported.")
+    classes = [replace(each, name=UNLABELLED) if each.name == "_unlabeled_" else each for each in classes]
+    for index, each in enumerate(classes):
+        for earlier in classes[:index]:
+            if each.name == earlier.name and is_class(each.name):
+                raise ValueError(f"{path} repeats {each.name!r}. Give each class its own name.")
+            if each.value == earlier.value:
+                raise ValueError(f"{path} repeats the value {each.value}. Give each class its own value.")
+    return tuple(classes)
+
+
+def is_class(name: str) -> bool:
+    """Return whether a name is that of a class, rather than a marker for unlabelled pixels."""
+    return name not in (UNLABELLED, IGNORED)
+
+
+def is_background(name: str) -> bool:
+    """Return whether a name is `background` in some spelling, such as labelme's `_background_`."""
+    return name.strip("_").lower() == BACKGROUND
+
+
+def distinct_colour(index: int) -> Colour:
+    """Return the colour of a class that has none."""
+    red, green, blue = colorsys.hsv_to_rgb((0.6 + index * GOLDEN_RATIO) % 1, 0.8, 0.95 - 0.25 * (index // 5 % 2))
+    return round(255 * red), round(255 * green), round(255 * blue)
+
+
+def _parse_list(path: Path, lines: dict[int, str]) -> list[LabelClass]:
+    filled = [number for number, line in lines.items() if line]
+    if [lines[number] for number in filled[:2]] == [IGNORED, "_background_"]:  # labelme counts from -1
+        filled = filled[1:]
+
+    classes: list[LabelClass] = []
+    for number, line in lines.items():
+        if not filled or not filled[0] <= number <= filled[-1]:
+            continue
+        name, colour = _split_colour(line)
+        if not line and _split_colour(lines[filled[0]])[1] is not None:  # colours identify classes, not line numbers
+            continue
+        if not name:
+            raise ValueError(f"Line {number} of {path} has no name. Write one class per line.")
+        if colour is not None and max(colour) > 255:
+            raise ValueError(f"Line {number} of {path} has the colour {colour}; red, green and blue are 0 to 255.")
+        classes.append(LabelClass(len(classes), name, colour))
+    return classes
+
+
+def _split_colour(line: str) -> tuple[str, Colour | None]:
+    for pattern in _COLOUR_LINES:
+        if match := pattern.fullmatch(line):
+            hexadecimal = match.groupdict().get("hex")
+            red, green, blue = bytes.fromhex(hexadecimal) if hexadecimal else map(int, re.findall(r"\d+", match["rgb"]))
+            return match["name"], (red, green, blue)
+    return line, None
+
+
+def _is_table(lines: Sequence[str]) -> bool:
+    """Return whether all lines are rows of a value and a name, except perhaps a header."""
+    if len(lines) < 2 or any(_COLOUR_LINES[1].fullmatch(line) for line in lines):
+        return False
+    has_header = lines[0].lstrip('"').lower().startswith(_VALUE_HEADERS)
+    rows = lines[1:] if has_header else lines
+    return all(_TABLE_ROW.fullmatch(line) and _split_colour(line)[1] is None for line in rows)
+
+
+def _parse_table(path: Path, lines: dict[int, str]) -> list[LabelClass]:
+    """Parse rows of a value and a name, such as Roboflow's `1, road`. What precedes the first row is a header."""
+    classes: list[LabelClass] = []
+    for number, line in lines.items():
+        if match := _TABLE_ROW.fullmatch(line):
+            value, name, *_ = next(csv.reader([line], delimiter=match[1], skipinitialspace=True))
+            if name.strip():
+                classes.append(LabelClass(int(value), name.strip()))
+                continue
+        if match or (classes and line.strip(',;\t" ')):
+            raise ValueError(f"Line {number} of {path} is {line!r}. Expected a pixel value and a name: '1, road'.")
+    if not classes:
+        raise ValueError(f"{path} lists no classes. Expected a pixel value and a name per line: '1, road'.")
+    return classes
+
+
+def _parse_yaml(path: Path) -> list[LabelClass]:
+    """Parse the `names` of a YOLO dataset: a list, or a mapping from ids."""
+    import yaml
+
+    try:
+        names = yaml.load("\n".join(read_lines(path)), yaml.BaseLoader)["names"]  # this loader keeps `no` as text
+        pairs = enumerate(names) if isinstance(names, list) else names.items()
+        return sorted((LabelClass(int(value), name.strip()) for value, name in pairs), key=lambda each: each.value)
+    except (yaml.YAMLError, AttributeError, KeyError, TypeError, ValueError) as error:
+        raise ValueError(f"{path} has no list of classes such as 'names: [road, car]' ({error}).") from error

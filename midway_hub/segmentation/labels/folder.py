@@ -1,0 +1,191 @@
+"""Recognising the format of a folder of labelled images."""
+
+import json
+import logging
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from midway_hub.media.files import refuse_irregular, some_of
+from midway_hub.media.finding import SPLITS, entries, files_below, files_in, natural_key
+from midway_hub.segmentation.labels import coco, label_studio, labelme
+from midway_hub.segmentation.labels.cityscapes import cityscapes_classes
+from midway_hub.segmentation.labels.class_files import CLASS_FILE, TOOL_CLASS_FILES, YOLO_CLASS_FILES, read_classes
+from midway_hub.segmentation.labels.mask_classes import open_masks
+from midway_hub.segmentation.labels.pairing import (
+    LABEL_STUDIO_LAYER,
+    ImageIndex,
+    in_label_folder,
+    is_relevant,
+    split_masks,
+    splits_of,
+)
+from midway_hub.segmentation.labels.samples import LabelFolder
+from midway_hub.segmentation.labels.shapes import Drawing, open_drawings, parsing
+from midway_hub.segmentation.labels.yolo import read_yolo
+
+MASKS = "masks"
+YOLO = "YOLO polygons"
+JSON_FORMATS = {
+    "COCO JSON": (coco.is_coco, coco.read_coco),
+    "labelme JSON": (labelme.is_labelme, labelme.read_labelme),
+    "Label Studio JSON": (label_studio.is_label_studio, label_studio.read_label_studio),
+}
+CLASS_FILES = (CLASS_FILE, *TOOL_CLASS_FILES)
+
+logger = logging.getLogger("midway_hub")
+
+
+@dataclass
+class _Annotations:
+    """The label files of one format; for shapes, also what they contain."""
+
+    files: list[Path] = field(default_factory=list)
+    drawings: list[Drawing] = field(default_factory=list)
+    classes: list[str] = field(default_factory=list)
+
+
+def open_label_folder(root: Path) -> LabelFolder:
+    """Find the labelled images in a folder, and decide what their labels mean. All label files are read once.
+
+    Args:
+        root: A folder with images, and with masks or the JSON of COCO, labelme or Label Studio, or YOLO's text files.
+
+    Returns:
+        The images that have labels. The others are left out, with a warning.
+
+    Raises:
+        FileNotFoundError: The folder or all labels are missing, or some labels have no image.
+        NotADirectoryError: `root` is a file.
+        ValueError: A file is malformed, or the layout is ambiguous.
+    """
+    files = _list_files(root)
+    images, masks = split_masks(root, files)
+    formats = {MASKS: _Annotations(masks), YOLO: _Annotations(_yolo_files(root, files, images)), **_read_json(files)}
+    formats = {kind: annotations for kind, annotations in formats.items() if annotations.files}
+    if not formats:
+        raise FileNotFoundError(_explain_missing_labels(root, files))
+    if len(formats) > 1:
+        kinds = " and ".join(f"{kind} ({each.files[0].relative_to(root)})" for kind, each in formats.items())
+        raise ValueError(f"{root} contains {kinds}, so it is unclear which labels to use. Move all but one kind away.")
+    ((kind, annotations),) = formats.items()
+
+    names = (*CLASS_FILES, *YOLO_CLASS_FILES) if kind == YOLO else CLASS_FILES
+    listed = read_classes(_class_file_candidates(root, files, names), names)
+    if kind == MASKS:
+        if not listed.classes:
+            listed = cityscapes_classes(masks[0].name) or listed
+        folder = open_masks(_pair_masks(images, masks), listed)
+    else:
+        if kind == YOLO:
+            annotations.drawings, annotations.classes = read_yolo(annotations.files, listed)
+        if not annotations.drawings:
+            raise ValueError(f"{annotations.files[0]} contains no annotations. Label some images and export again.")
+        folder = open_drawings(_pair_drawings(images, annotations.drawings), annotations.classes, listed, kind)
+
+    _warn_of_selection(images, [sample.image for sample in folder.samples])
+    samples = sorted(folder.samples, key=lambda sample: natural_key(sample.image.relative_to(root).as_posix()))
+    return replace(folder, samples=tuple(samples))
+
+
+def _list_files(root: Path) -> list[Path]:
+    if root.is_file():
+        raise NotADirectoryError(f"{root} is a file. Pass the folder that contains the images and labels, unpacked.")
+    if not root.is_dir():
+        raise FileNotFoundError(f"There is no folder {root}.")
+
+    # Beside images/ and labels/, anything else may be kept
+    images = files_in(root / "images")
+    labels = files_in(root / "labels")
+    if images and labels:
+        lists = [path for folder in (root, root / "labels") for path in files_in(folder, (".txt", ".csv"))]
+        return [*images, *labels, *(path for path in lists if path.name.lower() in CLASS_FILES)]
+    return sorted(path for path in files_below(root, links_last=True) if is_relevant(root, path))
+
+
+def _class_file_candidates(root: Path, files: Sequence[Path], names: Sequence[str]) -> list[Path]:
+    """Return the class files at the top of a folder, or else further down. YOLO keeps its own above the splits."""
+    above = files_in(root.absolute().parent, (".yaml", ".yml")) if root.name.lower() in SPLITS else ()
+    candidates = []
+    for name in names:
+        paths = [path for path in files if path.name.lower() == name] or [path for path in above if path.name == name]
+        candidates += [path for path in paths if path.parent == root] or paths
+    return candidates
+
+
+def _yolo_files(root: Path, files: Sequence[Path], images: ImageIndex) -> list[Path]:
+    """Return the text files in a folder of labels, or else those that are named like an image beside them."""
+    texts = [path for path in files if path.suffix.lower() == ".txt" and path.name.lower() not in CLASS_FILES]
+    if texts_in_folder := [path for path in texts if in_label_folder(root, path) and path.stem.lower() != "readme"]:
+        return texts_in_folder
+    stems = {path.with_suffix("") for path in images.paths}
+    return [path for path in texts if path.with_suffix("") in stems]
+
+
+def _read_json(files: Sequence[Path]) -> dict[str, _Annotations]:
+    """Read the JSON files that are annotations, by format."""
+    formats: dict[str, _Annotations] = defaultdict(_Annotations)
+    for path in files:
+        if path.suffix.lower() != ".json":
+            continue
+        refuse_irregular(path)
+        with parsing(path):
+            document = json.loads(path.read_bytes())
+            for kind, (matches, read) in JSON_FORMATS.items():
+                if matches(document):
+                    formats[kind].files.append(path)
+                    formats[kind].drawings += read(path, document)
+                    formats[kind].classes += coco.coco_classes(document) if coco.is_coco(document) else []
+    return formats
+
+
+def _pair_masks(images: ImageIndex, masks: Sequence[Path]) -> list[tuple[Path, Path]]:
+    paths = _check_pairs(images.root, [(images.find(mask), mask, mask.name) for mask in masks])
+    return list(zip(paths, masks, strict=True))
+
+
+def _pair_drawings(images: ImageIndex, drawings: Sequence[Drawing]) -> list[tuple[Path, Drawing]]:
+    matches = []
+    for drawing in drawings:
+        image = images.find(drawing.annotation, drawing.reference)
+        if image is None and drawing.embedded_image is not None:
+            image = drawing.annotation
+        matches.append((image, drawing.annotation, drawing.reference or drawing.annotation.name))
+    return list(zip(_check_pairs(images.root, matches), drawings, strict=True))
+
+
+def _check_pairs(root: Path, matches: Sequence[tuple[Path | None, Path, str]]) -> list[Path]:
+    """Return the images of (image, label file, name), if all labels have an image and none has two."""
+    if orphans := [name for image, _, name in matches if image is None]:
+        raise FileNotFoundError(
+            f"{root} has no image for the labels of {some_of(orphans)}. Add the images under these names; many tools "
+            "export them only on request."
+        )
+    annotations: dict[Path, Path] = {}
+    for image, annotation, _ in matches:
+        assert image is not None
+        if image in annotations:
+            raise ValueError(
+                f"{image} is labelled twice, in {annotations[image]} and {annotation}. Remove one of them."
+            )
+        annotations[image] = annotation
+    return list(annotations)
+
+
+def _warn_of_selection(images: ImageIndex, labelled: Sequence[Path]) -> None:
+    if unlabelled := sorted(set(images.paths) - set(labelled)):
+        logger.warning("Skipping images without labels: %s", some_of([path.name for path in unlabelled]))
+    if len(splits := splits_of(images.root, labelled)) > 1:
+        logger.warning("%s contains the splits %s, and all are used.", images.root, " and ".join(splits))
+
+
+def _explain_missing_labels(root: Path, files: Sequence[Path]) -> str:
+    if layer := next((path for path in files if LABEL_STUDIO_LAYER.fullmatch(path.stem)), None):
+        return f"{layer} does not say which image it belongs to. In Label Studio, export as JSON instead."
+    contents = [f"{entry.name}/" if entry.is_dir() else entry.name for entry in entries(root)]
+    return (
+        f"Found no labels in {root}, which contains {some_of(contents, 8) or 'nothing'}. Expected images/NAME.jpg with "
+        "labels/NAME.png, NAME.jpg with NAME_mask.png, a VOC or Cityscapes folder, the JSON of COCO, labelme or Label "
+        "Studio, or YOLO's text files."
+    )
