@@ -74,6 +74,39 @@ def encode_labelled(
     )
 
 
+def reduce_labels(labels: np.ndarray, grid: tuple[int, int]) -> np.ndarray:
+    """Reduce a label map to the cells of a patch grid, without losing strokes that are thinner than a cell.
+
+    A cell takes the label at its centre. If that is unlabelled, it takes the most frequent of its labelled pixels. A
+    class that would be lost altogether takes the cells in which it has most pixels.
+
+    Args:
+        labels: (H, W) uint8; 255 is unlabelled.
+        grid: Height and width in patches, as for `encode_labelled`.
+
+    Returns:
+        (4h, 4w) uint8.
+    """
+    rows, columns = (CELLS * max(side, CROP) for side in grid)
+    cells = np.array(Image.fromarray(labels).resize((columns, rows), Image.Resampling.NEAREST))
+
+    # Count the pixels of every class in every cell
+    height, width = labels.shape
+    row_of = (2 * np.arange(height) + 1) * rows // (2 * height)
+    column_of = (2 * np.arange(width) + 1) * columns // (2 * width)
+    counts = np.zeros((rows, columns, IGNORE + 1), dtype=np.int32)
+    for row in range(rows):
+        bins = column_of * (IGNORE + 1) + labels[row_of == row]
+        counts[row] = np.bincount(bins.ravel(), minlength=counts[row].size).reshape(columns, -1)
+    counts = counts[..., :IGNORE]
+
+    missed = (cells == IGNORE) & counts.any(2)
+    cells[missed] = counts[missed].argmax(1)
+    for label in np.setdiff1d(np.flatnonzero(counts.any((0, 1))), cells):
+        cells[2 * counts[..., label] > counts[..., label].max()] = label
+    return cells
+
+
 def label_weights(labels: Iterable[np.ndarray]) -> Tensor:
     """Return the loss weight (256,) of every value of some label maps: higher for rare ones, 0 for unlabelled."""
     counts = torch.from_numpy(np.sum([np.bincount(each.ravel(), minlength=IGNORE + 1) for each in labels], axis=0))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import os
+import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -14,7 +15,7 @@ import torch
 from midway_hub.models.heads.guided import GuidedHead, GuidedHeadConfig
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.parts import check_head_folder
-from midway_hub.segmentation.crops import LabelledFeatures, crop_loss, encode_labelled, label_weights
+from midway_hub.segmentation.crops import LabelledFeatures, crop_loss, encode_labelled, label_weights, reduce_labels
 from midway_hub.segmentation.examples import Examples, read_examples
 
 STEPS = 300
@@ -24,6 +25,7 @@ WEIGHT_DECAY = 1.0
 DROPOUT = 0.3
 HIDDEN_DIM = 64
 DILATIONS = (2, 1, 1)  # little smoothing, which keeps thin objects
+ABSENT_LOGIT = -1e4  # of classes without examples; finite in float16
 MIRROR_UP_TO = 10  # with at most so many examples, their mirror images are used as well
 
 
@@ -33,31 +35,40 @@ def fit_examples(
     *,
     save: str | os.PathLike[str] | None = None,
     progress: Callable[[int, int], None] | None = None,
+    verbose: bool = True,
 ) -> MidwayNetwork:
     """Fit a segmentation head to labelled images. The encoder stays frozen, so any encoder will do.
 
-    The folder contains `images/NAME.jpg` (any image format) and `labels/NAME.png`. Labels are either label maps, in
-    which value i is class i and 255 is unlabelled, so scribbles are enough; or black-and-white masks; or colour masks.
-    An optional `classes.txt` names one class per line, with its colour for colour masks: `road #804080`. Values and
-    colours that it does not list are unlabelled.
+    The folder contains `images/NAME.jpg` (any image format), `labels/NAME.png` and optionally `classes.txt`, with one
+    name per line. Labels are label maps, in which value i is class i and 255 is unlabelled; or black-and-white, grey or
+    colour masks (`road #804080` in `classes.txt`). For scribbles on 0, make `_unlabelled_` the first line of that file.
+
+    The exports of CVAT, labelme, Label Studio, Roboflow and napari are read as they are: VOC and Cityscapes folders,
+    `NAME_mask.png`, the JSON of COCO, labelme and Label Studio, and YOLO's text files.
 
     Args:
         network: The network whose encoder the head reads. It is not changed.
         examples: The folder of labelled images.
         save: Folder to write the head to, for `MidwayNetwork.attach_head`.
         progress: Called with the number of images encoded so far and their total.
+        verbose: Whether to print to stderr how the labels were read, and each class's share of the pixels.
 
     Returns:
-        A copy of the network with the new head. The same examples give the same head.
+        A copy of the network with the new head. The same examples give the same head. A class without
+        labelled pixels keeps its id, and is never predicted.
 
     Raises:
         FileNotFoundError: Images or labels are missing.
         FileExistsError: `save` contains another model.
-        ValueError: A file is unreadable or does not match its image, or fewer than two classes are labelled.
+        ValueError: A file is unreadable or does not match its image, the layout is ambiguous, or fewer than two classes
+            are labelled.
     """
     if save is not None:
         check_head_folder(Path(save).expanduser())
     labelled = read_examples(Path(examples).expanduser())
+    if verbose:
+        print(labelled.summary(), file=sys.stderr, flush=True)  # noqa: T201
+
     depth = network.config.depth
     config = GuidedHeadConfig(
         classes=labelled.classes,
@@ -69,12 +80,12 @@ def fit_examples(
     )
 
     with torch.inference_mode(False), torch.random.fork_rng(devices=()):
-        torch.default_generator.manual_seed(0)
         head = GuidedHead(config, network.config.feature_info)
         fitted = copy.deepcopy(network).eval()
         fitted.set_head(head)
         encoded = _encode(fitted, labelled, progress)
-        _fit(head.cpu().float(), encoded)
+        _initialise(head.cpu().float(), labelled)
+        _fit(head, encoded)
 
     # Attaching it from files records where the head came from
     with TemporaryDirectory() as temporary:
@@ -91,10 +102,23 @@ def _encode(
     encoded = []
     for done, (image, labels) in enumerate(zip(examples.images, examples.labels, strict=True), start=1):
         grid = net.segmentation_head.patch_grid((image.shape[0], image.shape[1]))
-        encoded += [encode_labelled(net, image, labels, grid=grid, flip=flip) for flip in flips]
+        cells = reduce_labels(labels, grid)
+        encoded += [encode_labelled(net, image, cells, grid=grid, flip=flip) for flip in flips]
         if progress is not None:
             progress(done, len(examples.images))
     return encoded
+
+
+@torch.no_grad()
+def _initialise(head: GuidedHead, examples: Examples) -> None:
+    """Start all labelled classes alike, so that their order does not matter, and rule out the others."""
+    classifier = head.classifier
+    torch.default_generator.manual_seed(0)
+    classifier.hidden.reset_parameters()
+    classifier.output.weight.zero_()
+    classifier.linear.weight.zero_()
+    absent = torch.from_numpy(examples.pixels[: len(examples.classes)] == 0)
+    classifier.linear.bias.copy_(torch.where(absent, ABSENT_LOGIT, 0.0))
 
 
 @torch.enable_grad()
