@@ -163,15 +163,15 @@ def segment(
             folder are taken in the natural order of their names.
         model: A checkpoint's name or path, or a loaded `MidwayNetwork`. Default: `midway_dinov2`, with COCO-Stuff's 27
             groups; if its encoder cannot be downloaded, `midway_pico` with a warning.
-        examples: A folder with `images/` and `labels/`, as for `fit_examples`. A head for its classes is fitted on the
-            model's encoder, and used instead of the model's own.
+        examples: A folder of labelled images or an annotation tool's export, as for `fit_examples`. A head for its
+            classes is fitted on the model's encoder, and used instead of the model's own.
         keyframes: Run the encoder on every N-th frame and at cuts, and carry its scores to the other frames by optical
             flow; 1 runs it on every frame. Default: automatic for a video file, and 1 for other sources.
         device: As for `flow`.
         size: As for `flow`.
         every: Use every k-th frame of a clip.
         stream: Return an iterator of one result per frame, which needs constant memory.
-        progress: As for `flow`.
+        progress: As for `flow`. False also hides the summary of the examples' classes.
 
     Returns:
         A result whose `labels` are (H, W) for an image and (T, H, W) for a clip, with `names` by class number.
@@ -189,7 +189,10 @@ def segment(
     """
     short_side: LabelSize = None if size is None else _short_side(size) or "original"
     frames = open_source(source, every=every, stream=stream, any_names=True)
-    net, name = get_network(model, device) if examples is None else get_fitted_network(model, device, examples)
+    if examples is None:
+        net, name = get_network(model, device)
+    else:
+        net, name = get_fitted_network(model, device, examples, verbose=bool(progress))
     if keyframes is None:
         keyframes = keyframe_interval(net, every=every) if isinstance(frames, VideoFile) else 1
 

@@ -53,12 +53,14 @@ def get_flow_estimator(model: Model | FlowPeer, device: Device) -> tuple[MidwayN
     return model, model.name
 
 
-def get_fitted_network(model: Model, device: Device, examples: str | os.PathLike[str]) -> tuple[MidwayNetwork, str]:
+def get_fitted_network(
+    model: Model, device: Device, examples: str | os.PathLike[str], *, verbose: bool
+) -> tuple[MidwayNetwork, str]:
     """Return `get_network`'s network with a segmentation head that was fitted to a folder of examples."""
     net, name = get_network(model, device)
     folder = Path(examples).expanduser()
     fit = _fit.__wrapped__ if net is model else _fit  # the caller may change their network between calls
-    return fit(net, folder, _version(folder)), name
+    return fit(net, folder, _version(folder), verbose), name
 
 
 @lru_cache(maxsize=CACHED_MODELS)
@@ -72,8 +74,8 @@ def _load_peer(name: str, device: torch.device) -> FlowPeer:
 
 
 @lru_cache(maxsize=1)
-def _fit(net: MidwayNetwork, examples: Path, version: str) -> MidwayNetwork:
-    return fit_examples(net, examples)
+def _fit(net: MidwayNetwork, examples: Path, version: str, verbose: bool) -> MidwayNetwork:
+    return fit_examples(net, examples, verbose=verbose)
 
 
 def _version(path: Path) -> str:
