@@ -18,9 +18,9 @@ from midway_hub.media.files import whole_file
 from midway_hub.models.heads import IGNORE
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.parts import Trunk
-from midway_hub.segmentation.crops import LabelledFeatures, encode_labelled, label_weights
+from midway_hub.segmentation.crops import LabelledFeatures, encode_labelled, label_weights, reduce_labels
 from midway_hub.training.configuration.settings import Settings
-from midway_hub.training.data.segmentation.datasets import SegmentationDataset
+from midway_hub.training.data.segmentation.datasets import ExportedFolder, SegmentationDataset
 
 logger = logging.getLogger("midway_hub")
 
@@ -118,6 +118,8 @@ class CachedExamples:
             labels = np.where(labels == IGNORE, np.uint8(len(view.dataset.classes)), labels)
         scale = view.short_side / min(labels.shape) / net.patch_size
         grid = (round(scale * labels.shape[0]), round(scale * labels.shape[1]))
+        if isinstance(view.dataset, ExportedFolder):  # these may be scribbles; published datasets are dense
+            labels = reduce_labels(labels, grid)
 
         # The file is named by all that its contents depend on, so it cannot be stale
         key = hashlib.sha256(f"{source} {labels.shape} {grid} {view.flip}".encode())

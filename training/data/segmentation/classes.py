@@ -11,6 +11,8 @@ import numpy as np
 
 from midway_hub.media.files import some_of
 from midway_hub.models.heads import IGNORE
+from midway_hub.segmentation.labels import cityscapes
+from midway_hub.segmentation.labels.cityscapes import LAST_LABEL_ID
 from midway_hub.training.configuration.settings import did_you_mean
 from midway_hub.training.data.segmentation import coco_stuff
 from midway_hub.training.data.synthetic.settings import CLASSES, PALETTE
@@ -78,13 +80,12 @@ bulletin board #b8ff00, shower #0085ff, radiator #ffd600, glass #19c2c2, clock #
 """)
 
 # The 19 train ids that Cityscapes and BDD100K share. BDD100K's own table swaps the colours of wall and fence.
-CITYSCAPES = ClassList.parsed("""
-road #804080, sidewalk #f423e8, building #464646, wall #66669c, fence #be9999, pole #999999, traffic light #faaa1e,
-traffic sign #dcdc00, vegetation #6b8e23, terrain #98fb98, sky #4682b4, person #dc143c, rider #ff0000, car #00008e,
-truck #000046, bus #003c64, train #005064, motorcycle #0000e6, bicycle #770b20
-""")
+CITYSCAPES = ClassList(
+    names=tuple(each.name for each in cityscapes.CLASSES),
+    palette=tuple(each.colour for each in cityscapes.CLASSES if each.colour is not None),
+)
 
-CITYSCAPES_LABEL_IDS = (7, 8, 11, 12, 13, 17, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 31, 32, 33)
+CITYSCAPES_LABEL_IDS = tuple(each.value for each in cityscapes.CLASSES)
 """The label id of each train id, as in `*_gtFine_labelIds.png`; the other ids up to 33 are ignored."""
 
 # In CamVid's label maps, 11 is void.
@@ -126,9 +127,6 @@ def distinct_colours(count: int) -> tuple[Colour, ...]:
         return sum((number >> 3 * bit + channel & 1) << 7 - bit for bit in range(3))
 
     return tuple((level(number, 0), level(number, 1), level(number, 2)) for number in range(1, count + 1))
-
-
-LAST_LABEL_ID = 33
 
 
 # -- encodings of label files ------------------------------------------------------------------------------------------

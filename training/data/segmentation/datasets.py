@@ -4,6 +4,7 @@ import hashlib
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
@@ -14,12 +15,17 @@ from midway_hub.media import labels as label_files
 from midway_hub.media.files import some_of
 from midway_hub.media.finding import IMAGE_SUFFIXES, entries, files_below, folders, split_folder, warn_of_splits
 from midway_hub.media.picture_files import read_picture
+from midway_hub.models.heads import IGNORE
+from midway_hub.segmentation.labels import LabelFolder, open_label_folder
+from midway_hub.segmentation.labels.class_files import is_background
 from midway_hub.training.configuration.settings import Settings, did_you_mean
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.segmentation.classes import ENCODINGS, ClassList, Encoding, LabelError, class_list
 from midway_hub.training.data.sources.videos import hash_files
 from midway_hub.training.data.synthetic import CLASSES, PALETTE, render_pairs
 from midway_hub.training.data.synthetic.source import SceneSet, facts_of
+
+AUTO = "auto"  # the encoding of folders that are read as `fit_examples` reads them
 
 logger = logging.getLogger("midway_hub")
 
@@ -72,9 +78,9 @@ def check_segmentation_dataset(dataset: SegmentationDataset) -> None:
 # -- files -------------------------------------------------------------------------------------------------------------
 
 _ADVICE = {
-    "colours": "; set the folder or suffix of the label maps, or use encoding=colours if each class has its own colour",
+    "colours": "; set the folder or suffix of the label maps, or use encoding=colours or auto for colour masks",
     "numbers": ": encoding=colours needs an RGB image; try encoding=train_ids",
-    "deep": ". Is it an instance or panoptic map? If not, save it with 8 bits",
+    "deep": ". Is it an instance or panoptic map? If not, use encoding=auto",
 }
 
 
@@ -164,6 +170,66 @@ class LabelledFolder:
         }
 
 
+class ExportedFolder:
+    """A `SegmentationDataset` of a folder in any format that `fit_examples` reads.
+
+    Its labels are matched to `classes` by name, so that folders which number their classes differently agree.
+    """
+
+    def __init__(self, name: str, root: Path, folder: LabelFolder, classes: ClassList) -> None:
+        self.name = name
+        self.root = root
+        self.folder = folder
+        self.classes = classes.names
+        self.palette = classes.palette
+
+        ids = {_class_key(name): label for label, name in enumerate(classes.names)}
+        unlisted = [name for name in folder.classes if _class_key(name) not in ids]
+        if len(unlisted) == len(folder.classes):
+            raise ValueError(
+                f"{root} has the classes {some_of(folder.classes)}, and none of {some_of(classes.names)}; name them "
+                "in classes.txt, or remove the option classes"
+            )
+        if unlisted:
+            logger.warning("%s: ignoring classes that are not among those to learn: %s", root, some_of(unlisted))
+        self._labels = np.full(IGNORE + 1, IGNORE, dtype=np.uint8)
+        self._labels[: len(folder.classes)] = [ids.get(_class_key(name), IGNORE) for name in folder.classes]
+
+    def __len__(self) -> int:
+        return len(self.folder.samples)
+
+    def __getitem__(self, index: int) -> LabelledImage:
+        sample = self.folder.samples[index]
+        try:
+            image, labels = self.folder.read(index)
+        except (OSError, ValueError) as error:
+            raise SampleError(str(sample.annotation), str(error), always=True) from error
+        return LabelledImage(image, self._labels[labels], self._relative(sample.image.with_suffix("")))
+
+    def missing(self) -> list[str]:
+        return [str(path) for path in self._files() if not path.is_file()]
+
+    def fingerprint(self) -> dict[str, Any]:
+        return {
+            "name": self.name,
+            "pictures": len(self),
+            "files": hash_files((self._relative(path), str(path)) for path in self._files()),
+            "classes": list(self.classes),
+            "encoding": AUTO,
+            "folder_classes": list(self.folder.classes),
+        }
+
+    def _files(self) -> list[Path]:
+        return sorted({path for sample in self.folder.samples for path in (sample.image, sample.annotation)})
+
+    def _relative(self, path: Path) -> str:
+        return path.relative_to(self.root).as_posix()
+
+
+def _class_key(name: str) -> str:
+    return "background" if is_background(name) else name
+
+
 def _pair_files(images: Path, labels: Path, image_suffixes: Sequence[str], label_suffix: str) -> list[LabelledFile]:
     """Pair the files of two folder trees whose paths are equal but for their suffixes, sorted by name."""
     trees = ((images, image_suffixes), (labels, [label_suffix]))
@@ -217,7 +283,7 @@ class FolderLayout(Settings):
     """Class colours, to override those of the class list."""
 
     encoding: str = "train_ids"
-    """How the values of label maps encode classes (`ENCODINGS`)."""
+    """How the values of label maps encode classes (`ENCODINGS`), or `auto` to read them as `fit_examples` does."""
 
     ignore: tuple[int, ...] = ()
     """Label values to ignore, in addition to those that the encoding ignores."""
@@ -228,7 +294,7 @@ class FolderLayout(Settings):
     @field_validator("encoding")
     @classmethod
     def _known(cls, value: str) -> str:
-        if value not in ENCODINGS:
+        if value not in (*ENCODINGS, AUTO):
             raise ValueError(f"unknown encoding {value!r}{did_you_mean(value, ENCODINGS)}")
         return value
 
@@ -307,12 +373,13 @@ SEGMENTATION_DATASETS: dict[str, FolderLayout] = {
 }
 
 
-def build_segmentation_dataset(name: str, root: str | Path, **options: Any) -> LabelledFolder:
+def build_segmentation_dataset(name: str, root: str | Path, **options: Any) -> LabelledFolder | ExportedFolder:
     """Find the files of a dataset, one of `SEGMENTATION_DATASETS`, in its folder.
 
     Options are fields of `FolderLayout` that differ from the dataset's own, such as `encoding="train_ids"` and
     `label_suffix="_gtFine_labelTrainIds.png"` for Cityscapes' train ids. A FileNotFoundError says that there is no file
-    of the dataset, a ValueError that a name or an option is unknown or does not fit.
+    of the dataset, a ValueError that a name or an option is unknown or does not fit. A `folder` may also be the export
+    of an annotation tool (`is_export`), which brings its own classes.
     """
     if name not in SEGMENTATION_DATASETS:
         near = did_you_mean(name, SEGMENTATION_DATASETS)
@@ -323,6 +390,9 @@ def build_segmentation_dataset(name: str, root: str | Path, **options: Any) -> L
         if option not in FolderLayout.model_fields:
             raise ValueError(f"{name} has no option {option!r}{did_you_mean(option, FolderLayout.model_fields)}")
     layout, root = FolderLayout(**{**SEGMENTATION_DATASETS[name].model_dump(), **options}), Path(root)
+    if is_export(name, root, options):
+        return _open_export(name, root, layout, options)
+
     classes = class_list(layout.classes, layout.palette)
     encoding = ENCODINGS[layout.encoding](classes, layout.ignore)
     images, labels = split_folder(root / layout.images), split_folder(root / layout.labels)
@@ -331,6 +401,37 @@ def build_segmentation_dataset(name: str, root: str | Path, **options: Any) -> L
     if not files:
         raise FileNotFoundError(f"{name}: {_nothing_found(root, layout)}")
     return LabelledFolder(name, files, classes, encoding, published=layout.published)
+
+
+def is_export(name: str, root: Path, options: Mapping[str, Any]) -> bool:
+    """Return whether a dataset is read as `fit_examples` reads it, rather than by the layout in its options.
+
+    That is so with `encoding=auto`, and for a `folder` without layout options that has no PNG files in `labels/`.
+    """
+    if "encoding" in options:
+        return options["encoding"] == AUTO
+    if name != "folder" or options.keys() - {"classes", "palette"} or not root.is_dir() or not entries(root):
+        return False
+    return not _by_name(root / "labels", [".png"])
+
+
+def _open_export(name: str, root: Path, layout: FolderLayout, options: Mapping[str, Any]) -> ExportedFolder:
+    keys = ("images", "labels", "image_suffixes", "label_suffix", "ignore")
+    if fixed := [key for key in keys if key in options and getattr(layout, key) != getattr(FolderLayout(), key)]:
+        raise ValueError(f"encoding={AUTO} finds the files and their meaning itself; remove {', '.join(fixed)}")
+    files = tuple((path, path.stat().st_mtime_ns) for path in files_below(root))
+    folder = _open_label_folder(root, files)
+    if "classes" in options:
+        return ExportedFolder(name, root, folder, class_list(layout.classes, layout.palette))
+    return ExportedFolder(name, root, folder, class_list(folder.classes, layout.palette or folder.palette))
+
+
+@lru_cache(maxsize=2)
+def _open_label_folder(root: Path, files: tuple[tuple[Path, int], ...]) -> LabelFolder:
+    """Open a folder once while its files stay the same: this reads all labels, and a run asks for its classes often."""
+    folder = open_label_folder(root)
+    logger.info("%s: reading %s", root, folder.description)
+    return folder
 
 
 def _nothing_found(root: Path, layout: FolderLayout) -> str:
