@@ -220,11 +220,12 @@ def check_labels(
     Example: check-labels folder --root mine -s "classes=['road','sky']" -s encoding=zero_is_ignored
     """
     from midway_hub.training.data.segmentation import build_segmentation_dataset, label_histogram
-    from midway_hub.training.data.segmentation.datasets import FolderLayout
+    from midway_hub.training.data.segmentation.datasets import FolderLayout, is_export
 
     chosen = parsed_options(options, FolderLayout)
     found = build_segmentation_dataset(dataset, root, **chosen)
     unnamed = dataset == "folder" and not {"classes", "palette", "encoding"} & set(chosen)
+    unnamed = unnamed and not is_export(dataset, root, chosen)
     with console.step_bars() as bars:
         report = label_histogram(
             found, limit, by_number=unnamed, progress=lambda done, total: bars("label maps", done, total)

@@ -29,7 +29,7 @@ from midway_hub.training.data.segmentation import (
     class_list,
 )
 from midway_hub.training.data.segmentation.cached import CachedExamples, CacheSettings
-from midway_hub.training.data.segmentation.datasets import FolderLayout
+from midway_hub.training.data.segmentation.datasets import FolderLayout, is_export
 from midway_hub.training.data.segmentation.pipeline import PADDING, Colour, padding_for
 from midway_hub.training.data.settings import GapSettings
 from midway_hub.training.data.sources.videos import VideoSource
@@ -344,9 +344,12 @@ class SegmentationData(TaskData):
         return self
 
     def classes(self) -> tuple[tuple[str, ...], tuple[tuple[int, int, int], ...]]:
-        """Return names and colours of the classes, without opening the data."""
+        """Return names and colours of the classes. Only an export that brings its own is opened for this."""
         if self.dataset is None:
             return CLASSES, PALETTE
+        if "classes" not in self.options and self.root and is_export(self.dataset, self.root, self.options):
+            export = build_segmentation_dataset(self.dataset, self.root, **self.options)
+            return export.classes, export.palette
         layout = SEGMENTATION_DATASETS[self.dataset].model_copy(update=self.options)
         found = class_list(layout.classes, layout.palette)
         return found.names, found.palette
@@ -396,7 +399,11 @@ class SegmentationData(TaskData):
     def _open(self, name: str, root: Path | None, section: str) -> SegmentationDataset:
         if root is None:
             raise ConfigError(f"{section}.dataset={name} is read from files; set {section}.root=FOLDER")
-        return build_segmentation_dataset(name, root, **self.options)
+        options = self.options
+        if root != self.root and is_export(name, root, options):
+            classes, palette = self.classes()  # an export for evaluation may lack classes, or order them differently
+            options = options | {"classes": classes, "palette": palette}
+        return build_segmentation_dataset(name, root, **options)
 
 
 class SegmentationExamples:
