@@ -109,6 +109,8 @@ def read_class_file(path: Path) -> tuple[LabelClass, ...]:
         raise ValueError(f"{path} lists {len(classes)} classes; at most {IGNORE} are supported.")
     classes = [replace(each, name=UNLABELLED) if each.name == "_unlabeled_" else each for each in classes]
     for index, each in enumerate(classes):
+        if not each.name:
+            raise ValueError(f"{path} has no name for the value {each.value}. Give each class its own name.")
         for earlier in classes[:index]:
             if each.name == earlier.name and is_class(each.name):
                 raise ValueError(f"{path} repeats {each.name!r}. Give each class its own name.")
@@ -147,6 +149,8 @@ def _parse_list(path: Path, lines: dict[int, str]) -> list[LabelClass]:
             continue
         if not name:
             raise ValueError(f"Line {number} of {path} has no name. Write one class per line.")
+        if colour is None and path.name == "labelmap.txt" and any("::" in each for each in lines.values()):
+            raise ValueError(f"Line {number} of {path} is {line!r}. Expected a name and a colour: 'road:128,64,128::'.")
         if colour is not None and max(colour) > 255:
             raise ValueError(f"Line {number} of {path} has the colour {colour}; red, green and blue are 0 to 255.")
         classes.append(LabelClass(len(classes), name, colour))
@@ -162,26 +166,33 @@ def _split_colour(line: str) -> tuple[str, Colour | None]:
     return line, None
 
 
+def _is_header(line: str) -> bool:
+    return line.lstrip('"').lower().startswith(_VALUE_HEADERS)
+
+
 def _is_table(lines: Sequence[str]) -> bool:
     """Return whether all lines are rows of a value and a name, except perhaps a header."""
     if len(lines) < 2 or any(_COLOUR_LINES[1].fullmatch(line) for line in lines):
         return False
-    has_header = lines[0].lstrip('"').lower().startswith(_VALUE_HEADERS)
-    rows = lines[1:] if has_header else lines
+    rows = lines[1:] if _is_header(lines[0]) else lines
     return all(_TABLE_ROW.fullmatch(line) and _split_colour(line)[1] is None for line in rows)
 
 
 def _parse_table(path: Path, lines: dict[int, str]) -> list[LabelClass]:
-    """Parse rows of a value and a name, such as Roboflow's `1, road`. What precedes the first row is a header."""
+    """Parse rows of a value and a name, such as Roboflow's `1, road`, after an optional title and header."""
     classes: list[LabelClass] = []
+    header: list[str] = []
     for number, line in lines.items():
         if match := _TABLE_ROW.fullmatch(line):
-            value, name, *_ = next(csv.reader([line], delimiter=match[1], skipinitialspace=True))
-            if name.strip():
-                classes.append(LabelClass(int(value), name.strip()))
+            value, *cells = next(csv.reader([line], delimiter=match[1], skipinitialspace=True))
+            cells = cells[:1] if len(header) > 2 else cells  # a name with a comma is not always quoted
+            if name := ", ".join(cell.strip() for cell in cells if cell.strip()):
+                classes.append(LabelClass(int(value), name))
                 continue
-        if match or (classes and line.strip(',;\t" ')):
+        if match or ((classes or header) and line.strip(',;\t" ')):
             raise ValueError(f"Line {number} of {path} is {line!r}. Expected a pixel value and a name: '1, road'.")
+        if _is_header(line):
+            header = re.findall(r"[^,;\t]+", line)
     if not classes:
         raise ValueError(f"{path} lists no classes. Expected a pixel value and a name per line: '1, road'.")
     return classes

@@ -27,7 +27,7 @@ def coco_classes(document: dict[str, Any]) -> list[str]:
 def read_coco(path: Path, document: dict[str, Any]) -> list[Drawing]:
     """Return the shapes of every image that has annotations. COCO has no layers, so small shapes cover large ones."""
     names = {category["id"]: str(category["name"]) for category in document["categories"]}
-    by_image = defaultdict(list)
+    by_image: dict[Any, list[tuple[float, Shape]]] = defaultdict(list)
     for annotation in document["annotations"]:
         if annotation["category_id"] not in names:
             raise ValueError(f"there is no category with the id {annotation['category_id']!r}")

@@ -3,9 +3,10 @@
 import json
 import logging
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Any
 
 from midway_hub.media.files import refuse_irregular, some_of
 from midway_hub.media.finding import SPLITS, entries, files_below, files_in, natural_key
@@ -27,7 +28,7 @@ from midway_hub.segmentation.labels.yolo import read_yolo
 
 MASKS = "masks"
 YOLO = "YOLO polygons"
-JSON_FORMATS = {
+JSON_FORMATS: dict[str, tuple[Callable[[Any], bool], Callable[[Path, Any], list[Drawing]]]] = {
     "COCO JSON": (coco.is_coco, coco.read_coco),
     "labelme JSON": (labelme.is_labelme, labelme.read_labelme),
     "Label Studio JSON": (label_studio.is_label_studio, label_studio.read_label_studio),

@@ -57,7 +57,7 @@ def _shape(shape: dict[str, Any]) -> Shape:
 
 
 def _decode_mask(png: bytes, size: Size) -> np.ndarray:
-    return read_picture(png, "a shape's mask").any(axis=2)
+    return read_picture(png, "a shape's mask").max(axis=2) > 0
 
 
 def _read_embedded_image(path: Path) -> np.ndarray:

@@ -220,7 +220,7 @@ def _read_colours(histogram: Histogram, painted: Sequence[int], listed: ClassFil
         _check_edges(histogram, painted, place)
         classes = [LabelClass(value, _show(value), unpack(value)) for value in painted]
         soft = "; soft edges are unlabelled" * bool(set(histogram.pixels) - {*painted, TRANSPARENT})
-        return _Reading(f"colour masks with one class per colour{soft}", classes)
+        return _Reading(f"colour masks with one class per colour{soft}", classes, _near_colours(histogram, painted))
 
     # The class file gives the colours
     entries = [each for each in listed.classes if each.colour is not None or is_class(each.name)]
@@ -234,12 +234,24 @@ def _read_colours(histogram: Histogram, painted: Sequence[int], listed: ClassFil
     values = {each.value for each in classes}
     if listed.sparse and 0 not in values and entries[0].value == 0 and is_background(entries[0].name):
         classes[0] = replace(classes[0], name=UNLABELLED)  # CVAT's background can have any colour
-    _warn_of_unlisted(
-        [_show(value) for value in painted if value not in values and (value or not listed.sparse)], listed
-    )
 
-    aliases = {TRANSPARENT: 0} if 0 in values and 0 not in painted else {}  # a black class that nobody painted
+    aliases = _near_colours(histogram, sorted(values))
+    if 0 in values and 0 not in painted:  # a black class that nobody painted
+        aliases[TRANSPARENT] = 0
+    known = {*values, *aliases, 0} if listed.sparse else {*values, *aliases}
+    _warn_of_unlisted([_show(value) for value in painted if value not in known], listed)
     return _Reading(f"colour masks with the colours of {listed.source}; other colours are unlabelled", classes, aliases)
+
+
+def _near_colours(histogram: Histogram, colours: Sequence[int]) -> dict[int, int]:
+    """Map the colours of soft masks that look like one of `colours` to it. A thin soft stroke is seldom pure."""
+    if not histogram.is_soft():
+        return {}
+    values = [value for value in histogram.pixels if value != TRANSPARENT]
+    points = np.array([*map(unpack, values)], dtype=np.int16)
+    distances = np.stack([np.abs(points - unpack(colour)).max(1) for colour in colours], axis=1)
+    nearest = zip(values, distances.argmin(1), distances.min(1), strict=True)
+    return {value: colours[index] for value, index, distance in nearest if distance < TOLERANCE}
 
 
 def _grey_levels(histogram: Histogram, painted: Sequence[int], listed: ClassFile) -> list[int]:
@@ -254,7 +266,8 @@ def _grey_levels(histogram: Histogram, painted: Sequence[int], listed: ClassFile
         return []
 
     if not listed.classes:
-        return levels if WHITE in levels or edges else []
+        black_to_white = WHITE in levels and (0 in levels or len(levels) == 2)
+        return levels if black_to_white or edges else []
     if set(levels) <= {each.value for each in listed.classes}:
         return []
     return levels if len(levels) == max(len(listed.classes), 2) else []

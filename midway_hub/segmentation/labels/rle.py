@@ -14,6 +14,9 @@ def coco_runs(counts: str | Sequence[int]) -> list[int]:
         counts: The lengths themselves, or their compressed form. There, each character minus 48 holds five bits of a
             signed number, lowest first, and a sixth bit if more follow. From the fourth on, a number is the difference
             from the last run but one.
+
+    Returns:
+        The lengths in pixels, beginning outside.
     """
     if not isinstance(counts, str):
         return [int(count) for count in counts]
