@@ -1,0 +1,67 @@
+"""Class files are read as tools and people write them."""
+
+import pytest
+
+from midway_hub.segmentation.labels.class_files import read_class_file, read_classes
+
+FILES = {
+    "plain": ("classes.txt", "background\nsky\nroad\n"),
+    "comment": ("classes.txt", "# my classes\n\nbackground\nsky\nroad\n\n"),
+    "labelme": ("labels.txt", "__ignore__\n_background_\nsky\nroad\n"),
+    "roboflow": ("_classes.csv", "Pixel Value, Class\n0, background\n1, sky\n2, road\n"),
+    "roboflow renamed": ("classes.txt", "Pixel Value, Class\n0, background\n1, sky\n2, road\n"),
+    "spreadsheet": ("_classes.csv", 'sep=;\nPixel Value;Class\n"0";"background"\n;\n1;sky;\n2;road\n'),
+    "more columns": ("_classes.csv", "Title\nid,name,note\n0,background,x\n1,sky,\n2,road,y"),
+    "cvat": ("labelmap.txt", "# label:color_rgb:parts:actions\nbackground:0,0,0::\nsky:7,1,1::\nroad:1,6,1::\n"),
+    "camvid": ("label_colors.txt", "0 0 0\tbackground\n7 1 1\tsky\n1 6 1\troad"),
+    "yolo list": ("data.yaml", "nc: 3\nnames: ['background', 'sky', 'road']\n"),
+    "yolo mapping": ("data.yaml", "names:\n  0: background\n  2: road\n  1: sky\n"),
+}
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize(("name", "text"), FILES.values(), ids=FILES)
+def test_formats(tmp_path, name, text, encoding):
+    (tmp_path / name).write_text(text, encoding=encoding, newline="\n" if encoding == "utf-8" else "\r\n")
+    classes = read_class_file(tmp_path / name)
+    assert [(each.value, each.name.strip("_")) for each in classes] == [(0, "background"), (1, "sky"), (2, "road")]
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "names"),
+    [
+        ("classes.txt", "#1 seed\n30 zone\n[bold]a: b\n", ["#1 seed", "30 zone", "[bold]a: b"]),
+        ("_classes.csv", '0, "a, b"\n1, =c\n', ["a, b", "=c"]),
+        ("_classes.csv", "0, tree, tall\n1, road\n", ["tree, tall", "road"]),
+        ("data.yaml", "names: [no, 007]", ["no", "007"]),
+    ],
+)
+def test_names_stay_text(tmp_path, name, text, names):
+    (tmp_path / name).write_text(text)
+    assert [each.name for each in read_class_file(tmp_path / name)] == names
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "value"),
+    [
+        ("_classes.csv", "Pixel Value, Class\n0, a\nx, b", "x, b"),
+        ("_classes.csv", "Pixel Value, Class\n7, a\n7, b", "7"),
+        ("_classes.csv", "Pixel Value, Class\nn/a, a\n1, b", "n/a"),
+        ("labelmap.txt", "a:0,0,300::", "300"),
+        ("labelmap.txt", "Title\na:0,0,0::", "Title"),
+        ("data.yaml", "train: images", "data.yaml"),
+    ],
+)
+def test_malformed(tmp_path, name, text, value):
+    (tmp_path / name).write_text(text)
+    with pytest.raises(ValueError, match=value):
+        read_class_file(tmp_path / name)
+
+
+def test_splits_must_agree(tmp_path):
+    paths = [tmp_path / split / "_classes.csv" for split in ("train", "valid")]
+    for path in paths:
+        path.parent.mkdir()
+        path.write_text(f"0, background\n1, {path.parent.name}")
+    with pytest.raises(ValueError, match="valid"):
+        read_classes(paths, ["_classes.csv"])
