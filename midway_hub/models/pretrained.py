@@ -29,7 +29,7 @@ from midway_hub.models.devices import checked_device, choose_device
 from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.vit import REGISTER_STD, MidwayEncoder
-from midway_hub.models.layers.initialisation import SelfInitialising
+from midway_hub.models.layers.initialisation import SelfInitialising, SkipMetaInitialisation
 from midway_hub.models.parts import Trunk, attach, read_heads, write_head
 from midway_hub.models.precision import best_precision, explain_precision
 from midway_hub.processing import MidwayImageProcessor, Normalisation, read_processor
@@ -117,6 +117,11 @@ class MidwayPreTrainedModel(PreTrainedModel):
     @image_processor.setter
     def image_processor(self, processor: MidwayImageProcessor) -> None:
         self._image_processor = processor
+
+    @classmethod
+    def get_init_context(cls, *args: Any, **kwargs: Any) -> list[Any]:
+        """Return the context managers in which transformers builds a network that is about to be loaded."""
+        return [*super().get_init_context(*args, **kwargs), SkipMetaInitialisation()]
 
     def post_init(self) -> None:
         """Initialise weights and choose between fused and eager attention (`attn_implementation="eager"`)."""

@@ -106,7 +106,9 @@ def values_digest(tensors: Iterable[Tensor]) -> str:
     digests = []
     for tensor in tensors:
         values = tensor.detach().cpu().contiguous().flatten().view(torch.uint8).numpy()
-        digests.append(hashlib.sha256(f"{tuple(tensor.shape)}".encode() + values.tobytes()).digest())
+        digest = hashlib.sha256(f"{tuple(tensor.shape)}".encode())
+        digest.update(values.data)
+        digests.append(digest.digest())
     return hashlib.sha256(b"".join(sorted(digests))).hexdigest()
 
 

@@ -1,6 +1,22 @@
-"""The base of the parts of a network that initialise their own weights."""
+"""Weight initialisation: parts of a network that do their own, and skipping it for weights that will be loaded."""
+
+from collections.abc import Callable, Sequence
+from typing import Any
 
 from torch import nn
+from torch.overrides import TorchFunctionMode
+
+
+class SkipMetaInitialisation(TorchFunctionMode):
+    """Skips `torch.nn.init` for meta tensors in this thread: they have no values, and torch emulates it slowly."""
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        if getattr(func, "__module__", None) == "torch.nn.init" and "tensor" in kwargs and kwargs["tensor"].is_meta:
+            return kwargs["tensor"]
+        return func(*args, **kwargs)
 
 
 class SelfInitialising(nn.Module):
