@@ -140,12 +140,14 @@ class ClipOutput(NetworkOutput):
         pooler_output: The CLS token, (B[,T], D).
         feature_map: The patch tokens as a grid, (B[,T], D, h, w).
         motion: Motion of consecutive frames, (B, T-1, ...); None for images.
+        hidden_states: Teacher tokens of every block, each like `last_hidden_state`; None unless they were asked for.
     """
 
     last_hidden_state: Tensor
     pooler_output: Tensor
     feature_map: Tensor
     motion: Motion | None
+    hidden_states: tuple[Tensor, ...] | None
 
     def __init__(
         self,
@@ -153,6 +155,7 @@ class ClipOutput(NetworkOutput):
         pooler_output: Tensor | None = None,
         feature_map: Tensor | None = None,
         motion: Motion | None = None,
+        hidden_states: tuple[Tensor, ...] | None = None,
         *,
         features: Features | None = None,
     ) -> None:
@@ -165,7 +168,8 @@ class ClipOutput(NetworkOutput):
             feature_map = last_hidden_state[..., 1:, :].transpose(-1, -2).unflatten(-1, features.grid)
         if last_hidden_state is None or pooler_output is None or feature_map is None:
             raise TypeError("ClipOutput takes features, or last_hidden_state, pooler_output and feature_map")
-        for field, value in zip(fields(self), (last_hidden_state, pooler_output, feature_map, motion), strict=True):
+        values = (last_hidden_state, pooler_output, feature_map, motion, hidden_states)
+        for field, value in zip(fields(self), values, strict=True):
             object.__setattr__(self, field.name, value)
         self.__post_init__()
 
