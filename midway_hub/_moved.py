@@ -260,6 +260,8 @@ WAS: dict[str, str] = {
 """Today's modules, and the old ones that are found there now, all below `midway_hub`; `a.{b,c}` is a.b and a.c."""
 
 MOVED_NAMES: dict[str, dict[str, str]] = {
+    "hub.cards": {"hub.credits": "origin_of origin_of_repository", "hub.upload": "push_folder push_to_hub"},
+    "hub.resolution": {"hub.checkpoints": "resolve resolve_part"},
     "models.devices": {
         "models.compilation": "as_written blocks compile_blocks",
         "models.precision": "RUN_IN best_precision checked_precision explain_precision native_bfloat16",
@@ -279,6 +281,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "models.rules": "Rule SWITCH between check is_number one_of several",
     },
     "models.layers": {"models.layers.rope": "RopeAttention RopeBlock grid_places rotated rotation"},
+    "models.pretrained": {"models.weight_checks": "BLOCKS SHOWN_KEYS WeightsMismatchError check_keys contradictions"},
 }
 """Modules that still exist, and where the names are that have left them."""
 
