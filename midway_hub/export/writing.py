@@ -17,6 +17,7 @@ from midway_hub.apply.writing import Progress, no_progress
 from midway_hub.export.runtime import KEY, About, format_of, load
 from midway_hub.media.files import publish, whole_file
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.windows import pad_to, round_up
 
 TOLERANCE = 1e-3  # largest difference from PyTorch, relative to the largest value
 TOLERANCE_INT8 = 0.05  # the same with 8-bit weights
@@ -26,7 +27,7 @@ MAX_PATCHES = 512  # per side of a dynamic input
 MAX_OPTIMIZED_NODES = 5000  # larger graphs only have their constants folded: onnxscript's rewrites take quadratic time
 TRACED = (14, 20)  # the patch grid that a dynamic export is traced at
 COMPARED = ((9, 21), (16, 12), (14, 14))  # the patch grids that it is compared with PyTorch at
-
+DEBUG_METADATA = ("stack_trace", "from_node", "nn_module_stack", "torch_fn")  # of the nodes of a program
 
 PARTS = ("encoder", "motion", "flow", "segmentation")
 
@@ -68,11 +69,20 @@ class PartOfNetwork(nn.Module):
         if self.part == "motion":
             motion = self.net.infer_motion(*frames)
             return *motion.latents, *motion.predicted
-        return (self.net.predict_flow(*frames)[:, :2] if self.part == "flow" else self.net.predict_classes(*frames),)
+        return (self._flow(*frames) if self.part == "flow" else self.net.predict_classes(*frames),)
+
+    def _flow(self, source: Tensor, target: Tensor) -> Tensor:
+        """Estimate flow (B, 2, H, W); frames of a static size are padded as the head needs, and the flow is cropped."""
+        height, width = source.shape[-2:]
+        if not isinstance(height, int):
+            return self.net.predict_flow(source, target)[:, :2]
+        padded = self.net.flow_head.padded_size((height, width))
+        return self.net.predict_flow(pad_to(source, padded), pad_to(target, padded))[:, :2, :height, :width]
 
     def example(self, size: tuple[int, int], batch: int = 2) -> tuple[Tensor, ...]:
         """Return fixed inputs with smooth moving blobs; on white noise, flow is too unstable to compare."""
-        blobs = torch.randn(batch, 3, size[0] // 8, size[1] // 8, generator=torch.Generator().manual_seed(0))
+        rows, columns = (max(side // 8, 1) for side in size)
+        blobs = torch.randn(batch, 3, rows, columns, generator=torch.Generator().manual_seed(0))
         source = F.interpolate(blobs, size=size, mode="bicubic")
         return tuple(source.roll((2 * moved, 3 * moved), (-2, -1)) for moved in range(self.frames))
 
@@ -93,7 +103,8 @@ def export_part(
         net: The network, in eval mode, on the CPU, in float32.
         out: The file: .onnx, .xml (OpenVINO, with a .bin beside it) or .pt2 (torch.export).
         part: `encoder`, `motion`, `flow` or `segmentation`.
-        size: Static height and width of the input, batch size 1; None: dynamic.
+        size: Static height and width of the input, batch size 1; None: dynamic. Flow takes any size, the other
+            parts multiples of the patch size.
         int8: Store the weights of matrix products in 8 bits (ONNX only).
         source: The checkpoint's name, recorded in the file.
         progress: Called with the stage, the number of steps completed and the total.
@@ -116,7 +127,7 @@ def export_part(
         source=source,
         frames=module.frames,
         outputs=module.names,
-        multiple=patch,
+        multiple=1 if part == "flow" and size is not None else patch,
         mean=tuple(numbers.mean),
         std=tuple(numbers.std),
         size=size,
@@ -130,7 +141,7 @@ def export_part(
         program = _program(module, patch, size)
         progress("exporting", 1, 3)
         if form == "torch-export":
-            torch.export.save(program, partial, extra_files={KEY: about.to_json()})
+            _write_program(program, about, partial)
         else:
             (_write_onnx if form == "onnx" else _write_openvino)(program, about, partial)
         if int8:
@@ -164,11 +175,15 @@ def _check(net: MidwayNetwork, part: str, size: tuple[int, int] | None, form: st
     if int8 and head is not None and not head.exports_int8:
         raise ValueError(f"int8 is too inaccurate for the {head.config.kind} head; export {part} without int8")
     patch = net.config.patch_size
-    if size is not None and (min(size) < MIN_PATCHES * patch or any(side % patch for side in size)):
-        raise ValueError(
-            f"height and width must be multiples of the patch size {patch} and at least {MIN_PATCHES * patch}, got "
-            f"{size}"
-        )
+    if size is not None and min(size) < 1:
+        raise ValueError(f"height and width must be positive, got {size}")
+    if size is not None and part != "flow":
+        fitting = round_up((max(size[0], MIN_PATCHES * patch), max(size[1], MIN_PATCHES * patch)), patch)
+        if tuple(size) != fitting:
+            raise ValueError(
+                f"height and width must be multiples of the patch size {patch} and at least {MIN_PATCHES * patch}, "
+                f"got {size}; export at {fitting[0]}x{fitting[1]}, to which smaller frames are padded when it runs"
+            )
     if part == "motion":  # OpenVINO's compiler has no matrix product for dynamic sizes
         any_size = form != "openvino" and net.config.predictor != "warp"
     else:
@@ -188,6 +203,15 @@ def _program(module: PartOfNetwork, patch: int, size: tuple[int, int] | None) ->
     return torch.export.export(module, example, dynamic_shapes=(dynamic,), strict=False)
 
 
+def _write_program(program: ExportedProgram, about: About, path: Path) -> None:
+    """Save a program without its example inputs and stack traces, which take far more space than the weights."""
+    program.example_inputs = None
+    for node in program.graph.nodes:
+        for key in DEBUG_METADATA:
+            node.meta.pop(key, None)
+    torch.export.save(program, path, extra_files={KEY: about.to_json()})
+
+
 def _write_onnx(program: ExportedProgram, about: About, path: Path) -> None:
     from onnxscript import optimizer
 
@@ -199,6 +223,8 @@ def _write_onnx(program: ExportedProgram, about: About, path: Path) -> None:
         optimizer.inline(made.model)
         optimizer.fold_constants(made.model, onnx_shape_inference=True)
         optimizer.remove_unused_nodes(made.model)
+    for node in made.model.graph.all_nodes():  # stack traces, which take far more space than the weights
+        node.metadata_props.clear()
     made.model.metadata_props[KEY] = about.to_json()
     made.save(path)
 

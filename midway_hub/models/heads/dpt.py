@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.heads.base import HeadInput, head_config, patch_map, register_head
 from midway_hub.models.heads.flow import BaseFlowConfig, FlowHead, FlowSequence, Tile
+from midway_hub.models.layers.modes import full_precision
 from midway_hub.models.rules import WIDTH, Rule, one_of, several
 from midway_hub.models.windows import Size, round_up
 from midway_hub.outputs import Motion
@@ -226,7 +227,7 @@ class OutputLayers(nn.Module):
         maps = F.relu(self.refine(_resize(self.reduce(maps), size)))
         # bfloat16 knows 100 pixels only to half a pixel.
         precise = torch.promote_types(maps.dtype, torch.float32)
-        with torch.autocast(maps.device.type, enabled=False):
+        with full_precision(maps.device):
             weights = {name: each.to(precise) for name, each in self.project.named_parameters()}
             return F.conv2d(maps.to(precise), **weights)
 

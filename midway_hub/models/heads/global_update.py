@@ -19,6 +19,7 @@ from midway_hub.models.heads.pyramid import FlowState, Readout, normed, soft_pea
 from midway_hub.models.layers.conv import channels_last
 from midway_hub.models.layers.correlation import local_correlation, unit
 from midway_hub.models.layers.flow import constant, doubled, places, warp
+from midway_hub.models.layers.modes import full_precision, without_gradients
 
 SHARPNESS = 20.0  # inverse temperature of cosines in all-pairs matching
 MAX_MATCHED = 4096  # cells of a level up to which all pairs are compared; the cost is quadratic
@@ -58,17 +59,18 @@ class Matches:
         return Matches(flow=flow, cues=cues)
 
 
-@torch.no_grad()
 def match_all_pairs(queries: Tensor, keys: Tensor) -> Matches:
     """Match descriptors (B, C, h, w) by a dual softmax (LoFTR), which favours cells that choose each other.
 
     Their products must be at most `SHARPNESS`, as the softmaxes subtract no maximum.
     """
+    queries = queries.detach()
+    keys = keys.detach()
     here = places(queries)
     values = torch.cat([torch.ones_like(here[:, :1]), here, here.square().sum(1, keepdim=True)], 1).flatten(2)
 
     # The moments of the target's coordinates under the product of both softmaxes
-    with torch.autocast(queries.device.type, enabled=False):
+    with full_precision(queries.device):
         scores = (keys.flatten(2).mT @ queries.flatten(2)).exp_()
         by_key = scores.sum(2)[:, None]
         by_query = scores.sum(1, keepdim=True)
@@ -157,7 +159,7 @@ class Choice(nn.Module):
     ) -> tuple[Tensor, Tensor]:
         """Map candidates (B, K, 2, h, w), further cues (B, cues, h, w) and features to flow and new features."""
         # How well each candidate matches, and how it differs from the current flow. Outside the frame nothing matches.
-        with torch.no_grad():
+        with without_gradients():
             planes = source.contiguous()
             cosines = torch.stack([(planes * warp(target, each)).sum(1) for each in candidates.unbind(1)], 1)
             cost = 4 * (1.01 - cosines).sqrt()
@@ -220,7 +222,7 @@ class AffineAttention(nn.Module):
         # Weighted moments, in fp32: variances are differences of large numbers
         x, y = key_xy.split(1, 3)
         value = torch.cat([x, y, x * x, x * y, y * y, key_flow, x * key_flow, y * key_flow, message], 3)
-        with torch.autocast(flow.device.type, enabled=False):
+        with full_precision(flow.device):
             means = F.scaled_dot_product_attention(query, key, value, scale=1.0)
         moments, message = means.transpose(2, 3).contiguous().split([value.shape[3] - MESSAGE_DIM, MESSAGE_DIM], 2)
 

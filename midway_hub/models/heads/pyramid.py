@@ -22,6 +22,7 @@ from midway_hub.models.layers.conv import channels_last
 from midway_hub.models.layers.correlation import local_correlation, unit
 from midway_hub.models.layers.flow import constant, doubled, halved, resize_flow, upsample_convex, warp
 from midway_hub.models.layers.lucas_kanade import lucas_kanade
+from midway_hub.models.layers.modes import full_precision, without_gradients
 from midway_hub.models.rules import LARGEST, Rule, between
 from midway_hub.models.windows import pad_to, round_up
 
@@ -210,7 +211,7 @@ class Propagation(nn.Module):
         certainty, surface = neighbours(self.describe(hidden), self.offsets).unbind(2)
 
         # How well each candidate matches, and how far it is from the cell's own flow
-        with torch.no_grad():
+        with without_gradients():
             cost = matching_cost(source.match, target.match, candidates)
             distance = F.softsign((candidates - flow[:, None]).abs_().sum(2))
         cues = torch.stack([4 * (cost - cost[:, :1]), distance, certainty, (surface - surface[:, :1]).abs()], 1)
@@ -302,7 +303,7 @@ def soft_peak(volume: Tensor, radius: int) -> Tensor:
     logits = F.conv2d(volume, volume.new_full((count, 1, 3, 3), SHARPNESS / 9), padding=1, groups=count)
     places = [(x, y, 1) for y in range(-radius, radius + 1) for x in range(-radius, radius + 1)]
     # Cosines are bounded, so the softmax needs no maximum, and one product gives its numerators and its denominator.
-    with torch.autocast(volume.device.type, enabled=False):
+    with full_precision(volume.device):
         shares = logits.float().exp().permute(0, 2, 3, 1)
         sums = (shares @ constant(places, shares)).permute(0, 3, 1, 2).contiguous()
     return sums[:, :2] / sums[:, 2:]

@@ -5,6 +5,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub.models.layers.flow import places, resize_flow
+from midway_hub.models.layers.modes import full_precision
 from midway_hub.models.windows import round_up
 
 LARGEST_VOLUME = 2**26
@@ -143,7 +144,7 @@ def global_matching(source: Tensor, target: Tensor) -> Tensor:
     queries, keys = (F.avg_pool2d(maps, 2, ceil_mode=True, count_include_pad=False) for maps in (source, target))
     here = places(queries)
     where = here.expand(len(queries), -1, -1, -1).flatten(2).transpose(1, 2)
-    with torch.autocast(source.device.type, enabled=False):  # half precision would round the coordinates
+    with full_precision(source.device):  # half precision would round the coordinates
         found = F.scaled_dot_product_attention(queries.flatten(2).mT, keys.flatten(2).mT, where, scale=4.0)
     return resize_flow(found.transpose(1, 2).unflatten(2, (queries.shape[-2], queries.shape[-1])) - here, size)
 

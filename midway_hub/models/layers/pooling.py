@@ -3,6 +3,8 @@
 import torch
 from torch import Tensor, nn
 
+from midway_hub.models.layers.modes import full_precision
+
 
 class AdaptiveAveragePool(nn.Module):
     """`adaptive_average_pool` to a square, in place of `nn.AdaptiveAvgPool2d`."""
@@ -20,7 +22,7 @@ def adaptive_average_pool(maps: Tensor, size: tuple[int, int]) -> Tensor:
     precise = maps.to(torch.promote_types(maps.dtype, torch.float32))
     rows = _averaging_matrix(maps.shape[-2], size[0], precise)
     columns = _averaging_matrix(maps.shape[-1], size[1], precise)
-    with torch.autocast(maps.device.type, enabled=False):
+    with full_precision(maps.device):
         return ((precise @ columns).mT @ rows).mT.to(maps.dtype)
 
 

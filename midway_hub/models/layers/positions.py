@@ -1,11 +1,11 @@
 """Resizing of learned position embeddings, by the rule that the released weights were trained with."""
 
 from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext
 
 import torch
 from torch import Tensor
 
+from midway_hub.models.layers.modes import full_precision
 from midway_hub.processing.validation import sizes_are_free
 
 A = -0.75  # of torch's bicubic kernel
@@ -30,7 +30,7 @@ def resize_position_embedding(embedding: Tensor, stored: int, grid: tuple[int, i
     square = embedding[:, 1:].unflatten(1, (stored, stored))
     square = square.to(torch.promote_types(embedding.dtype, torch.float32))
     rows, columns = bicubic_weights(_places(stored, grid, square), stored).split([*grid])
-    with _full_precision(embedding.device):
+    with full_precision(embedding.device):
         tall = (rows @ square.flatten(2)).unflatten(2, (stored, -1))
         resized = (columns @ tall).flatten(1, 2)
     return torch.cat([embedding[:, :1], resized.to(embedding.dtype)], dim=1)
@@ -60,9 +60,3 @@ def _places(stored: int, grid: tuple[int, int], like: Tensor) -> Tensor:
         steps = [torch.where(as_stored, 1.0, stored / (side + 0.1)) for side in sides]
     counts = [torch.arange(side, dtype=like.dtype, device=like.device) for side in grid]
     return torch.cat([(count + 0.5) * step for count, step in zip(counts, steps, strict=True)]) - 0.5
-
-
-def _full_precision(device: torch.device) -> AbstractContextManager[object]:
-    """Keep autocast from rounding positions, as it does in matrix products."""
-    enabled = torch.amp.is_autocast_available(device.type) and torch.is_autocast_enabled(device.type)
-    return torch.autocast(device.type, enabled=False) if enabled else nullcontext()
