@@ -3,7 +3,7 @@
 Entries import the package when they are called, and need only its base dependencies.
 """
 
-dependencies = ["torch", "timm", "transformers", "huggingface_hub", "safetensors"]
+dependencies = ["torch", "timm", "transformers", "huggingface_hub", "safetensors", "requests"]
 
 _DOC = """{summary}
 
@@ -29,17 +29,13 @@ def _entry(name, summary, checkpoint=None, *, head=None):
     def entry(pretrained=True, **kwargs):
         from midway_hub import MidwayConfig, MidwayNetwork, list_models
         from midway_hub.models.network import MissingHeadError
-        from midway_hub.registry import get_entry, head_configs
+        from midway_hub.registry import NO_VITS_SEGMENTATION, RegisteredName, get_entry, head_configs
 
         names = list_models("*vits*", task=head) if head else [checkpoint or name]
         if not names:
-            raise MissingHeadError(
-                f"no ViT-S checkpoint with a {head} head is published. Use midway_dinov2, or fit a head on the "
-                "authors' encoder from a few labelled images: midway-hub segment VIDEO -m midway_vits_bdd100k "
-                "--examples FOLDER --save-head HEAD (in Python, midway_hub.segmentation.fit_examples)"
-            )
+            raise MissingHeadError(NO_VITS_SEGMENTATION)
         if pretrained:
-            return MidwayNetwork.from_pretrained(names[0], **kwargs)
+            return MidwayNetwork.from_pretrained(RegisteredName(names[0]), **kwargs)
         registered = get_entry(names[0])
         return MidwayNetwork(MidwayConfig(**{**registered.architecture, **head_configs(registered), **kwargs}))
 

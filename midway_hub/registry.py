@@ -15,9 +15,16 @@ from typing import Any
 IMAGENET_MEAN = (0.485, 0.456, 0.406)
 IMAGENET_STD = (0.229, 0.224, 0.225)
 
-DEFAULT_MODEL = "midway_pico"
-BEST_MODEL = "midway_dinov2"  # does every task on real footage; downloads its encoder
-FLOW_MODEL = "midway_pico_flow"  # the default where people wait for flow
+
+class RegisteredName(str):
+    """A name that always means the registered checkpoint, even beside a saved network in a folder of that name."""
+
+    __slots__ = ()
+
+
+DEFAULT_MODEL: str = RegisteredName("midway_pico")
+BEST_MODEL: str = RegisteredName("midway_dinov2")  # does every task on real footage; downloads its encoder
+FLOW_MODEL: str = RegisteredName("midway_pico_flow")  # the default where people wait for flow
 MOTION_MODEL = "midway_dinov2_small"  # the encoder and the dynamics of BEST_MODEL
 FLOW_HEAD = "affine_flow_head"  # our best flow head; it reads pixels only
 SEGMENTATION_HEAD = "coco_segmentation_head"  # 27 classes of real scenes; it reads DINOv2-small
@@ -26,6 +33,12 @@ MOTION_SEGMENTER = "motion_segmenter_pico"  # bundled, but no `MidwayNetwork`, a
 TASKS = ("features", "motion", "flow", "segmentation")
 HEAD_TASKS = ("flow", "segmentation")  # the tasks that a head does
 FLOW_BASELINES = ("dis", "raft_large", "raft_small")  # flow estimators of other libraries, beside `ptlflow:NAME`
+
+NO_VITS_SEGMENTATION = (
+    f"No ViT-S checkpoint with a segmentation head is published. Use {BEST_MODEL}, or fit a head on the authors' "
+    "encoder from a few labelled images: midway-hub segment VIDEO -m midway_vits_bdd100k --examples FOLDER "
+    "--save-head HEAD (in Python, midway_hub.segment(..., examples=FOLDER))."
+)
 
 PAPER = "Hoang & Ren, arXiv 2510.05558"
 _AUTHORS_REPO = "agentic-learning-ai-lab/Midway-Network"
@@ -131,7 +144,7 @@ class RegistryEntry:
         recipe: Training in one paragraph.
         datasets: Short names of what it was trained on.
         parameters: Counts by part, without moving averages.
-        torch_hub: Name of its torch.hub entry.
+        torch_hub: Name of its torch.hub entry, which is accepted wherever `name` is.
         input_size: Channels, height and width in pixels of a training crop.
         mean: Mean of pixels in [0, 1], which inputs are normalised with.
         std: Standard deviation, likewise.
@@ -340,6 +353,11 @@ def list_models(pattern: str = "*", task: str | None = None) -> list[str]:
     return [entry.name for entry in _matching(pattern, task) if not entry.head_only]
 
 
+def own_models() -> list[str]:
+    """List the checkpoints whose weights this project made: those inside the package, without plugins' compositions."""
+    return [entry.name for entry in _ALL if entry.bundled and not entry.head_only]
+
+
 def offline_flow_models() -> list[str]:
     """List the checkpoints with a flow head that load without any download."""
     entries = [get_entry(name) for name in list_models(task="flow")]
@@ -450,16 +468,25 @@ def compose(name: str, summary: str, *, base: str, heads: Sequence[str | HeadSou
 
 
 def is_name(text: object) -> bool:
-    """Return whether this is the name of a registered checkpoint, and no path that exists: that would win."""
-    return isinstance(text, str) and text in _ENTRIES and not Path(text).exists()
+    """Return whether this means a registered checkpoint. A saved model in a folder of that name takes precedence."""
+    return isinstance(text, str) and _find(text) is not None and not _is_hidden(text)
 
 
 def is_encoder(text: object) -> bool:
-    """Return whether this names another library's encoder (`dinov2_small`, `timm:NAME`, `transformers:ID`), and no path
-    that exists."""
-    if not isinstance(text, str) or Path(text).exists():
+    """Return whether this means an external encoder: `dinov2_small`, `timm:NAME` or `transformers:ID`."""
+    if not isinstance(text, str):
         return False
-    return text.partition("@")[0] in ENCODERS or text.startswith(("timm:", "transformers:"))
+    return (text.partition("@")[0] in ENCODERS or text.startswith(("timm:", "transformers:"))) and not _is_hidden(text)
+
+
+def _is_hidden(name: str) -> bool:
+    """Return whether a saved model has this name. Other folders, such as results named after a model, do not count."""
+    return not isinstance(name, RegisteredName) and Path(name, "config.json").exists()
+
+
+def _find(name: str) -> RegistryEntry | None:
+    aliased = (entry for entry in _ENTRIES.values() if name and entry.torch_hub == name)
+    return _ENTRIES.get(name) or next(aliased, None)
 
 
 def is_flow_baseline(text: str) -> bool:
@@ -471,7 +498,7 @@ def get_entry(name: str) -> RegistryEntry:
     """Look up a registered checkpoint or head.
 
     Args:
-        name: Its name, as in `list_models()` or `list_heads()`.
+        name: Its name, as in `list_models()` or `list_heads()`, or that of its torch.hub entry.
 
     Returns:
         Its entry.
@@ -479,9 +506,10 @@ def get_entry(name: str) -> RegistryEntry:
     Raises:
         UnknownModelError: There is no such name; the message says what to type instead.
     """
-    if name not in _ENTRIES:
+    entry = _find(name)
+    if entry is None:
         raise UnknownModelError(f"There is no checkpoint named {name!r}. {suggest(name)}")
-    return _ENTRIES[name]
+    return entry
 
 
 def bundled_folder(entry: RegistryEntry) -> Path:
@@ -517,6 +545,8 @@ def suggest(name: str) -> str:
         return "It is a flow baseline; use it with `midway-hub flow` (--model, --compare) or with --flow."
     if name == MOTION_SEGMENTER:
         return "It is a motion segmenter; use it with `midway-hub segment-motion`."
+    if name == "midway_vits_seg":
+        return NO_VITS_SEGMENTATION
 
     # Compare without case and punctuation; a short name of an encoder also goes by its repository's name.
     known = {_letters(each): each for each in (*_ENTRIES, *ENCODERS, *FLOW_BASELINES)}
@@ -563,13 +593,13 @@ _ACCURATE_FLOW = HeadSource(FLOW_HEAD, settings={"updates": 3})
 
 _COMPOSED = (
     compose(
-        FLOW_MODEL,
+        "midway_pico_flow",
         "Fast optical flow for real footage, beside `midway_pico`'s encoder and dynamics; inside the package.",
         base="midway_pico_fast",
         heads=[FLOW_HEAD],
     ),
     compose(
-        BEST_MODEL,
+        "midway_dinov2",
         "Features, motion latents, accurate optical flow and segmentation for real footage; fetches DINOv2-small.",
         base=MOTION_MODEL,
         heads=[_ACCURATE_FLOW, SEGMENTATION_HEAD],

@@ -9,11 +9,11 @@ import torch
 
 from midway_hub.apply.writing import fingerprint_files
 from midway_hub.media.finding import files_below
-from midway_hub.models.auto import load_default
+from midway_hub.models.cache import ModelCache
 from midway_hub.models.devices import choose_device
 from midway_hub.models.flow_peers import FlowPeer, is_peer, make_peer
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL
+from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL, get_entry, is_name
 from midway_hub.segmentation import fit_examples
 
 CACHED_MODELS = 4
@@ -28,11 +28,11 @@ def get_network(model: Model, device: Device, *, fallback: str = DEFAULT_MODEL) 
     Args:
         model: A name or path as for `from_pretrained`, a loaded network, or None for the default.
         device: Where to run; default: the fastest available, or where a loaded network is.
-        fallback: As for `load_default`.
+        fallback: The checkpoint to use, with a `FallbackWarning`, while the default cannot be downloaded.
 
     Raises:
         TypeError: `model` is of another type.
-        ValueError: A loaded network is in training mode or on another device; and as `load_default`.
+        ValueError: A loaded network is in training mode or on another device; and as `from_pretrained`.
     """
     if isinstance(model, MidwayNetwork):
         _check_loaded(model, device)
@@ -40,8 +40,12 @@ def get_network(model: Model, device: Device, *, fallback: str = DEFAULT_MODEL) 
     if model is not None and not isinstance(model, str | os.PathLike):
         raise TypeError(f"model must be a name, a path or a MidwayNetwork, got {type(model).__name__}")
 
-    name = None if model is None else os.path.expanduser(model)  # noqa: PTH111  # a Path would drop the ./ of ./name
-    return _load(name, choose_device(device), fallback, "" if name is None else _version(Path(name)))
+    if model is None:
+        return _networks.get_default(choose_device(device), fallback)
+    if isinstance(model, str) and is_name(model):
+        return _networks.get(model, choose_device(device)), get_entry(model).name
+    name = os.path.expanduser(model)  # noqa: PTH111  # a Path would drop the ./ of ./name
+    return _networks.get(name, choose_device(device)), name
 
 
 def get_flow_estimator(model: Model | FlowPeer, device: Device) -> tuple[MidwayNetwork | FlowPeer, str]:
@@ -61,11 +65,6 @@ def get_fitted_network(model: Model, device: Device, examples: str | os.PathLike
     return fit(net, folder, _version(folder)), name
 
 
-@lru_cache(maxsize=CACHED_MODELS)
-def _load(name: str | None, device: torch.device, fallback: str, version: str) -> tuple[MidwayNetwork, str]:
-    return load_default(name, fallback=fallback, device=device)
-
-
 @lru_cache(maxsize=1)
 def _load_peer(name: str, device: torch.device) -> FlowPeer:
     return make_peer(name, device=device, download=True)
@@ -81,6 +80,9 @@ def _version(path: Path) -> str:
     if not path.exists():
         return ""
     return f"{path.resolve()} {fingerprint_files(files_below(path) if path.is_dir() else [path])}"
+
+
+_networks = ModelCache(CACHED_MODELS, _version)
 
 
 def _check_loaded(net: MidwayNetwork, device: Device) -> None:

@@ -30,7 +30,7 @@ from midway_hub.live.recording import RecentScale, aligned, tinted
 from midway_hub.live.watching import SHORT_SIDE, LiveMethod
 from midway_hub.models.auto import load_default
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.registry import FLOW_MODEL, get_entry, list_models
+from midway_hub.registry import FLOW_MODEL, RegisteredName, get_entry, list_models
 
 logger = logging.getLogger("midway_hub")
 
@@ -229,7 +229,8 @@ class Models:
         return loading.result()
 
     def _load(self, name: str) -> Model:
-        net = MidwayNetwork.from_pretrained(name, device="cpu", local_files_only=self._offline)
+        source = RegisteredName(name) if name in list_models() else name
+        net = MidwayNetwork.from_pretrained(source, device="cpu", local_files_only=self._offline)
         return Model(name, self._prepared(net))
 
     def _prepared(self, net: MidwayNetwork) -> MidwayNetwork:

@@ -1,4 +1,4 @@
-"""The commands for checkpoints: `list`, `info`, `download`, `convert`, `verify` and `export`."""
+"""The commands for checkpoints: `list`, `info`, `download`, `convert`, `verify`, `export` and `publish`."""
 
 from __future__ import annotations
 
@@ -234,7 +234,8 @@ def verify(
 
 def export(
     model: Annotated[
-        str, Argument(autocompletion=opt.complete_name, help=f"Checkpoint: {opt.CHECKPOINT}.")
+        str,
+        Argument(autocompletion=opt.complete_name, callback=opt.keep_default, help=f"Checkpoint: {opt.CHECKPOINT}."),
     ] = DEFAULT_MODEL,
     out: Annotated[Path | None, opt.out_option("Output file.", default="MODEL-PART.onnx")] = None,
     part: Annotated[str, Option(help="Part to export: encoder, motion, flow or segmentation.")] = "encoder",
@@ -271,3 +272,27 @@ def export(
     with console.step_bars() as bars:
         facts = export_part(net, path, part=part, size=sides, int8=int8, source=model, progress=bars)
     show({"model": model, **facts}, as_json=as_json)
+
+
+def publish(
+    organisation: Annotated[str, Argument(help="The organisation or user on the Hugging Face Hub.")],
+    private: Annotated[bool, Option("--private", help="Make new repositories private.")] = False,
+    as_json: Json = False,
+) -> None:
+    """Upload this project's checkpoints to the Hub (for maintainers).
+
+    Each goes to ORGANISATION/NAME with its card. Repositories that are up to date get no commit. Log in first with `hf
+    auth login`, or set HF_TOKEN.
+
+    Examples:
+      midway-hub publish my-org
+    """
+    from midway_hub.hub.publishing import publish as publish_all
+
+    publications = []
+    for publication in publish_all(organisation, private=private or None):
+        publications.append(asdict(publication))
+        if not as_json:
+            console.say(f"{publication.repo_id}: {'uploaded' if publication.changed else 'up to date'}")
+    if as_json:
+        console.print_json(publications)

@@ -46,6 +46,7 @@ GROUPS: dict[str, tuple[Callable[..., None], ...]] = {
         checkpoints.verify,
         checkpoints.convert,
         checkpoints.export,
+        checkpoints.publish,
         doctor.doctor,
     ),
     TRAINING_GROUP: (training.train, training.evaluate, training.pack),

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
-from typer import Argument, BadParameter, Option
+from typer import Argument, BadParameter, CallbackParam, Context, Option
 
 from midway_hub import _console as console
-from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL, ENCODERS, get_entry, list_models
+from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL, ENCODERS, RegisteredName, get_entry, list_models
 
 if TYPE_CHECKING:
     from midway_hub.models.heads.flow import Tile
@@ -38,11 +38,18 @@ def complete_name(incomplete: str) -> list[str]:
     return [name for name in (*list_models(), *ENCODERS) if name.startswith(incomplete)]
 
 
+def keep_default(value: str | None, context: Context, parameter: CallbackParam) -> str | None:
+    """Make a default checkpoint mean the registered one, whatever folders the working directory has."""
+    source = context.get_parameter_source(str(parameter.name))
+    return RegisteredName(value) if value is not None and source is not None and source.name == "DEFAULT" else value
+
+
 def model_option(more: str = "", *, default: str | bool = True) -> Any:
     """Return a --model option; `more` is added to its help, and `default` describes a default of None."""
     return Option(
         "--model",
         "-m",
+        callback=keep_default,
         autocompletion=complete_name,
         help=f"Checkpoint: {CHECKPOINT}. {more}".strip(),
         metavar="NAME",
@@ -89,7 +96,13 @@ Dtype = Annotated[str, Option(help="float32, bfloat16, float16, or best (the fas
 Compile = Annotated[bool, Option("--compile", help="Use torch.compile. Takes minutes; pays off in long runs on a GPU.")]
 Batch = Annotated[int, Option(max=MAX_BATCH, help="Batch size in frames.", rich_help_panel=MODEL_PANEL)]
 FlowEstimator = Annotated[
-    str, Option(help="Flow estimator: a checkpoint, dis or raft_small.", metavar="NAME", rich_help_panel=MODEL_PANEL)
+    str,
+    Option(
+        help="Flow estimator: a checkpoint, dis or raft_small.",
+        metavar="NAME",
+        callback=keep_default,
+        rich_help_panel=MODEL_PANEL,
+    ),
 ]
 Seed = Annotated[int, Option(help="Random seed.")]
 

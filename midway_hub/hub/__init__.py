@@ -1,19 +1,24 @@
 """From a registry name, Hub repository, folder or file to verified local files; and back to the Hub."""
 
-from midway_hub.hub.cards import Origin, origin_of, push_folder, push_to_hub, write_model_card
+from midway_hub.hub.cards import write_model_card
+from midway_hub.hub.checkpoints import resolve
 from midway_hub.hub.connection import (
     CorruptWeightsError,
+    FallbackWarning,
     WeightsAccessError,
     WeightsError,
     WeightsNotFoundError,
     WeightsUnavailableError,
 )
-from midway_hub.hub.resolution import Resolved, beside, resolve, resolve_heads, resolve_preprocessor
+from midway_hub.hub.credits import Origin, origin_of
+from midway_hub.hub.resolution import Resolved, beside, resolve_heads, resolve_preprocessor
+from midway_hub.hub.upload import push_folder, push_to_hub
 from midway_hub.hub.weight_files import check_safetensors, shapes_of
 from midway_hub.registry import UnknownModelError
 
 __all__ = [
     "CorruptWeightsError",
+    "FallbackWarning",
     "Origin",
     "Resolved",
     "UnknownModelError",

@@ -141,18 +141,11 @@ class Composition:
         return [CONFIG, INDEX, *(path.name for path in small_files), *dict.fromkeys(weight_map.values())]
 
     def _config(self) -> MidwayConfig:
-        """Attach the heads to a network without weights, which checks that they fit, and return its configuration."""
-        import torch  # which a finished folder does not need
+        """Check that the heads fit the base, and return the configuration with them."""
+        from midway_hub.models.parts import Trunk, attached_config, read_heads  # a finished folder needs no torch
 
-        from midway_hub.models.network import MidwayNetwork
-        from midway_hub.models.parts import Trunk, attach, read_heads
-
-        trunk = Trunk.of_checkpoint(self.base)
-        with torch.device("meta"):
-            net = MidwayNetwork(trunk.config)
-        attach(net, [head for source, files in self.heads for head in read_heads(source, files)], trunk)
-        config: MidwayConfig = net.config
-        return config
+        heads = [head for source, files in self.heads for head in read_heads(source, files)]
+        return attached_config(Trunk.of_checkpoint(self.base), heads)
 
     def _shards(self) -> Iterator[tuple[Path, list[str]]]:
         """Yield the weight files of the parts, each with the names of the tensors that are used."""

@@ -46,6 +46,10 @@ class MissingFromRepositoryError(WeightsNotFoundError):
     """The repository was reached and does not hold the file."""
 
 
+class FallbackWarning(UserWarning):
+    """The default model could not be downloaded, and a toy model that is bundled with the package runs instead."""
+
+
 @contextmanager
 def plain_errors(repo_id: str, filename: str, revision: str | None, cache_dir: Path, *, offline: str) -> Iterator[None]:
     """Turn what huggingface_hub raises into an error that says what was seen and what to do, and bound its waits.

@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Any
 
 from midway_hub import registry
-from midway_hub.hub.resolution import resolve_part
+from midway_hub.hub.checkpoints import resolve_part
 from midway_hub.hub.weight_files import CONFIG, OTHER_MODEL_TYPES, read_object, stored_type
 
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from huggingface_hub import HfApi, constants, hf_hub_download, try_to_load_from_cache
+from huggingface_hub import HfApi, constants, errors, hf_hub_download, try_to_load_from_cache
 
 from midway_hub._version import __version__
 from midway_hub.hub import weight_files
@@ -27,6 +27,7 @@ from midway_hub.registry import of_repository
 
 logger = logging.getLogger("midway_hub")
 
+_MODEL_FILES = (".safetensors", ".bin", ".json")
 _COMMIT = re.compile(r"[0-9a-f]{40}")
 _DIGEST = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")  # git's id of a small file, sha256 of a large one
 
@@ -35,7 +36,8 @@ _DIGEST = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")  # git's id of a small file, 
 class Repository:
     """One revision (None: `main`) of one Hub repository, as one cache sees it (None: the Hub's own).
 
-    `connectivity` is what this load has seen of the Hub; copies for other revisions share it.
+    `subfolder`, `variant` and `force_download` are as in transformers. `connectivity` is what this load has seen of the
+    Hub; copies for other revisions share it.
     """
 
     repo_id: str
@@ -44,6 +46,9 @@ class Repository:
     local_files_only: bool = False
     token: str | bool | None = None
     connectivity: Connectivity = field(default_factory=Connectivity, compare=False, repr=False)
+    subfolder: str = ""
+    variant: str | None = None
+    force_download: bool = False
 
     @property
     def offline(self) -> str:
@@ -83,26 +88,14 @@ class Repository:
                 revision=self.revision,
                 cache_dir=self.hub_cache,
                 local_files_only=bool(self.offline),
+                force_download=self.force_download and not self.offline,
                 token=self.token,
                 library_name="midway_hub",
                 library_version=__version__,
                 **watched(filename),
             )
         path = Path(downloaded)
-        try:
-            if path.suffix == ".safetensors":
-                weight_files.read_header(path)
-            expected = self._published_digest(path, filename) or sha256
-            if expected and (seen := digest(path, self.root, git=len(expected) == 40)) != expected:
-                raise CorruptWeightsError(
-                    f"{path} does not match the published file: its {path.stat().st_size} bytes have checksum {seen}, "
-                    f"expected {expected}."
-                )
-        except CorruptWeightsError as error:
-            self._discard(path)
-            raise CorruptWeightsError(
-                f"{error} The damaged file was removed from the cache; try again to download it."
-            ) from error
+        self._verify(path, filename, sha256)
         if sha256 is not None and (seen := digest(path, self.root)) != sha256:
             raise CorruptWeightsError(
                 f"{filename} of {self.repo_id!r} was downloaded intact but differs from the file that the registry "
@@ -120,26 +113,67 @@ class Repository:
         """Get the configuration, what else says what a checkpoint is, its weights where wanted, and extra files that
         there are.
 
-        They lie at the top of the repository or in a folder of it; returned is their folder in the cache. Errors are
-        those of `fetch`, and a ValueError where it is another kind of model.
+        They lie in `folder`, by default the repository's `subfolder`; returned is their folder in the cache. Errors
+        are those of `fetch`, and a ValueError where it is another kind of model.
         """
+        folder = folder or self.subfolder
         prefix = f"{folder}/" if folder else ""
         config = self.fetch(prefix + weight_files.CONFIG)
         weight_files.check_model_type(weight_files.read_object(config), str(config), self.repo_id)
         here = replace(self, revision=commit_of(config))
-        for name in (weight_files.PREPROCESSOR, weight_files.CONVERSION, *extras):
+        for name in (weight_files.PREPROCESSOR, weight_files.CONVERSION, weight_files.CREDITS, *extras):
             here._fetch_if_there(prefix + name)
         if weights:
             here._fetch_weights(prefix)
         return config.parent
 
+    def verify_cached(self) -> None:
+        """Check the files that another library has downloaded into the cache, without asking the Hub.
+
+        Raises:
+            CorruptWeightsError: A file is damaged. It was removed, so that the next call downloads it again.
+        """
+        offline = replace(self, local_files_only=True)
+        for path in self._cached_files():
+            offline._verify(path, path.name)
+
+    def discard_cached(self) -> None:
+        """Remove the weights and settings of this revision from the cache, so that they are downloaded again."""
+        for path in self._cached_files():
+            self._discard(path)
+
+    def _cached_files(self) -> list[Path]:
+        """List the cached weights and settings at the top of the repository."""
+        with contextlib.suppress(errors.HFValidationError):  # an invalid name has no files
+            for name in (weight_files.CONFIG, weight_files.WEIGHTS):
+                if isinstance(cached := self._cached(name), str):
+                    paths = sorted(Path(cached).parent.iterdir())
+                    return [path for path in paths if path.suffix in _MODEL_FILES and path.is_file()]
+        return []
+
+    def _verify(self, path: Path, filename: str, sha256: str | None = None) -> None:
+        """Compare a cached file with the Hub's checksum, or else with `sha256`, and remove it if it is damaged."""
+        try:
+            if path.suffix == ".safetensors":
+                weight_files.read_header(path)
+            expected = self._published_digest(path, filename) or sha256
+            if expected and (seen := digest(path, self.root, git=len(expected) == 40)) != expected:
+                raise CorruptWeightsError(
+                    f"{path} does not match the published file: its {path.stat().st_size} bytes have checksum {seen}, "
+                    f"expected {expected}."
+                )
+        except CorruptWeightsError as error:
+            self._discard(path)
+            raise CorruptWeightsError(
+                f"{error} The damaged file was removed from the cache; try again to download it."
+            ) from error
+
     def _fetch_weights(self, prefix: str) -> None:
-        single, index = self._cached(prefix + weight_files.WEIGHTS), self._cached(prefix + weight_files.INDEX)
-        if (isinstance(single, str) or not isinstance(index, str)) and self.fetch_if_published(
-            prefix + weight_files.WEIGHTS
-        ):
+        single, index = (prefix + name for name in weight_files.weight_names(self.variant))
+        known_sharded = isinstance(self._cached(index), str) and not isinstance(self._cached(single), str)
+        if not known_sharded and self.fetch_if_published(single):
             return
-        found = self.fetch_if_published(prefix + weight_files.INDEX)
+        found = self.fetch_if_published(index)
         if found is None:
             raise MissingFromRepositoryError(self._no_safetensors())
         for name in weight_files.shard_names(found):
@@ -164,7 +198,7 @@ class Repository:
         return try_to_load_from_cache(self.repo_id, filename, cache_dir=self.hub_cache, revision=self.revision)
 
     def _no_safetensors(self) -> str:
-        message = f"Hub repository {self.repo_id!r} has neither {weight_files.WEIGHTS} nor {weight_files.INDEX}."
+        message = f"Hub repository {self.repo_id!r} has {weight_files.neither_file(self.variant)}."
         names = of_repository(self.repo_id)
         if names:
             return f"{message} Load its weights by registry name: {', '.join(map(repr, names))}."

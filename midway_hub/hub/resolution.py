@@ -1,4 +1,4 @@
-"""Resolve a name or path to checked local files: weights, pretraining heads and preprocessing."""
+"""What a name or path stands for, and how each kind of source gets its files; `checkpoints.resolve` builds on it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from typing import Any
 from huggingface_hub import HfFileMetadata, get_hf_file_metadata, hf_hub_url
 from huggingface_hub.utils import WeakFileLock
 
-from midway_hub.hub.composition import Composition, record_head
+from midway_hub._moved import moved_names
 from midway_hub.hub.connection import (
     CorruptWeightsError,
     WeightsError,
@@ -28,7 +28,6 @@ from midway_hub.hub.repository import Repository, commit_of
 from midway_hub.hub.weight_files import (
     CONFIG,
     CONVERSION,
-    HEAD_TYPE,
     HEADS,
     MODEL_TYPE,
     PREPROCESSOR,
@@ -41,12 +40,10 @@ from midway_hub.hub.weight_files import (
     forget,
     is_pickle,
     link_or_copy,
-    own_cache,
     read_note,
     read_object,
     remembered,
     shapes_of,
-    stored_type,
     temporary_cache,
     weight_files,
     write_note,
@@ -67,16 +64,20 @@ from midway_hub.registry import (
     bundled_folder,
     encoder_of_repository,
     get_entry,
+    is_name,
     list_models,
     of_file,
     of_repository,
 )
+
+__getattr__ = moved_names(__name__)
 
 logger = logging.getLogger("midway_hub")
 
 _STARTS = re.compile(r"[./~\\]|[A-Za-z]:[\\/]|file:")
 _SHARD = re.compile(r"-\d{5}-of-\d{5}\.safetensors$")
 _NEWS_TIMEOUT = 3.0  # seconds; whether a repository has moved on is a courtesy and must not hold loading up
+MAIN = "main"  # transformers' default revision, which programs pass for folders too
 PATCH_SIZE = 16  # what `MidwayConfig` has where a configuration names none
 
 
@@ -92,80 +93,12 @@ class Resolved:
     converted: bool = False  # whether the weights were converted from the authors' `.pth`
     shapes: dict[str, Shape] = field(default_factory=dict, repr=False)  # shape of every tensor by its name
     heads: dict[str, dict[str, Any]] = field(default_factory=dict)  # of a composition: as `LoadReport.heads`
+    variant: str | None = None  # which of the folder's weights, such as `fp16` for `model.fp16.safetensors`
 
     def hashed(self, root: Path) -> Resolved:
         """Fill in `sha256`; `root` is `own_cache`, where hashes are remembered."""
-        return replace(self, sha256={path.name: digest(path, root) for path in weight_files(self.directory)})
-
-
-def resolve(
-    name_or_path: str | os.PathLike[str],
-    *,
-    revision: str | None = None,
-    cache_dir: str | os.PathLike[str] | None = None,
-    local_files_only: bool = False,
-    token: str | bool | None = None,
-) -> Resolved:
-    """Find a checkpoint, download it if necessary, and verify it. What was verified once is not hashed again.
-
-    Args:
-        name_or_path: Registry name, `"owner/name"` of a Hub repository, either with `@revision`, a folder, or a
-            `.safetensors` file. An existing path takes precedence.
-        revision: Branch, tag or commit of the Hub repository. It overrides the revision pinned in the registry (for a
-            composition, the base's revision).
-        cache_dir: Where downloads, conversions and records are kept; by default the Hub's own cache.
-        local_files_only: Use only local and cached files, as `HF_HUB_OFFLINE=1` does.
-        token: Access token of the Hub; by default the stored one.
-
-    Returns:
-        The local folder, which transformers can load, with its source and checksums.
-
-    Raises:
-        WeightsNotFoundError: There is no such path, repository, revision or file, or it is not cached while offline.
-        CorruptWeightsError: A file is damaged. If it was in a cache it was removed, so that the next call recovers.
-        WeightsAccessError: The repository is private or gated.
-        WeightsUnavailableError: The Hub cannot be reached.
-        UnknownModelError: The name is unknown; similar names are suggested.
-        ValueError: The arguments conflict, or the path is a head, another type of model or a pickle.
-    """
-    resolved = resolve_part(
-        name_or_path, revision=revision, cache_dir=cache_dir, local_files_only=local_files_only, token=token
-    )
-    if stored_type(resolved.directory) == HEAD_TYPE:
-        raise ValueError(
-            f"{name_or_path} is a head, not a full checkpoint. Attach it to a network: "
-            f"MidwayNetwork.from_pretrained(CHECKPOINT, heads=[{os.fspath(name_or_path)!r}]). To use the result with "
-            "--model, save it with save_pretrained(FOLDER)."
-        )
-    return resolved
-
-
-def resolve_part(
-    name_or_path: str | os.PathLike[str],
-    *,
-    revision: str | None = None,
-    cache_dir: str | os.PathLike[str] | None = None,
-    local_files_only: bool = False,
-    token: str | bool | None = None,
-) -> Resolved:
-    """Do what `resolve` does, for a checkpoint or for a head that was saved alone."""
-    location = locate(name_or_path, revision, cache_dir, local_files_only, token)
-    root = own_cache(cache_dir)
-    if isinstance(location, Registered):
-        return location.open()
-    if isinstance(location, Path):
-        return open_local(location, root).hashed(root)
-
-    folder = location.fetch_checkpoint()
-    resolved = Resolved(
-        directory=folder,
-        source=f"Hub repo {location.repo_id}",
-        name=location.repo_id,
-        commit=commit_of(folder),
-        sha256={},
-        shapes=shapes_of(folder),
-    )
-    return resolved.hashed(root)
+        paths = weight_files(self.directory, self.variant)
+        return replace(self, sha256={path.name: digest(path, root) for path in paths})
 
 
 def resolve_heads(
@@ -201,11 +134,15 @@ def locate(
     cache_dir: str | os.PathLike[str] | None = None,
     local_files_only: bool = False,
     token: str | bool | None = None,
+    *,
+    subfolder: str | os.PathLike[str] | None = None,
+    variant: str | None = None,
+    force_download: bool = False,
 ) -> Path | Repository | Registered:
     """Say what is meant, looking at nothing but this machine; arguments and errors are those of `resolve`."""
-    path = as_path(name_or_path)
+    path = as_path(name_or_path, subfolder)
     if path is not None:
-        if revision is not None:
+        if revision not in (None, MAIN):
             raise ValueError(
                 f"revision={revision!r} applies only to Hub repositories and registry names; {path} is a local path. "
                 "Omit the revision."
@@ -223,8 +160,26 @@ def locate(
         raise ValueError(
             f"{name!r} is a transformers encoder, not a Midway Network. Use {short!r} or 'transformers:{name}'."
         )
-    repository = Repository(name, revision, None if cache_dir is None else Path(cache_dir), local_files_only, token)
-    return repository if name.count("/") == 1 else _registered(get_entry(name), repository)
+    repository = Repository(
+        repo_id=name,
+        revision=revision,
+        cache_dir=None if cache_dir is None else Path(cache_dir),
+        local_files_only=local_files_only,
+        token=token,
+        subfolder="/".join(Path(subfolder or "").parts),
+        variant=variant,
+        force_download=force_download,
+    )
+    if name.count("/") == 1:
+        return repository
+
+    entry = get_entry(name)
+    for argument, value in (("subfolder", subfolder), ("variant", variant)):
+        if value:
+            raise ValueError(
+                f"{argument}={value!r} applies only to repositories and folders; {name!r} is a registry name."
+            )
+    return _registered(entry, repository)
 
 
 def _registered(entry: RegistryEntry, access: Repository) -> Registered:
@@ -236,14 +191,14 @@ def _registered(entry: RegistryEntry, access: Repository) -> Registered:
         return Composed(entry, base, heads, access.root)
     if not entry.bundled:
         return Published(entry, access)
-    if access.revision is not None:
+    if access.revision not in (None, MAIN):
         raise ValueError(
             f"{entry.name!r} is bundled with the package and has no revision {access.revision!r}. Omit the revision."
         )
     return Bundled(entry, access.root)
 
 
-def as_path(name_or_path: str | os.PathLike[str]) -> Path | None:
+def as_path(name_or_path: str | os.PathLike[str], subfolder: str | os.PathLike[str] | None = None) -> Path | None:
     """Return the path that was meant, or None for a name; errors are those of `resolve`."""
     if not isinstance(name_or_path, (str, os.PathLike)):
         raise TypeError(f"Expected a name or a path, got {type(name_or_path).__name__}.")
@@ -255,9 +210,19 @@ def as_path(name_or_path: str | os.PathLike[str]) -> Path | None:
             f"{text!r} is a URL. Pass a Hub repository as 'owner/name', or download the file and pass its path."
         )
     path = Path(text).expanduser()
+    if subfolder and (path / subfolder).is_dir():
+        return path / subfolder
+    if is_name(name_or_path):
+        return None
     if path.exists():
+        if subfolder:
+            raise WeightsNotFoundError(f"{path} has no subfolder {os.fspath(subfolder)!r}.")
         return path
-    if not isinstance(name_or_path, str) or looks_like_path(text):
+
+    # A revision may contain slashes, as in `owner/name@refs/pr/1`.
+    name, at, revision = text.partition("@")
+    is_file = revision.lower().endswith(".safetensors")
+    if not isinstance(name_or_path, str) or looks_like_path(name if at and not is_file else text):
         raise missing_path(path)
     return None
 
@@ -289,13 +254,17 @@ def missing_path(path: Path) -> WeightsNotFoundError:
 # The user's own files, which are never changed or removed
 
 
-def open_local(path: Path, root: Path) -> Resolved:
+def open_local(path: Path, root: Path, variant: str | None = None) -> Resolved:
     """Check a folder or a single safetensors file without hashing it; errors are those of `resolve`."""
     if path.is_dir() and path.name in list_models():
         logger.info("loading the directory %s instead of the registered checkpoint %s", path.absolute(), path.name)
+    if variant is not None and not path.is_dir():
+        raise ValueError(f"variant={variant!r} chooses among the files of a folder, but {path} is a file. Omit it.")
     try:
         folder, kind = (path, "directory") if path.is_dir() else (_open_file(path, root), "file")
-        return Resolved(folder, f"{kind} {path}", path.name, None, {}, shapes=check_directory(folder))
+        return Resolved(
+            folder, f"{kind} {path}", path.name, None, {}, shapes=check_directory(folder, variant), variant=variant
+        )
     except (CorruptWeightsError, DamagedFileError) as error:
         raise CorruptWeightsError(f"{error} The file was not modified; copy or save it again.") from error
 
@@ -403,7 +372,8 @@ class Published:
 
     def open(self) -> Resolved:
         """Get the weights, and check them."""
-        ready = self._already_converted(str(self.repository.revision)) if self.repository.is_commit else None
+        trusts_cache = self.repository.is_commit and not self.repository.force_download
+        ready = self._already_converted(str(self.repository.revision)) if trusts_cache else None
         if ready is not None:
             folder, commit, converted = ready, str(self.repository.revision), True
         elif (published := self._published()) is not None:
@@ -519,24 +489,12 @@ class Published:
 
 @dataclass(frozen=True)
 class Composed:
-    """A registered checkpoint that consists of other entries; `root` is `own_cache`."""
+    """A registered checkpoint that consists of other entries, for `Composition`; `root` is `own_cache`."""
 
     entry: RegistryEntry
     base: Registered
     heads: tuple[Registered, ...]  # in the order of `entry.heads`
     root: Path
-
-    def open(self) -> Resolved:
-        """Get and verify every part, and lay them out as one checkpoint."""
-        base = self.base.open()
-        heads = [(source, part.open()) for source, part in zip(self.entry.heads, self.heads, strict=True)]
-        folder = Composition(self.entry, base, heads).folder(self.root)
-
-        name = self.entry.name
-        resolved = replace(base, directory=folder, source=f"registry name {name}", name=name, shapes=shapes_of(folder))
-        for source, part in heads:
-            resolved = record_head(resolved, str(source.task), part, source.settings)
-        return resolved
 
     def open_heads(self) -> Path | None:
         """Get what pretraining trained beside the base."""
@@ -583,7 +541,7 @@ def resolve_preprocessor(
     found = locate(name_or_path, revision, cache_dir, local_files_only, token)
     while isinstance(found, Composed):
         found = found.base
-    if isinstance(found, Registered):
+    if isinstance(found, Bundled | Published):
         if isinstance(found, Published) and not found.overridden:
             patch_size = found.entry.architecture.get("patch_size", PATCH_SIZE)
             return Preprocessor(None, patch_size, found.entry.mean, found.entry.std)
@@ -618,7 +576,8 @@ def beside(directory: Path, source: str | os.PathLike[str] | None = None) -> Pat
         directory: The folder that it is loaded from.
         source: What was asked for, where that is a single weight file: what lies beside it goes with it.
     """
-    folders = [directory] if source is None or not Path(source).is_file() else [Path(source).parent, directory]
+    file = Path(source or directory).expanduser()
+    folders = [file.parent, directory] if file.is_file() and not is_name(source) else [directory]
     return next((folder / PREPROCESSOR for folder in folders if (folder / PREPROCESSOR).is_file()), None)
 
 

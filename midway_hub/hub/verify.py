@@ -3,7 +3,7 @@
 import hashlib
 import zlib
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -14,6 +14,8 @@ import torch.nn.functional as F
 from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
+from midway_hub.hub.connection import WeightsNotFoundError
+from midway_hub.hub.repository import Repository
 from midway_hub.hub.weight_files import GOLDEN
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.network import MidwayNetwork
@@ -95,6 +97,13 @@ def verify(name_or_path: str | Path, **kwargs: Any) -> list[Check]:
         ValueError: Likewise.
     """
     net = MidwayNetwork.from_pretrained(name_or_path, **kwargs)
+    report = net.load_report
+    assert report is not None  # from_pretrained sets it
+    if report.source.startswith("Hub repo"):  # loading does not need the golden outputs
+        access = {name: kwargs[name] for name in ("cache_dir", "local_files_only", "token") if name in kwargs}
+        repository = Repository(report.source.removeprefix("Hub repo "), report.commit, **access)
+        with suppress(WeightsNotFoundError):  # not published, or not cached while offline
+            repository.fetch(Path(kwargs.get("subfolder") or "", GOLDEN).as_posix())
     with _without_tf32():
         return list(_checks(net))
 

@@ -8,7 +8,7 @@ import os
 import re
 import shutil
 import tempfile
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -23,6 +23,7 @@ CONFIG = "config.json"
 PREPROCESSOR = "preprocessor_config.json"
 CONVERSION = "conversion.json"
 CARD = "README.md"
+CREDITS = "credits.json"
 GOLDEN = "golden.safetensors"
 WEIGHTS = "model.safetensors"
 INDEX = "model.safetensors.index.json"
@@ -75,9 +76,10 @@ def check_safetensors(path: str | Path) -> dict[str, str]:
     return dict(read_header(path).metadata)
 
 
-def shapes_of(directory: Path) -> dict[str, Shape]:
+def shapes_of(directory: Path, variant: str | None = None) -> dict[str, Shape]:
     """Return the shape of every tensor of a checkpoint folder by its name; see `read_header`."""
-    return {name: shape for path in weight_files(directory) for name, shape in read_header(path).shapes.items()}
+    paths = weight_files(directory, variant)
+    return {name: shape for path in paths for name, shape in read_header(path).shapes.items()}
 
 
 def count_blocks(names: Iterable[str], prefix: str) -> int:
@@ -86,13 +88,50 @@ def count_blocks(names: Iterable[str], prefix: str) -> int:
     return max(numbers, default=-1) + 1
 
 
-def weight_files(directory: Path) -> list[Path]:
+def weight_names(variant: str | None = None) -> tuple[str, str]:
+    """Return the names of the single weight file and of the index of shards, for a variant such as `fp16`."""
+    if variant is None:
+        return WEIGHTS, INDEX
+    return f"model.{variant}.safetensors", f"model.safetensors.index.{variant}.json"
+
+
+def is_weight_file(name: str, variant: str | None = None) -> bool:
+    """Return whether a name is that of the single weight file, of a shard or of their index."""
+    single, index = weight_names(variant)
+    return name == index or re.sub(r"-\d+-of-\d+(?=\.safetensors$)", "", name) == single
+
+
+def weight_files(directory: Path, variant: str | None = None) -> list[Path]:
     """Return `model.safetensors`, or the shards that an index names, which need not exist; empty without either."""
-    for name in (WEIGHTS, INDEX):
+    single, index = weight_names(variant)
+    for name in (single, index):
         refuse_irregular(directory / name)
         if (directory / name).is_file():
-            return [directory / shard for shard in ([name] if name == WEIGHTS else shard_names(directory / name))]
+            return [directory / shard for shard in ([name] if name == single else shard_names(directory / name))]
     return []
+
+
+@contextlib.contextmanager
+def replacing_checkpoint(directory: Path, variant: str | None = None) -> Iterator[Path]:
+    """Yield an empty folder to save into, whose files then move into `directory` and replace the weights there.
+
+    Left alone, an earlier `model.safetensors` would take precedence over new shards. A failed save changes nothing.
+
+    Raises:
+        NotADirectoryError: `directory` is a file.
+    """
+    if directory.is_file():
+        raise NotADirectoryError(f"{directory} is a file; a checkpoint is saved in a folder.")
+    directory.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix=".", suffix=".partial", dir=directory) as staging:
+        yield Path(staging)
+        saved = {path.name: path for path in Path(staging).iterdir()}
+        for name, path in saved.items():
+            path.replace(directory / name)
+    if any(is_weight_file(name, variant) for name in saved):  # not where only an adapter was saved
+        for path in directory.iterdir():
+            if is_weight_file(path.name, variant) and path.name not in saved:
+                path.unlink()
 
 
 def shard_names(index: Path) -> list[str]:
@@ -108,7 +147,7 @@ def shard_names(index: Path) -> list[str]:
     return sorted(names)
 
 
-def check_directory(directory: Path) -> dict[str, Shape]:
+def check_directory(directory: Path, variant: str | None = None) -> dict[str, Shape]:
     """Check that a folder holds a whole checkpoint of this package, and return the shapes of its tensors by name.
 
     Raises:
@@ -123,9 +162,9 @@ def check_directory(directory: Path) -> dict[str, Shape]:
             f"{', '.join(held) or 'nothing'}. Pass the folder that save_pretrained() wrote."
         )
     check_model_type(read_object(directory / CONFIG), str(directory / CONFIG), directory)
-    files = weight_files(directory)
+    files = weight_files(directory, variant)
     if not files:
-        raise WeightsNotFoundError(f"{directory} has neither {WEIGHTS} nor {INDEX}.{_advice(directory, held)}")
+        raise WeightsNotFoundError(f"{directory} has {neither_file(variant)}.{_advice(directory, held)}")
     missing = [path.name for path in files if not path.exists()]
     if missing:
         raise WeightsNotFoundError(
@@ -133,6 +172,12 @@ def check_directory(directory: Path) -> dict[str, Shape]:
             "the checkpoint again."
         )
     return {name: shape for path in files for name, shape in read_header(path).shapes.items()}
+
+
+def neither_file(variant: str | None) -> str:
+    """Name the weight files that were looked for, for an error message."""
+    single, index = weight_names(variant)
+    return f"neither {single} nor {index}" + ("" if variant is None else f" (variant={variant!r})")
 
 
 def check_model_type(config: Mapping[str, Any], where: str, source: Path | str) -> None:

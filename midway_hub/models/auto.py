@@ -10,9 +10,10 @@ import torch
 from midway_hub.hub.connection import CorruptWeightsError, WeightsError
 from midway_hub.hub.weight_files import stored_type
 from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
+from midway_hub.models.global_state import TRANSFORMERS_LOCK
 from midway_hub.models.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL
+from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL, is_name
 
 logger = logging.getLogger("midway_hub")
 
@@ -41,8 +42,15 @@ def load_default(
     """
     if model is not None:
         return MidwayNetwork.from_pretrained(model, **kwargs), str(model)
+    return best_or_fallback(lambda name: MidwayNetwork.from_pretrained(name, **kwargs), fallback, warn)
+
+
+def best_or_fallback(
+    load: Callable[[str], MidwayNetwork], fallback: str, warn: Callable[[str], None]
+) -> tuple[MidwayNetwork, str]:
+    """Call `load` with the name of the best model, or with `fallback` if that cannot be downloaded."""
     try:
-        return MidwayNetwork.from_pretrained(BEST_MODEL, **kwargs), BEST_MODEL
+        return load(BEST_MODEL), BEST_MODEL
     except CorruptWeightsError:
         raise
     except WeightsError:
@@ -51,7 +59,7 @@ def load_default(
         f"The encoder of {BEST_MODEL} could not be downloaded, so {fallback} is used instead; its features and classes "
         f"come from synthetic scenes. With network access, run `midway-hub download {BEST_MODEL}` once."
     )
-    return MidwayNetwork.from_pretrained(fallback, **kwargs), fallback
+    return load(fallback), fallback
 
 
 def load_encoder(
@@ -76,7 +84,8 @@ def load_encoder(
         ConvConfig.model_type: ConvNetwork,
         MotionSegmenterConfig.model_type: MotionSegmenter,
     }
-    if kind := others.get(stored_type(name)):
-        network = kind.from_pretrained(name, **kwargs).eval()
+    if not is_name(name) and (kind := others.get(stored_type(name))):
+        with TRANSFORMERS_LOCK:
+            network = kind.from_pretrained(name, **kwargs).eval()
         return network if device is None else network.to(device)
     return MidwayNetwork.from_pretrained(name, device=device, **kwargs)

@@ -59,12 +59,20 @@ class MidwayBackbone(BackboneMixin, MidwayPreTrainedModel):
         """The encoder that the feature maps come from."""
         return self.student if self.config.target_network == "shared" else self.teacher
 
-    def forward(self, pixel_values: Tensor, output_hidden_states: bool | None = None, **_: object) -> BackboneOutput:
+    def forward(
+        self,
+        pixel_values: Tensor,
+        output_hidden_states: bool | None = None,
+        *,
+        return_dict: bool | None = None,
+        **_: object,
+    ) -> BackboneOutput:
         """Compute feature maps of images.
 
         Args:
             pixel_values: (B, 3, H, W), normalised; H and W are multiples of the patch size.
-            output_hidden_states: Return the tokens of every block as well.
+            output_hidden_states: Return the tokens of every block as well; default: as the configuration says.
+            return_dict: If False, return the output as a tuple; default: as the configuration says.
 
         Returns:
             `feature_maps`: one (B, D, h, w) map per entry of `out_features`, after the final norm; `hidden_states`, if
@@ -77,9 +85,11 @@ class MidwayBackbone(BackboneMixin, MidwayPreTrainedModel):
         frames = self._checked(pixel_values, "pixel_values")
         grid = tuple(side // config.patch_size for side in frames.shape[-2:])
         wanted = [index % (config.depth + 1) - 1 for index in self.out_indices]  # stage 1 is block 0
-        blocks = list(range(config.depth)) if output_hidden_states else wanted
+        hidden = self._hidden_blocks(output_hidden_states, None)
+        blocks = hidden or wanted
         tokens = dict(zip(blocks, self.encoder.tokens(frames, blocks), strict=True))
-        return BackboneOutput(
+        output = BackboneOutput(
             feature_maps=tuple(tokens[block][:, 1:].transpose(1, 2).unflatten(2, grid) for block in wanted),
-            hidden_states=tuple(tokens.values()) if output_hidden_states else None,
+            hidden_states=tuple(tokens.values()) if hidden else None,
         )
+        return self._as_requested(output, return_dict)

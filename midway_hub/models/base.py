@@ -15,6 +15,8 @@ from midway_hub.config import MidwayConfig, PairDecoderConfig
 from midway_hub.models.compilation import compile_blocks
 from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.models.dynamics.warp import WarpDynamics
+from midway_hub.models.encoders.config import FrozenEncoderConfig
+from midway_hub.models.encoders.external import ExternalEncoder
 from midway_hub.models.encoders.frozen import FrozenEncoder, config_for_encoder
 from midway_hub.models.encoders.libraries import load_external
 from midway_hub.models.encoders.vit import MidwayEncoder
@@ -187,6 +189,7 @@ class MidwayBase(MidwayPreTrainedModel):
         if isinstance(shared.student, FrozenEncoder) and isinstance(self.student, FrozenEncoder):
             shared.student.hold(copy.deepcopy(self.student.loaded()))
         shared.image_processor = self.image_processor
+        shared.origins = self.origins
         return shared.train(self.training)
 
     @torch.no_grad()
@@ -229,10 +232,14 @@ class MidwayBase(MidwayPreTrainedModel):
         net.student.hold(encoder)
         return net
 
-    def _weights_loaded(self, **access: Any) -> None:
+    @classmethod
+    def _external_encoder(cls, config: MidwayConfig, access: Mapping[str, Any]) -> ExternalEncoder | None:
+        return None if config.encoder is None else load_external(FrozenEncoderConfig.of(config.encoder), **access)
+
+    def _weights_loaded(self, encoder: ExternalEncoder | None) -> None:
         self.freeze_ema()
-        if isinstance(self.student, FrozenEncoder):
-            self.student.loaded(**access)  # now, so that what is missing is said while the network is loaded
+        if isinstance(self.student, FrozenEncoder) and encoder is not None:
+            self.student.hold(encoder)
 
     def _frame(self, frames: Frames, name: str, *, any_size: bool = False) -> EncodedFrame:
         """Check a user's frames, and wrap them unless they are encoded already."""

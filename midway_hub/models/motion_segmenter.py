@@ -12,12 +12,14 @@ from torch import Tensor, nn
 from transformers import PreTrainedConfig, PreTrainedModel
 
 from midway_hub.config import MidwayConfig, normalise_layers
-from midway_hub.hub.weight_files import stored_type
+from midway_hub.hub.weight_files import replacing_checkpoint, stored_type
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.libraries import check_timm_name, load_timm
 from midway_hub.models.encoders.vit import MidwayEncoder
+from midway_hub.models.global_state import quiet_loading, without_bars
 from midway_hub.models.layers.recording import make_recordable, recorded
-from midway_hub.models.pretrained import align, check_keys, quiet_loading, without_bars
+from midway_hub.models.pretrained import align
+from midway_hub.models.weight_checks import check_keys
 from midway_hub.outputs import Features
 from midway_hub.processing import MidwayImageProcessor, Normalisation
 from midway_hub.processing.validation import check_values
@@ -145,9 +147,12 @@ class MotionSegmenter(PreTrainedModel):
         return made.eval()
 
     def save_pretrained(self, folder: str | Path, **kwargs: Any) -> None:  # type: ignore[override]
-        """Write weights and configuration into a folder."""
-        with without_bars():
-            super().save_pretrained(folder, **kwargs)
+        """Write weights and configuration into a folder, replacing the weights of an earlier save."""
+        directory = Path(folder).expanduser()
+        if kwargs.get("push_to_hub"):
+            kwargs.setdefault("repo_id", directory.name)
+        with replacing_checkpoint(directory, kwargs.get("variant")) as staging, without_bars():
+            super().save_pretrained(staging, **kwargs)
 
     @property
     def image_processor(self) -> MidwayImageProcessor:

@@ -157,23 +157,42 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
         latents = _latents_for(source, motion)
         return self.dynamics.predict(source.pair_tokens("student", layers), latents, source.grid)
 
-    def forward(self, pixel_values: Tensor) -> ClipOutput:
+    def forward(
+        self,
+        pixel_values: Tensor,
+        *,
+        output_hidden_states: bool | None = None,
+        output_attentions: bool | None = None,
+        return_dict: bool | None = None,
+    ) -> ClipOutput:
         """Encode images, or encode clips and infer the motion between their consecutive frames.
 
         Args:
             pixel_values: (B, 3, H, W), or clips (B, T, 3, H, W) with T ≥ 2; H and W multiples of the patch size.
+            output_hidden_states: Return the tokens of every block as well; default: as the configuration says.
+            output_attentions: Must not be true; attention weights are not returned.
+            return_dict: If False, return the output as a tuple; default: as the configuration says.
 
         Returns:
             Teacher features of all frames, (B[,T], ...); for clips also the motion, (B, T-1, ...).
 
         Raises:
-            ValueError: The frames are invalid, or they are clips and the network has no dynamics.
+            ValueError: The frames are invalid, or they are clips and the network has no dynamics; or
+                `output_attentions` is true.
         """
+        blocks = self._hidden_blocks(output_hidden_states, output_attentions)
         frames = self._checked(pixel_values, "pixel_values", axes=(4, 5))
+        last = self.config.depth - 1
         if frames.ndim == 5:
-            return self._clip_output(frames)
-        tokens = self.encoder("teacher").tokens(frames, (self.config.depth - 1,))
-        return ClipOutput(features=self._features(tokens, frames, "tokens"))
+            tokens, motion = self._encode_clips(frames, blocks)
+        else:
+            layers = blocks or (last,)
+            tokens = dict(zip(layers, self.encoder("teacher").tokens(frames, layers), strict=True))
+            motion = None
+
+        features = self._features([tokens[block] for block in (last, *blocks)], frames, "tokens")
+        output = ClipOutput(features=features, motion=motion, hidden_states=features.layers or None)
+        return self._as_requested(output, return_dict)
 
     def flow(
         self,
@@ -297,7 +316,8 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
         self._require_dynamics()
         return self.config.feature_info.dynamics_layers
 
-    def _clip_output(self, clips: Tensor) -> ClipOutput:
+    def _encode_clips(self, clips: Tensor, blocks: Sequence[int]) -> tuple[dict[int, Tensor], Motion]:
+        """Return the teacher's tokens of all frames by block, at least `blocks` and the last, and the motion."""
         layers = self._dynamics_layers()
         batch, length = clips.shape[:2]
         if length < 2:
@@ -306,7 +326,7 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
                 "shape (B, 3, H, W)"
             )
 
-        frames = EncodedFrame(self, clips.flatten(0, 1))
+        frames = EncodedFrame(self, clips.flatten(0, 1), blocks)
         teacher = frames.pair_tokens("teacher", layers)
         target = {block: _drop_frame(tokens, batch, 0) for block, tokens in teacher.items()}
         if self.config.has_one_encoder:
@@ -316,7 +336,7 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
 
         motion = self.dynamics(source, target, frames.grid)
         motion = motion.map(lambda tensor: tensor.unflatten(0, (batch, length - 1)))
-        return ClipOutput(features=self._features([teacher[self.config.depth - 1]], clips, "tokens"), motion=motion)
+        return {**teacher, **(frames.tokens("teacher", blocks) if blocks else {})}, motion
 
     def _features(self, tokens: Sequence[Tensor], images: Tensor, output_format: OutputFormat) -> Features:
         grid = (images.shape[-2] // self.patch_size, images.shape[-1] // self.patch_size)

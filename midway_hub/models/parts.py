@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,7 +22,8 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from midway_hub.config import MidwayConfig
-from midway_hub.hub import CorruptWeightsError, Resolved, beside
+from midway_hub.hub.connection import CorruptWeightsError
+from midway_hub.hub.resolution import Resolved, beside
 from midway_hub.hub.weight_files import CONFIG, HEAD_TYPE, INDEX, WEIGHTS, read_object, stored_type, weight_files
 from midway_hub.media.files import some_of, whole_file, write_json
 from midway_hub.models.heads.base import Head, build_head, head_config
@@ -167,7 +169,7 @@ def read_heads(source: HeadSource, files: Resolved) -> list[StoredHead]:
     if config["model_type"] == HEAD_TYPE:
         return [_read_saved_head(source, task, config, files) for task in tasks]
 
-    trunk = Trunk.of_checkpoint(files, Path(source.name))
+    trunk = Trunk.of_checkpoint(files, os.fspath(source.name))
     return [
         StoredHead(
             source=source,
@@ -207,7 +209,7 @@ def attach(net: MidwayNetwork, heads: Sequence[StoredHead], trunk: Trunk) -> Non
     Args:
         net: The network.
         heads: What `read_heads` returned.
-        trunk: The network's weights; not those of `net` where that is on the meta device.
+        trunk: The network's weights.
 
     Raises:
         IncompatibleHeadError: A head was trained on other features.
@@ -219,9 +221,22 @@ def attach(net: MidwayNetwork, heads: Sequence[StoredHead], trunk: Trunk) -> Non
 
     for stored, module in zip(heads, modules, strict=True):
         net.set_head(module)
-        if stored.normalisation != trunk.normalisation:
-            others = net.config.head_normalisation or {}
-            net.config.head_normalisation = {**others, stored.task: stored.normalisation.to_dict()}
+        _record_normalisation(net.config, stored, trunk)
+
+
+def attached_config(trunk: Trunk, heads: Sequence[StoredHead]) -> MidwayConfig:
+    """Return the configuration that `attach` would give a network, without building it; errors are the same."""
+    config = trunk.config
+    for stored in heads:
+        _check_features(stored, trunk)
+        config = config.with_head(stored.task, _build(stored, trunk.config).config)
+        _record_normalisation(config, stored, trunk)
+    return config
+
+
+def _record_normalisation(config: MidwayConfig, stored: StoredHead, trunk: Trunk) -> None:
+    if stored.normalisation != trunk.normalisation:
+        config.head_normalisation = {**(config.head_normalisation or {}), stored.task: stored.normalisation.to_dict()}
 
 
 def _check_features(stored: StoredHead, trunk: Trunk) -> None:

@@ -4,51 +4,54 @@ from __future__ import annotations
 
 import logging
 import os
-import re
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self, cast
+from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
 import torch
-from huggingface_hub.utils import are_progress_bars_disabled, enable_progress_bars
 from safetensors.torch import save_file
 from torch import Tensor, nn
 from transformers import PreTrainedModel
-from transformers.utils import logging as hf_logging
+from transformers.utils import ModelOutput
 
 from midway_hub import hub, registry
-from midway_hub.config import MidwayConfig, checked_precision
+from midway_hub._moved import moved_names
+from midway_hub.config import MidwayConfig
+from midway_hub.hub.checkpoints import resolve_part
 from midway_hub.hub.composition import record_head
-from midway_hub.hub.resolution import resolve_part
-from midway_hub.hub.weight_files import PREPROCESSOR, WEIGHTS, Shape, count_blocks
+from midway_hub.hub.credits import Origin, merged, origins_of, write_credits
+from midway_hub.hub.upload import push_saved
+from midway_hub.hub.weight_files import PREPROCESSOR, replacing_checkpoint, weight_names
+from midway_hub.media.files import some_of
+from midway_hub.models import load_options
 from midway_hub.models.devices import checked_device, choose_device
 from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.vit import REGISTER_STD, MidwayEncoder
+from midway_hub.models.global_state import TRANSFORMERS_LOCK, quiet_loading, without_bars
 from midway_hub.models.layers.initialisation import SelfInitialising, SkipMetaInitialisation
 from midway_hub.models.parts import Trunk, attach, read_heads, write_head
 from midway_hub.models.precision import best_precision, explain_precision
+from midway_hub.models.weight_checks import StoredWeights, check_against_stored
 from midway_hub.processing import MidwayImageProcessor, Normalisation, read_processor
 from midway_hub.processing.validation import check_frames, check_weights
 from midway_hub.registry import HeadSource
 
 if TYPE_CHECKING:
+    from midway_hub.models.encoders.external import ExternalEncoder
     from midway_hub.models.network import MidwayNetwork
 
-SHOWN_KEYS = 12
+__getattr__ = moved_names(__name__)
 
+logger = logging.getLogger("midway_hub")
+
+Output = TypeVar("Output", bound=ModelOutput)
+
+UPLOAD_OPTIONS = ("repo_id", "private", "revision", "commit_message", "commit_description", "create_pr", "tags", "base")
 ALIGNMENT = 64  # bytes that the start of a tensor's memory is a multiple of, as torch's own allocator has it
-
-BLOCKS = {
-    "depth": r"(?:student|teacher)\.blocks\.",
-    "midway_depth": r"dynamics\.levels\.\d+\.midway\.",
-    "predictor_depth": r"dynamics\.levels\.\d+\.predictor\.",
-}
-"""Numbers of blocks in a configuration, and what their tensors' names start with."""
 
 
 @dataclass(frozen=True)
@@ -81,7 +84,12 @@ class LoadReport:
 
 
 class MidwayPreTrainedModel(PreTrainedModel):
-    """Base of `MidwayNetwork` and `MidwayBackbone`: loading, saving, and attaching heads."""
+    """Base of `MidwayNetwork` and `MidwayBackbone`: loading, saving, and attaching heads.
+
+    Attributes:
+        load_report: Where the weights were loaded from; None for a network that was built in memory.
+        origins: The licensed checkpoints that the weights come from. They are saved with it, and credited on its card.
+    """
 
     config_class = MidwayConfig
     base_model_prefix = ""
@@ -89,6 +97,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
     supports_gradient_checkpointing = True
     _supports_sdpa = True
     load_report: LoadReport | None = None
+    origins: tuple[Origin, ...] = ()
     _image_processor: MidwayImageProcessor | None = None
 
     @property
@@ -123,11 +132,16 @@ class MidwayPreTrainedModel(PreTrainedModel):
         """Return the context managers in which transformers builds a network that is about to be loaded."""
         return [*super().get_init_context(*args, **kwargs), SkipMetaInitialisation()]
 
+    @classmethod
+    def _from_config(cls, config: MidwayConfig, **kwargs: Any) -> Self:
+        with TRANSFORMERS_LOCK:
+            return super()._from_config(config, **kwargs)
+
     def post_init(self) -> None:
         """Initialise weights and choose between fused and eager attention (`attn_implementation="eager"`)."""
-        if (weights := _loading.get()) is not None:
-            weights.check(self)
-        super().post_init()
+        check_against_stored(self)
+        with TRANSFORMERS_LOCK:
+            super().post_init()
         fused = self.config._attn_implementation != "eager"
         for module in self.modules():
             if hasattr(module, "fused_attn"):
@@ -180,8 +194,8 @@ class MidwayPreTrainedModel(PreTrainedModel):
 
         Args:
             pretrained_model_name_or_path: Registry name, Hub repo `org/repo[@revision]`, directory, or `.safetensors`
-                file; an existing path takes precedence. External encoders are also accepted: a short name such as
-                `dinov2_small`, `timm:NAME` or `transformers:ID`.
+                file; a saved model in a folder of that name takes precedence over a name. External encoders are also
+                accepted: a short name such as `dinov2_small`, `timm:NAME` or `transformers:ID`.
             heads: Heads to attach, in order: names or folders as for `attach_head`, or a `HeadSource`, which also
                 chooses the task and overrides settings.
             revision: Branch, tag or commit of the Hub repo.
@@ -194,55 +208,59 @@ class MidwayPreTrainedModel(PreTrainedModel):
             strict: Whether missing or unexpected keys are an error; otherwise they are listed in `load_report`.
             torch_dtype: Older name of `dtype`.
             *model_args: Passed on to transformers.
-            **kwargs: Passed on to transformers (`attn_implementation`, `device_map`, `token`, ...).
+            **kwargs: As in transformers (`token`, `subfolder`, `variant`, `force_download`, `ignore_mismatched_sizes`,
+                `output_loading_info`, `attn_implementation`, `device_map`, values of the configuration, ...).
 
         Returns:
-            The network; `load_report` says where it came from.
+            The network; `load_report` says where it came from. With `output_loading_info`, the network and a dict.
 
         Raises:
             FileNotFoundError: Something that looks like a path does not exist.
             ValueError: The name is unknown (similar names are suggested); the configuration,
                 `preprocessor_config.json`, precision or device is invalid; the weights do not match the architecture;
-                `dtype` and `torch_dtype` conflict; or a head is incompatible, as for `attach_head`.
+                `dtype` and `torch_dtype` conflict; an argument of transformers is not supported; or a head is
+                incompatible, as for `attach_head`.
             OSError: The Hub cannot be reached, has no such revision, or a file is truncated or corrupted.
         """
         started = time.perf_counter()
-        sources = _head_sources(heads)
+        load_options.check_keywords(kwargs)
+        sources = load_options.head_sources(heads)
         device = None if device is None else checked_device(device)
-        precision = _precision(dtype, torch_dtype)
+        precision = load_options.requested_precision(dtype, torch_dtype)
         place = device or (choose_device() if kwargs.get("device_map") else torch.device("cpu"))
         dtype = best_precision(place) if precision == "best" else precision
-        access = {"cache_dir": cache_dir, "local_files_only": local_files_only, "token": kwargs.pop("token", None)}
-        kwargs.pop("output_loading_info", None)
+        output_loading_info = kwargs.pop("output_loading_info", False)
+        access = {
+            "cache_dir": cache_dir,
+            "local_files_only": local_files_only,
+            "token": kwargs.pop("token", None),
+            "force_download": kwargs.pop("force_download", False),
+        }
 
         # Load the network.
         if registry.is_encoder(pretrained_model_name_or_path):
             source = str(pretrained_model_name_or_path) + (f"@{revision}" if revision else "")
+            load_options.check_encoder_keywords(source, kwargs)
+            mapped_to = load_options.device_of_map(kwargs.pop("device_map", None))
+            device = device or mapped_to
             model = cls._of_encoder(source, kwargs, access).eval()
             if dtype != "auto":
                 model = model.to(getattr(torch, dtype) if isinstance(dtype, str) else dtype)
             resolved = _encoder_provenance(model.config)
-            info: dict[str, Any] = {"missing_keys": (), "unexpected_keys": ()}
+            info: dict[str, Any] = {key: set() for key in ("missing_keys", "unexpected_keys", "mismatched_keys")}
+            info["error_msgs"] = []
         else:
-            resolved = hub.resolve(pretrained_model_name_or_path, revision=revision, **access)
-            config, kwargs = _configuration(resolved.directory, kwargs)
-            config.check_numbers()
-            file = hub.beside(resolved.directory, pretrained_model_name_or_path)
-            processor = read_processor(file, patch_size=config.patch_size) if file else default_processor(config)
-            kwargs.setdefault("use_safetensors", True)
-            with quiet_loading(), StoredWeights(resolved.shapes, resolved.source, strict).expected(config):
-                model, info = super().from_pretrained(
-                    str(resolved.directory),
-                    *model_args,
-                    config=config,
-                    dtype=dtype,
-                    output_loading_info=True,
-                    ignore_mismatched_sizes=True,
-                    **kwargs,
-                )
-            align(model)
-            model._weights_loaded(**access)
-            model.image_processor = processor
+            files = {name: kwargs.pop(name, None) for name in ("subfolder", "variant")}
+            resolved = hub.resolve(pretrained_model_name_or_path, revision=revision, **files, **access)
+            model, info = cls._of_files(
+                resolved,
+                pretrained_model_name_or_path,
+                *model_args,
+                dtype=dtype,
+                strict=strict,
+                access=access,
+                **kwargs,
+            )
 
         # Attach heads while the weights that they are compared with are on the CPU.
         for head in sources:
@@ -262,7 +280,49 @@ class MidwayPreTrainedModel(PreTrainedModel):
             seconds=time.perf_counter() - started,
             heads=resolved.heads,
         )
-        return model
+        return cast("Self", (model, info)) if output_loading_info else model
+
+    @classmethod
+    def _of_files(
+        cls,
+        resolved: hub.Resolved,
+        name_or_path: str | Path,
+        *model_args: Any,
+        dtype: torch.dtype | str,
+        strict: bool,
+        access: Mapping[str, Any],
+        ignore_mismatched_sizes: bool = False,
+        **kwargs: Any,
+    ) -> tuple[Self, dict[str, Any]]:
+        """Load checked local files with transformers; return the network and transformers' loading information."""
+        config, kwargs = load_options.read_configuration(resolved.directory, kwargs)
+        config.check_numbers()
+        file = hub.beside(resolved.directory, name_or_path)
+        processor = read_processor(file, patch_size=config.patch_size) if file else default_processor(config)
+        encoder = cls._external_encoder(config, access)  # first, so that a missing download fails at once
+
+        shapes = load_options.renamed(resolved.shapes, kwargs.get("key_mapping"))
+        stored = StoredWeights(shapes, resolved.source, strict, any_shapes=ignore_mismatched_sizes)
+        with quiet_loading(), stored.expected(config):
+            model, info = super().from_pretrained(
+                str(resolved.directory),
+                *model_args,
+                config=config,
+                dtype=dtype,
+                variant=resolved.variant,
+                use_safetensors=True,
+                output_loading_info=True,
+                ignore_mismatched_sizes=True,
+                **kwargs,
+            )
+        if mismatched := sorted(key for key, *_ in info["mismatched_keys"]):
+            logger.warning("newly initialised, because their stored shapes differ: %s", some_of(mismatched))
+
+        align(model)
+        model._weights_loaded(encoder)
+        model.image_processor = processor
+        model.origins = origins_of(resolved, name_or_path)
+        return model, info
 
     def attach_head(
         self,
@@ -326,13 +386,16 @@ class MidwayPreTrainedModel(PreTrainedModel):
             raise ValueError(
                 f"this network has no head for task {task!r}; available heads: {', '.join(net.heads) or 'none'}"
             )
-        write_head(net, task, Path(save_directory).expanduser())
+        directory = Path(save_directory).expanduser()
+        write_head(net, task, directory)
+        write_credits(directory, self.origins)
 
     def _attach(self, source: HeadSource, files: hub.Resolved, provenance: Any) -> Any:
         """Attach the heads of a source; return `provenance` (`Resolved`, `LoadReport` or None) with them added."""
         net = self._with_heads()
         heads = read_heads(source, files)
         attach(net, heads, Trunk.of_network(net))
+        self.origins = merged(self.origins, origins_of(files, source.name))
         for head in heads if provenance is not None else ():
             provenance = record_head(provenance, head.task, files, source.settings)
         return provenance
@@ -349,41 +412,70 @@ class MidwayPreTrainedModel(PreTrainedModel):
             f"{source} is an external encoder; load it with MidwayNetwork, or load the backbone with its own library"
         )
 
-    def save_pretrained(self, save_directory: str | Path, **kwargs: Any) -> None:
-        """Write weights, configuration, and preprocessing (`preprocessor_config.json`).
+    def save_pretrained(
+        self,
+        save_directory: str | os.PathLike[str],
+        is_main_process: bool = True,
+        state_dict: dict[str, Tensor] | None = None,
+        push_to_hub: bool = False,
+        max_shard_size: int | str = "50GB",
+        variant: str | None = None,
+        token: str | bool | None = None,
+        **kwargs: Any,
+    ) -> None:
+        """Write weights, configuration, preprocessing (`preprocessor_config.json`) and origins (`credits.json`).
 
-        Attached heads are written with the rest. An existing `preprocessor_config.json` is kept if the network has no
-        processor of its own.
+        Attached heads are written with the rest, and the weights of an earlier save are replaced. An existing
+        `preprocessor_config.json` is kept if the network has no processor of its own.
 
         Args:
             save_directory: The folder; it is created if necessary.
-            **kwargs: Passed on to transformers (`max_shard_size`, ...).
+            is_main_process: Whether this process writes the files, in distributed training.
+            state_dict: The tensors to save; default: the network's.
+            push_to_hub: Also upload the folder, to the repository `repo_id`; default: the folder's name.
+            max_shard_size: Largest size of one weight file, in bytes or such as `"2GB"`.
+            variant: A name for these weights, such as `"fp16"` for `model.fp16.safetensors`; other variants are kept.
+            token: Hugging Face access token for `push_to_hub`; default: the saved token.
+            **kwargs: With `push_to_hub`, `repo_id` and the options of the method `push_to_hub`. Others are passed on to
+                transformers.
 
         Raises:
-            OSError: The folder cannot be written.
+            OSError: The folder cannot be written, or the upload fails.
         """
-        there = (Path(save_directory) / PREPROCESSOR).is_file()
-        if kwargs.get("is_main_process", True) and (self._image_processor is not None or not there):
-            self.image_processor.save_pretrained(save_directory)
-        with without_bars():
-            super().save_pretrained(save_directory, **kwargs)
-        if not self.state_dict():  # of another library's encoder alone, for which transformers writes no file
-            save_file({}, Path(save_directory) / WEIGHTS, metadata={"format": "pt"})
+        directory = Path(save_directory).expanduser()
+        upload = {name: kwargs.pop(name) for name in UPLOAD_OPTIONS if name in kwargs}
+        options = {"state_dict": state_dict, "max_shard_size": max_shard_size, "variant": variant, **kwargs}
+
+        # With a distributed checkpoint, every process writes its own part of one folder.
+        in_place = not is_main_process or kwargs.get("distributed_checkpoint")
+        with nullcontext(directory) if in_place else replacing_checkpoint(directory, variant) as folder, without_bars():
+            super().save_pretrained(folder, is_main_process=is_main_process, **options)
+            if is_main_process and not self.state_dict():  # transformers writes no file for an external encoder alone
+                save_file({}, folder / weight_names(variant)[0], metadata={"format": "pt"})
+        if not is_main_process:
+            return
+
+        if self._image_processor is not None or not (directory / PREPROCESSOR).is_file():
+            self.image_processor.save_pretrained(directory)
+        write_credits(directory, self.origins)
+        if push_to_hub:
+            repo_id = upload.pop("repo_id", None) or directory.resolve().name
+            push_saved(self, directory, repo_id, token=token, variant=variant, **upload)
 
     def push_to_hub(self, repo_id: str, **kwargs: Any) -> str:
-        """Upload weights, configuration, processor and model card to the Hub, in one commit.
+        """Upload weights, configuration, processor and a model card that credits `origins`, in one commit.
 
         Args:
-            repo_id: `"owner/name"` of the repository, which is created if necessary.
-            **kwargs: For `midway_hub.hub.push_to_hub`: `private`, `revision`, `commit_message`, `create_pr`, `token`,
-                `base`, `processor`, `max_shard_size`.
+            repo_id: `"owner/name"` of a repository, or `"name"` for one of your own. It is created if necessary.
+            **kwargs: For `midway_hub.hub.push_to_hub`: `private`, `revision`, `commit_message`, `commit_description`,
+                `create_pr`, `token`, `tags`, `max_shard_size`, `variant`, `base`, `processor`.
 
         Returns:
             The URL of the commit, or of the pull request.
 
         Raises:
             OSError: The Hub cannot be reached, or the token has no write access.
-            ValueError: The network uses an external encoder that exists only on this machine.
+            ValueError: `repo_id` is invalid, or the network uses an external encoder that exists only on this machine.
         """
         return hub.push_to_hub(self, repo_id, **kwargs)
 
@@ -401,6 +493,18 @@ class MidwayPreTrainedModel(PreTrainedModel):
             normalisation=lambda: self.image_processor.normalisation,
         )
         return frames.to(weights.dtype)
+
+    def _hidden_blocks(self, output_hidden_states: bool | None, output_attentions: bool | None) -> tuple[int, ...]:
+        """Return the blocks whose tokens `forward` is asked for: all or none."""
+        if output_attentions:
+            raise ValueError("output_attentions=True is not supported: the encoder does not return attention weights")
+        wanted = self.config.output_hidden_states if output_hidden_states is None else output_hidden_states
+        return tuple(range(self.config.depth)) if wanted else ()
+
+    def _as_requested(self, output: Output, return_dict: bool | None) -> Output:
+        """Return the output of `forward`, as a tuple if the caller or the configuration says so."""
+        as_dict = self.config.return_dict if return_dict is None else return_dict
+        return output if as_dict else cast(Output, output.to_tuple())
 
     def head_pixels(self, task: str, frames: Tensor) -> Tensor:
         """Convert frames from the network's normalisation to the one that a head was trained with.
@@ -432,14 +536,19 @@ class MidwayPreTrainedModel(PreTrainedModel):
                 'Add one that was trained on this encoder with net.attach_head("FOLDER"), fit one to a few labelled '
                 "images with `midway-hub segment VIDEO --examples DIR` or midway_hub.segment(..., examples=DIR)"
             )
-            suggestion = (composed or names)[0]
+            suggestion = composed[0] if composed else registry.BEST_MODEL
         return (
             f'{line}, or load another checkpoint: MidwayNetwork.from_pretrained("{suggestion}") or --model '
             f"{suggestion}. Checkpoints with a {task} head: {', '.join(names)}"
         )
 
-    def _weights_loaded(self, **access: Any) -> None:
-        """Set up what loading leaves as transformers wants it; `access` is how to get weights from elsewhere."""
+    @classmethod
+    def _external_encoder(cls, config: MidwayConfig, access: Mapping[str, Any]) -> ExternalEncoder | None:
+        """Load the external encoder that a configuration names, if this class can use one."""
+        return None
+
+    def _weights_loaded(self, encoder: ExternalEncoder | None) -> None:
+        """Finish a network whose stored weights transformers has loaded."""
 
 
 def default_processor(config: MidwayConfig) -> MidwayImageProcessor:
@@ -448,14 +557,6 @@ def default_processor(config: MidwayConfig) -> MidwayImageProcessor:
         return MidwayImageProcessor(multiple=config.patch_size)
     own = FrozenEncoderConfig.of(config.encoder)
     return MidwayImageProcessor(multiple=config.patch_size, image_mean=own.image_mean, image_std=own.image_std)
-
-
-def _head_sources(heads: Any) -> list[HeadSource]:
-    """Read the `heads` argument of `from_pretrained`; a single head needs no list."""
-    heads = [heads] if isinstance(heads, str | os.PathLike | HeadSource) else heads or ()
-    if not isinstance(heads, Sequence):
-        raise TypeError(f"heads must be a list of names, folders or HeadSource, got {type(heads).__name__}")
-    return [head if isinstance(head, HeadSource) else HeadSource(head) for head in heads]
 
 
 def _encoder_provenance(config: MidwayConfig) -> hub.Resolved:
@@ -471,121 +572,6 @@ def _encoder_provenance(config: MidwayConfig) -> hub.Resolved:
     )
 
 
-def _configuration(directory: Path, kwargs: dict[str, Any]) -> tuple[MidwayConfig, dict[str, Any]]:
-    """Read the configuration as transformers would, changed by what the caller says, and give what is left of that."""
-    given = kwargs.pop("config", None)
-    if isinstance(given, MidwayConfig):
-        return given, kwargs
-    place = directory if given is None else given
-    try:
-        return MidwayConfig.from_pretrained(place, return_unused_kwargs=True, **kwargs)
-    except (AttributeError, TypeError, ValueError, RecursionError) as error:  # ours, or transformers' own
-        raise ValueError(
-            f"the configuration in {place} is invalid: {error}. Correct config.json, or download it again"
-        ) from error
-
-
-def _precision(dtype: torch.dtype | str | None, torch_dtype: torch.dtype | str | None) -> str:
-    """The precision that either of two names asks for: one of torch's, "auto" or "best"."""
-    words = {"auto": "auto", "stored": "auto", "best": "best"}
-    asked = {
-        words.get(str(value)) or checked_precision(value, name=name)
-        for name, value in (("dtype", dtype), ("torch_dtype", torch_dtype))
-        if value is not None
-    }
-    if len(asked) > 1:
-        raise ValueError(f"dtype={dtype} conflicts with its older alias torch_dtype={torch_dtype}; pass only dtype")
-    return asked.pop() if asked else "float32"
-
-
-# Weights that do not fit are refused before the network takes memory
-class WeightsMismatchError(ValueError):
-    """Weights and architecture do not fit; the message lists the keys."""
-
-
-@dataclass(frozen=True)
-class StoredWeights:
-    """What the files hold that a network is about to be loaded from: shapes by names, and for errors where they came
-    from.
-
-    Unless `strict`, missing and unexpected keys are fine; shapes always have to agree.
-    """
-
-    shapes: Mapping[str, Shape]
-    source: str
-    strict: bool
-
-    @contextmanager
-    def expected(self, config: MidwayConfig) -> Iterator[None]:
-        """Check the network that is made in this block, which transformers first makes without memory.
-
-        Another number of blocks is refused at once: making a thousand takes seconds.
-        """
-        for name, prefix in BLOCKS.items() if self.strict else ():
-            held, said = count_blocks(self.shapes, prefix), getattr(config, name)
-            if held not in (0, said):
-                raise _mismatch(self.source, [f"  {name} is {said}, but the file has {held} blocks"])
-        before = _loading.set(self)
-        try:
-            yield
-        finally:
-            _loading.reset(before)
-
-    def check(self, model: PreTrainedModel) -> None:
-        """Refuse a network that the weights do not fit.
-
-        Raises:
-            WeightsMismatchError: Keys are missing, unexpected, or of another shape; they are listed.
-        """
-        wanted = {key: tuple(value.shape) for key, value in model.state_dict().items()}
-        ignored = type(model)._keys_to_ignore_on_load_unexpected or ()
-        extra = {key for key in self.shapes.keys() - wanted.keys() if not any(re.search(each, key) for each in ignored)}
-        shared = self.shapes.keys() & wanted.keys()
-        other = [(key, self.shapes[key], wanted[key]) for key in shared if self.shapes[key] != wanted[key]]
-        found = {"missing_keys": wanted.keys() - shared, "unexpected_keys": extra, "mismatched_keys": other}
-        check_keys(found, source=self.source, strict=self.strict)
-
-
-_loading: ContextVar[StoredWeights | None] = ContextVar("weights that are being loaded", default=None)
-
-
-def contradictions(
-    config: MidwayConfig, shapes: Mapping[str, Shape], *, encoder_alone: bool = False, strict: bool = True
-) -> list[str]:
-    """Say how a configuration contradicts the shapes of weights, by name, without taking memory for either."""
-    from transformers import AutoBackbone, AutoModel  # they know the subclasses, which import this module
-
-    try:
-        with torch.device("meta"), StoredWeights(shapes, "the file", strict).expected(config):
-            (AutoBackbone if encoder_alone else AutoModel).from_config(config)
-    except WeightsMismatchError as error:
-        return str(error).splitlines()
-    return []
-
-
-def check_keys(info: Mapping[str, Any], *, source: str, strict: bool) -> None:
-    """Refuse weights that do not fit the architecture, by transformers' loading information; see `StoredWeights`."""
-    shapes = [f"{key}: file {tuple(seen)}, network {tuple(want)}" for key, seen, want in info["mismatched_keys"]]
-    names = {"missing from the file": info["missing_keys"], "unexpected in the file": info["unexpected_keys"]}
-    wrong = {**(names if strict else {}), "with the wrong shape": shapes}
-    if problems := [_listed(what, keys) for what, keys in wrong.items() if keys]:
-        raise _mismatch(source, problems)
-
-
-def _mismatch(source: str, problems: list[str]) -> WeightsMismatchError:
-    return WeightsMismatchError(
-        f"the weights from {source} do not fit the architecture in their config.json:\n" + "\n".join(problems) + "\n"
-        "The weights and config.json may come from different models. Correct config.json or download both again; to "
-        "ignore missing and unexpected keys, pass strict=False."
-    )
-
-
-def _listed(what: str, keys: Iterable[str]) -> str:
-    keys = sorted(keys, key=lambda key: (key.count("."), key))  # the shortest names tell most
-    more = f"\n    ... and {len(keys) - SHOWN_KEYS} more" if len(keys) > SHOWN_KEYS else ""
-    return f"  {len(keys)} {what}:\n    " + "\n    ".join(keys[:SHOWN_KEYS]) + more
-
-
 @torch.no_grad()
 def align(model: PreTrainedModel) -> None:
     """Move weights that start anywhere in memory, as safetensors maps a file, to where torch's allocator puts tensors.
@@ -596,33 +582,3 @@ def align(model: PreTrainedModel) -> None:
     for tensor in (*model.parameters(), *model.buffers()):
         if tensor.device.type == "cpu" and tensor.data_ptr() % ALIGNMENT:
             tensor.data = tensor.data.clone()
-
-
-@contextmanager
-def quiet_loading() -> Iterator[None]:
-    """Keep transformers from warning about keys, and from drawing a bar, while local weights are read."""
-    logger = logging.getLogger("transformers.modeling_utils")
-    logger.addFilter(_errors_only)
-    try:
-        with without_bars():
-            yield
-    finally:
-        logger.removeFilter(_errors_only)
-
-
-def _errors_only(record: logging.LogRecord) -> bool:
-    return record.levelno >= logging.ERROR
-
-
-@contextmanager
-def without_bars() -> Iterator[None]:
-    """Keep transformers from drawing bars over what takes a moment; those of downloads stay."""
-    bars, downloads = hf_logging.is_progress_bar_enabled(), not are_progress_bars_disabled()
-    hf_logging.disable_progress_bar()
-    if downloads:  # which transformers has switched off as well
-        enable_progress_bars()
-    try:
-        yield
-    finally:
-        if bars:
-            hf_logging.enable_progress_bar()

@@ -14,11 +14,21 @@ class MidwayForSemanticSegmentation(MidwayNetwork):
         >>> [segment["label"] for segment in segmenter("street.jpg")]
     """
 
-    def forward(self, pixel_values: Tensor) -> SemanticSegmenterOutput:  # type: ignore[override]
+    def forward(  # type: ignore[override]
+        self,
+        pixel_values: Tensor,
+        *,
+        output_hidden_states: bool | None = None,
+        output_attentions: bool | None = None,
+        return_dict: bool | None = None,
+    ) -> SemanticSegmenterOutput:
         """Classify every pixel.
 
         Args:
             pixel_values: (B, 3, H, W), normalised; any H and W.
+            output_hidden_states: As for `MidwayNetwork.forward`; H and W must then be multiples of the patch size.
+            output_attentions: As for `MidwayNetwork.forward`.
+            return_dict: As for `MidwayNetwork.forward`.
 
         Returns:
             `logits` (B, K, H, W), whose classes `config.id2label` names.
@@ -27,4 +37,8 @@ class MidwayForSemanticSegmentation(MidwayNetwork):
             MissingHeadError: The checkpoint has no segmentation head.
             ValueError: The images are invalid.
         """
-        return SemanticSegmenterOutput(logits=self.segment(pixel_values).logits)  # type: ignore[arg-type]
+        blocks = self._hidden_blocks(output_hidden_states, output_attentions)
+        hidden_states = self.encode(pixel_values, layers=blocks, output_format="tokens").layers if blocks else None
+        logits = self.segment(pixel_values).logits
+        output = SemanticSegmenterOutput(logits=logits, hidden_states=hidden_states)  # type: ignore[arg-type]
+        return self._as_requested(output, return_dict)

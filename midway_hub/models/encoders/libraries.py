@@ -7,7 +7,7 @@ import inspect
 import logging
 import re
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -18,7 +18,6 @@ import torch
 from huggingface_hub import constants, try_to_load_from_cache
 from torch import Tensor, nn
 
-from midway_hub.hub.cards import origin_of_repository
 from midway_hub.hub.connection import (
     WeightsError,
     WeightsUnavailableError,
@@ -26,13 +25,14 @@ from midway_hub.hub.connection import (
     downloads,
     hub_answers,
 )
+from midway_hub.hub.credits import origin_of_repository
 from midway_hub.hub.repository import Repository, commit_of
 from midway_hub.hub.resolution import lies_here, looks_like_path, missing_path
 from midway_hub.hub.weight_files import CONFIG, own_cache, read_note, write_note
 from midway_hub.models.backbone import MidwayBackbone
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.external import ExternalEncoder, check_same_weights, first_line
-from midway_hub.models.pretrained import quiet_loading
+from midway_hub.models.global_state import quiet_loading
 from midway_hub.processing import IMAGENET, Normalisation
 
 ANY_SIZE = "dynamic_img_size"
@@ -51,6 +51,7 @@ def load_external(
     cache_dir: str | Path | None = None,
     local_files_only: bool = False,
     token: str | bool | None = None,
+    force_download: bool = False,
 ) -> ExternalEncoder:
     """Load an encoder in float32, on the CPU.
 
@@ -59,22 +60,59 @@ def load_external(
         cache_dir: Where downloads are kept; default: the Hugging Face cache.
         local_files_only: Never ask the network.
         token: Access token of the Hub; by default the stored one, which is what timm always takes.
+        force_download: Download its files again even if they are cached, unless offline.
 
     Raises:
-        OSError: Its weights could not be loaded, or their hash differs from that in `source`.
+        OSError: Its weights could not be loaded, or their hash differs from that in `source`. A damaged download is
+            removed from the cache, so that the next call fetches it again.
         ValueError: There is no such encoder, or it is no vision transformer.
     """
     config = FrozenEncoderConfig.of(source)
     load = {"timm": _of_timm, "transformers": _of_transformers, "midway": _of_midway}[config.library]
     alone = local_files_only or (_is_published(config) and not hub_answers(token))
-    with cache_alone(alone):
-        found = load(config, {"cache_dir": cache_dir, "token": token, "local_files_only": alone})
+    access = {"cache_dir": cache_dir, "token": token, "local_files_only": alone}
+    repository = _repository(config, cache_dir)
+    if force_download and not alone and config.library == "midway":
+        access["force_download"] = True
+    elif force_download and not alone and repository is not None:
+        repository.discard_cached()
+
+    # Libraries do not compare downloads with their checksums, and fail on damaged ones in many ways, or not at all.
+    try:
+        with cache_alone(alone):
+            found = load(config, access)
+    finally:
+        if repository is not None:
+            repository.verify_cached()
     check_same_weights(config, found.config)
     if not config.trained:
         logger.warning("%s has random weights; use it for testing only", config)
     elif _is_published(config) and not alone:
         _tell_licence(found, cache_dir, token)
     return found
+
+
+def _repository(config: FrozenEncoderConfig, cache_dir: str | Path | None) -> Repository | None:
+    """Return the Hub repository that another library downloads an encoder from, if it does."""
+    if not _is_published(config):
+        return None
+    repo_id = config.name
+    revision = config.revision
+    if config.library == "timm":
+        source, _, hub_id = config.name.partition(":")
+        if source not in ("hf-hub", "hf_hub"):
+            hub_id = _timm_repository(config.name)
+        repo_id, _, revision = hub_id.partition("@")
+    if not repo_id:
+        return None
+    return Repository(repo_id, revision or None, cache_dir=None if cache_dir is None else Path(cache_dir))
+
+
+def _timm_repository(name: str) -> str:
+    """Return the Hub repository of a model of timm's; empty if it has none, which loading it reports."""
+    with suppress(RuntimeError):  # an unknown tag
+        return getattr(timm.get_pretrained_cfg(name), "hf_hub_id", None) or ""
+    return ""
 
 
 def _tell_licence(encoder: ExternalEncoder, cache_dir: str | Path | None, token: str | bool | None) -> None:

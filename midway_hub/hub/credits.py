@@ -1,0 +1,155 @@
+"""Whose weights a checkpoint contains or was made from, and under which licence.
+
+A loaded network keeps this as `origins`, and saves it in `credits.json`, so that a card can always give the credit that
+a licence such as CC-BY requires.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Sequence
+from dataclasses import asdict, dataclass, fields, replace
+from pathlib import Path
+from typing import Any
+
+from huggingface_hub import metadata_load
+from yaml import YAMLError
+
+from midway_hub.hub.connection import WeightsError
+from midway_hub.hub.repository import Repository
+from midway_hub.hub.resolution import Registered, Resolved, locate
+from midway_hub.hub.weight_files import CARD, CONVERSION, CREDITS, read_note
+from midway_hub.media.files import write_json
+from midway_hub.registry import get_entry, of_file, of_repository
+
+OUR_LICENCE = "apache-2.0"
+
+
+@dataclass(frozen=True)
+class Origin:
+    """Weights that others are made from."""
+
+    name: str  # what they are called
+    repo_id: str | None = None  # Hub repository that they were published in, if they were
+    licence: str | None = None  # SPDX name of their licence, as far as it is known
+    citation: str | None = None  # whom to name, as far as that is known
+
+
+def origin_of(
+    name_or_path: str | os.PathLike[str],
+    *,
+    revision: str | None = None,
+    cache_dir: str | os.PathLike[str] | None = None,
+    token: str | bool | None = None,
+) -> Origin:
+    """Tell whose weights a checkpoint holds: those of a registered one, whatever was made of it since, or its own.
+
+    Arguments are those of `resolve`.
+    """
+    found = locate(name_or_path, revision, cache_dir, token=token)
+    if isinstance(found, Registered):
+        return registered_origin(found.entry.name)
+    if isinstance(found, Path):
+        folder = found if found.is_dir() else found.parent
+        return next(iter(folder_origins(folder, found.name)), Origin(found.name))
+    return origin_of_repository(found)
+
+
+def origin_of_repository(repository: Repository) -> Origin:
+    """Tell whose weights a Hub repository contains, by its card; they need not be a Midway Network's."""
+    try:
+        card = repository.fetch_if_published(CARD)
+    except WeightsError:  # the weights are in the cache, and the Hub is unreachable
+        card = None
+    return _by_card(card, repository.repo_id, repo_id=repository.repo_id)
+
+
+def registered_origin(name: str) -> Origin:
+    """Return the origin of a registered checkpoint; a composition has the repository of its base."""
+    entry = get_entry(name)
+    repo_id = entry.repo_id if entry.base is None else registered_origin(entry.base).repo_id
+    return Origin(entry.name, repo_id, entry.licence, entry.citation)
+
+
+def origins_of(resolved: Resolved, name_or_path: str | os.PathLike[str]) -> tuple[Origin, ...]:
+    """List the licensed weights that a checkpoint contains or was made from, without asking the Hub.
+
+    Args:
+        resolved: The checkpoint's files.
+        name_or_path: What they were resolved from.
+    """
+    if resolved.source.startswith("registry name"):
+        entry = get_entry(resolved.name)
+        own = registered_origin(entry.name)
+        parts = [entry.base, *(str(head.name) for head in entry.heads)] if entry.base else []
+        return merged(
+            [own],
+            (
+                part
+                for part in map(registered_origin, parts)
+                if part.citation != own.citation or part.licence != own.licence
+            ),
+        )
+    if resolved.commit is not None:
+        return folder_origins(resolved.directory, resolved.name, repo_id=resolved.name)
+    file = Path(name_or_path).expanduser()
+    return folder_origins(file.parent if file.is_file() else resolved.directory, resolved.name)
+
+
+def folder_origins(folder: Path, name: str, *, repo_id: str | None = None) -> tuple[Origin, ...]:
+    """List the licensed weights that a folder names: in its conversion record, its card and its credits."""
+    released = of_file(str(read_note(folder / CONVERSION).get("source", {}).get("file")))
+    recorded = merged([registered_origin(released)] if released else [], read_credits(folder))
+
+    # A card that merely repeats a recorded licence adds nobody to credit, unless its repository does.
+    stated = _by_card(folder / CARD, name, repo_id)
+    is_repeated = any(str(origin.licence).lower() == str(stated.licence).lower() for origin in recorded)
+    if stated.licence is None or (is_repeated and (repo_id is None or stated.name != repo_id)):
+        return recorded
+    return merged([stated], recorded)
+
+
+def merged(*groups: Iterable[Origin]) -> tuple[Origin, ...]:
+    """Join lists of origins, in order and without repetitions."""
+    return tuple(dict.fromkeys(origin for group in groups for origin in group))
+
+
+def licence_of(origins: Sequence[Origin]) -> str | None:
+    """Return the licence for the header of a card: the first that is not this package's own, if there is one."""
+    licences = [origin.licence.lower() for origin in origins if origin.licence]
+    return min(licences, key=lambda licence: licence == OUR_LICENCE, default=None)
+
+
+def read_credits(folder: Path) -> tuple[Origin, ...]:
+    """Read the origins that were saved in a folder; damaged entries are left out."""
+    entries = read_note(folder / CREDITS).get("origins")
+    origins = []
+    for entry in entries if isinstance(entries, list) else ():
+        values: Any = {field.name: entry.get(field.name) for field in fields(Origin)} if isinstance(entry, dict) else {}
+        if values.get("name") and all(isinstance(value, str | None) for value in values.values()):
+            origins.append(Origin(**values))
+    return tuple(origins)
+
+
+def write_credits(folder: Path, origins: Sequence[Origin]) -> None:
+    """Save origins in a folder, replacing those of the weights that were there before."""
+    if origins:
+        write_json(folder / CREDITS, {"origins": [asdict(origin) for origin in origins]})
+    else:
+        (folder / CREDITS).unlink(missing_ok=True)
+
+
+def _by_card(card: Path | None, name: str, repo_id: str | None = None) -> Origin:
+    if card is None or not card.is_file():
+        return Origin(name, repo_id)
+    try:
+        header = metadata_load(card) or {}
+    except (OSError, ValueError, YAMLError):  # a broken card must not keep the weights from loading
+        header = {}
+
+    bases = header.get("base_model")
+    for base in bases if isinstance(bases, list) else [bases]:
+        for known in of_repository(str(base)):
+            return replace(registered_origin(known), name=base)
+    licence = header.get("license")
+    return Origin(name, repo_id, licence if isinstance(licence, str) else None)

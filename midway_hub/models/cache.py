@@ -1,0 +1,73 @@
+"""Networks that are loaded on first use, once for all threads, and kept for later calls."""
+
+import inspect
+import threading
+import time
+import warnings
+from collections import OrderedDict
+from collections.abc import Callable, Hashable
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from midway_hub.hub.connection import FallbackWarning, WeightsError
+from midway_hub.models.auto import best_or_fallback
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.registry import BEST_MODEL, get_entry, is_name
+
+SLOW_FAILURE = 5.0  # seconds; a download that takes longer to fail has run into a timeout
+RETRY_AFTER = 300.0  # seconds after a slow failure in which the default model is looked for only in the local cache
+
+
+class ModelCache:
+    """Keeps the networks that were used last, by what their names resolve to.
+
+    Args:
+        size: How many networks to keep.
+        version: Returns a key that changes when a file or folder does.
+    """
+
+    def __init__(self, size: int, version: Callable[[Path], str]) -> None:
+        self._size = size
+        self._version = version
+        self._networks: OrderedDict[Hashable, MidwayNetwork] = OrderedDict()
+        self._lock = threading.Lock()
+        self._retry_at = 0.0
+
+    def get(self, name: str, device: torch.device, **options: Any) -> MidwayNetwork:
+        """Return a network, which `MidwayNetwork.from_pretrained` loads with `options` unless it is kept."""
+        source = get_entry(name).name if is_name(name) else self._version(Path(name)) or name
+        key = (source, device)
+        with self._lock:
+            if key not in self._networks:
+                self._networks[key] = MidwayNetwork.from_pretrained(name, device=device, **options)
+            self._networks.move_to_end(key)
+            while len(self._networks) > self._size:
+                self._networks.popitem(last=False)
+            return self._networks[key]
+
+    def get_default(self, device: torch.device, fallback: str) -> tuple[MidwayNetwork, str]:
+        """Return the default network and its name; as long as it cannot be downloaded, warn and return `fallback`."""
+
+        def load(name: str) -> MidwayNetwork:
+            started = time.monotonic()
+            try:
+                return self.get(name, device, local_files_only=name == BEST_MODEL and started < self._retry_at)
+            except WeightsError:
+                if time.monotonic() - started > SLOW_FAILURE:
+                    self._retry_at = time.monotonic() + RETRY_AFTER
+                raise
+
+        net, name = best_or_fallback(load, fallback, _warn_caller)
+        return net, get_entry(name).name
+
+
+def _warn_caller(message: str) -> None:
+    """Issue a `FallbackWarning` from the line that called into this package."""
+    level = 1
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_globals.get("__name__", "").startswith("midway_hub."):
+        level += 1
+        frame = frame.f_back
+    warnings.warn(message, FallbackWarning, stacklevel=level)
