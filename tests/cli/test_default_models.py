@@ -4,13 +4,16 @@ import json
 from pathlib import Path
 
 import pytest
+import typer
+from hub_client import small_network
 from typer.testing import CliRunner
 from user_files import write_user_files
 
 from midway_hub import MidwayNetwork
 from midway_hub.cli import app
+from midway_hub.hub import resolve
 from midway_hub.hub.connection import WeightsError
-from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL, FLOW_MODEL, offline_flow_models
+from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL, FLOW_MODEL, RegisteredName, offline_flow_models
 
 OTHERS = [name for name in offline_flow_models() if name != FLOW_MODEL]
 
@@ -89,3 +92,23 @@ def test_other_folders_continue_with_their_model_too(requested, line):
     run(f"{line} -m midway_pico_synthetic")
     assert run(line)[0]["model"] == "midway_pico_synthetic"
     assert BEST_MODEL not in requested
+
+
+@pytest.mark.parametrize("command", ["export", "live", "adapt-flow", "trajectories", "segment-motion"])
+def test_default_option_is_registered(command):
+    parser = typer.main.get_command(app).commands[command]
+
+    def parse(*arguments):
+        values = parser.make_context(command, list(arguments), resilient_parsing=True).params
+        return values["flow" if command == "segment-motion" else "model"]
+
+    assert isinstance(parse(), RegisteredName)
+    flags = {"export": [], "segment-motion": ["--flow"]}.get(command, ["--model"])
+    assert type(parse(*flags, "midway_pico")) is str
+
+
+def test_folders_do_not_hide_models(requested):
+    small_network().save_pretrained(DEFAULT_MODEL)
+    assert run("motion a.png b.png")[0]["model"] == DEFAULT_MODEL
+    Path("midway_pico_fast").mkdir()
+    assert resolve("midway_pico_fast").source == "registry name midway_pico_fast"

@@ -1,22 +1,47 @@
 import importlib.util
 import os
+import runpy
 import subprocess
 import sys
 import textwrap
-from pathlib import Path
+from importlib import metadata
 
 import pytest
+import torch
+from authors_checkpoint import build_authors_checkpoint
 from conftest import ROOT
+from hub_client import QUIET, small_network
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+from transformers import AutoConfig
 
+from midway_hub import MidwayImageProcessor, MidwayNetwork
+from midway_hub.hub import UnknownModelError
+from midway_hub.hub.verify import weights_digest
+from midway_hub.models.network import MissingHeadError
 from midway_hub.registry import get_entry, list_models
 
-pytestmark = pytest.mark.whole  # every test runs whole commands or processes
+pytest_plugins = ["hub_fixtures"]
 
 
-def run(code: str, cwd: Path, *flags: str) -> subprocess.CompletedProcess:
-    environment = {**os.environ, "PYTHONPATH": "", "HF_HUB_OFFLINE": "1"}
-    command = [sys.executable, *flags, "-c", textwrap.dedent(code)]
-    return subprocess.run(command, capture_output=True, text=True, cwd=cwd, env=environment)
+def load(entry, **options):
+    return torch.hub.load(str(ROOT), entry, source="local", **options)
+
+
+def unlisted_modules():
+    """The installed top-level modules that `pip install` of `hubconf.dependencies` would not bring."""
+    installed = set()
+    waiting = list(runpy.run_path(ROOT / "hubconf.py")["dependencies"])
+    distributions = {canonicalize_name(each.name): each for each in metadata.distributions()}
+    while waiting:
+        name = canonicalize_name(waiting.pop())
+        if name in distributions and name not in installed:
+            installed.add(name)
+            requirements = map(Requirement, distributions[name].requires or ())
+            waiting += [each.name for each in requirements if not each.marker or each.marker.evaluate({"extra": ""})]
+    owners = metadata.packages_distributions().items()
+    unlisted = {module for module, names in owners if installed.isdisjoint(map(canonicalize_name, names))}
+    return sorted(unlisted - {"midway_hub", *sys.stdlib_module_names})
 
 
 def test_every_entry_of_the_contract_is_there_and_documented():
@@ -32,76 +57,67 @@ def test_every_entry_of_the_contract_is_there_and_documented():
         assert all(part in entry.__doc__ for part in ("Args:", "Returns:", "Examples:"))
 
 
-def test_entries_work_elsewhere_beside_packages_of_common_names(tmp_path):
+@pytest.mark.whole
+def test_listed_dependencies_suffice(hub, tmp_path):
+    """Load a stand-in of the authors' ViT-S and a composition, beside packages of common names."""
+    entry = get_entry("midway_vits")
+    authors = build_authors_checkpoint(tmp_path / "authors.pth", embed_dim=48, motion_dim=24)
+    hub.put(entry.repo_id, {entry.filename: (tmp_path / "authors.pth").read_bytes()})
     for decoy in ("src", "utils", "models"):
         (tmp_path / decoy).mkdir()
         (tmp_path / decoy / "__init__.py").write_text("DECOY = True\n")
-    ran = run(
-        f"""
+    hidden = unlisted_modules()
+    assert {"av", "matplotlib", "scipy"} < set(hidden)
+
+    code = f"""
         import sys
-        sys.path.insert(0, {str(tmp_path)!r})
+        sys.modules.update(dict.fromkeys({hidden!r}))
         import src, utils, models
         import torch
-        net = torch.hub.load({str(ROOT)!r}, "midway_pico", source="local")
-        processor = torch.hub.load({str(ROOT)!r}, "midway_processor", source="local", fit="resize", size=(64, 96))
-        frames = processor(torch.rand(2, 3, 50, 70))["pixel_values"]
+        net = torch.hub.load({str(ROOT)!r}, "midway_vits", source="local")
+        processor = torch.hub.load({str(ROOT)!r}, "midway_processor", "midway_vits", source="local")
+        source, target = processor(torch.rand(2, 3, 50, 70))["pixel_values"].split(1)
+        net.infer_motion(source, target)
+        torch.hub.load({str(ROOT)!r}, "midway_pico_flow", source="local").flow(source, target)
         assert all(module.DECOY for module in (src, utils, models, sys.modules["models"]))
-        print(tuple(net.encode(frames).last.shape), net.training, net.load_report.source)
-        """,
-        tmp_path,
-    )
+        print(tuple(net.encode(source).last.shape), net.training, net.teacher.cls_token[0, 0, 0].item())
+    """
+    variables = {"PYTHONPATH": "", "HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "home"), **QUIET}
+    kept = {name: value for name, value in os.environ.items() if not name.startswith("HF_")}
+    command = [sys.executable, "-c", textwrap.dedent(code)]
+    ran = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=kept | variables)
     assert ran.returncode == 0, ran.stderr
-    assert ran.stdout.strip() == "(2, 64, 8, 12) False registry name midway_pico"
+    assert ran.stdout.strip() == f"(1, 48, 4, 5) False {authors['teacher']['backbone.cls_token'][0, 0, 0].item()}"
 
 
-def test_the_hub_and_the_package_give_equal_features(tmp_path):
-    ran = run(
-        f"""
-        import torch
-        from midway_hub import MidwayNetwork
-        frames = torch.randn(1, 3, 64, 64)
-        by_hub = torch.hub.load({str(ROOT)!r}, "midway_pico", source="local").encode(frames).last
-        by_package = MidwayNetwork.from_pretrained("midway_pico").encode(frames).last
-        print(torch.allclose(by_hub, by_package, atol=1e-5))
-        """,
-        tmp_path,
-    )
-    assert ran.stdout.strip() == "True", ran.stderr
+def test_entry_is_the_registered_checkpoint(tmp_path, monkeypatch):
+    expected = weights_digest(MidwayNetwork.from_pretrained("midway_pico_fast"))
+    monkeypatch.chdir(tmp_path)
+    small_network().save_pretrained("midway_pico_fast")
+    assert weights_digest(load("midway_pico_fast")) == expected
 
 
-def test_without_pretrained_numbers_of_the_config_can_be_chosen(tmp_path):
-    ran = run(
-        f"""
-        import torch
-        net = torch.hub.load({str(ROOT)!r}, "midway_pico", source="local", pretrained=False, num_motion_tokens=3)
-        print(net.dynamics.motion_tokens.shape[1], net.load_report)
-        """,
-        tmp_path,
-    )
-    assert ran.stdout.strip() == "3 None", ran.stderr
+@pytest.mark.parametrize(("name", "width"), [("midway_vits", 384), ("midway_vitb", 768), ("midway_vits_wt", 384)])
+def test_entry_names_work_everywhere(name, width, tmp_path):
+    assert AutoConfig.from_pretrained(name).embed_dim == width
+    assert MidwayImageProcessor.from_pretrained(name).multiple == 16
+    with pytest.raises(FileNotFoundError, match=get_entry(name).filename):
+        MidwayNetwork.from_pretrained(name, cache_dir=tmp_path, local_files_only=True)
 
 
-def test_an_entry_whose_head_is_not_published_says_so(tmp_path):
-    ran = run(f'import torch; torch.hub.load({str(ROOT)!r}, "midway_vits_seg", source="local")', tmp_path)
-    assert ran.returncode == 1
-    assert "MissingHeadError" in ran.stderr
-    assert "--examples" in ran.stderr
+def test_without_pretrained_numbers_of_the_config_can_be_chosen():
+    net = load("midway_pico", pretrained=False, num_motion_tokens=3)
+    assert (net.dynamics.motion_tokens.shape[1], net.load_report) == (3, None)
 
 
-def test_missing_dependencies_are_named(tmp_path):
-    ran = run(
-        f"""
-        import importlib.util, sys, torch
-        class Hide:
-            def find_spec(self, name, path=None, target=None):
-                if name.split(".")[0] in ("timm", "safetensors"):
-                    raise ModuleNotFoundError(f"No module named {{name!r}}")
-        sys.meta_path.insert(0, Hide())
-        real = importlib.util.find_spec
-        importlib.util.find_spec = lambda n, p=None: None if n in ("timm", "safetensors") else real(n, p)
-        torch.hub.load({str(ROOT)!r}, "midway_pico", source="local")
-        """,
-        tmp_path,
-    )
-    assert ran.returncode == 1
-    assert "RuntimeError: Missing dependencies: timm, safetensors" in ran.stderr
+def test_an_entry_whose_head_is_not_published_says_so():
+    with pytest.raises(MissingHeadError, match="--examples"):
+        load("midway_vits_seg")
+    with pytest.raises(UnknownModelError, match="--examples"):
+        MidwayNetwork.from_pretrained("midway_vits_seg")
+
+
+def test_missing_dependencies_are_named(monkeypatch):
+    monkeypatch.setitem(sys.modules, "requests", None)
+    with pytest.raises(RuntimeError, match="Missing dependencies: requests"):
+        load("midway_pico")

@@ -113,7 +113,7 @@ def test_a_name_in_another_spelling_is_corrected() -> None:
 
 def test_a_name_that_is_only_begun_lists_its_endings() -> None:
     with pytest.raises(UnknownModelError) as caught:
-        get_entry("midway_vits")
+        get_entry("midway_vit")
     assert "'midway_vits_bdd100k'" in str(caught.value)
     assert "'midway_vits_wtvenice'" in str(caught.value)
 

@@ -10,7 +10,7 @@ from safetensors.torch import load_file, save_file
 
 from midway_hub import MidwayNetwork
 from midway_hub.hub.verify import GOLDEN, named_input, save_golden, verify
-from midway_hub.registry import list_models
+from midway_hub.registry import own_models
 
 
 @pytest.fixture
@@ -31,7 +31,9 @@ def test_a_sound_checkpoint_passes_every_check(saved):
     )
 
 
-@pytest.mark.parametrize("name", list_models("*pico*"))
+@pytest.mark.parametrize(
+    "name", [name if "pico" in name else pytest.param(name, marks=pytest.mark.whole) for name in own_models()]
+)
 def test_the_bundled_checkpoints_pass_on_this_machine(name):
     assert all(check.passed for check in verify(name))
 

@@ -145,13 +145,46 @@ def never_wait() -> None:
     time.sleep = impatient  # type: ignore[assignment]
 
 
-def push_network(repo_id: str, **kwargs: Any) -> str:
-    """Push a very small network that has nothing but an encoder."""
+def small_network(**changes: Any) -> Any:
+    """Build a very small network that has nothing but an encoder."""
     from midway_hub.config import MidwayConfig
     from midway_hub.models.network import MidwayNetwork
 
-    config = MidwayConfig(embed_dim=12, depth=2, image_size=32, dynamics=False, target_network="shared")
-    return MidwayNetwork(config).push_to_hub(repo_id, **kwargs)
+    sizes = {"embed_dim": 12, "depth": 2, "image_size": 32, "dynamics": False, "target_network": "shared"}
+    return MidwayNetwork(MidwayConfig(**sizes | changes)).eval()
+
+
+def push_network(repo_id: str, **kwargs: Any) -> str:
+    """Push a `small_network`."""
+    return small_network().push_to_hub(repo_id, **kwargs)
+
+
+def save_network(folder: str, **kwargs: Any) -> None:
+    """Save a `small_network`."""
+    small_network().save_pretrained(folder, **kwargs)
+
+
+def command(*arguments: str) -> Any:
+    """Run a command of `midway-hub` with --json, and give what it prints."""
+    from typer.testing import CliRunner
+
+    from midway_hub.cli import app
+
+    ran = CliRunner().invoke(app, [*arguments, "--json"])
+    assert ran.exit_code == 0, ran.output
+    return json.loads(ran.stdout)
+
+
+def auto_model_is_same(repo_id: str, name: str) -> bool:
+    """Tell whether `AutoModel` loads from a repository what `from_pretrained` loads by a registry name."""
+    from transformers import AutoModel
+
+    from midway_hub.hub.verify import weights_digest
+    from midway_hub.models.network import MidwayNetwork
+
+    nets = (AutoModel.from_pretrained(repo_id), MidwayNetwork.from_pretrained(name))
+    loaded, expected = ((weights_digest(net), net.config.head_configs, net.image_processor.to_dict()) for net in nets)
+    return loaded == expected
 
 
 def push_again(name: str, repo_id: str, *, cache_dir: str, **kwargs: Any) -> str:
@@ -179,11 +212,11 @@ def load_from_torch_hub(entry: str, save_to: str, **kwargs: Any) -> dict[str, An
     return dataclasses.asdict(net.load_report)
 
 
-def load_encoder(source: str) -> None:
+def load_encoder(source: str, **kwargs: Any) -> None:
     """Load an encoder of another library."""
     from midway_hub.models.encoders.libraries import load_external
 
-    load_external(source)
+    load_external(source, **kwargs)
 
 
 def prefetch(name: str, cache_dir: str) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from typing import Any
 from urllib.parse import parse_qs, unquote, urlsplit
 
 LARGE = (".safetensors", ".pth", ".bin", ".parquet")
+USER = "me"  # who owns a repository that is created without an owner
 
 
 @dataclass
@@ -33,6 +34,11 @@ class Repo:
 
     commits: dict[str, dict[str, bytes]] = field(default_factory=dict)
     refs: dict[str, str] = field(default_factory=dict)
+    messages: list[dict[str, str]] = field(default_factory=list)  # `summary` and `description` of each upload
+    private: bool = False
+
+    def files(self, ref: str = "main") -> dict[str, bytes]:
+        return self.commits[self.refs[ref]]
 
     def commit(self, files: dict[str, bytes], ref: str = "main") -> str:
         listing = "".join(f"{name}:{hashlib.sha1(data).hexdigest()};" for name, data in sorted(files.items()))
@@ -94,6 +100,7 @@ def _listed(name: str, data: bytes) -> dict[str, Any]:
 
 class _Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True  # else every answer with a body waits 40 ms for an acknowledgement
     hub: Hub
 
     def log_message(self, *args: Any) -> None:
@@ -107,7 +114,7 @@ class _Handler(BaseHTTPRequestHandler):
     # -- routing -------------------------------------------------------------------------------------------------
 
     def _dispatch(self) -> None:
-        path = unquote(urlsplit(self.path).path)
+        path = urlsplit(self.path).path  # still quoted, since a revision may contain slashes
         self.body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
         routes: list[tuple[str, str, Callable[..., None]]] = [
             ("HEAD|GET", r"(?:/datasets)?/(?P<repo>[^/]+/[^/]+)/resolve/(?P<rev>[^/]+)/(?P<name>.+)", self._file),
@@ -130,7 +137,7 @@ class _Handler(BaseHTTPRequestHandler):
         for methods, pattern, handler in sorted(routes, key=lambda route: -len(route[1])):
             found = re.fullmatch(pattern, path)
             if found and self.command in methods.split("|"):
-                groups = {name: value for name, value in found.groupdict().items() if value is not None}
+                groups = {name: unquote(value) for name, value in found.groupdict().items() if value is not None}
                 fault = self.hub.faults.status.get(groups.get("repo", ""))
                 if fault:
                     return self._reply(fault[0], b"{}", fault[1])
@@ -212,10 +219,11 @@ class _Handler(BaseHTTPRequestHandler):
     def _create(self) -> None:
         if self._may_write():
             wanted = json.loads(self.body)
-            repo_id = "/".join(filter(None, (wanted.get("organization"), wanted["name"])))
+            repo_id = f"{wanted.get('organization') or USER}/{wanted['name']}"
             if repo_id in self.hub.repos:
                 return self._json({"url": f"{self.hub.url}/{repo_id}"}, status=409)
             self.hub.put(repo_id, {".gitattributes": b"*.safetensors filter=lfs\n"})
+            self.hub.repos[repo_id].private = bool(wanted.get("private") or wanted.get("visibility") == "private")
             self._json({"url": f"{self.hub.url}/{repo_id}", "name": repo_id})
 
     def _branch(self, repo: str, branch: str) -> None:
@@ -250,14 +258,18 @@ class _Handler(BaseHTTPRequestHandler):
         for line in self.body.splitlines():
             operation = json.loads(line)
             value = operation["value"]
-            if operation["key"] == "file":
+            if operation["key"] == "header":
+                self.hub.repos[repo].messages.append(value)
+            elif operation["key"] == "file":
                 held[value["path"]] = base64.b64decode(value["content"])
             elif operation["key"] == "lfsFile":
                 held[value["path"]] = self.hub.uploads[value["oid"]]
             elif operation["key"] == "deletedFile":
                 del held[value["path"]]
-        sha = self.hub.put(repo, held, rev)
-        self._json({"commitUrl": f"{self.hub.url}/{repo}/commit/{sha}", "commitOid": sha, "pullRequestUrl": None})
+        is_pull_request = "create_pr" in parse_qs(urlsplit(self.path).query)
+        sha = self.hub.put(repo, held, "refs/pr/1" if is_pull_request else rev)
+        discussion = f"{self.hub.url}/{repo}/discussions/1" if is_pull_request else None
+        self._json({"commitUrl": f"{self.hub.url}/{repo}/commit/{sha}", "commitOid": sha, "pullRequestUrl": discussion})
 
     # -- answers -------------------------------------------------------------------------------------------------
 

@@ -1,0 +1,69 @@
+"""`midway-hub publish`, against a Hub on loopback."""
+
+import re
+from pathlib import Path
+
+import pytest
+from hub_client import RemoteError
+from hub_server import Repo
+from huggingface_hub import ModelCard, hf_hub_download
+
+from midway_hub.hub.publishing import hub_card, publish
+from midway_hub.registry import config_of, get_entry, list_models, own_models
+
+pytest_plugins = ["hub_fixtures"]
+
+
+def serve_dinov2(hub):
+    """Put DINOv2-small on the Hub, at the commit that our checkpoints name."""
+    commit = config_of(get_entry("midway_dinov2"))["encoder"]["revision"]
+    names = ("config.json", "preprocessor_config.json", "model.safetensors")
+    files = {name: Path(hf_hub_download("facebook/dinov2-small", name, revision=commit)).read_bytes() for name in names}
+    hub.repos["facebook/dinov2-small"] = Repo(commits={commit: files}, refs={"main": commit})
+
+
+def test_only_our_weights_are_published():
+    assert own_models() == [name for name in list_models() if "_vit" not in name]
+
+
+@pytest.mark.parametrize("name", own_models())
+def test_card_loads_its_repository(name):
+    card = hub_card(name, "org")
+    assert ModelCard(card).data.license == "apache-2.0"
+    assert f'MidwayNetwork.from_pretrained("org/{name}")' in card
+    assert f'AutoModel.from_pretrained("org/{name}")' in card
+    assert all("://" in target for target in re.findall(r"]\(([^)]*)\)", card))
+
+
+def test_organisation_is_a_plain_name():
+    with pytest.raises(ValueError, match="org/name"):
+        list(publish("org/name"))
+
+
+@pytest.mark.whole
+def test_publishing_needs_write_access(hub, process):
+    hub.token = "hf_maintainer"
+    with pytest.raises(RemoteError, match="No write access to 'org/"):
+        process.call("command", "publish", "org")
+
+
+@pytest.mark.whole
+def test_publish(hub, process):
+    def changed():
+        return [each["name"] for each in process.call("command", "publish", "org")["value"] if each["changed"]]
+
+    assert changed() == own_models()
+    assert changed() == []
+    assert {len(repo.messages) for repo in hub.repos.values()} == {1}
+
+    # A repository that differs is repaired, and keeps what is not ours.
+    files = hub.repos["org/midway_pico_flow"].files() | {"demo.txt": b"kept"}
+    hub.put("org/midway_pico_flow", files | {"README.md": b"old", "model.safetensors": b"old"})
+    assert changed() == ["midway_pico_flow"]
+    assert hub.repos["org/midway_pico_flow"].files() == files
+
+    serve_dinov2(hub)
+    for name in own_models():
+        checks = process.call("command", "verify", f"org/{name}")["value"]
+        assert {check["name"]: check["passed"] for check in checks}["golden outputs"], name
+        assert process.call("auto_model_is_same", f"org/{name}", name)["value"], name
