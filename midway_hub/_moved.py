@@ -281,7 +281,10 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "models.rules": "Rule SWITCH between check is_number one_of several",
     },
     "models.layers": {"models.layers.rope": "RopeAttention RopeBlock grid_places rotated rotation"},
-    "models.pretrained": {"models.weight_checks": "BLOCKS SHOWN_KEYS WeightsMismatchError check_keys contradictions"},
+    "models.pretrained": {
+        "hub.weight_files": "count_blocks",
+        "models.weight_checks": "BLOCKS SHOWN_KEYS WeightsMismatchError check_keys contradictions",
+    },
 }
 """Modules that still exist, and where the names are that have left them."""
 
