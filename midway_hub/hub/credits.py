@@ -150,6 +150,6 @@ def _by_card(card: Path | None, name: str, repo_id: str | None = None) -> Origin
     bases = header.get("base_model")
     for base in bases if isinstance(bases, list) else [bases]:
         for known in of_repository(str(base)):
-            return replace(registered_origin(known), name=base)
+            return replace(registered_origin(known), name=str(base))
     licence = header.get("license")
     return Origin(name, repo_id, licence if isinstance(licence, str) else None)

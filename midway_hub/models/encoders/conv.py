@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 import timm
@@ -10,6 +11,7 @@ import torch
 from torch import Tensor
 from transformers import PreTrainedConfig, PreTrainedModel
 
+from midway_hub.hub.weight_files import replacing_checkpoint
 from midway_hub.models.encoders.libraries import check_timm_name
 from midway_hub.outputs import Features
 from midway_hub.processing import IMAGENET
@@ -62,6 +64,14 @@ class ConvNetwork(PreTrainedModel):
         self.dims = tuple(self.body.feature_info.channels())
         self.strides = tuple(self.body.feature_info.reduction())
         self.all_tied_weights_keys: dict[str, str] = {}
+
+    def save_pretrained(self, save_directory: str | Path, *args: Any, **kwargs: Any) -> None:
+        """Write weights and configuration into a folder, replacing the weights of an earlier save."""
+        directory = Path(save_directory).expanduser()
+        if kwargs.get("push_to_hub"):
+            kwargs.setdefault("repo_id", directory.name)
+        with replacing_checkpoint(directory, kwargs.get("variant")) as staging:
+            super().save_pretrained(staging, *args, **kwargs)
 
     def maps(self, images: Tensor) -> list[Tensor]:
         """Map images (B, 3, H, W), normalised, to maps (B, D, h, w), fine to coarse."""
