@@ -18,6 +18,7 @@ from transformers.utils import PushToHubMixin
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.hub import push_folder, resolve
+from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
 
 pytest_plugins = ["hub_fixtures"]
 
@@ -239,6 +240,13 @@ def test_last_save_is_loaded(net, tmp_path, variant):
         assert same(latest, load(tmp_path, variant=variant))
     assert len(names(tmp_path)) == 2
     assert same(net, load(tmp_path, variant="kept"))
+
+
+def test_other_models_replace_their_weights(tmp_path):
+    net = ConvNetwork(ConvConfig(timm="test_resnet"))
+    net.save_pretrained(tmp_path)
+    net.save_pretrained(tmp_path, max_shard_size="1MB")
+    assert "model.safetensors" not in names(tmp_path)
 
 
 def test_failed_save_keeps_checkpoint(net, tmp_path):
