@@ -15,6 +15,8 @@ import typer.testing
 from locations import SHARED
 from tiny_networks import make_deep_net, make_tiny_net
 
+pytest_plugins = ["hub_fixtures"]
+
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # So shells start what runs in the background, and the processes that tests interrupt would inherit it.
     signal.signal(signal.SIGINT, signal.default_int_handler)

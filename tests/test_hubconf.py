@@ -9,8 +9,8 @@ from importlib import metadata
 import pytest
 import torch
 from authors_checkpoint import build_authors_checkpoint
-from conftest import ROOT
 from hub_client import QUIET, small_network
+from locations import ROOT
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from transformers import AutoConfig
@@ -20,8 +20,6 @@ from midway_hub.hub import UnknownModelError
 from midway_hub.hub.verify import weights_digest
 from midway_hub.models.network import MissingHeadError
 from midway_hub.registry import get_entry, list_models
-
-pytest_plugins = ["hub_fixtures"]
 
 
 def load(entry, **options):

@@ -4,10 +4,9 @@ import json
 from pathlib import Path
 
 import pytest
-from commands import run_cli
 import typer
+from commands import run_cli
 from hub_client import small_network
-from typer.testing import CliRunner
 from user_files import write_user_files
 
 from midway_hub import MidwayNetwork

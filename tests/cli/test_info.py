@@ -16,8 +16,6 @@ from midway_hub.hub.cards import describe
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.registry import DEFAULT_MODEL, list_models
 
-pytest_plugins = ["hub_fixtures"]
-
 SMALL = {"embed_dim": 12, "num_heads": 2, "depth": 2, "levels": (0,)}
 FLOW = {"layer_dims": (8, 8, 8, 8), "feature_dim": 8, "last_dim": 8, "tile": (32, 48)}
 CLASSES = {"classes": tuple(f"class {n}" for n in range(10)), "palette": ((1, 2, 3),) * 10, "layers": (1,)}

@@ -23,8 +23,6 @@ from midway_hub.models.network import MissingHeadError
 from midway_hub.models.parts import IncompatibleHeadError
 from midway_hub.registry import HeadSource, bundled_folder, compose, get_entry, list_models, register_checkpoint
 
-pytest_plugins = ["hub_fixtures"]
-
 SLOWER = HeadSource("midway_pico_fast", settings={"updates": 2})
 
 

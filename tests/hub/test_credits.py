@@ -13,8 +13,6 @@ from midway_hub.hub.cards import MARKER, generated_card
 from midway_hub.hub.credits import read_credits, write_credits
 from midway_hub.registry import config_of, get_entry
 
-pytest_plugins = ["hub_fixtures"]
-
 AUTHORS = origin_of("midway_vits_bdd100k")
 
 

@@ -8,8 +8,6 @@ from transformers import Dinov2Config, Dinov2Model
 from midway_hub import MidwayNetwork
 from midway_hub.hub.prefetch import prefetch
 
-pytest_plugins = ["hub_fixtures"]
-
 
 @pytest.fixture
 def published(hub, tmp_path):

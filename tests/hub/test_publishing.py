@@ -11,8 +11,6 @@ from huggingface_hub import ModelCard, hf_hub_download
 from midway_hub.hub.publishing import hub_card, publish
 from midway_hub.registry import config_of, get_entry, list_models, own_models
 
-pytest_plugins = ["hub_fixtures"]
-
 
 def serve_dinov2(hub):
     """Put DINOv2-small on the Hub, at the commit that our checkpoints name."""

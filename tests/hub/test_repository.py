@@ -17,8 +17,6 @@ from transformers import Dinov2Config, Dinov2Model
 from midway_hub.hub import connection
 from midway_hub.hub.connection import _count, limited_waits
 
-pytest_plugins = ["hub_fixtures"]
-
 
 def test_the_first_load_downloads_and_hashes_the_weights(hub: Hub, cache: Cache) -> None:
     commit = hub.put("org/tiny", TINY)

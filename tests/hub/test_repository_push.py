@@ -11,8 +11,6 @@ from hub_server import Hub
 from midway_hub.hub import push_folder, resolve
 from midway_hub.hub.cards import MARKER
 
-pytest_plugins = ["hub_fixtures"]
-
 
 @pytest.fixture
 def saved(tmp_path: Path) -> Path:

@@ -16,8 +16,6 @@ from transformers import Dinov2Config, Dinov2Model
 
 pytestmark = pytest.mark.whole  # every test runs whole commands or processes
 
-pytest_plugins = ["hub_fixtures"]
-
 
 def run(hub: Hub, home: Path, code: str, **environment: str) -> subprocess.CompletedProcess:
     variables = {**os.environ, **QUIET, "HF_ENDPOINT": hub.url, "HF_HOME": str(home), "PYTHONPATH": MODULES}

@@ -21,9 +21,6 @@ from midway_hub.hub import CorruptWeightsError, Origin, origin_of, resolve
 from midway_hub.hub.authors import expected_shapes
 from midway_hub.hub.weight_files import HEADS
 
-pytest_plugins = ["hub_fixtures"]
-
-
 RELEASE = {"repo_id": "authors/release", "filename": "small.pth"}
 COMMIT = "0" * 40
 

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from conftest import make_tiny_net
+from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayBackbone
 from midway_hub.models.semantic_segmentation import MidwayForSemanticSegmentation

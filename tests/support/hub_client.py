@@ -92,7 +92,7 @@ class Client:
         assert self.process.stdout is not None
         self.process.stdin.close()
         self.process.stdout.close()
-        self.process.wait(timeout=10)
+        self.process.wait(timeout=120)
 
 
 class Cache:
@@ -166,11 +166,9 @@ def save_network(folder: str, **kwargs: Any) -> None:
 
 def command(*arguments: str) -> Any:
     """Run a command of `midway-hub` with --json, and give what it prints."""
-    from typer.testing import CliRunner
+    from commands import run_cli
 
-    from midway_hub.cli import app
-
-    ran = CliRunner().invoke(app, [*arguments, "--json"])
+    ran = run_cli(*arguments, "--json")
     assert ran.exit_code == 0, ran.output
     return json.loads(ran.stdout)
 

@@ -49,8 +49,6 @@ KINDS = {
 }
 UNTRAINED = "timm:test_vit@untrained"
 
-pytest_plugins = ["hub_fixtures"]
-
 
 @pytest.fixture(scope="module")
 def folders(tmp_path_factory):

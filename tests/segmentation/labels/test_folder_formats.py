@@ -2,10 +2,10 @@
 
 import pickle
 import runpy
-from pathlib import Path
 
 import numpy as np
 import pytest
+from locations import ROOT
 from PIL import Image, ImageDraw
 
 from midway_hub.segmentation.examples import read_examples
@@ -13,7 +13,7 @@ from midway_hub.training.data.segmentation import build_segmentation_dataset
 from midway_hub.training.tasks.data import SegmentationData
 
 pytest.importorskip("cv2")
-EXPORTS = runpy.run_path(str(Path(__file__).parents[3] / "benchmarks/quality/label_exports.py"))
+EXPORTS = runpy.run_path(str(ROOT / "benchmarks/quality/label_exports.py"))
 FORMATS = EXPORTS["MASK_FORMATS"] | EXPORTS["POLYGON_FORMATS"]
 CLASSES = ("sky", "road", "traffic sign")
 

@@ -9,7 +9,6 @@ from safetensors.torch import save
 from transformers import Dinov2Config, Dinov2Model
 
 pytestmark = pytest.mark.whole
-pytest_plugins = ["hub_fixtures"]
 
 SOURCES = {"transformers": "transformers:org/encoder", "timm": "timm:hf-hub:org/encoder"}
 DAMAGES = {"truncated": lambda data: data[: len(data) // 2], "changed": lambda data: data[:-1] + bytes([data[-1] ^ 1])}

@@ -1,0 +1,220 @@
+"""The results that the web app shows and offers for download."""
+
+import re
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from urllib.parse import unquote
+
+import numpy as np
+import pytest
+import torch
+from app_frames import SIZE, make_frames, textures
+from PIL import Image
+from tiny_networks import make_deep_net, make_tiny_net
+
+from midway_hub import api
+from midway_hub.analysis.tracks import Tracks
+from midway_hub.app import figures, results
+from midway_hub.app.clips import VideoClip
+from midway_hub.app.session import Model, Session, StoppedError, stoppable
+from midway_hub.apply.writing import no_progress
+from midway_hub.media.labels import read_label_map
+from midway_hub.registry import DEFAULT_MODEL
+
+pytestmark = pytest.mark.usefixtures("small_inputs")
+
+
+@pytest.fixture
+def with_heads(session):
+    flow = {"layer_dims": (8, 8, 8, 8), "feature_dim": 8, "last_dim": 8}
+    classes = {"classes": ("road", "<sky>"), "palette": ((128, 64, 128), (70, 130, 180))}
+    session.use(Model("/some/folder", make_tiny_net(flow_head=flow, segmentation_head=classes)))
+    return session
+
+
+def films(session):
+    """Number of frames of the videos that were written."""
+    return {path.name: len(VideoClip(path, "film")) for path in session.uploads.folder.rglob("*.mp4")}
+
+
+def downloads(html):
+    """The files that a result links to, by name."""
+    links = re.findall(r'href="gradio_api/file=([^"]+)" download="([^"]+)"', html)
+    return {name: Path(unquote(url)) for url, name in links}
+
+
+@pytest.mark.parametrize("occlusion", [False, True])
+def test_flow_is_a_moving_picture_of_neighbouring_frames(with_heads, occlusion):
+    html = results.flow(with_heads, no_progress, results.HEAD, occlusion)
+    assert "autoplay" in html
+    assert np.load(downloads(html)["flow.npy"]).shape == (9, SIZE[1], SIZE[0], 2)
+    assert films(with_heads) == {"flow.mp4": 9}
+
+
+def test_occlusions_are_marked_in_red(pico):
+    frames = [Image.fromarray(frame) for frame in textures([0, 12])]
+    result = api.flow(frames, model=pico)
+    hidden = figures.occlusions(pico, frames, result.flow)
+    (plain,), _ = figures.draw_flow(frames, result.flow, result.reliable)
+    (marked,), _ = figures.draw_flow(frames, result.flow, result.reliable, hidden)
+    assert hidden[0, :, :8].mean() > 0.9  # what leaves the frame on the left
+    red = (marked[:, :128] == (255, 60, 60)).all(axis=2)
+    assert 0 < red.mean() < 0.5
+    assert np.array_equal(plain[:, :128][~red], marked[:, :128][~red])
+
+
+def test_flow_without_a_head_names_models_that_have_one_and_is_read_off_the_correspondence(session, tiny_net):
+    session.use(Model("/some/folder", tiny_net))
+    with pytest.raises(ValueError, match=rf"/some/folder has no flow head. .*{DEFAULT_MODEL}"):
+        results.flow(session, no_progress, results.HEAD, False)
+    assert results.flow(session, no_progress, results.COARSE, False).count("<img") == 1
+
+
+def test_flow_of_dis_needs_no_flow_head(session, tiny_net):
+    pytest.importorskip("cv2", reason="DIS needs the extra `peers`")
+    session.use(Model("/some/folder", tiny_net))
+    html = results.flow(session, no_progress, results.DIS, False)
+    assert "<video" in html
+    assert f"Model: {results.DIS}." in html
+
+
+def test_unreliable_flow_is_reported_and_does_not_set_the_colours():
+    flows = np.stack([np.full((64, 96, 2), (speed, 0), np.float32) for speed in (3, 50)])
+    frames = [Image.fromarray(frame) for frame in make_frames(3)]
+    _, words = figures.draw_flow(frames, flows, np.array([True, False]))
+    assert "1 of 2" in words
+    assert " 3 px" in words
+
+
+def test_classes_have_a_legend_of_shares(with_heads):
+    html = results.segmentation(with_heads, no_progress, 0.6)
+    assert html.count("<img") == 2
+    shares = [int(share) for share in re.findall(r"</span>[^<]* (\d+)%</li>", html)]
+    assert sum(shares) in (99, 100, 101)
+    assert "<sky>" not in html
+    files = downloads(html)
+    with np.load(files["labels.npz"]) as stored:
+        assert stored["names"].tolist() == ["road", "<sky>"]
+        assert np.array_equal(stored["labels"], read_label_map(files["labels.png"]))
+
+
+def test_only_classes_of_real_scenes_are_shown(session, with_heads, pico):
+    assert with_heads.model.has_classes
+    assert not Model(DEFAULT_MODEL, pico).has_classes
+
+
+@pytest.mark.parametrize(
+    ("levels", "named"),
+    [
+        ((8, 5, 2), ["level 8, coarse:", "level 5:", "level 2, fine:"]),
+        ((9, 3), ["level 9, coarse:", "level 3, fine:"]),
+        ((1,), ["level 1:"]),
+    ],
+)
+def test_only_ends_of_several_levels_are_called_coarse_and_fine(session, levels, named):
+    session.use(Model("/some/folder", make_deep_net(levels=levels)))
+    html = results.correspondence(session, no_progress)
+    assert all(words in html for words in named)
+    assert ("coarse:" in html, "fine:" in html) == (len(levels) > 1, len(levels) > 1)
+
+
+def test_features_of_every_frame_asked_for_are_shown_beside_it(with_heads):
+    html = results.features(with_heads, no_progress, 3)
+    assert re.findall(r"<figcaption[^>]*>([\d.]+ s), features", html) == ["0.00 s", "0.40 s", "0.90 s"]
+
+
+@pytest.mark.parametrize("method", [None, "similarity", "dynamics"])
+def test_tracks_become_a_video_that_leaves_with_the_session(with_heads, method):
+    with_heads.choose_frames(2, 1)
+    with_heads.points.append((0.5, 0.5))
+    by = {None: None, "similarity": results.BY_FEATURES, "dynamics": results.BY_DYNAMICS}[method]
+    html = results.tracks(with_heads, no_progress, by, 4)
+    assert Tracks.load(downloads(html)["tracks.csv"]).positions.shape == (4, 1, 2)
+    assert films(with_heads) == {"tracks.mp4": 4}
+    with_heads.uploads.clear()
+    assert films(with_heads) == {}
+
+
+def test_points_are_chosen_where_none_were_clicked(with_heads):
+    assert re.search(r"at the end: \d+ of [1-9]", results.tracks(with_heads, no_progress, None, 2))
+
+
+def test_downloaded_tracks_are_in_pixels_and_frames_of_the_original_video(with_heads, monkeypatch):
+    monkeypatch.setattr(figures, "FILM_SIDE", 32)
+    with_heads.choose_frames(3, 2)
+    with_heads.points.append((0.75, 0.25))
+    table = downloads(results.tracks(with_heads, no_progress, None, 3))["tracks.csv"]
+    tracks = Tracks.load(table)
+    assert tracks.frames.tolist() == [3, 5, 7]
+    assert tracks.positions[0, 0].tolist() == pytest.approx([71.5, 15.5])
+    assert table.read_text().splitlines()[1].startswith("3,0.3,")
+
+
+def test_a_result_is_computed_again_after_its_files_went_with_an_upload(session, video):
+    sample = session.clip
+    session.shown["flow"] = session.key
+    session.open_uploaded([video("one.mp4")], no_progress)
+    session.open_bundled(sample)
+    assert session.shown == {}
+
+
+def compute(kind, session, progress):
+    options = {"flow": (results.HEAD, False), "coarse": (results.COARSE, False), "segmentation": (0.6,)}
+    options |= {"features": (3,), "tracks": (results.BY_DYNAMICS, 4)}
+    return getattr(results, "flow" if kind == "coarse" else kind)(session, progress, *options.get(kind, ()))
+
+
+KINDS = ("overview", "correspondence", "flow", "coarse", "segmentation", "features", "tracks")
+
+
+@pytest.mark.matrix(keep=2)
+@pytest.mark.parametrize("kind", KINDS)
+def test_every_result_reports_progress_names_its_model_and_can_be_downloaded(with_heads, kind):
+    told = []
+    with_heads.choose_frames(7, 1)
+    html = compute(kind, with_heads, lambda *step: told.append(step))
+    assert told
+    assert all(done <= total for _, done, total in told)
+    assert "Model: /some/folder." in html
+    files = set(downloads(html).values())
+    assert files
+    assert files == {path for path in with_heads.uploads.folder.rglob("*") if path.is_file()}
+
+
+@pytest.mark.parametrize(("kind", "at"), [*((kind, 1) for kind in KINDS), ("flow", 2), ("features", 2), ("tracks", 2)])
+def test_every_computation_ends_at_the_next_layer_and_leaves_no_file(with_heads, kind, at):
+    net = stoppable(with_heads.model.net)
+    told, passed = [], []
+    for module in net.modules():
+        module.register_forward_pre_hook(lambda *_: passed.append(len(told)))
+
+    def stop(*step):
+        told.append(step)
+        if len(told) == at:
+            with_heads.works.stop(kind)
+
+    def begin():
+        with with_heads.work(kind) as work:
+            compute(kind, with_heads, work.watched(stop))
+            pytest.fail("it continued to its end")
+
+    with pytest.raises(StoppedError):
+        begin()
+    assert len(told) == at
+    assert passed.count(at) <= 1
+    assert list(with_heads.uploads.folder.glob("*")) == []
+
+
+def test_two_users_responses_at_once_are_what_each_would_see_alone(pico, uploads, video):
+    stoppable(pico)
+    sessions = [Session(VideoClip(video(f"{n}.mp4"), "clip"), Model(DEFAULT_MODEL, pico), uploads) for n in (0, 1)]
+    sessions[1].choose_frames(0, 3)
+    alone = [session.pair()[0].responses([(0.3, 0.6)]) for session in sessions]
+    with ThreadPoolExecutor(2) as users:
+        together = list(
+            users.map(lambda session: [session.pair()[0].responses([(0.3, 0.6)]) for _ in range(4)], sessions)
+        )
+    for one, many in zip(alone, together, strict=True):
+        for seen in many:
+            for level, heat in one.items():
+                torch.testing.assert_close(seen[level], heat, rtol=0, atol=1e-5)

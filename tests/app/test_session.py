@@ -1,0 +1,276 @@
+"""Sessions of the web app: their clips, models and long computations."""
+
+import threading
+import types
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+from app_frames import SIZE
+from tiny_networks import make_tiny_net
+
+from midway_hub._device_lock import device_lock
+from midway_hub.app.clips import Limits, VideoClip
+from midway_hub.app.session import UPLOAD, Model, Models, Session, Sessions, StoppedError, Works, stoppable
+from midway_hub.apply.writing import no_progress
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL
+
+pytestmark = pytest.mark.usefixtures("small_inputs")
+
+
+def test_a_session_starts_as_its_clip_says(video, uploads, pico):
+    clip = VideoClip(video("bundled.mp4"), "bundled")
+    clip.source, clip.gap, clip.far = 3, 1, 4
+    session = Session(clip, Model(DEFAULT_MODEL, pico), uploads)
+    assert session.frames == (3, 1)
+    assert session.pair()[1] == 7
+
+
+def test_frames_beyond_the_clip_are_its_ends(session):
+    session.choose_frames(99, 99)
+    assert (session.source, session.pair()[1]) == (8, 9)
+    session.choose_frames(-5, 0)
+    assert (session.source, session.pair()[1]) == (0, 1)
+
+
+def test_a_broken_upload_leaves_the_session_as_it_was(session, tmp_path):
+    broken = tmp_path / "broken.mp4"
+    broken.write_bytes(b"this is no video")
+    before = session.clip
+    with pytest.raises(RuntimeError, match=r"^broken\.mp4"):
+        session.open_uploaded([broken], no_progress)
+    assert session.clip is before
+    assert session.pair()[0].frames[0].size == SIZE
+
+
+def test_another_upload_deletes_the_one_before(session, video):
+    session.open_uploaded([video("one.mp4")], no_progress)
+    first = session.clip.path
+    session.open_uploaded([video("two.mp4")], no_progress)
+    assert not first.exists()
+    assert session.clip.path.exists()
+    assert len(list(session.clip.frames([0]))) == 1
+
+
+def test_leaving_deletes_what_was_uploaded(video, pico, tmp_path):
+    bundled = VideoClip(video("bundled.mp4"), "bundled")
+    sessions = Sessions(bundled, lambda: Model(DEFAULT_MODEL, pico), tmp_path / "kept", Limits())
+    for user in ("a", "b"):
+        sessions.of(user).open_uploaded([video(f"{user}.mp4")], no_progress)
+    kept = sessions.of("b").clip.path
+    sessions.close("a")
+    assert list((tmp_path / "kept").rglob("*.mp4")) == [kept]
+    sessions.close("b")
+    assert list((tmp_path / "kept").rglob("*")) == []
+    assert bundled.path.exists()
+
+
+def test_what_the_bundled_model_has_and_its_licence_are_told(session):
+    assert session.model.warning is None
+    assert session.model.facts["licence"] == "Apache-2.0"
+    assert "flow head" in session.model.facts["parts"]
+
+
+def test_an_untrained_model_is_called_so():
+    name = "midway_pico_untrained"
+    assert "untrained" in Model(name, MidwayNetwork.from_pretrained(name)).warning
+
+
+def test_a_model_of_ones_own_has_no_known_licence(tiny_net):
+    chosen = Model("/some/folder", tiny_net)
+    assert chosen.warning is None
+    assert "not in the registry" in chosen.facts["licence"]
+
+
+@pytest.fixture
+def loads(monkeypatch):
+    """Names that were loaded; those of `slow` are loaded once its event is set."""
+    found = types.SimpleNamespace(names=[], slow={})
+
+    def load(name, **options):
+        found.names.append(name)
+        if name in found.slow:
+            assert found.slow[name].wait(10)
+        return torch.nn.Linear(1, 1)
+
+    monkeypatch.setattr("midway_hub.app.session.MidwayNetwork.from_pretrained", load)
+    return found
+
+
+def test_nobody_waits_for_a_model_that_another_user_loads(loads):
+    networks = Models("cpu")
+    networks.load_default("first")
+    loads.slow["large"] = threading.Event()
+    with ThreadPoolExecutor(2) as others:
+        waiting = [others.submit(networks.load, "large") for _ in range(2)]
+        assert networks.load("first").name == "first"
+        assert networks.load("small").name == "small"
+        assert not any(one.done() for one in waiting)
+        loads.slow["large"].set()
+        assert waiting[0].result() is waiting[1].result()
+    assert sorted(loads.names) == ["first", "large", "small"]
+
+
+def test_a_model_that_could_not_be_loaded_is_tried_again(loads, monkeypatch):
+    networks = Models("cpu")
+    with monkeypatch.context() as broken:
+        broken.setattr(networks, "_load", lambda name: (_ for _ in ()).throw(OSError("no such weights")))
+        with pytest.raises(OSError, match="no such weights"):
+            networks.load("mine")
+    assert networks.load("mine").name == "mine"
+
+
+def test_the_model_that_users_start_with_stays_whatever_else_is_used(loads):
+    networks = Models("cpu")
+    networks.load_default("first")
+    for name in ("first", "a", "b", "c", "d", "first", "d", "c"):
+        networks.load(name)
+    assert loads.names == ["first", "a", "b", "c", "d"]
+
+
+def test_without_its_encoder_the_default_model_gives_way_to_a_bundled_one_and_says_so(tmp_path, monkeypatch):
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
+    warnings = []
+    networks = Models("cpu", offline=True)
+    model = networks.load_default(None, warnings.append)
+    assert model.name == FLOW_MODEL
+    assert warnings == [model.warning]
+    assert "midway_dinov2" in model.warning
+    with pytest.raises(OSError, match="dinov2"):
+        networks.load_default("midway_dinov2")
+
+
+def test_the_newer_work_of_a_kind_ends_the_older_and_leaves_other_kinds_alone():
+    works = Works()
+
+    def overtaken():
+        with works.begin("flow") as older, works.begin("flow") as newer:
+            return older, newer
+
+    with works.begin("tracks") as other:
+        with pytest.raises(StoppedError):
+            overtaken()
+        assert not other.stopped
+    assert works.stop("flow") is False
+
+
+def test_the_end_of_the_older_work_leaves_the_newer_one_to_be_stopped():
+    works, net = Works(), stoppable(torch.nn.Linear(1, 1))
+    began = threading.Event()
+
+    def go_on():
+        with works.begin("flow"):
+            began.set()
+            while True:
+                net(torch.zeros(1))
+
+    with ThreadPoolExecutor(1) as another:
+        older = another.submit(go_on)
+        assert began.wait(10)
+        begun = works.begin("flow")
+        newer = begun.__enter__()
+        assert isinstance(older.exception(10), StoppedError)
+        assert not newer.stopped
+        assert works.stop("flow") is True
+        with pytest.raises(StoppedError):
+            begun.__exit__(None, None, None)
+
+
+@pytest.mark.parametrize("trouble", [FileNotFoundError("its file was deleted"), ValueError("of half a file"), None])
+def test_stopped_work_is_told_as_such_whatever_came_of_it(trouble):
+    works = Works()
+
+    def go_wrong():
+        with works.begin("tracks"):
+            assert works.stop("tracks") is True
+            if trouble:
+                raise trouble
+
+    with pytest.raises(StoppedError):
+        go_wrong()
+
+
+def test_trouble_of_work_that_was_not_stopped_stays_what_it_is():
+    with pytest.raises(FileNotFoundError, match="no such clip"), Works().begin("tracks"):
+        raise FileNotFoundError("no such clip")
+
+
+def test_a_network_ends_between_layers_for_the_one_whose_work_was_stopped_alone():
+    net, frames = stoppable(make_tiny_net()), torch.zeros(1, 3, 32, 32)
+
+    def encode(another):
+        with Works().begin("flow") as work:
+            net.encode(frames)
+            work.stop()
+            assert another.submit(net.encode, frames).result() is not None
+            net.encode(frames)
+            pytest.fail("it continued")
+
+    with ThreadPoolExecutor(1) as another, pytest.raises(StoppedError):
+        encode(another)
+    assert net.encode(frames) is not None
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda session, more: session.choose_frames(0, 1),
+        lambda session, more: session.use(session.model),
+        lambda session, more: session.open_uploaded([more], no_progress),
+        lambda session, more: session.open_bundled(session.clip),
+        lambda session, more: session.leave(),
+    ],
+)
+def test_whatever_changes_what_is_looked_at_ends_what_is_computed_of_it(session, video, change):
+    more = video("more.mp4")
+
+    def compute():
+        with session.work("tracks") as work:
+            change(session, more)
+            assert work.stopped
+
+    with pytest.raises(StoppedError):
+        compute()
+
+
+@pytest.mark.parametrize("change", ["choose_frames", "use"])
+def test_an_upload_goes_on_while_frames_and_model_are_chosen(session, video, change):
+    def meanwhile(*_):
+        session.choose_frames(0, 1) if change == "choose_frames" else session.use(session.model)
+
+    with session.work(UPLOAD) as work:
+        session.open_uploaded([video("one.mp4")], work.watched(meanwhile))
+    assert session.clip.name == "one.mp4"
+
+
+@pytest.mark.parametrize("end", [lambda session: session.open_bundled(session.clip), lambda session: session.leave()])
+def test_an_upload_that_nobody_waits_for_any_more_leaves_no_file(session, video, end):
+    before = session.clip
+    with pytest.raises(StoppedError), session.work(UPLOAD) as work:
+        session.open_uploaded([video("one.mp4")], lambda *_: (end(session), work.check()))
+    assert session.clip is before
+    assert list(session.uploads.folder.glob("**/*.mp4")) == []
+
+
+def test_what_is_asked_for_after_its_user_has_left_is_not_begun(session):
+    session.leave()
+    with pytest.raises(StoppedError), session.work("tracks"):
+        pytest.fail("it was begun")
+
+
+@pytest.mark.parametrize(("device", "exclusive"), [("mps:0", True), ("cuda:0", False), ("cpu", False)])
+def test_work_has_an_mps_device_to_itself(video, uploads, device, exclusive):
+    model = Model("name", types.SimpleNamespace(device=torch.device(device)))
+    session = Session(VideoClip(video(), "clip"), model, uploads)
+
+    def lock_is_free():
+        lock = device_lock("mps")
+        if free := lock.acquire(blocking=False):
+            lock.release()
+        return free
+
+    with ThreadPoolExecutor(1) as other_thread:
+        with session.work("flow"):
+            assert other_thread.submit(lock_is_free).result() != exclusive
+        assert other_thread.submit(lock_is_free).result()
