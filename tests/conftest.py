@@ -2,6 +2,7 @@
 
 import functools
 import gc
+import os
 import re
 import signal
 from collections import Counter, defaultdict
@@ -24,6 +25,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 def pytest_configure() -> None:
     re._MAXCACHE = 8192  # transformers compiles a pattern per weight on loading, and tiny networks have more than 512
+    os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"  # its threads cost a quarter of a tiny network's loading time
     typer.testing._get_command = functools.cache(typer.main.get_command)  # else all commands are built for every call
     gc.disable()  # imports and collection make millions of objects that stay; searching them took a tenth of the time
 

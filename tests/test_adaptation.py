@@ -153,6 +153,7 @@ def test_a_spoiled_head_learns_on_a_video_and_the_rest_stays_as_it_was(clip, spo
         assert picture.width > 4 * 96
 
 
+@pytest.mark.whole
 def test_what_got_worse_is_not_saved(clip, tmp_path):
     folder, _ = clip
     ran = run_cli("adapt-flow", folder, "-o", tmp_path / "out", "--steps", "2", "--lr", "1.0")

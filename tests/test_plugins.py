@@ -1,5 +1,9 @@
 """Modules of others that add to the package, as `docs/extending.md` has them."""
 
+import os
+import subprocess
+import sys
+
 import pytest
 from doc_pages import python_blocks
 from locations import ROOT
@@ -39,7 +43,9 @@ def test_doors_to_training_leave_every_word_as_it_is():
 
 def test_a_plugin_that_cannot_be_imported_is_named(tmp_path):
     (tmp_path / "broken.py").write_text("raise ValueError('no good')")
-    said = training(tmp_path, "datasets", plugins="broken")
+    command = [sys.executable, "-m", "midway_hub.training", "datasets"]  # ends before it imports torch
+    environment = {**os.environ, "MIDWAY_HUB_PLUGINS": "broken", "COLUMNS": "200"}
+    said = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert said.returncode == 1
     assert "broken (from MIDWAY_HUB_PLUGINS) cannot be imported: no good" in said.stderr
 

@@ -128,6 +128,7 @@ def test_segmentation_of_an_image_and_of_images_that_differ_in_size(net, tmp_pat
         several.save(tmp_path / "labels.npy")
 
 
+@pytest.mark.whole
 def test_a_head_is_fitted_to_examples_without_changing_the_network(net, tmp_path):
     mask = (FRAMES[0, ..., 0] > 128).astype(np.uint8)
     for name, pixels in (("images", FRAMES[0]), ("labels", mask)):

@@ -17,14 +17,12 @@ def test_without_gradio_the_command_names_the_extra(monkeypatch):
 
 
 def test_an_old_gradio_is_refused_with_what_to_install(monkeypatch):
-    pytest.importorskip("gradio")
     monkeypatch.setattr(server, "MIN_GRADIO", "99.0")
     with pytest.raises(ImportError, match=r"needs Gradio 99\.0 or later, got .*pip install -U gradio"):
         server.need_gradio()
 
 
 def test_a_port_that_is_taken_is_refused_at_once():
-    pytest.importorskip("gradio")
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()

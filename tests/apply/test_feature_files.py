@@ -8,7 +8,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from processes import run_python
 from pyarrow import parquet
 from safetensors import safe_open
 
@@ -154,9 +153,8 @@ except StorageError as error:
 @pytest.mark.parametrize("limit", [500_000, 1_000_000])
 def test_where_no_more_can_be_written_the_error_says_what_to_do_and_nothing_half_is_left(tmp_path, format, limit):
     # A limit on the size of files stands for a full disk: the first stops the spool, the second the assembled file.
-    ran = run_python("-c", FULL_DISK, tmp_path, format, limit)
-    assert ran.returncode == 0, ran.stderr
-    said = ran.stdout
+    command = [sys.executable, "-c", FULL_DISK, str(tmp_path), format, str(limit)]
+    said = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     assert f"could not write to {tmp_path}: File too large" in said
     assert "Finished files are intact; free some space" in said
     assert list(tmp_path.iterdir()) == []
@@ -182,7 +180,7 @@ sys.stdin.read()
 
 
 def test_leftovers_of_a_dead_process_are_removed(tmp_path):
-    run_python("-c", LEAVE, tmp_path, "die")
+    subprocess.run([sys.executable, "-c", LEAVE, str(tmp_path), "die"], check=False)
     assert len(list(tmp_path.iterdir())) == 1
     remove_leftovers(tmp_path)
     assert list(tmp_path.iterdir()) == []

@@ -30,7 +30,7 @@ def facts_of(line):
 def files(tmp_path_factory):
     """A network, and the same narrow 16-bit frames as a folder and as a TIFF stack."""
     folder = tmp_path_factory.mktemp("clips")
-    make_tiny_net().save_pretrained(folder / "net")
+    make_tiny_net(depth=2, levels=(1,)).save_pretrained(folder / "net")
     texture = np.random.default_rng(0).integers(7000, 7100, (32, 64), dtype=np.uint16)
     frames = [Image.fromarray(texture[:, 3 * number : 3 * number + 48]) for number in range(FRAMES)]
     frames[0].save(folder / "stack.tif", save_all=True, append_images=frames[1:])

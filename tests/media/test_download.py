@@ -154,8 +154,8 @@ def test_the_whole_body_arrives(site: str, path: str) -> None:
     [
         ("missing", "returned HTTP 404 Not Found"),
         ("broken", "returned HTTP 500"),
-        ("page", r"HTML.*image.*direct link"),
-        ("disguised_page", "HTML"),
+        ("page", r".*HTML.*image.*direct link"),
+        ("disguised_page", r".*HTML"),
         ("json", "is application/json; expected image"),
         ("text", "is text/plain; expected image"),
         ("mp4", "is video/mp4; expected image"),

@@ -115,8 +115,8 @@ def test_alpha_is_taken_off_where_all_is_opaque_and_refused_where_not(tmp_path):
 @pytest.mark.parametrize(
     ("name", "mode", "options", "reason"),
     [
-        ("a.png", "RGB", {}, r"mode RGB\)"),
-        ("a.png", "RGBA", {}, "mode RGBA"),
+        ("a.png", "RGB", {}, r".*mode RGB\)"),
+        ("a.png", "RGBA", {}, r".*mode RGBA"),
         ("a.jpg", "L", {}, "is a JPEG"),
         ("a.tif", "L", {"compression": "jpeg"}, "is a JPEG"),
         ("a.webp", "RGB", {"lossless": True}, "is a WEBP file"),

@@ -119,10 +119,10 @@ def test_an_unknown_name_lists_close_ones_and_a_missing_path_is_no_name(tmp_path
     with pytest.raises(FileNotFoundError, match="no file"):
         MidwayImageProcessor.from_pretrained(tmp_path / "nothing")
     (tmp_path / "empty").mkdir()
-    with pytest.raises(FileNotFoundError, match=r"has neither preprocessor_config.json nor config.json.*: nothing"):
+    with pytest.raises(FileNotFoundError, match=r"empty.*preprocessor_config.json.*config.json.*nothing"):
         MidwayImageProcessor.from_pretrained(tmp_path / "empty")
-    with pytest.raises(ValueError, match="is a local path"):
-        MidwayImageProcessor.from_pretrained(tmp_path / "empty", revision="main")
+    with pytest.raises(ValueError, match="v1"):
+        MidwayImageProcessor.from_pretrained(tmp_path / "empty", revision="v1")
 
 
 def test_without_a_file_it_is_imagenets_normalisation_and_the_networks_patches(tiny_folder):

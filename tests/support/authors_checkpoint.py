@@ -7,6 +7,8 @@ which is then scaled by the kind of parameter. Nothing here uses the package's o
 from __future__ import annotations
 
 import argparse
+import functools
+import math
 import sys
 import types
 import zlib
@@ -33,6 +35,12 @@ def named_input(name: str, shape: Shape) -> torch.Tensor:
 
 def named_tensor(name: str, shape: Shape) -> torch.Tensor:
     """Draw the weight of a name, such as `student.backbone.blocks.0.attn.qkv.weight`: entry + key without `module.`."""
+    small = math.prod(shape) < 10_000  # the same tiny checkpoint is built again and again
+    return _draw_weight(name, shape).clone() if small else _draw_weight.__wrapped__(name, shape)
+
+
+@functools.cache
+def _draw_weight(name: str, shape: Shape) -> torch.Tensor:
     x = named_input(name, shape)
     last = name.rpartition(".")[2]
     if last in ("cls_token", "pos_embed", "motion_tokens"):

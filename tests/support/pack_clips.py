@@ -5,12 +5,12 @@ import json
 import os
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
+from processes import run_python
 from video_clips import trimmed_copy, write_clip
 
 LONG_GOP = {"g": "250", "bf": "2", "x264-params": "scenecut=0:threads=1"}
@@ -58,9 +58,7 @@ def pack_in_process(
     job = {"videos": str(videos), "out": str(out), "kill_after": kill_after, "file_size": file_size}
     script = out.parent / "pack_job.py"  # a file, so that its own processes can import it
     script.write_text(_JOB)
-    command = [sys.executable, str(script), json.dumps({**job, "settings": settings})]
-    environment = os.environ | {_MARK: str(out)}
-    return subprocess.run(command, capture_output=True, text=True, timeout=300, check=False, env=environment)
+    return run_python(script, json.dumps({**job, "settings": settings}), env={_MARK: str(out)})
 
 
 def processes_of(out: Path) -> list[Path]:

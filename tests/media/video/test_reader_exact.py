@@ -72,6 +72,7 @@ def test_frames_in_random_order_are_the_ones_asked_for(made, clip):
         assert [number_of(reader.get_frames([n])[0]) for n in order] == order.tolist()
 
 
+@pytest.mark.matrix(keep=3)
 @pytest.mark.parametrize("clip", CLIPS)
 def test_streaming_gives_every_frame_once(made, clip):
     with open_video(made(clip), num_threads=1) as reader:
@@ -86,6 +87,7 @@ def test_threads_change_nothing(made, clip):
         assert [number_of(three.get_frames([n])[0]) for n in order] == order
 
 
+@pytest.mark.matrix(keep=3)
 @pytest.mark.parametrize("name", [name for name in READERS if name != "pyav"])
 @pytest.mark.parametrize("clip", CLIPS)
 def test_other_readers_are_exact_or_refused(made, clip, name):

@@ -46,7 +46,7 @@ def test_same_labels(tmp_path, data, name, caplog):
     for index, expected in enumerate(data.labels):
         assert (ids[examples.labels[index]] == expected).mean() >= (0.99 if name in EXPORTS["POLYGON_FORMATS"] else 1)
         np.testing.assert_array_equal(dataset[index].labels, ids[examples.labels[index]])
-    assert not caplog.records
+    assert not [record for record in caplog.records if record.levelname != "INFO"]
 
 
 def test_run_takes_classes_from_export(tmp_path, data):

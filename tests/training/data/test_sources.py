@@ -42,7 +42,7 @@ def clips(tmp_path_factory) -> Path:
 def write_frames(folder: Path, numbers, *, name="frame_{:06d}.png") -> Path:
     folder.mkdir(parents=True, exist_ok=True)
     for number in numbers:
-        Image.fromarray(numbered_frame(number)).save(folder / name.format(number))
+        Image.fromarray(numbered_frame(number)).save(folder / name.format(number), compress_level=0)
     return folder
 
 
