@@ -1,7 +1,7 @@
 # Every target makes what it needs from Python 3.11+ and make alone.
 PYTHON ?= python3
 # Two processes with a thread each: what two cores carry best.
-PYTEST_ARGS ?= -n 2 --dist loadfile
+PYTEST_ARGS ?= -q -n 2 --dist loadfile
 # Marks of tests that `make test` does without; pyproject.toml says what they mean.
 LEAVE_OUT ?= slow or whole
 # Each leans on another dependency: timm, transformers, onnx, typer, submitit, datasets, huggingface_hub, fabric.
