@@ -8,6 +8,7 @@ from importlib.metadata import entry_points
 # Packages that only parts of this one need, and the extra of it that brings each.
 
 EXTRAS = {
+    "yaml": "train",
     "pydantic": "train",
     "lightning_fabric": "train",
     "h5py": "flow",

@@ -19,6 +19,7 @@ DISTRIBUTIONS = {
     "cv2": "opencv-python-headless",
     "lightning_fabric": "lightning-fabric",
     "skimage": "scikit-image",
+    "yaml": "pyyaml",
 }
 SHIPPED = [path for folder in ("midway_hub", "training") for path in (ROOT / folder).rglob("*.py")]
 
@@ -40,8 +41,8 @@ def test_the_extra_that_is_named_brings_the_package(project, package):
 
 def test_what_to_type_is_what_the_readme_says(project):
     """The package is not on PyPI: an extra comes from a clone, or from where the README has the whole package from."""
-    assert "pip install '.[train]'" in how_to_install("pydantic")
-    assert how_to_install("pydantic").startswith(f"pip install 'midway-hub[train] @ {SOURCE}'")
+    assert "pip install '.[train]'" in how_to_install("yaml")
+    assert how_to_install("yaml").startswith(f"pip install 'midway-hub[train] @ {SOURCE}'")
     assert f"pip install {SOURCE}" in (ROOT / "README.md").read_text()
     assert f"git+{project['urls']['Repository']}" == SOURCE
 
@@ -76,7 +77,7 @@ def test_the_installation_page_lists_every_extra(project):
     assert set(project["optional-dependencies"]) - {"dev", "docs"} <= listed
 
 
-@pytest.mark.parametrize("name", ["pydantic", "lightning_fabric", "lightning_fabric.plugins", "cv2"])
+@pytest.mark.parametrize("name", ["yaml", "lightning_fabric", "lightning_fabric.plugins", "cv2"])
 def test_a_missing_package_of_an_extra_is_told_with_what_to_type(name):
     trouble = ModuleNotFoundError(f"No module named {name!r}", name=name)
     package = name.partition(".")[0]
@@ -90,7 +91,7 @@ def test_other_trouble_is_told_as_it_is(trouble):
     assert explained(trouble) == str(trouble)
 
 
-@pytest.mark.parametrize("package", ["gradio", "pydantic", "wandb"])
+@pytest.mark.parametrize("package", ["gradio", "yaml", "wandb"])
 def test_a_command_that_lacks_a_package_names_the_extra(monkeypatch, package):
     def use():
         __import__(package)
@@ -108,8 +109,8 @@ def test_a_command_that_lacks_a_package_names_the_extra(monkeypatch, package):
 @pytest.mark.parametrize(
     ("missing", "arguments"),
     [
-        ("pydantic", ["recipes"]),
-        ("pydantic", ["pretrain", "smoke"]),
+        ("yaml", ["recipes"]),
+        ("yaml", ["pretrain", "smoke"]),
         ("lightning_fabric", ["pretrain", "smoke", "--dry-run"]),
     ],
 )
