@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -31,7 +33,7 @@ if TYPE_CHECKING:
     from midway_hub.analysis.tracking import TrackOptions
     from midway_hub.models.flow_peers import FlowPeer
     from midway_hub.training.evaluation.dynamics import Reader
-    from midway_hub.training.evaluation.loop import Options
+    from midway_hub.training.evaluation.loop import Options, Rows
     from midway_hub.training.evaluation.tapvid import PointTracker
 
 app = typer.Typer(no_args_is_help=True, help="Evaluate a checkpoint on a benchmark, following its published protocol.")
@@ -43,14 +45,18 @@ writing = typer.Typer()
 
 PAIRS = "Dataset name, e.g. sintel/subval/clean, kitti2015/train, "
 PEERS = (
-    "Comma-separated: zero, dis, matching, raft_large[=WEIGHTS], raft_small[=WEIGHTS]. Use =random to measure speed "
-    "only."
+    "Comma-separated: zero, dis, raft_large[=WEIGHTS], raft_small[=WEIGHTS] (=random measures speed only); matching "
+    "and latents, which use the first model's features and motion latents."
+)
+TRACKS = "tracks"
+FLOW_DATASETS = (
+    f"{PAIRS}motorcycle (a stereo pair from scikit-image), {TRACKS} (real videos with tracked points), {WORLDS_HELP}"
 )
 
 
 @command(app)
 def flow(
-    dataset: Annotated[str, typer.Option(help=f"{PAIRS}motorcycle (a stereo pair from scikit-image), {WORLDS_HELP}")],
+    dataset: Annotated[str, typer.Option(help=FLOW_DATASETS)],
     model: Models = None,
     peers: Annotated[str, typer.Option("--baselines", "--peers", help=PEERS)] = "zero",
     tile: TileText = "default",
@@ -73,38 +79,55 @@ def flow(
     Errors are also split by speed and by occlusion. Results record the resolution, tiles, overlap, precision and
     weights. CroCo v2 validates at overlap 0.7 and reports at 0.9; the two are not comparable.
 
+    With --dataset tracks, the error is measured at the tracked points of real videos, 1, 4 and 8 frames apart. --root
+    is a TAP-Vid pickle, or a folder with tracks.json and JPEGImages/480p.
+
     Examples: evaluate flow --dataset world --model runs/flow/export --baselines zero,matching
 
     evaluate flow --dataset motorcycle -m midway_pico --baselines zero,dis
+
+    evaluate flow --dataset tracks --root tapvid_davis.pkl -m midway_dinov2 --baselines latents,dis,zero
 
     evaluate flow --dataset sintel/subval/clean --root /data/sintel -m runs/flow/export --tile 320x384 --overlap 0.9
     --baselines zero,dis,raft_large=raft_large_C_T_SKHT_V2.pth -o results/sintel
     """
     from midway_hub.training.evaluation.flow import Resized, ZeroMotion, evaluate_flow, flow_tables
+    from midway_hub.training.evaluation.point_flow import evaluate_point_flow, point_flow_tables
+    from midway_hub.training.evaluation.tapvid_data import open_tracks
 
-    pairs = data.flow(dataset)
+    # The data first, so that a wrong path is reported before a model is downloaded
+    evaluate: Callable[..., Any]
+    tables: Callable[[Any], list[Rows]]
+    if dataset == TRACKS:
+        evaluate = partial(evaluate_point_flow, open_tracks(data.needed_root(dataset, takes_options=False)))
+        tables = point_flow_tables
+    else:
+        evaluate = partial(evaluate_flow, data.flow(dataset))
+        tables = flow_tables
+
     estimators = _estimators(model or [], words_of(peers), place, tile=tile, overlap=overlap)
     if short_side is not None:
         estimators = [each if isinstance(each, ZeroMotion) else Resized(each, short_side) for each in estimators]
     with results.measuring() as options:
-        result = evaluate_flow(pairs, estimators, **options)
-    results.show(result, flow_tables(result))
+        result = evaluate(estimators, **options)
+    results.show(result, tables(result))
 
 
 def _estimators(
     models: list[str], peers: list[str], place: Place, *, tile: str, overlap: float | None
 ) -> list[FlowPeer]:
-    """Return networks with a flow head, then baselines; `matching` uses the first network's encoder."""
+    """Return networks with a flow head, then baselines; `matching` and `latents` use the first network."""
     from midway_hub.apply import choose_device
-    from midway_hub.training.evaluation.flow import NetworkFlow, build_baselines
+    from midway_hub.training.evaluation.flow import NETWORK_BASELINES, NetworkFlow, build_baselines
 
     networks = {name: place.network(name) for name in models}
+    headless = [peer for peer in peers if peer in NETWORK_BASELINES]
     ours: list[FlowPeer] = []
     for name, network in networks.items():
-        if network.has_flow_head or "matching" not in peers:
+        if network.has_flow_head or not headless:
             ours.append(NetworkFlow(network, tile=tile_of(tile), overlap=overlap, name=name))
         else:
-            console.warning(f"{name} has no flow head; its features are used for the `matching` baseline only")
+            console.warning(f"{name} has no flow head; its features are used for the `{headless[0]}` baseline only")
     first = next(iter(networks.values()), None)
     return [*ours, *build_baselines(peers, network=first, device=choose_device(place.device))]
 

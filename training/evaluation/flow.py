@@ -38,6 +38,8 @@ from midway_hub.training.evaluation.loop import (
 BAD_PIXELS = (0.5, 1.0, 3.0, 5.0)
 QUANTITIES = ("epe", "l1", *(f"bad_{limit:g}" for limit in BAD_PIXELS), "fl_all")
 REGIONS = ("all", "speed_0_10", "speed_10_40", "speed_40", "occluded", "visible")
+NETWORK_BASELINES = ("matching", "latents")  # those that read a network without its flow head
+LATENT_SIDE = 224  # short side in pixels at which motion latents are inferred, as by `midway_hub.motion`
 LARGEST_ERROR = 10.0  # pixels, of pictures; one scale for all, so that they can be compared
 
 
@@ -114,6 +116,43 @@ class FeatureMatching:
         return flow[0, :, :height, :width].cpu().numpy()
 
 
+class LatentFlow:
+    """Flow from the motion latents alone, for dynamics whose latents begin with a displacement in patches.
+
+    Raises:
+        ValueError: The network's latents are not displacements.
+    """
+
+    def __init__(self, network: MidwayNetwork, *, name: str = "latents") -> None:
+        if not has_displacements(network):
+            raise ValueError(
+                "the `latents` baseline needs a model whose motion latents are displacements (predictor=warp), such as "
+                f"midway_dinov2; got predictor={network.config.predictor}"
+            )
+        self.network = network
+        self.name = name
+        self.settings = {"kind": "motion latents", "short_side": LATENT_SIDE, **describe_network(network)}
+
+    @torch.no_grad()
+    def __call__(self, first: np.ndarray, second: np.ndarray) -> np.ndarray:
+        """Return flow (2, H, W), bilinear between the motion tokens; see `FlowPeer`."""
+        size = (first.shape[0], first.shape[1])
+        patch = self.network.config.patch_size
+        rows, columns = (max(1, int(side * LATENT_SIDE / min(size)) // patch) for side in size)
+        images = [Image.fromarray(frame) for frame in (first, second)]
+        frames = [np.array(image.resize((columns * patch, rows * patch), Image.Resampling.BICUBIC)) for image in images]
+
+        latents = self.network.infer_motion(*inputs_of(self.network, *frames)).latents[-1].float().cpu()
+        displacements = latents[..., :2].mT.unflatten(2, self.network.dynamics.lattice)
+        pixels_per_patch = torch.tensor([size[1] / columns, size[0] / rows]).view(2, 1, 1)
+        return (F.interpolate(displacements, size, mode="bilinear")[0] * pixels_per_patch).numpy()
+
+
+def has_displacements(network: MidwayNetwork) -> bool:
+    """Return whether the network's motion latents begin with a displacement."""
+    return bool(network.config.dynamics) and network.config.predictor == "warp"
+
+
 class Resized:
     """Estimates flow on resized frames, and scales it back."""
 
@@ -145,10 +184,10 @@ def build_baselines(
     """Build baselines.
 
     Args:
-        names: `zero`, `matching`, or what `make_peer` takes; `raft_large=random` measures its time alone.
+        names: `zero`, `matching`, `latents`, or what `make_peer` takes; `raft_large=random` measures its time alone.
 
     Raises:
-        ValueError: An unknown name, `matching` without a network, or RAFT without weights.
+        ValueError: An unknown name, `matching` or `latents` without a network, or RAFT without weights.
     """
     peers: list[FlowPeer] = []
     for name in names:
@@ -156,12 +195,13 @@ def build_baselines(
             peers.append(make_peer(name, device=device))
         elif name == "zero":
             peers.append(ZeroMotion())
-        elif name != "matching":
-            raise ValueError(f"unknown baseline {name!r}; choose from: zero, matching, {', '.join(PEERS)}")
+        elif name not in NETWORK_BASELINES:
+            choices = ", ".join(["zero", *NETWORK_BASELINES, *PEERS])
+            raise ValueError(f"unknown baseline {name!r}; choose from: {choices}")
         elif network is None:
-            raise ValueError("the `matching` baseline needs a network's features; choose one with --model")
+            raise ValueError(f"the `{name}` baseline needs a network's features; choose one with --model")
         else:
-            peers.append(FeatureMatching(network))
+            peers.append(FeatureMatching(network) if name == "matching" else LatentFlow(network))
     return peers
 
 

@@ -84,6 +84,7 @@ class Kind:
 
 KINDS = {
     "flow": Kind("pairs", "per_pair.jsonl", ("method",), redrawn=True),
+    "point_flow": Kind("videos", "per_video.jsonl", ("item", "method")),
     "dynamics": Kind("pairs", "per_pair.jsonl", ("method",), redrawn=True),
     "segmentation": Kind("pictures", "per_picture.jsonl", redrawn=True),
     "motion": Kind("videos", "per_video.jsonl", ("item",)),

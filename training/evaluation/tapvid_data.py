@@ -1,4 +1,4 @@
-"""Videos with ground-truth tracks: pickles in TAP-Vid's format, and synthetic scenes."""
+"""Videos with ground-truth tracks: pickles in TAP-Vid's format, folders of frames, and synthetic scenes."""
 
 import io
 import pickle
@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 
 from midway_hub.hub.pickles import ConversionError, load_pickle
-from midway_hub.media.files import whole_file
+from midway_hub.media.files import damaged, need_keys, read_json, whole_file
 from midway_hub.media.finding import files_in
-from midway_hub.media.picture_files import upright_pixels
+from midway_hub.media.picture_files import read_picture, upright_pixels
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.flow import WorldFlow
 from midway_hub.training.data.sources.videos import hash_files
@@ -22,6 +22,8 @@ from midway_hub.training.evaluation.loop import Progress
 from midway_hub.training.evaluation.tapvid import SIDE, PointVideo, to_shares
 
 KEYS = ("video", "points", "occluded")
+TRACKS_FILE = "tracks.json"
+FRAMES_FOLDER = "JPEGImages/480p"  # as in DAVIS
 RATE = 3  # frames between two moments of a scene: 6 a second with the default `seconds`
 
 
@@ -154,6 +156,62 @@ def _frames_of(stored: Any, name: str) -> Sequence[np.ndarray]:
 
 def _text(key: Any) -> str:
     return key.decode(errors="replace") if isinstance(key, bytes) else str(key)
+
+
+class FolderVideos:
+    """`PointVideos` from a folder with `tracks.json` and `JPEGImages/480p/VIDEO/*.jpg`.
+
+    The file maps each video's name to its `width` and `height`, `points` (N, T, 2) as x and y in pixels from the
+    image's corner, and `occluded` (N, T).
+
+    Raises:
+        ValueError: The file is not of this form.
+    """
+
+    name = "tracks"
+    fps = None
+    size = (SIDE, SIDE)
+
+    def __init__(self, root: Path) -> None:
+        self._file = root / TRACKS_FILE
+        self._advice = f"expected {{VIDEO: {{width, height, points, occluded}}}} in {TRACKS_FILE}"
+        self._tracks = read_json(self._file, self._advice)
+        for video in self._tracks.values():
+            need_keys(video, self._file, self._advice, ("width", "height", "points", "occluded"))
+        self._folders = {name: root / FRAMES_FOLDER / name for name in sorted(self._tracks)}
+
+    def __len__(self) -> int:
+        return len(self._folders)
+
+    def __getitem__(self, index: int) -> PointVideo:
+        name = list(self._folders)[index]
+        video = self._tracks[name]
+        try:
+            points = np.array(video["points"], np.float64) / np.array([video["width"], video["height"]], np.float64)
+            occluded = np.array(video["occluded"], bool)
+        except (TypeError, ValueError) as error:
+            raise damaged(self._file, f"the tracks of {name!r} are not arrays of numbers", self._advice) from error
+        frames = [read_picture(file) for file in files_in(self._folders[name], (".jpg",))]
+        return PointVideo(name, frames, points, occluded)
+
+    def missing(self) -> list[str]:
+        return [str(folder) for folder in self._folders.values() if not folder.is_dir()]
+
+    def fingerprint(self) -> Mapping[str, Any]:
+        return {"name": self.name, "videos": len(self), "files": hash_files([(TRACKS_FILE, str(self._file))])}
+
+
+def open_tracks(root: Path) -> FolderVideos | PickledVideos:
+    """Open a folder with `tracks.json`, or else a pickle in TAP-Vid's format or a folder of them.
+
+    Raises:
+        FileNotFoundError: There is neither.
+    """
+    if (root / TRACKS_FILE).is_file():
+        return FolderVideos(root)
+    if not root.is_file() and not files_in(root, (".pkl",)):
+        raise FileNotFoundError(f"found neither {TRACKS_FILE} nor a TAP-Vid pickle in {root}; check --root")
+    return PickledVideos("pickle", root)
 
 
 class WorldVideos:
