@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from midway_hub.analysis.tracking import TrackOptions
     from midway_hub.models.flow_peers import FlowPeer
     from midway_hub.training.evaluation.dynamics import Reader
-    from midway_hub.training.evaluation.loop import Options, Rows
+    from midway_hub.training.evaluation.loop import Options
     from midway_hub.training.evaluation.tapvid import PointTracker
 
 app = typer.Typer(no_args_is_help=True, help="Evaluate a checkpoint on a benchmark, following its published protocol.")
@@ -97,20 +97,17 @@ def flow(
 
     # The data first, so that a wrong path is reported before a model is downloaded
     evaluate: Callable[..., Any]
-    tables: Callable[[Any], list[Rows]]
     if dataset == TRACKS:
         evaluate = partial(evaluate_point_flow, open_tracks(data.needed_root(dataset, takes_options=False)))
-        tables = point_flow_tables
     else:
         evaluate = partial(evaluate_flow, data.flow(dataset))
-        tables = flow_tables
 
     estimators = _estimators(model or [], words_of(peers), place, tile=tile, overlap=overlap)
     if short_side is not None:
         estimators = [each if isinstance(each, ZeroMotion) else Resized(each, short_side) for each in estimators]
     with results.measuring() as options:
         result = evaluate(estimators, **options)
-    results.show(result, tables(result))
+    results.show(result, point_flow_tables(result) if dataset == TRACKS else flow_tables(result))
 
 
 def _estimators(

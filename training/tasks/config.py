@@ -31,8 +31,8 @@ class EvaluationSettings(Settings):
     """Evaluate every this many optimizer steps; 0 disables evaluation."""
 
     dataset: str | tuple[str, ...] = "world"
-    """Dataset name, e.g. `sintel/subval/clean`, or `world` for held-out synthetic scenes like those in training. With
-    several datasets, each metric is reported per dataset and averaged.
+    """Dataset name, e.g. `sintel/subval/clean`, or `world` or `collages` for held-out scenes like those in training.
+    With several datasets, each metric is reported per dataset and averaged.
     """
 
     root: Path | None = None
@@ -181,7 +181,7 @@ def _reasons(config: AnyConfig, run_length: RunLength, items: int, world_size: i
     yield Derived("steps", run_length.steps, config.told_steps(per_epoch))
     yield Derived("examples seen", run_length.steps * run_length.batch_size, "steps x data.batch_size")
     where = "data.crop" if isinstance(config, FlowConfig) else "data.pipeline.crop"
-    where = "data.world.size" if data.source == "world" else where
+    where = f"data.{data.source}.size" if data.source in ("world", "collages") else where
     if isinstance(config, SegmentationConfig) and config.data.cache is not None:
         yield Derived("crop", f"{CROP}x{CROP} patches", "data.cache")
     else:

@@ -16,6 +16,7 @@ from midway_hub.media.flow import flow_picture
 from midway_hub.processing import IMAGENET, Normalisation
 from midway_hub.training.configuration.settings import KeywordsOf, Settings
 from midway_hub.training.data import flow
+from midway_hub.training.data.collages import CollageExamples, CollageFlow, CollageSettings
 from midway_hub.training.data.flow.degrade import DegradedExamples, FlowDegradation
 from midway_hub.training.data.sampler import generator
 from midway_hub.training.data.segmentation import (
@@ -93,7 +94,8 @@ class TaskData(LoadingSettings):
 
     def described(self) -> str:
         """Return where the number of examples comes from, for the plan."""
-        return "data.epoch_examples, or 10,000 scenes" if self.source == "world" else "all examples in the datasets"
+        is_rendered = self.source in ("world", "collages")
+        return "data.epoch_examples, or 10,000 scenes" if is_rendered else "all examples in the datasets"
 
     def save_pictures(self, examples: Examples, folder: Path, *, seed: int) -> None:
         for index in range(min(PICTURES, len(examples))):
@@ -135,10 +137,13 @@ class FlowData(TaskData):
 
     learned: ClassVar[Literal["flow", "segmentation"]] = "flow"
 
-    source: Literal["world", "files", "videos"] = "world"  # type: ignore[assignment]
-    """`world`: synthetic scenes rendered on the fly; `files`: datasets on disk; `videos`: unlabelled videos at `path`,
-    for `task.supervision=unsupervised`.
+    source: Literal["world", "collages", "files", "videos"] = "world"  # type: ignore[assignment]
+    """`world`: synthetic scenes rendered on the fly; `collages`: the same of photographs and cut-out objects; `files`:
+    datasets on disk; `videos`: unlabelled videos at `path`, for `task.supervision=unsupervised`.
     """
+
+    collages: CollageSettings = CollageSettings()
+    """Settings of the collages."""
 
     path: Path | None = None
     """For `videos`: a folder (searched recursively), a `.txt` list, or one video."""
@@ -173,7 +178,11 @@ class FlowData(TaskData):
     """
 
     def examples(self) -> Examples:
-        found = super().examples()
+        found: Examples
+        if self.source == "collages":
+            found = CollageExamples(self.collages, self.epoch_examples or WORLDS_PER_EPOCH)
+        else:
+            found = super().examples()
         if self.teacher.videos is not None:
             pairs = FlowExamples(VideoSource(self.teacher.videos, self.gap), self.augment, self.example_size())
             found = TaughtExamples(found, pairs, self.teacher)
@@ -187,6 +196,8 @@ class FlowData(TaskData):
             raise ValueError(
                 "data.degrade, data.reuse and data.teacher need labelled examples; set data.source=world or files"
             )
+        if self.source == "collages" and self.teacher.videos:
+            raise ValueError("data.teacher cannot be mixed with data.source=collages; set data.source=world or files")
         if (self.source == "files") != bool(self.parts):
             raise ValueError(
                 f"data.source=files needs data.parts, and no other source takes them; got data.source={self.source} "
@@ -211,12 +222,14 @@ class FlowData(TaskData):
         return FlowExamples(mixed, self.augment, self.crop)
 
     def example_size(self) -> tuple[int, int]:
-        return self.world.size if self.source == "world" else self.crop
+        return {"world": self.world.size, "collages": self.collages.size}.get(self.source, self.crop)
 
     def held_out(self, name: str, root: Path | None, limit: int) -> flow.FlowDataset:
         """Open what is measured on during training: held-out synthetic scenes, or a dataset by its name."""
         if name == "world":
             return flow.WorldFlow(self.world, held_out_seeds(limit))
+        if name == CollageFlow.name:
+            return CollageFlow(self.collages, limit)
         if name == flow.PhotographedFlow.name:
             return flow.PhotographedFlow()
         folder = root or self.roots.get(name.split("/")[0])
