@@ -18,6 +18,7 @@ from midway_hub.models.heads.base import TASKS, HeadConfig, head_config
 from midway_hub.models.rules import SWITCH, WIDTH, PartConfig, Rule, between, check, is_number, one_of
 
 TARGET_NETWORKS = ("ema", "shared")
+WARP_PREDICTORS = ("warp", "subpatch_warp")
 LARGEST = {
     **dict.fromkeys(("image_size", "embed_dim", "num_motion_tokens", "motion_dim"), 16_384),
     **dict.fromkeys(("patch_size", "num_channels", "depth", "num_heads", "midway_depth", "midway_heads"), 1024),
@@ -46,7 +47,7 @@ RULES: dict[str, Rule] = {
     ),
     "num_registers": between(0, 1024),
     "positions": one_of("learned", "rope"),
-    "predictor": one_of("attention", "warp"),
+    "predictor": one_of("attention", *WARP_PREDICTORS),
     "target_network": one_of(*TARGET_NETWORKS),
 }
 """Validation rules for the individual values."""
@@ -94,7 +95,8 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         midway_depth: Number of self-attention blocks in each level's midway path.
         midway_heads: Number of attention heads in each midway block.
         backward_heads: Number of attention heads in each backward layer.
-        predictor: `"attention"`, the paper's dynamics, or `"warp"`, warping dynamics for a frozen encoder.
+        predictor: `"attention"`, the paper's dynamics; `"warp"`, warping dynamics for a frozen encoder; or
+            `"subpatch_warp"`, which also resolves steps smaller than a patch.
         predictor_depth: Number of self-attention blocks in each level's forward predictor; all but the first are gated.
         predictor_heads: Number of attention heads in each predictor block.
         backward: Whether backward layers refine both frames' tokens from coarse to fine. If False, each level uses the
@@ -221,6 +223,11 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         return self.target_network == "shared" or self.encoder is not None
 
     @property
+    def has_warp_dynamics(self) -> bool:
+        """Whether the dynamics warp features, so that the first two numbers of a motion latent are a displacement."""
+        return self.dynamics and self.predictor in WARP_PREDICTORS
+
+    @property
     def feature_info(self) -> FeatureInfo:
         """The features that this architecture offers to heads."""
         return FeatureInfo(
@@ -232,6 +239,7 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
             motion_dim=self.motion_dim,
             backward=self.backward,
             decoder_dim=None if self.pair_decoder is None else PairDecoderConfig.of(self.pair_decoder).dim,
+            displacements=self.has_warp_dynamics,
         )
 
     @property
@@ -292,22 +300,17 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
                 f"levels must be distinct encoder block indices between 0 and {self.depth - 1}, ordered from coarse "
                 f"(late) to fine (early), got {shown(self.levels)}"
             )
-        flow = None if self.flow_head is None else head_config("flow", self.flow_head)
-        if self.predictor == "warp":
-            self._check_warp(flow)
-        if flow is not None:
-            flow.check_network(self.feature_info)
+        if self.predictor in WARP_PREDICTORS:
+            self._check_warp()
+        if self.flow_head is not None:
+            head_config("flow", self.flow_head).check_network(self.feature_info)
 
-    def _check_warp(self, flow: HeadConfig | None) -> None:
+    def _check_warp(self) -> None:
         is_lattice = (self.num_motion_tokens**0.5).is_integer()
         if not self.encoder or self.motion_dim != 4 or not is_lattice or self.gating:
             raise ValueError(
-                "predictor 'warp' needs a frozen encoder, motion_dim 4, a square num_motion_tokens and gating false"
-            )
-        if flow is not None and "dynamics" in flow.requires:
-            raise ValueError(
-                "predictor 'warp' does not support flow heads that use the paper's dynamics; choose a head that uses "
-                "only the encoder or pixels"
+                f"predictor {self.predictor!r} needs a frozen encoder, motion_dim 4, a square num_motion_tokens and "
+                "gating false"
             )
 
     def _set_by_alias(self, alias: str, value: Any) -> None:

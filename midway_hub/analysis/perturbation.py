@@ -58,7 +58,7 @@ def perturbation_heatmaps(
         ValueError: A level, token or number is out of range, the motion is not of one pair, or heatmaps are not finite.
     """
     tokens, index = _checked(motion, tokens, level, draws=draws, chunk=chunk)
-    if net.config.predictor == "warp":
+    if net.config.has_warp_dynamics:
         return _carried(net, motion, index, tokens)
     directions = random_directions(draws, motion.source[index].shape[-1], seed=seed)
     cosines = _summed(
@@ -121,7 +121,7 @@ def jacobian_heatmaps(
     if measure not in ("alignment", "gain"):
         raise ValueError(f"measure must be 'alignment' or 'gain', got {measure!r}")
     tokens, index = _checked(motion, tokens, level, draws=1, chunk=chunk)
-    if net.config.predictor == "warp":
+    if net.config.has_warp_dynamics:
         return _carried(net, motion, index, tokens)
     dim = motion.source[index].shape[-1]
     trace, square = _summed(

@@ -180,7 +180,7 @@ def write_perturbation(
     queries = query_points(net, frames, points, level=level, draws=draws, exact=exact, size=size, progress=progress)
     how = "full Jacobian" if exact else f"{draws} random directions"
     score = f"cosine alignment, {how}"
-    if net.config.predictor == "warp":
+    if net.config.has_warp_dynamics:
         how = score = "share of the patch warped there"
     shown = [Image.fromarray(as_pixels(load_frame(frame))) for frame in frames]
     save_picture(perturbation_picture(shown, queries, names=names, how=score), place)

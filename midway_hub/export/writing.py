@@ -185,7 +185,7 @@ def _check(net: MidwayNetwork, part: str, size: tuple[int, int] | None, form: st
                 f"got {size}; export at {fitting[0]}x{fitting[1]}, to which smaller frames are padded when it runs"
             )
     if part == "motion":  # OpenVINO's compiler has no matrix product for dynamic sizes
-        any_size = form != "openvino" and net.config.predictor != "warp"
+        any_size = form != "openvino" and not net.config.has_warp_dynamics
     else:
         any_size = head is None or head.exports_any_size(form)
     if size is None and not any_size:

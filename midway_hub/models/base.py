@@ -53,7 +53,7 @@ class MidwayBase(MidwayPreTrainedModel):
         if not config.has_one_encoder:
             self.teacher = MidwayEncoder(config)
         if config.dynamics:
-            self.dynamics = WarpDynamics(config) if config.predictor == "warp" else Dynamics(config)
+            self.dynamics = WarpDynamics(config) if config.has_warp_dynamics else Dynamics(config)
         if config.pair_decoder is not None:
             self.pair_decoder = PairDecoder(PairDecoderConfig.of(config.pair_decoder), config)
         for task, head in config.head_configs.items():

@@ -108,7 +108,8 @@ def estimate_pair(
     if head.needs_motion:
         grid = source.inputs.grid
         keywords["motion"] = target.motion.infer(net.dynamics, source.inputs.tokens, target.inputs.tokens, grid)
-        keywords["proj"] = net.dynamics.motion_proj
+        if not head.config.reads_displacements:
+            keywords["proj"] = net.dynamics.motion_proj
     if "decoder" in head.config.requires:
         last = net.config.depth - 1
         tokens = source.inputs.tokens[last], target.inputs.tokens[last]

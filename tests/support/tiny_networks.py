@@ -22,6 +22,25 @@ TINY = {
 DEEP = {"depth": 12, "levels": (8, 5, 2)}
 """The paper's blocks, for tests of layers and levels. Making, saving and loading take longer with them."""
 
+WARPING = {
+    "encoder": "midway:midway_pico",
+    "image_size": 64,
+    "patch_size": 8,
+    "embed_dim": 64,
+    "depth": 3,
+    "num_heads": 4,
+    "levels": (1,),
+    "predictor": "subpatch_warp",
+    "num_motion_tokens": 16,
+    "motion_dim": 4,
+    "midway_heads": 1,
+    "backward_heads": 4,
+    "predictor_heads": 4,
+    "gating": False,
+    "target_network": "shared",
+}
+"""Warping dynamics on a bundled toy encoder."""
+
 
 def make_deep_net(**changes):
     return make_tiny_net(**DEEP | changes)

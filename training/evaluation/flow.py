@@ -19,6 +19,7 @@ from midway_hub.media.flow import error_picture, flow_picture
 from midway_hub.models.flow_inference import DEFAULT_OVERLAP
 from midway_hub.models.flow_peers import PEERS, FlowPeer, is_peer, make_peer
 from midway_hub.models.heads.flow import Tile
+from midway_hub.models.layers.flow import latent_flow
 from midway_hub.models.network import MissingHeadError
 from midway_hub.processing.validation import need_finite
 from midway_hub.training.data.flow.files import FlowDataset, FlowSample
@@ -124,7 +125,7 @@ class LatentFlow:
     """
 
     def __init__(self, network: MidwayNetwork, *, name: str = "latents") -> None:
-        if not has_displacements(network):
+        if not network.config.has_warp_dynamics:
             raise ValueError(
                 "the `latents` baseline needs a model whose motion latents are displacements (predictor=warp), such as "
                 f"midway_dinov2; got predictor={network.config.predictor}"
@@ -142,15 +143,8 @@ class LatentFlow:
         images = [Image.fromarray(frame) for frame in (first, second)]
         frames = [np.array(image.resize((columns * patch, rows * patch), Image.Resampling.BICUBIC)) for image in images]
 
-        latents = self.network.infer_motion(*inputs_of(self.network, *frames)).latents[-1].float().cpu()
-        displacements = latents[..., :2].mT.unflatten(2, self.network.dynamics.lattice)
-        pixels_per_patch = torch.tensor([size[1] / columns, size[0] / rows]).view(2, 1, 1)
-        return (F.interpolate(displacements, size, mode="bilinear")[0] * pixels_per_patch).numpy()
-
-
-def has_displacements(network: MidwayNetwork) -> bool:
-    """Return whether the network's motion latents begin with a displacement."""
-    return bool(network.config.dynamics) and network.config.predictor == "warp"
+        latents = self.network.infer_motion(*inputs_of(self.network, *frames)).latents[-1].cpu()
+        return latent_flow(latents, (rows, columns), size)[0].numpy()
 
 
 class Resized:

@@ -136,7 +136,7 @@ class LatentDynamicsNetwork(nn.Module):
             seen = self.see(batch[FRAMES].flatten(0, 1))
         else:
             seen = {block: batch[f"{FRAMES}/{block}"].flatten(0, 1).to(self.model.dtype) for block in self.blocks}
-        if self.model.config.predictor == "warp":
+        if self.model.config.has_warp_dynamics:
             return self._warp(seen)
         if self.window != self.grid:
             room = (whole - part for whole, part in zip(self.grid, self.window, strict=True))

@@ -134,7 +134,7 @@ class Stage(Settings):
     """Overrides by scale, such as `cpu`."""
 
     inputs: dict[str, str] = Field(default_factory=dict)
-    """The chain's inputs and the earlier `clips` stages that it reads, each with the key that takes the path."""
+    """The chain's inputs and the earlier stages whose output it reads, each with the key that takes the path."""
 
     added: bool = False
     """Whether an earlier release of the chain lacked this stage. Folders of that release continue without it."""
@@ -182,9 +182,8 @@ class Chain(Settings):
                 raise ValueError(f"stage {stage.name} starts from {stage.start!r}, which is not an earlier training")
             if undeclared := sorted(stage.inputs.keys() - data):
                 raise ValueError(f"stage {stage.name} reads {', '.join(undeclared)}; declare it under inputs")
-            if stage.kind == CLIPS:
-                data.add(stage.name)
-            else:
+            data.add(stage.name)
+            if stage.kind != CLIPS:
                 trained.append(stage.name)
         if self.stages[-1].kind == CLIPS:
             raise ValueError(f"the last stage, {self.stages[-1].name}, must train the checkpoint")
@@ -342,6 +341,8 @@ def _stage_folders(
         run_class = kind(stage.kind)
         run = run_class(run_class.load(stage.recipe, settings), out / stage.name)
         folders[stage.name] = TrainingStage(run, follows=stage.start is not None)
+        if stage.name not in chain.inputs:
+            paths[stage.name] = folders[stage.name].output
     return folders
 
 

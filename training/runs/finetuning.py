@@ -45,6 +45,7 @@ class Finetuning(TrainingRun[AnyConfig]):
 
     changeable = (
         *("data.roots", "data.teacher.videos", "data.options.images", "data.options.labels"),
+        *("data.collages.photographs", "data.collages.things"),
         *("data.workers", "data.prefetch", "data.max_rejected", "data.max_missing"),
         "evaluation",
     )
@@ -147,6 +148,9 @@ def what_is_kept(config: AnyConfig) -> Iterator[Derived]:
         return
     old = MidwayConfig.from_pretrained(found.directory)
     old.target_network = "shared"
+    if start.head is not None:
+        yield Derived("kept of the checkpoint", "all but the head", f"start.head: {start.head}")
+        return
     new = base.headed(old, start, head, which, config.task.head)
     for part, text in base.inherit(base.meta_network(old), base.meta_network(new), start, which).described().items():
         yield Derived(f"weights of the {part}", text, "start.weights: tensors with matching name, shape and meaning")

@@ -113,9 +113,11 @@ class TrainingStage:
         """Refuse changed settings, and return the keys of the changes that are allowed, such as paths."""
         run = self.training
         stored = run.complete(stored_config(self.folder))
-        if self._follows and _stage_of(stored["start"]["weights"]) == _stage_of(run.config.start.weights):
-            run.may_change = (*run.may_change, "start.weights")  # the chain's folder may have been moved
-        changes = differences(stored, _as_json(run.values()))
+        wanted = _as_json(run.values())
+        for key in ("weights", "head") if self._follows else ():
+            if _stage_of(stored["start"].get(key)) == _stage_of(wanted["start"].get(key)):
+                run.may_change = (*run.may_change, f"start.{key}")  # the chain's folder may have been moved
+        changes = differences(stored, wanted)
         refuse_changes(changes, run.may_change, what="configuration", where=self.folder, remedy=REMEDY)
         return set(changes)
 

@@ -132,6 +132,9 @@ class StartSettings(WeightsSettings):
     model: Architecture = Field(default_factory=dict)
     """Architecture if `weights` is null: keyword arguments of `MidwayConfig`. Otherwise the checkpoint's is used."""
 
+    head: str | None = None
+    """Checkpoint or saved head whose head training starts from, in place of that of `weights`."""
+
     encoder: Literal["student", "teacher"] = "teacher"
     """Which of the checkpoint's two encoders to use for both frames."""
 
@@ -182,6 +185,8 @@ def starting_network(
         pretrained = MidwayNetwork.from_pretrained(start.weights, revision=start.revision).train()
         if pretrained.config.target_network == "ema":
             pretrained = pretrained.with_shared_encoder(start.encoder)
+    if start.head is not None:
+        pretrained.attach_head(start.head, task=which.removesuffix("_head"))
     config = headed(pretrained.config, start, head, which, named)
     for task in pretrained.heads.keys() - config.head_configs.keys():
         _log.warning("dropping the checkpoint's %s_head: training changes the features that it reads", task)

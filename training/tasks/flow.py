@@ -7,6 +7,7 @@ Without labels flow is judged by how well it explains the frames (UFlow; on ever
 import logging
 import math
 from collections.abc import Mapping, Sequence
+from functools import reduce
 from typing import Annotated, Any, Literal
 
 import torch
@@ -16,9 +17,10 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from midway_hub import MidwayNetwork
+from midway_hub.models.dynamics.subpatch import MATCH_SHARPNESS
 from midway_hub.models.heads.base import head_config
 from midway_hub.models.heads.flow import MOST_UPDATES, FlowSequence, Matching, bounded_scale
-from midway_hub.models.layers.flow import resize_flow, warp
+from midway_hub.models.layers.flow import latent_flow, resize_flow, warp
 from midway_hub.models.layers.flow_losses import cut_border, estimate_losses, self_supervision, visibility
 from midway_hub.models.windows import pad_to, round_up
 from midway_hub.outputs import Motion
@@ -130,6 +132,9 @@ class FlowSettings(Settings):
     motion.
     """
 
+    latent_weight: float = Field(0.0, ge=0)
+    """For a head that reads warping dynamics: weight of the error of the motion latents' displacements (all levels)."""
+
     updates: int | None = Field(None, ge=1, le=MOST_UPDATES)
     """Iterations of a recurrent head during training; null: the head's default."""
 
@@ -167,6 +172,11 @@ class FlowNetwork(TaskNetwork):
         head = model.flow_head
         if head.loss not in LOSSES:
             raise ValueError(f"{type(head).__name__}.loss must be one of {', '.join(LOSSES)}, got {head.loss!r}")
+        if settings.latent_weight and not (head.needs_motion and model.config.has_warp_dynamics):
+            raise ValueError(
+                f"task.latent_weight={settings.latent_weight} needs a head that reads warping dynamics, such as "
+                "task.head={kind: all_pairs, dynamics: true}; set it to 0 otherwise"
+            )
         if settings.octaves and "octaves" not in head.options:
             _log.warning("task.octaves has no effect on a head of kind %s", head.config.kind)
         parts = dict(head.named_children())
@@ -174,6 +184,8 @@ class FlowNetwork(TaskNetwork):
             if name not in parts:
                 raise ValueError(f"task.frozen: the head has no submodule {name!r}; choose from: {', '.join(parts)}")
             parts[name].requires_grad_(False)
+        if model.config.has_warp_dynamics:  # pretraining fits these to the encoder, which is frozen
+            model.dynamics.positions.requires_grad_(False)
         self.settings = settings
         self.done = 0.0
         self._frame_losses = FrameLosses(settings.unsupervised, settings.gamma, model.image_processor.normalisation)
@@ -194,7 +206,8 @@ class FlowNetwork(TaskNetwork):
         """Estimate flow and compare it with the truth.
 
         Args:
-            batch: `source` and `target` (B, 3, H, W) normalised, `flow` (B, 2, H, W) in pixels, `valid` (B, H, W) bool.
+            batch: `source` and `target` (B, 3, H, W) normalised, `flow` (B, 2, H, W) in pixels, `valid` (B, H, W) bool;
+                optionally `occluded` (B, H, W) bool, and each pixel's `weight` (B, H, W) for a recurrent head.
 
         Returns:
             The loss `flow` and, where it has a weight, `dynamics_<block>` of every level; as diagnostics `epe`, the
@@ -224,19 +237,47 @@ class FlowNetwork(TaskNetwork):
         losses = {"flow": loss, **self._dynamics_losses(motion, target)}
         if head.loss != "laplacian" and settings.scale_weight:  # the other losses leave the uncertainty untrained
             losses["scale"] = settings.scale_weight * likelihood(torch.cat([last[:, :2].detach(), last[:, 2:]], 1))
+        if settings.latent_weight:
+            assert motion is not None
+            losses["latents"] = settings.latent_weight * self._latent_loss(motion, batch)
+            if self.model.dynamics.subpatch is not None:
+                losses["subpatch_matching"] = settings.latent_weight * self._subpatch_loss(motion, batch)
         if sequence.matchings:
-            visible = valid & ~batch["occluded"] if "occluded" in batch else valid
-            losses["matching"] = MATCHING_WEIGHT * matching_cross_entropy(sequence.matchings, flow, visible)
+            losses["matching"] = MATCHING_WEIGHT * matching_cross_entropy(
+                sequence.matchings, flow, _visible(batch), batch.get("weight")
+            )
         return StepOutput(losses, _diagnostics(last, flow, valid))
 
-    def _sequence_loss(self, sequence: FlowSequence, batch: Mapping[str, Tensor]) -> Tensor:
+    def _latent_loss(self, motion: Motion, batch: Mapping[str, Tensor]) -> Tensor:
+        """Compare the displacements of every level, upsampled to the frame's size, with the truth."""
+        size = (batch["flow"].shape[-2], batch["flow"].shape[-1])
+        estimates = [latent_flow(latents, motion.grid, size) for latents in motion.latents]
+        return multiscale_robust(estimates, batch["flow"], batch["valid"], **self._loss_options(estimates[-1], batch))
+
+    def _subpatch_loss(self, motion: Motion, batch: Mapping[str, Tensor]) -> Tensor:
+        """Teach the descriptors of the sub-patch refinement to match; the displacements' error alone does so slowly."""
+        frames = (dict(zip(motion.levels, tokens, strict=True)) for tokens in (motion.source, motion.target))
+        queries, keys = (self.model.dynamics.subpatch_descriptors(tokens, motion.grid) for tokens in frames)
+
+        # The truth at the descriptors' centres, in their cells
+        size = (keys.shape[-2], keys.shape[-1])
+        flow = resize_flow(batch["flow"], size)
+        visible = F.interpolate(_visible(batch)[:, None].float(), size, mode="nearest-exact")[:, 0] > 0
+        return MATCHING_WEIGHT * matching_cross_entropy([Matching(MATCH_SHARPNESS * queries, keys, 1)], flow, visible)
+
+    def _loss_options(self, last: Tensor, batch: Mapping[str, Tensor]) -> dict[str, Any]:
+        """Return the keywords of a loss on a sequence of estimates, whose last one is (B, 2, H, W)."""
         settings = self.settings
-        occluded = batch.get("occluded")
-        weights = None if occluded is None else torch.where(occluded, settings.occluded_weight, 1.0)
+        factors = [batch["weight"]] if "weight" in batch else []
+        if "occluded" in batch:
+            factors.append(torch.where(batch["occluded"], settings.occluded_weight, 1.0))
         if settings.balance:
-            balance = balancing_weights(sequence.fine[-1][:, :2], batch["flow"], batch["valid"])
-            weights = balance if weights is None else balance * weights
-        options: dict[str, Any] = {"gamma": settings.gamma, "max_flow": settings.max_flow, "weights": weights}
+            factors.append(balancing_weights(last, batch["flow"], batch["valid"]))
+        weights = reduce(torch.mul, factors) if factors else None
+        return {"gamma": settings.gamma, "max_flow": settings.max_flow, "weights": weights}
+
+    def _sequence_loss(self, sequence: FlowSequence, batch: Mapping[str, Tensor]) -> Tensor:
+        options = self._loss_options(sequence.fine[-1][:, :2], batch)
         if self.model.flow_head.loss == "multiscale_robust":
             estimates = [*sequence.coarse, sequence.fine[-1][:, :2]]
             return multiscale_robust(estimates, batch["flow"], batch["valid"], **options)
@@ -295,6 +336,11 @@ class FlowTask(Task):
     def schedule(self, optimizer: Optimizer, step: int) -> dict[str, float]:
         self.network.done = step / self.run_length.steps
         return super().schedule(optimizer, step)
+
+
+def _visible(batch: Mapping[str, Tensor]) -> Tensor:
+    """Return the pixels (B, H, W) that are known to have a match in the target frame."""
+    return batch["valid"] & ~batch["occluded"] if "occluded" in batch else batch["valid"]
 
 
 def _diagnostics(estimate: Tensor, flow: Tensor, valid: Tensor) -> dict[str, Tensor]:
@@ -386,22 +432,31 @@ def multiscale_robust(
     return total
 
 
-def matching_cross_entropy(matchings: Sequence[Matching], flow: Tensor, visible: Tensor) -> Tensor:
-    """Sum over matchings of the negative log-probability of the true match, at the pixels (B, H, W) that have one."""
+def matching_cross_entropy(
+    matchings: Sequence[Matching], flow: Tensor, visible: Tensor, weights: Tensor | None = None
+) -> Tensor:
+    """Sum over matchings of the negative log-probability of the true match.
+
+    Args:
+        matchings: Those of a head.
+        flow: (B, 2, H, W) in pixels.
+        visible: (B, H, W) bool, the pixels that have a match.
+        weights: (B, H, W), how much each pixel counts; default: all alike.
+    """
     counted = (visible & flow.isfinite().all(1))[:, None]
-    truth = torch.cat([torch.where(counted, flow, 0.0), counted], 1)
+    truth = torch.cat([torch.where(counted, flow, 0.0), counted, counted if weights is None else weights[:, None]], 1)
     total = flow.new_zeros(())
     for matching in matchings:
         centres, cell = _at_cells(truth, matching.keys)
         true_keys = warp(matching.keys, centres[:, :2] / cell, outside="border")
 
-        # Every fourth cell: neighbours teach much the same, and each costs a softmax over the whole frame
-        queries = matching.queries[..., ::2, ::2].flatten(2)
-        true_logits = (queries * true_keys[..., ::2, ::2].flatten(2)).sum(1)
-        has_match = centres[:, 2, ::2, ::2].flatten(1) == 1
+        subset = (..., slice(None, None, matching.stride), slice(None, None, matching.stride))
+        queries = matching.queries[subset].flatten(2)
+        true_logits = (queries * true_keys[subset].flatten(2)).sum(1)
+        has_match, weight = centres[subset][:, 2:].flatten(2).unbind(1)
 
         logits = queries.mT @ matching.keys.flatten(2)
-        total = total + _mean(logits.float().logsumexp(2) - true_logits, has_match)
+        total = total + _mean(weight * (logits.float().logsumexp(2) - true_logits), has_match == 1)
     return total
 
 

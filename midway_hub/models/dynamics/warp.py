@@ -3,6 +3,7 @@
 The paper's transformers have to learn that patches are compared and carried. Here both are built in: the midway path
 lets patches vote on displacements, and the predictor splats the source's patches to where the motion tokens say. The
 tokens lie on a square lattice over the frame. Each is a displacement in patches (x, y), a strength and a spread.
+With the predictor `subpatch_warp`, the last level's displacements are refined to a fraction of a patch.
 """
 
 import math
@@ -14,6 +15,7 @@ from timm.layers.mlp import Mlp
 from torch import Tensor, nn
 
 from midway_hub.config import MidwayConfig
+from midway_hub.models.dynamics.subpatch import SubpatchRefinement
 from midway_hub.models.layers.initialisation import SelfInitialising
 from midway_hub.models.layers.positions import resize_position_embedding
 from midway_hub.models.layers.rope import grid_places
@@ -29,6 +31,7 @@ GROUP_SHARPNESS = 2  # the same for the grouping
 GROUP_DECAY = 1.5  # initial logit per patch of distance within a group
 EVIDENCE = 0.7  # initial weight of each vote's log-probability
 INERTIA = 0.2  # initial logit per patch of distance from the level above
+SUBPATCH_LEVELS = 2  # how many of the last levels' blocks the refinement reads
 
 
 class Voting(nn.Module):
@@ -94,9 +97,14 @@ class WarpDynamics(SelfInitialising):
         self.positions = nn.ParameterDict({block: torch.zeros(1, 1 + config.grid_size**2, dim) for block in blocks})
         self.describe = nn.ModuleDict({block: nn.Linear(dim, MATCH + GROUP, bias=False) for block in blocks})
         self.levels = nn.ModuleDict({str(level): Voting() for level in config.levels})
+        self.subpatch_blocks = config.levels[-SUBPATCH_LEVELS:]
+        is_refined = config.predictor == "subpatch_warp"
+        self.subpatch = SubpatchRefinement(len(self.subpatch_blocks) * dim) if is_refined else None
 
     def initialise_module(self, module: nn.Module) -> None:
-        if isinstance(module, nn.Linear):
+        if self.subpatch is not None and module in self.subpatch.modules():
+            super().initialise_module(module)
+        elif isinstance(module, nn.Linear):
             nn.init.normal_(module.weight, std=0.2)
         elif isinstance(module, Voting):
             for parameter in (module.log_scales, *module.trust.fc2.parameters(), *module.finish.fc2.parameters()):
@@ -110,27 +118,37 @@ class WarpDynamics(SelfInitialising):
 
         Position is up to half of the variance of DINOv2's tokens, and draws every comparison towards no motion.
         """
-        found = {}
-        for block, table in self.positions.items():
-            patches = (tokens[int(block)] - resize_position_embedding(table, self.stored_grid, grid))[:, 1:]
-            found[int(block)] = patches - patches.mean(1, keepdim=True)
-        return found
+        return {int(block): self._content(tokens, int(block), grid) for block in self.positions}
+
+    def _content(self, tokens: Tokens, block: int, grid: Grid) -> Tensor:
+        patches = (tokens[block] - resize_position_embedding(self.positions[str(block)], self.stored_grid, grid))[:, 1:]
+        return patches - patches.mean(1, keepdim=True)
+
+    def subpatch_descriptors(self, tokens: Tokens, grid: Grid) -> Tensor:
+        """Return the descriptors (B, C, 2h, 2w) that the refinement matches, for a loss on them."""
+        assert self.subpatch is not None
+        contents = [self._content(tokens, block, grid) for block in self.subpatch_blocks]
+        features = torch.cat([F.layer_norm(each, each.shape[-1:]) for each in contents], 2)
+        return self.subpatch.descriptors(features, grid)[0]
 
     def latents(self, source: Tokens, target: Tokens, grid: Grid) -> tuple[Tensor, ...]:
         """Infer motion tokens (B, M, 4) of every level from the `contents` of both frames."""
+        pairs = {block: torch.stack([source[block], target[block]]) for block in (self.top, *map(int, self.levels))}
+        pairs = {block: F.layer_norm(both, both.shape[-1:]) for block, both in pairs.items()}
 
-        def described(block: int) -> Tensor:
-            both = torch.stack([source[block], target[block]])
-            return self.describe[str(block)](F.layer_norm(both, both.shape[-1:]))
-
-        descriptors = described(self.top)
-        found = []
+        # From the top down, each level adds its block's descriptors and votes again
+        descriptors = self.describe[str(self.top)](pairs[self.top])
         motion = torch.zeros_like(descriptors[0])
+        motions = []
         for name, level in self.levels.items():
-            descriptors = descriptors + described(int(name))
+            descriptors = descriptors + self.describe[name](pairs[int(name)])
             motion = level(*descriptors, motion[..., :2].detach(), grid)
-            found.append(_resampled(motion, grid, self.lattice))
-        return tuple(found)
+            motions.append(motion)
+
+        if self.subpatch is not None:
+            features = torch.cat([pairs[block] for block in self.subpatch_blocks], 3)
+            motions[-1] = self.subpatch(*features, motion, grid)
+        return tuple(_resampled(motion, grid, self.lattice) for motion in motions)
 
     def transport(self, latents: Tensor, grid: Grid) -> Tensor:
         """Return the share (B, N, N) of each source patch that motion tokens carry to each target patch."""

@@ -31,6 +31,7 @@ class FeatureInfo:
         motion_dim: Width of the motion latents.
         backward: Whether the dynamics have backward layers.
         decoder_dim: Width of the pair decoder; None without one.
+        displacements: Whether the dynamics warp features, so that a motion latent begins with a displacement.
     """
 
     embed_dim: int
@@ -41,6 +42,7 @@ class FeatureInfo:
     motion_dim: int
     backward: bool
     decoder_dim: int | None
+    displacements: bool = False
 
     @property
     def dynamics_layers(self) -> tuple[int, ...]:

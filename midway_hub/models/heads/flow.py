@@ -33,6 +33,7 @@ class BaseFlowConfig(HeadConfig):
     polish: int = 0  # Lucas-Kanade steps on the frames after the network, outside of training
     scale_bounds: tuple[float, float] = (0.25, 16.0)  # of the Laplacian in pixels (a and b of the bounded loss)
 
+    reads_displacements: ClassVar[bool] = False  # if it reads dynamics: warping ones, and not the paper's
     rules: ClassVar[Mapping[str, Rule]] = {"tile": several(2, WIDTH), "polish": between(0, 16), "scale_bounds": BOUNDS}
 
     def __post_init__(self) -> None:
@@ -50,6 +51,12 @@ class BaseFlowConfig(HeadConfig):
                 "this flow head needs the dynamics, but dynamics is false; enable them, or use a 'correlation' head "
                 "with flow_head.dynamics=false"
             )
+        if "dynamics" in self.requires and network.displacements != self.reads_displacements:
+            wanted = "'warp' or 'subpatch_warp'" if self.reads_displacements else "'attention', not 'warp'"
+            raise ValueError(
+                f"a flow head of kind {self.kind!r} reads the dynamics of the predictor {wanted}; choose a head that "
+                "uses only the encoder or pixels"
+            )
 
 
 AnyFlowHeadConfig: TypeAlias = BaseFlowConfig
@@ -57,10 +64,17 @@ AnyFlowHeadConfig: TypeAlias = BaseFlowConfig
 
 @dataclass(frozen=True)
 class Matching:
-    """Descriptors (B, C, h, w) of the source and of the target, whose products are the logits of all-pairs matching."""
+    """Descriptors whose products are the logits of all-pairs matching.
+
+    Attributes:
+        queries: (B, C, h, w) of the source.
+        keys: (B, C, h, w) of the target.
+        stride: Cells between the queries that the loss reads; each costs a softmax over the whole frame.
+    """
 
     queries: Tensor
     keys: Tensor
+    stride: int = 2
 
 
 @dataclass(frozen=True)
@@ -95,7 +109,7 @@ class FlowHead(Head):
 
     | declared | keywords of `forward` |
     | --- | --- |
-    | `dynamics` in `config.requires` | `motion`, and `proj`, which maps the motion width to the encoder's |
+    | `dynamics` in `config.requires` | `motion`; of the paper's dynamics also `proj`, to the encoder's width |
     | `decoder` in `config.requires` | `decoded`: three maps (B, dim, h, w) of the pair decoder |
     | `updates` in `options` | `updates`: the number of iterations, by default `config.updates` |
     | `initial` in `options` | `initial`: flow (B, 2, H', W') to start from, in pixels of H' and W', or None |

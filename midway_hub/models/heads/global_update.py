@@ -191,10 +191,15 @@ class AffineAttention(nn.Module):
     The logit of a key is its similarity to the query, plus its confidence, minus a multiple of the squared distance
     that the query chooses. The fit needs only weighted means of coordinates, flow and their products, so one call of
     attention with these as values computes all fits.
+
+    Args:
+        dim: Width of the features.
+        stride: Cells between the keys; by default as many as leave about `MAX_KEYS`.
     """
 
-    def __init__(self, dim: int) -> None:
+    def __init__(self, dim: int, stride: int | None = None) -> None:
         super().__init__()
+        self.stride = stride
         self.query = nn.Linear(dim, len(SIGMAS) * (KEY_DIM + 1))
         self.key_value = nn.Linear(dim, len(SIGMAS) * (KEY_DIM + 1 + MESSAGE_DIM))
 
@@ -202,7 +207,7 @@ class AffineAttention(nn.Module):
         """Map features (B, C, h, w) and flow (B, 2, h, w) to each head's fit (B, heads, 2, h, w) and messages."""
         batch, _, height, width = flow.shape
         heads = len(SIGMAS)
-        stride = min(math.ceil(math.sqrt(height * width / MAX_KEYS)), height, width)
+        stride = min(self.stride or math.ceil(math.sqrt(height * width / MAX_KEYS)), height, width)
 
         # Coordinates count key spacings from the centre
         centre = constant([(width - 1) / 2, (height - 1) / 2], flow).view(1, 2, 1, 1)

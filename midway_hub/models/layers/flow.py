@@ -1,5 +1,6 @@
 """Operations on optical flow: sampling, warping, resizing and the occlusion test."""
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -112,6 +113,23 @@ def resize_flow(flow: Tensor, size: tuple[int, int]) -> Tensor:
         return flow
     scale = constant([size[1] / flow.shape[-1], size[0] / flow.shape[-2]], flow).view(1, 2, 1, 1)
     return F.interpolate(flow, size=size, mode="bilinear", align_corners=False, antialias=True) * scale
+
+
+def latent_flow(latents: Tensor, grid: tuple[int, int], size: tuple[int, int]) -> Tensor:
+    """Convert the motion latents of warping dynamics to flow.
+
+    Args:
+        latents: (B, M, 4), on a square lattice over the frame; each begins with a displacement in patches.
+        grid: The frame's height and width in patches.
+        size: Its height and width in the cells or pixels of the result.
+
+    Returns:
+        (B, 2, *size) in fp32.
+    """
+    side = math.isqrt(latents.shape[1])
+    displacements = latents[..., :2].float().mT.unflatten(2, (side, side))
+    scale = constant([size[1] / grid[1], size[0] / grid[0]], displacements).view(1, 2, 1, 1)
+    return F.interpolate(displacements, size, mode="bilinear") * scale
 
 
 def occluded(flow: Tensor, backward: Tensor, *, slope: float = SLOPE, offset: float = OFFSET) -> Tensor:

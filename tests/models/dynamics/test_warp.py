@@ -93,7 +93,7 @@ def test_training_finds_the_positions_and_predicts_better_and_the_export_loads(t
     "change", [{"encoder": None}, {"motion_dim": 8}, {"num_motion_tokens": 10}, {"gating": True}, {"flow_head": {}}]
 )
 def test_what_warping_cannot_do_is_refused(change):
-    with pytest.raises(ValueError, match="predictor 'warp'"):
+    with pytest.raises(ValueError, match="'warp'"):
         MidwayConfig(**SMALL | change)
 
 

@@ -11,7 +11,7 @@ import torch
 from commands import invoke, run_cli
 from locations import ROOT
 from PIL import Image
-from small_heads import CORRELATION
+from small_heads import ALL_PAIRS, CORRELATION
 from tiny_networks import TINY
 
 from midway_hub import MidwayConfig, MidwayNetwork
@@ -27,6 +27,7 @@ from midway_hub.training.tasks.segmentation import SegmentationSettings, Segment
 
 DOCUMENTED = "window"
 SMALL = {
+    "all_pairs": ALL_PAIRS,
     "correlation": CORRELATION,
     "dpt": {"layer_dims": [8, 8, 8, 8], "feature_dim": 8, "last_dim": 4},
     "raft_small": {"updates": 2},

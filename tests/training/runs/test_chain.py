@@ -106,7 +106,7 @@ def test_bundled_chain_loads_at_every_scale(name, tmp_path):
         assert len(_stage_folders(chain, tmp_path, scale, inputs, ())) == len(chain.stages)
 
 
-@pytest.mark.parametrize("name", ["midway_dinov2", "midway_pico_flow"])
+@pytest.mark.parametrize("name", ["midway_dinov2", "midway_pico_flow", "midway_pico_flow_v2"])
 def test_flow_head_starts_from_random_weights(name, tmp_path):
     chain = read_chain(name)
     folders = _stage_folders(chain, tmp_path, None, dict.fromkeys(chain.inputs, tmp_path), ())
@@ -114,6 +114,13 @@ def test_flow_head_starts_from_random_weights(name, tmp_path):
         folders[stage.name].training.config for stage in chain.stages if stage.kind == "flow" and not stage.start
     ]
     assert first.task.head["kind"] != MidwayConfig.from_pretrained(first.start.weights).flow_head["kind"]
+
+
+def test_a_stage_reads_the_output_of_another(tmp_path):
+    chain = read_chain("midway_dinov2_v2")
+    folders = _stage_folders(chain, tmp_path, None, dict.fromkeys(chain.inputs, tmp_path), ())
+    start = folders["features"].training.config.start
+    assert (start.weights, start.head) == (str(tmp_path / "dynamics/export"), str(tmp_path / "small/export"))
 
 
 def test_earlier_release_reads_videos_directly():
