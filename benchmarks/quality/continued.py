@@ -56,7 +56,7 @@ ANEW = (
     *("start.weights=null", "method.base_lr=0.128", "method.min_lr=3.0e-4"),  # x 2/256 = 1e-3
     "method.initial={matching_std: 0.4, position_amplitude: 0.5, gate: -2, patch_embedding: normal}",
 )
-"""What midway_pico itself began with; see `training/recipes/midway_pico.yaml`."""
+"""What midway_pico itself began with; see the recipe `midway_pico`."""
 
 
 def decode(clips: Sequence[Path], out: Path) -> None:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -96,18 +94,20 @@ def flow(
     from midway_hub.training.evaluation.tapvid_data import open_tracks
 
     # The data first, so that a wrong path is reported before a model is downloaded
-    evaluate: Callable[..., Any]
-    if dataset == TRACKS:
-        evaluate = partial(evaluate_point_flow, open_tracks(data.needed_root(dataset, takes_options=False)))
-    else:
-        evaluate = partial(evaluate_flow, data.flow(dataset))
+    videos = open_tracks(data.needed_root(dataset, takes_options=False)) if dataset == TRACKS else None
+    pairs = data.flow(dataset) if videos is None else None
 
     estimators = _estimators(model or [], words_of(peers), place, tile=tile, overlap=overlap)
     if short_side is not None:
         estimators = [each if isinstance(each, ZeroMotion) else Resized(each, short_side) for each in estimators]
-    with results.measuring() as options:
-        result = evaluate(estimators, **options)
-    results.show(result, point_flow_tables(result) if dataset == TRACKS else flow_tables(result))
+    if videos is not None:
+        with results.measuring() as options:
+            at_points = evaluate_point_flow(videos, estimators, **options)
+        results.show(at_points, point_flow_tables(at_points))
+    if pairs is not None:
+        with results.measuring() as options:
+            dense = evaluate_flow(pairs, estimators, **options)
+        results.show(dense, flow_tables(dense))
 
 
 def _estimators(

@@ -26,7 +26,7 @@ START_HERE = (
     ("Reproduce the paper's pretraining (GPUs)", "pretrain paper/bdd_vits data.path=BDD100K/videos/train"),
 )
 RECIPE_GROUPS = {
-    "": "General recipes, and stages of the bundled checkpoints",
+    "": "General recipes",
     "small": "Small versions of every method, for a CPU",
     "paper": "Published experiments",
 }
@@ -45,7 +45,7 @@ def recipes(
 
     To write your own: recipes --show smoke > mine.yaml
     """
-    from midway_hub.training.recipes import kind_of, list_recipes, read_recipe
+    from midway_hub.training.recipes import CHECKPOINTS, folder_of, kind_of, list_recipes, read_recipe
     from midway_hub.training.runs.run import KINDS, settings_of
 
     if show is not None:
@@ -66,8 +66,17 @@ def recipes(
         console.print_json({name: {"kind": kind, "description": text} for name, kind, text in rows})
         return
     for folder, title in RECIPE_GROUPS.items():
-        group = [(name, _command_name(kind), text) for name, kind, text in rows if name.rpartition("/")[0] == folder]
+        group = [(name, _command_name(kind), text) for name, kind, text in rows if folder_of(name) == folder]
         console.table(title, ["recipe", "command", "description"], group)
+
+    by_checkpoint: dict[str, list[str]] = {}
+    for name in list_recipes():
+        parent, _, checkpoint = folder_of(name).partition("/")
+        if parent == CHECKPOINTS:
+            by_checkpoint.setdefault(checkpoint, []).append(name)
+    stages = [(checkpoint, ", ".join(names)) for checkpoint, names in sorted(by_checkpoint.items())]
+    console.table("Recipes of the bundled checkpoints, for `reproduce` and `init`", ["checkpoint", "recipes"], stages)
+
     # Last, because the lists scroll off the screen.
     console.table("Start here", ["goal", "python -m midway_hub.training ..."], START_HERE)
     console.say("`recipes --show NAME` explains every key of a recipe.")

@@ -1,4 +1,8 @@
-"""Recipes: YAML files that say how weights are made, by name."""
+"""Find and read recipes, the YAML files that configure a training run.
+
+A recipe's name is its path in this folder without the extension, such as `paper/bdd_vits`. Those in `checkpoints/NAME/`
+make the bundled checkpoint NAME, and go by their file name alone.
+"""
 
 import copy
 import difflib
@@ -11,58 +15,81 @@ from midway_hub.media.files import refuse_irregular
 from midway_hub.training.configuration.settings import respelled
 from midway_hub.training.configuration.text import merged, parse_yaml, read_yaml
 
-# Other kinds are run by a command of their name
-_COMMANDS = {"chain": "reproduce", "clips": "reproduce", "segment_motion": "segment-motion"}
+CHECKPOINTS = "checkpoints"  # the folder of the bundled checkpoints' recipes
+
+_FOLDER = Path(__file__).parent
+_COMMANDS = {"chain": "reproduce", "clips": "reproduce", "segment_motion": "segment-motion"}  # else the kind's name
 
 
 def list_recipes(kind: str | None = None) -> list[str]:
-    """Return the names of all recipes, sorted, or those of a kind: `init`, `pretrain`, `flow`, `chain`, ..."""
-    names = sorted(_found())
+    """Return the sorted names of all recipes, or of those of one kind: `init`, `pretrain`, `flow`, `chain`, ..."""
+    names = sorted(_recipe_files())
     return [name for name in names if kind is None or load_recipe(name).get("kind", "pretrain") == kind]
 
 
+def folder_of(name: str) -> str:
+    """Return the folder of a recipe of the package, such as `paper` or `checkpoints/midway_pico`; empty at the top."""
+    return "/".join(_recipe_files()[name].parent.relative_to(_FOLDER).parts)
+
+
 def load_recipe(name: str) -> dict[str, Any]:
-    """Read a recipe of the package as it is written; raises a ValueError for an unknown name."""
-    if name not in _found():
-        raise ValueError(f"unknown recipe {name!r}; {_advice(name)}")
-    return copy.deepcopy(_parsed(name))
+    """Read a recipe of the package as it is written, without its base.
+
+    Raises:
+        ValueError: There is no recipe of that name.
+    """
+    if name not in _recipe_files():
+        raise ValueError(f"unknown recipe {name!r}; {_suggest(name)}")
+    return copy.deepcopy(_parse(name))
 
 
 def read_recipe(recipe: str | Path, *, kind: str = "pretrain") -> dict[str, Any]:
-    """Read a recipe by name or path (an existing file wins), with what it is based on (`base: NAME`) filled in."""
+    """Read a recipe, merged over the one that it names as its `base`.
+
+    Args:
+        recipe: A name or a path. An existing file takes precedence.
+        kind: The kind that it must be of.
+
+    Returns:
+        Its values without `kind` and `base`, and with its name as `recipe`.
+
+    Raises:
+        ValueError: There is no such recipe, or it is of another kind.
+    """
     values = _read(recipe)
-    found = values.pop("kind", "pretrain")
-    if found != kind:
-        command = _COMMANDS.get(found, found)
+    actual_kind = values.pop("kind", "pretrain")
+    if actual_kind != kind:
+        command = _COMMANDS.get(actual_kind, actual_kind)
         raise ValueError(
-            f"{recipe} is a recipe of kind {found!r}, expected {kind!r}; run it with the `{command}` command, or "
+            f"{recipe} is a recipe of kind {actual_kind!r}, expected {kind!r}; run it with the `{command}` command, or "
             "choose another from `recipes`"
         )
+
     base = values.pop("base", None)
     values.setdefault("recipe", str(recipe))
     return merged(giving_way(read_recipe(base, kind=kind), values), values) if base else values
 
 
 def giving_way(under: Mapping[str, Any], over: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what lies under other values, without its architecture where those name weights: they bring their own."""
+    """Return the base values `under`, without `model` if `over` names weights, which bring their own architecture."""
     start = over.get("start")
     weights = isinstance(start, Mapping) and start.get("weights")
     return {key: value for key, value in under.items() if not weights or key != "model"}
 
 
 def kind_of(recipe: str | Path) -> str:
-    """Return the kind of a recipe, by name or path: `pretrain` where it does not say."""
+    """Return the kind of a recipe, given by name or path. The default is `pretrain`."""
     return str(_read(recipe).get("kind", "pretrain"))
 
 
-def _advice(name: str) -> str:
-    """Say what to give instead of an unknown recipe."""
+def _suggest(name: str) -> str:
+    """Say what to type instead of an unknown recipe."""
     path = Path(name)
     if path.suffix in (".yaml", ".yml"):
         return f"the file {path.absolute()} does not exist"
     if path.is_dir():
         return f"it is a folder. Name a recipe first, e.g. `pretrain continue_pico data.path={name}`"
-    close = difflib.get_close_matches(name, _found(), n=2)
+    close = difflib.get_close_matches(name, _recipe_files(), n=2)
     guess = f"did you mean {' or '.join(map(repr, close))}? " if close else ""
     return f"{guess}`python -m midway_hub.training recipes` lists them all"
 
@@ -80,11 +107,14 @@ def _read(recipe: str | Path) -> dict[str, Any]:
 
 
 @functools.cache
-def _parsed(name: str) -> dict[str, Any]:
-    return parse_yaml(_found()[name].read_text(encoding="utf-8"), f"recipe {name}")
+def _parse(name: str) -> dict[str, Any]:
+    return parse_yaml(_recipe_files()[name].read_text(encoding="utf-8"), f"recipe {name}")
 
 
 @functools.cache
-def _found() -> dict[str, Path]:
-    folder = Path(__file__).parent
-    return {file.relative_to(folder).with_suffix("").as_posix(): file for file in folder.rglob("*.yaml")}
+def _recipe_files() -> dict[str, Path]:
+    files = {}
+    for file in _FOLDER.rglob("*.yaml"):
+        path = file.relative_to(_FOLDER).with_suffix("")
+        files[path.name if path.parts[0] == CHECKPOINTS else path.as_posix()] = file
+    return files

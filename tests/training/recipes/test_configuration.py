@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import yaml
+from locations import ROOT
 from pydantic import Field
 
 from midway_hub.training.commands._common import parsed_options
@@ -24,6 +25,10 @@ from midway_hub.training.tasks.config import load_task_config
 def with_data(name):
     """What a recipe leaves to its user to say: where the files are that it reads."""
     return [] if read_recipe(name)["data"].get("source", "synthetic") == "synthetic" else ["data.path=somewhere"]
+
+
+def test_no_two_recipe_files_share_a_name():
+    assert len(list_recipes()) == len(list((ROOT / "training/recipes").rglob("*.yaml")))
 
 
 def test_every_pretraining_recipe_is_a_valid_configuration():

@@ -34,14 +34,14 @@ stages:
     inputs: {clips: data.path}
   - name: small
     kind: flow
-    recipe: all_pairs/small
+    recipe: all_pairs_small
     inputs: &collages {photographs: data.collages.photographs, things: data.collages.things}
   - name: features
     kind: flow
-    recipe: all_pairs/features
+    recipe: all_pairs_features
     start: dynamics
     inputs: {<<: *collages, small: start.head}
-  - {name: flow, kind: flow, recipe: all_pairs/features_large, start: features, inputs: *collages}
+  - {name: flow, kind: flow, recipe: all_pairs_features_large, start: features, inputs: *collages}
   - name: segmentation
     kind: segmentation
     recipe: segmentation_coco

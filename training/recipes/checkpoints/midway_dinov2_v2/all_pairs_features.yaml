@@ -1,7 +1,7 @@
 # The all-pairs flow head learns to read the encoder's tokens and the motion latents, and the latents learn true
-# displacements. start.weights has warping dynamics, and start.head is the result of all_pairs/small.
+# displacements. start.weights has warping dynamics, and start.head is the result of all_pairs_small.
 kind: flow
-base: all_pairs/small
+base: all_pairs_small
 description: the all-pairs flow head with the encoder's features, and the dynamics, on small collages
 steps: 5000
 start: {weights: midway_dinov2_small, freeze_encoder: true}

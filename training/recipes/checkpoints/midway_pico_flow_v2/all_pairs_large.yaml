@@ -1,7 +1,7 @@
 # The second stage of the all-pairs flow head. Frames as large as those that it matches in use teach large displacements,
 # wide plain surfaces and look-alikes far away.
 kind: flow
-base: all_pairs/small
+base: all_pairs_small
 description: the all-pairs flow head on large collages, while the learning rate decays
 steps: 2100
 data:

@@ -1,6 +1,6 @@
-# The last stage of the all-pairs flow head that reads features: all_pairs/features on the frames of all_pairs/large.
+# The last stage of the all-pairs flow head that reads features: all_pairs_features on the frames of all_pairs_large.
 kind: flow
-base: all_pairs/large
+base: all_pairs_large
 description: the all-pairs flow head with the encoder's features, and the dynamics, on large collages
 steps: 2100
 start: {weights: midway_dinov2_small, freeze_encoder: true}

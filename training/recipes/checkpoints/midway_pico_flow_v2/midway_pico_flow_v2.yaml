@@ -15,6 +15,6 @@ inputs:
 stages:
   - name: small
     kind: flow
-    recipe: all_pairs/small
+    recipe: all_pairs_small
     inputs: &collages {photographs: data.collages.photographs, things: data.collages.things}
-  - {name: large, kind: flow, recipe: all_pairs/large, start: small, inputs: *collages}
+  - {name: large, kind: flow, recipe: all_pairs_large, start: small, inputs: *collages}
