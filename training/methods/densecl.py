@@ -1,4 +1,8 @@
-"""DenseCL: two views of a picture contrasted as a whole and place by place (Wang et al., CVPR 2021)."""
+"""DenseCL, Dense Contrastive Learning (Wang et al., CVPR 2021).
+
+MoCo v2 with a second contrastive loss between the cells of two views' feature maps. In the names of modules and
+losses, `whole` is the global branch and `cells` is the dense branch.
+"""
 
 import copy
 from collections.abc import Callable, Mapping
@@ -30,7 +34,14 @@ from midway_hub.training.methods.optimization import ConstantTeacherSettings, Sg
 
 
 class FeatureQueue(nn.Module):
-    """The last keys of all processes, the same in each; they start as unit vectors of noise."""
+    """A first-in, first-out queue of negative keys, initialised with random unit vectors.
+
+    It receives the keys of all processes, so every process has the same queue.
+
+    Attributes:
+        keys: (length, width).
+        next: Index of the oldest key, which is overwritten next.
+    """
 
     keys: Tensor
     next: Tensor
@@ -43,53 +54,64 @@ class FeatureQueue(nn.Module):
 
     @torch.no_grad()
     def gather(self, keys: Tensor) -> None:
-        """Remember keys (n, width) of a micro-batch until the step is done."""
+        """Store a micro-batch's keys (n, width) until `push` or `forget` is called at the end of the step."""
         self._gathered.append(keys.detach().to(self.keys.dtype))
 
     @torch.no_grad()
     def push(self) -> None:
-        """Let this step's keys take the places of the oldest: micro-batch by micro-batch, in each all processes'."""
+        """Replace the oldest keys with this step's, ordered by micro-batch and then by process.
+
+        Raises:
+            ValueError: The queue length is not a multiple of the number of new keys.
+        """
         if not self._gathered:
             return
-        keys = torch.cat([of_all_processes(part) for part in self._gathered])
+        keys = torch.cat([concat_all_gather(micro_batch) for micro_batch in self._gathered])
         self.forget()
         if len(self.keys) % len(keys):
             raise ValueError(f"the queue size ({len(self.keys)}) must be a multiple of the batch size ({len(keys)})")
-        places = (self.next + torch.arange(len(keys), device=keys.device)) % len(self.keys)
-        self.keys[places] = keys
+
+        indices = (self.next + torch.arange(len(keys), device=keys.device)) % len(self.keys)
+        self.keys[indices] = keys
         self.next.copy_((self.next + len(keys)) % len(self.keys))
 
     def forget(self) -> None:
+        """Discard the keys that were stored during this step."""
         self._gathered.clear()
 
 
-def of_all_processes(values: Tensor) -> Tensor:
-    """Join tensors (n, ...) of all processes, as long in each, to (processes * n, ...); without gradient."""
+def concat_all_gather(values: Tensor) -> Tensor:
+    """Concatenate equally shaped tensors (n, ...) from all processes to (processes · n, ...), without gradient."""
     if not (dist.is_available() and dist.is_initialized()):
         return values
-    found = [torch.empty_like(values) for _ in range(dist.get_world_size())]
-    dist.all_gather(found, values.contiguous())
-    return torch.cat(found)
+    gathered = [torch.empty_like(values) for _ in range(dist.get_world_size())]
+    dist.all_gather(gathered, values.contiguous())
+    return torch.cat(gathered)
 
 
 @torch.no_grad()
 def encode_shuffled(encode: Callable[[Tensor], Tensor], images: Tensor) -> Tensor:
-    """Encode images (B, ...) in batches that are shuffled between processes (He et al. 2020, section 3.3).
+    """Encode images (B, ...) with MoCo's shuffling BatchNorm (He et al. 2020, section 3.3).
 
-    A picture's query and key are then normalised beside different pictures, so that statistics do not tell which belong
-    together. A single process has no others to shuffle with.
+    The images are shuffled between processes. An image's query and key are then normalised in different batches, so
+    batch statistics do not reveal which of them match. In a single process, nothing is shuffled.
 
     Returns:
-        What `encode` makes of this process's images, in their order.
+        The output of `encode` for this process's images, in their original order.
     """
     if not dist.is_initialized() or dist.get_world_size() == 1:
         return encode(images)
-    everyone = of_all_processes(images)
-    order = torch.randperm(len(everyone), device=images.device)
-    dist.broadcast(order, 0)
-    rank, processes = dist.get_rank(), dist.get_world_size()
-    encoded = of_all_processes(encode(everyone[order.chunk(processes)[rank]]))
-    return encoded[order.argsort().chunk(processes)[rank]]
+
+    # Shuffle the global batch, with the same permutation in every process
+    all_images = concat_all_gather(images)
+    permutation = torch.randperm(len(all_images), device=images.device)
+    dist.broadcast(permutation, 0)
+
+    # Encode this process's chunk, then undo the shuffle
+    rank = dist.get_rank()
+    world_size = dist.get_world_size()
+    encoded = concat_all_gather(encode(all_images[permutation.chunk(world_size)[rank]]))
+    return encoded[permutation.argsort().chunk(world_size)[rank]]
 
 
 class DenseclViews(Views):
@@ -105,15 +127,16 @@ class DenseclViews(Views):
     blur_probability: Probability = 0.5
 
     def needs(self) -> Needs:
-        palette = Palette((0.4, 0.4, 0.4, 0.1), 0.8, 0.2)
+        """Return the group `views`: two independently augmented crops."""
+        palette = Palette(jitter=(0.4, 0.4, 0.4, 0.1), jitter_probability=0.8, grayscale_probability=0.2)
         recipe = ColorRecipe(blur=self.blur_probability, solarize=0.0)
         size = (self.size, self.size)
-        views = Crops(size, 2, area=self.area, flip=self.flip_probability, color=(recipe,), palette=palette)
+        views = Crops(size, count=2, area=self.area, flip=self.flip_probability, color=(recipe,), palette=palette)
         return Needs(Frames("single", 1), {"views": views})
 
 
 class NeckSettings(Settings):
-    """Sizes of the two branches of the neck."""
+    """Sizes of the global and the dense projection head."""
 
     hidden: int = Field(2048, ge=1)
     out: int = Field(128, ge=1)
@@ -121,7 +144,7 @@ class NeckSettings(Settings):
 
 
 class DenseclSettings(SgdSettings, ConstantTeacherSettings):
-    """Numbers of DenseCL. The defaults are those of 800 epochs on COCO."""
+    """Hyperparameters of DenseCL. The defaults are those for 800 epochs on COCO."""
 
     lr_rule: ClassVar = "absolute"
     name: str = "densecl"
@@ -148,7 +171,7 @@ class DenseclSettings(SgdSettings, ConstantTeacherSettings):
 
 
 class DenseclNeck(nn.Module):
-    """A branch for the pooled map and one for its cells, each without BatchNorm."""
+    """The global (`whole`) and the dense (`cells`) projection head, both without BatchNorm."""
 
     def __init__(self, width: int, settings: NeckSettings) -> None:
         super().__init__()
@@ -164,14 +187,19 @@ class DenseclNeck(nn.Module):
                 nn.init.zeros_(module.bias)
 
     def forward(self, features: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-        """Map features (B, D, h, w) to unit vectors: whole (B, C), cells (B, C, h·w), mean of cells (B, C)."""
-        whole = at_least_float32(self.whole(features.mean(dim=(2, 3))))
-        cells = at_least_float32(self.cells(features)).flatten(2)
-        return F.normalize(whole, dim=1), F.normalize(cells, dim=1), F.normalize(cells.mean(dim=2), dim=1)
+        """Project a feature map (B, D, h, w).
+
+        Returns:
+            The global embedding (B, C), the dense embeddings (B, C, h·w) and their mean (B, C), all L2-normalised. The
+            mean is taken before normalisation.
+        """
+        pooled = at_least_float32(self.whole(features.mean(dim=(2, 3))))
+        dense = at_least_float32(self.cells(features)).flatten(2)
+        return F.normalize(pooled, dim=1), F.normalize(dense, dim=1), F.normalize(dense.mean(dim=2), dim=1)
 
 
 class DenseclNetwork(nn.Module):
-    """Query and key encoder with their necks, and a queue for each contrast."""
+    """The query encoder, the key encoder (its moving average), their projection heads, and one queue per loss."""
 
     averages_buffers = False
     of_the_run = ("whole_queue.", "cells_queue.", "steps")
@@ -180,7 +208,8 @@ class DenseclNetwork(nn.Module):
     def __init__(self, backbone: Backbone, settings: DenseclSettings) -> None:
         super().__init__()
         self.settings = settings
-        self.backbone, self.neck = backbone, DenseclNeck(backbone.dims[-1], settings.neck)
+        self.backbone = backbone
+        self.neck = DenseclNeck(backbone.dims[-1], settings.neck)
         self.teacher_backbone = copy.deepcopy(self.backbone).requires_grad_(False)
         self.teacher_neck = copy.deepcopy(self.neck).requires_grad_(False)
         self.whole_queue = FeatureQueue(settings.queue, settings.neck.out)
@@ -191,34 +220,51 @@ class DenseclNetwork(nn.Module):
         return {self.teacher_backbone: self.backbone, self.teacher_neck: self.neck}
 
     def forward(self, batch: Mapping[str, Tensor]) -> StepOutput:
-        """Contrast two views of every picture.
+        """Compute the global and the dense contrastive loss between two views of each image.
 
         Args:
-            batch: `views` (B, 2, 3, H, W). Normalised.
+            batch: `views` (B, 2, 3, H, W), normalised.
 
         Returns:
-            The losses `whole` and `cells`; as a diagnostic the mean similarity of matched cells.
+            The losses `whole` (global) and `cells` (dense). Diagnostic: `cell_similarity`, the mean cosine similarity
+            of matched cells.
         """
-        (one, two), settings = batch["views"].unbind(1), self.settings
-        features = self.backbone.maps(one)[-1]
-        whole, cells, _ = self.neck(features)
-        with torch.no_grad():
-            key_features = self._key_features(two)
-            key_whole, key_cells, key_mean = self.teacher_neck(key_features)
-            match = matched_cells(features, key_features)  # (B, h·w)
-            positives = key_cells.gather(2, match[:, None].expand(-1, key_cells.shape[1], -1))
-            negatives = self.whole_queue.keys.clone(), self.cells_queue.keys.clone()
-            if self.training:
-                self.whole_queue.gather(key_whole)
-                self.cells_queue.gather(key_mean)
-        share = settings.dense_weight * (self.steps >= settings.dense_warmup_steps)
-        of_whole = contrast_loss(whole, key_whole, negatives[0], settings.temperature)
-        of_cells = contrast_loss(cells.mT.flatten(0, 1), positives.mT.flatten(0, 1), negatives[1], settings.temperature)
-        similar = (cells * positives).sum(dim=1).mean()
-        losses = {"whole": (1 - share) * of_whole, "cells": share * of_cells}
-        return StepOutput(losses, {"cell_similarity": similar.detach()})
+        settings = self.settings
+        query_view, key_view = batch["views"].unbind(1)
 
-    def _key_features(self, images: Tensor) -> Tensor:
+        # Encode the queries
+        features = self.backbone.maps(query_view)[-1]
+        global_query, dense_queries, _ = self.neck(features)
+
+        with torch.no_grad():
+            # Encode the keys
+            key_features = self._encode_keys(key_view)
+            global_key, dense_keys, mean_dense_key = self.teacher_neck(key_features)
+
+            # A query cell's positive is the key cell with the most similar backbone feature
+            matches = match_cells(features, key_features)  # (B, h·w)
+            dense_positives = dense_keys.gather(2, matches[:, None].expand(-1, dense_keys.shape[1], -1))
+
+            # Negatives come from the queues, which receive this step's keys after the update
+            global_negatives = self.whole_queue.keys.clone()
+            dense_negatives = self.cells_queue.keys.clone()
+            if self.training:
+                self.whole_queue.gather(global_key)
+                self.cells_queue.gather(mean_dense_key)
+
+        # Weight the two losses; every cell is one sample of the dense loss
+        dense_weight = settings.dense_weight * (self.steps >= settings.dense_warmup_steps)
+        global_loss = contrast_loss(global_query, global_key, global_negatives, settings.temperature)
+        dense_loss = contrast_loss(
+            dense_queries.mT.flatten(0, 1), dense_positives.mT.flatten(0, 1), dense_negatives, settings.temperature
+        )
+        similarity = (dense_queries * dense_positives).sum(dim=1).mean()
+        losses = {"whole": (1 - dense_weight) * global_loss, "cells": dense_weight * dense_loss}
+        return StepOutput(losses, {"cell_similarity": similarity.detach()})
+
+    def _encode_keys(self, images: Tensor) -> Tensor:
+        """Return the key encoder's last feature map. Only a CNN has BatchNorm and needs the shuffle."""
+
         def encode(images: Tensor) -> Tensor:
             return self.teacher_backbone.maps(images)[-1]
 
@@ -235,30 +281,44 @@ class DenseclNetwork(nn.Module):
 
 
 @torch.no_grad()
-def matched_cells(features: Tensor, key_features: Tensor) -> Tensor:
-    """Return, for every cell of a map (B, D, h, w), the most similar one of another, (B, h·w) (section 3.3)."""
-    ours, theirs = (F.normalize(at_least_float32(maps).flatten(2), dim=1) for maps in (features, key_features))
-    with exactly(ours):
-        return (ours.mT @ theirs).argmax(dim=2)
+def match_cells(features: Tensor, key_features: Tensor) -> Tensor:
+    """Match each query cell to the key cell with the highest cosine similarity (section 3.3).
+
+    Args:
+        features: (B, D, h, w), the backbone's feature map of the query view.
+        key_features: (B, D, h, w), that of the key view.
+
+    Returns:
+        (B, h·w) indices into the flattened key map.
+    """
+    queries = F.normalize(at_least_float32(features).flatten(2), dim=1)
+    keys = F.normalize(at_least_float32(key_features).flatten(2), dim=1)
+    with exactly(queries):
+        return (queries.mT @ keys).argmax(dim=2)
 
 
 def contrast_loss(query: Tensor, positive: Tensor, negatives: Tensor, temperature: float) -> Tensor:
     """Mean cross-entropy of telling the positive key from negatives (van den Oord et al. 2018; He et al. 2020).
 
+    This is the InfoNCE loss.
+
     Args:
         query: (n, C) unit vectors.
-        positive: (n, C).
-        negatives: (Q, C).
+        positive: (n, C), one key per query.
+        negatives: (Q, C), shared by all queries.
     """
     with exactly(query):
-        first = (query * positive).sum(dim=1, keepdim=True)
-        logits = torch.cat([first, query @ negatives.to(query.dtype).mT], dim=1) / temperature
+        positive_logits = (query * positive).sum(dim=1, keepdim=True)
+        negative_logits = query @ negatives.to(query.dtype).mT
+        logits = torch.cat([positive_logits, negative_logits], dim=1) / temperature
+
+    # The positive is class 0
     return F.cross_entropy(logits, logits.new_zeros(len(logits), dtype=torch.int64))
 
 
 @register
 class Densecl(BackboneMethod):
-    """MoCo with a contrast of cells, which features match."""
+    """DenseCL: MoCo with an additional contrastive loss between matched cells of the feature maps."""
 
     name = "densecl"
     settings = DenseclSettings

@@ -1,4 +1,9 @@
-"""FlowE: features of two frames are alike where flow says that they show the same (Xiong et al., ICCV 2021)."""
+"""FlowE: dense BYOL between two frames whose pixels are matched by optical flow (Xiong et al., ICCV 2021).
+
+Each frame gets its own affine transform before it is encoded. The transforms are undone on the feature maps, the
+teacher's map of the other frame is warped by the flow, and the two maps are compared pixel by pixel. The `FlowAligned`
+classes are shared with PooDLe.
+"""
 
 import copy
 from collections.abc import Mapping
@@ -33,41 +38,52 @@ from midway_hub.training.methods.losses import exactly
 from midway_hub.training.methods.optimization import PlannedLonger, TeacherSettings
 from midway_hub.training.methods.teachers import ByolSettings, byol_distance, byol_head, masked_mean
 
-# The affines of a batch: applied to images, undone on maps, and which pixels come back.
+MAX_CHUNK_ELEMENTS = 2**27
+"""Elements of full-resolution feature maps that are compared at a time: one frame at the papers' size, 0.5 GiB."""
 
-CLOSE = 1e-3  # how far from 1 a map of ones may be, there and back, where pixels count (kornia's use in PooDLe's code)
-MAP_VALUES = 2**27
-"""Values of full-resolution feature maps that are compared at a time: one frame at the papers' size, 0.5 GiB."""
+# Affine transforms, which are applied to images and undone on feature maps
+
+ROUND_TRIP_TOLERANCE = 1e-3
+"""Largest error at a valid pixel after a map of ones is transformed and restored, as in PooDLe's code (with kornia)."""
 
 
-def transformed(maps: Tensor, affine: Tensor) -> Tensor:
-    """Apply affines (B, 2, 3), in `affine_grid`'s coordinates, to maps or images (B, C, H, W); zeros lie outside."""
-    with exactly(maps):  # in half precision, places are off by pixels
+def apply_affine(maps: Tensor, affine: Tensor) -> Tensor:
+    """Apply affine transforms to images or feature maps, with zero padding.
+
+    Args:
+        maps: (B, C, H, W).
+        affine: (B, 2, 3), in the coordinates of `F.affine_grid`.
+
+    Returns:
+        (B, C, H, W) in float32.
+    """
+    with exactly(maps):  # in half precision, the coordinates would be off by whole pixels
         grid = F.affine_grid(affine.float(), [*maps.shape], align_corners=False)
         return F.grid_sample(maps.float(), grid, align_corners=False)
 
 
-def inverse(affine: Tensor) -> Tensor:
-    """Return the affines (B, 2, 3) that undo others."""
-    row = torch.eye(3, device=affine.device)[2].expand(len(affine), 1, 3)
-    return torch.linalg.inv_ex(torch.cat([affine.float(), row], dim=1)).inverse[:, :2]  # `inv` waits for the device
+def invert_affine(affine: Tensor) -> Tensor:
+    """Invert affine transforms (B, 2, 3)."""
+    last_row = torch.eye(3, device=affine.device)[2].expand(len(affine), 1, 3)
+    homogeneous = torch.cat([affine.float(), last_row], dim=1)
+    return torch.linalg.inv_ex(homogeneous).inverse[:, :2]  # `inv` would synchronise with the device
 
 
-def undone(maps: Tensor, affine: Tensor, size: tuple[int, int]) -> Tensor:
-    """Bring maps (B, C, h, w) of transformed images to an image's size and take the affine back; (B, C, H, W)."""
+def undo_affine(maps: Tensor, affine: Tensor, size: tuple[int, int]) -> Tensor:
+    """Upsample feature maps (B, C, h, w) of transformed images to `size` and undo the transform; (B, C, H, W)."""
     resized = F.interpolate(maps, size=size, mode="bilinear", align_corners=False)
-    return transformed(resized, inverse(affine))
+    return apply_affine(resized, invert_affine(affine))
 
 
-def survives(affine: Tensor, size: tuple[int, int]) -> Tensor:
-    """Tell which pixels of an image come back from an affine and its inverse, (B, H, W) bool."""
+def affine_valid_mask(affine: Tensor, size: tuple[int, int]) -> Tensor:
+    """Return a (B, H, W) bool mask of the pixels that are preserved when a transform is applied and undone."""
     ones = affine.new_ones(len(affine), 1, *size, dtype=torch.float32)
-    back = transformed(transformed(ones, affine), inverse(affine))
-    return (back[:, 0] - 1).abs() < CLOSE
+    restored = apply_affine(apply_affine(ones, affine), invert_affine(affine))
+    return (restored[:, 0] - 1).abs() < ROUND_TRIP_TOLERANCE
 
 
 class FlowAlignedCompat(Oddities):
-    """What the released code of PooDLe, and of FlowE within it, does otherwise."""
+    """Quirks of PooDLe's released code, which includes its port of FlowE."""
 
     warps_before_undoing: bool = False
     """Warp the teacher's feature map by the flow before undoing its affine transform, although the two do not commute.
@@ -80,7 +96,7 @@ class FlowAlignedCompat(Oddities):
 
 
 class FlowAlignedViews(Views):
-    """One crop that both frames share, each frame with colours and an affine of its own."""
+    """One crop that both frames share. Each frame has its own colour augmentation and affine transform."""
 
     size: tuple[ViewSize, ViewSize] = (512, 1024)
     """Height and width of the crop in pixels."""
@@ -104,7 +120,7 @@ class FlowAlignedViews(Views):
     """Standard deviation of the Gaussian blur in pixels."""
 
     def needs(self) -> Needs:
-        """Return the group `crops` with its affines, and flow both ways."""
+        """Return the group `crops` with its affine transforms, and forward and backward flow."""
         height, width = self.size
         crops = Crops(
             self.size,
@@ -115,13 +131,18 @@ class FlowAlignedViews(Views):
             scale=self.scale,
             affine_flip=self.flip_probability,
             color=(ColorRecipe(blur=self.blur_probability, solarize=0.0),),
-            palette=Palette((0.8, 0.8, 0.8, 0.2), 0.8, 0.2, self.blur_radius),
+            palette=Palette(
+                jitter=(0.8, 0.8, 0.8, 0.2),
+                jitter_probability=0.8,
+                grayscale_probability=0.2,
+                blur_radius=self.blur_radius,
+            ),
         )
         return Needs(Frames("pair", 2), {"crops": crops}, flow=((0, 1), (1, 0)), flow_on="crops")
 
 
 class FlowAlignedSettings(PlannedLonger, TeacherSettings):
-    """What FlowE and PooDLe have in common: 100 epochs of schedules of 300."""
+    """Hyperparameters shared by FlowE and PooDLe, which train for 100 epochs of a 300-epoch schedule."""
 
     lr_rule: ClassVar = "absolute"
     warmup_epochs: int | float = Field(2, ge=0)
@@ -131,7 +152,7 @@ class FlowAlignedSettings(PlannedLonger, TeacherSettings):
 
 
 class FloweSettings(FlowAlignedSettings):
-    """Numbers of FlowE. The defaults are those of the port that PooDLe compares with."""
+    """Hyperparameters of FlowE. The defaults are those of the port that PooDLe is compared with."""
 
     name: str = "flowe"
     min_lr: float = Field(1e-4, ge=0)
@@ -140,7 +161,14 @@ class FloweSettings(FlowAlignedSettings):
 
 
 class FlowAlignedNetwork(nn.Module):
-    """Encoder, projector and predictor, and a teacher of the first two, whose BatchNorm keeps its own statistics."""
+    """Dense BYOL: an online encoder, projector and predictor, and a teacher that averages the first two.
+
+    The teacher's BatchNorm layers keep their own statistics.
+
+    Args:
+        width: Input channels of the projector.
+        first_bias: Whether the first convolution of the projector and of the predictor has a bias.
+    """
 
     averages_buffers = False
 
@@ -158,101 +186,129 @@ class FlowAlignedNetwork(nn.Module):
     def follows(self) -> dict[nn.Module, nn.Module]:
         return {self.teacher_backbone: self.backbone, self.teacher_projector: self.projector}
 
-    def dense(self, images: Tensor) -> Tensor:
-        """The online projection of images (B, 3, H, W), before the predictor."""
+    def project_online(self, images: Tensor) -> Tensor:
+        """Return the online network's projection (B, C, h, w) of images (B, 3, H, W), before the predictor."""
         return self.projector(self.backbone.maps(images)[-1])
 
-    def dense_teacher(self, images: Tensor) -> Tensor:
-        """The teacher's projection of images (B, 3, H, W)."""
+    def project_teacher(self, images: Tensor) -> Tensor:
+        """Return the teacher's projection (B, C, h, w) of images (B, 3, H, W)."""
         return self.teacher_projector(self.teacher_backbone.maps(images)[-1])
 
-    def aligned(self, batch: Mapping[str, Tensor], hidden: Tensor) -> tuple[Tensor, Tensor]:
-        """Compare both frames of every pair with each other along flow.
+    def alignment_loss(self, batch: Mapping[str, Tensor], hidden: Tensor) -> tuple[Tensor, Tensor]:
+        """Compare each frame's prediction with the teacher's flow-warped projection of the other frame.
 
         Args:
-            hidden: (2B, H, W) bool, pixels of the first frames, then of the second ones, that do not count.
+            batch: See `stack_directions`.
+            hidden: (2B, H, W) bool, pixels to exclude, such as occluded ones; all first frames, then all second frames.
 
         Returns:
-            The distance, mean over the pixels that count; and the share of these.
+            The mean BYOL distance over the valid pixels, and the fraction of the pixels that are valid.
         """
-        frames, affine, flow = both_ways(batch)
+        frames, affine, flow = stack_directions(batch)
         size = (frames.shape[-2], frames.shape[-1])
-        other = affine.roll(len(affine) // 2, dims=0)
-        seen = transformed(frames, affine)
-        predicted = self.predictor(self.dense(seen))
-        with torch.no_grad():
-            known = self.dense_teacher(seen).roll(len(affine) // 2, dims=0)  # of the other frame
-            back = fetched(survives(other, size)[:, None].float(), flow, self.compat.grid_ends_at_centers)[:, 0] > 0.999
-            counts = ~hidden & survives(affine, size) & back & in_frame(flow, margin=0.5)
+        batch_size = len(affine) // 2  # rolling by this swaps the two frames of every pair
+        other_affine = affine.roll(batch_size, dims=0)
 
-        # Large maps are upsampled a few frames at a time, and again in the backward pass instead of being kept.
-        inputs = (predicted, known, affine, other, flow)
-        at_once = max(1, MAP_VALUES // (predicted.shape[1] * size[0] * size[1]))
-        if at_once >= len(frames):
+        # Encode the transformed frames
+        views = apply_affine(frames, affine)
+        predicted = self.predictor(self.project_online(views))
+        with torch.no_grad():
+            other_projection = self.project_teacher(views).roll(batch_size, dims=0)
+
+            # A valid pixel is preserved by its frame's transform, and flows to one that the other transform preserves
+            other_mask = affine_valid_mask(other_affine, size)[:, None].float()
+            other_valid = warp_by_flow(other_mask, flow, self.compat.grid_ends_at_centers)[:, 0] > 0.999
+            valid = ~hidden & affine_valid_mask(affine, size) & other_valid & in_frame(flow, margin=0.5)
+
+        # To save memory, large maps are upsampled a few frames at a time, and recomputed in the backward pass
+        inputs = (predicted, other_projection, affine, other_affine, flow)
+        chunk_size = max(1, MAX_CHUNK_ELEMENTS // (predicted.shape[1] * size[0] * size[1]))
+        if chunk_size >= len(frames):
             distance = self._distance(*inputs)
         else:
-            parts = zip(*(tensor.split(at_once) for tensor in inputs), strict=True)
-            distance = torch.cat([checkpoint(self._distance, *part, use_reentrant=False) for part in parts])
-        return masked_mean(distance, counts), counts.float().mean()
+            chunks = zip(*(tensor.split(chunk_size) for tensor in inputs), strict=True)
+            distance = torch.cat([checkpoint(self._distance, *chunk, use_reentrant=False) for chunk in chunks])
+        return masked_mean(distance, valid), valid.float().mean()
 
-    def _distance(self, predicted: Tensor, known: Tensor, affine: Tensor, other: Tensor, flow: Tensor) -> Tensor:
-        """Return the distance (B, H, W) of predicted maps from the teacher's maps of the other frames."""
+    def _distance(
+        self, predicted: Tensor, other_projection: Tensor, affine: Tensor, other_affine: Tensor, flow: Tensor
+    ) -> Tensor:
+        """Return the distance (B, H, W) between the predictions and the teacher's projections of the other frames."""
         size = (flow.shape[-2], flow.shape[-1])
         with torch.no_grad():
-            target = self._on_this_frame(known, other, flow, size)
-        return byol_distance(undone(predicted, affine, size), target)
+            target = self._align_target(other_projection, other_affine, flow, size)
+        return byol_distance(undo_affine(predicted, affine, size), target)
 
-    def _on_this_frame(self, known: Tensor, affine: Tensor, flow: Tensor, size: tuple[int, int]) -> Tensor:
+    def _align_target(self, projection: Tensor, affine: Tensor, flow: Tensor, size: tuple[int, int]) -> Tensor:
+        """Align the other frame's projection with this frame: undo its affine transform, then warp it by the flow."""
         if not self.compat.warps_before_undoing:
-            return fetched(undone(known, affine, size), flow, self.compat.grid_ends_at_centers)
-        resized = F.interpolate(known, size=size, mode="bilinear", align_corners=False)
-        return transformed(fetched(resized, flow, self.compat.grid_ends_at_centers), inverse(affine))
+            return warp_by_flow(undo_affine(projection, affine, size), flow, self.compat.grid_ends_at_centers)
+
+        # The released code applies the two steps in the opposite order
+        resized = F.interpolate(projection, size=size, mode="bilinear", align_corners=False)
+        return apply_affine(warp_by_flow(resized, flow, self.compat.grid_ends_at_centers), invert_affine(affine))
 
 
 class FloweNetwork(FlowAlignedNetwork):
-    """FlowE's network."""
+    """Dense BYOL on the encoder's last feature map, with a forward-backward consistency check of the flow."""
 
     def __init__(self, backbone: Backbone, settings: FloweSettings, compat: FlowAlignedCompat) -> None:
         super().__init__(backbone, backbone.dims[-1], settings.head, compat, first_bias=False)
         self.settings = settings
 
     def forward(self, batch: Mapping[str, Tensor]) -> StepOutput:
-        """Compare two frames where flow there and back agrees.
+        """Compare two frames at the pixels where forward and backward flow are consistent.
 
         Args:
             batch: `crops` (B, 2, 3, H, W) and `crops/affine` (B, 2, 2, 3); `flow/0/1`, `flow/1/0` (B, 2, H, W) and
                 `valid/0/1`, `valid/1/0` (B, H, W).
 
         Returns:
-            The loss `alignment`; as a diagnostic `aligned_pixels`, the share that counts.
+            The loss `alignment`. Diagnostic: `aligned_pixels`, the fraction of the pixels that contribute to it.
         """
-        there, back = batch["flow/0/1"], batch["flow/1/0"]
-        known = torch.cat([batch["valid/0/1"], batch["valid/1/0"]])
-        error = torch.cat([forward_backward_error(there, back), forward_backward_error(back, there)])
-        loss, share = self.aligned(batch, ~known | ~(error < self.settings.largest_error))
-        return StepOutput({"alignment": loss}, {"aligned_pixels": share})
+        forward = batch["flow/0/1"]
+        backward = batch["flow/1/0"]
+        valid = torch.cat([batch["valid/0/1"], batch["valid/1/0"]])
+        error = torch.cat([forward_backward_error(forward, backward), forward_backward_error(backward, forward)])
+        consistent = error < self.settings.largest_error  # false where the error is NaN
+
+        loss, valid_fraction = self.alignment_loss(batch, ~valid | ~consistent)
+        return StepOutput({"alignment": loss}, {"aligned_pixels": valid_fraction})
 
 
-def both_ways(batch: Mapping[str, Tensor]) -> tuple[Tensor, Tensor, Tensor]:
-    """Return frames (2B, 3, H, W), first ones, then second ones, their affines (2B, 2, 3) and flow (2B, 2, H, W)."""
+def stack_directions(batch: Mapping[str, Tensor]) -> tuple[Tensor, Tensor, Tensor]:
+    """Stack both directions of each pair along the batch: all first frames, then all second frames.
+
+    Args:
+        batch: `crops` (B, 2, 3, H, W), `crops/affine` (B, 2, 2, 3), and `flow/0/1` and `flow/1/0` (B, 2, H, W).
+
+    Returns:
+        The frames (2B, 3, H, W), their affine transforms (2B, 2, 3), and their flow to the other frame (2B, 2, H, W).
+    """
     frames = batch["crops"].transpose(0, 1).flatten(0, 1)
     affine = batch["crops/affine"].transpose(0, 1).flatten(0, 1)
     return frames, affine, torch.cat([batch["flow/0/1"], batch["flow/1/0"]])
 
 
-def fetched(maps: Tensor, flow: Tensor, ends_at_centres: bool = False) -> Tensor:
-    """Fetch what flow (B, 2, H, W) points at in maps (B, C, H, W) of the other frame; see `grid_ends_at_centers`."""
+def warp_by_flow(maps: Tensor, flow: Tensor, ends_at_centres: bool = False) -> Tensor:
+    """Sample the other frame's maps (B, C, H, W) at the positions that the flow points to.
+
+    Args:
+        flow: (B, 2, H, W) in pixels.
+        ends_at_centres: Whether to reproduce the quirk `FlowAlignedCompat.grid_ends_at_centers`.
+    """
     if not ends_at_centres:
         return warp(maps, flow)
+
     height, width = maps.shape[-2:]
     x, y = (places(maps) + flow).unbind(1)
-    where = torch.stack([2 * x / max(1, width - 1) - 1, 2 * y / max(1, height - 1) - 1], -1)
-    return F.grid_sample(maps.float(), where, align_corners=False)
+    grid = torch.stack([2 * x / max(1, width - 1) - 1, 2 * y / max(1, height - 1) - 1], -1)
+    return F.grid_sample(maps.float(), grid, align_corners=False)
 
 
 @register
 class Flowe(BackboneMethod):
-    """Dense BYOL along optical flow."""
+    """FlowE: dense BYOL between pixels that are matched by optical flow."""
 
     name = "flowe"
     settings = FloweSettings

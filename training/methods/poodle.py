@@ -1,4 +1,8 @@
-"""PooDLe: dense features aligned by flow, and pooled features of sub-crops that flow pairs (Wang et al., ICLR 2025)."""
+"""PooDLe: pooled and dense self-supervised learning from video (Wang et al., ICLR 2025).
+
+The dense loss is FlowE's, on the output of a spatial decoder. The pooled loss is BYOL between sub-crops of the two
+frames that are paired by optical flow.
+"""
 
 import copy
 import math
@@ -21,22 +25,22 @@ from midway_hub.training.methods.flowe import (
     FlowAlignedNetwork,
     FlowAlignedSettings,
     FlowAlignedViews,
-    both_ways,
+    stack_directions,
 )
 from midway_hub.training.methods.losses import exactly
 from midway_hub.training.methods.teachers import byol_distance, byol_head
 
-# PooDLe's pairs of sub-crops: places on a jittered grid, followed into the other frame by flow (section 3.2).
+# Sampling of sub-crop pairs (section 3.2)
 
-TRIES = 5
+MAX_ATTEMPTS = 5  # at sampling a sub-crop whose centre stays inside the other frame
 
 
 class SubcropPlan(NamedTuple):
-    """K sub-crops of each of B images and their partners."""
+    """K sub-crop pairs for each of B images. A box is (centre y, centre x, height, width) in pixels."""
 
-    source: Tensor  # (B, K, 4) boxes: centre y and x, height, width
-    target: Tensor  # (B, K, 4) those of the partners
-    same_frame: Tensor  # (B, K) bool, whether a partner is of the image itself, as flow led nowhere
+    source: Tensor  # (B, K, 4) boxes for the online network
+    target: Tensor  # (B, K, 4) boxes for the teacher
+    same_frame: Tensor  # (B, K) bool, true if the target box is in the source frame, because the flow left the image
 
 
 def plan_subcrops(
@@ -48,31 +52,33 @@ def plan_subcrops(
     jitter: float,
     generator: torch.Generator | None = None,
 ) -> SubcropPlan:
-    """Draw sub-crops and where they are in the other frame.
+    """Sample sub-crops, and pair each with a sub-crop of the other frame by following the flow.
 
-    A centre is uniform in a cell of a grid whose side goes by the mean area; cells are drawn without replacement. It
-    moves with the flow there and a jitter. Where that leads out of the frame it is drawn again, five times in all; then
-    both sub-crops are of the same frame and place. The partner is at least as large, and clipped to its frame.
+    The image is divided into a grid whose cell size depends on the mean area. Cells are sampled without replacement,
+    and a source centre is uniform in its cell. The target centre is the source centre plus the flow and a random
+    jitter. If it lies outside the image in all five attempts, the target is taken from the source frame, at the source
+    centre. A target box is at least as large as its source box before it is clipped to the image.
 
     Args:
         flow: (B, 2, H, W) in pixels.
-        count: Sub-crops K of an image.
-        area: Least and most area as shares of the image.
-        aspect: Least and most width over height.
-        jitter: Largest jitter as a share of height and width.
+        count: Number of sub-crops K per image.
+        area: Minimum and maximum area, as fractions of the image.
+        aspect: Minimum and maximum aspect ratio (width / height).
+        jitter: Maximum jitter, as a fraction of the image's height and width.
+
+    Returns:
+        The boxes, on the flow's device.
     """
     height, width = flow.shape[-2:]
-    side = max(1, round(math.sqrt(sum(area) / 2) * min(height, width)))
-    rows, columns = -(-height // side), -(-width // side)
-    known = flow.detach().cpu()
-    plans = [
-        _plan_one(known[row], (rows, columns, side), count, area, aspect, jitter, generator)
-        for row in range(len(known))
-    ]
-    return SubcropPlan(*(to_device(torch.stack(parts), flow.device) for parts in zip(*plans, strict=True)))
+    cell_size = max(1, round(math.sqrt(sum(area) / 2) * min(height, width)))
+    grid = (math.ceil(height / cell_size), math.ceil(width / cell_size), cell_size)
+
+    plans = [_plan_image(field, grid, count, area, aspect, jitter, generator) for field in flow.detach().cpu()]
+    source, target, same_frame = (to_device(torch.stack(parts), flow.device) for parts in zip(*plans, strict=True))
+    return SubcropPlan(source=source, target=target, same_frame=same_frame)
 
 
-def _plan_one(
+def _plan_image(
     flow: Tensor,
     grid: tuple[int, int, int],
     count: int,
@@ -81,66 +87,98 @@ def _plan_one(
     jitter: float,
     generator: torch.Generator | None,
 ) -> tuple[Tensor, Tensor, Tensor]:
-    rows, columns, side = grid
+    """Return the fields of a `SubcropPlan` for one image's flow (2, H, W); `grid` is (rows, columns, cell size)."""
+    rows, columns, cell_size = grid
     height, width = flow.shape[-2:]
-    order = torch.randperm(rows * columns, generator=generator).tolist()
-    source, target, same = [], [], []
-    for number in range(count):
-        row, column = divmod(order[number % len(order)], columns)
-        share = _uniform(*area, generator)
-        h, w = _sides(share * height * width, aspect, generator)
-        for _ in range(TRIES):
-            y = max(_uniform(row * side, min((row + 1) * side, height - 1), generator), h / 2)
-            x = max(_uniform(column * side, min((column + 1) * side, width - 1), generator), w / 2)
-            moved = flow[:, int(y), int(x)].tolist()
-            there_y = round(y + moved[1] + _uniform(-jitter, jitter, generator) * height)
-            there_x = round(x + moved[0] + _uniform(-jitter, jitter, generator) * width)
-            if 0 <= there_y < height and 0 <= there_x < width:
+    cells = torch.randperm(rows * columns, generator=generator).tolist()
+
+    source_boxes = []
+    target_boxes = []
+    same_frame = []
+    for index in range(count):
+        # Choose the cell and the size of the source box
+        row, column = divmod(cells[index % len(cells)], columns)
+        source_area = _uniform(*area, generator)
+        h, w = _sample_box_size(source_area * height * width, aspect, generator)
+
+        # Sample a centre and follow the flow. The source box may extend past the bottom and right edges only
+        for _ in range(MAX_ATTEMPTS):
+            y = max(_uniform(row * cell_size, min((row + 1) * cell_size, height - 1), generator), h / 2)
+            x = max(_uniform(column * cell_size, min((column + 1) * cell_size, width - 1), generator), w / 2)
+            dx, dy = flow[:, int(y), int(x)].tolist()
+            target_y: float = round(y + dy + _uniform(-jitter, jitter, generator) * height)
+            target_x: float = round(x + dx + _uniform(-jitter, jitter, generator) * width)
+            inside = 0 <= target_y < height and 0 <= target_x < width
+            if inside:
                 break
-        led = 0 <= there_y < height and 0 <= there_x < width
-        there_y, there_x = (there_y, there_x) if led else (y, x)
-        larger = _sides(_uniform(share, area[1], generator) * height * width, aspect, generator)
-        source.append([y, x, h, w])
-        target.append(_clipped((there_y, there_x, *larger), height, width))
-        same.append(not led)
-    return torch.tensor(source), torch.tensor(target), torch.tensor(same)
+        if not inside:
+            target_y = y
+            target_x = x
+
+        # Choose the size of the target box
+        target_area = _uniform(source_area, area[1], generator)
+        target_size = _sample_box_size(target_area * height * width, aspect, generator)
+
+        source_boxes.append([y, x, h, w])
+        target_boxes.append(_clip_box((target_y, target_x, *target_size), height, width))
+        same_frame.append(not inside)
+    return torch.tensor(source_boxes), torch.tensor(target_boxes), torch.tensor(same_frame)
 
 
-def _clipped(box: tuple[float, float, float, float], height: int, width: int) -> list[float]:
-    """Cut off what of a box lies outside."""
+def _clip_box(box: tuple[float, float, float, float], height: int, width: int) -> list[float]:
+    """Clip a box (centre y, centre x, height, width) to the image."""
     y, x, h, w = box
-    top, bottom = max(0.0, y - h / 2), min(float(height), y + h / 2)
-    left, right = max(0.0, x - w / 2), min(float(width), x + w / 2)
+    top = max(0.0, y - h / 2)
+    bottom = min(float(height), y + h / 2)
+    left = max(0.0, x - w / 2)
+    right = min(float(width), x + w / 2)
     return [(top + bottom) / 2, (left + right) / 2, bottom - top, right - left]
 
 
-def cut(images: Tensor, boxes: Tensor, size: int) -> Tensor:
-    """Cut boxes (B, K, 4) out of images (B, C, H, W) and resize them, (B·K, C, size, size); zeros lie outside."""
+def crop_and_resize(images: Tensor, boxes: Tensor, size: int) -> Tensor:
+    """Crop boxes from images and resize them to squares, with zero padding outside the images.
+
+    Args:
+        images: (B, C, H, W).
+        boxes: (B, K, 4): centre y, centre x, height and width in pixels.
+
+    Returns:
+        (B·K, C, size, size) in float32.
+    """
     height, width = images.shape[-2:]
+
+    # Express each box as an affine transform in normalised coordinates
     y, x, h, w = boxes.float().flatten(0, 1).unbind(1)
     zero = torch.zeros_like(y)
-    across, down = (w / width, zero, 2 * x / width - 1), (zero, h / height, 2 * y / height - 1)
-    rows = torch.stack([torch.stack(each, dim=1) for each in (across, down)], dim=1)
+    x_row = torch.stack([w / width, zero, 2 * x / width - 1], dim=1)
+    y_row = torch.stack([zero, h / height, 2 * y / height - 1], dim=1)
+    affine = torch.stack([x_row, y_row], dim=1)
+
     repeated = images.repeat_interleave(boxes.shape[1], dim=0)
-    with exactly(images):  # in half precision, places are off by pixels
-        grid = F.affine_grid(rows, [len(repeated), images.shape[1], size, size], align_corners=False)
+    with exactly(images):  # in half precision, the coordinates would be off by whole pixels
+        grid = F.affine_grid(affine, [len(repeated), images.shape[1], size, size], align_corners=False)
         return F.grid_sample(repeated.float(), grid, align_corners=False)
 
 
-def _sides(pixels: float, aspect: tuple[float, float], generator: torch.Generator | None) -> tuple[float, float]:
+def _sample_box_size(
+    area: float, aspect: tuple[float, float], generator: torch.Generator | None
+) -> tuple[float, float]:
+    """Return the height and width of a box of `area` square pixels, with a log-uniform aspect ratio."""
     ratio = math.exp(_uniform(math.log(aspect[0]), math.log(aspect[1]), generator))
-    return math.sqrt(pixels / ratio), math.sqrt(pixels * ratio)
+    return math.sqrt(area / ratio), math.sqrt(area * ratio)
 
 
 def _uniform(low: float, high: float, generator: torch.Generator | None) -> float:
     return low + (high - low) * torch.rand((), generator=generator).item()
 
 
-LEVELS = 3  # maps that the spatial decoder reads: C3, C4 and C5 of a ResNet
+# The method
+
+NUM_FEATURE_MAPS = 3  # inputs of the spatial decoder: C3, C4 and C5 of a ResNet
 
 
 class PoodleSettings(FlowAlignedSettings):
-    """Numbers of PooDLe. The defaults are the paper's."""
+    """Hyperparameters of PooDLe. The defaults are the paper's."""
 
     name: str = "poodle"
     min_lr: float = Field(0.0, ge=0)
@@ -170,7 +208,11 @@ class PoodleSettings(FlowAlignedSettings):
 
 
 class SpatialDecoder(nn.Module):
-    """Brings the coarsest map to the finer ones' size, from the top down (section 3.3)."""
+    """The spatial decoder module: upsamples the coarsest feature map top-down, with lateral connections (section 3.3).
+
+    Args:
+        dims: Channels of the encoder's feature maps, fine to coarse.
+    """
 
     def __init__(self, dims: tuple[int, ...]) -> None:
         super().__init__()
@@ -179,7 +221,7 @@ class SpatialDecoder(nn.Module):
         self.laterals = nn.ModuleList([nn.Conv2d(dim, width, 1) for dim in reversed(dims[:-1])])
 
     def forward(self, maps: list[Tensor]) -> Tensor:
-        """Map maps (B, D_i, h_i, w_i), fine to coarse, to (B, D, h, w) of the finest one's size."""
+        """Decode maps (B, D_i, h_i, w_i), fine to coarse, to one with the finest's size and the coarsest's channels."""
         x = maps[-1]
         for block, lateral, finer in zip(self.blocks, self.laterals, reversed(maps[:-1]), strict=True):
             x = block(x)
@@ -190,7 +232,7 @@ class SpatialDecoder(nn.Module):
 
 
 class Bottleneck(nn.Module):
-    """A ResNet's residual block through an eighth of the channels, without stride."""
+    """A ResNet bottleneck block with stride 1, whose inner width is an eighth of its channels."""
 
     def __init__(self, width: int) -> None:
         super().__init__()
@@ -211,7 +253,10 @@ class Bottleneck(nn.Module):
 
 
 class PoodleNetwork(FlowAlignedNetwork):
-    """Encoder, spatial decoder and two pairs of heads; the teacher's encoder, decoder and projectors."""
+    """An encoder, a spatial decoder, and a projector and a predictor for each of the two losses.
+
+    The teacher is the moving average of the encoder, the decoder and both projectors.
+    """
 
     def __init__(self, backbone: Backbone, settings: PoodleSettings, compat: FlowAlignedCompat) -> None:
         width = backbone.dims[-1]
@@ -224,35 +269,51 @@ class PoodleNetwork(FlowAlignedNetwork):
         self.teacher_pooled_projector = copy.deepcopy(self.pooled_projector).requires_grad_(False)
 
     def follows(self) -> dict[nn.Module, nn.Module]:
-        pooled = {self.teacher_pooled_projector: self.pooled_projector}
-        return {**super().follows(), self.teacher_decoder: self.decoder, **pooled}
+        return {
+            **super().follows(),
+            self.teacher_decoder: self.decoder,
+            self.teacher_pooled_projector: self.pooled_projector,
+        }
 
-    def dense(self, images: Tensor) -> Tensor:
-        """The online projection of the decoded map of images (B, 3, H, W), before the predictor."""
+    def project_online(self, images: Tensor) -> Tensor:
+        """Encode, decode and project images (B, 3, H, W) with the online network, without the predictor."""
         return self.projector(self.decoder(self.backbone.maps(images)))
 
-    def dense_teacher(self, images: Tensor) -> Tensor:
-        """The teacher's projection of the decoded map of images (B, 3, H, W)."""
+    def project_teacher(self, images: Tensor) -> Tensor:
+        """Encode, decode and project images (B, 3, H, W) with the teacher."""
         return self.teacher_projector(self.teacher_decoder(self.teacher_backbone.maps(images)))
 
     def forward(self, batch: Mapping[str, Tensor]) -> StepOutput:
-        """Compare two frames densely where they show the same, and by sub-crops.
+        """Compute the dense loss on the pixels that are not occluded, and the pooled loss on sub-crops.
+
+        Args:
+            batch: As for `FloweNetwork.forward`.
 
         Returns:
-            The losses `dense` and `pooled`; as a diagnostic `aligned_pixels`, the share that counts.
+            The losses `dense` and `pooled`. Diagnostic: `aligned_pixels`, the fraction of the pixels that contribute
+            to the dense loss.
         """
-        settings, (slope, offset) = self.settings, self.settings.occlusion
-        there, back = batch["flow/0/1"], batch["flow/1/0"]
-        known = torch.cat([batch["valid/0/1"], batch["valid/1/0"]])
-        pairs = ((there, back), (back, there))
-        hidden = torch.cat([ddflow_occluded(*pair, slope=slope, offset=offset) for pair in pairs])
-        dense, share = self.aligned(batch, hidden | ~known)
-        losses = {"dense": settings.dense_weight * dense, "pooled": settings.pooled_weight * self._pooled(batch)}
-        return StepOutput(losses, {"aligned_pixels": share})
+        settings = self.settings
+        forward = batch["flow/0/1"]
+        backward = batch["flow/1/0"]
+        valid = torch.cat([batch["valid/0/1"], batch["valid/1/0"]])
 
-    def _pooled(self, batch: Mapping[str, Tensor]) -> Tensor:
-        """The distance of sub-crops from their partners in the other frame, which the teacher sees."""
-        settings, (frames, _, flow) = self.settings, both_ways(batch)
+        # Detect occlusions in both directions with DDFlow's forward-backward check
+        slope, offset = settings.occlusion
+        directions = ((forward, backward), (backward, forward))
+        occluded = torch.cat([ddflow_occluded(*flows, slope=slope, offset=offset) for flows in directions])
+
+        dense_loss, valid_fraction = self.alignment_loss(batch, occluded | ~valid)
+        losses = {
+            "dense": settings.dense_weight * dense_loss,
+            "pooled": settings.pooled_weight * self._pooled_loss(batch),
+        }
+        return StepOutput(losses, {"aligned_pixels": valid_fraction})
+
+    def _pooled_loss(self, batch: Mapping[str, Tensor]) -> Tensor:
+        """Return the mean BYOL distance between the pooled features of paired sub-crops."""
+        settings = self.settings
+        frames, _, flow = stack_directions(batch)
         plan = plan_subcrops(
             flow,
             count=settings.subcrops,
@@ -260,21 +321,27 @@ class PoodleNetwork(FlowAlignedNetwork):
             aspect=settings.subcrop_aspect,
             jitter=settings.subcrop_jitter,
         )
-        others = frames.roll(len(frames) // 2, dims=0)
-        seen = cut(frames, plan.source, settings.subcrop_size)
-        pooled = self.backbone.maps(seen)[-1].mean(dim=(2, 3), keepdim=True)
+        other_frames = frames.roll(len(frames) // 2, dims=0)
+
+        # The online network encodes the source sub-crops
+        source_crops = crop_and_resize(frames, plan.source, settings.subcrop_size)
+        pooled = self.backbone.maps(source_crops)[-1].mean(dim=(2, 3), keepdim=True)
         predicted = self.pooled_predictor(self.pooled_projector(pooled))
+
+        # The teacher encodes the target sub-crops, which are from the other frame unless the flow left the image
         with torch.no_grad():
-            here, there = (cut(images, plan.target, settings.subcrop_size) for images in (frames, others))
-            partners = torch.where(plan.same_frame.flatten()[:, None, None, None], here, there)
-            known = self.teacher_backbone.maps(partners)[-1].mean(dim=(2, 3), keepdim=True)
-            target = self.teacher_pooled_projector(known)
+            same_frame_crops = crop_and_resize(frames, plan.target, settings.subcrop_size)
+            other_frame_crops = crop_and_resize(other_frames, plan.target, settings.subcrop_size)
+            same_frame = plan.same_frame.flatten()[:, None, None, None]
+            target_crops = torch.where(same_frame, same_frame_crops, other_frame_crops)
+            teacher_pooled = self.teacher_backbone.maps(target_crops)[-1].mean(dim=(2, 3), keepdim=True)
+            target = self.teacher_pooled_projector(teacher_pooled)
         return byol_distance(predicted, target).mean()
 
 
 @register
 class Poodle(BackboneMethod):
-    """Dense and pooled BYOL along optical flow."""
+    """PooDLe: dense and pooled BYOL between regions that are matched by optical flow."""
 
     name = "poodle"
     settings = PoodleSettings
@@ -285,4 +352,4 @@ class Poodle(BackboneMethod):
     compat: FlowAlignedCompat
 
     def make_network(self, model: Architecture) -> PoodleNetwork:
-        return PoodleNetwork(make_backbone(model, self.name, count=LEVELS), self.numbers, self.compat)
+        return PoodleNetwork(make_backbone(model, self.name, count=NUM_FEATURE_MAPS), self.numbers, self.compat)

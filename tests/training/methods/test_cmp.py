@@ -1,4 +1,4 @@
-"""CMP: its losses and modules against independent formulas and cases worked out by hand."""
+"""Tests of CMP's losses and modules against reference formulas and worked examples."""
 
 import numpy as np
 import pytest
@@ -6,26 +6,26 @@ import torch
 from small_methods import LINE, double, make
 
 from midway_hub.training.methods import make_method
-from midway_hub.training.methods.cmp import bin_loss, bin_of, draw_guides, expected_flow
+from midway_hub.training.methods.cmp import bin_loss, draw_guides, expected_flow, quantise_flow
 
 
-def test_bins_cover_both_ways_equally_and_their_middles_come_back():
+def test_flow_quantisation_round_trip():
     flow = torch.tensor([-60.0, -50.0, -49.5, 0.0, 49.9, 80.0])
-    assert bin_of(flow, largest=50, bins=99).tolist() == [0, 0, 0, 49, 98, 98]
+    assert quantise_flow(flow, largest=50, bins=99).tolist() == [0, 0, 0, 49, 98, 98]
     middles = -50 + (torch.arange(99) + 0.5) * 100 / 99
     logits = torch.full((1, 2, 99, 3, 33), -1e4)
     wanted = middles.view(1, 1, 3, 33).expand(1, 2, 3, 33)
-    logits.scatter_(2, bin_of(wanted, largest=50, bins=99)[:, :, None], 0.0)
+    logits.scatter_(2, quantise_flow(wanted, largest=50, bins=99)[:, :, None], 0.0)
     torch.testing.assert_close(expected_flow(logits, 50.0), wanted)
 
 
-def test_the_loss_of_bins_sums_axes_and_counts_valid_pixels_alone():
+def test_bin_loss_matches_reference():
     logits, flow = double(2, 2, 9, 3, 4), 4 * double(2, 2, 3, 4, seed=1)
     valid = double(2, 3, 4, seed=2) > 0
     terms = []
     for b, y, x in valid.nonzero().tolist():
         each = [
-            -float(logits[b, axis, :, y, x].log_softmax(0)[bin_of(flow[b, axis, y, x], largest=5, bins=9)])
+            -float(logits[b, axis, :, y, x].log_softmax(0)[quantise_flow(flow[b, axis, y, x], largest=5, bins=9)])
             for axis in (0, 1)
         ]
         terms.append(sum(each))
@@ -38,7 +38,7 @@ def guides_of(flow, valid=None, **options):
     return draw_guides(flow, valid, np.random.default_rng(0), **settings)
 
 
-def test_guides_stand_in_the_middle_of_what_moves_as_one():
+def test_guides_at_region_centres():
     flow = np.zeros((2, 60, 80), np.float32)
     flow[0, 20:41, 30:51] = 9
     guides = np.array([place for place in np.argwhere(guides_of(flow)) if tuple(place) != (29, 39)])  # the grid's one
@@ -49,14 +49,14 @@ def test_guides_stand_in_the_middle_of_what_moves_as_one():
     assert min(apart, default=99) >= 5
 
 
-def test_what_is_not_valid_is_no_motion_of_its_own():
+def test_invalid_flow_creates_no_edges():
     flow, valid = np.full((2, 60, 80), 9, np.float32), np.ones((60, 80), bool)
     flow[:, 20:41, 30:51], valid[20:41, 30:51] = 0, False  # as flow that is not known comes
     everywhere = np.full((2, 60, 80), 9, np.float32)
     assert np.array_equal(guides_of(flow, valid), guides_of(everywhere, valid))
 
 
-def test_a_grid_of_guides_is_centred_and_capped_and_avoids_what_is_not_valid():
+def test_guide_grid_centring_limit_and_validity():
     still = np.zeros((2, 50, 50), np.float32)
     grid = guides_of(still, background_ratio=1 / 100)
     rows, columns = (sorted({int(v) for v in axis}) for axis in np.nonzero(grid))
@@ -67,7 +67,7 @@ def test_a_grid_of_guides_is_centred_and_capped_and_avoids_what_is_not_valid():
     assert not guides_of(still, valid, background_ratio=1 / 100)[:25].any()
 
 
-def test_cmp_is_told_at_guides_and_never_sees_the_rest_of_the_flow():
+def test_logits_use_flow_only_at_guides():
     method = make("cmp", features=16, decoder_width=16, bins=9, largest_flow=8, guide_distance=5, background_ratio=0.02)
     network = method.network.eval()
     image, flow = torch.randn(1, 3, 32, 32), torch.randn(1, 2, 32, 32)
@@ -88,7 +88,7 @@ def test_cmp_is_told_at_guides_and_never_sees_the_rest_of_the_flow():
         ("skip", [(1024, 128), (512, 64)], [(384, 128), (192, 64)], [8, 8]),  # runs stored before there was `demo`
     ],
 )
-def test_decoders_that_read_finer_maps(name, laterals, merge, sides):
+def test_skip_decoder_shapes(name, laterals, merge, sides):
     torch.manual_seed(0)
     method = make_method("cmp", {"decoder": name}, {"timm": "resnet50", "output_stride": 8}, LINE)
     decoder = method.network.decoder.eval()

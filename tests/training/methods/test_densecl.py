@@ -1,4 +1,4 @@
-"""DenseCL: its losses and modules against independent formulas and cases worked out by hand."""
+"""Tests of DenseCL's losses and modules against reference formulas and worked examples."""
 
 import math
 
@@ -9,10 +9,10 @@ import torch.nn.functional as F
 from small_methods import double, make
 from torch import nn
 
-from midway_hub.training.methods.densecl import FeatureQueue, contrast_loss, matched_cells
+from midway_hub.training.methods.densecl import FeatureQueue, contrast_loss, match_cells
 
 
-def test_contrast_is_the_share_of_the_positive_among_all_keys():
+def test_contrast_loss_matches_reference():
     query, positive, negatives = (F.normalize(double(n, 5, seed=n), dim=1) for n in (3, 4, 6))
     positive = positive[:3]
     terms = []
@@ -22,14 +22,14 @@ def test_contrast_is_the_share_of_the_positive_among_all_keys():
     assert contrast_loss(query, positive, negatives, 0.2).item() == pytest.approx(np.mean(terms), rel=1e-9)
 
 
-def test_cells_are_matched_by_their_features_wherever_they_went():
+def test_match_cells_recovers_permutation():
     features = torch.randn(2, 8, 3, 3)
     order = torch.tensor([4, 2, 0, 1, 3, 5, 8, 7, 6])
     moved = 3 * features.flatten(2)[:, :, order].unflatten(2, (3, 3))
-    assert torch.equal(matched_cells(features, moved), order.argsort().expand(2, -1))
+    assert torch.equal(match_cells(features, moved), order.argsort().expand(2, -1))
 
 
-def test_densecl_teaches_the_query_encoder_alone_and_fills_its_queues():
+def test_key_encoder_frozen_and_queue_updated():
     method = make("densecl", queue=8, neck={"hidden": 16, "out": 8})
     before = method.network.whole_queue.keys.clone()
     method.network.train()
@@ -42,7 +42,7 @@ def test_densecl_teaches_the_query_encoder_alone_and_fills_its_queues():
         make("densecl", queue=10)
 
 
-def test_the_dense_queue_takes_the_mean_of_cells_that_are_not_yet_unit_vectors():
+def test_dense_mean_precedes_normalisation():
     neck = make("densecl", queue=8).network.neck
     neck.whole, neck.cells = nn.Identity(), nn.Identity()
     whole, cells, mean = neck(torch.tensor([[3.0, 0.0], [0.0, 4.0]]).view(1, 2, 1, 2))  # cells (3, 0) and (0, 4)
@@ -51,7 +51,7 @@ def test_the_dense_queue_takes_the_mean_of_cells_that_are_not_yet_unit_vectors()
     torch.testing.assert_close(whole, mean)
 
 
-def test_the_dense_share_can_begin_later():
+def test_dense_loss_warmup():
     method = make("densecl", queue=8, dense_warmup_steps=1, neck={"hidden": 16, "out": 8})
     batch = {"views": torch.randn(4, 2, 3, 32, 32)}
     assert method.network(batch).losses["cells"] == 0
@@ -59,7 +59,7 @@ def test_the_dense_share_can_begin_later():
     assert method.network(batch).losses["cells"] > 0
 
 
-def test_a_queue_is_first_in_first_out_over_micro_batches():
+def test_queue_is_fifo_across_micro_batches():
     torch.manual_seed(0)
     queue = FeatureQueue(6, 4)
     assert torch.allclose(queue.keys.norm(dim=1), torch.ones(6))

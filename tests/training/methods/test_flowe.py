@@ -1,4 +1,4 @@
-"""FlowE: its losses and modules against independent formulas and cases worked out by hand."""
+"""Tests of FlowE's losses and modules against reference formulas and worked examples."""
 
 import numpy as np
 import pytest
@@ -12,15 +12,15 @@ from midway_hub.training.methods.flowe import (
     FlowAlignedCompat,
     FloweNetwork,
     FloweSettings,
-    inverse,
-    survives,
-    transformed,
-    undone,
+    affine_valid_mask,
+    apply_affine,
+    invert_affine,
+    undo_affine,
 )
 
 
 @pytest.mark.parametrize("name", ["flowe", "poodle"])
-def test_the_teachers_momentum_follows_the_planned_length(name):
+def test_teacher_momentum_follows_planned_length(name):
     ends = [make(name, planned=planned).values(20)["momentum"] for planned in (1, 3, 15)]
     assert ends == pytest.approx([1, 0.997, 0.99604], abs=1e-5)  # after 300, 100 and 20 epochs of 300
 
@@ -33,15 +33,15 @@ def affines(count, **options):
     return torch.from_numpy(np.stack([draw.groups["c"].affine[0] for draw in draws]))
 
 
-def test_an_affine_undone_gives_the_picture_back_where_it_survives():
+def test_affine_round_trip():
     smooth = F.interpolate(torch.randn(6, 1, 5, 7), size=(32, 48), mode="bicubic")
     affine = affines(6, rotate=15, scale=(0.9, 1.1), affine_flip=0.5)
-    back = undone(transformed(smooth, affine), affine, (32, 48))
-    kept = survives(affine, (32, 48))
+    back = undo_affine(apply_affine(smooth, affine), affine, (32, 48))
+    kept = affine_valid_mask(affine, (32, 48))
     assert 0.5 < kept.float().mean() < 0.98
     assert (back - smooth)[:, 0][kept].abs().mean() < 0.03
     full = torch.cat([affine, torch.tensor([0.0, 0.0, 1.0]).expand(6, 1, 3)], dim=1)
-    again = torch.cat([inverse(affine), torch.tensor([0.0, 0.0, 1.0]).expand(6, 1, 3)], dim=1)
+    again = torch.cat([invert_affine(affine), torch.tensor([0.0, 0.0, 1.0]).expand(6, 1, 3)], dim=1)
     torch.testing.assert_close(full @ again, torch.eye(3).expand(6, 3, 3), atol=1e-5, rtol=0)
 
 
@@ -81,7 +81,7 @@ def pixel_flowe(**compat):
     return network
 
 
-def test_frames_that_moved_by_whole_pixels_are_aligned_exactly():
+def test_integer_shift_aligns_exactly():
     output = pixel_flowe()(shifted_pair())
     assert output.losses["alignment"] < 1e-5
     assert 0.75 < output.diagnostics["aligned_pixels"] < (1 - 3 / 48) * (1 - 2 / 32) + 1e-6
@@ -90,7 +90,7 @@ def test_frames_that_moved_by_whole_pixels_are_aligned_exactly():
     assert pixel_flowe()(wrong).losses["alignment"] > 0.1
 
 
-def test_large_maps_are_compared_frame_by_frame_with_the_same_result_and_less_memory(monkeypatch):
+def test_chunking_keeps_results_and_saves_memory(monkeypatch):
     def loss_gradients_and_saved_values():
         network, saved = make("flowe", head={"hidden": 8, "out": 64}).network, []
         with torch.autograd.graph.saved_tensors_hooks(
@@ -100,13 +100,13 @@ def test_large_maps_are_compared_frame_by_frame_with_the_same_result_and_less_me
         return loss, torch.autograd.grad(loss, [*network.projector.parameters()]), max(saved)
 
     *expected, together = loss_gradients_and_saved_values()
-    monkeypatch.setattr("midway_hub.training.methods.flowe.MAP_VALUES", 1)
+    monkeypatch.setattr("midway_hub.training.methods.flowe.MAX_CHUNK_ELEMENTS", 1)
     *found, apart = loss_gradients_and_saved_values()
     torch.testing.assert_close(found, expected)
     assert apart < 64 * 32 * 48 < together
 
 
-def test_the_right_order_aligns_turned_frames_and_the_released_one_does_not():
+def test_warp_quirks_misalign_frames():
     batch = shifted_pair(6, 4)
     batch["crops/affine"] = affines(2, rotate=15, scale=(0.9, 1.1), affine_flip=0.5)[None]
     right, released = (pixel_flowe(**each)(batch).losses["alignment"] for each in ({}, {"warps_before_undoing": True}))
@@ -115,7 +115,7 @@ def test_the_right_order_aligns_turned_frames_and_the_released_one_does_not():
     assert ends > 1e-3  # off by up to half a pixel
 
 
-def test_frames_are_aligned_as_exactly_in_half_precision():
+def test_alignment_is_exact_under_autocast():
     batch = {**shifted_pair(), "crops/affine": affines(2, rotate=10, scale=(0.9, 1.1), affine_flip=0.5)[None]}
     exact = pixel_flowe()(batch).losses["alignment"]
     with torch.autocast("cpu", torch.bfloat16):
@@ -123,11 +123,11 @@ def test_frames_are_aligned_as_exactly_in_half_precision():
     torch.testing.assert_close(half, exact, rtol=1e-2, atol=1e-5)
     images, affine = torch.randn(2, 3, 64, 1024), affines(2, rotate=10)
     with torch.autocast("cpu", torch.bfloat16):
-        found = transformed(images, affine)
-    torch.testing.assert_close(found, transformed(images, affine))
+        found = apply_affine(images, affine)
+    torch.testing.assert_close(found, apply_affine(images, affine))
 
 
-def test_pixels_count_where_flow_agrees_and_both_affines_keep_them():
+def test_inconsistent_flow_is_excluded():
     batch = shifted_pair()
     batch["flow/1/0"] = batch["flow/1/0"].clone()
     batch["flow/1/0"][..., 20:] += 5  # there and back leads 7 pixels away

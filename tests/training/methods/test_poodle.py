@@ -1,17 +1,17 @@
-"""PooDLe: its losses and modules against independent formulas and cases worked out by hand."""
+"""Tests of PooDLe's losses and modules against reference formulas and worked examples."""
 
 import torch
 
-from midway_hub.training.methods.poodle import cut, plan_subcrops
+from midway_hub.training.methods.poodle import crop_and_resize, plan_subcrops
 
 
-def test_sub_crops_do_not_pile_up_at_the_edge():
+def test_subcrops_do_not_cluster_at_edges():
     plan = plan_subcrops(torch.zeros(40, 2, 64, 128), count=6, area=(0.05, 0.1), aspect=(1, 1), jitter=0.0)
     assert (plan.source[..., 0] >= 63).float().mean() < 0.03
     assert (plan.source[..., 1] >= 127).float().mean() < 0.03
 
 
-def test_sub_crops_follow_flow_where_it_leads_into_the_frame():
+def test_subcrops_follow_flow():
     flow = torch.zeros(2, 2, 64, 96)
     flow[0, 0], flow[0, 1] = 5, -3
     flow[1] = 500
@@ -33,8 +33,8 @@ def test_sub_crops_follow_flow_where_it_leads_into_the_frame():
     assert len({tuple(box) for box in plan.source[0, :, :2].tolist()}) == 6
 
 
-def test_a_cut_box_is_the_resized_window_and_nothing_lies_outside():
+def test_crop_and_resize_pads_with_zeros():
     images = torch.randn(1, 2, 16, 16)
-    found = cut(images, torch.tensor([[[8.0, 4.0, 8.0, 8.0], [16.0, 16.0, 8.0, 8.0]]]), 8)
+    found = crop_and_resize(images, torch.tensor([[[8.0, 4.0, 8.0, 8.0], [16.0, 16.0, 8.0, 8.0]]]), 8)
     torch.testing.assert_close(found[0], images[0, :, 4:12, 0:8], atol=1e-5, rtol=0)
     assert (found[1, :, 4:, 4:] == 0).all()
