@@ -1,8 +1,15 @@
-"""DoRA: discover objects in a clip, track them, and learn to know them masked (Venkataramanan et al., ICLR 2024)."""
+"""DoRA: DINO on objects that are discovered and tracked in a clip (Venkataramanan et al., ICLR 2024).
+
+The teacher's attention heads discover objects in the first frame, and its keys locate them in every frame. The student
+sees frames in which everything but one object is masked, as well as local views, and matches the teacher's output for
+the unmasked frame.
+
+Shapes: B clips, T frames per clip, K objects, L local views per frame, N patches, P prototypes of the DINO head.
+"""
 
 import copy
 from collections.abc import Mapping
-from typing import Any, ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple
 
 import torch
 import torch.nn.functional as F
@@ -32,7 +39,7 @@ from midway_hub.training.methods.teachers import Centre, CentredNetwork, DinoHea
 
 
 class DoraCompat(Oddities):
-    """What DoRA's released code does otherwise than its paper."""
+    """Quirks in which DoRA's released code departs from its paper."""
 
     tracks_by_last_block: bool = Field(False, json_schema_extra={"before": True})
     """Find and track objects with the teacher's last block; the paper uses the second to last."""
@@ -47,7 +54,7 @@ class DoraCompat(Oddities):
 
 
 class DoraViews(Views):
-    """A global and some local views of every frame of a clip, all cut from one box that the frames share."""
+    """One global and several local views of every frame, all taken from an initial crop that the frames share."""
 
     frames: int = Field(8, ge=2, le=8)
     global_size: ViewSize = 224
@@ -83,22 +90,38 @@ class DoraViews(Views):
     """Probability of horizontally flipping a clip's global views."""
 
     def needs(self) -> Needs:
-        """Return the groups `globals` and `locals`, and `clip`, which they are cut from."""
-        square, shrunk = (self.clip_size or self.global_size,) * 2, self.clip_size is not None
-        clip = Crops(square, area=self.clip_area, same_box=True, pixels=False, canvas=shrunk)
-        colours: list[Any] = [
-            {"color": (ColorRecipe(blur=blur, solarize=0.0),), "palette": Palette((0.4, 0.4, 0.2, 0.1), 0.8, 0.2)}
-            for blur in (self.global_blur, self.local_blur)
-        ]
-        wide, narrow = (self.global_size,) * 2, (self.local_size,) * 2
-        shared: Any = {"same_box": True, "flip": self.flip_probability, **colours[0]}
-        globals_ = Crops(wide, area=self.global_area, within="clip", **shared)
-        locals_ = Crops(narrow, self.local_count, area=self.local_area, within="clip", **colours[1])
-        return Needs(Frames("window", self.frames), {"clip": clip, "globals": globals_, "locals": locals_})
+        """Return the groups `globals` and `locals`, and `clip`, the initial crop that they are taken from."""
+        clip_size = self.clip_size or self.global_size
+        palette = Palette(jitter=(0.4, 0.4, 0.2, 0.1), jitter_probability=0.8, grayscale_probability=0.2)
+        clip = Crops(
+            (clip_size, clip_size),
+            area=self.clip_area,
+            same_box=True,
+            pixels=False,
+            canvas=self.clip_size is not None,
+        )
+        global_views = Crops(
+            (self.global_size, self.global_size),
+            area=self.global_area,
+            within="clip",
+            same_box=True,
+            flip=self.flip_probability,
+            color=(ColorRecipe(blur=self.global_blur, solarize=0.0),),
+            palette=palette,
+        )
+        local_views = Crops(
+            (self.local_size, self.local_size),
+            count=self.local_count,
+            area=self.local_area,
+            within="clip",
+            color=(ColorRecipe(blur=self.local_blur, solarize=0.0),),
+            palette=palette,
+        )
+        return Needs(Frames("window", self.frames), {"clip": clip, "globals": global_views, "locals": local_views})
 
 
 class DoraSettings(LastLayerSettings):
-    """Numbers of DoRA. The defaults are the paper's."""
+    """Hyperparameters of DoRA. The defaults are the paper's."""
 
     name: str = "dora"
     min_lr: float = Field(1e-5, ge=0)
@@ -112,18 +135,18 @@ class DoraSettings(LastLayerSettings):
     """Entropy regularisation of that assignment."""
 
 
-class Seen(NamedTuple):
-    """What a block of an encoder sees."""
+class BlockFeatures(NamedTuple):
+    """The output and the attention of one encoder block, with the encoder's final CLS token."""
 
-    cls: Tensor  # (B, D) the CLS token that the whole encoder gives
-    tokens: Tensor  # (B, 1+N, D) what comes out of the block, through the final norm
-    cls_attention: Tensor  # (B, heads, N) what the CLS token gives each patch
-    queries: Tensor  # (B, N, D) of the patches, heads side by side
-    keys: Tensor  # (B, N, D) likewise
+    cls: Tensor  # (B, D) CLS token of the whole encoder
+    tokens: Tensor  # (B, 1+N, D) output of the block, after the encoder's final norm
+    cls_attention: Tensor  # (B, heads, N) attention of the CLS token to each patch
+    queries: Tensor  # (B, N, D) queries of the patches, with the heads concatenated
+    keys: Tensor  # (B, N, D) keys of the patches, with the heads concatenated
 
 
 class DoraNetwork(CentredNetwork):
-    """Student and teacher with their heads, and the centre."""
+    """Student and teacher with their DINO heads, and the centre of the teacher's outputs."""
 
     def __init__(self, config: MidwayConfig, settings: DoraSettings, compat: DoraCompat) -> None:
         super().__init__()
@@ -131,7 +154,8 @@ class DoraNetwork(CentredNetwork):
             raise ValueError(
                 f"method.objects={settings.objects} exceeds the encoder's {config.num_heads} attention heads; lower it"
             )
-        self.settings, self.compat = settings, compat
+        self.settings = settings
+        self.compat = compat
         self.model = MidwayNetwork(config)
         initialise_encoder(self.model, settings.initial)
         self.student_head = DinoHead(config.embed_dim, settings.head)
@@ -139,101 +163,146 @@ class DoraNetwork(CentredNetwork):
         self.centre = Centre(settings.head.prototypes, settings.center_momentum)
 
     def forward(self, batch: Mapping[str, Tensor]) -> StepOutput:
-        """Find objects with the teacher, and have the student know them masked and from local views.
+        """Track objects with the teacher, and distil it into the student on masked frames and local views.
 
         Args:
-            batch: `globals` (B, T, 3, H, W), one of every frame; `locals` (B, T·L, 3, h, w), L of every frame.
+            batch: `globals` (B, T, 3, H, W), one per frame, and `locals` (B, T·L, 3, h, w), L per frame.
 
         Returns:
-            The loss `objects`; as diagnostics the share of patches that masks keep, and the teacher's entropy.
+            The loss `objects`. Diagnostics: `kept_patches`, the fraction of the patches that the masks keep, and
+            `teacher_entropy`.
         """
-        frames, settings = batch["globals"], self.settings
-        count, length = frames.shape[:2]
-        locals_ = batch["locals"].unflatten(1, (length, -1))
+        frames = batch["globals"]
+        num_clips, num_frames = frames.shape[:2]
+        local_views = batch["locals"].unflatten(1, (num_frames, -1))
+
         with torch.no_grad():
-            tracked = -1 if self.compat.tracks_by_last_block else -2
-            seen = seen_by(self.model.teacher, frames.flatten(0, 1), tracked)
-            answers = self.teacher_head(seen.cls).unflatten(0, (count, length))
-            teacher = self.centre.probabilities(answers, settings.teacher_temperature)
+            # The teacher's targets, from the unmasked frames
+            block_index = -1 if self.compat.tracks_by_last_block else -2
+            features = extract_block_features(self.model.teacher, frames.flatten(0, 1), block_index)
+            teacher_logits = self.teacher_head(features.cls).unflatten(0, (num_clips, num_frames))
+            targets = self.centre.probabilities(teacher_logits, self.settings.teacher_temperature)
+
+            # One masked copy of the clip per object
             with exactly(frames):
-                masks = self.track(seen, count)  # (K, B, T, N)
-            masked = self._masked(frames, masks)
-        student = self._answers(masked.flatten(0, 2)).unflatten(0, masked.shape[:3])
-        near = self._answers(locals_.flatten(0, 2)).unflatten(0, locals_.shape[:3])
-        loss = self._loss(student, near, teacher)
-        diagnostics = {"kept_patches": masks.float().mean(), "teacher_entropy": entropy(teacher)}
+                masks = self.track(features, num_clips)  # (K, B, T, N)
+            masked_frames = self._apply_masks(frames, masks)
+
+        # The student's predictions
+        masked_logits = self._student_logits(masked_frames.flatten(0, 2)).unflatten(0, masked_frames.shape[:3])
+        local_logits = self._student_logits(local_views.flatten(0, 2)).unflatten(0, local_views.shape[:3])
+
+        loss = self._loss(masked_logits, local_logits, targets)
+        diagnostics = {"kept_patches": masks.float().mean(), "teacher_entropy": entropy(targets)}
         return StepOutput({"objects": loss}, diagnostics)
 
     @torch.no_grad()
-    def track(self, seen: Seen, count: int) -> Tensor:
-        """Discover objects in the first frame of every clip and follow them (DoRA, section 4).
+    def track(self, seen: BlockFeatures, count: int) -> Tensor:
+        """Discover objects in the first frame of each clip and track them through its frames (DoRA, section 4).
 
         Args:
-            seen: What a block of the teacher sees of B·T frames.
-            count: Clips B.
+            seen: The teacher's features of all B·T frames.
+            count: Number of clips B.
 
         Returns:
-            (K, B, T, N) bool, whether a patch is kept.
+            (K, B, T, N) bool, true where a patch belongs to the object.
         """
-        tokens, attention, queries, keys = (at_least_float32(part).unflatten(0, (count, -1)) for part in seen[1:])
-        heads, settings = attention.shape[2], self.settings
-        chosen = torch.rand(count, heads, device=tokens.device).argsort(dim=1)[:, : settings.objects]
-        looks = attention[:, 0].gather(1, chosen[..., None].expand(-1, -1, attention.shape[-1]))  # (B, K, N)
-        prototypes = looks @ queries[:, 0]
+        settings = self.settings
+        tokens, attention, queries, keys = (
+            at_least_float32(tensor).unflatten(0, (count, -1))
+            for tensor in (seen.tokens, seen.cls_attention, seen.queries, seen.keys)
+        )
+
+        # Choose K random attention heads per clip, one per object
+        num_heads = attention.shape[2]
+        heads = torch.rand(count, num_heads, device=tokens.device).argsort(dim=1)[:, : settings.objects]
+        object_attention = attention[:, 0].gather(1, heads[..., None].expand(-1, -1, attention.shape[-1]))  # (B, K, N)
+
+        # An object's prototype is the attention-weighted sum of the first frame's queries
+        prototypes = object_attention @ queries[:, 0]
+
+        # Refine the prototypes with a balanced assignment of the first frame's patches to the objects
         patches = F.normalize(tokens[:, 0, 1:], dim=-1)
-        assigned = sinkhorn(
+        assignment = sinkhorn(
             patches @ prototypes.mT, iterations=settings.sinkhorn_iterations, epsilon=settings.sinkhorn_epsilon
         )
-        refined = assigned.mT @ patches  # (B, K, D)
-        similar = torch.einsum("bkd,btnd->kbtn", refined, keys) / keys.shape[-1] ** 0.5
-        maps = F.normalize(similar.softmax(dim=-1), dim=-1)
+        refined = assignment.mT @ patches  # (B, K, D)
+
+        # Track: the refined prototypes attend to the keys of every frame
+        similarity = torch.einsum("bkd,btnd->kbtn", refined, keys) / keys.shape[-1] ** 0.5
+        maps = F.normalize(similarity.softmax(dim=-1), dim=-1)
+
+        # Threshold at the mean over the micro-batch, separately for each object and frame
         return maps > maps.mean(dim=(1, 3), keepdim=True)
 
-    def _masked(self, frames: Tensor, masks: Tensor) -> Tensor:
-        """Frames (B, T, 3, H, W) with nothing but each object, (K, B, T, 3, H, W)."""
+    def _apply_masks(self, frames: Tensor, masks: Tensor) -> Tensor:
+        """Zero frames (B, T, 3, H, W) outside each object's patch mask (K, B, T, N); returns (K, B, T, 3, H, W)."""
         size = self.model.config.patch_size
         grid = (frames.shape[-2] // size, frames.shape[-1] // size)
-        pixels = masks.unflatten(-1, grid).repeat_interleave(size, dim=-2).repeat_interleave(size, dim=-1)
-        return frames * pixels[:, :, :, None].to(frames.dtype)
+        pixel_masks = masks.unflatten(-1, grid).repeat_interleave(size, dim=-2).repeat_interleave(size, dim=-1)
+        return frames * pixel_masks[:, :, :, None].to(frames.dtype)
 
-    def _answers(self, images: Tensor) -> Tensor:
+    def _student_logits(self, images: Tensor) -> Tensor:
         (tokens,) = self.model.student.tokens(images, (self.model.config.depth - 1,))
         return self.student_head(tokens[:, 0])
 
-    def _loss(self, masked: Tensor, near: Tensor, teacher: Tensor) -> Tensor:
-        """Join the losses of all objects and frames: answers (K, B, T, P), (B, T, L, P) and (B, T, P)."""
-        settings, compat = self.settings, self.compat
-        near = near[:, :, 1:] if compat.first_local_is_skipped and near.shape[2] > 1 else near
-        of_masked = cross_entropy(masked, teacher, settings.student_temperature).mean(dim=1)  # (K, T)
-        of_locals = cross_entropy(near, teacher[:, :, None], settings.student_temperature).mean(dim=(0, 2))  # (T,)
-        terms = (of_masked + of_locals) / 2
-        if not compat.sums_leak_between_objects:
-            return terms.mean()
-        total, leaking = terms.new_zeros(()), terms.new_zeros(())
-        for of_object in terms:
-            leaking = (leaking + of_object.sum()) / len(of_object)
-            total = total + leaking
-        return total / len(terms)
+    def _loss(self, masked_logits: Tensor, local_logits: Tensor, targets: Tensor) -> Tensor:
+        """Average the cross-entropy over objects and frames; masked frames and local views have equal weight.
+
+        Args:
+            masked_logits: (K, B, T, P), the student's outputs for the masked frames.
+            local_logits: (B, T, L, P), its outputs for the local views.
+            targets: (B, T, P), the teacher's probabilities.
+        """
+        temperature = self.settings.student_temperature
+        if self.compat.first_local_is_skipped and local_logits.shape[2] > 1:
+            local_logits = local_logits[:, :, 1:]
+
+        masked_loss = cross_entropy(masked_logits, targets, temperature).mean(dim=1)  # (K, T)
+        local_loss = cross_entropy(local_logits, targets[:, :, None], temperature).mean(dim=(0, 2))  # (T,)
+        losses = (masked_loss + local_loss) / 2
+        if not self.compat.sums_leak_between_objects:
+            return losses.mean()
+
+        # As in the released code, the accumulator is not reset between objects
+        total = losses.new_zeros(())
+        accumulator = losses.new_zeros(())
+        for object_losses in losses:
+            accumulator = (accumulator + object_losses.sum()) / len(object_losses)
+            total = total + accumulator
+        return total / len(losses)
 
 
-def seen_by(encoder: MidwayEncoder, images: Tensor, index: int) -> Seen:
-    """Encode images (B, 3, H, W) and return what a block sees; `index` counts from the last, -1."""
-    block, last = encoder.blocks[index], len(encoder.blocks) - 1
-    entered: list[Tensor] = []
-    handle = block.attn.register_forward_pre_hook(lambda _, inputs: entered.append(inputs[0]))
+def extract_block_features(encoder: MidwayEncoder, images: Tensor, index: int) -> BlockFeatures:
+    """Encode images (B, 3, H, W) and return the features of block `index`, which is negative: -1 is the last."""
+    block = encoder.blocks[index]
+    last = len(encoder.blocks) - 1
+
+    # Run the encoder, and capture the input of the block's attention
+    attention_inputs: list[Tensor] = []
+    handle = block.attn.register_forward_pre_hook(lambda _, inputs: attention_inputs.append(inputs[0]))
     try:
-        tokens, final = encoder.tokens(images, (last + 1 + index, last))
+        tokens, final_tokens = encoder.tokens(images, (last + 1 + index, last))
     finally:
         handle.remove()
-    queries, keys, _ = block.attn.qkv(entered[0]).unflatten(-1, (3, block.attn.num_heads, -1)).unbind(2)
-    weights = torch.einsum("bhd,bnhd->bhn", queries[:, 0] * block.attn.scale, keys).softmax(dim=-1)
-    first = entered[0].shape[1] - tokens.shape[1] + 1  # behind CLS and registers
-    return Seen(final[:, 0], tokens, weights[..., first:], queries[:, first:].flatten(2), keys[:, first:].flatten(2))
+
+    # Recompute queries and keys, and the attention of the CLS token
+    queries, keys, _ = block.attn.qkv(attention_inputs[0]).unflatten(-1, (3, block.attn.num_heads, -1)).unbind(2)
+    cls_attention = torch.einsum("bhd,bnhd->bhn", queries[:, 0] * block.attn.scale, keys).softmax(dim=-1)
+
+    first_patch = attention_inputs[0].shape[1] - tokens.shape[1] + 1  # after the CLS and register tokens
+    return BlockFeatures(
+        cls=final_tokens[:, 0],
+        tokens=tokens,
+        cls_attention=cls_attention[..., first_patch:],
+        queries=queries[:, first_patch:].flatten(2),
+        keys=keys[:, first_patch:].flatten(2),
+    )
 
 
 @register
 class Dora(LastLayerMethod):
-    """Objects that attention heads find in a clip are tracked, and known when all else is hidden."""
+    """DoRA: self-distillation on objects that attention heads discover and track in a clip."""
 
     name = "dora"
     settings = DoraSettings

@@ -1,8 +1,11 @@
-"""DynaMo: an inverse and a forward model of one token per frame (Cui et al., NeurIPS 2024), in two forms.
+"""DynaMo: inverse and forward dynamics models on one embedding per frame (Cui et al., NeurIPS 2024).
 
-`dynamo` is what Midway is compared with: a ViT with the two-frame DINO objective and latent dynamics between global
-tokens. Its exact layout is not published; sizes are derived from the reported 13.0 M parameters and 68.9 GMAC.
-`dynamo_window` is the original on windows of frames, without DINO.
+There are two variants:
+
+- `dynamo` is the baseline of the Midway paper: a ViT with the two-frame DINO objective and latent dynamics between
+  frame embeddings. Its exact architecture is unpublished; the sizes are derived from the reported 13.0 M parameters and
+  68.9 GMAC.
+- `dynamo_window` is the original method, on windows of frames and without DINO.
 """
 
 from __future__ import annotations
@@ -28,50 +31,64 @@ from midway_hub.training.methods.dino import Dino, DinoNetwork, DinoSettings
 from midway_hub.training.methods.losses import at_least_float32, dino_loss, exactly, prediction_loss
 from midway_hub.training.methods.optimization import AdamWSettings, TeacherSettings
 
-# The transformer of DynaMo's inverse and forward models: causal, as in GPT (Cui et al. 2024, appendix B).
+# The GPT-style causal transformer of the inverse and forward models (Cui et al. 2024, appendix B)
 
-STD = 0.02
+INIT_STD = 0.02  # standard deviation of the initial weights
 
 
 class CausalBlock(nn.Module):
-    """Pre-norm: tokens attend to themselves and those before them, then an MLP."""
+    """A pre-norm transformer block with causal self-attention."""
 
     def __init__(self, dim: int, heads: int, dropout: float) -> None:
         super().__init__()
-        self.heads, self.dropout = heads, dropout
-        self.norm1, self.norm2 = nn.LayerNorm(dim), nn.LayerNorm(dim)
-        self.qkv, self.proj = nn.Linear(dim, 3 * dim), nn.Linear(dim, dim)
+        self.heads = heads
+        self.dropout = dropout
+        self.norm1 = nn.LayerNorm(dim)
+        self.norm2 = nn.LayerNorm(dim)
+        self.qkv = nn.Linear(dim, 3 * dim)
+        self.proj = nn.Linear(dim, dim)
         self.mlp = Mlp(dim, 4 * dim)
 
     def forward(self, x: Tensor) -> Tensor:
         qkv = self.qkv(self.norm1(x)).unflatten(2, (3, self.heads, -1)).permute(2, 0, 3, 1, 4)
-        dropped = self.dropout if self.training else 0.0
-        attended = F.scaled_dot_product_attention(*qkv.unbind(0), is_causal=True, dropout_p=dropped)
+        dropout_p = self.dropout if self.training else 0.0
+        attended = F.scaled_dot_product_attention(*qkv.unbind(0), is_causal=True, dropout_p=dropout_p)
         attended = attended.transpose(1, 2).flatten(2)
+
         x = x + F.dropout(self.proj(attended), self.dropout, self.training)
         return x + F.dropout(self.mlp(self.norm2(x)), self.dropout, self.training)
 
 
 class CausalTransformer(nn.Module):
-    """Linear in, learned positions, causal blocks, a last norm, linear out."""
+    """A causal transformer with learned position embeddings, between linear input and output projections.
+
+    Args:
+        inputs: Dimension of an input token.
+        outputs: Dimension of an output token.
+        length: Maximum sequence length.
+    """
 
     def __init__(
         self, inputs: int, outputs: int, *, dim: int, depth: int, heads: int, length: int, dropout: float = 0.0
     ) -> None:
         super().__init__()
         self.dropout = dropout
-        self.embed, self.norm, self.out = nn.Linear(inputs, dim), nn.LayerNorm(dim), nn.Linear(dim, outputs)
+        self.embed = nn.Linear(inputs, dim)
+        self.norm = nn.LayerNorm(dim)
+        self.out = nn.Linear(dim, outputs)
         self.positions = nn.Parameter(torch.zeros(1, length, dim))
         self.blocks = nn.ModuleList([CausalBlock(dim, heads, dropout) for _ in range(depth)])
+
+        # The last layer of each residual branch is scaled down by the square root of the number of branches
         for name, module in self.named_modules():
             if isinstance(module, nn.Linear):
                 ends_residual = name.endswith((".proj", ".fc2"))
-                nn.init.normal_(module.weight, std=STD / (2 * depth) ** 0.5 if ends_residual else STD)
+                nn.init.normal_(module.weight, std=INIT_STD / (2 * depth) ** 0.5 if ends_residual else INIT_STD)
                 nn.init.zeros_(module.bias)
-        nn.init.normal_(self.positions, std=STD)
+        nn.init.normal_(self.positions, std=INIT_STD)
 
     def forward(self, sequence: Tensor) -> Tensor:
-        """Map (B, L, inputs) to (B, L, outputs); what comes out at a place depends on it and those before it."""
+        """Map (B, L, inputs) to (B, L, outputs). Output i depends only on the inputs up to and including i."""
         x = self.embed(sequence) + self.positions[:, : sequence.shape[1]]
         x = F.dropout(x, self.dropout, self.training)
         for block in self.blocks:
@@ -90,14 +107,14 @@ class TransformerSettings(Settings):
     heads: int = Field(6, ge=1)
 
     @model_validator(mode="after")
-    def _heads_share_the_width(self) -> TransformerSettings:
+    def _check_heads_divide_dim(self) -> TransformerSettings:
         if self.dim % self.heads:
             raise ValueError(f"dim ({self.dim}) must be a multiple of heads ({self.heads})")
         return self
 
 
 class DynamoSettings(DinoSettings):
-    """Numbers of the modified DynaMo."""
+    """Hyperparameters of the modified DynaMo, the baseline of the Midway paper."""
 
     name: str = "dynamo"
     dynamics_weight: float = Field(1.0, gt=0)
@@ -118,26 +135,32 @@ class DynamoSettings(DinoSettings):
 
 
 class TokenDynamics(nn.Module):
-    """Latents of the motion from one frame's token to another's, and the other token predicted from them."""
+    """The inverse and the forward model of the modified DynaMo, on the embeddings of two frames."""
 
     def __init__(self, width: int, settings: DynamoSettings) -> None:
         super().__init__()
-        count, latent = settings.num_latents, settings.latent_dim
-        self.queries = nn.Parameter(0.02 * torch.randn(1, count, width))
-        self.inverse = CausalTransformer(width, latent, **settings.inverse.model_dump(), length=2 + count)
-        self.latent_embed = nn.Linear(latent, width)
-        self.forward_model = CausalTransformer(width, width, **settings.forward_model.model_dump(), length=1 + count)
+        num_latents = settings.num_latents
+        latent_dim = settings.latent_dim
+        self.queries = nn.Parameter(0.02 * torch.randn(1, num_latents, width))
+        self.inverse = CausalTransformer(width, latent_dim, **settings.inverse.model_dump(), length=2 + num_latents)
+        self.latent_embed = nn.Linear(latent_dim, width)
+        self.forward_model = CausalTransformer(
+            width, width, **settings.forward_model.model_dump(), length=1 + num_latents
+        )
 
     def forward(self, source: Tensor, target: Tensor) -> Tensor:
-        """Map tokens (B, D) of source and target to the predicted target (B, D)."""
+        """Infer motion latents from two embeddings (B, D), and predict the target (B, D) from them and the source."""
+        # Inverse model: the queries come after both frames, so that causal attention lets them see both
         frames = torch.stack([source, target], dim=1)
         sequence = torch.cat([frames, self.queries.expand(len(source), -1, -1)], dim=1)
         latents = self.inverse(sequence)[:, 2:]
+
+        # Forward model: the source comes after the latents, and its output is the prediction
         return self.forward_model(torch.cat([self.latent_embed(latents), source[:, None]], dim=1))[:, -1]
 
 
 class DynamoNetwork(DinoNetwork):
-    """What DINO trains, and the dynamics between global tokens of the dense crops."""
+    """The DINO network, with dynamics between the frame embeddings of the dense crops."""
 
     settings: DynamoSettings
 
@@ -146,31 +169,39 @@ class DynamoNetwork(DinoNetwork):
         self.dynamics = TokenDynamics(config.embed_dim, settings)
 
     def forward(self, batch: Mapping[str, Tensor]) -> StepOutput:
-        """Compare the views of a micro-batch, and predict either frame's token from the other's.
+        """Compute the DINO loss, and predict each frame's embedding from that of the other frame.
 
         Args:
             batch: `globals` and `locals` as for DINO, and `dense` (B, 2, 3, H, W), the same crop of both frames.
 
         Returns:
-            The losses `dino`, `dynamics` and, if it has a weight, `covariance`. As diagnostics those of DINO and
-            `copy_error`, the loss of predicting that nothing changes.
+            The losses `dino`, `dynamics` and, if its weight is not zero, `covariance`. Diagnostics: those of DINO, and
+            `copy_error`, the loss of predicting no change.
         """
-        output, settings = super().forward(batch), self.settings
-        frames, last = batch["dense"].flatten(0, 1), (self.model.config.depth - 1,)
-        seen = frame_token(self.model.student.tokens(frames, last)[0], settings.token).unflatten(0, (-1, 2))
+        output = super().forward(batch)
+        settings = self.settings
+
+        # Embed both frames, (B, 2, D)
+        frames = batch["dense"].flatten(0, 1)
+        last_block = (self.model.config.depth - 1,)
+        student = pool_tokens(self.model.student.tokens(frames, last_block)[0], settings.token).unflatten(0, (-1, 2))
         with torch.no_grad():
-            wanted = frame_token(self.model.teacher.tokens(frames, last)[0], settings.token).unflatten(0, (-1, 2))
-        source, target, aim = (both.flatten(0, 1) for both in (seen, seen.flip(1), wanted.flip(1)))
-        loss = token_loss(self.dynamics(source, target), aim)
+            teacher_tokens = self.model.teacher.tokens(frames, last_block)[0]
+            teacher = pool_tokens(teacher_tokens, settings.token).unflatten(0, (-1, 2))
+
+        # Predict in both directions: each frame is once the source and once the target
+        source, target, teacher_target = (pair.flatten(0, 1) for pair in (student, student.flip(1), teacher.flip(1)))
+        loss = token_loss(self.dynamics(source, target), teacher_target)
+
         output.losses["dynamics"] = settings.dynamics_weight * loss
         if settings.covariance_weight:
             output.losses["covariance"] = settings.covariance_weight * covariance_loss(source)
-        output.diagnostics["copy_error"] = token_loss(wanted.flatten(0, 1), aim)
+        output.diagnostics["copy_error"] = token_loss(teacher.flatten(0, 1), teacher_target)
         return output
 
 
 class DynamoWindowViews(Views):
-    """Whole frames of a window, at one size."""
+    """A window of frames, each centre-cropped to a square and resized."""
 
     frames: int = Field(5, ge=2, le=8)
     """Frames per window: 2 on Kitchen, 5 on LIBERO, Block-push and Push-T."""
@@ -180,12 +211,12 @@ class DynamoWindowViews(Views):
 
     def needs(self) -> Needs:
         """Return the group `frames`, without augmentation."""
-        whole = Crops((self.size, self.size), area=(1.0, 1.0), aspect=(1.0, 1.0), same_box=True)
-        return Needs(Frames("window", self.frames), {"frames": whole})
+        square = Crops((self.size, self.size), area=(1.0, 1.0), aspect=(1.0, 1.0), same_box=True)
+        return Needs(Frames("window", self.frames), {"frames": square})
 
 
 class DynamoWindowSettings(AdamWSettings, TeacherSettings):
-    """Numbers of the original DynaMo."""
+    """Hyperparameters of the original DynaMo."""
 
     lr_rule: ClassVar = "absolute"
     clips: ClassVar = "owner"
@@ -226,55 +257,68 @@ class DynamoWindowSettings(AdamWSettings, TeacherSettings):
 
 
 class DynamoWindowNetwork(nn.Module):
-    """An encoder, an inverse and a forward model over a window of frames."""
+    """The original DynaMo: an encoder, and an inverse and a forward model over a window of frames."""
 
     def __init__(self, config: MidwayConfig, settings: DynamoWindowSettings, frames: int) -> None:
         super().__init__()
         self.settings = settings
         self.model = MidwayNetwork(config)
-        width, latent = config.embed_dim, settings.latent_dim
-        self.inverse = CausalTransformer(width, latent, **settings.inverse.model_dump(), length=frames)
-        sizes = {**settings.forward_model.model_dump(), "length": frames - 1, "dropout": settings.dropout}
-        self.forward_model = CausalTransformer(width + latent, width, **sizes)
+        width = config.embed_dim
+        latent_dim = settings.latent_dim
+        self.inverse = CausalTransformer(width, latent_dim, **settings.inverse.model_dump(), length=frames)
+        self.forward_model = CausalTransformer(
+            width + latent_dim,
+            width,
+            **settings.forward_model.model_dump(),
+            length=frames - 1,
+            dropout=settings.dropout,
+        )
 
     def follows(self) -> dict[nn.Module, nn.Module]:
         return {**self.model.target_side()} if self.settings.target == "ema" else {}
 
     @staticmethod
     def owner(name: str) -> str:
-        """Return whose gradients are clipped together: `student`, `inverse` or `forward_model`."""
-        first = name.split(".")[0]
-        return first if first in ("inverse", "forward_model") else "student"
+        """Return the gradient clipping group of a parameter: `student`, `inverse` or `forward_model`."""
+        prefix = name.split(".")[0]
+        return prefix if prefix in ("inverse", "forward_model") else "student"
 
     def forward(self, batch: Mapping[str, Tensor]) -> StepOutput:
-        """Predict every frame's token from those before it and the latent of the transition.
+        """Predict each frame's embedding from the earlier embeddings and the latents of the transitions.
 
         Args:
-            batch: `frames` (B, T, 3, H, W), whole frames.
+            batch: `frames` (B, T, 3, H, W), without augmentation.
 
         Returns:
-            The losses `dynamics` and `covariance`; as a diagnostic `copy_error`, that of predicting no change.
+            The losses `dynamics` and `covariance`. Diagnostic: `copy_error`, the loss of predicting no change.
         """
-        frames, settings = batch["frames"], self.settings
+        frames = batch["frames"]
+        settings = self.settings
 
-        def tokens(encoder: MidwayEncoder) -> Tensor:
-            found = encoder.tokens(frames.flatten(0, 1), (self.model.config.depth - 1,))[0]
-            return frame_token(found, settings.token).unflatten(0, frames.shape[:2])
+        def embed(encoder: MidwayEncoder) -> Tensor:
+            tokens = encoder.tokens(frames.flatten(0, 1), (self.model.config.depth - 1,))[0]
+            return pool_tokens(tokens, settings.token).unflatten(0, frames.shape[:2])
 
-        seen = tokens(self.model.student)
+        # Embed the frames, (B, T, D); the targets have no gradient
+        embeddings = embed(self.model.student)
         with torch.no_grad():
-            wanted = tokens(self.model.teacher) if settings.target == "ema" else seen.detach()
-        latents = self.inverse(seen)[:, 1:]
-        predicted = self.forward_model(torch.cat([seen[:, :-1], latents], dim=-1))
+            targets = embed(self.model.teacher) if settings.target == "ema" else embeddings.detach()
+
+        # Inverse model: output t is the latent of the transition from frame t - 1 to frame t
+        latents = self.inverse(embeddings)[:, 1:]
+
+        # Forward model: predict frame t from frame t - 1 and that latent
+        predicted = self.forward_model(torch.cat([embeddings[:, :-1], latents], dim=-1))
+
         losses = {
-            "dynamics": token_loss(predicted, wanted[:, 1:]),
-            "covariance": settings.covariance_weight * covariance_loss(seen.flatten(0, 1)),
+            "dynamics": token_loss(predicted, targets[:, 1:]),
+            "covariance": settings.covariance_weight * covariance_loss(embeddings.flatten(0, 1)),
         }
-        return StepOutput(losses, {"copy_error": token_loss(wanted[:, :-1], wanted[:, 1:])})
+        return StepOutput(losses, {"copy_error": token_loss(targets[:, :-1], targets[:, 1:])})
 
 
-def frame_token(tokens: Tensor, which: Token) -> Tensor:
-    """Return what stands for a frame, (B, D), of its tokens (B, 1+N, D)."""
+def pool_tokens(tokens: Tensor, which: Token) -> Tensor:
+    """Reduce tokens (B, 1+N, D) to a frame embedding (B, D): the CLS token, or the mean of the patch tokens."""
     return tokens[:, 0] if which == "cls" else tokens[:, 1:].mean(dim=1)
 
 
@@ -284,19 +328,23 @@ def token_loss(predicted: Tensor, target: Tensor) -> Tensor:
 
 
 def covariance_loss(embeddings: Tensor) -> Tensor:
-    """Mean squared covariance of two different numbers of embeddings (n, D) (DynaMo, eq. 3; Bardes et al. 2022)."""
+    """Mean squared covariance of two different numbers of embeddings (n, D) (DynaMo, eq. 3; Bardes et al. 2022).
+
+    The mean is over the off-diagonal entries of the D × D covariance matrix.
+    """
     values = at_least_float32(embeddings)
     centred = values - values.mean(dim=0)
     with exactly(values):
         covariance = centred.mT @ centred / max(1, len(values) - 1)
-    off = covariance - torch.diag(covariance.diagonal())
+
+    off_diagonal = covariance - torch.diag(covariance.diagonal())
     width = values.shape[1]
-    return off.square().sum() / max(1, width * (width - 1))
+    return off_diagonal.square().sum() / max(1, width * (width - 1))
 
 
 @register
 class Dynamo(Dino):
-    """Two-frame DINO with latent dynamics of one token per frame: DynaMo as Midway is compared with it."""
+    """DynaMo as modified in the Midway paper: two-frame DINO with latent dynamics on one embedding per frame."""
 
     name = "dynamo"
     settings = DynamoSettings
@@ -310,7 +358,7 @@ class Dynamo(Dino):
 
 @register
 class DynamoWindow(HubMethod):
-    """DynaMo itself: inverse and forward model over windows of whole frames."""
+    """The original DynaMo: an inverse and a forward model over windows of frames."""
 
     name = "dynamo_window"
     settings = DynamoWindowSettings
@@ -326,6 +374,7 @@ class DynamoWindow(HubMethod):
         return DynamoWindowNetwork(config, self.numbers, self.chosen_views.frames)
 
     def schedule(self, optimizer: Optimizer, step: int) -> dict[str, float]:
+        """Apply the schedules, except that the forward model keeps the peak learning rate."""
         values = super().schedule(optimizer, step)
         for group in optimizer.param_groups:
             if group["name"].startswith("forward_model"):

@@ -1,21 +1,21 @@
-"""T-CoRe: complete masked patches of a frame from past and from future ones (Liu et al., CVPR 2025).
+"""T-CoRe: reconstructing masked patches of a frame from a past and a future frame (Liu et al., CVPR 2025).
 
 | paper | here |
 | --- | --- |
 | L_DINO, L_koleo | losses `dino`, `koleo` |
-| L_pt, L_ft: completed from past or future, against the teacher | `past`, `future` |
-| L_pf: the two completions against each other | `agreement` |
+| L_pt, L_ft: reconstruction from the past or the future frame, against the teacher | losses `past`, `future` |
+| L_pf: the two reconstructions against each other | loss `agreement` |
 | patch matching module | `PatchMatching` |
-| student's tokens of the masked global views, and of the local ones | `seen`, `near` |
-| teacher's tokens of the global views | `known` |
-| student's tokens of the past and future frames, without gradient | `others` |
+| auxiliary (past and future) frames | the group of views `others` |
+
+Shapes: B clips, L local views, N patches per view, M masked patches in the batch, K prototypes of the DINO head.
 """
 
 import copy
 import math
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any, ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple
 
 import torch
 import torch.nn.functional as F
@@ -48,55 +48,63 @@ from midway_hub.training.methods.initial import initialise_encoder
 from midway_hub.training.methods.losses import at_least_float32, cross_entropy, entropy, exactly
 from midway_hub.training.methods.teachers import Centre, CentredNetwork, DinoHead
 
-# Masks of blocks, as in BEiT and DINOv2: which patches of which crops the student does not see.
+# Block-wise masking of the student's patches, as in BEiT and DINOv2
 
-TRIES = 10
-LEAST, ASPECT = 4, 0.3  # fewest patches of a block, and its least height over width; the greatest is the inverse
+MAX_ATTEMPTS = 10  # at sampling a block that fits
+MIN_BLOCK_AREA = 4  # patches
+MIN_BLOCK_ASPECT = 0.3  # height / width; the maximum is its reciprocal
 
 
 def draw_block_masks(
     crops: int, grid: tuple[int, int], *, share: float, ratios: tuple[float, float], generator: torch.Generator | None
 ) -> Tensor:
-    """Draw masks for some of the crops.
+    """Sample block masks for a random subset of the crops.
 
     Args:
-        grid: (h, w) patches of a crop.
-        share: Share of the crops that are masked, rounded down.
-        ratios: Least and most share of the patches that are hidden: an equal slice of this range is for each masked
-            crop, and a ratio is drawn within it.
+        crops: Number of crops.
+        grid: Patch grid (h, w) of a crop.
+        share: Fraction of the crops that are masked; their number is rounded down.
+        ratios: Minimum and maximum fraction of a crop's patches to mask. The range is split into one equal interval per
+            masked crop, and that crop's ratio is uniform in its interval.
 
     Returns:
-        (crops, h·w) bool on the CPU, in random order.
+        (crops, h·w) bool on the CPU, true at the masked patches.
     """
-    masked = int(crops * share)
-    edges = torch.linspace(*ratios, masked + 1).tolist()
+    num_masked = int(crops * share)
+    bounds = torch.linspace(*ratios, num_masked + 1).tolist()
     masks = torch.zeros(crops, grid[0] * grid[1], dtype=torch.bool)
-    for number in range(masked):
-        ratio = _uniform(edges[number], edges[number + 1], generator)
-        masks[number] = _blocks(grid, int(grid[0] * grid[1] * ratio), generator).flatten()
+    for index in range(num_masked):
+        ratio = _uniform(bounds[index], bounds[index + 1], generator)
+        masks[index] = _draw_mask(grid, int(grid[0] * grid[1] * ratio), generator).flatten()
     return masks[torch.randperm(crops, generator=generator)]
 
 
-def _blocks(grid: tuple[int, int], wanted: int, generator: torch.Generator | None) -> Tensor:
-    """Hide at most `wanted` patches of a grid by blocks, until ten blocks in a row do not fit."""
+def _draw_mask(grid: tuple[int, int], max_patches: int, generator: torch.Generator | None) -> Tensor:
+    """Return a mask (h, w) to which blocks are added until it covers `max_patches`, or no further block fits."""
     mask = torch.zeros(grid, dtype=torch.bool)
-    while (left := wanted - int(mask.sum())) > 0 and _one_block(mask, left, generator):
-        pass
+    remaining = max_patches
+    while remaining > 0 and _add_block(mask, remaining, generator):
+        remaining = max_patches - int(mask.sum())
     return mask
 
 
-def _one_block(mask: Tensor, left: int, generator: torch.Generator | None) -> bool:
-    """Hide one more block of at most `left` patches that are not hidden yet; tell whether one was found."""
+def _add_block(mask: Tensor, max_new_patches: int, generator: torch.Generator | None) -> bool:
+    """Add a block that masks 1 to `max_new_patches` new patches, in place; return whether an attempt succeeded."""
     height, width = mask.shape
-    for _ in range(TRIES):
-        area = _uniform(min(LEAST, left), left, generator)
-        aspect = math.exp(_uniform(math.log(ASPECT), -math.log(ASPECT), generator))
-        h, w = round(math.sqrt(area * aspect)), round(math.sqrt(area / aspect))
+    for _ in range(MAX_ATTEMPTS):
+        # Sample a size: a uniform area and a log-uniform aspect ratio
+        area = _uniform(min(MIN_BLOCK_AREA, max_new_patches), max_new_patches, generator)
+        aspect = math.exp(_uniform(math.log(MIN_BLOCK_ASPECT), -math.log(MIN_BLOCK_ASPECT), generator))
+        h = round(math.sqrt(area * aspect))
+        w = round(math.sqrt(area / aspect))
         if not (0 < h <= height and 0 < w <= width):
             continue
-        top, side = (int(torch.randint(room + 1, (), generator=generator)) for room in (height - h, width - w))
-        block = mask[top : top + h, side : side + w]
-        if 0 < int((~block).sum()) <= left:
+
+        # Sample a position; the block may overlap earlier ones
+        top = int(torch.randint(height - h + 1, (), generator=generator))
+        left = int(torch.randint(width - w + 1, (), generator=generator))
+        block = mask[top : top + h, left : left + w]
+        if 0 < int((~block).sum()) <= max_new_patches:
             block[:] = True
             return True
     return False
@@ -106,11 +114,13 @@ def _uniform(low: float, high: float, generator: torch.Generator | None) -> floa
     return low + (high - low) * torch.rand((), generator=generator).item()
 
 
-KOLEO_EPSILON = 1e-8
+# The method
+
+KOLEO_EPSILON = 1e-8  # keeps the logarithm finite for identical features
 
 
 class TcoreCompat(Oddities):
-    """What T-CoRe's released code does otherwise than its paper."""
+    """Quirks in which T-CoRe's released code departs from its paper."""
 
     blur_probability_inverted: bool = False
     """The blur probability is inverted: the first global view is never blurred, the second nine times out of ten."""
@@ -123,7 +133,7 @@ class TcoreCompat(Oddities):
 
 
 class TcoreViews(Views):
-    """Crops of the current frame, and whole squares of a past and a future one."""
+    """Global and local crops of the current frame, and centre crops of a past and a future frame."""
 
     global_size: ViewSize = 224
     """Side in pixels of the two global views of the current frame, and of the past and future frames' views."""
@@ -155,20 +165,42 @@ class TcoreViews(Views):
     local: ColorRecipe = ColorRecipe(blur=0.5, solarize=0.0)
 
     def needs(self) -> Needs:
-        """Return the groups `globals`, `locals` and `others`."""
-        wide, narrow = (self.global_size,) * 2, (self.local_size,) * 2
-        both: Any = {"color": (self.global_1, self.global_2), "palette": Palette()}
-        near: Any = {"flip": self.flip_probability, "color": (self.local,), "palette": Palette()}
+        """Return the groups `globals` and `locals` (current frame) and `others` (past and future frames)."""
+        global_size = (self.global_size, self.global_size)
+        global_color = (self.global_1, self.global_2)
         crops = {
-            "globals": Crops(wide, 2, frames=(1,), area=self.global_area, **both),
-            "locals": Crops(narrow, self.local_count, frames=(1,), area=self.local_area, **near),
-            "others": Crops(wide, 2, frames=(0, 2), area=(1.0, 1.0), same_box=True, **both),
+            "globals": Crops(
+                global_size,
+                count=2,
+                frames=(1,),
+                area=self.global_area,
+                color=global_color,
+                palette=Palette(),
+            ),
+            "locals": Crops(
+                (self.local_size, self.local_size),
+                count=self.local_count,
+                frames=(1,),
+                area=self.local_area,
+                flip=self.flip_probability,
+                color=(self.local,),
+                palette=Palette(),
+            ),
+            "others": Crops(
+                global_size,
+                count=2,
+                frames=(0, 2),
+                area=(1.0, 1.0),
+                same_box=True,
+                color=global_color,
+                palette=Palette(),
+            ),
         }
         return Needs(Frames("sandwich", 3, around=self.around), crops)
 
 
 class TcoreSettings(LastLayerSettings):
-    """Numbers of T-CoRe. The defaults are those of the shipped configuration."""
+    """Hyperparameters of T-CoRe. The defaults are those of its released configuration."""
 
     lr_rule: ClassVar = "sqrt"
     reference_batch: ClassVar = 1024
@@ -220,44 +252,51 @@ class TcoreSettings(LastLayerSettings):
 
 
 class PatchMatching(nn.Module):
-    """Masked patches look for themselves in another frame: cross-attention, self-attention, a linear layer."""
+    """The patch matching module: cross-attention to another frame, self-attention, and a linear layer."""
 
     def __init__(self, dim: int, heads: int) -> None:
         super().__init__()
         self.cross = nn.MultiheadAttention(dim, heads, batch_first=True)
         self.own = nn.MultiheadAttention(dim, heads, batch_first=True)
         self.linear = nn.Linear(dim, dim)
-        self.norm1, self.norm2, self.norm3 = (nn.LayerNorm(dim) for _ in range(3))
+        self.norm1 = nn.LayerNorm(dim)
+        self.norm2 = nn.LayerNorm(dim)
+        self.norm3 = nn.LayerNorm(dim)
 
     def forward(self, patches: Tensor, other: Tensor) -> Tensor:
-        """Map the patches (B, N, dim) of a frame, given another's (B, N', dim), to completed ones (B, N, dim)."""
+        """Reconstruct a frame's patch tokens (B, N, dim) from another frame's (B, N', dim); returns (B, N, dim)."""
         x = self.norm1(4 * self.cross(patches, other, other, need_weights=False)[0] + patches)
         x = self.norm2(self.own(x, x, x, need_weights=False)[0] + x)
         return self.norm3(self.linear(x) + x)
 
 
-class Completed(NamedTuple):
-    """What the masked patches of a batch are taken for."""
+class Reconstruction(NamedTuple):
+    """Predictions and targets for the M masked patches of a batch."""
 
-    past: Tensor  # (M, K) outputs of the head for the M masked patches, completed from the past frame
-    future: Tensor  # (M, K) from the future one
+    past: Tensor  # (M, K) the head's logits for the reconstruction from the past frame
+    future: Tensor  # (M, K) the same from the future frame
     target: Tensor  # (M, K) the teacher's probabilities
-    weight: Tensor  # (M,) of each in the mean over views
+    weight: Tensor  # (M,) weights that average over each view's masked patches, then over all views
 
 
 class TcoreNetwork(CentredNetwork):
-    """Student and teacher, the matching module, a head for CLS tokens and patches, two centres."""
+    """Student and teacher with their DINO heads, and the patch matching module.
+
+    CLS and patch tokens share a head, but have separate centres.
+    """
 
     temperature: Tensor
 
     def __init__(self, config: MidwayConfig, settings: TcoreSettings, compat: TcoreCompat) -> None:
         super().__init__()
-        self.settings, self.compat = settings, compat
+        self.settings = settings
+        self.compat = compat
         self.model = MidwayNetwork(config)
         initialise_encoder(self.model, settings.initial)
         if compat.uniform_drop_path:
             for block in self.model.student.blocks:
                 block.drop_path1 = block.drop_path2 = DropPath(settings.drop_path)
+
         self.mask_token = nn.Parameter(torch.zeros(1, 1, config.embed_dim))
         self.matching = PatchMatching(config.embed_dim, settings.matching_heads)
         self.student_head = DinoHead(config.embed_dim, settings.head)
@@ -268,12 +307,14 @@ class TcoreNetwork(CentredNetwork):
 
     @staticmethod
     def owner(name: str) -> str:
-        """Return whose gradients are clipped together: `student`, `head` or `matching`."""
+        """Return the gradient clipping group of a parameter: `student`, `head` or `matching`."""
         return {"student_head": "head", "matching": "matching"}.get(name.split(".")[0], "student")
 
     def lr_scale(self, name: str) -> float:
-        """Return what the learning rate of a parameter is multiplied by: deeper blocks learn faster."""
-        settings, depth, parts = self.settings, self.model.config.depth, name.split(".")
+        """Return a parameter's learning rate multiplier, with layer-wise decay in the encoder."""
+        settings = self.settings
+        depth = self.model.config.depth
+        parts = name.split(".")
         if parts[0] == "matching":
             return settings.matching_scale
         if parts[0] == "student_head":
@@ -282,133 +323,185 @@ class TcoreNetwork(CentredNetwork):
             return settings.layer_decay ** (depth - int(parts[3]))
         if parts[:3] == ["model", "student", "norm"]:
             return 1.0
+
+        # Embeddings and learned tokens count as the layer before the first block
         scale = settings.layer_decay ** (depth + 1)
         return scale * settings.patch_embed_scale if "patch_embed" in parts else scale
 
     def forward(self, batch: Mapping[str, Tensor]) -> StepOutput:
-        """Compare the views of the current frame, and complete its masked patches from past and future.
+        """Compare the views of the current frame, and reconstruct its masked patches from the past and the future.
 
         Args:
-            batch: `globals` (B, 2, 3, H, W) and `locals` (B, L, 3, h, w) of the current frame; `others`
-                (B, 4, 3, H, W), two views of the past frame, then of the future one. Normalised.
+            batch: Normalised views. `globals` (B, 2, 3, H, W) and `locals` (B, L, 3, h, w) are of the current frame;
+                `others` (B, 4, 3, H, W) contains two views of the past frame, then two of the future frame.
 
         Returns:
-            The losses `dino`, `koleo`, `past`, `future` and `agreement`; as diagnostics the share of hidden patches and
-            the teacher's entropy.
+            The losses `dino`, `koleo`, `past`, `future` and `agreement`. Diagnostics: `hidden_patches`, the fraction of
+            the patches that are masked, and `teacher_entropy`.
         """
-        settings, globals_ = self.settings, batch["globals"].transpose(0, 1).flatten(0, 1)  # view 1 of all, then view 2
-        count, last = len(batch["globals"]), (self.model.config.depth - 1,)
-        size = self.model.config.patch_size
-        grid = (globals_.shape[-2] // size, globals_.shape[-1] // size)
-        drawn = draw_block_masks(
-            2 * count, grid, share=settings.masked_share, ratios=settings.mask_ratios, generator=None
-        )
-        masks = to_device(drawn, globals_.device)
-        seen = masked_tokens(self.model.student, globals_, masks, self.mask_token)
-        with torch.no_grad():
-            known = self.model.teacher.tokens(globals_, last)[0]
-            cls_teacher = self.cls_centre.probabilities(self.teacher_head(known[:, 0]), self.temperature)
-            others = self.model.student.tokens(batch["others"].flatten(0, 1), last)[0][:, 1:]
-            others = others.unflatten(0, (count, 2, 2)).permute(1, 2, 0, 3, 4).flatten(1, 2)  # (past|future, 2B, N, D)
-        near = self._local_tokens(batch["locals"].flatten(0, 1))
-        cls_globals = self.student_head(seen[:, 0])
-        cls_locals = self.student_head(near[:, 0]).unflatten(0, (count, -1))
-        losses = {
-            "dino": settings.dino_weight
-            * view_loss(cls_globals, cls_locals, cls_teacher, settings.student_temperature),
-            "koleo": settings.koleo_weight * sum(koleo_loss(view) for view in seen[:, 0].chunk(2)),
-        }
-        losses |= self._completion_losses(self._complete(seen[:, 1:], others, known[:, 1:], drawn))
-        return StepOutput(losses, {"hidden_patches": masks.float().mean(), "teacher_entropy": entropy(cls_teacher)})
+        settings = self.settings
+        global_views = batch["globals"].transpose(0, 1).flatten(0, 1)  # all first views, then all second views
+        batch_size = len(batch["globals"])
+        last_block = (self.model.config.depth - 1,)
 
-    def _local_tokens(self, images: Tensor) -> Tensor:
-        encoder, last = self.model.student, (self.model.config.depth - 1,)
+        # The student encodes the global views, some of them masked
+        patch_size = self.model.config.patch_size
+        grid = (global_views.shape[-2] // patch_size, global_views.shape[-1] // patch_size)
+        cpu_masks = draw_block_masks(
+            2 * batch_size, grid, share=settings.masked_share, ratios=settings.mask_ratios, generator=None
+        )
+        masks = to_device(cpu_masks, global_views.device)
+        student_tokens = encode_masked(self.model.student, global_views, masks, self.mask_token)
+
+        with torch.no_grad():
+            # The teacher encodes the global views without masks
+            teacher_tokens = self.model.teacher.tokens(global_views, last_block)[0]
+            cls_targets = self.cls_centre.probabilities(self.teacher_head(teacher_tokens[:, 0]), self.temperature)
+
+            # The student encodes the past and future frames; their patches become (past | future, 2B, N, D)
+            auxiliary = self.model.student.tokens(batch["others"].flatten(0, 1), last_block)[0][:, 1:]
+            auxiliary = auxiliary.unflatten(0, (batch_size, 2, 2)).permute(1, 2, 0, 3, 4).flatten(1, 2)
+
+        # L_DINO and L_koleo, on the CLS tokens
+        local_tokens = self._encode_local_views(batch["locals"].flatten(0, 1))
+        global_logits = self.student_head(student_tokens[:, 0])
+        local_logits = self.student_head(local_tokens[:, 0]).unflatten(0, (batch_size, -1))
+        dino = view_loss(global_logits, local_logits, cls_targets, settings.student_temperature)
+        losses = {
+            "dino": settings.dino_weight * dino,
+            "koleo": settings.koleo_weight * sum(koleo_loss(view) for view in student_tokens[:, 0].chunk(2)),
+        }
+
+        # L_pt, L_ft and L_pf, on the masked patches
+        reconstruction = self._reconstruct(student_tokens[:, 1:], auxiliary, teacher_tokens[:, 1:], cpu_masks)
+        losses |= self._reconstruction_losses(reconstruction)
+        return StepOutput(losses, {"hidden_patches": masks.float().mean(), "teacher_entropy": entropy(cls_targets)})
+
+    def _encode_local_views(self, images: Tensor) -> Tensor:
+        """Return the student's tokens (B, 1+N, D) of images (B, 3, h, w)."""
+        encoder = self.model.student
+        last_block = (self.model.config.depth - 1,)
         if encoder.rope or not self.compat.antialiased_positions:
-            return encoder.tokens(images, last)[0]
-        patches, side = encoder.patch_embed(images), encoder.stored_grid
+            return encoder.tokens(images, last_block)[0]
+
+        # As in the released code, resize the position embeddings with antialiasing
+        patches = encoder.patch_embed(images)
+        side = encoder.stored_grid
         stored = encoder.pos_embed[:, 1:].mT.unflatten(2, (side, side))
         positions = F.interpolate(stored, size=patches.shape[1:3], mode="bicubic", antialias=True).flatten(2).mT
+
         cls = (encoder.cls_token + encoder.pos_embed[:, :1]).expand(len(images), -1, -1)
         x = torch.cat([cls, patches.flatten(1, 2) + positions], dim=1)
-        return encoder.through(x if encoder.reg_token is None else encoder.with_registers(x), last)[0]
+        if encoder.reg_token is not None:
+            x = encoder.with_registers(x)
+        return encoder.through(x, last_block)[0]
 
-    def _complete(self, patches: Tensor, others: Tensor, known: Tensor, masks: Tensor) -> Completed:
-        """Complete the masked patches. `masks` (2B, N) are on the CPU, where indexing by them waits for no device."""
-        rows = to_device(masks.flatten().nonzero()[:, 0], patches.device)
+    def _reconstruct(
+        self, patches: Tensor, auxiliary: Tensor, teacher_patches: Tensor, masks: Tensor
+    ) -> Reconstruction:
+        """Reconstruct the masked patches from the past and from the future frame.
 
-        def masked(tokens: Tensor) -> Tensor:
-            return tokens.flatten(0, 1).index_select(0, rows)
+        Args:
+            patches: (2B, N, D), the student's patch tokens of the masked global views.
+            auxiliary: (2, 2B, N, D), its patch tokens of the past and of the future frame.
+            teacher_patches: (2B, N, D), the teacher's patch tokens of the unmasked global views.
+            masks: (2B, N) bool, on the CPU, so that indexing with them does not synchronise with the device.
+        """
+        indices = to_device(masks.flatten().nonzero()[:, 0], patches.device)
 
-        past, future = (self.student_head(masked(self.matching(patches, other))) for other in others)
+        def select_masked(tokens: Tensor) -> Tensor:
+            return tokens.flatten(0, 1).index_select(0, indices)
+
+        # All patches pass through the matching module, but only the masked ones through the heads
+        past, future = (self.student_head(select_masked(self.matching(patches, frame))) for frame in auxiliary)
         with torch.no_grad():
-            target = self.patch_centre.probabilities(self.teacher_head(masked(known)), self.temperature)
-        weight = (1 / masks.sum(dim=1).clamp(min=1))[:, None].expand_as(masks)[masks] / len(masks)
-        weight = to_device(weight, patches.device)
-        return Completed(past, future, target, weight)
+            teacher_logits = self.teacher_head(select_masked(teacher_patches))
+            target = self.patch_centre.probabilities(teacher_logits, self.temperature)
 
-    def _completion_losses(self, found: Completed) -> dict[str, Tensor]:
+        # Each masked view has the same total weight; an unmasked view counts as a loss of zero
+        weight_per_view = 1 / masks.sum(dim=1).clamp(min=1)
+        weight = weight_per_view[:, None].expand_as(masks)[masks] / len(masks)
+        return Reconstruction(past=past, future=future, target=target, weight=to_device(weight, patches.device))
+
+    def _reconstruction_losses(self, reconstruction: Reconstruction) -> dict[str, Tensor]:
+        """Return the weighted losses `past`, `future` and `agreement`."""
         settings = self.settings
         past, future = (
-            (cross_entropy(side, found.target, settings.student_temperature) * found.weight).sum()
-            for side in (found.past, found.future)
+            (cross_entropy(logits, reconstruction.target, settings.student_temperature) * reconstruction.weight).sum()
+            for logits in (reconstruction.past, reconstruction.future)
         )
-        agreement = settings.agreement_weight * agreement_loss(found.past, found.future)
+        agreement = settings.agreement_weight * agreement_loss(reconstruction.past, reconstruction.future)
         return {"past": settings.past_weight * past, "future": settings.future_weight * future, "agreement": agreement}
 
 
-def masked_tokens(encoder: MidwayEncoder, images: Tensor, masks: Tensor, mask_token: Tensor) -> Tensor:
-    """Encode images (B, 3, H, W) whose masked patches (B, N) are replaced by a token; (B, 1+N, D), CLS first."""
+def encode_masked(encoder: MidwayEncoder, images: Tensor, masks: Tensor, mask_token: Tensor) -> Tensor:
+    """Encode images with the embeddings of their masked patches replaced by a mask token.
+
+    Args:
+        images: (B, 3, H, W).
+        masks: (B, N) bool, true at the masked patches.
+        mask_token: (1, 1, D).
+
+    Returns:
+        The last block's tokens (B, 1+N, D), CLS first.
+    """
     patches = encoder.patch_embed(images)
-    hidden = masks.unflatten(1, patches.shape[1:3])[..., None]
-    patches = torch.where(hidden, mask_token[0, 0].to(patches.dtype), patches)
-    places = grid_places((patches.shape[1], patches.shape[2]), patches.device) if encoder.rope else None
-    return encoder.through(encoder._pos_embed(patches), (len(encoder.blocks) - 1,), places)[0]
+    is_masked = masks.unflatten(1, patches.shape[1:3])[..., None]
+    patches = torch.where(is_masked, mask_token[0, 0].to(patches.dtype), patches)
+
+    coordinates = grid_places((patches.shape[1], patches.shape[2]), patches.device) if encoder.rope else None
+    return encoder.through(encoder._pos_embed(patches), (len(encoder.blocks) - 1,), coordinates)[0]
 
 
 def view_loss(globals_: Tensor, locals_: Tensor, teacher: Tensor, temperature: float) -> Tensor:
     """Cross-entropy between views as DINOv2 weighs it: the mean over all local and crossed global pairs.
 
-    Args:
-        globals_: (2B, K) the student's outputs, view 1 of all samples, then view 2.
-        locals_: (B, L, K) likewise of local views.
-        teacher: (2B, K) the teacher's probabilities.
-        temperature: Student temperature.
+    Each local view is compared with both of the teacher's global views, and each global view with the other one. This
+    gives 2L + 2 pairs of equal weight per sample.
 
-    Returns:
-        The mean over B of (Σ over 2L local pairs + 2·Σ over the 2 crossed global pairs / 2) / (2L + 2).
+    Args:
+        globals_: (2B, K), the student's logits for all first global views, then for all second ones.
+        locals_: (B, L, K), its logits for the local views.
+        teacher: (2B, K), the teacher's probabilities, in the order of `globals_`.
+        temperature: Student temperature.
     """
-    one, two = teacher.chunk(2)
-    pairs = 2 * locals_.shape[1] + 2
-    local = sum(cross_entropy(locals_, view[:, None], temperature).mean(dim=0).sum() for view in (one, two))
-    crossed = cross_entropy(globals_, torch.cat([two, one]), temperature).mean()
-    return (local + 2 * crossed) / pairs
+    first, second = teacher.chunk(2)
+    num_pairs = 2 * locals_.shape[1] + 2
+    local_sum = sum(cross_entropy(locals_, view[:, None], temperature).mean(dim=0).sum() for view in (first, second))
+    global_mean = cross_entropy(globals_, torch.cat([second, first]), temperature).mean()
+    return (local_sum + 2 * global_mean) / num_pairs
 
 
 def agreement_loss(past: Tensor, future: Tensor) -> Tensor:
     """Mean squared difference of two completions (M, K), before any temperature; both have gradients."""
-    apart = (at_least_float32(past) - at_least_float32(future)).square()
-    return apart.sum() / max(1, apart.numel())
+    squared_error = (at_least_float32(past) - at_least_float32(future)).square()
+    return squared_error.sum() / max(1, squared_error.numel())  # zero if no patch is masked
 
 
 def koleo_loss(features: Tensor) -> Tensor:
     """Mean of −log of the distance to the nearest other one, of unit vectors (Sablayrolles et al. 2019).
 
+    This is the KoLeo regulariser, which pushes each feature away from its nearest neighbour in the batch.
+
     Args:
-        features: (B, D), at least two for anything but 0.
+        features: (B, D); they are L2-normalised here. The loss is zero if B < 2.
     """
-    units = F.normalize(at_least_float32(features), dim=-1)
-    if len(units) < 2:
-        return units.sum() * 0.0
-    with exactly(units):
-        similar = units.detach() @ units.detach().mT
-    similar.fill_diagonal_(-torch.inf)
-    nearest = units[similar.argmax(dim=1)]
-    return -(F.pairwise_distance(units, nearest, eps=KOLEO_EPSILON) + KOLEO_EPSILON).log().mean()
+    normalised = F.normalize(at_least_float32(features), dim=-1)
+    if len(normalised) < 2:
+        return normalised.sum() * 0.0
+
+    # Find each feature's nearest neighbour, excluding itself
+    with exactly(normalised):
+        similarity = normalised.detach() @ normalised.detach().mT
+    similarity.fill_diagonal_(-torch.inf)
+    nearest = normalised[similarity.argmax(dim=1)]
+
+    return -(F.pairwise_distance(normalised, nearest, eps=KOLEO_EPSILON) + KOLEO_EPSILON).log().mean()
 
 
 @register
 class Tcore(LastLayerMethod):
-    """Masked patches are completed twice, from the past and from the future, and the two have to agree."""
+    """T-CoRe: reconstructs masked patches from a past and from a future frame, and makes the two results agree."""
 
     name = "tcore"
     settings = TcoreSettings
@@ -431,10 +524,11 @@ class Tcore(LastLayerMethod):
         needs = super().needs_of(views, compat)
         if not compat.blur_probability_inverted:
             return needs
-        crops = {
-            name: replace(group, color=tuple(r.model_copy(update={"blur": 1 - r.blur}) for r in group.color))
-            for name, group in needs.crops.items()
-        }
+
+        crops = {}
+        for name, group in needs.crops.items():
+            inverted = tuple(recipe.model_copy(update={"blur": 1 - recipe.blur}) for recipe in group.color)
+            crops[name] = replace(group, color=inverted)
         return replace(needs, crops=crops)
 
     def make_network(self, model: Architecture) -> TcoreNetwork:
@@ -454,8 +548,10 @@ class Tcore(LastLayerMethod):
         return values
 
     def values(self, step: int) -> dict[str, float]:
-        numbers = self.numbers
-        steps = numbers.temperature_epochs * self.run_length.steps_per_epoch
-        share = min(1.0, step / steps) if steps else 1.0
-        start, end = numbers.teacher_temperature_start, numbers.teacher_temperature
-        return {**super().values(step), "teacher_temperature": start + share * (end - start)}
+        """Return the scheduled hyperparameters, including the teacher temperature with its linear warm-up."""
+        settings = self.numbers
+        warmup_steps = settings.temperature_epochs * self.run_length.steps_per_epoch
+        progress = min(1.0, step / warmup_steps) if warmup_steps else 1.0
+        start = settings.teacher_temperature_start
+        end = settings.teacher_temperature
+        return {**super().values(step), "teacher_temperature": start + progress * (end - start)}

@@ -1,4 +1,8 @@
-"""TDV: a frame's features and those of the motion to the next one add up (Daithankar et al. 2026)."""
+"""TDV: a frame's features plus motion features predict the next frame's features (Daithankar et al. 2026).
+
+A motion encoder computes the motion features from the RGB difference of the two frames. The targets come from a moving
+average of the frame encoder.
+"""
 
 import copy
 from collections.abc import Mapping
@@ -23,19 +27,19 @@ from midway_hub.training.methods.teachers import Centre, CentredNetwork, DinoHea
 
 
 class TdvViews(Views):
-    """Two whole frames, squashed to a square."""
+    """Two uncropped frames, resized to a square."""
 
     size: ViewSize = 224
     """Side in pixels of the view."""
 
     def needs(self) -> Needs:
-        """Return the group `frames`: no crops, flips or colours."""
+        """Return the group `frames`, without crops, flips or colour augmentation."""
         square = Crops((self.size, self.size), area=(1.0, 1.0), aspect=None, same_box=True)
         return Needs(Frames("pair", 2), {"frames": square})
 
 
 class MotionEncoderSettings(Settings):
-    """Sizes of the motion encoder; its width is the encoder's."""
+    """Hyperparameters of the motion encoder, which has the same width as the frame encoder."""
 
     depth: int = Field(12, ge=1)
     heads: int = Field(6, ge=1)
@@ -44,7 +48,7 @@ class MotionEncoderSettings(Settings):
 
 
 class TdvSettings(PlannedLonger, ConstantTeacherSettings):
-    """Numbers of TDV. The defaults are those of the released command."""
+    """Hyperparameters of TDV. The defaults are those of its released training command."""
 
     lr_rule: ClassVar = "absolute"
     clips: ClassVar = "owner"
@@ -74,30 +78,41 @@ class TdvSettings(PlannedLonger, ConstantTeacherSettings):
 
 
 class MotionEncoder(nn.Module):
-    """A ViT on the difference of two frames, whose patches attend to the earlier frame's features."""
+    """A ViT on the difference of two frames, with cross-attention to the earlier frame's features."""
 
     def __init__(self, config: MidwayConfig, settings: MotionEncoderSettings) -> None:
         super().__init__()
-        dim, self.stored = config.embed_dim, config.grid_size
+        dim = config.embed_dim
+        self.stored = config.grid_size  # side of the patch grid of `pos_embed`
         self.patch_embed = PatchEmbed(None, config.patch_size, config.num_channels, dim, flatten=False)
         self.cls_token = nn.Parameter(0.02 * torch.randn(1, 1, dim))
         self.pos_embed = nn.Parameter(0.02 * torch.randn(1, 1 + config.grid_size**2, dim))
         self.blocks = nn.ModuleList([CrossBlock(dim, settings.heads, config.mlp_ratio) for _ in range(settings.depth)])
-        self.norm, self.out = nn.LayerNorm(dim), nn.Linear(dim, dim)
+        self.norm = nn.LayerNorm(dim)
+        self.out = nn.Linear(dim, dim)
 
     def forward(self, difference: Tensor, seen: Tensor) -> Tensor:
-        """Map a difference (B, 3, H, W) and features of patches (B, N, D) to a change of features, (B, 1+N, D)."""
+        """Predict how the features change from one frame to the next.
+
+        Args:
+            difference: (B, 3, H, W), the later frame minus the earlier one.
+            seen: (B, N, D), the patch features of the earlier frame.
+
+        Returns:
+            (B, 1+N, D), to be added to the earlier frame's tokens.
+        """
         patches = self.patch_embed(difference)
         grid = (patches.shape[2], patches.shape[3])
         x = torch.cat([self.cls_token.expand(len(patches), -1, -1), patches.flatten(2).mT], dim=1)
         x = x + resize_position_embedding(self.pos_embed, self.stored, grid)
+
         for block in self.blocks:
             x = block(x, seen)
         return self.out(self.norm(x))
 
 
 class TdvNetwork(CentredNetwork):
-    """Frame encoder, its moving average, motion encoder and heads."""
+    """The frame encoder and its moving average (the teacher), their DINO heads, and the motion encoder."""
 
     def __init__(self, config: MidwayConfig, settings: TdvSettings) -> None:
         super().__init__()
@@ -109,39 +124,47 @@ class TdvNetwork(CentredNetwork):
         self.centre = Centre(settings.head.prototypes, settings.center_momentum, kinds=2)
 
     def lr_scale(self, name: str) -> float:
+        """Return a parameter's learning rate multiplier, which differs from 1 only in the motion encoder."""
         return self.settings.motion.lr_scale if name.startswith("motion.") else 1.0
 
     def forward(self, batch: Mapping[str, Tensor]) -> StepOutput:
-        """Predict the later frame's features from the earlier one's and the difference of the frames.
+        """Predict the later frame's features from the earlier frame's features and the difference of the frames.
 
         Args:
-            batch: `frames` (B, 2, 3, H, W). Normalised.
+            batch: `frames` (B, 2, 3, H, W), normalised.
 
         Returns:
-            The losses `features` and `prototypes`; as diagnostics `copy_error`, the squared error of predicting no
-            change, and the teacher's entropy.
+            The losses `features` and `prototypes`. Diagnostics: `copy_error`, the mean squared error of predicting no
+            change, and `teacher_entropy`.
         """
-        (first, second), settings = batch["frames"].unbind(1), self.settings
-        last, temperature = (self.model.config.depth - 1,), settings.temperature
-        (seen,) = self.model.student.tokens(first, last)
-        predicted = seen + self.motion(second - first, seen[:, 1:])
+        settings = self.settings
+        temperature = settings.temperature
+        last_block = (self.model.config.depth - 1,)
+        first, second = batch["frames"].unbind(1)
+
+        # The prediction is the first frame's features plus the motion features
+        (source,) = self.model.student.tokens(first, last_block)
+        predicted = source + self.motion(second - first, source[:, 1:])
+
+        # The targets are the teacher's features of the second frame, and their distributions over the prototypes
         with torch.no_grad():
-            (target,), (before,) = (self.model.teacher.tokens(frame, last) for frame in (second, first))
-            answers = self.teacher_head(target)
-            cls = self.centre.probabilities(answers[:, :1], temperature)
-            patches = self.centre.probabilities(answers[:, 1:], temperature, kind=1)
+            (target,) = self.model.teacher.tokens(second, last_block)
+            (teacher_source,) = self.model.teacher.tokens(first, last_block)  # only for `copy_error`
+            teacher_logits = self.teacher_head(target)
+            cls_targets = self.centre.probabilities(teacher_logits[:, :1], temperature)
+            patch_targets = self.centre.probabilities(teacher_logits[:, 1:], temperature, kind=1)
             diagnostics = {
-                "copy_error": feature_loss(before, target),
-                "teacher_entropy": (entropy(cls) + entropy(patches)) / 2,
+                "copy_error": feature_loss(teacher_source, target),
+                "teacher_entropy": (entropy(cls_targets) + entropy(patch_targets)) / 2,
             }
-        student = self.student_head(predicted)
-        prototypes = [
-            prototype_loss(student[:, :1], cls, temperature),
-            prototype_loss(student[:, 1:], patches, temperature),
-        ]
+
+        # In the cross-entropy, the CLS token has the same weight as all patches together
+        student_logits = self.student_head(predicted)
+        cls_loss = prototype_loss(student_logits[:, :1], cls_targets, temperature)
+        patch_loss = prototype_loss(student_logits[:, 1:], patch_targets, temperature)
         losses = {
             "features": settings.feature_weight * feature_loss(predicted, target),
-            "prototypes": settings.prototype_weight * torch.stack(prototypes).mean(),
+            "prototypes": settings.prototype_weight * torch.stack([cls_loss, patch_loss]).mean(),
         }
         return StepOutput(losses, diagnostics)
 
@@ -164,7 +187,7 @@ def prototype_loss(student: Tensor, teacher: Tensor, temperature: float) -> Tens
 
 @register
 class Tdv(HubMethod):
-    """Features of a frame plus features of a motion are features of the next frame."""
+    """TDV: adds motion features to a frame's features to predict those of the next frame."""
 
     name = "tdv"
     settings = TdvSettings

@@ -1,4 +1,4 @@
-"""DoRA: its losses and modules against independent formulas and cases worked out by hand."""
+"""Tests of DoRA's losses and modules against reference formulas and worked examples."""
 
 import math
 
@@ -10,11 +10,11 @@ from small_methods import HEAD, double, encoder, make
 
 from midway_hub.training.data.clip import Clip
 from midway_hub.training.data.views import apply_views, apply_views_batched, draw_views
-from midway_hub.training.methods.dora import DoraViews, seen_by
+from midway_hub.training.methods.dora import DoraViews, extract_block_features
 from midway_hub.training.methods.losses import cross_entropy, sinkhorn
 
 
-def test_sinkhorn_balances_rows_and_columns_as_the_formula_does():
+def test_sinkhorn_matches_reference():
     similarity = double(1, 5, 3)[0]
     shares = np.exp((similarity.numpy() - similarity.numpy().max()) / 0.05).T
     shares /= shares.sum()
@@ -27,15 +27,15 @@ def test_sinkhorn_balances_rows_and_columns_as_the_formula_does():
     torch.testing.assert_close(sinkhorn(similarity[None] * 0)[0], torch.full((5, 3), 1 / 3, dtype=torch.float64))
 
 
-def test_sinkhorn_treats_every_sample_by_itself():
+def test_sinkhorn_is_per_sample():
     both = torch.randn(2, 6, 3)
     torch.testing.assert_close(sinkhorn(both)[:1], sinkhorn(both[:1]))
 
 
 @pytest.mark.parametrize("index", [-1, -2])
-def test_a_block_is_seen_as_it_computes(index):
+def test_block_features_match_encoder(index):
     vit, images = encoder(num_registers=2), torch.randn(2, 3, 32, 32)
-    seen = seen_by(vit, images, index)
+    seen = extract_block_features(vit, images, index)
     torch.testing.assert_close(seen.tokens, vit.tokens(images, (3 + index,))[0])
     torch.testing.assert_close(seen.cls, vit.tokens(images, (2,))[0][:, 0])
     assert seen.cls_attention.shape == (2, 4, 16)
@@ -50,7 +50,7 @@ def dora(**compat):
     return make("dora", head=HEAD, objects=2, compat=DoraCompat(**compat), views=views)
 
 
-def test_doras_loss_and_its_two_quirks_by_hand():
+def test_loss_and_quirks_match_reference():
     masked, near = double(2, 3, 2, 32), double(3, 2, 3, 32, seed=1)
     teacher = double(3, 2, 32, seed=2).softmax(-1)
 
@@ -74,7 +74,7 @@ def test_doras_loss_and_its_two_quirks_by_hand():
 
 
 @pytest.mark.parametrize(("compat", "block"), [({}, 1), ({"tracks_by_last_block": True}, 2)])
-def test_objects_are_tracked_by_the_second_last_block_or_by_the_last(compat, block, monkeypatch):
+def test_tracking_block_follows_compat(compat, block, monkeypatch):
     network, tracked = dora(**compat).network.eval(), []
     track = network.track
     monkeypatch.setattr(network, "track", lambda seen, count: tracked.append(seen) or track(seen, count))
@@ -84,7 +84,7 @@ def test_objects_are_tracked_by_the_second_last_block_or_by_the_last(compat, blo
 
 
 @pytest.mark.parametrize("device", [False, True])
-def test_clips_are_shrunk_before_views_are_cut_from_them(device):
+def test_clips_are_resized_before_cropping(device):
     stripes = np.zeros((64, 64, 3), np.uint8)
     stripes[:, ::2] = 255
     clip = Clip.of_pair(stripes, stripes, "stripes", (0, 1), 1.0)
@@ -106,21 +106,21 @@ def test_clips_are_shrunk_before_views_are_cut_from_them(device):
     assert contrast[None] > 100
 
 
-def test_masks_of_objects_keep_what_is_like_them_and_hide_the_rest():
+def test_object_masks_cover_whole_patches():
     method = dora()
     network = method.network
-    seen = seen_by(network.model.teacher, torch.randn(4, 3, 32, 32), -1)
+    seen = extract_block_features(network.model.teacher, torch.randn(4, 3, 32, 32), -1)
     masks = network.track(seen, 2)
     assert masks.shape == (2, 2, 2, 16)
     assert masks.dtype == torch.bool
     assert 0.1 < masks.float().mean() < 0.9
     frames = torch.ones(2, 2, 3, 32, 32)
-    hidden = network._masked(frames, masks)
+    hidden = network._apply_masks(frames, masks)
     assert torch.equal(hidden[0, 1, 0, 0, ::8, ::8].flatten(), masks[0, 1, 0].float())
     assert torch.equal(hidden[..., :8, :8].amax(dim=(-1, -2)), hidden[..., :8, :8].amin(dim=(-1, -2)))
 
 
-def test_cross_entropy_is_that_of_torch():
+def test_cross_entropy_matches_torch():
     student, teacher = double(5, 9), double(5, 9, seed=1).softmax(-1)
     torch.testing.assert_close(
         cross_entropy(student, teacher, 0.3), F.cross_entropy(student / 0.3, teacher, reduction="none")

@@ -1,4 +1,4 @@
-"""DynaMo: its losses and modules against independent formulas and cases worked out by hand."""
+"""Tests of DynaMo's losses and modules against reference formulas and worked examples."""
 
 import math
 
@@ -13,20 +13,20 @@ from midway_hub.training.methods.dynamo import CausalBlock, CausalTransformer, c
 from midway_hub.training.runs.pretraining_config import load_config
 
 
-def test_token_loss_is_one_minus_the_cosine():
+def test_token_loss_is_cosine_distance():
     a, b = double(3, 4, 6), double(3, 4, 6, seed=1)
     cosine = (a * b).sum(-1) / (a.norm(dim=-1) * b.norm(dim=-1))
     torch.testing.assert_close(token_loss(a, b), 1 - cosine.mean())
 
 
-def test_the_covariance_term_is_the_mean_square_off_the_diagonal():
+def test_covariance_loss_matches_numpy():
     values = double(9, 5)
     covariance = np.cov(values.numpy().T)
     off = covariance[~np.eye(5, dtype=bool)]
     assert covariance_loss(values).item() == pytest.approx((off**2).mean(), rel=1e-10)
 
 
-def test_a_causal_transformer_does_not_look_ahead():
+def test_transformer_causality_and_initialisation():
     torch.manual_seed(0)
     net = CausalTransformer(6, 5, dim=16, depth=2, heads=2, length=4)
     sequence = torch.randn(1, 4, 6)
@@ -44,7 +44,7 @@ def identities(*layers):
         nn.init.eye_(layer.weight), nn.init.zeros_(layer.bias)
 
 
-def test_dropout_reaches_the_embedded_sequence():
+def test_embedding_dropout():
     net = CausalTransformer(50, 50, dim=50, depth=0, heads=1, length=40, dropout=0.2)
     identities(net.embed, net.out)
     nn.init.zeros_(net.positions)
@@ -55,7 +55,7 @@ def test_dropout_reaches_the_embedded_sequence():
     assert torch.equal(net.eval()(torch.ones(1, 40, 50)), torch.ones(1, 40, 50))
 
 
-def test_dropout_reaches_the_weights_of_attention():
+def test_attention_dropout():
     block = CausalBlock(4, 1, dropout=0.5)
     block.norm1 = block.mlp = nn.Identity()
     identities(block.proj)
@@ -69,7 +69,7 @@ def test_dropout_reaches_the_weights_of_attention():
     assert (found == 1).all(dim=1).float().mean() > 0.45  # a weight is dropped for all numbers of a token
 
 
-def test_the_modified_dynamo_has_the_reported_13_million_parameters_of_dynamics():
+def test_dynamics_parameter_count_matches_paper():
     config = load_config("paper/dynamo_bdd_vits", ["data.path=videos"])
     with torch.device("meta"):
         method = make_method("dynamo", {**config.method.model_dump(), "head": HEAD}, {"embed_dim": 384}, LINE)
@@ -82,7 +82,7 @@ def window_batch():
 
 
 @pytest.mark.parametrize("target", ["stop_gradient", "ema"])
-def test_targets_of_dynamo_get_no_gradient(target):
+def test_targets_get_no_gradient(target):
     from midway_hub.training.methods.dynamo import DynamoWindowViews
 
     method = make("dynamo_window", target=target, views=DynamoWindowViews(frames=3, size=32), covariance_weight=0)
@@ -100,7 +100,7 @@ def test_targets_of_dynamo_get_no_gradient(target):
     assert all(p.grad is None or not p.grad.any() for p in method.network.model.student.parameters())
 
 
-def test_dynamos_three_parts_are_clipped_apart_and_the_forward_model_keeps_its_rate():
+def test_clipping_groups_and_constant_forward_lr():
     from midway_hub.training.methods.dynamo import DynamoWindowViews
 
     method = make("dynamo_window", views=DynamoWindowViews(frames=3, size=32), warmup_epochs=0)

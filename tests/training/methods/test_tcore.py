@@ -1,4 +1,4 @@
-"""T-CoRe: its losses and modules against independent formulas and cases worked out by hand."""
+"""Tests of T-CoRe's losses and modules against reference formulas and worked examples."""
 
 import math
 
@@ -14,14 +14,14 @@ from midway_hub.training.methods.tcore import (
     TcoreCompat,
     agreement_loss,
     draw_block_masks,
+    encode_masked,
     koleo_loss,
-    masked_tokens,
     view_loss,
 )
 from midway_hub.training.runs.pretraining_config import load_config
 
 
-def test_the_loss_of_views_weighs_pairs_as_dinov2_does():
+def test_view_loss_matches_dinov2_weighting():
     globals_, locals_ = double(4, 6), double(2, 3, 6, seed=1)
     teacher = double(4, 6, seed=2).softmax(-1)
 
@@ -38,7 +38,7 @@ def test_the_loss_of_views_weighs_pairs_as_dinov2_does():
     assert view_loss(globals_, locals_, teacher, 0.1).item() == pytest.approx((local + 2 * crossed) / 8, rel=1e-9)
 
 
-def test_koleo_is_the_log_of_the_distance_to_the_nearest():
+def test_koleo_loss_matches_reference():
     units = F.normalize(double(5, 4), dim=-1)
     nearest = [min(float((units[i] - units[j]).norm()) for j in range(5) if j != i) for i in range(5)]
     assert koleo_loss(3 * units).item() == pytest.approx(-np.mean(np.log(nearest)), rel=1e-5)
@@ -48,7 +48,7 @@ def test_koleo_is_the_log_of_the_distance_to_the_nearest():
         assert koleo_loss(torch.cat([one, -one])).item() == pytest.approx(-math.log(2), abs=1e-4)
 
 
-def test_agreement_is_a_mean_square_with_gradients_on_both_sides():
+def test_agreement_loss_is_symmetric_mse():
     past, future = double(3, 4).requires_grad_(), double(3, 4, seed=1).requires_grad_()
     loss = agreement_loss(past, future)
     torch.testing.assert_close(loss, F.mse_loss(past, future))
@@ -57,7 +57,7 @@ def test_agreement_is_a_mean_square_with_gradients_on_both_sides():
     assert agreement_loss(past[:0], future[:0]) == 0
 
 
-def test_half_of_the_views_are_masked_by_blocks_of_a_tenth_to_a_half():
+def test_block_mask_statistics():
     generator = torch.Generator().manual_seed(0)
     masks = draw_block_masks(40, (14, 14), share=0.5, ratios=(0.1, 0.5), generator=generator)
     shares = masks.float().mean(dim=1)
@@ -69,33 +69,33 @@ def test_half_of_the_views_are_masked_by_blocks_of_a_tenth_to_a_half():
     assert not lonely.any()
 
 
-def test_masked_patches_are_not_seen():
+def test_masked_patches_do_not_affect_tokens():
     vit, images = encoder(num_registers=2), torch.randn(2, 3, 32, 32)
     masks = torch.zeros(2, 16, dtype=torch.bool)
     masks[0, 6] = True
     token = torch.randn(1, 1, 48)
     changed = images.clone()
     changed[:, :, 8:16, 16:24] += 3  # patch 6
-    ours, theirs = (masked_tokens(vit, pixels, masks, token) for pixels in (images, changed))
+    ours, theirs = (encode_masked(vit, pixels, masks, token) for pixels in (images, changed))
     torch.testing.assert_close(ours[0], theirs[0])
     assert (ours[1] - theirs[1]).abs().max() > 1e-4
-    torch.testing.assert_close(masked_tokens(vit, images, masks & False, token), vit.tokens(images, (2,))[0])
+    torch.testing.assert_close(encode_masked(vit, images, masks & False, token), vit.tokens(images, (2,))[0])
 
 
-def test_masked_tokens_weigh_by_view_and_views_without_count_as_nothing():
+def test_reconstruction_loss_averages_per_view():
     method = make("tcore", head=HEAD, matching_heads=4)
     network = method.network
     masks = torch.zeros(4, 16, dtype=torch.bool)
     masks[1, :2], masks[3, 5] = True, True
-    found = network._complete(torch.randn(4, 16, 48), torch.randn(2, 4, 16, 48), torch.randn(4, 16, 48), masks)
+    found = network._reconstruct(torch.randn(4, 16, 48), torch.randn(2, 4, 16, 48), torch.randn(4, 16, 48), masks)
     torch.testing.assert_close(found.weight, torch.tensor([1 / 8, 1 / 8, 1 / 4]))
-    losses = network._completion_losses(found)
+    losses = network._reconstruction_losses(found)
     terms = cross_entropy(found.past, found.target, 0.1)
     by_hand = (terms[:2].mean() + terms[2]) / 4
     torch.testing.assert_close(losses["past"], 0.8 * by_hand)
 
 
-def test_deeper_blocks_learn_faster_and_parts_are_clipped_apart():
+def test_layer_decay_and_clipping_groups():
     network = make("tcore", head=HEAD, matching_heads=4).network
     assert network.lr_scale("model.student.blocks.2.attn.qkv.weight") == pytest.approx(0.9)
     assert network.lr_scale("model.student.blocks.0.attn.qkv.weight") == pytest.approx(0.9**3)
@@ -106,7 +106,7 @@ def test_deeper_blocks_learn_faster_and_parts_are_clipped_apart():
     assert owners == {"student", "head", "matching"}
 
 
-def test_past_and_future_views_get_no_gradient_and_the_matching_module_does():
+def test_auxiliary_frames_get_no_gradient():
     network = make("tcore", head=HEAD, matching_heads=4).network.train()
     others = torch.randn(2, 4, 3, 32, 32, requires_grad=True)
     batch = {"globals": torch.randn(2, 2, 3, 32, 32), "locals": torch.randn(2, 3, 3, 16, 16), "others": others}
@@ -117,7 +117,7 @@ def test_past_and_future_views_get_no_gradient_and_the_matching_module_does():
     assert network.mask_token.grad.abs().max() > 0
 
 
-def test_the_released_tcore_blurs_what_its_paper_leaves_sharp():
+def test_inverted_blur_quirk():
     config = load_config("small/tcore", ["compat.blur_probability_inverted=true"])
     blurred = {name: [recipe.blur for recipe in group.color] for name, group in config.needs.crops.items()}
     assert blurred == {"globals": [0.0, 0.9], "locals": [0.5], "others": [0.0, 0.9]}
@@ -125,7 +125,7 @@ def test_the_released_tcore_blurs_what_its_paper_leaves_sharp():
 
 
 @pytest.mark.parametrize(("antialiased", "first"), [(True, 0.5868), (False, 0.3625)])
-def test_the_released_tcore_resizes_positions_with_antialiasing(antialiased, first):
+def test_antialiased_positions_quirk(antialiased, first):
     """Of 0, 1, 2, 3 two numbers are made. The first is a mean by the weights 0.867, 0.867, 0.227 and -0.070 of a kernel
     twice as wide; or it is read at 4 / 2.1 / 2 - 1/2 = 0.452, with 0.531 of the 1 and -0.084 of the 2."""
     compat = TcoreCompat(antialiased_positions=antialiased)
@@ -135,12 +135,12 @@ def test_the_released_tcore_resizes_positions_with_antialiasing(antialiased, fir
         nn.init.zeros_(parameter)
     student.pos_embed.data[0, 1:, 0] = torch.arange(4.0).repeat(4)
     student.blocks[0].register_forward_pre_hook(lambda _, inputs: entered.append(inputs[0]))
-    network._local_tokens(torch.zeros(1, 3, 16, 16))
+    network._encode_local_views(torch.zeros(1, 3, 16, 16))
     patches = entered[0][0, -4:, 0]
     assert patches[0].item() == pytest.approx(first, abs=1e-3)
 
 
-def test_the_released_tcore_drops_all_blocks_alike():
+def test_uniform_drop_path_quirk():
     paths = []
     for uniform in (False, True):
         compat = TcoreCompat(uniform_drop_path=uniform)
@@ -150,6 +150,6 @@ def test_the_released_tcore_drops_all_blocks_alike():
     assert paths[1] == pytest.approx([0.2, 0.2, 0.2])
 
 
-def test_the_teachers_temperature_rises():
+def test_teacher_temperature_warmup():
     method = make("tcore", head=HEAD, matching_heads=4, temperature_epochs=2)
     assert [method.values(step)["teacher_temperature"] for step in (0, 10, 20)] == pytest.approx([0.04, 0.055, 0.07])

@@ -1,4 +1,4 @@
-"""TDV: its losses and modules against independent formulas and cases worked out by hand."""
+"""Tests of TDV's losses and modules against reference formulas and worked examples."""
 
 import math
 
@@ -12,13 +12,13 @@ from midway_hub.training.data.views import draw_views
 from midway_hub.training.methods.tdv import prototype_loss
 
 
-def test_prototype_loss_is_the_cross_entropy_of_two_distributions():
+def test_prototype_loss_is_cross_entropy():
     student, teacher = double(3, 4, 7), double(3, 4, 7, seed=1).softmax(-1)
     by_hand = -(teacher * (student / 0.1).log_softmax(-1)).sum(-1).mean()
     torch.testing.assert_close(prototype_loss(student, teacher, 0.1), by_hand)
 
 
-def test_tdv_predicts_the_later_frame_from_the_earlier_one_and_the_difference():
+def test_zero_motion_predicts_no_change():
     method = make("tdv", head=HEAD, motion={"depth": 2, "heads": 4})
     network = method.network.train()
     for parameter in network.motion.out.parameters():
@@ -33,7 +33,7 @@ def test_tdv_predicts_the_later_frame_from_the_earlier_one_and_the_difference():
     assert network.motion.blocks[0].cross_attn.projk.weight.grad is not None
 
 
-def test_tdvs_cls_tokens_weigh_as_much_as_all_patches_and_the_centre_moves_by_each_in_turn():
+def test_prototype_weighting_and_centre_updates():
     method = make("tdv", head=HEAD, motion={"depth": 1, "heads": 4})
     network = method.network.double().train()
     answers = {}
@@ -57,7 +57,7 @@ def test_tdvs_cls_tokens_weigh_as_much_as_all_patches_and_the_centre_moves_by_ea
     np.testing.assert_allclose(network.centre.value, 0.9 * moved + 0.1 * teacher[:, 1:].mean((0, 1)), rtol=1e-9)
 
 
-def test_tdvs_motion_encoder_learns_slowly_and_sees_patches_alone():
+def test_motion_encoder_lr_inputs_and_clipping():
     method = make("tdv", head=HEAD, motion={"depth": 1, "heads": 4}, warmup_epochs=0, planned=5)
     optimizer = method.make_optimizer()
     method.schedule(optimizer, 20)  # the run's end, a fifth of the way to the schedule's
@@ -77,7 +77,7 @@ def test_tdvs_motion_encoder_learns_slowly_and_sees_patches_alone():
     assert torch.nn.utils.get_total_norm(gradients) == pytest.approx(1.0, rel=1e-3)
 
 
-def test_tdv_squashes_whole_frames():
+def test_views_are_uncropped_frames():
     from midway_hub.training.methods.tdv import TdvViews
 
     drawn = draw_views(TdvViews(size=32).needs(), (90, 161), np.random.default_rng(0)).groups["frames"]
