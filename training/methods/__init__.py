@@ -1,4 +1,7 @@
-"""Pretraining methods, one file each. What is imported here is registered."""
+"""Pretraining methods, one per file. Importing a method here registers it.
+
+Start with `midway.py`, the paper's method. `base.py` defines the interface that every method implements.
+"""
 
 from midway_hub.training.methods.base import METHODS, HubMethod, Method, make_method, method_class, register
 from midway_hub.training.methods.cmp import Cmp

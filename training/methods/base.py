@@ -25,12 +25,16 @@ class Method(Trainable):
     A method is one file: its settings, its views, its network (an `nn.Module` whose forward maps a batch to losses),
     and its updates after each step. Decorate it with `register`, and import it in `methods/__init__.py` or as a plugin.
 
+    In each optimizer step, the engine calls `schedule`, runs the network forward and backward on every micro-batch,
+    calls `before_update`, steps the optimizer, and calls `after_update`. A step that is not finite is skipped, and
+    ends with `after_rejection` instead of `after_update`.
+
     Besides `forward`, the network may define:
 
-    - `follows()`: maps each moving average to the module that it follows.
+    - `follows()`: maps each exponential moving average (EMA) module to the trained module that it averages.
     - `after_update()` and `after_rejection()`: called after a step that was applied or skipped.
     - `owner(name)` and `lr_scale(name)`: a parameter's group and learning rate multiplier.
-    - `averages_buffers = False`: moving averages keep their own buffers.
+    - `averages_buffers = False`: EMA modules keep their own buffers instead of copying them.
     - `of_the_run`: prefixes of tensors, such as queues, that are reset when a new run starts from these weights.
 
     Args:
@@ -44,14 +48,16 @@ class Method(Trainable):
     Attributes:
         settings: The class of its settings.
         views: The class of its `views` section.
-        oddities: The class of its `compat` section.
+        oddities: The class of its `compat` section, the quirks of released code that it can reproduce.
         unit: The name of a sample in logs, such as "pairs".
         dynamics: Whether it trains dynamics.
         shares_batch_norm: Whether BatchNorm is synchronised across processes.
         formulas: The function behind each loss, by name prefix, for the `trace` command.
-        numbers: The settings of this instance.
+        numbers: The hyperparameters of this instance, an object of the class `settings`.
+        chosen_views: The `views` section of this instance.
         network: The module that is trained.
-        continued: The state of continued pretraining; see `go_on`.
+        teacher: Updates the network's EMA modules.
+        continued: Learning rate adjustments for a run that starts from a checkpoint; see `go_on`.
 
     Raises:
         ValueError: Settings or architecture do not suit the method.
@@ -80,13 +86,16 @@ class Method(Trainable):
         self.numbers = self.settings.model_validate({} if settings is None else settings)
         if self.numbers.name != self.name:
             raise ValueError(f"method {self.name} was given the settings of method {self.numbers.name!r}")
-        self.run_length, self.compat, self.chosen_views = run_length, compat or self.oddities(), views or self.views()
+        self.run_length = run_length
+        self.compat = compat or self.oddities()
+        self.chosen_views = views or self.views()
         self.peak_learning_rate = self.numbers.peak_learning_rate(lr_batch_size or run_length.batch_size)
         self.warmup_steps = self.numbers.warmup_steps(run_length)
+
         self.network = self.make_network(model)
         self._owned = optimization.owned_parameters(self.network)
-        self.teacher = self._average(self.follows())
-        self.continued = optimization.FROM_THE_START
+        self.teacher = self._make_ema(self.follows())
+        self.continued = optimization.FROM_SCRATCH
 
     @classmethod
     def check_architecture(cls, model: Mapping[str, Any]) -> None:
@@ -106,13 +115,13 @@ class Method(Trainable):
             )
         if "timm" in model:
             raise ValueError(f"method {cls.name} trains a ViT; remove timm={model['timm']!r}")
-        MidwayConfig(**{**model, "dynamics": cls.dynamics})
+        MidwayConfig(**{**model, "dynamics": cls.dynamics})  # raises if the keywords are invalid
 
     def check_features(self, said: Mapping[str, Any]) -> None:
         """Check that the method can train on cached features.
 
         Args:
-            said: Fingerprint of the source of the features.
+            said: Fingerprint of the feature cache: its encoder, blocks and input size.
 
         Raises:
             ValueError: It cannot; by default a method trains on frames only.
@@ -147,7 +156,7 @@ class Method(Trainable):
             compat: The `compat` section.
 
         Returns:
-            Frames, groups of views and flow.
+            The frames of a sample, the groups of views to crop from them, and any optical flow.
         """
         return views.needs()
 
@@ -156,13 +165,13 @@ class Method(Trainable):
         return self.needs_of(self.chosen_views, self.compat)
 
     def follows(self) -> Mapping[nn.Module, nn.Module]:
-        """Map every moving average to the module that it follows."""
+        """Map each EMA module to the trained module that it averages."""
         return self.network.follows() if hasattr(self.network, "follows") else {}
 
-    def _average(self, follows: Mapping[nn.Module, nn.Module]) -> MovingAverage:
+    def _make_ema(self, follows: Mapping[nn.Module, nn.Module]) -> MovingAverage:
         return MovingAverage(follows, buffers=getattr(self.network, "averages_buffers", True))
 
-    # -- continuing from a checkpoint --------------------------------------------------------------------------------
+    # Continuing from a checkpoint
 
     @classmethod
     def fitted(cls, model: Mapping[str, Any], name: str) -> dict[str, Any]:
@@ -182,42 +191,53 @@ class Method(Trainable):
 
         Args:
             new: Names of the trainable parameters that start from scratch.
-            alone: Number of initial steps that train only those; the others' moving averages are paused too.
+            alone: Number of initial steps that train only the new parameters. The EMA of the others is paused too.
             layer_decay: Learning rate of each encoder block relative to the next one.
         """
-        names = self._names()
-        inside = names[self.readable]
+        prefixes = self._module_prefixes()
+        encoder_prefix = prefixes[self.readable]
         scales = {} if layer_decay == 1 else optimization.layer_scales(self.readable, layer_decay)
         self.continued = optimization.Continued(
             new=frozenset(new),
             alone=alone if new else 0,
             rising=self.warmup_steps,
-            scales={inside + name: scale for name, scale in scales.items()},
+            scales={encoder_prefix + name: scale for name, scale in scales.items()},
         )
-        moving = {a: s for a, s in self.follows().items() if any(name.startswith(names[s]) for name in new)}
-        self._new_teacher = self._average(moving)
+
+        # While the loaded weights are frozen, only modules with new parameters update their EMA.
+        new_modules = {
+            average: source
+            for average, source in self.follows().items()
+            if any(name.startswith(prefixes[source]) for name in new)
+        }
+        self._new_modules_teacher = self._make_ema(new_modules)
 
     def heads(self) -> dict[str, Tensor]:
         """Return the trained tensors that `export` leaves out, by their names in `network`."""
-        others = (*self.encoder_names(), *getattr(self.network, "of_the_run", ()))
-        return {name: value for name, value in self.network.state_dict().items() if not name.startswith(others)}
+        excluded = (*self.encoder_names(), *getattr(self.network, "of_the_run", ()))
+        return {name: value for name, value in self.network.state_dict().items() if not name.startswith(excluded)}
 
     def encoder_names(self) -> tuple[str, ...]:
-        """Return the prefixes of the tensors that `export` includes, and those of their moving averages."""
-        names = self._names()
-        own = names[self.readable]
-        return own, *(names[a] for a, s in self.follows().items() if own.startswith(names[s]))
+        """Return the state dict prefix of the exported module, followed by the prefixes of its EMA copies."""
+        prefixes = self._module_prefixes()
+        encoder_prefix = prefixes[self.readable]
+        ema_prefixes = [
+            prefixes[average]
+            for average, source in self.follows().items()
+            if encoder_prefix.startswith(prefixes[source])
+        ]
+        return encoder_prefix, *ema_prefixes
 
-    def _names(self) -> dict[nn.Module, str]:
+    def _module_prefixes(self) -> dict[nn.Module, str]:
+        """Map each submodule of the network to the prefix of its keys in the state dict."""
         return {module: f"{name}." for name, module in self.network.named_modules()}
 
-    # -- the step, as the engine calls it --------------------------------------------------------------------------
+    # The optimizer step, in the order of the engine's calls
 
     def make_optimizer(self) -> Optimizer:
         """Return the optimizer, with named parameter groups."""
-        return self.numbers.make_optimizer(
-            optimization.parameter_groups(self.network, self.continued), self.peak_learning_rate
-        )
+        groups = optimization.parameter_groups(self.network, self.continued)
+        return self.numbers.make_optimizer(groups, self.peak_learning_rate)
 
     def schedule(self, optimizer: Optimizer, step: int) -> dict[str, float]:
         """Set the learning rate and weight decay of a step.
@@ -231,46 +251,50 @@ class Method(Trainable):
         """
         values = self.values(step)
         for group in optimizer.param_groups:
-            share = self.continued.share(group["name"], step)
-            group["lr"] = values["learning_rate"] * optimization.scale_of(group["name"]) * share
-            if optimization.MATRICES in group["name"]:
-                group["weight_decay"] = self.group_decay(group["name"], values["weight_decay"])
+            name = group["name"]
+            unfreeze_factor = self.continued.share(name, step)
+            group["lr"] = values["learning_rate"] * optimization.parse_lr_scale(name) * unfreeze_factor
+            if optimization.MATRICES in name:
+                group["weight_decay"] = self.group_decay(name, values["weight_decay"])
         return values
 
     def before_update(self, step: int) -> dict[str, Tensor]:
-        """Clip the gradients.
+        """Clip the gradients, separately for each part ("owner") of the network, such as `student` and `dynamics`.
 
         Args:
             step: Optimizer step, from 0.
 
         Returns:
-            Gradient norms and clipped fractions per part of the network: scalars on the device.
+            Scalars on the device, for the log: `gradient_norm_<owner>` before clipping and, if that part is clipped,
+            `gradient_clipped_<owner>`, the fraction of its tensors that were scaled down.
         """
-        gradients: dict[str, list[Tensor]] = {}
+        gradients_by_owner: dict[str, list[Tensor]] = {}
         for owner, _, parameter in self._owned:
             if parameter.grad is not None:
-                gradients.setdefault(owner, []).append(parameter.grad)
-        clip = optimization.clip_per_tensor if self.numbers.clips == "tensor" else optimization.clip_together
-        measured = {}
-        for owner, tensors in gradients.items():
-            found = clip(tensors, self.numbers.clip if self.is_clipped(owner) else None)
-            measured.update({f"gradient_{what}_{owner}": value for what, value in found.items()})
-        return measured
+                gradients_by_owner.setdefault(owner, []).append(parameter.grad)
+
+        clip = optimization.clip_per_tensor if self.numbers.clips == "tensor" else optimization.clip_total_norm
+        metrics = {}
+        for owner, gradients in gradients_by_owner.items():
+            max_norm = self.numbers.clip if self.is_clipped(owner) else None
+            statistics = clip(gradients, max_norm)
+            metrics.update({f"gradient_{name}_{owner}": value for name, value in statistics.items()})
+        return metrics
 
     def after_update(self, step: int) -> None:
-        """Update the moving averages after a step that was taken.
+        """Update the EMA modules, and the network's own state such as DINO's centre, after an optimizer step.
 
         Args:
             step: Optimizer step, from 0.
         """
         if self.teacher.averages:
-            teacher = self._new_teacher if self.continued.rests(step) else self.teacher
+            teacher = self._new_modules_teacher if self.continued.is_frozen(step) else self.teacher
             teacher.update(self.values(step)["momentum"])
         if hasattr(self.network, "after_update"):
             self.network.after_update()
 
     def after_rejection(self, step: int) -> None:
-        """Discard what was gathered during a step that was not finite.
+        """Discard the state accumulated during a step that was skipped because its loss or gradient was not finite.
 
         Args:
             step: Optimizer step, from 0.
@@ -278,7 +302,7 @@ class Method(Trainable):
         if hasattr(self.network, "after_rejection"):
             self.network.after_rejection()
 
-    # -- numbers of a step -----------------------------------------------------------------------------------------
+    # Hyperparameters of a step
 
     def values(self, step: int) -> dict[str, float]:
         """Compute the scheduled hyperparameters.
@@ -289,17 +313,18 @@ class Method(Trainable):
         Returns:
             `learning_rate`, `weight_decay` and, where there is a teacher, its `momentum`.
         """
-        numbers, run_length = self.numbers, self.run_length
+        settings = self.numbers
+        run_length = self.run_length
         values = {
-            "learning_rate": numbers.learning_rate(step, run_length, peak=self.peak_learning_rate),
-            "weight_decay": numbers.decay(step, run_length),
+            "learning_rate": settings.learning_rate(step, run_length, peak=self.peak_learning_rate),
+            "weight_decay": settings.decay(step, run_length),
         }
-        if hasattr(numbers, "momentum_at"):
-            values["momentum"] = numbers.momentum_at(step, numbers.scheduled_steps(run_length))
+        if hasattr(settings, "momentum_at"):
+            values["momentum"] = settings.momentum_at(step, settings.scheduled_steps(run_length))
         return values
 
     def group_decay(self, group: str, scheduled: float) -> float:
-        """Choose the weight decay of a group of matrices; quirks of released code may change it.
+        """Return the weight decay of a group of matrices. Override it to exempt a group from the schedule.
 
         Args:
             group: Name of the parameter group.
@@ -311,7 +336,7 @@ class Method(Trainable):
         return scheduled
 
     def is_clipped(self, owner: str) -> bool:
-        """Decide whether gradients are clipped; quirks of released code may change it.
+        """Return whether gradients are clipped. Override it to exempt a part of the network.
 
         Args:
             owner: Name of a part of the network.
@@ -323,7 +348,7 @@ class Method(Trainable):
 
 
 class HubMethod(Method):
-    """A method whose network wraps a `MidwayNetwork`, `network.model`, which is probed and exported."""
+    """Base class of methods that train a `MidwayNetwork` as `network.model`, which is probed and exported."""
 
     @property
     def readable(self) -> nn.Module:
@@ -331,7 +356,7 @@ class HubMethod(Method):
 
     def export(self) -> MidwayNetwork:
         """Return the trained network, in eval mode, on the CPU in fp32, without the method's heads and drop path."""
-        return exported_network(self.network.model)
+        return copy_for_export(self.network.model)
 
 
 def hub_network(
@@ -342,15 +367,16 @@ def hub_network(
     Args:
         model: Architecture, or keywords for it.
         method: Name of the method, for error messages.
-        target_network: `ema` if it has a moving average, else `shared`.
-        dynamics: Whether it trains dynamics.
+        target_network: `ema` if the method has an EMA teacher, `shared` if it has a single encoder.
+        dynamics: Whether the method trains dynamics.
         drop_path: Stochastic depth of the student's last block.
 
     Returns:
         The architecture with these choices applied.
 
     Raises:
-        ValueError: The architecture sets something that the method decides.
+        ValueError: The architecture conflicts with `target_network` or `dynamics`, or is given as keywords that include
+            `drop_path_rate`.
     """
     keywords = model.to_dict() if isinstance(model, MidwayConfig) else dict(model)
     if keywords.get("target_network", target_network) != target_network:
@@ -364,11 +390,12 @@ def hub_network(
         raise ValueError(
             f"method {method} trains dynamics, but model.dynamics is false; set it to true, or use the method dino"
         )
-    decided = {"dynamics": dynamics, "drop_path_rate": drop_path, "target_network": target_network}
-    return MidwayConfig(**{**keywords, **decided})
+
+    overrides = {"dynamics": dynamics, "drop_path_rate": drop_path, "target_network": target_network}
+    return MidwayConfig(**{**keywords, **overrides})
 
 
-def exported_network(trained: MidwayNetwork) -> MidwayNetwork:
+def copy_for_export(trained: MidwayNetwork) -> MidwayNetwork:
     """Copy a trained network for export.
 
     Args:
@@ -384,7 +411,7 @@ def exported_network(trained: MidwayNetwork) -> MidwayNetwork:
 
 
 METHODS: dict[str, type[Method]] = {}
-"""Every registered method by its name, from this package or from outside of it."""
+"""The registered methods by name, including those of plugins."""
 
 M = TypeVar("M", bound=type[Method])
 
@@ -401,23 +428,26 @@ def register(method: M) -> M:
     Raises:
         ValueError: The name is taken, or differs from the default `name` of its settings.
     """
-    known = METHODS.get(method.name, method)
-    if (known.__module__, known.__qualname__) != (method.__module__, method.__qualname__):
+    # The same class may be registered again, as happens when its module is reloaded.
+    existing = METHODS.get(method.name, method)
+    if (existing.__module__, existing.__qualname__) != (method.__module__, method.__qualname__):
         raise ValueError(
-            f"a method named {method.name!r} is already registered ({known.__module__}.{known.__qualname__}); choose "
-            "another name"
+            f"a method named {method.name!r} is already registered ({existing.__module__}.{existing.__qualname__}); "
+            "choose another name"
         )
-    said = method.settings.model_fields["name"].default
-    if said != method.name:
+
+    default_name = method.settings.model_fields["name"].default
+    if default_name != method.name:
         raise ValueError(
-            f"the settings of method {method.name} have the default name {said!r}; change it to {method.name!r}"
+            f"the settings of method {method.name} have the default name {default_name!r}; change it to {method.name!r}"
         )
-    for name, field in method.settings.model_fields.items():  # a changed default keeps its base's description
-        bases = [
-            base.model_fields for base in method.settings.__mro__[1:] if issubclass(base, optimization.MethodSettings)
-        ]
-        found = [fields[name].description for fields in bases if name in fields]
-        field.description = field.description or next(filter(None, found), None)
+
+    # A field that is redeclared only to change its default inherits the description from the nearest base class.
+    bases = [base.model_fields for base in method.settings.__mro__[1:] if issubclass(base, optimization.MethodSettings)]
+    for name, field in method.settings.model_fields.items():
+        descriptions = [fields[name].description for fields in bases if name in fields]
+        field.description = field.description or next(filter(None, descriptions), None)
+
     METHODS[method.name] = method
     return method
 
@@ -436,8 +466,8 @@ def method_class(name: object) -> type[Method]:
     """
     if isinstance(name, str) and name in METHODS:
         return METHODS[name]
-    near = difflib.get_close_matches(str(name), METHODS, n=2)
-    hint = f"did you mean {' or '.join(near)}? Available methods" if near else "methods"
+    close_matches = difflib.get_close_matches(str(name), METHODS, n=2)
+    hint = f"did you mean {' or '.join(close_matches)}? Available methods" if close_matches else "methods"
     raise ValueError(f"unknown method {name!r}; {hint}: {', '.join(sorted(METHODS))}")
 
 

@@ -1,4 +1,4 @@
-"""CroCo v2: complete a masked frame from another one (Weinzaepfel et al., NeurIPS 2022 and ICCV 2023)."""
+"""CroCo v2: reconstruct a masked frame, given a second frame (Weinzaepfel et al., NeurIPS 2022 and ICCV 2023)."""
 
 from collections.abc import Mapping
 from typing import Any, ClassVar
@@ -27,11 +27,11 @@ from midway_hub.training.methods.base import Architecture, HubMethod, hub_networ
 from midway_hub.training.methods.losses import at_least_float32
 from midway_hub.training.methods.optimization import PlannedLonger
 
-EPSILON = 1e-6
+EPSILON = 1e-6  # added to a patch's variance before its pixels are normalised
 
 
 class CrocoViews(Views):
-    """The crops of CroCo: one of either frame, drawn apart, with colours of its own."""
+    """CroCo's views: one crop per frame, by default at independent positions, with independent colour jitter."""
 
     size: ViewSize = 224
     """Side of a crop in pixels."""
@@ -51,15 +51,23 @@ class CrocoViews(Views):
     """Jitter strength for brightness, contrast and saturation; hue is unchanged."""
 
     def needs(self) -> Needs:
-        palette = Palette((self.jitter, self.jitter, self.jitter, 0.0), 1.0, 0.0)
-        plain = ColorRecipe(blur=0.0, solarize=0.0)
+        """Request the group `crops`, with colour jitter but no greyscale, blur or solarisation."""
+        palette = Palette(
+            (self.jitter, self.jitter, self.jitter, 0.0), jitter_probability=1.0, grayscale_probability=0.0
+        )
+        recipe = ColorRecipe(blur=0.0, solarize=0.0)
         size = (self.size, self.size)
-        crops = Crops(size, area=self.area, aspect=self.aspect, same_box=self.same_box, color=(plain,), palette=palette)
+        crops = Crops(
+            size, area=self.area, aspect=self.aspect, same_box=self.same_box, color=(recipe,), palette=palette
+        )
         return Needs(Frames("pair", 2), {"crops": crops})
 
 
 class DecoderSettings(Settings):
-    """Sizes of CroCo's decoder. The defaults are Midway's comparison's, as its parameters and cost give them away."""
+    """Sizes of CroCo's decoder.
+
+    The defaults are inferred from the parameter count and FLOPs that the Midway paper reports for its CroCo baseline.
+    """
 
     dim: int = Field(192, ge=4)
     """Embedding dimension; CroCo uses 512 (small) or 768 (base)."""
@@ -72,7 +80,7 @@ class DecoderSettings(Settings):
 
 
 class CrocoSettings(PlannedLonger):
-    """Numbers of CroCo v2. The defaults are the paper's: 125 epochs of a schedule of 250, 12 of them warm-up."""
+    """Hyperparameters of CroCo v2. The defaults are its paper's: 125 epochs of a 250-epoch schedule, 12 of warm-up."""
 
     name: str = "croco"
     base_lr: float = Field(1.5e-4, gt=0)
@@ -88,94 +96,120 @@ class CrocoSettings(PlannedLonger):
 
 
 class CrocoNetwork(nn.Module):
-    """An encoder of rotary positions, and the decoder.
+    """A ViT encoder with RoPE, shared by both frames, and the cross-attention decoder `model.pair_decoder`.
 
-    The encoder keeps the hub's CLS token, which the paper's has not: patches attend to it, and nothing reads it.
+    Unlike CroCo's encoder, this one has a CLS token. Patches attend to it, but its output is not used.
     """
 
     def __init__(self, config: MidwayConfig, settings: CrocoSettings) -> None:
         super().__init__()
-        self.settings, self.patch_size = settings, config.patch_size
+        self.settings = settings
+        self.patch_size = config.patch_size
         self.model = MidwayNetwork(config)
+
+        # Xavier initialisation of the encoder; the patch embedding is treated as a linear layer.
         for module in self.model.student.modules():
             if isinstance(module, nn.Linear):
                 nn.init.xavier_uniform_(module.weight)
-        nn.init.xavier_uniform_(self.model.student.patch_embed.proj.weight.data.flatten(1))  # as a linear layer
+        nn.init.xavier_uniform_(self.model.student.patch_embed.proj.weight.data.flatten(1))
 
     def forward(self, batch: Mapping[str, Tensor]) -> StepOutput:
-        """Complete the first frame of every pair.
+        """Mask the first frame of every pair, and compute the loss of its reconstruction.
 
         Args:
-            batch: `crops` (B, 2, 3, H, W), one of either frame. Normalised.
+            batch: `crops` (B, 2, 3, H, W), one normalised crop per frame.
 
         Returns:
-            The loss `completion`, see `completion_loss`. As a diagnostic what the loss would be with nothing but each
-            patch's mean, `completion_trivial`.
+            The loss `completion`, and the diagnostic `completion_trivial`: the loss of predicting each patch's mean.
         """
+        encoder = self.model.student
+        decoder = self.model.pair_decoder
         first, second = batch["crops"].unbind(1)
         grid = (first.shape[-2] // self.patch_size, first.shape[-1] // self.patch_size)
-        keep = draw_kept(len(first), grid[0] * grid[1], self.settings.mask_ratio, first.device)
-        seen = kept_tokens(self.model.student, first, keep)
-        (other,) = self.model.student.tokens(second, (self.model.config.depth - 1,))
-        decoded = self.model.pair_decoder(seen[:, 1:], other[:, 1:], keep, grid)[-1]
-        wanted = patches_of(first, self.patch_size)
-        hidden = torch.ones(wanted.shape[:2], dtype=torch.bool, device=first.device).scatter(1, keep, False)
-        loss = completion_loss(self.model.pair_decoder.pixels(self.model.pair_decoder.norm(decoded)), wanted, hidden)
-        trivial = completion_loss(torch.zeros_like(wanted), wanted, hidden)
-        return StepOutput({"completion": loss}, {"completion_trivial": trivial.detach()})
+
+        # Encode a random subset of the first frame's patches, and all of the second frame.
+        keep = sample_visible_patches(len(first), grid[0] * grid[1], self.settings.mask_ratio, first.device)
+        visible_tokens = encode_visible_patches(encoder, first, keep)
+        (reference_tokens,) = encoder.tokens(second, (self.model.config.depth - 1,))
+
+        # Decode all patches of the first frame, with cross-attention to the second. CLS tokens are dropped.
+        decoded = decoder(visible_tokens[:, 1:], reference_tokens[:, 1:], keep, grid)[-1]
+        predicted = decoder.pixels(decoder.norm(decoded))
+
+        # Only masked patches count in the loss.
+        target = patchify(first, self.patch_size)
+        is_masked = torch.ones(target.shape[:2], dtype=torch.bool, device=first.device).scatter(1, keep, False)
+        loss = completion_loss(predicted, target, is_masked)
+        trivial_loss = completion_loss(torch.zeros_like(target), target, is_masked)
+        return StepOutput(losses={"completion": loss}, diagnostics={"completion_trivial": trivial_loss.detach()})
 
 
-def draw_kept(count: int, patches: int, mask_ratio: float, device: torch.device) -> Tensor:
-    """Draw which patches of every frame are seen, (B, K) in order: all but int(ratio · N), each as likely."""
-    kept = patches - int(mask_ratio * patches)
-    return torch.rand(count, patches, device=device).argsort(dim=1)[:, :kept].sort(dim=1).values
-
-
-def kept_tokens(encoder: MidwayEncoder, images: Tensor, keep: Tensor) -> Tensor:
-    """Encode some patches of images alone, each at its own place.
+def sample_visible_patches(count: int, patches: int, mask_ratio: float, device: torch.device) -> Tensor:
+    """Choose the patches that stay unmasked, uniformly at random and independently for each image.
 
     Args:
-        encoder: With rotary positions.
-        images: (B, 3, H, W).
-        keep: (B, K) which patches.
+        count: Number of images, B.
+        patches: Number of patches per image, N.
+        mask_ratio: Fraction that is masked, rounded down to whole patches.
+        device: Device of the result.
 
     Returns:
-        (B, 1+K, D) tokens of the last block, CLS first, through the final norm.
+        Sorted patch indices (B, K), where K = N − int(mask_ratio · N).
     """
-    patches = encoder.patch_embed(images)
-    places = grid_places((patches.shape[1], patches.shape[2]), patches.device)
-    chosen = patches.flatten(1, 2).gather(1, keep[..., None].expand(-1, -1, patches.shape[-1]))
-    x = encoder._pos_embed(chosen[:, None])  # a grid of one row: rotary positions add nothing here
-    return encoder.through(x, (len(encoder.blocks) - 1,), places[keep][:, None])[0]
+    num_visible = patches - int(mask_ratio * patches)
+    permutation = torch.rand(count, patches, device=device).argsort(dim=1)
+    return permutation[:, :num_visible].sort(dim=1).values
 
 
-def patches_of(images: Tensor, size: int) -> Tensor:
-    """Return the pixels of patches, (B, N, size·size·3), row by row, colours last."""
-    rows = images.unfold(2, size, size).unfold(3, size, size)  # (B, 3, h, w, size, size)
-    return rows.permute(0, 2, 3, 4, 5, 1).flatten(3).flatten(1, 2)
+def encode_visible_patches(encoder: MidwayEncoder, images: Tensor, keep: Tensor) -> Tensor:
+    """Encode a subset of each image's patches, at their original positions.
+
+    Args:
+        encoder: A ViT with RoPE.
+        images: (B, 3, H, W).
+        keep: Indices (B, K) of the patches to encode.
+
+    Returns:
+        Tokens (B, 1+K, D) of the last block after the final norm, CLS first.
+    """
+    patches = encoder.patch_embed(images)  # (B, h, w, D)
+    coordinates = grid_places((patches.shape[1], patches.shape[2]), patches.device)
+    visible = patches.flatten(1, 2).gather(1, keep[..., None].expand(-1, -1, patches.shape[-1]))
+
+    # With RoPE, `_pos_embed` adds no position embedding, so the patches can be passed as a grid of one row.
+    tokens = encoder._pos_embed(visible[:, None])
+    return encoder.through(tokens, (len(encoder.blocks) - 1,), coordinates[keep][:, None])[0]
+
+
+def patchify(images: Tensor, size: int) -> Tensor:
+    """Split images (B, 3, H, W) into flattened patches (B, N, size·size·3), in row-major order with channels last."""
+    patches = images.unfold(2, size, size).unfold(3, size, size)  # (B, 3, h, w, size, size)
+    return patches.permute(0, 2, 3, 4, 5, 1).flatten(3).flatten(1, 2)
 
 
 def completion_loss(predicted: Tensor, pixels: Tensor, hidden: Tensor) -> Tensor:
     """Mean squared error of hidden patches, each normalised by its own mean and deviation (He et al. 2022; CroCo v2).
 
     Args:
-        predicted: (B, N, P).
-        pixels: (B, N, P).
-        hidden: (B, N) bool, the patches that count.
+        predicted: Predictions (B, N, P) of the normalised patches, with P values per patch.
+        pixels: Target patches (B, N, P), from `patchify`.
+        hidden: Boolean (B, N), true for the masked patches.
 
     Returns:
-        A scalar in float32 or better, 1 where nothing is known but the patches' means.
+        A scalar, at least float32. Predicting each patch's mean gives about 1.
     """
     pixels = at_least_float32(pixels)
-    mean, variance = pixels.mean(dim=-1, keepdim=True), pixels.var(dim=-1, keepdim=True)
+    mean = pixels.mean(dim=-1, keepdim=True)
+    variance = pixels.var(dim=-1, keepdim=True)
     target = (pixels - mean) / (variance + EPSILON).sqrt()
+
     error = (at_least_float32(predicted) - target).square().mean(dim=-1)
     return (error * hidden).sum() / hidden.sum()
 
 
 @register
 class Croco(HubMethod):
-    """Cross-view completion: nine tenths of a frame from the rest and from another frame."""
+    """Cross-view completion: reconstruct the masked patches of a frame (90 %) from the rest and a second frame."""
 
     name = "croco"
     settings = CrocoSettings
@@ -186,6 +220,7 @@ class Croco(HubMethod):
 
     @classmethod
     def fitted(cls, model: Mapping[str, Any], name: str) -> dict[str, Any]:
+        """Switch the checkpoint's architecture to RoPE."""
         return {**model, "positions": "rope"}
 
     def make_network(self, model: Architecture) -> CrocoNetwork:

@@ -1,4 +1,9 @@
-"""Two-frame DINO: views of a pair of frames agree with each other (paper section 3, joint-embedding loss)."""
+"""DINO on frame pairs: the joint-embedding loss of Midway (paper section 3), and a baseline on its own.
+
+A head maps the CLS token of each crop ("view") to a distribution over K prototypes. The student is trained to match the
+teacher's distribution for other views of the same frame pair. The teacher is an exponential moving average (EMA) of the
+student; its outputs are centred and sharpened.
+"""
 
 import copy
 import math
@@ -22,7 +27,7 @@ from midway_hub.training.methods.losses import at_least_float32, dino_loss, entr
 from midway_hub.training.methods.optimization import DecaySchedule, TeacherSettings
 from midway_hub.training.methods.teachers import DinoHead, HeadSettings
 
-ADAMW_WEIGHT_DECAY = 0.01
+ADAMW_WEIGHT_DECAY = 0.01  # torch's default, which applies to groups that the released code's schedule misses
 
 COLLAPSE_ADVICE = (
     "The teacher gives the same output for every view. Lower method.base_lr or raise method.warmup_epochs; with "
@@ -31,7 +36,7 @@ COLLAPSE_ADVICE = (
 
 
 class LastLayerSettings(DecaySchedule, TeacherSettings):
-    """Numbers of methods that compare a student with its moving average over prototypes (paper, Table 8)."""
+    """Hyperparameters shared by methods with a DINO head and an EMA teacher (paper, Table 8)."""
 
     clip: float | None = Field(3.0, gt=0)
     """Maximum gradient norm per parameter tensor; null disables clipping."""
@@ -54,17 +59,19 @@ class LastLayerSettings(DecaySchedule, TeacherSettings):
 
 
 class DinoSettings(LastLayerSettings):
-    """Numbers of the joint-embedding loss. The defaults are the paper's."""
+    """Hyperparameters of DINO. The defaults are the paper's."""
 
     name: str = "dino"
     dino_weight: float = Field(1.0, gt=0)
 
 
 class DinoNetwork(nn.Module):
-    """Student and teacher with their heads, and the centre of the teacher's outputs.
+    """Student and teacher encoders, a DINO head for each, and the centre of the teacher's outputs.
 
     Args:
-        frames: Frames that views are taken of.
+        config: Architecture of `model`, which contains both encoders, and the dynamics if there are any.
+        settings: Hyperparameters of the heads, the loss and the initialisation.
+        frames: Number of frames that the views of a sample are cropped from, 1 or 2.
     """
 
     centre: Tensor
@@ -73,90 +80,104 @@ class DinoNetwork(nn.Module):
 
     def __init__(self, config: MidwayConfig, settings: DinoSettings, frames: int = 2) -> None:
         super().__init__()
-        self.settings, self.frames = settings, frames
+        self.settings = settings
+        self.frames = frames
+
         self.model = MidwayNetwork(config)
         initialise_encoder(self.model, settings.initial)
         self.student_head = DinoHead(config.embed_dim, settings.head)
         self.teacher_head = copy.deepcopy(self.student_head).requires_grad_(False)
         self.register_buffer("centre", torch.zeros(settings.head.prototypes))
-        # What the teacher said since the last step, over micro-batches: each process has its own, in no checkpoint.
+
+        # Sum and count of the teacher's outputs over the micro-batches of one step. They are not checkpointed.
+        # Each process has its own, so DDP must not overwrite them with those of rank 0.
         self.register_buffer("teacher_sum", torch.zeros(settings.head.prototypes), persistent=False)
         self.register_buffer("teacher_count", torch.zeros(()), persistent=False)
-        # DDP would overwrite them with those of the first process.
         self._ddp_params_and_buffers_to_ignore = ["teacher_sum", "teacher_count"]
 
     def follows(self) -> dict[nn.Module, nn.Module]:
+        """Map each EMA module to the trained module that it averages."""
         return {**self.model.target_side(), self.teacher_head: self.student_head}
 
     def forward(self, batch: Mapping[str, Tensor]) -> StepOutput:
-        """Compare the views of a micro-batch.
+        """Compute the DINO loss of a micro-batch.
 
         Args:
-            batch: `globals` (B, Q, 3, S, S), boxes of the first frame, then the same boxes of the second if there is
-                one; `locals` (B, L, 3, s, s), any number of all frames. Normalised.
+            batch: Normalised views. `globals` (B, Q, 3, S, S) are the crops of the first frame, followed by the same
+                crops of the second frame if there is one. `locals` (B, L, 3, s, s) are the small crops of all frames;
+                L may be 0.
 
         Returns:
-            The loss `dino`: ln(prototypes) where every view gets the same answer. As diagnostics the teacher's entropy
-            and its divergence from the student (their sum is the loss), the length of the centre, and the spread of the
-            teacher's features (1: all directions alike, 0: one for all).
+            The weighted loss `dino`, and four diagnostics. `teacher_entropy` and `teacher_student_kl` sum to the
+            unweighted loss. `centre_length` is the L2 norm of the centre. `feature_spread` is 1 if the teacher's CLS
+            tokens point in all directions evenly, and 0 if they have collapsed to one.
         """
-        settings, views = self.settings, require_views(batch, "globals", "locals")
+        settings = self.settings
+        global_views, local_views = require_views(batch, "globals", "locals")
+
+        # Targets: the teacher's centred and sharpened distributions for the global views
         with torch.no_grad():
-            teacher_features = self._cls("teacher", views[0])  # (B, Q, D)
-            teacher_outputs = at_least_float32(self.teacher_head(teacher_features))  # (B, Q, K)
-            teacher = teacher_probabilities(teacher_outputs, self.centre, temperature=settings.teacher_temperature)
-            if self.training:
-                self.teacher_sum += teacher_outputs.sum(dim=(0, 1))
-                self.teacher_count += teacher_outputs.shape[0] * teacher_outputs.shape[1]
-        student_features = torch.cat([self._cls("student", images) for images in views if images.shape[1]], dim=1)
-        loss = dino_loss(
-            self.student_head(student_features), teacher, temperature=settings.student_temperature, frames=self.frames
+            teacher_features = self._encode_cls("teacher", global_views)  # (B, Q, D)
+            teacher_logits = at_least_float32(self.teacher_head(teacher_features))  # (B, Q, K)
+            targets = teacher_probabilities(teacher_logits, self.centre, temperature=settings.teacher_temperature)
+            if self.training:  # for the update of the centre in `after_update`
+                self.teacher_sum += teacher_logits.sum(dim=(0, 1))
+                self.teacher_count += teacher_logits.shape[0] * teacher_logits.shape[1]
+
+        # The student encodes global and local views, in separate passes because their sizes differ.
+        student_features = torch.cat(
+            [self._encode_cls("student", views) for views in (global_views, local_views) if views.shape[1]], dim=1
         )
+        student_logits = self.student_head(student_features)  # (B, Q+L, K)
+        loss = dino_loss(student_logits, targets, temperature=settings.student_temperature, frames=self.frames)
+
+        # Diagnostics that reveal a collapse
         with torch.no_grad():
-            teacher_entropy = entropy(teacher)
+            teacher_entropy = entropy(targets)
             diagnostics = {
                 "teacher_entropy": teacher_entropy,
                 "teacher_student_kl": loss.detach() - teacher_entropy,
                 "centre_length": self.centre.norm(),
-                "feature_spread": _spread(teacher_features),
+                "feature_spread": _feature_spread(teacher_features),
             }
-        return StepOutput({"dino": settings.dino_weight * loss}, diagnostics)
+        return StepOutput(losses={"dino": settings.dino_weight * loss}, diagnostics=diagnostics)
 
-    def _cls(self, network: Network, views: Tensor) -> Tensor:
-        """CLS tokens (B, V, D) of views (B, V, 3, H, W), encoded together."""
+    def _encode_cls(self, network: Network, views: Tensor) -> Tensor:
+        """Encode views (B, V, 3, H, W) in one pass, and return their CLS tokens (B, V, D)."""
         (tokens,) = self.model.encoder(network).tokens(views.flatten(0, 1), (self.model.config.depth - 1,))
         return tokens[:, 0].unflatten(0, views.shape[:2])
 
     @torch.no_grad()
     def after_update(self) -> None:
-        """Move the centre towards the mean of the teacher's outputs since the last step, in all processes."""
-        gathered = torch.cat([self.teacher_sum, self.teacher_count[None]])
+        """Move the centre towards the mean of this step's teacher outputs, over all micro-batches and processes."""
+        sum_and_count = torch.cat([self.teacher_sum, self.teacher_count[None]])
         if dist.is_available() and dist.is_initialized():
-            dist.all_reduce(gathered)
-        self.centre.lerp_(gathered[:-1] / gathered[-1], 1 - self.settings.center_momentum)
-        self.after_rejection()
+            dist.all_reduce(sum_and_count)
+        batch_mean = sum_and_count[:-1] / sum_and_count[-1]
+        self.centre.lerp_(batch_mean, 1 - self.settings.center_momentum)
+        self.after_rejection()  # resets the sum and the count for the next step
 
     def after_rejection(self) -> None:
-        """Drop the teacher's outputs since the last step."""
+        """Discard the teacher outputs accumulated during this step."""
         self.teacher_sum.zero_()
         self.teacher_count.zero_()
 
 
 class LastLayerMethod(HubMethod):
-    """A method whose student head's last layer rests at first, as in DINO."""
+    """Base class of methods that freeze the last layer of the student's head for the first epochs, as DINO does."""
 
     numbers: LastLayerSettings
 
     def before_update(self, step: int) -> dict[str, Tensor]:
         if self.run_length.epoch(step) < self.numbers.freeze_last_layer_epochs:
             for parameter in self.network.student_head.last_layer.parameters():
-                parameter.grad = None  # a zero would still let weight decay move it
+                parameter.grad = None  # with a zero gradient, weight decay would still apply
         return super().before_update(step)
 
 
 @register
 class Dino(LastLayerMethod):
-    """Two-frame DINO: Midway without the dynamics. With `views.frames=1` it is DINO itself."""
+    """Two-frame DINO: Midway without the dynamics. With `views.frames=1` it is the original DINO."""
 
     name = "dino"
     settings = DinoSettings
@@ -172,24 +193,32 @@ class Dino(LastLayerMethod):
         return DinoNetwork(self._config(model), self.numbers, self.chosen_views.frames)
 
     def collapse_values(self) -> dict[str, tuple[float, str]]:
-        """The loss is ln(prototypes) when the teacher says the same of every view: nothing is learned any more."""
-        return {"dino": (self.numbers.dino_weight * math.log(self.numbers.head.prototypes), COLLAPSE_ADVICE)}
+        """Return the loss of a collapsed network, ln(prototypes), at which every view gets the same output."""
+        collapsed_loss = self.numbers.dino_weight * math.log(self.numbers.head.prototypes)
+        return {"dino": (collapsed_loss, COLLAPSE_ADVICE)}
 
     def values(self, step: int) -> dict[str, float]:
-        numbers, run_length, compat = self.numbers, self.run_length, self.compat
-        entry = 1 / run_length.epoch_stride  # the released schedules have `epoch_stride` entries for every step
-        samples_per_step = run_length.batch_size / run_length.epoch_stride
-        reached = self.warmup_steps - entry if compat.warmup_ends_at_peak else None
-        steps = run_length.steps * samples_per_step if compat.teacher_momentum_over_samples else run_length.steps
+        """Compute learning rate, weight decay and teacher momentum, with the quirks that `compat` enables."""
+        settings = self.numbers
+        run_length = self.run_length
+
+        # The released schedules are tables with `epoch_stride` entries per step. Their warm-up peaks one entry early.
+        steps_per_entry = 1 / run_length.epoch_stride
+        peak_step = self.warmup_steps - steps_per_entry if self.compat.warmup_ends_at_peak else None
+
+        # The released momentum table has one entry per sample but is indexed by step, which stretches the schedule.
+        stretch = run_length.batch_size / run_length.epoch_stride
+        momentum_steps = run_length.steps * stretch if self.compat.teacher_momentum_over_samples else run_length.steps
+
         return {
-            "learning_rate": numbers.learning_rate(step, run_length, peak=self.peak_learning_rate, reached=reached),
-            "weight_decay": numbers.decay(step, run_length),
-            "momentum": numbers.momentum_at(step, steps),
+            "learning_rate": settings.learning_rate(step, run_length, peak=self.peak_learning_rate, reached=peak_step),
+            "weight_decay": settings.decay(step, run_length),
+            "momentum": settings.momentum_at(step, momentum_steps),
         }
 
     def group_decay(self, group: str, scheduled: float) -> float:
-        constant = self.compat.weight_decay_first_group_only and not group.startswith("student_matrices")
-        return ADAMW_WEIGHT_DECAY if constant else scheduled
+        is_unscheduled = self.compat.weight_decay_first_group_only and not group.startswith("student_matrices")
+        return ADAMW_WEIGHT_DECAY if is_unscheduled else scheduled
 
     def is_clipped(self, owner: str) -> bool:
         return not (owner == "dynamics" and self.compat.clip_student_only)
@@ -200,14 +229,18 @@ class Dino(LastLayerMethod):
 
 
 def require_views(batch: Mapping[str, Tensor], *names: str) -> list[Tensor]:
-    """Return groups of views from a batch."""
+    """Return the named groups of views of a batch, in the order of `names`.
+
+    Raises:
+        ValueError: The batch lacks one of them.
+    """
     missing = [name for name in names if name not in batch]
     if missing:
         raise ValueError(f"the batch contains the views {sorted(batch)}, but this method also needs {missing}")
     return [batch[name] for name in names]
 
 
-def _spread(features: Tensor) -> Tensor:
-    """Standard deviation of unit vectors (B, V, D) over batch and views, times √D."""
+def _feature_spread(features: Tensor) -> Tensor:
+    """Return the mean per-channel standard deviation of L2-normalised features (B, V, D), multiplied by √D."""
     directions = F.normalize(at_least_float32(features).flatten(0, -2), dim=-1)
     return directions.std(dim=0, correction=0).mean() * directions.shape[-1] ** 0.5

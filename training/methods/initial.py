@@ -1,4 +1,4 @@
-"""Initialisation for small networks and little data: position embeddings, frame comparison."""
+"""Weight initialisation of the encoder and dynamics, with options that help small networks learn from little data."""
 
 import math
 from typing import Any, Literal
@@ -12,11 +12,12 @@ from midway_hub.models.dynamics.attention import Dynamics, DynamicsLevel
 from midway_hub.models.layers.blocks import GatingUnit
 from midway_hub.training.configuration.settings import Settings
 
-PLACE, FRAME, MOTION = 2.0, 3.0, 16.0
-"""Amplitudes of what `compare_frames` adds to tokens: where they are, which frame they are of, that they are motion."""
+# Amplitudes of the codes that `compare_frames` writes into reserved channels of the midway path
+POSITION_AMPLITUDE = 2.0  # encodes a patch's position
+FRAME_AMPLITUDE = 3.0  # positive for source tokens, negative for target tokens
+MOTION_AMPLITUDE = 16.0  # marks the motion tokens
 
-
-DYNAMICS_KEYS = ("matching_std", "gate")
+DYNAMICS_KEYS = ("matching_std", "gate")  # the fields that `InitialSettings` adds to `EncoderInitial`
 
 
 class EncoderInitial(Settings):
@@ -35,10 +36,10 @@ class EncoderInitial(Settings):
 
     @model_validator(mode="before")
     @classmethod
-    def _without_dynamics(cls, values: Any) -> Any:
-        """Drop the keys of dynamics, so that their recipes run without them."""
+    def _drop_dynamics_keys(cls, values: Any) -> Any:
+        """Ignore the keys for the dynamics, so that a recipe that sets them also runs with a method that has none."""
         if isinstance(values, dict):
-            return {k: v for k, v in values.items() if k not in DYNAMICS_KEYS or k in cls.model_fields}
+            return {key: value for key, value in values.items() if key not in DYNAMICS_KEYS or key in cls.model_fields}
         return values
 
 
@@ -60,104 +61,140 @@ class InitialSettings(EncoderInitial):
 
 @torch.no_grad()
 def initialise_encoder(network: MidwayNetwork, settings: EncoderInitial) -> None:
-    """Initialise patch and position embeddings of the encoder, and its teacher."""
+    """Initialise the student's patch and position embeddings in place, and copy the student to the teacher."""
     if settings.patch_embedding == "convolution":
         network.student.patch_embed.proj.reset_parameters()
+
     if settings.position_amplitude:
         config = network.config
         positions = settings.position_amplitude * sinusoids(config.grid_size, config.embed_dim)
-        network.student.pos_embed[0, -len(positions) :] = positions
+        network.student.pos_embed[0, -len(positions) :] = positions  # patches only; CLS keeps its embedding
+
     network.copy_source_to_target()
 
 
 @torch.no_grad()
 def initialise_dynamics(network: MidwayNetwork, settings: InitialSettings) -> None:
-    """Initialise position embeddings, midway path and gates of the dynamics, and of their teacher."""
-    dynamics, config = network.dynamics, network.config
+    """Initialise the position embeddings, midway path and gates of the dynamics in place, EMA copies included."""
+    dynamics = network.dynamics
+    config = network.config
+
+    # Midway path and its position embedding, which has one half for the source frame and one for the target
     if settings.matching_std:
         compare_frames(dynamics, config.grid_size, settings.matching_std)
         network.copy_source_to_target()
     elif settings.position_amplitude:
         positions = settings.position_amplitude * sinusoids(config.grid_size, config.motion_dim)
-        for half in dynamics.position_embedding[0].chunk(2):
-            half[1:] = positions
+        for frame_embedding in dynamics.position_embedding[0].chunk(2):
+            frame_embedding[1:] = positions
+
+    # A gating unit adds the constant `OPEN` before its sigmoid, so the bias makes up the difference.
     for level in dynamics.levels.values():
-        for unit in level.gates:
-            unit.mlp.fc2.bias += settings.gate - GatingUnit.OPEN
+        for gate in level.gates:
+            gate.mlp.fc2.bias += settings.gate - GatingUnit.OPEN
 
 
 @torch.no_grad()
 def compare_frames(dynamics: Dynamics, grid: int, std: float) -> None:
-    """Make the midway path a comparison of the two frames.
+    """Initialise the midway path so that it matches patches between the two frames.
 
-    Motion cannot be read off motion tokens of random weights, and a predictor that cannot carry patches yet asks
-    nothing of them: both stay as they are for long. Here a token attends to those like it in the other frame (queries
-    and keys are equal on contents and opposite on frames, after Trockman & Kolter 2023, who find products of queries
-    and keys near the identity in trained networks) and takes over their places; the mean of what the target's tokens
-    took over moves with the motion. Motion tokens attend to all of the target's tokens alike.
+    With random weights, training stalls for a long time: the motion tokens carry no motion, and a predictor that cannot
+    move patches yet gives them no useful gradient. After this initialisation, the motion tokens carry motion at once:
 
-    Channels of the path are set aside: the first ones for places, one for the frame, one for motion tokens; tokens of
-    the encoder do not write to them, and queries and keys read the last two alone in a channel of their own per head.
+    1. Each patch attends to similar patches of the other frame. Queries and keys are equal on the content channels and
+       opposite on the frame channel. This follows Trockman & Kolter (2023), who find that the product of the query and
+       key matrices is close to the identity in trained networks.
+    2. The patch thereby reads the positions of its matches. The mean of these over the target frame shifts with the
+       motion.
+    3. The motion tokens attend evenly to all target tokens, and so read that mean.
+
+    The first channels of the path are reserved: up to 16 for the position, one for the frame, and one that marks motion
+    tokens. Encoder features are not projected into them.
 
     Args:
-        grid: Patches along a side of the position embedding.
-        std: Standard deviation of queries and keys on contents.
+        dynamics: Modified in place.
+        grid: Side of the position embedding's grid, in patches.
+        std: Standard deviation of the query and key weights on the content channels.
+
+    Raises:
+        ValueError: The midway path has fewer than 16 channels.
     """
     width = dynamics.motion_tokens.shape[-1]
-    places = min(16, width // 16 * 4)
-    if not places:
+    position_dim = min(16, width // 16 * 4)
+    if not position_dim:
         raise ValueError(f"matching_std needs motion_dim of at least 16, got {width}")
-    frame, motion = places, places + 1
-    for half, sign in zip(dynamics.position_embedding[0].chunk(2), (1, -1), strict=True):
-        half.zero_()
-        half[1:, :places] = PLACE * waves(grid, places)
-        half[:, frame] = sign * FRAME
+    frame_channel = position_dim
+    motion_channel = position_dim + 1
+
+    # The position embedding encodes where a patch is, and whether it is in the source (+) or the target frame (−).
+    for frame_embedding, sign in zip(dynamics.position_embedding[0].chunk(2), (1, -1), strict=True):
+        frame_embedding.zero_()
+        frame_embedding[1:, :position_dim] = POSITION_AMPLITUDE * _low_frequency_positions(grid, position_dim)
+        frame_embedding[:, frame_channel] = sign * FRAME_AMPLITUDE
+
+    # Keep encoder features out of the reserved channels, and mark the motion tokens.
     for embed in (dynamics.source_embed, dynamics.target_embed):
-        embed.weight[: motion + 1] = 0
-    dynamics.motion_tokens[..., motion] = MOTION
+        embed.weight[: motion_channel + 1] = 0
+    dynamics.motion_tokens[..., motion_channel] = MOTION_AMPLITUDE
+
     for level in dynamics.levels.values():
-        _compare(level, places, std)
+        _initialise_matching_attention(level, position_dim, std)
 
 
-def _compare(level: DynamicsLevel, places: int, std: float) -> None:
+def _initialise_matching_attention(level: DynamicsLevel, position_dim: int, std: float) -> None:
+    """Set the attention weights of one level's midway path; see `compare_frames`."""
+    frame_channel = position_dim
+    num_reserved = position_dim + 2  # the position, frame and motion channels
     for block in level.midway:
         attention = block.attn
         query, key, value = attention.qkv.weight.chunk(3)
+        first_row_per_head = slice(None, None, attention.head_dim)
+
+        # Equal queries and keys on the content channels: similar tokens attend to each other.
         nn.init.normal_(query, std=std)
-        reserved = slice(None, None, attention.head_dim)
-        query[:, : places + 2] = 0
-        query[reserved] = 0
+        query[:, :num_reserved] = 0
+        query[first_row_per_head] = 0
         key.copy_(query)
-        query[reserved, places : places + 2] = 1
-        key[reserved, places] = -1
+
+        # The first dimension of each head selects the frame. Its query is frame + motion, and its key is −frame,
+        # so patches attend to the other frame, and motion tokens to the target.
+        query[first_row_per_head, frame_channel:num_reserved] = 1
+        key[first_row_per_head, frame_channel] = -1
+
+        # Variance-preserving value and output projections
         for weight in (value, attention.proj.weight):
             nn.init.normal_(weight, std=value.shape[1] ** -0.5)
 
 
-def waves(grid: int, width: int) -> Tensor:
-    """Return where the places of a square grid are, (grid², width): long waves of x and y, of mean 0."""
-    along = torch.linspace(-1, 1, grid)
-    y, x = torch.meshgrid(along, along, indexing="ij")
-    angles = torch.stack([x.flatten(), y.flatten()], dim=1)[..., None] * math.pi / 4 * 2 ** torch.arange(width // 4)
-    found = torch.cat([angles.sin(), angles.cos()], dim=1).flatten(1)
-    return found - found.mean(dim=0)
+def _low_frequency_positions(grid: int, width: int) -> Tensor:
+    """Return a position code (grid², width) of a square grid: low-frequency sinusoids of x and y, with zero mean."""
+    axis = torch.linspace(-1, 1, grid)
+    y, x = torch.meshgrid(axis, axis, indexing="ij")
+    coordinates = torch.stack([x.flatten(), y.flatten()], dim=1)
+    angles = coordinates[..., None] * math.pi / 4 * 2 ** torch.arange(width // 4)
+    code = torch.cat([angles.sin(), angles.cos()], dim=1).flatten(1)
+    return code - code.mean(dim=0)
 
 
 def sinusoids(grid: int, width: int) -> Tensor:
-    """Return sines and cosines of the places on a square grid.
+    """Return 2D sine-cosine position embeddings of a square grid, with wavelengths from 4 to 400 patches.
 
     Args:
-        grid: Places along a side.
-        width: Numbers per place, a multiple of 4.
+        grid: Side of the grid, in patches.
+        width: Embedding dimension.
 
     Returns:
-        (grid², width), row by row: a quarter each of sines and cosines of x, then of y, wavelengths from 4 places up to
-        400.
+        Embeddings (grid², width) in row-major order. The four quarters of the channels are sin x, cos x, sin y, cos y.
+
+    Raises:
+        ValueError: `width` is not a multiple of 4.
     """
     if width % 4:
         raise ValueError(f"sinusoidal positions need a width that is a multiple of 4, got {width}")
     quarter = width // 4
     frequencies = math.pi / 2 * torch.exp(-math.log(100) * torch.arange(quarter) / max(1, quarter - 1))
+
     y, x = torch.meshgrid(torch.arange(grid), torch.arange(grid), indexing="ij")
-    angles = [places.flatten()[:, None] * frequencies for places in (x, y)]
-    return torch.cat([wave for angle in angles for wave in (angle.sin(), angle.cos())], dim=1)
+    x_angles = x.flatten()[:, None] * frequencies
+    y_angles = y.flatten()[:, None] * frequencies
+    return torch.cat([x_angles.sin(), x_angles.cos(), y_angles.sin(), y_angles.cos()], dim=1)

@@ -1,7 +1,7 @@
-"""Midway's latent dynamics on an encoder that stays as it is: no views to compare, no encoder to train.
+"""Midway's latent dynamics on a frozen encoder. There is no DINO loss, and only the dynamics are trained.
 
-The encoder is read frame by frame and never changes, so that its tokens can be computed once and kept: with
-`data.source=features` a batch holds tokens, and neither pixels nor the encoder take part in a step.
+The encoder sees one frame at a time and never changes, so its tokens can be cached. With `data.source=features`, a
+batch contains tokens instead of pixels, and a step does not run the encoder.
 """
 
 from collections.abc import Mapping
@@ -13,9 +13,9 @@ from torch import Tensor, nn
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.models.encoders.config import FrozenEncoderConfig
-from midway_hub.models.encoders.external import ForeignEncoder
-from midway_hub.models.encoders.frozen import FrozenEncoder, standing_on
-from midway_hub.models.encoders.libraries import load_foreign
+from midway_hub.models.encoders.external import ExternalEncoder
+from midway_hub.models.encoders.frozen import FrozenEncoder, config_for_encoder
+from midway_hub.models.encoders.libraries import load_external
 from midway_hub.processing import IMAGENET
 from midway_hub.processing.validation import check_size
 from midway_hub.training.data.needs import PAIR, Crops, Needs, Share, Views, ViewSize
@@ -23,14 +23,14 @@ from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, HubMethod, register
 from midway_hub.training.methods.initial import InitialSettings, initialise_dynamics
 from midway_hub.training.methods.losses import prediction_loss
-from midway_hub.training.methods.midway import other_frame, predict_other_frames
+from midway_hub.training.methods.midway import predict_other_frames, swap_frames
 from midway_hub.training.methods.optimization import DecaySchedule, TeacherSettings
 
-FRAMES = "frames"  # group of views; tokens of a block that come in its place are called `frames/BLOCK`
+FRAMES = "frames"  # batch key of the frames; cached tokens have the keys `frames/<block>` instead
 
 
 class WholeFrameViews(Views):
-    """Both frames of a pair as they are, at one size."""
+    """Both frames of a pair, resized and centre-cropped, without augmentation."""
 
     size: ViewSize | tuple[ViewSize, ViewSize] = 224
     """Input height and width in pixels (one number for a square), multiples of the patch size. The input is the largest
@@ -42,14 +42,14 @@ class WholeFrameViews(Views):
         return self.size if isinstance(self.size, tuple) else (self.size, self.size)
 
     def needs(self) -> Needs:
-        """Return the group `frames`, without augmentation."""
+        """Request the group `frames`: the same crop of both frames, as large as the aspect ratio allows."""
         height, width = self.height_and_width
         aspect = (width / height, width / height)
         return Needs(PAIR, {FRAMES: Crops((height, width), area=(1.0, 1.0), aspect=aspect, same_box=True)})
 
 
 class LatentDynamicsSettings(DecaySchedule, TeacherSettings):
-    """Numbers of dynamics on a frozen encoder. The defaults are those of Midway's."""
+    """Hyperparameters of dynamics on a frozen encoder. Those shared with Midway have the same defaults."""
 
     name: str = "latent_dynamics"
 
@@ -79,26 +79,36 @@ class LatentDynamicsSettings(DecaySchedule, TeacherSettings):
 
 
 class LatentDynamicsNetwork(nn.Module):
-    """The dynamics, and the encoder that they stand on.
+    """Trainable dynamics on top of a frozen encoder.
 
     Args:
-        encoder: The encoder, which is not part of the weights.
+        config: Architecture of the dynamics, with a reference to the encoder.
+        encoder: The loaded encoder. Its weights are not part of the state dict.
+        settings: The method's hyperparameters.
+        size: Height and width of the input frames, in pixels.
+
+    Raises:
+        ValueError: `size` is not a multiple of the patch size, or a warp predictor is combined with `window` below 1.
     """
 
-    of_the_run = ("_extra_state",)
+    of_the_run = ("_extra_state",)  # the encoder's hash is not carried over to a new run that starts from these weights
 
     def __init__(
-        self, config: MidwayConfig, encoder: ForeignEncoder, settings: LatentDynamicsSettings, size: tuple[int, int]
+        self, config: MidwayConfig, encoder: ExternalEncoder, settings: LatentDynamicsSettings, size: tuple[int, int]
     ) -> None:
         super().__init__()
-        patch = config.patch_size
-        check_size(*size, name="views.size", multiple=patch)
+        patch_size = config.patch_size
+        check_size(*size, name="views.size", multiple=patch_size)
         self.model = MidwayNetwork(config)
         assert isinstance(self.model.student, FrozenEncoder)
         self.model.student.hold(encoder)
-        self.blocks, self.grid = (*config.levels, config.depth - 1), (size[0] // patch, size[1] // patch)
-        self.window = windowed(self.grid, settings.window)
-        self.position_rate, self.smoothness = settings.position_rate, settings.smoothness
+
+        self.blocks = (*config.levels, config.depth - 1)
+        self.grid = (size[0] // patch_size, size[1] // patch_size)
+        self.window = _window_size(self.grid, settings.window)
+        self.position_rate = settings.position_rate
+        self.smoothness = settings.smoothness
+
         if config.predictor == "attention":
             nn.init.normal_(self.model.dynamics.motion_tokens, std=settings.motion_token_std)
             initialise_dynamics(self.model, settings.initial)
@@ -106,73 +116,107 @@ class LatentDynamicsNetwork(nn.Module):
             raise ValueError("model.predictor=warp needs whole frames; set method.window=1")
 
     def owner(self, name: str) -> str:
+        """Return a parameter's optimizer group; the warp predictor's position embeddings have their own."""
         return "positions" if ".positions." in name else "dynamics"
 
     def lr_scale(self, name: str) -> float:
+        """Return a parameter's learning rate multiplier."""
         return self.position_rate if self.owner(name) == "positions" else 1.0
 
     def follows(self) -> dict[nn.Module, nn.Module]:
+        """Map each EMA module of the dynamics to the trained module that it averages."""
         return self.model.target_side()
 
     @torch.no_grad()
     def see(self, frames: Tensor) -> dict[int, Tensor]:
-        """Encode frames (B, 3, H, W), normalised by ImageNet's numbers; returns tokens (B, 1+N, D) by block."""
-        own = self.model.image_processor.normalisation
-        if own != IMAGENET:
-            frames = own(IMAGENET.undo(frames))
+        """Run the frozen encoder.
+
+        Args:
+            frames: (B, 3, H, W), normalised with ImageNet's statistics. They are converted if the encoder uses others.
+
+        Returns:
+            Tokens (B, 1+N, D) by encoder block, for every level and the last block.
+        """
+        normalisation = self.model.image_processor.normalisation
+        if normalisation != IMAGENET:
+            frames = normalisation(IMAGENET.undo(frames))
         return dict(zip(self.blocks, self.model.student.tokens(frames, self.blocks), strict=True))
 
     def forward(self, batch: Mapping[str, Tensor]) -> StepOutput:
-        """Predict either frame of every pair from the other.
+        """Predict each frame's features from the other frame of its pair.
 
         Args:
-            batch: `frames` (B, 2, 3, H, W), normalised; or in their place `frames/BLOCK` (B, 2, 1+N, D), the encoder's
-                tokens, for every level and the last block.
+            batch: Either normalised `frames` (B, 2, 3, H, W), or cached tokens `frames/<block>` (B, 2, 1+N, D) for
+                every level and the last block.
 
         Returns:
-            The losses and diagnostics of `predict_other_frames`.
+            The loss `dynamics_<level>` and the diagnostic `copy_error_<level>` for every level, as in
+            `predict_other_frames`. A warp predictor adds the losses `positions` and `smoothness_<level>`.
         """
+        # Tokens (2B, 1+N, D) by block, the two frames of a pair adjacent
         if FRAMES in batch:
-            seen = self.see(batch[FRAMES].flatten(0, 1))
+            tokens = self.see(batch[FRAMES].flatten(0, 1))
         else:
-            seen = {block: batch[f"{FRAMES}/{block}"].flatten(0, 1).to(self.model.dtype) for block in self.blocks}
-        if self.model.config.has_warp_dynamics:
-            return self._warp(seen)
-        if self.window != self.grid:
-            room = (whole - part for whole, part in zip(self.grid, self.window, strict=True))
-            top, left = (int(torch.randint(free + 1, ())) for free in room)
-            seen = {block: self._cut(tokens, top, left) for block, tokens in seen.items()}
-        return predict_other_frames(self.model.dynamics, seen, seen, self.window)
+            tokens = {block: batch[f"{FRAMES}/{block}"].flatten(0, 1).to(self.model.dtype) for block in self.blocks}
 
-    def _warp(self, seen: Mapping[int, Tensor]) -> StepOutput:
-        """Fit positions by least squares, and predict what is left of the other frame's tokens, at unit length."""
+        if self.model.config.has_warp_dynamics:
+            return self._warp_losses(tokens)
+
+        # Crop the token grid to one random window for the whole micro-batch.
+        if self.window != self.grid:
+            top = int(torch.randint(self.grid[0] - self.window[0] + 1, ()))
+            left = int(torch.randint(self.grid[1] - self.window[1] + 1, ()))
+            tokens = {block: self._crop_to_window(block_tokens, top, left) for block, block_tokens in tokens.items()}
+
+        # The frozen encoder is both student and teacher.
+        return predict_other_frames(self.model.dynamics, tokens, tokens, self.window)
+
+    def _warp_losses(self, tokens: Mapping[int, Tensor]) -> StepOutput:
+        """Compute the losses of `WarpDynamics` from tokens (2B, 1+N, D) by block."""
         dynamics = self.model.dynamics
-        contents = dynamics.contents(seen, self.grid)
-        output = StepOutput({"positions": sum(contents[k].square().mean() / seen[k].var() for k in contents)}, {})
+
+        # A patch's content is its token minus a learned position embedding and the frame's mean.
+        # Minimising its norm fits the position embeddings by least squares.
+        contents = dynamics.contents(tokens, self.grid)
+        position_loss = sum(content.square().mean() / tokens[block].var() for block, content in contents.items())
+        output = StepOutput(losses={"positions": position_loss}, diagnostics={})
+
+        # Infer the motion in both directions. The contents are detached, so no other loss trains the embeddings.
         source = {block: content.detach() for block, content in contents.items()}
-        latents = dynamics.latents(source, {block: other_frame(each) for block, each in source.items()}, self.grid)
+        target = {block: swap_frames(content) for block, content in source.items()}
+        latents = dynamics.latents(source, target, self.grid)
+
         for level, motion in zip(self.model.config.levels, latents, strict=True):
-            unit = nn.functional.normalize(source[level], dim=2)
-            predicted, target = dynamics.transport(motion, self.grid).mT @ unit, other_frame(unit)
-            output.losses[f"dynamics_{level}"] = (predicted - target).square().sum(2).mean()
-            output.diagnostics[f"copy_error_{level}"] = (unit - target).square().sum(2).mean()
-            moved = motion[..., :2].unflatten(1, dynamics.lattice)
-            rough = moved.diff(dim=1).abs().sum() + moved.diff(dim=2).abs().sum()
-            output.losses[f"smoothness_{level}"] = self.smoothness * rough / moved.numel()
+            # Warp the L2-normalised source contents, and compare them with the target's.
+            unit_source = nn.functional.normalize(source[level], dim=2)
+            predicted = dynamics.transport(motion, self.grid).mT @ unit_source
+            unit_target = swap_frames(unit_source)
+            output.losses[f"dynamics_{level}"] = (predicted - unit_target).square().sum(2).mean()
+            output.diagnostics[f"copy_error_{level}"] = (unit_source - unit_target).square().sum(2).mean()
+
+            # Total variation of the displacements over the lattice of motion tokens
+            displacement = motion[..., :2].unflatten(1, dynamics.lattice)
+            variation = displacement.diff(dim=1).abs().sum() + displacement.diff(dim=2).abs().sum()
+            output.losses[f"smoothness_{level}"] = self.smoothness * variation / displacement.numel()
         return output
 
-    def _cut(self, tokens: Tensor, top: int, left: int) -> Tensor:
-        """Keep the CLS token and the patches of the window at a place of the grid."""
-        patches = tokens[:, 1:].unflatten(1, self.grid)[:, top : top + self.window[0], left : left + self.window[1]]
+    def _crop_to_window(self, tokens: Tensor, top: int, left: int) -> Tensor:
+        """Keep the CLS token, and the patch tokens of the window that starts at row `top` and column `left`."""
+        height, width = self.window
+        patches = tokens[:, 1:].unflatten(1, self.grid)[:, top : top + height, left : left + width]
         return torch.cat([tokens[:, :1], patches.flatten(1, 2)], dim=1)
 
     def get_extra_state(self) -> Tensor:
-        """Return the hash of the encoder's weights, which a checkpoint keeps in their place."""
+        """Return the SHA-256 of the encoder's weights, which checkpoints store instead of the weights."""
         assert self.model.config.encoder is not None
         return torch.tensor(list(bytes.fromhex(self.model.config.encoder["sha256"])), dtype=torch.uint8)
 
     def set_extra_state(self, state: Tensor) -> None:
-        """Refuse a checkpoint of dynamics on another encoder with a ValueError."""
+        """Check the encoder hash of a checkpoint that is being loaded.
+
+        Raises:
+            ValueError: The checkpoint was trained on an encoder with different weights.
+        """
         if not torch.equal(state.cpu(), self.get_extra_state()):
             assert self.model.config.encoder is not None
             encoder = FrozenEncoderConfig.of(self.model.config.encoder)
@@ -182,9 +226,10 @@ class LatentDynamicsNetwork(nn.Module):
             )
 
 
-def windowed(grid: tuple[int, int], share: float) -> tuple[int, int]:
-    """Return height and width in patches of a share of a grid's area, of the grid's proportions."""
-    return max(1, round(grid[0] * share**0.5)), max(1, round(grid[1] * share**0.5))
+def _window_size(grid: tuple[int, int], area: float) -> tuple[int, int]:
+    """Return the size in patches of a window that covers the fraction `area` of a grid and has its aspect ratio."""
+    scale = area**0.5
+    return max(1, round(grid[0] * scale)), max(1, round(grid[1] * scale))
 
 
 @register
@@ -207,38 +252,46 @@ class LatentDynamics(HubMethod):
                 f"method {cls.name} needs a pretrained encoder; set model.encoder to timm:NAME, transformers:ID or "
                 "midway:NAME"
             )
-        FrozenEncoderConfig.of(model["encoder"])
+        FrozenEncoderConfig.of(model["encoder"])  # raises if the value is invalid
 
     @classmethod
     def fitted(cls, model: Mapping[str, Any], name: str) -> dict[str, Any]:
-        """Stand on the encoder that the checkpoint's dynamics stand on: somebody else's, or its own."""
+        """Use the checkpoint's external encoder if it has one; otherwise freeze the checkpoint's own encoder."""
         return {**model, "encoder": model.get("encoder") or f"midway:{name}"}
 
     def make_network(self, model: Architecture) -> LatentDynamicsNetwork:
         keywords = model.to_dict() if isinstance(model, MidwayConfig) else dict(model)
         self.check_architecture(keywords)
-        encoder, size = load_foreign(FrozenEncoderConfig.of(keywords["encoder"])), self.chosen_views.height_and_width
+        encoder = load_external(FrozenEncoderConfig.of(keywords["encoder"]))
+
+        # The position embeddings are sized for a square input with the area of the training window.
+        size = self.chosen_views.height_and_width
         side = (self.numbers.window * size[0] * size[1]) ** 0.5
-        config = standing_on(encoder, keywords, side=round(side))
+        config = config_for_encoder(encoder, keywords, side=round(side))
         return LatentDynamicsNetwork(config, encoder, self.numbers, size)
 
     def group_decay(self, group: str, scheduled: float) -> float:
-        return 0.0 if group.startswith("positions") else scheduled  # they are means, which decay would falsify
+        # The position embeddings estimate mean tokens, and weight decay would bias them towards zero.
+        return 0.0 if group.startswith("positions") else scheduled
 
     def check_features(self, said: Mapping[str, Any]) -> None:
+        """Check that cached features match this run's encoder weights, blocks and input size."""
         network = self.network
         assert network.model.config.encoder is not None
         encoder = FrozenEncoderConfig.of(network.model.config.encoder)
-        missing = sorted(set(network.blocks) - set(said["blocks"]))
+        missing_blocks = sorted(set(network.blocks) - set(said["blocks"]))
+
         if said["encoder_sha256"] != encoder.sha256:
             raise ValueError(
                 f"the features in data.path were computed with {said['encoder']}, but model.encoder is {encoder}, "
                 "which has different weights; use that encoder, or run cache-features with this one"
             )
-        if missing or tuple(said["size"]) != self.chosen_views.height_and_width:
-            (height, width), (rows, columns) = said["size"], self.chosen_views.height_and_width
+
+        if missing_blocks or tuple(said["size"]) != self.chosen_views.height_and_width:
+            cached_height, cached_width = said["size"]
+            height, width = self.chosen_views.height_and_width
             raise ValueError(
-                f"the features in data.path are from blocks {sorted(said['blocks'])} at {height}×{width} pixels "
-                f"(height×width), but this run needs blocks {sorted(network.blocks)} at {rows}×{columns}; set "
+                f"the features in data.path are from blocks {sorted(said['blocks'])} at {cached_height}×{cached_width} "
+                f"pixels (height×width), but this run needs blocks {sorted(network.blocks)} at {height}×{width}; set "
                 "model.levels and views.size to match, or run cache-features again"
             )

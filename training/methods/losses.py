@@ -1,4 +1,7 @@
-"""What pretraining minimises: self-distillation between views (DINO) and dense prediction of features."""
+"""Pretraining losses: self-distillation between views (DINO), and dense feature prediction.
+
+The `trace` command prints the first line of a loss function's docstring as its formula.
+"""
 
 import torch
 import torch.nn.functional as F
@@ -8,28 +11,35 @@ from torch import Tensor
 def dino_loss(student: Tensor, teacher: Tensor, *, temperature: float, frames: int = 2) -> Tensor:
     """Mean cross-entropy between the views of two frames or of one (DINO on frame pairs; Caron et al. 2021, eq. 3).
 
-    A cross-entropy is linear in the teacher: Σ_k t_k (lse(s) − s_k) = lse(s) − ⟨t, s⟩. So all terms together need one
-    log-sum-exp per student view and one matrix product, and nothing as wide as the prototypes is kept for backward.
+    For student logits s and teacher probabilities t, the cross-entropy is logsumexp(s) − ⟨t, s⟩. All pairs of views
+    therefore take one logsumexp per student view and one matrix product, and no K-dimensional tensor per pair is kept
+    for the backward pass.
 
     Args:
-        student: (B, V, K) outputs of the head, the Q global views first.
-        teacher: (B, Q, K) probabilities of the global views, without gradient.
+        student: Logits (B, V, K) of all views over K prototypes, the Q global views first.
+        teacher: Probabilities (B, Q, K) of the global views, without gradient.
         temperature: Student temperature.
-        frames: Frames that the global views are of, as many of each.
+        frames: Number of frames that the global views are cropped from; each has Q / frames of them.
 
     Returns:
-        The mean over batch and the pairs of `dino_pairs(Q, V, frames)`, a scalar in float32 or better.
+        The mean over the batch and over the pairs in `dino_pairs(Q, V, frames)`: a scalar, at least float32.
+
+    Raises:
+        ValueError: The numbers of views are invalid; see `dino_pairs`.
     """
     with exactly(student):
-        student = at_least_float32(student) / temperature
-        wanted = _wanted_pairs(teacher.shape[1], student.shape[1], student.device, frames)
-        agreement = teacher.to(student.dtype) @ student.transpose(1, 2)  # (B, Q, V)
-        cross_entropy = student.logsumexp(dim=2).unsqueeze(1) - agreement
-        return (cross_entropy * wanted).sum() / (wanted.sum() * student.shape[0])
+        logits = at_least_float32(student) / temperature
+        pair_mask = _pair_mask(teacher.shape[1], logits.shape[1], logits.device, frames)  # (Q, V)
+
+        # Cross-entropy of every teacher view with every student view, (B, Q, V)
+        dot_products = teacher.to(logits.dtype) @ logits.transpose(1, 2)
+        pair_losses = logits.logsumexp(dim=2).unsqueeze(1) - dot_products
+
+        return (pair_losses * pair_mask).sum() / (pair_mask.sum() * logits.shape[0])
 
 
 def teacher_probabilities(outputs: Tensor, centre: Tensor, *, temperature: float | Tensor) -> Tensor:
-    """Sharpen and centre what the teacher's head says: softmax((outputs − centre) / temperature), (..., K)."""
+    """Centre and sharpen the teacher's logits (..., K): softmax((outputs − centre) / temperature)."""
     return ((at_least_float32(outputs) - centre) / temperature).softmax(dim=-1)
 
 
@@ -37,19 +47,19 @@ def cross_entropy(student: Tensor, teacher: Tensor, temperature: float) -> Tenso
     """Cross-entropy of the student's distributions (Caron et al. 2021, equation 2), one for each.
 
     Args:
-        student: (..., K) outputs of the head.
-        teacher: (..., K) probabilities, without gradient.
+        student: Logits (..., K).
+        teacher: Probabilities (..., K), without gradient.
         temperature: Student temperature.
 
     Returns:
-        (...,) in float32 or better.
+        The unreduced losses (...,), at least float32.
     """
     logits = at_least_float32(student) / temperature
     return logits.logsumexp(dim=-1) - (teacher.to(logits.dtype) * logits).sum(dim=-1)
 
 
 def entropy(probabilities: Tensor) -> Tensor:
-    """Mean entropy, in nats, of distributions over the last axis."""
+    """Return the mean entropy, in nats, of distributions (..., K)."""
     return torch.special.entr(probabilities).sum(dim=-1).mean()
 
 
@@ -57,11 +67,11 @@ def prediction_loss(predicted: Tensor, target: Tensor) -> Tensor:
     """Squared distance of unit vectors, 2 − 2·cos, averaged over batch and tokens (paper section 3).
 
     Args:
-        predicted: (B, 1+N, D).
-        target: (B, 1+N, D).
+        predicted: Tokens (B, 1+N, D); they need not be normalised.
+        target: Tokens of the same shape.
 
     Returns:
-        A scalar between 0 and 4, in float32 or better.
+        A scalar between 0 and 4, at least float32.
     """
     cosine = F.cosine_similarity(at_least_float32(predicted), at_least_float32(target), dim=-1)
     return (2 - 2 * cosine).mean()
@@ -70,57 +80,70 @@ def prediction_loss(predicted: Tensor, target: Tensor) -> Tensor:
 def dino_pairs(global_views: int, views: int, frames: int = 2) -> list[tuple[int, int]]:
     """List the (teacher view, student view) pairs that the DINO loss compares.
 
-    Left out are a view with itself and a global view with the same box in the other frame.
+    A global view is compared neither with itself nor with the same crop of the other frame.
 
     Args:
-        global_views: Global views of all frames together: the boxes of the first frame, then of the second.
-        views: All views, the global ones first.
+        global_views: Number of global views over all frames. Those of the first frame come first.
+        views: Number of global and local views together. The global ones come first.
+        frames: Number of frames that the views are cropped from.
+
+    Raises:
+        ValueError: The global views do not divide evenly among the frames, or are fewer than 2 or more than `views`,
+            or no pair is left to compare.
     """
-    return [(q, v) for q, v in _wanted_pairs(global_views, views, torch.device("cpu"), frames).nonzero().tolist()]
+    pair_mask = _pair_mask(global_views, views, torch.device("cpu"), frames)
+    return [(teacher_view, student_view) for teacher_view, student_view in pair_mask.nonzero().tolist()]
 
 
-def _wanted_pairs(global_views: int, views: int, device: torch.device, frames: int) -> Tensor:
-    """Whether teacher view q is compared with student view v, (Q, V)."""
+def _pair_mask(global_views: int, views: int, device: torch.device, frames: int) -> Tensor:
+    """Return a mask (Q, V) that is true where teacher view q is compared with student view v."""
     if global_views % frames or not 2 <= global_views <= views or (frames == 2 and views == 2):
         raise ValueError(
             f"cannot compare {global_views} global views out of {views}; both frames need the same number of global "
             "views, and at least 2 each unless there are local views"
         )
-    teacher, student = torch.arange(global_views, device=device)[:, None], torch.arange(views, device=device)
-    same_box = (student - teacher) % (global_views // frames) == 0
-    return ~same_box | (student >= global_views)
+
+    teacher_view = torch.arange(global_views, device=device)[:, None]
+    student_view = torch.arange(views, device=device)
+    is_same_crop = (student_view - teacher_view) % (global_views // frames) == 0
+    is_local = student_view >= global_views
+    return ~is_same_crop | is_local
 
 
 def exactly(tensor: Tensor) -> torch.autocast:
-    """Switch autocast off for a while: what is within computes in its own precision."""
+    """Return a context manager that disables autocast on the tensor's device."""
     return torch.autocast(tensor.device.type, enabled=False)
 
 
 def at_least_float32(tensor: Tensor) -> Tensor:
+    """Cast a tensor to float32, unless it is float64."""
     return tensor if tensor.dtype == torch.float64 else tensor.float()
 
 
-# Sinkhorn-Knopp: soft assignments whose rows and columns weigh alike (Cuturi 2013; as in DoRA, section 4.2).
+# Sinkhorn-Knopp (Cuturi 2013; as in DoRA, section 4.2)
 
 
 @torch.no_grad()
 def sinkhorn(similarity: Tensor, *, iterations: int = 30, epsilon: float = 0.05) -> Tensor:
-    """Assign N things to K prototypes, every prototype as much as any other, sample by sample.
+    """Softly assign N tokens to K prototypes, so that all prototypes get the same total weight within each sample.
 
-    Rows and columns of exp(similarity / epsilon) are scaled in turn; in logarithms, so that a prototype that is far
-    less like all things than another one does not vanish in float32.
+    The rows and columns of exp(similarity / epsilon) are normalised in turn. This is done in log space, so that a
+    prototype with a low similarity to every token does not underflow in float32.
 
     Args:
-        similarity: (B, N, K). Positive infinities count as the sample's largest number.
-        epsilon: Entropy that is left to the assignment.
+        similarity: (B, N, K). Positive infinity is replaced by the sample's largest finite value.
+        iterations: Number of times that both axes are normalised.
+        epsilon: Strength of the entropy regularisation; larger values give softer assignments.
 
     Returns:
-        (B, N, K) in float32 or better: what belongs to a thing sums to 1.
+        Assignments (B, N, K) that sum to 1 over the prototypes, at least float32.
     """
     logits = at_least_float32(similarity)
-    largest = logits.masked_fill(logits.isposinf(), -torch.inf).amax(dim=(1, 2), keepdim=True)
-    shares = torch.where(logits.isposinf(), largest, logits) / epsilon
+    finite_max = logits.masked_fill(logits.isposinf(), -torch.inf).amax(dim=(1, 2), keepdim=True)
+    log_assignment = torch.where(logits.isposinf(), finite_max, logits) / epsilon
+
     for _ in range(iterations):
-        shares = shares.log_softmax(dim=1)  # what a row adds up to drops out where columns are scaled next
-        shares = shares.log_softmax(dim=2)
-    return shares.exp()
+        # Each prototype's total should be N / K, not 1, but that factor cancels in the second normalisation.
+        log_assignment = log_assignment.log_softmax(dim=1)
+        log_assignment = log_assignment.log_softmax(dim=2)
+    return log_assignment.exp()

@@ -1,4 +1,22 @@
-"""Midway: two-frame DINO, and dynamics that predict one frame's features from the other's (paper section 3)."""
+"""Midway Network pretraining: DINO on frame pairs, plus latent dynamics between the frames (paper section 3).
+
+A sample is a pair of frames from one video. One optimizer step does the following:
+
+1. Set the learning rate and weight decay from their schedules (`Method.schedule` in base.py).
+2. Compute the losses of each micro-batch, and backpropagate their sum (`MidwayPretrainingNetwork.forward`, below):
+   a. DINO's loss on global and local crops of the two frames (`DinoNetwork.forward` in dino.py).
+   b. Encode one more crop, the same in both frames, with the student and with the teacher.
+   c. Infer the motion between the frames, and predict the teacher's features of each frame from the student's features
+      of the other. This gives one loss per level (`predict_other_frames`, below).
+3. Clip the gradients (`Method.before_update`), and take an AdamW step. By default, the last layer of the DINO head is
+   frozen for the first epoch (`LastLayerMethod` in dino.py).
+4. Update the teacher, an exponential moving average (EMA) of the student, and DINO's centre (`Method.after_update`).
+
+The loop that makes these calls is in `training/engine/step.py`. The midway path, the backward layers and the forward
+predictor are in `midway_hub/models/dynamics/attention.py`.
+
+Shapes: B frame pairs, N patches per crop (1+N tokens with CLS), and D channels per token.
+"""
 
 from collections.abc import Mapping
 from typing import ClassVar
@@ -18,7 +36,7 @@ from midway_hub.training.methods.losses import dino_loss, prediction_loss
 
 
 class MidwaySettings(DinoSettings):
-    """Numbers of Midway. The defaults are the paper's, but for the motion tokens."""
+    """Hyperparameters of Midway. The defaults are the paper's, except for `motion_token_std`."""
 
     name: str = "midway"
     initial: InitialSettings = InitialSettings()
@@ -32,7 +50,11 @@ class MidwaySettings(DinoSettings):
 
 
 class MidwayPretrainingNetwork(DinoNetwork):
-    """What DINO trains, and the dynamics between the frames."""
+    """The modules that Midway trains; `forward` computes the losses of a micro-batch.
+
+    `DinoNetwork` builds all of them: the encoders `model.student` and `model.teacher`, `model.dynamics`, and a DINO
+    head for each encoder. This class initialises the dynamics and adds their loss.
+    """
 
     settings: MidwaySettings
 
@@ -42,31 +64,87 @@ class MidwayPretrainingNetwork(DinoNetwork):
         initialise_dynamics(self.model, settings.initial)
 
     def forward(self, batch: Mapping[str, Tensor]) -> StepOutput:
-        """Compare the views of a micro-batch, and predict either frame of its dense crops from the other.
+        """Compute the DINO loss and the prediction losses of a micro-batch.
 
         Args:
-            batch: `globals` and `locals` as for DINO, and `dense` (B, 2, 3, H, W), the same crop of both frames.
+            batch: Normalised crops of B frame pairs. `globals` and `locals` are for the DINO loss; see
+                `DinoNetwork.forward`. `dense` (B, 2, 3, H, W) is for the dynamics: the same crop of both frames.
 
         Returns:
-            The losses `dino` and, for every level, `dynamics_<block>`. As diagnostics those of DINO and, for every
-            level, `copy_error_<block>`: the loss of predicting that nothing moves (the teacher's source features).
+            The weighted losses `dino` and `dynamics_<level>`, where a level is named by its encoder block (8, 5 and 2
+            by default). The diagnostics are those of `DinoNetwork.forward` and `predict_other_frames`.
         """
-        (dense,) = require_views(batch, "dense")
-        output, config = super().forward(batch), self.model.config
-        frames, blocks = dense.flatten(0, 1), (*config.levels, config.depth - 1)
-        grid = (frames.shape[-2] // config.patch_size, frames.shape[-1] // config.patch_size)
+        (dense_crops,) = require_views(batch, "dense")
+        config = self.model.config
 
-        source = dict(zip(blocks, self.model.student.tokens(frames, blocks), strict=True))  # (2B, 1+N, D) each
+        # Joint-embedding loss on the global and local crops
+        dino = super().forward(batch)
+
+        # Each frame is a source once and a target once, so both encoders see all 2B frames.
+        # The dynamics read the block of every level, and the last block.
+        frames = dense_crops.flatten(0, 1)  # (2B, 3, H, W), the two frames of a pair adjacent
+        blocks = (*config.levels, config.depth - 1)
+        grid = (frames.shape[-2] // config.patch_size, frames.shape[-1] // config.patch_size)
+        student_tokens = dict(zip(blocks, self.model.student.tokens(frames, blocks), strict=True))
         with torch.no_grad():
-            seen = dict(zip(blocks, self.model.teacher.tokens(frames, blocks), strict=True))
-        predicted = predict_other_frames(self.model.dynamics, source, seen, grid)
-        losses = {name: self.settings.dynamics_weight * loss for name, loss in predicted.losses.items()}
-        return StepOutput({**output.losses, **losses}, {**output.diagnostics, **predicted.diagnostics})
+            teacher_tokens = dict(zip(blocks, self.model.teacher.tokens(frames, blocks), strict=True))
+
+        # Prediction loss at every level, in both directions of time
+        prediction = predict_other_frames(self.model.dynamics, student_tokens, teacher_tokens, grid)
+        dynamics_losses = {name: self.settings.dynamics_weight * loss for name, loss in prediction.losses.items()}
+
+        # The engine minimises the sum of all losses. The released recipe also sums the levels; the paper averages them.
+        return StepOutput(
+            losses={**dino.losses, **dynamics_losses},
+            diagnostics={**dino.diagnostics, **prediction.diagnostics},
+        )
+
+
+def predict_other_frames(
+    dynamics: Dynamics,
+    student_tokens: Mapping[int, Tensor],
+    teacher_tokens: Mapping[int, Tensor],
+    grid: tuple[int, int],
+) -> StepOutput:
+    """Predict each frame's features from the other frame of its pair, and compute the loss at every level.
+
+    Args:
+        dynamics: The midway path, backward layers and forward predictors.
+        student_tokens: Tokens (2B, 1+N, D) by encoder block. Rows 2i and 2i + 1 are the two frames of pair i.
+        teacher_tokens: The teacher's tokens of the same frames in the same order, without gradient.
+        grid: Patch grid (h, w).
+
+    Returns:
+        For every level, the unweighted loss `dynamics_<level>` and the diagnostic `copy_error_<level>`. The latter is
+        the loss of a baseline that assumes no motion and copies the teacher's features of the source frame.
+    """
+    # The target of each frame is the other frame of its pair, so one pass covers both directions of time.
+    target_tokens = {block: swap_frames(tokens) for block, tokens in teacher_tokens.items()}
+
+    # From the top level down: update the motion latents, refine the source's features, and predict the target's.
+    motion = dynamics(student_tokens, target_tokens, grid)
+
+    # 2 − 2·cos(prediction, target). The target is the teacher encoder's output, not that of the backward layers.
+    losses = {}
+    diagnostics = {}
+    for level, predicted in zip(motion.levels, motion.predicted, strict=True):
+        losses[f"dynamics_{level}"] = prediction_loss(predicted, target_tokens[level])
+        diagnostics[f"copy_error_{level}"] = prediction_loss(teacher_tokens[level], target_tokens[level])
+    return StepOutput(losses=losses, diagnostics=diagnostics)
+
+
+def swap_frames(tokens: Tensor) -> Tensor:
+    """Swap the two frames of every pair in tokens (2B, ...): x0, y0, x1, y1, ... becomes y0, x0, y1, x1, ..."""
+    return tokens.unflatten(0, (-1, 2)).flip(1).flatten(0, 1)
 
 
 @register
 class Midway(Dino):
-    """Latent dynamics and DINO on frame pairs (Hoang & Ren, ICLR 2026)."""
+    """Latent dynamics and DINO on frame pairs (Hoang & Ren, ICLR 2026).
+
+    The optimizer, schedules, gradient clipping and teacher update are inherited from `Dino`. `Method` documents the
+    class attributes.
+    """
 
     name = "midway"
     settings = MidwaySettings
@@ -77,30 +155,3 @@ class Midway(Dino):
 
     def make_network(self, model: Architecture) -> MidwayPretrainingNetwork:
         return MidwayPretrainingNetwork(self._config(model), self.numbers)
-
-
-def predict_other_frames(
-    dynamics: Dynamics, source: Mapping[int, Tensor], seen: Mapping[int, Tensor], grid: tuple[int, int]
-) -> StepOutput:
-    """Predict either frame of B pairs from the other.
-
-    Args:
-        source: Tokens (2B, 1+N, D) of both frames, pair by pair, by block, as the source's side reads them.
-        seen: The same frames, as the target's side does, without gradient.
-        grid: Patch grid (h, w).
-
-    Returns:
-        For every level the loss `dynamics_<block>`, and as a diagnostic `copy_error_<block>`, that of predicting that
-        nothing moves.
-    """
-    target = {block: other_frame(tokens) for block, tokens in seen.items()}
-    motion, output = dynamics(source, target, grid), StepOutput({}, {})
-    for level, predicted in zip(motion.levels, motion.predicted, strict=True):
-        output.losses[f"dynamics_{level}"] = prediction_loss(predicted, target[level])
-        output.diagnostics[f"copy_error_{level}"] = prediction_loss(seen[level], target[level])
-    return output
-
-
-def other_frame(tokens: Tensor) -> Tensor:
-    """Swap the two frames of every pair in tokens (2B, 1+N, D): x, y, x, y, ... becomes y, x, y, x, ..."""
-    return tokens.unflatten(0, (-1, 2)).flip(1).flatten(0, 1)

@@ -1,4 +1,4 @@
-"""Optimizers of pretraining and finetuning: learning rate, weight decay, parameter groups, clipping."""
+"""Optimization for pretraining and finetuning: schedules, optimizer settings, parameter groups, gradient clipping."""
 
 from __future__ import annotations
 
@@ -16,14 +16,19 @@ from midway_hub import MidwayNetwork
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.engine.protocol import RunLength
 
-MATRICES, VECTORS = "matrices", "vectors"
-"""Parameters of two or more dimensions, tokens and position embeddings included, which decay; and others."""
-NEW = "_new"  # what the names of groups of new parameters hold, beside trained ones
-BODY = ("student", "teacher", "dynamics")
+# Parts of the names of parameter groups
+MATRICES = "matrices"  # two or more dimensions, including tokens and position embeddings: with weight decay
+VECTORS = "vectors"  # all other parameters: without weight decay
+NEW = "_new"  # parameters that start from scratch in a run that continues from a checkpoint
+
+BODY = ("student", "teacher", "dynamics")  # submodules of a `MidwayNetwork` that `body_scale` applies to
+
+
+# Schedules
 
 
 def cosine(step: float, *, start: float, end: float, steps: float) -> float:
-    """Go from `start` at step 0 to `end` at `steps` along half a cosine, and stay there."""
+    """Return the value of a cosine schedule from `start` at step 0 to `end` at `steps`; it is constant afterwards."""
     progress = min(step / steps, 1.0) if steps else 1.0
     return end + (start - end) * (1 + math.cos(math.pi * progress)) / 2
 
@@ -31,17 +36,27 @@ def cosine(step: float, *, start: float, end: float, steps: float) -> float:
 def warmup_cosine(
     step: float, *, peak: float, end: float, warmup: float, steps: float, reached: float | None = None
 ) -> float:
-    """Rise linearly from 0 to `peak` over `warmup` steps, then follow a cosine to `end` at `steps`.
+    """Return the value of a schedule with a linear warm-up from 0, followed by cosine decay.
 
-    `reached` is the step of the straight line that is at `peak`; default: `warmup`, the first step of the cosine.
+    Args:
+        step: Optimizer step, from 0.
+        peak: Value at the start of the cosine.
+        end: Value at the end of the cosine.
+        warmup: Number of warm-up steps.
+        steps: Length of the schedule, including the warm-up.
+        reached: Step at which the linear ramp reaches `peak`; default: `warmup`, the first step of the cosine.
     """
     if step < warmup:
-        return peak * step / (warmup if reached is None else reached) if step else 0.0
+        peak_step = warmup if reached is None else reached
+        return peak * step / peak_step if step else 0.0  # `peak_step` can be 0
     return cosine(step - warmup, start=peak, end=end, steps=steps - warmup)
 
 
+# Settings of pretraining; a method's settings inherit from one or more of these classes
+
+
 class MethodSettings(Settings):
-    """Optimization of a pretraining method: what every one has."""
+    """Optimization hyperparameters that every pretraining method has."""
 
     lr_rule: ClassVar[Literal["linear", "sqrt", "absolute"]] = "linear"
     """How the learning rate scales with the batch size."""
@@ -71,36 +86,41 @@ class MethodSettings(Settings):
     """Maximum gradient norm (per tensor or per part, depending on the method); null disables clipping."""
 
     def peak_learning_rate(self, batch_size: int) -> float:
-        share = batch_size / self.reference_batch
-        return self.base_lr * {"linear": share, "sqrt": share**0.5, "absolute": 1.0}[self.lr_rule]
+        """Return `base_lr` scaled to a batch size according to `lr_rule`."""
+        ratio = batch_size / self.reference_batch
+        return self.base_lr * {"linear": ratio, "sqrt": ratio**0.5, "absolute": 1.0}[self.lr_rule]
 
     def explained_learning_rate(self, batch_size: int) -> str:
-        """Return the formula behind the peak learning rate."""
-        share = f"{batch_size}/{self.reference_batch}"
-        factor = {"linear": f" x {share}", "sqrt": f" x sqrt({share})", "absolute": ", not scaled by batch size"}
+        """Return the formula of `peak_learning_rate` as text, such as `method.base_lr 0.0005 x 200/256`."""
+        ratio = f"{batch_size}/{self.reference_batch}"
+        factor = {"linear": f" x {ratio}", "sqrt": f" x sqrt({ratio})", "absolute": ", not scaled by batch size"}
         return f"method.base_lr {self.base_lr:g}{factor[self.lr_rule]}"
 
     def warmup_steps(self, run_length: RunLength) -> int:
+        """Return the length of the warm-up in optimizer steps, capped at the run length."""
         return min(round(self.warmup_epochs * run_length.steps_per_epoch), run_length.steps)
 
     def scheduled_steps(self, run_length: RunLength) -> float:
-        """Return the optimizer steps after which schedules reach their end."""
+        """Return the length of the schedules in optimizer steps."""
         return run_length.steps
 
     def learning_rate(self, step: float, run_length: RunLength, *, peak: float, reached: float | None = None) -> float:
         """Return the learning rate at a step; see `warmup_cosine`."""
-        warmup, steps = self.warmup_steps(run_length), self.scheduled_steps(run_length)
+        warmup = self.warmup_steps(run_length)
+        steps = self.scheduled_steps(run_length)
         return warmup_cosine(step, peak=peak, end=self.min_lr, warmup=warmup, steps=steps, reached=reached)
 
     def decay(self, step: float, run_length: RunLength) -> float:
+        """Return the weight decay at a step; it is constant by default."""
         return self.weight_decay
 
     def make_optimizer(self, groups: list[dict[str, Any]], lr: float) -> Optimizer:
+        """Build the optimizer over the result of `parameter_groups`."""
         raise NotImplementedError
 
 
 class AdamWSettings(MethodSettings):
-    """Numbers of AdamW with a warm-up and a cosine."""
+    """Hyperparameters of AdamW, with linear warm-up and cosine decay of the learning rate."""
 
     betas: tuple[float, float] = (0.9, 0.999)
     """AdamW's betas."""
@@ -110,7 +130,7 @@ class AdamWSettings(MethodSettings):
 
     @field_validator("betas")
     @classmethod
-    def _betas_are_rates(cls, betas: tuple[float, float]) -> tuple[float, float]:
+    def _check_betas(cls, betas: tuple[float, float]) -> tuple[float, float]:
         if not all(0 <= beta < 1 for beta in betas):
             raise ValueError(f"betas must be at least 0 and below 1, got {betas}")
         return betas
@@ -120,7 +140,7 @@ class AdamWSettings(MethodSettings):
 
 
 class DecaySchedule(AdamWSettings):
-    """AdamW whose weight decay grows along a cosine, as in DINO."""
+    """AdamW with a cosine schedule for the weight decay, as in DINO."""
 
     weight_decay_end: float = Field(0.4, ge=0)
     """Final weight decay, reached on a cosine schedule."""
@@ -130,7 +150,7 @@ class DecaySchedule(AdamWSettings):
 
 
 class PlannedLonger(AdamWSettings):
-    """AdamW whose schedules are planned for a longer run, and stop before their end."""
+    """AdamW with schedules that are longer than the run, so that training stops before they end."""
 
     planned: float = Field(1.0, ge=1)
     """Length of all schedules (learning rate, weight decay, teacher momentum), as a multiple of the run length."""
@@ -140,7 +160,7 @@ class PlannedLonger(AdamWSettings):
 
 
 class SgdSettings(MethodSettings):
-    """Numbers of SGD with momentum."""
+    """Hyperparameters of SGD with momentum, with cosine or step decay of the learning rate."""
 
     momentum: float = Field(0.9, ge=0, lt=1)
     """SGD momentum."""
@@ -151,27 +171,28 @@ class SgdSettings(MethodSettings):
     def learning_rate(self, step: float, run_length: RunLength, *, peak: float, reached: float | None = None) -> float:
         if not self.milestones:
             return super().learning_rate(step, run_length, peak=peak, reached=reached)
+
         warmup = self.warmup_steps(run_length)
-        passed = sum(step >= share * run_length.steps for share in self.milestones)
-        return peak * (step / warmup if step < warmup else 0.1**passed)
+        milestones_passed = sum(step >= milestone * run_length.steps for milestone in self.milestones)
+        return peak * (step / warmup if step < warmup else 0.1**milestones_passed)
 
     def make_optimizer(self, groups: list[dict[str, Any]], lr: float) -> Optimizer:
         return SGD(groups, lr=lr, momentum=self.momentum)
 
 
 class TeacherSettings(MethodSettings):
-    """Numbers of a moving average of the network."""
+    """Hyperparameters of an EMA teacher whose momentum rises to 1."""
 
     teacher_momentum: float = Field(0.996, ge=0, le=1)
     """Initial EMA momentum of the teacher; it rises to 1 on a cosine schedule."""
 
     def momentum_at(self, step: float, steps: float) -> float:
-        """Return the teacher's momentum at a step of a schedule of so many."""
+        """Return the teacher's momentum at `step` of a schedule of length `steps`."""
         return cosine(step, start=self.teacher_momentum, end=1.0, steps=steps)
 
 
 class ConstantTeacherSettings(MethodSettings):
-    """Numbers of a moving average that always moves as fast."""
+    """Hyperparameters of an EMA teacher with constant momentum."""
 
     teacher_momentum: float = Field(0.99, ge=0, le=1)
     """EMA momentum of the teacher."""
@@ -180,8 +201,11 @@ class ConstantTeacherSettings(MethodSettings):
         return self.teacher_momentum
 
 
+# Settings and optimizer of finetuning
+
+
 class OptimizationSettings(Settings):
-    """Optimization of finetuning. The defaults are those of CroCo v2's flow finetuning."""
+    """Optimization hyperparameters of finetuning. The defaults are those of CroCo v2's flow finetuning."""
 
     optimizer: Literal["adamw", "muon"] = "adamw"
     """`muon` orthogonalises the updates of matrices; for heads that are trained from random weights."""
@@ -223,7 +247,7 @@ class OptimizationSettings(Settings):
     """Maximum global gradient norm; null disables clipping."""
 
     @model_validator(mode="after")
-    def _one_warmup(self) -> OptimizationSettings:
+    def _check_warmup(self) -> OptimizationSettings:
         if (self.warmup_epochs is None) == (self.warmup_steps is None):
             raise ValueError(
                 f"set exactly one of warmup_epochs and warmup_steps, got {self.warmup_epochs} and "
@@ -232,142 +256,193 @@ class OptimizationSettings(Settings):
         return self
 
     def rising_steps(self, run_length: RunLength) -> int:
-        """Return the optimizer steps of the warm-up."""
-        epochs = round((self.warmup_epochs or 0) * run_length.steps_per_epoch)
-        return min(epochs if self.warmup_steps is None else self.warmup_steps, run_length.steps)
+        """Return the length of the warm-up in optimizer steps, capped at the run length."""
+        steps_from_epochs = round((self.warmup_epochs or 0) * run_length.steps_per_epoch)
+        return min(steps_from_epochs if self.warmup_steps is None else self.warmup_steps, run_length.steps)
 
     def learning_rate(self, step: int, run_length: RunLength) -> float:
         """Return the learning rate of an optimizer step, counted from 0, before layer decay."""
-        rising, steps = self.rising_steps(run_length), run_length.steps * self.planned
-        if step < rising:
-            return self.lr * (self.warmup_start + (1 - self.warmup_start) * step / rising)
+        warmup = self.rising_steps(run_length)
+        steps = run_length.steps * self.planned
+        if step < warmup:
+            return self.lr * (self.warmup_start + (1 - self.warmup_start) * step / warmup)
         if self.schedule == "cosine":
-            return warmup_cosine(step, peak=self.lr, end=self.min_lr, warmup=rising, steps=steps)
-        left = 1 - (step - rising) / max(1, steps - rising)
-        return self.min_lr + (self.lr - self.min_lr) * max(0.0, left)
+            return warmup_cosine(step, peak=self.lr, end=self.min_lr, warmup=warmup, steps=steps)
+
+        # "poly" with power 1: linear decay
+        remaining = 1 - (step - warmup) / max(1, steps - warmup)
+        return self.min_lr + (self.lr - self.min_lr) * max(0.0, remaining)
 
 
 class Muon(AdamW):
-    """Muon (Jordan et al., 2024) for matrices and convolutions, scaled to AdamW's rates; AdamW for the rest.
+    """Muon (Jordan et al., 2024) for weight matrices and convolutions, and AdamW for all other parameters.
 
-    torch's own takes no convolutions and computes in bfloat16, which most CPUs emulate slowly.
+    Muon's updates are scaled so that both can share a learning rate. `torch.optim.Muon` is not used because it does not
+    accept convolutions, and computes in bfloat16, which most CPUs emulate slowly.
     """
 
     @torch.no_grad()
     def step(self, closure: Any = None) -> Any:
-        taken = {}
+        muon_gradients = {}
         for group in self.param_groups:
             for weight in group["params"]:
+                # Vectors, and matrices with fewer than 8 rows or columns, are left to AdamW.
                 if weight.grad is None or weight.ndim < 2 or min(len(weight), weight[0].numel()) < 8:
                     continue
                 state = self.state[weight]
                 if not state:
-                    state.update(step=torch.tensor(0.0), momentum=torch.zeros_like(weight))  # AdamW loads no less
-                momentum = state["momentum"].lerp_(weight.grad, 1 - group["betas"][0])
-                x = weight.grad.lerp(momentum, group["betas"][0]).flatten(1)
-                x = x / (x.norm() + 1e-12)
-                for _ in range(5):  # Newton-Schulz: all singular values towards 1
-                    gram = x @ x.T
-                    x = 3.4445 * x + (-4.775 * gram + 2.0315 * gram @ gram) @ x
+                    # `step` is unused, but AdamW cannot load a state without it.
+                    state.update(step=torch.tensor(0.0), momentum=torch.zeros_like(weight))
+
+                # Nesterov momentum; a convolution is flattened to a matrix.
+                beta = group["betas"][0]
+                momentum = state["momentum"].lerp_(weight.grad, 1 - beta)
+                update = weight.grad.lerp(momentum, beta).flatten(1)
+
+                # Orthogonalise the update: Newton-Schulz iterations move all its singular values towards 1.
+                update = update / (update.norm() + 1e-12)
+                for _ in range(5):
+                    gram = update @ update.T
+                    update = 3.4445 * update + (-4.775 * gram + 2.0315 * gram @ gram) @ update
+
+                # Decoupled weight decay, then the update, scaled to the size of AdamW's
                 weight.mul_(1 - group["lr"] * group["weight_decay"])
-                weight.sub_(x.view(weight.shape), alpha=0.2 * max(x.shape) ** 0.5 * group["lr"])
-                taken[weight], weight.grad = weight.grad, None
+                weight.sub_(update.view(weight.shape), alpha=0.2 * max(update.shape) ** 0.5 * group["lr"])
+
+                # Hide the gradient, so that AdamW skips this weight.
+                muon_gradients[weight] = weight.grad
+                weight.grad = None
+
         super().step(closure)
-        for weight, gradient in taken.items():
+        for weight, gradient in muon_gradients.items():
             weight.grad = gradient
+
+
+# Parameter groups
 
 
 @dataclass(frozen=True)
 class Continued:
-    """How the learning rate of pretraining from a checkpoint differs from that of a run from random weights."""
+    """Learning rate adjustments for pretraining that continues from a checkpoint.
 
-    new: frozenset[str] = frozenset()  # names of the parameters that start from scratch
-    alone: int = 0  # optimizer steps in which they alone are trained; 0 where there are none
-    rising: int = 0  # steps in which the others' learning rate then rises to theirs
-    scales: Mapping[str, float] = field(default_factory=dict)  # factors of the rate by parameter, where they are not 1
+    Attributes:
+        new: Names of the parameters that start from scratch.
+        alone: Number of initial optimizer steps that train only the new parameters; 0 if there are none.
+        rising: Number of steps after those, over which the loaded parameters warm up to the full learning rate.
+        scales: Learning rate multipliers by parameter name; the default is 1.
+    """
 
-    def rests(self, step: int) -> bool:
-        """Return whether what was trained before stays as it is in a step."""
+    new: frozenset[str] = frozenset()
+    alone: int = 0
+    rising: int = 0
+    scales: Mapping[str, float] = field(default_factory=dict)
+
+    def is_frozen(self, step: int) -> bool:
+        """Return whether the loaded parameters are still frozen at a step."""
         return step < self.alone
 
     def share(self, group: str, step: int) -> float:
-        """Return the share of the learning rate that a group of parameters has in a step."""
+        """Return the fraction of the scheduled learning rate that the named parameter group gets at a step."""
         if not self.alone or NEW in group:
             return 1.0
-        return min(1.0, max(0, step - self.alone) / self.rising) if self.rising else float(step >= self.alone)
+        if not self.rising:
+            return float(step >= self.alone)
+        return min(1.0, max(0, step - self.alone) / self.rising)
 
 
-FROM_THE_START = Continued()
+FROM_SCRATCH = Continued()
 
 
-def parameter_groups(network: nn.Module, continued: Continued = FROM_THE_START) -> list[dict[str, Any]]:
-    """Sort the trainable parameters of a pretraining network into named groups for an optimizer.
+def parameter_groups(network: nn.Module, continued: Continued = FROM_SCRATCH) -> list[dict[str, Any]]:
+    """Sort the trainable parameters of a pretraining network into named optimizer groups.
+
+    A group is named `<owner>_matrices` or `<owner>_vectors`; see `owned_parameters`. Parameters that are new in a
+    continued run get the suffix `_new`. Those with a learning rate multiplier get it as a suffix, such as `_x0.81`.
 
     Args:
-        network: It may say `owner(name)` and `lr_scale(name)` of a parameter: default `student`, or `dynamics` where
-            the name has that part, and 1.
+        network: It may define `lr_scale(name)`, a parameter's learning rate multiplier; the default is 1.
+        continued: The new parameters and further multipliers of a run that continues from a checkpoint.
 
     Returns:
-        `OWNER_matrices` and `OWNER_vectors` for every owner, as far as they are not empty, those of another rate apart
-        (`OWNER_matrices_x0.81`), and those that start from scratch beside trained ones (`OWNER_matrices_new`); each
-        with `name`, `params`, and a `weight_decay` of 0.
+        The non-empty groups, each with `name`, `params` and a `weight_decay` of 0, which `Method.schedule` overwrites
+        for matrices.
     """
-    owned, lr_scale = owned_parameters(network), getattr(network, "lr_scale", lambda name: 1.0)
-    owners = dict.fromkeys(owner for owner, _, _ in owned)
+    parameters = owned_parameters(network)
+    lr_scale = getattr(network, "lr_scale", lambda name: 1.0)
+
+    # The groups without a suffix come first, in a fixed order.
+    owners = dict.fromkeys(owner for owner, _, _ in parameters)
     groups: dict[str, list[nn.Parameter]] = {f"{owner}_{kind}": [] for owner in owners for kind in (MATRICES, VECTORS)}
-    for owner, name, parameter in owned:
+
+    for owner, name, parameter in parameters:
         scale = lr_scale(name) * continued.scales.get(name, 1.0)
         group = f"{owner}_{MATRICES if parameter.ndim >= 2 else VECTORS}"
-        group += (NEW if name in continued.new else "") + ("" if scale == 1 else f"_x{scale:.6g}")
+        if name in continued.new:
+            group += NEW
+        if scale != 1:
+            group += f"_x{scale:.6g}"
         groups.setdefault(group, []).append(parameter)
     return [{"name": name, "params": params, "weight_decay": 0.0} for name, params in groups.items() if params]
 
 
-def scale_of(group: str) -> float:
-    """Return the factor of the learning rate in the name of a group."""
+def parse_lr_scale(group: str) -> float:
+    """Return the learning rate multiplier in a group's name: 0.81 for `student_matrices_x0.81`, 1 if it has none."""
     return float(group.rpartition("_x")[2]) if "_x" in group else 1.0
 
 
 def owned_parameters(network: nn.Module) -> list[tuple[str, str, nn.Parameter]]:
-    """Return owner, name and tensor of the trainable parameters."""
+    """List the trainable parameters of a network as (owner, name, parameter).
 
-    def usual(name: str) -> str:
+    The owner is the part of the network by which parameters are grouped and gradients are clipped. A network may define
+    `owner(name)`. By default it is `dynamics` within a submodule of that name, and `student` elsewhere.
+    """
+
+    def default_owner(name: str) -> str:
         return "dynamics" if "dynamics" in name.split(".") else "student"
 
-    owner = getattr(network, "owner", usual)
+    owner = getattr(network, "owner", default_owner)
     return [(owner(name), name, parameter) for name, parameter in network.named_parameters() if parameter.requires_grad]
 
 
 def layer_groups(model: MidwayNetwork, others: nn.Module | None, settings: OptimizationSettings) -> list[dict]:
-    """Sort the trainable parameters of finetuning by layer and by whether they decay.
+    """Sort the trainable parameters of finetuning into optimizer groups, by layer and by whether weight decay applies.
 
-    A layer's rate is `layer_decay` to the number of layers above it; see `layer_of`.
+    A layer's learning rate is multiplied by `layer_decay` once for every layer above it; see `layer_of`.
 
     Args:
-        others: Modules that are trained beside it and not exported; they belong to the last layer.
+        model: The network that is finetuned.
+        others: Auxiliary modules that are trained with it but not exported. They count as the last layer.
+        settings: Provides `layer_decay`, `body_scale` and `weight_decay`.
 
     Returns:
-        Groups for AdamW with `name`, `params`, `weight_decay` and `scale`, the factor of the learning rate.
+        Groups with `name`, `params`, `weight_decay` and `scale`, the learning rate multiplier.
     """
+    named_parameters = list(model.named_parameters())
+    if others is not None:
+        named_parameters += others.named_parameters()
+
     groups: dict[str, dict] = {}
     last = model.config.depth + 1
-    for name, parameter in [*model.named_parameters(), *(others.named_parameters() if others is not None else ())]:
+    for name, parameter in named_parameters:
         if not parameter.requires_grad:
             continue
-        layer, decays = layer_of(name, last), parameter.ndim >= 2
-        body = settings.body_scale != 1 and name.split(".")[0] in BODY
-        key = f"layer_{layer}_{'body_' if body else ''}{MATRICES if decays else VECTORS}"
-        scale = settings.layer_decay ** (last - layer) * (settings.body_scale if body else 1.0)
-        decay = settings.weight_decay if decays else 0.0
+        layer = layer_of(name, last)
+        is_matrix = parameter.ndim >= 2
+        is_scaled_body = settings.body_scale != 1 and name.split(".")[0] in BODY
+
+        key = f"layer_{layer}_{'body_' if is_scaled_body else ''}{MATRICES if is_matrix else VECTORS}"
+        scale = settings.layer_decay ** (last - layer) * (settings.body_scale if is_scaled_body else 1.0)
+        decay = settings.weight_decay if is_matrix else 0.0
         group = groups.setdefault(key, {"name": key, "params": [], "weight_decay": decay, "scale": scale})
         group["params"].append(parameter)
     return list(groups.values())
 
 
 def layer_of(name: str, last: int) -> int:
-    """Return the layer of a parameter of a `MidwayNetwork` by its name, as mmsegmentation counts.
+    """Return the layer index of a `MidwayNetwork` parameter for layer-wise decay, numbered as in mmsegmentation.
 
-    Patches, positions and CLS token are 0, encoder block i is i + 1, all else (dynamics, heads) is `last`.
+    The patch embedding, position embedding and CLS token are layer 0, and encoder block i is layer i + 1. Everything
+    else, including the dynamics and heads, is layer `last`.
     """
     owner, *rest = name.split(".")
     if owner not in ("student", "teacher") or not rest:
@@ -378,50 +453,60 @@ def layer_of(name: str, last: int) -> int:
 
 
 def layer_scales(encoder: nn.Module, decay: float) -> dict[str, float]:
-    """Return the factors of the learning rate by which layer decay trains an encoder, by name of the parameter.
+    """Compute an encoder's learning rate multipliers for layer-wise decay.
 
     Args:
-        encoder: A network of the hub, whose dynamics are left out, or a convolutional one.
-        decay: Rate of a block (of a stage, of convolutional ones) as a share of the next one's.
+        encoder: A `MidwayNetwork`, whose dynamics keep the full learning rate, or a convolutional encoder.
+        decay: Learning rate of each ViT block or convolutional stage relative to the next one.
+
+    Returns:
+        Multipliers by parameter name. Parameters of the last layer, whose multiplier is 1, are left out.
     """
+    names = [name for name, _ in encoder.named_parameters()]
     if isinstance(encoder, MidwayNetwork):
         last = encoder.config.depth + 1
-        below = {name: last - layer_of(name, last) for name, _ in encoder.named_parameters()}
-    else:  # a stage of timm's ends with the module that gives its map
-        names = [name for name, _ in encoder.named_parameters()]
-        ends = []
+        exponents = {name: last - layer_of(name, last) for name in names}
+    else:
+        # A timm stage ends with the last parameter of the module that outputs its feature map.
+        stage_ends = []
         for module in encoder.body.feature_info.module_name():
-            inside = tuple(f"body.{way}." for way in (module, module.replace(".", "_")))
-            ends += [place for place, name in enumerate(names) if name.startswith(inside)][-1:]
-        below = {name: sum(end >= place for end in ends) for place, name in enumerate(names)}
-    return {name: decay**steps for name, steps in below.items() if steps}
+            prefixes = (f"body.{module}.", f"body.{module.replace('.', '_')}.")  # timm may flatten nested names
+            indices = [index for index, name in enumerate(names) if name.startswith(prefixes)]
+            if indices:
+                stage_ends.append(indices[-1])
+        exponents = {name: sum(end >= index for end in stage_ends) for index, name in enumerate(names)}
+    return {name: decay**exponent for name, exponent in exponents.items() if exponent}
+
+
+# Gradient clipping
 
 
 @torch.no_grad()
 def clip_per_tensor(gradients: Sequence[Tensor], maximum: float | None) -> dict[str, Tensor]:
-    """Scale every gradient down to a norm of at most `maximum`, each on its own, without waiting for the device.
+    """Clip the L2 norm of each gradient separately, without synchronising with the device.
 
     Args:
-        gradients: Changed in place.
-        maximum: Largest norm allowed; None measures only.
+        gradients: Modified in place.
+        maximum: Largest norm allowed. With None, the gradients are only measured.
 
     Returns:
-        `norm` of all gradients together, before; `clipped`, the share of tensors that were scaled down.
+        `norm`, the total norm before clipping. Unless `maximum` is None, also `clipped`, the fraction of the tensors
+        that were scaled down.
     """
     norms = torch.stack(torch._foreach_norm(gradients))
-    measured = {"norm": torch.linalg.vector_norm(norms)}
+    statistics = {"norm": torch.linalg.vector_norm(norms)}
     if maximum is not None:
         torch._foreach_mul_(gradients, list((maximum / (norms + 1e-6)).clamp(max=1.0).unbind()))
-        measured["clipped"] = (norms > maximum).float().mean()
-    return measured
+        statistics["clipped"] = (norms > maximum).float().mean()
+    return statistics
 
 
 @torch.no_grad()
-def clip_together(gradients: Sequence[Tensor], maximum: float | None) -> dict[str, Tensor]:
-    """Scale gradients down alike, to a norm of all together of at most `maximum`; see `clip_per_tensor`."""
+def clip_total_norm(gradients: Sequence[Tensor], maximum: float | None) -> dict[str, Tensor]:
+    """Clip the total L2 norm of gradients by one common factor. Arguments and results are as in `clip_per_tensor`."""
     norm = torch.linalg.vector_norm(torch.stack(torch._foreach_norm(gradients)))
-    measured = {"norm": norm}
+    statistics = {"norm": norm}
     if maximum is not None:
         torch._foreach_mul_(gradients, (maximum / (norm + 1e-6)).clamp(max=1.0))
-        measured["clipped"] = (norm > maximum).float()
-    return measured
+        statistics["clipped"] = (norm > maximum).float()
+    return statistics

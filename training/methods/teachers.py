@@ -1,4 +1,4 @@
-"""Teachers: moving averages, DINO head, centring; and what BYOL compares."""
+"""Building blocks of student-teacher methods: EMA updates, DINO's head and centring, and BYOL's head and loss."""
 
 from collections.abc import Mapping
 
@@ -15,45 +15,51 @@ from midway_hub.training.methods.losses import at_least_float32, teacher_probabi
 
 
 class MovingAverage:
-    """Exponential moving averages of modules, updated in one fused operation.
+    """Updates exponential moving averages (EMA) of modules, all parameters in one fused operation.
 
     Args:
-        follows: Maps every averaged module to the module of the same architecture that it follows; may be empty.
-        buffers: Whether buffers are copied; else those of the averages are their own.
+        follows: Maps each EMA module to its source, the module of the same architecture that it averages. May be empty.
+        buffers: Whether each update copies the source's buffers. If false, the EMA modules keep their own.
+
+    Raises:
+        ValueError: The parameters of an EMA module and its source differ in name or shape.
     """
 
     def __init__(self, follows: Mapping[nn.Module, nn.Module], *, buffers: bool = True) -> None:
         self.averages: list[Tensor] = []
         self.sources: list[Tensor] = []
-        self.buffered: list[tuple[nn.Module, nn.Module]] = []
+        self.modules_with_buffers: list[tuple[nn.Module, nn.Module]] = []
         for average, source in follows.items():
-            _check_alike(average, source)
+            _check_same_parameters(average, source)
             self.averages += average.parameters()
             self.sources += source.parameters()
             if buffers and any(True for _ in average.buffers()):
-                self.buffered.append((average, source))
+                self.modules_with_buffers.append((average, source))
 
     @torch.no_grad()
     def update(self, momentum: float) -> None:
-        """Set every average to momentum · average + (1 − momentum) · source; buffers are copied."""
+        """Set every EMA parameter to momentum · average + (1 − momentum) · source, and copy the buffers."""
         if not self.averages:
             return
         torch._foreach_lerp_(self.averages, self.sources, 1 - momentum)
-        for modules in self.buffered:  # modules, as moving one to a device keeps its parameters but not its buffers
-            for average, source in zip(*(module.buffers() for module in modules), strict=True):
-                average.copy_(source)
+
+        # Buffers are looked up each time: moving a module to a device keeps its parameters but replaces its buffers.
+        for average, source in self.modules_with_buffers:
+            for average_buffer, source_buffer in zip(average.buffers(), source.buffers(), strict=True):
+                average_buffer.copy_(source_buffer)
 
 
-def _check_alike(average: nn.Module, source: nn.Module) -> None:
-    shapes = [{name: tuple(p.shape) for name, p in module.named_parameters()} for module in (average, source)]
-    if shapes[0] != shapes[1]:
-        different = sorted(shapes[0].items() ^ shapes[1].items())
+def _check_same_parameters(average: nn.Module, source: nn.Module) -> None:
+    average_shapes = {name: tuple(parameter.shape) for name, parameter in average.named_parameters()}
+    source_shapes = {name: tuple(parameter.shape) for name, parameter in source.named_parameters()}
+    if average_shapes != source_shapes:
+        different = sorted(average_shapes.items() ^ source_shapes.items())
         raise ValueError(
             f"a moving average must have the same parameters as the module it follows; these differ: {different[:4]}"
         )
 
 
-# The head that DINO compares views with (Caron et al. 2021, appendix C).
+# DINO's projection head (Caron et al. 2021, appendix C)
 
 
 class HeadSettings(Settings):
@@ -70,7 +76,7 @@ class HeadSettings(Settings):
 
 
 class DinoHead(nn.Module):
-    """MLP to a unit vector, and its similarity to prototypes: a linear layer whose rows have unit norm times a gain."""
+    """A three-layer MLP, L2 normalisation, and a weight-normalised linear layer whose rows are the prototypes."""
 
     def __init__(self, width: int, settings: HeadSettings) -> None:
         super().__init__()
@@ -86,21 +92,26 @@ class DinoHead(nn.Module):
                 nn.init.trunc_normal_(module.weight, std=0.02)
                 nn.init.zeros_(module.bias)
         self.last_layer = weight_norm(nn.Linear(settings.bottleneck, settings.prototypes, bias=False))
-        nn.init.ones_(self.last_layer.parametrizations.weight.original0)  # the gain
+        nn.init.ones_(self.last_layer.parametrizations.weight.original0)  # the gain: each prototype's norm
 
     def forward(self, features: Tensor) -> Tensor:
-        """Map features (..., D) to similarities (..., K)."""
+        """Map features (..., D) to logits (..., K), one per prototype."""
         return self.last_layer(F.normalize(self.mlp(features), dim=-1))
 
 
-# Centring of the teacher's outputs (Caron et al. 2021, section 3.1).
+# Centring of the teacher's outputs (Caron et al. 2021, section 3.1)
 
 
 class Centre(nn.Module):
-    """A running mean of outputs that moves once per optimizer step, over micro-batches and processes.
+    """The centre of a teacher's logits: an EMA of their batch mean.
+
+    Logits are accumulated over micro-batches and processes, and `move` updates the centre once per optimizer step.
 
     Args:
-        kinds: Kinds of outputs, such as those of CLS and of patches: a step moves the mean by each in turn.
+        width: Number of prototypes, K.
+        momentum: EMA momentum of the centre.
+        kinds: Number of kinds of logits that share the centre, such as those of CLS and of patch tokens. Each kind has
+            its own batch mean, and a step applies one EMA update per kind, in order.
     """
 
     value: Tensor
@@ -116,52 +127,63 @@ class Centre(nn.Module):
 
     @torch.no_grad()
     def probabilities(self, answers: Tensor, temperature: float | Tensor, kind: int = 0) -> Tensor:
-        """Sharpen and centre outputs (..., width) to probabilities; in training they are gathered for the next move.
+        """Centre and sharpen the teacher's logits. In training mode, also accumulate them for the next update.
 
-        The centre includes this step's outputs of earlier kinds.
+        Args:
+            answers: Logits (..., K).
+            temperature: Teacher temperature.
+            kind: Index of their kind. The centre that is subtracted includes this step's updates by all earlier kinds.
+
+        Returns:
+            Probabilities (..., K), at least float32.
         """
-        answers = at_least_float32(answers)
+        logits = at_least_float32(answers)
         if self.training:
-            self.gather(answers, kind)
-        return teacher_probabilities(answers, self._moved(kind) if kind else self.value, temperature=temperature)
+            self.gather(logits, kind)
+        centre = self._updated_value(kind) if kind else self.value
+        return teacher_probabilities(logits, centre, temperature=temperature)
 
     @torch.no_grad()
     def gather(self, answers: Tensor, kind: int = 0) -> None:
-        """Gather outputs (..., width) of this step."""
+        """Add logits (..., K) to this step's sum and count."""
         rows = answers.flatten(0, -2).to(self.total.dtype)
         self.total[kind] += rows.sum(dim=0)
         self.count[kind] += len(rows)
 
     @torch.no_grad()
     def move(self) -> None:
-        """Move towards the mean of this step's outputs over all processes, if there are any."""
-        self.value.copy_(self._moved(len(self.total)))
+        """Update the centre with this step's mean logits, and reset the sums. Without logits, the centre stays."""
+        self.value.copy_(self._updated_value(len(self.total)))
         self.forget()
 
-    def _moved(self, kinds: int) -> Tensor:
-        """Return the centre moved by this step's outputs of the first `kinds`, in turn."""
-        gathered = torch.cat([self.total, self.count], dim=1)[:kinds]
+    def _updated_value(self, kinds: int) -> Tensor:
+        """Return the centre after the EMA updates by the first `kinds` kinds of logits, without storing it."""
+        sums_and_counts = torch.cat([self.total, self.count], dim=1)[:kinds]
         if dist.is_available() and dist.is_initialized():
-            dist.all_reduce(gathered)
+            dist.all_reduce(sums_and_counts)
+
         value = self.value
-        for row in gathered:
-            mean = row[:-1] / row[-1].clamp(min=1)
-            value = value.lerp(torch.where(row[-1] > 0, mean, value), 1 - self.momentum)
+        for row in sums_and_counts:
+            count = row[-1]
+            mean = row[:-1] / count.clamp(min=1)
+            value = value.lerp(torch.where(count > 0, mean, value), 1 - self.momentum)
         return value
 
     def forget(self) -> None:
+        """Discard the logits accumulated during this step."""
         self.total.zero_()
         self.count.zero_()
 
 
 class CentredNetwork(nn.Module):
-    """Student and teacher with a head each; the teacher's outputs are centred."""
+    """Base class of networks with a student head and an EMA teacher head. It updates every `Centre` submodule."""
 
     model: MidwayNetwork
     student_head: nn.Module
     teacher_head: nn.Module
 
     def follows(self) -> dict[nn.Module, nn.Module]:
+        """Map each EMA module to the trained module that it averages."""
         return {**self.model.target_side(), self.teacher_head: self.student_head}
 
     def after_update(self) -> None:
@@ -176,11 +198,11 @@ class CentredNetwork(nn.Module):
         return [module for module in self.modules() if isinstance(module, Centre)]
 
 
-# BYOL: heads of 1x1 convolutions, and the distance of unit vectors (Grill et al. 2020).
+# BYOL's heads and loss (Grill et al. 2020), for feature maps
 
 
 class ByolSettings(Settings):
-    """Sizes of projector and predictor."""
+    """Sizes of BYOL's projector and predictor."""
 
     hidden: int = Field(4096, ge=1)
     out: int = Field(256, ge=1)
@@ -188,7 +210,13 @@ class ByolSettings(Settings):
 
 
 def byol_head(width: int, settings: ByolSettings, *, first_bias: bool) -> nn.Sequential:
-    """Return a projector or predictor for maps (B, width, h, w): convolution, BatchNorm, ReLU, convolution."""
+    """Build a projector or predictor for feature maps: 1x1 convolution, BatchNorm, ReLU, 1x1 convolution.
+
+    Args:
+        width: Number of input channels.
+        settings: Numbers of hidden and output channels.
+        first_bias: Whether the first convolution has a bias.
+    """
     return nn.Sequential(
         nn.Conv2d(width, settings.hidden, 1, bias=first_bias),
         nn.BatchNorm2d(settings.hidden),
@@ -203,8 +231,11 @@ def byol_distance(predicted: Tensor, target: Tensor) -> Tensor:
 
 
 def masked_mean(values: Tensor, mask: Tensor) -> Tensor:
-    """Mean over samples of the mean of values (B, h, w) where a mask (B, h, w) is true; samples without count 0."""
+    """Average `values` (B, h, w) where `mask` (B, h, w) is true: first within each sample, then over the batch.
+
+    A sample with an empty mask contributes 0.
+    """
     mask = mask.to(values.dtype)
-    counted = mask.sum(dim=(1, 2))
+    counts = mask.sum(dim=(1, 2))
     sums = torch.where(mask > 0, values, 0.0).sum(dim=(1, 2))
-    return (sums / counted.clamp(min=1)).mean()
+    return (sums / counts.clamp(min=1)).mean()

@@ -1,4 +1,4 @@
-"""CroCo v2: its losses and modules against independent formulas and cases worked out by hand."""
+"""CroCo v2: masking, loss, initialisation and flow finetuning."""
 
 import math
 
@@ -10,11 +10,17 @@ from small_methods import LINE, double, encoder, make
 from midway_hub import MidwayNetwork
 from midway_hub.training.data.views import draw_views
 from midway_hub.training.methods import make_method
-from midway_hub.training.methods.croco import CrocoViews, completion_loss, draw_kept, kept_tokens, patches_of
+from midway_hub.training.methods.croco import (
+    CrocoViews,
+    completion_loss,
+    encode_visible_patches,
+    patchify,
+    sample_visible_patches,
+)
 from midway_hub.training.runs.pretraining_config import load_config
 
 
-def test_completion_is_the_squared_error_of_patches_that_are_normalised_by_themselves():
+def test_completion_loss_matches_formula():
     predicted, pixels = double(2, 5, 12), double(2, 5, 12, seed=1)
     hidden = torch.tensor([[1, 0, 1, 0, 0], [0, 1, 1, 1, 0]], dtype=torch.bool)
     errors = []
@@ -25,37 +31,37 @@ def test_completion_is_the_squared_error_of_patches_that_are_normalised_by_thems
     assert completion_loss(predicted, pixels, hidden).item() == pytest.approx(np.mean(errors), rel=1e-10)
 
 
-def test_of_196_patches_20_are_seen_and_never_twice():
+def test_visible_patches_are_unique_and_uniform():
     torch.manual_seed(0)
-    keep = draw_kept(300, 196, 0.9, torch.device("cpu"))
+    keep = sample_visible_patches(300, 196, 0.9, torch.device("cpu"))
     assert keep.shape == (300, 20)
     assert all(len(set(row)) == 20 and row == sorted(row) for row in keep.tolist())
     counts = torch.bincount(keep.flatten(), minlength=196).double()
     assert (counts / 300 - 20 / 196).abs().max() < 0.09
 
 
-def test_patches_are_read_row_by_row_with_colours_last():
+def test_patchify_is_row_major_channels_last():
     image = torch.arange(2 * 3 * 4 * 6).reshape(2, 3, 4, 6)
-    found = patches_of(image, 2)
+    found = patchify(image, 2)
     assert found.shape == (2, 6, 12)
     assert found[1, 4].tolist() == [image[1, c, 2 + p, 2 + q].item() for p in (0, 1) for q in (0, 1) for c in (0, 1, 2)]
 
 
-def test_an_encoder_that_sees_all_patches_gives_what_it_gives_for_the_image():
+def test_encoder_sees_only_visible_patches():
     vit, images = encoder(positions="rope"), torch.randn(2, 3, 32, 24)
     everything = torch.arange(12).expand(2, -1)
     (whole,) = vit.tokens(images, (2,))
-    torch.testing.assert_close(kept_tokens(vit, images, everything), whole)
+    torch.testing.assert_close(encode_visible_patches(vit, images, everything), whole)
     some = torch.tensor([[1, 5, 11], [0, 2, 3]])
-    assert kept_tokens(vit, images, some).shape == (2, 4, 48)
+    assert encode_visible_patches(vit, images, some).shape == (2, 4, 48)
     changed = images.clone()
     changed[:, :, 8:16, 16:24] += 5  # patch 5 of the first image alone is seen
-    ours, theirs = (kept_tokens(vit, pixels, some) for pixels in (images, changed))
+    ours, theirs = (encode_visible_patches(vit, pixels, some) for pixels in (images, changed))
     assert (ours[0] - theirs[0]).abs().max() > 1e-4
     torch.testing.assert_close(ours[1], theirs[1])
 
 
-def test_croco_hands_flow_four_maps_and_wants_rotary_positions():
+def test_pair_feature_shapes_and_rope_requirement():
     method = make("croco", decoder={"dim": 24, "depth": 3, "heads": 2})
     maps = method.network.model.pair_features(torch.randn(1, 3, 32, 32), torch.randn(1, 3, 32, 32))
     assert [tuple(found.shape) for found in maps] == [(1, 48, 4, 4), (1, 24, 4, 4), (1, 24, 4, 4), (1, 24, 4, 4)]
@@ -63,21 +69,21 @@ def test_croco_hands_flow_four_maps_and_wants_rotary_positions():
         make("croco", model={"positions": "learned"})
 
 
-def test_crocos_crops_are_squares_of_the_frames_own_scale():
+def test_default_crops_are_unscaled_squares():
     boxes = [
         draw_views(CrocoViews().needs(), (256, 455), np.random.default_rng(n)).groups["crops"].boxes for n in range(20)
     ]
     assert {tuple(size) for size in np.concatenate(boxes)[:, 2:]} == {(224, 224)}
 
 
-def test_crocos_patch_embedding_starts_as_a_linear_layer_of_its_patches():
+def test_patch_embedding_uses_xavier_init():
     weight = make("croco").network.model.student.patch_embed.proj.weight
     bound = math.sqrt(6 / (3 * 8 * 8 + 48))  # Xavier's, of 192 numbers to 48
     assert 0.99 * bound < weight.abs().max() <= bound
     assert weight.std().item() == pytest.approx(bound / math.sqrt(3), rel=0.03)
 
 
-def test_the_decoders_default_sizes_are_those_that_midways_comparison_gives_away():
+def test_default_decoder_matches_reported_size():
     config = load_config("paper/croco_bdd_vits", ["data.path=videos"])
     decoder = make_method("croco", config.method, {"embed_dim": 384}, LINE).network.model.pair_decoder
     count = sum(p.numel() for p in decoder.parameters())
@@ -85,7 +91,7 @@ def test_the_decoders_default_sizes_are_those_that_midways_comparison_gives_away
 
 
 @pytest.mark.slow
-def test_crocos_flow_is_read_off_its_own_decoder(tmp_path):
+def test_flow_head_finetunes_from_pretrained_decoder(tmp_path):
     from midway_hub.training.runs.pretraining import pretrain
     from midway_hub.training.runs.run import kind
 
