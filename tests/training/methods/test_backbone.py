@@ -1,4 +1,4 @@
-"""BatchNorm over several processes: what one process computes on all their examples together."""
+"""BatchNorm across processes must match a single process that sees the whole batch."""
 
 import copy
 import os
@@ -72,7 +72,7 @@ def take_part(rank, port, folder, count, options):
     ("count", "options"),
     [(2, {}), (4, {"neck": "lateral"}), (3, {"neck": "pyramid"}), (2, {"features": "linear"})],
 )
-def test_two_processes_compute_what_one_does_on_all_pictures(tmp_path, count, options):
+def test_two_processes_match_one(tmp_path, count, options):
     context, port = fork_server(), free_port()
     processes = [
         context.Process(target=take_part, args=(rank, port, str(tmp_path), count, options)) for rank in range(2)
@@ -94,7 +94,7 @@ def test_two_processes_compute_what_one_does_on_all_pictures(tmp_path, count, op
             torch.testing.assert_close(buffers[name], value, rtol=1e-9, atol=1e-12)
 
 
-def test_head_neck_and_auxiliary_head_are_converted_and_keep_their_tensors():
+def test_conversion_keeps_parameters():
     network = make_network()
     plain = [name for name, module in network.named_modules() if type(module) is nn.BatchNorm2d]
     before, parameters = copy.deepcopy(network.state_dict()), dict(network.named_parameters())
@@ -108,7 +108,7 @@ def test_head_neck_and_auxiliary_head_are_converted_and_keep_their_tensors():
     assert all(parameters[name] is parameter for name, parameter in network.named_parameters())
 
 
-def test_on_a_gpu_torch_s_own_module_takes_its_place():
+def test_cuda_uses_torch_sync_batch_norm():
     network = make_network()
     before, parameters = network.state_dict(), dict(network.named_parameters())
     synchronise_batch_norm(network, torch.device("cuda"))
@@ -129,7 +129,7 @@ def encode_a_share(rank, port, folder):
 
 
 @pytest.mark.whole
-def test_pictures_are_encoded_beside_those_of_other_processes_and_come_back_in_their_order(tmp_path):
+def test_shuffled_encoding_mixes_processes_and_restores_order(tmp_path):
     context, port = fork_server(), free_port()
     processes = [context.Process(target=encode_a_share, args=(rank, port, str(tmp_path))) for rank in range(2)]
     for process in processes:
@@ -147,7 +147,7 @@ def test_pictures_are_encoded_beside_those_of_other_processes_and_come_back_in_t
 
 
 @pytest.mark.parametrize("training", [True, False])
-def test_alone_it_computes_what_batch_norm_does(training):
+def test_single_process_matches_plain_batch_norm(training):
     plain, features = nn.BatchNorm2d(4).train(training), torch.randn(3, 4, 5, 6)
     shared = nn.Sequential(copy.deepcopy(plain))
     synchronise_batch_norm(shared, CPU)
@@ -156,14 +156,14 @@ def test_alone_it_computes_what_batch_norm_does(training):
 
 
 @pytest.mark.parametrize("overrides", [["data.batch_size=1"], ["data.batch_size=4", "engine.accumulate=4"]])
-def test_a_single_picture_at_a_time_is_refused_before_the_run_with_settings_that_exist(overrides):
+def test_upernet_rejects_micro_batch_of_one(overrides):
     upernet = "task.head={name: upernet, layers: [0, 1, 1, 1], channels: 8}"
     config = load_task_config("segmentation", "segmentation_synthetic_small", [upernet, *overrides])
     with pytest.raises(ConfigError, match="raise the batch size"):
         make_task_plan(config, items=100, world_size=1)
 
 
-def test_a_linear_head_and_upernet_without_that_pooling_take_single_pictures():
+def test_heads_without_global_pooling_accept_one_image():
     for head in ("{name: linear}", "{name: upernet, layers: [0, 1, 1, 1], channels: 8, pool_scales: [2, 3]}"):
         config = load_task_config(
             "segmentation", "segmentation_synthetic_small", [f"task.head={head}", "data.batch_size=1"]
@@ -172,7 +172,7 @@ def test_a_linear_head_and_upernet_without_that_pooling_take_single_pictures():
 
 
 @pytest.mark.slow
-def test_upernet_trains_on_two_processes_with_a_picture_each_and_exports_plain_batch_norm(tmp_path):
+def test_distributed_upernet_exports_plain_batch_norm(tmp_path):
     make_tiny_net().save_pretrained(tmp_path / "net")
     options = [
         *(

@@ -12,7 +12,7 @@ from midway_hub.training.runs.pretraining_config import load_config
 
 @pytest.mark.whole
 @pytest.mark.parametrize("name", ["cmp", "densecl", "flowe", "poodle"])
-def test_methods_of_maps_train_a_convolutional_encoder_and_hand_it_over(name, tmp_path):
+def test_conv_encoder_trains_and_exports(name, tmp_path):
     from midway_hub import load_encoder
     from midway_hub.training.runs.pretraining import pretrain
 
@@ -35,14 +35,14 @@ def test_methods_of_maps_train_a_convolutional_encoder_and_hand_it_over(name, tm
         MidwayNetwork.from_pretrained(tmp_path / "run" / "export")
 
 
-def test_a_convolutional_encoder_is_no_vit_and_a_name_that_timm_lacks_is_said():
+def test_invalid_timm_encoder_raises():
     with pytest.raises(ValueError, match="remove timm='resnet10t'"):
         load_config("small/croco", ["model.timm=resnet10t"])
     with pytest.raises(ValueError, match=r"timm.*no model 'resnet5o'"):
         load_config("small/flowe", ["~model", "model.timm=resnet5o"])
 
 
-def test_every_residual_branch_of_a_convolutional_encoder_begins_at_work():
+def test_batch_norm_scales_start_at_one():
     backbone = make_backbone({"timm": "resnet10t"}, "densecl")
     scales = [module.weight for module in backbone.modules() if isinstance(module, nn.BatchNorm2d)]
     assert len(scales) > 10

@@ -1,4 +1,4 @@
-"""What holds for every registered method: it resumes, exports what it trained, and reads all that it is told."""
+"""Checks for every registered method: it resumes exactly, exports its trained weights and uses all its settings."""
 
 import shutil
 from collections import defaultdict
@@ -72,7 +72,7 @@ def steps(config, count, **options):
     return method, before, method.network.state_dict()
 
 
-def test_there_is_a_small_recipe_for_every_method():
+def test_every_method_has_small_recipe():
     small = {name.removeprefix("small/") for name in list_recipes("pretrain") if name.startswith("small/")}
     assert set(NAMES) <= small
 
@@ -91,7 +91,7 @@ def last_weights(folder):
 
 
 @pytest.mark.whole
-def test_resumed_run_has_the_same_weights(finished, tmp_path):
+def test_resumed_run_has_same_weights(finished, tmp_path):
     config, folder = finished
     resumed = shutil.copytree(folder, tmp_path / "run", ignore=shutil.ignore_patterns("step_4"))
     pretrain(config, resumed)
@@ -99,7 +99,7 @@ def test_resumed_run_has_the_same_weights(finished, tmp_path):
 
 
 @pytest.mark.whole
-def test_what_is_exported_is_what_was_trained(finished):
+def test_export_matches_trained_weights(finished):
     config, folder = finished
     loaded = load_encoder(folder / "export")
     method = build_parts(config).method
@@ -120,7 +120,7 @@ def says(net, images):
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_every_trainable_parameter_moves_and_every_average_follows(name):
+def test_parameters_and_ema_modules_are_updated(name):
     method, before, after = steps(tiny(name, "steps=8", "method.warmup_epochs=0", *_unfrozen(name)), 3)
     still = [
         key for key, p in method.network.named_parameters() if p.requires_grad and torch.equal(before[key], after[key])
@@ -146,7 +146,7 @@ def _unfrozen(name):
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_every_field_of_a_methods_sections_is_read(name, monkeypatch):
+def test_every_setting_is_read(name, monkeypatch):
     read = defaultdict(set)
     original = Settings.__getattribute__
 
@@ -169,7 +169,7 @@ def test_every_field_of_a_methods_sections_is_read(name, monkeypatch):
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_a_step_reads_as_a_map(name):
+def test_trace_names_formula_of_every_loss(name):
     text = trace_run(tiny(name))
     assert "Losses (their sum is minimised)" in text
     losses = text.split("Losses")[1].split("Diagnostics")[0]
@@ -177,7 +177,7 @@ def test_a_step_reads_as_a_map(name):
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_losses_are_finite_and_exact_in_half_precision(name):
+def test_autocast_losses_are_finite_float32(name):
     parts = build_parts(tiny(name))
     batch = parts.batches.finish(next(iter(parts.batches.iterate(0, 1))), CPU)
     parts.method.network.train()
@@ -194,7 +194,7 @@ STATELESS = ("dino", "croco", "dynamo", "midway", "tdv", "densecl")
 
 @pytest.mark.matrix(keep=1)
 @pytest.mark.parametrize("name", STATELESS)
-def test_two_micro_batches_leave_the_centres_and_queues_of_one_batch(name):
+def test_accumulation_preserves_centres_and_queues(name):
     overrides = ["method.warmup_epochs=0", *(["method.mask_ratio=0.5"] if name == "croco" else [])]
     _, _, one = steps(tiny(name, *overrides), 2)
     _, _, two = steps(tiny(name, *overrides, "engine.accumulate=2"), 2)
@@ -267,7 +267,7 @@ def middle():
 
 
 @pytest.mark.whole
-def test_a_method_of_three_frames_from_outside_needs_nothing_but_its_registration(middle, tmp_path):
+def test_custom_method_needs_only_registration(middle, tmp_path):
     values = load_config("small/croco", [*TINY, *ENCODER, "steps=3"]).to_dict()
     values |= {"method": {"name": "middle", "base_lr": 0.05, "warmup_epochs": 0}, "views": {"size": 32}, "compat": {}}
     config = parse_config(values)
@@ -279,7 +279,7 @@ def test_a_method_of_three_frames_from_outside_needs_nothing_but_its_registratio
     assert len(list((tmp_path / "run" / "samples").iterdir())) == 3
 
 
-def test_two_methods_of_one_name_are_refused(middle):
+def test_duplicate_method_name_raises(middle):
     class Other(middle.method):
         pass
 

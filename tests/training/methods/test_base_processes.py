@@ -1,4 +1,4 @@
-"""Every method in processes of its own: killed and resumed, and shared by two processes."""
+"""Every method run in subprocesses: resuming after a kill, and training on two processes."""
 
 import pytest
 import torch
@@ -31,7 +31,7 @@ def weights(run_dir, step):
 
 @pytest.mark.parametrize("workers", [0, 2])
 @pytest.mark.parametrize("name", NAMES)
-def test_a_run_that_was_killed_ends_with_the_weights_of_one_that_was_not(name, workers, tmp_path):
+def test_killed_run_resumes_exactly(name, workers, tmp_path):
     line = arguments(name, "steps=8", "engine.checkpoint_every_steps=2", f"data.workers={workers}")
     finish(tmp_path / "whole", *line)
     (killed,) = start(tmp_path / "killed", *line)
@@ -44,7 +44,7 @@ def test_a_run_that_was_killed_ends_with_the_weights_of_one_that_was_not(name, w
 
 
 @pytest.mark.parametrize("name", [name for name in NAMES if name not in MEET_IN_A_BATCH])
-def test_two_processes_learn_what_one_does(name, tmp_path):
+def test_two_processes_match_one(name, tmp_path):
     own = {"croco": ["method.mask_ratio=0.5"]}.get(name, [])
     line = arguments(name, "steps=3", "method.warmup_epochs=0", "data.workers=0", *own)
     finish(tmp_path / "one", *line)

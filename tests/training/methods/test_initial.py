@@ -1,4 +1,4 @@
-"""First weights other than the paper's: what they make tokens attend to, and where they are left alone."""
+"""Weight initialisation: the paper's defaults, sinusoidal positions, frame matching and gates."""
 
 import pytest
 import torch
@@ -47,7 +47,7 @@ def entering(net, source, target):
 
 
 @torch.no_grad()
-def test_tokens_attend_to_their_like_in_the_other_frame_and_motion_tokens_to_all_of_the_target():
+def test_matching_init_attends_to_other_frame():
     net = comparing_net()
     block, contents = net.dynamics.levels["1"].midway[0], torch.randn(1, 65, 64)
     order = torch.cat([torch.zeros(1, dtype=torch.long), 1 + torch.randperm(64)])
@@ -79,17 +79,17 @@ def unread(net, count=1200):
 
 
 @pytest.mark.slow
-def test_motion_can_be_read_off_the_first_motion_latents():
+def test_matching_init_makes_motion_linearly_decodable():
     assert unread(comparing_net(matching_std=0)) > 1
     assert unread(comparing_net()) < 0.9
 
 
-def test_matching_needs_room_in_motion_tokens():
+def test_matching_init_rejects_small_motion_dim():
     with pytest.raises(ValueError, match="motion_dim of at least 16, got 8"):
         compare_frames(make_tiny_net(motion_dim=8, midway_heads=2).dynamics, 2, 0.4)
 
 
-def test_places_that_are_near_are_more_alike_than_those_far_away():
+def test_sinusoid_similarity_falls_with_distance():
     places = torch.nn.functional.normalize(sinusoids(6, 32), dim=1)
     likeness = places @ places.T
     assert likeness[0, 0] > likeness[0, 1] > likeness[0, 3]
@@ -97,12 +97,12 @@ def test_places_that_are_near_are_more_alike_than_those_far_away():
     assert (likeness - torch.eye(36)).max() < 0.999
 
 
-def test_sinusoids_need_a_width_in_quarters():
+def test_sinusoids_reject_invalid_width():
     with pytest.raises(ValueError, match="multiple of 4, got 30"):
         sinusoids(4, 30)
 
 
-def test_the_teacher_starts_with_the_same_positions():
+def test_teacher_gets_student_position_embedding():
     net = make_tiny_net()
     before = net.student.pos_embed[0, 0].clone()
     initialise_encoder(net, InitialSettings(position_amplitude=0.5))
@@ -111,7 +111,7 @@ def test_the_teacher_starts_with_the_same_positions():
     assert torch.equal(net.student.pos_embed[0, 0], before)
 
 
-def test_methods_start_as_the_paper_says_unless_told_otherwise():
+def test_default_and_custom_dynamics_init():
     model = {"image_size": 32, "embed_dim": 32, "depth": 3, "num_heads": 2, "levels": [1], "motion_dim": 16,
              "midway_heads": 2, "backward_heads": 2, "predictor_heads": 2}  # fmt: skip
     plain = Midway(SMALL_HEAD, model, LINE).network.model.dynamics
@@ -124,7 +124,7 @@ def test_methods_start_as_the_paper_says_unless_told_otherwise():
 
 
 @pytest.mark.parametrize(("patch", "channels"), [(16, 3), (8, 3), (4, 1)])
-def test_patches_start_to_be_embedded_as_by_torch_s_convolution(patch, channels):
+def test_patch_embedding_uses_torch_conv_init(patch, channels):
     model = {"image_size": 2 * patch, "patch_size": patch, "num_channels": channels, "embed_dim": 256, "depth": 1,
              "num_heads": 2, "levels": [0], "motion_dim": 16, "midway_heads": 2, "backward_heads": 2,
              "predictor_heads": 2}  # fmt: skip
@@ -141,13 +141,13 @@ def test_patches_start_to_be_embedded_as_by_torch_s_convolution(patch, channels)
 
 
 @pytest.mark.parametrize("recipe", ["synthetic_small", "synthetic_pico"])
-def test_recipes_behind_recorded_numbers_start_as_they_did(recipe):
+def test_recipes_keep_their_patch_embedding_init(recipe):
     assert load_config(recipe).method.initial.patch_embedding == "normal"
     assert load_config("paper/bdd_vits", ["data.path=x"]).method.initial == InitialSettings()
 
 
 @torch.no_grad()
-def test_gates_may_start_closed():
+def test_gate_setting_controls_initial_value():
     gates = {}
     for gate in (4.0, -2.0):
         torch.manual_seed(0)

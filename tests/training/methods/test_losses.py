@@ -1,3 +1,5 @@
+"""The DINO loss and the prediction loss, compared with naive implementations."""
+
 import math
 
 import pytest
@@ -28,23 +30,23 @@ def naive_dino_loss(student, teacher, temperature):
 # -- which views are compared --------------------------------------------------------------------------------------
 
 
-def test_four_global_of_twenty_views_make_72_terms():
+def test_default_views_give_72_pairs():
     assert len(dino_pairs(4, 20)) == 72
 
 
-def test_a_view_is_never_compared_with_itself_or_with_the_same_box_in_the_other_frame():
+def test_pairs_exclude_same_crop():
     everything = {(q, v) for q in range(4) for v in range(20)}
     left_out = {(0, 0), (1, 1), (2, 2), (3, 3), (0, 2), (2, 0), (1, 3), (3, 1)}
     assert set(dino_pairs(4, 20)) == everything - left_out
 
 
-def test_pairs_follow_the_number_of_boxes():
+def test_pair_count_follows_view_count():
     assert len(dino_pairs(6, 10)) == 6 * 10 - 6 * 2
     assert dino_pairs(2, 3) == [(0, 2), (1, 2)]
 
 
 @pytest.mark.parametrize(("global_views", "views"), [(3, 8), (0, 4), (6, 4), (2, 2)])
-def test_views_that_leave_nothing_to_compare_are_refused(global_views, views):
+def test_invalid_view_counts_raise(global_views, views):
     with pytest.raises(ValueError, match=f"{global_views} global views out of {views}"):
         dino_pairs(global_views, views)
 
@@ -53,7 +55,7 @@ def test_views_that_leave_nothing_to_compare_are_refused(global_views, views):
 
 
 @pytest.mark.parametrize(("global_views", "views"), [(4, 20), (4, 4), (6, 9)])
-def test_the_dino_loss_and_its_gradient_agree_with_the_formula_in_float64(global_views, views):
+def test_dino_loss_and_gradient_match_formula(global_views, views):
     student = random(3, views, 50).requires_grad_()
     teacher = (random(3, global_views, 50, seed=1) / 0.5).softmax(dim=-1)
     exact = student.detach().double().requires_grad_()
@@ -66,14 +68,14 @@ def test_the_dino_loss_and_its_gradient_agree_with_the_formula_in_float64(global
     torch.testing.assert_close(student.grad.double(), exact.grad, rtol=1e-4, atol=1e-8)
 
 
-def test_the_dino_loss_in_float64_is_exact():
+def test_dino_loss_is_exact_in_float64():
     student, teacher = random(2, 6, 9).double(), random(2, 4, 9, seed=1).double().softmax(dim=-1)
     torch.testing.assert_close(
         dino_loss(student, teacher, temperature=0.1), naive_dino_loss(student, teacher, 0.1)[0], rtol=1e-13, atol=0
     )
 
 
-def test_the_dino_loss_is_taken_in_float32_under_autocast():
+def test_dino_loss_is_float32_under_autocast():
     student, teacher = random(2, 6, 9).bfloat16(), random(2, 4, 9, seed=1).softmax(dim=-1)
     with torch.autocast("cpu", dtype=torch.bfloat16):
         loss = dino_loss(student, teacher, temperature=0.1)
@@ -81,12 +83,12 @@ def test_the_dino_loss_is_taken_in_float32_under_autocast():
     torch.testing.assert_close(loss, dino_loss(student.float(), teacher, temperature=0.1), rtol=1e-5, atol=1e-6)
 
 
-def test_outputs_too_large_for_an_exponential_give_a_finite_loss():
+def test_dino_loss_is_finite_for_large_logits():
     student, teacher = 1000 * random(2, 6, 9), random(2, 4, 9, seed=1).softmax(dim=-1)
     assert dino_loss(student, teacher, temperature=0.1).isfinite()
 
 
-def test_a_student_that_says_the_same_of_every_view_loses_the_log_of_the_prototypes():
+def test_uniform_student_gives_log_prototypes():
     teacher = random(2, 4, 64, seed=1).softmax(dim=-1)
     loss = dino_loss(torch.full((2, 6, 64), 0.3), teacher, temperature=0.1)
     assert float(loss) == pytest.approx(math.log(64), rel=1e-5)
@@ -100,7 +102,7 @@ def test_teacher_probabilities_are_centred_and_sharpened():
     torch.testing.assert_close(found.double(), expected, rtol=1e-4, atol=1e-7)
 
 
-def test_entropy_of_certainty_is_0_and_of_a_uniform_distribution_its_log():
+def test_entropy_of_one_hot_and_uniform():
     assert float(entropy(torch.eye(8)[None])) == 0
     assert float(entropy(torch.full((2, 3, 8), 1 / 8))) == pytest.approx(math.log(8))
 
@@ -108,7 +110,7 @@ def test_entropy_of_certainty_is_0_and_of_a_uniform_distribution_its_log():
 # -- prediction loss -----------------------------------------------------------------------------------------------
 
 
-def test_the_prediction_loss_and_its_gradient_agree_with_the_formula_in_float64():
+def test_prediction_loss_and_gradient_match_formula():
     predicted, target = random(2, 5, 8).requires_grad_(), random(2, 5, 8, seed=1)
     exact, goal = predicted.detach().double().requires_grad_(), target.double()
     unit, unit_goal = exact / exact.pow(2).sum(-1, keepdim=True).sqrt(), goal / goal.pow(2).sum(-1, keepdim=True).sqrt()
@@ -120,12 +122,12 @@ def test_the_prediction_loss_and_its_gradient_agree_with_the_formula_in_float64(
     torch.testing.assert_close(predicted.grad.double(), exact.grad, rtol=1e-4, atol=1e-8)
 
 
-def test_the_prediction_loss_runs_from_0_for_equal_to_4_for_opposite_directions():
+def test_prediction_loss_ranges_from_0_to_4():
     features = random(2, 5, 8)
     assert float(prediction_loss(3 * features, features)) == pytest.approx(0, abs=1e-6)
     assert float(prediction_loss(-features, features)) == pytest.approx(4)
 
 
-def test_the_prediction_loss_of_half_precision_features_is_float32():
+def test_prediction_loss_is_float32_under_autocast():
     with torch.autocast("cpu", dtype=torch.bfloat16):
         assert prediction_loss(random(2, 5, 8).bfloat16(), random(2, 5, 8, seed=1)).dtype == torch.float32

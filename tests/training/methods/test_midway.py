@@ -1,3 +1,5 @@
+"""Midway and two-frame DINO: losses, diagnostics, teacher updates, gradient clipping and export."""
+
 import copy
 import math
 from contextlib import nullcontext
@@ -118,7 +120,7 @@ def naive_losses(network, batch):
     return losses
 
 
-def test_losses_and_gradients_agree_with_a_naive_float64_implementation():
+def test_losses_and_gradients_match_naive_implementation():
     method, batch = make(), views(dtype=torch.float64)
     method.network.double().centre.normal_()
     exact = copy.deepcopy(method.network)
@@ -129,7 +131,7 @@ def test_losses_and_gradients_agree_with_a_naive_float64_implementation():
     assert_same(gradients(method.network), gradients(exact), rtol=1e-7, atol=1e-12)
 
 
-def test_losses_in_float32_agree_with_float64():
+def test_float32_losses_match_float64():
     method, batch = make(), views()
     exact = copy.deepcopy(method.network).double()
     found = method.network(batch).losses
@@ -137,7 +139,7 @@ def test_losses_in_float32_agree_with_float64():
     assert_same({name: loss.double() for name, loss in found.items()}, expected, rtol=1e-4, atol=1e-5)
 
 
-def test_dino_is_midway_without_the_dynamics():
+def test_dino_equals_midway_without_dynamics():
     midway, dino = make("midway"), make("dino")
     dino.network.load_state_dict({k: v for k, v in midway.network.state_dict().items() if "dynamics" not in k})
     batch = views()
@@ -145,20 +147,20 @@ def test_dino_is_midway_without_the_dynamics():
     torch.testing.assert_close(dino.network(batch).losses["dino"], midway.network(batch).losses["dino"])
 
 
-def test_weights_scale_their_losses():
+def test_loss_weights_scale_losses():
     plain, weighted = make(), make(dino_weight=0.5, dynamics_weight=3.0)
     a, b = plain.network(views()).losses, weighted.network(views()).losses
     factors = {name: b[name].item() / a[name].item() for name in a}
     assert factors == pytest.approx({"dino": 0.5, "dynamics_2": 3.0, "dynamics_1": 3.0, "dynamics_0": 3.0})
 
 
-def test_both_directions_of_a_pair_count_alike():
+def test_losses_are_symmetric_in_time():
     method, batch = make(), views()
     swapped = {**batch, "dense": batch["dense"].flip(1)}
     assert_same(method.network(swapped).losses, method.network(batch).losses, rtol=1e-5, atol=1e-6)
 
 
-def test_no_gradient_reaches_the_teachers_side():
+def test_teacher_gets_no_gradient():
     method = make()
     teachers = [module.requires_grad_(True) for module in method.network.follows()]
     backward(method.network, views())
@@ -166,7 +168,7 @@ def test_no_gradient_reaches_the_teachers_side():
     assert not any(p.grad is not None for module in teachers for p in module.parameters())
 
 
-def test_losses_under_autocast_are_float32_and_close_to_full_precision():
+def test_autocast_losses_stay_close_in_float32():
     method, batch = make(), views()
     with torch.autocast("cpu", dtype=torch.bfloat16):
         half = method.network(batch).losses
@@ -174,7 +176,7 @@ def test_losses_under_autocast_are_float32_and_close_to_full_precision():
     assert_same(half, method.network(batch).losses, rtol=0.1, atol=0.1)
 
 
-def test_views_that_are_missing_are_named():
+def test_missing_views_raise():
     batch = views()
     del batch["dense"]
     with pytest.raises(ValueError, match=r"\['globals', 'locals'\].*\['dense'\]"):
@@ -184,7 +186,7 @@ def test_views_that_are_missing_are_named():
 # -- diagnostics ---------------------------------------------------------------------------------------------------
 
 
-def test_entropy_and_divergence_of_the_teacher_sum_to_the_loss():
+def test_entropy_and_kl_sum_to_loss():
     method = make()
     output = method.network(views())
     total = output.diagnostics["teacher_entropy"] + output.diagnostics["teacher_student_kl"]
@@ -192,7 +194,7 @@ def test_entropy_and_divergence_of_the_teacher_sum_to_the_loss():
     assert 0 < float(output.diagnostics["teacher_entropy"]) < math.log(48)
 
 
-def test_a_collapsed_network_shows_in_loss_and_spread():
+def test_collapse_shows_in_loss_and_spread():
     method = make()
     with torch.no_grad():
         for net in (method.network.model.student, method.network.model.teacher):
@@ -204,7 +206,7 @@ def test_a_collapsed_network_shows_in_loss_and_spread():
     assert float(output.diagnostics["feature_spread"]) == pytest.approx(0, abs=1e-5)
 
 
-def test_the_copy_error_is_that_of_frames_which_do_not_move():
+def test_copy_error_is_zero_motion_loss():
     method, batch = make(), views()
     moving = method.network(batch).diagnostics
     still = method.network({**batch, "dense": batch["dense"][:, :1].expand(-1, 2, -1, -1, -1)}).diagnostics
@@ -221,7 +223,7 @@ def test_the_copy_error_is_that_of_frames_which_do_not_move():
 # -- what follows a step -------------------------------------------------------------------------------------------
 
 
-def test_the_centre_is_the_moving_mean_of_what_the_teacher_said():
+def test_centre_is_ema_of_teacher_outputs():
     method, batch = make(center_momentum=0.7), views(3)
     method.network.centre.normal_()
     net, before = method.network, method.network.centre.clone()
@@ -232,7 +234,7 @@ def test_the_centre_is_the_moving_mean_of_what_the_teacher_said():
     torch.testing.assert_close(net.centre.double(), expected, rtol=1e-5, atol=1e-6)
 
 
-def test_the_centre_and_the_teacher_move_once_per_optimizer_step():
+def test_centre_and_teacher_update_once_per_step():
     method, batch = make(), views(4)
     backward(method.network, part(batch, 0, 2))
     before = state(method.network)
@@ -248,14 +250,14 @@ def test_the_centre_and_the_teacher_move_once_per_optimizer_step():
     assert not torch.equal(method.network.centre, before["centre"])
 
 
-def test_everything_on_the_teachers_side_follows():
+def test_all_ema_modules_are_updated():
     method = make(teacher_momentum=0.0)
     take_step(method, method.make_optimizer(), 0, views())
     for average, source in method.network.follows().items():
         assert_same(state(average), state(source))
 
 
-def test_a_step_that_was_not_taken_leaves_no_trace():
+def test_rejected_step_leaves_no_state():
     method, untouched, batch = make(), make(), views(seed=3)
     backward(method.network, views(seed=2))
     method.after_rejection(0)
@@ -265,7 +267,7 @@ def test_a_step_that_was_not_taken_leaves_no_trace():
     assert_same(state(method.network), state(untouched.network), rtol=1e-5, atol=1e-6)
 
 
-def test_looking_at_a_batch_in_eval_mode_does_not_move_the_centre():
+def test_eval_mode_does_not_update_centre():
     method, untouched = make(), make()
     method.network.eval()(views(seed=5))
     method.network.train()
@@ -274,7 +276,7 @@ def test_looking_at_a_batch_in_eval_mode_does_not_move_the_centre():
     torch.testing.assert_close(method.network.centre, untouched.network.centre)
 
 
-def test_a_checkpoint_holds_the_centre_and_nothing_that_is_gathered():
+def test_state_dict_has_centre_without_accumulators():
     names = make().network.state_dict().keys()
     assert "centre" in names
     assert not any("teacher_sum" in name or "teacher_count" in name for name in names)
@@ -282,7 +284,7 @@ def test_a_checkpoint_holds_the_centre_and_nothing_that_is_gathered():
 
 @pytest.mark.whole
 @pytest.mark.parametrize("name", ["midway", "dino", "dynamo"])
-def test_four_micro_batches_of_two_are_one_of_eight(name):
+def test_accumulation_matches_full_batch(name):
     batch = views(8, dtype=torch.float64)
     whole, parts = make(name), make(name)
     for method, batches in ((whole, [batch]), (parts, [part(batch, k, 4) for k in range(4)])):
@@ -293,7 +295,7 @@ def test_four_micro_batches_of_two_are_one_of_eight(name):
     assert_same(state(parts.network), state(whole.network), rtol=1e-9, atol=1e-10)
 
 
-def test_accumulated_gradients_and_centre_agree_in_float32():
+def test_accumulation_matches_in_float32():
     batch, whole, parts = views(8), make(), make()
     backward(whole.network, batch)
     backward(parts.network, *(part(batch, k, 4) for k in range(4)))
@@ -306,7 +308,7 @@ def test_accumulated_gradients_and_centre_agree_in_float32():
 # -- gradients and optimizer ---------------------------------------------------------------------------------------
 
 
-def test_the_last_layer_is_frozen_in_the_first_epoch_and_moves_after_it():
+def test_last_layer_is_frozen_in_first_epoch():
     method = make(freeze_last_layer_epochs=1)
     optimizer, last_layer = method.make_optimizer(), method.network.student_head.last_layer
     before = state(last_layer)
@@ -318,7 +320,7 @@ def test_the_last_layer_is_frozen_in_the_first_epoch_and_moves_after_it():
         assert not torch.equal(value, before[name])
 
 
-def test_gradients_are_clipped_tensor_by_tensor():
+def test_clip_per_tensor():
     large, small = torch.full((4, 4), 5.0), torch.full((9,), 0.5)
     measured = clip_per_tensor([large, small], 3.0)
     assert float(large.norm()) == pytest.approx(3.0, rel=1e-5)
@@ -336,7 +338,7 @@ def clipped_norms(method):
     return set(found.values()) - dynamics, dynamics, measured
 
 
-def test_every_tensor_of_student_and_dynamics_is_clipped():
+def test_student_and_dynamics_are_clipped():
     student, dynamics, measured = clipped_norms(make(clip=2.0))
     assert max(student) == pytest.approx(2.0, rel=1e-4)
     assert max(dynamics) == pytest.approx(2.0, rel=1e-4)
@@ -344,28 +346,28 @@ def test_every_tensor_of_student_and_dynamics_is_clipped():
     assert float(measured["gradient_norm_dynamics"]) > 1000
 
 
-def test_the_released_recipe_clips_the_student_only():
+def test_compat_clips_student_only():
     student, dynamics, measured = clipped_norms(make(clip=2.0, compat=Compat(clip_student_only=True)))
     assert max(student) == pytest.approx(2.0, rel=1e-4)
     assert min(dynamics) > 10
     assert "gradient_norm_dynamics" in measured
 
 
-def test_no_clip_measures_only():
+def test_disabled_clipping_still_reports_norms():
     student, _, measured = clipped_norms(make(clip=None))
     assert max(student) > 100
     assert measured.keys() == {"gradient_norm_student", "gradient_norm_dynamics"}
 
 
 @pytest.mark.parametrize("name", ["midway", "dino", "dynamo"])
-def test_parameter_groups_hold_every_trainable_parameter_once(name):
+def test_groups_contain_each_parameter_once(name):
     method = make(name)
     grouped = [id(p) for group in method.make_optimizer().param_groups for p in group["params"]]
     assert sorted(grouped) == sorted(id(p) for p in method.network.parameters() if p.requires_grad)
     assert len(set(grouped)) == len(grouped)
 
 
-def test_parameter_groups_part_matrices_from_vectors_and_student_from_dynamics():
+def test_groups_split_by_owner_and_ndim():
     method = make()
     names = {id(p): name for name, p in method.network.named_parameters()}
     groups = {group["name"]: group["params"] for group in method.make_optimizer().param_groups}
@@ -393,7 +395,7 @@ ABLATIONS = {
 
 @pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("model", ABLATIONS.values(), ids=ABLATIONS.keys())
-def test_every_ablation_trains_a_step_without_an_unused_parameter(model):
+def test_ablations_have_no_unused_parameters(model):
     method = make(model=model)
     before = state(method.network)
     take_step(method, method.make_optimizer(), 0, views())
@@ -403,7 +405,7 @@ def test_every_ablation_trains_a_step_without_an_unused_parameter(model):
     method.network(views())  # and continues
 
 
-def test_the_two_frame_dino_trains_a_step_without_an_unused_parameter():
+def test_dino_has_no_unused_parameters():
     method = make("dino")
     take_step(method, method.make_optimizer(), 0, views())
     assert [name for name, p in method.network.named_parameters() if p.requires_grad and p.grad is None] == []
@@ -418,14 +420,14 @@ def motion_tokens_after_two_steps(std):
     return method.network.model.dynamics.motion_tokens.detach()
 
 
-def test_motion_tokens_that_start_equal_stay_equal():
+def test_identical_motion_tokens_stay_identical():
     tokens = motion_tokens_after_two_steps(0.0)
     assert tokens.abs().max() > 1e-3
     torch.testing.assert_close(tokens, tokens[:, :1].expand_as(tokens), rtol=1e-3, atol=1e-6)
     assert motion_tokens_after_two_steps(0.02).std(dim=1).min() > 1e-3
 
 
-def test_drop_path_is_the_methods_and_the_students_alone():
+def test_drop_path_applies_to_student_only():
     network = make(drop_path=0.5).network
 
     def rates(encoder):
@@ -436,7 +438,7 @@ def test_drop_path_is_the_methods_and_the_students_alone():
 
 
 @pytest.mark.parametrize(("name", "dynamics"), [("midway", True), ("dino", False)])
-def test_what_is_exported_loads_as_a_network_and_gives_the_teachers_features(tmp_path, name, dynamics):
+def test_export_loads_with_teacher_features(tmp_path, name, dynamics):
     method = make(name, drop_path=0.1)
     method.export().save_pretrained(tmp_path)
     loaded, images = MidwayNetwork.from_pretrained(tmp_path), views()["globals"][:, 0]
@@ -445,7 +447,7 @@ def test_what_is_exported_loads_as_a_network_and_gives_the_teachers_features(tmp
     torch.testing.assert_close(loaded.encode(images).last, method.network.model.encode(images).last)
 
 
-def test_a_configuration_object_serves_as_architecture():
+def test_architecture_accepts_config_object():
     method = make_method("dino", SETTINGS, MidwayConfig(**MODEL, **HEADS), TIMELINE)
     assert method.network.model.config.embed_dim == 32
     assert not method.network.model.config.dynamics
@@ -462,7 +464,7 @@ def test_a_configuration_object_serves_as_architecture():
         ({"settings": {"betas": (0.9, 1.0)}}, "betas must be at least 0 and below 1, got (0.9, 1.0)"),
     ],
 )
-def test_what_does_not_fit_a_method_is_refused(arguments, message):
+def test_invalid_method_arguments_raise(arguments, message):
     with pytest.raises(ValueError) as error:
         make_method(**{"name": "midway", "settings": {}, "model": {}, "run_length": TIMELINE, **arguments})
     assert message in str(error.value)
@@ -472,7 +474,7 @@ def test_what_does_not_fit_a_method_is_refused(arguments, message):
 
 
 @pytest.mark.slow
-def test_the_training_step_compiles_without_a_graph_break():
+def test_forward_compiles_without_graph_break():
     method, batch = make(), views()
     torch._dynamo.reset()
     compiled = torch.compile(method.network, backend="aot_eager", fullgraph=True)
@@ -504,7 +506,7 @@ def _process(rank, processes, folder):
 
 
 @pytest.mark.slow
-def test_two_processes_are_one(tmp_path):
+def test_two_processes_match_one(tmp_path):
     for processes in (1, 2):
         mp.start_processes(_process, (processes, str(tmp_path)), nprocs=processes, start_method="spawn")
         (tmp_path / "meeting").unlink(missing_ok=True)

@@ -1,3 +1,5 @@
+"""Schedules of learning rate, weight decay and teacher momentum, including the released recipes'; EMA updates."""
+
 import math
 
 import numpy as np
@@ -32,17 +34,17 @@ def midway(run_length, *, compat=None, lr_batch_size=None, **settings):
 # -- curves --------------------------------------------------------------------------------------------------------
 
 
-def test_a_cosine_passes_its_ends_its_middle_and_its_quarter():
+def test_cosine_values():
     values = [cosine(step, start=2.0, end=1.0, steps=100) for step in (0, 25, 50, 100, 150)]
     assert values == pytest.approx([2.0, 1 + (1 + 2**-0.5) / 2, 1.5, 1.0, 1.0])
 
 
-def test_the_warm_up_is_linear_from_0_and_the_cosine_starts_where_it_ends():
+def test_linear_warmup_then_cosine():
     values = [warmup_cosine(step, peak=4.0, end=1.0, warmup=10, steps=110) for step in (0, 5, 10, 60, 110)]
     assert values == pytest.approx([0.0, 2.0, 4.0, 2.5, 1.0])
 
 
-def test_a_run_without_warm_up_starts_at_the_peak_and_one_of_warm_up_alone_never_leaves_it():
+def test_zero_and_full_length_warmup():
     assert warmup_cosine(0, peak=4.0, end=1.0, warmup=0, steps=10) == 4.0
     assert warmup_cosine(9, peak=4.0, end=1.0, warmup=10, steps=10) == pytest.approx(3.6)
 
@@ -50,7 +52,7 @@ def test_a_run_without_warm_up_starts_at_the_peak_and_one_of_warm_up_alone_never
 # -- a method's numbers --------------------------------------------------------------------------------------------
 
 
-def test_the_papers_numbers_at_the_start_the_end_of_warm_up_and_the_end():
+def test_default_schedules_match_paper():
     method = midway(RunLength(steps=300 * 350, steps_per_epoch=350, batch_size=200, visits_per_step=40))
     start, warm, end = method.values(0), method.values(3500), method.values(300 * 350)
     assert start == pytest.approx({"learning_rate": 0.0, "weight_decay": 0.04, "momentum": 0.996})
@@ -58,12 +60,12 @@ def test_the_papers_numbers_at_the_start_the_end_of_warm_up_and_the_end():
     assert end == pytest.approx({"learning_rate": 1e-6, "weight_decay": 0.4, "momentum": 1.0})
 
 
-def test_the_learning_rate_can_be_scaled_by_another_batch_than_the_runs():
+def test_lr_batch_size_scales_learning_rate():
     method = midway(RunLength(100, 10, 80, 80), lr_batch_size=400)
     assert method.peak_learning_rate == pytest.approx(5e-4 * 400 / 256)
 
 
-def test_a_run_that_stops_early_follows_the_schedules_of_the_planned_one():
+def test_planned_stretches_all_schedules():
     class Stopped(PlannedLonger, DecaySchedule, TeacherSettings):
         name: str = "stopped"
 
@@ -75,7 +77,7 @@ def test_a_run_that_stops_early_follows_the_schedules_of_the_planned_one():
     assert numbers.momentum_at(100, numbers.scheduled_steps(run_length)) == pytest.approx(1 - 0.004 * left)
 
 
-def test_momentum_over_samples_hardly_leaves_its_start():
+def test_momentum_over_samples_stays_nearly_constant():
     run_length = RunLength(steps=1000, steps_per_epoch=10, batch_size=200, visits_per_step=40)
     method = midway(run_length, compat=Compat(teacher_momentum_over_samples=True))
     assert method.values(1000)["momentum"] == pytest.approx(cosine(1000, start=0.996, end=1.0, steps=1000 * 200))
@@ -121,9 +123,7 @@ def released_tables(*, epochs, steps_of_a_pass, samples_of_a_pass, peak):
         ("paper/wt_venice_vits", 80_000, 4, 1, 100, 100, 400),
     ],
 )
-def test_every_step_of_a_released_recipe_reads_its_tables_where_its_loop_does(
-    name, items, gpus, repeats, passes, epochs, pairs
-):
+def test_paper_recipes_match_released_schedules(name, items, gpus, repeats, passes, epochs, pairs):
     _, plan, method = recipe(name, items=items, world_size=gpus)
     steps_of_a_pass = items // (20 * gpus)
     rate, decay, momentum = released_tables(
@@ -145,14 +145,14 @@ def test_every_step_of_a_released_recipe_reads_its_tables_where_its_loop_does(
 
 
 @pytest.mark.parametrize(("step", "percent"), [(0, 0), (875, 25), (1749, 50), (1750, 50), (3499, 100), (3500, 100)])
-def test_the_rate_of_bdd100k_rises_evenly_over_its_two_passes_of_warm_up(step, percent):
+def test_bdd100k_warmup_spans_two_passes(step, percent):
     _, plan, method = recipe("paper/bdd_vits", items=70_000, world_size=2)
     assert plan.run_length.steps_per_epoch * plan.run_length.epoch_stride == 1750
     share = method.values(step)["learning_rate"] / method.peak_learning_rate
     assert 100 * share == pytest.approx(percent, abs=0.1)
 
 
-def test_the_epoch_counter_s_stride_leaves_schedules_as_they_are():
+def test_epoch_stride_does_not_change_schedules():
     plain, strides = (midway(RunLength(600, 20, 10, 2, epoch_stride=stride), warmup_epochs=3) for stride in (1, 5))
     for step in range(601):
         assert plain.values(step) == strides.values(step)
@@ -170,13 +170,13 @@ def last_layer_moves(method, step):
     ("name", "items", "gpus", "one_pass"),
     [("paper/bdd_vits", 70_000, 2, 1750), ("paper/wt_venice_vits", 80_000, 4, 1000)],
 )
-def test_the_last_layer_is_frozen_until_the_epoch_counter_moves_first(name, items, gpus, one_pass):
+def test_last_layer_is_frozen_for_one_pass(name, items, gpus, one_pass):
     _, _, method = recipe(name, items=items, world_size=gpus)
     moves = [last_layer_moves(method, step) for step in (0, one_pass // 5, one_pass - 1, one_pass, 5 * one_pass)]
     assert moves == [False, False, False, True, True]
 
 
-def test_a_warm_up_that_ends_at_the_peak_has_both_ends_in_it():
+def test_compat_warmup_includes_both_end_points():
     for warmup, stride in ((1, 1), (2, 1), (10, 1), (4, 5), (1, 5)):
         method = midway(
             RunLength(100, warmup, 256, 256, epoch_stride=stride),
@@ -188,7 +188,7 @@ def test_a_warm_up_that_ends_at_the_peak_has_both_ends_in_it():
         assert method.values(warmup)["learning_rate"] == 5e-4
 
 
-def test_a_warm_up_reaches_the_peak_a_step_later_where_no_quirk_is_wanted():
+def test_default_warmup_peaks_one_step_later():
     method = midway(RunLength(100, 10, 256, 256), warmup_epochs=1)
     assert [method.values(step)["learning_rate"] / 5e-4 for step in (0, 5, 9, 10)] == pytest.approx([0, 0.5, 0.9, 1])
 
@@ -199,13 +199,13 @@ def weight_decays(method, step):
     return {group["name"]: group["weight_decay"] for group in optimizer.param_groups}
 
 
-def test_weight_decay_reaches_all_matrices_and_no_vector():
+def test_weight_decay_applies_to_matrices_only():
     assert weight_decays(midway(RunLength(100, 10, 4, 4)), 50) == pytest.approx(
         {"student_matrices": 0.22, "dynamics_matrices": 0.22, "student_vectors": 0, "dynamics_vectors": 0}
     )
 
 
-def test_weight_decay_of_the_first_group_only_leaves_the_dynamics_at_adamws_default():
+def test_compat_leaves_dynamics_at_default_decay():
     found = weight_decays(midway(RunLength(100, 10, 4, 4), compat=Compat(weight_decay_first_group_only=True)), 50)
     assert found == pytest.approx(
         {"student_matrices": 0.22, "dynamics_matrices": 0.01, "student_vectors": 0, "dynamics_vectors": 0}
@@ -213,7 +213,7 @@ def test_weight_decay_of_the_first_group_only_leaves_the_dynamics_at_adamws_defa
     assert found["dynamics_matrices"] == torch.optim.AdamW([torch.zeros(1)]).defaults["weight_decay"]
 
 
-def test_every_group_gets_the_learning_rate_of_the_step():
+def test_schedule_sets_lr_of_every_group():
     method = midway(RunLength(100, 10, 4, 4), warmup_epochs=2)
     optimizer = method.make_optimizer()
     logged = method.schedule(optimizer, 10)
@@ -224,7 +224,7 @@ def test_every_group_gets_the_learning_rate_of_the_step():
 # -- moving averages -----------------------------------------------------------------------------------------------
 
 
-def test_averages_of_several_modules_move_together_by_the_formula():
+def test_ema_update_matches_formula():
     average, source = nn.BatchNorm1d(3), nn.BatchNorm1d(3)
     matrix, followed = nn.Linear(2, 3), nn.Linear(2, 3)
     before = matrix.weight.detach().double()
@@ -236,7 +236,7 @@ def test_averages_of_several_modules_move_together_by_the_formula():
     assert average.running_mean.tolist() == [5.0] * 3
 
 
-def test_an_average_follows_modules_that_were_moved_to_another_dtype():
+def test_ema_survives_dtype_change():
     average, source = nn.BatchNorm1d(2), nn.BatchNorm1d(2)
     moving = MovingAverage({average: source})
     average.double(), source.double()
@@ -246,6 +246,6 @@ def test_an_average_follows_modules_that_were_moved_to_another_dtype():
     assert torch.equal(average.running_mean, source.running_mean)
 
 
-def test_an_average_of_another_architecture_is_refused():
+def test_ema_rejects_mismatched_modules():
     with pytest.raises(ValueError, match="these differ"):
         MovingAverage({nn.Linear(2, 3): nn.Linear(2, 4)})

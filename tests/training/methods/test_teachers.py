@@ -1,11 +1,11 @@
-"""The centre of a teacher's outputs."""
+"""Centring of the teacher's outputs."""
 
 import torch
 
 from midway_hub.training.methods.teachers import Centre
 
 
-def test_a_centre_moves_by_the_mean_of_all_micro_batches_and_not_without_any():
+def test_centre_updates_from_accumulated_mean():
     whole, parts = Centre(3, 0.9), Centre(3, 0.9)
     answers = torch.randn(8, 3)
     whole.gather(answers)
