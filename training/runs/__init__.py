@@ -1,1 +1,1 @@
-"""From a recipe to a run: pretraining, finetuning, chains of both, jobs of a cluster."""
+"""Training runs built from recipes: pretraining, finetuning, chains of runs, and cluster jobs."""

@@ -61,32 +61,35 @@ class InitConfig(Settings):
 def initialise(recipe: str, out: Path) -> MidwayNetwork:
     """Make the untrained network that a recipe describes and save it with processor and golden outputs.
 
-    The recipe is of kind `init` or `pretrain`: then it is the network that training begins with; no data are read.
+    The recipe is of kind `init` or `pretrain`. For the latter, this is the network at step 0; no data are read.
 
     Raises:
-        ValueError: There is no such recipe, or it is of a kind that begins with other weights.
+        ValueError: There is no such recipe, or it starts from trained weights.
     """
     need_empty(out)
-    net = _untrained(recipe)
+    net = _build_untrained(recipe)
     net.save_pretrained(out)
     save_golden(MidwayNetwork.from_pretrained(out), out)
     return net
 
 
-def _untrained(recipe: str) -> MidwayNetwork:
-    found = kind_of(recipe)
-    if found == "init":
-        wanted = validate(InitConfig, read_recipe(recipe, kind=found), "the recipe cannot be run")
-        torch.manual_seed(wanted.seed)
-        net = MidwayNetwork(MidwayConfig(**get_entry(wanted.model).architecture)).eval()
-        return net.to(getattr(torch, wanted.dtype))
-    if found == "pretrain":
+def _build_untrained(recipe: str) -> MidwayNetwork:
+    """Build the untrained network of an `init` recipe, or of a `pretrain` recipe without `start.weights`."""
+    recipe_kind = kind_of(recipe)
+    if recipe_kind == "init":
+        config = validate(InitConfig, read_recipe(recipe, kind=recipe_kind), "the recipe cannot be run")
+        torch.manual_seed(config.seed)
+        net = MidwayNetwork(MidwayConfig(**get_entry(config.model).architecture)).eval()
+        return net.to(getattr(torch, config.dtype))
+
+    if recipe_kind == "pretrain":
         values = {key: value for key, value in read_recipe(recipe).items() if key != "data"}
         if not (values.get("start") or {}).get("weights"):
             return Pretraining.rebuild(values).export().eval()
+
     names = ", ".join(sorted({*list_recipes("init"), *list_recipes("pretrain")}))
     raise ValueError(
-        f"{recipe} is a recipe of kind {found!r}, which starts from trained weights; init accepts "
+        f"{recipe} is a recipe of kind {recipe_kind!r}, which starts from trained weights; init accepts "
         f"these recipes: {names}"
     )
 
@@ -141,14 +144,14 @@ class Stage(Settings):
 
     @field_validator("kind")
     @classmethod
-    def _known(cls, value: str) -> str:
+    def _check_kind(cls, value: str) -> str:
         if value not in (*KINDS, CLIPS):
             raise ValueError(f"the kind of a stage must be one of {', '.join(KINDS)}, {CLIPS}; got {value!r}")
         return value
 
 
 class Chain(Settings):
-    """What makes one checkpoint."""
+    """A sequence of stages that produces one checkpoint."""
 
     recipe: str
     description: str = ""
@@ -171,7 +174,7 @@ class Chain(Settings):
     """SPDX name of the weights' licence."""
 
     @model_validator(mode="after")
-    def _starts_are_there(self) -> Chain:
+    def _check_stage_references(self) -> Chain:
         trained: list[str] = []
         data = set(self.inputs)
         for number, stage in enumerate(self.stages):
@@ -180,11 +183,13 @@ class Chain(Settings):
                 raise ValueError(f"a stage cannot be called {stage.name!r}: that name is taken")
             if stage.start is not None and stage.start not in trained:
                 raise ValueError(f"stage {stage.name} starts from {stage.start!r}, which is not an earlier training")
-            if undeclared := sorted(stage.inputs.keys() - data):
+            undeclared = sorted(stage.inputs.keys() - data)
+            if undeclared:
                 raise ValueError(f"stage {stage.name} reads {', '.join(undeclared)}; declare it under inputs")
             data.add(stage.name)
             if stage.kind != CLIPS:
                 trained.append(stage.name)
+
         if self.stages[-1].kind == CLIPS:
             raise ValueError(f"the last stage, {self.stages[-1].name}, must train the checkpoint")
         unknown = [name for name in self.join if name not in trained[:-1]]
@@ -200,18 +205,24 @@ class Chain(Settings):
         added = {stage.name: stage for stage in self.stages if stage.added}
         stages = []
         for stage in self.stages:
-            if not stage.added:
-                start = None if stage.start in added else stage.start
-                inputs = {
-                    next(iter(added[name].inputs)) if name in added and name not in self.inputs else name: key
-                    for name, key in stage.inputs.items()
-                }
-                stages.append(stage.model_copy(update={"start": start, "inputs": inputs}))
+            if stage.added:
+                continue
+            start = None if stage.start in added else stage.start
+            inputs = {}
+            for name, key in stage.inputs.items():
+                reads_added_stage = name in added and name not in self.inputs
+                source = next(iter(added[name].inputs)) if reads_added_stage else name
+                inputs[source] = key
+            stages.append(stage.model_copy(update={"start": start, "inputs": inputs}))
         return self.model_copy(update={"stages": tuple(stages)})
 
 
 def read_chain(name: str) -> Chain:
-    """Read a chain by its name, or from a YAML file; raises a `ConfigError` or ValueError where there is none."""
+    """Read a chain by its name, or from a YAML file.
+
+    Raises:
+        ConfigError, ValueError: There is no such chain, or it is invalid.
+    """
     return validate(Chain, read_recipe(name, kind="chain"), "the chain cannot be run")
 
 
@@ -303,13 +314,13 @@ def reproduce(
         name=Path(chain.recipe).stem,
         command=command_line(chain, scale, overrides),
         finish=with_joined_heads,
-        chain=_facts(chain, folders, paths),
+        chain=_card_facts(chain, folders, paths),
     )
 
 
 def _split_inputs(chain: Chain, arguments: Sequence[str]) -> tuple[dict[str, Path], list[str]]:
     """Return the paths of the chain's inputs, given or default, and the arguments that are overrides."""
-    paths = {name: each.default for name, each in chain.inputs.items() if each.default is not None}
+    paths = {name: entry.default for name, entry in chain.inputs.items() if entry.default is not None}
     overrides = []
     for argument in arguments:
         name, equals, path = argument.partition("=")
@@ -347,7 +358,7 @@ def _stage_folders(
 
 
 def _check_inputs(chain: Chain, stages: Sequence[Stage], paths: Mapping[str, Path]) -> None:
-    """Name all missing data at once."""
+    """Raise one FileNotFoundError that lists all missing inputs of `stages`."""
     needed = {name for stage in stages for name in stage.inputs}
     missing = [name for name, path in paths.items() if name in needed and not path.exists()]
     if not missing:
@@ -361,9 +372,9 @@ def _check_inputs(chain: Chain, stages: Sequence[Stage], paths: Mapping[str, Pat
 def _check_processes(folders: Mapping[str, StageFolder]) -> None:
     """Refuse a change in the number of processes once there are several: all of them go through every later stage."""
     counts = [
-        (name, processes_wanted(each.training.engine))
-        for name, each in folders.items()
-        if isinstance(each, TrainingStage)
+        (name, processes_wanted(folder.training.engine))
+        for name, folder in folders.items()
+        if isinstance(folder, TrainingStage)
     ]
     for (earlier, before), (later, after) in pairwise(counts):
         if before > 1 and after != before:
@@ -403,7 +414,7 @@ def _export_settings(chain: Chain) -> dict[str, Any]:
     return {"last_stage": chain.stages[-1].name, **settings}
 
 
-def _facts(chain: Chain, folders: Mapping[str, StageFolder], paths: Mapping[str, Path]) -> ChainFacts:
+def _card_facts(chain: Chain, folders: Mapping[str, StageFolder], paths: Mapping[str, Path]) -> ChainFacts:
     """Collect what the card says about a finished chain."""
     stages = []
     for stage in chain.stages:

@@ -1,4 +1,4 @@
-"""Finetuning runs, for flow and for segmentation, and the measurements during them."""
+"""Finetuning runs for optical flow and segmentation, with evaluation during training."""
 
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -34,45 +34,65 @@ from midway_hub.training.tasks.flow import FlowTask
 from midway_hub.training.tasks.segmentation import SegmentationTask, head_config
 
 ARCHITECTURE = "architecture.json"
-"""What the run's network is made of: a checkpoint is loaded into it without the weights that the run started from."""
+"""File with the network's configuration, so that a run's checkpoints can be loaded without its initial weights."""
 
 FEATURES = "features"
-"""The folder of a run's directory in which `data.cache` keeps encoded images; it may be deleted at any time."""
+"""Subfolder of a run directory in which `data.cache` keeps encoded images; it may be deleted at any time."""
 
 
 class Finetuning(TrainingRun[AnyConfig]):
-    """A run that trains a head, with or without what it stands on."""
+    """A run that trains a head, on a frozen or finetuned backbone."""
 
     changeable = (
-        *("data.roots", "data.teacher.videos", "data.options.images", "data.options.labels"),
-        *("data.collages.photographs", "data.collages.things"),
-        *("data.workers", "data.prefetch", "data.max_rejected", "data.max_missing"),
+        # Where the data are
+        "data.roots",
+        "data.teacher.videos",
+        "data.options.images",
+        "data.options.labels",
+        "data.collages.photographs",
+        "data.collages.things",
+        # How they are loaded
+        "data.workers",
+        "data.prefetch",
+        "data.max_rejected",
+        "data.max_missing",
+        # What is evaluated
         "evaluation",
     )
 
     def open(self) -> None:
-        config, fabric = self.config, self.fabric
+        config = self.config
+        fabric = self.fabric
         self.examples = config.data.examples()
         self.plan = make_task_plan(config, items=len(self.examples), world_size=fabric.world_size)
-        restored = self.resumes and (self.directory / ARCHITECTURE).is_file()
-        model = _restored(config, self.directory) if restored else None
-        self.trainable = task = build_task(config, self.plan.run_length, model=model)
+
+        # Build the task; a resumed run does not load its initial weights again
+        can_restore = self.resumes and (self.directory / ARCHITECTURE).is_file()
+        model = _rebuild_network(config, self.directory) if can_restore else None
+        task = build_task(config, self.plan.run_length, model=model)
+        self.trainable = task
+
+        # Build the batches, after encoding the images if their features are cached
         if isinstance(self.examples, CachedExamples):
             self.examples.encode(task.network.model.to(fabric.device), self.directory / FEATURES)
         normalisation = task.network.model.image_processor.normalisation
-        self.batches = config.data.batches(self.examples, normalisation=normalisation, **self.share())
+        self.batches = config.data.batches(self.examples, normalisation=normalisation, **self.batch_options())
+
         if fabric.world_size > 1:
             synchronise_batch_norm(task.network, fabric.device)
-        self.probes = [Evaluating(config.evaluation, self._open)] if config.evaluation.every_steps else []
+        self.probes = [Evaluating(config.evaluation, self._make_evaluator)] if config.evaluation.every_steps else []
         self.keep = config.evaluation.best_by()
 
     def inspect_data(self) -> dict[str, Any]:
-        config, evaluation = self.config, self.config.evaluation
+        config = self.config
+        evaluation = config.evaluation
         examples = config.data.examples()
         make_task_plan(config, items=len(examples), world_size=processes_wanted(config.engine))
-        for name in evaluation.names() if evaluation.every_steps else ():
-            if name != "world":  # read one sample, since some datasets open nothing before that
-                config.data.held_out(name, evaluation.root, evaluation.limit)[0]
+
+        if evaluation.every_steps:
+            for name in evaluation.names():
+                if name != "world":  # read one sample, since some datasets open nothing before that
+                    config.data.held_out(name, evaluation.root, evaluation.limit)[0]
         return dict(examples.fingerprint())
 
     def on_open(self) -> None:
@@ -82,13 +102,15 @@ class Finetuning(TrainingRun[AnyConfig]):
         write_text(self.directory / ARCHITECTURE, model.config.to_json_string(use_diff=False))
 
     def derived(self) -> Sequence[Derived]:
-        return (*self.plan.derived, *what_is_kept(self.config))
+        return (*self.plan.derived, *explain_initial_weights(self.config))
 
     def save_samples(self, folder: Path) -> None:
-        self.config.data.save_pictures(self.examples, folder, seed=self.seed)
+        self.config.data.save_previews(self.examples, folder, seed=self.seed)
 
-    def _open(self, name: str) -> Callable[[Any], dict[str, float]]:
-        config, evaluation = self.config, self.config.evaluation
+    def _make_evaluator(self, name: str) -> Callable[[Any], dict[str, float]]:
+        """Open the dataset `name`, and return a function that computes a network's metrics on it."""
+        config = self.config
+        evaluation = self.config.evaluation
         if isinstance(config, FlowConfig):
             pairs = config.data.held_out(name, evaluation.root, evaluation.limit)
             return flow_probe(pairs, evaluation.limit, overlap=config.evaluation.overlap)
@@ -98,82 +120,100 @@ class Finetuning(TrainingRun[AnyConfig]):
     def forecast(cls, config: AnyConfig) -> Plan:
         items = len(config.data.examples())
         plan = make_task_plan(config, items=items, world_size=processes_wanted(config.engine))
-        return dataclasses.replace(plan, derived=(*plan.derived, *what_is_kept(config)))
+        return dataclasses.replace(plan, derived=(*plan.derived, *explain_initial_weights(config)))
 
     @classmethod
     def rebuild(cls, values: Mapping[str, Any], directory: Path) -> Trainable:
         config: AnyConfig = validate(cls.settings, values, stored=True)  # type: ignore[assignment]
         run_length = make_task_plan(config, items=1, world_size=1).run_length
-        return build_task(config, run_length, model=_restored(config, directory))
+        return build_task(config, run_length, model=_rebuild_network(config, directory))
 
 
 class FlowFinetuning(Finetuning):
     """A run of kind `flow`."""
 
-    kind, settings = "flow", FlowConfig
+    kind = "flow"
+    settings = FlowConfig
 
 
 class SegmentationFinetuning(Finetuning):
     """A run of kind `segmentation`."""
 
-    kind, settings = "segmentation", SegmentationConfig
+    kind = "segmentation"
+    settings = SegmentationConfig
 
 
 def build_task(config: AnyConfig, run_length: RunLength, *, model: MidwayNetwork | None = None) -> base.Task:
-    """Make what is trained, drawn from the run's seed; `model` is its network where it is there already."""
+    """Build the task of a run. Unless `model` is given, its network is made from `config.start` and the run's seed."""
     which, head = head_of(config)
-    made = model or base.starting_network(config.start, head, which=which, seed=config.seed, named=config.task.head)
+    network = model or base.starting_network(config.start, head, which=which, seed=config.seed, named=config.task.head)
     if isinstance(config, FlowConfig):
-        return FlowTask(made, config.task, run_length, freeze=config.start.freeze)
+        return FlowTask(network, config.task, run_length, freeze=config.start.freeze)
+
     first_unlisted = None if config.data.cache is None else config.data.cache.first_unlisted
-    return SegmentationTask(made, config.task, run_length, freeze=config.start.freeze, first_unlisted=first_unlisted)
+    return SegmentationTask(network, config.task, run_length, freeze=config.start.freeze, first_unlisted=first_unlisted)
 
 
 def head_of(config: AnyConfig) -> tuple[base.HeadName, HeadConfig]:
-    """Return the head that a run trains: what a network calls it, and what it is made of."""
+    """Return the attribute name and the configuration of the head that a run trains."""
     if isinstance(config, FlowConfig):
         return "flow_head", FlowHeadConfig.of({**config.task.head, "tile": config.data.example_size()})
     return "segmentation_head", head_config(config.task, *config.data.classes())
 
 
-def what_is_kept(config: AnyConfig) -> Iterator[Derived]:
-    """Tell what of the checkpoint a run continues with, as far as that can be known without a download."""
-    start, (which, head) = config.start, head_of(config)
+def explain_initial_weights(config: AnyConfig) -> Iterator[Derived]:
+    """Yield which weights and head settings a run takes from its checkpoint, as far as is known without a download."""
+    start = config.start
+    which, head = head_of(config)
     if start.weights is None:
         return
+
+    # Read the checkpoint's configuration, if it is available locally
     try:
-        found = hub.resolve(start.weights, revision=start.revision, local_files_only=True)
+        resolved = hub.resolve(start.weights, revision=start.revision, local_files_only=True)
     except WeightsNotFoundError as error:
         yield Derived("kept of the checkpoint", "known after the download", str(error))
         return
-    old = MidwayConfig.from_pretrained(found.directory)
-    old.target_network = "shared"
+    old_config = MidwayConfig.from_pretrained(resolved.directory)
+    old_config.target_network = "shared"
     if start.head is not None:
         yield Derived("kept of the checkpoint", "all but the head", f"start.head: {start.head}")
         return
-    new = base.headed(old, start, head, which, config.task.head)
-    for part, text in base.inherit(base.meta_network(old), base.meta_network(new), start, which).described().items():
-        yield Derived(f"weights of the {part}", text, "start.weights: tensors with matching name, shape and meaning")
-    if getattr(old, which) is not None:
-        for key in base.inherited_keys(new, which):
-            why = "as configured" if key in config.task.head else "as in the checkpoint"
-            yield Derived(f"task.head.{key}", getattr(new, which)[key], why)
+
+    # Match the tensors on the meta device, as the run will with real weights
+    new_config = base.config_with_head(old_config, start, head, which, config.task.head)
+    match = base.match_weights(base.meta_network(old_config), base.meta_network(new_config), start, which)
+    for part, summary in match.summarise().items():
+        yield Derived(f"weights of the {part}", summary, "start.weights: tensors with matching name, shape and meaning")
+
+    # List the head's settings that default to the checkpoint's
+    if getattr(old_config, which) is not None:
+        for key in base.inherited_keys(new_config, which):
+            reason = "as configured" if key in config.task.head else "as in the checkpoint"
+            yield Derived(f"task.head.{key}", getattr(new_config, which)[key], reason)
 
 
-def _restored(config: AnyConfig, run_dir: Path) -> MidwayNetwork:
-    """Make the network of a run that has begun, for weights to be loaded into."""
+def _rebuild_network(config: AnyConfig, run_dir: Path) -> MidwayNetwork:
+    """Build the network of an existing run from its saved architecture, to load a checkpoint into."""
     architecture = read_json(run_dir / ARCHITECTURE, "resume the run to rewrite it")
-    model, processor = MidwayNetwork(MidwayConfig.from_dict(architecture)), run_dir / PREPROCESSOR
+    model = MidwayNetwork(MidwayConfig.from_dict(architecture))
+
+    processor_file = run_dir / PREPROCESSOR
     model.image_processor = read_processor(
-        processor if processor.is_file() else None, patch_size=model.config.patch_size
+        processor_file if processor_file.is_file() else None, patch_size=model.config.patch_size
     )
-    return base.trained_by(model, config.start, head_of(config)[0])
+
+    which, _ = head_of(config)
+    return base.set_trainable(model, config.start, which)
 
 
 class Evaluating:
-    """The configuration's measurements as one of the engine's probes.
+    """An engine `Probe` that evaluates the network on the datasets of the `evaluation` section.
 
-    `open` opens a dataset by its name, when it is first needed, and returns what measures a network on it.
+    Args:
+        evaluation: The run's `evaluation` section.
+        open: Opens a dataset by name, and returns a function that computes a network's metrics on it. It is called at
+            the first evaluation.
     """
 
     name = EVALUATION
@@ -181,15 +221,22 @@ class Evaluating:
     def __init__(
         self, evaluation: EvaluationSettings, open: Callable[[str], Callable[[Any], dict[str, float]]]
     ) -> None:
-        self.every, self._names, self._open = evaluation.every_steps, evaluation.names(), open
-        self._probes: dict[str, Callable[[Any], dict[str, float]]] = {}
+        self.every = evaluation.every_steps
+        self._dataset_names = evaluation.names()
+        self._make_evaluator = open
+        self._evaluators: dict[str, Callable[[Any], dict[str, float]]] = {}
 
     def __call__(self, trainable: Trainable) -> dict[str, float]:
-        """Measure what is being trained; of several datasets each by its name, and the mean as if of one."""
-        self._probes = self._probes or {name: self._open(name) for name in self._names}
+        """Return every metric's mean over the datasets and, if there are several, each `<dataset>/<metric>`."""
+        if not self._evaluators:
+            self._evaluators = {name: self._make_evaluator(name) for name in self._dataset_names}
+
         model = cast(base.Task, trainable).network.model
-        found = {name: probe(model) for name, probe in self._probes.items()}
-        means = {number: fmean(each[number] for each in found.values()) for number in next(iter(found.values()))}
-        if len(found) == 1:
-            return means
-        return means | {f"{name}/{number}": value for name, each in found.items() for number, value in each.items()}
+        results = {name: evaluate(model) for name, evaluate in self._evaluators.items()}
+
+        metric_names = next(iter(results.values()))
+        metrics = {metric: fmean(result[metric] for result in results.values()) for metric in metric_names}
+        if len(results) > 1:
+            for name, result in results.items():
+                metrics |= {f"{name}/{metric}": value for metric, value in result.items()}
+        return metrics

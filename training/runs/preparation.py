@@ -1,4 +1,4 @@
-"""Before pretraining: one step as a reading map, what a run will cost, and the features of a frozen encoder."""
+"""Tools to use before pretraining: trace one step, estimate a run's cost, and cache a frozen encoder's features."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -28,16 +28,16 @@ from midway_hub.training.runs.pretraining_config import RunConfig, make_plan
 
 
 def trace_run(config: RunConfig) -> str:
-    """Take the first step of a run on the CPU, one micro-batch of it, and describe it as a reading map."""
-    small = config.data.model_copy(update={"workers": 0, "visits_per_step": config.engine.accumulate})
-    parts = build_parts(config.model_copy(update={"data": small, "replay": ReplaySettings()}))
+    """Run the first micro-batch of a run on the CPU, and return the text of `trace_step` for it."""
+    small_data = config.data.model_copy(update={"workers": 0, "visits_per_step": config.engine.accumulate})
+    parts = build_parts(config.model_copy(update={"data": small_data, "replay": ReplaySettings()}))
     batch = next(iter(parts.batches.iterate(0, 1)))
     return trace_step(parts.method, parts.batches.finish(batch, torch.device("cpu")))
 
 
 @dataclass(frozen=True)
 class RunExamination:
-    """What the doctor found about a run: the run as it sees it, what was measured, and what follows."""
+    """The result of the `doctor` command: the planned run, the measurements, and the conclusions from them."""
 
     plan: RunPlan
     examination: Examination
@@ -48,12 +48,17 @@ class RunExamination:
 
 
 def examine_run(config: RunConfig, *, run_dir: Path, seconds: float, progress: Callable[[str], None]) -> RunExamination:
-    """Measure a configuration on its data and this machine, for about so many seconds each; see `examine`."""
-    data, engine, needs = config.data, config.engine, config.needs
-    processes, source = processes_wanted(engine), open_source(config)
+    """Time a run's data loading and training step on this machine, for about `seconds` each; see `examine`."""
+    data = config.data
+    engine = config.engine
+    needs = config.needs
+
+    # Plan the run
+    processes = processes_wanted(engine)
+    source = open_source(config)
     plan = make_plan(config, items=len(source), world_size=processes)
     device = checked_device(choose_accelerator(engine))
-    run = RunPlan(
+    run_plan = RunPlan(
         steps=plan.run_length.steps,
         pairs=plan.run_length.batch_size,
         processes=processes,
@@ -66,37 +71,44 @@ def examine_run(config: RunConfig, *, run_dir: Path, seconds: float, progress: C
         shares_cores=device.type == "cpu",
     )
 
-    def with_reader(reader: str) -> ClipSource:
+    def open_with_reader(reader: str) -> ClipSource:
         return open_source(config.model_copy(update={"data": data.model_copy(update={"reader": reader})}))
 
-    videos = data.source == "videos"
+    # Measure; comparing readers and packing apply only to video files
+    reads_videos = data.source == "videos"
     examination = examine(
         source,
         lambda: make_trainable(config, plan)[0],
-        run,
+        run_plan,
         needs=needs,
         flow=FlowAsked.by(needs, data.flow),
         pairs_per_visit=data.pairs_per_visit,
         device=device,
         run_dir=run_dir,
-        source_with_reader=with_reader if videos else None,
-        readers=available_readers() if videos else (),
-        can_pack=videos,
+        source_with_reader=open_with_reader if reads_videos else None,
+        readers=available_readers() if reads_videos else (),
+        can_pack=reads_videos,
         seconds=seconds,
         progress=progress,
     )
-    return RunExamination(run, examination, diagnose(examination.measured, run))
+    return RunExamination(plan=run_plan, examination=examination, diagnosis=diagnose(examination.measured, run_plan))
 
 
 class FeatureCache:
-    """The features that a run on a frozen encoder reads, of the videos at its `data.path`.
+    """Precomputes the features of the videos at `data.path`, for a run with a frozen encoder.
 
     Args:
-        every: Of a video, keep every k-th frame.
-        fps: Or about as many frames a second.
-        batch: Frames that the encoder sees at a time.
-        device: Where it runs; default: the best there is.
-        processes: All processes that share the work; default: as torchrun says.
+        config: The run's configuration.
+        folder: Output folder.
+        every: Keep every k-th frame of a video.
+        fps: Keep about this many frames per second instead.
+        dtype: Precision of the stored features.
+        batch: Frames per forward pass of the encoder.
+        device: Device of the encoder; default: the best available.
+        processes: Number of processes that share the work; default: as set by torchrun.
+
+    Raises:
+        ConfigError: The source is not videos, the method trains its encoder, or the options are invalid.
     """
 
     def __init__(
@@ -120,46 +132,54 @@ class FeatureCache:
             raise ConfigError(f"dtype must be {' or '.join(get_args(features.Dtype))}, got {dtype!r}")
         if fps is not None and every != 1:
             raise ConfigError(f"use either --every or --fps, not both; got every={every} and fps={fps:g}")
-        network = make_trainable(config, make_plan(config, items=1, world_size=1))[0].network
+
+        # Build the method's network, for its frozen encoder
+        method, _ = make_trainable(config, make_plan(config, items=1, world_size=1))
+        network = method.network
         if not isinstance(network, LatentDynamicsNetwork):
             raise ConfigError(
                 f"method {config.method.name} trains its encoder, so its features cannot be cached; use a "
                 "latent_dynamics recipe"
             )
-        place = choose_device(device)
-        self.folder, self.videos = folder, find_videos(Path(config.data.path), config.data.pattern)
+
+        encoder_device = choose_device(device)
+        self.folder = folder
+        self.videos = find_videos(Path(config.data.path), config.data.pattern)
         self.rank, self.processes = this_process(world_size=processes)
-        network = cast(LatentDynamicsNetwork, network.to(place))
-        model, size = network.model.config, config.needs.crops[FRAMES].size
+        network = cast(LatentDynamicsNetwork, network.to(encoder_device))
+        model_config = network.model.config
+        size = config.needs.crops[FRAMES].size
 
         def encode(views: Tensor) -> dict[int, Tensor]:
-            return network.see(normalise_views({FRAMES: views.to(place)})[FRAMES])
+            return network.see(normalise_views({FRAMES: views.to(encoder_device)})[FRAMES])
 
-        assert model.encoder is not None
-        encoder = FrozenEncoderConfig.of(model.encoder)
-        facts = features.FeatureFacts(
+        # The metadata identify the encoder and the sampling that the features were made with
+        assert model_config.encoder is not None
+        encoder = FrozenEncoderConfig.of(model_config.encoder)
+        metadata = features.FeatureFacts(
             encoder=str(encoder),
             encoder_sha256=str(encoder.sha256),
             blocks=tuple(sorted(network.blocks)),
             size=size,
             grid=network.grid,
-            width=model.embed_dim,
+            width=model_config.embed_dim,
             dtype=dtype,
             every=every,
             fps=fps,
         )
-        self.writer = features.Writer(facts, config.needs, encode, batch, config.data.reader)
+        self.writer = features.Writer(metadata, config.needs, encode, batch, config.data.reader)
 
     def forecast(self) -> features.Forecast:
+        """Estimate the cost of writing the features; see `forecast_features`."""
         return features.forecast_features(self.videos, self.folder, self.writer, processes=self.processes)
 
     def write(
         self, forecast: features.Forecast, progress: Callable[[int], None] = lambda frames: None
     ) -> features.Written:
-        """Compute what is missing of this process's share; see `write_features`.
+        """Compute the missing features of this process's share of the videos; see `write_features`.
 
         Raises:
-            FeaturesError: The folder holds something else, or the disk has no room for the features.
+            FeaturesError: The folder contains other data, or the disk has no room for the features.
         """
         features.need_room(forecast, self.folder)
         return features.write_features(

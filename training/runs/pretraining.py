@@ -1,4 +1,4 @@
-"""Pretraining runs: data, method and probes of a configuration; the run, and what can be seen of it beforehand."""
+"""Pretraining runs: building the data, the method and the probes from a configuration."""
 
 import dataclasses
 import logging
@@ -27,25 +27,33 @@ from midway_hub.training.evaluation.pretraining import run_probes as measure
 from midway_hub.training.methods import Method, make_method
 from midway_hub.training.methods.backbone import synchronise_batch_norm
 from midway_hub.training.runs.pretraining_config import RunConfig, make_plan, parse_config
-from midway_hub.training.runs.run import READING_CLIPS, SHARDS, VIDEO_INDEX, TrainingRun, last_values
+from midway_hub.training.runs.run import CLIP_LOADING_KEYS, SHARDS, VIDEO_INDEX, TrainingRun, last_values
 from midway_hub.training.runs.warm_start import START, WarmStart, warm_start
 
 _log = logging.getLogger("midway_hub")
 
-SAMPLES = 3
-MISSES = "misses.jsonl"
-REPLAY = "replay"  # folder, below that of the shards, for those that are replayed
+NUM_PREVIEWS = 3  # samples that a run saves as images
+MISSES = "misses.jsonl"  # file in the `SHARDS` folder that records what was unreachable
+REPLAY = "replay"  # subfolder of the `SHARDS` folder for the replayed data
 
 
 class Pretraining(TrainingRun[RunConfig]):
-    """A pretraining run; `begun` is what it started from, None where all of its weights are drawn."""
+    """A pretraining run.
 
-    kind, settings = "pretrain", RunConfig
-    changeable = (*READING_CLIPS, "probes")
+    Attributes:
+        begun: The record of the checkpoint that the run started from; None if it started from scratch.
+    """
+
+    kind = "pretrain"
+    settings = RunConfig
+    changeable = (*CLIP_LOADING_KEYS, "probes")
     begun: WarmStart | None
 
     def open(self) -> None:
-        config, fabric = self.config, self.fabric
+        config = self.config
+        fabric = self.fabric
+
+        # A resumed run reads the record of its warm start instead of loading the initial weights again
         begun = WarmStart.read(self.directory) if config.start.weights is not None and self.resumes else None
         parts = build_parts(
             config,
@@ -55,15 +63,21 @@ class Pretraining(TrainingRun[RunConfig]):
             directory=self.directory,
             begun=begun,
         )
-        self.plan, self.trainable, self.batches, self.begun = parts
+        self.plan = parts.plan
+        self.trainable = parts.method
+        self.batches = parts.batches
+        self.begun = parts.begun
+
         if self.begun is not None:
             self.start = self.begun.identity
-            for line in self.begun.told if fabric.is_global_zero else ():
-                _log.info("%s: %s", line.name, line.value)
+            if fabric.is_global_zero:
+                for line in self.begun.told:
+                    _log.info("%s: %s", line.name, line.value)
+
         if fabric.world_size > 1 and parts.method.shares_batch_norm:
             synchronise_batch_norm(parts.method.network, fabric.device)
         self.alike = config.compat.same_seed_on_every_rank
-        self.probes = [Probing(config)] if config.probes.every_steps else []
+        self.probes = [PretrainingProbe(config)] if config.probes.every_steps else []
 
     def inspect_data(self) -> dict[str, Any]:
         config = self.config
@@ -84,64 +98,78 @@ class Pretraining(TrainingRun[RunConfig]):
     def save_samples(self, folder: Path) -> None:
         generator = np.random.default_rng(self.seed)
         source = cast(ClipBatches, self.batches).source
-        for index in range(min(SAMPLES, len(source))):
+        for index in range(min(NUM_PREVIEWS, len(source))):
             try:
                 (clip,) = source.clips(index, 1, generator)
             except SampleError:
-                continue  # the run itself says what cannot be read
+                continue  # training reports unreadable items
             height, width = clip.first.shape[:2]
             draw = draw_views(self.config.needs, (height, width), generator)
             contact_sheet(clip, draw).save(folder / f"{index}.jpg", quality=85)
 
     def learned(self) -> str | None:
-        """Compare the error of the dense prediction with that of copying the first frame, on held-out scenes."""
-        found = last_values(self.directory, "probe/")
-        told = []
-        if not any("error_over_trivial" in name for name in found) and cast(Method, self.trainable).dynamics:
-            few = ProbeSettings(worlds=4, size=self.config.probes.size, coarse_flow=False, dense=False, rank=False)
-            probe = Probing(self.config.model_copy(update={"probes": few}))
-            found |= run_probes([probe], self.trainable, self.fabric.device)[0]
-        ratios = [value for name, value in found.items() if name.endswith("error_over_trivial")]
+        """Summarise the prediction error and the linear probe's accuracy on held-out scenes, against baselines."""
+        metrics = last_values(self.directory, "probe/")
+
+        # If the run did not probe its dynamics, do that now on a few scenes
+        if not any("error_over_trivial" in name for name in metrics) and cast(Method, self.trainable).dynamics:
+            settings = ProbeSettings(worlds=4, size=self.config.probes.size, coarse_flow=False, dense=False, rank=False)
+            probe = PretrainingProbe(self.config.model_copy(update={"probes": settings}))
+            metrics |= run_probes([probe], self.trainable, self.fabric.device)[0]
+
+        # The dense prediction should beat copying the first frame
+        findings = []
+        ratios = [value for name, value in metrics.items() if name.endswith("error_over_trivial")]
         if ratios:
             verdict = "the dynamics predict motion" if min(ratios) < 1 else "the dynamics do not predict motion yet"
-            told.append(f"{verdict}: prediction error is {min(ratios):.2f}x that of copying the first frame")
-        if (right := found.get("dense/linear/accuracy")) is not None:
-            guess = found["dense/majority/accuracy"]
-            told.append(f"linear probe accuracy on patches is {right:.0%} (majority class: {guess:.0%})")
-        return "; ".join(told) or None
+            findings.append(f"{verdict}: prediction error is {min(ratios):.2f}x that of copying the first frame")
+
+        # The linear probe should beat the majority class
+        accuracy = metrics.get("dense/linear/accuracy")
+        if accuracy is not None:
+            baseline = metrics["dense/majority/accuracy"]
+            findings.append(f"linear probe accuracy on patches is {accuracy:.0%} (majority class: {baseline:.0%})")
+        return "; ".join(findings) or None
 
     @classmethod
     def forecast(cls, config: RunConfig) -> Plan:
         plan = make_plan(config, items=len(open_source(config)), world_size=processes_wanted(config.engine))
         if config.start.weights is None:
             return plan
+
+        # Add which weights would be loaded, if the checkpoint is available locally
+        summary: tuple[Derived, ...]
         try:
-            begun = make_trainable(config, plan, local_files_only=True)[1]
+            _, begun = make_trainable(config, plan, local_files_only=True)
         except WeightsNotFoundError as error:
             if as_path(config.start.weights) is not None:
                 raise
-            told: tuple[Derived, ...] = (Derived("taken over", "known after the download", str(error)),)
+            summary = (Derived("taken over", "known after the download", str(error)),)
         else:
-            told = begun.told if begun is not None else ()
-        return dataclasses.replace(plan, derived=(*plan.derived, *told))
+            summary = begun.told if begun is not None else ()
+        return dataclasses.replace(plan, derived=(*plan.derived, *summary))
 
     @classmethod
     def rebuild(cls, values: Mapping[str, Any], directory: Path | None = None) -> Method:
         config = parse_config(values)
         begun = WarmStart.read(directory) if directory is not None and (directory / START).is_file() else None
-        return make_trainable(config, make_plan(config, items=1, world_size=1), begun=begun)[0]
+        method, _ = make_trainable(config, make_plan(config, items=1, world_size=1), begun=begun)
+        return method
 
 
 def pretrain(config: RunConfig, run_dir: Path, *, longer: bool = False) -> Outcome | None:
-    """Pretrain from the start or from the last whole checkpoint, then write report and weights; see `TrainingRun`.
+    """Pretrain, resuming from the last complete checkpoint in `run_dir` if any, then write the report and export.
 
-    Returns how the run ended; None in every process but the first.
+    See `TrainingRun` for the arguments and errors.
+
+    Returns:
+        How the run ended; None in every process but the first.
     """
     return Pretraining(config, run_dir, longer=longer).run()
 
 
 class Parts(NamedTuple):
-    """What a run is made of, on one process: derived numbers, what is trained, what feeds it, what it starts from."""
+    """The components of a pretraining run in one process; `begun` is None for a run from scratch."""
 
     plan: Plan
     method: Method
@@ -152,17 +180,20 @@ class Parts(NamedTuple):
 def make_trainable(
     config: RunConfig, plan: Plan, *, begun: WarmStart | None = None, local_files_only: bool = False
 ) -> tuple[Method, WarmStart | None]:
-    """Make the method of a configuration, its weights drawn from the run's seed, or those of `start.weights`.
+    """Build the method, with weights initialised from the run's seed or loaded from `start.weights`.
 
-    Returns the method, and what it starts from; the other arguments are those of `warm_start`.
+    `begun` and `local_files_only` are passed to `warm_start`.
+
+    Returns:
+        The method, and the record of its warm start, which is None without `start.weights`.
     """
 
-    def make(model: Mapping[str, Any]) -> Method:
+    def build_method(architecture: Mapping[str, Any]) -> Method:
         torch.manual_seed(config.seed)
         return make_method(
             config.method.name,
             config.method,
-            model,
+            architecture,
             plan.run_length,
             config.compat,
             views=config.views,
@@ -170,15 +201,23 @@ def make_trainable(
         )
 
     if config.start.weights is None:
-        return make(config.model), None
-    return warm_start(config, make, begun=begun, local_files_only=local_files_only)
+        return build_method(config.model), None
+    return warm_start(config, build_method, begun=begun, local_files_only=local_files_only)
 
 
 def open_source(config: RunConfig, *, directory: Path | None = None, part: str = "") -> ClipSource:
-    """Open the source that gives what the method asks for; see `build_source`. `directory` is the run's."""
+    """Open the data source, with the frames and flow that the method needs; see `build_source`.
+
+    Args:
+        config: The run's configuration.
+        directory: The run directory, which stores the frame indexes and the list of shards; None: no run directory.
+        part: Subfolder for the list of shards, if a run has a second source.
+    """
     needs = config.needs
-    kept = {} if directory is None else {"index_cache": directory / VIDEO_INDEX, "shards": directory / SHARDS / part}
-    return build_source(config.data, frames=needs.frames, flow=bool(needs.flow), seed=config.seed, **kept)
+    folders = {}
+    if directory is not None:
+        folders = {"index_cache": directory / VIDEO_INDEX, "shards": directory / SHARDS / part}
+    return build_source(config.data, frames=needs.frames, flow=bool(needs.flow), seed=config.seed, **folders)
 
 
 def build_parts(
@@ -190,14 +229,19 @@ def build_parts(
     directory: Path | None = None,
     begun: WarmStart | None = None,
 ) -> Parts:
-    """Open the data and make everything that a run needs, for this process of all.
+    """Open the data, and build the plan, the method and the batches for one process.
 
-    The run's `directory` keeps lists of frames and of shards, and what was unreachable; `begun` is what it started
-    from, where it has a checkpoint of its own.
+    Args:
+        config: The run's configuration.
+        rank: Index of this process.
+        world_size: Number of processes.
+        device: The training device.
+        directory: The run directory, which stores the frame indexes, the list of shards and what was unreachable.
+        begun: For a resumed run, the record of its warm start; `start.weights` is then not loaded.
 
     Raises:
-        ConfigError: The visits of a step cannot be shared by the processes, or the run cannot start from its weights.
-        ValueError: There is nothing there that can be read, or the architecture does not suit the method.
+        ConfigError: The visits of a step cannot be divided among the processes, or `start.weights` does not fit.
+        ValueError: The source has no readable data, or the architecture does not suit the method.
     """
     source = open_source(config, directory=directory)
     plan = make_plan(config, items=len(source), world_size=world_size)
@@ -207,7 +251,7 @@ def build_parts(
             raise ConfigError("replay needs frames, which data.source=features does not provide; set replay.share=0")
         method.check_features(source.fingerprint())
 
-    def batches(source: ClipSource, data: DataSettings, visits: int, seed: int, part: str = "") -> ClipBatches:
+    def build_batches(source: ClipSource, data: DataSettings, visits: int, seed: int, part: str = "") -> ClipBatches:
         return ClipBatches(
             source,
             data=data,
@@ -223,13 +267,17 @@ def build_parts(
             misses=directory and directory / SHARDS / part / MISSES,
         )
 
-    replayed, visits = plan.replayed_visits, plan.run_length.visits_per_step
-    new = batches(source, config.data, visits - replayed, config.seed)
-    if not replayed:
-        return Parts(plan, method, new, begun)
+    # The run's own data get the visits of a step that are not replayed
+    new_visits = plan.run_length.visits_per_step - plan.replayed_visits
+    new_batches = build_batches(source, config.data, new_visits, config.seed)
+    if not plan.replayed_visits:
+        return Parts(plan=plan, method=method, batches=new_batches, begun=begun)
+
+    # The replayed data get the rest
     replay = _replay_config(config)
-    again = open_source(replay, directory=directory, part=REPLAY)
-    return Parts(plan, method, ReplayedBatches(new, batches(again, replay.data, replayed, replay.seed, REPLAY)), begun)
+    replay_source = open_source(replay, directory=directory, part=REPLAY)
+    replay_batches = build_batches(replay_source, replay.data, plan.replayed_visits, replay.seed, REPLAY)
+    return Parts(plan=plan, method=method, batches=ReplayedBatches(new_batches, replay_batches), begun=begun)
 
 
 def _replay_config(config: RunConfig) -> RunConfig:
@@ -237,21 +285,25 @@ def _replay_config(config: RunConfig) -> RunConfig:
     return config.model_copy(update={"data": config.replay.data(config.data), "seed": replay_seed(config.seed)})
 
 
-class Probing:
-    """The configuration's probes as one of the engine's: held-out data is made when it is first needed."""
+class PretrainingProbe:
+    """An engine `Probe` that runs the probes of the `probes` section, on held-out scenes rendered at the first call."""
 
     name = "probe"
 
     def __init__(self, config: RunConfig) -> None:
-        self.every, self._config = config.probes.every_steps, config
+        self.every = config.probes.every_steps
+        self._config = config
         self._probes: dict[str, Probe] | None = None
 
     def __call__(self, trainable: Trainable) -> dict[str, float]:
         network = cast(Any, cast(Method, trainable).readable)
         if self._probes is None:
-            settings, patch_size = self._config.probes, network.config.patch_size
+            settings = self._config.probes
+            patch_size = network.config.patch_size
             processor = getattr(network, "image_processor", None)
-            seen = {"patch_size": patch_size, "normalisation": processor.normalisation if processor else IMAGENET}
+            normalisation = processor.normalisation if processor else IMAGENET
+
             rendered = render_pairs(self._config.data.world, held_out_seeds(settings.worlds))
-            self._probes = make_probes(settings, held_out_pairs(rendered, size=settings.size, **seen), **seen)
+            pairs = held_out_pairs(rendered, size=settings.size, patch_size=patch_size, normalisation=normalisation)
+            self._probes = make_probes(settings, pairs, patch_size=patch_size, normalisation=normalisation)
         return measure(self._probes, network)

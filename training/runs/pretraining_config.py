@@ -1,4 +1,4 @@
-"""The configuration of a pretraining run, and every number that follows from it, with its reason."""
+"""Configuration of a pretraining run, and the plan derived from it."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -18,18 +18,19 @@ from midway_hub.training.engine.protocol import Derived, Plan, RunLength, share_
 from midway_hub.training.evaluation.pretraining import ProbeSettings
 from midway_hub.training.methods import METHODS, Method, MethodSettings, method_class
 from midway_hub.training.recipes.configuration import Configuration, read_values, validate
-from midway_hub.training.tasks.base import DECIDED, ContinuedSettings, StartSettings
+from midway_hub.training.tasks.base import MANAGED_MODEL_KEYS, ContinuedSettings, StartSettings
 
-RELEASED_REPEATS = 5  # pairs per opened video that the released recipe's learning rate always counts
+RELEASED_REPEATS = 5  # pairs per video that the released recipe always assumes when it scales the learning rate
 
 MethodArchitecture = Annotated[
-    dict[str, Any], KeywordsOf((MidwayConfig, ConvConfig), "model", without=DECIDED, check=lambda **keywords: None)
+    dict[str, Any],
+    KeywordsOf((MidwayConfig, ConvConfig), "model", without=MANAGED_MODEL_KEYS, check=lambda **keywords: None),
 ]
-"""Keyword arguments of `MidwayConfig` or `ConvConfig`, but for what a run decides elsewhere; the method checks them."""
+"""Keyword arguments of `MidwayConfig` or `ConvConfig` that no other setting determines; the method checks them."""
 
 
 class RunConfig(Configuration):
-    """Everything that decides what a pretraining run does. An epoch is a pass over the pairs."""
+    """Configuration of a pretraining run. An epoch is one pass over the pairs."""
 
     method: SerializeAsAny[MethodSettings]
     """Pretraining method: its `name` and hyperparameters."""
@@ -59,7 +60,7 @@ class RunConfig(Configuration):
 
     @field_validator("method", mode="before")
     @classmethod
-    def _method_by_name(cls, value: Any, info: ValidationInfo) -> Any:
+    def _parse_method(cls, value: Any, info: ValidationInfo) -> Any:
         if not isinstance(value, Mapping):
             return value
         name = value.get("name")
@@ -69,20 +70,23 @@ class RunConfig(Configuration):
 
     @field_validator("model")
     @classmethod
-    def _suits_the_method(cls, value: dict[str, Any], info: ValidationInfo) -> dict[str, Any]:
-        method, start = info.data.get("method"), info.data.get("start")
-        if method is not None and (start is None or start.weights is None):  # else the checkpoint's numbers count, too
+    def _check_model(cls, value: dict[str, Any], info: ValidationInfo) -> dict[str, Any]:
+        method = info.data.get("method")
+        start = info.data.get("start")
+
+        # With `start.weights`, the check waits until the checkpoint's architecture is known
+        if method is not None and (start is None or start.weights is None):
             METHODS[method.name].check_architecture(value)
         return value
 
     @field_validator("views", "compat", mode="before")
     @classmethod
-    def _section_of_the_method(cls, value: Any, info: ValidationInfo) -> Any:
+    def _parse_method_section(cls, value: Any, info: ValidationInfo) -> Any:
         method = info.data.get("method")
-        if method is None or not isinstance(value, Mapping):  # the method's own error is enough
+        if method is None or not isinstance(value, Mapping):  # an invalid method is reported on its own
             return value
-        chosen = METHODS[method.name]
-        section = chosen.views if info.field_name == "views" else chosen.oddities
+        method_type = METHODS[method.name]
+        section = method_type.views if info.field_name == "views" else method_type.oddities
         return section.model_validate(value, context=info.context)
 
     @property
@@ -95,9 +99,9 @@ class RunConfig(Configuration):
 
     @classmethod
     def variant(cls, section: str, values: Mapping[str, Any]) -> type[Settings] | None:
-        """Return the settings that a section has with the method that the values name."""
-        named = values.get("method")
-        method = METHODS.get(named.get("name", "")) if isinstance(named, Mapping) else None
+        """Return a section's settings class for the method named in `values`; None if the method does not decide it."""
+        method_values = values.get("method")
+        method = METHODS.get(method_values.get("name", "")) if isinstance(method_values, Mapping) else None
         if method is None:
             return None
         return {"method": method.settings, "views": method.views, "compat": method.oddities}.get(section)
@@ -107,70 +111,111 @@ def load_config(recipe: str | Path, overrides: Sequence[str] = ()) -> RunConfig:
     """Read a pretraining recipe, by name or path (a saved `config.yaml` too), and apply `section.key=value`.
 
     Raises:
-        ConfigError: An unknown or mistyped key, a wrong type or an impossible number; all of them are listed.
+        ConfigError: An unknown or mistyped key, a wrong type or an invalid value; the message lists all of them.
     """
     return validate(RunConfig, read_values(recipe, overrides, kind="pretrain", root=RunConfig))
 
 
 def parse_config(values: Mapping[str, Any]) -> RunConfig:
+    """Validate the stored configuration of a run, which an earlier release may have written."""
     return validate(RunConfig, values, stored=True)
 
 
 def make_plan(config: RunConfig, *, items: int, world_size: int) -> Plan:
-    """Work out steps, epochs, batch and learning rate for a source of so many files, decoded pairs or synthetic scenes.
+    """Compute the run length and batch sizes of a pretraining run.
+
+    Args:
+        config: The run's configuration.
+        items: Number of files, decoded pairs or synthetic scenes in the data source.
+        world_size: Number of processes.
 
     Raises:
         ConfigError: The visits of a step cannot be divided among processes and micro-batches.
     """
-    data, compat, accumulate = config.data, config.compat, config.engine.accumulate
-    share = share_of_step(data.visits_per_step, "data.visits_per_step", world_size=world_size, accumulate=accumulate)
+    data = config.data
+    compat = config.compat
+    accumulate = config.engine.accumulate
+
+    # Divide a step's visits (opened videos) among the micro-batches, and between new and replayed data
+    visits_per_micro_batch = share_of_step(
+        data.visits_per_step, "data.visits_per_step", world_size=world_size, accumulate=accumulate
+    )
     try:
-        replayed = config.replay.visits(share) * world_size * accumulate
+        replayed_visits = config.replay.visits(visits_per_micro_batch) * world_size * accumulate
     except ValueError as error:
         raise ConfigError(str(error)) from None
-    batch = data.visits_per_step * data.pairs_per_visit
-    per_epoch = max(1, round((data.epoch_pairs or items) / (batch - replayed * data.pairs_per_visit)))
-    stride = data.pairs_per_visit if compat.epochs_advance_by_repeats else 1
-    run_length = RunLength(config.total_steps(per_epoch), per_epoch, batch, data.visits_per_step, stride)
-    lr_batch = data.visits_per_step * RELEASED_REPEATS if compat.lr_counts_repeats else batch
-    plan = Plan(run_length, lr_batch, share, (), replayed)
-    return replace(plan, derived=tuple(_reasons(config, plan, items, world_size)))
+
+    # Only new pairs count towards an epoch
+    batch_size = data.visits_per_step * data.pairs_per_visit
+    new_pairs_per_step = batch_size - replayed_visits * data.pairs_per_visit
+    steps_per_epoch = max(1, round((data.epoch_pairs or items) / new_pairs_per_step))
+    run_length = RunLength(
+        steps=config.total_steps(steps_per_epoch),
+        steps_per_epoch=steps_per_epoch,
+        batch_size=batch_size,
+        visits_per_step=data.visits_per_step,
+        epoch_stride=data.pairs_per_visit if compat.epochs_advance_by_repeats else 1,
+    )
+
+    plan = Plan(
+        run_length=run_length,
+        lr_batch_size=data.visits_per_step * RELEASED_REPEATS if compat.lr_counts_repeats else batch_size,
+        visits_per_micro_batch=visits_per_micro_batch,
+        derived=(),
+        replayed_visits=replayed_visits,
+    )
+    return replace(plan, derived=tuple(_explain_plan(config, plan, items, world_size)))
 
 
-def _reasons(config: RunConfig, plan: Plan, items: int, world_size: int) -> Iterator[Derived]:
-    data, method, unit, run_length = config.data, config.method, config.method_class.unit, plan.run_length
-    visits, each, per_epoch = data.visits_per_step, data.pairs_per_visit, run_length.steps_per_epoch
-    pairs, new_visits = data.epoch_pairs or items, visits - plan.replayed_visits
+def _explain_plan(config: RunConfig, plan: Plan, items: int, world_size: int) -> Iterator[Derived]:
+    """Yield the plan's values for display, each with the reason for it."""
+    data = config.data
+    method = config.method
+    unit = config.method_class.unit
+    run_length = plan.run_length
+    visits = data.visits_per_step
+    new_visits = visits - plan.replayed_visits
+    pairs_per_visit = data.pairs_per_visit
+    pairs_per_epoch = data.epoch_pairs or items
+    steps_per_epoch = run_length.steps_per_epoch
+
+    # Batch size
     yield Derived("processes", world_size, "as launched")
     yield Derived("items in the data", items, f"data.source={data.source}")
-    parts = f"({world_size} processes x {config.engine.accumulate} micro-batches)"
-    yield Derived(
-        "visits per micro-batch",
-        plan.visits_per_micro_batch,
-        f"{visits} videos per step (data.visits_per_step) / {parts}",
-    )
-    said = f"{visits} videos x {each} {unit} (data.pairs_per_visit)"
-    yield Derived(f"{unit} per step", run_length.batch_size, said)
+    divisor = f"({world_size} processes x {config.engine.accumulate} micro-batches)"
+    reason = f"{visits} videos per step (data.visits_per_step) / {divisor}"
+    yield Derived("visits per micro-batch", plan.visits_per_micro_batch, reason)
+    reason = f"{visits} videos x {pairs_per_visit} {unit} (data.pairs_per_visit)"
+    yield Derived(f"{unit} per step", run_length.batch_size, reason)
     if plan.replayed_visits:
-        said = (
+        reason = (
             f"replay.share={config.replay.share:g} of each micro-batch, rounded to whole videos, from "
             f"{config.replay.source}"
         )
-        yield Derived(f"of these {unit} replayed", plan.replayed_visits * each, said)
-    yield Derived(f"{unit} per epoch", pairs, "data.epoch_pairs" if data.epoch_pairs else "one per item in the dataset")
-    yield Derived("steps per epoch", per_epoch, f"{pairs} {unit} / {new_visits * each}, rounded, at least 1")
-    yield Derived("steps", run_length.steps, config.told_steps(per_epoch))
+        yield Derived(f"of these {unit} replayed", plan.replayed_visits * pairs_per_visit, reason)
+
+    # Run length
+    reason = "data.epoch_pairs" if data.epoch_pairs else "one per item in the dataset"
+    yield Derived(f"{unit} per epoch", pairs_per_epoch, reason)
+    reason = f"{pairs_per_epoch} {unit} / {new_visits * pairs_per_visit}, rounded, at least 1"
+    yield Derived("steps per epoch", steps_per_epoch, reason)
+    yield Derived("steps", run_length.steps, config.told_steps(steps_per_epoch))
     passes = round(run_length.steps * new_visits / max(1, items), 2)
     yield Derived("passes over the data", passes, f"{run_length.steps} steps x {new_visits} videos / {items} items")
     yield Derived(f"{unit} seen", run_length.steps * run_length.batch_size, f"steps x {unit} per step")
-    said = method.explained_learning_rate(plan.lr_batch_size)
-    said += " (compat.lr_counts_repeats)" if config.compat.lr_counts_repeats else ""
-    yield Derived("peak learning rate", method.peak_learning_rate(plan.lr_batch_size), said)
-    said = f"method.warmup_epochs {method.warmup_epochs} x {per_epoch} steps, capped at the run length"
-    yield Derived("warm-up steps", method.warmup_steps(run_length), said)
+
+    # Learning rate
+    reason = method.explained_learning_rate(plan.lr_batch_size)
+    if config.compat.lr_counts_repeats:
+        reason += " (compat.lr_counts_repeats)"
+    yield Derived("peak learning rate", method.peak_learning_rate(plan.lr_batch_size), reason)
+    reason = f"method.warmup_epochs {method.warmup_epochs} x {steps_per_epoch} steps, capped at the run length"
+    yield Derived("warm-up steps", method.warmup_steps(run_length), reason)
+
+    # Quirks of the released code
     if run_length.epoch_stride > 1:
-        said = "compat.epochs_advance_by_repeats: once per pass"
-        yield Derived("epoch counter", f"moves by {run_length.epoch_stride}", said)
+        reason = "compat.epochs_advance_by_repeats: once per pass"
+        yield Derived("epoch counter", f"moves by {run_length.epoch_stride}", reason)
     yield Derived("compat switches on", ", ".join(config.compat.switched_on()) or "none", "compat.*")
 
 

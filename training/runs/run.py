@@ -1,4 +1,4 @@
-"""A run of any kind, from its configuration and directory to its report and exported weights; and the kinds by name."""
+"""The base class of training runs, which trains and then writes the report and export, and the kinds of runs."""
 
 import contextlib
 import dataclasses
@@ -44,56 +44,72 @@ KINDS = {
     "segmentation": "finetuning.SegmentationFinetuning",
     "segment_motion": "segmenting_motion.SegmentingMotion",
 }
-"""The kinds of runs, and the class of each in this package, which is imported when it is used."""
-_OTHER_RECIPES = {"init": "chain.InitConfig", "chain": "chain.Chain", "clips": "chain.MixedClipsConfig"}
+"""The class of each kind of run, as `module.Class` in this package; it is imported on first use."""
+
+# The settings classes of the recipes that are not training runs
+_OTHER_RECIPE_KINDS = {"init": "chain.InitConfig", "chain": "chain.Chain", "clips": "chain.MixedClipsConfig"}
 
 VIDEO_INDEX = "video_index"
-"""Folder of a run's directory that keeps the videos' lists of frames; it may be deleted at any time."""
+"""Subfolder of a run directory that caches the videos' frame indexes; it may be deleted at any time."""
 
-SHARDS = "shards"  # folder of a run's directory that keeps which shards it began with, and what was unreachable since
+SHARDS = "shards"
+"""Subfolder of a run directory that records the shards at the start of the run, and those unreachable since."""
 
-READING_CLIPS = (
-    *("data.workers", "data.prefetch", "data.start_method", "data.max_rejected"),
-    *("data.cache_gib", "data.retries", "data.flow.cache_gib"),
+CLIP_LOADING_KEYS = (
+    "data.workers",
+    "data.prefetch",
+    "data.start_method",
+    "data.max_rejected",
+    "data.cache_gib",
+    "data.retries",
+    "data.flow.cache_gib",
 )
-"""Keys that say how clips are read, not which."""
+"""Keys that affect how clips are loaded, but not which clips."""
 
 
 class TrainingRun(Run, Generic[C]):
-    """A run of a configuration. Each kind says how its data and what it trains are made.
+    """Base class of training runs. Each subclass builds the data and the `Trainable` of one kind of run.
 
     Args:
-        longer: Resume a run that was to be shorter, too; what it exported stays under the name of its step.
+        config: The run's configuration.
+        directory: The run directory; the run resumes if this contains a checkpoint.
+        longer: Allow a resumed run to be longer than it was configured before. Its earlier export is kept under the
+            name of its step.
 
     Attributes:
-        config: The configuration; of a run that resumes, with the defaults that it began with.
-        resumes: Whether the directory holds a checkpoint.
-        plan: Every derived number, once the data is open.
-        outcome: How the run ended, in every process.
+        config: The configuration. A resumed run keeps the defaults that it started with.
+        resumes: Whether the directory contains a checkpoint.
+        plan: Run length, batch sizes and other derived values; set by `open`.
+        outcome: How the run ended; set by `run` in every process.
     """
 
     kind: ClassVar[str]
     settings: ClassVar[type[Configuration]]
     changeable: ClassVar[tuple[str, ...]]
-    """Keys outside the engine's that a resumed run may change, besides paths; the data's fingerprint is compared."""
+    """Keys that a resumed run may change, besides paths and the engine's; the data's fingerprint is still compared."""
 
     config: C
     plan: Plan
     outcome: Outcome
 
     def __init__(self, config: C, directory: Path, *, longer: bool = False) -> None:
-        with contextlib.suppress(OSError, ValueError):  # what is wrong there is told when the directory is opened
+        # An unreadable stored configuration is reported later, when the directory is opened
+        with contextlib.suppress(OSError, ValueError):
             config = as_begun(config, validate(type(config), stored_config(directory), stored=True))
-        self.config, self.directory, self.longer = config, directory, longer
-        self.engine, self.seed = config.engine, config.seed
+
+        self.config = config
+        self.directory = directory
+        self.longer = longer
+        self.engine = config.engine
+        self.seed = config.seed
         self.resumes = bool(checkpoint_steps(directory))
         self.may_change = ("recipe", "description", *self.changeable, *places(config), *(LENGTH if longer else ()))
 
-    # -- by kind ---------------------------------------------------------------------------------------------------
+    # Methods that each kind of run implements or overrides
 
     @abstractmethod
     def open(self) -> None:
-        """Open the data and make what is trained: sets `plan`, `trainable`, `batches` and `probes`."""
+        """Open the data and build the network; sets `plan`, `trainable`, `batches` and `probes`."""
 
     @abstractmethod
     def inspect_data(self) -> dict[str, Any]:
@@ -105,35 +121,36 @@ class TrainingRun(Run, Generic[C]):
 
     @abstractmethod
     def save_samples(self, folder: Path) -> None:
-        """Write pictures of a few samples as the network gets them."""
+        """Save a few training samples as images, as the network receives them."""
 
     @classmethod
     @abstractmethod
     def forecast(cls, config: Any) -> Plan:
-        """Work out every derived number of a run on its data, without starting it or downloading anything."""
+        """Compute the plan of a run on its data, without starting it or downloading anything."""
 
     @classmethod
     @abstractmethod
     def rebuild(cls, values: Mapping[str, Any], directory: Path) -> Trainable:
-        """Make what a run trains, for weights to be loaded into: reads neither its data nor what it started from."""
+        """Build a run's `Trainable` to load a checkpoint into, without reading its data or its initial weights."""
 
     def derived(self) -> Sequence[Derived]:
+        """Return the values derived from the configuration, each with its reason."""
         return self.plan.derived
 
     def learned(self) -> str | None:
-        """Return a sentence on whether a finished run has learned, by what was measured; None: nothing tells."""
-        found = last_values(self.directory, "evaluation/")
-        told = [f"{name} {value:.3g}" for name, value in found.items() if not name.endswith("seconds")]
-        return f"latest held-out metrics: {', '.join(told[:4])}" if told else None
+        """Summarise in one line how well a finished run has learned; None if nothing was evaluated."""
+        metrics = last_values(self.directory, "evaluation/")
+        entries = [f"{name} {value:.3g}" for name, value in metrics.items() if not name.endswith("seconds")]
+        return f"latest held-out metrics: {', '.join(entries[:4])}" if entries else None
 
-    # -- alike in all ----------------------------------------------------------------------------------------------
+    # Methods shared by all kinds
 
     @classmethod
     def load(cls, recipe: str | Path, overrides: Sequence[str] = ()) -> C:
         """Read a recipe by name or path, such as a saved `config.yaml`, and apply dotted overrides.
 
         Raises:
-            ConfigError: An unknown or mistyped key, a wrong type or an impossible number; all of them are listed.
+            ConfigError: An unknown or mistyped key, a wrong type or an invalid value; the message lists all of them.
         """
         return validate(cls.settings, read_values(recipe, overrides, kind=cls.kind, root=cls.settings))  # type: ignore[return-value]
 
@@ -143,8 +160,8 @@ class TrainingRun(Run, Generic[C]):
         values = completed(stored_config(directory), cls.settings)
         return validate(cls.settings, overridden(values, overrides, cls.settings))  # type: ignore[return-value]
 
-    def share(self) -> dict[str, Any]:
-        """Return which part of every step this process reads, as all batches take it."""
+    def batch_options(self) -> dict[str, Any]:
+        """Return the keyword arguments that give a data loader this process's share of every step."""
         fabric = self.fabric
         return {
             "seed": self.seed,
@@ -156,7 +173,7 @@ class TrainingRun(Run, Generic[C]):
         }
 
     def run(self) -> Outcome | None:
-        """Train from the start or from the last whole checkpoint, then write report and weights; see `train`.
+        """Train, resuming from the last complete checkpoint if any, then write the report and export; see `train`.
 
         No process returns before the weights are written.
 
@@ -165,13 +182,14 @@ class TrainingRun(Run, Generic[C]):
 
         Raises:
             ConfigError: The configuration does not suit the data or the processes.
-            OSError: Data or weights to start from cannot be had. A run with a checkpoint does not read the latter.
+            OSError: The data or the initial weights could not be loaded. A resumed run does not load the latter.
         """
         with preserved_numerics():
             self.fabric = make_fabric(self.engine)
             self.open()
             self.run_length = self.plan.run_length
             self.outcome = train(self)
+
         if self.outcome.state == "finished":
             with contextlib.closing(Collectives(self.fabric, self.engine)) as collectives:
                 collectives.on_rank_zero(self._write_results, slow=True)
@@ -182,17 +200,18 @@ class TrainingRun(Run, Generic[C]):
         write_report(self.directory)
         if (self.directory / "export").exists():
             return
-        best = self.keep is not None and (self.outcome.checkpoint / BEST).exists()
-        if self.keep is not None and not best:
+
+        has_best = self.keep is not None and (self.outcome.checkpoint / BEST).exists()
+        if self.keep is not None and not has_best:
             _log.warning(
                 "%s was never evaluated; exporting the last weights instead of the best",
                 self.keep.name.partition("/")[2],
             )
-        self.export(self.directory, self.directory / "export", name=Path(self.config.recipe).stem, best=best)
+        self.export(self.directory, self.directory / "export", name=Path(self.config.recipe).stem, best=has_best)
 
     @classmethod
     def export(cls, directory: Path, out: Path, **options: Any) -> Path:
-        """Write a run's weights as a network of the hub; see `export_run`."""
+        """Save a run's weights in the format that `from_pretrained` loads; see `export_run`."""
         return export_run(directory, out, build=lambda values: cls.rebuild(values, directory), load=cls.load, **options)
 
     def values(self) -> dict[str, Any]:
@@ -205,7 +224,7 @@ class TrainingRun(Run, Generic[C]):
         return comparable(fingerprint)
 
     def on_open(self) -> None:
-        """Write what only the start knows: derived numbers, whose weights it begins with, pictures of a few samples."""
+        """Save the derived values, the origin of the initial weights and a few samples to the run directory."""
         if self.longer:
             set_export_aside(self.directory)
         write_json(self.directory / "derived.json", [dataclasses.asdict(number) for number in self.derived()])
@@ -216,31 +235,41 @@ class TrainingRun(Run, Generic[C]):
 
 
 def write_origin(run_dir: Path, start: WeightsSettings) -> None:
-    """Write whose weights a run begins with, for the card of what it makes of them; what is written there stays."""
+    """Record the origin of a run's initial weights for its model card, unless it is recorded already."""
     if start.weights is None or (run_dir / ORIGIN).exists():
         return
-    with contextlib.suppress(WeightsNotFoundError):  # a run that has checkpoints of its own needs them no more
+    with contextlib.suppress(WeightsNotFoundError):  # a resumed run no longer needs its initial weights
         write_json(run_dir / ORIGIN, dataclasses.asdict(origin_of(start.weights, revision=start.revision)))
 
 
 def last_values(run_dir: Path, prefix: str) -> dict[str, float]:
-    """Return the last logged value of every number whose name begins with a prefix, without that."""
-    series = read_run(run_dir).series.items()
-    found = {
-        name.removeprefix(prefix): [v for v in values if v == v] for name, values in series if name.startswith(prefix)
-    }
-    return {name: values[-1] for name, values in found.items() if values}
+    """Return the last non-NaN value of every logged metric that starts with `prefix`, by its name without that."""
+    metrics = {}
+    for name, series in read_run(run_dir).series.items():
+        if name.startswith(prefix):
+            values = [value for value in series if value == value]  # false for NaN
+            if values:
+                metrics[name.removeprefix(prefix)] = values[-1]
+    return metrics
 
 
 def kind(name: str) -> type[TrainingRun[Any]]:
-    """Return the kind of runs of a name."""
+    """Return the class for a kind of run.
+
+    Raises:
+        ValueError: `name` is not in `KINDS`.
+    """
     if name not in KINDS:
         raise ValueError(f"unknown kind of run {name!r}; choose from: {', '.join(KINDS)}")
-    return _imported(KINDS[name])
+    return _import_class(KINDS[name])
 
 
 def kind_of_run(run_dir: str | Path) -> str:
-    """Return the kind of a run by its directory; raises a FileNotFoundError where it is none."""
+    """Return the kind of the run in a directory.
+
+    Raises:
+        FileNotFoundError: It is not a run directory.
+    """
     try:
         return str(stored_config(Path(run_dir)).get("kind", "pretrain"))
     except FileNotFoundError:
@@ -250,11 +279,11 @@ def kind_of_run(run_dir: str | Path) -> str:
 
 
 def settings_of(recipe_kind: str) -> type[Settings]:
-    """Return what the recipes of a kind become, of kinds that do not train, too."""
-    other = _OTHER_RECIPES.get(recipe_kind)
-    return _imported(other) if other else kind(recipe_kind).settings
+    """Return the settings class for a kind of recipe, including the kinds that are not training runs."""
+    class_path = _OTHER_RECIPE_KINDS.get(recipe_kind)
+    return _import_class(class_path) if class_path else kind(recipe_kind).settings
 
 
-def _imported(name: str) -> Any:
-    module, _, found = name.partition(".")
-    return getattr(import_module(f"midway_hub.training.runs.{module}"), found)
+def _import_class(class_path: str) -> Any:
+    module, _, class_name = class_path.partition(".")
+    return getattr(import_module(f"midway_hub.training.runs.{module}"), class_name)

@@ -23,8 +23,10 @@ REMEDY = (
     "of the later stages"
 )
 
-# What a run's fingerprint repeats of its configuration, which is compared anyway
-_SAMPLING = tuple(f"{data}.{key}" for data in ("data", "data.replay") for key in ("gap", "pairs_per_visit", "flow"))
+# Keys of the data fingerprint that repeat the configuration, which is compared separately
+_SAMPLING_KEYS = tuple(
+    f"{data}.{key}" for data in ("data", "data.replay") for key in ("gap", "pairs_per_visit", "flow")
+)
 
 
 class StageFolder(Protocol):
@@ -103,7 +105,7 @@ class TrainingStage:
         if record.is_file():
             stored = read_json(record, keys=("fingerprint",))["fingerprint"]
             changes = differences(run.comparable(stored), run.comparable(_as_json(fingerprint)), "data")
-            refuse_changes(changes, _SAMPLING, what="dataset", where=self.folder, remedy=REMEDY)
+            refuse_changes(changes, _SAMPLING_KEYS, what="dataset", where=self.folder, remedy=REMEDY)
 
     def run(self) -> str:
         self.training.run()
@@ -113,11 +115,11 @@ class TrainingStage:
         """Refuse changed settings, and return the keys of the changes that are allowed, such as paths."""
         run = self.training
         stored = run.complete(stored_config(self.folder))
-        wanted = _as_json(run.values())
+        current = _as_json(run.values())
         for key in ("weights", "head") if self._follows else ():
-            if _stage_of(stored["start"].get(key)) == _stage_of(wanted["start"].get(key)):
+            if _stage_of(stored["start"].get(key)) == _stage_of(current["start"].get(key)):
                 run.may_change = (*run.may_change, f"start.{key}")  # the chain's folder may have been moved
-        changes = differences(stored, wanted)
+        changes = differences(stored, current)
         refuse_changes(changes, run.may_change, what="configuration", where=self.folder, remedy=REMEDY)
         return set(changes)
 

@@ -1,4 +1,4 @@
-"""Training as a job of a Slurm cluster, through submitit: saved before its time is up, queued again, and resumed."""
+"""Training as a Slurm job, through submitit. Before its time limit, a job saves a checkpoint and is requeued."""
 
 from __future__ import annotations
 
@@ -20,26 +20,40 @@ Cluster = Literal["slurm", "local"]
 
 
 class SubmitError(RuntimeError):
-    """A job cannot be submitted from here; the message says what to do instead."""
+    """The job cannot be submitted from this machine; the message says what to do instead."""
 
 
 @dataclass(frozen=True)
 class Resources:
-    """What a job asks the cluster for."""
+    """The resources that a job requests.
 
-    nodes: int = 1  # machines
-    processes: int = 1  # training processes on every node, each with a GPU of its own if `gpus` is set
-    gpus: bool = True  # whether every process gets a GPU
-    cpus: int = 8  # CPU cores of every process: its data workers and one more
-    # longest time that one submission may take; the run is saved and queued again before it is over
+    Attributes:
+        nodes: Number of machines.
+        processes: Training processes per node.
+        gpus: Whether each process gets its own GPU.
+        cpus: CPU cores per process: one for each data loader worker, plus one.
+        hours: Time limit of one submission; the run is saved and requeued before it expires.
+        memory_gb: Memory per node; None: the cluster's default.
+        partition, account, qos, constraint: The Slurm options of the same names.
+        save_seconds: How long before the time limit the run is signalled to save a checkpoint.
+        name: Name of the job.
+
+    Raises:
+        ValueError: A number is out of range, or a string contains control characters.
+    """
+
+    nodes: int = 1
+    processes: int = 1
+    gpus: bool = True
+    cpus: int = 8
     hours: float = 24.0
-    memory_gb: float | None = None  # memory of every node; by default the cluster's own rule
-    partition: str | None = None  # as Slurm calls them
+    memory_gb: float | None = None
+    partition: str | None = None
     account: str | None = None
     qos: str | None = None
     constraint: str | None = None
-    save_seconds: int = 180  # how long before the end of its time the run is told to save itself
-    name: str = "midway"  # name of the job
+    save_seconds: int = 180
+    name: str = "midway"
 
     def __post_init__(self) -> None:
         for field in ("nodes", "processes", "cpus"):
@@ -51,6 +65,7 @@ class Resources:
                 raise ValueError(f"{field} must be a positive number, got {value}")
         for field in ("partition", "account", "qos", "constraint", "name"):
             _check_one_line(field, getattr(self, field) or "")
+
         seconds = 3600 * self.hours
         if not 0 < self.save_seconds < seconds:
             raise ValueError(
@@ -60,7 +75,7 @@ class Resources:
 
 @dataclass(frozen=True)
 class TrainingJob:
-    """What every process of a job does: become `python -m midway_hub.training` with these arguments.
+    """The callable that every task of a job runs: it executes `python -m midway_hub.training` with `arguments`.
 
     The process is replaced, so signals reach the training itself and its exit code is the job's.
     """
@@ -75,16 +90,24 @@ class TrainingJob:
 def submit(
     arguments: Sequence[str], *, run_dir: str | Path, resources: Resources, cluster: Cluster = "slurm"
 ) -> Job[None]:
-    """Submit a training run; returns submitit's job, with `.job_id` and `.paths.stdout`.
+    """Submit a training run.
 
     Args:
-        arguments: Of `python -m midway_hub.training`, such as `("pretrain", "smoke", "--run-dir", ...)`: a command that
-            resumes a run that is there, because a job that was queued again gives it again. It must ask for
-            `resources.nodes` nodes and `resources.processes` devices on each.
-        run_dir: The run directory; logs and the script go to `slurm/` in it. All nodes must see it.
-        cluster: `"slurm"`, or `"local"` for processes on this machine, which outlive this one.
+        arguments: Arguments of `python -m midway_hub.training`, such as `("pretrain", "smoke", "--run-dir", ...)`. A
+            requeued job repeats the command, so it must resume an existing run. It must request `resources.nodes`
+            nodes with `resources.processes` devices each.
+        run_dir: The run directory, which all nodes must be able to access. Logs and the script go to `slurm/` in it.
+        resources: The resources to request.
+        cluster: `"slurm"`, or `"local"` for processes on this machine, which outlive the calling process.
+
+    Returns:
+        submitit's job, with `.job_id` and `.paths.stdout`.
+
+    Raises:
+        SubmitError: submitit or Slurm is not installed.
+        ValueError: The cluster is unknown, or Slurm would misread the path of the run directory.
     """
-    submitit = _submitit()
+    submitit = _import_submitit()
     if cluster not in ("slurm", "local"):
         raise ValueError(f"cluster must be 'slurm' or 'local', got {cluster!r}")
     try:
@@ -99,32 +122,36 @@ def submit(
 
 
 def sbatch_script(run_dir: str | Path, resources: Resources) -> str:
-    """Return the script that `submit` would hand to `sbatch`; needs submitit, and no Slurm on this machine."""
-    _submitit()
+    """Return the script that `submit` would pass to `sbatch`; this needs submitit, but not Slurm."""
+    _import_submitit()
     from submitit.slurm.slurm import SlurmExecutor
 
-    class Anywhere(SlurmExecutor):
+    class DryRunExecutor(SlurmExecutor):
         @classmethod
         def affinity(cls) -> int:
-            return 1  # submitit refuses to describe a job where there is no srun
+            return 1  # otherwise submitit refuses to create the executor if srun is missing
 
-    executor, parameters = Anywhere(_log_folder(run_dir)), executor_parameters(resources)
-    own = {name.removeprefix("slurm_"): value for name, value in parameters.items() if name.startswith("slurm_")}
-    shared = {name: value for name, value in parameters.items() if not name.startswith(("slurm_", "local_"))}
-    executor._internal_update_parameters(**executor._convert_parameters(shared), **own)
+    executor = DryRunExecutor(_log_folder(run_dir))
+    parameters = executor_parameters(resources)
+
+    # As in `AutoExecutor`: pass Slurm's parameters without their prefix, and convert the generic ones
+    slurm = {name.removeprefix("slurm_"): value for name, value in parameters.items() if name.startswith("slurm_")}
+    generic = {name: value for name, value in parameters.items() if not name.startswith(("slurm_", "local_"))}
+    executor._internal_update_parameters(**executor._convert_parameters(generic), **slurm)
     return executor._make_submission_file_text(executor._submitit_command_str, "")
 
 
 def executor_parameters(resources: Resources) -> dict[str, Any]:
-    """Return what submitit's `AutoExecutor` is told.
+    """Return the parameters for submitit's `AutoExecutor`.
 
-    On Slurm one task per process, as Lightning Fabric wants it (`ntasks-per-node` equal to its devices); every task
-    sees all GPUs of its node and takes the one of its local rank. On this machine one task, which starts the others
-    itself. The run is asked by SIGUSR1 to save itself; when it leaves with the code that says so, the script puts the
-    job back into the queue.
+    On Slurm, there is one task per process, because Lightning Fabric needs `ntasks-per-node` to equal its number of
+    devices. Each task sees all GPUs of its node and uses the one of its local rank. Locally, there is a single task,
+    which launches the other processes.
+
+    SIGUSR1 makes the run save a checkpoint and exit with `EXIT_CODE`, on which the script requeues the job.
     """
-    queue_again = f'if [ "$code" -eq {EXIT_CODE} ]; then scontrol requeue "$SLURM_JOB_ID"; fi'
-    wanted = {
+    requeue_command = f'if [ "$code" -eq {EXIT_CODE} ]; then scontrol requeue "$SLURM_JOB_ID"; fi'
+    parameters = {
         "name": resources.name,
         "nodes": resources.nodes,
         "tasks_per_node": resources.processes,
@@ -134,15 +161,16 @@ def executor_parameters(resources: Resources) -> dict[str, Any]:
         "mem_gb": resources.memory_gb,
         **{f"slurm_{name}": getattr(resources, name) for name in ("partition", "account", "qos", "constraint")},
         "slurm_additional_parameters": {"signal": f"USR1@{resources.save_seconds}", "requeue": True},
-        "slurm_srun_args": [f"--cpus-per-task={resources.cpus}"],  # srun does not take it from sbatch any more
-        "slurm_teardown": ["code=$?", queue_again, 'exit "$code"'],
+        "slurm_srun_args": [f"--cpus-per-task={resources.cpus}"],  # srun no longer inherits this from sbatch
+        "slurm_teardown": ["code=$?", requeue_command, 'exit "$code"'],
         "local_tasks_per_node": 1,
-        "local_setup": ["export SUBMITIT_PREEMPT_SIGNAL=USR1"],  # else it is USR2, 30 s before the time is up
+        "local_setup": ["export SUBMITIT_PREEMPT_SIGNAL=USR1"],  # the default is USR2, 30 s before the time limit
     }
-    return {name: value for name, value in wanted.items() if value is not None}
+    return {name: value for name, value in parameters.items() if value is not None}
 
 
 def _log_folder(run_dir: str | Path) -> str:
+    """Return the pattern of the job's log folder, in which `%j` stands for the job ID."""
     folder = Path(run_dir).absolute()
     _check_one_line("the run directory", str(folder))
     if "%" in str(folder) or "\\" in str(folder):
@@ -152,13 +180,13 @@ def _log_folder(run_dir: str | Path) -> str:
     return str(folder / "slurm" / "%j")
 
 
-def _check_one_line(what: str, text: str) -> None:
-    """Refuse control characters: no quoting keeps the rest of an `#SBATCH` line from being run after a line break."""
+def _check_one_line(label: str, text: str) -> None:
+    """Reject control characters: text after a line break in an `#SBATCH` line is executed, however it is quoted."""
     if any(character < " " for character in text):
-        raise ValueError(f"{what} must not contain line breaks or control characters, got {text!r}")
+        raise ValueError(f"{label} must not contain line breaks or control characters, got {text!r}")
 
 
-def _submitit() -> Any:
+def _import_submitit() -> Any:
     try:
         import submitit
     except ModuleNotFoundError as error:

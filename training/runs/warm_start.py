@@ -1,13 +1,13 @@
-"""Pretraining that starts from a checkpoint: its architecture, and which weights a method takes.
+"""Continued pretraining: take the architecture from a checkpoint and load its weights into a method's network.
 
-Encoder, dynamics and, where the checkpoint has them, heads are laid into the network of the method part by part.
+The encoder, the dynamics and each head are loaded separately, either completely or not at all.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import hashlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -28,44 +28,78 @@ from midway_hub.training.engine.protocol import Derived
 from midway_hub.training.methods import METHODS, Method
 from midway_hub.training.methods.backbone import BackboneMethod
 from midway_hub.training.runs.pretraining_config import RunConfig
-from midway_hub.training.tasks.base import ContinuedSettings, Inherited, shape_text
+from midway_hub.training.tasks.base import ContinuedSettings, WeightMatch, format_shape
 
-START = "start.json"  # what a run started from, as far as that is needed once it has a checkpoint of its own
+START = "start.json"  # file in the run directory that stores the `WarmStart`
 
+# Keys of `MidwayConfig` that describe the encoder, and the dynamics
 ENCODER = (
-    *("image_size", "patch_size", "num_channels", "embed_dim", "depth", "num_heads", "positions", "num_registers"),
-    *("layer_scale", "mlp_ratio", "initializer_range"),
+    "image_size",
+    "patch_size",
+    "num_channels",
+    "embed_dim",
+    "depth",
+    "num_heads",
+    "positions",
+    "num_registers",
+    "layer_scale",
+    "mlp_ratio",
+    "initializer_range",
 )
 DYNAMICS = (
-    *("levels", "num_motion_tokens", "motion_dim", "midway_depth", "midway_heads", "backward_heads"),
-    *("predictor_depth", "predictor_heads", "backward", "refinement", "gating"),
+    "levels",
+    "num_motion_tokens",
+    "motion_dim",
+    "midway_depth",
+    "midway_heads",
+    "backward_heads",
+    "predictor_depth",
+    "predictor_heads",
+    "backward",
+    "refinement",
+    "gating",
 )
-MAY_DIFFER: tuple[str, ...] = ("image_size", "initializer_range", "output_stride")
-"""Numbers of an architecture that the same weights do with: positions are resized, a stride is had by dilation."""
 
-LONGEST_HEAD_WARMUP = 1000
+OVERRIDABLE_KEYS: tuple[str, ...] = ("image_size", "initializer_range", "output_stride")
+"""Keys that may differ from the checkpoint's: position embeddings are resized, and dilation changes the stride."""
+
+MAX_HEAD_WARMUP = 1000  # steps; limits the default of `start.head_warmup_steps`
 
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """Weights that a run can start from."""
+    """Pretrained weights that a run can start from.
 
-    name: str  # what they are asked for by
-    network: MidwayNetwork | ConvNetwork  # the network
-    # what pretraining trained beside it, by its names there; empty where the checkpoint has none
+    Attributes:
+        name: The value of `start.weights`.
+        network: The loaded network.
+        heads: Tensors of the pretraining heads, by their names in the method's network; empty if there are none.
+        identity: Source and commit of the weights, the SHA-256 of all tensor names and values, and that of each file.
+    """
+
+    name: str
+    network: MidwayNetwork | ConvNetwork
     heads: dict[str, Tensor]
-    identity: dict[str, Any]  # where they came from, and their sha256: of all names and values, and of each file
+    identity: dict[str, Any]
 
 
 @dataclass(frozen=True)
 class WarmStart:
-    """What a run started from."""
+    """The record of how a run started from a checkpoint, which lets it resume without that checkpoint.
 
-    identity: dict[str, Any]  # where the weights came from, and their sha256
-    architecture: dict[str, Any]  # what the method's network is made of
-    new: tuple[str, ...]  # names of the trainable parameters that start from scratch
-    alone: int  # optimizer steps in which they alone are trained
-    told: tuple[Derived, ...]  # what is taken over and what is not, to read
+    Attributes:
+        identity: The checkpoint's `identity`.
+        architecture: Keyword arguments of the network's configuration.
+        new: Names of the trainable parameters that start from scratch.
+        alone: Number of initial optimizer steps that train only those parameters.
+        told: Summary for display of which weights were loaded.
+    """
+
+    identity: dict[str, Any]
+    architecture: dict[str, Any]
+    new: tuple[str, ...]
+    alone: int
+    told: tuple[Derived, ...]
 
     def write(self, run_dir: Path) -> None:
         write_json(run_dir / START, dataclasses.asdict(self))
@@ -73,11 +107,16 @@ class WarmStart:
     @classmethod
     def read(cls, run_dir: Path) -> WarmStart:
         keys = [field.name for field in dataclasses.fields(cls)]
-        found = read_json(
+        record = read_json(
             run_dir / START, "restore it from a backup, or start from scratch in another folder", keys=keys
         )
-        told = tuple(Derived(**line) for line in found["told"])
-        return cls(found["identity"], found["architecture"], tuple(found["new"]), found["alone"], told)
+        return cls(
+            identity=record["identity"],
+            architecture=record["architecture"],
+            new=tuple(record["new"]),
+            alone=record["alone"],
+            told=tuple(Derived(**line) for line in record["told"]),
+        )
 
 
 def warm_start(
@@ -87,80 +126,121 @@ def warm_start(
     begun: WarmStart | None = None,
     local_files_only: bool = False,
 ) -> tuple[Method, WarmStart]:
-    """Make the method of a run with the weights of `start.weights`; `make` makes the untrained one of an architecture.
+    """Build the method of a run and load `start.weights` into it.
 
-    `begun` is what the run started from, where it has a checkpoint of its own: no other weights are read then. With
-    `local_files_only` the network is never asked.
+    Args:
+        config: The run's configuration.
+        make: Builds the untrained method for an architecture.
+        begun: For a resumed run, the record of its warm start; `start.weights` is then not loaded.
+        local_files_only: Never download anything.
+
+    Returns:
+        The method, and the record of its warm start.
 
     Raises:
-        ConfigError: The checkpoint has nothing to give the method, or contradicts the configuration.
-        OSError: The checkpoint cannot be had.
+        ConfigError: The checkpoint does not fit the method, or contradicts the configuration.
+        OSError: The checkpoint could not be loaded.
     """
     if begun is None:
+        # Build the method with the checkpoint's architecture, and load the weights
         checkpoint = open_checkpoint(config.start, local_files_only=local_files_only)
         architecture = architecture_from(checkpoint, config)
         method = make(architecture)
-        found = load_weights(method, checkpoint, config.start)
-        trained = (name for name, parameter in method.network.named_parameters() if parameter.requires_grad)
-        new = tuple(name for name in trained if name in found.fresh)
-        steps, asked = method.run_length.steps, config.start.head_warmup_steps
-        alone = min(steps // 10, LONGEST_HEAD_WARMUP) if asked is None else min(asked, steps)
-        alone = alone if new else 0
-        told = _told(checkpoint, method, found, config, alone)
-        begun = WarmStart(checkpoint.identity, architecture, new, alone, tuple(told))
+        match = load_weights(method, checkpoint, config.start)
+
+        # Parameters that start from scratch are trained alone at first, to protect the pretrained ones
+        trainable = (name for name, parameter in method.network.named_parameters() if parameter.requires_grad)
+        new_parameters = tuple(name for name in trainable if name in match.fresh)
+        if not new_parameters:
+            warmup_steps = 0
+        elif config.start.head_warmup_steps is None:
+            warmup_steps = min(method.run_length.steps // 10, MAX_HEAD_WARMUP)
+        else:
+            warmup_steps = min(config.start.head_warmup_steps, method.run_length.steps)
+
+        begun = WarmStart(
+            identity=checkpoint.identity,
+            architecture=architecture,
+            new=new_parameters,
+            alone=warmup_steps,
+            told=tuple(_explain_warm_start(checkpoint, method, match, config, warmup_steps)),
+        )
     else:
         method = make(begun.architecture)
+
     method.go_on(begun.new, alone=begun.alone, layer_decay=config.start.layer_decay)
     return method, begun
 
 
 def open_checkpoint(start: ContinuedSettings, *, local_files_only: bool = False) -> Checkpoint:
-    """Load what `start.weights` names; raises an OSError or ValueError where it cannot be had."""
-    name, revision = str(start.weights), {} if start.revision is None else {"revision": start.revision}
+    """Load the network of `start.weights`, and its pretraining heads if it has any.
+
+    Raises:
+        OSError, ValueError: The checkpoint could not be loaded.
+    """
+    name = str(start.weights)
+    revision = {} if start.revision is None else {"revision": start.revision}
     network = load_encoder(name, local_files_only=local_files_only, **revision)
-    file = hub.resolve_heads(name, local_files_only=local_files_only, **revision)
+    heads_file = hub.resolve_heads(name, local_files_only=local_files_only, **revision)
+
+    # Record exactly which weights these are
     report = network.load_report if isinstance(network, MidwayNetwork) else None
-    files = {} if report is None else dict(report.sha256)
-    if file is not None:
-        files[file.name] = hashlib.sha256(file.read_bytes()).hexdigest()
-    source, commit = (name, None) if report is None else (report.source, report.commit)
-    identity = {"weights": source, "commit": commit, "sha256": weights_digest(network), "files": files}
-    return Checkpoint(name, network, {} if file is None else load_file(file), identity)
+    file_hashes = {} if report is None else dict(report.sha256)
+    if heads_file is not None:
+        file_hashes[heads_file.name] = hashlib.sha256(heads_file.read_bytes()).hexdigest()
+    identity = {
+        "weights": name if report is None else report.source,
+        "commit": None if report is None else report.commit,
+        "sha256": weights_digest(network),
+        "files": file_hashes,
+    }
+
+    heads = {} if heads_file is None else load_file(heads_file)
+    return Checkpoint(name=name, network=network, heads=heads, identity=identity)
 
 
 def architecture_from(checkpoint: Checkpoint, config: RunConfig) -> dict[str, Any]:
-    """Return the architecture that a checkpoint's weights continue in: its own, but for what `model` may say otherwise.
+    """Return the checkpoint's architecture with the permitted overrides from `model`, adapted to the method.
 
     Raises:
-        ConfigError: The method cannot train such an encoder, or `model` contradicts it.
+        ConfigError: The method cannot train such an encoder, or `model` contradicts the checkpoint.
     """
-    method, found = config.method_class, checkpoint.network.config
-    free = MAY_DIFFER
-    if isinstance(found, ConvConfig):
+    method = config.method_class
+    network_config = checkpoint.network.config
+
+    # Read the checkpoint's architecture; new dynamics may have any sizes
+    overridable = OVERRIDABLE_KEYS
+    if isinstance(network_config, ConvConfig):
         if not issubclass(method, BackboneMethod):
-            others = ", ".join(sorted(name for name, each in METHODS.items() if issubclass(each, BackboneMethod)))
+            others = ", ".join(sorted(name for name, other in METHODS.items() if issubclass(other, BackboneMethod)))
             raise ConfigError(
-                f"start.weights={checkpoint.name} is a convolutional encoder ({found.timm}), but method {method.name} "
-                f"trains a ViT; use one of these methods: {others}"
+                f"start.weights={checkpoint.name} is a convolutional encoder ({network_config.timm}), but method "
+                f"{method.name} trains a ViT; use one of these methods: {others}"
             )
-        there = {"timm": found.timm, "output_stride": found.output_stride}
+        stored = {"timm": network_config.timm, "output_stride": network_config.output_stride}
     else:
-        there = {name: getattr(found, name) for name in (*ENCODER, *DYNAMICS)}
-        if not (method.dynamics and found.dynamics and config.start.dynamics == "pretrained"):
-            free = (*MAY_DIFFER, *DYNAMICS)
-        if not found.dynamics:  # new ones read the blocks after 3/4, 1/2 and 1/4 of the depth, as in the paper
-            there["levels"] = sorted({max(0, round(found.depth * n / 4) - 1) for n in (1, 2, 3)}, reverse=True)
-    there |= _encoder(checkpoint, config)
-    said = {name: value for name, value in config.model.items() if name != "encoder"}
-    for name, wanted in said.items():
-        if name not in free and wanted != there.get(name):
-            seen = f"has {there[name]}" if name in there else "has none"
-            anew = ", or train new dynamics with start.dynamics=reinitialised" if name in DYNAMICS else ""
+        stored = {name: getattr(network_config, name) for name in (*ENCODER, *DYNAMICS)}
+        if not (method.dynamics and network_config.dynamics and config.start.dynamics == "pretrained"):
+            overridable = (*OVERRIDABLE_KEYS, *DYNAMICS)
+        if not network_config.dynamics:
+            # New dynamics read the blocks after 3/4, 1/2 and 1/4 of the depth, as in the paper
+            blocks = {max(0, round(network_config.depth * quarters / 4) - 1) for quarters in (1, 2, 3)}
+            stored["levels"] = sorted(blocks, reverse=True)
+    stored |= _frozen_encoder_keywords(checkpoint, config)
+
+    # Reject overrides that the weights would not fit
+    overrides = {name: value for name, value in config.model.items() if name != "encoder"}
+    for name, value in overrides.items():
+        if name not in overridable and value != stored.get(name):
+            actual = f"has {stored[name]}" if name in stored else "has none"
+            hint = ", or train new dynamics with start.dynamics=reinitialised" if name in DYNAMICS else ""
             raise ConfigError(
-                f"model.{name} is {wanted}, but start.weights={checkpoint.name} {seen}; remove the key to use the "
-                f"checkpoint's architecture{anew}"
+                f"model.{name} is {value}, but start.weights={checkpoint.name} {actual}; remove the key to use the "
+                f"checkpoint's architecture{hint}"
             )
-    architecture = method.fitted({**there, **said}, checkpoint.name)
+
+    # Let the method adapt and check the result
+    architecture = method.fitted({**stored, **overrides}, checkpoint.name)
     try:
         method.check_architecture(architecture)
     except ValueError as error:
@@ -170,35 +250,49 @@ def architecture_from(checkpoint: Checkpoint, config: RunConfig) -> dict[str, An
     return architecture
 
 
-def _encoder(checkpoint: Checkpoint, config: RunConfig) -> dict[str, Any]:
-    """Return the frozen encoder that a checkpoint's dynamics stand on, where it is not its own.
+def _frozen_encoder_keywords(checkpoint: Checkpoint, config: RunConfig) -> dict[str, Any]:
+    """Return the `encoder` keyword of a checkpoint that was trained on an external frozen encoder, else nothing.
 
     Raises:
-        ConfigError: `model.encoder` is another one than that, or than its own.
+        ConfigError: `model.encoder` is not the encoder that the checkpoint was trained on.
     """
-    found, wanted = getattr(checkpoint.network.config, "encoder", None), config.model.get("encoder")
-    there = FrozenEncoderConfig.of(found or f"midway:{checkpoint.name}")
-    if wanted is not None and FrozenEncoderConfig.of(wanted).source != there.source:
+    external = getattr(checkpoint.network.config, "encoder", None)
+    requested = config.model.get("encoder")
+    trained_on = FrozenEncoderConfig.of(external or f"midway:{checkpoint.name}")
+    if requested is not None and FrozenEncoderConfig.of(requested).source != trained_on.source:
         raise ConfigError(
-            f"model.encoder is {FrozenEncoderConfig.of(wanted)}, but the dynamics of start.weights={checkpoint.name} "
-            f"were trained on {there}; set model.encoder=null to use the checkpoint's encoder"
+            f"model.encoder is {FrozenEncoderConfig.of(requested)}, but the dynamics of "
+            f"start.weights={checkpoint.name} were trained on {trained_on}; set model.encoder=null to use the "
+            "checkpoint's encoder"
         )
-    return {} if found is None else {"encoder": found}
+    return {} if external is None else {"encoder": external}
 
 
-def _told(checkpoint: Checkpoint, method: Method, found: Inherited, config: RunConfig, alone: int) -> Iterator[Derived]:
-    start, identity, own = config.start, checkpoint.identity, method.encoder_names()[0]
+def _explain_warm_start(
+    checkpoint: Checkpoint, method: Method, match: WeightMatch, config: RunConfig, warmup_steps: int
+) -> Iterator[Derived]:
+    """Yield a summary of the warm start for display."""
+    start = config.start
+    identity = checkpoint.identity
+    prefix = method.encoder_names()[0]
+
+    # What is loaded
     yield Derived("starts from", checkpoint.name, f"start.weights: {identity['weights']}, sha256 {identity['sha256']}")
-    for part, text in found.described(own).items():
-        yield Derived(f"weights of the {part}", text, "start.weights: each part is loaded completely or not at all")
-    here, there = ({n.split(".")[0] for n in net.state_dict()} for net in (method.readable, checkpoint.network))
-    frozen = {"student"} if getattr(method.readable.config, "encoder", None) else set()  # it is read, and no part of it
-    if others := sorted(there - here - {"teacher"} - frozen):
-        names = ", ".join(name.replace("_", " ") for name in others)
+    for part, summary in match.summarise(prefix).items():
+        yield Derived(f"weights of the {part}", summary, "start.weights: each part is loaded completely or not at all")
+
+    # What is dropped; a frozen encoder is used although it is not in the method's state dict
+    method_parts = {name.split(".")[0] for name in method.readable.state_dict()}
+    checkpoint_parts = {name.split(".")[0] for name in checkpoint.network.state_dict()}
+    frozen_parts = {"student"} if getattr(method.readable.config, "encoder", None) else set()
+    dropped = sorted(checkpoint_parts - method_parts - {"teacher"} - frozen_parts)
+    if dropped:
+        names = ", ".join(name.replace("_", " ") for name in dropped)
         yield Derived("left out of the checkpoint", names, f"method {method.name} does not train it")
-    yield Derived(
-        "steps of new parts alone", alone, "start.head_warmup_steps" if alone else "no part is newly initialised"
-    )
+
+    # How training continues
+    reason = "start.head_warmup_steps" if warmup_steps else "no part is newly initialised"
+    yield Derived("steps of new parts alone", warmup_steps, reason)
     if start.layer_decay != 1:
         yield Derived(
             "learning rate of a block", f"{start.layer_decay:g} x that of the next block", "start.layer_decay"
@@ -208,101 +302,138 @@ def _told(checkpoint: Checkpoint, method: Method, found: Inherited, config: RunC
 # Weights
 
 
-def load_weights(method: Method, checkpoint: Checkpoint, start: ContinuedSettings) -> Inherited:
-    """Lay a checkpoint's weights into a method's network, part by part: each is taken as a whole or not at all.
+def load_weights(method: Method, checkpoint: Checkpoint, start: ContinuedSettings) -> WeightMatch:
+    """Load a checkpoint into a method's network; each part is loaded completely or not at all.
 
-    Returns the network's tensors by where they come from; those that every run begins from scratch, such as queues, are
-    left out. Raises a `ConfigError` where a head of the checkpoint has other sizes than the method gives it.
+    Returns:
+        Which tensors were loaded. Those that every run starts from scratch, such as queues, are not listed.
+
+    Raises:
+        ConfigError: A head of the checkpoint has different sizes than the method's.
     """
-    own, wanted = method.encoder_names()[0], method.network.state_dict()
-    there = {own + name: value for name, value in state_for(method.readable, checkpoint.network).items()}
+    prefix = method.encoder_names()[0]
+    state = method.network.state_dict()
+
+    # Collect the checkpoint's tensors under the method's names
+    pretrained = {prefix + name: value for name, value in _adapt_state(checkpoint.network, method.readable).items()}
     if start.dynamics == "reinitialised":
-        there = {name: value for name, value in there.items() if not name.startswith(f"{own}dynamics.")}
-    there |= checkpoint.heads if start.heads == "pretrained" else {}
-    _fill_averages(method, there)
-    held = _by_part(there, own)
+        pretrained = {name: value for name, value in pretrained.items() if not name.startswith(f"{prefix}dynamics.")}
+    if start.heads == "pretrained":
+        pretrained |= checkpoint.heads
+    _complete_ema_pairs(method, pretrained)
+
+    # Decide for each part whether it is loaded
+    pretrained_parts = _group_by_part(pretrained, prefix)
+    per_run_prefixes = getattr(method.network, "of_the_run", ())
     kept: dict[str, Tensor] = {}
     fresh: dict[str, str] = {}
-    for part, tensors in _by_part(wanted, own, without=getattr(method.network, "of_the_run", ())).items():
-        why = _why_new(part, tensors, held.get(part, {}), checkpoint, start)
-        if why is None:
-            kept |= {name: held[part][name] for name in tensors}
+    for part, tensors in _group_by_part(state, prefix, exclude=per_run_prefixes).items():
+        reason = _reason_not_to_load(part, tensors, pretrained_parts.get(part, {}), checkpoint, start)
+        if reason is None:
+            kept |= {name: pretrained_parts[part][name] for name in tensors}
         else:
-            fresh |= dict.fromkeys(tensors, why)
-    method.network.load_state_dict(wanted | kept)
-    return Inherited(tuple(kept), fresh)
+            fresh |= dict.fromkeys(tensors, reason)
+
+    method.network.load_state_dict(state | kept)
+    return WeightMatch(kept=tuple(kept), fresh=fresh)
 
 
 @torch.no_grad()
-def state_for(wanted: nn.Module, there: MidwayNetwork | ConvNetwork) -> dict[str, Tensor]:
-    """Return a network's tensors as another one of its architecture takes them.
-
-    Where that has one encoder instead of two it is the teacher, which plain features come from. Positions are resized
-    to the grid that it stores, and patches are embedded as for frames that are normalised by ImageNet's numbers.
-    """
-    state = dict(there.state_dict())
-    if not isinstance(there, MidwayNetwork) or not isinstance(wanted, MidwayNetwork):
+def _adapt_state(source: MidwayNetwork | ConvNetwork, target: nn.Module) -> dict[str, Tensor]:
+    """Return the state dict of `source`, adapted to `target`, a network of the same architecture."""
+    state = dict(source.state_dict())
+    if not isinstance(source, MidwayNetwork) or not isinstance(target, MidwayNetwork):
         return state
-    if wanted.config.target_network == "shared" and there.config.target_network == "ema":
+
+    # If the target has one encoder instead of two, it gets the teacher, which provides the features by default
+    if target.config.target_network == "shared" and source.config.target_network == "ema":
         state = {name: value for name, value in state.items() if not name.startswith("student.")}
         state = {name.replace("teacher.", "student.", 1): value for name, value in state.items()}
-    old, new = there.config.grid_size, wanted.config.grid_size
-    for name in [name for name in state if name.endswith(("pos_embed", "dynamics.position_embedding"))]:
-        halves = state[name][0].unflatten(0, (-1, 1 + old**2))
-        state[name] = resize_position_embedding(halves, old, (new, new)).flatten(0, 1)[None]
-    for name in [name for name in state if name.endswith("patch_embed.proj.weight")]:
-        bias = name.removesuffix("weight") + "bias"
-        state[name], state[bias] = _renormalised(state[name], state[bias], there.image_processor.normalisation)
+
+    # Resize the position embeddings to the target's grid; the dynamics store one for each frame
+    old_grid = source.config.grid_size
+    new_grid = target.config.grid_size
+    for name in list(state):
+        if name.endswith(("pos_embed", "dynamics.position_embedding")):
+            per_frame = state[name][0].unflatten(0, (-1, 1 + old_grid**2))
+            state[name] = resize_position_embedding(per_frame, old_grid, (new_grid, new_grid)).flatten(0, 1)[None]
+
+    # Adapt the patch embedding to the ImageNet normalisation that pretraining uses
+    for name in list(state):
+        if name.endswith("patch_embed.proj.weight"):
+            bias_name = name.removesuffix("weight") + "bias"
+            state[name], state[bias_name] = _renormalise_patch_embedding(
+                state[name], state[bias_name], source.image_processor.normalisation
+            )
     return state
 
 
-def _renormalised(weight: Tensor, bias: Tensor, seen: Normalisation) -> tuple[Tensor, Tensor]:
-    """Embed frames that are normalised by ImageNet's numbers as those of other numbers were."""
-    if seen == IMAGENET:
+def _renormalise_patch_embedding(weight: Tensor, bias: Tensor, original: Normalisation) -> tuple[Tensor, Tensor]:
+    """Return a weight and bias that embed ImageNet-normalised frames as the given ones embed `original` frames."""
+    if original == IMAGENET:
         return weight, bias
-    mean, std, old_mean, old_std = (
-        weight.new_tensor(numbers).view(1, 3, 1, 1) for numbers in (IMAGENET.mean, IMAGENET.std, seen.mean, seen.std)
-    )
+
+    def per_channel(values: Sequence[float]) -> Tensor:
+        return weight.new_tensor(values).view(1, 3, 1, 1)
+
+    mean = per_channel(IMAGENET.mean)
+    std = per_channel(IMAGENET.std)
+    old_mean = per_channel(original.mean)
+    old_std = per_channel(original.std)
     return weight * std / old_std, bias + (weight * (mean - old_mean) / old_std).sum(dim=(1, 2, 3))
 
 
-def _fill_averages(method: Method, there: dict[str, Tensor]) -> None:
-    """Give an average what it follows, and the other way round, where a checkpoint has but one of them."""
-    names = {module: f"{name}." for name, module in method.network.named_modules()}
+def _complete_ema_pairs(method: Method, state: dict[str, Tensor]) -> None:
+    """If `state` has only one of a module and its moving average, add that one's tensors for the other, in place."""
+    prefixes = {module: f"{name}." for name, module in method.network.named_modules()}
+
+    def copy_if_missing(destination: str, origin: str) -> None:
+        if not any(name.startswith(destination) for name in state):
+            for name in list(state):
+                if name.startswith(origin):
+                    state[destination + name.removeprefix(origin)] = state[name]
+
     for average, source in method.follows().items():
-        for missing, found in ((names[average], names[source]), (names[source], names[average])):
-            if not any(name.startswith(missing) for name in there):
-                there |= {missing + n.removeprefix(found): v for n, v in there.items() if n.startswith(found)}
+        copy_if_missing(prefixes[average], prefixes[source])
+        copy_if_missing(prefixes[source], prefixes[average])
 
 
-def _by_part(tensors: Mapping[str, Tensor], own: str, without: tuple[str, ...] = ()) -> dict[str, dict[str, Tensor]]:
-    """Sort tensors by what they belong to: the encoder's network by its parts, and each head."""
+def _group_by_part(
+    tensors: Mapping[str, Tensor], prefix: str, exclude: tuple[str, ...] = ()
+) -> dict[str, dict[str, Tensor]]:
+    """Group tensors by top-level module after removing `prefix`, skipping names that start with one of `exclude`."""
     parts: dict[str, dict[str, Tensor]] = {}
     for name, tensor in tensors.items():
-        if not name.startswith(without):
-            parts.setdefault(name.removeprefix(own).split(".")[0], {})[name] = tensor
+        if not name.startswith(exclude):
+            part = name.removeprefix(prefix).split(".")[0]
+            parts.setdefault(part, {})[name] = tensor
     return parts
 
 
-def _why_new(
+def _reason_not_to_load(
     part: str,
-    wanted: Mapping[str, Tensor],
-    there: Mapping[str, Tensor],
+    expected: Mapping[str, Tensor],
+    pretrained: Mapping[str, Tensor],
     checkpoint: Checkpoint,
     start: ContinuedSettings,
 ) -> str | None:
-    """Say why a part of the network is not the checkpoint's, or return None where it is."""
-    if not there:
+    """Return why a part starts from scratch, or None if it is loaded.
+
+    Raises:
+        ConfigError: The checkpoint has all of the part's tensors, but one has a different shape.
+    """
+    if not pretrained:
         setting = "dynamics" if part == "dynamics" else "heads"
-        asked = getattr(start, setting) == "reinitialised"
-        return f"start.{setting}=reinitialised" if asked else "the checkpoint has none"
-    if not wanted.keys() <= there.keys():
+        is_reinitialised = getattr(start, setting) == "reinitialised"
+        return f"start.{setting}=reinitialised" if is_reinitialised else "the checkpoint has none"
+    if not expected.keys() <= pretrained.keys():
         return "the checkpoint's is a different type"
-    for name, tensor in wanted.items():
-        if there[name].shape != tensor.shape:
+
+    for name, tensor in expected.items():
+        if pretrained[name].shape != tensor.shape:
             raise ConfigError(
                 f"the {part.replace('_', ' ')} of start.weights={checkpoint.name} does not match the method's "
-                f"({name}: {shape_text(there[name])} in the checkpoint, {shape_text(tensor)} expected); set method.* "
-                "to the sizes it was trained with, or use start.heads=reinitialised"
+                f"({name}: {format_shape(pretrained[name])} in the checkpoint, {format_shape(tensor)} expected); set "
+                "method.* to the sizes it was trained with, or use start.heads=reinitialised"
             )
     return None

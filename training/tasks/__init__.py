@@ -1,1 +1,1 @@
-"""Supervised tasks on the engine: optical flow and semantic segmentation, finetuned or read out."""
+"""Downstream tasks for the training engine: optical flow, semantic segmentation and motion segmentation."""

@@ -1,4 +1,4 @@
-"""What the supervised tasks share: the network that they start from, with a head; optimizer, frozen readout."""
+"""Shared code of the downstream tasks: adding a head to a checkpoint, freezing, optimization and export."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from midway_hub.training.methods.optimization import Muon, OptimizationSettings,
 
 _log = logging.getLogger("midway_hub")
 
-DECIDED = {
+MANAGED_MODEL_KEYS = {
     "dynamics": "it is set by the method or by start.dynamics",
     "drop_path_rate": "use the method's drop_path, or start.drop_path",
     "target_network": "it is set by the method",
@@ -37,15 +37,18 @@ DECIDED = {
     "segmentation_head": "segmentation training builds it from task.head",
     "head_normalisation": "it is set by attach_head",
 }
-"""Keyword arguments of `MidwayConfig` that a run decides elsewhere, and where."""
-_OF_WEIGHTS = {"encoder": "it comes from start.weights: a latent_dynamics export names its encoder"}
+"""Keyword arguments of `MidwayConfig` that `model` must not set, each with the explanation for the error."""
 
-Architecture = Annotated[dict[str, Any], KeywordsOf(MidwayConfig, "model", without=DECIDED | _OF_WEIGHTS)]
-"""Keyword arguments of `MidwayConfig`, but for what a run decides elsewhere."""
+_KEYS_FROM_WEIGHTS = {"encoder": "it comes from start.weights: a latent_dynamics export names its encoder"}
+
+Architecture = Annotated[
+    dict[str, Any], KeywordsOf(MidwayConfig, "model", without=MANAGED_MODEL_KEYS | _KEYS_FROM_WEIGHTS)
+]
+"""Keyword arguments of `MidwayConfig`, except those that other settings determine."""
 
 HeadName = Literal["flow_head", "segmentation_head"]
 
-_PARTS = {
+_PART_LABELS = {
     "student": "encoder",
     "body": "encoder",
     "dynamics": "dynamics",
@@ -56,7 +59,7 @@ _PARTS = {
 
 
 class HeadKeywords(KeywordsOf):
-    """Keywords for any registered head of a task, including those that plugins register after this import."""
+    """Validator for the keyword arguments of a task's heads, including heads that plugins register later."""
 
     def __init__(self, task: str, *, without: Mapping[str, str], check: Callable[..., object]) -> None:
         super().__init__(HeadConfig, "head", without=without, check=check)
@@ -70,14 +73,14 @@ class HeadKeywords(KeywordsOf):
 
     def __get_pydantic_core_schema__(self, source: Any, handler: GetCoreSchemaHandler) -> core_schema.CoreSchema:
         unchanged = core_schema.plain_serializer_function_ser_schema(lambda value: value)
-        return core_schema.no_info_plain_validator_function(self._validated, serialization=unchanged)
+        return core_schema.no_info_plain_validator_function(self._validate, serialization=unchanged)
 
-    def _validated(self, values: Any) -> dict[str, Any]:
+    def _validate(self, values: Any) -> dict[str, Any]:
         kind = values.get(KIND_KEYS[self._task]) if isinstance(values, Mapping) else None
         return self._given(self._section_for(kind).model_validate(self._known(values)))
 
     def _section_for(self, kind: object) -> type[Settings]:
-        """Return the settings in which, of keywords that several heads have, this kind's types apply."""
+        """Return the settings class for all heads' keywords; shared keywords get their types from `kind`."""
         heads = sorted(head_classes(self._task).items(), key=lambda entry: entry[0] != kind)
         configs = tuple(head.config_class for _, head in heads)
         if configs not in self._sections:
@@ -89,7 +92,7 @@ class HeadKeywords(KeywordsOf):
 
 
 class WeightsSettings(Settings):
-    """Which weights a run starts from."""
+    """The checkpoint that a run starts from."""
 
     weights: str | None = None
     """Checkpoint to start from: name, Hub repo, folder or file; null: an untrained network with the architecture in
@@ -101,12 +104,12 @@ class WeightsSettings(Settings):
 
     @field_validator("weights")
     @classmethod
-    def _weights_from_home(cls, value: str | None) -> str | None:
+    def _expand_home_in_weights(cls, value: str | None) -> str | None:
         return str(from_home(Path(value))) if value and value.startswith("~") else value
 
 
 class ContinuedSettings(WeightsSettings):
-    """Which weights pretraining continues from, and how gently."""
+    """The `start` section of a pretraining run: the checkpoint to continue from, and how to finetune it."""
 
     heads: Literal["pretrained", "reinitialised"] = "pretrained"
     """`pretrained` loads the method's heads if the checkpoint has a `heads.safetensors` (from a run's export or
@@ -127,7 +130,7 @@ class ContinuedSettings(WeightsSettings):
 
 
 class StartSettings(WeightsSettings):
-    """What the weights are before the task, and which of them it trains."""
+    """The `start` section of a finetuning run: the initial weights, and which of them are trained."""
 
     model: Architecture = Field(default_factory=dict)
     """Architecture if `weights` is null: keyword arguments of `MidwayConfig`. Otherwise the checkpoint's is used."""
@@ -165,17 +168,22 @@ class StartSettings(WeightsSettings):
 def starting_network(
     start: StartSettings, head: HeadConfig, *, which: HeadName, seed: int, named: Container[str] | None = None
 ) -> MidwayNetwork:
-    """Make the network that a task trains: one encoder for both frames, and a head.
+    """Build the network that a task trains, with one encoder for both frames and the task's head.
 
-    What the checkpoint's head has is trained further as far as it fits; see `inherit`. A head for another task is
-    kept unless training changes the features that it reads.
+    Tensors of the checkpoint are loaded wherever they fit, including those of its head; see `match_weights`. A head for
+    another task is kept unless training changes the features that it reads.
 
     Args:
-        named: What of the head's configuration was asked for, null: all of it; see `headed`.
+        start: The run's `start` section.
+        head: Configuration of the head to train.
+        which: Attribute name of that head in the network.
+        seed: Seed of the newly initialised weights.
+        named: Keys of `head` that the user set explicitly; None: all of them. See `config_with_head`.
 
     Raises:
-        ValueError: The checkpoint does not go with the head.
+        ValueError: The checkpoint lacks a part that the head reads.
     """
+    # Load the checkpoint, or initialise an untrained network in its place
     torch.manual_seed(seed)
     if start.weights is None:
         pretrained = MidwayNetwork(MidwayConfig(**{**start.model, "target_network": "shared"}))
@@ -187,27 +195,32 @@ def starting_network(
             pretrained = pretrained.with_shared_encoder(start.encoder)
     if start.head is not None:
         pretrained.attach_head(start.head, task=which.removesuffix("_head"))
-    config = headed(pretrained.config, start, head, which, named)
+
+    # Build the network with the task's head
+    config = config_with_head(pretrained.config, start, head, which, named)
     for task in pretrained.heads.keys() - config.head_configs.keys():
         _log.warning("dropping the checkpoint's %s_head: training changes the features that it reads", task)
     network = MidwayNetwork(config)
     if start.dynamics == "reinitialised":
         initialise_dynamics(network, start.initial)
-    found = inherit(pretrained, network, start, which)
+
+    # Copy the weights that fit
+    match = match_weights(pretrained, network, start, which)
     weights = pretrained.state_dict()
-    network.load_state_dict({name: weights[found.copied.get(name, name)] for name in found.kept}, strict=False)
+    network.load_state_dict({name: weights[match.copied.get(name, name)] for name in match.kept}, strict=False)
     network.image_processor = pretrained.image_processor
     if isinstance(network.student, FrozenEncoder) and isinstance(pretrained.student, FrozenEncoder):
         network.student.hold(pretrained.student.loaded())
         _log.info("encoder: %s (frozen)", network.student.config)
     if start.weights is not None:
-        for part, text in found.described().items():
-            _log.info("%s: %s", part, text)
-    return trained_by(network, start, which)
+        for part, summary in match.summarise().items():
+            _log.info("%s: %s", part, summary)
+
+    return set_trainable(network, start, which)
 
 
-def trained_by(network: MidwayNetwork, start: StartSettings, which: HeadName) -> MidwayNetwork:
-    """Return a network in which what a run trains, and nothing else, takes gradients."""
+def set_trainable(network: MidwayNetwork, start: StartSettings, which: HeadName) -> MidwayNetwork:
+    """Enable gradients only for the head `which` and the parts that `start` does not freeze; returns `network`."""
     if network.config.dynamics:
         network.dynamics.target_gradient = start.target_path == "shared"
     network.requires_grad_(not start.freeze)
@@ -217,30 +230,41 @@ def trained_by(network: MidwayNetwork, start: StartSettings, which: HeadName) ->
     return network
 
 
-def headed(
+def config_with_head(
     config: MidwayConfig, start: StartSettings, head: HeadConfig, which: HeadName, named: Container[str] | None = None
 ) -> MidwayConfig:
-    """Return the architecture that a task trains: that of a checkpoint with the wanted head.
+    """Return a copy of a checkpoint's configuration with the head that a task trains.
 
-    Sizes of a head that the checkpoint has, and whether it sees frames through windows, stay the checkpoint's where
-    `named` does not say that others were asked for: other sizes would start it from scratch, and the same weights give
-    other results with other windows.
+    If the checkpoint has such a head already, its `inherited_keys` apply unless the user set them. Other sizes would
+    restart the head from scratch, and the same weights give different results with different inference windows.
+
+    Args:
+        config: The checkpoint's configuration.
+        start: The run's `start` section.
+        head: Configuration of the head to train.
+        which: Attribute name of that head in the network.
+        named: Keys of `head` that the user set explicitly; None: all of them.
 
     Raises:
-        ValueError: The checkpoint has no dynamics to read flow off, and new ones are not asked for.
+        ValueError: The head reads a pair decoder that the checkpoint lacks, or it is a flow head that reads dynamics
+            which the checkpoint lacks and `start.dynamics` is not `reinitialised`.
     """
     task = which.removesuffix("_head")
-    before = config.head_configs.get(task)
+    old_head = config.head_configs.get(task)
 
-    # The head: what was not asked for is the checkpoint's
-    if before is not None and named is not None:
-        if isinstance(head, BaseFlowConfig) and "kind" not in named and head.kind == DEFAULT_KINDS[task] != before.kind:
-            head = dataclasses.replace(before, tile=head.tile)
-        if type(before) is type(head):
+    # Take the head's kind and the other unset keys from the checkpoint
+    if old_head is not None and named is not None:
+        if (
+            isinstance(head, BaseFlowConfig)
+            and "kind" not in named
+            and head.kind == DEFAULT_KINDS[task] != old_head.kind
+        ):
+            head = dataclasses.replace(old_head, tile=head.tile)
+        if type(old_head) is type(head):
             keys = inherited_keys(config, which)
-            head = dataclasses.replace(head, **{name: getattr(before, name) for name in keys if name not in named})
+            head = dataclasses.replace(head, **{name: getattr(old_head, name) for name in keys if name not in named})
 
-    # The parts that it reads
+    # Make sure that the parts which the head reads exist
     config = copy.deepcopy(config)
     config.update({"drop_path_rate": start.drop_path, "target_network": "shared"})
     if "decoder" in head.requires and config.pair_decoder is None:
@@ -256,15 +280,16 @@ def headed(
             )
         config.dynamics = True
 
-    # Other heads stay unless what they read changes
+    # Drop the heads of other tasks if their input features will change
     changed = changed_parts(config, start, head)
-    for other, other_head in config.head_configs.items():
-        if other != task and other_head.requires & changed:
-            config = config.with_head(other, None)
+    for other_task, other_head in config.head_configs.items():
+        if other_task != task and other_head.requires & changed:
+            config = config.with_head(other_task, None)
 
+    # Add the head; if its weights are loaded, they expect the same input normalisation as before
     normalisation = config.head_normalisation
     config = config.with_head(task, head)
-    if before is not None and before.kind == head.kind:  # its weights continue, and expect the same input
+    if old_head is not None and old_head.kind == head.kind:
         config.head_normalisation = normalisation
     return config
 
@@ -280,97 +305,129 @@ def changed_parts(config: MidwayConfig, start: StartSettings, head: HeadConfig) 
 
 
 def inherited_keys(config: MidwayConfig, which: HeadName) -> tuple[str, ...]:
-    """Return what a run need not repeat of the configuration of a head that its checkpoint has."""
+    """Return the keys of a head's configuration that default to the checkpoint's values."""
     if which == "segmentation_head":
         return ("slide",)
     return tuple(key for key in getattr(config, which) if key not in ("kind", "tile"))
 
 
 @dataclass(frozen=True)
-class Inherited:
-    """Tensors of a network by where they come from."""
+class WeightMatch:
+    """Which tensors of a network are loaded from a checkpoint, and which start from scratch.
 
-    kept: tuple[str, ...]  # names of those that are the checkpoint's
-    fresh: Mapping[str, str]  # why each of the others starts from scratch, by name
-    copied: Mapping[str, str] = dataclasses.field(default_factory=dict)  # their names in the checkpoint, if different
+    Attributes:
+        kept: Names of the loaded tensors.
+        fresh: For each of the other tensors, the reason why it starts from scratch.
+        copied: For loaded tensors that have a different name in the checkpoint, that name.
+    """
 
-    def described(self, inside: str = "") -> dict[str, str]:
-        """Return a line for every part of the network: encoder, dynamics, heads.
+    kept: tuple[str, ...]
+    fresh: Mapping[str, str]
+    copied: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
-        `inside` is what the names of tensors begin with that are of a `MidwayNetwork` inside of the network.
+    def summarise(self, prefix: str = "") -> dict[str, str]:
+        """Return a one-line summary for each part of the network: encoder, dynamics, heads.
+
+        Args:
+            prefix: Prefix of the `MidwayNetwork`'s tensor names, if it is a submodule of the network.
         """
+        # Group the tensors by top-level module
         parts: dict[str, tuple[list[str], dict[str, str]]] = {}
         for name in (*self.kept, *self.fresh):
-            kept, fresh = parts.setdefault(name.removeprefix(inside).split(".")[0], ([], {}))
+            short_name = name.removeprefix(prefix)
+            kept, fresh = parts.setdefault(short_name.split(".")[0], ([], {}))
             if name in self.fresh:
-                fresh[name.removeprefix(inside)] = self.fresh[name]
+                fresh[short_name] = self.fresh[name]
             else:
                 kept.append(name)
-        order = list(_PARTS)
-        named = sorted(parts, key=lambda part: order.index(part) if part in order else len(order))
-        return {_PARTS.get(part, part.replace("_", " ")): _line(len(parts[part][0]), parts[part][1]) for part in named}
+
+        # List the known parts first
+        order = list(_PART_LABELS)
+        summaries = {}
+        for part in sorted(parts, key=lambda part: order.index(part) if part in order else len(order)):
+            kept, fresh = parts[part]
+            label = _PART_LABELS.get(part, part.replace("_", " "))
+            summaries[label] = _summarise_part(len(kept), fresh)
+        return summaries
 
 
-def inherit(there: MidwayNetwork, wanted: MidwayNetwork, start: StartSettings, which: HeadName) -> Inherited:
-    """Tell what of a checkpoint fits: tensors of the same name and shape, unless they would mean something else.
+def match_weights(
+    pretrained: MidwayNetwork, network: MidwayNetwork, start: StartSettings, which: HeadName
+) -> WeightMatch:
+    """Decide which tensors of `network` are loaded from `pretrained`.
 
-    Something else is meant by a classifier of other classes, by dynamics where new ones are asked for, and by a head
-    that reads those. Both networks have one encoder for both frames, and may be on the meta device.
+    A tensor is loaded if its name and shape match, unless it belongs to a classifier for different classes, to
+    reinitialised dynamics, or to a head that reads reinitialised dynamics. Both networks must have one encoder for both
+    frames, and may be on the meta device.
     """
-    old = there.state_dict()
-    new = wanted.state_dict()
-    head = getattr(wanted, which)
+    old_state = pretrained.state_dict()
+    new_state = network.state_dict()
+
+    # A head may initialise a tensor from one with another name, such as that of a different kind of head
+    head = getattr(network, which)
     origins = {f"{which}.{key}": f"{which}.{head.initialised_from(key)}" for key in head.state_dict()}
-    copied = {name: origin for name, origin in origins.items() if name not in old and origin in old}
-    old |= {name: old[origin] for name, origin in copied.items()}
+    copied = {name: origin for name, origin in origins.items() if name not in old_state and origin in old_state}
+    old_state |= {name: old_state[origin] for name, origin in copied.items()}
+
     reads_dynamics = "dynamics" in head.config.requires
-    anew = {"dynamics", which} if reads_dynamics else {"dynamics"}
-    classes = [list((net.config.segmentation_head or {}).get("classes", ())) for net in (there, wanted)]
+    reset_with_dynamics = {"dynamics", which} if reads_dynamics else {"dynamics"}
+    old_classes = list((pretrained.config.segmentation_head or {}).get("classes", ()))
+    new_classes = list((network.config.segmentation_head or {}).get("classes", ()))
 
-    def why_not(name: str) -> str | None:
-        part, *rest = name.split(".")
-        if start.dynamics == "reinitialised" and part in anew:
-            return "start.dynamics=reinitialised"
-        if name not in old:
-            return "the checkpoint has none"
-        if old[name].shape != new[name].shape:
-            return f"the checkpoint's is {shape_text(old[name])}, expected {shape_text(new[name])}"
-        if part == "segmentation_head" and "classifier" in rest and classes[0] != classes[1]:
-            return "the checkpoint's has different classes"
-        return None
+    fresh = {}
+    for name, tensor in new_state.items():
+        part, *submodules = name.split(".")
+        if start.dynamics == "reinitialised" and part in reset_with_dynamics:
+            fresh[name] = "start.dynamics=reinitialised"
+        elif name not in old_state:
+            fresh[name] = "the checkpoint has none"
+        elif old_state[name].shape != tensor.shape:
+            fresh[name] = f"the checkpoint's is {format_shape(old_state[name])}, expected {format_shape(tensor)}"
+        elif part == "segmentation_head" and "classifier" in submodules and old_classes != new_classes:
+            fresh[name] = "the checkpoint's has different classes"
 
-    fresh = {name: why for name in new if (why := why_not(name))}
-    return Inherited(tuple(name for name in new if name not in fresh), fresh, copied)
+    kept = tuple(name for name in new_state if name not in fresh)
+    return WeightMatch(kept=kept, fresh=fresh, copied=copied)
 
 
 def meta_network(config: MidwayConfig) -> MidwayNetwork:
-    """Return the network of a configuration without memory for weights."""
+    """Build a network on the meta device, which allocates no memory for weights."""
     with torch.device("meta"):
         return MidwayNetwork(config)
 
 
-def shape_text(tensor: Tensor) -> str:
+def format_shape(tensor: Tensor) -> str:
+    """Return a tensor's shape for a message, such as `32x128`."""
     return "x".join(map(str, tensor.shape)) or "a scalar"
 
 
-def _line(kept: int, fresh: Mapping[str, str]) -> str:
+def _summarise_part(num_kept: int, fresh: Mapping[str, str]) -> str:
+    """Say in one line how many tensors of a part are loaded, and why the others are not."""
     if not fresh:
-        return f"all {kept} tensors loaded from the checkpoint"
-    reasons: dict[str, list[str]] = {}
-    for name, why in fresh.items():
-        reasons.setdefault(why, []).append(name)
-    if not kept and len(reasons) == 1:
+        return f"all {num_kept} tensors loaded from the checkpoint"
+
+    names_by_reason: dict[str, list[str]] = {}
+    for name, reason in fresh.items():
+        names_by_reason.setdefault(reason, []).append(name)
+
+    if not num_kept and len(names_by_reason) == 1:
         subject = "its tensor starts" if len(fresh) == 1 else f"all {len(fresh)} tensors start"
-        return f"{subject} from scratch: {next(iter(reasons))}"
-    told = "; ".join(f"{some_of(names, 3)} ({why})" for why, names in reasons.items())
-    return f"{kept} tensors loaded from the checkpoint, {len(fresh)} start from scratch: {told}"
+        return f"{subject} from scratch: {next(iter(names_by_reason))}"
+    details = "; ".join(f"{some_of(names, 3)} ({reason})" for reason, names in names_by_reason.items())
+    return f"{num_kept} tensors loaded from the checkpoint, {len(fresh)} start from scratch: {details}"
 
 
 # Training
 
 
 class TaskNetwork(nn.Module):
-    """A network with a head, and the task's loss; with `freeze` all but the head stays in eval mode."""
+    """Base class of modules that wrap a network and compute a task's losses.
+
+    Args:
+        model: The network, with the task's head.
+        head: Attribute name of that head in `model`.
+        freeze: Keep everything but the head in eval mode.
+    """
 
     def __init__(self, model: MidwayNetwork, head: HeadName, *, freeze: bool) -> None:
         super().__init__()
@@ -380,27 +437,27 @@ class TaskNetwork(nn.Module):
         self.train()
 
     def train(self, mode: bool = True) -> TaskNetwork:
-        """Switch between training and eval mode; what is frozen stays in eval mode."""
+        """Switch between training and eval mode; with `freeze`, only the head leaves eval mode."""
         super().train(mode)
         if self.freeze:
             self.model.eval()
-        for name, part in self.model.named_children():
+        for name, module in self.model.named_children():
             if name == self.head:
-                part.train(mode)
-            elif isinstance(part, Head):  # another task's, which keeps its statistics
-                part.eval()
+                module.train(mode)
+            elif isinstance(module, Head):  # another task's head must keep its running statistics
+                module.eval()
         return self
 
     def forward(self, batch: Mapping[str, Tensor]) -> StepOutput:
         raise NotImplementedError
 
-    def small_batch(self) -> dict[str, Tensor]:
-        """Return the smallest batch that shows which parameters matter."""
+    def dummy_batch(self) -> dict[str, Tensor]:
+        """Return a minimal batch, for `freeze_unused_parameters`."""
         raise NotImplementedError
 
 
 class Task(Trainable):
-    """A supervised task on the engine."""
+    """Base class of the downstream tasks: optimizer, learning rate schedule, gradient clipping and export."""
 
     network: TaskNetwork
 
@@ -408,27 +465,28 @@ class Task(Trainable):
         self.network = network
         self.optimization = optimization
         self.run_length = run_length
-        freeze_idle(network)
+        freeze_unused_parameters(network)
 
-    def beside(self) -> nn.Module | None:
+    def auxiliary_module(self) -> nn.Module | None:
+        """Return the module that is trained with the model but not exported, if there is one."""
         return None
 
     def make_optimizer(self) -> Optimizer:
-        groups = layer_groups(self.network.model, self.beside(), self.optimization)
-        kind = Muon if self.optimization.optimizer == "muon" else AdamW
-        return kind(groups, lr=self.optimization.lr, betas=self.optimization.betas)
+        groups = layer_groups(self.network.model, self.auxiliary_module(), self.optimization)
+        optimizer_class = Muon if self.optimization.optimizer == "muon" else AdamW
+        return optimizer_class(groups, lr=self.optimization.lr, betas=self.optimization.betas)
 
     def schedule(self, optimizer: Optimizer, step: int) -> dict[str, float]:
-        rate = self.optimization.learning_rate(step, self.run_length)
+        lr = self.optimization.learning_rate(step, self.run_length)
         for group in optimizer.param_groups:
-            group["lr"] = rate * group["scale"]
-        return {"learning_rate": rate}
+            group["lr"] = lr * group["scale"]
+        return {"learning_rate": lr}
 
     def before_update(self, step: int) -> dict[str, Tensor]:
         if self.optimization.clip is None:
             return {}
-        trained = [parameter for parameter in self.network.parameters() if parameter.grad is not None]
-        norm = torch.nn.utils.clip_grad_norm_(trained, self.optimization.clip)
+        parameters = [parameter for parameter in self.network.parameters() if parameter.grad is not None]
+        norm = torch.nn.utils.clip_grad_norm_(parameters, self.optimization.clip)
         return {"gradient_clipped": (norm > self.optimization.clip).float()}
 
     def export(self) -> MidwayNetwork:
@@ -436,20 +494,26 @@ class Task(Trainable):
         model = self.network.model
         config = copy.deepcopy(model.config)
         config.drop_path_rate = 0.0
+
         exported = MidwayNetwork(config)
         exported.load_state_dict(model.state_dict())
         exported.image_processor = model.image_processor
         return exported.eval()
 
 
-def freeze_idle(network: TaskNetwork) -> None:
-    """Take out of training what no loss of the task depends on: several processes would wait for its gradients.
+def freeze_unused_parameters(network: TaskNetwork) -> None:
+    """Freeze the parameters that no loss depends on, because distributed training would wait for their gradients.
 
-    Flow reads no prediction of the finest level's refined target; segmentation reads no dynamics, or only part of them.
+    For example, flow does not use the refined target features of the finest level, and segmentation uses none or only
+    a part of the dynamics.
     """
-    training = network.training
-    torch.stack(list(network.eval()(network.small_batch()).losses.values())).sum().backward()
+    was_training = network.training
+
+    # A backward pass on a dummy batch shows which parameters get a gradient
+    losses = network.eval()(network.dummy_batch()).losses
+    torch.stack(list(losses.values())).sum().backward()
     for parameter in network.parameters():
         parameter.requires_grad_(parameter.grad is not None)
+
     network.zero_grad(set_to_none=True)
-    network.train(training)
+    network.train(was_training)

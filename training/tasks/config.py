@@ -1,4 +1,4 @@
-"""The configuration of a finetuning run, for flow and for segmentation, and every number that follows from it."""
+"""Configuration of flow and segmentation finetuning runs, and the plan derived from it."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from midway_hub.training.tasks.data import FlowData, SegmentationData
 from midway_hub.training.tasks.flow import FlowSettings
 from midway_hub.training.tasks.segmentation import SegmentationSettings, head_config
 
-EVALUATION = "evaluation"  # what the names of numbers begin with that are measured while training
+EVALUATION = "evaluation"  # prefix of the metrics that are evaluated during training
 
 
 class EvaluationSettings(Settings):
-    """Measurements while training, on data that training never sees."""
+    """Evaluation on held-out data during training."""
 
     lowest: ClassVar[dict[str, bool]] = {}
     """The available metrics, and for each whether lower is better."""
@@ -47,7 +47,7 @@ class EvaluationSettings(Settings):
     """
 
     @model_validator(mode="after")
-    def _best_is_measured(self) -> EvaluationSettings:
+    def _check_evaluation(self) -> EvaluationSettings:
         if self.keep_best is not None and self.keep_best not in self.lowest:
             raise ValueError(f"unknown metric keep_best={self.keep_best!r}; choose from: {', '.join(self.lowest)}")
         if self.keep_best is not None and not self.every_steps:
@@ -60,19 +60,25 @@ class EvaluationSettings(Settings):
         return self
 
     def names(self) -> tuple[str, ...]:
+        """Return the names of the evaluation datasets."""
         return (self.dataset,) if isinstance(self.dataset, str) else self.dataset
 
     def best_by(self) -> Keep | None:
-        """Return what the best weights are kept by, if they are."""
+        """Return the criterion that selects the best weights, or None if only the latest are kept."""
         if self.keep_best is None:
             return None
-        decides = self.model_dump(mode="json", exclude={"every_steps", "root", "keep_best"})
-        measured_on = decides | {"dataset": [*self.names()]}
-        return Keep(f"{EVALUATION}/{self.keep_best}", self.lowest[self.keep_best], measured_on)
+
+        # Scores are comparable only if the settings that affect the metric are the same
+        metric_settings = self.model_dump(mode="json", exclude={"every_steps", "root", "keep_best"})
+        return Keep(
+            name=f"{EVALUATION}/{self.keep_best}",
+            lowest=self.lowest[self.keep_best],
+            measured_on=metric_settings | {"dataset": [*self.names()]},
+        )
 
 
 class FlowEvaluation(EvaluationSettings):
-    """Measurements of flow while training."""
+    """Evaluation of optical flow during training."""
 
     lowest: ClassVar = dict.fromkeys(("flow/epe", "flow/bad_1", "flow/fl_all", "flow/epe_over_zero"), True)
 
@@ -83,7 +89,7 @@ class FlowEvaluation(EvaluationSettings):
 
 
 class SegmentationEvaluation(EvaluationSettings):
-    """Measurements of segmentation while training."""
+    """Evaluation of segmentation during training."""
 
     lowest: ClassVar = dict.fromkeys(
         ("segmentation/miou", "segmentation/accuracy", "segmentation/class_accuracy"), False
@@ -91,7 +97,7 @@ class SegmentationEvaluation(EvaluationSettings):
 
 
 class TaskConfig(Configuration):
-    """What finetuning runs have in common. An epoch is a pass over the examples."""
+    """Settings shared by finetuning runs. An epoch is one pass over the examples."""
 
     start: StartSettings = StartSettings()
     """Initial weights, and which of them are trained."""
@@ -101,7 +107,7 @@ class TaskConfig(Configuration):
 
 
 class FlowConfig(TaskConfig):
-    """Everything that decides what a flow finetuning run does."""
+    """Configuration of a flow finetuning run."""
 
     kind: Literal["flow"] = "flow"
     task: FlowSettings = FlowSettings()
@@ -114,14 +120,14 @@ class FlowConfig(TaskConfig):
     """Evaluation during training."""
 
     @model_validator(mode="after")
-    def _somebody_teaches(self) -> FlowConfig:
+    def _check_supervision(self) -> FlowConfig:
         if self.data.source == "videos" and self.task.supervision == "labels":
             raise ValueError("data.source=videos has no ground-truth flow; add task.supervision=unsupervised")
         return self
 
 
 class SegmentationConfig(TaskConfig):
-    """Everything that decides what a segmentation run does."""
+    """Configuration of a segmentation run."""
 
     kind: Literal["segmentation"] = "segmentation"
     task: SegmentationSettings = SegmentationSettings()
@@ -134,7 +140,7 @@ class SegmentationConfig(TaskConfig):
     """Evaluation during training."""
 
     @model_validator(mode="after")
-    def _cached_features_stay_valid(self) -> SegmentationConfig:
+    def _check_cache_has_frozen_encoder(self) -> SegmentationConfig:
         if self.data.cache is not None and not self.start.freeze:
             raise ValueError("data.cache needs an encoder that does not change; add start.freeze=true")
         return self
@@ -150,14 +156,20 @@ def load_task_config(kind: str, recipe: str | Path, overrides: Sequence[str] = (
 
 
 def make_task_plan(config: AnyConfig, *, items: int, world_size: int) -> Plan:
-    """Work out steps, epochs and batch for a pass of so many examples.
+    """Compute the run length and batch sizes of a finetuning run.
+
+    Args:
+        config: The run's configuration.
+        items: Number of examples in the dataset.
+        world_size: Number of processes.
 
     Raises:
-        ConfigError: The examples of a step cannot be divided among processes and micro-batches.
+        ConfigError: The batch cannot be divided among processes and micro-batches, or is too small for BatchNorm.
     """
-    data, accumulate = config.data, config.engine.accumulate
-    share = share_of_step(data.batch_size, "data.batch_size", world_size=world_size, accumulate=accumulate)
-    if share == world_size == 1 and isinstance(config, SegmentationConfig):
+    data = config.data
+    accumulate = config.engine.accumulate
+    micro_batch_size = share_of_step(data.batch_size, "data.batch_size", world_size=world_size, accumulate=accumulate)
+    if micro_batch_size == world_size == 1 and isinstance(config, SegmentationConfig):
         head = head_config(config.task, *config.data.classes())
         if head.min_batch_size > 1:
             raise ConfigError(
@@ -165,30 +177,55 @@ def make_task_plan(config: AnyConfig, *, items: int, world_size: int) -> Plan:
                 f"with engine.accumulate={accumulate} gives 1; raise the batch size, lower accumulate, or use several "
                 "processes (BatchNorm is synchronised)"
             )
-    per_epoch = max(1, round((data.epoch_examples or items) / data.batch_size))
-    run_length = RunLength(config.total_steps(per_epoch), per_epoch, data.batch_size, data.batch_size)
-    return Plan(run_length, data.batch_size, share, tuple(_reasons(config, run_length, items, world_size, share)))
+
+    steps_per_epoch = max(1, round((data.epoch_examples or items) / data.batch_size))
+    run_length = RunLength(
+        steps=config.total_steps(steps_per_epoch),
+        steps_per_epoch=steps_per_epoch,
+        batch_size=data.batch_size,
+        visits_per_step=data.batch_size,
+    )
+    return Plan(
+        run_length=run_length,
+        lr_batch_size=data.batch_size,
+        visits_per_micro_batch=micro_batch_size,
+        derived=tuple(_explain_plan(config, run_length, items, world_size, micro_batch_size)),
+    )
 
 
-def _reasons(config: AnyConfig, run_length: RunLength, items: int, world_size: int, share: int) -> Iterator[Derived]:
-    data, optimization, start = config.data, config.task.optimization, config.start
-    per_epoch = run_length.steps_per_epoch
+def _explain_plan(
+    config: AnyConfig, run_length: RunLength, items: int, world_size: int, micro_batch_size: int
+) -> Iterator[Derived]:
+    """Yield the plan's values for display, each with the reason for it."""
+    data = config.data
+    optimization = config.task.optimization
+    start = config.start
+    steps_per_epoch = run_length.steps_per_epoch
+
+    # Batch size and run length
     yield Derived("processes", world_size, "as launched")
-    yield Derived("examples in the data", items, data.described())
-    parts = f"({world_size} processes x {config.engine.accumulate} micro-batches)"
-    yield Derived("examples per micro-batch", share, f"data.batch_size {data.batch_size} / {parts}")
-    yield Derived("steps per epoch", per_epoch, f"{data.epoch_examples or items} / {data.batch_size}")
-    yield Derived("steps", run_length.steps, config.told_steps(per_epoch))
+    yield Derived("examples in the data", items, data.describe_length())
+    divisor = f"({world_size} processes x {config.engine.accumulate} micro-batches)"
+    yield Derived("examples per micro-batch", micro_batch_size, f"data.batch_size {data.batch_size} / {divisor}")
+    yield Derived("steps per epoch", steps_per_epoch, f"{data.epoch_examples or items} / {data.batch_size}")
+    yield Derived("steps", run_length.steps, config.told_steps(steps_per_epoch))
     yield Derived("examples seen", run_length.steps * run_length.batch_size, "steps x data.batch_size")
-    where = "data.crop" if isinstance(config, FlowConfig) else "data.pipeline.crop"
-    where = f"data.{data.source}.size" if data.source in ("world", "collages") else where
+
+    # Input size
+    crop_key = "data.crop" if isinstance(config, FlowConfig) else "data.pipeline.crop"
+    if data.source in ("world", "collages"):
+        crop_key = f"data.{data.source}.size"
     if isinstance(config, SegmentationConfig) and config.data.cache is not None:
         yield Derived("crop", f"{CROP}x{CROP} patches", "data.cache")
     else:
-        yield Derived("crop", "x".join(map(str, data.example_size())), where)
+        yield Derived("crop", "x".join(map(str, data.example_size())), crop_key)
+
+    # Learning rate
     yield Derived("peak learning rate", optimization.lr, "task.optimization.lr, not scaled by batch size")
-    said = "task.optimization.warmup_epochs or warmup_steps, capped at the run length"
-    yield Derived("warm-up steps", optimization.rising_steps(run_length), said)
+    reason = "task.optimization.warmup_epochs or warmup_steps, capped at the run length"
+    yield Derived("warm-up steps", optimization.rising_steps(run_length), reason)
+
+    # Weights
     yield Derived("starts from", start.weights or "an untrained network", "start.weights")
     yield Derived("dynamics", start.dynamics, "start.dynamics")
     yield Derived("trains", "the head" if start.freeze else "everything", f"start.freeze={start.freeze}")

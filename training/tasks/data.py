@@ -1,4 +1,4 @@
-"""The `data` section of a finetuning run: labelled examples, from datasets or from synthetic scenes."""
+"""The `data` section of finetuning runs, and the training examples that it describes."""
 
 from __future__ import annotations
 
@@ -46,12 +46,12 @@ from midway_hub.training.data.synthetic import CLASSES, PALETTE, WorldSettings, 
 from midway_hub.training.data.synthetic.source import Mixture, WorldShare
 from midway_hub.training.recipes.configuration import ConfigError
 
-WORLDS_PER_EPOCH = 10_000
-PICTURES = 3
+SCENES_PER_EPOCH = 10_000  # synthetic scenes, unless `data.epoch_examples` is set
+NUM_PREVIEWS = 3  # examples that a run saves as images
 
 
 class TaskData(LoadingSettings):
-    """What the data sections of the tasks share."""
+    """Settings shared by the `data` sections of flow and segmentation runs."""
 
     learned: ClassVar[Literal["flow", "segmentation"]]
 
@@ -70,39 +70,45 @@ class TaskData(LoadingSettings):
     """Where scenes are rendered: in the data loader workers, or in batches on the training device."""
 
     @model_validator(mode="after")
-    def _mixture_makes_worlds(self) -> Self:
+    def _check_mixture(self) -> Self:
         Mixture.of(self.world, self.mixture)
         return self
 
     def examples(self) -> Examples:
-        """Open the data; raises a FileNotFoundError where it is not there, or files of it are missing."""
-        if self.source == "world":
-            length = self.epoch_examples or WORLDS_PER_EPOCH
-            return WorldExamples(self.world, self.learned, length=length, shares=self.mixture)
-        return self._examples_of_files()
+        """Open the training examples.
 
-    def _examples_of_files(self) -> Examples:
+        Raises:
+            FileNotFoundError: The dataset or some of its files are missing.
+        """
+        if self.source == "world":
+            length = self.epoch_examples or SCENES_PER_EPOCH
+            return WorldExamples(self.world, self.learned, length=length, shares=self.mixture)
+        return self._examples_from_files()
+
+    def _examples_from_files(self) -> Examples:
         raise NotImplementedError
 
     def batches(
         self, examples: Examples, *, pin_memory: bool = False, **shares: Any
     ) -> SupervisedBatches | WorldBatches:
-        """Return what feeds the engine; `shares` are those of `SupervisedBatches`."""
+        """Return the batches for the engine; `shares` are keyword arguments of `SupervisedBatches`."""
         if isinstance(examples, WorldExamples) and self.render == "device":
             return WorldBatches(examples, **shares)
         return SupervisedBatches(examples, self, pin_memory=pin_memory, **shares)
 
-    def described(self) -> str:
-        """Return where the number of examples comes from, for the plan."""
+    def describe_length(self) -> str:
+        """Explain what determines the number of examples, for the plan."""
         is_rendered = self.source in ("world", "collages")
         return "data.epoch_examples, or 10,000 scenes" if is_rendered else "all examples in the datasets"
 
-    def save_pictures(self, examples: Examples, folder: Path, *, seed: int) -> None:
-        for index in range(min(PICTURES, len(examples))):
+    def save_previews(self, examples: Examples, folder: Path, *, seed: int) -> None:
+        """Save the first few examples with their labels as JPEG images in `folder`."""
+        for index in range(min(NUM_PREVIEWS, len(examples))):
             panels = self._panels(examples.example(index, generator(seed, "picture", index)))
             strip(panels).save(folder / f"{index}.jpg", quality=85)
 
     def _panels(self, example: Example) -> list[tuple[str, Image.Image]]:
+        """Return the captioned images that show an example."""
         raise NotImplementedError
 
 
@@ -110,12 +116,12 @@ def _channels_first(array: np.ndarray) -> np.ndarray:
     return np.ascontiguousarray(np.moveaxis(array, -1, 0))
 
 
-def _picture(array: np.ndarray) -> Image.Image:
+def _to_image(array: np.ndarray) -> Image.Image:
     return Image.fromarray(np.moveaxis(array, 0, -1))
 
 
 class FlowTeacher(Settings):
-    """Pairs of real videos among the examples, labelled by another network where it is certain."""
+    """Distillation: mix in frame pairs of real videos, labelled by a teacher network where it is confident."""
 
     videos: Path | None = None
     """Videos to distil on: a folder, a `.txt` list or one video, read with `data.gap` and `data.augment`; null disables
@@ -133,7 +139,7 @@ class FlowTeacher(Settings):
 
 
 class FlowData(TaskData):
-    """Pairs of frames with ground truth."""
+    """The `data` section of a flow run: frame pairs, with ground-truth flow unless they come from videos."""
 
     learned: ClassVar[Literal["flow", "segmentation"]] = "flow"
 
@@ -178,20 +184,24 @@ class FlowData(TaskData):
     """
 
     def examples(self) -> Examples:
-        found: Examples
+        examples: Examples
         if self.source == "collages":
-            found = CollageExamples(self.collages, self.epoch_examples or WORLDS_PER_EPOCH)
+            examples = CollageExamples(self.collages, self.epoch_examples or SCENES_PER_EPOCH)
         else:
-            found = super().examples()
+            examples = super().examples()
+
+        # Optional wrappers, innermost first: distillation, reuse, degradation
         if self.teacher.videos is not None:
             pairs = FlowExamples(VideoSource(self.teacher.videos, self.gap), self.augment, self.example_size())
-            found = TaughtExamples(found, pairs, self.teacher)
+            examples = DistillationExamples(examples, pairs, self.teacher)
         if self.reuse:
-            found = ReusedExamples(found, self.augment)
-        return found if self.degrade == FlowDegradation() else DegradedExamples(found, self.degrade)
+            examples = ReusedExamples(examples, self.augment)
+        if self.degrade != FlowDegradation():
+            examples = DegradedExamples(examples, self.degrade)
+        return examples
 
     @model_validator(mode="after")
-    def _some_parts(self) -> FlowData:
+    def _check_source(self) -> FlowData:
         if self.source == "videos" and (self.reuse or self.teacher.videos or self.degrade != FlowDegradation()):
             raise ValueError(
                 "data.degrade, data.reuse and data.teacher need labelled examples; set data.source=world or files"
@@ -210,60 +220,72 @@ class FlowData(TaskData):
             )
         return self
 
-    def _examples_of_files(self) -> Examples:
+    def _examples_from_files(self) -> Examples:
         if self.path is not None:
             return FlowExamples(VideoSource(self.path, self.gap), self.augment, self.crop)
+
         for part in self.parts:
             family = part.name.split("/")[0]
             if part.root is None and family not in self.roots:
                 raise ConfigError(f"{part.name} has no folder; add data.roots.{family}=FOLDER")
-        mixed = flow.build_flow_mix(flow.FlowMixSettings(parts=self.parts, roots=self.roots))
-        flow.check_flow_datasets([mixed], allowed=self.max_missing)
-        return FlowExamples(mixed, self.augment, self.crop)
+
+        dataset = flow.build_flow_mix(flow.FlowMixSettings(parts=self.parts, roots=self.roots))
+        flow.check_flow_datasets([dataset], allowed=self.max_missing)
+        return FlowExamples(dataset, self.augment, self.crop)
 
     def example_size(self) -> tuple[int, int]:
+        """Return the height and width of a training example in pixels."""
         return {"world": self.world.size, "collages": self.collages.size}.get(self.source, self.crop)
 
     def held_out(self, name: str, root: Path | None, limit: int) -> flow.FlowDataset:
-        """Open what is measured on during training: held-out synthetic scenes, or a dataset by its name."""
+        """Open the evaluation dataset `name`; `limit` is the number of scenes if they are synthetic."""
         if name == "world":
             return flow.WorldFlow(self.world, held_out_seeds(limit))
         if name == CollageFlow.name:
             return CollageFlow(self.collages, limit)
         if name == flow.PhotographedFlow.name:
             return flow.PhotographedFlow()
+
         folder = root or self.roots.get(name.split("/")[0])
         if folder is None:
             raise ConfigError(f"evaluation.dataset={name} is read from files; set evaluation.root=FOLDER")
         return flow.build_flow_dataset(name, folder)
 
     def _panels(self, example: Example) -> list[tuple[str, Image.Image]]:
-        panels = [(name, _picture(example[name])) for name in ("source", "target")]
+        panels = [(name, _to_image(example[name])) for name in ("source", "target")]
         if "flow" in example:
             panels.append(("flow", flow_picture(np.moveaxis(example["flow"], 0, -1), valid=example["valid"])))
         return panels
 
 
 class FlowExamples:
-    """Augmented pairs of frames for `SupervisedBatches`: of a dataset, or of videos, whose flow nobody knows.
+    """Augmented frame pairs for `SupervisedBatches`.
 
-    Every turn of a video draws another pair; `crop` is the height and width of an example.
+    Args:
+        pairs: A flow dataset, or unlabelled videos. Each access to a video samples a new pair, which has no flow.
+        augment: Resizing, flips and colour jitter.
+        crop: Height and width of an example in pixels.
     """
 
     def __init__(self, pairs: flow.FlowDataset | VideoSource, augment: flow.FlowAugment, crop: tuple[int, int]) -> None:
-        self.pairs, self.augment, self.crop = pairs, augment, crop
+        self.pairs = pairs
+        self.augment = augment
+        self.crop = crop
 
     def __len__(self) -> int:
         return len(self.pairs)
 
     def example(self, index: int, generator: np.random.Generator) -> Example:
         if isinstance(self.pairs, VideoSource):
+            # The augmentation expects flow, so give it zeros that are valid nowhere
             (clip,) = self.pairs.clips(index, 1, generator)
             size = clip.first.shape[:2]
-            nowhere = np.zeros(size, bool)
-            sample = flow.FlowSample(clip.first, clip.second, np.zeros((*size, 2), np.float32), nowhere, clip.name)
+            zero_flow = np.zeros((*size, 2), np.float32)
+            none_valid = np.zeros(size, bool)
+            sample = flow.FlowSample(clip.first, clip.second, zero_flow, none_valid, clip.name)
         else:
             sample = self.pairs[index]
+
         sample = flow.augment_flow(sample, self.augment, self.crop, generator)
         frames = {"source": _channels_first(sample.first), "target": _channels_first(sample.second)}
         if isinstance(self.pairs, VideoSource):
@@ -274,11 +296,13 @@ class FlowExamples:
         return dict(self.pairs.fingerprint())
 
 
-class TaughtExamples:
-    """Labelled examples, a share of which is replaced by pairs of videos with a teacher's flow."""
+class DistillationExamples:
+    """Labelled examples, of which a random fraction is replaced by video frame pairs with a teacher's flow."""
 
     def __init__(self, labelled: Examples, pairs: FlowExamples, settings: FlowTeacher) -> None:
-        self.labelled, self.pairs, self.settings = labelled, pairs, settings
+        self.labelled = labelled
+        self.pairs = pairs
+        self.settings = settings
         self.teacher = MidwayNetwork.from_pretrained(settings.weights).requires_grad_(False)
         self.teacher.require_flow_head()
 
@@ -287,43 +311,55 @@ class TaughtExamples:
 
     def example(self, index: int, generator: np.random.Generator) -> Example:
         if generator.random() >= self.settings.share:
-            found = self.labelled.example(index, generator)
-            return {"occluded": np.zeros_like(found["valid"]), **found}
+            example = self.labelled.example(index, generator)
+            return {"occluded": np.zeros_like(example["valid"]), **example}
+
+        # Label a video pair with the teacher, and keep the pixels where its expected error is small
         frames = self.pairs.example(index % len(self.pairs), generator)
         normalise = self.teacher.image_processor.normalisation
-        taught = self.teacher.flow(*(normalise(torch.from_numpy(frame)[None] / 255) for frame in frames.values()))
-        valid = (taught.uncertainty[0].exp() < self.settings.max_scale).numpy()
-        return {**frames, "flow": taught.flow[0].numpy(), "valid": valid, "occluded": np.zeros_like(valid)}
+        source, target = (normalise(torch.from_numpy(frame)[None] / 255) for frame in frames.values())
+        prediction = self.teacher.flow(source, target)
+        valid = (prediction.uncertainty[0].exp() < self.settings.max_scale).numpy()
+        return {**frames, "flow": prediction.flow[0].numpy(), "valid": valid, "occluded": np.zeros_like(valid)}
 
     def fingerprint(self) -> dict[str, Any]:
         return {**self.labelled.fingerprint(), "taught": self.pairs.fingerprint()}
 
 
 class ReusedExamples:
-    """Examples of flow that depend on their number alone and are made once; visits vary them cheaply."""
+    """Flow examples that are generated once and kept in memory, then flipped and recoloured on each access."""
 
     def __init__(self, examples: Examples, augment: flow.FlowAugment) -> None:
-        self.examples, self.fingerprint = examples, examples.fingerprint
+        self.examples = examples
+        self.fingerprint = examples.fingerprint
         self.augment = augment
-        self._kept: dict[int, Example] = {}
+        self._cache: dict[int, Example] = {}
 
     def __len__(self) -> int:
         return len(self.examples)
 
-    def example(self, index: int, draw: np.random.Generator, /) -> Example:
-        if index not in self._kept:
-            self._kept[index] = self.examples.example(index, generator(len(self), "reused", index))
-        x = -1 if draw.random() < self.augment.horizontal_flip else 1
-        y = -1 if draw.random() < self.augment.vertical_flip else 1
-        found = {name: array[..., ::y, ::x] for name, array in self._kept[index].items()}
-        order, contrast = draw.permutation(3), min(1.0, draw.uniform(0.2, 1.6))
-        levels = (contrast * np.arange(256) + draw.uniform(0, 255 * (1 - contrast))).astype(np.uint8)
-        frames = {name: levels[found[name][order]] for name in ("source", "target")}
-        return {**found, **frames, "flow": found["flow"] * np.array([x, y], np.float32)[:, None, None]}
+    def example(self, index: int, rng: np.random.Generator, /) -> Example:
+        # The cached example depends only on its index, so the order of access does not matter
+        if index not in self._cache:
+            self._cache[index] = self.examples.example(index, generator(len(self), "reused", index))
+
+        # Flip; the flow changes sign along a flipped axis
+        sign_x = -1 if rng.random() < self.augment.horizontal_flip else 1
+        sign_y = -1 if rng.random() < self.augment.vertical_flip else 1
+        flipped = {name: array[..., ::sign_y, ::sign_x] for name, array in self._cache[index].items()}
+        flipped_flow = flipped["flow"] * np.array([sign_x, sign_y], np.float32)[:, None, None]
+
+        # Permute the colour channels and reduce the contrast, identically in both frames
+        channel_order = rng.permutation(3)
+        contrast = min(1.0, rng.uniform(0.2, 1.6))
+        offset = rng.uniform(0, 255 * (1 - contrast))
+        lookup_table = (contrast * np.arange(256) + offset).astype(np.uint8)
+        frames = {name: lookup_table[flipped[name][channel_order]] for name in ("source", "target")}
+        return {**flipped, **frames, "flow": flipped_flow}
 
 
 class SegmentationData(TaskData):
-    """Labelled pictures."""
+    """The `data` section of a segmentation run: labelled images."""
 
     learned: ClassVar[Literal["flow", "segmentation"]] = "segmentation"
 
@@ -344,7 +380,7 @@ class SegmentationData(TaskData):
     `pipeline`. This is fast enough for a CPU. The head sees no pixels in training."""
 
     @model_validator(mode="after")
-    def _some_dataset(self) -> SegmentationData:
+    def _check_source(self) -> SegmentationData:
         if self.cache is not None and self.source != "files":
             raise ValueError(f"data.cache needs data.source=files, got {self.source}")
         if (self.source == "files") != (self.dataset is not None):
@@ -357,22 +393,24 @@ class SegmentationData(TaskData):
         return self
 
     def classes(self) -> tuple[tuple[str, ...], tuple[tuple[int, int, int], ...]]:
-        """Return names and colours of the classes. Only an export that brings its own is opened for this."""
+        """Return the names and colours of the classes; opens the dataset only if it is an export that lists them."""
         if self.dataset is None:
             return CLASSES, PALETTE
         if "classes" not in self.options and self.root and is_export(self.dataset, self.root, self.options):
             export = build_segmentation_dataset(self.dataset, self.root, **self.options)
             return export.classes, export.palette
-        layout = SEGMENTATION_DATASETS[self.dataset].model_copy(update=self.options)
-        found = class_list(layout.classes, layout.palette)
-        return found.names, found.palette
 
-    def _examples_of_files(self) -> Examples:
-        dataset = self._open(self.dataset or "", self.root, "data")
+        layout = SEGMENTATION_DATASETS[self.dataset].model_copy(update=self.options)
+        classes = class_list(layout.classes, layout.palette)
+        return classes.names, classes.palette
+
+    def _examples_from_files(self) -> Examples:
+        dataset = self._open_dataset(self.dataset or "", self.root, "data")
         check_segmentation_dataset(dataset)
         if self.cache is None:
             return SegmentationExamples(dataset, self.pipeline)
 
+        # Training on cached features can add a second, partly labelled dataset
         partial = None
         if self.cache.partial is not None:
             layout = self.options | {"images": "images", "labels": "labels", "published": None}
@@ -380,24 +418,25 @@ class SegmentationData(TaskData):
             check_segmentation_dataset(partial)
         return CachedExamples(dataset, partial, self.cache)
 
-    def save_pictures(self, examples: Examples, folder: Path, *, seed: int) -> None:
+    def save_previews(self, examples: Examples, folder: Path, *, seed: int) -> None:
         if isinstance(examples, CachedExamples):  # features cannot be drawn
             examples = SegmentationExamples(examples.dataset, self.pipeline)
-        super().save_pictures(examples, folder, seed=seed)
+        super().save_previews(examples, folder, seed=seed)
 
     def example_size(self) -> tuple[int, int]:
+        """Return the height and width of a training example in pixels."""
         return self.world.size if self.source == "world" else self.pipeline.crop
 
     def held_out(self, name: str, root: Path | None, limit: int) -> SegmentationDataset:
-        """Open what is measured on during training: held-out synthetic scenes, or a dataset by its name."""
+        """Open the evaluation dataset `name`; `limit` is the number of scenes if they are synthetic."""
         if name == "world":
             return WorldSegmentation(self.world, held_out_seeds(limit))
-        return self._open(name, root or self.root, "evaluation")
+        return self._open_dataset(name, root or self.root, "evaluation")
 
     def batches(
         self, examples: Examples, *, normalisation: Normalisation = IMAGENET, **options: Any
     ) -> SupervisedBatches | WorldBatches:
-        """Return what feeds the engine; pictures are padded with what is nearest to 0 once normalised."""
+        """Return the batches for the engine; images are padded with the colour closest to 0 after normalisation."""
         if isinstance(examples, SegmentationExamples):
             padding = padding_for(normalisation)
             examples = SegmentationExamples(examples.dataset, examples.pipeline, padding=padding)
@@ -407,9 +446,9 @@ class SegmentationData(TaskData):
         _, palette = self.classes()
         colours = np.full((256, 3), 128, np.uint8)
         colours[: len(palette)] = palette
-        return [("picture", _picture(example["image"])), ("classes", Image.fromarray(colours[example["labels"]]))]
+        return [("picture", _to_image(example["image"])), ("classes", Image.fromarray(colours[example["labels"]]))]
 
-    def _open(self, name: str, root: Path | None, section: str) -> SegmentationDataset:
+    def _open_dataset(self, name: str, root: Path | None, section: str) -> SegmentationDataset:
         if root is None:
             raise ConfigError(f"{section}.dataset={name} is read from files; set {section}.root=FOLDER")
         options = self.options
@@ -420,12 +459,14 @@ class SegmentationData(TaskData):
 
 
 class SegmentationExamples:
-    """Augmented pictures of a dataset for `SupervisedBatches`; `padding` is the colour of what lies beyond an edge."""
+    """Augmented images and labels for `SupervisedBatches`; `padding` is the fill colour outside the image."""
 
     def __init__(
         self, dataset: SegmentationDataset, pipeline: SegmentationPipeline, *, padding: Colour = PADDING
     ) -> None:
-        self.dataset, self.pipeline, self.padding = dataset, pipeline, padding
+        self.dataset = dataset
+        self.pipeline = pipeline
+        self.padding = padding
 
     def __len__(self) -> int:
         return len(self.dataset)

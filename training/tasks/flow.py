@@ -1,7 +1,7 @@
-"""Optical flow as a task, with labels or from frames alone.
+"""Training of optical flow heads, supervised or unsupervised.
 
-With labels a head learns by the loss that it declares: the bounded Laplacian (paper App. B.4), or one on all estimates.
-Without labels flow is judged by how well it explains the frames (UFlow; on every update, as SMURF does).
+Supervised training uses the loss that the head declares: the bounded Laplacian (paper App. B.4), or a loss on the whole
+sequence of estimates. Unsupervised training uses UFlow's losses, applied to every estimate as in SMURF.
 """
 
 import logging
@@ -34,16 +34,16 @@ from midway_hub.training.methods.losses import at_least_float32, prediction_loss
 from midway_hub.training.methods.optimization import OptimizationSettings
 from midway_hub.training.tasks.base import HeadKeywords, Task, TaskNetwork
 
-MAX_FLOW = 10_000.0  # pixels; larger true flow does not count
-LOSSES = ("laplacian", "sequence_l1", "multiscale_robust")  # what a head may declare as its `loss`
-MATCHING_WEIGHT = 0.5  # of the cross-entropy of a head's all-pairs matchings
+MAX_FLOW = 10_000.0  # pixels; larger ground-truth flow is excluded from the losses
+LOSSES = ("laplacian", "sequence_l1", "multiscale_robust")  # valid values of a head's `loss` attribute
+MATCHING_WEIGHT = 0.5  # weight of the cross-entropy loss on all-pairs matchings
 BALANCE_OFFSET = 0.3  # added to a pair's robust error before it is inverted; limits the weight of the easiest pairs
 
 _log = logging.getLogger("midway_hub")
 
 
 class UnsupervisedSettings(Settings):
-    """What frames alone teach, and how much each of it counts."""
+    """Weights and schedules of the unsupervised losses."""
 
     photometric: float = Field(1.0, ge=0)
     """Weight of the census loss between the source and the target warped back by the flow."""
@@ -91,12 +91,12 @@ class UnsupervisedSettings(Settings):
     """Average the self-supervision loss over all pixels instead of valid ones, as UFlow's released code does."""
 
     def ramp(self, done: float) -> float:
-        """Return the weight of self-supervision after a share of the run."""
+        """Return the weight of the self-supervision loss when the fraction `done` of the run is complete."""
         return self.self_supervision * min(1.0, max(0.0, 10 * (done - self.self_supervision_from)))
 
 
 class FlowSettings(Settings):
-    """Numbers of the task."""
+    """Hyperparameters of flow training."""
 
     name: Literal["flow"] = "flow"
 
@@ -165,10 +165,19 @@ class FlowSettings(Settings):
 
 
 class FlowNetwork(TaskNetwork):
-    """A network with a flow head, and its loss."""
+    """A network with a flow head, which computes the supervised or unsupervised losses.
+
+    Attributes:
+        done: Fraction of the run that is complete; it schedules the unsupervised losses.
+
+    Raises:
+        ValueError: The head declares an unknown loss, or `latent_weight` or `frozen` does not apply to it.
+    """
 
     def __init__(self, model: MidwayNetwork, settings: FlowSettings, *, freeze: bool) -> None:
         super().__init__(model, "flow_head", freeze=freeze)
+
+        # Check the settings against the head
         head = model.flow_head
         if head.loss not in LOSSES:
             raise ValueError(f"{type(head).__name__}.loss must be one of {', '.join(LOSSES)}, got {head.loss!r}")
@@ -179,19 +188,26 @@ class FlowNetwork(TaskNetwork):
             )
         if settings.octaves and "octaves" not in head.options:
             _log.warning("task.octaves has no effect on a head of kind %s", head.config.kind)
-        parts = dict(head.named_children())
+
+        # Freeze the parts that are not trained
+        submodules = dict(head.named_children())
         for name in settings.frozen:
-            if name not in parts:
-                raise ValueError(f"task.frozen: the head has no submodule {name!r}; choose from: {', '.join(parts)}")
-            parts[name].requires_grad_(False)
+            if name not in submodules:
+                raise ValueError(
+                    f"task.frozen: the head has no submodule {name!r}; choose from: {', '.join(submodules)}"
+                )
+            submodules[name].requires_grad_(False)
         if model.config.has_warp_dynamics:  # pretraining fits these to the encoder, which is frozen
             model.dynamics.positions.requires_grad_(False)
+
         self.settings = settings
         self.done = 0.0
-        self._frame_losses = FrameLosses(settings.unsupervised, settings.gamma, model.image_processor.normalisation)
+        self._frame_losses = UnsupervisedLosses(
+            settings.unsupervised, settings.gamma, model.image_processor.normalisation
+        )
 
-    def small_batch(self) -> dict[str, Tensor]:
-        """Return a pair of four patches, or of as many as a correlation head needs for four cells."""
+    def dummy_batch(self) -> dict[str, Tensor]:
+        """Return one pair of frames with at least 2x2 patches, and at least 2x2 cells of the head's grid."""
         side = 2**self.settings.octaves * math.lcm(2 * self.model.config.patch_size, 2 * self.model.flow_head.multiple)
         device = self.model.device
         frames = torch.zeros(1, 3, side, side, device=device)
@@ -203,128 +219,165 @@ class FlowNetwork(TaskNetwork):
         }
 
     def forward(self, batch: Mapping[str, Tensor]) -> StepOutput:
-        """Estimate flow and compare it with the truth.
+        """Estimate flow and compute the losses.
 
         Args:
-            batch: `source` and `target` (B, 3, H, W) normalised, `flow` (B, 2, H, W) in pixels, `valid` (B, H, W) bool;
-                optionally `occluded` (B, H, W) bool, and each pixel's `weight` (B, H, W) for a recurrent head.
+            batch: Normalised `source` and `target` (B, 3, H, W), `flow` (B, 2, H, W) in pixels and `valid` (B, H, W)
+                bool; unsupervised training needs only the frames. Optionally `occluded` (B, H, W) bool and, for a
+                recurrent head, a per-pixel `weight` (B, H, W).
 
         Returns:
-            The loss `flow` and, where it has a weight, `dynamics_<block>` of every level; as diagnostics `epe`, the
-            mean end-point error in pixels, and `epe_of_zero`, that of saying that nothing moves.
+            The weighted losses: `flow` if supervised, `photometric` and `smoothness` if unsupervised, and those that
+            the settings and the head add, such as `dynamics_<block>` for every level. With ground truth, the
+            diagnostics include `epe`, the mean end-point error in pixels, and `epe_of_zero`, that of zero flow.
         """
         if self.settings.supervision == "unsupervised":
-            return self._by_frames(batch)
-        return self._by_labels(batch)
+            return self._unsupervised_step(batch)
+        return self._supervised_step(batch)
 
-    def _by_labels(self, batch: Mapping[str, Tensor]) -> StepOutput:
-        """Compare the head's estimates with the truth, by the loss that the head declares."""
+    def _supervised_step(self, batch: Mapping[str, Tensor]) -> StepOutput:
+        """Compare the head's estimates with the ground truth."""
         settings = self.settings
         head = self.model.flow_head
         flow = batch["flow"]
         valid = batch["valid"]
 
-        options = self._head_options()
-        if self.training and settings.warm_start and "initial" in head.options:
-            options["initial"] = started(flow, settings.warm_start)
-        sequence, motion, target = self.model.flow_sequence(batch["source"], batch["target"], **options)
-        last = sequence.fine[-1]
-
-        def likelihood(estimate: Tensor) -> Tensor:
+        def laplacian_loss(estimate: Tensor) -> Tensor:
             return bounded_laplacian(estimate, flow, valid, bounds=head.config.scale_bounds, max_flow=settings.max_flow)
 
-        loss = likelihood(last) if head.loss == "laplacian" else self._sequence_loss(sequence, batch)
-        losses = {"flow": loss, **self._dynamics_losses(motion, target)}
-        if head.loss != "laplacian" and settings.scale_weight:  # the other losses leave the uncertainty untrained
-            losses["scale"] = settings.scale_weight * likelihood(torch.cat([last[:, :2].detach(), last[:, 2:]], 1))
+        # Estimate flow, optionally from a simulated warm start
+        options = self._head_options()
+        if self.training and settings.warm_start and "initial" in head.options:
+            options["initial"] = sample_initial_flow(flow, settings.warm_start)
+        sequence, motion, target_tokens = self.model.flow_sequence(batch["source"], batch["target"], **options)
+        final = sequence.fine[-1]
+
+        # The loss that the head declares, and the prediction loss of pretraining
+        loss = laplacian_loss(final) if head.loss == "laplacian" else self._sequence_loss(sequence, batch)
+        losses = {"flow": loss, **self._dynamics_losses(motion, target_tokens)}
+
+        # The sequence losses ignore the uncertainty channel, so train it separately with the flow detached
+        if head.loss != "laplacian" and settings.scale_weight:
+            with_detached_flow = torch.cat([final[:, :2].detach(), final[:, 2:]], 1)
+            losses["scale"] = settings.scale_weight * laplacian_loss(with_detached_flow)
+
+        # Supervise the displacements of warping dynamics
         if settings.latent_weight:
             assert motion is not None
             losses["latents"] = settings.latent_weight * self._latent_loss(motion, batch)
             if self.model.dynamics.subpatch is not None:
                 losses["subpatch_matching"] = settings.latent_weight * self._subpatch_loss(motion, batch)
+
+        # Supervise the head's all-pairs matchings
         if sequence.matchings:
             losses["matching"] = MATCHING_WEIGHT * matching_cross_entropy(
                 sequence.matchings, flow, _visible(batch), batch.get("weight")
             )
-        return StepOutput(losses, _diagnostics(last, flow, valid))
+        return StepOutput(losses, _diagnostics(final, flow, valid))
 
     def _latent_loss(self, motion: Motion, batch: Mapping[str, Tensor]) -> Tensor:
-        """Compare the displacements of every level, upsampled to the frame's size, with the truth."""
+        """Compare the displacements of every level, upsampled to the frame size, with the ground truth."""
         size = (batch["flow"].shape[-2], batch["flow"].shape[-1])
         estimates = [latent_flow(latents, motion.grid, size) for latents in motion.latents]
         return multiscale_robust(estimates, batch["flow"], batch["valid"], **self._loss_options(estimates[-1], batch))
 
     def _subpatch_loss(self, motion: Motion, batch: Mapping[str, Tensor]) -> Tensor:
-        """Teach the descriptors of the sub-patch refinement to match; the displacements' error alone does so slowly."""
-        frames = (dict(zip(motion.levels, tokens, strict=True)) for tokens in (motion.source, motion.target))
-        queries, keys = (self.model.dynamics.subpatch_descriptors(tokens, motion.grid) for tokens in frames)
+        """Return a matching loss on the sub-patch descriptors, which the displacement error alone trains slowly."""
+        source_tokens = dict(zip(motion.levels, motion.source, strict=True))
+        target_tokens = dict(zip(motion.levels, motion.target, strict=True))
+        queries = self.model.dynamics.subpatch_descriptors(source_tokens, motion.grid)
+        keys = self.model.dynamics.subpatch_descriptors(target_tokens, motion.grid)
 
-        # The truth at the descriptors' centres, in their cells
+        # Resample the ground truth to the descriptors' grid, in units of its cells
         size = (keys.shape[-2], keys.shape[-1])
         flow = resize_flow(batch["flow"], size)
         visible = F.interpolate(_visible(batch)[:, None].float(), size, mode="nearest-exact")[:, 0] > 0
-        return MATCHING_WEIGHT * matching_cross_entropy([Matching(MATCH_SHARPNESS * queries, keys, 1)], flow, visible)
 
-    def _loss_options(self, last: Tensor, batch: Mapping[str, Tensor]) -> dict[str, Any]:
-        """Return the keywords of a loss on a sequence of estimates, whose last one is (B, 2, H, W)."""
+        matching = Matching(queries=MATCH_SHARPNESS * queries, keys=keys, stride=1)
+        return MATCHING_WEIGHT * matching_cross_entropy([matching], flow, visible)
+
+    def _loss_options(self, final: Tensor, batch: Mapping[str, Tensor]) -> dict[str, Any]:
+        """Return the keyword arguments of a sequence loss, given the final estimate (B, 2, H, W)."""
         settings = self.settings
+
+        # A pixel's weight is the product of the data's weight, the occlusion weight and the pair's balancing weight
         factors = [batch["weight"]] if "weight" in batch else []
         if "occluded" in batch:
             factors.append(torch.where(batch["occluded"], settings.occluded_weight, 1.0))
         if settings.balance:
-            factors.append(balancing_weights(last, batch["flow"], batch["valid"]))
+            factors.append(balancing_weights(final, batch["flow"], batch["valid"]))
         weights = reduce(torch.mul, factors) if factors else None
         return {"gamma": settings.gamma, "max_flow": settings.max_flow, "weights": weights}
 
     def _sequence_loss(self, sequence: FlowSequence, batch: Mapping[str, Tensor]) -> Tensor:
+        """Return the `multiscale_robust` or `sequence_l1` loss, whichever the head declares."""
         options = self._loss_options(sequence.fine[-1][:, :2], batch)
         if self.model.flow_head.loss == "multiscale_robust":
             estimates = [*sequence.coarse, sequence.fine[-1][:, :2]]
             return multiscale_robust(estimates, batch["flow"], batch["valid"], **options)
-        return sequence_l1(full_size(sequence), batch["flow"], batch["valid"], **options)
+        return sequence_l1(upsample_estimates(sequence), batch["flow"], batch["valid"], **options)
 
     def _head_options(self) -> dict[str, Any]:
-        """Return the settings that the head supports, as keywords of `flow_sequence`."""
+        """Return the settings that the head supports, as keyword arguments of `flow_sequence`."""
         options = {"updates": self.settings.updates, "octaves": self.settings.octaves}
         return {name: value for name, value in options.items() if name in self.model.flow_head.options}
 
-    def _by_frames(self, batch: Mapping[str, Tensor]) -> StepOutput:
-        """See how well flow explains the frames, both ways in time."""
-        told = self._frame_losses
-        frames = told.both_ways(batch)
-        seen = told.recolored(*frames) if self.training and self.settings.unsupervised.recolor else frames
-        estimates, motion, target = self._estimates(*seen)
-        output = told.of(frames, estimates, self.done)
-        losses = {**output.losses, **self._dynamics_losses(motion, target)}
+    def _unsupervised_step(self, batch: Mapping[str, Tensor]) -> StepOutput:
+        """Compute the unsupervised losses on forward and backward flow."""
+        criterion = self._frame_losses
+
+        # Estimate bidirectional flow; only the network's input is recoloured
+        frames = criterion.bidirectional_pairs(batch)
+        inputs = criterion.recolor(*frames) if self.training and self.settings.unsupervised.recolor else frames
+        estimates, motion, target_tokens = self._estimate_bidirectional(*inputs)
+
+        # Photometric and smoothness losses on the original frames, and the prediction loss of pretraining
+        output = criterion.photometric_and_smoothness(frames, estimates, self.done)
+        losses = {**output.losses, **self._dynamics_losses(motion, target_tokens)}
+
+        # Self-supervision: the flow of the full frames is the teacher for the flow of cropped frames
         if self.settings.unsupervised.ramp(self.done):
-            inner, cut = told.without_border(seen)
-            student = self._estimates(*inner)[0][-1]
-            losses["self_supervision"] = told.agreement(student, estimates[-1], cut, self.done)
+            cropped, border = criterion.crop_border(inputs)
+            student_estimates, _, _ = self._estimate_bidirectional(*cropped)
+            losses["self_supervision"] = criterion.self_supervision_loss(
+                student_estimates[-1], estimates[-1], border, self.done
+            )
+
+        # Ground truth, if the data have it, is used only for logging
         diagnostics = dict(output.diagnostics)
         if "flow" in batch:
-            diagnostics |= _diagnostics(estimates[-1][: len(batch["flow"])], batch["flow"], batch["valid"])
+            forward_flow = estimates[-1][: len(batch["flow"])]
+            diagnostics |= _diagnostics(forward_flow, batch["flow"], batch["valid"])
         return StepOutput(losses, diagnostics)
 
-    def _estimates(self, source: Tensor, target: Tensor) -> tuple[list[Tensor], Motion | None, Mapping[int, Tensor]]:
-        """Return all estimates (2B, 2, H, W) in pixels of pairs (2B, 3, H, W) both ways, the motion, target tokens."""
-        pairs = len(source) // 2  # the second half is the first reversed, so its frames need no encoding
-        options = self._head_options()
-        sequence, motion, tokens = self.model.flow_sequence(source[:pairs], target[:pairs], both=True, **options)
-        return full_size(sequence), motion, tokens
+    def _estimate_bidirectional(
+        self, source: Tensor, target: Tensor
+    ) -> tuple[list[Tensor], Motion | None, Mapping[int, Tensor]]:
+        """Estimate flow for frames (2B, 3, H, W) from `bidirectional_pairs`.
 
-    def _dynamics_losses(self, motion: Motion | None, target: Mapping[int, Tensor]) -> dict[str, Tensor]:
+        Returns:
+            All estimates, (2B, 2, H, W) each in pixels; the motion, if the head reads it; and the target's tokens.
+        """
+        num_pairs = len(source) // 2  # the second half is the first reversed, so its frames need no encoding
+        options = self._head_options()
+        sequence, motion, target_tokens = self.model.flow_sequence(
+            source[:num_pairs], target[:num_pairs], both=True, **options
+        )
+        return upsample_estimates(sequence), motion, target_tokens
+
+    def _dynamics_losses(self, motion: Motion | None, target_tokens: Mapping[int, Tensor]) -> dict[str, Tensor]:
+        """Return the weighted prediction loss of pretraining for every level, or nothing if it is disabled."""
         weight = self.settings.dynamics_weight
         if not weight or motion is None:
             return {}
-        pairs = zip(motion.levels, motion.predicted, strict=True)
         return {
-            f"dynamics_{level}": weight * prediction_loss(predicted, target[level].detach())
-            for level, predicted in pairs
+            f"dynamics_{level}": weight * prediction_loss(predicted, target_tokens[level].detach())
+            for level, predicted in zip(motion.levels, motion.predicted, strict=True)
         }
 
 
 class FlowTask(Task):
-    """Training of a flow head, with or without what it stands on."""
+    """Training of a flow head, on a frozen or finetuned backbone."""
 
     network: FlowNetwork
 
@@ -339,34 +392,43 @@ class FlowTask(Task):
 
 
 def _visible(batch: Mapping[str, Tensor]) -> Tensor:
-    """Return the pixels (B, H, W) that are known to have a match in the target frame."""
+    """Return the mask (B, H, W) of pixels that have valid flow and are not marked as occluded."""
     return batch["valid"] & ~batch["occluded"] if "occluded" in batch else batch["valid"]
 
 
 def _diagnostics(estimate: Tensor, flow: Tensor, valid: Tensor) -> dict[str, Tensor]:
+    """Return the mean end-point error of the estimate and of zero flow, in pixels."""
     with torch.no_grad():
         errors = lengths(estimate[:, :2].float() - flow)
-        return {"epe": _mean(errors, valid), "epe_of_zero": _mean(lengths(flow), valid)}
+        return {"epe": _masked_mean(errors, valid), "epe_of_zero": _masked_mean(lengths(flow), valid)}
 
 
-def full_size(sequence: FlowSequence) -> list[Tensor]:
-    """Return all estimates (B, 2, H, W) in pixels, smaller ones brought to the frame's size bilinearly."""
+def upsample_estimates(sequence: FlowSequence) -> list[Tensor]:
+    """Return all estimates of a sequence, bilinearly resized to the frame size: (B, 2, H, W) each, in pixels."""
     size = (sequence.fine[-1].shape[-2], sequence.fine[-1].shape[-1])
     estimates = (*sequence.coarse, *(estimate[:, :2] for estimate in sequence.fine))
     return [resize_flow(flow, size) for flow in estimates]
 
 
-def started(flow: Tensor, probability: float) -> Tensor:
-    """Draw what updates start from, (B, 2, H, W): nothing, or with a probability true flow times a factor."""
+def sample_initial_flow(flow: Tensor, probability: float) -> Tensor:
+    """Simulate a warm start of a recurrent head.
+
+    Args:
+        flow: Ground truth (B, 2, H, W) in pixels; non-finite values are treated as 0.
+        probability: Probability that a pair gets a warm start.
+
+    Returns:
+        (B, 2, H, W): for each pair, either the ground truth times a random factor from 0.5 to 1.5, or zero flow.
+    """
     factor = torch.empty(len(flow), 1, 1, 1, device=flow.device).uniform_(0.5, 1.5)
-    warm = torch.rand(len(flow), 1, 1, 1, device=flow.device) < probability
-    return torch.where(flow.isfinite(), flow, 0.0) * factor * warm
+    is_warm = torch.rand(len(flow), 1, 1, 1, device=flow.device) < probability
+    return torch.where(flow.isfinite(), flow, 0.0) * factor * is_warm
 
 
-# Losses with labels (CroCo v2, RAFT)
+# Supervised losses (CroCo v2, RAFT)
 #
-# They compare estimates with the true flow (B, 2, H, W) in pixels where it is known: means, in fp32, over the batch's
-# pixels whose true flow is valid, finite and shorter than `max_flow` pixels; without any such pixel they are 0.
+# Each loss is a mean, in fp32, over the pixels of the batch whose ground-truth flow is valid, finite and shorter than
+# `max_flow` pixels. It is 0 if there are no such pixels. Below, e is the estimated minus the ground-truth flow.
 
 
 def bounded_laplacian(
@@ -377,17 +439,20 @@ def bounded_laplacian(
     max_flow: float = MAX_FLOW,
     bounds: tuple[float, float] = (0.25, 4.0),
 ) -> Tensor:
-    """Mean of |e|₁ / d + log d, the scale being d = (b - a) · sigmoid(s) + a: what CroCo v2 trains flow with.
+    """Return CroCo v2's flow loss: the mean of |e|₁ / d + log d, with the scale d = (b - a) · sigmoid(s) + a.
 
     Args:
         estimate: (B, 3, H, W): flow in pixels, and the raw scale s.
-        flow: (B, 2, H, W) in pixels.
+        flow: Ground truth (B, 2, H, W) in pixels.
         valid: (B, H, W) bool.
         bounds: a and b in pixels.
+
+    Raises:
+        ValueError: The shapes do not match, or `valid` is not bool.
     """
-    error, raw, counted = _compare(estimate, flow, valid, max_flow, channels=3)
-    scale = bounded_scale(raw, bounds)
-    return _mean(error / scale + scale.log(), counted)
+    error, raw_scale, mask = _l1_error(estimate, flow, valid, max_flow, channels=3)
+    scale = bounded_scale(raw_scale, bounds)
+    return _masked_mean(error / scale + scale.log(), mask)
 
 
 def sequence_l1(
@@ -399,193 +464,254 @@ def sequence_l1(
     max_flow: float = MAX_FLOW,
     weights: Tensor | None = None,
 ) -> Tensor:
-    """Sum of |e|_1 of every estimate on the way, each `gamma` times as much as the next one (RAFT, equation 7).
+    """Return the sum over N estimates of gamma^(N - i) times the mean |e|₁ of estimate i (RAFT, equation 7).
 
     Args:
-        estimates: (B, 2, H, W) each, first to last.
-        flow: (B, 2, H, W) in pixels.
+        estimates: (B, 2, H, W) each in pixels, first to last.
+        flow: Ground truth (B, 2, H, W) in pixels.
         valid: (B, H, W) bool.
-        gamma: How much less an estimate counts than the one that follows it.
-        weights: (B, H, W), how much each pixel counts; default: all alike.
+        gamma: Weight of each estimate relative to the next one.
+        weights: Per-pixel weights (B, H, W); default: uniform.
+
+    Raises:
+        ValueError: The shapes do not match, or `valid` is not bool.
     """
     total = flow.new_zeros(())
     for index, estimate in enumerate(estimates):
-        error, _, counted = _compare(estimate, flow, valid, max_flow, channels=2)
-        error = error if weights is None else error * weights
-        total = total + gamma ** (len(estimates) - 1 - index) * _mean(error, counted)
+        error, _, mask = _l1_error(estimate, flow, valid, max_flow, channels=2)
+        if weights is not None:
+            error = error * weights
+        total = total + gamma ** (len(estimates) - 1 - index) * _masked_mean(error, mask)
     return total
 
 
 def multiscale_robust(
     estimates: Sequence[Tensor], flow: Tensor, valid: Tensor, *, gamma: float, max_flow: float, weights: Tensor | None
 ) -> Tensor:
-    """`sequence_l1` with (|e|_1 + 0.05)^0.7, which rewards precision, of estimates in cells of their own grids."""
-    counted = (valid & (lengths(flow) < max_flow))[:, None]
-    truth = torch.cat([torch.where(counted, flow, 0.0), counted, counted if weights is None else weights[:, None]], 1)
+    """Return a sequence loss over pyramid levels with the robust penalty (|e|₁ + 0.05)^0.7, which rewards precision.
+
+    Each estimate is (B, 2, h, w), in cells of its own grid. It is compared at its own resolution, with e in pixels of
+    the frame. The other arguments are those of `sequence_l1`.
+    """
+    # Stack flow, mask and weight into (B, 4, H, W), and sample that once per resolution
+    mask = (valid & (lengths(flow) < max_flow))[:, None]
+    pixel_weights = mask if weights is None else weights[:, None]
+    ground_truth = torch.cat([torch.where(mask, flow, 0.0), mask, pixel_weights], 1)
+    estimates_by_size = {estimate.shape[-2:]: estimate for estimate in estimates}
+    samples_by_size = {size: _sample_at_cells(ground_truth, estimate) for size, estimate in estimates_by_size.items()}
+
     total = flow.new_zeros(())
-    by_size = {estimate.shape[-2:]: estimate for estimate in estimates}
-    sampled = {size: _at_cells(truth, estimate) for size, estimate in by_size.items()}
     for estimate in estimates:
-        centres, cell = sampled[estimate.shape[-2:]]
-        error = _robust((cell * estimate - centres[:, :2]).abs().sum(1))
-        total = gamma * total + _mean(error * centres[:, 3], centres[:, 2] == 1)
+        samples, cell_size = samples_by_size[estimate.shape[-2:]]
+        error = _robust_penalty((cell_size * estimate - samples[:, :2]).abs().sum(1))
+        cell_weights = samples[:, 3]
+        cell_mask = samples[:, 2] == 1  # all interpolated pixels are valid
+        total = gamma * total + _masked_mean(error * cell_weights, cell_mask)
     return total
 
 
 def matching_cross_entropy(
     matchings: Sequence[Matching], flow: Tensor, visible: Tensor, weights: Tensor | None = None
 ) -> Tensor:
-    """Sum over matchings of the negative log-probability of the true match.
+    """Return the mean negative log-probability of the true match, summed over the matchings.
 
     Args:
-        matchings: Those of a head.
-        flow: (B, 2, H, W) in pixels.
-        visible: (B, H, W) bool, the pixels that have a match.
-        weights: (B, H, W), how much each pixel counts; default: all alike.
+        matchings: Query and key descriptors, whose dot products are the logits.
+        flow: Ground truth (B, 2, H, W) in pixels.
+        visible: (B, H, W) bool, the pixels that have a match in the target frame.
+        weights: Per-pixel weights (B, H, W); default: uniform.
     """
-    counted = (visible & flow.isfinite().all(1))[:, None]
-    truth = torch.cat([torch.where(counted, flow, 0.0), counted, counted if weights is None else weights[:, None]], 1)
+    # Stack flow, mask and weight into (B, 4, H, W), to sample them together
+    mask = (visible & flow.isfinite().all(1))[:, None]
+    pixel_weights = mask if weights is None else weights[:, None]
+    ground_truth = torch.cat([torch.where(mask, flow, 0.0), mask, pixel_weights], 1)
+
     total = flow.new_zeros(())
     for matching in matchings:
-        centres, cell = _at_cells(truth, matching.keys)
-        true_keys = warp(matching.keys, centres[:, :2] / cell, outside="border")
+        # Interpolate the key at each query's true match
+        samples, cell_size = _sample_at_cells(ground_truth, matching.keys)
+        true_keys = warp(matching.keys, samples[:, :2] / cell_size, outside="border")
 
+        # Logits of the true matches, for every `stride`-th query
         subset = (..., slice(None, None, matching.stride), slice(None, None, matching.stride))
         queries = matching.queries[subset].flatten(2)
         true_logits = (queries * true_keys[subset].flatten(2)).sum(1)
-        has_match, weight = centres[subset][:, 2:].flatten(2).unbind(1)
+        has_match, weight = samples[subset][:, 2:].flatten(2).unbind(1)
 
+        # Cross-entropy of the softmax over all keys
         logits = queries.mT @ matching.keys.flatten(2)
-        total = total + _mean(weight * (logits.float().logsumexp(2) - true_logits), has_match == 1)
+        total = total + _masked_mean(weight * (logits.float().logsumexp(2) - true_logits), has_match == 1)
     return total
 
 
 @torch.no_grad()
 def balancing_weights(estimate: Tensor, flow: Tensor, valid: Tensor) -> Tensor:
-    """Return loss weights (B, H, W) that are constant within a pair, and fall with its mean error."""
-    error, _, counted = _compare(estimate, flow, valid, MAX_FLOW, channels=2)
-    means = (_robust(error) * counted).sum((1, 2)) / counted.sum((1, 2)).clamp(min=1)
-    return (1 / (means + BALANCE_OFFSET))[:, None, None].expand_as(error)
+    """Return loss weights (B, H, W) that are constant within a pair and decrease with its mean robust error."""
+    error, _, mask = _l1_error(estimate, flow, valid, MAX_FLOW, channels=2)
+    pair_errors = (_robust_penalty(error) * mask).sum((1, 2)) / mask.sum((1, 2)).clamp(min=1)
+    return (1 / (pair_errors + BALANCE_OFFSET))[:, None, None].expand_as(error)
 
 
-def _robust(error: Tensor) -> Tensor:
+def _robust_penalty(error: Tensor) -> Tensor:
     return (error + 0.05) ** 0.7
 
 
-def _at_cells(maps: Tensor, grid: Tensor) -> tuple[Tensor, int]:
-    """Sample maps (B, C, H, W) at the cell centres of a pyramid level (B, C', h, w); also return a cell's side."""
-    cell = 2 ** round(math.log2(maps.shape[-1] / grid.shape[-1]))
-    whole = pad_to(maps, round_up((maps.shape[-2], maps.shape[-1]), cell))
-    return F.interpolate(whole, size=grid.shape[-2:], mode="bilinear"), cell
+def _sample_at_cells(maps: Tensor, level: Tensor) -> tuple[Tensor, int]:
+    """Sample maps (B, C, H, W) at the cell centres of a pyramid level (B, C', h, w).
+
+    Returns:
+        The samples (B, C, h, w), and the side of a cell in pixels.
+    """
+    cell_size = 2 ** round(math.log2(maps.shape[-1] / level.shape[-1]))
+    padded = pad_to(maps, round_up((maps.shape[-2], maps.shape[-1]), cell_size))
+    return F.interpolate(padded, size=level.shape[-2:], mode="bilinear"), cell_size
 
 
-def _compare(
+def _l1_error(
     estimate: Tensor, flow: Tensor, valid: Tensor, max_flow: float, channels: int
 ) -> tuple[Tensor, Tensor, Tensor]:
-    """Return |du| + |dv|, the last channel and what counts, each (B, H, W); the first two are constant where not."""
-    batch, _, *size = estimate.shape
+    """Compare an estimate (B, `channels`, H, W) with the ground truth.
+
+    Returns:
+        |du| + |dv|, the estimate's last channel, and the mask of pixels that enter the loss, each (B, H, W). The first
+        two are 0 outside the mask.
+    """
+    batch_size, _, *size = estimate.shape
     if (
         estimate.shape[1] != channels
-        or flow.shape != (batch, 2, *size)
-        or valid.shape != (batch, *size)
+        or flow.shape != (batch_size, 2, *size)
+        or valid.shape != (batch_size, *size)
         or valid.dtype != torch.bool
     ):
         raise ValueError(
             f"expected an estimate (B, {channels}, H, W), flow (B, 2, H, W) and valid (B, H, W) bool, got "
             f"{tuple(estimate.shape)}, {tuple(flow.shape)} and {tuple(valid.shape)} {valid.dtype}"
         )
+
     estimate = at_least_float32(estimate)
     flow = at_least_float32(flow)
-    counted = valid & flow.isfinite().all(1) & (lengths(flow) < max_flow)
-    # Replaced before anything is computed: the gradient of 0 · NaN would be NaN.
-    estimate, flow = (torch.where(counted[:, None], values, 0.0) for values in (estimate, flow))
-    return (estimate[:, :2] - flow).abs().sum(1), estimate[:, -1], counted
+    mask = valid & flow.isfinite().all(1) & (lengths(flow) < max_flow)
+
+    # Mask the inputs rather than the error: the gradient of 0 · NaN would be NaN
+    estimate = torch.where(mask[:, None], estimate, 0.0)
+    flow = torch.where(mask[:, None], flow, 0.0)
+    return (estimate[:, :2] - flow).abs().sum(1), estimate[:, -1], mask
 
 
-def _mean(values: Tensor, counted: Tensor) -> Tensor:
-    return torch.where(counted, values, 0.0).sum() / counted.sum().clamp(min=1)
+def _masked_mean(values: Tensor, mask: Tensor) -> Tensor:
+    return torch.where(mask, values, 0.0).sum() / mask.sum().clamp(min=1)
 
 
-# Losses without labels
+# Unsupervised losses (UFlow, SMURF)
 
 
-class FrameLosses:
-    """The losses of flow between two frames, both ways at once; `gamma` is that of `sequence_l1`."""
+class UnsupervisedLosses:
+    """Augmentation and losses of unsupervised training.
+
+    Batches are bidirectional: B frame pairs, followed by the same pairs with source and target swapped.
+
+    Args:
+        settings: Weights and schedules of the losses.
+        gamma: Weight of each estimate relative to the next one, as in `sequence_l1`.
+        normalisation: The normalisation of the frames.
+    """
 
     def __init__(self, settings: UnsupervisedSettings, gamma: float, normalisation: Normalisation) -> None:
         self.settings = settings
         self.gamma = gamma
         self.normalisation = normalisation
 
-    def both_ways(self, batch: Mapping[str, Tensor]) -> tuple[Tensor, Tensor]:
-        """Return the pairs of a batch and, behind them, the same back in time: source and target (2B, 3, H, W)."""
+    def bidirectional_pairs(self, batch: Mapping[str, Tensor]) -> tuple[Tensor, Tensor]:
+        """Append the reversed pairs to a batch; returns source and target, (2B, 3, H, W) each."""
         source = batch["source"]
         target = batch["target"]
         return torch.cat([source, target]), torch.cat([target, source])
 
-    def recolored(self, source: Tensor, target: Tensor) -> tuple[Tensor, Tensor]:
-        """Change the colours of pairs (2B, 3, H, W), a pair's frames alike both ways; drawn by torch's generator."""
-        pairs = len(source) // 2
-        turns = (torch.rand(pairs) - 0.5).repeat(2).numpy()
-        order = torch.rand(pairs, 3).argsort(1).repeat(2, 1)
-        order = to_device(order, source.device)[:, :, None, None]
-        changed = [
-            turn_hue(torch.gather((255 * self.pixels(frames)).round(), 1, order.expand_as(frames)), turns)
-            for frames in (source, target)
-        ]
-        first, second = (normalise(frames, self.normalisation) for frames in changed)
-        return first, second
+    def recolor(self, source: Tensor, target: Tensor) -> tuple[Tensor, Tensor]:
+        """Permute the channels and shift the hue of normalised frames (2B, 3, H, W), using torch's global generator.
 
-    def pixels(self, frames: Tensor) -> Tensor:
-        """Return normalised frames (B, 3, H, W) in [0, 1] again."""
+        Both frames of a pair get the same change, in both directions.
+        """
+        num_pairs = len(source) // 2
+        hue_shifts = (torch.rand(num_pairs) - 0.5).repeat(2).numpy()
+        channel_order = torch.rand(num_pairs, 3).argsort(1).repeat(2, 1)
+        channel_order = to_device(channel_order, source.device)[:, :, None, None]
+
+        def transform(frames: Tensor) -> Tensor:
+            pixels = (255 * self.denormalise(frames)).round()
+            permuted = torch.gather(pixels, 1, channel_order.expand_as(frames))
+            return normalise(turn_hue(permuted, hue_shifts), self.normalisation)
+
+        return transform(source), transform(target)
+
+    def denormalise(self, frames: Tensor) -> Tensor:
+        """Map normalised frames (B, 3, H, W) back to [0, 1]."""
         return self.normalisation.undo(frames).clamp(0, 1)
 
-    def of(self, frames: tuple[Tensor, Tensor], estimates: list[Tensor], done: float) -> StepOutput:
-        """Tell how well flow explains frames.
+    def photometric_and_smoothness(
+        self, frames: tuple[Tensor, Tensor], estimates: list[Tensor], done: float
+    ) -> StepOutput:
+        """Compute the photometric and smoothness losses over all estimates.
 
         Args:
-            frames: Source and target (2B, 3, H, W) normalised, the second half back in time.
-            estimates: Flow between them, (2B, 2, H, W) each, first to last.
-            done: Share of the run that is over.
+            frames: Normalised source and target, (2B, 3, H, W) each.
+            estimates: Flow between them, (2B, 2, H, W) each in pixels, first to last.
+            done: Fraction of the run that is complete.
 
         Returns:
-            The losses `photometric` and `smoothness`; as a diagnostic `visible`, the share of pixels that count.
+            The weighted losses `photometric` and `smoothness`, and the diagnostic `visible`, the fraction of pixels
+            that are not masked.
         """
         settings = self.settings
-        last = estimates[-1].detach()
-        source, target = (self.pixels(each.float()) for each in frames)
+        final = estimates[-1].detach()
+        source, target = (self.denormalise(frame.float()) for frame in frames)
+
+        # Mask occlusions by the final estimate; early in the run, only pixels that leave the frame
         occlusion = settings.occlusion if done >= settings.occlusion_from else "none"
-        seen = visibility(last, back(last), occlusion, ignore_large=settings.ignore_large_occlusion)
-        errors, changes = estimate_losses(
+        visible = visibility(final, _swap_directions(final), occlusion, ignore_large=settings.ignore_large_occlusion)
+
+        photometric, smoothness = estimate_losses(
             source,
             target,
             [estimate.float() for estimate in estimates],
-            seen,
+            visible,
             gamma=self.gamma,
             order=settings.smoothness_order,
             scales=settings.scales,
         )
-        losses = {"photometric": settings.photometric * errors, "smoothness": settings.smoothness * changes}
-        return StepOutput(losses, {"visible": seen.mean()})
+        losses = {"photometric": settings.photometric * photometric, "smoothness": settings.smoothness * smoothness}
+        return StepOutput(losses, {"visible": visible.mean()})
 
-    def without_border(self, frames: tuple[Tensor, Tensor]) -> tuple[tuple[Tensor, Tensor], int]:
-        """Return both frames as the student of self-supervision sees them, and what was cut."""
-        (source, cut), (target, _) = (cut_border(each, self.settings.cut) for each in frames)
-        return (source, target), cut
+    def crop_border(self, frames: tuple[Tensor, Tensor]) -> tuple[tuple[Tensor, Tensor], int]:
+        """Make the student's input for self-supervision.
 
-    def agreement(self, student: Tensor, teacher: Tensor, cut: int, done: float) -> Tensor:
-        """Return the weighted loss of self-supervision, of flow (2B, 2, H, W) both ways."""
+        Returns:
+            Source and target, cropped and resized back to their size; and the width of the removed border in pixels.
+        """
+        source, border = cut_border(frames[0], self.settings.cut)
+        target, _ = cut_border(frames[1], self.settings.cut)
+        return (source, target), border
+
+    def self_supervision_loss(self, student: Tensor, teacher: Tensor, border: int, done: float) -> Tensor:
+        """Return the weighted self-supervision loss.
+
+        Args:
+            student: Flow (2B, 2, H, W) between the frames from `crop_border`.
+            teacher: Flow (2B, 2, H, W) between the full frames; it gets no gradient.
+            border: Width of the removed border in pixels.
+            done: Fraction of the run that is complete.
+        """
         student = student.float()
         teacher = teacher.detach().float()
         error = self_supervision(
-            (student, back(student.detach())),
-            (teacher, back(teacher)),
-            cut,
+            (student, _swap_directions(student.detach())),
+            (teacher, _swap_directions(teacher)),
+            border,
             over_all=self.settings.divide_by_all_pixels,
         )
         return self.settings.ramp(done) * error
 
 
-def back(flow: Tensor) -> Tensor:
-    """Return for every pair of a batch both ways (2B, ...) the flow of the other way."""
+def _swap_directions(flow: Tensor) -> Tensor:
+    """Swap the halves of a bidirectional batch (2B, ...), which gives each pair its backward flow."""
     return flow.roll(len(flow) // 2, 0)

@@ -1,4 +1,4 @@
-"""Segmentation learned from motion alone: masks of single frames that explain flow (Guess What Moves)."""
+"""Motion segmentation without labels (Guess What Moves): single-frame masks are trained to explain optical flow."""
 
 from collections.abc import Mapping
 from itertools import permutations
@@ -23,14 +23,15 @@ from midway_hub.training.engine.protocol import Batch, RunLength, StepOutput
 from midway_hub.training.methods.optimization import OptimizationSettings
 from midway_hub.training.tasks.base import Task, TaskNetwork
 
-# The `data` section of a run that segments by motion: a few frames that follow each other, and how each moves.
+# Names of the groups of views
+FRAMES = "frames"  # the network's input
+FLOW = "flow"  # the grid on which flow is compared
 
-FRAMES, FLOW = "frames", "flow"
-ANY_ASPECT = (0.01, 100.0)
+ANY_ASPECT = (0.01, 100.0)  # range of width / height that constrains nothing in practice
 
 
 class MotionData(DataSettings):
-    """Clips of two or three frames that follow each other, and the flow from each to the others."""
+    """The `data` section: clips of two or three consecutive frames, with the flow from each frame to the others."""
 
     frames: int = Field(default=3, ge=2, le=3)
     """Frames per clip. Each frame's masks must explain its flow to every other frame; the paper uses 2."""
@@ -58,31 +59,32 @@ class MotionData(DataSettings):
     """Height and width at which flow is compared, and in whose pixels it is measured; null: `size`."""
 
     def needs(self) -> Needs:
-        """Return the group `frames`, without augmentation, and flow from each of them to the others."""
+        """Request unaugmented crops of a clip's frames, and the flow for every ordered pair of them."""
         height, width = self.size
         aspect = (width / height, width / height)
         crops = {
             FRAMES: Crops(self.size, area=self.area, aspect=aspect, same_box=True),
-            # The same box once more: the largest within, whatever its proportions.
+            # A full-area crop of any aspect ratio within the frames' box is the same box, at the size of the flow
             FLOW: Crops(
                 self.flow_size or self.size, area=(1, 1), aspect=ANY_ASPECT, within=FRAMES, same_box=True, pixels=False
             ),
         }
-        flow = tuple(permutations(range(self.frames), 2))
-        return Needs(Frames("window", self.frames), crops, flow=flow, flow_on=FLOW)
+        frame_pairs = tuple(permutations(range(self.frames), 2))
+        return Needs(Frames("window", self.frames), crops, flow=frame_pairs, flow_on=FLOW)
 
 
 class MotionBatches(ClipBatches):
-    """Clips for the engine, normalised as an encoder wants them; other options are those of `ClipBatches`."""
+    """Batches of clips with flow, normalised for the encoder; `options` are passed to `ClipBatches`."""
 
     def __init__(
         self, source: ClipSource, *, data: MotionData, normalisation: Normalisation = IMAGENET, **options: Any
     ) -> None:
-        self._needs, self._normalisation = data.needs(), normalisation
+        self._needs = data.needs()
+        self._normalisation = normalisation
         super().__init__(source, data=data, needs=self._needs, **options)
 
     def sample(self, index: int, generator: np.random.Generator) -> dict[str, Tensor]:
-        """Return a clip of an item as `finish` gives it, but for frames in grey levels and without the first axis."""
+        """Return one clip of item `index` with the keys of `finish`, but unnormalised and without the batch axis."""
         (clip,) = self.source.clips(index, 1, generator)
         draw = draw_views(self._needs, (clip.first.shape[0], clip.first.shape[1]), generator)
         assert self._flow is not None
@@ -91,11 +93,11 @@ class MotionBatches(ClipBatches):
     def finish(self, batch: Batch, device: torch.device) -> dict[str, Tensor]:
         """Return `frames` (B, T, 3, H, W), `flow/i/j` (B, 2, h, w) and `valid/i/j` (B, h, w) on `device`."""
         views = batch["payload"].views_on(device, self._flow)
-        return {name: normalise(t, self._normalisation) if name == FRAMES else t for name, t in views.items()}
+        return {name: normalise(view, self._normalisation) if name == FRAMES else view for name, view in views.items()}
 
 
 class MaskDecoderSettings(Settings):
-    """What reads masks off the encoder: numbers of `MotionSegmenterConfig`."""
+    """The decoder that predicts masks from encoder features: keyword arguments of `MotionSegmenterConfig`."""
 
     layers: tuple[int, ...] = (-1,)
     """Encoder blocks to read; negative indices count from the end."""
@@ -120,7 +122,7 @@ class MaskDecoderSettings(Settings):
 
 
 class MotionSettings(Settings):
-    """Numbers of the task."""
+    """Hyperparameters of motion segmentation training."""
 
     name: Literal["segment_motion"] = "segment_motion"
 
@@ -146,17 +148,18 @@ class MotionSettings(Settings):
 
 
 class MotionNetwork(TaskNetwork):
-    """A segmenter, and how well its masks explain flow; with `freeze` the decoder alone is trained."""
+    """A motion segmenter that computes its loss; with `freeze`, only the decoder is trained."""
 
     model: MotionSegmenter  # type: ignore[assignment]
 
     def __init__(self, model: MotionSegmenter, settings: MotionSettings, *, freeze: bool = False) -> None:
-        super().__init__(model, "decoder", freeze=freeze)  # type: ignore[arg-type]  # no network with heads
+        super().__init__(model, "decoder", freeze=freeze)  # type: ignore[arg-type]  # not a MidwayNetwork
         self.settings = settings
         model.student.requires_grad_(not freeze)
 
-    def small_batch(self) -> dict[str, Tensor]:
-        side, device = 4 * self.model.patch_size, self.model.device
+    def dummy_batch(self) -> dict[str, Tensor]:
+        side = 4 * self.model.patch_size
+        device = self.model.device
         batch = {FRAMES: torch.zeros(1, 2, 3, side, side, device=device)}
         for i, j in ((0, 1), (1, 0)):
             batch[f"flow/{i}/{j}"] = torch.ones(1, 2, side, side, device=device)
@@ -164,38 +167,50 @@ class MotionNetwork(TaskNetwork):
         return batch
 
     def forward(self, batch: Mapping[str, Tensor]) -> StepOutput:
-        """Mark what moves in every frame, and compare its flow to the other frames with what the masks make of it.
+        """Predict masks for every frame, and compute how much of its flow a motion model per mask leaves unexplained.
 
         Args:
-            batch: `frames` (B, T, 3, H, W), normalised; by pair of them `flow/i/j` (B, 2, h, w) in pixels and
-                `valid/i/j` (B, h, w) bool.
+            batch: Normalised `frames` (B, T, 3, H, W). For each ordered pair of frames, `flow/i/j` (B, 2, h, w) in
+                pixels and `valid/i/j` (B, h, w) bool.
 
         Returns:
-            The loss `motion`; as diagnostics `left`, the share of flow that the masks leave of what one motion of the
-            whole frame leaves, and `largest_mask`, the share of the frame that the largest mask covers.
+            The loss `motion`. The diagnostics are `left`, the masks' residual relative to that of a single motion for
+            the whole frame, and `largest_mask`, the fraction of the frame that the largest mask covers.
         """
-        frames, size = batch[FRAMES], batch["flow/0/1"].shape[-2:]
-        count = frames.shape[1]
-        masks = self.model.masks(frames.flatten(0, 1), size=(size[0], size[1]))
-        others = [[other for other in range(count) if other != frame] for frame in range(count)]
-        flow = [torch.cat([batch[f"flow/{i}/{j}"] for j in others[i]], dim=1) for i in range(count)]
-        valid = [torch.stack([batch[f"valid/{i}/{j}"] for j in others[i]]).all(dim=0) for i in range(count)]
-        left, whole = left_of_flow(
-            torch.stack(flow, dim=1).flatten(0, 1),
+        frames = batch[FRAMES]
+        num_frames = frames.shape[1]
+        height, width = batch["flow/0/1"].shape[-2:]
+
+        # Segment each frame on its own
+        masks = self.model.masks(frames.flatten(0, 1), size=(height, width))
+
+        # Concatenate each frame's flows to all other frames; a pixel must be valid in all of them
+        flows = []
+        valid = []
+        for i in range(num_frames):
+            others = [j for j in range(num_frames) if j != i]
+            flows.append(torch.cat([batch[f"flow/{i}/{j}"] for j in others], dim=1))
+            valid.append(torch.stack([batch[f"valid/{i}/{j}"] for j in others]).all(dim=0))
+
+        # Fit one motion per mask, and one for the whole frame as a reference
+        residual, global_residual = left_of_flow(
+            torch.stack(flows, dim=1).flatten(0, 1),
             masks,
             torch.stack(valid, dim=1).flatten(0, 1),
             largest=self.settings.largest_flow,
             ridge=self.settings.ridge,
         )
-        loss = (left / whole if self.settings.relative else left).mean()
-        covered = masks.detach().mean(dim=(-2, -1)).amax(dim=-1).mean()
+        loss = (residual / global_residual if self.settings.relative else residual).mean()
+
+        largest_mask = masks.detach().mean(dim=(-2, -1)).amax(dim=-1).mean()
         return StepOutput(
-            {"motion": self.settings.weight * loss}, {"left": (left / whole).detach().mean(), "largest_mask": covered}
+            losses={"motion": self.settings.weight * loss},
+            diagnostics={"left": (residual / global_residual).detach().mean(), "largest_mask": largest_mask},
         )
 
 
 class MotionTask(Task):
-    """Training of a motion segmenter, with or without its encoder."""
+    """Training of a motion segmenter, on a frozen or finetuned encoder."""
 
     network: MotionNetwork
 

@@ -1,4 +1,4 @@
-"""Semantic segmentation as a task: a linear or UperNet head, cross-entropy (paper App. B.4; mmsegmentation)."""
+"""Semantic segmentation with a linear or UperNet head and cross-entropy (paper App. B.4; mmsegmentation)."""
 
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Literal
@@ -17,15 +17,17 @@ from midway_hub.training.engine.protocol import RunLength, StepOutput
 from midway_hub.training.methods.optimization import OptimizationSettings
 from midway_hub.training.tasks.base import HeadKeywords, Task, TaskNetwork
 
-DATA_DECIDES = dict.fromkeys(("classes", "palette"), "the classes come from the dataset")
+# Keys that `task.head` must not set, each with the explanation for the error
+DATASET_KEYS = dict.fromkeys(("classes", "palette"), "the classes come from the dataset")
 
 
 def _check_head(**keywords: Any) -> None:
+    """Validate a head's keywords with placeholder classes, since the dataset is not known yet."""
     SegmentationHeadConfig.of({**keywords, "classes": ("a", "b"), "palette": ((0, 0, 0), (1, 1, 1))})
 
 
 class AuxiliarySettings(Settings):
-    """A second, smaller head that helps UperNet while it trains, and is not exported."""
+    """UperNet's auxiliary head, which adds a loss during training and is not exported."""
 
     weight: float = Field(0.4, ge=0)
     """Weight of the auxiliary loss; 0 disables the auxiliary head."""
@@ -38,11 +40,11 @@ class AuxiliarySettings(Settings):
 
 
 class SegmentationSettings(Settings):
-    """Numbers of the task."""
+    """Hyperparameters of segmentation training."""
 
     name: Literal["segmentation"] = "segmentation"
 
-    head: Annotated[dict[str, Any], HeadKeywords("segmentation", without=DATA_DECIDES, check=_check_head)] = Field(
+    head: Annotated[dict[str, Any], HeadKeywords("segmentation", without=DATASET_KEYS, check=_check_head)] = Field(
         default_factory=dict
     )
     """The head: keyword arguments of `SegmentationHeadConfig`. Classes and palette come from the dataset; `slide`
@@ -64,7 +66,15 @@ class SegmentationSettings(Settings):
 
 
 class SegmentationNetwork(TaskNetwork):
-    """A network with a segmentation head, its auxiliary head, and the loss."""
+    """A network with a segmentation head and an optional auxiliary head, which computes the cross-entropy losses.
+
+    Args:
+        model: The network, with a segmentation head.
+        settings: The run's `task` section.
+        freeze: Keep everything but the head in eval mode.
+        first_unlisted: For cached features, the first class that partly labelled images do not distinguish; see
+            `crop_loss`.
+    """
 
     def __init__(
         self, model: MidwayNetwork, settings: SegmentationSettings, *, freeze: bool, first_unlisted: int | None = None
@@ -72,54 +82,63 @@ class SegmentationNetwork(TaskNetwork):
         super().__init__(model, "segmentation_head", freeze=freeze)
         self.first_unlisted = first_unlisted
         self.settings = settings
-        config = model.segmentation_head.config
-        wanted = model.segmentation_head.has_auxiliary_loss and settings.auxiliary.weight > 0
+
+        num_classes = len(model.segmentation_head.config.classes)
+        has_auxiliary = model.segmentation_head.has_auxiliary_loss and settings.auxiliary.weight > 0
         self.auxiliary = (
-            AuxiliaryHead(model.config.embed_dim, len(config.classes), settings.auxiliary.channels) if wanted else None
+            AuxiliaryHead(model.config.embed_dim, num_classes, settings.auxiliary.channels) if has_auxiliary else None
         )
 
-    def small_batch(self) -> dict[str, Tensor]:
-        side, device = 4 * self.model.config.patch_size, self.model.device
+    def dummy_batch(self) -> dict[str, Tensor]:
+        side = 4 * self.model.config.patch_size
+        device = self.model.device
         labels = torch.zeros(1, side, side, dtype=torch.uint8, device=device)
         return {"image": torch.zeros(1, 3, side, side, device=device), "labels": labels}
 
     def forward(self, batch: Mapping[str, Tensor]) -> StepOutput:
-        """Classify every pixel and compare it with its label.
+        """Classify every pixel and compute the losses.
 
         Args:
-            batch: `image` (B, 3, H, W) normalised, `labels` (B, H, W), 255 where no class counts.
-                Or what `CachedExamples` returns.
+            batch: Normalised `image` (B, 3, H, W) and `labels` (B, H, W), with 255 for ignored pixels; or `features`,
+                `labels` and `weights` from `CachedExamples`.
 
         Returns:
-            The loss `segmentation`, and `auxiliary` with UperNet; as a diagnostic the pixel `accuracy`.
+            The loss `segmentation`. For images, also the loss `auxiliary` if there is an auxiliary head, and the pixel
+            `accuracy` as a diagnostic.
         """
         labels = batch["labels"].long()
         head = self.model.segmentation_head
+
+        # Cached features skip the encoder; the layers are concatenated along the channels
         if "features" in batch:
             logits = head(batch["features"].float().chunk(len(head.config.layers), dim=1))
             return StepOutput({"segmentation": crop_loss(logits, labels, batch["weights"], self.first_unlisted)})
 
+        # Main loss, at the resolution of the labels
         pixels = self.model.head_pixels("segmentation", batch["image"])
-        maps = head.pyramid(self.model.segmentation_features(batch["image"]), pixels)
-        logits = _at_size(head.decode(maps), labels)
+        feature_maps = head.pyramid(self.model.segmentation_features(batch["image"]), pixels)
+        logits = _resize_to_labels(head.decode(feature_maps), labels)
         losses = {"segmentation": self._cross_entropy(logits, labels)}
+
+        # Auxiliary loss, on one level of the feature pyramid
         if self.auxiliary is not None:
-            extra = _at_size(self.auxiliary(maps[self.settings.auxiliary.index]), labels)
-            losses["auxiliary"] = self.settings.auxiliary.weight * self._cross_entropy(extra, labels)
+            auxiliary_logits = _resize_to_labels(self.auxiliary(feature_maps[self.settings.auxiliary.index]), labels)
+            losses["auxiliary"] = self.settings.auxiliary.weight * self._cross_entropy(auxiliary_logits, labels)
+
         with torch.no_grad():
-            counted = labels != IGNORE
-            right = ((logits.argmax(dim=1) == labels) & counted).sum()
-        return StepOutput(losses, {"accuracy": right / counted.sum().clamp(min=1)})
+            labelled = labels != IGNORE
+            num_correct = ((logits.argmax(dim=1) == labels) & labelled).sum()
+        return StepOutput(losses, {"accuracy": num_correct / labelled.sum().clamp(min=1)})
 
     def _cross_entropy(self, logits: Tensor, labels: Tensor) -> Tensor:
         # The fused reduction has no deterministic kernel on CUDA.
         total = F.cross_entropy(logits.float(), labels, ignore_index=IGNORE, reduction="none").sum()
-        counted = labels.numel() if self.settings.mean_over == "all" else (labels != IGNORE).sum().clamp(min=1)
-        return total / counted
+        num_pixels = labels.numel() if self.settings.mean_over == "all" else (labels != IGNORE).sum().clamp(min=1)
+        return total / num_pixels
 
 
 class SegmentationTask(Task):
-    """Training of a segmentation head, with or without what it stands on."""
+    """Training of a segmentation head, on a frozen or finetuned backbone."""
 
     network: SegmentationNetwork
 
@@ -135,18 +154,18 @@ class SegmentationTask(Task):
         network = SegmentationNetwork(model, settings, freeze=freeze, first_unlisted=first_unlisted)
         super().__init__(network, settings.optimization, run_length)
 
-    def beside(self) -> nn.Module | None:
+    def auxiliary_module(self) -> nn.Module | None:
         return self.network.auxiliary
 
 
 def head_config(
     settings: SegmentationSettings, classes: Sequence[str], palette: Sequence[Sequence[int]]
 ) -> SegmentationHeadConfig:
-    """Return the head for a dataset's classes."""
+    """Return the head's configuration, with the dataset's classes and palette."""
     return SegmentationHeadConfig.of(
         {**settings.head, "classes": tuple(classes), "palette": tuple(map(tuple, palette))}
     )
 
 
-def _at_size(logits: Tensor, labels: Tensor) -> Tensor:
+def _resize_to_labels(logits: Tensor, labels: Tensor) -> Tensor:
     return F.interpolate(logits, size=labels.shape[-2:], mode="bilinear", align_corners=False)

@@ -1,4 +1,4 @@
-"""What trains the affine head: its start from a pyramid head, its losses, and degraded examples."""
+"""Training the affine head: initialisation from a pyramid head, losses, synthetic scenes and degradations."""
 
 import math
 from types import SimpleNamespace
@@ -15,7 +15,7 @@ from midway_hub.models.layers.flow import warp
 from midway_hub.training.data.flow.degrade import DegradedExamples, FlowDegradation
 from midway_hub.training.data.synthetic import WorldSettings, render_pairs
 from midway_hub.training.data.synthetic.settings import CLEAR, PLANES, SHIFT_ONLY, STILL
-from midway_hub.training.tasks.base import StartSettings, freeze_idle, starting_network
+from midway_hub.training.tasks.base import StartSettings, freeze_unused_parameters, starting_network
 from midway_hub.training.tasks.data import FlowData
 from midway_hub.training.tasks.flow import FlowNetwork, FlowSettings, balancing_weights, matching_cross_entropy
 
@@ -29,7 +29,7 @@ def example(seed=0, **degrade):
     return examples.example(0, np.random.default_rng(seed))
 
 
-def test_both_networks_start_from_the_pyramid_head_and_later_from_their_own_weights(tmp_path):
+def test_initialises_from_pyramid_or_own_weights(tmp_path):
     pyramid = MidwayNetwork.from_pretrained("midway_pico_fast").flow_head.state_dict()
     net = started()
     torch.testing.assert_close(net.flow_head.coarse.local.state_dict(), pyramid, rtol=0, atol=0)
@@ -49,20 +49,20 @@ def test_both_networks_start_from_the_pyramid_head_and_later_from_their_own_weig
         ("both", ("coarse",), {"fine"}),
     ],
 )
-def test_a_network_is_trained_whole_if_it_runs_and_is_not_frozen(networks, frozen, trained):
+def test_only_active_unfrozen_networks_are_trained(networks, frozen, trained):
     net = started(networks=networks)
-    freeze_idle(FlowNetwork(net, FlowSettings(updates=2, frozen=frozen), freeze=False))
+    freeze_unused_parameters(FlowNetwork(net, FlowSettings(updates=2, frozen=frozen), freeze=False))
     for name, parameter in net.flow_head.named_parameters():
         if not name.startswith(("coarse.local.scale", "coarse.local.weights", "fine.read_scale")):
             assert parameter.requires_grad == (name.split(".")[0] in trained), name
 
 
-def test_freezing_an_unknown_part_names_the_known_ones():
+def test_unknown_frozen_submodule_lists_choices():
     with pytest.raises(ValueError, match=r"task\.frozen.*'corse'.*coarse, fine"):
         FlowNetwork(started(), FlowSettings(frozen=("corse",)), freeze=False)
 
 
-def test_the_matching_loss_is_the_cross_entropy_of_the_true_match_at_visible_pixels():
+def test_matching_loss_is_masked_cross_entropy():
     source = torch.eye(24).view(1, 24, 4, 6)
     matching = Matching(queries=3 * source, keys=source.roll(1, 3))
     flow = torch.zeros(1, 2, 16, 24)
@@ -75,7 +75,7 @@ def test_the_matching_loss_is_the_cross_entropy_of_the_true_match_at_visible_pix
     assert float(matching_cross_entropy([matching], flow, ~visible)) == 0
 
 
-def test_balancing_weighs_a_hard_pair_less_and_ignores_invalid_pixels():
+def test_balancing_downweights_hard_pairs():
     flow = torch.tensor([0.1, 10.0, 0.1]).view(3, 1, 1, 1).repeat(1, 2, 4, 4)
     flow[2, :, 0] = torch.nan
     easy, hard, holed = balancing_weights(torch.zeros_like(flow), flow, flow[:, 0].isfinite())
@@ -83,7 +83,7 @@ def test_balancing_weighs_a_hard_pair_less_and_ignores_invalid_pixels():
     torch.testing.assert_close(holed, easy)
 
 
-def test_faint_layers_lose_their_contrast_and_keep_their_motion():
+def test_faint_layers_lose_contrast_not_motion():
     plain, faint = (
         render_pairs(
             WorldSettings.model_validate({**SHIFT_ONLY.model_dump(), "textures": {**FEW_TILES, "faint": share}}), [3]
@@ -94,7 +94,7 @@ def test_faint_layers_lose_their_contrast_and_keep_their_motion():
     assert torch.equal(faint.flow, plain.flow)
 
 
-def test_streaks_make_the_ground_look_the_same_after_driving_forward():
+def test_streaks_hide_forward_motion():
     driving = STILL.model_dump() | {"camera_forward": 1.0, "still_camera": 0.0}
     changes = []
     for share in (0, 1):
@@ -107,7 +107,7 @@ def test_streaks_make_the_ground_look_the_same_after_driving_forward():
     assert changes[1] < 0.5 * changes[0]
 
 
-def test_lane_markings_brighten_a_small_part_of_the_ground_and_move_with_it():
+def test_lane_markings_move_with_the_ground():
     driving = STILL.model_dump() | {"camera_forward": 1.0, "still_camera": 0.0}
     settings = {"objects": (0, 0), "ground_probability": 1, "motion": driving, "effects": CLEAR}
     plain, marked = (
@@ -128,7 +128,7 @@ def test_lane_markings_brighten_a_small_part_of_the_ground_and_move_with_it():
     assert errors[0] < 0.5 * errors[1]
 
 
-def test_a_bonnet_is_static_and_hides_what_moves_beneath_it():
+def test_bonnet_is_static_and_covers_motion():
     frames = example()
     road = np.stack([np.zeros((64, 64)), np.linspace(-8, 8, 64).clip(0)[:, None].repeat(64, 1)]).astype(np.float32)
     clean = {**frames, "flow": road}
@@ -143,7 +143,7 @@ def test_a_bonnet_is_static_and_hides_what_moves_beneath_it():
 
 
 @pytest.mark.parametrize(("horizontal", "vertical"), [(1, 0), (0, 1)])
-def test_reused_examples_are_flipped_as_the_augmentation_says(horizontal, vertical):
+def test_reused_examples_are_flipped(horizontal, vertical):
     def flow(**augment):
         examples = FlowData(
             world=WorldSettings(size=(32, 32), textures=FEW_TILES), reuse=True, augment=augment
@@ -155,12 +155,12 @@ def test_reused_examples_are_flipped_as_the_augmentation_says(horizontal, vertic
     np.testing.assert_equal(flow(horizontal_flip=horizontal, vertical_flip=vertical), expected)
 
 
-def test_scenes_without_a_road_get_no_bonnet():
+def test_no_bonnet_without_a_road():
     np.testing.assert_equal(example(bonnet=1), example())
 
 
 @pytest.mark.parametrize("name", ["grey", "fog", "defocus", "exposure", "reflection", "shadows", "noise"])
-def test_a_corruption_changes_the_frames_reproducibly_and_keeps_the_labels(name):
+def test_corruption_is_reproducible_and_keeps_labels(name):
     clean = example(seed=1)
     degraded = example(seed=1, **{name: 1})
     np.testing.assert_equal(degraded, example(seed=1, **{name: 1}))
@@ -169,7 +169,7 @@ def test_a_corruption_changes_the_frames_reproducibly_and_keeps_the_labels(name)
         assert np.array_equal(degraded[key], values) == (key not in ("source", "target"))
 
 
-def test_still_pairs_have_no_flow_and_some_are_blank():
+def test_still_pairs_have_zero_flow():
     pairs = [example(seed, still=1) for seed in range(8)]
     assert all(np.array_equal(pair["source"], pair["target"]) and not pair["flow"].any() for pair in pairs)
     assert {bool(np.ptp(pair["source"])) for pair in pairs} == {False, True}

@@ -1,4 +1,4 @@
-"""Training a correlation head: its loss, what it starts from, and a run of it."""
+"""Training the correlation head: losses, initial weights, and a complete run."""
 
 import json
 
@@ -17,7 +17,7 @@ from midway_hub.training.methods.optimization import OptimizationSettings, layer
 from midway_hub.training.report.export import JoinError, join_heads
 from midway_hub.training.tasks.base import StartSettings, starting_network
 from midway_hub.training.tasks.config import load_task_config
-from midway_hub.training.tasks.flow import FlowSettings, FlowTask, full_size, sequence_l1, started
+from midway_hub.training.tasks.flow import FlowSettings, FlowTask, sample_initial_flow, sequence_l1, upsample_estimates
 
 LINE = RunLength(steps=100, steps_per_epoch=10, batch_size=2, visits_per_step=2)
 TILED = CorrelationHeadConfig.of({**CORRELATION, "tile": (32, 48)})
@@ -46,7 +46,7 @@ def network(saved, head=TILED, named=None, **start):
     return starting_network(settings, head, which="flow_head", seed=0, named=named)
 
 
-def test_later_estimates_count_more_and_occluded_pixels_as_told():
+def test_sequence_l1_applies_gamma_and_weights():
     torch.manual_seed(0)
     estimates = list(torch.randn(3, 2, 2, 4, 5))
     flow, valid, weights = torch.randn(2, 2, 4, 5), torch.rand(2, 4, 5) < 0.6, torch.rand(2, 4, 5)
@@ -71,19 +71,19 @@ def test_invalid_flow_changes_neither_loss_nor_gradient():
         assert torch.equal(one, other)
 
 
-def test_all_estimates_of_a_pair_are_compared_in_pixels(saved):
+def test_estimates_are_upsampled_to_pixels(saved):
     net = network(saved).eval()
     with torch.no_grad():
         sequence, _, _ = net.flow_sequence(batch()["source"], batch()["target"])
-    estimates = full_size(sequence)
+    estimates = upsample_estimates(sequence)
     assert len(estimates) == len(sequence.coarse) + len(sequence.fine)
     assert {tuple(estimate.shape) for estimate in estimates} == {(2, 2, 32, 48)}
     torch.testing.assert_close(estimates[0].mean(), 8 * sequence.coarse[0].mean(), rtol=0.1, atol=1e-3)
 
 
-def test_frames_can_be_halved_before_they_are_matched(saved):
+def test_octaves_halve_frames_before_matching(saved):
     task = FlowTask(network(saved), FlowSettings(octaves=1), LINE)
-    task.network(task.network.small_batch())
+    task.network(task.network.dummy_batch())
     seen = []
     task.network.model.student.patch_embed.register_forward_pre_hook(lambda _, args: seen.append(args[0].shape[-2:]))
     losses = task.network(batch()).losses
@@ -94,21 +94,21 @@ def test_frames_can_be_halved_before_they_are_matched(saved):
         FlowTask(network(saved), FlowSettings(octaves=2), LINE).network(batch())
 
 
-def test_a_warm_start_is_true_flow_times_one_factor_a_pair():
+def test_warm_start_scales_the_true_flow():
     torch.manual_seed(0)
     flow = torch.randn(64, 2, 3, 3)
     flow[0, 0, 0, 0] = torch.nan
-    ratio = (started(flow, 0.5)[1:] / flow[1:]).flatten(1)
+    ratio = (sample_initial_flow(flow, 0.5)[1:] / flow[1:]).flatten(1)
     torch.testing.assert_close(ratio, ratio[:, :1].expand_as(ratio), rtol=1e-4, atol=1e-5)
     warm = ratio[:, 0] != 0
     assert 16 < warm.sum() < 48
     assert (ratio[warm, 0] > 0.49).all()
     assert (ratio[warm, 0] < 1.51).all()
-    assert not started(flow, 0.0).any()
+    assert not sample_initial_flow(flow, 0.0).any()
 
 
 @pytest.mark.whole
-def test_the_loss_has_its_parts_and_trains_head_and_body(saved):
+def test_losses_train_head_and_backbone(saved):
     task = FlowTask(network(saved), FlowSettings(dynamics_weight=0.5, warm_start=0.5), LINE)
     output = task.network(batch())
     assert set(output.losses) == {"flow", "scale", *(f"dynamics_{level}" for level in task.network.model.config.levels)}
@@ -118,7 +118,7 @@ def test_the_loss_has_its_parts_and_trains_head_and_body(saved):
         assert any(parameter.grad is not None and parameter.grad.any() for parameter in part.parameters())
 
 
-def test_the_scale_s_loss_does_not_move_the_flow(saved):
+def test_scale_loss_does_not_train_flow(saved):
     task = FlowTask(network(saved), FlowSettings(scale_weight=1.0), LINE)
     task.network(batch()).losses["scale"].backward()
     change = task.network.model.flow_head.refine.change
@@ -126,7 +126,7 @@ def test_the_scale_s_loss_does_not_move_the_flow(saved):
     assert change.weight.grad[2].any()
 
 
-def test_occluded_pixels_may_count_nothing(saved):
+def test_zero_occluded_weight_ignores_occlusions(saved):
     task = FlowTask(network(saved), FlowSettings(occluded_weight=0.0, scale_weight=0.0), LINE)
     hidden = {**batch(), "occluded": torch.ones(2, 32, 48, dtype=torch.bool)}
     assert task.network(hidden).losses["flow"] == 0
@@ -134,7 +134,7 @@ def test_occluded_pixels_may_count_nothing(saved):
 
 
 @pytest.mark.whole
-def test_the_body_can_learn_at_a_rate_of_its_own(saved):
+def test_body_scale_sets_backbone_learning_rate(saved):
     groups = layer_groups(network(saved), None, OptimizationSettings(body_scale=0.25))
     scales = {group["name"]: group["scale"] for group in groups}
     assert {scale for name, scale in scales.items() if "body" in name} == {0.25}
@@ -144,7 +144,7 @@ def test_the_body_can_learn_at_a_rate_of_its_own(saved):
 
 
 @pytest.mark.whole
-def test_a_head_of_the_kind_goes_on_as_the_checkpoint_says(saved, tmp_path):
+def test_head_config_comes_from_checkpoint(saved, tmp_path):
     first = network(saved)
     first.save_pretrained(tmp_path / "correlation")
     again = network(str(tmp_path / "correlation"), FlowHeadConfig(tile=(64, 64)), named=())
@@ -157,7 +157,7 @@ def test_a_head_of_the_kind_goes_on_as_the_checkpoint_says(saved, tmp_path):
 
 
 @pytest.mark.whole
-def test_a_head_of_the_other_kind_starts_anew(saved, tmp_path, caplog):
+def test_different_head_kind_starts_from_scratch(saved, tmp_path, caplog):
     network(saved, FlowHeadConfig(layer_dims=(8, 8, 8, 8), feature_dim=8, last_dim=8)).save_pretrained(tmp_path / "dpt")
     caplog.set_level("INFO", logger="midway_hub")
     found = network(str(tmp_path / "dpt"), TILED, named=tuple(CORRELATION))
@@ -167,7 +167,7 @@ def test_a_head_of_the_other_kind_starts_anew(saved, tmp_path, caplog):
 
 
 @pytest.mark.whole
-def test_a_frozen_body_stays_bit_for_bit_and_heads_trained_apart_are_joined(saved, tmp_path):
+def test_heads_on_frozen_backbone_can_be_joined(saved, tmp_path):
     start = network(saved)
     start.save_pretrained(tmp_path / "start")
     flow = network(str(tmp_path / "start"), freeze=True)
@@ -207,7 +207,7 @@ def test_a_frozen_body_stays_bit_for_bit_and_heads_trained_apart_are_joined(save
         ("task.head={kind: correlation, tile: [8, 8]}", r"set.*data.crop"),
     ],
 )
-def test_a_wrong_head_says_what_is_wanted(override, message):
+def test_invalid_head_setting_is_explained(override, message):
     with pytest.raises(ValueError, match=message):
         load_task_config(
             "flow", "paper/flow_mixture", ["data.roots={sintel: a, things: b, chairs: c, tartanair: d}", override]
@@ -232,7 +232,7 @@ def run(tmp_path_factory):
 
 
 @pytest.mark.whole
-def test_a_run_measures_and_exports_what_estimates_flow(run):
+def test_run_evaluates_and_exports_flow(run):
     folder, _ = run
     net = MidwayNetwork.from_pretrained(folder / "run/export")
     assert net.flow_head.config.kind == "correlation"

@@ -1,4 +1,4 @@
-"""Flow that learns from frames alone: its losses against formulas by hand, and runs of it."""
+"""Unsupervised flow training: the losses against their formulas, and complete runs."""
 
 import json
 
@@ -24,7 +24,7 @@ from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.recipes.configuration import ConfigError
 from midway_hub.training.tasks.base import StartSettings, starting_network
 from midway_hub.training.tasks.config import load_task_config
-from midway_hub.training.tasks.flow import FlowSettings, FlowTask, FrameLosses, UnsupervisedSettings
+from midway_hub.training.tasks.flow import FlowSettings, FlowTask, UnsupervisedLosses, UnsupervisedSettings
 
 LINE = RunLength(steps=100, steps_per_epoch=10, batch_size=2, visits_per_step=2)
 DPT = {"layer_dims": [8, 8, 8, 8], "feature_dim": 8, "last_dim": 8}
@@ -44,7 +44,7 @@ def square(shift=6):
     return flow, backward, hidden
 
 
-def test_the_range_map_counts_what_points_at_each_pixel():
+def test_range_map_counts_incoming_flow():
     torch.manual_seed(0)
     flow = 3 * torch.randn(2, 2, 7, 9)
     expected = np.zeros((2, 7, 9))
@@ -56,7 +56,7 @@ def test_the_range_map_counts_what_points_at_each_pixel():
 
 
 @pytest.mark.parametrize("occlusion", ["brox", "wang"])
-def test_what_a_moving_square_hides_does_not_count(occlusion):
+def test_occluded_pixels_are_masked(occlusion):
     flow, backward, hidden = square()
     seen = visibility(flow, backward, occlusion)
     assert torch.equal(seen == 0, hidden)
@@ -64,7 +64,7 @@ def test_what_a_moving_square_hides_does_not_count(occlusion):
 
 
 @pytest.mark.parametrize("occlusion", ["brox", "wang"])
-def test_occlusion_of_more_than_half_a_frame_counts_unless_it_is_ignored(occlusion):
+def test_large_occlusion_can_be_ignored(occlusion):
     flow, backward = constant(3, 0), constant(40, 40)
     assert not visibility(flow, backward, occlusion).any()
     ignored = visibility(flow, backward, occlusion, ignore_large=True)
@@ -72,12 +72,12 @@ def test_occlusion_of_more_than_half_a_frame_counts_unless_it_is_ignored(occlusi
     assert UnsupervisedSettings().ignore_large_occlusion is False
 
 
-def test_what_leaves_the_frame_never_counts():
+def test_pixels_leaving_the_frame_are_masked():
     seen = visibility(constant(5, 0), constant(-5, 0), "none")
     assert torch.equal(seen[0, 0], (torch.arange(40) < 35).float())
 
 
-def test_a_shift_explains_its_frames_and_nothing_else_does_so_well():
+def test_photometric_loss_prefers_the_true_shift():
     torch.manual_seed(0)
     picture = torch.nn.functional.avg_pool2d(torch.rand(1, 3, 36, 48), 5, 1, 2)
     source, target = picture[..., 2:34, 4:44], picture[..., 2:34, 1:41]  # all moves by 3 to the right
@@ -91,7 +91,7 @@ def test_a_shift_explains_its_frames_and_nothing_else_does_so_well():
     )
 
 
-def test_coarser_frames_tell_the_way_to_a_match_from_further_off():
+def test_coarse_scales_capture_larger_shifts():
     torch.manual_seed(0)
     picture = torch.nn.functional.interpolate(torch.rand(1, 3, 8, 10), size=(64, 80), mode="bicubic").clamp(0, 1)
     source, target = picture[..., 16:48, 20:60], picture[..., 16:48, 12:52]  # all moves by 8 to the right
@@ -107,7 +107,7 @@ def test_coarser_frames_tell_the_way_to_a_match_from_further_off():
     assert distance(8, 3) < distance(6, 3) < distance(3, 3)
 
 
-def test_self_supervision_wants_the_flow_of_whole_frames_without_their_border():
+def test_self_supervision_matches_full_frame_flow():
     whole, cut = (constant(12, -2), constant(-12, 2)), 4  # what leaves the frame does not count
     scaled = constant(12 * 40 / 32, -2 * 32 / 24)
     unsure = torch.zeros_like(scaled)  # there and back leads elsewhere: all of it counts
@@ -119,7 +119,7 @@ def test_self_supervision_wants_the_flow_of_whole_frames_without_their_border():
     assert self_supervision((unsure, unsure), whole, cut) == 0  # the student is sure of itself, and left alone
 
 
-def test_a_cut_border_is_the_same_on_all_sides():
+def test_cut_border_is_symmetric():
     frames = torch.arange(20.0).expand(1, 1, 10, 20)
     inner, pixels = cut_border(frames, 0.2)
     assert pixels == 2
@@ -127,13 +127,13 @@ def test_a_cut_border_is_the_same_on_all_sides():
     assert float(inner.mean()) == pytest.approx(9.5)
 
 
-def test_a_pair_changes_its_colours_alike_and_back_in_time_too():
+def test_recolor_is_shared_within_a_pair():
     torch.manual_seed(0)
-    losses = FrameLosses(UnsupervisedSettings(), 0.8, IMAGENET)
+    losses = UnsupervisedLosses(UnsupervisedSettings(), 0.8, IMAGENET)
     frames = torch.rand(3, 3, 8, 8)
     normalised = (frames - torch.tensor(IMAGENET.mean).view(3, 1, 1)) / torch.tensor(IMAGENET.std).view(3, 1, 1)
-    torch.testing.assert_close(losses.pixels(normalised), frames)
-    source, target = losses.recolored(*losses.both_ways({"source": normalised, "target": normalised}))
+    torch.testing.assert_close(losses.denormalise(normalised), frames)
+    source, target = losses.recolor(*losses.bidirectional_pairs({"source": normalised, "target": normalised}))
     assert torch.equal(source, target)
     assert torch.equal(source[:3], source[3:])
     assert all(not torch.allclose(source[each], normalised[each], atol=0.05) for each in range(3))
@@ -164,7 +164,7 @@ def test_every_head_learns_without_labels(tmp_path, head):
 
 
 @pytest.mark.whole
-def test_videos_teach_flow_without_labels(tmp_path):
+def test_unsupervised_run_on_videos(tmp_path):
     options = ("data.source=videos", f"data.path={sample_clip()}", "data.crop=[32,48]", "data.epoch_examples=8")
     unsupervised = ("task.supervision=unsupervised", "task.unsupervised.self_supervision_from=0")
     head = "task.head=" + json.dumps(CORRELATION)
@@ -197,6 +197,6 @@ def test_videos_teach_flow_without_labels(tmp_path):
         (["data.path=x"], r"data\.source=videos needs data\.path"),
     ],
 )
-def test_videos_need_a_place_and_a_loss_without_labels(overrides, wanted):
+def test_videos_need_path_and_unsupervised_loss(overrides, wanted):
     with pytest.raises(ConfigError, match=wanted):
         load_task_config("flow", "small/flow", overrides)
