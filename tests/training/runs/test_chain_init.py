@@ -1,3 +1,5 @@
+"""The `init` command, which saves the untrained network of a recipe."""
+
 from importlib.resources import files
 
 import pytest
@@ -18,7 +20,7 @@ def command(*arguments: str) -> Result:
 
 
 @pytest.mark.whole
-def test_the_recipe_makes_the_bundled_weights_again(tmp_path):
+def test_init_matches_bundled_tensor_layout(tmp_path):
     ran = command("init", "pico_untrained", str(tmp_path / "made"))
     assert ran.exit_code == 0, ran.stderr
     assert "7.41 M parameters, torch.float16, untrained" in ran.stdout
@@ -29,7 +31,7 @@ def test_the_recipe_makes_the_bundled_weights_again(tmp_path):
     assert all(check.passed for check in verify(tmp_path / "made"))
 
 
-def test_the_bundled_weights_leave_room_for_heads_within_16_mib():
+def test_bundled_weights_leave_room_for_heads():
     size = (files("midway_hub.weights") / "midway_pico_untrained" / "model.safetensors").stat().st_size
     assert size <= 15 * 2**20
 
@@ -39,13 +41,13 @@ def test_every_recipe_names_a_registered_checkpoint():
         assert get_entry(load_recipe(name)["model"])
 
 
-def test_the_checkpoint_that_a_recipe_makes_is_what_the_registry_describes(tmp_path):
+def test_untrained_checkpoint_matches_registry(tmp_path):
     net = MidwayNetwork.from_pretrained("midway_pico_untrained")
     for name, value in get_entry("midway_pico_untrained").architecture.items():
         assert getattr(net.config, name) == value
 
 
-def test_an_unknown_recipe_says_how_to_list_them(tmp_path):
+def test_unknown_recipe_points_to_the_list(tmp_path):
     ran = command("init", "pico", str(tmp_path / "made"))
     assert ran.exit_code == 1
     assert "unknown recipe 'pico'" in ran.stderr
@@ -55,7 +57,7 @@ def test_an_unknown_recipe_says_how_to_list_them(tmp_path):
 
 
 @pytest.mark.whole
-def test_a_pretraining_recipe_gives_the_network_that_its_training_begins_with(tmp_path):
+def test_init_from_pretraining_recipe_is_reproducible(tmp_path):
     nets = [initialise("smoke", tmp_path / str(number)) for number in range(2)]
     first, second = (load_file(tmp_path / str(number) / "model.safetensors") for number in range(2))
     assert nets[0].config.embed_dim == 48
@@ -63,7 +65,7 @@ def test_a_pretraining_recipe_gives_the_network_that_its_training_begins_with(tm
     assert all(check.passed for check in verify(tmp_path / "0"))
 
 
-def test_a_recipe_without_a_seed_takes_the_seed_0(tmp_path):
+def test_minimal_recipe_uses_defaults(tmp_path):
     (tmp_path / "mine.yaml").write_text("kind: init\nmodel: midway_pico_untrained\n")
     assert initialise(str(tmp_path / "mine.yaml"), tmp_path / "made").dtype == torch.float32
 
@@ -77,14 +79,14 @@ def test_a_recipe_without_a_seed_takes_the_seed_0(tmp_path):
         ("kind: flow\nbase: flow_synthetic_small\n", r"'flow'.*trained weights"),
     ],
 )
-def test_a_recipe_that_gives_no_untrained_network_says_why(tmp_path, text, wanted):
+def test_invalid_init_recipe_is_explained(tmp_path, text, wanted):
     (tmp_path / "mine.yaml").write_text(text)
     with pytest.raises(ValueError, match=wanted):
         initialise(str(tmp_path / "mine.yaml"), tmp_path / "made")
     assert not (tmp_path / "made").exists()
 
 
-def test_a_folder_with_files_is_not_written_over(tmp_path):
+def test_non_empty_folder_is_not_overwritten(tmp_path):
     (tmp_path / "mine").write_text("mine")
     ran = command("init", "pico_untrained", str(tmp_path))
     assert ran.exit_code == 1

@@ -1,4 +1,4 @@
-"""Finetuning runs as a user starts them: from a checkpoint to an exported network with a head."""
+"""Finetuning from the command line, from a checkpoint to an exported network with a head, and the dataset checks."""
 
 import json
 import shutil
@@ -35,7 +35,7 @@ def flow_run(pretrained, tmp_path_factory):
 
 
 @pytest.mark.whole
-def test_a_flow_run_exports_one_encoder_and_a_head_that_works_at_any_size(flow_run):
+def test_flow_export_works_at_any_size(flow_run):
     net = MidwayNetwork.from_pretrained(flow_run / "export")
     assert net.config.target_network == "shared"
     assert net.has_flow_head
@@ -44,27 +44,27 @@ def test_a_flow_run_exports_one_encoder_and_a_head_that_works_at_any_size(flow_r
 
 
 @pytest.mark.whole
-def test_a_flow_run_logs_what_it_measured(flow_run):
+def test_flow_run_logs_metrics(flow_run):
     rows = [json.loads(line) for line in (flow_run / "metrics.jsonl").read_text().splitlines()]
     assert any("evaluation/flow/epe_over_zero" in row for row in rows)
     assert all(row["flow"] > 0 and row["epe_of_zero"] > 0 for row in rows if "flow" in row)
 
 
 @pytest.mark.whole
-def test_the_card_says_what_it_started_from_and_gives_the_command(flow_run):
+def test_card_names_head_and_command(flow_run):
     card = (flow_run / "export" / "README.md").read_text()
     assert "optical flow head" in card
     assert "midway_hub.training flow flow_synthetic_small" in card
 
 
 @pytest.mark.whole
-def test_the_page_shows_curves_and_examples(flow_run):
+def test_report_shows_curves_and_samples(flow_run):
     assert {path.name for path in (flow_run / "samples").iterdir()} == {"0.jpg", "1.jpg", "2.jpg"}
     assert "End-point error" in (flow_run / "report.html").read_text()
 
 
 @pytest.mark.whole
-def test_a_finished_run_is_exported_again_without_what_it_started_from(flow_run, tmp_path):
+def test_export_does_not_need_initial_weights(flow_run, tmp_path):
     copy = shutil.copytree(flow_run, tmp_path / "run")
     config = (copy / "config.yaml").read_text()
     (copy / "config.yaml").write_text(config.replace("weights: /", "weights: /gone/"))
@@ -75,7 +75,7 @@ def test_a_finished_run_is_exported_again_without_what_it_started_from(flow_run,
 
 
 @pytest.mark.slow
-def test_segmentation_reads_out_frozen_features_of_a_flow_network(flow_run, tmp_path):
+def test_segmentation_on_frozen_flow_network(flow_run, tmp_path):
     options = (f"start.weights={flow_run / 'export'}", "steps=2", *SMALL)
     code, _, err = command("segmentation", "segmentation_synthetic_small", *options, "--run-dir", tmp_path / "run")
     assert code == 0, err
@@ -99,9 +99,7 @@ def otherwise_normalised(tmp_path_factory):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["flow", "segmentation"])
 @pytest.mark.parametrize("render", ["cpu", "device"])
-def test_finetuning_and_its_exports_normalise_as_the_checkpoint_it_started_from(
-    otherwise_normalised, tmp_path, monkeypatch, kind, render
-):
+def test_finetuning_uses_checkpoint_normalisation(otherwise_normalised, tmp_path, monkeypatch, kind, render):
     used = []
 
     def recording(levels, normalisation):
@@ -123,7 +121,7 @@ def test_finetuning_and_its_exports_normalise_as_the_checkpoint_it_started_from(
 
 
 @pytest.mark.whole
-def test_a_resumed_run_goes_on_with_frames_as_it_began(otherwise_normalised, tmp_path):
+def test_resume_keeps_the_normalisation(otherwise_normalised, tmp_path):
     start = shutil.copytree(otherwise_normalised, tmp_path / "start")
     options = (f"start.weights={start}", *SMALL, *FLOW, "--run-dir", tmp_path / "run")
     assert command("flow", "flow_synthetic_small", "steps=2", *options)[0] == 0
@@ -135,7 +133,7 @@ def test_a_resumed_run_goes_on_with_frames_as_it_began(otherwise_normalised, tmp
 
 
 @pytest.mark.whole
-def test_dry_run_prints_every_number_and_writes_nothing(pretrained, tmp_path):
+def test_dry_run_prints_plan_without_writing(pretrained, tmp_path):
     options = (f"start.weights={pretrained}", *SMALL, "--run-dir", tmp_path / "run", "--dry-run")
     code, out, _ = command("flow", "flow_synthetic_small", *options)
     assert code == 0
@@ -178,7 +176,7 @@ def test_flow_is_finetuned_on_files(pretrained, tmp_path):
 
 
 @pytest.mark.whole
-def test_a_segmentation_run_on_files_takes_its_classes_from_the_data(pretrained, tmp_path):
+def test_segmentation_takes_classes_from_data(pretrained, tmp_path):
     generator = np.random.default_rng(0)
     for name, high, mode in (("images", 255, "RGB"), ("labels", 2, "L")):
         (tmp_path / name).mkdir()
@@ -205,7 +203,7 @@ def test_a_segmentation_run_on_files_takes_its_classes_from_the_data(pretrained,
     ]
 
 
-def test_labels_off_by_one_are_caught_from_the_command_line(tmp_path):
+def test_check_labels_detects_off_by_one(tmp_path):
     for name, array in (("images", np.zeros((8, 8, 3), np.uint8)), ("labels", np.ones((8, 8), np.uint8))):
         (tmp_path / name).mkdir()
         Image.fromarray(array).save(tmp_path / name / "a.png")
@@ -217,7 +215,7 @@ def test_labels_off_by_one_are_caught_from_the_command_line(tmp_path):
     assert json.loads(command(*options, "--json")[1])["warnings"]
 
 
-def test_a_folder_of_own_labels_is_counted_by_its_numbers_without_names(tmp_path):
+def test_check_labels_counts_unnamed_classes(tmp_path):
     for name, array in (("images", np.zeros((8, 8, 3), np.uint8)), ("labels", np.full((8, 8), 26, np.uint8))):
         (tmp_path / name).mkdir()
         array[:4] = 3
@@ -238,7 +236,7 @@ def test_a_folder_of_own_labels_is_counted_by_its_numbers_without_names(tmp_path
     assert command(*options, "-s", "classes=cityscapes")[0] == 1
 
 
-def test_missing_flow_files_are_counted_from_the_command_line(tmp_path):
+def test_check_flow_counts_missing_files(tmp_path):
     scene = tmp_path / "training" / "clean" / "alley_1"
     scene.mkdir(parents=True)
     for frame in (1, 2, 3):
@@ -250,7 +248,7 @@ def test_missing_flow_files_are_counted_from_the_command_line(tmp_path):
     assert len(found["missing"]) == 2
 
 
-def test_data_sets_are_listed_by_name():
+def test_datasets_are_listed_by_name():
     listed = json.loads(command("datasets", "--json")[1])
     assert "sintel/subval/clean" in listed["flow"]
     assert "ade20k/val" in listed["segmentation"]

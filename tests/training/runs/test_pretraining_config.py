@@ -1,4 +1,4 @@
-"""Derived numbers of a run follow from its configuration, the data and the processes."""
+"""The plan of a pretraining run, derived from its configuration, dataset size and number of processes."""
 
 import pytest
 
@@ -16,7 +16,7 @@ def named(plan):
     return {derived.name: derived.value for derived in plan.derived}
 
 
-def test_bdd100k_comes_out_as_the_paper_reports():
+def test_bdd100k_plan_matches_the_paper():
     """300 epochs are 60 passes over 70,000 files with 5 pairs per opened video, 200 pairs a step (spec section 6)."""
     plan = plan_of("paper/bdd_vits", "data.path=x", items=BDD_VIDEOS, world_size=2)
     assert plan.run_length.batch_size == 200
@@ -26,7 +26,7 @@ def test_bdd100k_comes_out_as_the_paper_reports():
     assert plan.visits_per_micro_batch == 20
 
 
-def test_the_released_epoch_counter_moves_by_five_a_pass():
+def test_released_epoch_counter_advances_by_five():
     run_length = plan_of("paper/bdd_vits", "data.path=x", items=BDD_VIDEOS, world_size=2).run_length
     one_pass = BDD_VIDEOS // 40
     assert [run_length.epoch(step) for step in (0, one_pass - 1, one_pass, 2 * one_pass)] == [0, 0, 5, 10]
@@ -34,7 +34,7 @@ def test_the_released_epoch_counter_moves_by_five_a_pass():
     assert [plain.run_length.epoch(step) for step in (0, 349, 350, one_pass)] == [0, 0, 1, 5]
 
 
-def test_walking_tours_keeps_the_factor_five_in_its_learning_rate():
+def test_walking_tours_learning_rate_counts_repeats():
     plan = plan_of("paper/wt_venice_vits", "data.path=x", items=100_000, world_size=4)
     assert plan.run_length.batch_size == 80
     assert plan.lr_batch_size == 400
@@ -45,23 +45,23 @@ def test_walking_tours_keeps_the_factor_five_in_its_learning_rate():
     assert fixed.lr_batch_size == 80
 
 
-def test_accumulation_and_processes_share_the_same_step():
+def test_run_length_ignores_accumulation_and_processes():
     alone = plan_of("smoke", items=100)
     shared = plan_of("smoke", "engine.accumulate=2", items=100, world_size=2)
     assert shared.run_length == alone.run_length
     assert shared.visits_per_micro_batch * 4 == alone.visits_per_micro_batch
 
 
-def test_visits_that_cannot_be_shared_are_refused_with_the_nearest_rule():
+def test_indivisible_visits_are_rejected():
     with pytest.raises(ConfigError, match=r"data\.visits_per_step=4 .* 3 processes .* multiple of 3"):
         plan_of("smoke", items=100, world_size=3)
 
 
-def test_a_data_set_smaller_than_a_step_has_epochs_of_one_step():
+def test_tiny_dataset_has_one_step_epochs():
     assert plan_of("smoke", "data.epoch_pairs=null", items=3).run_length.steps_per_epoch == 1
 
 
-def test_every_derived_number_has_a_reason():
+def test_every_derived_value_has_a_reason():
     plan = plan_of("paper/bdd_vits", "data.path=x", items=BDD_VIDEOS, world_size=2)
     assert all(derived.reason for derived in plan.derived)
     assert "clip_student_only" in named(plan)["compat switches on"]

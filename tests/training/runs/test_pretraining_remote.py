@@ -1,4 +1,4 @@
-"""Training on shards from loopback servers, some broken or missing: it ends, says what is missing, and resumes."""
+"""Pretraining on shards from loopback servers: credentials, replay, and broken or missing shards."""
 
 import json
 import re
@@ -37,13 +37,13 @@ def guarded(tmp_path_factory):
         yield "data.source=webdataset", f"data.path={path}", "data.gap.frames=[2,4]", f"data.cache={folder / 'cache'}"
 
 
-def test_a_dry_run_counts_the_videos_in_shards(guarded):
+def test_dry_run_counts_videos_in_shards(guarded):
     code, said = command("pretrain", "smoke", *guarded, "--dry-run")
     assert code == 0, said
     assert re.search(r"items in the data\W+6\W+data.source=webdataset", said)
 
 
-def test_shards_from_afar_are_replayed_beside_new_worlds(guarded, tmp_path):
+def test_remote_shards_can_be_replayed(guarded, tmp_path):
     source, path, gap, cache = guarded
     old = [source.replace("data", "replay", 1), path.replace("data", "replay", 1), "replay.share=0.5"]
     config = load_config("smoke", [*old, gap, cache, "data.workers=0", "data.world.textures.tiles=2"])
@@ -58,14 +58,14 @@ def test_shards_from_afar_are_replayed_beside_new_worlds(guarded, tmp_path):
 
 
 @pytest.mark.slow
-def test_the_doctor_measures_shards(guarded):
+def test_doctor_measures_shards(guarded):
     code, said = command("doctor", "smoke", *guarded, "--seconds", 0.05)
     assert code == 0, said
     assert "pairs" in said
 
 
 @pytest.mark.slow
-def test_no_secret_is_in_what_a_run_leaves(guarded, tmp_path, caplog):
+def test_run_leaks_no_credentials(guarded, tmp_path, caplog):
     run = tmp_path / "run"
     code, said = command("pretrain", "smoke", *guarded, "steps=2", "data.workers=0", "--run-dir", run)
     assert code == 0, said
@@ -79,7 +79,7 @@ def test_no_secret_is_in_what_a_run_leaves(guarded, tmp_path, caplog):
     assert code == 0, said
 
 
-def test_shards_that_are_not_there_are_one_sentence(tmp_path):
+def test_missing_shards_give_a_short_error(tmp_path):
     code, said = command(
         "pretrain", "smoke", "data.source=webdataset", "data.path=nowhere", "--run-dir", tmp_path / "a"
     )
@@ -90,7 +90,7 @@ def test_shards_that_are_not_there_are_one_sentence(tmp_path):
 
 
 @pytest.mark.slow
-def test_runs_on_faulty_shards_end_say_what_is_missing_and_resume_bit_by_bit(tmp_path):
+def test_faulty_shards_are_reported_and_resume_exactly(tmp_path):
     """One from a web server, and one from a bucket that is killed and continues: both come to the same weights."""
     shards = write_shards(tmp_path / "shards", 6, 4)
     with serving(shards, **faults()) as web:

@@ -1,4 +1,4 @@
-"""A run of any kind that is killed and resumes ends with the weights of one that was never stopped."""
+"""A killed and resumed run of any kind ends with the same weights as an uninterrupted one."""
 
 import json
 import random
@@ -30,7 +30,7 @@ MOTION = ("segment_motion", "small/segment_motion", *SMALL, "data.size=[32,48]",
         (("flow", "flow_pyramid", *SMALL, "data.epoch_examples=16", "evaluation.every_steps=0"), 0, 1),
     ],
 )
-def test_a_killed_run_ends_with_the_weights_of_one_that_was_not(run, workers, processes, tmp_path):
+def test_killed_run_resumes_exactly(run, workers, processes, tmp_path):
     make_tiny_net().save_pretrained(tmp_path / "net")
     told = [option.replace("WEIGHTS", str(tmp_path / "net")) for option in run]
     asked = (*told, *EACH, f"data.workers={workers}")
@@ -42,7 +42,7 @@ def test_a_killed_run_ends_with_the_weights_of_one_that_was_not(run, workers, pr
 
 
 @pytest.mark.slow
-def test_a_killed_run_goes_on_to_the_same_weights_without_its_start(tmp_path):
+def test_killed_run_resumes_without_initial_weights(tmp_path):
     weights = shutil.copytree(bundled_folder(get_entry("midway_pico")), tmp_path / "weights")
     world = ("data.world.size=[64,64]", "data.world.textures.tiles=4", "data.world.textures.tile_size=64")
     old = ("data.visits_per_step=4", "replay.share=0.25", "start.head_warmup_steps=6", "start.layer_decay=0.8")

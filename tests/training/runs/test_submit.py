@@ -1,4 +1,4 @@
-"""Jobs of a cluster: what they ask for, what becomes of them, and one that really runs."""
+"""Cluster jobs: the sbatch script, requeueing, validation of resources, and local jobs."""
 
 import json
 import os
@@ -39,7 +39,7 @@ def run_script(script, folder, *, exit_code):
     return done.returncode, requeued.read_text().strip() if requeued.exists() else None
 
 
-def test_script_asks_for_what_was_given(tmp_path):
+def test_script_requests_the_resources(tmp_path):
     asked = flags(sbatch_script(tmp_path / "run", BIG))
     wanted = {
         "nodes": "2",
@@ -59,11 +59,11 @@ def test_script_asks_for_what_was_given(tmp_path):
     assert str(tmp_path / "run" / "slurm") in asked["output"]
 
 
-def test_script_without_gpus_asks_for_none(tmp_path):
+def test_script_without_gpus_requests_none(tmp_path):
     assert "gpus-per-node" not in flags(sbatch_script(tmp_path, Resources(gpus=False)))
 
 
-def test_tasks_are_what_fabric_wants_to_see(tmp_path, monkeypatch):
+def test_tasks_match_fabric_environment(tmp_path, monkeypatch):
     asked = flags(sbatch_script(tmp_path, BIG))
     monkeypatch.setenv("SLURM_NTASKS", str(int(asked["nodes"]) * int(asked["ntasks-per-node"])))
     monkeypatch.setenv("SLURM_NTASKS_PER_NODE", asked["ntasks-per-node"])
@@ -78,7 +78,7 @@ def test_tasks_are_what_fabric_wants_to_see(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("code", "requeued"), [(75, "requeue 4711"), (0, None), (1, None)])
-def test_only_a_run_that_saved_itself_is_queued_again(tmp_path, code, requeued):
+def test_only_saved_runs_are_requeued(tmp_path, code, requeued):
     script = sbatch_script(tmp_path / "run", Resources(gpus=False))
     assert run_script(script, tmp_path, exit_code=code) == (code, requeued)
 
@@ -104,7 +104,7 @@ def test_local_job_runs_the_command(tmp_path):
 
 
 @pytest.mark.slow
-def test_local_job_saves_itself_before_its_time_is_up(tmp_path):
+def test_local_job_saves_before_time_limit(tmp_path):
     run = tmp_path / "run"
     arguments = ["pretrain", "smoke", "steps=100000", "data.workers=0", "--run-dir", str(run)]
     resources = Resources(gpus=False, hours=1 / 60, save_seconds=30)  # a minute, the shortest there is
@@ -117,7 +117,7 @@ def test_local_job_saves_itself_before_its_time_is_up(tmp_path):
 
 
 @pytest.mark.whole
-def test_signal_reaches_the_training_itself(tmp_path):
+def test_job_replaces_its_own_process(tmp_path):
     script = (
         "import os, sys\n"
         "from midway_hub.training.runs.submit import TrainingJob\n"
@@ -135,19 +135,19 @@ def test_signal_reaches_the_training_itself(tmp_path):
     assert done.returncode == 75
 
 
-def test_no_slurm_here_is_said_with_what_to_do(tmp_path, monkeypatch):
+def test_missing_slurm_error_suggests_alternatives(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(SubmitError, match=r"Slurm.*not found.*login node.*--dry-run.*--cluster local"):
         submit(["pretrain", "smoke"], run_dir=tmp_path / "run", resources=Resources())
 
 
-def test_submitit_that_is_not_installed_is_named(tmp_path, monkeypatch):
+def test_missing_submitit_error_names_the_extra(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "submitit", None)
     with pytest.raises(SubmitError, match=r"submitit: pip install .*\[slurm\]"):
         sbatch_script(tmp_path, Resources())
 
 
-def test_unknown_cluster_is_refused(tmp_path):
+def test_unknown_cluster_is_rejected(tmp_path):
     with pytest.raises(ValueError, match=r"cluster.*'slurm'.*'local'.*got 'cloud'"):
         submit(["pretrain"], run_dir=tmp_path, resources=Resources(), cluster="cloud")
 
@@ -160,16 +160,16 @@ def test_unknown_cluster_is_refused(tmp_path):
         ({"hours": 0.01}, "save_seconds .*36 s, got 180"),
     ],
 )
-def test_impossible_resources_are_refused(changes, message):
+def test_invalid_resources_are_rejected(changes, message):
     with pytest.raises(ValueError, match=message):
         Resources(**changes)
 
 
-def test_parameters_leave_out_what_was_not_asked_for():
+def test_unset_parameters_are_omitted():
     assert None not in executor_parameters(Resources()).values()
 
 
-def test_the_command_sets_memory_constraint_and_warning_time(tmp_path):
+def test_command_sets_memory_constraint_and_signal(tmp_path):
     options = ("--memory-gb", 64, "--constraint", "a100|h100", "--save-seconds", 600)
     code, script, errors = command("submit", "smoke", *options, "--run-dir", tmp_path, "--dry-run")
     assert code == 0, errors
@@ -178,18 +178,18 @@ def test_the_command_sets_memory_constraint_and_warning_time(tmp_path):
 
 
 @pytest.mark.parametrize("field", ["partition", "account", "qos", "constraint", "name"])
-def test_a_line_break_in_a_resource_is_refused(field):
+def test_line_break_in_resource_is_rejected(field):
     with pytest.raises(ValueError, match=field):
         Resources(**{field: "gpu\necho second line"})
 
 
 @pytest.mark.parametrize("name", ["two\nlines", "50%j", "back\\slash"])
-def test_a_run_directory_that_slurm_would_read_differently_is_refused(tmp_path, name):
+def test_special_characters_in_run_directory_are_rejected(tmp_path, name):
     with pytest.raises(ValueError, match="run directory"):
         sbatch_script(tmp_path / name, Resources())
 
 
-def test_shell_syntax_in_the_run_directory_stays_text(tmp_path, monkeypatch):
+def test_shell_syntax_in_run_directory_is_quoted(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     script = sbatch_script(tmp_path / "it's $(touch ran); `touch ran`", Resources(gpus=False))
     assert run_script(script, tmp_path, exit_code=0) == (0, None)

@@ -1,4 +1,4 @@
-"""Pretraining from a checkpoint: what is taken over, what starts from scratch, and what a resumed run needs."""
+"""Pretraining from a checkpoint: which weights are loaded, resuming, and replay of earlier data."""
 
 import shutil
 from itertools import pairwise
@@ -58,7 +58,7 @@ def told(config):
 
 @pytest.mark.whole
 @pytest.mark.parametrize("name", sorted(METHODS))
-def test_every_method_goes_on_from_a_released_network(name):
+def test_every_method_continues_from_released_weights(name):
     parts = build_parts(small(name, PICO))
     method, released = parts.method, MidwayNetwork.from_pretrained("midway_pico")
     assert method.readable.config.embed_dim == 64
@@ -78,7 +78,7 @@ def test_every_method_goes_on_from_a_released_network(name):
 
 @pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("name", sorted(METHODS))
-def test_every_method_takes_up_its_own_heads(name, tmp_path):
+def test_every_method_loads_its_own_heads(name, tmp_path):
     before = method_of(small(name, "seed=1"))
     with torch.no_grad():
         for value in before.network.state_dict().values():
@@ -93,7 +93,7 @@ def test_every_method_takes_up_its_own_heads(name, tmp_path):
 
 
 @pytest.mark.parametrize("name", sorted(name for name, each in METHODS.items() if issubclass(each, BackboneMethod)))
-def test_methods_of_maps_go_on_from_a_convolutional_encoder(name, tmp_path):
+def test_backbone_methods_load_convolutional_encoder(name, tmp_path):
     torch.manual_seed(3)
     encoder = ConvNetwork(ConvConfig(timm="resnet10t"))
     encoder.save_pretrained(tmp_path)
@@ -104,7 +104,7 @@ def test_methods_of_maps_go_on_from_a_convolutional_encoder(name, tmp_path):
     assert {"student_matrices_x0.5", "student_matrices_x0.0625"} <= rates.keys()
 
 
-def test_a_recipes_architecture_gives_way_to_the_checkpoints_and_ones_own_does_not():
+def test_checkpoint_architecture_overrides_recipe_not_user():
     assert smoke().model["embed_dim"] == 48
     assert smoke(PICO).model == {}
     assert smoke("model.image_size=96", PICO).model == {"image_size": 96}
@@ -117,7 +117,7 @@ def test_a_recipes_architecture_gives_way_to_the_checkpoints_and_ones_own_does_n
     assert all("dynamics" in name or "head" in name for name in method.continued.new)
 
 
-def test_other_sizes_of_pictures_and_other_normalisation_leave_features_as_they_are(tmp_path):
+def test_new_size_and_normalisation_preserve_features(tmp_path):
     net = make_tiny_net(depth=3, levels=[1], target_network="ema")
     net.image_processor = MidwayImageProcessor(multiple=16, image_mean=[0.5] * 3, image_std=[0.5] * 3)
     net.save_pretrained(tmp_path)
@@ -130,7 +130,7 @@ def test_other_sizes_of_pictures_and_other_normalisation_leave_features_as_they_
         torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-4)
 
 
-def test_it_says_beforehand_what_is_taken_over_and_what_starts_anew():
+def test_forecast_lists_loaded_and_new_parts():
     lines = told(smoke(PICO, "steps=300"))
     assert lines["weights of the encoder"] == "all 42 tensors loaded from the checkpoint"
     assert lines["weights of the student head"] == "all 8 tensors start from scratch: the checkpoint has none"
@@ -138,14 +138,14 @@ def test_it_says_beforehand_what_is_taken_over_and_what_starts_anew():
     assert lines["steps of new parts alone"] == "30"
 
 
-def test_an_encoder_alone_gets_new_dynamics(tmp_path):
+def test_encoder_only_checkpoint_gets_new_dynamics(tmp_path):
     MidwayNetwork(MidwayConfig(embed_dim=48, depth=4, num_heads=6, dynamics=False)).save_pretrained(tmp_path)
     config = smoke(f"start.weights={tmp_path}", "views.dense_size=64")
     assert told(config)["weights of the dynamics"].endswith("start from scratch: the checkpoint has none")
     assert method_of(config).readable.config.levels == [2, 1, 0]
 
 
-def test_only_what_is_new_moves_at_first_and_early_blocks_move_less():
+def test_head_warmup_and_layer_decay():
     config = smoke(PICO, "steps=8", "start.head_warmup_steps=2", "start.layer_decay=0.5", "method.warmup_epochs=0")
     parts = build_parts(config)
     method, optimizer = parts.method, parts.method.make_optimizer()
@@ -171,7 +171,7 @@ def test_only_what_is_new_moves_at_first_and_early_blocks_move_less():
 
 
 @pytest.mark.whole
-def test_a_run_that_has_begun_needs_its_start_no_more(tmp_path):
+def test_resume_does_not_need_initial_weights(tmp_path):
     weights = shutil.copytree(bundled_folder(get_entry("midway_pico")), tmp_path / "weights")
     config = smoke(f"start.weights={weights}", "engine.keep_last=9", "start.head_warmup_steps=1")
     pretrain(config, tmp_path / "run")
@@ -197,7 +197,7 @@ def test_a_run_that_has_begun_needs_its_start_no_more(tmp_path):
 
 
 @pytest.mark.whole
-def test_a_runs_export_holds_its_heads_in_a_file_of_their_own(tmp_path):
+def test_export_saves_heads_separately(tmp_path):
     pretrain(smoke("steps=1"), tmp_path / "run")
     export = tmp_path / "run" / "export"
     heads = load_file(export / HEADS)
@@ -213,7 +213,7 @@ def test_a_runs_export_holds_its_heads_in_a_file_of_their_own(tmp_path):
     assert told(fresh)["weights of the student head"] == "all 8 tensors start from scratch: start.heads=reinitialised"
 
 
-def test_released_heads_that_a_conversion_kept_give_what_they_gave(tmp_path):
+def test_converted_heads_give_the_same_outputs(tmp_path):
     def smaller(entries):
         entries["dino_loss"]["center"] = torch.randn(1, 32)
 
@@ -233,7 +233,7 @@ def test_released_heads_that_a_conversion_kept_give_what_they_gave(tmp_path):
     assert torch.equal(method.network.centre, entries["dino_loss"]["center"][0])
 
 
-def test_bad_starts_are_a_sentence(tmp_path):
+def test_invalid_start_weights_are_explained(tmp_path):
     with pytest.raises(ValueError, match="midway_pico"):
         method_of(smoke("start.weights=midway_picco"))
     with pytest.raises(FileNotFoundError, match="no file"):
@@ -246,7 +246,7 @@ def test_bad_starts_are_a_sentence(tmp_path):
 # Replay
 
 
-def test_a_share_of_every_step_is_replayed():
+def test_every_step_includes_replayed_pairs():
     config = smoke("data.visits_per_step=4", "replay.share=0.25")
     lines = told(config)
     assert (lines["pairs per step"], lines["of these pairs replayed"]) == ("8", "2")
@@ -260,7 +260,7 @@ def test_a_share_of_every_step_is_replayed():
     assert batches.fingerprint()["replay"]["seed"] != batches.fingerprint()["seed"]
 
 
-def test_replay_is_shared_by_processes_and_its_videos_are_counted_apart(sample_videos):
+def test_replay_is_split_across_processes(sample_videos):
     clip = sample_videos / "dog_mpeg4.mp4"
     old = ["replay.share=0.5", "replay.source=videos", f"replay.path={clip}", "data.visits_per_step=4"]
     whole = next(iter(build_parts(smoke(*old)).batches.iterate(0, 1)))
@@ -279,12 +279,12 @@ def test_replay_is_shared_by_processes_and_its_videos_are_counted_apart(sample_v
         (["replay.share=1.5"], "replay.share"),
     ],
 )
-def test_replay_from_nowhere_is_refused(overrides, message):
+def test_invalid_replay_settings_are_rejected(overrides, message):
     with pytest.raises(ConfigError, match=message):
         smoke(*overrides)
 
 
-def test_replay_needs_something_there_and_room_for_it(tmp_path):
+def test_replay_needs_data_and_two_visits(tmp_path):
     with pytest.raises(FileNotFoundError, match="none"):
         build_parts(smoke("replay.share=0.5", "replay.source=videos", f"replay.path={tmp_path / 'none'}"))
     with pytest.raises(ConfigError, match=r"at least 2 videos per micro-batch.*data\.visits_per_step"):

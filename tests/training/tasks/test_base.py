@@ -1,4 +1,4 @@
-"""Flow and segmentation as tasks: what is trained, at which rate, and what becomes of the rest."""
+"""Flow and segmentation tasks: initial weights, freezing, losses, optimization and recipes."""
 
 import math
 from dataclasses import replace
@@ -77,7 +77,7 @@ def take_steps(task, batch, steps=3):
 
 
 @pytest.mark.parametrize("kept", ["teacher", "student"])
-def test_a_flow_network_keeps_one_encoder(tmp_path, kept):
+def test_flow_network_keeps_one_encoder(tmp_path, kept):
     net = make_tiny_net()
     torch.nn.init.normal_(net.teacher.pos_embed)
     net.save_pretrained(tmp_path / "net")
@@ -94,7 +94,7 @@ def test_pretrained_dynamics_are_kept(tmp_path):
     assert torch.equal(kept.dynamics.motion_tokens, net.dynamics.motion_tokens)
 
 
-def test_encoder_only_starts_with_new_dynamics_and_the_same_encoder(tmp_path):
+def test_reinitialised_dynamics_keep_the_encoder(tmp_path):
     net = make_tiny_net()
     for parameter in net.dynamics.parameters():
         torch.nn.init.constant_(parameter, 7.0)
@@ -105,7 +105,7 @@ def test_encoder_only_starts_with_new_dynamics_and_the_same_encoder(tmp_path):
     assert all(torch.equal(value, kept[name]) for name, value in network.student.state_dict().items())
 
 
-def test_a_head_of_the_same_configuration_goes_on(tmp_path):
+def test_matching_head_is_loaded(tmp_path):
     first = flow_network(tmp_path)
     first.save_pretrained(tmp_path / "again")
     again = flow_network(tmp_path, net=str(tmp_path / "again"))
@@ -117,7 +117,7 @@ def head_tensors(network, which="flow_head"):
 
 
 @pytest.mark.parametrize("changes", [{"tile": (48, 64)}, {"tiled": True}, {"scale_bounds": (0.5, 3.0)}])
-def test_a_flow_head_goes_on_whatever_its_crop_tiles_and_bounds(tmp_path, changes, caplog):
+def test_flow_head_loads_despite_tile_or_bounds(tmp_path, changes, caplog):
     first = flow_network(tmp_path)
     first.save_pretrained(tmp_path / "again")
     caplog.set_level("INFO", logger="midway_hub")
@@ -129,7 +129,7 @@ def test_a_flow_head_goes_on_whatever_its_crop_tiles_and_bounds(tmp_path, change
     assert f"flow head: all {len(kept)} tensors loaded from the checkpoint" in caplog.text
 
 
-def test_of_a_flow_head_of_another_width_what_fits_goes_on_and_the_rest_is_named(tmp_path, caplog):
+def test_wider_flow_head_loads_partially(tmp_path, caplog):
     first = flow_network(tmp_path)
     first.save_pretrained(tmp_path / "again")
     caplog.set_level("INFO", logger="midway_hub")
@@ -152,7 +152,7 @@ OTHER_HEAD = replace(FLOW_HEAD, layer_dims=(4, 4, 4, 4), feature_dim=4, scale_bo
 @pytest.mark.parametrize(
     "named", [(), ("tiled",), ("layer_dims",), ("feature_dim", "last_dim"), ("scale_bounds", "tiled")]
 )
-def test_what_a_run_does_not_name_of_a_flow_head_is_as_in_the_checkpoint(tmp_path, named):
+def test_unset_head_keys_come_from_checkpoint(tmp_path, named):
     flow_network(tmp_path).save_pretrained(tmp_path / "again")
     start, wanted = StartSettings(weights=str(tmp_path / "again")), replace(OTHER_HEAD, tile=(48, 64))
     head = starting_network(start, wanted, which="flow_head", seed=1, named=named).flow_head.config
@@ -161,13 +161,13 @@ def test_what_a_run_does_not_name_of_a_flow_head_is_as_in_the_checkpoint(tmp_pat
     assert head.tile == (48, 64)  # the crop is the run's, whatever the checkpoint's
 
 
-def test_without_a_head_in_the_checkpoint_a_run_gets_the_one_that_it_describes(tmp_path):
+def test_new_head_uses_the_given_config(tmp_path):
     start = StartSettings(weights=saved(tmp_path))
     assert starting_network(start, OTHER_HEAD, which="flow_head", seed=1, named=()).flow_head.config == OTHER_HEAD
 
 
 @pytest.mark.parametrize(("named", "slide"), [((), (32, 16)), (("slide",), None), (("layers",), (32, 16))])
-def test_a_segmentation_head_goes_on_seeing_through_its_windows(tmp_path, named, slide):
+def test_segmentation_head_inherits_sliding_windows(tmp_path, named, slide):
     segmentation_start(saved(tmp_path), slide=(32, 16)).save_pretrained(tmp_path / "again")
     head = head_config(segmentation_settings(), CLASSES, PALETTE)
     start = StartSettings(weights=str(tmp_path / "again"), freeze=True)
@@ -195,7 +195,7 @@ UPERNET = {"name": "upernet", "layers": (0, 1, 1, 2), "channels": 16, "pool_scal
         (CLASSES, {"neck": "none"}, ()),
     ],
 )
-def test_a_segmentation_head_goes_on_but_for_a_classifier_of_other_classes(tmp_path, classes, head, fresh):
+def test_new_classes_reset_only_the_classifier(tmp_path, classes, head, fresh):
     first = segmentation_start(saved(tmp_path), **UPERNET)
     for value in head_tensors(first, "segmentation_head").values():
         if value.is_floating_point():
@@ -209,7 +209,7 @@ def test_a_segmentation_head_goes_on_but_for_a_classifier_of_other_classes(tmp_p
 
 
 @pytest.mark.parametrize(("features", "layers"), [("encoder", (1,)), ("backward", (-1,))])
-def test_new_dynamics_take_a_head_along_that_reads_them_alone(tmp_path, features, layers):
+def test_new_dynamics_reset_dependent_heads(tmp_path, features, layers):
     first = segmentation_start(saved(tmp_path), features=features, layers=layers)
     first.save_pretrained(tmp_path / "again")
     again = segmentation_start(tmp_path / "again", dynamics="reinitialised", features=features, layers=layers)
@@ -217,7 +217,7 @@ def test_new_dynamics_take_a_head_along_that_reads_them_alone(tmp_path, features
     assert torch.equal(first.state_dict()[name], again.state_dict()[name]) is (features == "encoder")
 
 
-def test_flow_of_an_encoder_alone_wants_new_dynamics(tmp_path):
+def test_flow_without_dynamics_needs_reinitialised(tmp_path):
     make_tiny_net(dynamics=False).save_pretrained(tmp_path / "dino")
     with pytest.raises(ValueError, match=r"has no dynamics.*start\.dynamics=reinitialised"):
         flow_network(tmp_path, net=str(tmp_path / "dino"))
@@ -225,7 +225,7 @@ def test_flow_of_an_encoder_alone_wants_new_dynamics(tmp_path):
     assert network.predict_flow(BATCH["source"], BATCH["target"]).shape == (2, 3, 32, 48)
 
 
-def test_a_dry_run_tells_what_is_kept_as_the_run_itself_does(tmp_path):
+def test_dry_run_reports_loaded_weights(tmp_path):
     first = flow_network(tmp_path)
     first.save_pretrained(tmp_path / "again")
     head = "{layer_dims: [8, 8, 8, 8], feature_dim: 8, last_dim: 16}"
@@ -242,7 +242,7 @@ def test_a_dry_run_tells_what_is_kept_as_the_run_itself_does(tmp_path):
 
 
 @pytest.mark.parametrize("freeze", [True, False])
-def test_the_other_head_stays_where_nothing_else_is_trained(tmp_path, caplog, freeze):
+def test_other_head_is_kept_when_frozen(tmp_path, caplog, freeze):
     flow_network(tmp_path).save_pretrained(tmp_path / "flow")
     start = StartSettings(weights=str(tmp_path / "flow"), freeze=freeze)
     head = head_config(segmentation_settings(), CLASSES, PALETTE)
@@ -259,7 +259,7 @@ def test_the_other_head_stays_where_nothing_else_is_trained(tmp_path, caplog, fr
         (PyramidHeadConfig(), {}, "backward", True),
     ],
 )
-def test_the_other_head_stays_as_it_is_unless_what_it_reads_is_trained(tmp_path, flow, start, features, kept):
+def test_other_head_dropped_if_features_change(tmp_path, flow, start, features, kept):
     other = head_config(segmentation_settings(features=features, batch_norm=True), CLASSES, PALETTE)
     start = StartSettings(weights=saved(tmp_path, segmentation_head=other), **start)
     network = starting_network(start, flow, which="flow_head", seed=0)
@@ -271,7 +271,7 @@ def test_the_other_head_stays_as_it_is_unless_what_it_reads_is_trained(tmp_path,
         assert trained.config.id2label == dict(enumerate(CLASSES))
 
 
-def test_an_untrained_network_depends_on_the_seed_alone():
+def test_untrained_network_depends_only_on_seed():
     model = {"image_size": 32, "embed_dim": 32, "depth": 3, "num_heads": 2, "levels": [1], "motion_dim": 16,
              "midway_heads": 2, "backward_heads": 2, "predictor_heads": 2}  # fmt: skip
     make = [starting_network(StartSettings(model=model), FLOW_HEAD, which="flow_head", seed=s) for s in (1, 1, 2)]
@@ -284,7 +284,7 @@ def test_an_untrained_network_depends_on_the_seed_alone():
 # -- frozen readout
 
 
-def test_a_frozen_readout_leaves_everything_else_bit_for_bit(tmp_path):
+def test_frozen_backbone_is_unchanged(tmp_path):
     task = segmentation_task(tmp_path)
     before = {k: v.clone() for k, v in task.network.model.state_dict().items() if "segmentation_head" not in k}
     head = {k: v.clone() for k, v in task.network.model.segmentation_head.state_dict().items()}
@@ -293,7 +293,7 @@ def test_a_frozen_readout_leaves_everything_else_bit_for_bit(tmp_path):
     assert not all(torch.equal(after[f"segmentation_head.{name}"], value) for name, value in head.items())
 
 
-def test_a_frozen_readout_stays_in_eval_mode_but_for_its_head(tmp_path):
+def test_frozen_backbone_stays_in_eval_mode(tmp_path):
     network = segmentation_task(tmp_path).network.train()
     assert not network.model.student.training
     assert not any(module.training for module in network.model.dynamics.modules())
@@ -309,7 +309,7 @@ def test_finetuning_trains_encoder_dynamics_and_head(tmp_path):
         assert any(not torch.equal(after[n], v) for n, v in before.items() if n.startswith(part)), part
 
 
-def test_what_no_loss_depends_on_is_not_trained(tmp_path):
+def test_unused_parameters_are_frozen(tmp_path):
     flow = FlowTask(flow_network(tmp_path), FlowSettings(), LINE)
     pictures = segmentation_task(tmp_path, freeze=False)
     for task, batch in ((flow, BATCH), (pictures, PICTURES)):
@@ -323,7 +323,7 @@ def test_what_no_loss_depends_on_is_not_trained(tmp_path):
 # -- loss
 
 
-def test_invalid_flow_changes_neither_loss_nor_gradient(tmp_path):
+def test_invalid_flow_does_not_change_loss(tmp_path):
     task = FlowTask(flow_network(tmp_path), FlowSettings(), LINE)
     task.network.eval()
     garbage = torch.where(BATCH["valid"][:, None], BATCH["flow"], torch.tensor(math.nan))
@@ -332,7 +332,7 @@ def test_invalid_flow_changes_neither_loss_nor_gradient(tmp_path):
     assert torch.isfinite(dirty.diagnostics["epe"])
 
 
-def test_cross_entropy_is_averaged_over_all_pixels_as_in_mmsegmentation(tmp_path):
+def test_cross_entropy_averages_over_all_pixels(tmp_path):
     task = segmentation_task(tmp_path)
     labels = PICTURES["labels"].clone()
     labels[:, :10] = IGNORE
@@ -344,7 +344,7 @@ def test_cross_entropy_is_averaged_over_all_pixels_as_in_mmsegmentation(tmp_path
     torch.testing.assert_close(found.double(), each.mean(), atol=1e-5, rtol=1e-5)
 
 
-def test_a_batch_without_labels_has_no_loss_and_no_nan(tmp_path):
+def test_unlabelled_batch_has_zero_loss(tmp_path):
     for mean_over in ("all", "valid"):
         task = segmentation_task(tmp_path)
         task.network.settings = task.network.settings.model_copy(update={"mean_over": mean_over})
@@ -354,7 +354,7 @@ def test_a_batch_without_labels_has_no_loss_and_no_nan(tmp_path):
         assert loss == 0
 
 
-def test_upernet_has_an_auxiliary_loss_of_its_weight_and_does_not_export_it(tmp_path):
+def test_upernet_auxiliary_head_trains_without_export(tmp_path):
     task = segmentation_task(tmp_path, name="upernet", layers=(0, 1, 1, 2), channels=16, pool_scales=(1, 2))
     losses = task.network(PICTURES).losses
     assert set(losses) == {"segmentation", "auxiliary"}
@@ -366,7 +366,7 @@ def test_upernet_has_an_auxiliary_loss_of_its_weight_and_does_not_export_it(tmp_
 # -- optimization
 
 
-def test_layers_are_counted_as_in_mmsegmentation():
+def test_layer_indices_match_mmsegmentation():
     names = {
         "student.pos_embed": 0,
         "student.patch_embed.proj.weight": 0,
@@ -380,7 +380,7 @@ def test_layers_are_counted_as_in_mmsegmentation():
     assert {name: layer_of(name, 13) for name in names} == names
 
 
-def test_layer_decay_scales_each_layer_once_more_than_the_one_above(tmp_path):
+def test_layer_decay_scales_learning_rates(tmp_path):
     network = flow_network(tmp_path)
     groups = layer_groups(network, None, OptimizationSettings(layer_decay=0.5))
     scales = {group["name"]: group["scale"] for group in groups}
@@ -388,13 +388,13 @@ def test_layer_decay_scales_each_layer_once_more_than_the_one_above(tmp_path):
     assert scales[f"layer_{network.config.depth + 1}_matrices"] == 1
 
 
-def test_parameters_of_one_dimension_do_not_decay(tmp_path):
+def test_one_dimensional_parameters_do_not_decay(tmp_path):
     for group in layer_groups(flow_network(tmp_path), None, OptimizationSettings(weight_decay=0.1)):
         decays = [parameter.ndim >= 2 for parameter in group["params"]]
         assert set(decays) == {group["weight_decay"] > 0}
 
 
-def test_every_trainable_parameter_is_in_one_group(tmp_path):
+def test_each_parameter_is_in_one_group(tmp_path):
     task = segmentation_task(
         tmp_path, freeze=False, name="upernet", layers=(0, 1, 1, 2), channels=16, pool_scales=(1, 2)
     )
@@ -414,17 +414,17 @@ def test_every_trainable_parameter_is_in_one_group(tmp_path):
         ({"lr": 1.0, "schedule": "poly", "planned": 8, "warmup_epochs": 0}, {100: 7 / 8}),  # it stops on its way
     ],
 )
-def test_learning_rates_of_a_run(settings, rates):
+def test_learning_rate_schedules(settings, rates):
     optimization = OptimizationSettings(**settings)
     assert {step: optimization.learning_rate(step, LINE) for step in rates} == pytest.approx(rates)
 
 
-def test_one_warm_up_is_wanted_not_two():
+def test_two_warmup_settings_are_rejected():
     with pytest.raises(ValueError, match="exactly one of warmup_epochs and warmup_steps"):
         OptimizationSettings(warmup_epochs=1, warmup_steps=10)
 
 
-def test_a_frozen_target_path_keeps_the_targets_side_and_gets_no_gradient(tmp_path):
+def test_frozen_target_path_gets_no_gradient(tmp_path):
     sides = {}
     for path in ("shared", "frozen"):
         task = FlowTask(flow_network(tmp_path, target_path=path), FlowSettings(), LINE)
@@ -452,14 +452,14 @@ def test_every_recipe_is_valid(kind):
         assert load_task_config(kind, recipe, place).kind == kind
 
 
-def test_the_paper_s_flow_run_has_900000_steps():
+def test_paper_flow_run_has_900000_steps():
     config = load_task_config("flow", "paper/flow_vits")
     run_length = make_task_plan(config, items=793_052, world_size=1).run_length
     assert (run_length.steps, run_length.steps_per_epoch) == (900_000, 3_750)
     assert config.task.optimization.rising_steps(run_length) == 3_750
 
 
-def test_the_paper_s_flow_recipes_have_the_form_of_the_authors_decoder():
+def test_paper_flow_recipes_match_authors_decoder():
     names = [name for name in list_recipes("flow") if name.startswith("paper/flow") and "correlation" not in name]
     for config in (load_task_config("flow", name) for name in names if name != "paper/flow_mixture"):
         assert config.data.crop == (224, 224)
@@ -467,7 +467,7 @@ def test_the_paper_s_flow_recipes_have_the_form_of_the_authors_decoder():
         assert config.task.head == {"midway_entry": "raw", "tiled": True}
 
 
-def test_a_batch_that_cannot_be_shared_is_refused():
+def test_indivisible_batch_is_rejected():
     config = load_task_config("flow", "flow_synthetic_small")
     with pytest.raises(ConfigError, match="multiple of 3"):
         make_task_plan(config, items=100, world_size=3)
@@ -484,23 +484,23 @@ def test_a_batch_that_cannot_be_shared_is_refused():
         ("start.dynamics=new", "pretrained"),
     ],
 )
-def test_a_wrong_setting_of_flow_says_what_is_wanted(override, message):
+def test_invalid_flow_setting_is_explained(override, message):
     with pytest.raises(ConfigError, match=message):
         load_task_config("flow", "flow_synthetic_small", [override])
 
 
-def test_a_mixture_without_folders_says_which_setting_names_one():
+def test_missing_dataset_root_names_the_setting():
     config = load_task_config("flow", "paper/flow_vits")
     with pytest.raises(ConfigError, match=r"data\.roots\.sintel=FOLDER"):
         config.data.examples()
 
 
-def test_the_data_decide_the_classes_of_a_head():
+def test_head_classes_cannot_be_set():
     with pytest.raises(ConfigError, match="remove classes from the head"):
         load_task_config("segmentation", "segmentation_synthetic_small", ["task.head.classes=[a,b]"])
 
 
-def test_the_dense_prediction_can_be_trained_beside_the_flow_and_does_not_train_its_target(tmp_path):
+def test_dynamics_loss_detaches_its_target(tmp_path):
     torch.manual_seed(0)
     model = flow_network(tmp_path)
     plain = FlowTask(model, FlowSettings(), LINE).network
@@ -524,7 +524,7 @@ def test_the_dense_prediction_can_be_trained_beside_the_flow_and_does_not_train_
         torch.testing.assert_close(one, other)
 
 
-def test_a_network_of_flow_and_segmentation_exports_what_it_computes(tmp_path):
+def test_export_matches_the_trained_network(tmp_path):
     task = FlowTask(flow_network(tmp_path), FlowSettings(), LINE)
     task.network.eval()
     exported = task.export()

@@ -1,4 +1,4 @@
-"""Training the all-pairs head: pixel weights, the latents' loss, and a head from another checkpoint."""
+"""Training the all-pairs head: pixel weights, the loss on motion latents, and `start.head`."""
 
 from dataclasses import replace
 
@@ -35,7 +35,7 @@ def test_pixel_weights_scale_the_losses():
         torch.testing.assert_close(weighted[name], 3 * plain[name])
 
 
-def test_latent_loss_is_least_at_the_true_displacement(monkeypatch):
+def test_latent_loss_is_minimal_at_ground_truth(monkeypatch):
     net = network(dynamics=True)
     task = FlowTask(net, FlowSettings(latent_weight=1), LENGTH).network.eval()
     forward = net.dynamics.forward
@@ -58,7 +58,7 @@ def test_subpatch_matching_prefers_the_true_direction():
     assert losses[0] < 0.5 * losses[1]
 
 
-def test_all_of_the_dynamics_but_the_positions_are_trained():
+def test_dynamics_are_trained_except_positions():
     net = network(dynamics=True)
     FlowTask(net, FlowSettings(latent_weight=1, dynamics_weight=1), LENGTH)
     frozen = {name.split(".")[0] for name, weight in net.dynamics.named_parameters() if not weight.requires_grad}
@@ -66,7 +66,7 @@ def test_all_of_the_dynamics_but_the_positions_are_trained():
     assert all(weight.requires_grad for weight in net.flow_head.parameters())
 
 
-def test_latent_weight_needs_a_head_that_reads_latents():
+def test_latent_weight_needs_warping_dynamics():
     with pytest.raises(ValueError, match=r"latent_weight=0\.5"):
         FlowTask(network(), FlowSettings(latent_weight=0.5), LENGTH)
 

@@ -1,4 +1,4 @@
-"""Losses of optical flow against the formulas of CroCo v2 and RAFT, written out in float64 pixel by pixel."""
+"""Supervised flow losses, compared with per-pixel float64 versions of the CroCo v2 and RAFT formulas."""
 
 import math
 
@@ -50,7 +50,7 @@ def batch(seed=0):
 
 
 @pytest.mark.parametrize("name", FORMULAS)
-def test_a_loss_is_the_mean_of_its_formula_over_the_valid_pixels_of_the_batch(name):
+def test_loss_averages_over_valid_pixels(name):
     estimate, flow, valid = batch()
     valid[1] = False
     valid[1, 0, 0] = True  # a mean per image would count this pixel as much as all of the other image
@@ -60,7 +60,7 @@ def test_a_loss_is_the_mean_of_its_formula_over_the_valid_pixels_of_the_batch(na
 
 
 @pytest.mark.parametrize("name", FORMULAS)
-def test_pixels_that_move_too_far_do_not_count(name):
+def test_max_flow_excludes_large_motion(name):
     estimate, flow, valid = batch()
     flow[0, :, 0, 0] = torch.tensor([30.0, 40.0])  # 50 pixels, not below 50
     valid[0, 0, 0] = True
@@ -71,7 +71,7 @@ def test_pixels_that_move_too_far_do_not_count(name):
 @pytest.mark.parametrize("name", FORMULAS)
 @pytest.mark.parametrize("unknown", [float("nan"), float("inf"), -float("inf")])
 @pytest.mark.parametrize("marked", [True, False])
-def test_flow_that_is_not_finite_counts_nowhere_and_spoils_no_gradient(name, unknown, marked):
+def test_non_finite_flow_is_ignored(name, unknown, marked):
     estimate, flow, valid = batch()
     flow[0, 1, 1, 1], valid[0, 1, 1] = unknown, marked
     estimate.requires_grad_()
@@ -83,7 +83,7 @@ def test_flow_that_is_not_finite_counts_nowhere_and_spoils_no_gradient(name, unk
 
 
 @pytest.mark.parametrize("name", FORMULAS)
-def test_without_a_valid_pixel_the_loss_is_zero_and_so_is_its_gradient(name):
+def test_no_valid_pixels_give_zero_loss(name):
     estimate, flow, valid = batch()
     estimate.requires_grad_()
     found = LOSSES[name](estimate, flow, torch.zeros_like(valid))
@@ -93,7 +93,7 @@ def test_without_a_valid_pixel_the_loss_is_zero_and_so_is_its_gradient(name):
 
 
 @pytest.mark.parametrize("name", FORMULAS)
-def test_a_wild_estimate_where_nothing_is_known_spoils_no_gradient(name):
+def test_invalid_pixels_keep_gradients_finite(name):
     estimate, flow, valid = batch()
     estimate[0, :, 0, 0], valid[0, 0, 0] = -1e30, False
     estimate.requires_grad_()
@@ -103,7 +103,7 @@ def test_a_wild_estimate_where_nothing_is_known_spoils_no_gradient(name):
 
 
 @pytest.mark.parametrize("name", FORMULAS)
-def test_gradients_are_those_of_the_formula(name):
+def test_gradients_match_the_formula(name):
     estimate, flow, valid = batch()
     exact = estimate.double().requires_grad_()
     channels = exact.unbind(1)
@@ -117,7 +117,7 @@ def test_gradients_are_those_of_the_formula(name):
     torch.testing.assert_close(estimate.grad, exact.grad.float(), rtol=1e-4, atol=1e-6)
 
 
-def test_half_precision_estimates_are_compared_in_float32():
+def test_half_precision_is_computed_in_float32():
     estimate, flow, valid = batch()
     flow = flow * 500  # a mean of these overflows float16
     found = bounded_laplacian(estimate.half(), flow, valid)
@@ -125,7 +125,7 @@ def test_half_precision_estimates_are_compared_in_float32():
     assert float(found) == pytest.approx(written_out("bounded_laplacian", estimate.half(), flow, valid), rel=1e-5)
 
 
-def test_bounds_of_the_scale_are_taken():
+def test_custom_scale_bounds():
     estimate, flow, valid = batch()
     found = bounded_laplacian(estimate, flow, valid, bounds=(0.1, 9.0))
     expected = [
@@ -137,7 +137,7 @@ def test_bounds_of_the_scale_are_taken():
     assert float(found) == pytest.approx(math.fsum(expected) / len(expected), rel=1e-5)
 
 
-def test_a_laplacian_without_a_scale_is_refused():
+def test_missing_scale_channel_is_rejected():
     estimate, flow, valid = batch()
     with pytest.raises(ValueError, match=r"expected an estimate \(B, 3, H, W\).* got \(2, 2, 3, 5\)"):
         bounded_laplacian(estimate[:, :2], flow, valid)
@@ -153,6 +153,6 @@ def test_a_laplacian_without_a_scale_is_refused():
         lambda e, f, v: (e, f[:1], v),
     ],
 )
-def test_shapes_that_do_not_belong_together_are_refused(spoil):
+def test_mismatched_shapes_are_rejected(spoil):
     with pytest.raises(ValueError, match=r"expected an estimate .* and valid \(B, H, W\) bool, got"):
         bounded_laplacian(*spoil(*batch()))

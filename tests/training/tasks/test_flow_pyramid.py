@@ -1,4 +1,4 @@
-"""What trains the pyramid head: its loss, Muon, examples that are reused, and a teacher on real videos."""
+"""Training the pyramid head: the multiscale loss, Muon, reused examples, and distillation on real videos."""
 
 import copy
 
@@ -16,7 +16,7 @@ from midway_hub.training.tasks.data import FlowData
 from midway_hub.training.tasks.flow import multiscale_robust
 
 
-def test_every_estimate_is_compared_in_pixels_where_the_flow_is_known():
+def test_multiscale_loss_uses_valid_pixels():
     flow, valid = torch.full((1, 2, 16, 24), 8.0), torch.ones(1, 16, 24, dtype=torch.bool)
     flow[..., :8], valid[..., 8:, :], flow[..., 8:, 8:] = torch.nan, False, 99
     estimates = [torch.full((1, 2, 2, 3), 0.5), torch.full((1, 2, 4, 6), 2.0)]
@@ -24,7 +24,7 @@ def test_every_estimate_is_compared_in_pixels_where_the_flow_is_known():
     assert loss.item() == pytest.approx(0.5 * 8.05**0.7 + 0.05**0.7)
 
 
-def test_muon_steps_alike_in_all_directions_and_resumes_exactly():
+def test_muon_orthogonalises_and_resumes_exactly():
     def step(layer, optimizer, gradient):
         layer.weight.grad, layer.bias.grad = gradient.diag(), gradient.clone()
         optimizer.step()
@@ -42,7 +42,7 @@ def test_muon_steps_alike_in_all_directions_and_resumes_exactly():
     assert all(map(torch.equal, layer.parameters(), other.parameters()))
 
 
-def test_reused_examples_keep_true_flow_and_do_not_depend_on_earlier_visits():
+def test_reused_examples_are_correct_and_reproducible():
     data = FlowData(world=SHIFTING, reuse=True)
     examples, motions = data.examples(), set()
     for visit in range(24):
@@ -55,7 +55,7 @@ def test_reused_examples_keep_true_flow_and_do_not_depend_on_earlier_visits():
 
 
 @pytest.mark.parametrize(("max_scale", "counts"), [(0.1, False), (17, True)])
-def test_pairs_of_videos_get_the_teachers_flow_where_it_is_certain(max_scale, counts):
+def test_teacher_labels_confident_pixels(max_scale, counts):
     data = FlowData(world=SHIFTING, teacher={"videos": sample_clip(), "share": 1, "max_scale": max_scale})
     found = data.examples().example(5, np.random.default_rng(0))
     frames = [found[name].transpose(1, 2, 0) for name in ("source", "target")]

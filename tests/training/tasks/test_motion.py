@@ -1,4 +1,4 @@
-"""Runs of kind segment_motion as a user starts them: from an encoder to an exported segmenter."""
+"""Motion segmentation: complete runs from an encoder to an exported segmenter, the paper's recipe, and the loss."""
 
 import json
 
@@ -46,7 +46,7 @@ def run(pretrained, tmp_path_factory):
 
 
 @pytest.mark.whole
-def test_a_run_exports_a_segmenter_and_says_what_it_is(run):
+def test_run_exports_segmenter_and_card(run):
     net = MotionSegmenter.from_pretrained(run / "export").eval()
     masks = net.masks(torch.randn(1, 3, 32, 48))
     torch.testing.assert_close(masks.sum(dim=1), torch.ones(1, 32, 48))
@@ -59,7 +59,7 @@ def test_a_run_exports_a_segmenter_and_says_what_it_is(run):
 
 
 @pytest.mark.whole
-def test_a_run_goes_on_from_a_segmenter_with_its_own_decoder(run, tmp_path):
+def test_run_from_segmenter_keeps_its_decoder(run, tmp_path):
     options = (f"start.weights={run / 'export'}", "steps=2", "task.decoder.queries=7", "start.freeze=true", *SMALL[:-4])
     code, _, err = command("segment_motion", "small/segment_motion", *options, "--run-dir", tmp_path / "run")
     assert code == 0, err
@@ -70,7 +70,7 @@ def test_a_run_goes_on_from_a_segmenter_with_its_own_decoder(run, tmp_path):
 
 
 @pytest.mark.whole
-def test_videos_are_learned_from_by_an_estimator_of_flow(pretrained, tmp_path):
+def test_real_frames_need_a_flow_provider(pretrained, tmp_path):
     pytest.importorskip("cv2")
     generator = np.random.default_rng(0)
     picture = generator.integers(0, 255, (48, 80, 3), dtype=np.uint8)
@@ -89,7 +89,7 @@ def test_videos_are_learned_from_by_an_estimator_of_flow(pretrained, tmp_path):
     assert "needs optical flow" in err
 
 
-def test_the_papers_recipe_has_the_papers_numbers():
+def test_paper_recipe_hyperparameters():
     config = SegmentingMotion.load("paper/segment_motion_davis", ["data.path=/data"])
     assert (config.data.size, config.data.flow_size) == ((128, 224), (480, 854))
     assert (config.task.weight, config.task.largest_flow, config.task.decoder.queries) == (0.03, 20, 4)
@@ -100,7 +100,7 @@ def test_the_papers_recipe_has_the_papers_numbers():
     assert config.task.optimization.learning_rate(20_000, run_length) == pytest.approx(1.5e-4 * 140_000 / 158_500)
 
 
-def test_of_two_frames_each_explains_its_flow_to_the_other(pretrained, monkeypatch):
+def test_loss_covers_both_flow_directions(pretrained, monkeypatch):
     network = MotionNetwork(MotionSegmenter.standing_on(str(pretrained), layers=(-1,)), MotionSettings(relative=False))
     halves = torch.tensor([[1.0, 1, 0, 0], [0, 0, 1, 1]])[None, :, None].expand(2, 2, 4, 4)
     monkeypatch.setattr(network.model, "masks", lambda frames, size: halves)
