@@ -1,1 +1,1 @@
-"""The training loop and its safety: knows no method, no task and no dataset."""
+"""The training loop, checkpointing and fault tolerance, independent of method, task and dataset."""

@@ -1,13 +1,14 @@
-"""Checkpoints that are complete, verified and never the only ones at risk.
+"""Save, verify and load checkpoints, and track the best weights of a run.
 
-`checkpoints/step_N/` holds a run after N optimizer steps:
+Checkpoints are written atomically, and old ones are deleted only after the new one has been verified.
+`checkpoints/step_N/` contains the state of a run after N optimizer steps:
 
-    network.safetensors    the state dict of the trainable's network
-    optimizer.pt           the optimizer's state dict: tensors and plain values, read without running any pickle code
-    engine.json            loss scale, counts of rejected steps, and of the best weights so far which they are
-    best.safetensors       the best weights so far, where the run keeps them
-    rank_R.safetensors     random state and running means of process R
-    manifest.json          step, configuration, size and sha256 of each of the above
+    network.safetensors    state dict of the network
+    optimizer.pt           state dict of the optimizer; loaded with `weights_only`, so it cannot run code
+    engine.json            loss scale, counts of skipped steps, step and score of the best weights
+    best.safetensors       best weights so far, if the run tracks them
+    rank_R.safetensors     RNG state and running metric sums of rank R
+    manifest.json          step, configuration, and the size and sha256 of every other file
 """
 
 import hashlib
@@ -31,7 +32,7 @@ from midway_hub.training.engine.protocol import Keep, Run
 from midway_hub.training.engine.settings import refuse_changes
 
 _log = logging.getLogger("midway_hub")
-_NAME = re.compile(r"step_(\d+)")
+_FOLDER_PATTERN = re.compile(r"step_(\d+)")
 MANIFEST = "manifest.json"
 BEST = "best.safetensors"
 
@@ -42,29 +43,44 @@ class CheckpointError(RuntimeError):
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """The state of a run after `step` optimizer steps, on the CPU."""
+    """The state of a run after `step` optimizer steps. Loaded checkpoints are on the CPU.
 
-    step: int  # optimizer steps done
-    network: dict[str, Tensor]  # state dict of the network
-    optimizer: dict[str, Any]  # state dict of the optimizer
-    engine: dict[str, Any]  # plain values of the loop
-    ranks: list[dict[str, Tensor]]  # one dict of tensors per process
-    # state dict of the best weights so far; empty where none are kept
+    Attributes:
+        step: Number of completed optimizer steps.
+        network: State dict of the network.
+        optimizer: State dict of the optimizer.
+        engine: JSON-serializable state of the training loop.
+        ranks: RNG state and running metric sums, one dict per process.
+        best: State dict of the best weights so far; empty if there are none.
+    """
+
+    step: int
+    network: dict[str, Tensor]
+    optimizer: dict[str, Any]
+    engine: dict[str, Any]
+    ranks: list[dict[str, Tensor]]
     best: dict[str, Tensor] = field(default_factory=dict)
 
 
 def checkpoint_steps(run_dir: str | Path) -> list[int]:
-    """Return the steps that a run has a checkpoint of, in order."""
+    """Return the steps of a run's checkpoints in ascending order."""
     folder = Path(run_dir, "checkpoints")
-    names = (_NAME.fullmatch(path.name) for path in folder.iterdir()) if folder.is_dir() else ()
-    return sorted(int(name[1]) for name in names if name)
+    matches = (_FOLDER_PATTERN.fullmatch(path.name) for path in folder.iterdir()) if folder.is_dir() else ()
+    return sorted(int(match[1]) for match in matches if match)
 
 
 class Checkpoints:
-    """The folder of a run's checkpoints; one process writes it. `config` is the run's configuration as plain values."""
+    """The `checkpoints/` folder of a run. Only rank 0 writes to it.
+
+    Args:
+        run: Provides the run directory and the retention settings.
+        config: The run's configuration as plain data, which is stored in every manifest.
+    """
 
     def __init__(self, run: Run, config: Mapping[str, Any]) -> None:
-        self.folder, self._run, self._config = run.directory / "checkpoints", run, config
+        self.folder = run.directory / "checkpoints"
+        self._run = run
+        self._config = config
 
     def path(self, step: int) -> Path:
         return self.folder / f"step_{step}"
@@ -75,80 +91,94 @@ class Checkpoints:
     def save(self, checkpoint: Checkpoint) -> None:
         """Write a checkpoint atomically, verify it, then prune older ones.
 
-        Where it does not fit, what was written of it is gone and the checkpoints before are untouched.
+        If the disk is full, the partial checkpoint is removed and the earlier ones are untouched.
         """
+        # Write and verify in a temporary folder, which is renamed on success.
         with whole_folder(self.path(checkpoint.step)) as folder:
             files = {}
-            for name, data in _serialised(checkpoint):
+            for name, data in _serialize(checkpoint):
                 (folder / name).write_bytes(data)
                 files[name] = {"bytes": len(data), "sha256": hashlib.sha256(data).hexdigest()}
             manifest = {"format": 1, "step": checkpoint.step, "config": self._config, "files": files}
             (folder / MANIFEST).write_bytes(json.dumps(manifest, indent=2).encode())
             verify(folder)
-        keep_last, keep_every = self._run.engine.keep_last, self._run.engine.keep_every_steps
+
+        # Prune. Each folder is renamed first, so that a crash cannot leave a half-deleted `step_N`.
+        keep_last = self._run.engine.keep_last
+        keep_every = self._run.engine.keep_every_steps
         for step in self.steps()[:-keep_last]:
             if not (keep_every and step % keep_every == 0):
-                # Renamed first: a crash midway must not leave something that looks like a checkpoint.
                 shutil.rmtree(self.path(step).rename(self.folder / f".step_{step}.partial"), ignore_errors=True)
 
     def find_last(self) -> tuple[int | None, list[str]]:
-        """Return the newest step whose checkpoint is whole, and what was found wrong with newer ones.
+        """Find the newest intact checkpoint.
 
-        Damaged ones are renamed to `step_N.damaged`, for someone to look at, once it is known that the run resumes.
-        Where there are checkpoints and none is whole, that is a `CheckpointError`.
+        Newer, damaged ones are renamed to `step_N.damaged` and kept for inspection. Nothing is renamed if this raises.
+
+        Returns:
+            Its step, or None if the run has no checkpoints; and an error message for each damaged one.
+
+        Raises:
+            CheckpointError: There are checkpoints, and all are damaged.
+            ConfigurationChangedError: The checkpoint was written with an incompatible configuration.
         """
-        wrong: list[str] = []
+        errors: list[str] = []
         for step in reversed(self.steps()):
             try:
                 manifest = verify(self.path(step))
             except CheckpointError as error:
-                wrong.append(str(error))
+                errors.append(str(error))
                 _log.error("%s; falling back to the previous checkpoint", error)
                 continue
-            differing = differences(self._run.complete(manifest["config"]), self._config)
-            refuse_changes(differing, self._run.may_change, what="configuration", where=self.path(step))
+
+            changes = differences(self._run.complete(manifest["config"]), self._config)
+            refuse_changes(changes, self._run.may_change, what="configuration", where=self.path(step))
+
+            # The run will resume from this step, so move the newer checkpoints out of the way.
             for newer in [newer for newer in self.steps() if newer > step]:
-                aside = self.path(newer).with_name(f"step_{newer}.damaged")
-                shutil.rmtree(aside, ignore_errors=True)
-                self.path(newer).rename(aside)
+                damaged_path = self.path(newer).with_name(f"step_{newer}.damaged")
+                shutil.rmtree(damaged_path, ignore_errors=True)
+                self.path(newer).rename(damaged_path)
             break
         else:
             step = None
-            if wrong:
+            if errors:
                 raise CheckpointError(
-                    f"every checkpoint in {self.folder} is damaged: {'; '.join(wrong)}. Restore one from a backup, or "
+                    f"every checkpoint in {self.folder} is damaged: {'; '.join(errors)}. Restore one from a backup, or "
                     "remove the folder to start over"
                 )
+
         remove_partials(self.folder)
-        return step, wrong
+        return step, errors
 
     def load(self, step: int) -> Checkpoint:
-        """Return the checkpoint after `step` steps, which `find_last` has verified."""
-        place = self.path(step)
-        best = place / BEST
-        ranks = sorted(place.glob("rank_*.safetensors"), key=lambda path: int(path.stem.removeprefix("rank_")))
+        """Load a checkpoint that `find_last` has already verified."""
+        folder = self.path(step)
+        best_file = folder / BEST
+        rank_files = sorted(folder.glob("rank_*.safetensors"), key=lambda path: int(path.stem.removeprefix("rank_")))
         return Checkpoint(
             step=step,
-            network=safetensors.torch.load_file(place / "network.safetensors"),
-            optimizer=torch.load(place / "optimizer.pt", map_location="cpu", weights_only=True),
-            engine=read_json(place / "engine.json", "remove this checkpoint to resume from the previous one"),
-            ranks=[safetensors.torch.load_file(path) for path in ranks],
-            best=safetensors.torch.load_file(best) if best.exists() else {},
+            network=safetensors.torch.load_file(folder / "network.safetensors"),
+            optimizer=torch.load(folder / "optimizer.pt", map_location="cpu", weights_only=True),
+            engine=read_json(folder / "engine.json", "remove this checkpoint to resume from the previous one"),
+            ranks=[safetensors.torch.load_file(path) for path in rank_files],
+            best=safetensors.torch.load_file(best_file) if best_file.exists() else {},
         )
 
 
 def verify(folder: Path) -> dict[str, Any]:
-    """Return a checkpoint's manifest, every file of it read and compared.
+    """Check the size and sha256 of every file of a checkpoint, and return its manifest.
 
     Raises:
-        CheckpointError: The manifest or a file is missing, too short, or has changed.
+        CheckpointError: The manifest is unreadable, or a file is missing or does not match it.
     """
     try:
         remedy = "the run resumes from the previous checkpoint, if there is one"
         manifest = read_json(folder / MANIFEST, remedy, keys=("files", "config"))
-        files = {name: (int(wanted["bytes"]), str(wanted["sha256"])) for name, wanted in manifest["files"].items()}
+        files = {name: (int(entry["bytes"]), str(entry["sha256"])) for name, entry in manifest["files"].items()}
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         raise CheckpointError(f"{folder} is damaged: {MANIFEST} cannot be read ({error})") from error
+
     for name, (size, digest) in files.items():
         path = folder / name
         if not path.is_file():
@@ -161,33 +191,36 @@ def verify(folder: Path) -> dict[str, Any]:
     return manifest
 
 
-def _serialised(checkpoint: Checkpoint) -> Iterator[tuple[str, bytes | memoryview]]:
-    """Yield names and contents of the files. Plain Python writes them, so that a full disk is an `OSError`."""
-    yield "network.safetensors", safetensors.torch.save(_apart(checkpoint.network))
+def _serialize(checkpoint: Checkpoint) -> Iterator[tuple[str, bytes | memoryview]]:
+    """Yield the name and content of each file.
+
+    The caller writes the bytes itself instead of torch or safetensors, so that a full disk raises an `OSError`.
+    """
+    yield "network.safetensors", safetensors.torch.save(_copy_to_cpu(checkpoint.network))
     buffer = io.BytesIO()
     torch.save(checkpoint.optimizer, buffer)
     yield "optimizer.pt", buffer.getbuffer()
     yield "engine.json", json.dumps(checkpoint.engine, indent=2).encode()
     if checkpoint.best:
-        yield BEST, safetensors.torch.save(_apart(checkpoint.best))
+        yield BEST, safetensors.torch.save(_copy_to_cpu(checkpoint.best))
     for rank, state in enumerate(checkpoint.ranks):
-        yield f"rank_{rank}.safetensors", safetensors.torch.save(_apart(state))
+        yield f"rank_{rank}.safetensors", safetensors.torch.save(_copy_to_cpu(state))
 
 
-def _apart(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Return CPU copies that share no memory, as safetensors wants them (tied weights are written twice)."""
+def _copy_to_cpu(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Return CPU copies that share no memory, as safetensors requires. Tied weights are therefore written twice."""
     return {name: tensor.detach().to("cpu", copy=True).contiguous() for name, tensor in tensors.items()}
 
 
-# The best weights so far, by a number that one of the run's probes measures: every checkpoint holds them
+# Best weights
 
 
 class Best:
-    """The best weights so far: they are state of the run, as its last ones are, and resume with it.
+    """The best weights so far by a probe's metric. They are saved in every checkpoint and restored on resume.
 
     Attributes:
-        network: State dict of the best weights on the CPU; empty before the first measurement.
-        facts: Step, value and what they are kept by, as plain values for a checkpoint; None without any.
+        network: State dict of the best weights on the CPU; empty before the first evaluation.
+        facts: Their step, metric value and selection criterion as plain data; None before the first evaluation.
     """
 
     def __init__(self, keep: Keep) -> None:
@@ -196,33 +229,38 @@ class Best:
         self.network: dict[str, Tensor] = {}
 
     def observe(self, step: int, values: Mapping[str, float], network: nn.Module) -> None:
-        """Take the weights after `step` steps if what was just measured of them is better; of equals the first stays.
+        """Copy the network's weights if their metric in `values` is the best so far.
 
-        Without the number in `values`, or where it is not finite, nothing happens.
+        A tie keeps the earlier weights. A missing or non-finite metric is ignored.
         """
         value = values.get(self._keep.name, math.nan)
         if not math.isfinite(value):
             return
-        if self.facts and not (value < self.facts["value"] if self._keep.lowest else value > self.facts["value"]):
-            return
-        self.facts = {"step": step, "value": value, **self._rule()}
+        if self.facts:
+            improved = value < self.facts["value"] if self._keep.lowest else value > self.facts["value"]
+            if not improved:
+                return
+
+        self.facts = {"step": step, "value": value, **self._criterion()}
         self.network = {name: tensor.detach().to("cpu", copy=True) for name, tensor in network.state_dict().items()}
         _log.info("step %d is the best so far: %s %.5g", step, self._keep.name, value)
 
     def load(self, facts: Mapping[str, Any] | None, network: dict[str, Tensor]) -> None:
-        """Take up those of a checkpoint, unless they were kept by another number or measured on something else."""
+        """Restore the best weights of a checkpoint, unless the metric or the evaluation settings have changed."""
         if facts is None:
             return
-        before, now = {key: facts.get(key) for key in self._rule()}, self._rule()
-        if before == now:
-            self.facts, self.network = dict(facts), network
+        stored_criterion = {key: facts.get(key) for key in self._criterion()}
+        criterion = self._criterion()
+        if stored_criterion == criterion:
+            self.facts = dict(facts)
+            self.network = network
         else:
             _log.warning(
                 "discarding the best weights so far (step %d): they were selected by %s, and the metric is now %s",
                 facts["step"],
-                before,
-                now,
+                stored_criterion,
+                criterion,
             )
 
-    def _rule(self) -> dict[str, Any]:
+    def _criterion(self) -> dict[str, Any]:
         return {"name": self._keep.name, "lowest": self._keep.lowest, "measured_on": dict(self._keep.measured_on)}

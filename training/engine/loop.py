@@ -1,4 +1,4 @@
-"""The training loop: from a run directory, new or left behind, to its last checkpoint."""
+"""The training loop: start or resume a run, take optimizer steps, log, evaluate and save checkpoints."""
 
 import contextlib
 import logging
@@ -24,277 +24,354 @@ _log = logging.getLogger("midway_hub")
 
 @dataclass(frozen=True)
 class Outcome:
-    """How a run ended."""
+    """How a run ended.
 
-    state: Literal["finished", "interrupted"]  # `finished`, or `interrupted` by a signal and ready to resume
-    step: int  # optimizer steps done
-    checkpoint: Path  # folder of the last checkpoint
-    exit_code: int  # what the process should exit with: 75 from the first process of an interrupted run, else 0
+    Attributes:
+        state: `finished`, or `interrupted` by a signal and ready to resume.
+        step: Number of completed optimizer steps.
+        checkpoint: Folder of the last checkpoint.
+        exit_code: Exit code for this process: 75 on rank 0 of an interrupted run, otherwise 0.
+    """
+
+    state: Literal["finished", "interrupted"]
+    step: int
+    checkpoint: Path
+    exit_code: int
 
 
 def train(run: Run) -> Outcome:
-    """Train from the beginning, or resume where the run directory's last whole checkpoint is.
+    """Train from the beginning, or resume from the last intact checkpoint in the run directory.
 
-    Every process calls this. Resuming is exact: the weights are those of a run that was never stopped, bit for bit, on
-    the same hardware, versions and number of processes (on GPUs with `engine.deterministic`, unless it warns). After
-    SIGTERM or Ctrl+C the step is finished and saved; an evaluation is cancelled, and repeated on resume. After SIGKILL,
-    partial checkpoints and metrics past the last whole one are dropped.
+    Every process must call this. Resuming is bit-exact with the same hardware, package versions and number of
+    processes. On GPUs this requires `engine.deterministic`, and holds only if torch warns of no operation.
+
+    On SIGTERM or Ctrl+C, the current step is completed and saved; an evaluation is cancelled and repeated on resume.
+    After SIGKILL, resuming discards partial checkpoints and the metrics logged after the last intact one.
 
     Raises:
-        RunDirectoryInUseError: Another job runs in the directory.
-        ConfigurationChangedError: The directory holds a run of another configuration, or on other data.
-        CheckpointError: The directory has checkpoints and none is whole.
-        NonFiniteError: Too many steps were not finite.
-        DiskFullError: Nothing more can be written; the last checkpoint is untouched.
-        RankZeroError: In the other processes, whatever the first one failed with.
+        RunDirectoryInUseError: Another job is running in the directory.
+        ConfigurationChangedError: The directory contains a run with a different configuration or dataset.
+        CheckpointError: The directory has checkpoints, and all are damaged.
+        NonFiniteError: Too many steps had a non-finite loss or gradient.
+        DiskFullError: The disk is full. The last checkpoint is untouched.
+        RankZeroError: On the other ranks, if a task of rank 0 failed.
     """
     check_writers(run.engine)
     with contextlib.ExitStack() as cleanup:
         collectives = cleanup.enter_context(contextlib.closing(Collectives(run.fabric, run.engine)))
-        directory, fingerprint = RunDirectory(run), run.batches.fingerprint()
-        done = collectives.on_rank_zero(lambda: directory.open(fingerprint), slow=True)
+
+        # Rank 0 locks the run directory and finds the step to resume from.
+        directory = RunDirectory(run)
+        fingerprint = run.batches.fingerprint()
+        steps_done = collectives.on_rank_zero(lambda: directory.open(fingerprint), slow=True)
         cleanup.callback(directory.close)
         collectives.on_rank_zero(run.on_open, slow=True)
+
+        # Train, and record any failure in `run.json`.
         interrupt = cleanup.enter_context(Interrupt())
-        loop = _Loop(run, directory, collectives, done)
+        loop = _Loop(run, directory, collectives, steps_done)
         try:
             return loop.start(interrupt, cleanup)
         except BaseException as error:
             if run.fabric.is_global_zero:
                 with contextlib.suppress(OSError):
-                    directory.record.end("failed", loop.done, f"{type(error).__name__}: {error}")
+                    directory.record.end("failed", loop.steps_done, f"{type(error).__name__}: {error}")
             raise
 
 
 class _Loop:
-    """The steps of a run, with everything that the next one depends on.
+    """The training loop and its state.
 
-    `done` are the optimizer steps that the last checkpoint has, 0 without one; there may be one of 0 steps.
+    Attributes:
+        steps_done: Number of completed optimizer steps. It starts at the step of the last checkpoint, or at 0 if there
+            is none. A checkpoint of step 0 can exist; see `Run.start`.
+        probes_pending: Whether a signal cancelled the probes of the last completed step.
     """
 
-    log: RunLog  # in the first process only
+    log: RunLog  # exists on rank 0 only
 
-    def __init__(self, run: Run, directory: RunDirectory, collectives: Collectives, done: int) -> None:
-        self.run, self.directory, self.collectives, self.done = run, directory, collectives, done
+    def __init__(self, run: Run, directory: RunDirectory, collectives: Collectives, steps_done: int) -> None:
+        self.run = run
+        self.directory = directory
+        self.collectives = collectives
+        self.steps_done = steps_done
         self.best = Best(run.keep) if run.keep else None
-        self.probes_pending = False  # a signal cancelled the probes of step `done`
+        self.probes_pending = False
 
     def start(self, interrupt: Interrupt, cleanup: contextlib.ExitStack) -> Outcome:
-        """Set everything up as it was after `done` steps, and train on."""
-        run, settings, checkpoints = self.run, self.run.engine, self.directory.checkpoints
+        """Restore the state after `steps_done` steps, and train until the run finishes or is interrupted."""
+        run = self.run
+        settings = run.engine
+        checkpoints = self.directory.checkpoints
+
+        # Build the optimizer and load the last checkpoint.
         self.stepper = OptimizerStep(run)
         self.guard = Guard(settings, scaled=self.stepper.scaler is not None)
-        last = checkpoints.load(self.done) if self.done in checkpoints.steps() else None
-        self.saved_step, self.saved_time = None if last is None else self.done, time.monotonic()
-        if last is not None:
-            self._load_weights(last)
-        if self.done >= run.run_length.steps and not self.probes_pending:
+        checkpoint = checkpoints.load(self.steps_done) if self.steps_done in checkpoints.steps() else None
+        self.saved_step = None if checkpoint is None else self.steps_done
+        self.saved_time = time.monotonic()
+        if checkpoint is not None:
+            self._load_training_state(checkpoint)
+        if self.steps_done >= run.run_length.steps and not self.probes_pending:
             return self._end("finished")
-        self.stepper.wrap(settings.compile)  # after the weights are loaded, so that every process starts from the same
+
+        # Wrap the network only after loading, so that all processes start from the same weights.
+        self.stepper.wrap(settings.compile)
+
+        # Open the log and the data.
         devices = self.collectives.gather(device_name(run.fabric.device))
         self.collectives.on_rank_zero(lambda: self._open_log(devices, cleanup))
-        feed = Feed(run.batches, self.done * settings.accumulate, run.run_length.steps * settings.accumulate)
+        feed = Feed(run.batches, self.steps_done * settings.accumulate, run.run_length.steps * settings.accumulate)
         cleanup.callback(feed.close)
-        self._load_random_state(last)  # right before the next step, since setting up may draw
-        last = None  # its tensors would take memory until the end
-        if run.start is not None and not self.done:
-            self._save()
+
+        # Restore the RNGs last, because the setup above may draw random numbers.
+        self._load_random_state(checkpoint)
+        checkpoint = None  # free its tensors
+
+        # Save pretrained starting weights as step 0, so that resuming does not need their source.
+        if run.start is not None and not self.steps_done:
+            self._save_checkpoint()
         return self._end(self._train(feed, interrupt))
 
     def _train(self, feed: Feed, interrupt: Interrupt) -> Literal["finished", "interrupted"]:
-        settings, steps = self.run.engine, self.run.run_length.steps
-        every, minutes = settings.checkpoint_every_steps, settings.checkpoint_every_minutes
+        settings = self.run.engine
+        total_steps = self.run.run_length.steps
+        save_steps = settings.checkpoint_every_steps
+        save_minutes = settings.checkpoint_every_minutes
+
+        # Repeat an evaluation that a signal cancelled.
         if self.probes_pending:
-            self._probe(interrupt)
+            self._run_due_probes(interrupt)
             if self.probes_pending:
                 return "interrupted"
             self.saved_step = None  # write the checkpoint again, with the best weights
             self.collectives.on_rank_zero(lambda: self.log.sync())
-            self._save()
+            self._save_checkpoint()
 
-        for step in range(self.done, steps):
-            last = step + 1 == steps
-            age = time.monotonic() - self.saved_time
-            record = self.stepper.take(
+        for step in range(self.steps_done, total_steps):
+            # Take the step. It also shares each process's requests to stop or save with all others.
+            is_last = step + 1 == total_steps
+            seconds_since_save = time.monotonic() - self.saved_time
+            result = self.stepper.take(
                 step,
                 feed,
                 stop=interrupt.requested is not None,
-                save=self.collectives.rank == 0 and minutes is not None and age > 60 * minutes,
-                read=last or (step + 1) % settings.log_every == 0,
+                save=self.collectives.rank == 0 and save_minutes is not None and seconds_since_save > 60 * save_minutes,
+                read=is_last or (step + 1) % settings.log_every == 0,
             )
-            self.done = step + 1
+            self.steps_done = step + 1
+
+            # Log and evaluate.
             if self.run.fabric.is_global_zero:
-                self.log.step(self.done)
-            if self.guard.is_incident(record):
-                self._keep_incident(record)
-            if record.means is not None:
-                self._log_means(record, record.means, feed)
-            self._probe(interrupt, stopping=record.stop)
-            stop = self.probes_pending or (record.stop and not last)
-            if last or record.save or stop or (every is not None and self.done % every == 0):
+                self.log.step(self.steps_done)
+            if self.guard.is_incident(result):
+                self._record_incident(result)
+            if result.means is not None:
+                self._log_means(result, result.means, feed)
+            self._run_due_probes(interrupt, stopping=result.stop)
+
+            # Save a checkpoint if one is due, and always before stopping.
+            stop = self.probes_pending or (result.stop and not is_last)
+            if is_last or result.save or stop or (save_steps is not None and self.steps_done % save_steps == 0):
                 self.collectives.on_rank_zero(lambda: self.log.sync())
-                self._save()
+                self._save_checkpoint()
             if stop:
                 return "interrupted"
         return "finished"
 
     def _open_log(self, devices: list[str], cleanup: contextlib.ExitStack) -> None:
         run = self.run
-        facts = {"steps": run.run_length.steps, "seed": run.seed, "world_size": len(devices), "devices": devices}
-        facts |= {} if run.start is None else {"start": dict(run.start)}
-        self.directory.record.start(step=self.done, **facts)
-        self.log = RunLog(run, self.directory, self.done)
+        metadata = {"steps": run.run_length.steps, "seed": run.seed, "world_size": len(devices), "devices": devices}
+        metadata |= {} if run.start is None else {"start": dict(run.start)}
+        self.directory.record.start(step=self.steps_done, **metadata)
+        self.log = RunLog(run, self.directory, self.steps_done)
         cleanup.callback(self.log.close)
 
-    def _log_means(self, record: Step, means: dict[str, float], feed: Feed) -> None:
-        waited, feed.waited = feed.waited, 0.0
-        self.collectives.on_rank_zero(lambda: self.log.means(self.done, means, record.rates, waited))
+    def _log_means(self, result: Step, means: dict[str, float], feed: Feed) -> None:
+        wait_seconds = feed.waited
+        feed.waited = 0.0
+        self.collectives.on_rank_zero(lambda: self.log.means(self.steps_done, means, result.rates, wait_seconds))
 
-    def _probe(self, interrupt: Interrupt, *, stopping: bool = False) -> None:
-        """Run the probes that are due, or leave them pending: they may take longer than a scheduler waits."""
-        due = [probe for probe in self.run.probes if self.done % probe.every == 0]
+    def _run_due_probes(self, interrupt: Interrupt, *, stopping: bool = False) -> None:
+        """Run the probes that are due on rank 0.
 
-        def measure() -> bool:
+        After a signal they are left pending instead, because they may outlast the job scheduler's grace period.
+        """
+        due = [probe for probe in self.run.probes if self.steps_done % probe.every == 0]
+
+        def evaluate() -> bool:
+            """Return False if a signal cancelled the probes."""
             try:
-                values, errors = run_probes(due, self.run.trainable, self.run.fabric.device, interrupt=interrupt)
+                metrics, errors = run_probes(due, self.run.trainable, self.run.fabric.device, interrupt=interrupt)
             except Cancelled:
                 return False
-            if values:
-                self.log.values(self.done, values)
+            if metrics:
+                self.log.values(self.steps_done, metrics)
             if self.best is not None:
-                self.best.observe(self.done, values, self.run.trainable.network)
+                self.best.observe(self.steps_done, metrics, self.run.trainable.network)
             for error in errors:
-                self.directory.record.incident("probe failed", self.done, {"reason": error})
+                self.directory.record.incident("probe failed", self.steps_done, {"reason": error})
             return True
 
-        self.probes_pending = bool(due) and (stopping or not self.collectives.on_rank_zero(measure, slow=True))
+        self.probes_pending = bool(due) and (stopping or not self.collectives.on_rank_zero(evaluate, slow=True))
 
-    def _keep_incident(self, record: Step) -> None:
-        """Note a step that was not taken, keep its batch if it is one of the first, and stop if there were too many."""
-        run, collectives = self.run, self.collectives
-        bad = sorted(name for name, value in record.values.items() if not torch.isfinite(value))
-        folder = self.directory.incidents / f"step_{self.done}"
-        others = [path for path in self.directory.incidents.glob("step_*") if path != folder]
-        kept = None
-        if len(others) < run.engine.saved_incidents and ("loss" in bad or record.loss_finite):
-            finished = [run.batches.finish(batch, run.fabric.device) for batch in record.micro_batches]
-            kept = _save_incident(folder, collectives.rank, finished, record.random_state)
-        ranks: list[dict[str, Any]] = collectives.gather({"not_finite": bad, "kept": kept})
-        collectives.on_rank_zero(lambda: self.directory.record.incident("not finite", self.done, {"ranks": ranks}))
-        what = "; ".join(f"process {rank}: {', '.join(found['not_finite'])}" for rank, found in enumerate(ranks))
+    def _record_incident(self, result: Step) -> None:
+        """Record a step that was skipped for a non-finite loss or gradient, and raise if there were too many."""
+        run = self.run
+        collectives = self.collectives
+        step = self.steps_done
+        non_finite = sorted(name for name, value in result.values.items() if not torch.isfinite(value))
+
+        # For the first few incidents, save the batch on the ranks whose loss was non-finite. If only the gradient was,
+        # the responsible rank is unknown, and every rank saves its batch.
+        folder = self.directory.incidents / f"step_{step}"
+        other_incidents = [path for path in self.directory.incidents.glob("step_*") if path != folder]
+        saved_to = None
+        if len(other_incidents) < run.engine.saved_incidents and ("loss" in non_finite or result.loss_finite):
+            inputs = [run.batches.finish(batch, run.fabric.device) for batch in result.micro_batches]
+            saved_to = _save_incident(folder, collectives.rank, inputs, result.random_state)
+
+        # Report which values were non-finite on which rank.
+        reports: list[dict[str, Any]] = collectives.gather({"not_finite": non_finite, "kept": saved_to})
+        collectives.on_rank_zero(lambda: self.directory.record.incident("not finite", step, {"ranks": reports}))
+        summary = "; ".join(f"process {rank}: {', '.join(report['not_finite'])}" for rank, report in enumerate(reports))
         if run.fabric.is_global_zero:
-            _log.warning("skipped step %d: NaN or infinity in %s", self.done, what)
-        self.guard.stop_if_hopeless(f"Step {self.done} had NaN or infinity in {what}; see {self.directory.incidents}")
+            _log.warning("skipped step %d: NaN or infinity in %s", step, summary)
+        self.guard.raise_if_diverged(f"Step {step} had NaN or infinity in {summary}; see {self.directory.incidents}")
 
     def _end(self, state: Literal["finished", "interrupted"]) -> Outcome:
-        self.collectives.on_rank_zero(lambda: self.directory.record.end(state, self.done))
-        code = EXIT_CODE if state == "interrupted" and self.run.fabric.is_global_zero else 0
-        return Outcome(state, self.done, self.directory.checkpoints.path(self.done), code)
+        self.collectives.on_rank_zero(lambda: self.directory.record.end(state, self.steps_done))
+        exit_code = EXIT_CODE if state == "interrupted" and self.run.fabric.is_global_zero else 0
+        return Outcome(
+            state=state,
+            step=self.steps_done,
+            checkpoint=self.directory.checkpoints.path(self.steps_done),
+            exit_code=exit_code,
+        )
 
-    # -- between memory and checkpoints ----------------------------------------------------------------------------
+    # Saving and loading checkpoints
 
-    def _save(self) -> None:
-        """Write a checkpoint unless there is one of this step; every process calls this."""
-        if self.saved_step == self.done:
+    def _save_checkpoint(self) -> None:
+        """Write a checkpoint unless this step already has one. Every process must call this."""
+        if self.saved_step == self.steps_done:
             return
-        stepper, collectives = self.stepper, self.collectives
-        generators = _prefixed("random.", RandomState.capture(self.run.fabric.device).tensors())
-        ranks = collectives.gather(generators | _prefixed("mean.", stepper.averages.state()))
-        rejected = [entry for found in collectives.gather(self.run.batches.rejected()) for entry in found]
+        stepper = self.stepper
+        collectives = self.collectives
+
+        # Gather the state that differs between processes.
+        random_state = _add_prefix("random.", RandomState.capture(self.run.fabric.device).tensors())
+        rank_states = collectives.gather(random_state | _add_prefix("mean.", stepper.averages.state()))
+        rejected = [entry for entries in collectives.gather(self.run.batches.rejected()) for entry in entries]
 
         def write() -> None:
             self.directory.write_rejected(rejected)
             scaler = stepper.scaler.state_dict() if stepper.scaler else None
-            best, weights = (self.best.facts, self.best.network) if self.best else (None, {})
+            best_metadata = self.best.facts if self.best else None
+            best_weights = self.best.network if self.best else {}
             pending = {"probes_pending": True} if self.probes_pending else {}
             self.directory.checkpoints.save(
                 Checkpoint(
-                    step=self.done,
+                    step=self.steps_done,
                     network=self.run.trainable.network.state_dict(),
                     optimizer=stepper.optimizer.state_dict(),
-                    engine={"guard": self.guard.counts, "scaler": scaler, "best": best, **pending},
-                    ranks=ranks,
-                    best=weights,
+                    engine={"guard": self.guard.counts, "scaler": scaler, "best": best_metadata, **pending},
+                    ranks=rank_states,
+                    best=best_weights,
                 )
             )
 
         collectives.on_rank_zero(write, slow=True)
-        self.saved_step, self.saved_time = self.done, time.monotonic()
+        self.saved_step = self.steps_done
+        self.saved_time = time.monotonic()
 
-    def _load_weights(self, last: Checkpoint) -> None:
-        self.run.trainable.network.load_state_dict(last.network)
-        self.stepper.optimizer.load_state_dict(last.optimizer)
-        self.guard.counts |= last.engine["guard"]
-        self.probes_pending = last.engine.get("probes_pending", False)
+    def _load_training_state(self, checkpoint: Checkpoint) -> None:
+        """Restore the state that all processes share."""
+        self.run.trainable.network.load_state_dict(checkpoint.network)
+        self.stepper.optimizer.load_state_dict(checkpoint.optimizer)
+        self.guard.counts |= checkpoint.engine["guard"]
+        self.probes_pending = checkpoint.engine.get("probes_pending", False)
         if self.best is not None:
-            self.best.load(last.engine.get("best"), last.best)
-        if self.stepper.scaler and last.engine["scaler"]:
-            self.stepper.scaler.load_state_dict(last.engine["scaler"])
+            self.best.load(checkpoint.engine.get("best"), checkpoint.best)
+        if self.stepper.scaler and checkpoint.engine["scaler"]:
+            self.stepper.scaler.load_state_dict(checkpoint.engine["scaler"])
 
-    def _load_random_state(self, last: Checkpoint | None) -> None:
-        rank, size, seed = self.collectives.rank, self.collectives.size, self.run.seed
-        seeded_as = 0 if self.run.alike else rank
-        if last is None:
-            seed_all(seed, seeded_as)
-        elif len(last.ranks) == size:
-            self.stepper.averages.load(_below("mean.", last.ranks[rank]))
-            RandomState.from_tensors(_below("random.", last.ranks[rank])).restore(self.run.fabric.device)
+    def _load_random_state(self, checkpoint: Checkpoint | None) -> None:
+        """Restore this process's RNGs and metric sums, or seed the RNGs if the checkpoint cannot provide them."""
+        rank = self.collectives.rank
+        world_size = self.collectives.size
+        seed = self.run.seed
+        seed_rank = 0 if self.run.alike else rank
+
+        if checkpoint is None:
+            seed_all(seed, seed_rank)
+        elif len(checkpoint.ranks) == world_size:
+            self.stepper.averages.load(_select_prefix("mean.", checkpoint.ranks[rank]))
+            RandomState.from_tensors(_select_prefix("random.", checkpoint.ranks[rank])).restore(self.run.fabric.device)
         else:
-            seed_all(seed + last.step, seeded_as)
+            seed_all(seed + checkpoint.step, seed_rank)
             _log.warning(
                 "resuming with %d processes from a checkpoint written by %d: weights and samples are the same, "
                 "dropout masks will differ",
-                size,
-                len(last.ranks),
+                world_size,
+                len(checkpoint.ranks),
             )
 
 
-def _prefixed(prefix: str, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def _add_prefix(prefix: str, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return {prefix + name: value for name, value in tensors.items()}
 
 
-def _below(prefix: str, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def _select_prefix(prefix: str, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return the entries whose name starts with `prefix`, with the prefix removed."""
     return {name.removeprefix(prefix): value for name, value in state.items() if name.startswith(prefix)}
 
 
 def run_probes(
     probes: Iterable[Probe], trainable: Trainable, device: torch.device, *, interrupt: Interrupt | None = None
 ) -> tuple[dict[str, float], list[str]]:
-    """Return what the probes measured, and the errors of those that failed.
+    """Run probes with the network in eval mode, without affecting training.
 
-    Random states, each module's training mode and gradients are afterwards as they were, so that a run with probes
-    gives the weights of one without. With `interrupt`, a signal ends the probes with `Cancelled`.
+    Afterwards the RNG states and each module's training mode are restored and the gradients are cleared, so a run
+    produces the same weights with and without probes. A probe that raises an exception is logged and skipped.
+
+    Returns:
+        The metrics as `probe/key`, including each probe's duration as `probe/seconds`; and an error message for each
+        probe that failed.
+
+    Raises:
+        Cancelled: `interrupt` is given and received a signal.
     """
     modes = {module: module.training for module in trainable.network.modules()}
-    values: dict[str, float] = {}
+    metrics: dict[str, float] = {}
     errors = []
     with preserved(device):
         trainable.network.eval()
         try:
             for probe in probes:
-                begin = time.monotonic()
+                start_time = time.monotonic()
                 try:
                     with interrupt.cancellable() if interrupt else contextlib.nullcontext():
-                        measured = probe(trainable)
+                        probe_metrics = probe(trainable)
                 except Exception as error:
                     _log.exception("probe %s failed; training continues", probe.name)
                     errors.append(f"{probe.name}: {type(error).__name__}: {error}")
                     continue
-                values |= {f"{probe.name}/{key}": float(value) for key, value in measured.items()}
-                values[f"{probe.name}/seconds"] = time.monotonic() - begin
+                metrics |= {f"{probe.name}/{key}": float(value) for key, value in probe_metrics.items()}
+                metrics[f"{probe.name}/seconds"] = time.monotonic() - start_time
         finally:
             for module, mode in modes.items():
                 module.training = mode
             trainable.network.zero_grad(set_to_none=True)
-    return values, errors
+    return metrics, errors
 
 
 def _save_incident(
     folder: Path, rank: int, micro_batches: Sequence[Mapping[str, Any]], random_state: RandomState | None
 ) -> str:
-    """Write what one process saw in a step: its micro-batches as the network took them, and its generators before.
+    """Save one process's network inputs and its RNG state from before the step, so that the step can be reproduced.
 
-    Returns where it is, or why it could not be written: keeping evidence must not end a run.
+    Returns:
+        The folder, or the reason why it could not be written. Failing to save them must not end the run.
     """
 
     def save(name: str, values: Mapping[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""torch's process-wide switches for TF32 and deterministic algorithms: setting them for a run, and restoring them."""
+"""Set and restore torch's process-wide flags for TF32 and deterministic algorithms."""
 
 import os
 from collections.abc import Iterator
@@ -12,14 +12,14 @@ from midway_hub.training.engine.settings import EngineSettings
 
 def configure_numerics(settings: EngineSettings, accelerator: str) -> None:
     """Apply `engine.tf32` and `engine.deterministic` to this process."""
-    # Lightning Fabric reads torch's older switch, which raises if only the newer `fp32_precision` was set.
-    requested = getattr(torch.backends.cuda.matmul, "fp32_precision", None) == "tf32"
-    if accelerator == "cuda" and (settings.tf32 or requested):
+    # Lightning Fabric reads torch's legacy flag, which raises if only the newer `fp32_precision` was set.
+    tf32_already_set = getattr(torch.backends.cuda.matmul, "fp32_precision", None) == "tf32"
+    if accelerator == "cuda" and (settings.tf32 or tf32_already_set):
         torch.backends.cuda.matmul.allow_tf32 = True
 
     if settings.deterministic:
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
-        # Some CUDA kernels, such as the backward pass of grid_sample, have no deterministic form: torch names them.
+        # Some CUDA kernels, such as the backward pass of grid_sample, have no deterministic version: only warn.
         torch.use_deterministic_algorithms(True, warn_only=accelerator != "cpu")
         if accelerator == "cuda":
             # With `warn_only`, fused attention would keep its nondeterministic backward pass.
@@ -28,7 +28,7 @@ def configure_numerics(settings: EngineSettings, accelerator: str) -> None:
 
 @contextmanager
 def preserved_numerics() -> Iterator[None]:
-    """Restore afterwards what `configure_numerics` changes in torch."""
+    """On exit, restore the torch flags that `configure_numerics` changes."""
     cuda = torch.backends.cuda
     deterministic = torch.are_deterministic_algorithms_enabled()
     warn_only = torch.is_deterministic_algorithms_warn_only_enabled()
@@ -45,17 +45,18 @@ def preserved_numerics() -> Iterator[None]:
 
 @contextmanager
 def preserved_matmul_precision() -> Iterator[None]:
-    """Restore the precision of float32 matrix products afterwards, whichever of torch's two interfaces had set it."""
-    backends = {backend: backend.fp32_precision for backend in _matmul_backends()}
+    """On exit, restore the float32 matmul precision, whether it was set with torch's legacy or its newer API."""
+    backend_precisions = {backend: backend.fp32_precision for backend in _matmul_backends()}
     try:
-        overall = torch.get_float32_matmul_precision()
-    except RuntimeError:  # only `fp32_precision` was set, so the older switch is at its default
-        overall = "highest"
+        legacy_precision = torch.get_float32_matmul_precision()
+    except RuntimeError:  # only `fp32_precision` was set, so the legacy flag is at its default
+        legacy_precision = "highest"
+
     try:
         yield
     finally:
-        torch.set_float32_matmul_precision(overall)
-        for backend, precision in backends.items():
+        torch.set_float32_matmul_precision(legacy_precision)
+        for backend, precision in backend_precisions.items():
             backend.fp32_precision = "none"  # inherit from `torch.backends.fp32_precision`, if it did before
             if backend.fp32_precision != precision:
                 backend.fp32_precision = precision

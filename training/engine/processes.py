@@ -1,11 +1,11 @@
-"""The processes of a run: how they start, what they do together besides gradients, and the signals that stop them.
+"""Launch the processes of a run, communicate between them, and handle signals.
 
-Exit code 75 (`EX_TEMPFAIL`, "try again") means interrupted and saved. In a Slurm batch script:
+Exit code 75 (`EX_TEMPFAIL`, "try again") means that the run was interrupted and saved. To requeue it under Slurm:
 
     #SBATCH --signal=USR1@180
     srun python -m midway_hub.training pretrain ... || { [ $? -eq 75 ] && scontrol requeue $SLURM_JOB_ID; }
 
-torchrun turns every failure of a worker into exit code 1; `state: interrupted` in `run.json` tells the two apart.
+torchrun exits with code 1 whenever a worker's code is not 0. There, check for `state: interrupted` in `run.json`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from midway_hub.training.engine.settings import EngineSettings
 
 T = TypeVar("T")
 
-EXIT_CODE = 75
+EXIT_CODE = 75  # of an interrupted run that can be resumed
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1)
 _SLOW_TIMEOUT = timedelta(days=2)
 
@@ -42,33 +42,34 @@ _log = logging.getLogger("midway_hub")
 
 
 class RankZeroError(RuntimeError):
-    """What the first process was asked to do for all failed there."""
+    """Raised on the other ranks when a task that runs only on rank 0 fails."""
 
 
 class Autocast(MixedPrecision):
-    """Mixed precision that leaves the inputs alone.
+    """Mixed precision that does not cast the inputs.
 
-    Fabric's casts every floating input to 16 bits; flow targets of hundreds of pixels would lose whole pixels.
+    Fabric's plugin casts all floating-point inputs to 16 bits, which rounds large flow targets by whole pixels.
     """
 
     def convert_input(self, data: Any) -> Any:
-        """Return the inputs as they are: autocast casts what each operation takes."""
+        """Return the inputs unchanged; autocast casts the arguments of each operation."""
         return data
 
 
 def make_fabric(settings: EngineSettings) -> Fabric:
     """Choose devices and precision, and start the processes.
 
-    Under torchrun or srun the processes are there already. Without either, and with several devices, this starts the
-    others: they run the same command line and return from here as well, each with its `fabric.global_rank`.
+    Under torchrun or srun, the processes already exist. Otherwise, with several devices, this starts the other
+    processes. They run the same command line and also return from this function, each with its `fabric.global_rank`.
 
     Raises:
-        ValueError: The device is not available or does not suit the settings, or torchrun or srun started another
-            number of processes than the settings ask for.
+        ValueError: The device is unavailable or incompatible with the settings, or torchrun or srun started a different
+            number of processes than the settings require.
     """
+    # Choose and check the hardware.
     accelerator = choose_accelerator(settings)
     checked_device(accelerator)
-    devices, nodes = _size(settings, accelerator)
+    devices, nodes = _devices_and_nodes(settings, accelerator)
     _check_launch(devices, nodes)
     settings.check_accelerator(accelerator)
     configure_numerics(settings, accelerator)
@@ -78,16 +79,19 @@ def make_fabric(settings: EngineSettings) -> Fabric:
         _log.warning(
             "this CPU has no bfloat16 support, so bf16 is many times slower than fp32; use engine.precision=auto"
         )
+
     strategy: Any = "auto"
     if settings.strategy == "ddp" or devices * nodes > 1:
-        # Buffers that a method gathers in over micro-batches are each process's own until it adds them up itself.
+        # Methods accumulate statistics in buffers over micro-batches and reduce them themselves, so do not broadcast.
         strategy = DDPStrategy(timeout=timedelta(minutes=settings.process_timeout_minutes), broadcast_buffers=False)
 
     plugins: list[Any] = []
-    if mixed := {"fp16": "16-mixed", "bf16": "bf16-mixed"}.get(precision):
-        plugins.append(Autocast(mixed, accelerator))  # type: ignore[arg-type]
+    mixed_precision = {"fp16": "16-mixed", "bf16": "bf16-mixed"}.get(precision)
+    if mixed_precision:
+        plugins.append(Autocast(mixed_precision, accelerator))  # type: ignore[arg-type]
     if _under_slurm() and _started_processes() == 1:
-        plugins.append(LightningEnvironment())  # Fabric would take it for granted that Slurm starts the others
+        plugins.append(LightningEnvironment())  # otherwise Fabric assumes that Slurm starts the other processes
+
     fabric = Fabric(
         accelerator=accelerator,
         devices=devices,
@@ -100,6 +104,7 @@ def make_fabric(settings: EngineSettings) -> Fabric:
 
 
 def choose_accelerator(settings: EngineSettings) -> str:
+    """Return the device type of a run; `auto` prefers CUDA, then MPS, then the CPU."""
     if settings.accelerator != "auto":
         return settings.accelerator
     if torch.cuda.is_available():
@@ -108,21 +113,25 @@ def choose_accelerator(settings: EngineSettings) -> str:
 
 
 def choose_precision(settings: EngineSettings, accelerator: str) -> Literal["fp32", "bf16", "fp16"]:
-    """Return the arithmetic of a run: what it asks for, or what `auto` stands for on its kind of device."""
+    """Return the precision of a run; `auto` is bf16 if the accelerator supports it natively, otherwise fp32."""
     if settings.precision != "auto":
         return settings.precision
     return "bf16" if native_bfloat16(accelerator) else "fp32"
 
 
 def processes_wanted(settings: EngineSettings) -> int:
-    """Return how many processes a run has, on all nodes."""
-    devices, nodes = _size(settings, choose_accelerator(settings))
+    """Return the world size of a run: the number of processes on all nodes."""
+    devices, nodes = _devices_and_nodes(settings, choose_accelerator(settings))
     return devices * nodes
 
 
-def _size(settings: EngineSettings, accelerator: str) -> tuple[int, int]:
-    """Return devices and nodes: what is asked for, else what torchrun or Slurm started, else every GPU of this node."""
-    devices, nodes = torch.cuda.device_count() if accelerator == "cuda" else 1, 1
+def _devices_and_nodes(settings: EngineSettings, accelerator: str) -> tuple[int, int]:
+    """Return the number of devices per node and the number of nodes.
+
+    Explicit settings take precedence, then what torchrun or Slurm started. The default is every GPU of this node.
+    """
+    devices = torch.cuda.device_count() if accelerator == "cuda" else 1
+    nodes = 1
     if _under_torchrun():
         devices = int(os.environ["LOCAL_WORLD_SIZE"])
         nodes = int(os.environ["WORLD_SIZE"]) // devices
@@ -155,12 +164,13 @@ def _started_processes() -> int:
 
 
 def _check_launch(devices: int, nodes: int) -> None:
-    """Refuse a launch that would train on fewer devices than requested, or wait for processes that never start."""
-    wanted = devices * nodes
+    """Reject a launch that would train on fewer devices than requested, or wait for processes that never start."""
+    required = devices * nodes
     started = _started_processes()
-    if wanted in (1, started):
+    if required in (1, started):
         return
-    request = f"engine.devices={devices} and engine.nodes={nodes} need {wanted} processes"
+
+    request = f"engine.devices={devices} and engine.nodes={nodes} need {required} processes"
     if _under_torchrun():
         raise ValueError(f"{request}, but torchrun started {started}; use --nnodes {nodes} --nproc-per-node {devices}")
     if _under_slurm() and (started > 1 or nodes > 1):
@@ -170,7 +180,7 @@ def _check_launch(devices: int, nodes: int) -> None:
 
 
 def is_first_process(settings: EngineSettings) -> bool:
-    """Return whether this process has rank 0, also where the processes have not been connected."""
+    """Return whether this process has rank 0, even before the process group is initialized."""
     if dist.is_available() and dist.is_initialized():
         return dist.get_rank() == 0
     if processes_wanted(settings) == 1:
@@ -180,47 +190,61 @@ def is_first_process(settings: EngineSettings) -> bool:
 
 
 class Collectives:
-    """What processes do in step over the CPU; with a single process each call is just done.
+    """Collective operations on Python objects, over the CPU (gloo). With a single process they run locally.
 
-    One that died is noticed at once, as its connections close; one that hangs after the timeout.
+    A process that dies is detected immediately, because its connections close. One that hangs is detected after
+    `engine.process_timeout_minutes`.
     """
 
     def __init__(self, fabric: Fabric, settings: EngineSettings) -> None:
-        self.rank, self.size = fabric.global_rank, fabric.world_size
+        self.rank = fabric.global_rank
+        self.size = fabric.world_size
         timeout = timedelta(minutes=settings.process_timeout_minutes)
         self._group = dist.new_group(backend="gloo", timeout=timeout) if self.size > 1 else None
         self._slow_group = dist.new_group(backend="gloo", timeout=_SLOW_TIMEOUT) if self.size > 1 else None
 
     def close(self) -> None:
-        """End the groups' threads. One that is still releasing a tensor when Python exits aborts the process."""
+        """Destroy the process groups and their threads.
+
+        A thread that is still releasing a tensor when Python exits would abort the process.
+        """
         for group in (self._group, self._slow_group):
             if group is not None:
                 dist.destroy_process_group(group)
         self._group = self._slow_group = None
 
     def on_rank_zero(self, task: Callable[[], T], *, slow: bool = False) -> T:
-        """Run a task in the first process only, and return its (small) result in all.
+        """Run a task on rank 0 only, and return its result on every rank.
 
-        A `slow` one may take longer than the timeout: two days. What it raises there is a `RankZeroError` in others.
+        Args:
+            task: Its result is broadcast, so it should be small.
+            slow: Wait up to two days for the task, instead of the usual timeout.
+
+        Raises:
+            RankZeroError: On the other ranks, if the task failed. Rank 0 raises the original exception.
         """
         if self.size == 1:
             return task()
-        box: list[Any] = [None, None]
+
+        payload: list[Any] = [None, None]  # result, error message
         failure: Exception | None = None
         if self.rank == 0:
             try:
-                box[0] = task()
+                payload[0] = task()
             except Exception as error:
-                failure, box[1] = error, f"{type(error).__name__}: {error}"
-        dist.broadcast_object_list(box, src=0, group=self._slow_group if slow else self._group)
+                failure = error
+                payload[1] = f"{type(error).__name__}: {error}"
+        dist.broadcast_object_list(payload, src=0, group=self._slow_group if slow else self._group)
+
+        result, error_message = payload
         if failure is not None:
             raise failure
-        if box[1] is not None:
-            raise RankZeroError(f"rank 0 failed: {box[1]}")
-        return box[0]
+        if error_message is not None:
+            raise RankZeroError(f"rank 0 failed: {error_message}")
+        return result
 
     def gather(self, value: T) -> list[T]:
-        """Return every process's value, by rank, in all of them."""
+        """All-gather: return the values of all processes, ordered by rank, on every rank."""
         if self.size == 1:
             return [value]
         values: list[Any] = [None] * self.size
@@ -229,30 +253,34 @@ class Collectives:
 
 
 class Cancelled(BaseException):
-    """A signal ended a block of `Interrupt.cancellable`. Like KeyboardInterrupt, it passes `except Exception`."""
+    """A signal cancelled an `Interrupt.cancellable` block. Like KeyboardInterrupt, it is not an `Exception`."""
 
 
 class Interrupt:
-    """Context in which the first signal is noted in `requested` and the second one ends the process at once."""
+    """Context manager for graceful shutdown: the first signal is only recorded, and a second one exits immediately.
+
+    Attributes:
+        requested: Name of the first signal, or None if there was none.
+    """
 
     def __init__(self) -> None:
         self.requested: str | None = None
         self._cancellable = False
-        self._owner = os.getpid()
-        self._before: dict[signal.Signals, Any] = {}
+        self._owner_pid = os.getpid()
+        self._previous_handlers: dict[signal.Signals, Any] = {}
 
     def __enter__(self) -> Interrupt:
         if threading.current_thread() is threading.main_thread():
-            self._before = {number: signal.signal(number, self._note) for number in SIGNALS}
+            self._previous_handlers = {number: signal.signal(number, self._handle_signal) for number in SIGNALS}
         return self
 
     def __exit__(self, *_: object) -> None:
-        for number, handler in self._before.items():
+        for number, handler in self._previous_handlers.items():
             signal.signal(number, handler)
 
     @contextmanager
     def cancellable(self) -> Iterator[None]:
-        """Run a block that the first signal ends with `Cancelled`; after that signal the block does not start."""
+        """Raise `Cancelled` inside the block when a signal arrives, or on entry if one has already arrived."""
         self._cancellable = True
         try:
             if self.requested:
@@ -261,8 +289,8 @@ class Interrupt:
         finally:
             self._cancellable = False
 
-    def _note(self, number: int, _: FrameType | None) -> None:
-        if os.getpid() != self._owner:  # a forked loader worker inherits this handler; its process ends it
+    def _handle_signal(self, number: int, _: FrameType | None) -> None:
+        if os.getpid() != self._owner_pid:  # a forked loader worker inherits this handler, but its parent stops it
             return
         name = signal.Signals(number).name
         if self.requested:

@@ -1,4 +1,4 @@
-"""What the engine asks of what it trains and of what feeds it, and how long a run is."""
+"""Interfaces between the engine and the models, data and probes of a run, and the records that describe a run."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -20,11 +20,11 @@ Batch = Mapping[str, Any]
 
 @dataclass(frozen=True)
 class StepOutput:
-    """What a forward pass returns.
+    """The output of a training forward pass.
 
     Attributes:
-        losses: Scalars with gradient, already weighted; their sum is minimised. Each is a mean over the micro-batch.
-        diagnostics: Detached scalars that are logged, and nothing else.
+        losses: Weighted scalar losses, each a mean over the micro-batch. Their sum is minimized.
+        diagnostics: Detached scalars that are only logged.
     """
 
     losses: dict[str, Tensor]
@@ -32,85 +32,89 @@ class StepOutput:
 
 
 class Trainable(ABC):
-    """A pretraining method or a supervised task, as the engine sees it.
+    """A pretraining method or a supervised task.
+
+    In each optimizer step the engine calls `schedule`, runs `network` forward and backward on every micro-batch, and
+    calls `before_update`. It then steps the optimizer and calls `after_update`, or, if the loss or gradient is not
+    finite, calls `after_rejection` instead.
 
     Attributes:
-        network: One module that holds everything that is trained or averaged. `network(batch)` returns a `StepOutput`.
-            Its state dict, buffers included, is what a checkpoint holds of the weights.
+        network: A single module with all trained and EMA weights. `network(batch)` returns a `StepOutput`. Its state
+            dict, including buffers, is saved in checkpoints.
     """
 
     network: nn.Module
 
     @abstractmethod
     def make_optimizer(self) -> Optimizer:
-        """Return the optimizer over the trainable parameters; its groups carry a `name`."""
+        """Build the optimizer of the trainable parameters. Each parameter group has a `name`."""
 
     @abstractmethod
     def schedule(self, optimizer: Optimizer, step: int) -> dict[str, float]:
-        """Set what changes with the step (learning rates, weight decay, ...) and return it for the log.
+        """Set the scheduled hyperparameters (learning rates, weight decay, ...) and return them for logging.
 
-        A pure function of `step`: called before the first micro-batch of every optimizer step.
+        The values must depend only on `step`.
         """
 
     def before_update(self, step: int) -> dict[str, Tensor]:
-        """Change gradients (all there, unscaled) before the optimizer takes them; returns norms for the log."""
+        """Modify the accumulated, unscaled gradients, e.g. clip them, and return their norms for logging."""
         return {}
 
     def after_update(self, step: int) -> None:  # noqa: B027
-        """Do what follows a step that was taken: moving averages, centres. Called once per optimizer step."""
+        """Update state such as EMA weights and centers. Called once after each optimizer step that was not skipped."""
 
     def after_rejection(self, step: int) -> None:  # noqa: B027
-        """Forget what was gathered for a step that was not taken."""
+        """Discard the statistics accumulated during a skipped step."""
 
     def collapse_values(self) -> dict[str, tuple[float, str]]:
-        """Return, for losses that show a collapse, the value they then sit at, and what to do about it."""
+        """Map the name of each loss that reveals a collapse to its value at collapse and advice for the user."""
         return {}
 
     @abstractmethod
     def export(self) -> PreTrainedModel:
-        """Return what was trained as a network of the hub, on the CPU in fp32."""
+        """Return the trained weights as a hub model, on the CPU in fp32."""
 
     def heads(self) -> dict[str, Tensor]:
-        """Return what was trained beside that, by its name in `network`, for runs that start from the weights."""
+        """Return the trained weights that `export` omits, by their name in `network`, to initialize later runs."""
         return {}
 
 
 class Batches(Protocol):
-    """Where micro-batches come from: a pure function of their number."""
+    """A source of micro-batches. Each is determined by its index alone, which makes resuming exact."""
 
     def iterate(self, first: int, last: int) -> Iterator[Batch]:
         """Yield this process's micro-batches `first`, ..., `last - 1`.
 
-        With A micro-batches accumulated per step, optimizer step s takes numbers s·A, ..., s·A + A - 1.
+        With A micro-batches accumulated per step, optimizer step s uses the indices s·A, ..., s·A + A - 1.
         """
         ...
 
     def finish(self, batch: Batch, device: torch.device) -> dict[str, Tensor]:
-        """Turn a micro-batch into what the network takes, on `device`: transfer, batched augmentation, normalising."""
+        """Turn a micro-batch into network inputs: move it to `device`, apply batched augmentation and normalize."""
         ...
 
     def fingerprint(self) -> dict[str, Any]:
-        """Return what identifies the data, JSON-able: a resumed run compares it."""
+        """Return a JSON-serializable identifier of the data, which is checked on resume."""
         ...
 
     def rejected(self) -> list[dict[str, str]]:
-        """Return what could not be read so far in this process: `file`, `reason`."""
+        """Return the files that this process has failed to read so far, as dicts of `file` and `reason`."""
         ...
 
 
 class Probe(Protocol):
-    """Something that is measured every so often, in the first process, with the network in eval mode.
+    """A periodic evaluation during training. It runs on rank 0, with the network in eval mode.
 
     Attributes:
-        name: Its values are logged as `name/key`.
-        every: Optimizer steps between two measurements.
+        name: Prefix of its metrics, which are logged as `name/key`.
+        every: Interval in optimizer steps.
     """
 
     name: str
     every: int
 
     def __call__(self, trainable: Trainable) -> dict[str, float]:
-        """Measure; gradients are on, so that a probe can train what it reads out with."""
+        """Return the metrics. Gradients are enabled, so that a probe can train a readout."""
         ...
 
 
@@ -119,16 +123,22 @@ class Probe(Protocol):
 
 @dataclass(frozen=True)
 class RunLength:
-    """The length of a run; every schedule is a function of a step and this."""
+    """The length and batch size of a run. Every schedule is a function of these and the step.
 
-    steps: int  # optimizer steps of the whole run
-    steps_per_epoch: int  # optimizer steps of one epoch, at least 1
-    batch_size: int  # frame pairs of one optimizer step, over all processes and accumulated micro-batches
-    # opened videos (or synthetic scenes) of one optimizer step, likewise; each gives `batch_size / visits_per_step`
-    # pairs
+    Attributes:
+        steps: Total number of optimizer steps.
+        steps_per_epoch: Optimizer steps per epoch, at least 1.
+        batch_size: Frame pairs per optimizer step, over all processes and accumulated micro-batches.
+        visits_per_step: Visits per optimizer step, counted likewise. A visit opens one video (or synthetic scene) and
+            yields `batch_size / visits_per_step` pairs.
+        epoch_stride: Increment of the epoch counter. It is 5 in the released BDD100K recipe, where one pass over the
+            files counts as five epochs.
+    """
+
+    steps: int
+    steps_per_epoch: int
+    batch_size: int
     visits_per_step: int
-    # epochs that the counter moves by at once; 5 in the released BDD100K recipe, where one pass over the files counts
-    # as five epochs
     epoch_stride: int = 1
 
     def __post_init__(self) -> None:
@@ -137,13 +147,13 @@ class RunLength:
                 raise ValueError(f"{name} must be at least 1, got {value}")
 
     def epoch(self, step: int) -> int:
-        """Return the epoch, from 0, that optimizer step `step` belongs to."""
+        """Return the zero-based epoch of an optimizer step."""
         return step // (self.steps_per_epoch * self.epoch_stride) * self.epoch_stride
 
 
 @dataclass(frozen=True)
 class Derived:
-    """A number that follows from the configuration, and why it is what it is."""
+    """A value derived from the configuration, with an explanation for the user."""
 
     name: str
     value: Any
@@ -152,23 +162,40 @@ class Derived:
 
 @dataclass(frozen=True)
 class Plan:
-    """How a configuration comes out on a dataset and a number of processes."""
+    """The sizes that follow from a configuration, given the dataset and the number of processes.
 
-    run_length: RunLength  # steps, epochs and batch of the run
-    lr_batch_size: int  # pairs per step that the learning rate is scaled by
-    visits_per_micro_batch: int  # opened videos (or synthetic scenes) of one micro-batch on one process
-    derived: tuple[Derived, ...]  # the same and more, with reasons
-    replayed_visits: int = 0  # visits of a step that old data get
+    Attributes:
+        run_length: Steps, epochs and batch size.
+        lr_batch_size: Pairs per step that the learning rate is scaled by.
+        visits_per_micro_batch: Videos (or synthetic scenes) opened for one micro-batch of one process.
+        derived: These and other derived values, with explanations.
+        replayed_visits: Visits per step that replay earlier training data.
+    """
+
+    run_length: RunLength
+    lr_batch_size: int
+    visits_per_micro_batch: int
+    derived: tuple[Derived, ...]
+    replayed_visits: int = 0
 
 
 def share_of_step(total: int, key: str, *, world_size: int, accumulate: int) -> int:
-    """Return how much of a step's `total`, which the setting `key` says, each micro-batch of each process gets.
+    """Split a per-step total, such as the batch size, evenly over processes and micro-batches.
+
+    Args:
+        total: Number of items per optimizer step.
+        key: The setting that `total` comes from, for the error message.
+        world_size: Number of processes.
+        accumulate: Micro-batches per step and process.
+
+    Returns:
+        The number of items in one micro-batch of one process.
 
     Raises:
-        ConfigError: It cannot be divided among them.
+        ConfigError: `total` is zero or not divisible by `world_size * accumulate`.
     """
-    share, rest = divmod(total, world_size * accumulate)
-    if rest or not share:
+    share, remainder = divmod(total, world_size * accumulate)
+    if remainder or not share:
         raise ConfigError(
             f"{key}={total} is not divisible by {world_size} processes x {accumulate} micro-batches "
             f"(engine.accumulate); use a multiple of {world_size * accumulate}"
@@ -178,45 +205,64 @@ def share_of_step(total: int, key: str, *, world_size: int, accumulate: int) -> 
 
 @dataclass(frozen=True)
 class Keep:
-    """What the best weights are kept by."""
+    """The criterion that selects the best weights of a run.
 
-    name: str  # of the number, as it is logged: the probe's name, then its own
-    lowest: bool  # whether the lowest is best; else the highest
-    # what decides the number, as plain values: weights kept by another are no rival
+    Attributes:
+        name: The metric as it is logged, `probe/key`.
+        lowest: Whether lower is better.
+        measured_on: The evaluation settings that affect the metric, as plain data. If they change on resume, the scores
+            are not comparable and the stored best weights are discarded.
+    """
+
+    name: str
+    lowest: bool
     measured_on: Mapping[str, Any] = field(default_factory=dict)
 
 
 class Run:
-    """What the engine trains, on what, and where. Every process has one; the kinds of runs fill it in."""
+    """Everything that the engine needs for training. Subclasses set the attributes; each process has an instance.
 
-    directory: Path  # where everything is written
-    engine: EngineSettings  # how the run is executed
-    fabric: Fabric  # from `make_fabric(engine)`
-    trainable: Trainable  # what is trained; its network ends up with the last weights, on the device
-    batches: Batches  # where micro-batches come from
-    run_length: RunLength  # how long the run is
-    seed: int = 0  # of dropout and whatever else draws from the global generators; each process gets its own
-    alike: bool = False  # every process draws the same from them instead
-    probes: Sequence[Probe] = ()  # what is measured now and then
-    # keep the best weights so far in every checkpoint, by a number of a probe; None: only the last ones
+    Attributes:
+        directory: The run directory, which receives all output.
+        engine: Hardware, precision, checkpointing and logging.
+        fabric: The result of `make_fabric(engine)`.
+        trainable: The method or task. After training, its network is on the device and has the last weights.
+        batches: The training data.
+        run_length: Steps, epochs and batch size.
+        seed: Seed of the global RNGs, which dropout and the like draw from. It is combined with the rank.
+        alike: Seed all ranks identically instead.
+        probes: Evaluations to run periodically.
+        keep: Criterion for the best weights, which are then saved in every checkpoint. None keeps only the last ones.
+        start: Identifies the starting weights in `run.json`; None for random initialization. Starting weights are saved
+            as the checkpoint of step 0, so that resuming does not need their source.
+        may_change: Dotted configuration keys, besides the engine's, that may change on resume because they do not
+            affect what is learned.
+    """
+
+    directory: Path
+    engine: EngineSettings
+    fabric: Fabric
+    trainable: Trainable
+    batches: Batches
+    run_length: RunLength
+    seed: int = 0
+    alike: bool = False
+    probes: Sequence[Probe] = ()
     keep: Keep | None = None
-    # what identifies the weights that the run starts from, for `run.json`. They are kept as the checkpoint of step 0,
-    # so that the run needs nothing from elsewhere once it has begun; None: it draws its own.
     start: Mapping[str, Any] | None = None
-    # dotted keys of the configuration, besides the engine's own, that do not say what is learned
     may_change: Iterable[str] = ()
 
     def values(self) -> dict[str, Any]:
-        """Return the whole configuration as plain values; a run directory of another one is refused."""
+        """Return the full configuration as plain data. On resume it is compared with the stored one."""
         raise NotImplementedError
 
     def complete(self, values: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Give a configuration that an earlier version saved the keys that it did not have yet."""
+        """Add the keys that are missing from a configuration saved by an earlier release."""
         return values
 
     def comparable(self, fingerprint: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Do the same for the fingerprint of the data, and leave out where they are."""
+        """Normalize a data fingerprint for comparison: add keys that earlier releases lacked, and drop the location."""
         return fingerprint
 
     def on_open(self) -> None:
-        """Write what only the start knows; called in the first process once the run directory is this run's own."""
+        """Write files that are only available at startup. Called on rank 0 once the run directory is locked."""

@@ -1,12 +1,12 @@
-"""A run directory: what is in it, who works in it, and what a run that resumes must agree with.
+"""The run directory: its files, its lock, and the checks before a run resumes.
 
-config.yaml       every resolved value of the configuration
-run.json          state, versions, devices, heartbeat, resumes, incidents
-data.json         fingerprint of the data, rejected files with reasons
-metrics.jsonl     logged values, a line per interval
+config.yaml       the resolved configuration
+run.json          state, versions, devices, heartbeat, resumes and incidents
+data.json         fingerprint of the data, and unreadable files with the reason
+metrics.jsonl     logged metrics, one line per logging interval
 checkpoints/      step_N/
-incidents/        step_N/: batch and random state of steps that were not finite
-lock              held while a job runs here
+incidents/        step_N/: batch and RNG state of steps with a non-finite loss or gradient
+lock              locked while a job is running here
 """
 
 import errno
@@ -45,46 +45,58 @@ from midway_hub.training.engine.settings import refuse_changes
 
 CONFIG = "config.yaml"
 _PACKAGES = ("midway-hub", "torch", "lightning-fabric", "numpy", "transformers", "timm", "safetensors")
-_MOST_INCIDENTS = 1000
-_HELD = {errno.EACCES, errno.EAGAIN}
+_MAX_INCIDENTS = 1000  # listed in `run.json`; further ones are only counted
+_LOCK_HELD_ERRNOS = {errno.EACCES, errno.EAGAIN}
 
 _log = logging.getLogger("midway_hub")
 
 
 class RunDirectoryInUseError(RuntimeError):
-    """Another job holds the run directory."""
+    """Another job has locked the run directory."""
 
 
 class RunDirectory:
-    """The files of a run; the first process alone opens and writes it."""
+    """The files of a run. Only rank 0 opens the directory and writes to it."""
 
     def __init__(self, run: Run) -> None:
-        self.path, self.config, self._run = run.directory, json.loads(json.dumps(run.values())), run
-        self.incidents, self.metrics = self.path / "incidents", self.path / "metrics.jsonl"
-        self._config, self._data, self._lock = self.path / CONFIG, self.path / "data.json", Lock(self.path / "lock")
+        self.path = run.directory
+        self.config = json.loads(json.dumps(run.values()))  # the round trip makes it comparable with a stored one
+        self._run = run
+        self.incidents = self.path / "incidents"
+        self.metrics = self.path / "metrics.jsonl"
+        self._config_file = self.path / CONFIG
+        self._data_file = self.path / "data.json"
+        self._lock = Lock(self.path / "lock")
         self.checkpoints = Checkpoints(run, self.config)
 
     def open(self, fingerprint: Mapping[str, Any]) -> int:
-        """Lock the directory, check that configuration and data are those it was made with, and find the last step.
+        """Lock the directory, check that configuration and data are unchanged, and find the step to resume from.
 
-        Nothing is written before all of that is known: a directory that is refused stays as it was. Returns the
-        optimizer steps done: those of the last whole checkpoint, or 0. For the errors see `train`.
+        If a check fails, the directory is left as it was. See `train` for the exceptions.
+
+        Returns:
+            The step of the last intact checkpoint, or 0 if there is none.
         """
         fingerprint = json.loads(json.dumps(fingerprint))
         self.path.mkdir(parents=True, exist_ok=True)
         self._lock.acquire()
         try:
-            before = self._check_config()
+            # Run all checks before writing anything.
+            old_config = self._check_config()
             self._check_data(fingerprint)
-            step, wrong = self.checkpoints.find_last()
+            step, checkpoint_errors = self.checkpoints.find_last()
+
+            # Take over the directory.
             self._lock.sign()
             remove_partials(self.path)
-            if before != self.config:
-                write_text(self._config, dump_yaml(self.config))
-            if not self._data.exists():
-                write_json(self._data, {"fingerprint": fingerprint, "rejected": []})
+            if old_config != self.config:
+                write_text(self._config_file, dump_yaml(self.config))
+            if not self._data_file.exists():
+                write_json(self._data_file, {"fingerprint": fingerprint, "rejected": []})
+
+            # Record damaged checkpoints, and drop the metrics of the steps that will be repeated.
             self.record = RunRecord(self.path / "run.json")
-            for reason in wrong:
+            for reason in checkpoint_errors:
                 self.record.incident("damaged checkpoint", step or 0, {"reason": reason, "went_on_from": step or 0})
             drop_lines_after(self.metrics, step or 0)
         except BaseException:
@@ -96,49 +108,55 @@ class RunDirectory:
         self._lock.release()
 
     def write_rejected(self, rejected: Sequence[Mapping[str, str]]) -> None:
-        """Write which files could not be read so far, each once, beside what earlier jobs of this run found."""
+        """Add unreadable files to the list in `data.json`, which spans all jobs of the run and has no duplicates."""
         data = self._read_data()
-        known, found = ({(e["file"], e["reason"]) for e in entries} for entries in (data["rejected"], rejected))
-        if not found <= known:
-            data["rejected"] = [{"file": file, "reason": reason} for file, reason in sorted(found | known)]
-            write_json(self._data, data)
+        recorded = {(entry["file"], entry["reason"]) for entry in data["rejected"]}
+        current = {(entry["file"], entry["reason"]) for entry in rejected}
+        if not current <= recorded:
+            data["rejected"] = [{"file": file, "reason": reason} for file, reason in sorted(current | recorded)]
+            write_json(self._data_file, data)
 
     def _read_data(self) -> dict[str, Any]:
         remedy = "remove it to resume; this skips the check that the dataset is unchanged"
-        return read_json(self._data, remedy, keys=("fingerprint", "rejected"))
+        return read_json(self._data_file, remedy, keys=("fingerprint", "rejected"))
 
     def _check_config(self) -> dict[str, Any] | None:
-        """Return the configuration that is there, once it is known to be that of this run."""
-        if not self._config.exists():
+        """Check that the stored configuration is compatible with this run's, and return it; None if there is none."""
+        if not self._config_file.exists():
             return None
-        old = read_config(self._config)
-        differing = differences(self._run.complete(old), self.config)
-        refuse_changes(differing, self._run.may_change, what="configuration", where=self.path)
-        for key, (before, now) in differing.items():
-            _log.info("%s changed from %s to %s", key, before, now)
-        return old
+        old_config = read_config(self._config_file)
+        changes = differences(self._run.complete(old_config), self.config)
+        refuse_changes(changes, self._run.may_change, what="configuration", where=self.path)
+        for key, (old, new) in changes.items():
+            _log.info("%s changed from %s to %s", key, old, new)
+        return old_config
 
     def _check_data(self, fingerprint: Mapping[str, Any]) -> None:
-        if self._data.exists():
-            old, new = (self._run.comparable(found) for found in (self._read_data()["fingerprint"], fingerprint))
+        if self._data_file.exists():
+            old = self._run.comparable(self._read_data()["fingerprint"])
+            new = self._run.comparable(fingerprint)
             refuse_changes(differences(old, new, "data"), what="dataset", where=self.path)
 
 
 def read_config(file: Path) -> dict[str, Any]:
-    """Read the `config.yaml` of a run; raises a `DamagedFileError` where it is not a configuration."""
+    """Read the `config.yaml` of a run.
+
+    Raises:
+        DamagedFileError: The file is not a valid YAML mapping.
+    """
     remedy = "remove it to resume with the configuration stored in the last checkpoint"
     try:
-        found = read_yaml(file)
+        config = read_yaml(file)
     except YamlError as error:
         raise damaged(file, str(error).removeprefix(str(file)).lstrip(" :"), remedy) from None
-    return need_keys(found, file, remedy)
+    return need_keys(config, file, remedy)
 
 
 def stored_config(path: Path) -> dict[str, Any]:
-    """Read the configuration of a run: its `config.yaml` or, where that is gone, that of its last checkpoint.
+    """Read the configuration of a run from its `config.yaml` or, if that is missing, from its last checkpoint.
 
     Raises:
-        DamagedFileError: It is not a configuration.
+        DamagedFileError: The file does not contain a configuration.
         FileNotFoundError: The directory has neither.
     """
     steps = checkpoint_steps(path)
@@ -149,41 +167,44 @@ def stored_config(path: Path) -> dict[str, Any]:
 
 
 def drop_lines_after(path: Path, step: int) -> int:
-    """Cut `metrics.jsonl` off before the first line of a later step, or the first one that is not whole.
+    """Truncate `metrics.jsonl` at the first line that is incomplete, unreadable or from a step after `step`.
 
     Returns:
-        How many bytes were cut off.
+        The number of bytes removed.
     """
 
-    def belongs(line: bytes) -> bool:
+    def is_up_to_step(line: bytes) -> bool:
         try:
             return json.loads(line)["step"] <= step
         except (ValueError, KeyError, TypeError):
             return False
 
     content = path.read_bytes() if path.exists() else b""
-    kept = 0
+    kept_bytes = 0
     for line in content.splitlines(keepends=True):
-        if not line.endswith(b"\n") or not belongs(line):
+        if not line.endswith(b"\n") or not is_up_to_step(line):
             break
-        kept += len(line)
-    if later := sum(map(belongs, content[kept:].splitlines())):
-        _log.warning("%s is damaged: %d lines after an unreadable one are lost", path, later)
-    if kept < len(content):
+        kept_bytes += len(line)
+
+    lost_lines = sum(map(is_up_to_step, content[kept_bytes:].splitlines()))
+    if lost_lines:
+        _log.warning("%s is damaged: %d lines after an unreadable one are lost", path, lost_lines)
+
+    if kept_bytes < len(content):
         with path.open("r+b") as file:
-            file.truncate(kept)
+            file.truncate(kept_bytes)
         sync(path)
-    return len(content) - kept
+    return len(content) - kept_bytes
 
 
 # One job per run directory
 
 
 class Lock:
-    """A lock that ends with its process, however that ends: what a dead one left behind is no obstacle.
+    """A file lock that is released when its process ends for any reason, so a leftover lock file is harmless.
 
-    POSIX record locks belong to a process, so that loader workers which outlive a killed one do not hold on to it; they
-    work between the machines of a cluster where its file system has locks.
+    It is a POSIX record lock, which child processes do not inherit: loader workers that outlive a killed job do not
+    hold it. It works across the nodes of a cluster if the file system supports locks.
     """
 
     def __init__(self, path: Path) -> None:
@@ -191,15 +212,19 @@ class Lock:
         self._descriptor: int | None = None
 
     def acquire(self) -> None:
-        """Take the lock; raises a `RunDirectoryInUseError` that says which process has it, and where."""
+        """Acquire the lock without waiting. On a file system without locks, only log a warning.
+
+        Raises:
+            RunDirectoryInUseError: Another process holds the lock. The message names the process and its host.
+        """
         descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o644)
         try:
             fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             holder = os.pread(descriptor, 4096, 0)
             os.close(descriptor)
-            if error.errno in _HELD:
-                raise RunDirectoryInUseError(self._in_use(holder)) from error
+            if error.errno in _LOCK_HELD_ERRNOS:
+                raise RunDirectoryInUseError(self._in_use_message(holder)) from error
             _log.warning(
                 "%s: this file system does not support locks (%s); make sure that only one job uses it at a time",
                 self._path,
@@ -209,84 +234,95 @@ class Lock:
         self._descriptor = descriptor
 
     def sign(self) -> None:
-        """Write who holds the lock."""
+        """Write the process ID, host and time into the lock file."""
         if self._descriptor is not None:
-            facts = {"pid": os.getpid(), "host": socket.gethostname(), "since": _now()}
+            owner = {"pid": os.getpid(), "host": socket.gethostname(), "since": _now()}
             os.ftruncate(self._descriptor, 0)
-            os.pwrite(self._descriptor, json.dumps(facts).encode(), 0)
+            os.pwrite(self._descriptor, json.dumps(owner).encode(), 0)
 
     def release(self) -> None:
         if self._descriptor is not None:
-            if not os.fstat(self._descriptor).st_size:  # made by this process, which did not sign it
+            if not os.fstat(self._descriptor).st_size:  # this process created the file but never signed it
                 self._path.unlink()
             os.close(self._descriptor)
             self._descriptor = None
 
-    def _in_use(self, holder: bytes) -> str:
+    def _in_use_message(self, lock_content: bytes) -> str:
         try:
-            facts = json.loads(holder)
-            who = f"process {facts['pid']} on {facts['host']} since {facts['since']}"
+            owner = json.loads(lock_content)
+            process = f"process {owner['pid']} on {owner['host']} since {owner['since']}"
         except (ValueError, KeyError, TypeError):
-            who = "another process"
-        return f"{self._path.parent} is in use by {who}: wait for it, stop it, or choose another run directory"
+            process = "another process"
+        return f"{self._path.parent} is in use by {process}: wait for it, stop it, or choose another run directory"
 
 
-# What a run is doing, on what, and what happened to it
+# Status and history of a run
 
 
 class RunRecord:
-    """The content of `run.json`, rewritten, whole, with every change.
+    """The status and history of a run in `run.json`, which is rewritten atomically on every change.
 
-    `state` is running, finished, interrupted (it will be resumed) or failed (`error` says why); a run whose process was
-    killed says running, with a heartbeat that has stopped.
+    Its `state` is `running`, `finished`, `interrupted` (ready to resume) or `failed` (with the reason in `error`). A
+    killed run stays `running`, but its heartbeat stops.
+
+    Attributes:
+        facts: The content of the file.
     """
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._beat = 0.0
+        self._last_heartbeat = 0.0
         self.facts: dict[str, Any] = {"id": uuid.uuid4().hex, "resumes": [], "incidents": []}
+
+        # Continue an existing record, unless it is damaged.
         if path.exists():
-            anew = "starting a new one"
+            remedy = "starting a new one"
             try:
-                facts = read_json(path, anew, keys=self.facts)
+                stored = read_json(path, remedy, keys=self.facts)
                 for name in ("resumes", "incidents"):
-                    if not isinstance(facts[name], list):
-                        raise damaged(path, f"its {name} are not a list", anew)
-                self.facts = facts
+                    if not isinstance(stored[name], list):
+                        raise damaged(path, f"its {name} are not a list", remedy)
+                self.facts = stored
             except DamagedFileError as error:
                 _log.warning("%s", error)
 
     def start(self, *, step: int, **facts: Any) -> None:
-        """Note that the run goes from `step` on, with what it runs on now."""
+        """Record that the run starts or resumes at `step`, with its host, package versions and the entries `facts`."""
         if "started" in self.facts:
             self.facts["resumes"].append({"time": _now(), "step": step, "host": socket.gethostname()})
         else:
             self.facts["started"] = _now()
-        before, now = self.facts.get("steps"), facts.get("steps")
-        if before is not None and now is not None and before != now:
-            self.facts.setdefault("lengths", []).append({"time": _now(), "step": step, "from": before, "to": now})
-        for old in ("error", "ended"):
-            self.facts.pop(old, None)
+
+        # Record a change of the run's length.
+        old_steps = self.facts.get("steps")
+        new_steps = facts.get("steps")
+        if old_steps is not None and new_steps is not None and old_steps != new_steps:
+            change = {"time": _now(), "step": step, "from": old_steps, "to": new_steps}
+            self.facts.setdefault("lengths", []).append(change)
+
+        # Replace the status of the previous job.
+        for key in ("error", "ended"):
+            self.facts.pop(key, None)
         self.facts |= {"state": "running", "host": socket.gethostname(), "versions": versions(), **facts}
         self.heartbeat(step)
 
     def heartbeat(self, step: int, *, every: float = 0.0) -> None:
-        """Note that `step` steps are done, unless that was noted less than `every` seconds ago."""
-        if time.monotonic() - self._beat < every:
+        """Record the time and the number of completed steps, at most once per `every` seconds."""
+        if time.monotonic() - self._last_heartbeat < every:
             return
-        self._beat = time.monotonic()
+        self._last_heartbeat = time.monotonic()
         self.facts["heartbeat"] = {"time": _now(), "step": step}
         self._write()
 
     def incident(self, kind: str, step: int, facts: Mapping[str, Any]) -> None:
-        """Note something that should not have happened; beyond a thousand they are only counted."""
+        """Record a problem, such as a skipped step. After the first 1,000, incidents are only counted."""
         self.facts["incident_count"] = self.facts.get("incident_count", 0) + 1
-        if len(self.facts["incidents"]) < _MOST_INCIDENTS:
+        if len(self.facts["incidents"]) < _MAX_INCIDENTS:
             self.facts["incidents"].append({"kind": kind, "step": step, "time": _now(), **facts})
         self._write()
 
     def end(self, state: Literal["finished", "interrupted", "failed"], step: int, error: str | None = None) -> None:
-        """Note how the run ended."""
+        """Record how the run ended."""
         self.facts |= {"state": state, "ended": _now()} | ({"error": error} if error else {})
         self.heartbeat(step)
 
@@ -295,8 +331,8 @@ class RunRecord:
 
 
 def versions() -> dict[str, str | None]:
-    """Return the versions of Python and packages, and the commit where the package runs from a clone."""
-    return {"python": platform.python_version(), **versions_of(_PACKAGES), "commit": _commit(Path(__file__))}
+    """Return the versions of Python and the main packages, and the git commit if this package runs from a clone."""
+    return {"python": platform.python_version(), **versions_of(_PACKAGES), "commit": _git_commit(Path(__file__))}
 
 
 def device_name(device: torch.device) -> str:
@@ -305,8 +341,8 @@ def device_name(device: torch.device) -> str:
     return f"{device.type} ({platform.processor() or platform.machine()})"
 
 
-def _commit(file: Path) -> str | None:
-    """Return the commit, with `-dirty` if files differ from it; None where git does not follow `file`."""
+def _git_commit(file: Path) -> str | None:
+    """Return the commit hash, with `-dirty` if there are uncommitted changes; None if git does not track `file`."""
 
     def git(*arguments: str) -> str:
         command = ["git", "-C", str(file.parent), *arguments]

@@ -1,4 +1,4 @@
-"""What a run logs and shows: `metrics.jsonl`, TensorBoard, Weights & Biases, a progress bar, warnings of a collapse."""
+"""Logging during training: `metrics.jsonl`, TensorBoard, Weights & Biases, the progress bar and collapse warnings."""
 
 import contextlib
 import importlib
@@ -22,60 +22,80 @@ from midway_hub.training.engine.run_directory import RunDirectory
 from midway_hub.training.engine.settings import EngineSettings
 
 _log = logging.getLogger("midway_hub")
-_CLOSE = 0.01
+_COLLAPSE_TOLERANCE = 0.01  # relative to the loss value at collapse
 
 
 class RunLog:
-    """What the first process writes and shows during a run; `done` are the optimizer steps done before."""
+    """Writes metrics and shows progress. It exists on rank 0 only.
+
+    `done` is always the number of completed optimizer steps; in the constructor, those before this job.
+    """
 
     def __init__(self, run: Run, directory: RunDirectory, done: int) -> None:
-        settings, self._record, self._run_length = run.engine, directory.record, run.run_length
+        settings = run.engine
+        self._record = directory.record
+        self._run_length = run.run_length
         self._heartbeat_seconds = settings.heartbeat_seconds
-        self._collapse = CollapseWatch(run.trainable.collapse_values(), patience=settings.collapse_patience_steps)
-        self._lines = JsonLines(directory.metrics)
-        self._writers: list[JsonLines | _TensorBoard | _WeightsAndBiases] = [self._lines]
+        self._collapse = CollapseMonitor(run.trainable.collapse_values(), patience=settings.collapse_patience_steps)
+
+        self._metrics_file = JsonLines(directory.metrics)
+        self._writers: list[JsonLines | _TensorBoard | _WeightsAndBiases] = [self._metrics_file]
         if settings.tensorboard:
             self._writers.append(_TensorBoard(directory.path / "tensorboard", done))
         if settings.wandb is not None:
             run_id = directory.record.facts["id"]
             self._writers.append(_WeightsAndBiases(settings.wandb, directory.path, run_id, directory.config))
-        self._since, self._steps = time.perf_counter(), 0
+
+        self._interval_start = time.perf_counter()
+        self._interval_steps = 0
         self._progress = ProgressReport(run.run_length, done, shown=settings.progress)
 
     def step(self, done: int) -> None:
-        self._steps += 1
+        """Count a completed step, and update the progress bar and the heartbeat."""
+        self._interval_steps += 1
         self._progress.step(done)
-        with contextlib.suppress(OSError):  # a full disk shows where it matters, at the next log line or checkpoint
+        with contextlib.suppress(OSError):  # a full disk is reported by the next log line or checkpoint
             self._record.heartbeat(done, every=self._heartbeat_seconds)
 
     def means(self, done: int, means: Mapping[str, float], rates: Mapping[str, float], waited: float) -> None:
-        """Write the means since the last time, the rates of this step and the speed.
+        """Log the metrics and throughput of the interval since the previous call, and check for a collapse.
 
-        `waited` are the seconds of that time in which training waited for data; `data_wait` is their share, 0 to 1.
+        Args:
+            done: Number of completed optimizer steps.
+            means: Losses and diagnostics, averaged over the interval.
+            rates: Scheduled hyperparameters of the last step.
+            waited: Seconds spent waiting for data. They are logged as `data_wait`, a fraction of the interval.
         """
+        # Close the interval and start the next one.
         now = time.perf_counter()
-        seconds, steps = max(now - self._since, 1e-9), self._steps
-        self._since, self._steps = now, 0
+        seconds = max(now - self._interval_start, 1e-9)
+        steps = self._interval_steps
+        self._interval_start = now
+        self._interval_steps = 0
+
         speed = {
             "pairs_per_second": self._run_length.batch_size * steps / seconds,
             "seconds_per_step": seconds / max(steps, 1),
             "data_wait": min(waited / seconds, 1.0),
         }
-        cuda = torch.cuda.is_initialized()
-        memory = {"peak_memory_gib": torch.cuda.max_memory_allocated() / 2**30} if cuda else {}
+        uses_cuda = torch.cuda.is_initialized()
+        memory = {"peak_memory_gib": torch.cuda.max_memory_allocated() / 2**30} if uses_cuda else {}
         self.values(done, {**means, **rates, **speed, **memory})
         self._progress.figures(done, {**means, **speed})
+
         for name, warning in self._collapse.observe(done, means).items():
             _log.warning(warning)
             self._record.incident("collapse", done, {"loss": name, "warning": warning})
 
     def values(self, done: int, values: Mapping[str, float]) -> None:
+        """Send metrics to every writer, together with the epoch and the time."""
         line = {"epoch": self._run_length.epoch(done - 1), "time": time.time(), **values}
         for writer in self._writers:
             writer.write(done, line)
 
     def sync(self) -> None:
-        self._lines.sync()
+        """Flush `metrics.jsonl` to disk."""
+        self._metrics_file.sync()
 
     def close(self) -> None:
         self._progress.close()
@@ -83,32 +103,36 @@ class RunLog:
             writer.close()
 
 
-class CollapseWatch:
-    """Warns once when a loss stays within 1 % of the value that it has when the network has collapsed.
+class CollapseMonitor:
+    """Warns once when a loss stays within 1% of the value that it has for a collapsed network.
 
-    `values` are those of `Trainable.collapse_values`, `patience` the optimizer steps that it may stay there; runs start
-    there too.
+    Args:
+        values: The result of `Trainable.collapse_values`.
+        patience: Optimizer steps to wait before warning, because a new network also starts near that value.
     """
 
     def __init__(self, values: Mapping[str, tuple[float, str]], *, patience: int) -> None:
-        self._values, self._patience = values, patience
-        self._since: dict[str, int] = {}
+        self._collapse_values = values
+        self._patience = patience
+        self._first_steps: dict[str, int] = {}  # by loss: the step at which it reached its collapse value
         self._warned: set[str] = set()
 
     def observe(self, step: int, means: Mapping[str, float]) -> dict[str, str]:
-        """Return warnings by name of loss, given the means logged at a step."""
+        """Check the mean losses logged at a step, and return new warnings by loss name."""
         warnings = {}
-        for name, (value, advice) in self._values.items():
-            if name not in means or abs(means[name] - value) > _CLOSE * abs(value):
-                self._since.pop(name, None)
+        for name, (collapse_value, advice) in self._collapse_values.items():
+            # Reset once the loss moves away.
+            if name not in means or abs(means[name] - collapse_value) > _COLLAPSE_TOLERANCE * abs(collapse_value):
+                self._first_steps.pop(name, None)
                 self._warned.discard(name)
                 continue
-            since = self._since.setdefault(name, step)
-            if step - since >= self._patience and name not in self._warned:
+
+            first_step = self._first_steps.setdefault(name, step)
+            if step - first_step >= self._patience and name not in self._warned:
                 self._warned.add(name)
                 warnings[name] = (
                     f"the network may have collapsed (same output for every input): {name} has been {means[name]:.4g} "
-                    f"since step {since}, and its value at collapse is {value:.4g}. {advice}"
+                    f"since step {first_step}, and its value at collapse is {collapse_value:.4g}. {advice}"
                 )
         return warnings
 
@@ -117,13 +141,14 @@ class CollapseWatch:
 
 
 class JsonLines:
-    """`metrics.jsonl`: one JSON object per line, with its `step`; numbers that are not finite are null."""
+    """Writer of `metrics.jsonl`: one JSON object per line, with its `step`. Non-finite numbers are written as null."""
 
     def __init__(self, path: Path) -> None:
-        self._path, self._file = path, path.open("ab", buffering=0)
+        self._path = path
+        self._file = path.open("ab", buffering=0)
 
     def write(self, step: int, values: Mapping[str, float]) -> None:
-        """Append a line; raises a `DiskFullError` where there is no room for it."""
+        """Append a line, or raise a `DiskFullError`."""
         line = {"step": step} | {name: value if math.isfinite(value) else None for name, value in values.items()}
         with explain_full_disk(self._path.parent):
             self._file.write(json.dumps(line).encode() + b"\n")
@@ -164,9 +189,11 @@ class _WeightsAndBiases:
 
 
 def check_writers(settings: EngineSettings) -> None:
-    """Raise a ValueError where TensorBoard or Weights & Biases is asked for and not installed."""
-    wanted = {"tensorboard": settings.tensorboard, "wandb": settings.wandb is not None}
-    for package in (package for package, asked in wanted.items() if asked):
+    """Raise a ValueError if TensorBoard or Weights & Biases is enabled but not installed."""
+    writers = {"tensorboard": settings.tensorboard, "wandb": settings.wandb is not None}
+    for package, enabled in writers.items():
+        if not enabled:
+            continue
         try:
             importlib.import_module(package)
         except ImportError:
@@ -177,7 +204,7 @@ def check_writers(settings: EngineSettings) -> None:
 
 
 class ProgressReport:
-    """Steps done, loss, speed and time left: a bar on a terminal, a line in the log now and then elsewhere."""
+    """Shows step, loss, throughput and remaining time: as a progress bar on a terminal, otherwise as log lines."""
 
     def __init__(self, run_length: RunLength, done: int, *, shown: bool) -> None:
         self._run_length = run_length
@@ -193,25 +220,28 @@ class ProgressReport:
         )
         self._task = self._bar.add_task("steps", total=run_length.steps, completed=done, figures="")
         self._bar.start()
-        self._lines = Lines(_log.info) if shown and not ERR.is_terminal else None
+        self._log_lines = Lines(_log.info) if shown and not ERR.is_terminal else None
         self.step(done)
 
     def step(self, done: int) -> None:
+        """Show the number of completed steps."""
         self._bar.update(self._task, completed=done)
-        if self._lines:
-            self._lines.update("steps", done, self._run_length.steps)
+        if self._log_lines:
+            self._log_lines.update("steps", done, self._run_length.steps)
 
     def figures(self, done: int, values: dict[str, float]) -> None:
+        """Show the loss and throughput of a logging interval."""
         text = (
             f"loss {values.get('loss', float('nan')):.4g}, {values['pairs_per_second']:.4g} pairs/s, "
             f"{values['data_wait']:.0%} waiting for data"
         )
         self._bar.update(self._task, figures=text)
-        if self._lines:
-            self._lines.postpone()
-            steps, epoch = self._run_length.steps, self._run_length.epoch(done - 1)
-            left = duration((steps - done) * values["seconds_per_step"])
-            _log.info("step %d of %d (epoch %d): %s, %s left", done, steps, epoch, text, left)
+        if self._log_lines:
+            self._log_lines.postpone()
+            steps = self._run_length.steps
+            epoch = self._run_length.epoch(done - 1)
+            time_left = duration((steps - done) * values["seconds_per_step"])
+            _log.info("step %d of %d (epoch %d): %s, %s left", done, steps, epoch, text, time_left)
 
     def close(self) -> None:
         self._bar.stop()

@@ -1,4 +1,4 @@
-"""How a run is executed: hardware, precision, checkpoints, logs and when to give up; what resuming may change."""
+"""Settings of the engine, and the check of which settings may change when a run resumes."""
 
 import json
 from collections.abc import Iterable, Mapping
@@ -15,7 +15,7 @@ CUDA_GRAPH_MODES = ("reduce-overhead", "max-autotune")
 
 
 class EngineSettings(Settings):
-    """Everything about carrying out a run that does not say what is learned."""
+    """How a run is executed: hardware, precision, checkpointing, logging and limits on non-finite steps."""
 
     accelerator: Literal["auto", "cpu", "cuda", "mps"] = "auto"
     """Device type; `auto` tries CUDA, then MPS, then the CPU."""
@@ -96,12 +96,12 @@ class EngineSettings(Settings):
     """Name of a Weights & Biases project to also log to."""
 
     @model_validator(mode="after")
-    def _suits_the_accelerator(self) -> Self:
+    def _validate_accelerator(self) -> Self:
         self.check_accelerator(self.accelerator)
         return self
 
     def check_accelerator(self, accelerator: str) -> None:
-        """Raise a ValueError if these settings do not work on a kind of device."""
+        """Raise a ValueError if these settings are incompatible with a device type."""
         if accelerator == "cuda" and self.compile in CUDA_GRAPH_MODES and self.accumulate > 1:
             raise ValueError(
                 f"engine.compile={self.compile} uses CUDA graphs, which overwrite the gradients of earlier "
@@ -113,12 +113,12 @@ class EngineSettings(Settings):
 MAY_CHANGE = tuple(
     f"engine.{name}" for name in EngineSettings.model_fields if name not in ("precision", "tf32", "deterministic")
 )
-"""Keys of the configuration that a resumed run may change: they do not say what is computed. With another hardware or
-number of processes a run resumes from the same weights and samples, but sums round differently."""
+"""Configuration keys that may change on resume because they do not affect what is computed. With different hardware
+or a different number of processes, a run resumes from the same weights and samples, but sums round differently."""
 
 
 class ConfigurationChangedError(ValueError):
-    """A run directory is asked to resume with another configuration, or with other data."""
+    """The configuration or dataset differs from that of the run being resumed."""
 
 
 def refuse_changes(
@@ -129,31 +129,43 @@ def refuse_changes(
     where: Path,
     remedy: str = "Restore these values to resume it, or start a new run with another --run-dir",
 ) -> None:
-    """Raise a `ConfigurationChangedError` that lists what changed, but for what is at or below a key that may.
+    """Check that a resumed run differs from the stored one only in keys that may change.
 
-    The engine's keys that do not say what is computed may always.
-    An item of a list is found at its number: `data.parts.0.root`.
+    Args:
+        differing: The stored and the requested value of each dotted key that differs.
+        may_change: Keys that may change, with everything nested in them, in addition to `MAY_CHANGE`. List items are
+            addressed by index: `data.parts.0.root`.
+        what: What was compared, e.g. "configuration" or "dataset", for the error message.
+        where: Location of the stored run, for the error message.
+        remedy: Last line of the error message.
+
+    Raises:
+        ConfigurationChangedError: Other keys differ. The message lists all of them.
     """
-    changed = _essential(differing, (*MAY_CHANGE, *may_change))
-    if not changed:
+    forbidden = _forbidden_changes(differing, (*MAY_CHANGE, *may_change))
+    if not forbidden:
         return
-    lines = "\n".join(f"  {key}: {_shown(old)} -> {_shown(new)}" for key, (old, new) in changed.items())
+    lines = "\n".join(f"  {key}: {_format_value(old)} -> {_format_value(new)}" for key, (old, new) in forbidden.items())
     raise ConfigurationChangedError(
         f"{where} contains a run with a different {what} (stored -> requested):\n{lines}\n{remedy}"
     )
 
 
-def _essential(differing: Mapping[str, tuple[Any, Any]], free: tuple[str, ...]) -> dict[str, tuple[Any, Any]]:
-    def may_change(key: str, old: Any, new: Any) -> bool:
-        if any(key == name or key.startswith(f"{name}.") for name in free):
+def _forbidden_changes(
+    changes: Mapping[str, tuple[Any, Any]], allowed_keys: tuple[str, ...]
+) -> dict[str, tuple[Any, Any]]:
+    def is_allowed(key: str, old: Any, new: Any) -> bool:
+        if any(key == name or key.startswith(f"{name}.") for name in allowed_keys):
             return True
+
+        # Lists of equal length are compared item by item.
         if not (isinstance(old, list) and isinstance(new, list) and len(old) == len(new)):
             return False
-        return not _essential(differences(dict(enumerate(old)), dict(enumerate(new)), key), free)
+        return not _forbidden_changes(differences(dict(enumerate(old)), dict(enumerate(new)), key), allowed_keys)
 
-    return {key: values for key, values in differing.items() if not may_change(key, *values)}
+    return {key: values for key, values in changes.items() if not is_allowed(key, *values)}
 
 
-def _shown(value: Any) -> str:
+def _format_value(value: Any) -> str:
     text = json.dumps(value)
     return text if len(text) <= 200 else f"{text[:200]}..."

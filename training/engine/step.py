@@ -1,4 +1,4 @@
-"""One optimizer step: micro-batches in, gradients agreed on by all processes, weights and moving averages updated."""
+"""One optimizer step: gradient accumulation, the check for non-finite values, the update, and metric averaging."""
 
 from __future__ import annotations
 
@@ -17,28 +17,33 @@ from torch import Tensor, nn
 from midway_hub.training.engine.protocol import Batch, Batches, Run, StepOutput
 from midway_hub.training.engine.settings import EngineSettings
 
-_TAKEN = {"loss", "grad_norm"}
-_BETWEEN = "|"
-_ORDINARY_OVERFLOWS = 20
-"""fp16 starts with a loss scale of 65536; halved this often it is far below one, and scaling is not what is wrong."""
-
-
+_RESERVED_NAMES = {"loss", "grad_norm"}  # logged by the engine, so no loss may use them
+_NAME_SEPARATOR = "|"  # joins metric names into a checkpoint key
 _CPU = torch.device("cpu")
+
+# Consecutive fp16 gradient overflows that are tolerated. The loss scale starts at 65536 and is halved after each, so
+# after this many it is far below 1 and cannot be the cause.
+_MAX_SCALER_OVERFLOWS = 20
 
 
 class NonFiniteError(RuntimeError):
-    """Too many steps had a loss or gradient that was not finite."""
+    """Too many steps had a non-finite loss or gradient."""
 
 
 class Feed:
-    """The micro-batches `first`, ..., `last - 1` of this process, and the seconds that training waited for them.
+    """Reads this process's micro-batches `first`, ..., `last - 1`.
 
-    Reading them draws nothing from the run's random generators (a DataLoader's iterator does when it starts), so that
-    a run which starts in the middle goes on as if it had not stopped.
+    Reading leaves the global RNGs unchanged. A DataLoader draws from them when it starts, which would otherwise make a
+    resumed run differ from an uninterrupted one.
+
+    Attributes:
+        waited: Seconds spent waiting for data. The training loop resets it after logging.
     """
 
     def __init__(self, batches: Batches, first: int, last: int) -> None:
-        self._iterator, self._next, self._last = iter(batches.iterate(first, last)), first, last
+        self._iterator = iter(batches.iterate(first, last))
+        self._index = first
+        self._last = last
         self.waited = 0.0
 
     def next(self) -> Batch:
@@ -47,17 +52,17 @@ class Feed:
         Raises:
             RuntimeError: The data ended early.
         """
-        begin = time.perf_counter()
+        start_time = time.perf_counter()
         try:
             with preserved():
                 batch = next(self._iterator)
         except StopIteration:
             raise RuntimeError(
-                f"the data ended before micro-batch {self._next} of {self._last}; `iterate(first, last)` must yield "
+                f"the data ended before micro-batch {self._index} of {self._last}; `iterate(first, last)` must yield "
                 "last - first micro-batches, cycling through the files as needed"
             ) from None
-        self._next += 1
-        self.waited += time.perf_counter() - begin
+        self._index += 1
+        self.waited += time.perf_counter() - start_time
         return batch
 
     def close(self) -> None:
@@ -67,29 +72,44 @@ class Feed:
 
 @dataclass(frozen=True)
 class Step:
-    """What all processes agreed on in a step, and what it leaves behind for the log."""
+    """The result of an optimizer step. The flags are the same on all ranks.
 
-    loss_finite: bool  # every loss of every process was finite
-    gradient_finite: bool  # so was the gradient
-    stop: bool = False  # a process was asked to stop
-    save: bool = False  # a checkpoint is due
-    means: dict[str, float] | None = None  # mean values since the last read, where this step reads them, else None
-    rates: dict[str, float] = field(default_factory=dict)  # what the schedule set
-    micro_batches: list[Batch] = field(default_factory=list)  # this process's, before `Batches.finish`.
-    random_state: RandomState | None = None  # this process's generators before the first micro-batch
-    # scalars of this process on the device: every loss, their sum `loss`, diagnostics, `grad_norm`, ...
+    Attributes:
+        loss_finite: Whether the loss was finite on every rank.
+        gradient_finite: Whether the gradient was finite on every rank.
+        stop: Whether any rank was asked to stop.
+        save: Whether any rank requested a checkpoint.
+        means: Metrics averaged since they were last read; None if this step did not read them.
+        rates: The hyperparameters that `Trainable.schedule` set.
+        micro_batches: This rank's micro-batches, before `Batches.finish`.
+        random_state: This rank's RNG state before the first micro-batch.
+        values: This rank's scalars, on the device: each loss, their sum `loss`, the diagnostics, `grad_norm`, and the
+            results of `Trainable.before_update`.
+    """
+
+    loss_finite: bool
+    gradient_finite: bool
+    stop: bool = False
+    save: bool = False
+    means: dict[str, float] | None = None
+    rates: dict[str, float] = field(default_factory=dict)
+    micro_batches: list[Batch] = field(default_factory=list)
+    random_state: RandomState | None = None
     values: dict[str, Tensor] = field(default_factory=dict)
 
     @property
     def good(self) -> bool:
+        """Whether the weights were updated."""
         return self.loss_finite and self.gradient_finite
 
 
 class OptimizerStep:
-    """Takes optimizer steps: everything that is needed for one is here."""
+    """Owns the optimizer and the loss scaler, and takes optimizer steps. Call `wrap` before the first `take`."""
 
     def __init__(self, run: Run) -> None:
-        self.trainable, self.batches, self.fabric = run.trainable, run.batches, run.fabric
+        self.trainable = run.trainable
+        self.batches = run.batches
+        self.fabric = run.fabric
         self.accumulate = run.engine.accumulate
         run.trainable.network.to(run.fabric.device)
         self.optimizer = run.trainable.make_optimizer()
@@ -99,7 +119,7 @@ class OptimizerStep:
         self._buffers = BufferBackup(run.trainable.network)
 
     def wrap(self, compile: bool | str) -> None:
-        """Wrap the network for autocast, several processes and compilation; after its weights are loaded."""
+        """Wrap the network for torch.compile, autocast and DDP. Call this after loading its weights."""
         forward: nn.Module = _Forward(self.trainable.network)
         if compile:
             forward = torch.compile(forward, mode=None if compile is True else compile)
@@ -107,44 +127,55 @@ class OptimizerStep:
         self.trainable.network.train()
 
     def take(self, step: int, feed: Feed, *, stop: bool, save: bool, read: bool) -> Step:
-        """Do optimizer step `step`, counted from 0; waits for the device once.
+        """Take an optimizer step, or skip the update if the loss or gradient is not finite on any rank.
 
-        `stop` and `save` say what this process holds to be due after it; with `read` the means since the last read are
-        read, too.
+        The host synchronizes with the device only once per step.
+
+        Args:
+            step: Zero-based index of the step.
+            feed: Source of the micro-batches.
+            stop: Whether this rank asks all ranks to stop after the step.
+            save: Whether this rank asks for a checkpoint after the step.
+            read: Whether to return the averaged metrics and reset them. It must be the same on all ranks.
         """
+        # Apply the schedules, and save the state that is needed to undo or reproduce the step.
         rates = self.trainable.schedule(self.optimizer, step)
-        generators = RandomState.capture(self.fabric.device)
+        random_state = RandomState.capture(self.fabric.device)
         self._buffers.save()
+
+        # Accumulate gradients and metrics. DDP reduces the gradients in the last backward pass only.
         micro_batches: list[Batch] = []
         values: dict[str, Tensor] = {}
-
         for index in range(self.accumulate):
             micro_batches.append(feed.next())
-            more_to_come = index + 1 < self.accumulate
-            with self.fabric.no_backward_sync(self.forward, enabled=more_to_come):
+            is_accumulating = index + 1 < self.accumulate
+            with self.fabric.no_backward_sync(self.forward, enabled=is_accumulating):
                 losses, diagnostics = self.forward(self.batches.finish(micro_batches[-1], self.fabric.device))
                 loss = sum(losses.values()) / self.accumulate
                 self.fabric.backward(loss)
             for name, scalar in {**losses, **diagnostics, "loss": sum(losses.values())}.items():
-                share = scalar.detach() / self.accumulate
-                values[name] = values[name] + share if name in values else share
+                contribution = scalar.detach() / self.accumulate
+                values[name] = values[name] + contribution if name in values else contribution
 
+        # Unscale the gradients and measure their norm before the method clips them.
         if self.scaler:
             self.scaler.unscale_(self.optimizer)
         values["grad_norm"] = self._gradient_norm()
         values |= self.trainable.before_update(step)
-        agreed = self._agree(values, stop=stop, save=save, read=read)
 
-        if agreed.good:
+        # All ranks update, or all skip.
+        result = self._synchronize(values, stop=stop, save=save, read=read)
+        if result.good:
             self.optimizer.step()
             self.trainable.after_update(step)
         else:
             self._buffers.restore()
             self.trainable.after_rejection(step)
+
         if self.scaler:
             self.scaler.update()
         self.trainable.network.zero_grad(set_to_none=True)
-        return replace(agreed, rates=rates, micro_batches=micro_batches, random_state=generators, values=values)
+        return replace(result, rates=rates, micro_batches=micro_batches, random_state=random_state, values=values)
 
     def _gradient_norm(self) -> Tensor:
         gradients = [parameter.grad for parameter in self.parameters if parameter.grad is not None]
@@ -154,23 +185,35 @@ class OptimizerStep:
             )
         return torch.nn.utils.get_total_norm(gradients)
 
-    def _agree(self, values: Mapping[str, Tensor], *, stop: bool, save: bool, read: bool) -> Step:
-        """Let all processes agree on the step at hand, and add its values to the averages if they are finite."""
-        loss, norm, distributed = values["loss"], values["grad_norm"], self.fabric.world_size > 1
-        asked = [torch.full((), float(flag), device=loss.device) for flag in (stop, save)]
-        flags = torch.stack([(~torch.isfinite(loss)).float(), (~torch.isfinite(norm)).float(), *asked])
+    def _synchronize(self, values: Mapping[str, Tensor], *, stop: bool, save: bool, read: bool) -> Step:
+        """Combine the flags of all ranks, and add the step's metrics to the averages unless it is skipped."""
+        loss = values["loss"]
+        grad_norm = values["grad_norm"]
+        distributed = self.fabric.world_size > 1
+
+        # Four flags, each set if it is set on any rank: non-finite loss, non-finite gradient, stop, save.
+        requests = [torch.full((), float(flag), device=loss.device) for flag in (stop, save)]
+        flags = torch.stack([(~torch.isfinite(loss)).float(), (~torch.isfinite(grad_norm)).float(), *requests])
         if distributed:
             dist.all_reduce(flags, dist.ReduceOp.MAX)  # Fabric's all_reduce adds a barrier, which waits for the device
         self.averages.add(values, weight=1 - flags[:2].amax())
+
+        # Copy the flags and the metric sums to the host in a single transfer.
         if read:
             flags = torch.cat([flags, self.averages.packed(across_processes=distributed)])
         bad_loss, bad_gradient, any_stop, any_save, *sums = read_from_device(flags)
         means = self.averages.unpack(sums) if read else None
-        return Step(not bad_loss, not bad_gradient, bool(any_stop), bool(any_save), means)
+        return Step(
+            loss_finite=not bad_loss,
+            gradient_finite=not bad_gradient,
+            stop=bool(any_stop),
+            save=bool(any_save),
+            means=means,
+        )
 
 
 def read_from_device(vector: Tensor) -> list[float]:
-    """Wait for the device and return its numbers: the only place in a step that does."""
+    """Copy a vector to the host. This is the only device synchronization in a step."""
     return vector.tolist()
 
 
@@ -198,7 +241,7 @@ class BufferBackup:
 
 
 class _Forward(nn.Module):
-    """The network with plain dicts as output: Fabric walks through outputs and cannot rebuild frozen dataclasses."""
+    """Returns the network's output as dicts, because Fabric maps over outputs and cannot rebuild frozen dataclasses."""
 
     def __init__(self, network: nn.Module) -> None:
         super().__init__()
@@ -206,33 +249,34 @@ class _Forward(nn.Module):
 
     def forward(self, batch: dict[str, Tensor]) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         output: StepOutput = self.network(batch)
-        if _TAKEN & output.losses.keys() or not output.losses:
+        if _RESERVED_NAMES & output.losses.keys() or not output.losses:
             raise ValueError(
-                f"the network must return named losses, with names other than {sorted(_TAKEN)}; got "
+                f"the network must return named losses, with names other than {sorted(_RESERVED_NAMES)}; got "
                 f"{list(output.losses)}"
             )
         return output.losses, output.diagnostics
 
 
 class Averages:
-    """Sums of named scalars since the last read, on the device; steps that were not taken leave them alone.
+    """Running means of named scalars, accumulated on the device. Skipped steps do not count.
 
-    Values that appear in some steps only (a probe of the method, a group that starts later) are averaged over those.
+    A metric that only some steps report, such as that of a parameter group that starts later, is averaged over those.
     """
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
-        self._sums: dict[tuple[str, ...], Tensor] = {}  # by the set of names of a step: sums, then the number of steps
+        # For each combination of metric names: a vector of their sums, followed by the number of steps.
+        self._sums: dict[tuple[str, ...], Tensor] = {}
 
     def add(self, values: Mapping[str, Tensor], weight: Tensor) -> None:
-        """Add one step's scalars, where `weight` (a scalar on the device) is 1, or nothing where it is 0."""
+        """Add one step's scalars if `weight`, a scalar on the device, is 1; ignore them if it is 0."""
         names = tuple(values)
         row = torch.stack([*(value.detach().float().reshape(()) for value in values.values()), torch.ones_like(weight)])
-        row = torch.where(weight > 0, row, torch.zeros_like(row))
+        row = torch.where(weight > 0, row, torch.zeros_like(row))  # multiplying by 0 would keep NaNs
         self._sums[names] = self._sums[names] + row if names in self._sums else row
 
     def packed(self, *, across_processes: bool) -> Tensor:
-        """Return all sums as one vector on the device, those of all processes added up if asked for."""
+        """Return all sums and counts as one vector on the device, optionally summed over all processes."""
         if not self._sums:
             return torch.zeros(0, device=self._device)
         vector = torch.cat(list(self._sums.values()))
@@ -241,8 +285,8 @@ class Averages:
         return vector
 
     def unpack(self, numbers: list[float]) -> dict[str, float]:
-        """Return the means that a `packed` vector, read, stands for, and start from scratch."""
-        totals: dict[str, list[float]] = {}
+        """Compute the means from the values of a `packed` vector, and reset the sums."""
+        totals: dict[str, list[float]] = {}  # by name: sum, number of steps
         for names in self._sums:
             *sums, count = numbers[: len(names) + 1]
             numbers = numbers[len(names) + 1 :]
@@ -254,62 +298,72 @@ class Averages:
         return {name: value / count for name, (value, count) in totals.items() if count}
 
     def state(self) -> dict[str, Tensor]:
-        return {_BETWEEN.join(names): sums.cpu() for names, sums in self._sums.items()}
+        """Return the sums on the CPU, for a checkpoint."""
+        return {_NAME_SEPARATOR.join(names): sums.cpu() for names, sums in self._sums.items()}
 
     def load(self, state: Mapping[str, Tensor]) -> None:
-        self._sums = {tuple(key.split(_BETWEEN)): sums.to(self._device) for key, sums in state.items()}
+        """Restore the result of `state`."""
+        self._sums = {tuple(key.split(_NAME_SEPARATOR)): sums.to(self._device) for key, sums in state.items()}
 
 
 class Guard:
-    """Counts steps that were not taken, and ends the run when there are too many.
+    """Counts skipped steps, and stops the run if there are too many.
 
-    Where the loss is `scaled`, a gradient may overflow until the scale has found its size. A checkpoint keeps `counts`.
+    Args:
+        settings: Provides the limits `max_bad_steps` and `max_bad_total`.
+        scaled: Whether fp16 loss scaling is used. Gradient overflows are then expected while the scale adapts.
+
+    Attributes:
+        counts: Consecutive and total incidents, and consecutive tolerated overflows. They are saved in checkpoints.
     """
 
     def __init__(self, settings: EngineSettings, *, scaled: bool) -> None:
-        self._settings, self._scaled = settings, scaled
+        self._settings = settings
+        self._scaled = scaled
         self.counts = {"in_a_row": 0, "total": 0, "overflows": 0}
 
     def is_incident(self, step: Step) -> bool:
-        """Count a step; return whether it is more than a loss scale finding its size."""
+        """Update the counts, and return whether the step was skipped for a reason other than an expected overflow."""
         counts = self.counts
         if step.good:
             counts["in_a_row"] = counts["overflows"] = 0
             return False
-        if self._scaled and step.loss_finite and counts["overflows"] < _ORDINARY_OVERFLOWS:
+        if self._scaled and step.loss_finite and counts["overflows"] < _MAX_SCALER_OVERFLOWS:
             counts["overflows"] += 1
             return False
         counts["in_a_row"] += 1
         counts["total"] += 1
         return True
 
-    def stop_if_hopeless(self, last_report: str) -> None:
-        """Raise a `NonFiniteError` if there were too many in a row, or in all."""
-        in_a_row, total = self.counts["in_a_row"], self.counts["total"]
-        most, most_in_all = self._settings.max_bad_steps, self._settings.max_bad_total
-        if in_a_row >= most or total >= most_in_all:
+    def raise_if_diverged(self, last_report: str) -> None:
+        """Raise a `NonFiniteError` that includes `last_report` if the consecutive or total limit has been reached."""
+        consecutive = self.counts["in_a_row"]
+        total = self.counts["total"]
+        max_consecutive = self._settings.max_bad_steps
+        max_total = self._settings.max_bad_total
+        if consecutive >= max_consecutive or total >= max_total:
             raise NonFiniteError(
-                f"training diverged: the loss or gradient was not finite in {in_a_row} consecutive steps and {total} "
-                f"in total (engine.max_bad_steps={most}, engine.max_bad_total={most_in_all}). The weights are those "
-                f"of the last finite step. {last_report}. Inspect the saved batches, and try a lower learning rate, a "
-                "longer warm-up, or bf16 instead of fp16"
+                f"training diverged: the loss or gradient was not finite in {consecutive} consecutive steps and "
+                f"{total} in total (engine.max_bad_steps={max_consecutive}, engine.max_bad_total={max_total}). The "
+                f"weights are those of the last finite step. {last_report}. Inspect the saved batches, and try a lower "
+                "learning rate, a longer warm-up, or bf16 instead of fp16"
             )
 
 
-# The random number generators of a process
+# Random number generators
 
 
 def seed_all(seed: int, rank: int) -> None:
-    """Seed Python, numpy and torch (every device) from the run's seed, differently in every process."""
-    words = np.random.SeedSequence((seed, rank)).generate_state(3, np.uint32)
-    random.seed(int(words[0]))
-    np.random.seed(int(words[1]))
-    torch.manual_seed(int(words[2]))
+    """Seed Python, numpy and torch (on every device) with seeds derived from the run's seed and the rank."""
+    seeds = np.random.SeedSequence((seed, rank)).generate_state(3, np.uint32)
+    random.seed(int(seeds[0]))
+    np.random.seed(int(seeds[1]))
+    torch.manual_seed(int(seeds[2]))
 
 
 @dataclass(frozen=True)
 class RandomState:
-    """Where the generators of Python, numpy, torch and, beside the CPU, of one device are."""
+    """The states of the global RNGs of Python, numpy, torch on the CPU and, optionally, torch on one accelerator."""
 
     python: tuple[Any, ...]
     numpy: Any
@@ -318,16 +372,21 @@ class RandomState:
 
     @classmethod
     def capture(cls, device: torch.device = _CPU) -> RandomState:
-        """Return where they are now; waits for no device."""
-        state = None
+        """Return the current states, without synchronizing with the device."""
+        device_state = None
         if device.type == "cuda":
-            state = torch.cuda.get_rng_state(device)
+            device_state = torch.cuda.get_rng_state(device)
         elif device.type == "mps":
-            state = torch.mps.get_rng_state()
-        return cls(random.getstate(), np.random.get_state(legacy=True), torch.get_rng_state(), state)
+            device_state = torch.mps.get_rng_state()
+        return cls(
+            python=random.getstate(),
+            numpy=np.random.get_state(legacy=True),
+            torch=torch.get_rng_state(),
+            device=device_state,
+        )
 
     def restore(self, device: torch.device = _CPU) -> None:
-        """Put them back; those of a device that was not captured stay as they are."""
+        """Restore the states. The accelerator's RNG is left unchanged if it was not captured."""
         random.setstate(self.python)
         np.random.set_state(self.numpy)
         torch.set_rng_state(self.torch)
@@ -337,31 +396,36 @@ class RandomState:
             torch.mps.set_rng_state(self.device)
 
     def tensors(self) -> dict[str, Tensor]:
-        _, words, gauss = self.python
-        _, keys, position, has_gauss, cached = self.numpy
-        found = {
-            "python": torch.tensor(words, dtype=torch.int64),
+        """Encode the states as tensors, for safetensors. NaN means that Python has no cached Gaussian sample."""
+        _, python_state, gauss = self.python
+        _, keys, position, has_gauss, cached_gauss = self.numpy
+        tensors = {
+            "python": torch.tensor(python_state, dtype=torch.int64),
             "python_gauss": torch.tensor(float("nan") if gauss is None else gauss, dtype=torch.float64),
             "numpy": torch.from_numpy(np.asarray(keys, dtype=np.int64)),
             "numpy_position": torch.tensor([position, has_gauss], dtype=torch.int64),
-            "numpy_gauss": torch.tensor(cached, dtype=torch.float64),
+            "numpy_gauss": torch.tensor(cached_gauss, dtype=torch.float64),
             "torch": self.torch,
         }
-        return found if self.device is None else {**found, "device": self.device}
+        return tensors if self.device is None else {**tensors, "device": self.device}
 
     @classmethod
     def from_tensors(cls, tensors: Mapping[str, Tensor]) -> RandomState:
+        """Decode the result of `tensors`."""
+        # The format of `random.getstate()`: version, Mersenne Twister state, cached Gaussian sample.
         gauss = tensors["python_gauss"].item()
         python = (3, tuple(tensors["python"].tolist()), None if np.isnan(gauss) else gauss)
+
+        # The format of `np.random.get_state(legacy=True)`.
         keys = tensors["numpy"].numpy().astype(np.uint32)
         position, has_gauss = tensors["numpy_position"].tolist()
         numpy = ("MT19937", keys, position, has_gauss, tensors["numpy_gauss"].item())
-        return cls(python, numpy, tensors["torch"], tensors.get("device"))
+        return cls(python=python, numpy=numpy, torch=tensors["torch"], device=tensors.get("device"))
 
 
 @contextmanager
 def preserved(device: torch.device = _CPU) -> Iterator[None]:
-    """Leave the generators as they were, whatever is drawn inside."""
+    """On exit, restore the states of the global RNGs."""
     state = RandomState.capture(device)
     try:
         yield

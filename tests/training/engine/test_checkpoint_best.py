@@ -1,4 +1,4 @@
-"""The best weights of a run: which they are, that they continue with it, and that they are what is exported."""
+"""Tests of selecting, resuming and exporting the best weights of a run."""
 
 import json
 import math
@@ -24,7 +24,7 @@ SCORES = {2: 3.0, 4: 1.0, 6: 2.0, 8: 1.0, 10: math.nan, 12: 2.5}
 
 
 class Scored:
-    """A probe whose numbers are written down beforehand, by step."""
+    """A probe that returns a predefined score for each step."""
 
     name, every = "made", 2
 
@@ -50,7 +50,7 @@ def job(tmp_path):
 
 
 @pytest.mark.parametrize(("lowest", "step", "value"), [(True, 4, 1.0), (False, 2, 3.0)])
-def test_the_best_is_kept_and_of_equals_the_first(job, lowest, step, value):
+def test_best_is_kept_and_first_wins_ties(job, lowest, step, value):
     probe = Scored()
     run(job, probes=[probe], keep=Keep("made/score", lowest))
     facts, file = kept(job)
@@ -61,12 +61,12 @@ def test_the_best_is_kept_and_of_equals_the_first(job, lowest, step, value):
     assert not all(torch.equal(stored[name], value) for name, value in job.weights().items())
 
 
-def test_every_checkpoint_holds_the_best_up_to_its_step(job):
+def test_every_checkpoint_has_best_so_far(job):
     run(job, probes=[Scored()], keep=Keep("made/score", True))
     assert [kept(job, step)[0]["step"] for step in (3, 6, 9, 12)] == [2, 4, 4, 4]
 
 
-def test_a_run_that_keeps_its_best_learns_what_one_without_learns(job):
+def test_tracking_best_does_not_change_training(job):
     run(job, probes=[Scored()], keep=Keep("made/score", True))
     plain = replace(job, run_directory=f"{job.run_directory}_plain")
     run(plain)
@@ -87,7 +87,7 @@ class Interrupted(Scored):
 
 
 @pytest.mark.parametrize("lowest", [True, False])
-def test_a_run_that_was_stopped_ends_with_the_best_of_one_that_was_not(job, lowest):
+def test_resume_keeps_the_same_best(job, lowest):
     whole = replace(job, run_directory=f"{job.run_directory}_whole")
     keep = Keep("made/score", lowest)
     run(whole, probes=[Scored()], keep=keep)
@@ -100,12 +100,12 @@ def test_a_run_that_was_stopped_ends_with_the_best_of_one_that_was_not(job, lowe
     assert kept(job)[1].read_bytes() == kept(whole)[1].read_bytes()
 
 
-def test_a_measurement_that_fails_changes_nothing(job):
+def test_failed_probe_is_ignored(job):
     run(job, probes=[Scored(fail_at=(4,))], keep=Keep("made/score", True))
     assert kept(job)[0]["step"] == 8
 
 
-def test_weights_kept_by_another_number_or_data_set_are_let_go(caplog):
+def test_changed_criterion_discards_best(caplog):
     network = nn.Linear(2, 2)
     first = Best(Keep("a", True, {"dataset": "x"}))
     first.observe(3, {"a": 1.0}, network)
@@ -119,10 +119,10 @@ def test_weights_kept_by_another_number_or_data_set_are_let_go(caplog):
     assert same.facts == first.facts
 
 
-# -- as a setting of finetuning
+# The finetuning setting `evaluation.keep_best`
 
 
-def test_a_number_that_is_not_measured_or_never_is_refused():
+def test_invalid_evaluation_settings_are_rejected():
     for override, message in (
         (["evaluation.keep_best=flow/epa", "evaluation.every_steps=5"], "unknown metric .*flow/epe,"),
         (["evaluation.keep_best=flow/epe", "evaluation.every_steps=0"], "set every_steps"),
@@ -135,7 +135,7 @@ def test_a_number_that_is_not_measured_or_never_is_refused():
         load_task_config("segmentation", "segmentation_synthetic_small", ["evaluation.keep_best=flow/epe"])
 
 
-def test_flow_keeps_the_lowest_and_segmentation_the_highest():
+def test_metric_direction_per_task():
     flow = load_task_config("flow", "paper/flow_best_vits").evaluation
     keep = flow.best_by()
     assert (keep.name, keep.lowest) == ("evaluation/flow/epe", True)
@@ -158,7 +158,7 @@ class Empty:
         model = None
 
 
-def test_several_data_sets_give_their_mean_and_each_its_own():
+def test_metrics_are_averaged_over_datasets():
     config = load_task_config("flow", "flow_synthetic_small", ["evaluation.dataset=[a/clean, a/final]"])
     probe = Evaluating(config.evaluation, lambda name: Constant({"a/clean": 1.0, "a/final": 4.0}[name]))
     assert probe(Empty) == {
@@ -188,7 +188,7 @@ def flow_run(tmp_path_factory):
 
 
 @pytest.mark.whole
-def test_a_run_exports_its_best_weights_and_says_so_on_the_card(flow_run):
+def test_run_exports_best_weights(flow_run):
     rows = [json.loads(line) for line in (flow_run / "metrics.jsonl").read_text().splitlines()]
     measured = {row["step"]: row["evaluation/flow/epe"] for row in rows if "evaluation/flow/epe" in row}
     assert set(measured) == {1, 2, 3, 4}
@@ -203,7 +203,7 @@ def test_a_run_exports_its_best_weights_and_says_so_on_the_card(flow_run):
 
 
 @pytest.mark.whole
-def test_export_takes_the_last_or_the_best_as_asked(flow_run, tmp_path):
+def test_export_selects_last_or_best(flow_run, tmp_path):
     from midway_hub.training.report.export import export_run
 
     def build(values):

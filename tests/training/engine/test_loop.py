@@ -1,4 +1,4 @@
-"""Runs that are killed, stopped, damaged or out of disk, in real processes: they resume as if nothing had happened."""
+"""Tests of resuming after kills, signals, damaged checkpoints and full disks, mostly in real processes."""
 
 import json
 import os
@@ -26,7 +26,7 @@ def job_in(folder: Path, **changes) -> Job:
 
 
 def whole_run(folder: Path, size: int = 1, **changes) -> dict:
-    """Return the final state of a run that nobody disturbed."""
+    """Return the final state of an uninterrupted run."""
     job = job_in(folder / "whole", **changes)
     started = Started(job, size)
     assert started.wait() == [0] * size, started.said()
@@ -39,7 +39,7 @@ def final_state(job: Job) -> dict:
 
 
 def logged(job: Job) -> list[dict]:
-    """Return the metrics of a run without what the clock says."""
+    """Return the metrics of a run without those that depend on wall-clock time."""
     clock = {"time", "pairs_per_second", "seconds_per_step", "data_wait"}
     return [{name: value for name, value in line.items() if name not in clock} for line in job.metrics()]
 
@@ -55,7 +55,7 @@ def is_alive(pid: int) -> bool:
 @pytest.mark.parametrize(
     ("size", "workers"), [(1, 0), *(pytest.param(*case, marks=pytest.mark.slow) for case in ((1, 2), (2, 0), (2, 2)))]
 )
-def test_a_run_killed_at_random_moments_ends_with_the_same_weights(tmp_path, size, workers):
+def test_resume_after_random_kills_is_exact(tmp_path, size, workers):
     wanted = whole_run(tmp_path, size, workers=workers)
     job = job_in(tmp_path / "killed", workers=workers, seconds_per_step=0.02)
     moments = random.Random(os.getpid())
@@ -71,7 +71,7 @@ def test_a_run_killed_at_random_moments_ends_with_the_same_weights(tmp_path, siz
 
 
 @pytest.mark.slow
-def test_a_killed_run_logs_every_step_once_and_the_same_values(tmp_path):
+def test_resume_logs_each_step_once(tmp_path):
     whole_run(tmp_path)
     job = job_in(tmp_path / "killed", kill_at_step=14)
     assert Started(job).wait() == [-signal.SIGKILL]
@@ -81,7 +81,7 @@ def test_a_killed_run_logs_every_step_once_and_the_same_values(tmp_path):
 
 @pytest.mark.whole
 @pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGUSR1, marks=pytest.mark.slow)])
-def test_a_signal_saves_and_exits_with_75_and_the_run_goes_on_exactly(tmp_path, number):
+def test_signal_saves_and_exits_with_75(tmp_path, number):
     wanted = whole_run(tmp_path)
     job = job_in(tmp_path / "stopped", seconds_per_step=0.02, engine={"checkpoint_every_steps": None})
     started = Started(job)
@@ -97,7 +97,7 @@ def test_a_signal_saves_and_exits_with_75_and_the_run_goes_on_exactly(tmp_path, 
 
 
 @pytest.mark.slow
-def test_a_signal_to_one_process_stops_all_at_the_same_step(tmp_path):
+def test_signal_to_one_rank_stops_all(tmp_path):
     job = job_in(tmp_path / "stopped", seconds_per_step=0.02, engine={"checkpoint_every_steps": None})
     started = Started(job, 2)
     wait_for_step(tmp_path / "stopped", 3)
@@ -108,7 +108,7 @@ def test_a_signal_to_one_process_stops_all_at_the_same_step(tmp_path):
 
 
 @pytest.mark.whole
-def test_a_second_signal_ends_at_once(tmp_path):
+def test_second_signal_exits_immediately(tmp_path):
     job = job_in(tmp_path / "stopped", seconds_per_step=5.0)
     started = Started(job)
     wait_for_step(tmp_path / "stopped", 0)
@@ -120,7 +120,7 @@ def test_a_second_signal_ends_at_once(tmp_path):
 
 @pytest.mark.whole
 @pytest.mark.parametrize("file", [6, pytest.param(8, marks=pytest.mark.slow), pytest.param(10, marks=pytest.mark.slow)])
-def test_a_run_killed_while_writing_a_checkpoint_goes_on_from_the_one_before(tmp_path, file):
+def test_resume_after_kill_during_save(tmp_path, file):
     wanted = whole_run(tmp_path)
     job = job_in(tmp_path / "killed", kill_writing_checkpoint=file)
     assert Started(job).wait() == [-signal.SIGKILL]
@@ -132,7 +132,7 @@ def test_a_run_killed_while_writing_a_checkpoint_goes_on_from_the_one_before(tmp
 
 
 @pytest.mark.parametrize("damage", ["truncated", "flipped", "missing", "no manifest"])
-def test_a_damaged_last_checkpoint_falls_back_to_the_one_before_and_says_so(tmp_path, damage, caplog):
+def test_damaged_checkpoint_falls_back_to_previous(tmp_path, damage, caplog):
     job = job_in(tmp_path / "run", steps=8)
     run(job)
     wanted = final_state(job)
@@ -154,7 +154,7 @@ def test_a_damaged_last_checkpoint_falls_back_to_the_one_before_and_says_so(tmp_
     assert (tmp_path / "run/checkpoints/step_8.damaged").is_dir()
 
 
-def test_a_run_without_a_whole_checkpoint_does_not_silently_start_again(tmp_path):
+def test_all_checkpoints_damaged_raises(tmp_path):
     job = job_in(tmp_path / "run", steps=4)
     run(job)
     (tmp_path / "run/checkpoints/step_4/optimizer.pt").write_bytes(b"")
@@ -162,7 +162,7 @@ def test_a_run_without_a_whole_checkpoint_does_not_silently_start_again(tmp_path
         run(job)
 
 
-def test_a_checkpoint_runs_no_code_when_it_is_read(tmp_path):
+def test_checkpoint_loads_with_weights_only(tmp_path):
     job = job_in(tmp_path / "run", steps=4)
     run(job)
     for file in (tmp_path / "run/checkpoints/step_4").glob("*.pt"):
@@ -170,7 +170,7 @@ def test_a_checkpoint_runs_no_code_when_it_is_read(tmp_path):
     assert {file.suffix for file in (tmp_path / "run/checkpoints/step_4").iterdir()} == {".pt", ".json", ".safetensors"}
 
 
-def test_a_checkpoint_of_another_recipe_is_refused_key_by_key(tmp_path):
+def test_checkpoint_of_other_config_is_rejected(tmp_path):
     run(job_in(tmp_path / "small", steps=4, width=8))
     run(job_in(tmp_path / "run", steps=4))
     checkpoints = tmp_path / "run/checkpoints"
@@ -181,7 +181,7 @@ def test_a_checkpoint_of_another_recipe_is_refused_key_by_key(tmp_path):
 
 
 @pytest.mark.whole
-def test_a_file_size_limit_keeps_the_last_good_checkpoint_and_says_what_to_do(tmp_path):
+def test_file_size_limit_keeps_last_checkpoint(tmp_path):
     run(job_in(tmp_path / "small", steps=4, width=400))
     size = (tmp_path / "small/checkpoints/step_4/network.safetensors").stat().st_size
     job = job_in(tmp_path / "run", steps=8, width=400, kill_at_step=5)
@@ -196,7 +196,7 @@ def test_a_file_size_limit_keeps_the_last_good_checkpoint_and_says_what_to_do(tm
 
 
 @pytest.mark.whole
-def test_a_full_disk_keeps_the_last_good_checkpoint_and_the_run_goes_on_with_room(tmp_path):
+def test_resume_after_full_disk(tmp_path):
     disk = tmp_path / "disk"
     disk.mkdir()
     mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", str(disk)], capture_output=True)
@@ -216,7 +216,7 @@ def test_a_full_disk_keeps_the_last_good_checkpoint_and_the_run_goes_on_with_roo
 
 
 @pytest.mark.whole
-def test_when_a_process_dies_the_other_one_ends_with_an_error(tmp_path):
+def test_dead_rank_fails_the_run(tmp_path):
     job = job_in(tmp_path / "run", kill_at_step=6, kill_rank=1, engine={"process_timeout_minutes": 0.2})
     started = Started(job, 2)
     survivor, killed = started.wait(20)
@@ -226,7 +226,7 @@ def test_when_a_process_dies_the_other_one_ends_with_an_error(tmp_path):
 
 
 @pytest.mark.slow
-def test_when_a_process_hangs_the_other_one_gives_up_after_the_timeout(tmp_path):
+def test_hanging_rank_times_out(tmp_path):
     job = job_in(tmp_path / "run", seconds_per_step=0.02, engine={"process_timeout_minutes": 0.05})
     started = Started(job, 2)
     wait_for_step(tmp_path / "run", 3)
@@ -238,7 +238,7 @@ def test_when_a_process_hangs_the_other_one_gives_up_after_the_timeout(tmp_path)
 
 
 @pytest.mark.slow
-def test_a_run_goes_on_with_another_number_of_processes_and_the_same_samples(tmp_path, caplog):
+def test_resume_with_different_world_size(tmp_path, caplog):
     whole = job_in(tmp_path / "whole", dropout=0.0)
     run(whole)
     job = job_in(tmp_path / "run", dropout=0.0, kill_at_step=13)
@@ -251,7 +251,7 @@ def test_a_run_goes_on_with_another_number_of_processes_and_the_same_samples(tmp
 
 @pytest.mark.slow
 @pytest.mark.parametrize("launcher", [[], ["-m", "torch.distributed.run", "--nproc-per-node=2", "--standalone"]])
-def test_two_processes_started_by_torchrun_or_by_the_command_itself_train_the_same(tmp_path, launcher):
+def test_torchrun_and_builtin_launch_match(tmp_path, launcher):
     wanted = whole_run(tmp_path, 2)
     job = job_in(tmp_path / "run", engine={} if launcher else {"devices": 2})
     subprocess.run([sys.executable, *launcher, *command(job)], env=ENVIRONMENT, check=True, timeout=120)
@@ -259,7 +259,7 @@ def test_two_processes_started_by_torchrun_or_by_the_command_itself_train_the_sa
 
 
 @pytest.mark.slow
-def test_a_signal_to_the_command_stops_the_processes_it_started_and_exits_with_75(tmp_path):
+def test_signal_to_launcher_stops_all_ranks(tmp_path):
     job = job_in(tmp_path / "run", seconds_per_step=0.05, engine={"devices": 2})
     process = subprocess.Popen([sys.executable, *command(job)], env=ENVIRONMENT)
     wait_for_step(tmp_path / "run", 2)
@@ -269,7 +269,7 @@ def test_a_signal_to_the_command_stops_the_processes_it_started_and_exits_with_7
 
 
 @pytest.mark.slow
-def test_loader_workers_end_with_a_killed_run_however_they_were_started(tmp_path):
+def test_loader_workers_exit_after_kill(tmp_path):
     job = job_in(tmp_path / "run", workers=1, worker_method="forkserver", kill_at_step=2)
     assert Started(job).wait() == [-signal.SIGKILL]
     (worker,) = (int(path.name.removeprefix("worker_")) for path in job.folder.glob("worker_*"))

@@ -1,4 +1,4 @@
-"""Launches under Slurm and torchrun, torch's precision switches, rejected steps, and signals during evaluation."""
+"""Tests of Slurm and torchrun launches, torch's precision flags, skipped steps, and signals during evaluation."""
 
 import json
 import os
@@ -40,14 +40,14 @@ def job(tmp_path):
         ({"TORCHELASTIC_RUN_ID": "x", "WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2"}, {"devices": 4}, "started 2"),
     ],
 )
-def test_a_launch_of_another_size_is_refused(monkeypatch, environment, settings, message):
+def test_launch_size_mismatch_is_rejected(monkeypatch, environment, settings, message):
     for name, value in environment.items():
         monkeypatch.setenv(name, value)
     with pytest.raises(ValueError, match=message):
         make_fabric(EngineSettings(accelerator="cpu", **settings))
 
 
-def test_a_single_slurm_task_uses_all_of_its_gpus(monkeypatch):
+def test_single_slurm_task_uses_all_gpus(monkeypatch):
     for name, value in {**BATCH_SCRIPT, "SLURM_NTASKS": "1"}.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 4)
@@ -56,7 +56,7 @@ def test_a_single_slurm_task_uses_all_of_its_gpus(monkeypatch):
 
 @pytest.mark.whole
 @pytest.mark.parametrize("tasks", [{"SLURM_NTASKS": "1"}, {"SLURM_NTASKS": "2", "SLURM_NTASKS_PER_NODE": "2"}])
-def test_a_batch_script_without_srun_starts_the_other_processes(job, tasks):
+def test_batch_script_without_srun_starts_ranks(job, tasks):
     job = replace(job, engine={"devices": 2, "process_timeout_minutes": 3})
     environment = {**os.environ, **BATCH_SCRIPT, **tasks, "PYTHONPATH": os.pathsep.join([str(ROOT), MODULES])}
     subprocess.run([sys.executable, *engine_job.command(job)], env=environment, check=True, timeout=400)
@@ -64,7 +64,7 @@ def test_a_batch_script_without_srun_starts_the_other_processes(job, tasks):
 
 
 @pytest.mark.parametrize("mode", ["reduce-overhead", "max-autotune"])
-def test_cuda_graphs_are_refused_with_accumulation(mode):
+def test_cuda_graphs_reject_accumulation(mode):
     with pytest.raises(ValueError, match=mode):
         EngineSettings(accelerator="cuda", compile=mode, accumulate=2)
     with pytest.raises(ValueError, match=mode):
@@ -73,7 +73,7 @@ def test_cuda_graphs_are_refused_with_accumulation(mode):
     EngineSettings(accelerator="cpu", compile=mode, accumulate=2)
 
 
-def test_switches_of_a_run_are_restored(monkeypatch):
+def test_numerics_flags_are_restored(monkeypatch):
     def switches():
         attention = torch.backends.cuda.flash_sdp_enabled()
         return torch.backends.cuda.matmul.allow_tf32, torch.are_deterministic_algorithms_enabled(), attention
@@ -102,7 +102,7 @@ def test_fp32_precision_is_preserved(backend):
 
 
 class NormalisedNet(engine_job.Net):
-    """Its BatchNorm sees the targets, which `nan_steps` spoils."""
+    """Applies BatchNorm to the targets, which are NaN in `nan_steps`."""
 
     def __init__(self, width, dropout):
         super().__init__(width, dropout)
@@ -112,7 +112,7 @@ class NormalisedNet(engine_job.Net):
         return super().forward({**batch, "y": self.norm(batch["y"])})
 
 
-def test_a_rejected_step_leaves_buffers_as_they_were(job, monkeypatch):
+def test_skipped_step_restores_buffers(job, monkeypatch):
     monkeypatch.setattr(engine_job, "Net", NormalisedNet)
     job = replace(job, nan_steps=(1,), engine={"accumulate": 2, "checkpoint_every_steps": 1, "keep_last": 4})
     run(job)
@@ -143,7 +143,7 @@ class Evaluation:
 
 @pytest.mark.parametrize("lowest", [True, False])
 @pytest.mark.parametrize("call", [1, 2], ids=["in the middle", "at the last step"])
-def test_a_signal_cancels_an_evaluation_and_resume_repeats_it(job, call, lowest):
+def test_resume_repeats_cancelled_evaluation(job, call, lowest):
     keep = Keep("evaluation/score", lowest=lowest)
     uninterrupted = replace(job, run_directory=f"{job.run_directory}_uninterrupted")
     run(uninterrupted, probes=[Evaluation()], keep=keep)

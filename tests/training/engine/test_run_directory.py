@@ -1,4 +1,4 @@
-"""A run directory admits one job at a time, and only the run that it was made for."""
+"""Tests of the run directory: locking, checks on resume, `run.json`, checkpoint retention and damaged files."""
 
 import json
 import logging
@@ -20,7 +20,7 @@ def job(tmp_path):
 
 
 @pytest.mark.whole
-def test_a_second_job_in_the_same_directory_is_refused_by_the_name_of_the_first(tmp_path, job):
+def test_second_job_is_locked_out(tmp_path, job):
     first = Started(replace(job, seconds_per_step=5.0))
     wait_for_step(tmp_path / "run", 0)
     before = (tmp_path / "run/run.json").read_bytes()
@@ -34,14 +34,14 @@ def test_a_second_job_in_the_same_directory_is_refused_by_the_name_of_the_first(
 
 
 @pytest.mark.whole
-def test_the_lock_of_a_killed_job_is_no_obstacle(tmp_path, job):
+def test_stale_lock_is_ignored(tmp_path, job):
     assert Started(replace(job, kill_at_step=3)).wait() == [-signal.SIGKILL]
     assert (tmp_path / "run/lock").exists()
     outcome, _ = run(job)
     assert outcome.state == "finished"
 
 
-def test_another_configuration_is_refused_key_by_key(job):
+def test_changed_config_is_rejected(job):
     run(job)
     other = replace(job, width=32, engine={**job.engine, "precision": "bf16", "log_every": 1})
     with pytest.raises(ValueError, match="different configuration") as caught:
@@ -52,7 +52,7 @@ def test_another_configuration_is_refused_key_by_key(job):
     assert "--run-dir" in str(caught.value)
 
 
-def test_what_says_nothing_about_what_is_learned_may_change(tmp_path, job, caplog):
+def test_engine_settings_may_change_on_resume(tmp_path, job, caplog):
     run(replace(job, kill_at_step=None, steps=4))
     caplog.set_level(logging.INFO, "midway_hub")
     outcome, _ = run(replace(job, engine={**job.engine, "log_every": 1, "keep_last": 5}))
@@ -61,11 +61,11 @@ def test_what_says_nothing_about_what_is_learned_may_change(tmp_path, job, caplo
     assert "engine.keep_last changed from None to 5" in caplog.text
 
 
-def test_every_key_that_may_change_is_a_setting():
+def test_may_change_keys_are_settings():
     assert {key.removeprefix("engine.") for key in MAY_CHANGE} <= set(EngineSettings.model_fields)
 
 
-def test_keys_that_others_declare_may_change_with_all_below_them(job):
+def test_declared_keys_may_change(job):
     run(job)
     outcome, _ = run(replace(job, dropout=0.5), may_change=("model.dropout",))
     assert outcome.state == "finished"
@@ -73,7 +73,7 @@ def test_keys_that_others_declare_may_change_with_all_below_them(job):
         run(replace(job, dropout=0.7))
 
 
-def test_other_data_are_refused(tmp_path, job):
+def test_changed_dataset_is_rejected(tmp_path, job):
     run(job)
     data = json.loads((tmp_path / "run/data.json").read_text())
     data["fingerprint"]["pairs"] = 99
@@ -83,13 +83,13 @@ def test_other_data_are_refused(tmp_path, job):
 
 
 @pytest.mark.whole
-def test_files_that_could_not_be_read_are_listed_once_with_the_reason(tmp_path, job):
+def test_unreadable_files_are_listed_once(tmp_path, job):
     assert Started(job, 2).wait() == [0, 0]
     rejected = json.loads((tmp_path / "run/data.json").read_text())["rejected"]
     assert rejected == [{"file": f"bad_{rank}.mp4", "reason": "no frames"} for rank in (0, 1)]
 
 
-def test_the_record_says_what_ran_where_and_how_it_ended(tmp_path, job):
+def test_record_has_state_and_environment(tmp_path, job):
     run(job)
     record = json.loads((tmp_path / "run/run.json").read_text())
     assert record["state"] == "finished"
@@ -99,7 +99,7 @@ def test_the_record_says_what_ran_where_and_how_it_ended(tmp_path, job):
     assert record["heartbeat"]["step"] == 4
 
 
-def test_an_error_is_noted_in_the_record(tmp_path, job):
+def test_record_has_error_until_resume(tmp_path, job):
     def broken(trainable):
         raise KeyboardInterrupt("stop")
 
@@ -112,7 +112,7 @@ def test_an_error_is_noted_in_the_record(tmp_path, job):
     assert "error" not in json.loads((tmp_path / "run/run.json").read_text())
 
 
-def test_a_finished_run_is_left_as_it_is_and_gives_its_weights(tmp_path, job):
+def test_finished_run_only_loads_weights(tmp_path, job):
     _, first = run(job)
     before = (tmp_path / "run/metrics.jsonl").read_bytes()
     outcome, again = run(job)
@@ -122,26 +122,26 @@ def test_a_finished_run_is_left_as_it_is_and_gives_its_weights(tmp_path, job):
     assert (tmp_path / "run/metrics.jsonl").read_bytes() == before
 
 
-def test_the_newest_checkpoints_and_every_nth_stay(tmp_path, job):
+def test_old_checkpoints_are_pruned(tmp_path, job):
     run(replace(job, steps=11, engine={"checkpoint_every_steps": 1, "keep_last": 2, "keep_every_steps": 4}))
     kept = {path.name for path in (tmp_path / "run/checkpoints").iterdir()}
     assert kept == {"step_4", "step_8", "step_10", "step_11"}
 
 
-def test_minutes_also_make_checkpoints(tmp_path, job):
+def test_time_based_checkpoints(tmp_path, job):
     run(replace(job, engine={"checkpoint_every_minutes": 1e-9, "keep_last": 9}))
     assert {path.name for path in (tmp_path / "run/checkpoints").iterdir()} == {f"step_{n}" for n in (1, 2, 3, 4)}
 
 
 @pytest.mark.parametrize("tail", [b'{"step": 7, "lo', b'{"step": 9}\n{"step": 10}\n', b"\0\0\0\0", b"{}\n"])
-def test_lines_after_the_checkpoint_and_half_a_line_are_cut_off(tmp_path, tail):
+def test_metrics_tail_is_truncated(tmp_path, tail):
     path = tmp_path / "metrics.jsonl"
     path.write_bytes(b'{"step": 5}\n{"step": 6}\n' + tail)
     assert drop_lines_after(path, 8) == len(tail)
     assert path.read_bytes() == b'{"step": 5}\n{"step": 6}\n'
 
 
-def test_a_file_that_cannot_be_replaced_keeps_its_content(tmp_path, monkeypatch):
+def test_failed_write_keeps_old_content(tmp_path, monkeypatch):
     path = tmp_path / "run.json"
     write_text(path, "old")
 
@@ -155,8 +155,8 @@ def test_a_file_that_cannot_be_replaced_keeps_its_content(tmp_path, monkeypatch)
     assert [file.name for file in tmp_path.iterdir()] == ["run.json"]
 
 
-def test_incidents_beyond_a_thousand_are_only_counted(tmp_path, monkeypatch):
-    monkeypatch.setattr("midway_hub.training.engine.run_directory._MOST_INCIDENTS", 3)
+def test_incident_list_is_capped(tmp_path, monkeypatch):
+    monkeypatch.setattr("midway_hub.training.engine.run_directory._MAX_INCIDENTS", 3)
     record = RunRecord(tmp_path / "run.json")
     for step in range(5):
         record.incident("test", step, {})
@@ -164,7 +164,7 @@ def test_incidents_beyond_a_thousand_are_only_counted(tmp_path, monkeypatch):
     assert (len(facts["incidents"]), facts["incident_count"]) == (3, 5)
 
 
-def test_differences_name_dotted_keys_new_and_gone_ones_too():
+def test_differences_use_dotted_keys():
     old = {"a": {"b": 1, "c": [1, 2]}, "gone": 3}
     new = {"a": {"b": 2, "c": [1, 2]}, "new": {"x": None, "y": 4}}
     assert differences(old, new) == {"a.b": (1, 2), "gone": (3, None), "new": (None, {"x": None, "y": 4})}
@@ -186,7 +186,7 @@ def test_differences_name_dotted_keys_new_and_gone_ones_too():
         ("config.yaml", b"- 1\n", "a list instead of a mapping"),
     ],
 )
-def test_a_damaged_file_of_a_run_is_named_with_what_to_do(tmp_path, job, name, content, seen):
+def test_damaged_file_error_suggests_remedy(tmp_path, job, name, content, seen):
     run(job)
     (tmp_path / "run" / name).write_bytes(content)
     with pytest.raises(DamagedFileError) as caught:
@@ -201,7 +201,7 @@ def test_a_damaged_file_of_a_run_is_named_with_what_to_do(tmp_path, job, name, c
 
 
 @pytest.mark.parametrize("content", [b"", b"\0" * 50, b"[]", b"{}", b'{"id": 1, "resumes": 2, "incidents": []}'])
-def test_a_damaged_record_of_a_run_is_started_anew(tmp_path, job, content, caplog):
+def test_damaged_record_is_recreated(tmp_path, job, content, caplog):
     run(job)
     (tmp_path / "run/run.json").write_bytes(content)
     assert run(job)[0].state == "finished"
@@ -212,7 +212,7 @@ def test_a_damaged_record_of_a_run_is_started_anew(tmp_path, job, content, caplo
 @pytest.mark.parametrize(
     "content", [b"", b"\0" * 50, b"[]", b'{"files": [], "config": {}}', b'{"files": {"a": 1}, "config": {}}']
 )
-def test_a_damaged_manifest_falls_back_to_the_checkpoint_before(tmp_path, job, content):
+def test_damaged_manifest_falls_back_to_previous(tmp_path, job, content):
     run(job)
     manifest = tmp_path / "run/checkpoints/step_4/manifest.json"
     manifest.write_bytes(content)
@@ -220,7 +220,7 @@ def test_a_damaged_manifest_falls_back_to_the_checkpoint_before(tmp_path, job, c
     assert (tmp_path / "run/checkpoints/step_4.damaged").is_dir()
 
 
-def test_lines_lost_behind_a_damaged_one_are_told(tmp_path, caplog):
+def test_lost_metric_lines_are_reported(tmp_path, caplog):
     lines = [json.dumps({"step": step}).encode() + b"\n" for step in (1, 2, 3, 4)]
     (tmp_path / "metrics.jsonl").write_bytes(lines[0] + b"\0\0\0\n" + lines[2] + lines[3])
     drop_lines_after(tmp_path / "metrics.jsonl", 3)

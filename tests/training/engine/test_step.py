@@ -1,4 +1,4 @@
-"""What one optimizer step does, and what it never does."""
+"""Tests of the optimizer step: accumulation, precision, non-finite values, probes, logging and RNG state."""
 
 import contextlib
 import json
@@ -20,7 +20,7 @@ from midway_hub.training.data.loader import start_worker
 from midway_hub.training.engine import step as one_step
 from midway_hub.training.engine.processes import Interrupt, choose_precision, make_fabric
 from midway_hub.training.engine.protocol import StepOutput
-from midway_hub.training.engine.run_log import CollapseWatch
+from midway_hub.training.engine.run_log import CollapseMonitor
 from midway_hub.training.engine.settings import EngineSettings
 from midway_hub.training.engine.step import Averages, Feed, Guard, OptimizerStep, RandomState, Step, seed_all
 
@@ -42,7 +42,7 @@ def assert_same_training(one: Job, other: Job) -> None:
         assert b["grad_norm"] == pytest.approx(a["grad_norm"], rel=1e-4)
 
 
-def test_four_accumulated_micro_batches_equal_the_big_batch(job):
+def test_accumulation_equals_large_batch(job):
     run(job)
     four = elsewhere(job, engine={**job.engine, "accumulate": 4})
     _, task = run(four)
@@ -52,8 +52,8 @@ def test_four_accumulated_micro_batches_equal_the_big_batch(job):
 
 @pytest.mark.whole
 @pytest.mark.parametrize("alike", [True, False])
-def test_processes_draw_alike_where_that_is_asked_for(job, alike):
-    """What dropout draws comes from torch's generator, whose state every process leaves in the checkpoint."""
+def test_ranks_share_seed_on_request(job, alike):
+    """Dropout uses torch's RNG, whose state is saved in the checkpoint for every rank."""
     two = replace(job, dropout=0.2, alike=alike)
     assert Started(two, 2).wait() == [0, 0]
     states = [safetensors.torch.load_file(two.last_checkpoint / f"rank_{rank}.safetensors") for rank in (0, 1)]
@@ -70,7 +70,7 @@ def test_two_processes_equal_one(job, accumulate):
     assert_same_training(job, two)
 
 
-def test_one_step_is_adamw_on_the_mean_of_the_summed_losses(job):
+def test_step_matches_manual_adamw(job):
     job = replace(job, steps=1)
     task = TinyTask(job)
     _, trained = run(job)
@@ -111,7 +111,7 @@ def watch_steps(monkeypatch, context) -> None:
 
 
 @pytest.mark.parametrize("log_every", [1, 100])
-def test_a_step_waits_for_the_device_once(job, monkeypatch, log_every):
+def test_step_synchronizes_once(job, monkeypatch, log_every):
     reads, mode = [], _Reads()
     monkeypatch.setattr(one_step, "read_from_device", lambda vector: reads.append(vector.numel()) or vector.tolist())
     # AdamW reads its step count, which lies on the CPU, with item(); SGD does not.
@@ -138,7 +138,7 @@ def _sync_is_an_error(mode: str = "error"):
 
 @pytest.mark.gpu
 @pytest.mark.parametrize("precision", ["fp32", "fp16"])
-def test_a_step_waits_for_the_gpu_once(job, monkeypatch, precision):
+def test_step_synchronizes_once_on_gpu(job, monkeypatch, precision):
     read = one_step.read_from_device
 
     def allowed(vector):
@@ -152,7 +152,7 @@ def test_a_step_waits_for_the_gpu_once(job, monkeypatch, precision):
 
 
 @pytest.mark.parametrize("precision", ["fp32", "bf16", "fp16"])
-def test_a_step_that_is_not_finite_is_not_taken_and_its_batch_is_kept(job, precision):
+def test_non_finite_step_is_skipped_and_saved(job, precision):
     job = replace(job, steps=1, nan_steps=(0,), engine={"precision": precision, "accumulate": 2})
     start = TinyTask(job).network.state_dict()
     _, task = run(job)
@@ -170,7 +170,7 @@ def test_a_step_that_is_not_finite_is_not_taken_and_its_batch_is_kept(job, preci
 
 
 @pytest.mark.whole
-def test_what_is_not_finite_in_one_process_stops_the_step_in_both(job):
+def test_nan_on_one_rank_skips_all(job):
     job = replace(job, steps=3, nan_steps=(1,), nan_rank=1)
     assert Started(job, 2).wait() == [0, 0]
     (incident,) = job.record()["incidents"]
@@ -182,7 +182,7 @@ def test_what_is_not_finite_in_one_process_stops_the_step_in_both(job):
     assert all(math.isfinite(value) for line in job.metrics() for value in line.values())
 
 
-def test_a_step_that_is_not_taken_leaves_the_logged_means_alone(job):
+def test_skipped_steps_are_not_averaged(job):
     run(replace(job, engine={"log_every": 6}))
     bad = elsewhere(job, nan_steps=(2, 4), engine={"log_every": 6})
     run(bad)
@@ -191,7 +191,7 @@ def test_a_step_that_is_not_taken_leaves_the_logged_means_alone(job):
     assert line["grad_norm"] > 0
 
 
-def test_too_many_steps_in_a_row_end_the_run_with_a_report(job):
+def test_consecutive_bad_steps_stop_the_run(job):
     job = replace(job, nan_steps=(1, 2, 3), engine={"max_bad_steps": 3, "saved_incidents": 2})
     with pytest.raises(RuntimeError, match=r"3 consecutive steps and 3 in total.*process 0: fit, grad_norm, loss"):
         run(job)
@@ -199,12 +199,12 @@ def test_too_many_steps_in_a_row_end_the_run_with_a_report(job):
     assert job.names("incidents") == {"step_2", "step_3"}
 
 
-def test_too_many_steps_in_all_end_the_run_too(job):
+def test_total_bad_steps_stop_the_run(job):
     with pytest.raises(RuntimeError, match="1 consecutive steps and 2 in total"):
         run(replace(job, nan_steps=(1, 4), engine={"max_bad_total": 2}))
 
 
-def test_a_loss_scale_that_is_too_large_is_no_incident_and_finds_its_size(job, monkeypatch):
+def test_loss_scale_overflow_is_tolerated(job, monkeypatch):
     monkeypatch.setattr("lightning_fabric.plugins.precision.amp.torch.amp.GradScaler", _TooLarge)
     job = replace(job, steps=12, engine={"precision": "fp16", "log_every": 1})
     _, task = run(job)
@@ -220,17 +220,17 @@ class _TooLarge(torch.amp.GradScaler):
         super().__init__(**kwargs, init_scale=2.0**126, backoff_factor=2.0**-15)
 
 
-def test_overflows_that_do_not_end_become_incidents_and_a_loss_that_is_not_finite_is_one():
+def test_persistent_overflow_becomes_incident():
     watch = Guard(EngineSettings(max_bad_steps=2), scaled=True)
     overflow = Step(loss_finite=True, gradient_finite=False)
     assert [watch.is_incident(overflow) for _ in range(22)] == [False] * 20 + [True] * 2
     with pytest.raises(RuntimeError, match="2 consecutive steps"):
-        watch.stop_if_hopeless("")
+        watch.raise_if_diverged("")
     assert Guard(EngineSettings(), scaled=True).is_incident(Step(loss_finite=False, gradient_finite=False))
 
 
 @pytest.mark.parametrize("precision", ["bf16", "fp16"])
-def test_mixed_precision_leaves_inputs_and_weights_in_fp32(job, monkeypatch, precision):
+def test_autocast_keeps_inputs_and_weights_fp32(job, monkeypatch, precision):
     seen = {}
 
     def forward(self, batch):
@@ -246,7 +246,7 @@ def test_mixed_precision_leaves_inputs_and_weights_in_fp32(job, monkeypatch, pre
 
 
 @pytest.mark.slow
-def test_a_compiled_step_trains_like_an_eager_one(job):
+def test_compiled_step_matches_eager(job):
     run(job)
     compiled = elsewhere(job, engine={**job.engine, "compile": True})
     run(compiled)
@@ -263,7 +263,7 @@ class _Draws:
         return {"value": 0.5}
 
 
-def test_probes_are_logged_and_leave_the_run_as_it_was(job):
+def test_probes_do_not_affect_training(job):
     job = replace(job, dropout=0.5)
     run(job)
     probed = elsewhere(job)
@@ -275,7 +275,7 @@ def test_probes_are_logged_and_leave_the_run_as_it_was(job):
     assert not task.network.teacher.training
 
 
-def test_a_probe_that_fails_is_noted_and_training_goes_on(job):
+def test_failed_probe_does_not_stop_training(job):
     def broken(trainable):
         raise ValueError("no labels")
 
@@ -285,7 +285,7 @@ def test_a_probe_that_fails_is_noted_and_training_goes_on(job):
     assert incident["reason"] == "knn: ValueError: no labels"
 
 
-def test_a_line_of_metrics_has_losses_rates_and_speed(job):
+def test_metrics_have_losses_rates_and_speed(job):
     run(replace(job, engine={"log_every": 4}))
     first, last = job.metrics()
     assert (first["step"], last["step"]) == (4, 6)
@@ -296,7 +296,7 @@ def test_a_line_of_metrics_has_losses_rates_and_speed(job):
     assert first["pairs_per_second"] == pytest.approx(8 / first["seconds_per_step"])
 
 
-def test_tensorboard_gets_the_same_numbers(job):
+def test_tensorboard_matches_metrics_file(job):
     event_accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     run(replace(job, engine={"log_every": 2, "tensorboard": True}))
     events = event_accumulator.EventAccumulator(str(job.folder / "tensorboard")).Reload()
@@ -304,14 +304,14 @@ def test_tensorboard_gets_the_same_numbers(job):
     assert events.Scalars("loss")[-1].value == pytest.approx(job.metrics()[-1]["loss"])
 
 
-def test_wandb_asked_for_and_not_installed_is_an_error_before_anything_is_written(job, monkeypatch):
+def test_missing_wandb_fails_early(job, monkeypatch):
     monkeypatch.setitem(sys.modules, "wandb", None)
     with pytest.raises(ValueError, match=r"engine.wandb is set, but .* pip install '\.\[wandb\]'"):
         run(replace(job, engine={"wandb": "project"}))
     assert not job.folder.exists()
 
 
-def test_wandb_goes_on_under_the_same_id(job, monkeypatch):
+def test_wandb_uses_the_run_id(job, monkeypatch):
     class Wandb:
         calls, logged = [], []
 
@@ -331,13 +331,13 @@ def test_wandb_goes_on_under_the_same_id(job, monkeypatch):
     assert [step for step, _ in fake.logged] == [3, 6]
 
 
-def test_names_that_the_engine_uses_are_refused_as_losses(job, monkeypatch):
+def test_reserved_loss_name_is_rejected(job, monkeypatch):
     monkeypatch.setattr(Net, "forward", lambda self, batch: StepOutput({"loss": self.student(batch["x"]).mean()}))
     with pytest.raises(ValueError, match=r"other than \['grad_norm', 'loss'\]; got \['loss'\]"):
         run(job)
 
 
-def test_data_that_end_early_are_an_error_that_says_so():
+def test_exhausted_data_raises():
     class Short:
         def iterate(self, first, last):
             yield {}
@@ -348,7 +348,7 @@ def test_data_that_end_early_are_an_error_that_says_so():
         feed.next()
 
 
-def test_reading_data_draws_nothing_from_the_run():
+def test_feed_preserves_rng_state():
     class Drawing:
         def iterate(self, first, last):
             while True:
@@ -359,7 +359,7 @@ def test_reading_data_draws_nothing_from_the_run():
     assert torch.equal(torch.get_rng_state(), before)
 
 
-def test_random_states_come_back_as_they_were():
+def test_random_state_round_trip():
     draw = lambda: (random.gauss(0, 1), np.random.randn(3).tolist(), torch.rand(3).tolist())  # noqa: E731
     seed_all(5, 0)
     draw()
@@ -369,14 +369,14 @@ def test_random_states_come_back_as_they_were():
     assert draw() == first
 
 
-def test_processes_draw_differently():
+def test_ranks_get_different_seeds():
     seed_all(5, 0)
     first = torch.rand(1)
     seed_all(5, 1)
     assert torch.rand(1) != first
 
 
-def test_means_are_over_the_steps_that_had_the_value():
+def test_averages_count_only_reporting_steps():
     averages = Averages(torch.device("cpu"))
     one, zero = torch.tensor(1.0), torch.tensor(0.0)
     averages.add({"a": torch.tensor(2.0), "b": torch.tensor(8.0)}, one)
@@ -389,17 +389,17 @@ def test_means_are_over_the_steps_that_had_the_value():
     assert averages.unpack(averages.packed(across_processes=False).tolist()) == {"a": 3.0, "b": 8.0}
 
 
-def test_a_loss_at_its_value_of_collapse_is_warned_of_once_after_a_while():
-    watch = CollapseWatch({"dino": (math.log(1024), "Lower the teacher's temperature.")}, patience=20)
+def test_collapse_warns_once_after_patience():
+    watch = CollapseMonitor({"dino": (math.log(1024), "Lower the teacher's temperature.")}, patience=20)
     said = [watch.observe(step, {"dino": 6.93}) for step in range(0, 60, 10)]
     assert [bool(warning) for warning in said] == [False, False, True, False, False, False]
     assert "its value at collapse is 6.931" in said[2]["dino"]
     assert "Lower the teacher's temperature." in said[2]["dino"]
-    watch = CollapseWatch({"dino": (5.0, "")}, patience=20)  # one that leaves that value is not warned of
+    watch = CollapseMonitor({"dino": (5.0, "")}, patience=20)  # one that leaves that value is not warned of
     assert not any(watch.observe(step, {"dino": 5.0 if step % 30 else 4.0}) for step in range(0, 90, 10))
 
 
-def test_a_collapse_is_an_incident(job, monkeypatch):
+def test_collapse_is_recorded_as_incident(job, monkeypatch):
     monkeypatch.setattr(
         Net, "forward", lambda self, batch: StepOutput({"dino": self.student(batch["x"]).mean() * 0 + 5})
     )
@@ -410,7 +410,7 @@ def test_a_collapse_is_an_incident(job, monkeypatch):
     assert (incident["kind"], incident["loss"], incident["step"]) == ("collapse", "dino", 4)
 
 
-def test_signals_are_noted_and_handlers_come_back():
+def test_interrupt_records_signal_and_restores_handlers():
     before = signal.getsignal(signal.SIGUSR1)
     with Interrupt() as asked:
         assert asked.requested is None
@@ -429,22 +429,22 @@ def test_loader_workers_ignore_signals():
     assert os.waitstatus_to_exitcode(os.waitpid(worker, 0)[1]) == 7
 
 
-def test_the_number_of_processes_comes_from_the_launcher(monkeypatch):
-    from midway_hub.training.engine.processes import _size
+def test_world_size_follows_the_launcher(monkeypatch):
+    from midway_hub.training.engine.processes import _devices_and_nodes
 
     settings = EngineSettings(accelerator="cpu")
-    assert _size(settings, "cpu") == (1, 1)
+    assert _devices_and_nodes(settings, "cpu") == (1, 1)
     for name, value in {"SLURM_NTASKS": "8", "SLURM_NNODES": "2", "SLURM_JOB_NAME": "train"}.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("SLURM_NTASKS_PER_NODE", "4")
-    assert _size(settings, "cpu") == (4, 2)
+    assert _devices_and_nodes(settings, "cpu") == (4, 2)
     for name, value in {"TORCHELASTIC_RUN_ID": "x", "LOCAL_WORLD_SIZE": "3", "WORLD_SIZE": "9"}.items():
         monkeypatch.setenv(name, value)
-    assert _size(settings, "cpu") == (3, 3)
+    assert _devices_and_nodes(settings, "cpu") == (3, 3)
 
 
 @pytest.mark.parametrize(("flags", "chosen", "warned"), [("avx2", "fp32", True), ("avx2 avx512_bf16", "bf16", False)])
-def test_auto_is_bfloat16_where_the_processor_has_commands_for_it(tmp_path, monkeypatch, caplog, flags, chosen, warned):
+def test_auto_precision_follows_cpu_support(tmp_path, monkeypatch, caplog, flags, chosen, warned):
     (tmp_path / "cpuinfo").write_text(f"flags\t\t: {flags}\n")
     monkeypatch.setattr("midway_hub.models.precision.CPU_FACTS", tmp_path / "cpuinfo")
     assert choose_precision(EngineSettings(precision="auto"), "cpu") == chosen
@@ -455,7 +455,7 @@ def test_auto_is_bfloat16_where_the_processor_has_commands_for_it(tmp_path, monk
     assert ("no bfloat16 support" in caplog.text) == warned
 
 
-def test_deterministic_switches_torch_to_deterministic_algorithms(monkeypatch):
+def test_deterministic_enables_torch_flag(monkeypatch):
     monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", "")
     try:
         make_fabric(EngineSettings(accelerator="cpu", deterministic=True))
@@ -467,6 +467,6 @@ def test_deterministic_switches_torch_to_deterministic_algorithms(monkeypatch):
 @pytest.mark.parametrize(
     ("field", "value"), [("accumulate", 0), ("precision", "fp8"), ("keep_last", 0), ("compile", "fast")]
 )
-def test_settings_out_of_range_are_errors(field, value):
+def test_invalid_settings_are_rejected(field, value):
     with pytest.raises(ValueError, match=field):
         EngineSettings(**{field: value})
