@@ -1,1 +1,1 @@
-"""Typed settings, the dotted keys that change them, and YAML: what every room states its numbers with."""
+"""Typed settings, YAML parsing and dotted overrides, shared by all training packages."""

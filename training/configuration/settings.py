@@ -1,4 +1,4 @@
-"""Settings: typed, frozen sections of a configuration, what their annotations admit, and keys of earlier releases."""
+"""The base class of configuration sections, compatibility flags, renamed keys, and inspection of type annotations."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from pydantic import (
 from pydantic.fields import FieldInfo
 from pydantic_core import core_schema
 
-STORED = {"stored": True}  # context of validation for values that an earlier release may have stored; see `Settings`
+STORED = {"stored": True}  # validation context for values that an earlier release may have saved; see `Settings`
 
 RENAMED = {
     "centre_momentum": "center_momentum",
@@ -35,20 +35,20 @@ RENAMED = {
     "recolour": "recolor",
     "solarise": "solarize",
 }
-"""Keys as earlier releases spelled them: they are read as those of today, with a note."""
+"""Maps the keys of earlier releases to their current names. The old names still work, with a warning."""
 _OLD_NAMES = {new: old for old, new in RENAMED.items()}
 
 _log = logging.getLogger("midway_hub")
 
 
 class Settings(BaseModel):
-    """A section of the configuration. Each room defines its own beside the code that reads it.
+    """A typed, frozen section of a configuration. Each package defines its sections next to the code that reads them.
 
-    Numbers are finite, a truth value is not a number, and `~` at the start of a path is the home folder.
+    Numbers must be finite, booleans are not accepted as numbers, and a leading `~` in a path is expanded.
 
-    A new field whose default changes results declares what the code did before there was one, so that an interrupted
-    run resumes as it began: `key: T = Field(new, json_schema_extra={"before": old})`. Values without the key get `old`
-    where they are validated in the context `STORED`, and `new` elsewhere.
+    If a new field's default changes results, declare the value that reproduces the earlier behavior, so that
+    interrupted runs resume unchanged: `key: T = Field(new, json_schema_extra={"before": old})`. A missing key then
+    gets `old` when validated with the context `STORED`, and `new` otherwise.
     """
 
     model_config = ConfigDict(
@@ -58,27 +58,30 @@ class Settings(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _with_known_keys(cls, values: Any, info: ValidationInfo) -> Any:
+        """Accept old spellings of keys, and fill in the keys that a stored configuration predates."""
         if not isinstance(values, Mapping):
             return values
-        newer = cls._before_there_were_keys() if info.context == STORED else {}
-        return newer | as_known(values, cls.model_fields)
+        legacy_defaults = cls._legacy_defaults() if info.context == STORED else {}
+        return legacy_defaults | as_known(values, cls.model_fields)
 
     @classmethod
-    def _before_there_were_keys(cls) -> dict[str, Any]:
-        """Return what to read where keys are missing; a section that is newer has such keys itself."""
-        found = {}
+    def _legacy_defaults(cls) -> dict[str, Any]:
+        """Return the values of the keys that a stored configuration may lack."""
+        defaults = {}
         for name, field in cls.model_fields.items():
             if "before" in extra(field):
-                found[name] = extra(field)["before"]
+                defaults[name] = extra(field)["before"]
             elif isinstance(field.default, Settings):
-                found[name] = field.default.model_dump(exclude_unset=True)
-        return found
+                # Pass a missing subsection as a dict, so that its own legacy defaults apply.
+                defaults[name] = field.default.model_dump(exclude_unset=True)
+        return defaults
 
     @field_validator("*", mode="before")
     @classmethod
-    def _is_of_its_kind(cls, value: Any, info: ValidationInfo) -> Any:
+    def _reject_misleading_coercions(cls, value: Any, info: ValidationInfo) -> Any:
+        """Reject a boolean as a number and an empty string as a path, both of which pydantic would accept."""
         annotation = cls.model_fields[info.field_name or ""].annotation
-        if _holds_truth(value) and is_number(annotation):
+        if _contains_bool(value) and is_number(annotation):
             raise ValueError("expected a number, not a boolean")
         if isinstance(value, str) and not value.strip() and is_path(annotation):
             raise ValueError("the path is empty; use . for the current folder")
@@ -86,54 +89,62 @@ class Settings(BaseModel):
 
     @field_validator("*", mode="after")
     @classmethod
-    def _from_home(cls, value: Any) -> Any:
-        return _expanded(value)
+    def _expand_home_in_fields(cls, value: Any) -> Any:
+        return _expand_home(value)
 
     @classmethod
     def variant(cls, section: str, values: Mapping[str, Any]) -> type[Settings] | None:
-        """Return the class that a section has in these values, where they decide it; None: its annotation tells."""
+        """Return the class of the field `section` if it depends on `values`, or None to use the field's annotation."""
         return None
 
 
 def extra(field: FieldInfo) -> dict[str, Any]:
-    """Return what a field declares besides type and default."""
+    """Return a field's `json_schema_extra`, or an empty dict."""
     return field.json_schema_extra if isinstance(field.json_schema_extra, dict) else {}
 
 
 def from_home(path: Path) -> Path:
-    """Return a path with its `~` or `~NAME` replaced by that home folder; a ValueError says that there is none."""
+    """Expand a leading `~` or `~NAME` to the home folder.
+
+    Raises:
+        ValueError: There is no such user.
+    """
     try:
         return path.expanduser()
     except RuntimeError:
         raise ValueError(f"cannot expand ~ in {path}: no such user; give the full path") from None
 
 
-def _expanded(value: Any) -> Any:
+def _expand_home(value: Any) -> Any:
+    """Expand `~` in a path, or in all paths in nested dicts, lists and tuples."""
     if isinstance(value, Path):
         return from_home(value)
     if type(value) is dict:
-        return {key: _expanded(inner) for key, inner in value.items()}
-    return type(value)(map(_expanded, value)) if type(value) in (list, tuple) else value
+        return {key: _expand_home(item) for key, item in value.items()}
+    return type(value)(map(_expand_home, value)) if type(value) in (list, tuple) else value
 
 
-def _holds_truth(value: Any) -> bool:
-    return isinstance(value, bool) or (isinstance(value, list | tuple) and any(map(_holds_truth, value)))
+def _contains_bool(value: Any) -> bool:
+    return isinstance(value, bool) or (isinstance(value, list | tuple) and any(map(_contains_bool, value)))
 
 
 def did_you_mean(key: str, known: Iterable[str], *, prefix: Sequence[str] = ()) -> str:
-    """Return the end of an error about an unknown name: close ones, or all that there are."""
+    """Return the end of an error message about an unknown name: up to two close matches, or else all known names.
+
+    Close matches are written as dotted keys under the sections in `prefix`.
+    """
     known = list(known)
-    close = difflib.get_close_matches(key, known, n=2)
-    if close:
-        return "; did you mean " + " or ".join(repr(".".join([*prefix, name])) for name in close) + "?"
+    matches = difflib.get_close_matches(key, known, n=2)
+    if matches:
+        return "; did you mean " + " or ".join(repr(".".join([*prefix, name])) for name in matches) + "?"
     return f"; choose from: {', '.join(known)}"
 
 
-# Quirks of released code, each a switch: on where weights were made so, else off.
+# Compatibility flags. Each reproduces a quirk of released code; it is on only to match weights trained with that quirk.
 
 
 class Oddities(Settings):
-    """The `compat` section: what loop and data of a released recipe do otherwise. A method adds its own."""
+    """The `compat` section: quirks of released training loops and data loading. Methods add their own in subclasses."""
 
     sampler_repeats_order: bool = False
     """The sampler is not reseeded per epoch, so files come in the same order in every pass."""
@@ -150,11 +161,12 @@ class Oddities(Settings):
     """All processes use the same random seed for frame sampling, augmentation and drop path."""
 
     def switched_on(self) -> list[str]:
+        """Return the names of the enabled flags."""
         return [name for name in type(self).model_fields if getattr(self, name)]
 
 
 class Compat(Oddities):
-    """What the released code of Midway and its two-frame DINO does. Weights that the authors released were made so."""
+    """Quirks of the released code of Midway and its two-frame DINO. The authors' weights were trained with them."""
 
     teacher_momentum_over_samples: bool = False
     """The teacher momentum schedule has one entry per sample but is indexed by step, so it barely leaves its initial
@@ -175,97 +187,113 @@ class Compat(Oddities):
     """Gradients of the encoder and head are clipped per tensor; those of the dynamics are not clipped."""
 
 
-# Keys as they were spelled before
+# Renamed keys
 
 
 def respelled(values: Any) -> Any:
-    """Return plain data whose keys are spelled as they are now, at every depth."""
+    """Return a copy of plain data with old keys renamed at every depth. If both spellings occur, the new one wins."""
     if isinstance(values, Mapping):
-        return {spelled(key): respelled(value) for key, value in values.items() if not _twice(key, values)}
+        return {spelled(key): respelled(value) for key, value in values.items() if not _is_superseded(key, values)}
     return [respelled(value) for value in values] if isinstance(values, list) else values
 
 
 def spelled(key: str) -> str:
-    """Return how a key is spelled now."""
+    """Return the current name of a key, and warn once if it was renamed."""
     if key in RENAMED:
-        _note(key)
+        _warn_renamed(key)
     return RENAMED.get(key, key)
 
 
 def as_known(values: Mapping[str, Any], known: Collection[str]) -> dict[str, Any]:
-    """Return a section's values by the keys that it knows: one from outside may know an old spelling alone."""
+    """Rename each key of a section to whichever of its spellings is in `known`.
 
-    def name(key: str) -> str:
-        return next((other for other in (key, RENAMED.get(key, key), _OLD_NAMES.get(key, key)) if other in known), key)
+    This also maps new names to old ones, because a section defined outside this package may still use an old name.
+    """
 
-    return {name(key): value for key, value in values.items() if not _twice(key, values)}
+    def known_spelling(key: str) -> str:
+        spellings = (key, RENAMED.get(key, key), _OLD_NAMES.get(key, key))
+        return next((spelling for spelling in spellings if spelling in known), key)
+
+    return {known_spelling(key): value for key, value in values.items() if not _is_superseded(key, values)}
 
 
-def _twice(key: str, values: Mapping[str, Any]) -> bool:
+def _is_superseded(key: str, values: Mapping[str, Any]) -> bool:
+    """Return whether `key` is an old name whose new name is also in `values`."""
     return key in RENAMED and RENAMED[key] in values
 
 
 @cache
-def _note(old: str) -> None:
+def _warn_renamed(old: str) -> None:
     _log.warning("the key %s has been renamed to %s; the old name still works", old, RENAMED[old])
 
 
-# What a type annotation admits
+# Inspecting type annotations
 
 
-def arms(annotation: Any) -> tuple[Any, ...]:
-    """Return the members of a union, without None; of any other annotation that alone."""
+def union_members(annotation: Any) -> tuple[Any, ...]:
+    """Return the members of a union without None and `Annotated` wrappers. Any other type is its own only member."""
     if get_origin(annotation) is Annotated:
-        return arms(get_args(annotation)[0])
+        return union_members(get_args(annotation)[0])
     if get_origin(annotation) in (Union, types.UnionType):
-        return tuple(inner for arm in get_args(annotation) for inner in arms(arm))
+        return tuple(member for argument in get_args(annotation) for member in union_members(argument))
     return () if annotation is types.NoneType or annotation is None else (annotation,)
 
 
 def is_section(arm: Any) -> bool:
+    """Return whether a type, such as one of `union_members`, is a pydantic model."""
     return isinstance(arm, type) and issubclass(arm, BaseModel)
 
 
 def is_text(annotation: Any) -> bool:
-    """Return whether values are text and nothing else: a string, a path, or one of some words."""
-    found, kinds = arms(annotation), set(_leaves(annotation))
-    single = all(get_origin(arm) in (None, Literal) for arm in found)
-    return bool(found) and single and all(isinstance(kind, type) and issubclass(kind, str | Path) for kind in kinds)
+    """Return whether an annotation accepts only strings, paths or string literals, apart from None."""
+    members = union_members(annotation)
+    leaves = set(_leaf_types(annotation))
+    is_scalar = all(get_origin(member) in (None, Literal) for member in members)
+    all_text = all(isinstance(leaf, type) and issubclass(leaf, str | Path) for leaf in leaves)
+    return bool(members) and is_scalar and all_text
 
 
 def is_path(annotation: Any) -> bool:
-    return any(isinstance(arm, type) and issubclass(arm, Path) for arm in arms(annotation))
+    """Return whether an annotation is a path type, or a union that includes one."""
+    return any(isinstance(member, type) and issubclass(member, Path) for member in union_members(annotation))
 
 
 def is_optional(annotation: Any) -> bool:
+    """Return whether an annotation includes None."""
     if get_origin(annotation) in (Annotated, Union, types.UnionType):
         return any(map(is_optional, get_args(annotation)))
     return annotation is types.NoneType
 
 
 def is_number(annotation: Any) -> bool:
-    """Return whether values, or those in a list of them, are numbers and never truth values."""
-    kinds = set(_leaves(annotation))
-    return bool(kinds & {int, float}) and not kinds & {bool, Any, object}
+    """Return whether an annotation accepts numbers, possibly inside a container, but no booleans."""
+    leaves = set(_leaf_types(annotation))
+    return bool(leaves & {int, float}) and not leaves & {bool, Any, object}
 
 
-def _leaves(annotation: Any) -> Iterator[Any]:
-    for arm in arms(annotation):
-        if get_origin(arm) is Literal:
-            yield from map(type, get_args(arm))
-        elif get_origin(arm) is None:
-            yield arm
+def _leaf_types(annotation: Any) -> Iterator[Any]:
+    """Yield the innermost types of an annotation, e.g. int and str for `list[int] | Literal["auto"]`."""
+    for member in union_members(annotation):
+        if get_origin(member) is Literal:
+            yield from map(type, get_args(member))
+        elif get_origin(member) is None:
+            yield member
         else:
-            for inner in get_args(arm):
-                yield from _leaves(inner)
+            for argument in get_args(member):
+                yield from _leaf_types(argument)
 
 
 class KeywordsOf:
-    """Beside `dict[str, Any]` in an annotation: keyword arguments of a class, typed as its own annotations say.
+    """Validates a dict as the keyword arguments of a class: `Annotated[dict[str, Any], KeywordsOf(...)]`.
 
-    They are for one of several `target` classes where `check`, called with the typed keywords, tells which; it raises a
-    ValueError where they do not go together. `called` is what errors call them, and `without` names keywords that are
-    decided elsewhere, and where.
+    The types come from the annotations of the class's constructor. The validated dict has only the keys that were set.
+
+    Args:
+        target: The class, or several alternatives whose keywords are all accepted.
+        called: Name of the section in error messages.
+        without: Keywords that must not be set here, each with a hint that says where it is set instead.
+        check: Called with the validated keywords; raises a ValueError if they are inconsistent. With several targets
+            it decides which one applies. By default the first target is constructed.
     """
 
     def __init__(
@@ -277,35 +305,44 @@ class KeywordsOf:
         check: Callable[..., object] | None = None,
     ) -> None:
         self._targets = target if isinstance(target, tuple) else (target,)
-        self._called, self._without, self._check = called, without or {}, check or self._targets[0]
+        self._section_name = called
+        self._excluded = without or {}
+        self._check = check or self._targets[0]
 
     @cached_property
     def section(self) -> type[Settings]:
-        """Settings with a field for each keyword."""
+        """A `Settings` class with one field per keyword."""
         first = self._targets[0]
         if issubclass(first, Settings):
             return first
+
         fields: dict[str, Any] = {}
-        for target in reversed(self._targets):
+        for target in reversed(self._targets):  # earlier targets take precedence
             hints = get_type_hints(target.__init__)  # type: ignore[misc]  # of this class, no subclass
             for name, parameter in inspect.signature(target).parameters.items():
-                if parameter.kind is not inspect.Parameter.VAR_KEYWORD and name not in self._without:
+                if parameter.kind is not inspect.Parameter.VAR_KEYWORD and name not in self._excluded:
                     fields[name] = (hints[name], parameter.default)
         return create_model(first.__name__, __base__=Settings, **fields)
 
     def __get_pydantic_core_schema__(self, source: Any, handler: GetCoreSchemaHandler) -> core_schema.CoreSchema:
-        typed = core_schema.no_info_before_validator_function(self._known, handler.generate_schema(self.section))
+        # Reject excluded keys, validate the rest as `section`, and convert the result back to a dict.
+        schema = core_schema.no_info_before_validator_function(
+            self._reject_excluded, handler.generate_schema(self.section)
+        )
         return core_schema.no_info_after_validator_function(
-            self._given, typed, serialization=core_schema.plain_serializer_function_ser_schema(lambda value: value)
+            self._to_keywords,
+            schema,
+            serialization=core_schema.plain_serializer_function_ser_schema(lambda value: value),
         )
 
-    def _known(self, values: Any) -> Any:
+    def _reject_excluded(self, values: Any) -> Any:
         if isinstance(values, Mapping):
-            for key in [key for key in values if key in self._without]:
-                raise ValueError(f"remove {key} from the {self._called} section: {self._without[key]}")
+            for key in values:
+                if key in self._excluded:
+                    raise ValueError(f"remove {key} from the {self._section_name} section: {self._excluded[key]}")
         return values
 
-    def _given(self, section: BaseModel) -> dict[str, Any]:
+    def _to_keywords(self, section: BaseModel) -> dict[str, Any]:
         keywords = {
             name: getattr(section, name) for name in type(section).model_fields if name in section.model_fields_set
         }
@@ -314,36 +351,45 @@ class KeywordsOf:
 
 
 def keywords_in(field: FieldInfo) -> KeywordsOf | None:
-    """Return what says that a field holds keywords, if something does."""
-    return next((mark for mark in field.metadata if isinstance(mark, KeywordsOf)), None)
+    """Return the `KeywordsOf` in a field's annotation, if there is one."""
+    return next((item for item in field.metadata if isinstance(item, KeywordsOf)), None)
 
 
-# What lies at a dotted key
+# Looking up dotted keys
 
 
 def type_at(root: Any, path: Sequence[str], values: Any) -> Any:
-    """Return the annotation at a dotted key below `root`, or None; plain `values` of the root choose variants."""
+    """Return the type annotation of a dotted key, or None if the key is unknown.
+
+    Args:
+        root: Type of the whole configuration.
+        path: The parts of the key.
+        values: The whole configuration as plain data, for `Settings.variant`.
+    """
     for name in path:
-        root = _inner(root, name, values)
+        root = _child_type(root, name, values)
     return root
 
 
 def section_at(root: type[BaseModel], path: Sequence[str], values: Any) -> type[BaseModel]:
-    """Return the class of settings that a dotted key leads to, or the last one on the way."""
+    """Return the settings class at a dotted key, or else that of the closest enclosing section; see `type_at`."""
     for end in range(len(path), -1, -1):
-        for arm in filter(is_section, arms(type_at(root, path[:end], values))):
-            return arm
+        for member in union_members(type_at(root, path[:end], values)):
+            if is_section(member):
+                return member
     return root
 
 
-def _inner(annotation: Any, name: str, values: Any) -> Any:
-    for arm in arms(annotation):
-        if is_section(arm):
-            if issubclass(arm, Settings) and (variant := arm.variant(name, values)):
+def _child_type(annotation: Any, name: str, values: Any) -> Any:
+    """Return the annotation of the key `name` in a section or dict, or None if there is no such key."""
+    for member in union_members(annotation):
+        if is_section(member):
+            variant = member.variant(name, values) if issubclass(member, Settings) else None
+            if variant:
                 return variant
-            if name in arm.model_fields:
-                keywords = keywords_in(arm.model_fields[name])
-                return keywords.section if keywords else arm.model_fields[name].annotation
-        elif get_origin(arm) is dict:
-            return get_args(arm)[1]
+            if name in member.model_fields:
+                keywords = keywords_in(member.model_fields[name])
+                return keywords.section if keywords else member.model_fields[name].annotation
+        elif get_origin(member) is dict:
+            return get_args(member)[1]
     return None

@@ -1,4 +1,4 @@
-"""From a recipe and dotted overrides to typed settings, with errors that name every key; and back to a recipe."""
+"""Turn a recipe and dotted overrides into validated settings, and format a recipe as commented YAML."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from pydantic_core import to_jsonable_python
 from midway_hub.training.configuration.settings import (
     STORED,
     Settings,
-    arms,
     did_you_mean,
     extra,
     is_path,
@@ -23,18 +22,19 @@ from midway_hub.training.configuration.settings import (
     respelled,
     section_at,
     type_at,
+    union_members,
 )
-from midway_hub.training.configuration.text import ConfigError, flow_yaml, overridden
+from midway_hub.training.configuration.text import ConfigError, dump_inline_yaml, overridden
 from midway_hub.training.engine.settings import EngineSettings
 from midway_hub.training.recipes import giving_way, read_recipe
 
 S = TypeVar("S", bound=Settings)
-LENGTH = ("epochs", "steps")  # keys that say how long a run is
-WIDTH = 100
+LENGTH = ("epochs", "steps")  # the keys that set the length of a run
+WIDTH = 100  # columns at which comments in a formatted recipe are wrapped
 
 
 class Configuration(Settings):
-    """What every kind of run has in common; each kind adds sections of its own."""
+    """The settings common to all kinds of runs. Each kind adds its own sections in a subclass."""
 
     recipe: str
     """Name or file of the recipe that this configuration came from."""
@@ -64,32 +64,43 @@ class Configuration(Settings):
         return self
 
     def to_dict(self) -> dict[str, Any]:
-        """Return every resolved value as plain data, as `config.yaml` holds it."""
+        """Return the resolved configuration as plain data, as it is saved in `config.yaml`."""
         return self.model_dump(mode="json")
 
     def total_steps(self, per_epoch: int) -> int:
-        """Return the optimizer steps of the run, of so many in an epoch."""
+        """Return the total number of optimizer steps, given the number of steps per epoch."""
         return self.steps if self.steps is not None else (self.epochs or 1) * per_epoch
 
     def told_steps(self, per_epoch: int) -> str:
+        """Return a short explanation of `total_steps` for the user."""
         return "steps" if self.steps is not None else f"{self.epochs} epochs x {per_epoch}"
 
 
 def read_values(
     recipe: str | Path, overrides: Sequence[str], *, kind: str, root: type[Configuration]
 ) -> dict[str, Any]:
-    """Read a recipe of a kind, by name or path (a saved `config.yaml` too), and apply dotted overrides.
+    """Read a recipe and apply dotted overrides, without validating the result.
 
-    `~section.key` takes a key of the recipe out, as in Hydra: the other method that a run names may not know it. `root`
-    is what the values will become. Errors say that there is no such recipe, or that overrides cannot be read.
+    Args:
+        recipe: Name or path of a recipe, or the path of a run's `config.yaml`.
+        overrides: `section.key=value` sets a key. `~section.key` removes one, as in Hydra, e.g. after switching to a
+            method that does not have that key.
+        kind: The kind of run that the recipe must describe.
+        root: The settings class that will validate the result.
+
+    Raises:
+        ConfigError: An override is invalid. Errors of `read_recipe`, such as an unknown recipe, are passed on.
     """
     values = read_recipe(recipe, kind=kind)
-    if values["recipe"] != str(recipe):  # it names another: a run's own `config.yaml`
+    if values["recipe"] != str(recipe):  # a run's `config.yaml`, which names the recipe that it came from
         values = completed(values, root)
-    changed = overridden(values, overrides, root)
-    if changed.get("start") == values.get("start"):
-        return changed
-    return overridden(giving_way(values, changed), overrides, root)
+
+    result = overridden(values, overrides, root)
+    if result.get("start") == values.get("start"):
+        return result
+
+    # The overrides changed `start`. Starting weights bring their own architecture, so drop the recipe's and reapply.
+    return overridden(giving_way(values, result), overrides, root)
 
 
 def validate(
@@ -99,20 +110,29 @@ def validate(
     *,
     stored: bool = False,
 ) -> S:
-    """Make settings of plain data, or raise a ConfigError that begins with `complaint` and lists all that is wrong.
+    """Validate plain data as a settings class.
 
-    Where an earlier release may have `stored` the values, keys that it did not know mean what it did.
+    Args:
+        section: The settings class.
+        values: Its values; old spellings of keys are accepted.
+        complaint: First line of the error message.
+        stored: Whether an earlier release may have saved the values. Keys added since then default to that release's
+            behavior; see `Settings`.
+
+    Raises:
+        ConfigError: The values are invalid. The message has one line for each invalid key.
     """
     try:
         return section.model_validate(respelled(values), context=STORED if stored else None)
     except ValidationError as error:
-        places = {_place(detail["loc"], values): detail for detail in reversed(error.errors())}
-        found = "\n".join(f"  {_explain(path, places[path], values, section)}" for path in reversed(places))
-        raise ConfigError(f"{complaint}:\n{found}") from None
+        # Keep the first error of each key: a union reports one for each of its members.
+        errors = {_error_path(detail["loc"], values): detail for detail in reversed(error.errors())}
+        lines = "\n".join(f"  {_format_error(path, errors[path], values, section)}" for path in reversed(errors))
+        raise ConfigError(f"{complaint}:\n{lines}") from None
 
 
 def completed(values: Mapping[str, Any], root: type[Configuration]) -> dict[str, Any]:
-    """Return a stored configuration with the keys that came after it; one that is none any more stays as it is."""
+    """Fill in the keys added since a configuration was saved. If it no longer validates, return it unchanged."""
     try:
         return validate(root, values, stored=True).to_dict()
     except ConfigError:
@@ -120,58 +140,79 @@ def completed(values: Mapping[str, Any], root: type[Configuration]) -> dict[str,
 
 
 def as_begun(now: S, then: S) -> S:
-    """Return what is asked of a run that resumes, but for defaults that were others when it began: those stay."""
-    changed = {}
+    """Return the configuration to resume a run with: defaults that have changed since it began keep their old values.
+
+    Args:
+        now: The requested configuration.
+        then: The run's stored configuration, validated with `stored=True`.
+    """
+    updates = {}
     for name, field in type(now).model_fields.items():
-        asked, before = getattr(now, name), getattr(then, name)
-        if isinstance(asked, Settings) and type(asked) is type(before):
-            changed[name] = as_begun(asked, before)
-        elif asked == field.default and before == extra(field).get("before", asked):
-            changed[name] = before
-    return now.model_copy(update=changed)
+        requested = getattr(now, name)
+        stored = getattr(then, name)
+        if isinstance(requested, Settings) and type(requested) is type(stored):
+            updates[name] = as_begun(requested, stored)
+        elif requested == field.default and stored == extra(field).get("before", requested):
+            updates[name] = stored
+    return now.model_copy(update=updates)
 
 
 def places(value: Any, key: str = "") -> Iterator[str]:
-    """Yield the dotted keys of settings that are paths: where something is, not what it is."""
-    inner: Iterable[tuple[Any, Any]] = ()
+    """Yield the dotted keys of all path settings. These may change on resume, because files can be moved.
+
+    Args:
+        value: Settings, or a tuple of them. Other values contain no keys.
+        key: Prefix of the keys, ending in a dot.
+    """
+    children: Iterable[tuple[Any, Any]] = ()
     if isinstance(value, Settings):
         fields = type(value).model_fields
-        paths = {name for name in fields if is_path(fields[name].annotation)}
-        yield from (f"{key}{name}" for name in paths)
-        inner = ((name, part) for name, part in value if name not in paths)
+        path_fields = {name for name in fields if is_path(fields[name].annotation)}
+        yield from (f"{key}{name}" for name in path_fields)
+        children = ((name, child) for name, child in value if name not in path_fields)
     elif isinstance(value, tuple):
-        inner = enumerate(value)
-    for name, part in inner:
-        yield from places(part, f"{key}{name}.")
+        children = enumerate(value)
+
+    for name, child in children:
+        yield from places(child, f"{key}{name}.")
 
 
 def lengthened(old: Configuration, new: Configuration) -> str | None:
-    """Say how a run that resumes becomes longer, None where its length stays; a ConfigError refuses any other."""
+    """Check the new length of a resumed run.
+
+    Returns:
+        A message for the user if the run is extended, or None if its length is unchanged.
+
+    Raises:
+        ConfigError: The run is shortened, or its length switches between epochs and steps.
+    """
     for key in LENGTH:
-        before, now = getattr(old, key), getattr(new, key)
-        if before == now:
+        old_length = getattr(old, key)
+        new_length = getattr(new, key)
+        if old_length == new_length:
             continue
-        if before is None or now is None:
-            counted = "epochs" if old.steps is None else "steps"
-            raise ConfigError(f"this run's length is set in {counted}; extend it with {counted}=N")
-        if now < before:
+        if old_length is None or new_length is None:
+            unit = "epochs" if old.steps is None else "steps"
+            raise ConfigError(f"this run's length is set in {unit}; extend it with {unit}=N")
+        if new_length < old_length:
             raise ConfigError(
-                f"a resumed run can be extended but not shortened; got {key}={now}, expected at least {before}"
+                f"a resumed run can be extended but not shortened; got {key}={new_length}, expected at least "
+                f"{old_length}"
             )
         return (
-            f"{key}: {before} -> {now}. Schedules now end at the new length, so the result will differ from a run "
-            f"that had {key}={now} from the start."
+            f"{key}: {old_length} -> {new_length}. Schedules now end at the new length, so the result will differ from "
+            f"a run that had {key}={new_length} from the start."
         )
     return None
 
 
 def parse_settings(section: type[S], assignments: Sequence[str], *, over: Mapping[str, Any] | None = None) -> S:
-    """Make one section of settings from `key=value` strings, read as overrides are and laid over the values `over`."""
+    """Build one settings section from `key=value` overrides, applied to the base values `over`."""
     return validate(section, overridden(over or {}, assignments, section), "invalid settings")
 
 
-def _place(location: Sequence[str | int], values: Any) -> tuple[str, ...]:
-    """Return where an error lies: below a plain value pydantic names the types that it was tried as, one by one."""
+def _error_path(location: Sequence[str | int], values: Any) -> tuple[str, ...]:
+    """Return the key of a pydantic error, without the union member that pydantic appends to the key of a scalar."""
     for depth, part in enumerate(location):
         if isinstance(values, Mapping):
             values = values.get(part)
@@ -182,59 +223,80 @@ def _place(location: Sequence[str | int], values: Any) -> tuple[str, ...]:
     return tuple(map(str, location))
 
 
-def _explain(path: Sequence[str], detail: Mapping[str, Any], values: Any, root: type[Settings]) -> str:
-    """Say where in the configuration something is wrong, what is there, and what was meant or wanted."""
-    where, message, seen = ".".join(path), detail["msg"].removeprefix("Value error, "), detail["input"]
+def _format_error(path: Sequence[str], detail: Mapping[str, Any], values: Any, root: type[Settings]) -> str:
+    """Format a pydantic error as one line with the key, the problem, the given value and a suggestion."""
+    key = ".".join(path)
+    message = detail["msg"].removeprefix("Value error, ")
+    given = detail["input"]
+
     if detail["type"] == "extra_forbidden":
         known = list(section_at(root, path[:-1], values).model_fields)
         advice = did_you_mean(path[-1], known, prefix=path[:-1])
         if issubclass(root, Configuration) and not advice.endswith("?"):
             advice += " (`recipes --show RECIPE` explains every key)"
-        return f"unknown key {where!r}{advice}"
+        return f"unknown key {key!r}{advice}"
     if detail["type"] == "missing":
-        return f"{where}: missing; {message}"
-    if not where or isinstance(seen, Mapping):
-        return f"{where}: {message}" if where else message
-    number = detail["type"] in ("string_type", "path_type") and isinstance(seen, bool | int | float)
-    remedy = "; put it in quotes to make it a YAML string" if number else ""
-    return f"{where}: {message}, got {seen!r}{remedy}"
+        return f"{key}: missing; {message}"
+
+    # For an error of a whole section, do not print its content.
+    if not key or isinstance(given, Mapping):
+        return f"{key}: {message}" if key else message
+
+    needs_quotes = detail["type"] in ("string_type", "path_type") and isinstance(given, bool | int | float)
+    remedy = "; put it in quotes to make it a YAML string" if needs_quotes else ""
+    return f"{key}: {message}, got {given!r}{remedy}"
 
 
-# A recipe as it will run
+# Formatting a recipe
 
 
 def shown(root: type[Settings], values: Mapping[str, Any]) -> str:
-    """Write what a recipe says, and the defaults of what it does not, as YAML with comments: a recipe itself.
+    """Format a recipe and all its defaults as commented YAML, which can itself be used as a recipe.
 
-    Every key has its value and what it means; what the recipe sets itself is marked. The values are not validated.
+    Each key is preceded by its description, and keys that the recipe sets are marked. The values are not validated.
     """
-    return "\n".join(_lines(root, values, values, {}, ())) + "\n"
+    return "\n".join(_section_lines(root, values, values, {}, ())) + "\n"
 
 
-def _lines(
+def _section_lines(
     root: type[Settings],
-    whole: Mapping[str, Any],
+    recipe: Mapping[str, Any],
     values: Mapping[str, Any],
     defaults: Mapping[str, Any],
     path: Sequence[str],
 ) -> Iterator[str]:
-    """Yield the lines of a section: `values` are the recipe's, `defaults` are for what it says nothing of."""
-    margin = "  " * len(path)
-    for name, field in section_at(root, path, whole).model_fields.items():
-        text, keywords = " ".join((field.description or "").split()), keywords_in(field)
-        text += f" Keys: {', '.join(keywords.section.model_fields)}." if keywords else ""
-        yield from textwrap.wrap(text, WIDTH, initial_indent=f"{margin}# ", subsequent_indent=f"{margin}# ")
+    """Yield the YAML lines of one section.
+
+    Args:
+        root: Settings class of the whole recipe.
+        recipe: Values of the whole recipe.
+        values: The values that the recipe sets in this section.
+        defaults: Defaults from the enclosing section, which take precedence over those of the fields.
+        path: Key of this section.
+    """
+    indent = "  " * len(path)
+    for name, field in section_at(root, path, recipe).model_fields.items():
+        # The description, as a comment.
+        description = " ".join((field.description or "").split())
+        keywords = keywords_in(field)
+        description += f" Keys: {', '.join(keywords.section.model_fields)}." if keywords else ""
+        yield from textwrap.wrap(description, WIDTH, initial_indent=f"{indent}# ", subsequent_indent=f"{indent}# ")
+
         if name not in values and name not in defaults and field.is_required():
-            yield f"{margin}# {name} is required"
+            yield f"{indent}# {name} is required"
             continue
-        value = values[name] if name in values else defaults.get(name, _default(field))
-        below = not keywords and any(map(is_section, arms(type_at(root, [*path, name], whole))))
-        if below and isinstance(value, Mapping):
-            yield f"{margin}{name}:"
-            yield from _lines(root, whole, values.get(name) or {}, {} if name in values else value, [*path, name])
+
+        # A subsection is written key by key, and any other value on one line.
+        value = values[name] if name in values else defaults.get(name, _field_default(field))
+        is_subsection = not keywords and any(map(is_section, union_members(type_at(root, [*path, name], recipe))))
+        if is_subsection and isinstance(value, Mapping):
+            yield f"{indent}{name}:"
+            subsection_defaults = {} if name in values else value
+            yield from _section_lines(root, recipe, values.get(name) or {}, subsection_defaults, [*path, name])
         else:
-            yield f"{margin}{name}: {flow_yaml(value)}{'  # set by the recipe' if name in values else ''}"
+            marker = "  # set by the recipe" if name in values else ""
+            yield f"{indent}{name}: {dump_inline_yaml(value)}{marker}"
 
 
-def _default(field: FieldInfo) -> Any:
+def _field_default(field: FieldInfo) -> Any:
     return None if field.is_required() else to_jsonable_python(field.get_default(call_default_factory=True))

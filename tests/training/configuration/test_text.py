@@ -1,4 +1,4 @@
-"""YAML has one reading here: numbers as in YAML 1.2, text else, and no key twice."""
+"""Tests of YAML parsing and dumping: YAML 1.2 scalars, duplicate keys, aliases and error messages."""
 
 import pytest
 import yaml
@@ -33,7 +33,7 @@ from midway_hub.training.configuration.text import YamlError, dump_yaml, parse_s
         ("1.5.2", "1.5.2"),
     ],
 )
-def test_plain_values_are_those_of_yaml_1_2_in_files_and_as_overrides(text, value):
+def test_scalars_follow_yaml_1_2(text, value):
     for read in (parse_yaml(f"key: {text}\n", "file")["key"], parse_scalar(text)):
         assert read == value
         assert type(read) is type(value)
@@ -42,7 +42,7 @@ def test_plain_values_are_those_of_yaml_1_2_in_files_and_as_overrides(text, valu
 @pytest.mark.parametrize(
     "text", ["*.mov", "*", "#x", "a: b", "&x", "!x", "- x", "? x", "| x", "%", "@x", "`x`", "x #2"]
 )
-def test_a_value_that_is_none_of_these_is_text_as_it_stands(text):
+def test_other_scalars_stay_strings(text):
     assert parse_scalar(text) == text
 
 
@@ -56,12 +56,12 @@ def test_a_value_that_is_none_of_these_is_text_as_it_stands(text):
         ("data:\n  path: x\nengine: {}\n\ndata: {workers: 2}\n", "'data' on lines 1 and 5"),
     ],
 )
-def test_a_doubled_key_is_an_error_at_every_depth_that_names_both_lines(text, wanted):
+def test_duplicate_key_error_names_both_lines(text, wanted):
     with pytest.raises(YamlError, match=f"mine.yaml: duplicate key {wanted}"):
         parse_yaml(text, "mine.yaml")
 
 
-def test_a_merged_mapping_may_be_overridden():
+def test_merged_keys_can_be_overridden():
     text = "a: &a {x: 1, y: 1}\nb: &b {<<: *a, x: 2}\nc: {<<: *b, x: 3}\n"
     assert parse_yaml(text, "file")["c"] == {"x": 3, "y": 1}
 
@@ -78,7 +78,7 @@ def test_a_merged_mapping_may_be_overridden():
         pytest.param(b"a: " + b"9" * 5000, "digits", id="long number"),
     ],
 )
-def test_what_is_no_yaml_is_one_sentence_with_the_files_name(tmp_path, content, wanted):
+def test_invalid_yaml_error_names_the_file(tmp_path, content, wanted):
     (tmp_path / "x.yaml").write_bytes(content)
     with pytest.raises(YamlError, match=wanted) as caught:
         read_yaml(tmp_path / "x.yaml")
@@ -86,7 +86,7 @@ def test_what_is_no_yaml_is_one_sentence_with_the_files_name(tmp_path, content, 
     assert "\n" not in str(caught.value)
 
 
-def test_a_file_is_utf_8_with_or_without_a_mark(tmp_path):
+def test_utf8_with_or_without_bom(tmp_path):
     for start in ("", "\ufeff"):
         (tmp_path / "x.yaml").write_text(f"{start}d: Straße – Übung\n", encoding="utf-8")
         assert read_yaml(tmp_path / "x.yaml") == {"d": "Straße – Übung"}
@@ -95,26 +95,26 @@ def test_a_file_is_utf_8_with_or_without_a_mark(tmp_path):
 @pytest.mark.parametrize(
     "value", ["1e5", "2e-2", "012", "08", "0o17", "yes", "~", "", "12:30:00", 1e-5, 3, True, None, [".5"]]
 )
-def test_what_is_written_reads_back_the_same_by_every_reader(value):
+def test_dump_yaml_round_trip(value):
     text = dump_yaml({"key": value})
     assert parse_yaml(text, "file") == {"key": value} == yaml.safe_load(text)
 
 
 @pytest.mark.parametrize("text", ["a: &x {b: *x}\n", "&x [*x]\n", "a: &x\n  - b: [1, *x]\n", "&x {<<: *x}\n"])
-def test_a_value_that_holds_itself_is_refused_in_a_sentence(text):
+def test_recursive_alias_is_rejected(text):
     with pytest.raises(YamlError, match=r"mine.yaml: .*line \d+ refers to itself"):
         parse_yaml(text, "mine.yaml")
 
 
 @pytest.mark.parametrize("many", ["[{}]", "{{<<: [{}]}}", "[[{}], 1]"])
-def test_aliases_of_aliases_that_have_no_end_are_refused_before_they_are_written_out(many):
+def test_exponential_aliases_are_rejected(many):
     lines = ["a0: &a0 {k: 1}"]
     lines += [f"a{n}: &a{n} " + many.format(", ".join([f"*a{n - 1}"] * 10)) for n in range(1, 9)]
     with pytest.raises(YamlError, match=r"line 7 .*1,000,000 values"):
         parse_yaml("\n".join(lines), "mine.yaml")
 
 
-def test_aliases_that_do_not_multiply_are_what_they_stand_for():
+def test_ordinary_aliases_are_expanded():
     assert parse_yaml("a: &a [1, 2]\nb: [*a, *a]\nc: &n 3\nd: *n\n", "x") == {
         "a": [1, 2],
         "b": [[1, 2], [1, 2]],
@@ -136,6 +136,6 @@ def test_aliases_that_do_not_multiply_are_what_they_stand_for():
         ("a: !!int twelve\n", ": .*twelve"),
     ],
 )
-def test_what_yaml_takes_for_something_else_is_a_sentence_that_says_what_to_do(text, wanted):
+def test_syntax_errors_suggest_a_fix(text, wanted):
     with pytest.raises(YamlError, match=f"mine.yaml is not valid YAML.*{wanted}"):
         parse_yaml(text, "mine.yaml")
