@@ -32,7 +32,7 @@ from midway_hub.processing.validation import need_finite
 Method = Literal["flow", "dynamics", "similarity"]
 WhenLost = Literal["search", "stop", "ignore"]
 
-MAX_POINTS = 250_000  # each takes some 10 kB
+MAX_POINTS = 250_000  # each takes about 10 kB
 MAX_SIZE = 8192  # pixels of the short side
 BLOCK_PIXELS = 2**24  # pixels that are decoded at a time when a video is read backward
 NO_FRAMES = "there are no frames to track points in"
@@ -96,14 +96,19 @@ class TrackOptions:
             ValueError: An option does not apply to the method, or the network has no dynamics or no such level.
         """
         general = ("method", "when_lost")
-        others = [
-            each.name for each in fields(self) if each.name not in general and getattr(self, each.name) != each.default
+        patch_options = [
+            field.name
+            for field in fields(self)
+            if field.name not in general and getattr(self, field.name) != field.default
         ]
-        method = self.method or ("flow" if net.has_flow_head and not others else "dynamics")
+        method = self.method or ("flow" if net.has_flow_head and not patch_options else "dynamics")
+
         if method == "flow":
             net.require_flow_head()
-            if others:
-                raise ValueError(f"{others[0]} applies only to the methods 'dynamics' and 'similarity', not to 'flow'")
+            if patch_options:
+                raise ValueError(
+                    f"{patch_options[0]} applies only to the methods 'dynamics' and 'similarity', not to 'flow'"
+                )
         if method == "dynamics" and not net.config.dynamics:
             raise ValueError(
                 "this checkpoint has only an encoder and no dynamics; track points with method='similarity'"
@@ -118,7 +123,7 @@ class PatchPlaces:
     """Converts between pixel and patch coordinates. Both are (x, y), with 0 at the centre of the first cell.
 
     Attributes:
-        placement: Where the frames lie in the network's input; nothing of them is cropped.
+        placement: Position of the frames in the network's input; they are never cropped.
         grid: Patch grid (h, w).
         patch_size: Side of a patch in pixels of the network's input.
     """
@@ -139,14 +144,18 @@ class PatchPlaces:
         return self.placement.source
 
     def of_points(self, points: np.ndarray) -> Tensor:
-        """Convert pixels (P, 2) to patch coordinates; points outside the frame raise a ValueError."""
+        """Convert pixels (P, 2) to patch coordinates.
+
+        Raises:
+            ValueError: A point is outside the frame.
+        """
         checked_inside(points, self.size)
-        return (torch.from_numpy(points) + 0.5) * self._per_pixel() - 0.5
+        return (torch.from_numpy(points) + 0.5) * self._patches_per_pixel() - 0.5
 
     def to_points(self, places: Tensor) -> np.ndarray:
         """Convert patch coordinates (P, 2) to pixels, float32, clamped to the frame."""
         height, width = self.size
-        points = (places + 0.5) / self._per_pixel() - 0.5
+        points = (places + 0.5) / self._patches_per_pixel() - 0.5
         return points.clamp_min(0).minimum(torch.tensor([width - 1, height - 1])).float().numpy()
 
     def within(self, places: Tensor) -> Tensor:
@@ -155,7 +164,7 @@ class PatchPlaces:
         return places.clamp_min(-0.5).minimum(torch.tensor([width - 0.5, height - 0.5], dtype=places.dtype))
 
     def tokens(self, places: Tensor) -> Tensor:
-        """Return the patches (P,) int64, counted row by row, that contain patch coordinates (P, 2)."""
+        """Return the row-major indices (P,) int64 of the patches that contain patch coordinates (P, 2)."""
         height, width = self.grid
         column, row = (places + 0.5).floor().long().unbind(1)
         return row.clamp(0, height - 1) * width + column.clamp(0, width - 1)
@@ -168,17 +177,22 @@ class PatchPlaces:
     def boxes(self, tokens: Sequence[int]) -> list[tuple[float, float, float, float]]:
         """Return left, top, right and bottom of patches in pixels of the video."""
         centres = self.centres(torch.tensor(tokens))
-        first, last = (self.to_points(centres + by).tolist() for by in (-0.5, 0.5))
-        return [(left, top, right, bottom) for (left, top), (right, bottom) in zip(first, last, strict=True)]
+        top_left, bottom_right = (self.to_points(centres + offset).tolist() for offset in (-0.5, 0.5))
+        return [(left, top, right, bottom) for (left, top), (right, bottom) in zip(top_left, bottom_right, strict=True)]
 
-    def _per_pixel(self) -> Tensor:
-        """Patches per pixel of the video, across and down."""
-        (height, width), (resized_height, resized_width) = self.placement.source, self.placement.resized
+    def _patches_per_pixel(self) -> Tensor:
+        """Return the number of patches per pixel of the video, along x and y."""
+        height, width = self.placement.source
+        resized_height, resized_width = self.placement.resized
         return torch.tensor([resized_width / width, resized_height / height], dtype=torch.float64) / self.patch_size
 
 
 def checked_points(points: Sequence[Sequence[float]] | np.ndarray | Tensor) -> np.ndarray:
-    """Return points as an array (P, 2) float64; anything but one or more finite pairs raises a ValueError."""
+    """Return points as an array (P, 2) float64.
+
+    Raises:
+        ValueError: They are not one or more pairs of finite numbers.
+    """
     try:
         array = np.array(points.detach().cpu().double().numpy() if isinstance(points, Tensor) else points, np.float64)
     except (TypeError, ValueError):
@@ -212,14 +226,14 @@ def grid_points(size: tuple[int, int], across: int) -> np.ndarray:
     return np.stack(np.meshgrid(x, y), axis=-1).reshape(-1, 2)
 
 
-# -- rules of tracking by patches, on scores of every patch ------------------------------------------------------------
+# Matching patches
 
 
 def choose(similarity: Tensor, heatmaps: Tensor | None = None, *, top: int = 5) -> Tensor:
     """Choose the target patch of each tracked patch (paper, section 4.4).
 
     Args:
-        similarity: (P, N), of the tracked patches with all target patches.
+        similarity: (P, N), between the tracked patches and all target patches.
         heatmaps: (P, N) scores; if given, only the `top` highest are candidates.
         top: The number of candidates.
 
@@ -271,47 +285,58 @@ def sub_patch_shift(here: Tensor, there: Tensor, origins: Tensor, chosen: Tensor
 
     Args:
         here: (P, N), similarity of each tracked patch's feature with all patches of its own frame.
-        there: (P, N), with all patches of the target frame.
+        there: (P, N), its similarity with all patches of the target frame.
         origins: (P,) int64, the tracked patches.
         chosen: (P,) int64, the target patches.
 
     Returns:
-        (P, 2) in patches, x then y, each at most 1; 0 along an axis that leads out of the frame from either end.
+        (P, 2) in patches, x then y, each at most 1. It is 0 along an axis where either patch is at the grid's edge.
     """
-    (start, start_inside), (end, end_inside) = _summit(here, origins, grid), _summit(there, chosen, grid)
+    start, start_inside = _parabola_peak(here, origins, grid)
+    end, end_inside = _parabola_peak(there, chosen, grid)
     return (end - start) * (start_inside & end_inside)
 
 
-def _summit(scores: Tensor, patches: Tensor, grid: tuple[int, int]) -> tuple[Tensor, Tensor]:
-    """Where parabolas around patches are highest, (P, 2) between -0.5 and 0.5, and whether both neighbours exist."""
-    summits, inside = [], []
-    for place, length, step in ((patches % grid[1], grid[1], 1), (patches // grid[1], grid[0], grid[1])):
-        has_both = (place > 0) & (place < length - 1)
-        near = patches[:, None] + step * torch.tensor([-1, 0, 1])
-        before, at, after = scores.gather(1, near.where(has_both[:, None], 0)).unbind(1)
-        bend = 2 * at - before - after
-        summits.append(torch.where(bend > 0, (after - before) / (2 * bend), 0).clamp(-0.5, 0.5))
+def _parabola_peak(scores: Tensor, patches: Tensor, grid: tuple[int, int]) -> tuple[Tensor, Tensor]:
+    """Fit a parabola to the scores of each patch and its two neighbours, along x and along y.
+
+    Returns:
+        The offsets (P, 2) of the peaks, from -0.5 to 0.5, and a mask (P, 2) of where both neighbours exist.
+    """
+    height, width = grid
+    peaks = []
+    inside = []
+    for coordinate, length, step in ((patches % width, width, 1), (patches // width, height, width)):  # x, then y
+        has_both = (coordinate > 0) & (coordinate < length - 1)
+        neighbours = patches[:, None] + step * torch.tensor([-1, 0, 1])
+        before, centre, after = scores.gather(1, neighbours.where(has_both[:, None], 0)).unbind(1)
+        curvature = 2 * centre - before - after
+        peaks.append(torch.where(curvature > 0, (after - before) / (2 * curvature), 0).clamp(-0.5, 0.5))
         inside.append(has_both)
-    return torch.stack(summits, dim=1), torch.stack(inside, dim=1)
+    return torch.stack(peaks, dim=1), torch.stack(inside, dim=1)
 
 
-# -- tracking by patches -----------------------------------------------------------------------------------------------
+# Patch-level trackers
 
 
 class EncodedFrame:
-    """A frame (1, 3, H, W), normalised, and encoded once for all pairs that it is part of.
+    """A frame that is encoded once for all pairs that it is part of.
 
-    The method `"similarity"` skips the tokens of the dynamics. `encode` replaces `MidwayNetwork.dynamics_tokens`, for
-    example with a cache.
+    Args:
+        pixels: (1, 3, H, W), normalised.
+        method: With `"similarity"`, the tokens that only the dynamics need are not computed.
+        encode: Replaces `MidwayNetwork.dynamics_tokens`, for example with a cache.
 
     Attributes:
-        features: (N, D) of unit length: the teacher's last block, on the CPU.
+        features: (N, D) unit-length features of the teacher's last block, on the CPU.
     """
 
     def __init__(
         self, net: MidwayNetwork, pixels: Tensor, method: Method | None, *, encode: Encode | None = None
     ) -> None:
-        self._net, self._pixels, self._encode = net, pixels, encode or net.dynamics_tokens
+        self._net = net
+        self._pixels = pixels
+        self._encode = encode or net.dynamics_tokens
         with torch.no_grad():
             if method != "similarity":
                 self.as_target = self._encode(pixels, "teacher")
@@ -323,6 +348,7 @@ class EncodedFrame:
 
     @cached_property
     def as_source(self) -> Mapping[int, Tensor]:
+        """The student's tokens by encoder block, for pairs in which this frame is the source."""
         if self._net.config.has_one_encoder:
             return self.as_target
         return self._encode(self._pixels, "student")
@@ -334,18 +360,21 @@ class Tracker:
     def __init__(
         self, net: MidwayNetwork, first: EncodedFrame, places: PatchPlaces, points: np.ndarray, options: TrackOptions
     ) -> None:
-        self.net, self.options, self.places = net, options, places
-        self.at = places.of_points(points)
-        self.number, self.before = 0, first
+        self.net = net
+        self.options = options
+        self.places = places
+        self.positions = places.of_points(points)  # (P, 2) in patch coordinates
+        self.number = 0  # index of the current frame
+        self.previous = first
         self.confidence = torch.ones(len(points))
         self.lost = torch.zeros(len(points), dtype=torch.bool)
-        self.last_seen = torch.zeros(len(points), dtype=torch.long)
-        self.remembered: dict[int, Tensor] = {}  # features of the frames that lost points were last seen in
+        self.last_seen = torch.zeros(len(points), dtype=torch.long)  # last frame in which each point was visible
+        self.last_seen_features: dict[int, Tensor] = {}  # by frame number, for the lost points
 
     def join(self, points: np.ndarray) -> None:
         """Append points (P, 2), in pixels of the current frame."""
         count = len(points)
-        self.at = torch.cat([self.at, self.places.of_points(points)])
+        self.positions = torch.cat([self.positions, self.places.of_points(points)])
         self.confidence = torch.cat([self.confidence, torch.ones(count)])
         self.lost = torch.cat([self.lost, torch.zeros(count, dtype=torch.bool)])
         self.last_seen = torch.cat([self.last_seen, torch.full((count,), self.number)])
@@ -354,85 +383,109 @@ class Tracker:
         """Return where the points are in the current frame."""
         return TrackedFrame(
             number=self.number,
-            positions=self.places.to_points(self.at),
+            positions=self.places.to_points(self.positions),
             confidence=self.confidence.numpy().copy(),
             lost=self.lost.numpy().copy(),
         )
 
     @torch.no_grad()
     def step(self, frame: EncodedFrame, places: PatchPlaces) -> None:
-        """Advance to the next frame; one of another size raises a ValueError."""
+        """Advance to the next frame.
+
+        Raises:
+            ValueError: Its size differs from that of the first frame.
+        """
         if places != self.places:
-            (height, width), (was_height, was_width) = places.size, self.places.size
+            height, width = places.size
+            first_height, first_width = self.places.size
             raise ValueError(
-                f"frame {self.number + 1} is {height}×{width} pixels (height×width), the first {was_height}×"
-                f"{was_width}; all frames must have the same size"
+                f"frame {self.number + 1} is {height}×{width} pixels (height×width), the first {first_height}×"
+                f"{first_width}; all frames must have the same size"
             )
         self.number += 1
-        followed, lost = self._numbers(~self.lost), self._numbers(self.lost)
-        if len(followed):
-            self._follow(frame, followed)
+
+        # Follow the visible points, and search for those that were lost before this frame.
+        visible = self._indices(~self.lost)
+        lost = self._indices(self.lost)
+        if len(visible):
+            self._follow(frame, visible)
         if self.options.when_lost == "search":
-            for seen in self.last_seen[lost].unique().tolist():
-                self._search(frame, lost[self.last_seen[lost] == seen], self.remembered[seen])
-        still = self.last_seen[self.lost].tolist()
-        self.remembered = {number: self.remembered[number] for number in still}
-        self.before = frame
+            for number_seen in self.last_seen[lost].unique().tolist():
+                self._search(frame, lost[self.last_seen[lost] == number_seen], self.last_seen_features[number_seen])
+
+        # Keep only the features that lost points still need.
+        needed = self.last_seen[self.lost].tolist()
+        self.last_seen_features = {number: self.last_seen_features[number] for number in needed}
+        self.previous = frame
 
     def _follow(self, frame: EncodedFrame, points: Tensor) -> None:
-        patches, which = self.places.tokens(self.at[points]).unique(return_inverse=True)
-        similarity = self.before.features[patches] @ frame.features.T
-        went = self._went(self.before, frame, patches, similarity)
-        confidence = self._confidence(similarity, patches, went, self.before.features, frame.features)
-        moved = self.places.centres(went) - self.places.centres(patches)
+        """Track the points with the indices `points` from the previous frame to this one."""
+        # Match each occupied patch once, however many points it contains.
+        patches, inverse = self.places.tokens(self.positions[points]).unique(return_inverse=True)
+        similarity = self.previous.features[patches] @ frame.features.T
+        matches = self._match(self.previous, frame, patches, similarity)
+        confidence = self._confidence(similarity, patches, matches, self.previous.features, frame.features)
+        displacement = self.places.centres(matches) - self.places.centres(patches)
         if self.options.refine:
-            here = self.before.features[patches] @ self.before.features.T
-            moved += sub_patch_shift(here, similarity, patches, went, self.places.grid)
-        taken = self._is_seen(frame, patches, went, confidence)[which]
-        self._put(points[taken], moved[which][taken], confidence[which][taken])
-        gone = points[~taken]
-        self.lost[gone], self.confidence[gone] = True, 0
-        self.remembered[self.number - 1] = self.before.features
+            self_similarity = self.previous.features[patches] @ self.previous.features.T
+            displacement += sub_patch_shift(self_similarity, similarity, patches, matches, self.places.grid)
 
-    def _went(self, source: EncodedFrame, target: EncodedFrame, patches: Tensor, similarity: Tensor) -> Tensor:
+        # Move the points that are still visible, and mark the others as lost.
+        visible = self._is_visible(frame, patches, matches, confidence)[inverse]
+        self._move(points[visible], displacement[inverse][visible], confidence[inverse][visible])
+        newly_lost = points[~visible]
+        self.lost[newly_lost] = True
+        self.confidence[newly_lost] = 0
+        self.last_seen_features[self.number - 1] = self.previous.features
+
+    def _match(self, source: EncodedFrame, target: EncodedFrame, patches: Tensor, similarity: Tensor) -> Tensor:
+        """Return the target patch of each source patch."""
         heatmaps = None if self.options.method == "similarity" else self._heatmaps(source, target, patches)
         return choose(similarity, heatmaps, top=self.options.top)
 
-    def _is_seen(self, frame: EncodedFrame, patches: Tensor, went: Tensor, confidence: Tensor) -> Tensor:
-        """Whether patches are seen where they went: by their confidence, or by whether the way back leads back."""
+    def _is_visible(self, frame: EncodedFrame, patches: Tensor, matches: Tensor, confidence: Tensor) -> Tensor:
+        """Return which matches are visible: by confidence, or with `occluded_beyond` by forward-backward error."""
         if self.options.when_lost == "ignore":
             return torch.ones_like(confidence, dtype=torch.bool)
         if self.options.occluded_beyond is None:
             return confidence >= self.options.lost_below
-        ends, which = went.unique(return_inverse=True)
-        returned = self._went(frame, self.before, ends, frame.features[ends] @ self.before.features.T)
-        return apart(returned[which], patches, self.places.grid) <= self.options.occluded_beyond
+        targets, inverse = matches.unique(return_inverse=True)
+        returned = self._match(frame, self.previous, targets, frame.features[targets] @ self.previous.features.T)
+        return apart(returned[inverse], patches, self.places.grid) <= self.options.occluded_beyond
 
-    def _search(self, frame: EncodedFrame, points: Tensor, seen: Tensor) -> None:
-        """Look in the whole frame for points that were last seen in a frame of the features `seen`."""
-        patches = self.places.tokens(self.at[points])
-        similarity = seen[patches] @ frame.features.T
-        went = choose(similarity)
-        confidence = self._confidence(similarity, patches, went, seen, frame.features)
-        moved = self.places.centres(went) - self.places.centres(patches)
-        found = confidence >= self.options.found_above
-        self._put(points[found], moved[found], confidence[found])
+    def _search(self, frame: EncodedFrame, points: Tensor, features: Tensor) -> None:
+        """Search the whole frame for lost points, using the `features` of the frame they were last visible in."""
+        patches = self.places.tokens(self.positions[points])
+        similarity = features[patches] @ frame.features.T
+        matches = choose(similarity)
+        confidence = self._confidence(similarity, patches, matches, features, frame.features)
+        displacement = self.places.centres(matches) - self.places.centres(patches)
+        recovered = confidence >= self.options.found_above
+        self._move(points[recovered], displacement[recovered], confidence[recovered])
 
-    def _put(self, points: Tensor, moved: Tensor, confidence: Tensor) -> None:
-        self.at[points] = self.places.within(self.at[points] + moved)
-        self.confidence[points], self.last_seen[points], self.lost[points] = confidence, self.number, False
+    def _move(self, points: Tensor, displacement: Tensor, confidence: Tensor) -> None:
+        """Move points by a displacement in patches, and mark them as visible in the current frame."""
+        self.positions[points] = self.places.within(self.positions[points] + displacement)
+        self.confidence[points] = confidence
+        self.last_seen[points] = self.number
+        self.lost[points] = False
 
-    def _confidence(self, similarity: Tensor, patches: Tensor, went: Tensor, source: Tensor, target: Tensor) -> Tensor:
-        alike = similarity.gather(1, went[:, None]).squeeze(1).clamp(0, 1)
-        return alike * agreement(source, target[went], patches, self.places.grid)
+    def _confidence(
+        self, similarity: Tensor, patches: Tensor, matches: Tensor, source: Tensor, target: Tensor
+    ) -> Tensor:
+        """Return the cosine similarity of each match times its forward-backward consistency."""
+        match_similarity = similarity.gather(1, matches[:, None]).squeeze(1).clamp(0, 1)
+        return match_similarity * agreement(source, target[matches], patches, self.places.grid)
 
     @staticmethod
-    def _numbers(mask: Tensor) -> Tensor:
+    def _indices(mask: Tensor) -> Tensor:
         return mask.nonzero().squeeze(1)
 
     def _heatmaps(self, source: EncodedFrame, target: EncodedFrame, patches: Tensor) -> Tensor:
+        """Return the perturbation heatmaps (P, N) of source patches over the target's patches."""
         motion = self.net.dynamics(source.as_source, target.as_target, self.places.grid)
-        options, seed = self.options, self.options.seed + self.number - 1
+        options = self.options
+        seed = self.options.seed + self.number - 1
         maps = perturbation_heatmaps(
             self.net, motion, patches.tolist(), level=options.level, draws=options.draws, seed=seed, chunk=options.chunk
         )
@@ -440,10 +493,11 @@ class Tracker:
 
 
 class PatchTracker:
-    """`Tracker` on frames as users pass them, with the interface of `FlowTracker`."""
+    """Wraps `Tracker` in the interface of `FlowTracker`: it preprocesses and encodes the frames itself."""
 
     def __init__(self, net: MidwayNetwork, options: TrackOptions, size: int | None) -> None:
-        self._net, self._options = net, options
+        self._net = net
+        self._options = options
         self._processor = net.image_processor.with_short_side(size, multiple=net.config.patch_size)
         self._tracker: Tracker | None = None
 
@@ -470,7 +524,7 @@ class PatchTracker:
         return self._tracker.report()
 
 
-# -- the call for all methods ------------------------------------------------------------------------------------------
+# The entry point for all methods
 
 
 class VideoFrames(Sequence[np.ndarray]):
@@ -536,26 +590,32 @@ def track_points(
         ValueError: An option is invalid, a point is outside the frame, a query frame is past the end of the video,
             there are no frames, or their size changes.
     """
-    chosen = TrackOptions(**options).for_network(net)
-    if encoder is not None and chosen.method != "flow":
-        raise ValueError(f"a separate encoder applies only to the method 'flow', got {chosen.method!r}")
+    resolved = TrackOptions(**options).for_network(net)
+    if encoder is not None and resolved.method != "flow":
+        raise ValueError(f"a separate encoder applies only to the method 'flow', got {resolved.method!r}")
     if size is not None and not 1 <= size <= MAX_SIZE:
         raise ValueError(f"size must be from 1 to {MAX_SIZE} pixels, got {size}")
-    start = checked_points(points)
-    if len(start) > MAX_POINTS:
-        raise ValueError(f"at most {MAX_POINTS} points can be tracked at once, got {len(start)}; use a coarser grid")
-    queries = _Queries(start, checked_query_frames(query_frames, len(start)))
+    query_points = checked_points(points)
+    if len(query_points) > MAX_POINTS:
+        raise ValueError(
+            f"at most {MAX_POINTS} points can be tracked at once, got {len(query_points)}; use a coarser grid"
+        )
+    queries = _Queries(query_points, checked_query_frames(query_frames, len(query_points)))
 
     def new_tracker() -> FlowTracker | PatchTracker:
-        if chosen.method == "flow":
-            return FlowTracker(net, size=size, encoder=encoder, when_lost=chosen.when_lost)
-        return PatchTracker(net, chosen, size)
+        if resolved.method == "flow":
+            return FlowTracker(net, size=size, encoder=encoder, when_lost=resolved.when_lost)
+        return PatchTracker(net, resolved, size)
 
     return _track(new_tracker, frames, queries, backward=backward)
 
 
 def checked_query_frames(frames: int | Sequence[int] | np.ndarray | Tensor, count: int) -> np.ndarray:
-    """Return the frame of each of `count` points, (P,) int64; invalid frame numbers raise a ValueError."""
+    """Return the query frame of each of `count` points, (P,) int64.
+
+    Raises:
+        ValueError: `frames` is neither one non-negative integer nor one per point.
+    """
     array = np.asarray(frames.cpu() if isinstance(frames, Tensor) else frames)
     is_numeric = array.dtype.kind in "iuf" and array.shape in ((), (count,))
     if not (is_numeric and ((array >= 0) & (array < 2**53) & (array == array.round())).all()):
@@ -567,6 +627,8 @@ def checked_query_frames(frames: int | Sequence[int] | np.ndarray | Tensor, coun
 
 @dataclass(frozen=True)
 class _Queries:
+    """The points to track, and the frame in which each is given."""
+
     points: np.ndarray  # (P, 2) float64 in pixels
     frames: np.ndarray  # (P,) int64
 
@@ -584,39 +646,44 @@ def _track(
     *,
     backward: bool,
 ) -> Iterator[TrackedFrame]:
-    """Track backward if that is wanted, then forward, and merge both passes."""
+    """Track backward if requested, then forward, and merge both passes."""
     if isinstance(frames, str | os.PathLike):
         with open_video(frames) as video:
             yield from _track(new_tracker, VideoFrames(video), queries, backward=backward)
         return
 
-    last = int(queries.frames.max())
-    head: Any = frames
+    # The backward pass needs random access to the frames up to the last query.
+    last_query = int(queries.frames.max())
+    leading_frames: Any = frames
     if isinstance(frames, Sequence | np.ndarray | Tensor):
         queries.check_length(len(frames))
-    elif backward and last:
+    elif backward and last_query:
         frames = iter(frames)
-        head = [copy.deepcopy(frame) for frame in islice(frames, last + 1)]  # a camera may reuse its buffer
-        queries.check_length(len(head))
-        frames = chain(head, frames)
+        # Copy the frames, since a camera may reuse its buffer.
+        leading_frames = [copy.deepcopy(frame) for frame in islice(frames, last_query + 1)]
+        queries.check_length(len(leading_frames))
+        frames = chain(leading_frames, frames)
 
-    earlier: list[TrackedFrame] = []
-    if backward and last:
-        earlier = list(_one_pass(new_tracker(), ((number, head[number]) for number in range(last, -1, -1)), queries))
+    backward_steps: list[TrackedFrame] = []
+    if backward and last_query:
+        reversed_frames = ((number, leading_frames[number]) for number in range(last_query, -1, -1))
+        backward_steps = list(_track_one_direction(new_tracker(), reversed_frames, queries))
 
+    # Track forward. Before its query frame, a point takes its result from the backward pass.
     length = 0
-    for step in _one_pass(new_tracker(), enumerate(frames), queries):
-        if earlier:
-            back, before = earlier.pop(), step.number < queries.frames
-            step.positions[before] = back.positions[before]
-            step.confidence[before] = back.confidence[before]
-            step.lost[before] = back.lost[before]
+    for step in _track_one_direction(new_tracker(), enumerate(frames), queries):
+        if backward_steps:
+            backward_step = backward_steps.pop()
+            before_query = step.number < queries.frames
+            step.positions[before_query] = backward_step.positions[before_query]
+            step.confidence[before_query] = backward_step.confidence[before_query]
+            step.lost[before_query] = backward_step.lost[before_query]
         length += 1
         yield step
     queries.check_length(length)
 
 
-def _one_pass(
+def _track_one_direction(
     tracker: FlowTracker | PatchTracker, frames: Iterable[tuple[int, Any]], queries: _Queries
 ) -> Iterator[TrackedFrame]:
     """Track through numbered frames in one direction; each point joins at its frame and is lost until then."""
@@ -625,6 +692,7 @@ def _one_pass(
         if index == 0:
             height, width = load_frame(frame).shape[-2:]
             checked_inside(queries.points, (height, width))
+
         positions = queries.points.astype(np.float32)
         confidence = np.zeros(len(positions), dtype=np.float32)
         lost = np.ones(len(positions), dtype=bool)
@@ -635,6 +703,8 @@ def _one_pass(
             tracker.step(frame)
             if len(new):
                 tracker.join(queries.points[new])
-            now = tracker.report()
-            positions[joined], confidence[joined], lost[joined] = now.positions, now.confidence, now.lost
+            current = tracker.report()
+            positions[joined] = current.positions
+            confidence[joined] = current.confidence
+            lost[joined] = current.lost
         yield TrackedFrame(number, positions, confidence, lost)

@@ -1,4 +1,4 @@
-"""Tracks and optical flow of a camera or a video in real time."""
+"""Real-time point tracking and optical flow on a camera or a video."""
 
 from midway_hub.live.recording import Recent, write_live
 from midway_hub.live.sources import FrameSource, PushedFrames, SharedSource, open_camera, play_video

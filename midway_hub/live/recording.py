@@ -1,4 +1,4 @@
-"""Videos and tracks of a live view: the last half minute, or everything from start to end."""
+"""Save a live view as a video and tracks: either its last 30 seconds, or all of it."""
 
 import io
 import pickle
@@ -20,145 +20,196 @@ from midway_hub.live.watching import Live, View, Watched
 from midway_hub.media.flow import flow_picture
 from midway_hub.media.video.writer import check_video_ending, write_video
 
-KEPT_SECONDS, MAX_KEPT = 30.0, 600
-NOMINAL_FPS = 25
+KEPT_SECONDS = 30.0  # duration that `Recent` keeps
+MAX_KEPT_FRAMES = 600
+NOMINAL_FPS = 25  # of written videos; each frame has its own timestamp
 SCALE_FRAMES = 60  # number of frames that the colour scale is computed from
-POLL = 0.5  # seconds between checks whether to stop, while no frame arrives
+POLL_INTERVAL = 0.5  # seconds between checks whether to stop, while no frame arrives
 
 
-# -- pictures ----------------------------------------------------------------------------------------------------------
+# Drawing frames and saving tracks
+
+
 class RecentScale:
-    """The colour scale of flow over the last frames, so that it also shrinks, unlike `ColourScale`."""
+    """The colour scale of flow, computed from the most recent frames. Unlike `ColourScale`, it can also shrink."""
 
     def __init__(self) -> None:
-        self._recent, self.largest = deque[float](maxlen=SCALE_FRAMES), 1.0
+        self._lengths = deque[float](maxlen=SCALE_FRAMES)
+        self.largest = 1.0
 
     def of(self, flows: Iterable[np.ndarray | None]) -> float:
-        """Return the displacement in pixels with saturated colours, for all flows (h, w, 2) of the next frame."""
-        self._recent.extend(common_length(flow) for flow in flows if flow is not None)
-        if self._recent:
-            self.largest = step_above(float(np.percentile(self._recent, 90)))
+        """Add the next frame's flows (h, w, 2), and return the displacement in pixels at which colours saturate."""
+        self._lengths.extend(common_length(flow) for flow in flows if flow is not None)
+        if self._lengths:
+            self.largest = step_above(float(np.percentile(self._lengths, 90)))
         return self.largest
 
 
 def tinted(frame: np.ndarray, flow: np.ndarray | None, largest: float) -> Image.Image:
-    """Colour the moving regions of a frame (H, W, 3) uint8 by flow (h, w, 2) in its pixels, at any resolution."""
-    picture = Image.fromarray(frame)
+    """Tint the moving regions of a frame with the colours of its flow.
+
+    Args:
+        frame: (H, W, 3) uint8.
+        flow: (h, w, 2) at any resolution, in pixels of the frame; None leaves the frame unchanged.
+        largest: Displacement in pixels at which colours saturate.
+    """
+    image = Image.fromarray(frame)
     if flow is None:
-        return picture
-    colours = flow_picture(flow, largest=largest).resize(picture.size, Image.Resampling.BILINEAR)
-    return ImageChops.multiply(picture, colours)
+        return image
+    colours = flow_picture(flow, largest=largest).resize(image.size, Image.Resampling.BILINEAR)
+    return ImageChops.multiply(image, colours)
 
 
 def aligned(steps: Sequence[Watched], ids: Sequence[int]) -> list[TrackedFrame]:
-    """Return the tracks of given points in consecutive frames; missing ones are lost, at their nearest known place."""
-    table, column = np.zeros((len(steps), len(ids), 2), np.float32), {name: place for place, name in enumerate(ids)}
-    confidence, lost = np.zeros(table.shape[:2], np.float32), np.ones(table.shape[:2], bool)
-    there = np.zeros_like(lost)
+    """Arrange the results of consecutive frames so that every frame has the points `ids`, in that order.
+
+    A point that is missing from a frame is marked as lost. It keeps its last known position, or its first position in
+    the frames before it was added.
+    """
+    positions = np.zeros((len(steps), len(ids), 2), np.float32)
+    confidence = np.zeros(positions.shape[:2], np.float32)
+    lost = np.ones(positions.shape[:2], bool)
+    present = np.zeros_like(lost)
+
+    # Copy each frame's points to the columns of their ids.
+    column_of = {point_id: column for column, point_id in enumerate(ids)}
     for row, step in enumerate(steps):
-        own = [place for place, name in enumerate(step.ids) if name in column]
-        theirs = [column[step.ids[place]] for place in own]
-        table[row, theirs], there[row, theirs] = step.points.positions[own], True
-        confidence[row, theirs], lost[row, theirs] = step.points.confidence[own], step.points.lost[own]
-    for point in np.flatnonzero(there.any(axis=0)):
-        known = there[:, point].nonzero()[0]
-        nearest = known[np.clip(np.searchsorted(known, np.arange(len(steps)), side="right") - 1, 0, None)]
-        table[:, point] = table[nearest, point]
-    return [TrackedFrame(row, table[row], confidence[row], lost[row]) for row in range(len(steps))]
+        indices = [index for index, point_id in enumerate(step.ids) if point_id in column_of]
+        columns = [column_of[step.ids[index]] for index in indices]
+        positions[row, columns] = step.points.positions[indices]
+        present[row, columns] = True
+        confidence[row, columns] = step.points.confidence[indices]
+        lost[row, columns] = step.points.lost[indices]
+
+    # Fill in the positions of missing points.
+    for column in np.flatnonzero(present.any(axis=0)):
+        known_rows = present[:, column].nonzero()[0]
+        last_known = np.searchsorted(known_rows, np.arange(len(steps)), side="right") - 1
+        positions[:, column] = positions[known_rows[np.clip(last_known, 0, None)], column]
+
+    return [TrackedFrame(row, positions[row], confidence[row], lost[row]) for row in range(len(steps))]
 
 
-def _annotated(
+def _draw_tracks(
     panels: Sequence[Image.Image], trails: Iterable[tuple[Watched, ...]], view: View, look: TrackLook
 ) -> np.ndarray:
-    """Draw the tracks of every watcher over its panel, side by side; `trails` ends with this frame."""
-    drawn, ways = [], [watched for watched in trails if len(watched) == len(panels)]
-    for panel, steps in zip(panels, zip(*ways, strict=True), strict=True):
+    """Draw each watcher's tracks on its panel, and join the panels side by side. `trails` ends with this frame."""
+    drawn = []
+    history = [watched for watched in trails if len(watched) == len(panels)]
+    for panel, steps in zip(panels, zip(*history, strict=True), strict=True):
         caption = (steps[-1].name, f"{view.rate:.1f} frames/s, {view.dropped:.0%} dropped")
         drawn.append(np.asarray(look.picture(np.asarray(panel), aligned(steps, steps[-1].ids), caption)))
     return np.concatenate(drawn, axis=1)
 
 
-def _bare(view: View) -> View:
+def _strip_images(view: View) -> View:
     """Return a view without its frame and flow, which take the most memory."""
-    watched = tuple(replace(each, flow=None) for each in view.watched)
+    watched = tuple(replace(result, flow=None) for result in view.watched)
     return replace(view, frame=np.empty((0, 0, 3), np.uint8), watched=watched)
 
 
-def _save_tracks(path: Path, views: Sequence[View], place: int, size: Sequence[int], source: str) -> bool:
-    """Write the tracks of one watcher, of frames shown at a (height, width); returns False if there are none."""
-    steps = [view.watched[place] for view in views if place < len(view.watched)]
-    ids = sorted({name for step in steps for name in step.ids})
+def _save_tracks(path: Path, views: Sequence[View], watcher_index: int, size: Sequence[int], source: str) -> bool:
+    """Save one watcher's tracks, scaled from the display `size` (height, width) to the original size.
+
+    Returns:
+        False if there are no tracks, in which case nothing is written.
+    """
+    steps = [view.watched[watcher_index] for view in views if watcher_index < len(view.watched)]
+    ids = sorted({point_id for step in steps for point_id in step.ids})
     if not ids:
         return False
+
     height, width = views[-1].own_size
-    scale, points = np.array([width / size[1], height / size[0]]), aligned(steps, ids)
+    scale = np.array([width / size[1], height / size[0]])
+    tracked = aligned(steps, ids)
     about = {"height": height, "width": width, "model": steps[-1].name, "source": source}
     Tracks(
-        positions=((np.stack([point.positions for point in points]) + 0.5) * scale - 0.5).astype(np.float32),
-        confidence=np.stack([point.confidence for point in points]),
-        lost=np.stack([point.lost for point in points]),
+        positions=((np.stack([frame.positions for frame in tracked]) + 0.5) * scale - 0.5).astype(np.float32),
+        confidence=np.stack([frame.confidence for frame in tracked]),
+        lost=np.stack([frame.lost for frame in tracked]),
         frames=np.array([view.number for view in views], dtype=np.int64),
         about={**about, "seconds": [round(view.seconds, 3) for view in views]},
     ).save(path)
     return True
 
 
-# -- the last half minute ----------------------------------------------------------------------------------------------
+# Keeping the last 30 seconds
+
+
+def _layout(view: View) -> tuple[Any, ...]:
+    """Return the frame size and the watchers' names, which must be equal for all views of one recording."""
+    return (view.own_size, *(watched.name for watched in view.watched))
+
+
 class Recent:
-    """The last half minute of a live view, in bounded memory."""
+    """A buffer of the last 30 seconds of a live view, in bounded memory."""
 
     def __init__(self) -> None:
-        self._kept: deque[tuple[View, tuple[bytes, ...]]] = deque(maxlen=MAX_KEPT)
+        self._buffer: deque[tuple[View, tuple[bytes, ...]]] = deque(maxlen=MAX_KEPT_FRAMES)
 
     def __len__(self) -> int:
-        return len(self._kept)
+        return len(self._buffer)
 
     def keep(self, view: View, pictures: Sequence[bytes]) -> None:
-        """Add a view and its JPEG pictures, one per watcher; others replace those before."""
-        kinds = {(each.own_size, *(watched.name for watched in each.watched)) for each in (self.last or view, view)}
-        if len(kinds) > 1:
-            self._kept.clear()
-        self._kept.append((_bare(view), tuple(pictures)))
-        while view.seconds - self._kept[0][0].seconds > KEPT_SECONDS:
-            self._kept.popleft()
+        """Add a view and its JPEG images, one per watcher. A change of watchers or frame size clears the buffer."""
+        if _layout(self.last or view) != _layout(view):
+            self._buffer.clear()
+        self._buffer.append((_strip_images(view), tuple(pictures)))
+        while view.seconds - self._buffer[0][0].seconds > KEPT_SECONDS:
+            self._buffer.popleft()
 
     @property
     def last(self) -> View | None:
         """The last view, without frame and flow."""
-        return self._kept[-1][0] if self._kept else None
+        return self._buffer[-1][0] if self._buffer else None
 
     def ways(self, trail: int) -> list[tuple[Watched, ...]]:
-        """Return the results for the last frame and `trail` frames before it."""
-        return [view.watched for view, _ in list(self._kept)[-1 - trail :]]
+        """Return the watchers' results for the last frame and the `trail` frames before it, oldest first."""
+        return [view.watched for view, _ in list(self._buffer)[-1 - trail :]]
 
     def save(
         self, folder: Path, *, name: str, look: TrackLook = DEFAULT_LOOK, progress: Progress = no_progress
     ) -> list[Path]:
-        """Write live.mp4, and the tracks of every watcher as live_tracks.npz and .json."""
-        if not self._kept:
-            raise ValueError("there are no frames to save yet; start the live view first")
-        views, pictures = zip(*self._kept, strict=True)
+        """Write `live.mp4`, and each watcher's tracks as `live_tracks.npz` and `live_tracks.json`.
 
-        def drawn() -> Iterator[np.ndarray]:
+        Args:
+            name: Name of the source, which is stored with the tracks.
+
+        Returns:
+            The files that were written.
+
+        Raises:
+            ValueError: The buffer is empty.
+        """
+        if not self._buffer:
+            raise ValueError("there are no frames to save yet; start the live view first")
+        views, jpegs = zip(*self._buffer, strict=True)
+
+        def render() -> Iterator[np.ndarray]:
             for number, view in enumerate(views):
-                panels = [Image.open(io.BytesIO(picture)) for picture in pictures[number]]
-                trails = [before.watched for before in views[max(0, number - look.trail) : number + 1]]
-                yield _annotated(panels, trails, view, look)
+                panels = [Image.open(io.BytesIO(jpeg)) for jpeg in jpegs[number]]
+                trails = [earlier.watched for earlier in views[max(0, number - look.trail) : number + 1]]
+                yield _draw_tracks(panels, trails, view, look)
                 progress("frames", number + 1, len(views))
 
         files = [folder / "live.mp4"]
-        write_video(files[0], drawn(), fps=NOMINAL_FPS, shown_at=[view.seconds for view in views])
-        size = Image.open(io.BytesIO(pictures[-1][0])).size[::-1]
-        for place, watched in enumerate(views[-1].watched):
-            safe = "".join(letter if letter.isalnum() or letter in "_-" else "_" for letter in watched.name)
-            for ending in (".npz", ".json"):
-                path = folder / f"live_tracks{f'_{safe}' if place else ''}{ending}"
-                if _save_tracks(path, views, place, size, name):
+        write_video(files[0], render(), fps=NOMINAL_FPS, shown_at=[view.seconds for view in views])
+
+        # The files of all watchers but the first have the watcher's name as a suffix.
+        size = Image.open(io.BytesIO(jpegs[-1][0])).size[::-1]
+        for index, watched in enumerate(views[-1].watched):
+            safe_name = "".join(letter if letter.isalnum() or letter in "_-" else "_" for letter in watched.name)
+            suffix = f"_{safe_name}" if index else ""
+            for extension in (".npz", ".json"):
+                path = folder / f"live_tracks{suffix}{extension}"
+                if _save_tracks(path, views, index, size, name):
                     files.append(path)
         return files
 
 
-# -- from start to end -------------------------------------------------------------------------------------------------
+# Recording from start to end
+
+
 def write_live(
     live: Live,
     out: str | Path | None,
@@ -169,81 +220,93 @@ def write_live(
     goes_on: Callable[[], bool] = lambda: True,
     progress: Progress = no_progress,
 ) -> dict[str, Any]:
-    """Write a live view until it ends, or for some seconds, or until `goes_on` returns False, and close it.
+    """Record a live view to files, and close it.
 
-    Frames that arrive during processing are dropped; the video shows the others at their times. If the source fails
-    later on, such as a camera that is unplugged, everything until then is written first.
+    Frames that arrive during processing are dropped; the video shows the others at their original times. If the source
+    fails during the recording, for example because a camera is unplugged, the frames so far are saved first.
 
     Args:
-        out: An .mp4 or .webm, if any.
+        out: The video to write, if any: .mp4 or .webm.
         tracks_out: File for the first watcher's tracks, if any: .npz or .json.
+        seconds: Stop after this duration; default: when the source ends.
+        goes_on: Polled between frames; the recording stops when it returns False.
 
     Returns:
-        The files, the number of frames, the frame rate, and the share of dropped frames.
+        The files, the number of frames, the frame rate, and the fraction of dropped frames.
 
     Raises:
-        ValueError: An unsupported extension, or no frame arrived.
+        ValueError: An extension is not supported, or no frame arrived.
         RuntimeError: The source or a watcher failed after the first frame; the files are complete.
     """
     check_written(out, tracks_out)
-    scale, trails = RecentScale(), deque[tuple[Watched, ...]](maxlen=look.trail + 1)
-    ends: list[View] = []  # the first and the last view
-    count, failure = 0, None
+    scale = RecentScale()
+    trails = deque[tuple[Watched, ...]](maxlen=look.trail + 1)
+    endpoints: list[View] = []  # the first and the last view
+    count = 0
+    failure = None
 
-    def views(kept: IO[bytes]) -> Iterator[View]:
-        """Yield views until the end; once there is something to write, an error is an end, too."""
+    def views(spool: IO[bytes]) -> Iterator[View]:
+        """Yield the views to record. An error after the first view is stored in `failure` and ends the recording."""
         nonlocal count, failure
-        while goes_on() and not (seconds is not None and ends and ends[-1].seconds >= seconds):
+        while goes_on() and not (seconds is not None and endpoints and endpoints[-1].seconds >= seconds):
             try:
-                view = live.take(POLL)
-                if view is not None and ends and view.frame.shape != ends[0].frame.shape:
+                view = live.take(POLL_INTERVAL)
+                if view is not None and endpoints and view.frame.shape != endpoints[0].frame.shape:
                     height, width = view.frame.shape[:2]
                     raise ValueError(f"the frame size changed to {width}×{height} pixels, which a video cannot store")
             except Exception as error:
-                if not ends:
+                if not endpoints:
                     raise
                 failure = error
                 break
+
             if view is not None:
-                ends[1:], count, bare = [view], count + 1, _bare(view)
-                trails.append(bare.watched)
+                endpoints[1:] = [view]
+                count += 1
+                stripped = _strip_images(view)
+                trails.append(stripped.watched)
                 if tracks_out is not None:  # on disk, as thousands of small arrays would fragment the memory
-                    pickle.dump(bare, kept)
+                    pickle.dump(stripped, spool)
                 progress("frames", count, 0)
                 yield view
             elif live.ended:
                 break
-        if not ends:
+        if not endpoints:
             raise ValueError(f"{live.source.name} ended before its first frame; check the source")
 
-    def pictures(kept: IO[bytes]) -> Iterator[np.ndarray]:
-        for view in views(kept):
+    def render(spool: IO[bytes]) -> Iterator[np.ndarray]:
+        for view in views(spool):
             largest = scale.of(watched.flow for watched in view.watched)
             panels = [tinted(view.frame, watched.flow, largest) for watched in view.watched]
-            yield _annotated(panels, trails, view, look)
+            yield _draw_tracks(panels, trails, view, look)
 
-    with TemporaryFile() as kept, live:
+    with TemporaryFile() as spool, live:
         if out is None:
             live.flow = False  # it would not be shown
-            deque(views(kept), maxlen=0)
+            deque(views(spool), maxlen=0)
         else:
-            write_video(out, pictures(kept), fps=NOMINAL_FPS, shown_at=lambda _: ends[-1].seconds - ends[0].seconds)
+            write_video(
+                out, render(spool), fps=NOMINAL_FPS, shown_at=lambda _: endpoints[-1].seconds - endpoints[0].seconds
+            )
         if tracks_out is not None:
-            kept.seek(0)
-            steps = [pickle.load(kept) for _ in range(count)]
-            if not _save_tracks(Path(tracks_out), steps, 0, ends[0].frame.shape, live.source.name):
+            spool.seek(0)
+            steps = [pickle.load(spool) for _ in range(count)]
+            if not _save_tracks(Path(tracks_out), steps, 0, endpoints[0].frame.shape, live.source.name):
                 raise ValueError("there are no tracks to write; add at least one point")
+
     written = {"out": None if out is None else str(out), "tracks": None if tracks_out is None else str(tracks_out)}
     if failure is not None:
         files = " and ".join(filter(None, written.values()))
         raise RuntimeError(f"{failure}; the frames so far were saved to {files}") from failure
-    took, came = ends[-1].seconds - ends[0].seconds, ends[-1].number - ends[0].number + 1
-    rate = round((count - 1) / took, 2) if took else 0.0
-    return {**written, "frames": count, "frames_per_second": rate, "dropped": round(1 - count / came, 3)}
+
+    duration = endpoints[-1].seconds - endpoints[0].seconds
+    source_frames = endpoints[-1].number - endpoints[0].number + 1
+    rate = round((count - 1) / duration, 2) if duration else 0.0
+    return {**written, "frames": count, "frames_per_second": rate, "dropped": round(1 - count / source_frames, 3)}
 
 
 def check_written(out: str | Path | None, tracks_out: str | Path | None, source: str | Path | None = None) -> None:
-    """Refuse outputs that cannot be written, before a camera is opened."""
+    """Check that the outputs can be written. Call this before opening a camera, to fail early."""
     if out is None and tracks_out is None:
         raise ValueError("no output was given; pass a video (out) or a file for the tracks (tracks_out)")
     if out is not None:

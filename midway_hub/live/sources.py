@@ -1,4 +1,4 @@
-"""Sources of frames in real time: cameras, videos played like cameras, browsers. Only the newest frame is kept."""
+"""Real-time frame sources: cameras, videos played in real time, and browsers. Only the newest frame is kept."""
 
 from __future__ import annotations
 
@@ -21,74 +21,94 @@ from PIL import Image
 from midway_hub.media.video import open_video
 
 DEVICES = {"linux": ("v4l2", "/dev/video{}"), "darwin": ("avfoundation", "{}:none")}
-"""FFmpeg's input format for cameras, and its names for them, by `sys.platform`."""
+"""FFmpeg's input format for cameras and the pattern of their device names, by `sys.platform`."""
 CAMERA_MODES: tuple[dict[str, str], ...] = ({"video_size": "640x480", "framerate": "30"}, {"framerate": "30"}, {})
-"""Modes to try in turn, since not every camera has every size."""
-REASONS = {
+"""Capture modes, tried in order because not every camera supports every size."""
+ERROR_HINTS = {
     errno.EBUSY: "another program is using it; close that program",
     errno.EACCES: "permission denied; allow access to the camera (on Linux, join the group video)",
     errno.ENODEV: "it was disconnected",
 }
-TAKEN_WITHIN = 1.0
-TIMEOUT = 15.0  # timeout in seconds for every frame of a camera
+PUSH_TIMEOUT = 1.0  # seconds that `PushedFrames.push` waits for the frame to be taken
+TIMEOUT = 15.0  # seconds to wait for each frame of a camera
 
 
 @dataclass(frozen=True)
-class Arrived:
-    """A frame."""
+class TimedFrame:
+    """A frame with its index and arrival time."""
 
-    number: int  # its number among all that arrived, from 0; missing numbers were dropped
-    seconds: float  # time since the first one
+    number: int  # index among all frames of the source, from 0; gaps are dropped frames
+    seconds: float  # time since the first frame
     frame: np.ndarray  # (H, W, 3) uint8
-    take: int = 0  # changes where the video starts again, so that frames of different takes are not consecutive
+    take: int = 0  # how often a looped video has restarted; frames of different takes are not consecutive
 
 
 class FrameSource:
-    """Returns the newest frame, and no frame twice: a queue of length one, whose item newer ones replace."""
+    """A thread-safe queue of length one: a new frame replaces the waiting one, and no frame is returned twice."""
 
     def __init__(self, name: str) -> None:
         self.name = name  # shown to users
-        self._changed = threading.Condition()
-        self._held: Any = None
+        self._condition = threading.Condition()
+        self._latest: Any = None
         self._ended = False
         self._error: BaseException | None = None
 
     def take(self, timeout: float | None = None) -> Any:
-        """Wait for a newer frame; None at the end, or on timeout."""
-        with self._changed:
-            self._changed.wait_for(lambda: self._held is not None or self._ended, timeout)
-            held, self._held = self._held, None
-            self._changed.notify_all()
-            if held is None and self._error is not None:
+        """Wait for a frame that has not been returned yet.
+
+        Args:
+            timeout: Seconds to wait; default: no limit.
+
+        Returns:
+            The newest frame, or None on timeout and after the source has ended.
+
+        Raises:
+            BaseException: The error that was passed to `end`, once no frame is left.
+        """
+        with self._condition:
+            self._condition.wait_for(lambda: self._latest is not None or self._ended, timeout)
+            frame = self._latest
+            self._latest = None
+            self._condition.notify_all()
+            if frame is None and self._error is not None:
                 raise self._error
-            return held
+            return frame
 
     def put(self, frame: Any, patience: float | None = 0.0) -> bool:
-        """Replace the frame, and wait for some seconds, or for ever, until it is taken; returns whether it was."""
-        with self._changed:
-            self._held = frame
-            self._changed.notify_all()
-            return self._changed.wait_for(lambda: self._held is None or self._ended, patience)
+        """Replace the waiting frame, and wait until the new one is taken.
+
+        Args:
+            frame: What the next `take` returns.
+            patience: Seconds to wait; None: no limit.
+
+        Returns:
+            Whether the frame was taken, or the source ended, within that time.
+        """
+        with self._condition:
+            self._latest = frame
+            self._condition.notify_all()
+            return self._condition.wait_for(lambda: self._latest is None or self._ended, patience)
 
     def end(self, error: BaseException | None = None) -> None:
-        """Mark the end, and the error that `take` is to raise, if any."""
-        with self._changed:
+        """Mark the source as ended, optionally with an error for `take` to raise."""
+        with self._condition:
             if not self._ended:
-                self._ended, self._error = True, error
-            self._changed.notify_all()
+                self._ended = True
+                self._error = error
+            self._condition.notify_all()
 
     def close(self) -> None:
-        """Release the camera or file, and end `take`; may be called twice."""
+        """Release the camera or file, and wake up any waiting `take`. It is safe to call this twice."""
         self.end()
 
 
-Frames = Callable[[threading.Event], Generator[Arrived]]  # yields frames until the event is set
+FrameProducer = Callable[[threading.Event], Generator[TimedFrame]]  # yields frames until the event is set
 
 
 class ThreadedSource(FrameSource):
-    """Frames read in a thread; raises the errors before the first one."""
+    """Reads frames in a background thread. The constructor waits for the first frame and raises earlier errors."""
 
-    def __init__(self, name: str, frames: Frames) -> None:
+    def __init__(self, name: str, frames: FrameProducer) -> None:
         super().__init__(name)
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._read, args=(frames,), name=f"frames of {name}", daemon=True)
@@ -98,10 +118,11 @@ class ThreadedSource(FrameSource):
             self.close()
             raise TimeoutError(f"{name} sent no frame within {TIMEOUT:g} s; check the connection")
 
-    def take(self, timeout: float | None = None) -> Arrived | None:
+    def take(self, timeout: float | None = None) -> TimedFrame | None:
         if self._stopped.is_set():
             return None
-        first, self._first = self._first, None
+        first = self._first
+        self._first = None
         return first or super().take(timeout)
 
     def close(self) -> None:
@@ -109,13 +130,13 @@ class ThreadedSource(FrameSource):
         self.end()
         self._thread.join(TIMEOUT)
 
-    def _read(self, frames: Frames) -> None:
+    def _read(self, frames: FrameProducer) -> None:
         try:
-            with closing(frames(self._stopped)) as coming:
-                for arrived in coming:
+            with closing(frames(self._stopped)) as stream:
+                for frame in stream:
                     if self._stopped.is_set():
                         break
-                    self.put(arrived)
+                    self.put(frame)
         except Exception as error:
             self.end(error)
         self.end()
@@ -124,49 +145,59 @@ class ThreadedSource(FrameSource):
 class PushedFrames(FrameSource):
     """Frames pushed by another program, such as a browser with its camera."""
 
-    _started: tuple[float, int] | None = None
+    _first_push: tuple[float, int] | None = None  # arrival time and number of the first frame
 
     def push(self, number: int, picture: bytes) -> None:
-        """Push a JPEG, PNG or WebP file, and wait a moment until it is taken, which limits the sender's rate."""
+        """Push an encoded JPEG, PNG or WebP image. Waits briefly until it is taken, which limits the sender's rate."""
         now = time.monotonic()
-        self._started = self._started or (now, number)
-        self.put((number - self._started[1], now - self._started[0], picture), TAKEN_WITHIN)
+        self._first_push = self._first_push or (now, number)
+        first_time, first_number = self._first_push
+        self.put((number - first_number, now - first_time, picture), PUSH_TIMEOUT)
 
-    def take(self, timeout: float | None = None) -> Arrived | None:
-        taken = super().take(timeout)
-        if taken is None:
+    def take(self, timeout: float | None = None) -> TimedFrame | None:
+        pushed = super().take(timeout)
+        if pushed is None:
             return None
-        number, seconds, picture = taken
-        with Image.open(io.BytesIO(picture), formats=("JPEG", "PNG", "WEBP")) as image:
-            return Arrived(number, seconds, np.asarray(image.convert("RGB")))
+        number, seconds, encoded = pushed
+        with Image.open(io.BytesIO(encoded), formats=("JPEG", "PNG", "WEBP")) as image:
+            return TimedFrame(number, seconds, np.asarray(image.convert("RGB")))
 
 
 def play_video(
     path: str | Path, *, loop: bool = False, reader: str = "auto", name: str | None = None
 ) -> ThreadedSource:
-    """Play a video in real time, like a camera; users see it under its file's name, or another.
+    """Play a video in real time, like a camera.
+
+    Args:
+        path: The video.
+        loop: Start again after the last frame.
+        reader: As for `open_video`.
+        name: Name shown to users; default: the file name.
 
     Raises:
-        ValueError: It has fewer than two frames.
+        ValueError: The video has fewer than two frames.
     """
 
-    def frames(stopped: threading.Event) -> Generator[Arrived]:
+    def frames(stopped: threading.Event) -> Generator[TimedFrame]:
         with open_video(path, reader=reader) as video:
             video.stretch = video.has_narrow_range()
             if len(video) < 2:
                 raise ValueError(f"{path} has {len(video)} frame; motion needs at least 2")
-            started = begun = time.monotonic()
+
+            started = take_start = time.monotonic()
             number = 0
             for take in count() if loop else (0,):
-                for numbers, some in video.iterate(batch=4):
-                    for index, frame in zip(numbers, some, strict=True):
-                        due = begun + float(video.timestamps[index])
+                for indices, batch in video.iterate(batch=4):
+                    for index, frame in zip(indices, batch, strict=True):
+                        # Wait until the frame is due. If it was decoded late, delay the following frames as well.
+                        due = take_start + float(video.timestamps[index])
                         if stopped.wait(max(0.0, due - time.monotonic())):
                             return
-                        begun += max(0.0, time.monotonic() - due)  # decoding was late: continue from here
-                        yield Arrived(number, time.monotonic() - started, frame, take)
+                        take_start += max(0.0, time.monotonic() - due)
+
+                        yield TimedFrame(number, time.monotonic() - started, frame, take)
                         number += 1
-                begun = time.monotonic() + 1 / video.fps
+                take_start = time.monotonic() + 1 / video.fps
 
     return ThreadedSource(name or Path(path).name, frames)
 
@@ -175,44 +206,49 @@ def open_camera(camera: str) -> ThreadedSource:
     """Open a camera.
 
     Args:
-        camera: Its number, such as "0"; its device, such as "/dev/video2"; or a stream's address, such as "rtsp://...".
+        camera: A number such as "0", a device such as "/dev/video2", or a stream URL such as "rtsp://...".
 
     Raises:
-        OSError: There is no such camera, it is in use, or it may not be read.
-        ValueError: Cameras of this platform are not supported.
+        OSError: The camera does not exist or is in use, or permission is denied.
+        ValueError: Cameras are not supported on this platform.
     """
-    name, address, kind = f"camera {camera}", camera, None
+    name = f"camera {camera}"
+    address = camera
+    input_format = None
     if "://" not in camera:
         if sys.platform not in DEVICES:
             raise ValueError(f"cameras are not supported on {sys.platform}; use a stream URL such as rtsp://...")
-        kind, pattern = DEVICES[sys.platform]
+        input_format, pattern = DEVICES[sys.platform]
         address = pattern.format(camera) if camera.isdecimal() else camera
 
-    def frames(stopped: threading.Event) -> Generator[Arrived]:
-        with _opened(name if address in name else f"{name} ({address})", address, kind) as container:
+    def frames(stopped: threading.Event) -> Generator[TimedFrame]:
+        with _open_container(name if address in name else f"{name} ({address})", address, input_format) as container:
             started = time.monotonic()
-            for number, frame in enumerate(_decoded(name, container)):
-                yield Arrived(number, time.monotonic() - started, frame.to_ndarray(format="rgb24"))
+            for number, frame in enumerate(_decode_frames(name, container)):
+                yield TimedFrame(number, time.monotonic() - started, frame.to_ndarray(format="rgb24"))
 
     return ThreadedSource(name, frames)
 
 
-def _opened(name: str, address: str, kind: str | None) -> Any:
-    if kind == "v4l2" and not Path(address).exists():
-        there = ", ".join(sorted(str(path) for path in Path("/dev").glob("video*"))) or "none; use a video file instead"
-        raise FileNotFoundError(f"there is no {name}; available cameras: {there}")
-    for options in CAMERA_MODES if kind else ({},):
+def _open_container(name: str, address: str, input_format: str | None) -> Any:
+    """Open a stream, or a camera in the first mode that it supports."""
+    if input_format == "v4l2" and not Path(address).exists():
+        devices = sorted(str(path) for path in Path("/dev").glob("video*"))
+        available = ", ".join(devices) or "none; use a video file instead"
+        raise FileNotFoundError(f"there is no {name}; available cameras: {available}")
+
+    for options in CAMERA_MODES if input_format else ({},):
         try:
-            return av.open(address, format=kind, options=options, timeout=TIMEOUT)
+            return av.open(address, format=input_format, options=options, timeout=TIMEOUT)
         except av.error.FFmpegError as error:
             failure = error
-            if error.errno in REASONS:
+            if error.errno in ERROR_HINTS:
                 break
-    raise OSError(f"{name} cannot be opened: {_reason(failure)}")
+    raise OSError(f"{name} cannot be opened: {_describe_error(failure)}")
 
 
-def _decoded(name: str, container: Any) -> Iterator[Any]:
-    """Yield a camera's frames without broken ones, such as the first of many webcams and streams."""
+def _decode_frames(name: str, container: Any) -> Iterator[Any]:
+    """Yield a camera's frames and skip corrupt ones, which many webcams and streams start with."""
     packets = container.demux(video=0)
     while True:
         try:
@@ -222,66 +258,72 @@ def _decoded(name: str, container: Any) -> Iterator[Any]:
         except StopIteration:
             return
         except av.error.FFmpegError as error:
-            raise OSError(f"{name} stopped sending frames: {_reason(error)}") from None
+            raise OSError(f"{name} stopped sending frames: {_describe_error(error)}") from None
 
 
-def _reason(failure: Any) -> str:
-    silent = isinstance(failure, av.error.ExitError)
-    return f"timed out after {TIMEOUT:g} s" if silent else REASONS.get(failure.errno, failure.strerror)
+def _describe_error(failure: Any) -> str:
+    timed_out = isinstance(failure, av.error.ExitError)
+    return f"timed out after {TIMEOUT:g} s" if timed_out else ERROR_HINTS.get(failure.errno, failure.strerror)
 
 
 class SharedSource:
     """Shares one source among several readers, since a camera can be opened only once.
 
-    It is opened for the first reader and closed after the last.
+    The source is opened for the first reader, and closed when the last one closes.
 
     Examples:
         >>> camera = SharedSource(partial(open_camera, "0"))
-        >>> mine, yours = camera(), camera()
+        >>> first, second = camera(), camera()
     """
 
     def __init__(self, open_source: Callable[[], FrameSource]) -> None:
-        self._open_source, self._lock = open_source, threading.Lock()
+        self._open_source = open_source
+        self._lock = threading.Lock()
         self._source: FrameSource | None = None
-        self._shares: tuple[_Share, ...] = ()
+        self._subscribers: tuple[_Subscriber, ...] = ()
 
     def __call__(self) -> FrameSource:
-        """Return a source with the same frames; raises what opening it raises."""
+        """Return a new reader of the shared frames. Errors from opening the source are passed on."""
         with self._lock:
             if self._source is None:
                 self._source = self._open_source()
                 threading.Thread(target=self._read, args=(self._source,), name="shared frames", daemon=True).start()
-            self._shares += (_Share(self._source.name, self._leave),)
-            return self._shares[-1]
+            self._subscribers += (_Subscriber(self._source.name, self._unsubscribe),)
+            return self._subscribers[-1]
 
     def _read(self, source: FrameSource) -> None:
+        """Pass every frame, and finally the end or the error, to all subscribers."""
         failure: Exception | None = None
         try:
-            while (arrived := source.take()) is not None:
-                for share in self._shares:
-                    share.put(arrived)
+            while (frame := source.take()) is not None:
+                for subscriber in self._subscribers:
+                    subscriber.put(frame)
         except Exception as error:
             failure = error
+
         with self._lock:
             if source is self._source:  # it ended by itself; the next reader opens it again
                 source.close()
-                for share in self._shares:
-                    share.end(failure)
-                self._source, self._shares = None, ()
+                for subscriber in self._subscribers:
+                    subscriber.end(failure)
+                self._source = None
+                self._subscribers = ()
 
-    def _leave(self, share: _Share) -> None:
+    def _unsubscribe(self, subscriber: _Subscriber) -> None:
         with self._lock:
-            self._shares = tuple(other for other in self._shares if other is not share)
-            if not self._shares and self._source is not None:
+            self._subscribers = tuple(other for other in self._subscribers if other is not subscriber)
+            if not self._subscribers and self._source is not None:
                 self._source.close()
                 self._source = None
 
 
-class _Share(FrameSource):
-    def __init__(self, name: str, leave: Callable[[_Share], None]) -> None:
+class _Subscriber(FrameSource):
+    """One reader of a `SharedSource`."""
+
+    def __init__(self, name: str, unsubscribe: Callable[[_Subscriber], None]) -> None:
         super().__init__(name)
-        self._leave = leave
+        self._unsubscribe = unsubscribe
 
     def close(self) -> None:
         self.end()
-        self._leave(self)
+        self._unsubscribe(self)

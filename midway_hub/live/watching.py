@@ -1,4 +1,4 @@
-"""Point tracking and optical flow in real time, with points that are added and removed meanwhile."""
+"""Real-time point tracking and optical flow. Points can be added and removed while it runs."""
 
 import atexit
 import threading
@@ -20,7 +20,7 @@ from midway_hub.analysis.point_features import network_input, pretrained_encoder
 from midway_hub.analysis.tracking import EncodedFrame, Method, PatchPlaces, Tracker, TrackOptions
 from midway_hub.analysis.tracks import TrackedFrame, checked_inside
 from midway_hub.apply.frames import as_pixels
-from midway_hub.live.sources import Arrived, FrameSource
+from midway_hub.live.sources import FrameSource, TimedFrame
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.frames import Network
 from midway_hub.models.network import MidwayNetwork
@@ -30,32 +30,33 @@ from midway_hub.processing.geometry import Placement
 Point = tuple[float, float]  # x and y in pixels of the frame
 
 
-class PatchFollower(Tracker):
-    """A tracker by patches whose points can be removed."""
+class RemovablePatchTracker(Tracker):
+    """A patch-level tracker whose points can be removed."""
 
     def keep(self, kept: Tensor) -> None:
-        """Drop all points but some, (P,) bool."""
-        self.at, self.confidence, self.lost, self.last_seen = (
-            values[kept] for values in (self.at, self.confidence, self.lost, self.last_seen)
-        )
+        """Keep only the points where the mask `kept` (P,) is True."""
+        self.positions = self.positions[kept]
+        self.confidence = self.confidence[kept]
+        self.lost = self.lost[kept]
+        self.last_seen = self.last_seen[kept]
 
 
 LiveMethod = Literal["flow", "similarity", "dynamics"]
 SHORT_SIDE = 128  # default short side in pixels of the input
-UPDATES = 4  # maximum iterations of a recurrent flow head, which starts from the previous flow
-DRAWS = 4
-MULTIPLE = 16  # input sides are multiples of it, and so of every network's patches
+MAX_FLOW_ITERATIONS = 4  # of a recurrent flow head, which is initialised with the previous flow
+DRAWS = 4  # random directions per heatmap of the method "dynamics"
+SIZE_MULTIPLE = 16  # pixels; the input's sides are multiples of this, and thus of every network's patch size
 
 
 @dataclass(frozen=True)
 class Watched:
-    """The result for one frame."""
+    """The tracks and flow that a `Watcher` computed for one frame."""
 
     name: str  # name of the estimator
     ids: tuple[int, ...]  # ids of the points
     points: TrackedFrame  # their positions in pixels of the frame
-    # (h, w, 2) float32 from the previous frame, at low resolution, in pixels of the frame; None without a previous
-    # frame, or if not asked for
+    # (h, w, 2) float32, low-resolution flow from the previous frame, in pixels of the frame; None if there is no
+    # previous frame or flow was not requested
     flow: np.ndarray | None
     seconds: float  # processing time
 
@@ -64,12 +65,14 @@ class Watcher:
     """Tracks points and estimates flow frame by frame, encoding each frame once.
 
     Args:
-        estimator: A network in eval mode, or another estimator of flow, whose points follow its flow.
-        method: `"flow"`, as `track_points` does; or `"similarity"` or `"dynamics"`, see
-            `TrackOptions`. Default: `"flow"` if available.
+        estimator: A network in eval mode, or a flow baseline, whose flow is then used to track the points.
+        name: Name shown to users.
+        method: `"flow"`, `"similarity"` or `"dynamics"`, see `TrackOptions`. Default: `"flow"` if the estimator
+            supports it, otherwise `"similarity"`.
         size: Short side in pixels of the input.
 
-    A ValueError refuses an unknown method, one that the estimator does not support, and a size below 64.
+    Raises:
+        ValueError: The method is unknown or not supported by the estimator, or `size` is below 64.
     """
 
     def __init__(
@@ -82,20 +85,23 @@ class Watcher:
     ) -> None:
         self.net = estimator if isinstance(estimator, MidwayNetwork) else None
         self.has_flow = self.net is None or self.net.has_flow_head
-        self.name, self.method = name, method or ("flow" if self.has_flow else "similarity")
+        self.name = name
+        self.method = method or ("flow" if self.has_flow else "similarity")
         self._size = size
         if problem := self._option_error():
             raise ValueError(problem)
+
         self._device = torch.device("cpu") if self.net is None else self.net.device
         self._encode = None if self.net is None or self.method == "flow" else CachedEncoder(self.net)
         self._flow: StreamingFlow | PeerFlow | None = None
         if not isinstance(estimator, MidwayNetwork):
             self._flow = PeerFlow(estimator)
         elif self.has_flow:
-            self._flow = StreamingFlow(estimator, max_updates=UPDATES, encode=self._encode)
+            self._flow = StreamingFlow(estimator, max_updates=MAX_FLOW_ITERATIONS, encode=self._encode)
         self.reset()
 
     def _option_error(self) -> str:
+        """Return the error message for an invalid option, or an empty string."""
         if self.method not in get_args(LiveMethod):
             return f"method must be one of {', '.join(get_args(LiveMethod))}, got {self.method!r}"
         if self._size < 64:
@@ -104,12 +110,13 @@ class Watcher:
             return "" if self.has_flow else f"{self.name} has no flow head; use the method 'similarity'"
         if self.net is None:
             return f"{self.name} only estimates flow; use the method 'flow' instead of {self.method!r}"
-        missing = self.method == "dynamics" and not self.net.config.dynamics
-        return f"{self.name} has no dynamics; use the method 'similarity'" if missing else ""
+        if self.method == "dynamics" and not self.net.config.dynamics:
+            return f"{self.name} has no dynamics; use the method 'similarity'"
+        return ""
 
     def reset(self) -> None:
         """Forget all frames and points."""
-        self._tracker: OnlineTracker | PatchFollower | None = None
+        self._tracker: OnlineTracker | RemovablePatchTracker | None = None
         self._ids: list[int] = []
         self._previous = torch.empty(0)
         if self._flow is not None:
@@ -119,41 +126,54 @@ class Watcher:
     def look(
         self, frame: np.ndarray, points: Mapping[int, Point], *, flow: bool = True, follows: bool = True
     ) -> Watched:
-        """Process the next frame, (H, W, 3) uint8 of the same size as before.
+        """Process the next frame.
 
         Args:
-            frame: The frame.
-            points: Points to track by id; new ones at their place in the previous frame.
+            frame: (H, W, 3) uint8, of the same size as the previous frames.
+            points: The points to track, by id. The position is read only for a new id, and refers to the previous
+                frame, if there is one.
             flow: Whether to return the flow.
-            follows: Whether this frame continues the previous one.
+            follows: Whether this frame and the previous one are consecutive; False after a cut.
         """
         started = time.perf_counter()
         size = (frame.shape[0], frame.shape[1])
         with device_lock(self._device):
-            pixels, moved = self._pixels(frame), None
+            pixels = self._preprocess(frame)
+            input_flow = None
             if self._tracker is None:
-                self._tracker = self._start(pixels, size)
+                self._tracker = self._create_tracker(pixels, size)
                 self._set_points(self._tracker, points)
             else:
                 self._set_points(self._tracker, points)
+
+                # Estimate flow if the caller or the tracker needs it.
                 if self._flow is not None and follows and (flow or (points and self.method == "flow")):
-                    moved = self._flow.advance(self._previous, pixels)
+                    input_flow = self._flow.advance(self._previous, pixels)
                 elif self._flow is not None:
                     self._flow.restart()
+
+                # Move the points.
                 if isinstance(self._tracker, OnlineTracker):
-                    self._tracker.step(pixels, moved)
+                    self._tracker.step(pixels, input_flow)
                 else:
-                    self._tracker.step(*self._encoded(pixels, size))
+                    self._tracker.step(*self._encode_frame(pixels, size))
             self._previous = pixels
 
-            shown = None
-            if moved is not None and flow:
-                scale = np.array([size[1] / moved.shape[-1], size[0] / moved.shape[-2]], dtype=np.float32)
-                shown = moved[0].movedim(0, -1).cpu().numpy() * scale
-            return Watched(self.name, tuple(self._ids), self._tracker.report(), shown, time.perf_counter() - started)
+            # Convert the flow from pixels of the input to pixels of the frame.
+            frame_flow = None
+            if input_flow is not None and flow:
+                scale = np.array([size[1] / input_flow.shape[-1], size[0] / input_flow.shape[-2]], dtype=np.float32)
+                frame_flow = input_flow[0].movedim(0, -1).cpu().numpy() * scale
+            return Watched(
+                name=self.name,
+                ids=tuple(self._ids),
+                points=self._tracker.report(),
+                flow=frame_flow,
+                seconds=time.perf_counter() - started,
+            )
 
-    def _start(self, pixels: Tensor, size: tuple[int, int]) -> OnlineTracker | PatchFollower:
-        """Return a tracker without points in the first frame."""
+    def _create_tracker(self, pixels: Tensor, size: tuple[int, int]) -> OnlineTracker | RemovablePatchTracker:
+        """Create a tracker on the first frame, without points."""
         if self.method == "flow":
             assert self._flow is not None
             encoder = None if self.net is None else pretrained_encoder(self.net)
@@ -162,24 +182,24 @@ class Watcher:
             return tracker
         assert self.net is not None
         options = TrackOptions(method=self.method, draws=DRAWS)
-        return PatchFollower(self.net, *self._encoded(pixels, size), np.empty((0, 2)), options)
+        return RemovablePatchTracker(self.net, *self._encode_frame(pixels, size), np.empty((0, 2)), options)
 
-    def _set_points(self, tracker: OnlineTracker | PatchFollower, points: Mapping[int, Point]) -> None:
-        """Drop the points that are no longer wanted, and add the new ones."""
-        tracker.keep(torch.tensor([name in points for name in self._ids], dtype=torch.bool))
-        new = {name: point for name, point in points.items() if name not in self._ids}
-        tracker.join(np.array(list(new.values()), dtype=np.float64).reshape(-1, 2))
-        self._ids = [name for name in self._ids if name in points] + list(new)
+    def _set_points(self, tracker: OnlineTracker | RemovablePatchTracker, points: Mapping[int, Point]) -> None:
+        """Remove the tracked points that are not in `points`, and add the new ones."""
+        tracker.keep(torch.tensor([point_id in points for point_id in self._ids], dtype=torch.bool))
+        added = {point_id: point for point_id, point in points.items() if point_id not in self._ids}
+        tracker.join(np.array(list(added.values()), dtype=np.float64).reshape(-1, 2))
+        self._ids = [point_id for point_id in self._ids if point_id in points] + list(added)
 
-    def _pixels(self, frame: np.ndarray) -> Tensor:
-        """Reduce a frame to (1, 3, h, w) with ImageNet's normalisation."""
+    def _preprocess(self, frame: np.ndarray) -> Tensor:
+        """Resize a frame to the input size, (1, 3, h, w), and apply ImageNet normalisation."""
         height, width = frame.shape[:2]
         scale = min(1.0, self._size / min(height, width))
-        size = [max(4, round(side * scale / MULTIPLE)) * MULTIPLE for side in (height, width)]
+        size = [max(4, round(side * scale / SIZE_MULTIPLE)) * SIZE_MULTIPLE for side in (height, width)]
         return MidwayImageProcessor(fit="resize", size=size)([frame])["pixel_values"].to(self._device)
 
-    def _encoded(self, pixels: Tensor, size: tuple[int, int]) -> tuple[EncodedFrame, PatchPlaces]:
-        """Encode a frame at the size at which the flow head does, so that both share one pass."""
+    def _encode_frame(self, pixels: Tensor, size: tuple[int, int]) -> tuple[EncodedFrame, PatchPlaces]:
+        """Encode a frame at the flow head's encoder size, so that tracker and head share one forward pass."""
         assert self.net is not None
         patch = self.net.config.patch_size
         rows, columns = pixels.shape[-2:]
@@ -190,12 +210,12 @@ class Watcher:
 
         method: Method = "dynamics" if self.net.config.dynamics else "similarity"
         images = network_input(self.net, pixels, input_size).to(self.net.dtype)
-        places = PatchPlaces(Placement(size, input_size, (0, 0), input_size), grid, patch)
-        return EncodedFrame(self.net, images, method, encode=self._encode), places
+        patches = PatchPlaces(Placement(size, input_size, (0, 0), input_size), grid, patch)
+        return EncodedFrame(self.net, images, method, encode=self._encode), patches
 
 
 class PeerFlow:
-    """Another estimator of flow with the interface of `StreamingFlow`."""
+    """Wraps a flow baseline in the interface of `StreamingFlow`."""
 
     def __init__(self, estimator: FlowPeer) -> None:
         self._estimator = estimator
@@ -208,56 +228,59 @@ class PeerFlow:
     advance = between
 
     def restart(self) -> None:
-        """Nothing is kept between pairs."""
+        """Do nothing: a baseline keeps no state between pairs."""
 
 
 class CachedEncoder:
     """`MidwayNetwork.dynamics_tokens` with a cache of the last two frames."""
 
     def __init__(self, net: MidwayNetwork) -> None:
-        self._net, self._shared = net, net.config.target_network == "shared"
-        self._made: deque[tuple[Tensor, str, dict[int, Tensor]]] = deque(maxlen=2)
+        self._net = net
+        self._shared = net.config.target_network == "shared"
+        self._cache: deque[tuple[Tensor, str, dict[int, Tensor]]] = deque(maxlen=2)
 
     def __call__(self, frames: Tensor, network: Network) -> dict[int, Tensor]:
-        for seen, by, tokens in self._made:
-            if (self._shared or by == network) and (seen is frames or torch.equal(seen, frames)):
+        for cached_frames, cached_network, tokens in self._cache:
+            same_encoder = self._shared or cached_network == network
+            if same_encoder and (cached_frames is frames or torch.equal(cached_frames, frames)):
                 return tokens
         tokens = self._net.dynamics_tokens(frames, network)
-        self._made.append((frames, network, tokens))
+        self._cache.append((frames, network, tokens))
         return tokens
 
 
-# -- in a thread: always the newest frame, without a queue -------------------------------------------------------------
-SHOWN_SIDE = 360  # frames are reduced to this short side in pixels before anything else
-COUNTED = 30  # number of frames that the frame rate and the dropped share are averaged over
-GAP = 2.0  # seconds without processing after which a frame does not continue the previous one
+# Processing the newest frame in a background thread
+
+SHOWN_SIDE = 360  # frames are first downscaled to this short side in pixels
+RATE_WINDOW = 30  # number of frames that the frame rate and the fraction of dropped frames are averaged over
+MAX_GAP = 2.0  # seconds of pause after which two frames no longer count as consecutive
 
 
 @dataclass(frozen=True)
 class View:
-    """A processed frame."""
+    """A frame with the results of all watchers."""
 
-    number: int  # its number among all that arrived
-    seconds: float  # time since the first one
-    frame: np.ndarray  # (H, W, 3) uint8, as shown
-    own_size: tuple[int, int]  # height and width on arrival
+    number: int  # index among all frames of the source
+    seconds: float  # time since the first frame
+    frame: np.ndarray  # (H, W, 3) uint8, at the display size
+    own_size: tuple[int, int]  # original height and width
     watched: tuple[Watched, ...]  # results of all watchers; points are in pixels of `frame`
     rate: float  # recent frame rate
-    dropped: float  # recent share of dropped frames
+    dropped: float  # recent fraction of dropped frames
 
 
 class Live(FrameSource):
-    """Processes a source in a thread, and closes it at the end.
+    """Runs watchers on a source in a background thread, and closes the source at the end.
 
-    The next frame is processed once the previous view has been taken, so that at most one view waits, and nothing is
-    computed in vain. Frames that arrive meanwhile are dropped. `take` raises errors of the source and the watchers.
+    The next frame is processed only after the previous view has been taken, so at most one view waits and none is
+    discarded. Frames that arrive in the meantime are dropped. `take` raises the errors of the source and the watchers.
 
     Args:
         points: x and y of points to track, in pixels of the first frame.
-        patience: Stop if no view is taken for so many seconds; default: never.
+        patience: Stop if no view is taken for this many seconds; default: never.
 
     Attributes:
-        watchers: Can be replaced at any time; new ones take over the points.
+        watchers: Can be replaced at any time; new watchers take over the points.
         flow: Whether to estimate flow; can be changed at any time.
 
     Examples:
@@ -276,38 +299,49 @@ class Live(FrameSource):
         patience: float | None = None,
     ) -> None:
         super().__init__(source.name)
-        self.source, self.watchers, self.flow, self._patience = source, tuple(watchers), flow, patience
+        self.source = source
+        self.watchers = tuple(watchers)
+        self.flow = flow
+        self._patience = patience
         self._points = dict(enumerate((float(x), float(y)) for x, y in points))
-        self._next_id, self._own_size = len(self._points), (0, 0)
-        self._looks: deque[tuple[float, int]] = deque(maxlen=COUNTED)
+        self._next_id = len(self._points)
+        self._original_size = (0, 0)
+        self._history: deque[tuple[float, int]] = deque(maxlen=RATE_WINDOW)  # time and number of processed frames
+
         self._thread = threading.Thread(target=self._run, name=f"looking at {source.name}", daemon=True)
         atexit.register(self.close)  # a process that ends during a forward pass would be aborted
         self._thread.start()
 
     def add_point(self, x: float, y: float) -> None:
-        """Track a point, from its place in the last view in pixels of the frames on arrival."""
-        checked_inside(np.array([(x, y)]), self._own_size)
-        with self._changed:
+        """Start tracking a point of the last view, given in pixels of the original frames.
+
+        Raises:
+            ValueError: The point is outside the frame.
+        """
+        checked_inside(np.array([(x, y)]), self._original_size)
+        with self._condition:
             self._points[self._next_id] = (x, y)
             self._next_id += 1
 
     def undo_point(self) -> None:
-        with self._changed:
+        """Remove the most recently added point."""
+        with self._condition:
             if self._points:
                 self._points.popitem()
 
     def clear_points(self) -> None:
-        with self._changed:
+        """Remove all points."""
+        with self._condition:
             self._points.clear()
 
     @property
     def ended(self) -> bool:
         """Whether there will be no more views."""
-        with self._changed:
-            return self._ended and self._held is None
+        with self._condition:
+            return self._ended and self._latest is None
 
     def close(self) -> None:
-        """Stop, and close the source; may be called twice."""
+        """Stop processing, and close the source. It is safe to call this twice."""
         self.end()
         self.source.close()
         if self._thread is not threading.current_thread():
@@ -324,48 +358,80 @@ class Live(FrameSource):
 
     def _run(self) -> None:
         try:
-            take, before = -1, 0.0
-            while not self._ended and (arrived := self.source.take()) is not None:
-                usual = (self._looks[-1][0] - self._looks[0][0]) / max(1, len(self._looks) - 1) if self._looks else 0.0
-                follows = arrived.take == take and time.monotonic() - before < max(GAP, 5 * usual)
-                if not self.put(self._look(arrived, follows=follows), self._patience):
+            previous_take = -1
+            previous_time = 0.0
+            while not self._ended and (incoming := self.source.take()) is not None:
+                # A restart of the video or an unusually long pause is treated as a cut.
+                max_gap = max(MAX_GAP, 5 * self._mean_interval())
+                follows = incoming.take == previous_take and time.monotonic() - previous_time < max_gap
+
+                if not self.put(self._process(incoming, follows=follows), self._patience):
                     break
-                take, before = arrived.take, time.monotonic()
+                previous_take = incoming.take
+                previous_time = time.monotonic()
         except Exception as error:
             self.end(error)
         finally:
             self.end()
             self.source.close()
             for watcher in self.watchers:
-                watcher.reset()  # a flow that is still open when the process ends would complain
+                watcher.reset()  # a flow stream that is still open at exit would report an error
             atexit.unregister(self.close)
 
-    def _look(self, arrived: Arrived, *, follows: bool) -> View:
-        own_size, frame = arrived.frame.shape[:2], shown(arrived.frame)
-        if self._own_size == (0, 0):
-            checked_inside(np.array([*self._points.values()]), own_size)
-        elif self._own_size != own_size:  # the camera was rotated
+    def _mean_interval(self) -> float:
+        """Return the mean time in seconds between the recently processed frames."""
+        if not self._history:
+            return 0.0
+        return (self._history[-1][0] - self._history[0][0]) / max(1, len(self._history) - 1)
+
+    def _process(self, incoming: TimedFrame, *, follows: bool) -> View:
+        """Run all watchers on a frame."""
+        original_size = incoming.frame.shape[:2]
+        frame = downscale_for_display(incoming.frame)
+        if self._original_size == (0, 0):  # the first frame
+            checked_inside(np.array([*self._points.values()]), original_size)
+        elif self._original_size != original_size:  # the camera was rotated
             self.clear_points()
             for watcher in self.watchers:
                 watcher.reset()
-        self._own_size = own_size
-        with self._changed:
-            points, flow, watchers = dict(self._points), self.flow, self.watchers
+        self._original_size = original_size
+
+        # Take a snapshot of what other threads may change, and run the watchers on it.
+        with self._condition:
+            points = dict(self._points)
+            flow = self.flow
+            watchers = self.watchers
         size = frame.shape[:2]
-        there = {name: _resized(point, own_size, size) for name, point in points.items()}
-        watched = tuple(watcher.look(frame, there, flow=flow, follows=follows) for watcher in watchers)
-        with self._changed:
-            for name, place in zip(watched[0].ids, watched[0].points.positions.tolist(), strict=True):
-                if name in self._points:
-                    self._points[name] = _resized(place, size, own_size)
-        self._looks.append((time.monotonic(), arrived.number))
-        (started, first), (now, last), looks = self._looks[0], self._looks[-1], len(self._looks) - 1
-        rate, dropped = (looks / (now - started), 1 - looks / max(looks, last - first)) if looks else (0.0, 0.0)
-        return View(arrived.number, arrived.seconds, frame, own_size, watched, rate, dropped)
+        scaled_points = {point_id: _rescale_point(point, original_size, size) for point_id, point in points.items()}
+        results = tuple(watcher.look(frame, scaled_points, flow=flow, follows=follows) for watcher in watchers)
+
+        # Store the first watcher's positions, from which watchers that are added later start.
+        with self._condition:
+            for point_id, position in zip(results[0].ids, results[0].points.positions.tolist(), strict=True):
+                if point_id in self._points:
+                    self._points[point_id] = _rescale_point(position, size, original_size)
+
+        # Measure the recent frame rate and the fraction of dropped frames.
+        self._history.append((time.monotonic(), incoming.number))
+        first_time, first_number = self._history[0]
+        last_time, last_number = self._history[-1]
+        intervals = len(self._history) - 1
+        rate = intervals / (last_time - first_time) if intervals else 0.0
+        dropped = 1 - intervals / max(intervals, last_number - first_number) if intervals else 0.0
+
+        return View(
+            number=incoming.number,
+            seconds=incoming.seconds,
+            frame=frame,
+            own_size=original_size,
+            watched=results,
+            rate=rate,
+            dropped=dropped,
+        )
 
 
-def shown(frame: np.ndarray) -> np.ndarray:
-    """Reduce a frame (H, W, 3) to the size that is processed and shown, with even sides for videos."""
+def downscale_for_display(frame: np.ndarray) -> np.ndarray:
+    """Downscale a frame (H, W, 3) that is larger than `SHOWN_SIDE`, to even sides as videos require."""
     height, width = frame.shape[:2]
     if min(height, width) <= SHOWN_SIDE:
         return frame
@@ -374,8 +440,8 @@ def shown(frame: np.ndarray) -> np.ndarray:
     return np.asarray(Image.fromarray(frame).resize(size, Image.Resampling.BILINEAR, reducing_gap=1))
 
 
-def _resized(point: Sequence[float], size: tuple[int, ...], new_size: tuple[int, ...]) -> Point:
-    """Map a pixel (x, y) from a frame of (height, width) to the resized one."""
+def _rescale_point(point: Sequence[float], size: tuple[int, ...], new_size: tuple[int, ...]) -> Point:
+    """Map a point (x, y) between two frame sizes (height, width), and clamp it to the frame."""
     x, y = (
         min(max(0.0, (value + 0.5) * new / old - 0.5), new - 1.0)
         for value, old, new in zip(point, size[::-1], new_size[::-1], strict=True)

@@ -1,3 +1,5 @@
+"""Patch-level point tracking: accuracy, streaming, lost points, saved tracks and input checks."""
+
 import gc
 import math
 import weakref
@@ -59,7 +61,7 @@ def positions(steps) -> np.ndarray:
 
 @pytest.mark.parametrize("method", ["dynamics", "similarity"])
 @pytest.mark.parametrize(("shift", "start"), [((1, 0), (3, 20)), ((0, -1), (40, 45)), ((1, 1), (10.5, 2.25))])
-def test_a_shift_by_whole_patches_is_tracked_exactly(method, shift, start):
+def test_whole_patch_shift_is_tracked_exactly(method, shift, start):
     frames = shifting_clip(shift, 3)
     steps = list(track_points(net_for_shift(shift), frames, [start], method=method, size=None, draws=2))
     expected = [[start[0] + 16 * shift[0] * t, start[1] + 16 * shift[1] * t] for t in range(3)]
@@ -69,7 +71,7 @@ def test_a_shift_by_whole_patches_is_tracked_exactly(method, shift, start):
     assert min(step.confidence.min() for step in steps) > 0.999
 
 
-def test_the_dynamics_decide_where_all_patches_look_alike():
+def test_dynamics_resolve_identical_patches():
     grey = [np.full((*SIZE, 3), 90, np.uint8)] * 3
     net = net_for_shift((1, 0))
     moved = positions(track_points(net, grey, [(8, 24)], size=None, top=1, when_lost="ignore"))
@@ -78,7 +80,7 @@ def test_the_dynamics_decide_where_all_patches_look_alike():
 
 @pytest.mark.parametrize("method", ["dynamics", "similarity"])
 @pytest.mark.parametrize("refine", [False, True])
-def test_points_of_a_still_video_stay(method, refine):
+def test_static_points_do_not_move(method, refine):
     frames = [noise(1, (67, 101))] * 3
     points = grid_points((67, 101), 5)
     steps = list(track_points(make_deep_net(), frames, points, method=method, refine=refine, top=96, size=48))
@@ -86,7 +88,7 @@ def test_points_of_a_still_video_stay(method, refine):
 
 
 @pytest.mark.parametrize("size", [None, 40, 80])
-def test_frames_of_any_size_are_tracked_within_their_pixels(size):
+def test_points_stay_inside_any_frame_size(size):
     frames = [noise(seed, (67, 101)) for seed in range(3)]
     corners = [(0, 0), (100, 0), (0, 66), (100, 66)]
     moved = positions(track_points(make_deep_net(), frames, corners, size=size, draws=2, when_lost="ignore"))
@@ -95,7 +97,7 @@ def test_frames_of_any_size_are_tracked_within_their_pixels(size):
     assert (moved.max(axis=(0, 1)) <= (100, 66)).all()
 
 
-def test_points_in_pixels_of_a_resized_video_move_by_its_patches():
+def test_resized_video_moves_by_scaled_patches():
     frames = [np.asarray(frame).repeat(3, axis=0).repeat(3, axis=1) for frame in shifting_clip((1, 0), 2)]
     steps = list(track_points(net_for_shift((1, 0)), frames, [(10, 70)], method="similarity", size=48))
     np.testing.assert_allclose(steps[1].positions, [[10 + 3 * 16, 70]], atol=1e-4)
@@ -134,7 +136,7 @@ def test_each_frame_is_encoded_once_per_network(target_network, method, expected
     assert counts == expected
 
 
-def test_streaming_equals_making_every_pair_anew():
+def test_streaming_matches_pairwise_computation():
     net, frames, points = make_deep_net(), [noise(seed) for seed in range(4)], [(5, 5), (40, 20), (60, 40)]
     options = {"draws": 3, "seed": 7, "top": 4, "level": 5, "when_lost": "ignore"}
     found = positions(track_points(net, frames, points, size=None, **options))
@@ -157,7 +159,7 @@ def test_streaming_equals_making_every_pair_anew():
     assert (found[1:] != found[:-1]).any()
 
 
-def test_frames_are_taken_one_by_one():
+def test_frames_are_read_lazily():
     taken = []
 
     def endless():
@@ -172,7 +174,7 @@ def test_frames_are_taken_one_by_one():
 
 
 @pytest.mark.whole
-def test_what_is_held_does_not_grow_with_the_video(monkeypatch):
+def test_memory_does_not_grow_with_length(monkeypatch):
     alive, tensors = weakref.WeakSet(), {}
 
     class Watched(tracking.EncodedFrame):
@@ -189,7 +191,7 @@ def test_what_is_held_does_not_grow_with_the_video(monkeypatch):
     assert tensors[39] <= tensors[9] + 2  # as many lost points as there are remember one frame each
 
 
-def test_the_same_seed_gives_the_same_tracks_and_another_one_others():
+def test_seed_determines_the_tracks():
     net, frames = make_deep_net(), [noise(seed) for seed in range(4)]
 
     def tracked(seed):
@@ -232,33 +234,33 @@ def patch_of(step, point: int = 0) -> tuple[int, int]:
 SEEN, GONE, BACK = "abcd efgh ijkl", "abcd e.gh ijkl", "abcd e.gh ijkf"
 
 
-def test_a_point_that_is_gone_is_lost_and_stays_where_it_was_seen(scripted):
+def test_lost_point_keeps_its_last_position(scripted):
     steps = scripted([SEEN, SEEN, GONE, GONE, GONE], [(20, 20), (40, 20)])
     assert [step.lost.tolist() for step in steps] == [[False, False]] * 2 + [[True, False]] * 3
     assert steps[-1].positions.tolist() == [[20, 20], [40, 20]]
     assert [step.confidence.tolist() for step in steps] == [[1, 1]] * 2 + [[0, 1]] * 3
 
 
-def test_a_lost_point_is_found_again_wherever_it_comes_back(scripted):
+def test_lost_point_is_recovered_anywhere(scripted):
     steps = scripted([SEEN, GONE, GONE, BACK, BACK], [(20, 20)])
     assert [step.lost[0] for step in steps] == [False, True, True, False, False]
     assert [patch_of(step) for step in steps] == [(1, 1), (1, 1), (1, 1), (3, 2), (3, 2)]
     assert steps[3].confidence[0] == 1
 
 
-def test_a_lost_point_stays_lost_if_that_is_wanted(scripted):
+def test_when_lost_stop_never_recovers(scripted):
     steps = scripted([SEEN, GONE, BACK, BACK], [(20, 20)], when_lost="stop")
     assert [step.lost[0] for step in steps] == [False, True, True, True]
     assert patch_of(steps[-1]) == (1, 1)
 
 
-def test_no_point_is_lost_if_that_is_wanted(scripted):
+def test_when_lost_ignore_never_loses(scripted):
     steps = scripted([SEEN, GONE, GONE], [(20, 20)], when_lost="ignore")
     assert not any(step.lost.any() for step in steps)
     assert steps[1].confidence[0] == 0
 
 
-def test_points_lost_in_different_frames_are_searched_as_they_last_looked(scripted):
+def test_search_uses_last_seen_features(scripted):
     steps = scripted(
         ["ab.. .... ....", "a..b .... ....", "...b .... ....", ".... .... ....", ".... .... .ba."], [(8, 8), (24, 8)]
     )
@@ -272,7 +274,7 @@ def test_points_lost_in_different_frames_are_searched_as_they_last_looked(script
     assert [patch_of(steps[-1], point) for point in (0, 1)] == [(2, 2), (1, 2)]
 
 
-def test_the_confidence_falls_with_the_distance_of_the_way_back(scripted):
+def test_confidence_falls_with_forward_backward_error(scripted):
     # Two patches look alike: the first is taken, and the way back leads to the first of the frame before.
     steps = scripted(["aa.. .... ....", "aa.. .... ...."], [(24, 8)], when_lost="ignore")
     assert steps[1].confidence[0] == pytest.approx(math.exp(-1))
@@ -280,7 +282,7 @@ def test_the_confidence_falls_with_the_distance_of_the_way_back(scripted):
     assert steps[1].confidence[0] == pytest.approx(math.exp(-math.hypot(1, 2)))
 
 
-def test_the_threshold_decides_what_is_lost(scripted):
+def test_lost_below_is_the_threshold(scripted):
     pair = ["aa.. .... ....", "aa.. .... ...."]
     assert not scripted(pair, [(24, 8)], lost_below=0.36)[1].lost[0]
     assert scripted(pair, [(24, 8)], lost_below=0.37)[1].lost[0]
@@ -289,7 +291,7 @@ def test_the_threshold_decides_what_is_lost(scripted):
 # -- rules ---------------------------------------------------------------------------------------------------------
 
 
-def test_the_most_similar_of_the_highest_places_is_chosen():
+def test_choose_takes_most_similar_candidate():
     heatmaps = torch.tensor([[0.9, 0.8, 0.1, 0.7]])
     similarity = torch.tensor([[0.2, 0.3, 0.9, 0.4]])
     chosen = {top: rules.choose(similarity, heatmaps, top=top).item() for top in (1, 2, 3, 4, 99)}
@@ -297,7 +299,7 @@ def test_the_most_similar_of_the_highest_places_is_chosen():
     assert rules.choose(similarity).item() == 2
 
 
-def test_a_shift_by_part_of_a_patch_is_read_off_the_similarities():
+def test_sub_patch_shift_finds_the_peak():
     def around(x: float, y: float) -> torch.Tensor:
         rows, columns = torch.meshgrid(torch.arange(5.0), torch.arange(6.0), indexing="ij")
         return (1 - 0.1 * (columns - x) ** 2 - 0.2 * (rows - y) ** 2).flatten()[None]
@@ -309,20 +311,20 @@ def test_a_shift_by_part_of_a_patch_is_read_off_the_similarities():
     torch.testing.assert_close(askew, torch.zeros(1, 2))
 
 
-def test_nothing_is_refined_across_the_edge_of_the_frame():
+def test_no_refinement_at_the_edge():
     scores, inside = torch.rand(1, 30), torch.tensor([14])
     for edge in (0, 5, 24, 29):
         assert rules.sub_patch_shift(scores, scores, torch.tensor([edge]), inside, (5, 6)).tolist() == [[0, 0]]
         assert rules.sub_patch_shift(scores, scores, inside, torch.tensor([edge]), (5, 6)).tolist() == [[0, 0]]
 
 
-def test_where_similarities_have_no_summit_nothing_is_refined():
+def test_no_refinement_without_a_peak():
     flat = torch.full((1, 30), 0.5)
     assert rules.sub_patch_shift(flat, flat, torch.tensor([8]), torch.tensor([14]), (5, 6)).tolist() == [[0, 0]]
 
 
 @pytest.mark.parametrize("speed", [0.3, 0.45])
-def test_refined_points_follow_a_motion_of_less_than_a_patch(monkeypatch, speed):
+def test_refine_follows_sub_patch_motion(monkeypatch, speed):
     waves = torch.randn(2, 64, generator=torch.Generator().manual_seed(1))
     places = torch.tensor([(x, y) for y in range(6) for x in range(8)]).float()
     made = []
@@ -356,7 +358,7 @@ def some_tracks() -> Tracks:
 
 
 @pytest.mark.parametrize("name", ["tracks.npz", "tracks.json"])
-def test_saved_tracks_come_back_as_they_were(tmp_path, name):
+def test_saved_tracks_round_trip(tmp_path, name):
     tracks = some_tracks()
     tracks.save(tmp_path / name)
     loaded = Tracks.load(tmp_path / name)
@@ -369,7 +371,7 @@ def test_saved_tracks_come_back_as_they_were(tmp_path, name):
     assert [path.name for path in tmp_path.iterdir()] == [name]
 
 
-def test_files_that_hold_no_tracks_are_refused(tmp_path):
+def test_invalid_track_files_are_refused(tmp_path):
     (tmp_path / "other.json").write_text('{"format": "something else"}')
     with pytest.raises(ValueError, match=r"other.json.*'something else'"):
         Tracks.load(tmp_path / "other.json")
@@ -382,7 +384,7 @@ def test_files_that_hold_no_tracks_are_refused(tmp_path):
         Tracks.load(tmp_path / "nothing.npz")
 
 
-def test_arrays_that_do_not_fit_are_no_tracks():
+def test_mismatched_track_arrays_are_refused():
     good = some_tracks()
     with pytest.raises(ValueError, match=r"tracks must be \(T, P, 2\)"):
         Tracks(good.positions, good.confidence[:, :1], good.lost, good.frames)
@@ -407,7 +409,7 @@ def test_arrays_that_do_not_fit_are_no_tracks():
         ("here", "points must be one or more"),
     ],
 )
-def test_points_that_are_none_of_the_frame_are_refused(points, message):
+def test_invalid_points_are_refused(points, message):
     with pytest.raises(ValueError, match=message):
         list(track_points(make_deep_net(), [noise(0)], points, method="similarity", size=None))
 
@@ -423,19 +425,19 @@ def test_points_that_are_none_of_the_frame_are_refused(points, message):
         ({"level": 3}, r"level 3.*\(8, 5, 2\)"),
     ],
 )
-def test_options_that_make_no_sense_are_refused_before_a_frame_is_read(options, message):
+def test_invalid_options_are_refused_early(options, message):
     with pytest.raises(ValueError, match=message):
         track_points(make_deep_net(), iter(()), [(1, 1)], **options)
 
 
-def test_an_encoder_alone_tracks_by_similarity_only():
+def test_encoder_only_network_needs_similarity():
     net = make_deep_net(dynamics=False)
     with pytest.raises(ValueError, match="method='similarity'"):
         track_points(net, [noise(0)], [(1, 1)])
     assert len(list(track_points(net, [noise(0), noise(1)], [(1, 1)], method="similarity", size=None))) == 2
 
 
-def test_a_video_without_frames_or_of_changing_size_is_refused():
+def test_empty_or_resized_video_is_refused():
     with pytest.raises(ValueError, match="no frames"):
         list(track_points(make_deep_net(), [], [(1, 1)]))
     changing = track_points(make_deep_net(), [noise(0), noise(0, (48, 80))], [(1, 1)], size=None)
@@ -444,7 +446,7 @@ def test_a_video_without_frames_or_of_changing_size_is_refused():
         next(changing)
 
 
-def test_a_grid_covers_the_frame_with_equal_steps():
+def test_grid_is_evenly_spaced():
     points = grid_points((50, 100), 4)
     assert points.tolist() == [[x, y] for y in (12, 37) for x in (12, 37, 62, 87)]
     with pytest.raises(ValueError, match="from 1 to 100 points"):
@@ -455,14 +457,14 @@ def test_a_grid_covers_the_frame_with_equal_steps():
 
 
 @pytest.mark.parametrize(("beyond", "lost"), [(0, True), (1.9, True), (2, False)])
-def test_a_point_whose_target_patch_does_not_point_back_is_hidden(beyond, lost):
+def test_forward_backward_error_marks_occlusion(beyond, lost):
     """The predictor moves a patch to the right whichever way it is asked, so the way back ends two patches off."""
     frames, net = shifting_clip((1, 0), 2), net_for_shift((1, 0))
     steps = list(track_points(net, frames, [(3, 20)], size=None, top=1, occluded_beyond=beyond))
     assert steps[1].lost.tolist() == [lost]
 
 
-def test_a_target_patch_that_points_back_is_seen_however_little_it_is_alike():
+def test_occluded_beyond_replaces_lost_below():
     frames = [noise(seed) for seed in range(3)]  # two patches to the right and two more: around the edge and back
     options = {"size": None, "top": 1, "when_lost": "stop"}
     seen, unlike = (
@@ -472,11 +474,11 @@ def test_a_target_patch_that_points_back_is_seen_however_little_it_is_alike():
     assert (seen.lost.tolist(), unlike.lost.tolist()) == ([False], [True])
 
 
-def test_by_features_the_way_back_is_that_of_features(scripted):
+def test_similarity_method_checks_backward_by_features(scripted):
     pair = ["aa.. .... ....", "aa.. .... ...."]  # the second a goes to the first, which points back to itself
     assert [scripted(pair, [(24, 8)], occluded_beyond=beyond)[1].lost[0] for beyond in (0.9, 1)] == [True, False]
 
 
-def test_a_negative_distance_is_refused():
+def test_negative_occluded_beyond_is_refused():
     with pytest.raises(ValueError, match=r"occluded_beyond.*at least 0 patches.*got -1"):
         track_points(make_deep_net(), [noise(0)], [(3, 3)], occluded_beyond=-1)

@@ -1,4 +1,4 @@
-"""Frames in their own time: the newest is handed out, what nobody took is dropped, and everything is let go of."""
+"""Frame sources return the newest frame, drop the others, and release their resources."""
 
 import errno
 import io
@@ -29,7 +29,7 @@ def threads_of(name):
     return [thread for thread in threading.enumerate() if name in thread.name]
 
 
-def test_a_video_is_played_at_its_own_rate_and_what_is_not_taken_is_dropped(film):
+def test_video_plays_in_real_time(film):
     source, taken = play_video(film), []
     started = time.monotonic()
     while (arrived := source.take()) is not None:
@@ -48,7 +48,7 @@ def test_a_video_is_played_at_its_own_rate_and_what_is_not_taken_is_dropped(film
 
 
 @pytest.mark.whole
-def test_a_looped_video_starts_again_and_says_so(film):
+def test_looped_video_counts_its_restarts(film):
     source, seen = play_video(film, loop=True), []
     while not seen or seen[-1].number < 45:
         seen.append(source.take())
@@ -58,7 +58,7 @@ def test_a_looped_video_starts_again_and_says_so(film):
     assert source.take() is None
 
 
-def test_a_camera_is_opened_once_for_all_who_look_and_let_go_of_after_the_last(film):
+def test_shared_camera_opens_and_closes_once(film):
     opened = []
     camera = SharedSource(lambda: opened.append(play_video(film, loop=True)) or opened[-1])
     mine, yours = camera(), camera()
@@ -76,7 +76,7 @@ def test_a_camera_is_opened_once_for_all_who_look_and_let_go_of_after_the_last(f
     again.close()
 
 
-def test_trouble_with_a_shared_camera_reaches_all_and_it_can_be_opened_again(film):
+def test_shared_camera_error_reaches_all_readers(film):
     class Pulled:
         name = "camera"
 
@@ -104,7 +104,7 @@ def test_trouble_with_a_shared_camera_reaches_all_and_it_can_be_opened_again(fil
     again.close()
 
 
-def test_one_frame_is_no_video(tmp_path):
+def test_single_frame_video_is_refused(tmp_path):
     Image.new("RGB", (64, 48)).save(tmp_path / "still.png")
     with pytest.raises(ValueError, match=r"still.png.*1 frame.*motion.*at least 2"):
         play_video(tmp_path / "still.png")
@@ -112,12 +112,12 @@ def test_one_frame_is_no_video(tmp_path):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="device files are Linux's")
-def test_a_camera_that_is_not_there_is_told_with_those_that_are():
+def test_missing_camera_names_its_device():
     with pytest.raises(FileNotFoundError, match=r"no camera 97 \(/dev/video97\)"):
         open_camera("97")
 
 
-def test_a_camera_is_read_through_ffmpegs_devices_and_let_go_of(monkeypatch):
+def test_camera_is_read_and_released(monkeypatch):
     """FFmpeg's own generator of pictures stands for the hardware: it is opened and read as v4l2 is."""
     monkeypatch.setitem(sources.DEVICES, sys.platform, ("lavfi", "testsrc=size=64x48:rate=30,realtime,copy"))
     source = open_camera("0")
@@ -131,7 +131,7 @@ def test_a_camera_is_read_through_ffmpegs_devices_and_let_go_of(monkeypatch):
     assert threads_of("camera 0") == []
 
 
-def test_broken_frames_of_a_camera_are_left_out(tmp_path):
+def test_corrupt_camera_frames_are_skipped(tmp_path):
     """As webcams that send JPEGs begin with one."""
     path = tmp_path / "camera.avi"
     with av.open(str(path), "w") as container:
@@ -144,12 +144,12 @@ def test_broken_frames_of_a_camera_are_left_out(tmp_path):
                 broken.stream, broken.pts, broken.time_base = stream, packet.pts, packet.time_base
                 container.mux(broken if number in (0, 5) else packet)
     with av.open(str(path)) as container:
-        shades = [frame.to_ndarray(format="rgb24").mean() for frame in sources._decoded("camera", container)]
+        shades = [frame.to_ndarray(format="rgb24").mean() for frame in sources._decode_frames("camera", container)]
     assert shades == pytest.approx([20 * number for number in range(12) if number not in (0, 5)], abs=4)
 
 
 @pytest.mark.whole
-def test_a_camera_that_falls_silent_is_told(monkeypatch):
+def test_silent_camera_times_out(monkeypatch):
     monkeypatch.setattr(sources, "TIMEOUT", 2.0)
     file = io.BytesIO()
     Image.new("RGB", (64, 48)).save(file, "JPEG")
@@ -170,7 +170,7 @@ def test_a_camera_that_falls_silent_is_told(monkeypatch):
 
 
 @pytest.mark.parametrize(("number", "says"), [(errno.EBUSY, "another program"), (errno.EACCES, "permission denied")])
-def test_why_a_camera_cannot_be_opened_is_told(monkeypatch, number, says):
+def test_camera_open_errors_are_explained(monkeypatch, number, says):
     def refuse(*_, **__):
         raise av.error.FFmpegError(number, "no")
 
@@ -180,7 +180,7 @@ def test_why_a_camera_cannot_be_opened_is_told(monkeypatch, number, says):
         open_camera("0")
 
 
-def test_frames_that_are_handed_over_are_read_when_they_are_taken(tmp_path):
+def test_pushed_frames_are_decoded(tmp_path):
     source = PushedFrames("yours")
     Image.new("RGB", (64, 48), (200, 0, 0)).save(tmp_path / "frame.png")
     pushes = threading.Thread(target=source.push, args=(7, (tmp_path / "frame.png").read_bytes()))

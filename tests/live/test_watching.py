@@ -1,4 +1,4 @@
-"""Looking while it runs: points go where the picture goes, come and go themselves, and nothing queues."""
+"""Live tracking and flow: accuracy, editing points while it runs, and recording."""
 
 import json
 import threading
@@ -13,7 +13,7 @@ from midway_hub import MidwayNetwork, open_video
 from midway_hub.analysis.tracks import TrackedFrame, Tracks
 from midway_hub.live import Live, Recent, Watched, Watcher, write_live
 from midway_hub.live.recording import RecentScale, aligned, tinted
-from midway_hub.live.sources import Arrived
+from midway_hub.live.sources import TimedFrame
 from midway_hub.models.flow_peers import make_peer
 from midway_hub.registry import DEFAULT_MODEL
 
@@ -45,7 +45,7 @@ class Given:
             return None
         self.taken += 1
         number, frame = self.coming.pop(0)
-        return Arrived(number, number / 10, frame)
+        return TimedFrame(number, number / 10, frame)
 
     def close(self):
         self.closed = True
@@ -63,7 +63,7 @@ def dis():
 
 
 @pytest.mark.parametrize("who", ["midway_pico", "dis"])
-def test_points_go_where_the_picture_goes(pico, dis, who):
+def test_points_follow_the_motion(pico, dis, who):
     watcher = dis if who == "dis" else Watcher(pico, who)
     points = {0: (40.0, 40.0), 1: (80.0, 50.0)}
     for frame in moving(6):
@@ -74,7 +74,7 @@ def test_points_go_where_the_picture_goes(pico, dis, who):
     assert np.abs(np.median(seen.flow.reshape(-1, 2), axis=0) - SHIFT).max() < 0.5
 
 
-def test_a_frame_is_encoded_once_for_points_and_flow(pico, monkeypatch):
+def test_each_frame_is_encoded_once(pico, monkeypatch):
     encoder, passes = pico.encoder(), []
     tokens = encoder.tokens
     monkeypatch.setattr(encoder, "tokens", lambda images, blocks: passes.append(1) or tokens(images, blocks))
@@ -84,7 +84,7 @@ def test_a_frame_is_encoded_once_for_points_and_flow(pico, monkeypatch):
     assert len(passes) == 5
 
 
-def test_a_point_that_leaves_the_frame_is_lost_and_one_after_a_cut_is_looked_for(pico):
+def test_points_are_lost_and_recovered(pico):
     watcher, frames = Watcher(pico, "pico"), moving(8, (8, 0))
     for frame in frames:
         seen = watcher.look(frame, {0: (100, 50), 1: (30, 50)})
@@ -96,7 +96,7 @@ def test_a_point_that_leaves_the_frame_is_lost_and_one_after_a_cut_is_looked_for
 
 
 @pytest.mark.parametrize("method", ["similarity", "dynamics"])
-def test_networks_without_a_flow_head_follow_by_features(method):
+def test_tracking_without_a_flow_head(method):
     watcher = Watcher(make_tiny_net(), "tiny", method=method, size=64)
     for frame in moving(3):
         seen = watcher.look(frame, {5: (40, 40)})
@@ -111,7 +111,7 @@ def test_networks_without_a_flow_head_follow_by_features(method):
         (None, 20, r"at least 64 pixels.*got 20"),
     ],
 )
-def test_what_cannot_be_is_refused(method, size, says):
+def test_invalid_watcher_options_are_refused(method, size, says):
     with pytest.raises(ValueError, match=says):
         Watcher(make_tiny_net(), "tiny", method=method, size=size)
 
@@ -119,7 +119,7 @@ def test_what_cannot_be_is_refused(method, size, says):
 # -- while it runs -------------------------------------------------------------------------------------------------
 
 
-def test_points_are_set_undone_and_cleared_while_it_runs(dis):
+def test_add_undo_and_clear_points(dis):
     with Live(Given(moving(12)), [dis], points=[(40, 40)]) as live:
         live.take()
         live.take()
@@ -132,14 +132,14 @@ def test_points_are_set_undone_and_cleared_while_it_runs(dis):
         assert list(live)[-1].watched[0].ids == ()
 
 
-def test_a_point_outside_the_frame_is_refused(dis):
+def test_point_outside_frame_is_refused(dis):
     with Live(Given(moving(3)), [dis]) as live:
         live.take()
         with pytest.raises(ValueError, match=r"\(128, 5\).*outside.*128×96"):
             live.add_point(128, 5)
 
 
-def test_another_watcher_finds_the_points_where_they_are(dis):
+def test_new_watcher_takes_over_points(dis):
     with Live(Given(moving(9)), [dis], points=[(40, 40)]) as live:
         for _ in range(4):
             live.take()
@@ -149,7 +149,7 @@ def test_another_watcher_finds_the_points_where_they_are(dis):
     assert np.abs(last.watched[0].points.positions[0] - (40 + 8 * 3, 40 + 8 * 2)).max() < 3.5
 
 
-def test_nothing_is_looked_at_while_nobody_takes_what_was_seen(dis):
+def test_processing_waits_for_the_consumer(dis):
     source = Given(moving(12))
     with Live(source, [dis]) as live:
         time.sleep(0.5)
@@ -157,7 +157,7 @@ def test_nothing_is_looked_at_while_nobody_takes_what_was_seen(dis):
         assert live.take().number == 0
 
 
-def test_who_does_not_come_back_is_not_waited_for(dis):
+def test_patience_closes_an_abandoned_source(dis):
     source = Given(moving(12))
     live = Live(source, [dis], patience=0.2)
     deadline = time.monotonic() + 30
@@ -167,7 +167,7 @@ def test_who_does_not_come_back_is_not_waited_for(dis):
     live.close()
 
 
-def test_trouble_reaches_who_waits_and_the_source_is_let_go_of(dis):
+def test_source_error_propagates_and_closes_source(dis):
     source = Given(moving(2), trouble=OSError("the camera was pulled out"))
     live = Live(source, [dis])
     with pytest.raises(OSError, match="pulled out"):
@@ -177,7 +177,7 @@ def test_trouble_reaches_who_waits_and_the_source_is_let_go_of(dis):
     assert [thread for thread in threading.enumerate() if "looking at" in thread.name] == []
 
 
-def test_a_camera_that_is_turned_starts_anew(dis):
+def test_rotated_camera_resets_the_points(dis):
     frames = [*moving(3), *(np.ascontiguousarray(frame.swapaxes(0, 1)) for frame in moving(3))]
     with Live(Given(frames), [dis], points=[(120, 40)]) as live:
         views = list(live)
@@ -188,7 +188,7 @@ def test_a_camera_that_is_turned_starts_anew(dis):
 # -- pictures and files --------------------------------------------------------------------------------------------
 
 
-def test_what_stands_still_is_not_tinted():
+def test_static_regions_are_not_tinted():
     frame, flow = moving(1)[0], np.zeros((12, 16, 2), np.float32)
     assert np.abs(np.asarray(tinted(frame, flow, 5)).astype(int) - frame).max() <= 1
     flow[:, 8:] = 5, 0
@@ -196,7 +196,7 @@ def test_what_stands_still_is_not_tinted():
     assert changed[:, 80:].mean() > 50 > changed[:, :56].max()
 
 
-def test_the_scale_of_colours_shrinks_when_what_was_fast_is_long_past():
+def test_colour_scale_shrinks_after_fast_motion():
     scale = RecentScale()
     assert scale.of([np.full((2, 2, 2), 30.0)]) == 50
     for _ in range(60):
@@ -204,7 +204,7 @@ def test_the_scale_of_colours_shrinks_when_what_was_fast_is_long_past():
     assert last == 1.5
 
 
-def test_points_that_come_and_go_are_aligned():
+def test_aligned_fills_in_missing_points():
     def step(number, ids, x):
         positions = np.array([[value, 0] for value in x], np.float32).reshape(-1, 2)
         return Watched("", ids, TrackedFrame(number, positions, np.ones(len(ids)), np.zeros(len(ids), bool)), None, 0)
@@ -215,7 +215,7 @@ def test_points_that_come_and_go_are_aligned():
     assert [frame.lost.tolist() for frame in tracked] == [[False, True], [False, False], [True, False]]
 
 
-def test_what_is_seen_becomes_a_video_and_tracks(dis, tmp_path):
+def test_write_live_saves_video_and_tracks(dis, tmp_path):
     live = Live(Given(moving(6)), [dis], points=[(40, 40)])
     facts = write_live(live, tmp_path / "live.mp4", tracks_out=tmp_path / "live.json")
     assert (facts["frames"], facts["dropped"]) == (6, 0)
@@ -227,7 +227,7 @@ def test_what_is_seen_becomes_a_video_and_tracks(dis, tmp_path):
     assert tracks.about["seconds"] == pytest.approx(np.arange(6) / 10)
 
 
-def test_what_was_seen_before_a_camera_failed_is_written(dis, tmp_path):
+def test_frames_before_a_failure_are_saved(dis, tmp_path):
     out, tracks = tmp_path / "live.mp4", tmp_path / "live.npz"
     live = Live(Given(moving(6), trouble=OSError("it was pulled out")), [dis], points=[(40, 40)])
     with pytest.raises(RuntimeError, match=r"^it was pulled out; .*live.mp4 and .*npz$"):
@@ -236,19 +236,19 @@ def test_what_was_seen_before_a_camera_failed_is_written(dis, tmp_path):
         assert len(video) == len(Tracks.load(tracks).frames) == 6
 
 
-def test_what_ends_before_a_frame_was_seen_leaves_no_files(dis, tmp_path):
+def test_empty_recording_leaves_no_files(dis, tmp_path):
     with pytest.raises(ValueError, match="given ended"):
         write_live(Live(Given(moving(1)), [dis]), tmp_path / "live.mp4", goes_on=lambda: False)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_camera_that_fails_at_once_leaves_no_files(dis, tmp_path):
+def test_immediate_failure_leaves_no_files(dis, tmp_path):
     with pytest.raises(OSError, match=r"^it was pulled out$"):
         write_live(Live(Given([], trouble=OSError("it was pulled out")), [dis]), tmp_path / "live.mp4")
     assert list(tmp_path.iterdir()) == []
 
 
-def test_the_last_half_minute_is_kept_and_saved(dis, tmp_path):
+def test_recent_keeps_and_saves_30_seconds(dis, tmp_path):
     recent, jpeg = Recent(), (tmp_path / "frame.jpg")
     tinted(moving(1)[0], None, 1).save(jpeg)
     with Live(Given(moving(8)), [dis], points=[(40, 40)]) as live:
@@ -262,7 +262,7 @@ def test_the_last_half_minute_is_kept_and_saved(dis, tmp_path):
     assert len(recent) == 1
 
 
-def test_what_others_saw_or_in_another_size_is_not_saved_with_it(dis, tmp_path):
+def test_recent_clears_when_layout_changes(dis, tmp_path):
     recent = Recent()
     with Live(Given(moving(6)), [dis]) as live:
         for view in live:
@@ -274,6 +274,6 @@ def test_what_others_saw_or_in_another_size_is_not_saved_with_it(dis, tmp_path):
     assert len(recent) == 1
 
 
-def test_nothing_seen_is_nothing_to_save(tmp_path):
+def test_saving_empty_recent_is_refused(tmp_path):
     with pytest.raises(ValueError, match="no frames"):
         Recent().save(tmp_path, name="given")

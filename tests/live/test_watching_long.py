@@ -1,6 +1,6 @@
-"""A long look: memory stays where it is, and at the end everything is let go of.
+"""Long live sessions keep a constant memory use, and release everything at the end.
 
-python -m pytest --log-cli-level=info tests/live/test_watching_long.py  # tells what was held, and how fast it went
+python -m pytest --log-cli-level=info tests/live/test_watching_long.py  # logs memory use and frame rate
 """
 
 import gc
@@ -66,7 +66,7 @@ def film(tmp_path):
     assert not any(link.readlink() == path for link in Path("/proc/self/fd").iterdir() if link.exists())
 
 
-def test_memory_is_steady_on_the_page(film):
+def test_web_app_memory_is_constant(film):
     session, memory, seen = LiveSession(), Memory(WITH_NETWORK), 0
     watcher = Watcher(MidwayNetwork.from_pretrained(DEFAULT_MODEL), DEFAULT_MODEL, size=64)
     run = session.start(lambda: play_video(film, loop=True), [watcher], flow=True)
@@ -83,7 +83,7 @@ def test_memory_is_steady_on_the_page(film):
     memory.check()
 
 
-def test_memory_is_steady_without_a_browser(film, tmp_path):
+def test_recording_memory_is_constant(film, tmp_path):
     pytest.importorskip("cv2")
     memory, seen = Memory(FRAMES), count(1)
     live = Live(play_video(film, loop=True), [Watcher(make_peer("dis"), "dis", size=64)], points=[(40, 30)])
@@ -99,7 +99,7 @@ def test_memory_is_steady_without_a_browser(film, tmp_path):
         assert len(video) == facts["frames"] == FRAMES
 
 
-def test_a_process_may_end_while_a_frame_is_looked_at(film):
+def test_clean_exit_during_processing(film):
     script = (
         "from midway_hub.live import *; from midway_hub import MidwayNetwork;"
         f"watcher = Watcher(MidwayNetwork.from_pretrained({DEFAULT_MODEL!r}), 'pico');"
