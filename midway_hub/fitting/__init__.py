@@ -1,4 +1,4 @@
-"""A motion field fitted to one video, which tracks any point through all its frames (OmniMotion, reduced)."""
+"""Fit a motion field to one video, to track any point through all its frames (a reduced OmniMotion)."""
 
 from midway_hub.fitting.video import FitSettings, FittedVideo, fit_frames, fit_video, write_fitted_tracks
 

@@ -30,19 +30,32 @@ from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.layers.flow import warp
 from midway_hub.models.network import MidwayNetwork
 
-RECORD, STATE, WEIGHTS, FLOW, PREVIEW = "fit.json", "state.pt", "field.safetensors", "flow", "preview.mp4"
-AGAIN = "delete the folder and fit the video again"
-MIN_FRAMES, MAX_FRAMES = 3, 200
+# Contents of a fit's folder
+RECORD = "fit.json"
+STATE = "state.pt"  # for resuming; deleted when the fit is finished
+WEIGHTS = "field.safetensors"
+FLOW = "flow"  # cache of the pairwise flow; deleted when the fit is finished
+PREVIEW = "preview.mp4"
 
-# -- optimization (section 4.2 and appendix) ---------------------------------------------------------------------------
-COLOR, OUT_OF_DEPTH, SMOOTH = 10.0, 10.0, 20.0  # weights of the loss terms relative to the flow's
-SMOOTH_SHARE = 0.25  # share of the points that the smoothness term is computed for
-SAVES, REFRESH, HALVINGS = 20, 100, 5
+REFIT_ADVICE = "delete the folder and fit the video again"
+MIN_FRAMES = 3
+MAX_FRAMES = 200
+
+
+# Optimisation (OmniMotion, section 4.2 and appendix)
+
+COLOR_WEIGHT = 10.0  # this and the next two are relative to the flow loss
+DEPTH_RANGE_WEIGHT = 10.0
+SMOOTHNESS_WEIGHT = 20.0
+SMOOTHNESS_FRACTION = 0.25  # fraction of the points that the smoothness term is computed for
+NUM_SAVES = 20  # how often the state is saved during a fit
+REFRESH_INTERVAL = 100  # steps between updates of the sampling probabilities
+LR_HALVINGS = 5  # how often the learning rate halves during a fit
 
 
 @dataclass(frozen=True)
 class FitSettings:
-    """Hyperparameters of a fit. The defaults suit some dozen frames of about 100 pixels and a CPU."""
+    """Hyperparameters of a fit. The defaults suit a few dozen frames of about 100 pixels on a CPU."""
 
     steps: int = 4000  # steps of Adam. The paper: 100,000.
     pairs: int = 8  # pairs of frames per step
@@ -69,49 +82,66 @@ class FitSettings:
             raise ValueError(f"lr and within must be positive, got {self.lr!r} and {self.within!r}")
 
     def field(self, frames: int) -> FieldConfig:
-        return FieldConfig(frames, self.couplings, self.hidden, canonical=self.canonical, samples=self.samples)
+        """Return the configuration of the field for a number of frames."""
+        return FieldConfig(
+            frames=frames, couplings=self.couplings, hidden=self.hidden, canonical=self.canonical, samples=self.samples
+        )
 
 
-DEFAULT = FitSettings()
+DEFAULT_SETTINGS = FitSettings()
 
 
 def objective(
     field: MotionField, points: Points, colors: Tensor, size: tuple[int, int], done: float, draws: Tensor
 ) -> tuple[Tensor, Tensor]:
-    """Return the loss, and the flow error of each point (P,) in pixels.
+    """Compute the training loss on a batch of points.
 
-    `colors` (P, 3) in [0, 1] are those of the points in their source, of a height and width of `size`; `done` is the
-    share of the steps that are done; `draws` (P, S) from 0 to 1 are the places of the samples on the rays.
+    Args:
+        colors: (P, 3) in [0, 1], the colours of the points in their source frames.
+        size: Height and width of the frames.
+        done: Fraction of the steps that are completed.
+        draws: (P, S) from 0 to 1, the offsets of the samples on the rays; see `MotionField.ray`.
+
+    Returns:
+        The loss, and the flow error (P,) of each point in pixels.
     """
+    # Map the samples of each ray through the canonical volume into the target frame.
     codes = field.codes()
     ray = field.ray(to_unit(points.places, size), points.source, codes, draws)
-    there = field.from_canonical(ray.canonical, points.target, codes)
-    depth = there[..., 2]
-    seen = ray.weights * ((depth >= 0) & (depth <= DEPTH))
-    landed = (seen[..., None] * there[..., :2]).sum(1) / seen.sum(1, keepdim=True).clamp_min(1e-6)
-    off = (to_pixels(landed, size) - points.places - points.flow).abs().mean(-1)
+    mapped = field.from_canonical(ray.canonical, points.target, codes)
+
+    # The predicted position is the weighted mean of the samples that stay within the depth range.
+    depth = mapped[..., 2]
+    weights = ray.weights * ((depth >= 0) & (depth <= DEPTH))
+    predicted = (weights[..., None] * mapped[..., :2]).sum(1) / weights.sum(1, keepdim=True).clamp_min(1e-6)
+    errors = (to_pixels(predicted, size) - points.places - points.flow).abs().mean(-1)
+
+    # Flow, colour (ramped up over the first 5% of the steps), depth range and smoothness
     terms = [
-        (points.weights * off).mean(),
-        COLOR * min(1.0, 20 * done) * ((ray.color - colors) ** 2).mean(),
-        OUT_OF_DEPTH * ((depth - depth.clamp(0, DEPTH)) ** 2).mean(),
-        SMOOTH * _acceleration(field, points, ray, codes),
+        (points.weights * errors).mean(),
+        COLOR_WEIGHT * min(1.0, 20 * done) * ((ray.color - colors) ** 2).mean(),
+        DEPTH_RANGE_WEIGHT * ((depth - depth.clamp(0, DEPTH)) ** 2).mean(),
+        SMOOTHNESS_WEIGHT * _smoothness_loss(field, points, ray, codes),
     ]
-    return torch.stack(terms).sum(), off
+    return torch.stack(terms).sum(), errors
 
 
-def _acceleration(field: MotionField, points: Points, ray: Ray, codes: list[Tensor]) -> Tensor:
-    count = max(1, round(SMOOTH_SHARE * len(points.source)))
-    middle = (points.source[:count] > 0) & (points.source[:count] < field.config.frames - 1)
-    frames, canonical = points.source[:count][middle], ray.canonical[:count][middle]
+def _smoothness_loss(field: MotionField, points: Points, ray: Ray, codes: list[Tensor]) -> Tensor:
+    """Return the L1 acceleration of a fraction of the points, leaving out the first and the last frame."""
+    count = max(1, round(SMOOTHNESS_FRACTION * len(points.source)))
+    interior = (points.source[:count] > 0) & (points.source[:count] < field.config.frames - 1)
+    frames = points.source[:count][interior]
+    canonical = ray.canonical[:count][interior]
     if not len(frames):
         return ray.canonical.new_zeros(())
+
     before, after = (field.from_canonical(canonical, frames + step, codes) for step in (-1, 1))
-    bend = (before + after - 2 * ray.points[:count][middle]).abs().mean(-1)
-    return (ray.weights[:count][middle].detach() * bend).sum(-1).mean()
+    acceleration = (before + after - 2 * ray.points[:count][interior]).abs().mean(-1)
+    return (ray.weights[:count][interior].detach() * acceleration).sum(-1).mean()
 
 
 class Fit:
-    """A field in training on frames (T, 3, H, W) in [0, 1]; its state is saved in a folder, and resumed from there."""
+    """Optimises a field on frames (T, 3, H, W) in [0, 1]. It saves its state in `folder`, and resumes from there."""
 
     def __init__(
         self,
@@ -121,27 +151,36 @@ class Fit:
         folder: Path,
         device: torch.device | str,
     ) -> None:
-        self.frames, self.settings, self._path = frames, settings, folder / STATE
+        self.frames = frames
+        self.settings = settings
+        self._state_path = folder / STATE
         self.size = (frames.shape[-2], frames.shape[-1])
+
         with torch.random.fork_rng(devices=()):
             torch.manual_seed(settings.seed)
             self.field = MotionField(settings.field(len(frames))).to(device)
         self._optimizer = torch.optim.Adam(self.field.parameters(), lr=settings.lr)
         self._generator = torch.Generator().manual_seed(settings.seed)
         self._sampler = Sampler(known, len(frames), self.size)
-        self.step, self.error = 0, math.nan
-        if self._path.is_file():
+
+        self.step = 0
+        self.error = math.nan  # moving average of the flow error in pixels
+        if self._state_path.is_file():
             self._resume()
 
     def run(self, progress: Progress, preview: Callable[[MotionField, int], None]) -> bool:
-        """Fit until the last step; `preview` is called ten times. Returns False after Ctrl+C, with the state saved."""
+        """Train until the last step, calling `preview` with the field and the step after every tenth of the steps.
+
+        Returns:
+            True if the fit is finished; False if Ctrl+C interrupted it, in which case the state is saved.
+        """
         steps = self.settings.steps
         with stop_signals() as stopped:
             while self.step < steps and not stopped.is_set():
-                self._one_step()
+                self._train_step()
                 self.step += 1
                 progress("fitting", self.step, steps)
-                if self.step % max(1, steps // SAVES) == 0 or self.step == steps:
+                if self.step % max(1, steps // NUM_SAVES) == 0 or self.step == steps:
                     self.save()
                 if self.step % max(1, steps // 10) == 0:
                     preview(self.field, self.step)
@@ -156,146 +195,190 @@ class Fit:
             "optimizer": self._optimizer.state_dict(),
             "generator": self._generator.get_state(),
             "errors": self._sampler.errors,
-            "chances": self._sampler.chances,
+            "chances": self._sampler.pixel_weights,
             "step": self.step,
             "error": self.error,
         }
-        with whole_file(self._path) as partial:
+        with whole_file(self._state_path) as partial:
             torch.save(state, partial)
 
     def _resume(self) -> None:
         try:
-            state = torch.load(self._path, map_location="cpu", weights_only=True)
+            state = torch.load(self._state_path, map_location="cpu", weights_only=True)
             self.field.load_state_dict(state["field"])
             self._optimizer.load_state_dict(state["optimizer"])
             self._generator.set_state(state["generator"])
-            self._sampler.errors, self._sampler.chances = state["errors"], state["chances"]
-            self.step, self.error = state["step"], state["error"]
+            self._sampler.errors = state["errors"]
+            self._sampler.pixel_weights = state["chances"]
+            self.step = state["step"]
+            self.error = state["error"]
         except OSError:
             raise
         except Exception as error:  # torch's unpickler raises errors of many kinds
-            raise damaged(self._path, str(error)[:200] or type(error).__name__, AGAIN) from error
+            raise damaged(self._state_path, str(error)[:200] or type(error).__name__, REFIT_ADVICE) from error
 
-    def _one_step(self) -> None:
-        settings, done = self.settings, self.step / self.settings.steps
-        if self.step % REFRESH == 0 and self.step:
+    def _train_step(self) -> None:
+        settings = self.settings
+        done = self.step / self.settings.steps
+
+        # Sample a batch. The largest gap grows linearly during the first half of the fit.
+        if self.step % REFRESH_INTERVAL == 0 and self.step:
             self._sampler.refresh()
         reach = len(self.frames) if done > 0.5 else max(2, round(2 * done * len(self.frames)))
         points = self._sampler.draw(self._generator, pairs=settings.pairs, count=settings.points, reach=reach)
         x, y = points.places.long().unbind(-1)
         colors = self.frames[points.source, :, y, x]
         draws = torch.rand(len(x), settings.samples, generator=self._generator)
+
+        # Compute the loss.
         device = self.field.axes.device
-        there = Points(*(each.to(device) for each in points))
-        loss, off = objective(self.field, there, colors.to(device), self.size, done, draws.to(device))
+        device_points = Points(*(values.to(device) for values in points))
+        loss, errors = objective(self.field, device_points, colors.to(device), self.size, done, draws.to(device))
+
+        # Update the field, unless the loss is not finite.
         for group in self._optimizer.param_groups:
-            group["lr"] = settings.lr * 2 ** (-HALVINGS * done)
+            group["lr"] = settings.lr * 2 ** (-LR_HALVINGS * done)
         self._optimizer.zero_grad(set_to_none=True)
         loss.backward()
         torch.nn.utils.clip_grad_norm_(self.field.parameters(), 1.0)
         if bool(torch.isfinite(loss)):
             self._optimizer.step()
-        self._sampler.tell(points, off)
-        error = float(off.detach().mean())
+
+        # Record the errors for hard example mining.
+        self._sampler.record_errors(points, errors)
+        error = float(errors.detach().mean())
         self.error = error if math.isnan(self.error) else 0.99 * self.error + 0.01 * error
 
 
-# -- a fitted video ----------------------------------------------------------------------------------------------------
-OCCLUDED = 0.5  # opacity in front of a point from which it counts as occluded
-MARGIN = 1.1  # distance in samples between a point and what can occlude it
-BATCH = 4096
-GRID = 8
+# Tracking with a fitted field
+
+OCCLUSION_THRESHOLD = 0.5  # a point is occluded if the opacity in front of it is at least this
+OCCLUSION_MARGIN = 1.1  # minimum distance of an occluder in front of a point, in depth bins
+TRACK_BATCH_SIZE = 4096  # points
+DEFAULT_GRID = 8  # points per row
 
 
 class FittedVideo:
-    """A fitted video, which knows where any point is in all frames, also behind occluders.
+    """A fitted motion field, which gives the position of any point in all frames, even while it is occluded.
 
     Args:
-        about: Its record: `size`, the frames' height and width; `seen_at`, those of the fit; `frames`, their numbers in
-            the video.
+        about: The record of the fit. `size` is the original height and width, `seen_at` the fitted height and width,
+            and `frames` the numbers of the fitted frames in the video.
     """
 
     def __init__(self, field: MotionField, about: dict[str, Any]) -> None:
-        self.field, self.about = field.eval(), about
+        self.field = field.eval()
+        self.about = about
 
     @classmethod
     def load(cls, folder: str | Path) -> Self:
-        """Load a folder that `fit_video` made; a FileNotFoundError says that there is no finished fit in it."""
+        """Load the output folder of `fit_video`.
+
+        Raises:
+            FileNotFoundError: The folder contains no finished fit.
+        """
         from safetensors.torch import load_file
 
         folder = Path(folder)
         if not (folder / WEIGHTS).is_file():
-            there = (
-                "the fit is unfinished; run `midway-hub fit-video` again to resume it"
-                if (folder / RECORD).is_file()
-                else ("create one with `midway-hub fit-video`")
-            )
-            raise FileNotFoundError(f"{folder} contains no fitted video: {there}")
-        about = read_json(folder / RECORD, AGAIN, keys=("field", "size", "seen_at", "frames"))
+            if (folder / RECORD).is_file():
+                advice = "the fit is unfinished; run `midway-hub fit-video` again to resume it"
+            else:
+                advice = "create one with `midway-hub fit-video`"
+            raise FileNotFoundError(f"{folder} contains no fitted video: {advice}")
+
+        about = read_json(folder / RECORD, REFIT_ADVICE, keys=("field", "size", "seen_at", "frames"))
         field = MotionField(FieldConfig(**about["field"]))
         field.load_state_dict(load_file(folder / WEIGHTS))
         return cls(field, about)
 
     @torch.no_grad()
     def track(self, points: Sequence[Sequence[float]] | np.ndarray, *, frame: int = 0) -> Tracks:
-        """Track points (P, 2), x and y in pixels of the video, of a frame through all frames, earlier and later.
+        """Track points through all frames, both earlier and later ones.
 
-        Points that are occluded or out of the frame are lost, with a position. A ValueError says that there is no such
-        frame, or that a point lies outside it.
+        Args:
+            points: (P, 2), x and y in pixels of the video.
+            frame: Index, among the fitted frames, of the frame in which the points are given.
+
+        Returns:
+            The tracks. Points that are occluded or outside the frame are marked as lost, but still have a position.
+
+        Raises:
+            ValueError: `frame` is out of range, or a point is outside the frame.
         """
         count = self.field.config.frames
         if not 0 <= frame < count:
             raise ValueError(f"frame {frame} is out of range; {count} frames were fitted")
-        (height, width), fitted_at = self.about["size"], tuple(self.about["seen_at"])
+
+        # Scale the points to the size that was fitted.
+        height, width = self.about["size"]
+        fitted_at = tuple(self.about["seen_at"])
         ratio = torch.tensor([fitted_at[1] / width, fitted_at[0] / height])
-        asked = checked_points(points)
-        checked_inside(asked, (height, width))
-        places = (torch.from_numpy(asked).float() + 0.5) * ratio - 0.5
-        positions, visible = [], []
+        queries = checked_points(points)
+        checked_inside(queries, (height, width))
+        scaled_queries = (torch.from_numpy(queries).float() + 0.5) * ratio - 0.5
+
+        # Map them to every frame, and scale them back.
+        positions = []
+        visible = []
         for target in range(count):
-            found, seen = zip(*(self._go(part, frame, target, fitted_at) for part in places.split(BATCH)), strict=True)
-            positions.append((torch.cat(found) + 0.5) / ratio - 0.5)
-            visible.append(torch.cat(seen))
-        where = torch.stack(positions).numpy()
-        inside = ((where >= -0.5) & (where <= np.array([width, height]) - 0.5)).all(axis=-1)
+            results = [
+                self._map_points(part, frame, target, fitted_at) for part in scaled_queries.split(TRACK_BATCH_SIZE)
+            ]
+            mapped, visibility = zip(*results, strict=True)
+            positions.append((torch.cat(mapped) + 0.5) / ratio - 0.5)
+            visible.append(torch.cat(visibility))
+
+        # Points outside the frame have zero confidence.
+        trajectories = torch.stack(positions).numpy()
+        inside = ((trajectories >= -0.5) & (trajectories <= np.array([width, height]) - 0.5)).all(axis=-1)
         confidence = np.where(inside, torch.stack(visible).numpy(), 0.0).astype(np.float32)
         return Tracks(
-            positions=where.astype(np.float32),
+            positions=trajectories.astype(np.float32),
             confidence=confidence,
-            lost=confidence <= 1 - OCCLUDED,
+            lost=confidence <= 1 - OCCLUSION_THRESHOLD,
             frames=np.array(self.about["frames"], dtype=np.int64),
             about={key: self.about[key] for key in ("video", "fps") if key in self.about},
         )
 
-    def _go(self, places: Tensor, source: int, target: int, size: tuple[int, int]) -> tuple[Tensor, Tensor]:
+    def _map_points(self, pixels: Tensor, source: int, target: int, size: tuple[int, int]) -> tuple[Tensor, Tensor]:
         """Map points (P, 2) in pixels from one frame to another, and return their visibility there."""
-        field, device = self.field, self.field.axes.device
-        codes, rows = field.codes(), torch.arange(len(places), device=device)
-        start, end = torch.full_like(rows, source), torch.full_like(rows, target)
-        ray = field.ray(to_unit(places.to(device), size), start, codes)
-        there = field.from_canonical(ray.canonical[rows, ray.weights.argmax(1)][:, None], end, codes)[:, 0]
-        seen = field.ray(there[:, :2], end, codes)
-        front = seen.points[..., 2] < there[:, 2:] - MARGIN * DEPTH / field.config.samples
-        hidden = (seen.weights * front).sum(1).clamp(0, 1)
-        return to_pixels(there[:, :2], size).cpu(), (1 - hidden).cpu()
+        field = self.field
+        device = self.field.axes.device
+        codes = field.codes()
+        rows = torch.arange(len(pixels), device=device)
+        source_frames = torch.full_like(rows, source)
+        target_frames = torch.full_like(rows, target)
+
+        # Map the sample of largest weight on each ray to the target frame.
+        ray = field.ray(to_unit(pixels.to(device), size), source_frames, codes)
+        mapped = field.from_canonical(ray.canonical[rows, ray.weights.argmax(1)][:, None], target_frames, codes)[:, 0]
+
+        # Occlusion is the total weight of the samples in front of it there.
+        target_ray = field.ray(mapped[:, :2], target_frames, codes)
+        in_front = target_ray.points[..., 2] < mapped[:, 2:] - OCCLUSION_MARGIN * DEPTH / field.config.samples
+        occlusion = (target_ray.weights * in_front).sum(1).clamp(0, 1)
+        return to_pixels(mapped[:, :2], size).cpu(), (1 - occlusion).cpu()
 
 
-def _pictures(frames: Sequence[np.ndarray], tracks: Tracks, caption: str, look: TrackLook) -> Iterator[np.ndarray]:
-    """Yield every frame (H, W, 3) uint8 with its tracks."""
-    each = zip(tracks.positions, tracks.confidence, tracks.lost, strict=True)
-    steps = [TrackedFrame(number, *values) for number, values in enumerate(each)]
+def _draw_tracks(frames: Sequence[np.ndarray], tracks: Tracks, caption: str, look: TrackLook) -> Iterator[np.ndarray]:
+    """Yield every frame as (H, W, 3) uint8 with the tracks drawn on it."""
+    per_frame = zip(tracks.positions, tracks.confidence, tracks.lost, strict=True)
+    steps = [TrackedFrame(number, *values) for number, values in enumerate(per_frame)]
     for number, frame in enumerate(frames):
         trail = steps[max(0, number - look.trail) : number + 1]
         yield np.asarray(look.picture(as_uint8(frame), trail, [f"frame {int(tracks.frames[number])}", caption]))
 
 
-# -- fitting -----------------------------------------------------------------------------------------------------------
+# Fitting a video
+
+
 def fit_video(
     flow: MidwayNetwork | FlowPeer,
     video: str | Path,
     out: str | Path,
     *,
-    settings: FitSettings = DEFAULT,
+    settings: FitSettings = DEFAULT_SETTINGS,
     start: int = 0,
     every: int = 1,
     frames: int = 48,
@@ -307,23 +390,23 @@ def fit_video(
     """Fit a motion field to a short video; the same call resumes after any interruption.
 
     Args:
-        flow: Estimates flow between all frames: a network with a flow head, or another estimator.
+        flow: Estimates flow between all frames: a network with a flow head, or a flow baseline.
         video: A video, or a folder of frames.
-        out: Folder for the fit: `preview.mp4` while it runs, then what `FittedVideo.load` reads.
+        out: Output folder, for `FittedVideo.load`. Its `preview.mp4` is updated during the fit.
         size: Short side in pixels of the fitted frames; they are never enlarged.
         stretch: Map the clip's value range to [0, 1], for 16-bit frames that use a narrow one.
 
     Returns:
-        Folder, frames, steps, and the field's distance from the flow in pixels of `size`.
+        A summary: the folder, the numbers of frames and steps, and the flow error in pixels of the fitted frames.
 
     Raises:
-        ValueError: Fewer than three frames, no reliable flow, or a folder that holds another fit.
+        ValueError: There are fewer than three frames or no reliable flow, or the folder contains another fit.
     """
     with open_frames(video, start=start, every=every, reader=reader, stretch=stretch) as source:
-        pictures = list(islice(source.frames(full_depth=True), frames))
+        images = list(islice(source.frames(full_depth=True), frames))
         times = source.times[: frames + 1]
     about = {"video": Path(video).name, "fps": source.fps, "frames": source.indices[:frames]}
-    return fit_frames(flow, pictures, out, settings=settings, size=size, about=about, times=times, progress=progress)
+    return fit_frames(flow, images, out, settings=settings, size=size, about=about, times=times, progress=progress)
 
 
 def fit_frames(
@@ -331,13 +414,19 @@ def fit_frames(
     frames: Sequence[np.ndarray],
     out: str | Path,
     *,
-    settings: FitSettings = DEFAULT,
+    settings: FitSettings = DEFAULT_SETTINGS,
     size: int = 96,
     about: dict[str, Any] | None = None,
     times: np.ndarray | None = None,
     progress: Progress = no_progress,
 ) -> dict[str, Any]:
-    """Fit frames (H, W, 3) of one size, uint8 or float in [0, 1]; see `fit_video`. `times` are the preview's."""
+    """Fit a motion field to frames in memory. See `fit_video` for the other arguments, the result and the errors.
+
+    Args:
+        frames: (H, W, 3) arrays of one size, uint8 or float in [0, 1].
+        about: Additional entries for the record of the fit, such as `video`, `fps` and `frames`.
+        times: Timestamps of the frames in the preview.
+    """
     if not MIN_FRAMES <= len(frames) <= MAX_FRAMES:
         raise ValueError(
             f"fitting needs {MIN_FRAMES} to {MAX_FRAMES} frames, got {len(frames)}; select a part of the video with "
@@ -348,12 +437,18 @@ def fit_frames(
     folder = Path(out)
     need_folder(folder)
     folder.mkdir(exist_ok=True)
+
+    # Convert to (T, 3, h, w) in [0, 1], and downscale.
     pixels = torch.from_numpy(np.stack(frames)).movedim(-1, 1)
     pixels = pixels.float() / 255 if pixels.dtype == torch.uint8 else pixels.float()
-    share = size / min(pixels.shape[-2:])
-    if share < 1:
-        wanted = (round(pixels.shape[-2] * share), round(pixels.shape[-1] * share))
-        pixels = F.interpolate(pixels, size=wanted, mode="bilinear", antialias=True, align_corners=False).clamp(0, 1)
+    scale = size / min(pixels.shape[-2:])
+    if scale < 1:
+        fitted_size = (round(pixels.shape[-2] * scale), round(pixels.shape[-1] * scale))
+        pixels = F.interpolate(pixels, size=fitted_size, mode="bilinear", antialias=True, align_corners=False).clamp(
+            0, 1
+        )
+
+    # Record the inputs, so that only the same fit can be resumed in this folder.
     record = {
         "frames": list(range(len(frames))),
         "fps": 24.0,
@@ -361,11 +456,11 @@ def fit_frames(
         "size": list(frames[0].shape[:2]),
         "seen_at": list(pixels.shape[-2:]),
         "field": asdict(settings.field(len(frames))),
-        "flow": _identity(flow),
+        "flow": _describe_estimator(flow),
         "pixels": hashlib.sha256(pixels.numpy().tobytes()).hexdigest(),
     }
-    _claim(folder, settings, record)
-    facts = {
+    _write_or_check_record(folder, settings, record)
+    summary = {
         "out": str(folder),
         "frames": len(frames),
         "fitted_at": f"{pixels.shape[-1]}x{pixels.shape[-2]} pixels",
@@ -373,53 +468,65 @@ def fit_frames(
         "preview": str(folder / PREVIEW),
     }
     if (folder / WEIGHTS).is_file():
-        return {**facts, "note": "already fitted"}
-    known = fields.all_flows(
+        return {**summary, "note": "already fitted"}
+
+    # Estimate the flow that supervises the field.
+    correspondences = fields.pairwise_flows(
         pixels,
-        _flow_of(flow),
+        _flow_function(flow),
         folder / FLOW,
         reach=min(settings.reach or len(frames), len(frames) - 1),
         within=settings.within,
-        alike=_alike(flow, settings.alike) if settings.alike is not None and isinstance(flow, MidwayNetwork) else None,
+        alike=_similarity_check(flow, settings.alike)
+        if settings.alike is not None and isinstance(flow, MidwayNetwork)
+        else None,
         progress=progress,
     )
+
+    # Optimise the field.
     device = flow.device if isinstance(flow, MidwayNetwork) else torch.device("cpu")
-    fit, points = Fit(pixels, known, settings, folder, device), grid_points(tuple(record["size"]), GRID)
+    fit = Fit(pixels, correspondences, settings, folder, device)
+    points = grid_points(tuple(record["size"]), DEFAULT_GRID)
 
     def preview(field: MotionField, step: int) -> None:
-        drawn = _pictures(frames, FittedVideo(field, record).track(points), f"step {step}", DEFAULT_LOOK)
+        drawn = _draw_tracks(frames, FittedVideo(field, record).track(points), f"step {step}", DEFAULT_LOOK)
         with contextlib.suppress(OSError):  # a full disk is reported when the state is saved
             write_video(folder / PREVIEW, drawn, fps=record["fps"], shown_at=times)
         field.train()
 
-    ended = fit.run(progress, preview)
-    facts |= {"steps": fit.step, "off_the_flow_by_pixels": round(fit.error, 3)}
-    if not ended:
-        return {**facts, "note": f"stopped at step {fit.step}; run the same command to resume"}
+    finished = fit.run(progress, preview)
+    summary |= {"steps": fit.step, "off_the_flow_by_pixels": round(fit.error, 3)}
+    if not finished:
+        return {**summary, "note": f"stopped at step {fit.step}; run the same command to resume"}
+
+    # Save the field, and delete what only resuming needs.
     from safetensors.torch import save_file
 
     with whole_file(folder / WEIGHTS) as partial:
         save_file({name: value.detach().cpu().contiguous() for name, value in fit.field.state_dict().items()}, partial)
     (folder / STATE).unlink()  # far larger than the field
     shutil.rmtree(folder / FLOW)
-    return facts
+    return summary
 
 
-def _claim(folder: Path, settings: FitSettings, about: dict[str, Any]) -> None:
-    """Record what a folder is the fit of, or check that it is the same."""
+def _write_or_check_record(folder: Path, settings: FitSettings, about: dict[str, Any]) -> None:
+    """Write the record of a new fit, or check that the folder's existing record has the same settings and inputs."""
     if not (folder / RECORD).is_file():
         write_json(folder / RECORD, {"settings": asdict(settings), **about})
         return
-    held, request = read_json(folder / RECORD, AGAIN), asdict(settings) | about
-    held = held.get("settings", {}) | held
-    if found := changes({name: held.get(name) for name in request}, request):
+
+    stored = read_json(folder / RECORD, REFIT_ADVICE)
+    requested = asdict(settings) | about
+    stored = stored.get("settings", {}) | stored
+    if differences := changes({name: stored.get(name) for name in requested}, requested):
         raise ValueError(
-            f"{folder} was fitted with different settings: {found}. Use another folder, or the original options to "
-            "resume"
+            f"{folder} was fitted with different settings: {differences}. Use another folder, or the original options "
+            "to resume"
         )
 
 
-def _identity(flow: MidwayNetwork | FlowPeer) -> Any:
+def _describe_estimator(flow: MidwayNetwork | FlowPeer) -> Any:
+    """Return what identifies a flow estimator in the record of a fit."""
     if not isinstance(flow, MidwayNetwork):
         return flow.settings
     from midway_hub.hub.verify import weights_digest
@@ -427,43 +534,49 @@ def _identity(flow: MidwayNetwork | FlowPeer) -> Any:
     return {"kind": "flow head", "sha256": weights_digest(flow)}
 
 
-def _flow_of(flow: MidwayNetwork | FlowPeer) -> fields.FlowOf:
-    """Adapt an estimator to frames in [0, 1]."""
+def _flow_function(flow: MidwayNetwork | FlowPeer) -> fields.FlowFunction:
+    """Wrap a flow estimator so that it takes batches of frames in [0, 1]."""
     if not isinstance(flow, MidwayNetwork):
         return lambda first, second, start: torch.stack(
             [torch.from_numpy(flow(*map(as_pixels, pair))) for pair in zip(first, second, strict=True)]
         )
+
     flow.require_flow_head()
     takes_initial = "initial" in flow.flow_head.options
-    numbers = flow.image_processor.normalisation
+    normalise = flow.image_processor.normalisation
 
     def estimate(first: Tensor, second: Tensor, start: Tensor | None) -> Tensor:
-        pair = [numbers(frames).to(flow.device, flow.dtype) for frames in (first, second)]
+        pair = [normalise(frames).to(flow.device, flow.dtype) for frames in (first, second)]
         initial = {"initial": start.to(flow.device)} if takes_initial and start is not None else {}
         return flow.flow(*pair, **initial).flow
 
     return estimate
 
 
-def _alike(net: MidwayNetwork, least: float) -> fields.Alike:
-    """Return a check whether flow connects features of a cosine similarity, after subtracting the mean of both."""
-    patch, numbers = net.config.patch_size, net.image_processor.normalisation
+def _similarity_check(net: MidwayNetwork, min_similarity: float) -> fields.SimilarityCheck:
+    """Return a check of the cosine similarity between the mean-centred features at both ends of the flow."""
+    patch = net.config.patch_size
+    normalise = net.image_processor.normalisation
 
     def features(frames: Tensor) -> Tensor:
         height, width = (max(1, round(side / patch)) * patch for side in frames.shape[-2:])
-        small = F.interpolate(numbers(frames), size=(height, width), mode="bilinear", align_corners=False)
+        small = F.interpolate(normalise(frames), size=(height, width), mode="bilinear", align_corners=False)
         return net.encode(small.to(net.device, net.dtype)).last.float().cpu()
 
     def check(source: Tensor, target: Tensor, flow: Tensor) -> Tensor:
         maps = features(source), features(target)
-        mean = sum(each.mean((2, 3), keepdim=True) for each in maps) / 2
-        here, there = (F.interpolate(each - mean, size=flow.shape[-2:], mode="bilinear") for each in maps)
-        return F.cosine_similarity(here, warp(there, flow, outside="border"), dim=1) > least
+        mean = sum(values.mean((2, 3), keepdim=True) for values in maps) / 2
+        source_map, target_map = (
+            F.interpolate(values - mean, size=flow.shape[-2:], mode="bilinear") for values in maps
+        )
+        return F.cosine_similarity(source_map, warp(target_map, flow, outside="border"), dim=1) > min_similarity
 
     return check
 
 
-# -- tracks ------------------------------------------------------------------------------------------------------------
+# Writing tracks
+
+
 def write_fitted_tracks(
     folder: str | Path,
     video: str | Path,
@@ -478,19 +591,23 @@ def write_fitted_tracks(
     """Write the tracks of points of the first fitted frame.
 
     Args:
-        folder: Made by `fit_video`.
-        out: An .mp4 of the tracks over the frames, if any.
+        folder: The output folder of `fit_video`.
+        out: An .mp4 of the frames with the tracks drawn on them, if any.
         points: x and y in pixels of the first fitted frame.
-        grid: Instead of points, the width of a regular grid of them; default: 8.
-        tracks_out: File for the numbers, if any: .npz or .json.
+        grid: Instead of `points`, track a regular grid with this many points per row; default: 8.
+        tracks_out: File for the tracks, if any: .npz or .json.
     """
     if points is not None and grid is not None:
         raise ValueError("points and grid are mutually exclusive; pass only one")
     fitted = FittedVideo.load(folder)
-    place = None if tracks_out is None else checked_tracks_file(tracks_out)
-    check_places([video], (out, place))
-    numbers, size = fitted.about["frames"], tuple(fitted.about["size"])
-    tracks = fitted.track(grid_points(size, GRID if grid is None else grid) if points is None else points)
+    tracks_path = None if tracks_out is None else checked_tracks_file(tracks_out)
+    check_places([video], (out, tracks_path))
+
+    numbers = fitted.about["frames"]
+    size = tuple(fitted.about["size"])
+    tracks = fitted.track(grid_points(size, DEFAULT_GRID if grid is None else grid) if points is None else points)
+
+    # Read the fitted frames, and check that the video matches the fit.
     with open_frames(video, start=numbers[0], every=numbers[1] - numbers[0], reader=reader) as source:
         if len(source.names) < len(numbers):
             raise ValueError(
@@ -499,18 +616,19 @@ def write_fitted_tracks(
             )
         frames = list(islice(source.frames(), len(numbers)))
     if frames[0].shape[:2] != size:
-        seen = "×".join(map(str, frames[0].shape[:2]))
+        actual_size = "×".join(map(str, frames[0].shape[:2]))
         raise ValueError(
-            f"{folder} was fitted to frames of {size[0]}×{size[1]} pixels, but {video} is {seen}; pass the video that "
-            "was fitted"
+            f"{folder} was fitted to frames of {size[0]}×{size[1]} pixels, but {video} is {actual_size}; pass the "
+            "video that was fitted"
         )
+
     if out is not None:
-        source.write(out, _pictures(frames, tracks, "fitted to the whole video", look))
-    if place is not None:
-        tracks.save(place)
+        source.write(out, _draw_tracks(frames, tracks, "fitted to the whole video", look))
+    if tracks_path is not None:
+        tracks.save(tracks_path)
     return {
         "out": None if out is None else str(out),
-        "tracks": None if place is None else str(place),
+        "tracks": None if tracks_path is None else str(tracks_path),
         "frames": len(numbers),
         "points": tracks.lost.shape[1],
         "hidden_at_the_end": int(tracks.lost[-1].sum()),

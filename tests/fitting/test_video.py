@@ -1,4 +1,4 @@
-"""Whole videos fitted: bijections, the sampler, resuming, tracks, and the command."""
+"""Fitting a motion field to a video: bijections, sampling, resuming, tracks, and the commands."""
 
 import json
 
@@ -11,7 +11,7 @@ from small_heads import CORRELATION
 from tiny_networks import make_tiny_net
 
 from midway_hub.fitting import FitSettings, FittedVideo, fit_frames
-from midway_hub.fitting.field import FieldConfig, MotionField, Sampler, all_flows, contracted
+from midway_hub.fitting.field import FieldConfig, MotionField, Sampler, contract, pairwise_flows
 from midway_hub.fitting.video import STATE, Fit, to_pixels, to_unit
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.flow_peers import DIS
@@ -38,7 +38,7 @@ def moving(count=6, size=(48, 64)):
     return [(255 * texture[: size[0], 2 * step : 2 * step + size[1]]).astype(np.uint8) for step in range(count)]
 
 
-def test_what_goes_to_the_volume_comes_back(field):
+def test_canonical_mapping_is_invertible(field):
     points = torch.rand(40, 3, 3, dtype=torch.float64) * 2 - 1
     frames = torch.arange(40) % 5
     double = MotionField(field.config).double()
@@ -49,18 +49,18 @@ def test_what_goes_to_the_volume_comes_back(field):
     torch.testing.assert_close(double.from_canonical(there, frames, codes), points, atol=1e-6, rtol=0)
 
 
-def test_light_that_is_seen_is_not_seen_again(field):
+def test_ray_weights_sum_to_at_most_one(field):
     ray = field.ray(torch.zeros(3, 2), torch.tensor([0, 1, 2]), field.codes())
     assert (ray.weights >= 0).all()
     assert (ray.weights.sum(1) <= 1 + 1e-5).all()
 
 
-def test_far_points_are_drawn_into_a_ball_of_two():
-    assert torch.equal(contracted(torch.tensor([0.1, 0.2, 0.3])), torch.tensor([0.1, 0.2, 0.3]))
-    torch.testing.assert_close(contracted(torch.tensor([0.0, 4.0, 0.0])), torch.tensor([0.0, 1.75, 0.0]))
+def test_far_points_are_contracted():
+    assert torch.equal(contract(torch.tensor([0.1, 0.2, 0.3])), torch.tensor([0.1, 0.2, 0.3]))
+    torch.testing.assert_close(contract(torch.tensor([0.0, 4.0, 0.0])), torch.tensor([0.0, 1.75, 0.0]))
 
 
-def test_pixels_and_units_undo_each_other():
+def test_pixel_normalisation_round_trip():
     places = torch.tensor([[0.0, 0.0], [63.0, 47.0], [10.5, 3.0]])
     assert torch.equal(to_unit(places, (48, 64))[:2], torch.tensor([[-1.0, -1.0], [1.0, 1.0]]))
     torch.testing.assert_close(to_pixels(to_unit(places, (48, 64)), (48, 64)), places)
@@ -72,7 +72,7 @@ def shift(first, second, start):
     return torch.stack([2 * steps, torch.zeros_like(steps)], 1)[..., None, None].expand(-1, -1, *first.shape[-2:])
 
 
-def test_only_flow_that_leads_back_is_trusted_and_kept_files_are_read(tmp_path):
+def test_pairwise_flow_is_filtered_and_cached(tmp_path):
     frames = torch.arange(4.0).view(4, 1, 1, 1).expand(4, 3, 8, 12)
     asked = []
 
@@ -84,7 +84,7 @@ def test_only_flow_that_leads_back_is_trusted_and_kept_files_are_read(tmp_path):
         return found
 
     options = {"reach": 3, "within": 1.0, "alike": None, "progress": lambda *_: None}
-    known = all_flows(frames, lying, tmp_path / "flow", **options)
+    known = pairwise_flows(frames, lying, tmp_path / "flow", **options)
     assert [flow.shape for flow in known.flows] == [(2, 3, 2, 8, 12), (2, 2, 2, 8, 12), (2, 1, 2, 8, 12)]
     assert (known.flows[1][0, 0, 0] == -4).all()
     assert known.trusted[1][
@@ -93,13 +93,13 @@ def test_only_flow_that_leads_back_is_trusted_and_kept_files_are_read(tmp_path):
     assert not known.trusted[1][0, 0, :, :4].any()
     assert not known.trusted[1][:, 1].any()  # there and back again does not lead back
     count = len(asked)
-    all_flows(frames, lying, tmp_path / "flow", **options)
+    pairwise_flows(frames, lying, tmp_path / "flow", **options)
     assert len(asked) == count
 
 
-def test_what_is_wrong_is_drawn_more_often(tmp_path):
+def test_sampler_prefers_high_errors(tmp_path):
     frames = torch.arange(4.0).view(4, 1, 1, 1).expand(4, 3, 8, 12)
-    known = all_flows(
+    known = pairwise_flows(
         frames, lambda *pair: torch.zeros(len(pair[0]), 2, 8, 12), tmp_path / "flow",
         reach=3, within=1.0, alike=None, progress=lambda *_: None,
     )  # fmt: skip
@@ -114,20 +114,20 @@ def test_what_is_wrong_is_drawn_more_often(tmp_path):
     assert (drawn.target != 2).all()
 
 
-def test_a_frame_that_nothing_leads_to_is_left_out(tmp_path):
+def test_sampler_skips_frames_without_reliable_flow(tmp_path):
     frames = torch.arange(4.0).view(4, 1, 1, 1).expand(4, 3, 8, 12)
 
     def cut(first, second, start):
         apart = ((first[:, 0, 0, 0] == 3) | (second[:, 0, 0, 0] == 3)).float()
         return (100 * apart).view(-1, 1, 1, 1).expand(-1, 2, 8, 12)
 
-    known = all_flows(frames, cut, tmp_path / "flow", reach=3, within=1.0, alike=None, progress=lambda *_: None)
+    known = pairwise_flows(frames, cut, tmp_path / "flow", reach=3, within=1.0, alike=None, progress=lambda *_: None)
     drawn = Sampler(known, 4, (8, 12)).draw(torch.Generator().manual_seed(0), pairs=50, count=2, reach=4)
     assert set(drawn.source.tolist()) == set(drawn.target.tolist()) == {0, 1, 2}
 
 
 @pytest.mark.whole
-def test_a_fit_follows_a_shift_and_is_kept(tmp_path):
+def test_fit_tracks_a_shift(tmp_path):
     frames = moving()
     settings = FitSettings(steps=150, pairs=4, points=64, couplings=3, hidden=32, canonical=16, samples=4, lr=5e-3)
     facts = fit_frames(DIS(), frames, tmp_path / "fit", settings=settings, size=48)
@@ -150,9 +150,9 @@ fit_frames(DIS(), moving(), sys.argv[1], settings=replace(SMALL, steps=2000), si
 """
 
 
-def test_a_killed_fit_goes_on_to_the_same_bits(tmp_path):
+def test_resume_is_bit_exact(tmp_path):
     frames = torch.from_numpy(np.stack(moving())).movedim(-1, 1).float() / 255
-    known = all_flows(
+    known = pairwise_flows(
         frames, lambda a, b, start: torch.ones(len(a), 2, 48, 64), tmp_path / "flow",
         reach=5, within=9.0, alike=None, progress=lambda *_: None,
     )  # fmt: skip
@@ -163,7 +163,7 @@ def test_a_killed_fit_goes_on_to_the_same_bits(tmp_path):
     assert first.run(lambda *_: None, lambda *_: None)
     cut = Fit(frames, known, SMALL, parts, "cpu")
     for _ in range(3):
-        cut._one_step()
+        cut._train_step()
         cut.step += 1
     cut.save()
     second = Fit(frames, known, SMALL, parts, "cpu")
@@ -175,7 +175,7 @@ def test_a_killed_fit_goes_on_to_the_same_bits(tmp_path):
 
 
 @pytest.mark.whole
-def test_a_killed_process_loses_no_more_than_a_twentieth(tmp_path):
+def test_killed_fit_leaves_a_saved_state(tmp_path):
     folder = tmp_path / "fit"
     process = Python("-c", KILLED, folder)
     process.wait_until((folder / "state.pt").is_file)
@@ -183,7 +183,7 @@ def test_a_killed_process_loses_no_more_than_a_twentieth(tmp_path):
     assert torch.load(folder / "state.pt", weights_only=True)["step"] >= 100
 
 
-def test_the_commands_fit_and_track(tmp_path):
+def test_fit_and_track_commands(tmp_path):
     write_video(tmp_path / "clip.mp4", moving(), fps=10)
     fit = ["fit-video", str(tmp_path / "clip.mp4"), "-o", str(tmp_path / "fit"), "--flow", "dis", "--size", "48"]
     ran = run_cli(*fit, "--steps", "3", "--json")
@@ -207,12 +207,12 @@ def test_the_commands_fit_and_track(tmp_path):
         ([np.zeros((48, 64, 3), np.uint8)] * 2 + [np.zeros((40, 64, 3), np.uint8)], "different sizes"),
     ],
 )
-def test_what_cannot_be_fitted_is_said(tmp_path, frames, wanted):
+def test_invalid_frames_are_refused(tmp_path, frames, wanted):
     with pytest.raises(ValueError, match=wanted):
         fit_frames(DIS(), frames, tmp_path / "fit", settings=SMALL)
 
 
-def test_flow_that_is_no_number_is_no_flow(tmp_path):
+def test_nan_flow_is_unreliable(tmp_path):
     def broken(first, second):
         return np.full((2, *first.shape[:2]), np.nan, np.float32)
 
@@ -222,7 +222,7 @@ def test_flow_that_is_no_number_is_no_flow(tmp_path):
 
 
 @pytest.mark.whole
-def test_points_are_followed_from_each_frame_that_asks_for_them(tmp_path):
+def test_fit_tracker_handles_several_query_frames(tmp_path):
     net = make_tiny_net(flow_head=CORRELATION)
     tracker = FitTracker(net, SMALL, name="fit", size=48, folder=tmp_path)
     queries = Queries(np.array([2, 0, 2]), np.array([(40.0, 20.0), (50.0, 30.0), (-0.4, 3.0)]), both_ways=True)
@@ -233,6 +233,6 @@ def test_points_are_followed_from_each_frame_that_asks_for_them(tmp_path):
     np.testing.assert_array_equal(tracker(moving(), queries)[0], places)
 
 
-def test_an_unfinished_or_missing_fit_is_said(tmp_path):
+def test_loading_a_missing_fit_fails(tmp_path):
     with pytest.raises(FileNotFoundError, match="no fitted video: create one"):
         FittedVideo.load(tmp_path)
