@@ -1,4 +1,4 @@
-"""From a registry name, Hub repository, folder or file to verified local files; and back to the Hub."""
+"""Resolve registry names, Hub repositories, folders and files to verified local files, and upload to the Hub."""
 
 from midway_hub.hub.cards import write_model_card
 from midway_hub.hub.checkpoints import resolve

@@ -1,4 +1,4 @@
-"""The authors' checkpoints: what they call tensors, which architecture they hold, and how they were trained."""
+"""Read the authors' checkpoints: tensor names, architecture and training settings."""
 
 import logging
 import math
@@ -20,7 +20,7 @@ from midway_hub.models.encoders.vit import MidwayEncoder
 
 logger = logging.getLogger("midway_hub")
 
-LEVELS = (2, 5, 8)  # encoder block that the authors' prediction level 0, 1, 2 stands for
+LEVELS = (2, 5, 8)  # encoder blocks of the authors' prediction levels 0, 1 and 2
 TENSOR_ENTRIES = ("student", "teacher", "motion_loss")
 TRAINING_STATE = {
     "args": "training recipe; the head counts were read from it",
@@ -30,7 +30,7 @@ TRAINING_STATE = {
     "optimizer": "training state",
 }
 _DINO_HEAD = re.compile(r"dino_head\.(mlp\.[024]\.(weight|bias)|last_layer\.weight_[gv])")
-CENTRE = "centre"  # what our pretraining calls the centre of the teacher's answers
+CENTRE = "centre"  # our pretraining's name for the centre of the teacher's outputs
 _WEIGHT_NORM = {"weight_g": "parametrizations.weight.original0", "weight_v": "parametrizations.weight.original1"}
 _SHARED_BY_LEVELS = {
     "pos_embed": "position_embedding",
@@ -47,7 +47,7 @@ _PER_LEVEL = {
     "gating_mlps": "gates",
 }
 _LEVEL_KEY = re.compile(rf"({'|'.join(_PER_LEVEL)})_([0-9])\.(.+)")
-# Of the released recipes: number of heads, and the recipe's name for it.
+# By our setting: the number of heads in the released recipes, and the recipes' key for it.
 _DYNAMICS_HEADS = {
     "midway_heads": (3, "num_motion_heads"),
     "backward_heads": (6, "num_feature_heads"),
@@ -59,11 +59,16 @@ _HEADS_BY_WIDTH = {384: 6, 768: 12}
 Shape = tuple[int, ...]
 
 
-def our_name(entry: str, key: str, *, shared: bool) -> str | None:
-    """Translate the authors' name of a tensor (`key`, without `module.`) in an entry of the checkpoint; None: we have
-    none.
+def converted_name(entry: str, key: str, *, shared: bool) -> str | None:
+    """Translate the authors' name of a tensor to ours.
 
-    Of a checkpoint that holds the teacher alone (`shared`), the one encoder is called `student`.
+    Args:
+        entry: The checkpoint's entry that contains the tensor, one of `TENSOR_ENTRIES`.
+        key: The tensor's key in that entry, without `module.`.
+        shared: Whether the checkpoint contains only the teacher, which then becomes our `student`.
+
+    Returns:
+        Our name, or None if our network has no such tensor.
     """
     if entry != "motion_loss":
         network = "student" if shared else entry
@@ -74,29 +79,30 @@ def our_name(entry: str, key: str, *, shared: bool) -> str | None:
     match = _LEVEL_KEY.fullmatch(key)
     if match is None or int(match[2]) >= len(LEVELS):
         return None
-    part, rest = _PER_LEVEL[match[1]], match[3]
+    part = _PER_LEVEL[match[1]]
+    rest = match[3]
     if part == "gates":
         rest = rest.replace(".norm_layer.", ".norm.")
     return f"dynamics.levels.{LEVELS[int(match[2])]}.{part}.{rest}"
 
 
-def their_name(name: str, *, shared: bool) -> str:
-    """Translate our name of a tensor to the authors', with its entry but without `module.`: `our_name` backwards."""
+def original_name(name: str, *, shared: bool) -> str:
+    """Invert `converted_name`: return the authors' key, prefixed with its entry and without `module.`."""
     network, _, rest = name.partition(".")
     if network != "dynamics":
         return f"{'teacher' if shared else network}.backbone.{rest}"
-    for theirs, ours in _SHARED_BY_LEVELS.items():
-        if rest == ours or rest.startswith(f"{ours}."):
-            return f"motion_loss.{theirs}{rest.removeprefix(ours)}"
+    for source, target in _SHARED_BY_LEVELS.items():
+        if rest == target or rest.startswith(f"{target}."):
+            return f"motion_loss.{source}{rest.removeprefix(target)}"
     _, block, part, rest = rest.split(".", 3)
-    first = next(theirs for theirs, ours in _PER_LEVEL.items() if ours == part)
+    first = next(source for source, target in _PER_LEVEL.items() if target == part)
     if part == "gates":
         rest = rest.replace(".norm.", ".norm_layer.")
     return f"motion_loss.{first}_{LEVELS.index(int(block))}.{rest}"
 
 
 def head_name(entry: str, key: str) -> str | None:
-    """Return what our pretraining calls a tensor of the DINO head, such as `student_head.mlp.0.weight`; else None."""
+    """Return our pretraining's name for a DINO head tensor, such as `student_head.mlp.0.weight`; None for others."""
     if entry == "motion_loss" or not _DINO_HEAD.fullmatch(key):
         return None
     *path, last = key.removeprefix("dino_head.").split(".")
@@ -105,7 +111,7 @@ def head_name(entry: str, key: str) -> str | None:
 
 def expected_shapes(config: MidwayConfig) -> dict[str, Shape]:
     """Return the shape of every tensor of a Midway Network without heads, by its name."""
-    with torch.device("meta"):  # without memory
+    with torch.device("meta"):  # allocates no memory
         parts: dict[str, nn.Module] = {"student": MidwayEncoder(config)}
         if config.target_network == "ema":
             parts["teacher"] = parts["student"]
@@ -115,7 +121,7 @@ def expected_shapes(config: MidwayConfig) -> dict[str, Shape]:
 
 
 def is_trained(name: str) -> bool:
-    """Whether a tensor of the dynamics gets gradients; the others follow trained ones as moving averages."""
+    """Return whether a tensor of the dynamics is trained by gradients, as opposed to being an EMA copy."""
     return not name.startswith("dynamics.target_embed.") and ".backward_ema." not in name
 
 
@@ -123,28 +129,41 @@ def is_trained(name: str) -> bool:
 
 
 def read_architecture(shapes: Mapping[str, Shape], args: Any, *, shared: bool) -> tuple[MidwayConfig, dict[str, str]]:
-    """Read widths and depths from the tensors' shapes by our names, and head counts from the training recipe (`args`).
+    """Infer widths and depths from tensor shapes, and the numbers of attention heads from the training recipe.
 
-    Only as many shapes are read as say each number once; that all others agree is for the caller to check. With the
-    configuration comes for each head count in it a sentence that says where it is from.
+    Each setting is read from a single tensor; the caller must check that all other tensors agree.
+
+    Args:
+        shapes: Tensor shapes by our names.
+        args: The checkpoint's training recipe.
+        shared: Whether the checkpoint contains only the teacher.
+
+    Returns:
+        The configuration, and for each number of heads in it a description of where it came from.
+
+    Raises:
+        ConversionError: A tensor is missing, or the shapes and the recipe do not describe a Midway Network.
     """
 
     def shape_of(name: str, dimensions: int) -> Shape:
-        shape, theirs = shapes.get(name), their_name(name, shared=shared)
+        shape = shapes.get(name)
+        original = original_name(name, shared=shared)
         if shape is None:
-            raise ConversionError(f"{theirs} is missing; its shape is needed to infer the architecture")
+            raise ConversionError(f"{original} is missing; its shape is needed to infer the architecture")
         if len(shape) != dimensions or 0 in shape:
-            raise ConversionError(f"{theirs} has shape {shape}; expected {dimensions} non-empty dimensions")
+            raise ConversionError(f"{original} has shape {shape}; expected {dimensions} non-empty dimensions")
         return shape
 
-    width, tokens = shape_of("student.cls_token", 3)[2], shape_of("student.pos_embed", 3)[1]
+    # The encoder
+    width = shape_of("student.cls_token", 3)[2]
+    tokens = shape_of("student.pos_embed", 3)[1]
     _, channels, patch, _ = shape_of("student.patch_embed.proj.weight", 4)
     grid = math.isqrt(tokens - 1)
     if grid < 1 or grid**2 != tokens - 1:
         raise ConversionError(f"the position embedding has {tokens} positions; expected a square number plus 1")
-    numbers: dict[str, Any] = {
+    settings: dict[str, Any] = {
         "embed_dim": width,
-        "depth": _count(shapes, r"student\.blocks\."),
+        "depth": _num_blocks(shapes, r"student\.blocks\."),
         "patch_size": patch,
         "image_size": grid * patch,
         "num_channels": channels,
@@ -153,47 +172,50 @@ def read_architecture(shapes: Mapping[str, Shape], args: Any, *, shared: bool) -
         "dynamics": not shared,
         "target_network": "shared" if shared else "ema",
     }
-    recipe = _mapping(args)
-    numbers["num_heads"], arch = _encoder_heads(unwrap(recipe.get("arch")), width)
+    recipe = _as_mapping(args)
+    settings["num_heads"], arch = _encoder_heads(unwrap(recipe.get("arch")), width)
     sources = {"num_heads": arch}
+
+    # The dynamics
     if not shared:
-        _, numbers["num_motion_tokens"], numbers["motion_dim"] = shape_of("dynamics.motion_tokens", 3)
-        numbers["midway_depth"] = _count(shapes, r"dynamics\.levels\.\d+\.midway\.")
-        numbers["predictor_depth"] = _count(shapes, r"dynamics\.levels\.\d+\.predictor\.")
-        said = _mapping(recipe.get("midway_model_configs"))
+        _, settings["num_motion_tokens"], settings["motion_dim"] = shape_of("dynamics.motion_tokens", 3)
+        settings["midway_depth"] = _num_blocks(shapes, r"dynamics\.levels\.\d+\.midway\.")
+        settings["predictor_depth"] = _num_blocks(shapes, r"dynamics\.levels\.\d+\.predictor\.")
+        dynamics_recipe = _as_mapping(recipe.get("midway_model_configs"))
         for name, (default, key) in _DYNAMICS_HEADS.items():
-            numbers[name], sources[name] = _dynamics_heads(unwrap(said.get(key)), key, default)
+            settings[name], sources[name] = _dynamics_heads(unwrap(dynamics_recipe.get(key)), key, default)
+
     try:
-        return MidwayConfig(**numbers), sources
+        return MidwayConfig(**settings), sources
     except ValueError as error:
         raise ConversionError(
             f"the tensors and training arguments do not describe a Midway Network: {error}"
         ) from error
 
 
-def _count(shapes: Mapping[str, Shape], prefix: str) -> int:
-    """Number of blocks: one more than the highest number after `prefix`."""
+def _num_blocks(shapes: Mapping[str, Shape], prefix: str) -> int:
+    """Return the number of blocks: one more than the highest index after `prefix`."""
     count = max(1, count_blocks(shapes, prefix))
     if count > len(shapes):
         raise ConversionError(f"block indices go up to {count - 1}, but there are only {len(shapes)} tensors")
     return count
 
 
-def _mapping(value: Any) -> Mapping[Any, Any]:
+def _as_mapping(value: Any) -> Mapping[Any, Any]:
     content = unwrap(value)
     return content if isinstance(content, dict) else {}
 
 
 def _dynamics_heads(value: Any, key: str, default: int) -> tuple[int, str]:
-    where = f"args.midway_model_configs.{key}"
+    argument = f"args.midway_model_configs.{key}"
     if type(value) is int and 1 <= value <= 1024:
-        return value, where
+        return value, argument
     interpolated = isinstance(value, str) and value.startswith("${")
     if value is not None and not interpolated:
-        raise ConversionError(f"{where} is {shown(value)}; expected an integer number of heads from 1 to 1024")
-    seen = f"is {shown(value)}" if interpolated else "is not in the file"
-    logger.info("%s %s: assuming %d heads, as in the released recipes", where, seen, default)
-    return default, f"default of the released recipes; {where} {seen}"
+        raise ConversionError(f"{argument} is {shown(value)}; expected an integer number of heads from 1 to 1024")
+    status = f"is {shown(value)}" if interpolated else "is not in the file"
+    logger.info("%s %s: assuming %d heads, as in the released recipes", argument, status, default)
+    return default, f"default of the released recipes; {argument} {status}"
 
 
 def _encoder_heads(arch: Any, width: int) -> tuple[int, str]:
@@ -205,72 +227,77 @@ def _encoder_heads(arch: Any, width: int) -> tuple[int, str]:
         )
     if by_arch:
         return by_arch, f"args.arch = {arch!r}"
-    seen = "is not in the file" if arch is None else f"is {shown(arch)}"
+    status = "is not in the file" if arch is None else f"is {shown(arch)}"
     if by_width is None:
         raise ConversionError(
-            f"cannot infer the number of encoder heads: args.arch {seen} and the width is {width}; expected args.arch "
-            f"to be one of {', '.join(_HEADS_BY_ARCH)}, or a width of {' or '.join(map(str, _HEADS_BY_WIDTH))}"
+            f"cannot infer the number of encoder heads: args.arch {status} and the width is {width}; expected "
+            f"args.arch to be one of {', '.join(_HEADS_BY_ARCH)}, or a width of "
+            f"{' or '.join(map(str, _HEADS_BY_WIDTH))}"
         )
-    return by_width, f"by the encoder's width {width}; args.arch {seen}"
+    return by_width, f"by the encoder's width {width}; args.arch {status}"
 
 
 # Training
 
 
-_WANTED = re.compile(
+_TRAINING_KEYS = re.compile(
     r"batch|lr|learning_rate|gpu|world_size|num_nodes|nnodes|num_processes|repeat|epoch|warmup|accum|iter|pairs"
 )
-_GROUP = ("lr", "initial_lr", "lr_scale", "weight_decay")
-_MOST, _LONGEST = 2000, 80
+_PARAM_GROUP_KEYS = ("lr", "initial_lr", "lr_scale", "weight_decay")
+_MAX_ENTRIES = 2000  # of a recipe that are visited
+_MAX_TEXT_LENGTH = 80  # characters
 
-Plain = str | int | float | bool
+Scalar = str | int | float | bool
 
 
 def read_training(checkpoint: Mapping[Any, Any]) -> dict[str, Any]:
-    """Read what a checkpoint says of its batch, its learning rate, its processes and its length; nothing is worked out.
+    """Read the stored batch size, learning rate, number of processes and training length; nothing is derived.
 
-    `args` are values of the recipe by their dotted names, `optimizer` the rates of each group of parameters in the last
-    step, `steps` the optimizer's, `epoch` when it was saved. What the file does not say is left out.
+    Returns:
+        `args`, the recipe's values by dotted name; `optimizer`, the last learning rate and weight decay of each
+        parameter group; `steps`, the optimizer's step count; and `epoch`. Missing entries are omitted.
     """
-    optimizer = _mapping(checkpoint.get("optimizer"))
+    optimizer = _as_mapping(checkpoint.get("optimizer"))
     groups = unwrap(optimizer.get("param_groups"))
-    rates = [
-        {name: rate for name in _GROUP if (rate := _plain(_mapping(group).get(name))) is not None}
-        for group in (groups if isinstance(groups, list) else [])
-    ]
-    steps = (_plain(_mapping(state).get("step")) for state in _mapping(optimizer.get("state")).values())
-    found = {
-        "args": dict(_settings(checkpoint.get("args"))),
+    rates = []
+    for group in groups if isinstance(groups, list) else []:
+        values = {name: _as_scalar(_as_mapping(group).get(name)) for name in _PARAM_GROUP_KEYS}
+        rates.append({name: value for name, value in values.items() if value is not None})
+
+    steps = (_as_scalar(_as_mapping(state).get("step")) for state in _as_mapping(optimizer.get("state")).values())
+    training = {
+        "args": dict(_training_arguments(checkpoint.get("args"))),
         "optimizer": [group for group in rates if group],
         "steps": next((int(step) for step in steps if isinstance(step, int | float)), None),
-        "epoch": _plain(checkpoint.get("epoch")),
+        "epoch": _as_scalar(checkpoint.get("epoch")),
     }
-    return {name: value for name, value in found.items() if value not in (None, {}, [])}
+    return {name: value for name, value in training.items() if value not in (None, {}, [])}
 
 
-def _settings(args: Any) -> Iterator[tuple[str, Plain]]:
-    """Settings by dotted name, outer ones first; a bounded look, as parts of a pickle may hold one another."""
-    waiting, looks = deque([("", args)]), _MOST
-    while waiting:
-        prefix, holder = waiting.popleft()
-        for key, value in islice(_mapping(holder).items(), looks):
-            looks -= 1
-            plain = _plain(value)
-            if not isinstance(key, str) or len(key) > _LONGEST:
+def _training_arguments(args: Any) -> Iterator[tuple[str, Scalar]]:
+    """Yield the relevant settings by dotted name, breadth first. The search is bounded: pickles can have cycles."""
+    queue = deque([("", args)])
+    budget = _MAX_ENTRIES
+    while queue:
+        prefix, node = queue.popleft()
+        for key, value in islice(_as_mapping(node).items(), budget):
+            budget -= 1
+            scalar = _as_scalar(value)
+            if not isinstance(key, str) or len(key) > _MAX_TEXT_LENGTH:
                 continue
-            if plain is None:
-                waiting.append((f"{prefix}{key}.", value))
-            elif _WANTED.search(key.lower()):
-                yield prefix + key, plain
+            if scalar is None:
+                queue.append((f"{prefix}{key}.", value))
+            elif _TRAINING_KEYS.search(key.lower()):
+                yield prefix + key, scalar
 
 
-def _plain(value: Any) -> Plain | None:
-    """A number, also of numpy or in a tensor, or a short text; None for anything else."""
+def _as_scalar(value: Any) -> Scalar | None:
+    """Convert a number, numpy scalar, one-element tensor or string (truncated) to a Python value; otherwise None."""
     content = unwrap(value)
     if isinstance(content, Tensor) and content.numel() == 1:
         content = content.item()
     if isinstance(content, float) and not math.isfinite(content):
         return str(content)
     if isinstance(content, str):
-        return content if len(content) <= _LONGEST else f"{content[:_LONGEST]}..."
+        return content if len(content) <= _MAX_TEXT_LENGTH else f"{content[:_MAX_TEXT_LENGTH]}..."
     return content if isinstance(content, bool | int | float) else None

@@ -46,7 +46,7 @@ NETWORK_TITLE = "# A Midway Network"
 HEAD_TITLE = "# A head for a Midway Network"
 _TAGS = ["midway", "video", "self-supervised-learning", "motion", "vision-transformer"]
 _ARCHITECTURE = ["embed_dim", "depth", "num_heads", "dynamics", "motion_dim", "levels", "target_network", "image_size"]
-_OWN_ENCODER_ONLY = ("num_heads", "target_network")  # settings that say nothing about an external encoder
+_OWN_ENCODER_ONLY = ("num_heads", "target_network")  # settings that do not apply to an external encoder
 _LOAD_NETWORK = """from midway_hub import MidwayNetwork
 
 net = MidwayNetwork.from_pretrained("owner/name")  # this repository, or a local copy of it"""
@@ -63,7 +63,7 @@ def card_of(name: str) -> str:
     entry = get_entry(name)
     try:
         cards = Path(str(files("midway_hub.model_cards")))
-    except ModuleNotFoundError:  # a bare checkout has them beside the package
+    except ModuleNotFoundError:  # in a checkout that is not installed, they are next to the package
         cards = Path(__file__).resolve().parents[2] / "model_cards"
     card = cards / f"{entry.name}.md"
     return card.read_text(encoding="utf-8") if card.is_file() else _card_of_entry(entry)
@@ -102,7 +102,7 @@ def generated_card(directory: Path, *, base: str | None = None) -> str:
         *(_head_sections(config) if config.get("model_type") == HEAD_TYPE else _network_sections(config)),
         "\n\n".join(["## Origin", *lines]) if lines else "",
     ]
-    return _joined(sections)
+    return _join_sections(sections)
 
 
 def credit_lines(origins: Iterable[Origin]) -> list[str]:
@@ -119,7 +119,7 @@ def _network_sections(config: dict[str, Any]) -> list[str]:
         "## Loading",
         markdown_block(_LOAD_NETWORK, "python"),
         "## Architecture",
-        markdown_table(("setting", "value"), [*architecture, *_heads(config).items()]),
+        markdown_table(("setting", "value"), [*architecture, *_describe_heads(config).items()]),
         encoder_note(config),
     ]
 
@@ -136,14 +136,14 @@ def _head_sections(config: dict[str, Any]) -> list[str]:
 
 
 def head_facts(config: dict[str, Any]) -> dict[str, str]:
-    """Describe a saved head by its `config.json`: what it is, and which networks it attaches to."""
-    facts = _heads(config)
+    """Describe a saved head from its `config.json`: its type, and which networks it attaches to."""
+    properties = _describe_heads(config)
     if reads := config.get("reads"):
-        return {**facts, "attaches to": f"a network with the {', '.join(reads)} that it was trained on"}
-    return {**facts, "attaches to": "any network (the head uses pixels only)"}
+        return {**properties, "attaches to": f"a network with the {', '.join(reads)} that it was trained on"}
+    return {**properties, "attaches to": "any network (the head uses pixels only)"}
 
 
-def _heads(config: dict[str, Any]) -> dict[str, str]:
+def _describe_heads(config: dict[str, Any]) -> dict[str, str]:
     tasks = [task for task in HEAD_TASKS if config.get(f"{task}_head") is not None]
     if not tasks:
         return {}
@@ -153,12 +153,12 @@ def _heads(config: dict[str, Any]) -> dict[str, str]:
 
 
 def is_handwritten(card: Path) -> bool:
-    """Tell whether a card was written by hand: it exists and lacks the line that generated cards have."""
+    """Return whether a card exists and lacks the marker line of generated cards."""
     return card.is_file() and MARKER not in card.read_text(encoding="utf-8", errors="replace")
 
 
 def encoder_note(config: dict[str, Any]) -> str:
-    """Say of a network that stands on another library's encoder, by its `config.json`, which one; empty for others."""
+    """Return the card's section about the external encoder in a `config.json`; empty if there is none."""
     if not config.get("encoder"):
         return ""
     encoder = FrozenEncoderConfig.of(config["encoder"])
@@ -172,20 +172,20 @@ def encoder_note(config: dict[str, Any]) -> str:
 
 
 def made_from(name: str, licence: str, citation: str | None) -> str:
-    """Say whose weights, under which licence, others were made from, and whom to name if that is known."""
+    """Return a sentence that credits the source weights, with their licence and, if known, their citation."""
     credit = f": {markdown_text(citation)}" if citation else "."
     return f"Derived from {markdown_code(name)} ({markdown_text(licence)}){credit}"
 
 
 def card_header(**fields: Any) -> str:
-    """Return the YAML header of a card, and the line that says it was generated."""
+    """Return the YAML header of a card, followed by the marker line of generated cards."""
     data = huggingface_hub.ModelCardData(library_name="midway_hub", pipeline_tag="image-feature-extraction", **fields)
     return f"---\n{data.to_yaml()}\n---\n{MARKER}"
 
 
 def _card_of_entry(entry: RegistryEntry) -> str:
-    """Write the card of a checkpoint that a plugin registered, by what the entry says."""
-    measured = [(what, number.value, markdown_code(number.command)) for what, number in entry.measured.items()]
+    """Generate the card of a checkpoint that a plugin registered, from its registry entry."""
+    measured = [(metric, number.value, markdown_code(number.command)) for metric, number in entry.measured.items()]
     reported = [(number.task, number.value, number.source) for number in entry.reported]
     sections = [
         card_header(license=entry.licence.lower(), datasets=list(entry.datasets) or None, tags=_TAGS),
@@ -195,11 +195,11 @@ def _card_of_entry(entry: RegistryEntry) -> str:
         "\n".join(["## Limitations\n", *(f"- {limit}" for limit in entry.limits)]) if entry.limits else "",
         "## Measured results\n\n" + markdown_table(("metric", "value", "command"), measured) if measured else "",
         "## Reported results\n\n" + markdown_table(("task", "value", "source"), reported) if reported else "",
-        *(f"![{markdown_text(caption)}]({picture})" for picture, caption in entry.pictures.items()),
+        *(f"![{markdown_text(caption)}]({image})" for image, caption in entry.pictures.items()),
         f"## Licence\n\n{markdown_text(entry.licence)}: {markdown_text(entry.citation)}",
         f"https://huggingface.co/{entry.repo_id}" if entry.repo_id else "",
     ]
-    return _joined(sections)
+    return _join_sections(sections)
 
 
 def _parts(entry: RegistryEntry) -> Iterator[tuple[str, ...]]:
@@ -210,7 +210,7 @@ def _parts(entry: RegistryEntry) -> Iterator[tuple[str, ...]]:
         yield f"{head.task} head", markdown_code(head.name), get_entry(str(head.name)).licence, settings
 
 
-def _joined(sections: Iterable[str]) -> str:
+def _join_sections(sections: Iterable[str]) -> str:
     return "\n\n".join(filter(None, sections)) + "\n"
 
 
@@ -219,8 +219,13 @@ def _joined(sections: Iterable[str]) -> str:
 
 @dataclass(frozen=True)
 class Weights:
-    """What the weight files hold: numbers in all tensors, how many are of each precision, and each file's size in
-    bytes."""
+    """Summary of a checkpoint's weight files.
+
+    Attributes:
+        parameters: Number of elements in all tensors.
+        dtypes: Number of elements per dtype.
+        files: Size in bytes of each file.
+    """
 
     parameters: int
     dtypes: dict[str, int]
@@ -229,8 +234,14 @@ class Weights:
 
 @dataclass(frozen=True)
 class Description:
-    """What a checkpoint is. `weights` are None where they have not been downloaded, `processor` where it does not say
-    how it wants frames, `origin` where it was not converted; `card` is Markdown, empty if it has none."""
+    """Description of a checkpoint.
+
+    Attributes:
+        weights: None if they have not been downloaded.
+        processor: The preprocessing settings; None if the checkpoint has none.
+        origin: The file that it was converted from; None if it was not converted.
+        card: The model card in Markdown; empty if there is none.
+    """
 
     source: str
     directory: Path
@@ -243,19 +254,22 @@ class Description:
 
 
 def describe(found: Path | Repository, cache_dir: Path | None = None) -> Description:
-    """Say what a folder, file or Hub repository holds, as `locate` returned it.
+    """Describe a folder, file or Hub repository that `locate` returned.
 
-    Of a repository, weights are described if they are cached. Errors are those of `resolve`.
+    A repository's weights are described only if they are cached. Errors are those of `resolve`.
     """
     from midway_hub.config import MidwayConfig  # imports torch, which resolving and downloading do not need
 
     if isinstance(found, Repository):
         folder = found.fetch_checkpoint(weights=False, extras=(CARD,))
-        source, commit = f"Hub repo {found.repo_id}", commit_of(folder)
+        source = f"Hub repo {found.repo_id}"
+        commit = commit_of(folder)
     else:
         folder = open_local(found, own_cache(cache_dir)).directory
-        source, commit = f"{'folder' if found.is_dir() else 'file'} {found}", None
-    small = {name: read_object(folder / name) for name in (PREPROCESSOR, CONVERSION) if (folder / name).is_file()}
+        source = f"{'folder' if found.is_dir() else 'file'} {found}"
+        commit = None
+
+    metadata = {name: read_object(folder / name) for name in (PREPROCESSOR, CONVERSION) if (folder / name).is_file()}
     config = read_object(folder / CONFIG)
     return Description(
         source=source,
@@ -263,8 +277,8 @@ def describe(found: Path | Repository, cache_dir: Path | None = None) -> Descrip
         commit=commit,
         config=config if config["model_type"] == HEAD_TYPE else MidwayConfig.from_dict(config),
         weights=_weights_of(folder),
-        processor=small.get(PREPROCESSOR),
-        origin=small.get(CONVERSION, {}).get("source"),
+        processor=metadata.get(PREPROCESSOR),
+        origin=metadata.get(CONVERSION, {}).get("source"),
         card=(folder / CARD).read_text(encoding="utf-8") if (folder / CARD).is_file() else "",
     )
 
@@ -277,4 +291,5 @@ def _weights_of(folder: Path) -> Weights | None:
     for header in map(read_header, paths):
         for name, shape in header.shapes.items():
             dtypes[header.dtypes[name]] += prod(shape)
-    return Weights(sum(dtypes.values()), dict(dtypes), {path.name: path.stat().st_size for path in paths})
+    sizes = {path.name: path.stat().st_size for path in paths}
+    return Weights(parameters=sum(dtypes.values()), dtypes=dict(dtypes), files=sizes)

@@ -78,7 +78,7 @@ def resolve_part(
     variant: str | None = None,
     force_download: bool = False,
 ) -> Resolved:
-    """Do what `resolve` does, for a checkpoint or for a head that was saved alone."""
+    """Like `resolve`, but also accept a head that was saved on its own."""
     location = locate(
         name_or_path,
         revision,

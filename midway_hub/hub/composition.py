@@ -1,7 +1,7 @@
 """Checkpoints that consist of parts: a network and attached heads, laid out as the shards of one checkpoint.
 
-The folder is made in the cache on first use. A part's file is linked where all of its tensors are used; otherwise those
-that are used are copied. So transformers, and everything else that takes a folder, can load a composition.
+The folder is created in the cache on first use. A part's file is linked if all of its tensors are used; otherwise the
+used tensors are copied. This lets transformers, and anything else that takes a folder, load a composition.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class Composition:
         """Return the checkpoint's folder, and make it if it is missing or damaged.
 
         Args:
-            root: What `own_cache` returns. If it is read-only, the folder is temporary.
+            root: The result of `own_cache`. If it is read-only, the folder is temporary.
 
         Raises:
             ValueError: A head does not fit the base.
@@ -92,7 +92,7 @@ class Composition:
             return self._ensure(temporary_cache() / name, root)
 
     def _fingerprint(self) -> str:
-        """Hash all that the folder's contents depend on, including the paths that it links to."""
+        """Hash everything that the folder's contents depend on, including the paths that it links to."""
         parts = [self.base, *(part for _, part in self.heads)]
         small_files = [*self._small_files(), *(part.directory / CONFIG for part in parts)]
         inputs = {
@@ -113,6 +113,7 @@ class Composition:
         return [path for path in paths if path.is_file()]
 
     def _ensure(self, folder: Path, root: Path) -> Path:
+        """Write the folder unless its files match its manifest."""
         manifest = read_note(folder / MANIFEST)
         checksums = {name: digest(folder / name, root) for name in manifest if (folder / name).is_file()}
         if not manifest or checksums != manifest:
@@ -162,7 +163,7 @@ def _select(part: Resolved, is_used: Callable[[str], bool]) -> Iterator[tuple[Pa
 
 
 def _write_shard(source: Path, keys: Sequence[str], target: Path) -> None:
-    """Make `target` a safetensors file with these tensors of `source`: a link where they are all of them."""
+    """Write the tensors `keys` of `source` to `target`, or link the file if all of its tensors are used."""
     from safetensors.torch import load_file, save_file
 
     if len(keys) == len(read_header(source).shapes):

@@ -1,4 +1,4 @@
-"""Requests to the Hub: how long they may wait for it, whether it can be reached at all, and what went wrong."""
+"""Requests to the Hub: bounded waits, a connectivity check, and readable errors."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,16 +14,17 @@ from midway_hub._progress import download_watcher
 from midway_hub.media.download import PASSING, asked_to_wait
 from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL
 
-LONGEST_WAIT = 30.0  # seconds that all waits for the Hub may take together, in one download or in loading one encoder
+LONGEST_WAIT = 30.0  # total seconds to wait for a busy Hub, per download or per encoder that is loaded
 REFUSALS = (401, 403)  # HTTP statuses
-_UNREACHED = {"ConnectError", "ConnectTimeout", "ProxyError"}  # of the HTTP library that huggingface_hub happens to use
+# Matched by class name, since the HTTP library depends on the version of huggingface_hub.
+_CONNECTION_ERRORS = {"ConnectError", "ConnectTimeout", "ProxyError"}
 
 
-# What can go wrong between a name and its weights
+# Errors
 
 
 class WeightsError(OSError):
-    """Weights could not be had."""
+    """Weights could not be obtained."""
 
 
 class WeightsNotFoundError(WeightsError, FileNotFoundError):
@@ -35,7 +36,7 @@ class WeightsAccessError(WeightsError, PermissionError):
 
 
 class WeightsUnavailableError(WeightsError, ConnectionError):
-    """The Hub could not be reached or did not answer as a Hub does."""
+    """The Hub could not be reached, or its response was unusable."""
 
 
 class CorruptWeightsError(WeightsError, ValueError):
@@ -43,7 +44,7 @@ class CorruptWeightsError(WeightsError, ValueError):
 
 
 class MissingFromRepositoryError(WeightsNotFoundError):
-    """The repository was reached and does not hold the file."""
+    """The repository was reached, but does not contain the file."""
 
 
 class FallbackWarning(UserWarning):
@@ -52,11 +53,13 @@ class FallbackWarning(UserWarning):
 
 @contextmanager
 def plain_errors(repo_id: str, filename: str, revision: str | None, cache_dir: Path, *, offline: str) -> Iterator[None]:
-    """Turn what huggingface_hub raises into an error that says what was seen and what to do, and bound its waits.
+    """Translate huggingface_hub's errors into ones that give the cause and a remedy, and bound its waits.
 
-    `offline` says why the network may not be used; it is empty if it may.
+    Args:
+        offline: The reason why the network must not be used; empty if it may be used.
     """
-    hub, at = constants.ENDPOINT, f"revision {revision or constants.DEFAULT_REVISION!r}"
+    hub = constants.ENDPOINT
+    at = f"revision {revision or constants.DEFAULT_REVISION!r}"
     what = f"{filename} of Hub repository {repo_id!r} at {at}"
     try:
         with limited_waits():
@@ -86,7 +89,7 @@ def plain_errors(repo_id: str, filename: str, revision: str | None, cache_dir: P
         if isinstance(error.__cause__, errors.HfHubHTTPError):
             raise _http_error(error.__cause__, repo_id, what) from error
         raise WeightsUnavailableError(
-            f"{hub} could not be reached ({_reason(error)}) and {what} is not in the cache {cache_dir}. Check the "
+            f"{hub} could not be reached ({_root_cause(error)}) and {what} is not in the cache {cache_dir}. Check the "
             "connection and try again."
         ) from error
     except errors.EntryNotFoundError as error:
@@ -106,7 +109,7 @@ def plain_errors(repo_id: str, filename: str, revision: str | None, cache_dir: P
         if isinstance(error, OSError) and error.errno is not None:
             raise WeightsError(error.errno, f"{error.strerror} while storing {what}", error.filename) from error
         raise WeightsUnavailableError(
-            f"The download of {what} was interrupted ({_reason(error)}). Try again."
+            f"The download of {what} was interrupted ({_root_cause(error)}). Try again."
         ) from error
 
 
@@ -115,27 +118,27 @@ def downloads(what: str) -> Iterator[None]:
     """Bound how long another library waits for the Hub while it loads `what`.
 
     Raises:
-        WeightsUnavailableError: The Hub asked for more, and it could not be loaded without; the message says for what.
-        WeightsAccessError: The Hub, or something in front of it, refused the request.
+        WeightsUnavailableError: Loading failed because the Hub asked for a longer wait.
+        WeightsAccessError: The Hub, or a proxy in front of it, refused the request.
     """
-    with limited_waits() as waits:
+    with limited_waits() as budget:
         try:
             yield
         except Exception as error:
-            if waits.refused:
-                raise _busy(f"{what} cannot be loaded", waits.refused) from error
-            if (response := _refusal_behind(error)) is not None:
-                raise _refused(what, response, "its repository") from error
+            if budget.refused:
+                raise _busy_error(f"{what} cannot be loaded", budget.refused) from error
+            if (response := _find_refusal(error)) is not None:
+                raise _access_error(what, response, "its repository") from error
             raise
 
 
 def _http_error(error: errors.HfHubHTTPError, repo_id: str, what: str) -> WeightsError:
     if error.response.status_code in REFUSALS:
-        return _refused(what, error.response, repr(repo_id))
-    return _busy(f"{what} is not cached", _told(error.response))
+        return _access_error(what, error.response, repr(repo_id))
+    return _busy_error(f"{what} is not cached", _describe_response(error.response))
 
 
-def _refused(what: str, response: Any, repository: str) -> WeightsAccessError:
+def _access_error(what: str, response: Any, repository: str) -> WeightsAccessError:
     """Explain HTTP 401 or 403; a token is blamed only if one was sent."""
     if "authorization" in response.request.headers:
         cause = (
@@ -152,7 +155,7 @@ def _refused(what: str, response: Any, repository: str) -> WeightsAccessError:
     )
 
 
-def _refusal_behind(error: BaseException | None) -> Any:
+def _find_refusal(error: BaseException | None) -> Any:
     """Return the HTTP 401 or 403 response that caused another library's error, unless the Hub gave a reason for it."""
     while error is not None:
         if type(error) is errors.HfHubHTTPError and error.response.status_code in REFUSALS:
@@ -161,23 +164,23 @@ def _refusal_behind(error: BaseException | None) -> Any:
     return None
 
 
-def _busy(what: str, answered: str) -> WeightsUnavailableError:
+def _busy_error(what: str, response: str) -> WeightsUnavailableError:
     return WeightsUnavailableError(
-        f"{what}: the Hub at {constants.ENDPOINT} returned {answered}. Try again later; logging in with `hf auth "
+        f"{what}: the Hub at {constants.ENDPOINT} returned {response}. Try again later; logging in with `hf auth "
         "login` raises the rate limit."
     )
 
 
-def _told(response: Any) -> str:
-    """Say what a Hub that cannot answer now answered, and for how long it asks to wait."""
-    asked = asked_to_wait(response.status_code, response.headers)
-    if asked is None:
+def _describe_response(response: Any) -> str:
+    """Describe the response of a busy Hub: its status, and the delay that it asks for."""
+    retry_after = asked_to_wait(response.status_code, response.headers)
+    if retry_after is None:
         return f"HTTP {response.status_code}"
-    why = "too many requests from this address or token" if response.status_code == 429 else "the server is busy"
-    return f"HTTP {response.status_code} ({why}; retry after {asked:.0f} seconds)"
+    reason = "too many requests from this address or token" if response.status_code == 429 else "the server is busy"
+    return f"HTTP {response.status_code} ({reason}; retry after {retry_after:.0f} seconds)"
 
 
-def _reason(error: BaseException) -> str:
+def _root_cause(error: BaseException) -> str:
     while error.__cause__ is not None:
         error = error.__cause__
     return f"{type(error).__name__}: {str(error).splitlines()[0] if str(error) else 'no further details'}"
@@ -187,102 +190,112 @@ def _reason(error: BaseException) -> str:
 
 
 @dataclass
-class Waits:
-    """What a block may still wait for the Hub, in seconds, and the answer that asked for more, in words."""
+class WaitBudget:
+    """The time that a block may still wait for the Hub.
+
+    Attributes:
+        left: Remaining seconds.
+        refused: Description of the response that exceeded the budget, if any.
+    """
 
     left: float
     refused: str = ""
-    _unasked: int = 0
+    _unasked: int = 0  # number of retries for which the Hub named no delay
 
-    def count(self, response: Any) -> None:
-        """Take the wait that huggingface_hub is about to make off what is left, or raise the answer as an error."""
+    def charge(self, response: Any) -> None:
+        """Subtract huggingface_hub's next wait from the budget; if it does not fit, raise the response as an error."""
         if response.status_code not in PASSING:
             return
-        asked = asked_to_wait(response.status_code, response.headers)
-        wait = min(8.0, 2.0**self._unasked) if asked is None else asked + 1  # unasked, it doubles its waits from 1 to 8
-        self._unasked += asked is None
+        retry_after = asked_to_wait(response.status_code, response.headers)
+        # If the Hub names no delay, huggingface_hub backs off exponentially from 1 to 8 seconds.
+        wait = min(8.0, 2.0**self._unasked) if retry_after is None else retry_after + 1
+        self._unasked += retry_after is None
         if wait > self.left:
-            self.refused = _told(response)
+            self.refused = _describe_response(response)
             response.read()
             hf_raise_for_status(response)
         self.left -= wait
 
 
-_waits: ContextVar[Waits | None] = ContextVar("waits for the Hub", default=None)
-_cache_alone: ContextVar[bool] = ContextVar("the Hub is not asked", default=False)
+_wait_budget: ContextVar[WaitBudget | None] = ContextVar("waits for the Hub", default=None)
+_cache_only: ContextVar[bool] = ContextVar("the Hub is not asked", default=False)
 
 
 @contextmanager
-def limited_waits(seconds: float = LONGEST_WAIT) -> Iterator[Waits]:
-    """Bound how long huggingface_hub, and libraries that load through it, wait for a Hub that is busy.
+def limited_waits(seconds: float = LONGEST_WAIT) -> Iterator[WaitBudget]:
+    """Bound how long huggingface_hub, and libraries that load through it, wait for a busy Hub.
 
-    huggingface_hub asks again after 408, 429, 500, 502, 503 and 504, as late as the Hub says, which may be minutes each
-    time. Inside the block, whose waits may take that many seconds together, an answer that asks for more than is left
-    is raised as an HfHubHTTPError instead. Calls outside of it and in other threads are not affected.
+    huggingface_hub retries after HTTP 408, 429, 500, 502, 503 and 504 with the delay that the Hub asks for, which can
+    be minutes each time. Inside the block, these waits may add up to `seconds`; a response that would exceed this is
+    raised as an HfHubHTTPError instead. Calls outside the block and in other threads are not affected.
     """
-    _hook("response", _count)
-    waits = Waits(seconds)
-    before = _waits.set(waits)
+    _add_hook("response", _charge_wait)
+    budget = WaitBudget(seconds)
+    reset_token = _wait_budget.set(budget)
     try:
-        yield waits
+        yield budget
     finally:
-        _waits.reset(before)
+        _wait_budget.reset(reset_token)
 
 
 @contextmanager
 def cache_alone(wanted: bool = True) -> Iterator[None]:
-    """Have libraries that load through huggingface_hub take what is cached, and ask nobody; in this thread alone."""
-    _hook("request", _refuse)
-    before = _cache_alone.set(wanted or _cache_alone.get())
+    """Make libraries that load through huggingface_hub use only cached files. Other threads are not affected."""
+    _add_hook("request", _block_request)
+    reset_token = _cache_only.set(wanted or _cache_only.get())
     try:
         yield
     finally:
-        _cache_alone.reset(before)
+        _cache_only.reset(reset_token)
 
 
-def _hook(event: str, call: Any) -> None:
+def _add_hook(event: str, callback: Any) -> None:
     hooks = get_session().event_hooks
-    if call not in hooks[event]:
-        hooks[event].append(call)
+    if callback not in hooks[event]:
+        hooks[event].append(callback)
 
 
-def _count(response: Any) -> None:
-    if (waits := _waits.get()) is not None:
-        waits.count(response)
+def _charge_wait(response: Any) -> None:
+    if (budget := _wait_budget.get()) is not None:
+        budget.charge(response)
 
 
-def _refuse(request: Any) -> None:
-    if _cache_alone.get():
+def _block_request(request: Any) -> None:
+    if _cache_only.get():
         raise errors.OfflineModeIsEnabled(f"{request.url} was not requested: only cached files are being used")
 
 
 class Connectivity:
-    """Whether there is a connection to the Hub, asked once per load.
+    """Checks once per load whether the Hub can be reached.
 
-    huggingface_hub tries a server that cannot be reached six times for every file that is not cached, and waits in
-    between. A server that answers, or breaks off, is left to it.
+    If it cannot, huggingface_hub would try six times for every uncached file, with waits in between. A server that
+    responds or drops the connection counts as reachable, and is left to huggingface_hub.
     """
 
     def __init__(self) -> None:
-        self._known: Exception | bool | None = None
+        self._status: Exception | bool | None = None  # None: not checked yet; True: reachable
 
     def need(self, repo_id: str, filename: str, revision: str | None, token: str | bool | None) -> None:
-        """Ask for a file, unless the Hub was asked before; without a connection, raise a LocalEntryNotFoundError."""
-        if self._known is None:
-            self._known = True
+        """Require a connection to the Hub. The first call requests a file's metadata; later calls reuse the result.
+
+        Raises:
+            LocalEntryNotFoundError: There is no connection.
+        """
+        if self._status is None:
+            self._status = True
             try:
                 url = hf_hub_url(repo_id, filename, revision=revision)
                 with limited_waits(0):
                     get_hf_file_metadata(url, token=token, timeout=constants.HF_HUB_ETAG_TIMEOUT)
             except Exception as error:
-                if _UNREACHED & {kind.__name__ for kind in type(error).__mro__}:
-                    self._known = error
-        if isinstance(self._known, Exception):
-            raise errors.LocalEntryNotFoundError("there is no connection to the Hub") from self._known
+                if _CONNECTION_ERRORS & {kind.__name__ for kind in type(error).__mro__}:
+                    self._status = error
+        if isinstance(self._status, Exception):
+            raise errors.LocalEntryNotFoundError("there is no connection to the Hub") from self._status
 
 
 def hub_answers(token: str | bool | None = None) -> bool:
-    """Return whether the Hub may be asked and answers, whatever it says."""
+    """Return whether offline mode is off and the Hub responds, with any status."""
     if constants.HF_HUB_OFFLINE:
         return False
     try:
@@ -292,23 +305,24 @@ def hub_answers(token: str | bool | None = None) -> bool:
     return True
 
 
-def watched(filename: str) -> dict[str, Any]:
-    """Return what `hf_hub_download` needs to tell how far it is: nothing where nobody asked."""
+def progress_options(filename: str) -> dict[str, Any]:
+    """Return the arguments that make `hf_hub_download` report its progress; empty if there is no watcher."""
     watcher = download_watcher(filename)
     if watcher is None:
         return {}
-    tell = watcher
+    report = watcher
 
-    class Telling(tqdm):
-        """The Hub's own bar, which is silent without a terminal."""
+    class ReportingBar(tqdm):
+        """The Hub's progress bar, which is silent without a terminal, extended to report to the watcher."""
 
         def __init__(self, *args: Any, **kwargs: Any) -> None:
-            self._arrived, self._size = int(kwargs.get("initial") or 0), int(kwargs.get("total") or 0)
+            self._received = int(kwargs.get("initial") or 0)
+            self._size = int(kwargs.get("total") or 0)
             super().__init__(*args, **kwargs)
 
         def update(self, n: float | None = 1) -> bool | None:
-            self._arrived += int(n or 0)
-            tell(self._arrived, self._size)
+            self._received += int(n or 0)
+            report(self._received, self._size)
             return super().update(n)
 
-    return {"tqdm_class": Telling}
+    return {"tqdm_class": ReportingBar}

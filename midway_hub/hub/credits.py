@@ -1,7 +1,7 @@
-"""Whose weights a checkpoint contains or was made from, and under which licence.
+"""Licences and credit for the weights that a checkpoint contains or was derived from.
 
-A loaded network keeps this as `origins`, and saves it in `credits.json`, so that a card can always give the credit that
-a licence such as CC-BY requires.
+A loaded network keeps them as `origins` and saves them in `credits.json`, so that its card can always give the credit
+that a licence such as CC-BY requires.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ OUR_LICENCE = "apache-2.0"
 
 @dataclass(frozen=True)
 class Origin:
-    """Weights that others are made from."""
+    """Weights that a checkpoint contains or was derived from."""
 
-    name: str  # what they are called
-    repo_id: str | None = None  # Hub repository that they were published in, if they were
-    licence: str | None = None  # SPDX name of their licence, as far as it is known
-    citation: str | None = None  # whom to name, as far as that is known
+    name: str
+    repo_id: str | None = None  # Hub repository, if they are published
+    licence: str | None = None  # SPDX identifier, if known
+    citation: str | None = None  # whom to credit, if known
 
 
 def origin_of(
@@ -42,26 +42,26 @@ def origin_of(
     cache_dir: str | os.PathLike[str] | None = None,
     token: str | bool | None = None,
 ) -> Origin:
-    """Tell whose weights a checkpoint holds: those of a registered one, whatever was made of it since, or its own.
+    """Return the origin of a checkpoint: the registered checkpoint that it derives from, or else itself.
 
     Arguments are those of `resolve`.
     """
-    found = locate(name_or_path, revision, cache_dir, token=token)
-    if isinstance(found, Registered):
-        return registered_origin(found.entry.name)
-    if isinstance(found, Path):
-        folder = found if found.is_dir() else found.parent
-        return next(iter(folder_origins(folder, found.name)), Origin(found.name))
-    return origin_of_repository(found)
+    location = locate(name_or_path, revision, cache_dir, token=token)
+    if isinstance(location, Registered):
+        return registered_origin(location.entry.name)
+    if isinstance(location, Path):
+        folder = location if location.is_dir() else location.parent
+        return next(iter(folder_origins(folder, location.name)), Origin(location.name))
+    return origin_of_repository(location)
 
 
 def origin_of_repository(repository: Repository) -> Origin:
-    """Tell whose weights a Hub repository contains, by its card; they need not be a Midway Network's."""
+    """Return the origin of a Hub repository's weights, from its card. They need not be a Midway Network's."""
     try:
         card = repository.fetch_if_published(CARD)
     except WeightsError:  # the weights are in the cache, and the Hub is unreachable
         card = None
-    return _by_card(card, repository.repo_id, repo_id=repository.repo_id)
+    return _origin_from_card(card, repository.repo_id, repo_id=repository.repo_id)
 
 
 def registered_origin(name: str) -> Origin:
@@ -82,14 +82,9 @@ def origins_of(resolved: Resolved, name_or_path: str | os.PathLike[str]) -> tupl
         entry = get_entry(resolved.name)
         own = registered_origin(entry.name)
         parts = [entry.base, *(str(head.name) for head in entry.heads)] if entry.base else []
-        return merged(
-            [own],
-            (
-                part
-                for part in map(registered_origin, parts)
-                if part.citation != own.citation or part.licence != own.licence
-            ),
-        )
+        part_origins = map(registered_origin, parts)
+        others = [part for part in part_origins if part.citation != own.citation or part.licence != own.licence]
+        return merged([own], others)
     if resolved.commit is not None:
         return folder_origins(resolved.directory, resolved.name, repo_id=resolved.name)
     file = Path(name_or_path).expanduser()
@@ -102,7 +97,7 @@ def folder_origins(folder: Path, name: str, *, repo_id: str | None = None) -> tu
     recorded = merged([registered_origin(released)] if released else [], read_credits(folder))
 
     # A card that merely repeats a recorded licence adds nobody to credit, unless its repository does.
-    stated = _by_card(folder / CARD, name, repo_id)
+    stated = _origin_from_card(folder / CARD, name, repo_id)
     is_repeated = any(str(origin.licence).lower() == str(stated.licence).lower() for origin in recorded)
     if stated.licence is None or (is_repeated and (repo_id is None or stated.name != repo_id)):
         return recorded
@@ -139,12 +134,12 @@ def write_credits(folder: Path, origins: Sequence[Origin]) -> None:
         (folder / CREDITS).unlink(missing_ok=True)
 
 
-def _by_card(card: Path | None, name: str, repo_id: str | None = None) -> Origin:
+def _origin_from_card(card: Path | None, name: str, repo_id: str | None = None) -> Origin:
     if card is None or not card.is_file():
         return Origin(name, repo_id)
     try:
         header = metadata_load(card) or {}
-    except (OSError, ValueError, YAMLError):  # a broken card must not keep the weights from loading
+    except (OSError, ValueError, YAMLError):  # a broken card must not prevent loading the weights
         header = {}
 
     bases = header.get("base_model")

@@ -1,6 +1,6 @@
-"""Pickles read as data: their tensors and arrays are real, all else that they name is inert, and nothing is run.
+"""Read pickles as data, without running code: tensors and arrays are restored, other objects become placeholders.
 
-`torch.load(weights_only=True)` refuses objects of classes that it does not know, such as the recipes in checkpoints.
+`torch.load(weights_only=True)` is not enough: it refuses objects of unknown classes, such as a checkpoint's recipe.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ from torch.serialization import StorageType
 
 from midway_hub.media.files import refuse_irregular, shown
 
-_FETCH_AGAIN = "Download the file again and compare its size and checksum with the published ones."
+_DOWNLOAD_ADVICE = "Download the file again and compare its size and checksum with the published ones."
 
 
 class ConversionError(ValueError):
-    """A checkpoint cannot be converted; the message says what was seen, what was wanted and what to do."""
+    """A checkpoint cannot be converted."""
 
 
 class UnsafePickleError(ConversionError):
-    """A pickle asks to run something. It was refused, and nothing was run."""
+    """A pickle tries to run code. It was refused, and nothing was run."""
 
 
-class _Named(type):
-    """A class or function that a pickle names. Calling it runs nothing: it is refused, or gives an `Inert`."""
+class _InertType(type):
+    """Stands in for a class or function that a pickle names. Calling it raises an error or returns an `Inert`."""
 
     origin = ""
 
@@ -47,19 +47,28 @@ class _Named(type):
         return cls.__new__(cls, *arguments, **keywords)  # type: ignore[arg-type]
 
 
-class Inert(metaclass=_Named):
-    """What a pickle says of an object whose class is not imported: what it was made of, its state (its attributes,
-    mostly), and what it holds as a mapping, sequence or set."""
+class Inert(metaclass=_InertType):
+    """A placeholder for a pickled object whose class is not imported.
+
+    Attributes:
+        arguments: The arguments of its constructor.
+        state: Its pickled state, usually its attributes.
+        items: Its contents, if it is a mapping.
+        elements: Its contents, if it is a sequence or set.
+    """
 
     arguments: tuple[Any, ...]
     state: Any
     items: dict[Any, Any]
     elements: list[Any]
-    dump_patches = False  # which torch asks of the modules in its oldest files
+    dump_patches = False  # torch reads this attribute of the modules in its oldest file format
 
     def __new__(cls, *arguments: Any, **keywords: Any) -> Inert:
         self = super().__new__(cls)
-        self.arguments, self.state, self.items, self.elements = arguments, None, {}, []
+        self.arguments = arguments
+        self.state = None
+        self.items = {}
+        self.elements = []
         return self
 
     def __setstate__(self, state: Any) -> None:
@@ -72,40 +81,40 @@ class Inert(metaclass=_Named):
         return f"<{type(self).origin}>"
 
     def append(self, element: Any) -> None:
-        """Take an element, as lists and sets do."""
+        """Add an element; the unpickler calls this for lists and sets."""
         self.elements.append(element)
 
     add = append
 
 
-# Constructors of plain values: files that hold them are harmless.
+# Constructors of plain values. Calling one gives an `Inert` instead of an error.
 _HARMLESS = re.compile(
     r"builtins\.(bytearray|complex|x?range|slice|type|reduce)|(collections|datetime|decimal|fractions|uuid)\.\w+"
     r"|pathlib(\._local)?\.\w*Path|operator\.(getitem|or_)|functools\.reduce|types\.GenericAlias|torch\.(device|Size)"
 )
 
 
-def _reconstructed(kind: Any, base: Any, state: Any) -> Any:
-    """Make an object as the first pickle protocols do: of its class, and of what a built-in base class sees of it."""
-    made = kind.__new__(kind)
+def _reconstruct(kind: Any, base: Any, state: Any) -> Any:
+    """Replace `copyreg._reconstructor` of the oldest protocols; `state` is the value of a built-in base class."""
+    instance = kind.__new__(kind)
     if isinstance(state, dict):
-        made.items.update(state)
+        instance.items.update(state)
     elif isinstance(state, list | tuple | set):
-        made.elements.extend(state)
-    return made
+        instance.elements.extend(state)
+    return instance
 
 
-_REAL: dict[str, Callable[..., Any]] = {
+_ALLOWED: dict[str, Callable[..., Any]] = {
     "collections.OrderedDict": OrderedDict,
     "collections.defaultdict": lambda *_: OrderedDict(),
     "builtins.set": set,
     "builtins.frozenset": frozenset,
-    "copyreg._reconstructor": _reconstructed,
+    "copyreg._reconstructor": _reconstruct,
     "_codecs.encode": lambda text, *_: text.encode("latin-1"),
     "numpy.dtype": lambda text, *_: np.dtype(str(text), copy=True),  # type: ignore[call-overload]
     "numpy.multiarray._reconstruct": lambda *_: np.empty(0, np.uint8),  # its shape, type and content follow
     "numpy.multiarray.scalar": lambda dtype, content: np.frombuffer(content, dtype)[0],
-    "numpy.numeric._frombuffer": lambda held, dtype, shape, order: np.frombuffer(held, dtype).reshape(
+    "numpy.numeric._frombuffer": lambda buffer, dtype, shape, order: np.frombuffer(buffer, dtype).reshape(
         shape, order=order
     ),
     "torch._utils._rebuild_parameter": lambda tensor, *_: tensor,
@@ -114,63 +123,65 @@ _REAL: dict[str, Callable[..., Any]] = {
     "torch._utils._rebuild_tensor_v2": torch._utils._rebuild_tensor_v2,
     "torch._utils._rebuild_tensor_v3": torch._utils._rebuild_tensor_v3,
 }
-_PYTHON_2 = {"__builtin__": "builtins", "copy_reg": "copyreg", "_operator": "operator"}
+_MODULE_ALIASES = {"__builtin__": "builtins", "copy_reg": "copyreg", "_operator": "operator"}
 
 
 class Unpickler(pickle._Unpickler):
-    """Python's own, in which no name leads to anything but what `_REAL` lists.
+    """An unpickler that can call only the functions in `_ALLOWED`.
 
-    Not the one in C, whose memo is an array: a single damaged index has it clear gigabytes of memory.
+    It extends the pure Python one. The C unpickler's memo is an array, so one damaged index makes it clear gigabytes.
     """
 
     def find_class(self, module: str, name: str) -> Any:
-        """Return what stands for a class or function; nothing is imported."""
-        module = _PYTHON_2.get(module, module)
-        real = _REAL.get(f"{re.sub(r'^numpy._?core.', 'numpy.', module)}.{name}")
+        """Return the substitute for a class or function, without importing anything."""
+        module = _MODULE_ALIASES.get(module, module)
+        real = _ALLOWED.get(f"{re.sub(r'^numpy._?core.', 'numpy.', module)}.{name}")
         if real is not None:
-            return real if isinstance(real, type) else lambda *arguments: real(*arguments)  # one that may be changed
+            # Functions are wrapped, because a pickle can set attributes of what it is given.
+            return real if isinstance(real, type) else lambda *arguments: real(*arguments)
         if module == "torch" and isinstance(getattr(torch, name, None), torch.dtype):
             return getattr(torch, name)
         if module in ("torch", "torch.storage") and name.endswith("Storage"):
             return StorageType("ByteStorage" if name == "UntypedStorage" else name)
-        return _Named(name.rpartition(".")[2] or "_", (Inert,), {"origin": f"{module}.{name}"})
+        return _InertType(name.rpartition(".")[2] or "_", (Inert,), {"origin": f"{module}.{name}"})
 
 
 def load(file: IO[bytes], **options: Any) -> Any:
-    """Read a pickle; with `Unpickler`, this is what torch wants of a module for pickles."""
+    """Read a pickle. With this and `Unpickler`, this module can be the `pickle_module` of `torch.load`."""
     return Unpickler(file, **options).load()
 
 
 def load_pickle(path: Path) -> Any:
-    """Read a pickle of any protocol, with objects of all but built-in classes, tensors and arrays as `Inert`.
+    """Read a pickle of any protocol. Objects other than built-in values, tensors and arrays become `Inert`.
 
-    A ConversionError says that it is damaged, an UnsafePickleError what it asks to run.
+    Raises:
+        ConversionError: The file is damaged.
+        UnsafePickleError: It tries to run code.
     """
     refuse_irregular(path)
     with path.open("rb") as file:
-        return _plainly(path, lambda: load(file, encoding="latin1"))
+        return _read_or_explain(path, lambda: load(file, encoding="latin1"))
 
 
 def load_checkpoint(path: Path) -> Any:
-    """Read a file of `torch.save` of any version of torch, onto the CPU; numbers of newer ones stay on the disk.
+    """Read a `torch.save` file of any torch version onto the CPU; tensors in the zip format are memory-mapped.
 
-    Returns and raises as `load_pickle` does.
+    The result and the errors are as for `load_pickle`.
     """
     is_archive = _is_archive(path)
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # about the sources of modules
-        return _plainly(
+        warnings.simplefilter("ignore")  # about the source code of pickled modules
+        return _read_or_explain(
             path, lambda: torch.load(path, "cpu", sys.modules[__name__], weights_only=False, mmap=is_archive)
         )
 
 
 def unwrap(value: Any) -> Any:
-    """Return what an object holds: an OmegaConf node's content, a dict's or list's items, or the object's attributes.
+    """Return the contents of an `Inert`: an OmegaConf node's value, a container's items, or an object's attributes.
 
-    A dictionary, list or scalar comes back; of an `Inert` that holds none of these, None. Only the outermost layer
-    changes.
+    The result is a dictionary, list or scalar, or None for an `Inert` without contents. Nested values stay wrapped.
     """
-    for _ in range(8):  # an optional OmegaConf node may hold a node; a hand-made one may hold itself
+    for _ in range(8):  # an optional OmegaConf node may contain a node; a crafted one may contain itself
         if isinstance(value, np.generic):
             return value.item()
         if not isinstance(value, Inert):
@@ -185,20 +196,25 @@ def unwrap(value: Any) -> Any:
     return None
 
 
-def _plainly(path: Path, read: Callable[[], Any]) -> Any:
+def _read_or_explain(path: Path, read: Callable[[], Any]) -> Any:
+    """Call `read`, and turn any error into a ConversionError that names the file."""
     try:
         return read()
     except ConversionError as error:
         raise type(error)(f"{path}: {error}") from error
     except Exception as error:  # pickle and torch raise all kinds of errors for damaged files
-        why = (str(error).splitlines() or [type(error).__name__])[0]
+        reason = (str(error).splitlines() or [type(error).__name__])[0]
         raise ConversionError(
-            f"{path} is damaged or is not a PyTorch checkpoint: {shown(why, 200)}. {_FETCH_AGAIN}"
+            f"{path} is damaged or is not a PyTorch checkpoint: {shown(reason, 200)}. {_DOWNLOAD_ADVICE}"
         ) from error
 
 
 def _is_archive(path: Path) -> bool:
-    """Tell the files of torch 1.6 and later, which are checked for damage here, from older ones; refuse all others."""
+    """Return whether a file has the zip format of torch 1.6 and later, rather than the older one.
+
+    Raises:
+        ConversionError: The archive is damaged, or the file is recognisably something else, such as a web page.
+    """
     if path.is_dir():
         raise ConversionError(f"{path} is a folder; pass the .pth file itself")
     with path.open("rb") as file:
@@ -208,20 +224,20 @@ def _is_archive(path: Path) -> bool:
             return True
     text = head.lstrip().lower()
     if not head:
-        seen = "is empty (0 bytes)"
+        problem = "is empty (0 bytes)"
     elif text.startswith((b"<!doctype", b"<html", b"<?xml")):
-        seen = "is a web page (probably the error page of a failed download)"
+        problem = "is a web page (probably the error page of a failed download)"
     elif text.startswith(b"version https://git-lfs"):
-        seen = "is a Git LFS pointer (run `git lfs pull` to get the file)"
+        problem = "is a Git LFS pointer (run `git lfs pull` to get the file)"
     elif head[8:9] == b"{" and head[6:8] == b"\0\0":
         raise ConversionError(f"{path} is a safetensors file and needs no conversion; load it directly")
     else:
         return False
-    raise ConversionError(f"{path} {seen}; expected a file written by torch.save. {_FETCH_AGAIN}")
+    raise ConversionError(f"{path} {problem}; expected a file written by torch.save. {_DOWNLOAD_ADVICE}")
 
 
 def _check_records(path: Path, file: IO[bytes]) -> None:
-    """Compare every record with its checksum, which torch does not do for numbers that stay on the disk."""
+    """Verify every record's checksum, which torch does not do for memory-mapped tensors."""
     try:
         with zipfile.ZipFile(file) as archive:
             if any(name.endswith("/constants.pkl") for name in archive.namelist()):
@@ -233,4 +249,4 @@ def _check_records(path: Path, file: IO[bytes]) -> None:
     except (zipfile.BadZipFile, EOFError, ValueError, NotImplementedError, RuntimeError) as error:
         if isinstance(error, ConversionError):
             raise
-        raise ConversionError(f"{path} is truncated or damaged ({error}). {_FETCH_AGAIN}") from error
+        raise ConversionError(f"{path} is truncated or damaged ({error}). {_DOWNLOAD_ADVICE}") from error

@@ -36,10 +36,12 @@ def prefetch(name: str, *, revision: str | None = None, cache_dir: Path | None =
         return _check_other_model(name)
 
     resolved = resolve_part(name, revision=revision, cache_dir=cache_dir)
-    facts = _facts(resolved.source, resolved.directory, resolved.commit, resolved.sha256, converted=resolved.converted)
+    summary = _summary(
+        resolved.source, resolved.directory, resolved.commit, resolved.sha256, converted=resolved.converted
+    )
     if encoder := read_object(resolved.directory / CONFIG).get("encoder"):
-        facts["encoder"] = _prefetch_encoder(encoder, cache_dir)["source"].removeprefix("encoder ")
-    return facts
+        summary["encoder"] = _prefetch_encoder(encoder, cache_dir)["source"].removeprefix("encoder ")
+    return summary
 
 
 def _prefetch_encoder(source: Any, cache_dir: Path | None) -> dict[str, Any]:
@@ -48,7 +50,7 @@ def _prefetch_encoder(source: Any, cache_dir: Path | None) -> dict[str, Any]:
 
     config = load_external(source, cache_dir=cache_dir).config
     commit = config.revision if config.trained else None
-    return _facts(f"encoder {config}", None, commit, {"encoder": str(config.sha256)})
+    return _summary(f"encoder {config}", None, commit, {"encoder": str(config.sha256)})
 
 
 def _prefetch_flow_baseline(name: str) -> dict[str, Any]:
@@ -56,7 +58,7 @@ def _prefetch_flow_baseline(name: str) -> dict[str, Any]:
 
     settings = make_peer(name, download=True).settings
     sha256 = {settings["weights"]: settings["sha256"]} if settings.get("sha256") else {}
-    return _facts(f"flow baseline {name}", None, None, sha256)
+    return _summary(f"flow baseline {name}", None, None, sha256)
 
 
 def _check_other_model(name: str) -> dict[str, Any]:
@@ -66,10 +68,10 @@ def _check_other_model(name: str) -> dict[str, Any]:
 
     folder = segmenter_folder(name)
     load_encoder(folder)
-    return _facts(f"directory {folder}", folder, None, {})
+    return _summary(f"directory {folder}", folder, None, {})
 
 
-def _facts(
+def _summary(
     source: str, directory: Path | None, commit: str | None, sha256: dict[str, str], *, converted: bool = False
 ) -> dict[str, Any]:
     return {

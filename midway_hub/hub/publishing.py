@@ -12,7 +12,7 @@ from midway_hub._version import __version__
 from midway_hub.hub.cards import card_of
 from midway_hub.hub.checkpoints import resolve
 from midway_hub.hub.credits import origins_of, write_credits
-from midway_hub.hub.upload import checkpoint_files, connected, operations
+from midway_hub.hub.upload import checkpoint_files, commit_operations, hub_client
 from midway_hub.hub.weight_files import CARD, CREDITS, hash_file
 from midway_hub.registry import RegisteredName, own_models
 
@@ -55,7 +55,7 @@ def publish(organisation: str, *, private: bool | None = None) -> Iterator[Publi
     for name in own_models():
         repo_id = f"{organisation}/{name}"
         resolved = resolve(RegisteredName(name))
-        with connected(repo_id, None) as api, tempfile.TemporaryDirectory() as temporary:
+        with hub_client(repo_id, None) as api, tempfile.TemporaryDirectory() as temporary:
             folder = Path(temporary)
             (folder / CARD).write_bytes(hub_card(name, organisation).encode())
             write_credits(folder, origins_of(resolved, name))
@@ -84,7 +84,7 @@ def _synchronise(api: HfApi, repo_id: str, files: dict[str, Path]) -> bool:
     """Commit the files that differ from the repository's, and remove earlier weights; return whether any did."""
     existing = {file.path: file for file in api.list_repo_tree(repo_id) if isinstance(file, RepoFile)}
     unchanged = {name for name, path in files.items() if name in existing and _is_same(path, existing[name])}
-    changes = [change for change in operations(files, list(existing)) if change.path_in_repo not in unchanged]
+    changes = [change for change in commit_operations(files, list(existing)) if change.path_in_repo not in unchanged]
     if changes:
         api.create_commit(repo_id, changes, commit_message=f"Publish from midway_hub {__version__}")
     return bool(changes)

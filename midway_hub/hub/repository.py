@@ -1,4 +1,4 @@
-"""Files of Hub repositories: fetched through huggingface_hub's cache, and compared with what was published."""
+"""Download files of Hub repositories through huggingface_hub's cache, and verify their checksums."""
 
 import contextlib
 import logging
@@ -20,9 +20,9 @@ from midway_hub.hub.connection import (
     WeightsUnavailableError,
     limited_waits,
     plain_errors,
-    watched,
+    progress_options,
 )
-from midway_hub.hub.weight_files import digest, forget, own_cache, remembered
+from midway_hub.hub.weight_files import cached_digest, digest, forget_digest, own_cache
 from midway_hub.registry import of_repository
 
 logger = logging.getLogger("midway_hub")
@@ -34,10 +34,14 @@ _DIGEST = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")  # git's id of a small file, 
 
 @dataclass(frozen=True)
 class Repository:
-    """One revision (None: `main`) of one Hub repository, as one cache sees it (None: the Hub's own).
+    """One revision of a Hub repository, accessed through one cache.
 
-    `subfolder`, `variant` and `force_download` are as in transformers. `connectivity` is what this load has seen of the
-    Hub; copies for other revisions share it.
+    `subfolder`, `variant` and `force_download` are as in transformers.
+
+    Attributes:
+        revision: Branch, tag or commit; None: `main`.
+        cache_dir: None: the default cache of huggingface_hub.
+        connectivity: The connectivity check of this load, which copies for other revisions share.
     """
 
     repo_id: str
@@ -52,7 +56,7 @@ class Repository:
 
     @property
     def offline(self) -> str:
-        """Why the network may not be used; empty if it may."""
+        """The reason why the network must not be used; empty if it may be used."""
         if self.local_files_only:
             return "local_files_only=True"
         return "HF_HUB_OFFLINE or TRANSFORMERS_OFFLINE is set" if constants.HF_HUB_OFFLINE else ""
@@ -72,12 +76,12 @@ class Repository:
         return self.revision is not None and _COMMIT.fullmatch(self.revision) is not None
 
     def fetch(self, filename: str, *, sha256: str | None = None) -> Path:
-        """Get one file, downloading it unless it is cached, and check that it is what was published, or has the given
-        sha256.
+        """Download a file unless it is cached, and verify it against the Hub's checksum and, if given, `sha256`.
 
         Raises:
-            WeightsError: The file could not be had; the message says why and what to do.
-            CorruptWeightsError: It is damaged. It was removed, so that the next call downloads it again.
+            WeightsError: The file could not be obtained.
+            CorruptWeightsError: It differs from `sha256`, or is damaged. A damaged file is removed, so that the next
+                call downloads it again.
         """
         with plain_errors(self.repo_id, filename, self.revision, self.hub_cache, offline=self.offline):
             if not self.offline and not isinstance(self._cached(filename), str):
@@ -92,39 +96,47 @@ class Repository:
                 token=self.token,
                 library_name="midway_hub",
                 library_version=__version__,
-                **watched(filename),
+                **progress_options(filename),
             )
         path = Path(downloaded)
         self._verify(path, filename, sha256)
-        if sha256 is not None and (seen := digest(path, self.root)) != sha256:
+        if sha256 is not None and (actual := digest(path, self.root)) != sha256:
             raise CorruptWeightsError(
                 f"{filename} of {self.repo_id!r} was downloaded intact but differs from the file that the registry "
-                f"pins: sha256 {seen}, expected {sha256}. Update midway_hub, or choose a revision with revision=."
+                f"pins: sha256 {actual}, expected {sha256}. Update midway_hub, or choose a revision with revision=."
             )
         return path
 
     def fetch_if_published(self, filename: str) -> Path | None:
-        """Get one file as `fetch` does, or None where the repository does not hold it."""
+        """Like `fetch`, but return None if the repository does not contain the file."""
         with contextlib.suppress(MissingFromRepositoryError):
             return self.fetch(filename)
         return None
 
     def fetch_checkpoint(self, folder: str = "", *, weights: bool = True, extras: tuple[str, ...] = ()) -> Path:
-        """Get the configuration, what else says what a checkpoint is, its weights where wanted, and extra files that
-        there are.
+        """Fetch a checkpoint's configuration, metadata files and weights.
 
-        They lie in `folder`, by default the repository's `subfolder`; returned is their folder in the cache. Errors
-        are those of `fetch`, and a ValueError where it is another kind of model.
+        Args:
+            folder: The checkpoint's folder in the repository; default: `subfolder`.
+            weights: Whether to fetch the weights.
+            extras: Further files to fetch if they exist.
+
+        Returns:
+            The checkpoint's folder in the cache.
+
+        Raises:
+            WeightsError: As for `fetch`.
+            ValueError: It is another type of model.
         """
         folder = folder or self.subfolder
         prefix = f"{folder}/" if folder else ""
         config = self.fetch(prefix + weight_files.CONFIG)
         weight_files.check_model_type(weight_files.read_object(config), str(config), self.repo_id)
-        here = replace(self, revision=commit_of(config))
+        pinned = replace(self, revision=commit_of(config))
         for name in (weight_files.PREPROCESSOR, weight_files.CONVERSION, weight_files.CREDITS, *extras):
-            here._fetch_if_there(prefix + name)
+            pinned._fetch_if_there(prefix + name)
         if weights:
-            here._fetch_weights(prefix)
+            pinned._fetch_weights(prefix)
         return config.parent
 
     def verify_cached(self) -> None:
@@ -157,10 +169,10 @@ class Repository:
             if path.suffix == ".safetensors":
                 weight_files.read_header(path)
             expected = self._published_digest(path, filename) or sha256
-            if expected and (seen := digest(path, self.root, git=len(expected) == 40)) != expected:
+            if expected and (actual := digest(path, self.root, git=len(expected) == 40)) != expected:
                 raise CorruptWeightsError(
-                    f"{path} does not match the published file: its {path.stat().st_size} bytes have checksum {seen}, "
-                    f"expected {expected}."
+                    f"{path} does not match the published file: its {path.stat().st_size} bytes have checksum "
+                    f"{actual}, expected {expected}."
                 )
         except CorruptWeightsError as error:
             self._discard(path)
@@ -173,15 +185,15 @@ class Repository:
         known_sharded = isinstance(self._cached(index), str) and not isinstance(self._cached(single), str)
         if not known_sharded and self.fetch_if_published(single):
             return
-        found = self.fetch_if_published(index)
-        if found is None:
-            raise MissingFromRepositoryError(self._no_safetensors())
-        for name in weight_files.shard_names(found):
+        index_path = self.fetch_if_published(index)
+        if index_path is None:
+            raise MissingFromRepositoryError(self._no_safetensors_message())
+        for name in weight_files.shard_names(index_path):
             self.fetch(prefix + name)
 
     def _fetch_if_there(self, filename: str) -> None:
         known = self._cached(filename)
-        if known is not None and not isinstance(known, str):  # the Hub said before that there is none
+        if known is not None and not isinstance(known, str):  # the cache records that the file does not exist
             return
         try:
             self.fetch_if_published(filename)
@@ -190,22 +202,24 @@ class Repository:
                 logger.warning(
                     "could not get the preprocessing settings of Hub repository %r (%s: %s); using ImageNet mean and "
                     "standard deviation",
-                    *(self.repo_id, filename, self.offline or error),
+                    self.repo_id,
+                    filename,
+                    self.offline or error,
                 )
 
     def _cached(self, filename: str) -> Any:
-        """Return the path of a file in the cache, None, or a mark that the repository has no such file."""
+        """Return a file's path in the cache, None if it is not cached, or a sentinel if it is known not to exist."""
         return try_to_load_from_cache(self.repo_id, filename, cache_dir=self.hub_cache, revision=self.revision)
 
-    def _no_safetensors(self) -> str:
+    def _no_safetensors_message(self) -> str:
         message = f"Hub repository {self.repo_id!r} has {weight_files.neither_file(self.variant)}."
         names = of_repository(self.repo_id)
         if names:
             return f"{message} Load its weights by registry name: {', '.join(map(repr, names))}."
-        with contextlib.suppress(Exception), limited_waits(0):  # the list is a courtesy: the error is the missing file
-            held = HfApi(token=self.token).list_repo_files(self.repo_id, revision=self.revision)
-            message += f" It contains: {', '.join(held[:12])}{', ...' if len(held) > 12 else ''}."
-            for pickle in filter(weight_files.is_pickle, held):
+        with contextlib.suppress(Exception), limited_waits(0):  # the list is optional and must not hide the error
+            filenames = HfApi(token=self.token).list_repo_files(self.repo_id, revision=self.revision)
+            message += f" It contains: {', '.join(filenames[:12])}{', ...' if len(filenames) > 12 else ''}."
+            for pickle in filter(weight_files.is_pickle, filenames):
                 return (
                     f"{message} Pickled files are not loaded from a repository: if you trust {pickle}, download it "
                     f"and run `midway-hub convert {pickle} -o OUT`."
@@ -213,10 +227,11 @@ class Repository:
         return message
 
     def _published_digest(self, path: Path, filename: str) -> str | None:
+        """Return the Hub's checksum of a cached file, or None if it is unknown."""
         if path.is_symlink():  # the cache names a blob after the Hub's checksum
             name = path.readlink().name
             return name if _DIGEST.fullmatch(name) else None
-        verified_before = remembered(path, self.root)
+        verified_before = cached_digest(path, self.root)
         if verified_before or self.offline:
             return verified_before
         commit = commit_of(path)
@@ -227,7 +242,7 @@ class Repository:
 
     def _discard(self, path: Path) -> None:
         # A snapshot entry is a link to a blob, which may itself be a link into a store shared by repositories.
-        forget(path, self.root)
+        forget_digest(path, self.root)
         while True:
             target = Path(os.path.normpath(path.parent / path.readlink())) if path.is_symlink() else None
             path.unlink(missing_ok=True)
@@ -237,5 +252,5 @@ class Repository:
 
 
 def commit_of(path: Path) -> str:
-    """Read from a cached file's or folder's place which commit it belongs to."""
+    """Return the commit of a cached file or folder, from its path."""
     return next(inner.name for inner in (path, *path.parents) if inner.parent.name == "snapshots")

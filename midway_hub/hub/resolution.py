@@ -1,4 +1,4 @@
-"""What a name or path stands for, and how each kind of source gets its files; `checkpoints.resolve` builds on it."""
+"""Interpret a name or path, and get the files from each kind of source; `checkpoints.resolve` builds on this."""
 
 from __future__ import annotations
 
@@ -33,16 +33,16 @@ from midway_hub.hub.weight_files import (
     PREPROCESSOR,
     WEIGHTS,
     Shape,
+    cached_digest,
     check_directory,
     check_model_type,
     check_safetensors,
     digest,
-    forget,
+    forget_digest,
     is_pickle,
     link_or_copy,
     read_note,
     read_object,
-    remembered,
     shapes_of,
     temporary_cache,
     weight_files,
@@ -74,11 +74,11 @@ __getattr__ = moved_names(__name__)
 
 logger = logging.getLogger("midway_hub")
 
-_STARTS = re.compile(r"[./~\\]|[A-Za-z]:[\\/]|file:")
+_PATH_PREFIX = re.compile(r"[./~\\]|[A-Za-z]:[\\/]|file:")
 _SHARD = re.compile(r"-\d{5}-of-\d{5}\.safetensors$")
-_NEWS_TIMEOUT = 3.0  # seconds; whether a repository has moved on is a courtesy and must not hold loading up
+_UPDATE_CHECK_TIMEOUT = 3.0  # seconds; the check is optional and must not delay loading
 MAIN = "main"  # transformers' default revision, which programs pass for folders too
-PATCH_SIZE = 16  # what `MidwayConfig` has where a configuration names none
+PATCH_SIZE = 16  # the default of `MidwayConfig`
 
 
 @dataclass(frozen=True)
@@ -96,7 +96,7 @@ class Resolved:
     variant: str | None = None  # which of the folder's weights, such as `fp16` for `model.fp16.safetensors`
 
     def hashed(self, root: Path) -> Resolved:
-        """Fill in `sha256`; `root` is `own_cache`, where hashes are remembered."""
+        """Return a copy with `sha256` filled in; digests are cached in `root`, the result of `own_cache`."""
         paths = weight_files(self.directory, self.variant)
         return replace(self, sha256={path.name: digest(path, root) for path in paths})
 
@@ -108,16 +108,18 @@ def resolve_heads(
     cache_dir: str | os.PathLike[str] | None = None,
     local_files_only: bool = False,
 ) -> Path | None:
-    """Find what pretraining trained beside a network (`heads.safetensors`), fetching it if need be; None: there is
-    none.
+    """Find a checkpoint's pretraining heads (`heads.safetensors`), and download them if necessary.
 
-    Arguments and errors are those of `resolve`; the folder of a convolutional encoder will do, too.
+    Arguments and errors are those of `resolve`; the folder of a convolutional encoder is also accepted.
+
+    Returns:
+        The file, or None if the checkpoint has none.
     """
-    found = locate(name_or_path, revision, cache_dir, local_files_only)
-    if isinstance(found, Path):
-        return _checked_heads(found if found.is_dir() else found.parent)
+    location = locate(name_or_path, revision, cache_dir, local_files_only)
+    if isinstance(location, Path):
+        return _checked_heads(location if location.is_dir() else location.parent)
     try:
-        return found.fetch_if_published(HEADS) if isinstance(found, Repository) else found.open_heads()
+        return location.fetch_if_published(HEADS) if isinstance(location, Repository) else location.open_heads()
     except WeightsNotFoundError as error:  # offline, with the weights in the cache
         logger.warning(
             "could not check whether %s has pretraining heads; continuing without them: %s", name_or_path, error
@@ -125,7 +127,7 @@ def resolve_heads(
         return None
 
 
-# What a name or path stands for
+# Interpreting a name or path
 
 
 def locate(
@@ -139,7 +141,10 @@ def locate(
     variant: str | None = None,
     force_download: bool = False,
 ) -> Path | Repository | Registered:
-    """Say what is meant, looking at nothing but this machine; arguments and errors are those of `resolve`."""
+    """Determine which source a name or path refers to, without network access.
+
+    Arguments and errors are those of `resolve`.
+    """
     path = as_path(name_or_path, subfolder)
     if path is not None:
         if revision not in (None, MAIN):
@@ -148,14 +153,16 @@ def locate(
                 "Omit the revision."
             )
         return path
-    name, at, written = str(name_or_path).partition("@")
-    if at and not written:
+
+    name, at, inline_revision = str(name_or_path).partition("@")
+    if at and not inline_revision:
         raise ValueError(f"{name_or_path!r} ends in '@' without a revision. Use {name + '@main'!r}, or remove the '@'.")
-    if at and revision not in (None, written):
+    if at and revision not in (None, inline_revision):
         raise ValueError(
-            f"Conflicting revisions: {written!r} in {name_or_path!r} and revision={revision!r}. Pass only one."
+            f"Conflicting revisions: {inline_revision!r} in {name_or_path!r} and revision={revision!r}. Pass only one."
         )
-    revision = written or revision
+    revision = inline_revision or revision
+
     if short := encoder_of_repository(name):
         raise ValueError(
             f"{name!r} is a transformers encoder, not a Midway Network. Use {short!r} or 'transformers:{name}'."
@@ -179,15 +186,15 @@ def locate(
             raise ValueError(
                 f"{argument}={value!r} applies only to repositories and folders; {name!r} is a registry name."
             )
-    return _registered(entry, repository)
+    return _locate_registered(entry, repository)
 
 
-def _registered(entry: RegistryEntry, access: Repository) -> Registered:
-    """Say where an entry's files are; `access` has the revision, the cache and the token."""
+def _locate_registered(entry: RegistryEntry, access: Repository) -> Registered:
+    """Return the source of an entry's files; `access` provides the revision, the cache and the token."""
     if entry.base is not None:
-        base = _registered(get_entry(entry.base), access)
+        base = _locate_registered(get_entry(entry.base), access)
         pinned = replace(access, revision=None)
-        heads = tuple(_registered(get_entry(str(head.name)), pinned) for head in entry.heads)
+        heads = tuple(_locate_registered(get_entry(str(head.name)), pinned) for head in entry.heads)
         return Composed(entry, base, heads, access.root)
     if not entry.bundled:
         return Published(entry, access)
@@ -199,7 +206,7 @@ def _registered(entry: RegistryEntry, access: Repository) -> Registered:
 
 
 def as_path(name_or_path: str | os.PathLike[str], subfolder: str | os.PathLike[str] | None = None) -> Path | None:
-    """Return the path that was meant, or None for a name; errors are those of `resolve`."""
+    """Return the argument as a local path, or None if it is a name. Errors are those of `resolve`."""
     if not isinstance(name_or_path, (str, os.PathLike)):
         raise TypeError(f"Expected a name or a path, got {type(name_or_path).__name__}.")
     text = os.fspath(name_or_path)
@@ -228,24 +235,24 @@ def as_path(name_or_path: str | os.PathLike[str], subfolder: str | os.PathLike[s
 
 
 def looks_like_path(text: str) -> bool:
-    """Tell whether this is meant as a file or folder rather than a name."""
+    """Return whether a string has the form of a path rather than a name."""
     deep = text.count("/") > 1 or "\\" in text or text.endswith("/")
     is_file = text.lower().endswith((".safetensors", ".json")) or is_pickle(text)
-    return deep or is_file or _STARTS.match(text) is not None
+    return deep or is_file or _PATH_PREFIX.match(text) is not None
 
 
 def lies_here(encoder: FrozenEncoderConfig) -> bool:
-    """Tell whether a frozen encoder is named by a place on this machine, where nobody else finds it."""
+    """Return whether a frozen encoder is given by a local path, which other machines cannot load."""
     if encoder.maker == "timm":
         return encoder.name.startswith(FOLDER_OF_TIMMS)
     return looks_like_path(encoder.name) or Path(encoder.name).exists()
 
 
 def missing_path(path: Path) -> WeightsNotFoundError:
-    """Return the error that says that a path does not exist, and how far it does."""
+    """Return the error for a path that does not exist; it names the first missing component."""
     full = path.expanduser().absolute()
-    there = next((parent for parent in full.parents if parent.exists()), full.anchor)
-    message = f"There is no file or folder {path}: {full.relative_to(there).parts[0]} was not found in {there}."
+    existing = next((parent for parent in full.parents if parent.exists()), full.anchor)
+    message = f"There is no file or folder {path}: {full.relative_to(existing).parts[0]} was not found in {existing}."
     if name := of_file(path.name):
         message += f" To download that checkpoint, use its registry name, {name!r}."
     return WeightsNotFoundError(message)
@@ -263,7 +270,13 @@ def open_local(path: Path, root: Path, variant: str | None = None) -> Resolved:
     try:
         folder, kind = (path, "directory") if path.is_dir() else (_open_file(path, root), "file")
         return Resolved(
-            folder, f"{kind} {path}", path.name, None, {}, shapes=check_directory(folder, variant), variant=variant
+            directory=folder,
+            source=f"{kind} {path}",
+            name=path.name,
+            commit=None,
+            sha256={},
+            shapes=check_directory(folder, variant),
+            variant=variant,
         )
     except (CorruptWeightsError, DamagedFileError) as error:
         raise CorruptWeightsError(f"{error} The file was not modified; copy or save it again.") from error
@@ -272,8 +285,8 @@ def open_local(path: Path, root: Path, variant: str | None = None) -> Resolved:
 def _open_file(path: Path, root: Path) -> Path:
     """Check a single safetensors file, and return a folder that transformers can load it from.
 
-    Its configuration is a `config.json` beside it, or JSON under `config` in its metadata. A file that is not called
-    `model.safetensors` is linked in `root`, or, where that is read-only, in a folder that goes when the process ends.
+    The configuration is a `config.json` next to the file, or JSON under `config` in its metadata. Unless its own folder
+    can be loaded as it is, the file is linked in `root`, or in a temporary folder if `root` is read-only.
     """
     refuse_irregular(path)
     if is_pickle(path.name):
@@ -285,10 +298,14 @@ def _open_file(path: Path, root: Path) -> Path:
         raise ValueError(f"{path} is not a .safetensors file. Pass one, or the folder that save_pretrained() wrote.")
     if _SHARD.search(path.name):
         raise ValueError(f"{path.name} is one of several shards. Pass the folder that contains them all: {path.parent}")
-    metadata, beside = check_safetensors(path), path.parent / CONFIG
-    refuse_irregular(beside)
-    if beside.is_file():
-        config, where = read_object(beside), str(beside)
+
+    # Find the configuration.
+    metadata = check_safetensors(path)
+    config_path = path.parent / CONFIG
+    refuse_irregular(config_path)
+    if config_path.is_file():
+        config = read_object(config_path)
+        where = str(config_path)
     elif "config" in metadata:
         where = f"The 'config' in the metadata of {path}"
         config = parse_json(metadata["config"].encode(), where)
@@ -298,24 +315,28 @@ def _open_file(path: Path, root: Path) -> Path:
             f"network's {CONFIG} into {path.parent}."
         )
     check_model_type(config, where, path.parent)
-    if beside.is_file() and path.name == WEIGHTS:
+    if config_path.is_file() and path.name == WEIGHTS:
         return path.parent
-    path, text = path.absolute(), json.dumps(config)
+
+    # Link the file into a folder of the cache, under the name that transformers expects.
+    path = path.absolute()
+    text = json.dumps(config)
     name = hashlib.sha256(f"{path}\0{text}".encode()).hexdigest()[:32]
     try:
-        return _staged(root / "files" / name, path, text)
+        return _stage_file(root / "files" / name, path, text)
     except OSError as error:
         logger.debug("%s cannot be written (%s): %s is linked in a temporary folder", root, error, path)
-        return _staged(temporary_cache() / name, path, text)
+        return _stage_file(temporary_cache() / name, path, text)
 
 
-def _staged(folder: Path, path: Path, config: str) -> Path:
-    """Fill a folder as transformers wants it with a file's configuration and a link to the file, or a copy."""
-    weights, described = folder / WEIGHTS, folder / CONFIG
-    if weights.exists() and weights.samefile(path) and described.read_text(encoding="utf-8") == config:
+def _stage_file(folder: Path, path: Path, config: str) -> Path:
+    """Fill a folder with a configuration and a link to, or copy of, a weight file, as transformers expects."""
+    weights = folder / WEIGHTS
+    config_path = folder / CONFIG
+    if weights.exists() and weights.samefile(path) and config_path.read_text(encoding="utf-8") == config:
         return folder
     folder.mkdir(parents=True, exist_ok=True)
-    write_text(described, config)
+    write_text(config_path, config)
     link_or_copy(path, weights)
     return folder
 
@@ -331,100 +352,130 @@ class Bundled:
     root: Path
 
     def open(self) -> Resolved:
-        """Check the weights."""
-        directory, name = bundled_folder(self.entry), self.entry.name
-        again = f"Reinstall the package: {REINSTALL}."
+        """Verify the weights, and return their location."""
+        directory = bundled_folder(self.entry)
+        name = self.entry.name
+        advice = f"Reinstall the package: {REINSTALL}."
         if not directory.is_dir():
-            raise WeightsNotFoundError(f"The weights of {name!r} are missing from the package ({directory}). {again}")
+            raise WeightsNotFoundError(f"The weights of {name!r} are missing from the package ({directory}). {advice}")
         try:
             shapes = check_directory(directory)
         except CorruptWeightsError as error:
-            raise CorruptWeightsError(f"{error} {again}") from error
-        resolved = Resolved(directory, f"registry name {name}", name, None, {}, shapes=shapes).hashed(self.root)
-        if self.entry.sha256 not in (None, seen := resolved.sha256[WEIGHTS]):
+            raise CorruptWeightsError(f"{error} {advice}") from error
+
+        resolved = Resolved(
+            directory=directory, source=f"registry name {name}", name=name, commit=None, sha256={}, shapes=shapes
+        ).hashed(self.root)
+        actual = resolved.sha256[WEIGHTS]
+        if self.entry.sha256 not in (None, actual):
             raise CorruptWeightsError(
-                f"{directory / WEIGHTS} does not match the registry's checksum: sha256 {seen}, expected "
-                f"{self.entry.sha256}. {again}"
+                f"{directory / WEIGHTS} does not match the registry's checksum: sha256 {actual}, expected "
+                f"{self.entry.sha256}. {advice}"
             )
         return resolved
 
     def open_heads(self) -> Path | None:
+        """Return the file of the pretraining heads, if any."""
         return _checked_heads(bundled_folder(self.entry))
 
 
 class Published:
     """A registered checkpoint on the Hub, as safetensors or as the authors' `.pth`, which is converted once.
 
-    An entry without a pinned revision is trusted on first use: the commit that a cache resolves first is kept in it, so
-    that a repository that moves on does not change what a name means. A revision in `repository` overrides both.
+    An entry without a pinned revision is trusted on first use: the cache records the first commit that it resolves, so
+    later commits to the repository do not change what the name refers to. A revision in `repository` overrides both.
     """
 
     def __init__(self, entry: RegistryEntry, repository: Repository) -> None:
-        self.entry, self.root = entry, repository.root
+        self.entry = entry
+        self.root = repository.root
         self.overridden = repository.revision is not None
-        self._kept_path = self.root / "commits" / f"{entry.name}.json"
-        kept = read_note(self._kept_path)
-        self._kept = kept if kept.get("repo_id") == entry.repo_id and kept.get("filename") == entry.filename else {}
-        revision = repository.revision or entry.revision or self._kept.get("commit")
+
+        # The commit that this cache resolved on first use, if it was for the same file
+        self._pin_path = self.root / "commits" / f"{entry.name}.json"
+        pin = read_note(self._pin_path)
+        self._pin = pin if pin.get("repo_id") == entry.repo_id and pin.get("filename") == entry.filename else {}
+
+        revision = repository.revision or entry.revision or self._pin.get("commit")
         self.repository = replace(repository, repo_id=str(entry.repo_id), revision=revision)
         self._filename = str(entry.filename)
         self._sha256 = entry.sha256 if not self.overridden or revision == entry.revision else None
 
     def open(self) -> Resolved:
-        """Get the weights, and check them."""
+        """Fetch and verify the weights, and return their location."""
+        # Prefer an earlier conversion, then published safetensors, and convert only if there are neither.
         trusts_cache = self.repository.is_commit and not self.repository.force_download
         ready = self._already_converted(str(self.repository.revision)) if trusts_cache else None
         if ready is not None:
-            folder, commit, converted = ready, str(self.repository.revision), True
-        elif (published := self._published()) is not None:
-            folder, commit, converted = published, commit_of(published), False
+            folder = ready
+            commit = str(self.repository.revision)
+            converted = True
+        elif (published := self._fetch_safetensors()) is not None:
+            folder = published
+            commit = commit_of(published)
+            converted = False
         else:
-            (folder, commit), converted = self._converted(), True
+            folder, commit = self._fetch_and_convert()
+            converted = True
+
+        # Trust on first use
         if not self.overridden and self.entry.revision is None:
-            if self._kept:
-                self._tell_news(commit)
+            if self._pin:
+                self._warn_if_updated(commit)
             else:
-                of = {"repo_id": self.entry.repo_id, "filename": self.entry.filename, "commit": commit}
-                write_note(self._kept_path, of)
-        name, shapes = self.entry.name, shapes_of(folder)
-        return Resolved(folder, f"registry name {name}", name, commit, {}, converted, shapes).hashed(self.root)
+                pin = {"repo_id": self.entry.repo_id, "filename": self.entry.filename, "commit": commit}
+                write_note(self._pin_path, pin)
+
+        name = self.entry.name
+        return Resolved(
+            directory=folder,
+            source=f"registry name {name}",
+            name=name,
+            commit=commit,
+            sha256={},
+            converted=converted,
+            shapes=shapes_of(folder),
+        ).hashed(self.root)
 
     def open_heads(self) -> Path | None:
-        """Get what pretraining trained beside the network: out of the authors' file, once, where that was converted."""
+        """Fetch the pretraining heads, if any. For a converted checkpoint, they are extracted once from the `.pth`."""
         weights = self.open()
-        folder, repository = weights.directory, replace(self.repository, revision=weights.commit)
+        folder = weights.directory
+        repository = replace(self.repository, revision=weights.commit)
         if not weights.converted:
             snapshot = next(parent for parent in (folder, *folder.parents) if parent.name == weights.commit)
             return repository.fetch_if_published((folder / HEADS).relative_to(snapshot).as_posix())
         with WeakFileLock(folder.with_suffix(".lock")):
-            if (there := _checked_heads(folder)) is not None:
-                return there
-            from midway_hub.hub.convert import convert_heads  # with torch and timm, which nothing else here needs
+            if (existing := _checked_heads(folder)) is not None:
+                return existing
+            from midway_hub.hub.convert import convert_heads  # imports torch and timm, so only when needed
 
             source = repository.fetch(self._filename, sha256=self._sha256)
             logger.info("converting the pretraining heads of %s (first use only) into %s", self._filename, folder)
             return convert_heads(source, folder)
 
-    def _published(self) -> Path | None:
+    def _fetch_safetensors(self) -> Path | None:
+        """Fetch the checkpoint as safetensors, and return its folder; None if only the pickle is published."""
         if not is_pickle(self._filename):
             if self._sha256 is not None:
                 self.repository.fetch(self._filename, sha256=self._sha256)
             return self.repository.fetch_checkpoint(self._filename.rpartition("/")[0])
-        # A repository of several checkpoints has a folder for each; only one that holds a single one may use its top.
-        alone = of_repository(str(self.entry.repo_id)) == [self.entry.name]
-        for place in (Path(self._filename).stem, *([""] if alone else [])):
+        # Each checkpoint has its own folder. The top level counts only if the repository has a single checkpoint.
+        is_only_checkpoint = of_repository(str(self.entry.repo_id)) == [self.entry.name]
+        for subfolder in (Path(self._filename).stem, *([""] if is_only_checkpoint else [])):
             try:
-                return self.repository.fetch_checkpoint(place)
+                return self.repository.fetch_checkpoint(subfolder)
             except CorruptWeightsError:
                 raise
             except (WeightsNotFoundError, WeightsUnavailableError, ValueError) as error:
                 logger.debug("no safetensors for %s: %s", self.entry.name, error)
         return None
 
-    def _converted(self) -> tuple[Path, str]:
+    def _fetch_and_convert(self) -> tuple[Path, str]:
+        """Fetch the pickle and convert it under a file lock; return the folder and the commit."""
         source = self.repository.fetch(self._filename, sha256=self._sha256)
         commit = commit_of(source)
-        folder = self._folder(commit)
+        folder = self._conversion_folder(commit)
         try:
             folder.parent.mkdir(parents=True, exist_ok=True)
         except OSError as error:
@@ -443,33 +494,34 @@ class Published:
         return folder, commit
 
     def _already_converted(self, commit: str) -> Path | None:
-        folder = self._folder(commit)
+        """Return the verified folder of an earlier conversion, if any. A damaged one is deleted, with an error."""
+        folder = self._conversion_folder(commit)
         if not folder.is_dir():
             return None
         if self._sha256 not in (None, read_note(folder / CONVERSION).get("source", {}).get("sha256")):
-            return None  # it was made before the pin; fetching the file again says what is wrong with it
+            return None  # converted from another file than the pinned one; fetching it again reports the mismatch
         weights = folder / WEIGHTS
         try:
             check_directory(folder)
-            if remembered(weights, self.root) not in (None, digest(weights, self.root)):
+            if cached_digest(weights, self.root) not in (None, digest(weights, self.root)):
                 raise CorruptWeightsError(f"{weights} has changed since it was converted.")
         except (CorruptWeightsError, WeightsNotFoundError) as error:
-            forget(weights, self.root)
+            forget_digest(weights, self.root)
             shutil.rmtree(folder, ignore_errors=True)
             raise CorruptWeightsError(
                 f"{error} The damaged copy was removed from the cache; try again to repeat the conversion."
             ) from error
         return folder
 
-    def _folder(self, commit: str) -> Path:
+    def _conversion_folder(self, commit: str) -> Path:
         return self.root / "converted" / self.entry.name / commit
 
-    def _tell_news(self, commit: str) -> None:
+    def _warn_if_updated(self, commit: str) -> None:
         if self.repository.offline:
             return
         try:
-            now = self._published_at("main")
-            changed = now.commit_hash != commit and now.etag != self._published_at(commit).etag
+            latest = self._remote_metadata("main")
+            changed = latest.commit_hash != commit and latest.etag != self._remote_metadata(commit).etag
         except Exception as error:
             logger.debug("could not check %s for updates: %s", self.entry.repo_id, error)
             return
@@ -477,14 +529,19 @@ class Published:
             logger.warning(
                 "%s stays pinned to the cached commit %s, but %s in %s has since been updated (commit %s). Pass "
                 "revision=%r to load the new weights, or delete %s to make them the default.",
-                *(self.entry.name, commit, self._filename, self.entry.repo_id),
-                *(now.commit_hash, now.commit_hash, self._kept_path),
+                self.entry.name,
+                commit,
+                self._filename,
+                self.entry.repo_id,
+                latest.commit_hash,
+                latest.commit_hash,
+                self._pin_path,
             )
 
-    def _published_at(self, revision: str) -> HfFileMetadata:
+    def _remote_metadata(self, revision: str) -> HfFileMetadata:
         url = hf_hub_url(str(self.entry.repo_id), self._filename, revision=revision)
         with limited_waits(0):
-            return get_hf_file_metadata(url, token=self.repository.token, timeout=_NEWS_TIMEOUT)
+            return get_hf_file_metadata(url, token=self.repository.token, timeout=_UPDATE_CHECK_TIMEOUT)
 
 
 @dataclass(frozen=True)
@@ -497,7 +554,7 @@ class Composed:
     root: Path
 
     def open_heads(self) -> Path | None:
-        """Get what pretraining trained beside the base."""
+        """Fetch the pretraining heads of the base, if any."""
         return self.base.open_heads()
 
 
@@ -516,8 +573,12 @@ def _checked_heads(folder: Path) -> Path | None:
 
 @dataclass(frozen=True)
 class Preprocessor:
-    """What a checkpoint says of its frames: its `preprocessor_config.json`, or what to normalise by where it has none,
-    and the side of its network's patches, None where a processor was saved on its own."""
+    """The preprocessing settings of a checkpoint.
+
+    Attributes:
+        file: Its `preprocessor_config.json`; if None, `image_mean` and `image_std` apply.
+        patch_size: The network's patch size; None for a processor that was saved on its own.
+    """
 
     file: Path | None
     patch_size: int | None
@@ -533,38 +594,44 @@ def resolve_preprocessor(
     local_files_only: bool = False,
     token: str | bool | None = None,
 ) -> Preprocessor:
-    """Find a checkpoint's preprocessing, fetching no weights.
+    """Find a checkpoint's preprocessing settings without downloading its weights.
 
-    Frames of a registered checkpoint are normalised as the registry says, so that nothing is fetched for it at all.
-    Arguments and errors are those of `resolve`; a processor's own folder or `.json` file will do, too.
+    A registered checkpoint uses the registry's normalisation, so nothing is downloaded for it. Arguments and errors are
+    those of `resolve`; the folder or `.json` file of a saved processor is also accepted.
     """
-    found = locate(name_or_path, revision, cache_dir, local_files_only, token)
-    while isinstance(found, Composed):
-        found = found.base
-    if isinstance(found, Bundled | Published):
-        if isinstance(found, Published) and not found.overridden:
-            patch_size = found.entry.architecture.get("patch_size", PATCH_SIZE)
-            return Preprocessor(None, patch_size, found.entry.mean, found.entry.std)
-        found = found.open().directory
-    if isinstance(found, Repository):
-        file = found.fetch_if_published(PREPROCESSOR)
-        here = found if file is None else replace(found, revision=commit_of(file))
-        config = here.fetch(CONFIG) if file is None else here.fetch_if_published(CONFIG)
+    location = locate(name_or_path, revision, cache_dir, local_files_only, token)
+    while isinstance(location, Composed):
+        location = location.base
+
+    # A registry name
+    if isinstance(location, Bundled | Published):
+        if isinstance(location, Published) and not location.overridden:
+            patch_size = location.entry.architecture.get("patch_size", PATCH_SIZE)
+            return Preprocessor(None, patch_size, location.entry.mean, location.entry.std)
+        location = location.open().directory
+
+    # A Hub repository
+    if isinstance(location, Repository):
+        file = location.fetch_if_published(PREPROCESSOR)
+        pinned = location if file is None else replace(location, revision=commit_of(file))
+        config = pinned.fetch(CONFIG) if file is None else pinned.fetch_if_published(CONFIG)
         return Preprocessor(file, _patch_size(read_object(config) if config else None))
-    folder = found if found.is_dir() else found.parent
+
+    # A local folder or file
+    folder = location if location.is_dir() else location.parent
     values = read_object(folder / CONFIG) if (folder / CONFIG).is_file() else None
-    if found.is_file() and found.suffix == ".json":
-        return Preprocessor(found, _patch_size(values))
+    if location.is_file() and location.suffix == ".json":
+        return Preprocessor(location, _patch_size(values))
     file = beside(folder)
-    if found.is_file():
-        metadata = check_safetensors(found)
-        with contextlib.suppress(ValueError):  # loading the weights says what is wrong with it
+    if location.is_file():
+        metadata = check_safetensors(location)
+        with contextlib.suppress(ValueError):  # invalid metadata is reported when the weights are loaded
             values = values or json.loads(metadata.get("config", "{}"))
     elif file is None and values is None:
-        held = ", ".join(sorted(path.name for path in folder.iterdir())) or "nothing"
+        contents = ", ".join(sorted(path.name for path in folder.iterdir())) or "nothing"
         raise WeightsNotFoundError(
             f"{folder} is not a saved processor or network: it has neither {PREPROCESSOR} nor {CONFIG}. It contains: "
-            f"{held}. Pass the folder that save_pretrained() wrote."
+            f"{contents}. Pass the folder that save_pretrained() wrote."
         )
     return Preprocessor(file, _patch_size(values))
 
@@ -574,7 +641,7 @@ def beside(directory: Path, source: str | os.PathLike[str] | None = None) -> Pat
 
     Args:
         directory: The folder that it is loaded from.
-        source: What was asked for, where that is a single weight file: what lies beside it goes with it.
+        source: The name or path that was resolved. If it is a single weight file, its folder is searched first.
     """
     file = Path(source or directory).expanduser()
     folders = [file.parent, directory] if file.is_file() and not is_name(source) else [directory]
@@ -582,7 +649,7 @@ def beside(directory: Path, source: str | os.PathLike[str] | None = None) -> Pat
 
 
 def _patch_size(config: dict[str, Any] | None) -> int | None:
-    """Read the patch size of a network of this package; another's says nothing."""
+    """Return the patch size in a Midway Network's configuration; None for other models."""
     if not config or config.get("model_type") != MODEL_TYPE:
         return None
     patch_size = config.get("patch_size", PATCH_SIZE)

@@ -1,4 +1,4 @@
-"""Uploading to the Hub: only what belongs to a checkpoint, in one commit, and no hand-written card is lost."""
+"""Upload a checkpoint's files to the Hub in one commit, keeping any hand-written card."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("midway_hub")
 
-OF_THE_WEIGHTS = (CONVERSION, CREDITS, GOLDEN, HEADS)  # files that would be wrong beside other weights
+WEIGHT_SIDECARS = (CONVERSION, CREDITS, GOLDEN, HEADS)  # files that are valid only for the weights saved with them
 _PLACEHOLDER = re.compile(r'"(?:owner/name|path/to/this/folder)"(?=\]?\))')  # in the code of generated cards
 
 
@@ -74,7 +74,7 @@ def push_to_hub(
 
 
 def push_saved(model: PreTrainedModel, directory: Path, repo_id: str, **kwargs: Any) -> str:
-    """Do what `push_folder` does for a model that was just saved, adding the tags from its `add_model_tags`."""
+    """Like `push_folder`, for a model that was just saved; the tags from its `add_model_tags` are added."""
     tags = [*(model.model_tags or ()), *_as_list(kwargs.pop("tags", None))]
     return push_folder(directory, repo_id, tags=tags, **kwargs)
 
@@ -126,7 +126,7 @@ def push_folder(
     origins = merged([registered_origin(base)] if base else [], read_credits(directory))
     local_card = _local_card(directory, base)
 
-    with connected(repo_id, token) as api, tempfile.TemporaryDirectory() as temporary:
+    with hub_client(repo_id, token) as api, tempfile.TemporaryDirectory() as temporary:
         repo_id = api.create_repo(repo_id, private=private, exist_ok=True).repo_id
         if revision is not None and not revision.startswith("refs/pr/") and not create_pr:
             api.create_branch(repo_id, branch=revision, exist_ok=True)
@@ -141,8 +141,8 @@ def push_folder(
                 remote = Path(api.hf_hub_download(repo_id, CARD, revision=revision, cache_dir=folder / "cache"))
                 if is_handwritten(remote):
                     logger.info("keeping the manually edited model card of %s", repo_id)
-                    card = _read(remote)
-        (folder / CARD).write_bytes(_tagged(card, _as_list(tags)).encode(errors="surrogateescape"))
+                    card = _read_card(remote)
+        (folder / CARD).write_bytes(_add_tags(card, _as_list(tags)).encode(errors="surrogateescape"))
         files[CARD] = folder / CARD
         if origins:
             write_credits(folder, origins)
@@ -150,7 +150,7 @@ def push_folder(
 
         commit = api.create_commit(
             repo_id,
-            operations(files, existing, variant),
+            commit_operations(files, existing, variant),
             commit_message=commit_message or "Upload a Midway Network",
             commit_description=commit_description,
             revision=revision,
@@ -180,15 +180,15 @@ def checkpoint_files(directory: Path, variant: str | None = None) -> dict[str, P
     names = [path.name for path in weight_files(directory, variant)]
     if names != [single]:  # an index beside a single file is of older weights
         names.append(index)
-    names += [CONFIG, PREPROCESSOR, *OF_THE_WEIGHTS]
+    names += [CONFIG, PREPROCESSOR, *WEIGHT_SIDECARS]
     return {name: directory / name for name in names if (directory / name).is_file()}
 
 
-def operations(
+def commit_operations(
     files: dict[str, Path], existing: Sequence[str], variant: str | None = None
 ) -> list[CommitOperationAdd | CommitOperationDelete]:
     """List the changes that upload `files`, and remove the `existing` files that belong to earlier weights."""
-    earlier = [name for name in existing if is_weight_file(name, variant) or (name in OF_THE_WEIGHTS and not variant)]
+    earlier = [name for name in existing if is_weight_file(name, variant) or (name in WEIGHT_SIDECARS and not variant)]
     return [
         *(CommitOperationAdd(name, str(path)) for name, path in files.items()),
         *(CommitOperationDelete(name) for name in earlier if name not in files),
@@ -196,8 +196,8 @@ def operations(
 
 
 @contextmanager
-def connected(repo_id: str, token: str | bool | None) -> Iterator[HfApi]:
-    """Yield a client for writing to a repository, whose waits are bounded and whose errors say what to do."""
+def hub_client(repo_id: str, token: str | bool | None) -> Iterator[HfApi]:
+    """Yield a client for writing to a repository, with bounded waits and readable errors."""
     try:
         with limited_waits():
             yield HfApi(token=token, library_name="midway_hub", library_version=__version__)
@@ -216,21 +216,21 @@ def connected(repo_id: str, token: str | bool | None) -> Iterator[HfApi]:
 
 
 def _local_card(directory: Path, base: str | None) -> str:
-    """Return the folder's card if a person or a training run wrote it, and else one of its present files."""
+    """Return the folder's card if a person or a training run wrote it; otherwise generate one from its files."""
     if not (directory / CARD).is_file():
         return generated_card(directory, base=base)
-    card = _read(directory / CARD)
+    card = _read_card(directory / CARD)
     if is_handwritten(directory / CARD):
         return card
     if base is not None or {NETWORK_TITLE, HEAD_TITLE} & set(card.splitlines()):
         return generated_card(directory, base=base)
 
-    # A run knows more than the files say, but not what was saved over its weights or attached to them since.
+    # Keep a training run's card, which is more detailed, but credit the weights that were added after the run.
     missing = [line for line in credit_lines(read_credits(directory)) if line not in card]
     return "\n".join([card, "## Origin\n", *(f"{line}\n" for line in missing)]) if missing else card
 
 
-def _tagged(text: str, tags: Sequence[str]) -> str:
+def _add_tags(text: str, tags: Sequence[str]) -> str:
     if not tags:
         return text
     card = ModelCard(text)
@@ -242,6 +242,6 @@ def _as_list(tags: str | Sequence[str] | None) -> list[str]:
     return [tags] if isinstance(tags, str) else list(tags or ())
 
 
-def _read(card: Path) -> str:
+def _read_card(card: Path) -> str:
     """Read a card so that writing it again gives the same bytes."""
     return card.read_bytes().decode(errors="surrogateescape")

@@ -1,4 +1,4 @@
-"""Does a checkpoint do here what it did where it was made: checksums, keys, finite weights, golden outputs."""
+"""Verify a checkpoint on this machine: checksums, keys, finite weights, and stored reference ("golden") outputs."""
 
 import hashlib
 import zlib
@@ -22,7 +22,7 @@ from midway_hub.models.network import MidwayNetwork
 
 SIZES = ((224, 224), (96, 160))  # heights and widths in pixels, rounded up to whole patches
 
-POOLED = 4  # side of the grid that flow and logits are averaged to; on the CPU, as MPS pools only sizes that divide
+POOLED = 4  # side of the grid that flow and logits are pooled to; on the CPU, as MPS needs divisible sizes
 
 RTOL = 1e-3
 ATOL = 1e-4
@@ -30,8 +30,7 @@ ATOL = 1e-4
 
 @dataclass(frozen=True)
 class Check:
-    """One thing that was looked at: its name, whether it is as it should be (None: there was nothing to compare with),
-    and what was seen."""
+    """The result of one check. `passed` is None if there was nothing to compare with."""
 
     name: str
     passed: bool | None
@@ -53,7 +52,7 @@ def golden_outputs(net: MidwayNetwork) -> dict[str, Tensor]:
 
     Returns:
         On the CPU: CLS tokens (1, D) and the first and last patch (1, 2, D) per size; latents (1, M, Dm) and
-        predictions per level; pooled flow (1, 2, 4, 4) and logits (1, K, 4, 4) of the heads that there are.
+        predictions per level; pooled flow (1, 2, 4, 4) and logits (1, K, 4, 4) if the network has these heads.
     """
     outputs = {}
     patch = net.config.patch_size
@@ -114,9 +113,13 @@ def _without_tf32() -> Iterator[None]:
     cudnn = torch.backends.cudnn
     off: str | bool
     if hasattr(cudnn, "conv"):  # since torch 2.9, which raises if the older switch is read after this one was set
-        backend, switch, off = cudnn.conv, "fp32_precision", "ieee"
+        backend = cudnn.conv
+        switch = "fp32_precision"
+        off = "ieee"
     else:
-        backend, switch, off = cudnn, "allow_tf32", False
+        backend = cudnn
+        switch = "allow_tf32"
+        off = False
     before = getattr(backend, switch)
     setattr(backend, switch, off)
     try:
@@ -135,7 +138,7 @@ def _checks(net: MidwayNetwork) -> Iterator[Check]:
         not report.missing and not report.unexpected,
         f"{len(net.state_dict())} tensors, none missing or unexpected",
     )
-    if net.config.encoder is not None:  # whose weights were compared with the hash while the network was loaded
+    if net.config.encoder is not None:  # its checksum was verified while the network was loaded
         yield Check("encoder", True, f"{FrozenEncoderConfig.of(net.config.encoder)}, checksum matches")
     broken = [key for key, value in net.state_dict().items() if not torch.isfinite(value).all()]
     yield Check("finite weights", not broken, ", ".join(broken) or "all")
@@ -156,7 +159,8 @@ def _check_any_size(net: MidwayNetwork) -> Check:
 def _check_golden(net: MidwayNetwork, path: Path) -> Check:
     if not path.is_file():
         return Check("golden outputs", None, "this checkpoint has no reference outputs")
-    stored, computed = load_file(path), golden_outputs(net)
+    stored = load_file(path)
+    computed = golden_outputs(net)
     if stored.keys() != computed.keys():
         return Check("golden outputs", False, f"{path} belongs to a different network")
     worst = max(float((computed[name] - stored[name]).abs().max()) for name in stored)
@@ -165,7 +169,11 @@ def _check_golden(net: MidwayNetwork, path: Path) -> Check:
 
 
 def describe_network(network: MidwayNetwork) -> dict[str, Any]:
-    """Return where a network came from, its weights, how its frames are normalised, what it runs on; JSON-able."""
+    """Return a JSON-serialisable record of a network's source, checksum, dtype, device and input normalisation.
+
+    Raises:
+        ValueError: The network is in training mode.
+    """
     if network.training:
         raise ValueError("the network is in training mode, so its outputs are not deterministic; call network.eval()")
     report = network.load_report
@@ -183,7 +191,7 @@ def describe_network(network: MidwayNetwork) -> dict[str, Any]:
 
 @torch.no_grad()
 def weights_digest(module: nn.Module, about: str = "") -> str:
-    """Return the sha256 of a text, and of all names and values: equal for equal weights, wherever they are."""
+    """Return the sha256 of the text `about` and a module's state dict; it does not depend on the device."""
     digest = hashlib.sha256(about.encode())
     for name, value in sorted(module.state_dict().items()):
         digest.update(f"{name} {tuple(value.shape)} {value.dtype}".encode())

@@ -1,4 +1,4 @@
-"""The files of a checkpoint folder: their names, whether they are whole, and their checksums."""
+"""The files of a checkpoint folder: their names, integrity checks and checksums."""
 
 import atexit
 import contextlib
@@ -28,11 +28,11 @@ GOLDEN = "golden.safetensors"
 WEIGHTS = "model.safetensors"
 INDEX = "model.safetensors.index.json"
 HEADS = "heads.safetensors"
-"""What pretraining trained beside the network, for runs that start from it; no network loads it."""
+"""The heads that only pretraining uses, for runs that continue from this checkpoint; no network loads them."""
 MODEL_TYPE = "midway"
 HEAD_TYPE = "midway_head"  # `model_type` of a head that is saved alone
 OTHER_MODEL_TYPES = {"midway_conv": "a convolutional encoder", "midway_motion_segmenter": "a motion segmenter"}
-"""What else this package saves, which `load_encoder` loads."""
+"""The other types of model that this package saves; `load_encoder` loads them."""
 
 _PICKLES = (".pth", ".pt", ".bin", ".ckpt", ".pkl")
 
@@ -41,7 +41,7 @@ Shape = tuple[int, ...]
 
 @dataclass(frozen=True)
 class Header:
-    """What a whole safetensors file says of itself: its metadata, and of every tensor shape and precision (`F32`)."""
+    """The header of a safetensors file: its metadata, and the shape and dtype (such as `F32`) of every tensor."""
 
     metadata: Mapping[str, str]
     shapes: Mapping[str, Shape]
@@ -49,9 +49,11 @@ class Header:
 
 
 def read_header(path: str | Path) -> Header:
-    """Read the header of a safetensors file, which has to describe the bytes behind it to the last one.
+    """Read the header of a safetensors file, and check that it matches the file's size exactly.
 
-    A CorruptWeightsError says that it is truncated, too long, no safetensors file, or contradicts itself.
+    Raises:
+        WeightsNotFoundError: There is no such file.
+        CorruptWeightsError: It is truncated, too long, inconsistent, or not a safetensors file.
     """
     path = Path(path)
     refuse_irregular(path)
@@ -64,7 +66,8 @@ def read_header(path: str | Path) -> Header:
         with safe_open(path, framework="np") as file:
             parts = {name: file.get_slice(name) for name in file.keys()}  # noqa: SIM118  # it is not a mapping
             shapes = {name: tuple(part.get_shape()) for name, part in parts.items()}
-            return Header(file.metadata() or {}, shapes, {name: part.get_dtype() for name, part in parts.items()})
+            dtypes = {name: part.get_dtype() for name, part in parts.items()}
+            return Header(metadata=file.metadata() or {}, shapes=shapes, dtypes=dtypes)
     except (SafetensorError, ValueError) as error:
         raise CorruptWeightsError(
             f"{path} ({path.stat().st_size} bytes) is truncated, damaged or not a safetensors file: {error}."
@@ -72,7 +75,10 @@ def read_header(path: str | Path) -> Header:
 
 
 def check_safetensors(path: str | Path) -> dict[str, str]:
-    """Check that a safetensors file is whole, reading only its header, and return its metadata; see `read_header`."""
+    """Check that a safetensors file is complete, reading only its header, and return its metadata.
+
+    Errors are those of `read_header`.
+    """
     return dict(read_header(path).metadata)
 
 
@@ -83,7 +89,7 @@ def shapes_of(directory: Path, variant: str | None = None) -> dict[str, Shape]:
 
 
 def count_blocks(names: Iterable[str], prefix: str) -> int:
-    """Count blocks by the names of their tensors: one more than the highest number after the expression `prefix`."""
+    """Count blocks from tensor names: one more than the highest index after the regular expression `prefix`."""
     numbers = (int(match[1]) for match in map(re.compile(prefix + r"(\d{1,9})\.").match, names) if match)
     return max(numbers, default=-1) + 1
 
@@ -135,8 +141,11 @@ def replacing_checkpoint(directory: Path, variant: str | None = None) -> Iterato
 
 
 def shard_names(index: Path) -> list[str]:
-    """Return the names of the files that an index spreads the weights over, sorted; none lies outside of its own
-    folder."""
+    """Return the sorted file names of the shards in an index.
+
+    Raises:
+        CorruptWeightsError: The index lists no shards, or one that is not a safetensors file in the same folder.
+    """
     weight_map = read_object(index).get("weight_map")
     if not isinstance(weight_map, dict) or not weight_map:
         raise CorruptWeightsError(f"{index} has no 'weight_map' (the mapping from tensors to shard files).")
@@ -148,23 +157,25 @@ def shard_names(index: Path) -> list[str]:
 
 
 def check_directory(directory: Path, variant: str | None = None) -> dict[str, Shape]:
-    """Check that a folder holds a whole checkpoint of this package, and return the shapes of its tensors by name.
+    """Check that a folder contains a complete checkpoint of this package, and return its tensor shapes by name.
 
     Raises:
         WeightsNotFoundError: The configuration, the weights or a shard is missing; the message names it.
         CorruptWeightsError: A file is damaged.
         ValueError: The configuration is another model's.
     """
-    held = sorted(path.name for path in directory.iterdir())
-    if CONFIG not in held:
+    contents = sorted(path.name for path in directory.iterdir())
+    if CONFIG not in contents:
         raise WeightsNotFoundError(
             f"{directory} has no {CONFIG}, so it is not a saved MidwayNetwork. It contains: "
-            f"{', '.join(held) or 'nothing'}. Pass the folder that save_pretrained() wrote."
+            f"{', '.join(contents) or 'nothing'}. Pass the folder that save_pretrained() wrote."
         )
     check_model_type(read_object(directory / CONFIG), str(directory / CONFIG), directory)
     files = weight_files(directory, variant)
     if not files:
-        raise WeightsNotFoundError(f"{directory} has {neither_file(variant)}.{_advice(directory, held)}")
+        raise WeightsNotFoundError(
+            f"{directory} has {neither_file(variant)}.{_missing_weights_advice(directory, contents)}"
+        )
     missing = [path.name for path in files if not path.exists()]
     if missing:
         raise WeightsNotFoundError(
@@ -208,12 +219,16 @@ def check_model_type(config: Mapping[str, Any], where: str, source: Path | str) 
 
 
 def stored_type(folder: str | Path) -> str | None:
-    """Return what kind of model a folder holds, by its configuration; None where there is none."""
+    """Return the `model_type` in a folder's configuration, or None if there is none."""
     return read_note(Path(folder) / CONFIG).get("model_type")
 
 
 def read_object(path: Path) -> dict[str, Any]:
-    """Read a JSON object that belongs to a checkpoint; a CorruptWeightsError says that it is none."""
+    """Read one of a checkpoint's JSON files.
+
+    Raises:
+        CorruptWeightsError: It does not contain a JSON object.
+    """
     try:
         return read_json(path)
     except DamagedFileError as error:
@@ -224,20 +239,20 @@ def is_pickle(name: str) -> bool:
     return name.lower().endswith(_PICKLES)
 
 
-def _advice(directory: Path, held: list[str]) -> str:
-    for name in filter(is_pickle, held):
+def _missing_weights_advice(directory: Path, contents: list[str]) -> str:
+    for name in filter(is_pickle, contents):
         return f" Convert {name} first: `midway-hub convert {directory / name} -o OUT`."
-    for name in held:
+    for name in contents:
         if name.endswith(".safetensors"):
             return f" To load {name}, pass that file: {directory / name}."
-    return f" It contains: {', '.join(held)}."
+    return f" It contains: {', '.join(contents)}."
 
 
-# Notes of the cache. Files are hashed once: a digest is remembered until the file's size or time stamp changes.
+# The package's cache. Files are hashed once: a digest is cached until the file's size or time stamp changes.
 
 
 def own_cache(cache_dir: str | os.PathLike[str] | None) -> Path:
-    """Return where this package keeps what is its own beside the Hub's cache, or the user's; it need not exist."""
+    """Return this package's cache folder, in `cache_dir` or the Hugging Face assets cache. It need not exist."""
     return Path(constants.HF_ASSETS_CACHE if cache_dir is None else cache_dir).expanduser().absolute() / "midway_hub"
 
 
@@ -259,30 +274,36 @@ def link_or_copy(source: Path, target: Path) -> None:
 
 
 def digest(path: Path, root: Path, *, git: bool = False) -> str:
-    """Return a file's sha256, or the id that git gives it; `root` is what `own_cache` returns, and may be read-only."""
-    real, note, kind = Path(os.path.realpath(path)), _note(path, root), "git" if git else "sha256"
-    kept, before = read_note(note), _state(real)
-    if kept.get("file") != before:
-        kept = {"file": before}
-    if kind not in kept:
-        kept[kind] = hash_file(real, git=git)
-        if _state(real) == before:
-            write_note(note, kept)
-    return str(kept[kind])
+    """Return a file's sha256 or git blob id. The result is cached in `root` (`own_cache`) if that is writable."""
+    real = Path(os.path.realpath(path))
+    note = _digest_note(path, root)
+    kind = "git" if git else "sha256"
+
+    cached = read_note(note)
+    before = _file_state(real)
+    if cached.get("file") != before:
+        cached = {"file": before}
+    if kind not in cached:
+        cached[kind] = hash_file(real, git=git)
+        if _file_state(real) == before:  # it did not change while it was hashed
+            write_note(note, cached)
+    return str(cached[kind])
 
 
-def remembered(path: Path, root: Path) -> str | None:
-    """Return the digest that a file had when it was last hashed, whatever it holds now."""
-    kept = read_note(_note(path, root))
-    return kept.get("sha256") or kept.get("git")
+def cached_digest(path: Path, root: Path) -> str | None:
+    """Return the digest that a file had when it was last hashed, even if it has changed since."""
+    cached = read_note(_digest_note(path, root))
+    return cached.get("sha256") or cached.get("git")
 
 
-def forget(path: Path, root: Path) -> None:
+def forget_digest(path: Path, root: Path) -> None:
+    """Remove a file's cached digest."""
     with contextlib.suppress(OSError):
-        _note(path, root).unlink()
+        _digest_note(path, root).unlink()
 
 
 def hash_file(path: Path, *, git: bool = False) -> str:
+    """Compute a file's sha256 or git blob id, without the cache."""
     with path.open("rb") as file:
         if not git:
             return hashlib.file_digest(file, "sha256").hexdigest()
@@ -291,23 +312,23 @@ def hash_file(path: Path, *, git: bool = False) -> str:
 
 
 def read_note(path: Path) -> dict[str, Any]:
-    """Read a JSON object that may be done without, such as a note of the cache; empty if it is missing or damaged."""
+    """Read an optional JSON object, such as a record in the cache; empty if it is missing or damaged."""
     with contextlib.suppress(OSError, ValueError):
         return read_json(path)
     return {}
 
 
 def write_note(path: Path, content: dict[str, Any]) -> None:
-    """Write one of the cache's own notes, whole or not at all; a cache that cannot be written is left as it is."""
+    """Atomically write a JSON record to the cache; do nothing if the cache is not writable."""
     with contextlib.suppress(OSError):
         path.parent.mkdir(parents=True, exist_ok=True)
         write_json(path, content)
 
 
-def _state(path: Path) -> dict[str, Any]:
+def _file_state(path: Path) -> dict[str, Any]:
     stat = path.stat()
     return {"path": str(path), "size": stat.st_size, "mtime_ns": stat.st_mtime_ns}
 
 
-def _note(path: Path, root: Path) -> Path:
+def _digest_note(path: Path, root: Path) -> Path:
     return root / "digests" / f"{hashlib.sha256(os.path.realpath(path).encode()).hexdigest()[:32]}.json"

@@ -1,4 +1,4 @@
-"""Model cards: in step with the registry, honest about whose numbers they show, never written over a person's text."""
+"""Model cards match the registry, attribute their numbers, and never overwrite hand-written text."""
 
 import json
 import re
@@ -31,12 +31,12 @@ def rows_below(card: str, heading: str) -> list[list[str]]:
     return [line.strip("| ").split(" | ") for line in lines]
 
 
-def test_there_is_a_card_for_every_registered_name_and_no_other() -> None:
+def test_cards_match_registered_names() -> None:
     assert {card.stem for card in CHECKOUT.glob("*.md")} == set(list_models())
 
 
 @pytest.mark.parametrize("name", list_models())
-def test_a_card_says_what_the_registry_says(name: str) -> None:
+def test_card_matches_the_registry(name: str) -> None:
     card, entry = cards.card_of(name), get_entry(name)
     assert entry.summary in card
     facts = dict(rows_below(card, "## Facts"))
@@ -48,12 +48,12 @@ def test_a_card_says_what_the_registry_says(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", list_models())
-def test_every_measured_number_names_the_command_that_prints_it(name: str) -> None:
+def test_measured_numbers_name_their_command(name: str) -> None:
     if "Nothing yet." not in (card := cards.card_of(name)):
         assert all(command.startswith("`python -m") for *_, command in rows_below(card, "## Measured by this project"))
 
 
-def test_a_checkpoint_that_came_without_a_card_gets_one_from_its_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_card_is_generated_from_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     numbers = {"measured": {"flow": Measured("0.7", "evaluate")}, "reported": (Reported("mIoU", "40", "Table 1"),)}
     entry = RegistryEntry("theirs", "A test.", ("features",), {}, repo_id="me/net", licence="CC0-1.0", **numbers)
     monkeypatch.setitem(registry._ENTRIES, "theirs", entry)
@@ -64,7 +64,7 @@ def test_a_checkpoint_that_came_without_a_card_gets_one_from_its_entry(monkeypat
 
 
 @pytest.mark.parametrize("name", list_models())
-def test_the_header_is_one_that_the_hub_reads(name: str) -> None:
+def test_header_is_valid_for_the_hub(name: str) -> None:
     entry = get_entry(name)
     data = ModelCard(cards.card_of(name)).data.to_dict()
     assert data["license"] == entry.licence.lower()
@@ -74,7 +74,7 @@ def test_the_header_is_one_that_the_hub_reads(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", list_models())
-def test_a_card_shows_how_to_load(name: str) -> None:
+def test_card_shows_how_to_load(name: str) -> None:
     card = cards.card_of(name)
     assert f'MidwayNetwork.from_pretrained("{name}")' in card
     assert f'"{get_entry(name).torch_hub}", source="local"' in card
@@ -82,27 +82,27 @@ def test_a_card_shows_how_to_load(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", RELEASED)
-def test_the_authors_numbers_are_shown_as_theirs(name: str) -> None:
+def test_authors_numbers_are_attributed(name: str) -> None:
     card = cards.card_of(name)
     assert "This project measured none of them." in card[card.index("## Reported by Hoang & Ren, arXiv 2510.05558") :]
 
 
 @pytest.mark.parametrize("name", RELEASED)
-def test_reported_numbers_are_those_of_the_paper(name: str, shared: Path) -> None:
+def test_reported_numbers_match_the_paper(name: str, shared: Path) -> None:
     paper = (shared / "spec" / "results.md").read_text(encoding="utf-8")
     for task, value, _ in rows_below(cards.card_of(name), "## Reported by"):
         assert value.replace(" ", "") in paper, task
 
 
 @pytest.mark.parametrize("name", RELEASED)
-def test_the_licence_names_the_authors(name: str) -> None:
+def test_licence_names_the_authors(name: str) -> None:
     card = cards.card_of(name)
     assert "[CC-BY-4.0](https://creativecommons.org/licenses/by/4.0/)" in card
     assert "Hoang & Ren. Midway Network" in card
     assert "https://huggingface.co/agentic-learning-ai-lab/Midway-Network" in card
 
 
-def test_the_untrained_checkpoint_says_so_before_anything_else() -> None:
+def test_untrained_checkpoint_warns_first() -> None:
     card = cards.card_of("midway_pico_untrained")
     assert "untrained" in ModelCard(card).data.to_dict()["tags"]
     assert card.index("**UNTRAINED.**") < card.index("## ")
@@ -111,7 +111,7 @@ def test_the_untrained_checkpoint_says_so_before_anything_else() -> None:
 
 @pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("name", list_models())
-def test_the_numbers_of_parameters_are_those_of_the_network(name: str) -> None:
+def test_parameter_counts_match_the_network(name: str) -> None:
     entry = get_entry(name)
     with torch.device("meta"):
         net = MidwayNetwork(MidwayConfig(**entry.architecture))
@@ -123,32 +123,32 @@ def test_the_numbers_of_parameters_are_those_of_the_network(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", list_models(task="flow"))
-def test_the_numbers_of_parameters_of_heads_are_those_of_the_network(name: str) -> None:
+def test_head_parameter_counts_match_the_network(name: str) -> None:
     with torch.device("meta"):
         net = MidwayNetwork(MidwayConfig.from_pretrained(name))
     counted = {f"{task} head": sum(weight.numel() for weight in head.parameters()) for task, head in net.heads.items()}
     assert {part: count for part, count in get_entry(name).parameters.items() if part.endswith("head")} == counted
 
 
-def test_the_card_of_an_unknown_name_is_refused() -> None:
+def test_unknown_name_has_no_card() -> None:
     with pytest.raises(UnknownModelError, match="Did you mean 'midway_vits_bdd100k'"):
         cards.card_of("midway_vits_bdd")
 
 
-def test_a_saved_network_gets_a_card_with_its_architecture(saved: Path) -> None:
+def test_saved_card_lists_the_architecture(saved: Path) -> None:
     text = write_model_card(saved).read_text()
     assert "| `embed_dim` | `384` |" in text
     assert ModelCard(text).data.to_dict()["library_name"] == "midway_hub"
     assert "license" not in ModelCard(text).data.to_dict()
 
 
-def test_a_network_made_from_released_weights_states_their_licence(saved: Path) -> None:
+def test_derived_network_states_the_licence(saved: Path) -> None:
     text = write_model_card(saved, base="midway_vitb_bdd100k").read_text()
     assert ModelCard(text).data.to_dict()["license"] == "cc-by-4.0"
     assert "Derived from `midway_vitb_bdd100k` (CC-BY-4.0): Hoang & Ren" in text
 
 
-def test_a_converted_release_states_its_licence_and_origin_by_itself(saved: Path) -> None:
+def test_converted_release_states_licence_and_origin(saved: Path) -> None:
     record = {"source": {"file": "midway-bdd-vit-s-ep300.pth", "sha256": "ab" * 32, "bytes": 1}}
     (saved / "conversion.json").write_text(json.dumps(record))
     text = write_model_card(saved).read_text()
@@ -156,12 +156,12 @@ def test_a_converted_release_states_its_licence_and_origin_by_itself(saved: Path
     assert f"Converted from `midway-bdd-vit-s-ep300.pth` (sha256 `{'ab' * 32}`)" in text
 
 
-def test_a_hand_written_card_is_kept(saved: Path) -> None:
+def test_handwritten_card_is_kept(saved: Path) -> None:
     (saved / "README.md").write_text("# Mine\n")
     assert write_model_card(saved).read_text() == "# Mine\n"
 
 
-def test_a_generated_card_is_renewed_until_its_marker_is_deleted(saved: Path) -> None:
+def test_marker_decides_whether_card_is_regenerated(saved: Path) -> None:
     card = write_model_card(saved)
     card.write_text(card.read_text() + "\nstale\n")
     assert "stale" not in write_model_card(saved).read_text()
@@ -169,12 +169,12 @@ def test_a_generated_card_is_renewed_until_its_marker_is_deleted(saved: Path) ->
     assert write_model_card(saved).read_text().endswith("\nmine\n")
 
 
-def test_a_folder_without_a_network_gets_no_card(tmp_path: Path) -> None:
+def test_folder_without_network_is_refused(tmp_path: Path) -> None:
     with pytest.raises(WeightsNotFoundError, match=r"no config\.json"):
         write_model_card(tmp_path)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_card_of_an_unknown_base_is_refused(saved: Path) -> None:
+def test_unknown_base_is_refused(saved: Path) -> None:
     with pytest.raises(UnknownModelError, match="no checkpoint named 'midway_none'"):
         write_model_card(saved, base="midway_none")

@@ -45,7 +45,7 @@ def cli(*arguments):
     return result.stdout
 
 
-def test_a_composition_is_its_base_with_the_heads_attached(attached):
+def test_composition_equals_base_with_heads(attached):
     net = MidwayNetwork.from_pretrained("mine", local_files_only=True)
     torch.testing.assert_close(golden_outputs(net), golden_outputs(attached))
     assert net.load_report.source == "registry name mine"
@@ -53,7 +53,7 @@ def test_a_composition_is_its_base_with_the_heads_attached(attached):
     assert MidwayNetwork.from_pretrained("mine", dtype="auto").dtype == torch.float16
 
 
-def test_the_entry_is_derived_from_its_parts():
+def test_entry_is_derived_from_parts():
     entry = compose("new", "A test.", base="midway_pico_untrained", heads=[SLOWER], licence="MIT")
     assert (entry.task, entry.bundled, entry.licence) == (("features", "motion", "flow"), True, "MIT")
     assert get_entry("mine").parameters == get_entry("midway_pico").parameters | {"flow head": 92_890}
@@ -62,7 +62,7 @@ def test_the_entry_is_derived_from_its_parts():
         compose("new", "A test.", base="midway_pico", heads=["midway_pico", SLOWER])
 
 
-def test_transformers_loads_it_by_name_and_by_folder(attached):
+def test_transformers_loads_by_name_and_folder(attached):
     for source in ("mine", resolve("mine").directory):
         assert weights_digest(AutoModel.from_pretrained(source)) == weights_digest(attached)
         assert AutoConfig.from_pretrained(source).flow_head == attached.config.flow_head
@@ -70,14 +70,14 @@ def test_transformers_loads_it_by_name_and_by_folder(attached):
         assert MidwayBackbone.from_pretrained(source).config.embed_dim == 64
 
 
-def test_the_commands_take_it():
+def test_commands_accept_a_composition():
     assert json.loads(cli("download", "mine", "--json"))["sha256"]["flow head"] == get_entry(SLOWER.name).sha256
     assert "| flow head | `midway_pico_fast` | Apache-2.0 | updates=2 |" in cli("info", "mine")
     assert json.loads(cli("info", "mine", "--json"))["heads"][0]["settings"] == {"updates": 2}
     assert all(check["passed"] is not False for check in json.loads(cli("verify", "mine", "--offline", "--json")))
 
 
-def test_results_of_other_settings_are_not_taken_for_its_own(tmp_path):
+def test_results_of_other_settings_are_distinguished(tmp_path):
     register_checkpoint(compose("plain", "A test.", base="midway_pico", heads=[SLOWER.name]))
     (tmp_path / "clip").mkdir()
     for index in range(3):
@@ -91,7 +91,7 @@ def test_results_of_other_settings_are_not_taken_for_its_own(tmp_path):
 
 
 @pytest.mark.whole
-def test_training_starts_from_it(tmp_path):
+def test_training_starts_from_a_composition(tmp_path):
     settings = ["steps=1", "start.weights=mine", "data.batch_size=2", "data.workers=0", "evaluation.limit=2"]
     cli("train", "flow", "small/flow", *settings, "--run-dir", tmp_path / "run")
     assert json.loads((tmp_path / "run" / "origin.json").read_text())["name"] == "mine"
@@ -99,7 +99,7 @@ def test_training_starts_from_it(tmp_path):
     assert MidwayNetwork.from_pretrained(export.parent).config.embed_dim == 64
 
 
-def test_files_that_are_used_whole_are_linked_and_a_registered_head_is_no_model(tmp_path, monkeypatch):
+def test_files_are_linked_and_lone_head_refused(tmp_path, monkeypatch):
     weights = tmp_path / "weights"
     monkeypatch.setattr(registry, "files", lambda package: weights)
     MidwayNetwork.from_pretrained(ROOT / "midway_hub/weights/midway_pico_fast").save_head("flow", weights / "head")
@@ -122,7 +122,7 @@ def test_files_that_are_used_whole_are_linked_and_a_registered_head_is_no_model(
     assert verify("linked")[-1].passed is False
 
 
-def test_a_damaged_folder_is_made_again(attached):
+def test_damaged_folder_is_rebuilt(attached):
     folder = resolve("mine").directory
     first, second = sorted(folder.glob("model-*"))
     first.write_bytes(first.read_bytes()[:-4] + b"flip")
@@ -131,7 +131,7 @@ def test_a_damaged_folder_is_made_again(attached):
     assert weights_digest(MidwayNetwork.from_pretrained("mine")) == weights_digest(attached)
 
 
-def test_it_loads_without_a_writable_cache_and_from_several_threads(tmp_path, attached):
+def test_read_only_cache_and_concurrent_loads(tmp_path, attached):
     (tmp_path / "file").touch()
     net = MidwayNetwork.from_pretrained("mine", cache_dir=tmp_path / "file" / "cache")
     assert weights_digest(net) == weights_digest(attached)
@@ -141,13 +141,13 @@ def test_it_loads_without_a_writable_cache_and_from_several_threads(tmp_path, at
     assert torch.get_default_dtype() == torch.float32
 
 
-def test_a_folder_named_like_a_part_does_not_replace_it(tmp_path, monkeypatch):
+def test_local_folder_does_not_shadow_part(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("midway_pico").mkdir()
     assert resolve("mine").sha256[WEIGHTS] == get_entry("midway_pico").sha256
 
 
-def test_a_head_that_reads_features_is_composed_with_its_own_encoder_only():
+def test_feature_head_requires_its_encoder():
     head = HeadSource("midway_pico", task="segmentation")
     register_checkpoint(compose("right", "A test.", base="midway_pico_fast", heads=[head]))
     register_checkpoint(compose("wrong", "A test.", base="midway_pico_synthetic", heads=[head]))
@@ -159,7 +159,7 @@ def test_a_head_that_reads_features_is_composed_with_its_own_encoder_only():
 
 
 @pytest.mark.whole
-def test_midway_vits_flow_is_the_authors_network_with_our_flow_head(hub, cache, tmp_path):
+def test_midway_vits_flow_combines_its_parts(hub, cache, tmp_path):
     entry = get_entry("midway_vits_flow")
     base = get_entry(entry.base)
     authors = build_authors_checkpoint(tmp_path / "authors.pth", embed_dim=48, motion_dim=24)
@@ -187,7 +187,7 @@ def test_midway_vits_flow_is_the_authors_network_with_our_flow_head(hub, cache, 
     assert origin_of(report["directory"]).licence == "CC-BY-4.0"
 
 
-def test_midway_vits_flow_has_its_head_without_a_download():
+def test_midway_vits_flow_head_is_bundled():
     assert AutoConfig.from_pretrained("midway_vits_flow").flow_head is not None
     with torch.device("meta"):
         net = torch.hub.load(str(ROOT), "midway_vits_flow", source="local", pretrained=False)

@@ -1,4 +1,4 @@
-"""The authors' checkpoints become safetensors: every key accounted for, whole folders or none."""
+"""Converting the authors' checkpoints to safetensors: every key is checked, and the output is atomic."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def tiny(built: Path, tmp_path: Path) -> Path:
 @pytest.mark.parametrize(
     "prefixes", [(a, b, c) for a in ("module.", "") for b in ("module.", "") for c in ("module.", "")]
 )
-def test_keys_are_mapped_with_and_without_module(prefixes: tuple[str, str, str], tmp_path: Path) -> None:
+def test_keys_map_with_and_without_module(prefixes: tuple[str, str, str], tmp_path: Path) -> None:
     report = convert(tmp_path, prefixes=prefixes)
     tensors = load_file(tmp_path / "out" / "model.safetensors")
     assert set(report.mapped.values()) == set(tensors)
@@ -92,7 +92,7 @@ def test_keys_are_mapped_with_and_without_module(prefixes: tuple[str, str, str],
         ("motion_loss.module.gating_mlps_0.0.mlp.fc2.weight", "dynamics.levels.2.gates.0.mlp.fc2.weight"),
     ],
 )
-def test_key_map_is_the_published_one(theirs: str, ours: str, converted: ConversionReport) -> None:
+def test_key_map_matches_the_published_one(theirs: str, ours: str, converted: ConversionReport) -> None:
     assert converted.mapped[theirs] == ours
 
 
@@ -101,7 +101,7 @@ def converted(tmp_path_factory: pytest.TempPathFactory) -> ConversionReport:
     return convert(tmp_path_factory.mktemp("converted"))
 
 
-def test_everything_in_the_file_is_mapped_or_dropped_for_a_reason(tmp_path: Path) -> None:
+def test_every_key_is_mapped_or_dropped(tmp_path: Path) -> None:
     entries = build_authors_checkpoint(tmp_path / "authors.pth", **TINY)
     report = convert_checkpoint(tmp_path / "authors.pth", tmp_path / "out")
     keys = {f"{part}.{key}" for part in PARTS for key in entries[part]}
@@ -112,7 +112,7 @@ def test_everything_in_the_file_is_mapped_or_dropped_for_a_reason(tmp_path: Path
     assert all(report.dropped.values())
 
 
-def test_the_dino_head_is_kept_in_a_file_of_its_own_where_it_is_asked_for(tmp_path: Path) -> None:
+def test_keep_heads_writes_the_dino_head(tmp_path: Path) -> None:
     plain = convert(tmp_path)
     assert names_in(tmp_path / "out") == FILES
     kept = convert_checkpoint(tmp_path / "authors.pth", tmp_path / "kept", keep_heads=True)
@@ -126,7 +126,7 @@ def test_the_dino_head_is_kept_in_a_file_of_its_own_where_it_is_asked_for(tmp_pa
     assert torch.equal(heads["student_head.mlp.2.bias"], named_tensor("student.dino_head.mlp.2.bias", (32,)))
 
 
-def test_a_checkpoint_without_a_dino_head_has_none_to_keep(tmp_path: Path) -> None:
+def test_keep_heads_requires_a_dino_head(tmp_path: Path) -> None:
     def beheaded(entries: dict[str, Any]) -> None:
         for part in ("student", "teacher"):
             for key in [key for key in entries[part] if "dino_head" in key]:
@@ -138,7 +138,7 @@ def test_a_checkpoint_without_a_dino_head_has_none_to_keep(tmp_path: Path) -> No
     assert not (tmp_path / "out").exists()
 
 
-def test_converted_folder_is_what_the_network_wants(tmp_path: Path) -> None:
+def test_converted_folder_fits_the_network(tmp_path: Path) -> None:
     report = convert(tmp_path)
     tensors = load_file(tmp_path / "out" / "model.safetensors")
     network = MidwayNetwork(MidwayConfig.from_pretrained(tmp_path / "out"))
@@ -183,7 +183,7 @@ def test_tensors_keep_their_dtype(dtype: torch.dtype, tmp_path: Path) -> None:
     assert report.config.dtype == dtype
 
 
-def test_tensors_of_several_dtypes_keep_theirs(tmp_path: Path) -> None:
+def test_mixed_dtypes_are_kept(tmp_path: Path) -> None:
     def tensor(name: str, shape: tuple[int, ...]) -> torch.Tensor:
         return named_tensor(name, shape).to(torch.float32 if "norm" in name else torch.bfloat16)
 
@@ -198,7 +198,7 @@ def test_tensors_of_several_dtypes_keep_theirs(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("args", ["omegaconf-like", "object", "namespace", "dict"])
-def test_head_counts_are_read_from_recipes_of_any_class(args: str, tmp_path: Path) -> None:
+def test_head_counts_from_any_recipe_class(args: str, tmp_path: Path) -> None:
     heads = {"num_motion_heads": 2, "num_feature_heads": 4, "num_pred_heads": 8}
     report = convert(tmp_path, args=args, recipe={"arch": "vit_base", "midway_model_configs": heads})
     config = report.config
@@ -208,7 +208,7 @@ def test_head_counts_are_read_from_recipes_of_any_class(args: str, tmp_path: Pat
 
 
 @pytest.mark.whole
-def test_recipe_of_the_real_omegaconf_is_read_where_omegaconf_cannot_be_imported(tmp_path: Path) -> None:
+def test_omegaconf_recipe_is_read_without_omegaconf(tmp_path: Path) -> None:
     pytest.importorskip("omegaconf")
     heads = {"num_motion_heads": 2, "num_feature_heads": 4, "num_pred_heads": None}
     recipe = {"arch": "vit_base", "midway_model_configs": heads, "copy": "${arch}", "list": [1, {"a": 2.5}]}
@@ -224,7 +224,7 @@ def test_recipe_of_the_real_omegaconf_is_read_where_omegaconf_cannot_be_imported
     assert done.stdout.splitlines() == ["12 2 4 6", "[]"], done.stderr
 
 
-def test_head_counts_default_to_the_released_ones_and_say_so(tmp_path: Path) -> None:
+def test_head_counts_default_to_released_values(tmp_path: Path) -> None:
     report = convert(tmp_path, recipe={"arch": "vit_small", "midway_model_configs": {"num_motion_heads": "${heads}"}})
     config = report.config
     assert (config.midway_heads, config.backward_heads, config.predictor_heads) == (3, 6, 6)
@@ -254,13 +254,13 @@ def test_head_counts_default_to_the_released_ones_and_say_so(tmp_path: Path) -> 
         ),
     ],
 )
-def test_head_counts_that_cannot_be_are_refused(recipe: dict[str, Any], message: str, tmp_path: Path) -> None:
+def test_invalid_head_counts_are_refused(recipe: dict[str, Any], message: str, tmp_path: Path) -> None:
     with pytest.raises(ConversionError) as caught:
         convert(tmp_path, recipe=recipe)
     assert message in str(caught.value)
 
 
-def test_encoder_heads_without_a_recipe_follow_the_width(tmp_path: Path) -> None:
+def test_encoder_heads_default_by_width(tmp_path: Path) -> None:
     report = convert(
         tmp_path, args=None, parts=("teacher",), embed_dim=384, depth=9, tensor=lambda _, shape: torch.ones(shape)
     )
@@ -268,7 +268,7 @@ def test_encoder_heads_without_a_recipe_follow_the_width(tmp_path: Path) -> None
     assert report.heads["num_heads"] == "by the encoder's width 384; args.arch is not in the file"
 
 
-def test_recipe_of_another_width_is_a_contradiction(tmp_path: Path) -> None:
+def test_recipe_must_match_the_width(tmp_path: Path) -> None:
     with pytest.raises(ConversionError, match=r"args.arch is 'vit_base' \(12 heads\), .* width 384"):
         convert(tmp_path, parts=("teacher",), arch="vit_base", embed_dim=384, tensor=lambda _, shape: torch.ones(shape))
 
@@ -363,7 +363,7 @@ def _no_square(entries: dict[str, Any]) -> None:
         ),
     ],
 )
-def test_what_is_not_accounted_for_is_listed(
+def test_unexpected_contents_are_listed(
     edit: Callable[[dict[str, Any]], None], lines: list[str], tmp_path: Path
 ) -> None:
     with pytest.raises(ConversionError) as caught:
@@ -374,7 +374,7 @@ def test_what_is_not_accounted_for_is_listed(
     assert names_in(tmp_path) == ["authors.pth"]
 
 
-def test_missing_keys_of_a_teacher_alone_are_named_as_in_the_file(tmp_path: Path) -> None:
+def test_missing_teacher_keys_use_original_names(tmp_path: Path) -> None:
     with pytest.raises(ConversionError, match=r"missing keys \(1\):\n  teacher\.backbone\.norm\.bias"):
         convert(tmp_path, parts=("teacher",), edit=lambda entries: entries["teacher"].pop("backbone.norm.bias"))
 
@@ -392,7 +392,7 @@ def test_long_listings_are_shortened(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), -float("inf")])
-def test_numbers_that_are_not_finite_are_refused_by_name(value: float, tmp_path: Path) -> None:
+def test_non_finite_tensors_are_named(value: float, tmp_path: Path) -> None:
     def edit(entries: dict[str, Any]) -> None:
         entries["motion_loss"]["module.motion_tokens"][0, 3, 1] = value
 
@@ -401,12 +401,12 @@ def test_numbers_that_are_not_finite_are_refused_by_name(value: float, tmp_path:
     assert names_in(tmp_path) == ["authors.pth"]
 
 
-def test_not_finite_numbers_in_what_is_dropped_do_not_matter(tmp_path: Path) -> None:
+def test_dropped_non_finite_tensors_are_ignored(tmp_path: Path) -> None:
     convert(tmp_path, edit=lambda entries: entries["dino_loss"]["center"].fill_(float("nan")))
     assert names_in(tmp_path / "out") == FILES
 
 
-def test_tensors_that_share_one_storage_are_refused(tmp_path: Path) -> None:
+def test_shared_storage_is_refused(tmp_path: Path) -> None:
     storage = torch.ones(4 * 24 * 24 * 3)
     with pytest.raises(ConversionError, match="share storage"):
         convert(
@@ -418,7 +418,7 @@ def test_tensors_that_share_one_storage_are_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [torch.ones(3), [1, 2], {"state_dict": {}}, {}])
-def test_checkpoint_of_another_kind_says_what_is_wanted(content: Any, tmp_path: Path) -> None:
+def test_other_checkpoint_layouts_are_explained(content: Any, tmp_path: Path) -> None:
     torch.save(content, tmp_path / "other.pth")
     with pytest.raises(ConversionError, match="student, teacher, motion_loss"):
         convert_checkpoint(tmp_path / "other.pth", tmp_path / "out")
@@ -435,7 +435,7 @@ class Trap:
 
 
 @pytest.mark.parametrize("entry", ["args", "optimizer", "student"])
-def test_checkpoint_that_runs_something_is_refused_wherever_it_hides(entry: str, tmp_path: Path) -> None:
+def test_code_is_refused_anywhere_in_checkpoint(entry: str, tmp_path: Path) -> None:
     trap = Trap(f"touch {tmp_path / 'ran'}")
     with pytest.raises(UnsafePickleError, match=r"tries to run (posix|nt)\.system\. Nothing was run"):
         convert(tmp_path, args=None, edit=lambda entries: entries.update({entry: {"deep": [trap]}}))
@@ -460,7 +460,7 @@ def test_truncated_checkpoint_leaves_nothing(length: int, tiny: Path) -> None:
 # What is written.
 
 
-def test_record_says_where_everything_comes_from(tiny: Path) -> None:
+def test_record_lists_the_provenance(tiny: Path) -> None:
     report = convert_checkpoint(tiny, tiny.parent / "out")
     record = json.loads((tiny.parent / "out" / "conversion.json").read_text())
     content = tiny.read_bytes()
@@ -485,7 +485,7 @@ def test_record_says_where_everything_comes_from(tiny: Path) -> None:
 
 
 @pytest.mark.parametrize("args", ["omegaconf-like", "object", "namespace", "dict"])
-def test_record_says_what_the_checkpoint_says_of_its_training(args: str, tmp_path: Path) -> None:
+def test_record_includes_training_settings(args: str, tmp_path: Path) -> None:
     recipe = {
         "arch": "vit_small",
         "lr": 5e-4,
@@ -516,12 +516,12 @@ def test_record_says_what_the_checkpoint_says_of_its_training(args: str, tmp_pat
     )
 
 
-def test_training_that_a_checkpoint_does_not_tell_is_left_out(tmp_path: Path) -> None:
+def test_missing_training_settings_are_omitted(tmp_path: Path) -> None:
     recipe = {"arch": "vit_small", "patch_size": 16}
     assert convert(tmp_path, parts=("teacher",), recipe=recipe).training == {}
 
 
-def test_settings_that_are_no_plain_values_or_hold_one_another_are_passed_over(tmp_path: Path) -> None:
+def test_non_scalar_and_cyclic_settings_are_skipped(tmp_path: Path) -> None:
     inner: dict[str, Any] = {"lr": float("inf"), "batch": [1, 2], "epochs": "x" * 500, "warmup": torch.ones(2)}
     for _ in range(9):
         inner = {f"part{i}": inner for i in range(9)}  # 9**9 ways to the innermost
@@ -529,7 +529,7 @@ def test_settings_that_are_no_plain_values_or_hold_one_another_are_passed_over(t
     assert training["args"] == {"gpus": 8}
 
 
-def test_a_pipe_in_place_of_a_checkpoint_is_refused(tmp_path: Path) -> None:
+def test_pipe_is_refused(tmp_path: Path) -> None:
     if not hasattr(os, "mkfifo"):
         pytest.skip("the system has no named pipes")
     os.mkfifo(tmp_path / "authors.pth")
@@ -537,7 +537,7 @@ def test_a_pipe_in_place_of_a_checkpoint_is_refused(tmp_path: Path) -> None:
         convert_checkpoint(tmp_path / "authors.pth", tmp_path / "out")
 
 
-def test_a_weight_that_torch_saved_as_the_negative_of_its_storage_keeps_its_sign(tmp_path: Path) -> None:
+def test_negated_view_keeps_its_sign(tmp_path: Path) -> None:
     def lazily_negated(entries: dict[str, Any]) -> None:
         weights = entries["teacher"]["backbone.norm.weight"]
         entries["teacher"]["backbone.norm.weight"] = torch._neg_view(weights.neg())
@@ -554,7 +554,7 @@ def test_same_input_gives_the_same_bytes(tiny: Path) -> None:
         assert (tiny.parent / "a" / name).read_bytes() == (tiny.parent / "b" / name).read_bytes()
 
 
-def test_folder_that_is_not_empty_is_left_alone(tiny: Path) -> None:
+def test_non_empty_destination_is_untouched(tiny: Path) -> None:
     (tiny.parent / "out").mkdir()
     (tiny.parent / "out" / "notes.txt").write_text("mine")
     with pytest.raises(ConversionError, match=r"not empty.*1 entries.*notes\.txt"):
@@ -564,14 +564,14 @@ def test_folder_that_is_not_empty_is_left_alone(tiny: Path) -> None:
     assert names_in(tiny.parent / "out") == ["notes.txt"]
 
 
-def test_destination_that_is_a_file_is_left_alone(tiny: Path) -> None:
+def test_file_destination_is_untouched(tiny: Path) -> None:
     (tiny.parent / "out").write_text("mine")
     with pytest.raises(ConversionError, match="is not a folder"):
         convert_checkpoint(tiny, tiny.parent / "out", overwrite=True)
     assert (tiny.parent / "out").read_text() == "mine"
 
 
-def test_overwriting_keeps_other_files_and_drops_old_weights(tiny: Path) -> None:
+def test_overwrite_replaces_only_the_checkpoint(tiny: Path) -> None:
     out = tiny.parent / "out"
     convert_checkpoint(tiny, out)
     fresh = (out / "model.safetensors").read_bytes()
@@ -597,7 +597,7 @@ def test_failed_overwriting_keeps_the_old_checkpoint(tiny: Path) -> None:
     assert names_in(tiny.parent) == ["authors.pth", "bad.pth", "out"]
 
 
-def test_linked_destination_and_missing_parents_are_followed(tiny: Path) -> None:
+def test_linked_destination_and_missing_parents(tiny: Path) -> None:
     (tiny.parent / "real").mkdir()
     (tiny.parent / "link").symlink_to(tiny.parent / "real")
     convert_checkpoint(tiny, tiny.parent / "link")
@@ -617,7 +617,7 @@ def full_disk() -> Iterator[None]:
     signal.signal(signal.SIGXFSZ, handler)
 
 
-def test_disk_that_is_full_is_a_clear_error_and_leaves_nothing(tiny: Path, full_disk: None) -> None:
+def test_full_disk_leaves_nothing(tiny: Path, full_disk: None) -> None:
     with pytest.raises(ConversionError, match=r"nothing was written: .*File too large"):
         convert_checkpoint(tiny, tiny.parent / "out")
     assert names_in(tiny.parent) == ["authors.pth"]
@@ -654,7 +654,7 @@ def killed_conversion(source: Path, out: Path, function: str, call: int, **optio
     [("torch.isfinite", 1), ("torch.isfinite", 300), ("os.fsync", 1), ("os.fsync", 4), ("Path.replace", LAST_REPLACE)],
 )
 @pytest.mark.whole
-def test_killed_conversion_shows_nothing_and_the_next_run_succeeds(function: str, call: int, tiny: Path) -> None:
+def test_killed_conversion_can_be_repeated(function: str, call: int, tiny: Path) -> None:
     out = tiny.parent / "out"
     killed_conversion(tiny, out, function, call)
     assert not out.exists()
@@ -711,7 +711,7 @@ def test_released_sizes_are_converted(
 
 
 @pytest.mark.slow
-def test_named_weights_survive_the_conversion_at_full_size(tmp_path: Path) -> None:
+def test_weights_survive_full_size_conversion(tmp_path: Path) -> None:
     build_authors_checkpoint(tmp_path / "authors.pth")
     report = convert_checkpoint(tmp_path / "authors.pth", tmp_path / "out")
     tensors = load_file(tmp_path / "out" / "model.safetensors")

@@ -31,12 +31,12 @@ def test_table_cells_are_rendered_literally(name):
     assert f"<td>{text}</td>\n<td>{text}, b</td>\n<td><code>{text}</code></td>" in html
 
 
-def test_line_breaks_and_fences_do_not_end_their_element():
+def test_line_breaks_and_fences_stay_inside():
     assert RENDERER.render(markdown_text("a\r\n\n# b")) == "<p>a   # b</p>\n"
     assert RENDERER.render(markdown_block("a\n```\n# b")) == "<pre><code>a\n```\n# b\n</code></pre>\n"
 
 
-def test_a_card_shows_markup_in_names_as_text(tmp_path):
+def test_card_escapes_markup_in_names(tmp_path):
     config = {"model_type": "midway", "levels": "`<i>a", "encoder": {"source": "timm:`<i>b"}}
     (tmp_path / "config.json").write_text(json.dumps(config))
     (tmp_path / "conversion.json").write_text(json.dumps({"source": {"file": "`<i>c.pth", "sha256": "0"}}))

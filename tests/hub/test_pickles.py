@@ -1,4 +1,4 @@
-"""Pickles are read as data: tensors and arrays are real, whatever else they name is inert, and nothing runs."""
+"""Pickles are read as data: tensors and arrays are restored, other objects are placeholders, and no code runs."""
 
 from __future__ import annotations
 
@@ -80,9 +80,7 @@ LIVE: dict[str, tuple[Callable[[str], object], str]] = {
 @pytest.mark.skipif(os.name != "posix", reason="the attacks call the posix module")
 @pytest.mark.parametrize("archive", [True, False])
 @pytest.mark.parametrize("attack", LIVE)
-def test_a_pickle_that_runs_something_is_refused_by_name_and_does_not_run(
-    attack: str, archive: bool, tmp_path: Path
-) -> None:
+def test_code_is_refused_and_not_run(attack: str, archive: bool, tmp_path: Path) -> None:
     make, named = LIVE[attack]
     file = saved(tmp_path / "evil.pth", {"student": make(str(tmp_path / "ran"))}, archive=archive)
     with pytest.raises(UnsafePickleError, match=rf"evil\.pth: the pickle tries to run {named}\. Nothing was run"):
@@ -103,7 +101,7 @@ def test_a_pickle_that_runs_something_is_refused_by_name_and_does_not_run(
         b"ctorch._utils\n_rebuild_tensor_v2\n}\x8c\x08__call__cposix\nsystem\nsb)R.",
     ],
 )
-def test_no_opcode_leads_to_a_function(content: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_opcode_reaches_a_function(content: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "evil.pkl").write_bytes(content)
     with contextlib.suppress(ConversionError):  # refused, damaged, or read as data
@@ -129,14 +127,14 @@ def test_no_module_is_imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.parametrize("archive", [True, False])
-def test_tensors_are_read_as_torch_reads_them(archive: bool, tmp_path: Path) -> None:
+def test_tensors_match_torch_load(archive: bool, tmp_path: Path) -> None:
     found = load_checkpoint(saved(tmp_path / "a.pth", TENSORS, archive=archive))
     for name, tensor in TENSORS.items():
         assert found[name].dtype == tensor.dtype
         assert torch.equal(found[name], tensor.detach()), name
 
 
-def test_a_tar_file_of_the_first_versions_of_torch_is_read(tmp_path: Path) -> None:
+def test_legacy_tar_format_is_read(tmp_path: Path) -> None:
     class Pickler(pickle.Pickler):
         def persistent_id(self, value: object) -> str | None:
             return "7" if isinstance(value, torch.Tensor) else None
@@ -162,7 +160,7 @@ def test_a_tar_file_of_the_first_versions_of_torch_is_read(tmp_path: Path) -> No
     assert torch.equal(found["weight"], torch.arange(6.0).reshape(2, 3))
 
 
-def test_a_large_file_takes_no_memory_until_it_is_read(tmp_path: Path) -> None:
+def test_large_file_is_memory_mapped(tmp_path: Path) -> None:
     file = saved(tmp_path / "a.pth", {"a": torch.full((1 << 24,), 7.0)})
     tracemalloc.start()
     try:
@@ -185,7 +183,7 @@ ARRAYS = {
 
 @pytest.mark.parametrize("protocol", range(6))
 @pytest.mark.parametrize("home", [b"numpy.core", b"numpy._core"])
-def test_arrays_of_any_protocol_and_version_of_numpy_are_read(tmp_path: Path, protocol: int, home: bytes) -> None:
+def test_arrays_of_any_protocol_and_version(tmp_path: Path, protocol: int, home: bytes) -> None:
     content = pickle.dumps(ARRAYS, protocol)
     if protocol < 4:  # where names have no length
         content = content.replace(b"numpy._core", b"numpy.core").replace(b"numpy.core", home)
@@ -195,7 +193,7 @@ def test_arrays_of_any_protocol_and_version_of_numpy_are_read(tmp_path: Path, pr
         np.testing.assert_array_equal(found[name], expected, strict=name != "big endian")
 
 
-def test_no_pickle_changes_what_numpy_takes_numbers_for(tmp_path: Path) -> None:
+def test_pickle_cannot_modify_numpy_dtypes(tmp_path: Path) -> None:
     (tmp_path / "a.pkl").write_bytes(b"cnumpy\ndtype\n(S'f8'\ntR(I3\nS'>'\nNNNI-1\nI-1\nI0\ntb.")
     with contextlib.suppress(ConversionError):
         load_pickle(tmp_path / "a.pkl")
@@ -212,7 +210,7 @@ class Settings(dict):
 
 
 @pytest.mark.parametrize("protocol", range(6))
-def test_objects_are_unwrapped_to_what_they_hold(protocol: int, tmp_path: Path) -> None:
+def test_unwrap_returns_the_contents(protocol: int, tmp_path: Path) -> None:
     slotted = Slotted()
     slotted.arch = "vit_small"
     for value in (argparse.Namespace(arch="vit_small"), Settings(arch="vit_small"), slotted):
@@ -223,7 +221,7 @@ def test_objects_are_unwrapped_to_what_they_hold(protocol: int, tmp_path: Path) 
 
 
 @pytest.mark.parametrize("archive", [True, False])
-def test_values_that_libraries_leave_in_checkpoints_are_no_obstacle(archive: bool, tmp_path: Path) -> None:
+def test_common_library_values_are_accepted(archive: bool, tmp_path: Path) -> None:
     inert = (PurePosixPath("/a"), bytearray(b"b"), 1j, range(3), type(None), int | str, list[int], Counter("a"))
     value = {
         "inert": (*inert, datetime.date(2026, 1, 1), torch.device("cpu"), torch.Size([1, 2])),
@@ -234,7 +232,7 @@ def test_values_that_libraries_leave_in_checkpoints_are_no_obstacle(archive: boo
     assert all(isinstance(item, Inert) for item in found["inert"])
 
 
-def test_an_object_that_holds_itself_ends(tmp_path: Path) -> None:
+def test_cyclic_object_terminates(tmp_path: Path) -> None:
     (tmp_path / "a.pkl").write_bytes(b"\x80\x02comegaconf\nAnyNode\n)\x81q\x00}X\x04\x00\x00\x00_valh\x00sb.")
     assert unwrap(load_pickle(tmp_path / "a.pkl")) is None
 
@@ -242,7 +240,7 @@ def test_an_object_that_holds_itself_ends(tmp_path: Path) -> None:
 # -- damage, and files that are something else ------------------------------------------------------------------------
 
 
-def test_a_file_without_checksums_is_read(tmp_path: Path) -> None:
+def test_file_without_checksums_is_read(tmp_path: Path) -> None:
     torch.serialization.set_crc32_options(False)
     try:
         saved(tmp_path / "a.pth", {"a": torch.ones(3)})
@@ -251,7 +249,7 @@ def test_a_file_without_checksums_is_read(tmp_path: Path) -> None:
     assert torch.equal(load_checkpoint(tmp_path / "a.pth")["a"], torch.ones(3))
 
 
-def test_a_damaged_tensor_is_noticed_by_its_checksum(tmp_path: Path) -> None:
+def test_checksum_detects_a_damaged_tensor(tmp_path: Path) -> None:
     file = saved(tmp_path / "a.pth", {"a": torch.full((100,), 7.0)})
     content = bytearray(file.read_bytes())
     content[content.index(struct.pack("<f", 7.0) * 100) + 9] ^= 1
@@ -260,7 +258,7 @@ def test_a_damaged_tensor_is_noticed_by_its_checksum(tmp_path: Path) -> None:
         load_checkpoint(file)
 
 
-def test_a_damaged_memo_index_takes_no_memory(tmp_path: Path) -> None:
+def test_damaged_memo_index_takes_no_memory(tmp_path: Path) -> None:
     (tmp_path / "a.pkl").write_bytes(pickle.EMPTY_LIST + pickle.LONG_BINPUT + struct.pack("<I", 2**26) + pickle.STOP)
     tracemalloc.start()
     try:
@@ -270,7 +268,7 @@ def test_a_damaged_memo_index_takes_no_memory(tmp_path: Path) -> None:
         tracemalloc.stop()
 
 
-def test_random_damage_never_escapes_as_another_error(tmp_path: Path) -> None:
+def test_random_damage_raises_only_conversion_errors(tmp_path: Path) -> None:
     value = {"a": torch.ones(3), "n": argparse.Namespace(arch="vit_small"), "l": [np.float64(1), np.arange(3)]}
     data = pickle.dumps({**value, "a": None}, 2)
     generator = np.random.RandomState(0)
@@ -315,14 +313,14 @@ def other_archive() -> bytes:
         (script, "is a TorchScript program"),
     ],
 )
-def test_a_file_that_is_no_checkpoint_says_what_it_is(make: Callable[[], bytes], refusal: str, tmp_path: Path) -> None:
+def test_other_file_types_are_identified(make: Callable[[], bytes], refusal: str, tmp_path: Path) -> None:
     (tmp_path / "a.pth").write_bytes(make())
     with pytest.raises(ConversionError, match=refusal) as caught:
         load_checkpoint(tmp_path / "a.pth")
     assert str(tmp_path / "a.pth") in str(caught.value)
 
 
-def test_a_safetensors_file_and_a_folder_are_told(tmp_path: Path) -> None:
+def test_safetensors_and_folders_are_identified(tmp_path: Path) -> None:
     save_file({"a": torch.ones(2)}, tmp_path / "a.pth")
     with pytest.raises(ConversionError, match="needs no conversion"):
         load_checkpoint(tmp_path / "a.pth")

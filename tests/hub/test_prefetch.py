@@ -1,4 +1,4 @@
-"""`midway-hub download`: every name that --model takes, and all that the model needs offline."""
+"""`midway-hub download` accepts every name that --model takes, and fetches all that is needed offline."""
 
 import pytest
 import torch
@@ -24,7 +24,7 @@ def published(hub, tmp_path):
 @pytest.mark.whole
 @pytest.mark.usefixtures("published")
 @pytest.mark.parametrize("name", ["org/net", "transformers:org/encoder"])
-def test_what_was_downloaded_loads_offline_with_its_encoder(hub, cache, name):
+def test_download_includes_the_external_encoder(hub, cache, name):
     offline = {"cache_dir": str(cache.folder), "local_files_only": True}
     with pytest.raises(RemoteError, match="not in the cache"):
         cache.process.call("load_network", name, **offline)
@@ -36,7 +36,7 @@ def test_what_was_downloaded_loads_offline_with_its_encoder(hub, cache, name):
     assert hub.log == []
 
 
-def test_a_flow_baseline_is_fetched_into_the_cache_of_torch(tmp_path, monkeypatch):
+def test_flow_baseline_uses_the_torch_cache(tmp_path, monkeypatch):
     from torchvision.models import optical_flow
 
     def download(weights, **options):
@@ -50,5 +50,5 @@ def test_a_flow_baseline_is_fetched_into_the_cache_of_torch(tmp_path, monkeypatc
         prefetch("raft_small", cache_dir=tmp_path)
 
 
-def test_the_bundled_motion_segmenter_needs_no_download():
+def test_bundled_segmenter_needs_no_download():
     assert prefetch("motion_segmenter_pico")["directory"].endswith("motion_segmenter_pico")

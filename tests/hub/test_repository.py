@@ -1,4 +1,4 @@
-"""Repositories on the Hub: the real client against a server on loopback."""
+"""Downloading from Hub repositories, with the real client and a server on loopback."""
 
 import contextlib
 import shutil
@@ -15,10 +15,10 @@ from huggingface_hub.errors import HfHubHTTPError
 from transformers import Dinov2Config, Dinov2Model
 
 from midway_hub.hub import connection
-from midway_hub.hub.connection import _count, limited_waits
+from midway_hub.hub.connection import _charge_wait, limited_waits
 
 
-def test_the_first_load_downloads_and_hashes_the_weights(hub: Hub, cache: Cache) -> None:
+def test_first_load_downloads_and_hashes(hub: Hub, cache: Cache) -> None:
     commit = hub.put("org/tiny", TINY)
     resolved = cache.resolve("org/tiny")
     assert Path(resolved["directory"], WEIGHTS).read_bytes() == TINY[WEIGHTS]
@@ -27,7 +27,7 @@ def test_the_first_load_downloads_and_hashes_the_weights(hub: Hub, cache: Cache)
     assert resolved["hashed"] > 0
 
 
-def test_a_cached_load_downloads_and_hashes_nothing(hub: Hub, cache: Cache) -> None:
+def test_cached_load_skips_download_and_hashing(hub: Hub, cache: Cache) -> None:
     hub.put("org/tiny", TINY)
     first = cache.resolve("org/tiny")
     hub.log.clear()
@@ -37,7 +37,7 @@ def test_a_cached_load_downloads_and_hashes_nothing(hub: Hub, cache: Cache) -> N
     assert second["sha256"] == first["sha256"]
 
 
-def test_another_process_hashes_nothing_either(hub: Hub, cache: Cache, tmp_path: Path) -> None:
+def test_digests_are_shared_between_processes(hub: Hub, cache: Cache, tmp_path: Path) -> None:
     hub.put("org/tiny", TINY)
     cache.resolve("org/tiny")
     other = Client(hub.url, tmp_path / "home")
@@ -45,7 +45,7 @@ def test_another_process_hashes_nothing_either(hub: Hub, cache: Cache, tmp_path:
     other.close()
 
 
-def test_a_commit_that_is_cached_needs_no_network(hub: Hub, cache: Cache) -> None:
+def test_cached_commit_needs_no_network(hub: Hub, cache: Cache) -> None:
     commit = hub.put("org/tiny", TINY)
     cache.resolve("org/tiny")
     hub.log.clear()
@@ -62,9 +62,7 @@ def test_everything_is_kept_under_cache_dir(hub: Hub, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("variable", ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"])
-def test_offline_variables_use_the_cache_and_say_what_is_not_in_it(
-    hub: Hub, cache: Cache, tmp_path: Path, variable: str
-) -> None:
+def test_offline_variables_use_only_the_cache(hub: Hub, cache: Cache, tmp_path: Path, variable: str) -> None:
     hub.put("org/tiny", TINY)
     online = cache.resolve("org/tiny")
     hub.log.clear()
@@ -81,7 +79,7 @@ def test_offline_variables_use_the_cache_and_say_what_is_not_in_it(
     )
 
 
-def test_local_files_only_uses_the_cache_and_says_what_is_not_in_it(hub: Hub, cache: Cache) -> None:
+def test_local_files_only_uses_the_cache(hub: Hub, cache: Cache) -> None:
     hub.put("org/tiny", TINY)
     assert "Offline (local_files_only=True)" in cache.refused("org/tiny", local_files_only=True).message
     online = cache.resolve("org/tiny")
@@ -90,7 +88,7 @@ def test_local_files_only_uses_the_cache_and_says_what_is_not_in_it(hub: Hub, ca
     assert hub.log == []
 
 
-def test_a_revision_is_chosen_by_argument_or_by_name(hub: Hub, cache: Cache) -> None:
+def test_revision_by_argument_or_name(hub: Hub, cache: Cache) -> None:
     hub.put("org/tiny", {**TINY, WEIGHTS: safetensors_bytes(2)}, "v2")
     hub.put("org/tiny", TINY)
     by_name = cache.resolve("org/tiny@v2")
@@ -98,7 +96,7 @@ def test_a_revision_is_chosen_by_argument_or_by_name(hub: Hub, cache: Cache) -> 
     assert by_name["sha256"] != cache.resolve("org/tiny")["sha256"]
 
 
-def test_a_branch_that_moves_is_followed(hub: Hub, cache: Cache) -> None:
+def test_moved_branch_is_followed(hub: Hub, cache: Cache) -> None:
     hub.put("org/tiny", TINY)
     before = cache.resolve("org/tiny")
     commit = hub.put("org/tiny", {**TINY, WEIGHTS: safetensors_bytes(2)})
@@ -107,14 +105,14 @@ def test_a_branch_that_moves_is_followed(hub: Hub, cache: Cache) -> None:
     assert after["sha256"] != before["sha256"]
 
 
-def test_a_wrong_revision_is_named(hub: Hub, cache: Cache) -> None:
+def test_wrong_revision_is_named(hub: Hub, cache: Cache) -> None:
     hub.put("org/tiny", TINY)
     error = cache.refused("org/tiny@v9")
     assert "FileNotFoundError" in error.kinds
     assert "'org/tiny' has no revision 'v9'" in error.message
 
 
-def test_a_missing_repository_is_named_with_both_things_it_may_be(hub: Hub, cache: Cache) -> None:
+def test_missing_repository_error_names_both_causes(hub: Hub, cache: Cache) -> None:
     error = cache.refused("org/none")
     assert "FileNotFoundError" in error.kinds
     assert "There is no Hub repository 'org/none'" in error.message
@@ -122,7 +120,7 @@ def test_a_missing_repository_is_named_with_both_things_it_may_be(hub: Hub, cach
     assert "no file or folder of that name" in error.message
 
 
-def test_a_gated_repository_leads_to_its_terms(hub: Hub, cache: Cache) -> None:
+def test_gated_repository_links_its_terms(hub: Hub, cache: Cache) -> None:
     hub.put("org/tiny", TINY)
     hub.faults.status["org/tiny"] = (403, {"X-Error-Code": "GatedRepo"})
     error = cache.refused("org/tiny")
@@ -131,7 +129,7 @@ def test_a_gated_repository_leads_to_its_terms(hub: Hub, cache: Cache) -> None:
 
 
 @pytest.mark.parametrize("status", [401, 403])
-def test_a_token_without_access_is_refused_as_such(hub: Hub, cache: Cache, status: int) -> None:
+def test_token_without_access_is_reported(hub: Hub, cache: Cache, status: int) -> None:
     hub.put("org/tiny", TINY)
     hub.faults.status["org/tiny"] = (status, {"X-Error-Message": "Invalid credentials in Authorization header"})
     error = cache.refused("org/tiny", token="hf_wrong")
@@ -139,7 +137,7 @@ def test_a_token_without_access_is_refused_as_such(hub: Hub, cache: Cache, statu
     assert f"config.json of Hub repository 'org/tiny' at revision 'main' (HTTP {status})" in str(error)
 
 
-def test_a_refusal_without_a_token_blames_none_and_offers_other_ways(hub: Hub, cache: Cache) -> None:
+def test_refusal_without_token_offers_alternatives(hub: Hub, cache: Cache) -> None:
     hub.put("org/tiny", TINY)
     hub.faults.status["org/tiny"] = (403, {})
     anonymous = cache.refused("org/tiny")
@@ -150,16 +148,14 @@ def test_a_refusal_without_a_token_blames_none_and_offers_other_ways(hub: Hub, c
 
 
 @pytest.mark.whole
-def test_a_refused_external_encoder_gets_the_same_advice(hub: Hub, cache: Cache) -> None:
+def test_refused_external_encoder_gets_same_advice(hub: Hub, cache: Cache) -> None:
     hub.faults.status["org/encoder"] = (403, {})
     with pytest.raises(RemoteError, match=r"HTTP 403.*No token.*sent.*HF_ENDPOINT"):
         cache.process.call("load_encoder", "transformers:org/encoder")
 
 
 @pytest.mark.slow  # the client tries for half a minute
-def test_a_hub_that_is_down_is_reported_unless_the_weights_are_cached(
-    hub: Hub, cache: Cache, closed: str, tmp_path: Path
-) -> None:
+def test_hub_outage_fails_unless_cached(hub: Hub, cache: Cache, closed: str, tmp_path: Path) -> None:
     nowhere = Client(closed, tmp_path / "home")
     nowhere.send("resolve", "org/tiny")
     hub.put("org/tiny", TINY)
@@ -188,7 +184,7 @@ def nowhere(closed: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[C
 @pytest.mark.whole
 @pytest.mark.parametrize("door", ["resolve", "load_network"])
 @pytest.mark.parametrize("name", ["org/tiny", "org/tiny@v1", f"org/tiny@{'a' * 40}", "midway_vits_bdd100k"])
-def test_without_a_connection_a_load_says_so_at_once(nowhere: Client, tmp_path: Path, door: str, name: str) -> None:
+def test_no_connection_fails_immediately(nowhere: Client, tmp_path: Path, door: str, name: str) -> None:
     with pytest.raises(
         RemoteError, match=r"WeightsUnavailableError: http://127\.0\.0\.1:\d+ could not be reached \(ConnectError: "
     ) as caught:
@@ -198,7 +194,7 @@ def test_without_a_connection_a_load_says_so_at_once(nowhere: Client, tmp_path: 
 
 
 @pytest.mark.parametrize("revision", [None, "v1"])
-def test_what_is_cached_loads_without_a_connection_and_without_waiting(
+def test_cached_load_without_connection_is_immediate(
     hub: Hub, cache: Cache, nowhere: Client, revision: str | None
 ) -> None:
     hub.put("org/tiny", TINY, ref=revision or "main")
@@ -207,7 +203,7 @@ def test_what_is_cached_loads_without_a_connection_and_without_waiting(
     assert offline["sha256"] == online["sha256"]
 
 
-def test_a_load_asks_once_whether_there_is_a_hub(hub: Hub, cache: Cache) -> None:
+def test_connectivity_is_checked_once(hub: Hub, cache: Cache) -> None:
     hub.put("org/tiny", TINY)
     cache.resolve("org/tiny")
     asked = [path for method, path, _ in hub.log if method == "HEAD"]
@@ -216,7 +212,7 @@ def test_a_load_asks_once_whether_there_is_a_hub(hub: Hub, cache: Cache) -> None
 
 
 @pytest.mark.parametrize("kind", ["ConnectError", "ConnectTimeout", "ProxyError"])
-def test_a_load_that_found_no_hub_does_not_look_for_it_again(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+def test_failed_connectivity_check_is_not_repeated(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     asked = []
 
     def fail(url: str, **_: object) -> None:
@@ -233,7 +229,7 @@ def test_a_load_that_found_no_hub_does_not_look_for_it_again(monkeypatch: pytest
 
 
 @pytest.mark.parametrize("kind", ["ReadTimeout", "HfHubHTTPError", "RemoteProtocolError"])
-def test_a_hub_that_answers_badly_is_left_to_who_downloads(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+def test_bad_response_counts_as_reachable(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     def fail(url: str, **_: object) -> None:
         raise type(kind, (Exception,), {})("later")
 
@@ -250,9 +246,7 @@ def test_a_hub_that_answers_badly_is_left_to_who_downloads(monkeypatch: pytest.M
         (429, {"Retry-After": "99999999999"}),
     ],
 )
-def test_a_hub_that_asks_to_wait_for_long_is_not_waited_for(
-    hub: Hub, cache: Cache, status: int, headers: dict[str, str]
-) -> None:
+def test_long_retry_delay_is_not_awaited(hub: Hub, cache: Cache, status: int, headers: dict[str, str]) -> None:
     hub.put("org/tiny", TINY)
     hub.faults.status["org/tiny"] = (status, headers)
     error = cache.refused("org/tiny")
@@ -266,7 +260,7 @@ def test_a_hub_that_asks_to_wait_for_long_is_not_waited_for(
 
 @pytest.mark.parametrize("encoder", ["transformers:org/busy", "timm:hf-hub:org/busy"])
 @pytest.mark.whole
-def test_encoders_of_other_libraries_do_not_wait_for_long_either(hub: Hub, process: Client, encoder: str) -> None:
+def test_external_encoder_waits_are_bounded(hub: Hub, process: Client, encoder: str) -> None:
     hub.put("org/busy", TINY)
     hub.faults.status["org/busy"] = (503, {"Retry-After": "86400"})
     with pytest.raises(RemoteError, match=f"{encoder} cannot be loaded: .* retry after 86400 seconds") as caught:
@@ -275,7 +269,7 @@ def test_encoders_of_other_libraries_do_not_wait_for_long_either(hub: Hub, proce
 
 
 @pytest.mark.whole
-def test_the_licence_of_another_librarys_encoder_is_said_once(hub: Hub, process: Client, tmp_path: Path) -> None:
+def test_external_encoder_licence_is_reported_once(hub: Hub, process: Client, tmp_path: Path) -> None:
     sizes = {"hidden_size": 12, "num_hidden_layers": 1, "num_attention_heads": 1, "patch_size": 14, "image_size": 28}
     Dinov2Model(Dinov2Config(**sizes)).save_pretrained(tmp_path / "dinov2")
     files = {path.name: path.read_bytes() for path in (tmp_path / "dinov2").iterdir()}
@@ -285,26 +279,26 @@ def test_the_licence_of_another_librarys_encoder_is_said_once(hub: Hub, process:
         assert sum("publisher's licence: apache-2.0" in line for line in log) == said
 
 
-def test_a_hub_that_asks_to_wait_is_not_needed_for_what_is_cached(hub: Hub, cache: Cache) -> None:
+def test_busy_hub_does_not_block_cache(hub: Hub, cache: Cache) -> None:
     hub.put("org/tiny", TINY)
     online = cache.resolve("org/tiny")
     hub.faults.status["org/tiny"] = (429, {"Retry-After": "86400"})
     assert cache.resolve("org/tiny")["sha256"] == online["sha256"]
 
 
-def test_waits_that_are_short_but_many_are_bounded_together() -> None:
+def test_short_waits_share_one_budget() -> None:
     http = import_module(type(get_session()).__module__.partition(".")[0])  # httpx, or httpx2 from huggingface_hub 2 on
     request = http.Request("HEAD", "http://127.0.0.1/org/tiny")
     answer = http.Response(429, headers={"Retry-After": "9"}, request=request)
     with limited_waits(25):
-        _count(answer)
-        _count(answer)
+        _charge_wait(answer)
+        _charge_wait(answer)
         with pytest.raises(HfHubHTTPError):
-            _count(answer)
-    _count(answer)  # outside of the block, huggingface_hub does as it always does
+            _charge_wait(answer)
+    _charge_wait(answer)  # outside of the block, huggingface_hub does as it always does
 
 
-def test_a_repository_without_safetensors_says_what_it_holds_and_downloads_no_pickle(hub: Hub, cache: Cache) -> None:
+def test_repository_without_safetensors_lists_its_files(hub: Hub, cache: Cache) -> None:
     hub.put("org/old", {"config.json": CONFIG, "pytorch_model.bin": b"pickle"})
     error = cache.refused("org/old")
     assert "has neither model.safetensors nor model.safetensors.index.json" in error.message
@@ -312,13 +306,13 @@ def test_a_repository_without_safetensors_says_what_it_holds_and_downloads_no_pi
     assert hub.bodies("pytorch_model.bin") == 0
 
 
-def test_another_models_repository_is_refused_before_its_weights_are_downloaded(hub: Hub, cache: Cache) -> None:
+def test_other_model_is_refused_before_download(hub: Hub, cache: Cache) -> None:
     hub.put("org/bert", {**TINY, "config.json": b'{"model_type": "bert"}'})
     assert "model of type 'bert'" in cache.refused("org/bert").message
     assert hub.bodies(WEIGHTS) == 0
 
 
-def test_an_encoder_without_its_prefix_is_told_what_to_write(hub: Hub, cache: Cache) -> None:
+def test_encoder_without_prefix_gets_a_hint(hub: Hub, cache: Cache) -> None:
     hub.put("org/vit", {"config.json": b'{"model_type": "vit"}'})
     hub.put("org/timm", {"config.json": b'{"architecture": "vit_tiny_patch16_224", "pretrained_cfg": {}}'})
     assert "'transformers:org/vit'" in cache.refused("org/vit").message
@@ -326,13 +320,13 @@ def test_an_encoder_without_its_prefix_is_told_what_to_write(hub: Hub, cache: Ca
     assert "'dinov2_small'" in cache.refused("facebook/dinov2-small", local_files_only=True).message
 
 
-def test_processor_settings_come_along(hub: Hub, cache: Cache) -> None:
+def test_processor_settings_are_downloaded(hub: Hub, cache: Cache) -> None:
     hub.put("org/tiny", {**TINY, "preprocessor_config.json": b"{}", "training_state.bin": b"x" * 100})
     directory = Path(cache.resolve("org/tiny")["directory"])
     assert sorted(path.name for path in directory.iterdir()) == ["config.json", WEIGHTS, "preprocessor_config.json"]
 
 
-def test_a_body_that_is_cut_short_is_an_error_and_the_next_call_recovers(hub: Hub, cache: Cache) -> None:
+def test_truncated_download_fails_then_recovers(hub: Hub, cache: Cache) -> None:
     hub.put("org/tiny", TINY)
     hub.faults.cut[WEIGHTS] = 900
     error = cache.refused("org/tiny")
@@ -343,7 +337,7 @@ def test_a_body_that_is_cut_short_is_an_error_and_the_next_call_recovers(hub: Hu
     assert Path(cache.resolve("org/tiny")["directory"], WEIGHTS).read_bytes() == TINY[WEIGHTS]
 
 
-def test_a_connection_that_drops_costs_a_second_request_and_no_byte(hub: Hub, cache: Cache) -> None:
+def test_dropped_connection_is_resumed(hub: Hub, cache: Cache) -> None:
     hub.put("org/tiny", TINY)
     hub.faults.drop_once[WEIGHTS] = 900
     with contextlib.suppress(RemoteError):  # older clients report it, newer ones resume by themselves
@@ -352,7 +346,7 @@ def test_a_connection_that_drops_costs_a_second_request_and_no_byte(hub: Hub, ca
     assert hub.bodies(WEIGHTS) == 2
 
 
-def test_a_body_that_is_altered_is_an_error_and_the_next_call_recovers(hub: Hub, cache: Cache) -> None:
+def test_altered_download_fails_then_recovers(hub: Hub, cache: Cache) -> None:
     hub.put("org/tiny", TINY)
     hub.faults.flip.add(WEIGHTS)
     error = cache.refused("org/tiny")
@@ -363,9 +357,7 @@ def test_a_body_that_is_altered_is_an_error_and_the_next_call_recovers(hub: Hub,
 
 
 @pytest.mark.parametrize("damage", ["truncated", "altered", "emptied"])
-def test_a_file_damaged_in_the_cache_is_an_error_and_the_next_call_recovers(
-    hub: Hub, cache: Cache, damage: str
-) -> None:
+def test_damaged_cached_file_fails_then_recovers(hub: Hub, cache: Cache, damage: str) -> None:
     hub.put("org/tiny", TINY)
     cache.resolve("org/tiny")
     good = TINY[WEIGHTS]
@@ -378,7 +370,7 @@ def test_a_file_damaged_in_the_cache_is_an_error_and_the_next_call_recovers(
     assert Path(cache.resolve("org/tiny")["directory"], WEIGHTS).read_bytes() == good
 
 
-def test_a_configuration_damaged_in_the_cache_is_an_error_and_the_next_call_recovers(hub: Hub, cache: Cache) -> None:
+def test_damaged_cached_config_fails_then_recovers(hub: Hub, cache: Cache) -> None:
     hub.put("org/tiny", TINY)
     cache.resolve("org/tiny")
     cache.blob("config.json").write_bytes(b'{"model_type": "midway", "embed_dim": 1}')
@@ -386,7 +378,7 @@ def test_a_configuration_damaged_in_the_cache_is_an_error_and_the_next_call_reco
     assert Path(cache.resolve("org/tiny")["directory"], "config.json").read_bytes() == CONFIG
 
 
-def test_a_cache_without_links_is_checked_as_well(hub: Hub, tmp_path: Path) -> None:
+def test_cache_without_symlinks_is_verified(hub: Hub, tmp_path: Path) -> None:
     hub.put("org/tiny", TINY)
     client = Client(hub.url, tmp_path / "home", HF_HUB_DISABLE_SYMLINKS="1")
     cache = Cache(client, tmp_path / "cache")
@@ -407,7 +399,7 @@ def test_a_cache_without_links_is_checked_as_well(hub: Hub, tmp_path: Path) -> N
     client.close()
 
 
-def test_a_cache_that_cannot_be_written_is_still_read(hub: Hub, cache: Cache) -> None:
+def test_read_only_cache_is_usable(hub: Hub, cache: Cache) -> None:
     hub.put("org/tiny", TINY)
     online = cache.resolve("org/tiny")
     shutil.rmtree(cache.folder / "midway_hub")
@@ -417,7 +409,7 @@ def test_a_cache_that_cannot_be_written_is_still_read(hub: Hub, cache: Cache) ->
     assert again["hashed"] > 0
 
 
-def test_the_records_of_a_cache_can_be_read_by_all_who_share_it(hub: Hub, cache: Cache, tmp_path: Path) -> None:
+def test_cache_records_are_readable_by_others(hub: Hub, cache: Cache, tmp_path: Path) -> None:
     hub.put("org/tiny", TINY)
     cache.resolve("org/tiny")
     (tmp_path / "plain").touch()
@@ -435,13 +427,13 @@ def test_all_shards_are_downloaded(hub: Hub, cache: Cache) -> None:
     assert cache.resolve("org/big", local_files_only=True)["sha256"] == resolved["sha256"]
 
 
-def test_a_shard_that_the_repository_lacks_is_named(hub: Hub, cache: Cache) -> None:
+def test_missing_remote_shard_is_named(hub: Hub, cache: Cache) -> None:
     name = "model-00003-of-00003.safetensors"
     hub.put("org/big", sharded(without=name))
     assert f"has no {name}" in cache.refused("org/big").message
 
 
-def test_a_shard_that_the_cache_lost_is_named_when_offline(hub: Hub, cache: Cache) -> None:
+def test_missing_cached_shard_is_named_offline(hub: Hub, cache: Cache) -> None:
     name = "model-00002-of-00003.safetensors"
     hub.put("org/big", sharded())
     cache.resolve("org/big")
@@ -451,7 +443,7 @@ def test_a_shard_that_the_cache_lost_is_named_when_offline(hub: Hub, cache: Cach
 
 
 @pytest.mark.whole
-def test_two_processes_at_once_both_succeed(hub: Hub, tmp_path: Path) -> None:
+def test_concurrent_processes_both_succeed(hub: Hub, tmp_path: Path) -> None:
     hub.put("org/tiny", TINY)
     clients = [Client(hub.url, tmp_path / "home") for _ in range(2)]
     for client in clients:

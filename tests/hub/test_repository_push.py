@@ -1,4 +1,4 @@
-"""Saved networks to a Hub on loopback, and back."""
+"""Uploading saved networks to a Hub on loopback, and loading them again."""
 
 from pathlib import Path
 from typing import Any
@@ -23,14 +23,14 @@ def push(cache: Cache, folder: Path, repo_id: str = "me/net", **kwargs: Any) -> 
     return value
 
 
-def test_what_is_pushed_loads_again(hub: Hub, cache: Cache, saved: Path) -> None:
+def test_pushed_folder_loads_again(hub: Hub, cache: Cache, saved: Path) -> None:
     address = push(cache, saved)
     resolved = cache.resolve("me/net")
     assert resolved["sha256"] == {WEIGHTS: resolve(saved).sha256[WEIGHTS]}
     assert address == f"{hub.url}/me/net/commit/{resolved['commit']}"
 
 
-def test_only_what_belongs_to_a_checkpoint_is_pushed(hub: Hub, cache: Cache, saved: Path) -> None:
+def test_only_checkpoint_files_are_pushed(hub: Hub, cache: Cache, saved: Path) -> None:
     push(cache, saved)
     head = hub.repos["me/net"]
     assert sorted(head.commits[head.refs["main"]]) == [
@@ -43,7 +43,7 @@ def test_only_what_belongs_to_a_checkpoint_is_pushed(hub: Hub, cache: Cache, sav
     assert not (saved / "README.md").exists()
 
 
-def test_heads_of_pretraining_are_pushed_and_found_again(hub: Hub, cache: Cache, saved: Path) -> None:
+def test_pretraining_heads_round_trip(hub: Hub, cache: Cache, saved: Path) -> None:
     (saved / "heads.safetensors").write_bytes(safetensors_bytes(7))
     push(cache, saved, "me/heads")
     found = cache.process.call("resolve_heads", "me/heads")["value"]
@@ -54,7 +54,7 @@ def test_heads_of_pretraining_are_pushed_and_found_again(hub: Hub, cache: Cache,
     assert "heads.safetensors" not in head.commits[head.refs["main"]]
 
 
-def test_a_hand_written_card_in_the_repository_is_kept(hub: Hub, cache: Cache, saved: Path) -> None:
+def test_remote_handwritten_card_is_kept(hub: Hub, cache: Cache, saved: Path) -> None:
     hub.put("me/net", {"README.md": b"# Mine\n"})
     push(cache, saved)
     head = hub.repos["me/net"]
@@ -62,7 +62,7 @@ def test_a_hand_written_card_in_the_repository_is_kept(hub: Hub, cache: Cache, s
     assert WEIGHTS in head.commits[head.refs["main"]]
 
 
-def test_a_hand_written_card_in_the_folder_is_pushed(hub: Hub, cache: Cache, saved: Path) -> None:
+def test_local_handwritten_card_is_pushed(hub: Hub, cache: Cache, saved: Path) -> None:
     hub.put("me/net", {"README.md": b"# Old\n"})
     (saved / "README.md").write_text("# New\n")
     push(cache, saved)
@@ -70,7 +70,7 @@ def test_a_hand_written_card_in_the_folder_is_pushed(hub: Hub, cache: Cache, sav
     assert head.commits[head.refs["main"]]["README.md"] == b"# New\n"
 
 
-def test_the_card_that_a_run_wrote_is_pushed(hub: Hub, cache: Cache, saved: Path) -> None:
+def test_training_run_card_is_pushed(hub: Hub, cache: Cache, saved: Path) -> None:
     push(cache, saved)
     (saved / "README.md").write_text(f"{MARKER}\n# Of a run\n")
     push(cache, saved)
@@ -78,9 +78,7 @@ def test_the_card_that_a_run_wrote_is_pushed(hub: Hub, cache: Cache, saved: Path
     assert b"# Of a run" in head.commits[head.refs["main"]]["README.md"]
 
 
-def test_a_generated_card_is_replaced_and_states_the_licence_of_what_it_was_made_from(
-    hub: Hub, cache: Cache, saved: Path
-) -> None:
+def test_generated_card_is_replaced_with_licence(hub: Hub, cache: Cache, saved: Path) -> None:
     push(cache, saved)
     push(cache, saved, base="midway_vits_bdd100k")
     head = hub.repos["me/net"]
@@ -89,14 +87,14 @@ def test_a_generated_card_is_replaced_and_states_the_licence_of_what_it_was_made
     assert "Derived from `midway_vits_bdd100k` (CC-BY-4.0): " in card
 
 
-def test_shards_of_an_earlier_upload_are_removed(hub: Hub, cache: Cache, saved: Path, tmp_path: Path) -> None:
+def test_earlier_shards_are_removed(hub: Hub, cache: Cache, saved: Path, tmp_path: Path) -> None:
     push(cache, write(tmp_path / "big", sharded()))
     push(cache, saved)
     head = hub.repos["me/net"]
     assert [name for name in head.commits[head.refs["main"]] if name.startswith("model")] == [WEIGHTS]
 
 
-def test_a_push_may_go_to_a_branch_of_its_own(hub: Hub, cache: Cache, saved: Path) -> None:
+def test_push_to_a_branch(hub: Hub, cache: Cache, saved: Path) -> None:
     hub.put("me/net", {"README.md": b"# Mine\n"})
     push(cache, saved, revision="draft")
     head = hub.repos["me/net"]
@@ -104,26 +102,26 @@ def test_a_push_may_go_to_a_branch_of_its_own(hub: Hub, cache: Cache, saved: Pat
     assert WEIGHTS not in head.commits[head.refs["main"]]
 
 
-def test_a_token_that_may_not_write_is_refused_as_such(hub: Hub, cache: Cache, saved: Path) -> None:
+def test_read_only_token_is_refused(hub: Hub, cache: Cache, saved: Path) -> None:
     hub.token = "hf_someone_else"
     with pytest.raises(RemoteError, match=r"No write access.*'me/net'"):
         push(cache, saved)
 
 
-def test_a_damaged_folder_is_not_pushed(hub: Hub, cache: Cache, saved: Path) -> None:
+def test_damaged_folder_is_not_pushed(hub: Hub, cache: Cache, saved: Path) -> None:
     (saved / WEIGHTS).write_bytes(TINY[WEIGHTS][:-1])
     with pytest.raises(RemoteError, match="truncated"):
         push(cache, saved)
     assert hub.log == []
 
 
-def test_pushing_what_is_no_folder_is_refused(tmp_path: Path) -> None:
+def test_pushing_a_non_folder_is_refused(tmp_path: Path) -> None:
     with pytest.raises(NotADirectoryError, match="Save the network first"):
         push_folder(tmp_path / "none", "me/net")
 
 
 @pytest.mark.whole
-def test_a_network_that_is_pushed_loads_again_whole_or_in_shards(hub: Hub, cache: Cache) -> None:
+def test_single_file_and_shards_round_trip(hub: Hub, cache: Cache) -> None:
     cache.process.call("push_network", "me/whole", token="hf_me")
     cache.process.call("push_network", "me/shards", token="hf_me", max_shard_size=10_000)
     whole, shards = (
@@ -137,7 +135,7 @@ def test_a_network_that_is_pushed_loads_again_whole_or_in_shards(hub: Hub, cache
     assert (whole["missing"], whole["unexpected"]) == ([], [])
 
 
-def test_a_network_loaded_by_name_is_pushed_with_the_licence_of_that_name(hub: Hub, cache: Cache) -> None:
+def test_push_keeps_the_registered_licence(hub: Hub, cache: Cache) -> None:
     cache.process.call("push_network", "authors/net", token="hf_me")
     entry = {
         "name": "named",

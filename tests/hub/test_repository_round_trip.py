@@ -1,4 +1,4 @@
-"""A whole network to a Hub on loopback and back, through every door, by the real client in a process of its own."""
+"""A network is pushed to a Hub on loopback and loaded through every entry point, in a separate process."""
 
 import json
 import os
@@ -49,14 +49,14 @@ def published(hub: Hub, pushed: tuple[dict[str, bytes], str]) -> str:
     return pushed[1]
 
 
-def test_what_is_pushed_comes_with_card_and_processor(hub, published):
+def test_push_includes_card_and_processor(hub, published):
     head = hub.repos["me/net"]
     files = head.commits[head.refs["main"]]
     assert {"config.json", "model.safetensors", "preprocessor_config.json", "README.md"} <= files.keys()
     assert json.loads(files["preprocessor_config.json"])["image_processor_type"] == "MidwayImageProcessor"
 
 
-def test_every_door_gives_the_features_of_what_was_pushed(hub, published, tmp_path):
+def test_all_loaders_give_the_same_features(hub, published, tmp_path):
     ran = run(
         hub,
         tmp_path / "loader",
@@ -75,7 +75,7 @@ def test_every_door_gives_the_features_of_what_was_pushed(hub, published, tmp_pa
     assert ran.stdout.split() == [published] * 3 + ["MidwayImageProcessor"]
 
 
-def test_after_one_load_it_loads_offline_with_the_commit_in_its_report(hub, published, tmp_path):
+def test_offline_reload_reports_the_commit(hub, published, tmp_path):
     code = """
         from midway_hub import MidwayNetwork
         report = MidwayNetwork.from_pretrained("me/net").load_report
@@ -89,7 +89,7 @@ def test_after_one_load_it_loads_offline_with_the_commit_in_its_report(hub, publ
 
 
 @pytest.mark.slow
-def test_how_frames_are_made_goes_to_the_hub_and_back_with_the_network(hub, tmp_path):
+def test_preprocessing_settings_round_trip(hub, tmp_path):
     ran = run(
         hub,
         tmp_path / "pusher",
@@ -115,7 +115,7 @@ def test_how_frames_are_made_goes_to_the_hub_and_back_with_the_network(hub, tmp_
         assert ran.stdout.splitlines() == ["(0.5, 0.4, 0.3)"] * 4, ran.stderr
 
 
-def test_a_repository_without_a_processor_gets_imagenets_normalisation_and_its_patches(hub, published, tmp_path):
+def test_missing_processor_defaults_to_imagenet(hub, published, tmp_path):
     head = hub.repos["me/net"]
     del head.commits[head.refs["main"]]["preprocessor_config.json"]
     ran = run(
@@ -133,7 +133,7 @@ def test_a_repository_without_a_processor_gets_imagenets_normalisation_and_its_p
     assert ran.stdout.splitlines() == ["(0.485, 0.456, 0.406) 16"] * 2, ran.stderr
 
 
-def test_dynamics_find_their_encoder_on_the_hub_and_later_in_the_cache(hub, closed, tmp_path):
+def test_external_encoder_is_downloaded_then_cached(hub, closed, tmp_path):
     sizes = {"hidden_size": 48, "num_hidden_layers": 4, "num_attention_heads": 4, "patch_size": 14, "image_size": 70}
     torch.manual_seed(0)
     Dinov2Model(Dinov2Config(**sizes)).save_pretrained(tmp_path / "dinov2")

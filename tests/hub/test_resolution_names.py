@@ -1,4 +1,4 @@
-"""Registered names: pinned or kept revisions, the authors' pickles converted once, and bundled weights."""
+"""Registry names: pinned revisions, one-time conversion of the authors' pickles, and bundled weights."""
 
 import dataclasses
 import hashlib
@@ -50,7 +50,7 @@ def register(cache: Cache, **fields: Any) -> None:
 
 
 @pytest.mark.whole
-def test_a_registered_pickle_is_downloaded_and_converted_once(hub: Hub, cache: Cache, pth: bytes) -> None:
+def test_pickle_is_downloaded_and_converted_once(hub: Hub, cache: Cache, pth: bytes) -> None:
     commit = hub.put("authors/release", {"small.pth": pth})
     register(cache)
     first = cache.resolve("small")
@@ -70,7 +70,7 @@ def test_a_registered_pickle_is_downloaded_and_converted_once(hub: Hub, cache: C
 
 
 @pytest.mark.whole
-def test_what_was_converted_loads_offline_even_without_the_pickle(hub: Hub, cache: Cache, pth: bytes) -> None:
+def test_conversion_loads_offline_without_pickle(hub: Hub, cache: Cache, pth: bytes) -> None:
     hub.put("authors/release", {"small.pth": pth})
     register(cache)
     online = cache.resolve("small")
@@ -81,9 +81,7 @@ def test_what_was_converted_loads_offline_even_without_the_pickle(hub: Hub, cach
 
 
 @pytest.mark.whole
-def test_heads_of_pretraining_come_out_of_the_authors_file_when_they_are_first_asked_for(
-    hub: Hub, cache: Cache
-) -> None:
+def test_pretraining_heads_are_extracted_on_demand(hub: Hub, cache: Cache) -> None:
     hub.put("authors/release", {"small.pth": authors_file(head=True)})
     register(cache)
     folder = Path(cache.resolve("small")["directory"])
@@ -95,13 +93,13 @@ def test_heads_of_pretraining_come_out_of_the_authors_file_when_they_are_first_a
     assert (again["value"], hub.log, hub.bodies("small.pth")) == (found, [], 0)
 
 
-def test_a_named_checkpoint_without_heads_of_pretraining_has_none(hub: Hub, cache: Cache, pth: bytes) -> None:
+def test_checkpoint_without_pretraining_heads(hub: Hub, cache: Cache, pth: bytes) -> None:
     hub.put("authors/release", {"small.pth": pth})
     register(cache)
     assert cache.process.call("resolve_heads", "small", cache_dir=str(cache.folder))["value"] is None
 
 
-def test_heads_beside_published_safetensors_are_found(hub: Hub, cache: Cache, pth: bytes) -> None:
+def test_published_pretraining_heads_are_found(hub: Hub, cache: Cache, pth: bytes) -> None:
     folder = {f"small/{name}": data for name, data in {**TINY, HEADS: safetensors_bytes(7)}.items()}
     hub.put("authors/release", {"small.pth": pth, **folder})
     register(cache)
@@ -109,14 +107,14 @@ def test_heads_beside_published_safetensors_are_found(hub: Hub, cache: Cache, pt
     assert Path(found).read_bytes() == safetensors_bytes(7)
 
 
-def test_a_name_that_was_never_loaded_says_so_offline(cache: Cache) -> None:
+def test_uncached_name_fails_offline(cache: Cache) -> None:
     error = cache.refused("midway_vits_bdd100k", local_files_only=True)
     assert "Offline (local_files_only=True)" in error.message
     assert "midway-bdd-vit-s-ep300.pth of Hub repository 'agentic-learning-ai-lab/Midway-Network'" in error.message
 
 
 @pytest.mark.slow
-def test_two_processes_at_once_convert_once(hub: Hub, tmp_path: Path, pth: bytes) -> None:
+def test_concurrent_processes_convert_once(hub: Hub, tmp_path: Path, pth: bytes) -> None:
     hub.put("authors/release", {"small.pth": pth})
     clients = [Client(hub.url, tmp_path / "home") for _ in range(2)]
     for client in clients:
@@ -131,7 +129,7 @@ def test_two_processes_at_once_convert_once(hub: Hub, tmp_path: Path, pth: bytes
     assert hub.bodies("small.pth") == 1
 
 
-def test_a_repository_that_moved_on_does_not_change_what_a_name_means(hub: Hub, cache: Cache, pth: bytes) -> None:
+def test_name_stays_on_its_first_commit(hub: Hub, cache: Cache, pth: bytes) -> None:
     old = hub.put("authors/release", {"small.pth": pth})
     register(cache)
     before = cache.resolve("small")
@@ -147,9 +145,7 @@ def test_a_repository_that_moved_on_does_not_change_what_a_name_means(hub: Hub, 
     assert cache.resolve("small")["commit"] == old
 
 
-def test_deleting_the_kept_commit_follows_the_repository_as_the_warning_says(
-    hub: Hub, cache: Cache, pth: bytes
-) -> None:
+def test_deleting_the_pin_follows_updates(hub: Hub, cache: Cache, pth: bytes) -> None:
     hub.put("authors/release", {"small.pth": pth})
     register(cache)
     cache.resolve("small")
@@ -161,7 +157,7 @@ def test_deleting_the_kept_commit_follows_the_repository_as_the_warning_says(
     assert cache.resolve("small")["commit"] == new
 
 
-def test_a_repository_that_changed_elsewhere_is_no_news(hub: Hub, cache: Cache, pth: bytes) -> None:
+def test_unrelated_commit_gives_no_warning(hub: Hub, cache: Cache, pth: bytes) -> None:
     hub.put("authors/release", {"small.pth": pth})
     register(cache)
     cache.resolve("small")
@@ -169,14 +165,14 @@ def test_a_repository_that_changed_elsewhere_is_no_news(hub: Hub, cache: Cache, 
     assert cache.resolve("small")["log"] == []
 
 
-def test_a_pinned_revision_is_loaded_wherever_main_is(hub: Hub, cache: Cache, pth: bytes) -> None:
+def test_pinned_revision_ignores_main(hub: Hub, cache: Cache, pth: bytes) -> None:
     pinned = hub.put("authors/release", {"small.pth": pth})
     hub.put("authors/release", {"small.pth": authors_file(seed=1)})
     register(cache, revision=pinned, sha256=hashlib.sha256(pth).hexdigest())
     assert cache.resolve("small")["commit"] == pinned
 
 
-def test_a_file_that_is_not_the_pinned_one_is_refused(hub: Hub, cache: Cache, pth: bytes) -> None:
+def test_checksum_pin_is_enforced(hub: Hub, cache: Cache, pth: bytes) -> None:
     hub.put("authors/release", {"small.pth": pth})
     register(cache, sha256=COMMIT + "0" * 24)
     error = cache.refused("small")
@@ -185,7 +181,7 @@ def test_a_file_that_is_not_the_pinned_one_is_refused(hub: Hub, cache: Cache, pt
     assert hashlib.sha256(pth).hexdigest() in error.message
 
 
-def test_a_pin_also_holds_for_what_was_converted_before_it(hub: Hub, cache: Cache, pth: bytes) -> None:
+def test_pin_applies_to_earlier_conversions(hub: Hub, cache: Cache, pth: bytes) -> None:
     hub.put("authors/release", {"small.pth": pth})
     register(cache)
     cache.resolve("small")
@@ -195,15 +191,13 @@ def test_a_pin_also_holds_for_what_was_converted_before_it(hub: Hub, cache: Cach
     assert "the file that the registry pins" in cache.refused("small").message
 
 
-def test_a_revision_of_the_users_choice_overrides_the_pins(hub: Hub, cache: Cache, pth: bytes) -> None:
+def test_explicit_revision_overrides_pins(hub: Hub, cache: Cache, pth: bytes) -> None:
     commit = hub.put("authors/release", {"small.pth": pth})
     register(cache, revision=COMMIT, sha256=COMMIT + "0" * 24)
     assert cache.resolve(f"small@{commit}")["commit"] == commit
 
 
-def test_a_pickle_that_arrives_altered_is_not_converted_and_the_next_call_recovers(
-    hub: Hub, cache: Cache, pth: bytes
-) -> None:
+def test_altered_pickle_fails_then_recovers(hub: Hub, cache: Cache, pth: bytes) -> None:
     hub.put("authors/release", {"small.pth": pth})
     register(cache)
     hub.faults.flip.add("small.pth")
@@ -214,9 +208,7 @@ def test_a_pickle_that_arrives_altered_is_not_converted_and_the_next_call_recove
 
 
 @pytest.mark.parametrize("damage", ["altered", "truncated", "deleted"])
-def test_a_conversion_damaged_in_the_cache_is_an_error_and_the_next_call_redoes_it(
-    hub: Hub, cache: Cache, pth: bytes, damage: str
-) -> None:
+def test_damaged_conversion_fails_then_recovers(hub: Hub, cache: Cache, pth: bytes, damage: str) -> None:
     hub.put("authors/release", {"small.pth": pth})
     register(cache)
     first = cache.resolve("small")
@@ -233,7 +225,7 @@ def test_a_conversion_damaged_in_the_cache_is_an_error_and_the_next_call_redoes_
     assert hub.bodies("small.pth") == 1
 
 
-def test_what_a_killed_conversion_left_is_swept_up(hub: Hub, cache: Cache, pth: bytes) -> None:
+def test_partial_conversions_are_removed(hub: Hub, cache: Cache, pth: bytes) -> None:
     commit = hub.put("authors/release", {"small.pth": pth})
     register(cache)
     left = cache.folder / "midway_hub" / "converted" / "small" / f".{commit}.0a1b2c3d.partial"
@@ -242,7 +234,7 @@ def test_what_a_killed_conversion_left_is_swept_up(hub: Hub, cache: Cache, pth: 
     assert not left.exists()
 
 
-def test_published_safetensors_are_preferred_to_the_pickle(hub: Hub, cache: Cache, pth: bytes) -> None:
+def test_safetensors_are_preferred_to_pickle(hub: Hub, cache: Cache, pth: bytes) -> None:
     folder = {f"small/{name}": data for name, data in TINY.items()}
     commit = hub.put("authors/release", {"small.pth": pth, **folder})
     register(cache)
@@ -252,30 +244,26 @@ def test_published_safetensors_are_preferred_to_the_pickle(hub: Hub, cache: Cach
     assert hub.bodies("small.pth") == 0
 
 
-def test_safetensors_at_the_top_are_used_where_they_can_only_be_this_checkpoint(
-    hub: Hub, cache: Cache, pth: bytes
-) -> None:
+def test_single_checkpoint_uses_top_level_safetensors(hub: Hub, cache: Cache, pth: bytes) -> None:
     hub.put("authors/release", {"small.pth": pth, **TINY})
     register(cache)
     assert not cache.resolve("small")["converted"]
 
 
-def test_safetensors_at_the_top_of_a_repository_of_several_checkpoints_are_left_alone(
-    hub: Hub, cache: Cache, pth: bytes
-) -> None:
+def test_multi_checkpoint_ignores_top_level_safetensors(hub: Hub, cache: Cache, pth: bytes) -> None:
     hub.put("authors/release", {"small.pth": pth, "large.pth": pth, **TINY})
     register(cache)
     register(cache, name="large", filename="large.pth")
     assert cache.resolve("small")["converted"]
 
 
-def test_a_configuration_of_another_model_beside_the_pickle_is_no_obstacle(hub: Hub, cache: Cache, pth: bytes) -> None:
+def test_unrelated_config_is_ignored(hub: Hub, cache: Cache, pth: bytes) -> None:
     hub.put("authors/release", {"small.pth": pth, "config.json": b'{"arch": "vit_small"}'})
     register(cache)
     assert cache.resolve("small")["converted"]
 
 
-def test_an_entry_may_name_a_safetensors_file_and_pin_it(hub: Hub, cache: Cache) -> None:
+def test_entry_can_pin_a_safetensors_file(hub: Hub, cache: Cache) -> None:
     commit = hub.put("authors/release", {f"nets/{name}": data for name, data in TINY.items()})
     good = hashlib.sha256(TINY[WEIGHTS]).hexdigest()
     register(cache, filename=f"nets/{WEIGHTS}", revision=commit, sha256=good)
@@ -284,7 +272,7 @@ def test_an_entry_may_name_a_safetensors_file_and_pin_it(hub: Hub, cache: Cache)
     assert "the file that the registry pins" in cache.refused("small").message
 
 
-def test_the_authors_repository_leads_to_its_registered_names(hub: Hub, cache: Cache, pth: bytes) -> None:
+def test_authors_repository_suggests_registry_names(hub: Hub, cache: Cache, pth: bytes) -> None:
     hub.put("authors/release", {"small.pth": pth, "config.json": CONFIG})
     register(cache)
     error = cache.refused("authors/release")
@@ -300,7 +288,7 @@ def bundle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, files: dict[str, byt
     return folder
 
 
-def test_bundled_weights_are_checked_against_their_pin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bundled_weights_are_verified(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pin = hashlib.sha256(TINY[WEIGHTS]).hexdigest()
     folder = bundle(tmp_path, monkeypatch, TINY, pin)
     resolved = resolve("boxed", cache_dir=tmp_path / "cache")
@@ -317,7 +305,7 @@ def test_bundled_weights_have_no_revision(tmp_path: Path, monkeypatch: pytest.Mo
         resolve("boxed@v1")
 
 
-def test_missing_bundled_weights_lead_to_a_new_installation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_bundled_weights_suggest_reinstalling(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     shutil.rmtree(bundle(tmp_path, monkeypatch, TINY, None))
     with pytest.raises(FileNotFoundError, match=r"missing from the package .* Reinstall"):
         resolve("boxed")
@@ -326,7 +314,7 @@ def test_missing_bundled_weights_lead_to_a_new_installation(tmp_path: Path, monk
 # Whose weights others are made from
 
 
-def test_the_origin_of_weights_is_the_authors_release_whatever_became_of_them(tmp_path: Path) -> None:
+def test_derived_weights_keep_the_release_origin(tmp_path: Path) -> None:
     released = origin_of("midway_vits_bdd100k")
     assert (released.repo_id, released.licence) == ("agentic-learning-ai-lab/Midway-Network", "CC-BY-4.0")
     converted = write(
@@ -338,7 +326,7 @@ def test_the_origin_of_weights_is_the_authors_release_whatever_became_of_them(tm
     assert again == dataclasses.replace(released, name=released.repo_id)
 
 
-def test_the_origin_of_other_weights_is_what_their_card_says(hub: Hub, cache: Cache, tmp_path: Path) -> None:
+def test_other_origins_come_from_the_card(hub: Hub, cache: Cache, tmp_path: Path) -> None:
     hub.put("me/net", {**TINY, "README.md": b"---\nlicense: cc0-1.0\n---\n# Mine\n"})
     hub.put("me/silent", TINY)
     for name, licence in (("me/net", "cc0-1.0"), ("me/silent", None)):

@@ -1,4 +1,4 @@
-"""Checkpoints on the user's own disk, and what a safetensors file says of itself."""
+"""Resolving local folders and files, and checking safetensors headers."""
 
 import json
 import os
@@ -15,7 +15,7 @@ from midway_hub.hub.weight_files import read_header
 # -- safetensors files ----------------------------------------------------------------------------------------------
 
 
-def test_a_whole_file_passes_and_gives_its_metadata(tmp_path: Path) -> None:
+def test_valid_file_returns_its_metadata(tmp_path: Path) -> None:
     write(tmp_path, {"a.safetensors": safetensors_bytes(metadata={"format": "pt"})})
     assert check_safetensors(tmp_path / "a.safetensors") == {"format": "pt"}
 
@@ -31,7 +31,7 @@ def of_header(header: object, data: int = 20) -> bytes:
     return struct.pack("<Q", len(raw)) + raw + bytes(data)
 
 
-def test_a_header_gives_shapes_and_precisions(tmp_path: Path) -> None:
+def test_header_gives_shapes_and_dtypes(tmp_path: Path) -> None:
     write(tmp_path, {"a.safetensors": of_header(TWO)})
     header = read_header(tmp_path / "a.safetensors")
     assert (header.shapes, header.dtypes) == ({"a": (4,), "b": (2,)}, {"a": "F32", "b": "F16"})
@@ -56,7 +56,7 @@ DAMAGED = {
 
 
 @pytest.mark.parametrize("damage", DAMAGED)
-def test_a_damaged_file_is_reported_with_its_size_and_left_alone(tmp_path: Path, damage: str) -> None:
+def test_damaged_file_error_gives_its_size(tmp_path: Path, damage: str) -> None:
     data = DAMAGED[damage]
     folder = write(tmp_path / "net", {"config.json": CONFIG, WEIGHTS: data})
     said = (
@@ -68,7 +68,7 @@ def test_a_damaged_file_is_reported_with_its_size_and_left_alone(tmp_path: Path,
 
 
 @pytest.mark.parametrize("text", [b"{", b"[1]", b"\xff", b"[" * 50_000])
-def test_damaged_json_is_reported_wherever_it_is(tmp_path: Path, text: bytes) -> None:
+def test_damaged_json_is_reported(tmp_path: Path, text: bytes) -> None:
     config = write(tmp_path / "config", {**TINY, "config.json": text})
     with pytest.raises(CorruptWeightsError, match=r"config\.json is damaged: .*was not modified"):
         resolve(config)
@@ -83,7 +83,7 @@ needs_pipes = pytest.mark.skipif(not hasattr(os, "mkfifo"), reason="the system h
 
 @needs_pipes
 @pytest.mark.parametrize("name", [WEIGHTS, "config.json", "model.safetensors.index.json"])
-def test_a_pipe_in_place_of_a_file_of_a_checkpoint_is_refused(tmp_path: Path, name: str) -> None:
+def test_pipe_inside_checkpoint_is_refused(tmp_path: Path, name: str) -> None:
     folder = write(tmp_path / "net", {file: data for file, data in sharded().items() if file != name})
     os.mkfifo(folder / name)
     with pytest.raises(OSError, match=rf"{re.escape(name)} is a named pipe \(FIFO\); expected a regular file"):
@@ -92,7 +92,7 @@ def test_a_pipe_in_place_of_a_file_of_a_checkpoint_is_refused(tmp_path: Path, na
 
 @needs_pipes
 @pytest.mark.parametrize("name", ["best.safetensors", "best.pth", "config.json"])
-def test_a_pipe_given_as_a_checkpoint_is_refused(tmp_path: Path, name: str) -> None:
+def test_pipe_as_checkpoint_is_refused(tmp_path: Path, name: str) -> None:
     os.mkfifo(tmp_path / name)
     path = (
         tmp_path / name
@@ -104,13 +104,13 @@ def test_a_pipe_given_as_a_checkpoint_is_refused(tmp_path: Path, name: str) -> N
 
 
 @pytest.mark.skipif(not Path("/dev/zero").is_char_device(), reason="the system has no /dev/zero")
-def test_a_device_given_as_a_checkpoint_is_refused(tmp_path: Path) -> None:
+def test_device_as_checkpoint_is_refused(tmp_path: Path) -> None:
     (tmp_path / "best.safetensors").symlink_to("/dev/zero")
     with pytest.raises(OSError, match=r"device.*regular file"):
         resolve(tmp_path / "best.safetensors")
 
 
-def test_a_git_lfs_pointer_is_recognised(tmp_path: Path) -> None:
+def test_git_lfs_pointer_is_recognised(tmp_path: Path) -> None:
     write(tmp_path, {"a.safetensors": b"version https://git-lfs.github.com/spec/v1\noid sha256:00\nsize 5\n"})
     with pytest.raises(CorruptWeightsError, match="git lfs pull"):
         check_safetensors(tmp_path / "a.safetensors")
@@ -119,7 +119,7 @@ def test_a_git_lfs_pointer_is_recognised(tmp_path: Path) -> None:
 # -- the user's own folders and files -------------------------------------------------------------------------------
 
 
-def test_a_folder_resolves_to_itself(tmp_path: Path) -> None:
+def test_folder_resolves_to_itself(tmp_path: Path) -> None:
     folder = write(tmp_path / "net", TINY)
     resolved = resolve(folder, cache_dir=tmp_path / "cache")
     assert (resolved.directory, resolved.name, resolved.commit) == (folder, "net", None)
@@ -127,22 +127,20 @@ def test_a_folder_resolves_to_itself(tmp_path: Path) -> None:
     assert list(resolved.sha256) == [WEIGHTS]
 
 
-def test_an_existing_folder_wins_over_a_registered_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_folder_shadows_a_registered_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write(tmp_path / "midway_vits_bdd100k", TINY)
     monkeypatch.chdir(tmp_path)
     assert resolve("midway_vits_bdd100k", cache_dir=tmp_path / "cache").source == "directory midway_vits_bdd100k"
 
 
-def test_an_existing_folder_wins_over_a_repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_folder_shadows_a_repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write(tmp_path / "org" / "tiny", TINY)
     monkeypatch.chdir(tmp_path)
     assert resolve("org/tiny", cache_dir=tmp_path / "cache").source == f"directory {Path('org/tiny')}"
 
 
 @pytest.mark.parametrize("name", [".", "./net", "../net", "~/no/such", "/no/such", "a/b/c", "net/", "a\\b", "C:/net"])
-def test_what_looks_like_a_path_and_is_not_there_is_a_missing_file(
-    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_missing_path_is_file_not_found(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     if name == ".":
         with pytest.raises(FileNotFoundError, match=r"has no config\.json"):
@@ -153,85 +151,85 @@ def test_what_looks_like_a_path_and_is_not_there_is_a_missing_file(
 
 
 @pytest.mark.parametrize("name", ["net.safetensors", "net.pth", "runs/net.bin"])
-def test_what_ends_like_a_checkpoint_and_is_not_there_is_a_missing_file(name: str) -> None:
+def test_checkpoint_extension_implies_a_path(name: str) -> None:
     with pytest.raises(FileNotFoundError, match="no file"):
         resolve(name)
 
 
-def test_a_path_object_is_never_taken_for_a_name() -> None:
+def test_path_object_is_never_a_name() -> None:
     with pytest.raises(FileNotFoundError, match=r"no file.*midway_vits_bdd100k"):
         resolve(Path("midway_vits_bdd100k"))
 
 
-def test_a_missing_path_says_how_far_it_exists(tmp_path: Path) -> None:
+def test_missing_path_names_the_missing_component(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError, match=f"runs was not found in {re.escape(str(tmp_path))}"):
         resolve(tmp_path / "runs" / "net")
 
 
-def test_a_released_file_that_is_not_there_leads_to_its_registered_name() -> None:
+def test_missing_release_suggests_registry_name() -> None:
     with pytest.raises(FileNotFoundError, match="'midway_vitb_bdd100k'"):
         resolve("midway-bdd-vit-b-ep300.pth")
 
 
-def test_a_folder_without_configuration_says_what_it_holds(tmp_path: Path) -> None:
+def test_folder_without_config_lists_its_contents(tmp_path: Path) -> None:
     folder = write(tmp_path / "net", {WEIGHTS: TINY[WEIGHTS]})
     with pytest.raises(FileNotFoundError, match=r"has no config\.json.*It contains: model\.safetensors"):
         resolve(folder)
 
 
-def test_a_folder_with_a_pickle_leads_to_convert(tmp_path: Path) -> None:
+def test_folder_with_pickle_suggests_convert(tmp_path: Path) -> None:
     folder = write(tmp_path / "net", {"config.json": CONFIG, "epoch.pth": b"x"})
     with pytest.raises(FileNotFoundError, match=r"midway-hub convert .*epoch\.pth -o OUT"):
         resolve(folder)
 
 
-def test_a_folder_with_another_safetensors_file_leads_to_it(tmp_path: Path) -> None:
+def test_other_safetensors_file_is_suggested(tmp_path: Path) -> None:
     folder = write(tmp_path / "net", {"config.json": CONFIG, "best.safetensors": TINY[WEIGHTS]})
     with pytest.raises(FileNotFoundError, match=r"pass that file: .*best\.safetensors"):
         resolve(folder)
 
 
-def test_a_damaged_file_of_the_user_is_reported_and_left_alone(tmp_path: Path) -> None:
+def test_damaged_user_file_is_not_modified(tmp_path: Path) -> None:
     folder = write(tmp_path / "net", {"config.json": CONFIG, WEIGHTS: TINY[WEIGHTS][:-9]})
     with pytest.raises(CorruptWeightsError, match=r"truncated.*was not modified"):
         resolve(folder)
     assert (folder / WEIGHTS).read_bytes() == TINY[WEIGHTS][:-9]
 
 
-def test_a_damaged_configuration_is_reported(tmp_path: Path) -> None:
+def test_damaged_config_is_reported(tmp_path: Path) -> None:
     folder = write(tmp_path / "net", {**TINY, "config.json": b'{"model_type": '})
     with pytest.raises(CorruptWeightsError, match=r"config\.json is damaged: line 1, column 16"):
         resolve(folder)
 
 
-def test_another_models_folder_is_refused(tmp_path: Path) -> None:
+def test_other_model_folder_is_refused(tmp_path: Path) -> None:
     folder = write(tmp_path / "net", {**TINY, "config.json": b'{"model_type": "bert"}'})
     with pytest.raises(ValueError, match=f"model of type 'bert'.*'transformers:{folder}'"):
         resolve(folder)
 
 
-def test_a_missing_shard_is_named(tmp_path: Path) -> None:
+def test_missing_shard_is_named(tmp_path: Path) -> None:
     name = "model-00002-of-00003.safetensors"
     folder = write(tmp_path / "net", sharded(without=name))
     with pytest.raises(FileNotFoundError, match=f"missing 1 of 3 shards: {name}"):
         resolve(folder)
 
 
-def test_an_index_that_points_out_of_its_folder_is_refused(tmp_path: Path) -> None:
+def test_index_cannot_leave_its_folder(tmp_path: Path) -> None:
     index = json.dumps({"weight_map": {"w": "../../secret.safetensors"}}).encode()
     folder = write(tmp_path / "net", {"config.json": CONFIG, "model.safetensors.index.json": index})
     with pytest.raises(CorruptWeightsError, match=r"safetensors.*same folder"):
         resolve(folder)
 
 
-def test_a_file_beside_its_configuration_is_loaded_from_there(tmp_path: Path) -> None:
+def test_file_next_to_config_loads_directly(tmp_path: Path) -> None:
     folder = write(tmp_path / "net", TINY)
     resolved = resolve(folder / WEIGHTS, cache_dir=tmp_path / "cache")
     assert resolved.directory == folder
     assert resolved.source.startswith("file ")
 
 
-def test_a_file_of_another_name_is_given_the_name_that_loaders_expect(tmp_path: Path) -> None:
+def test_renamed_file_gets_the_standard_name(tmp_path: Path) -> None:
     folder = write(tmp_path / "net", {"config.json": CONFIG, "best.safetensors": safetensors_bytes(7)})
     resolved = resolve(folder / "best.safetensors", cache_dir=tmp_path / "cache")
     assert (resolved.directory / WEIGHTS).read_bytes() == safetensors_bytes(7)
@@ -239,7 +237,7 @@ def test_a_file_of_another_name_is_given_the_name_that_loaders_expect(tmp_path: 
     assert resolved.directory.is_relative_to(tmp_path / "cache")
 
 
-def test_a_file_that_was_written_anew_is_seen_as_it_is_now(tmp_path: Path) -> None:
+def test_rewritten_file_is_up_to_date(tmp_path: Path) -> None:
     folder = write(tmp_path / "net", {"config.json": CONFIG, "best.safetensors": safetensors_bytes(7)})
     before = resolve(folder / "best.safetensors", cache_dir=tmp_path / "cache")
     write(folder, {"new": safetensors_bytes(8)})
@@ -249,7 +247,7 @@ def test_a_file_that_was_written_anew_is_seen_as_it_is_now(tmp_path: Path) -> No
     assert after.sha256 != before.sha256
 
 
-def test_where_links_are_not_to_be_had_a_copy_follows_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_copy_is_updated_without_symlinks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*args: object, **kwargs: object) -> None:
         raise OSError("no links here")
 
@@ -262,7 +260,7 @@ def test_where_links_are_not_to_be_had_a_copy_follows_the_file(tmp_path: Path, m
     assert (resolved.directory / WEIGHTS).read_bytes() == safetensors_bytes(8)
 
 
-def test_a_file_may_carry_its_configuration(tmp_path: Path) -> None:
+def test_config_in_file_metadata(tmp_path: Path) -> None:
     data = safetensors_bytes(metadata={"config": CONFIG.decode()})
     write(tmp_path, {"best.safetensors": data})
     resolved = resolve(tmp_path / "best.safetensors", cache_dir=tmp_path / "cache")
@@ -271,7 +269,7 @@ def test_a_file_may_carry_its_configuration(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("beside", [True, False], ids=["config beside it", "config inside"])
-def test_a_file_loads_where_the_cache_cannot_be_written(tmp_path: Path, beside: bool) -> None:
+def test_file_loads_with_read_only_cache(tmp_path: Path, beside: bool) -> None:
     data = safetensors_bytes(metadata=None if beside else {"config": CONFIG.decode()})
     folder = write(tmp_path / "net", {"best.safetensors": data, **({"config.json": CONFIG} if beside else {})})
     (tmp_path / "file").write_bytes(b"where a folder would have to be")  # refused to root, too
@@ -281,7 +279,7 @@ def test_a_file_loads_where_the_cache_cannot_be_written(tmp_path: Path, beside: 
     assert json.loads((first.directory / "config.json").read_bytes()) == json.loads(CONFIG)
 
 
-def test_a_file_whose_folder_in_the_cache_was_written_before_needs_no_writing(tmp_path: Path) -> None:
+def test_staged_file_needs_no_writing(tmp_path: Path) -> None:
     folder = write(tmp_path / "net", {"best.safetensors": safetensors_bytes(metadata={"config": CONFIG.decode()})})
     before = resolve(folder / "best.safetensors", cache_dir=tmp_path / "cache")
     before.directory.chmod(0o555)
@@ -291,38 +289,38 @@ def test_a_file_whose_folder_in_the_cache_was_written_before_needs_no_writing(tm
         before.directory.chmod(0o755)
 
 
-def test_a_file_that_carries_another_models_configuration_is_refused(tmp_path: Path) -> None:
+def test_other_model_metadata_is_refused(tmp_path: Path) -> None:
     for config in ('{"model_type": "bert"}', "[1]", "{"):
         write(tmp_path, {"best.safetensors": safetensors_bytes(metadata={"config": config})})
         with pytest.raises(ValueError, match=r"'config'.*metadata.*best\.safetensors"):
             resolve(tmp_path / "best.safetensors", cache_dir=tmp_path / "cache")
 
 
-def test_a_file_without_configuration_says_what_is_missing(tmp_path: Path) -> None:
+def test_file_without_config_is_explained(tmp_path: Path) -> None:
     write(tmp_path, {"best.safetensors": safetensors_bytes()})
     with pytest.raises(FileNotFoundError, match=r"no config\.json.*no 'config'"):
         resolve(tmp_path / "best.safetensors")
 
 
-def test_a_pickle_leads_to_convert(tmp_path: Path) -> None:
+def test_pickle_suggests_convert(tmp_path: Path) -> None:
     write(tmp_path, {"epoch.pth": b"x"})
     with pytest.raises(ValueError, match=r"midway-hub convert .*epoch\.pth -o OUT"):
         resolve(tmp_path / "epoch.pth")
 
 
-def test_one_shard_of_several_leads_to_their_folder(tmp_path: Path) -> None:
+def test_single_shard_suggests_its_folder(tmp_path: Path) -> None:
     folder = write(tmp_path / "net", sharded())
     with pytest.raises(ValueError, match="one of several shards"):
         resolve(folder / "model-00002-of-00003.safetensors")
 
 
-def test_a_file_of_another_kind_is_refused(tmp_path: Path) -> None:
+def test_other_file_type_is_refused(tmp_path: Path) -> None:
     write(tmp_path, {"notes.txt": b"x"})
     with pytest.raises(ValueError, match=r"not a \.safetensors file"):
         resolve(tmp_path / "notes.txt")
 
 
-def test_a_revision_of_a_local_path_is_refused(tmp_path: Path) -> None:
+def test_local_path_has_no_revision(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"revision='v1'.*Hub"):
         resolve(write(tmp_path / "net", TINY), revision="v1")
 
@@ -337,16 +335,16 @@ def test_a_revision_of_a_local_path_is_refused(tmp_path: Path) -> None:
         ("org/--repo..x", "not a valid Hub repository id"),
     ],
 )
-def test_a_name_that_cannot_be_is_refused(name: str, message: str) -> None:
+def test_invalid_name_is_refused(name: str, message: str) -> None:
     with pytest.raises(ValueError, match=re.escape(message)):
         resolve(name)
 
 
-def test_two_different_revisions_are_refused() -> None:
+def test_conflicting_revisions_are_refused() -> None:
     with pytest.raises(ValueError, match="'v1' in 'org/repo@v1' and revision='v2'"):
         resolve("org/repo@v1", revision="v2")
 
 
-def test_something_that_is_no_name_is_refused() -> None:
+def test_non_string_name_is_refused() -> None:
     with pytest.raises(TypeError, match="got int"):
         resolve(3)  # type: ignore[arg-type]

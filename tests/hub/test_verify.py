@@ -1,3 +1,5 @@
+"""Verifying checkpoints: checksums, finite weights and golden outputs."""
+
 import json
 import shutil
 import subprocess
@@ -25,7 +27,7 @@ def outcome(checks):
     return {check.name: check.passed for check in checks}
 
 
-def test_a_sound_checkpoint_passes_every_check(saved):
+def test_valid_checkpoint_passes_every_check(saved):
     assert outcome(verify(saved)) == dict.fromkeys(
         ["checksum", "keys", "finite weights", "odd size", "golden outputs"], True
     )
@@ -34,13 +36,13 @@ def test_a_sound_checkpoint_passes_every_check(saved):
 @pytest.mark.parametrize(
     "name", [name if "pico" in name else pytest.param(name, marks=pytest.mark.whole) for name in own_models()]
 )
-def test_the_bundled_checkpoints_pass_on_this_machine(name):
+def test_bundled_checkpoints_pass(name):
     assert all(check.passed for check in verify(name))
 
 
 @pytest.mark.whole
 @pytest.mark.parametrize("head", ["flow_head", "segmentation_head"])
-def test_a_changed_head_shows_in_the_golden_outputs(tmp_path, head):
+def test_changed_head_fails_golden_outputs(tmp_path, head):
     net = MidwayNetwork.from_pretrained("midway_pico")
     net.save_pretrained(tmp_path)
     save_golden(net, tmp_path)
@@ -52,7 +54,7 @@ def test_a_changed_head_shows_in_the_golden_outputs(tmp_path, head):
 
 
 @pytest.mark.whole
-def test_one_changed_weight_shows_in_the_golden_outputs(saved):
+def test_changed_weight_fails_golden_outputs(saved):
     weights = load_file(saved / "model.safetensors")
     weights["dynamics.motion_tokens"] = weights["dynamics.motion_tokens"] + 0.1
     save_file(weights, saved / "model.safetensors", metadata={"format": "pt"})
@@ -63,7 +65,7 @@ def test_one_changed_weight_shows_in_the_golden_outputs(saved):
 
 @pytest.mark.whole
 @pytest.mark.skipif(torch.version.cuda is None, reason="the simulated GPU needs a CUDA build of torch")
-def test_the_checks_run_on_the_chosen_device(shared):
+def test_checks_run_on_the_chosen_device(shared):
     command = ["-m", "midway_hub.cli", "verify", "midway_pico", "--device", "cuda", "--json"]
     ran = subprocess.run([sys.executable, shared / "tools/pretend_gpu.py", *command], capture_output=True, text=True)
     assert ran.returncode == 0, ran.stderr
@@ -81,12 +83,12 @@ def test_broken_weights_are_named(saved):
     assert checks["finite weights"].detail == "teacher.norm.bias"
 
 
-def test_without_stored_outputs_there_is_nothing_to_compare(saved):
+def test_missing_golden_outputs_are_skipped(saved):
     (saved / GOLDEN).unlink()
     assert outcome(verify(saved))["golden outputs"] is None
 
 
-def test_outputs_of_another_network_are_told_apart(saved, tmp_path):
+def test_other_networks_golden_outputs_fail(saved, tmp_path):
     other = tmp_path / "other"
     make_deep_net(levels=(9, 4)).save_pretrained(other)
     shutil.copy(saved / GOLDEN, other)
@@ -94,7 +96,7 @@ def test_outputs_of_another_network_are_told_apart(saved, tmp_path):
     assert "a different network" in checks["golden outputs"].detail
 
 
-def test_named_inputs_are_the_same_everywhere():
+def test_named_inputs_are_reproducible():
     assert torch.equal(named_input("a", (2, 3)), named_input("a", (2, 3)))
     assert not torch.equal(named_input("a", (2, 3)), named_input("b", (2, 3)))
     assert named_input("source_224x224", (3,)).tolist() == pytest.approx([-1.4036, 0.00027, 0.42415], abs=1e-4)
