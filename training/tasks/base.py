@@ -77,14 +77,14 @@ class HeadKeywords(KeywordsOf):
 
     def _validate(self, values: Any) -> dict[str, Any]:
         kind = values.get(KIND_KEYS[self._task]) if isinstance(values, Mapping) else None
-        return self._given(self._section_for(kind).model_validate(self._known(values)))
+        return self._to_keywords(self._section_for(kind).model_validate(self._reject_excluded(values)))
 
     def _section_for(self, kind: object) -> type[Settings]:
         """Return the settings class for all heads' keywords; shared keywords get their types from `kind`."""
         heads = sorted(head_classes(self._task).items(), key=lambda entry: entry[0] != kind)
         configs = tuple(head.config_class for _, head in heads)
         if configs not in self._sections:
-            self._sections[configs] = KeywordsOf(configs, "head", without=self._without).section
+            self._sections[configs] = KeywordsOf(configs, "head", without=self._excluded).section
         return self._sections[configs]
 
 
