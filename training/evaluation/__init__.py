@@ -1,1 +1,1 @@
-"""Evaluation: metrics, published protocols, baselines, resumable records."""
+"""Evaluation: metrics, published protocols, baselines, and a loop that resumes after an interruption."""

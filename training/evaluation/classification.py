@@ -1,4 +1,4 @@
-"""Image classification from frozen features: k nearest neighbours and a linear classifier."""
+"""Image classification on frozen features, with a k-NN classifier and a linear probe."""
 
 import hashlib
 import json
@@ -22,190 +22,228 @@ from midway_hub.training.engine.run_directory import versions
 from midway_hub.training.evaluation.loop import RESULTS, Progress, Rows, plain, shown
 from midway_hub.training.evaluation.pretraining import knn_predict
 
-Kind = Literal["cls", "mean", "both"]
-KINDS: tuple[Kind, ...] = get_args(Kind)
-PART = 256  # pictures whose features are one file
-READERS = 4  # threads: decoding lets go of the interpreter
-PENALTIES = tuple(10.0**power for power in range(-6, 1))  # of the mean squared weight, tried on a part of the training
-STEPS = 200
-SEED = 0
-SHOWN_CLASSES = 40
+Pooling = Literal["cls", "mean", "both"]
+POOLINGS: tuple[Pooling, ...] = get_args(Pooling)
+CHUNK_SIZE = 256  # images per file of the feature cache
+DECODE_THREADS = 4  # decoding releases the GIL
+PENALTIES = tuple(10.0**power for power in range(-6, 1))  # candidate L2 penalties of the linear probe
+LBFGS_ITERATIONS = 200
+VALIDATION_SEED = 0  # of the split on which the penalty is chosen
+MAX_TABLE_CLASSES = 40  # with more classes, the per-class table is omitted
 
-Labelled = tuple[tuple[Path, int], ...]
-Classes = dict[str, list[Path]]
+Samples = tuple[tuple[Path, int], ...]  # (image file, label)
+FilesByClass = dict[str, list[Path]]
 
 
-# -- pictures ----------------------------------------------------------------------------------------------------------
+# -- images ------------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
-class LabelledPictures:
-    """Pictures of one label each."""
+class ClassificationDataset:
+    """Image files with one label each, split into a training set and a test set."""
 
     root: Path
-    classes: tuple[str, ...]  # a label is a number in this list
-    train: Labelled  # what classifiers learn from
-    test: Labelled  # what they are measured on
-    split: str  # where the two come from, in words
+    classes: tuple[str, ...]  # labels are indices into this tuple
+    train: Samples
+    test: Samples
+    split: str  # description of how the two sets were obtained
 
 
-def read_pictures(root: Path, *, test_share: float = 0.2) -> LabelledPictures:
-    """Read `root/train/CLASS/*.jpg` and `root/val/CLASS/*.jpg`, or `root/CLASS/*.jpg`, which is split.
+def read_pictures(root: Path, *, test_share: float = 0.2) -> ClassificationDataset:
+    """List the images of a classification dataset.
 
-    Splits may have any of their usual names (`midway_hub.media.finding.SPLITS`), and may lie in each class. Where there
-    are none, `test_share` of every class is chosen by the files' names: more pictures later leave the others where they
-    are.
+    Three layouts are supported: `root/SPLIT/CLASS/*.jpg`, `root/CLASS/SPLIT/*.jpg` and `root/CLASS/*.jpg`. Splits may
+    have any of the usual names, such as `train` and `val` (`midway_hub.media.finding.SPLITS`).
+
+    Args:
+        test_share: Fraction of every class that is held out if the dataset has no splits. Images are chosen by a hash
+            of their relative path, so most of them stay in their split when more images are added.
 
     Raises:
-        FileNotFoundError: There is no such folder, or no folders of classes with pictures in it.
-        ValueError: A share that is not between 0 and 1, one class alone, classes of the test that training lacks,
-            splits without one for training, or a class with a single picture where a share has to be split off.
+        FileNotFoundError: The folder does not exist, or has no class folders with images.
+        ValueError: `test_share` is not between 0 and 1, there is only one class, a test class is missing from the
+            training split, no split is for training, or a class that must be split has only one image.
     """
     if not 0 < test_share < 1:
         raise ValueError(f"the test fraction must be between 0 and 1, got {test_share}")
     if not root.is_dir():
         raise FileNotFoundError(f"folder {root} not found; expected a folder with one subfolder of images per class")
+
     names = folders(root)
-    splits, inner = find_splits(names), find_splits(folders(root / names[0])) if names else {}
-    are_splits = all(name.lower() in SPLITS for name in names)
-    if "train" in splits and len(splits) > 1:
-        learnt, asked = splits.pop("train"), next(iter(splits.values()))
-        train, test, split = _classes(root / learnt), _classes(root / asked), f"{learnt}/ and {asked}/"
-    elif are_splits and len(names) > 1:
+    outer_splits = find_splits(names)
+    inner_splits = find_splits(folders(root / names[0])) if names else {}
+    only_splits = all(name.lower() in SPLITS for name in names)
+    if "train" in outer_splits and len(outer_splits) > 1:
+        # root/SPLIT/CLASS
+        train_folder = outer_splits.pop("train")
+        test_folder = next(iter(outer_splits.values()))
+        train = _list_classes(root / train_folder)
+        test = _list_classes(root / test_folder)
+        split = f"{train_folder}/ and {test_folder}/"
+    elif only_splits and len(names) > 1:
         raise ValueError(
             f"{root} contains {' and '.join(names)}; expected a training split and a test split, or one folder per "
             "class"
         )
-    elif "train" in inner and len(inner) > 1:
-        learnt, asked = inner.pop("train"), next(iter(inner.values()))
-        train, test, split = _classes(root, learnt), _classes(root, asked), f"{learnt}/ and {asked}/ of every class"
+    elif "train" in inner_splits and len(inner_splits) > 1:
+        # root/CLASS/SPLIT
+        train_folder = inner_splits.pop("train")
+        test_folder = next(iter(inner_splits.values()))
+        train = _list_classes(root, train_folder)
+        test = _list_classes(root, test_folder)
+        split = f"{train_folder}/ and {test_folder}/ of every class"
     else:
-        found = _classes(root / names[0] if are_splits and names else root)
-        chosen = {path for pictures in found.values() for path in _share(pictures, root, test_share)}
-        train = {name: [path for path in pictures if path not in chosen] for name, pictures in found.items()}
-        test = {name: [path for path in pictures if path in chosen] for name, pictures in found.items()}
+        # root/CLASS, or a single split: hold out a fraction of every class.
+        files = _list_classes(root / names[0] if only_splits and names else root)
+        held_out = {path for paths in files.values() for path in _hold_out(paths, root, test_share)}
+        train = {name: [path for path in paths if path not in held_out] for name, paths in files.items()}
+        test = {name: [path for path in paths if path in held_out] for name, paths in files.items()}
         split = f"{test_share:g} of every class by the files' names"
-    if unknown := sorted({*test} - {*train}):
+
+    unknown = sorted({*test} - {*train})
+    if unknown:
         raise ValueError(
             f"{root}: test classes missing from the training split: {', '.join(unknown[:8])} ({split}); add training "
             "images for them or remove them"
         )
-    return LabelledPictures(root, tuple(train), _labelled(train, [*train]), _labelled(test, [*train]), split)
+    return ClassificationDataset(
+        root=root,
+        classes=tuple(train),
+        train=_label_files(train, [*train]),
+        test=_label_files(test, [*train]),
+        split=split,
+    )
 
 
-def _classes(root: Path, split: str = "") -> Classes:
-    """Return the pictures of every class, or those in a split of it."""
-    found = {}
+def _list_classes(root: Path, split: str = "") -> FilesByClass:
+    """List the images in every class folder, or only those in its subfolder `split`."""
+    files = {}
     for name in folders(root):
-        pictures = (path for path in files_below(split_folder(root / name / split)) if kind_of(path) == "image")
-        found[name] = sorted(pictures, key=lambda path: (str(path.parent), path.name))
-    if len(found) == 1:
+        paths = (path for path in files_below(split_folder(root / name / split)) if kind_of(path) == "image")
+        files[name] = sorted(paths, key=lambda path: (str(path.parent), path.name))
+
+    if len(files) == 1:
         raise ValueError(
-            f"{root} contains only the class {next(iter(found))!r}; add a folder of images for at least one more"
+            f"{root} contains only the class {next(iter(files))!r}; add a folder of images for at least one more"
         )
-    if not all(found.values()) or not found:
-        without = ", ".join(name for name, pictures in found.items() if not pictures)
+    if not all(files.values()) or not files:
+        empty_classes = ", ".join(name for name, paths in files.items() if not paths)
         raise FileNotFoundError(
-            f"{root} contains no images for {without or 'any class'}; expected one folder of images per class"
+            f"{root} contains no images for {empty_classes or 'any class'}; expected one folder of images per class"
         )
-    return found
+    return files
 
 
-def _labelled(pictures: Classes, classes: list[str]) -> Labelled:
-    return tuple((path, classes.index(name)) for name, paths in pictures.items() for path in paths)
+def _label_files(files: FilesByClass, classes: list[str]) -> Samples:
+    return tuple((path, classes.index(name)) for name, paths in files.items() for path in paths)
 
 
-def _share(pictures: list[Path], root: Path, share: float) -> list[Path]:
-    if len(pictures) < 2:
+def _hold_out(paths: list[Path], root: Path, fraction: float) -> list[Path]:
+    """Choose the test images of one class: at least one, and never all."""
+    if len(paths) < 2:
         raise ValueError(
-            f"{pictures[0].parent} contains only one image; each class needs at least two, for training and testing"
+            f"{paths[0].parent} contains only one image; each class needs at least two, for training and testing"
         )
-    by_name = sorted(pictures, key=lambda path: hashlib.sha256(path.relative_to(root).as_posix().encode()).digest())
-    return by_name[: min(max(1, round(share * len(pictures))), len(pictures) - 1)]
+    by_hash = sorted(paths, key=lambda path: hashlib.sha256(path.relative_to(root).as_posix().encode()).digest())
+    return by_hash[: min(max(1, round(fraction * len(paths))), len(paths) - 1)]
 
 
 # -- features ----------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
-class PictureEncoder:
-    """An image encoder."""
+class FeatureExtractor:
+    """An encoder that gives one feature vector per image."""
 
-    name: str  # what tables call it
-    encode: Callable[[Sequence[Tensor]], Tensor]  # frames (3, H, W) in [0, 1] to features (B, D), float32 on the CPU
-    settings: Mapping[str, Any]  # all that the features depend on; JSON-able
+    name: str  # in tables
+    encode: Callable[[Sequence[Tensor]], Tensor]  # images (3, H, W) in [0, 1] to features (B, D), float32 on the CPU
+    settings: Mapping[str, Any]  # everything that the features depend on; JSON-serialisable
 
 
 def network_encoder(
-    network: MidwayNetwork, processor: MidwayImageProcessor, *, name: str, kind: Kind = "cls"
-) -> PictureEncoder:
-    """Take the CLS token of a network, the mean of its patches, or both, one after the other."""
-    if kind not in KINDS:
-        raise ValueError(f"features must be one of {', '.join(KINDS)}, got {kind!r}")
+    network: MidwayNetwork, processor: MidwayImageProcessor, *, name: str, kind: Pooling = "cls"
+) -> FeatureExtractor:
+    """Wrap a network's encoder as a feature extractor.
+
+    Args:
+        kind: `cls` for the CLS token, `mean` for the mean of the patch tokens, or `both` for their concatenation.
+    """
+    if kind not in POOLINGS:
+        raise ValueError(f"features must be one of {', '.join(POOLINGS)}, got {kind!r}")
 
     @torch.no_grad()
-    def encode(pictures: Sequence[Tensor]) -> Tensor:
-        found = network.encode(processor(list(pictures))["pixel_values"].to(network.device))
-        patches = found.last.float().flatten(2).mean(2)
-        kinds = {"cls": [found.cls.float()], "mean": [patches], "both": [found.cls.float(), patches]}
-        return torch.cat(kinds[kind], dim=1).cpu()
+    def encode(images: Sequence[Tensor]) -> Tensor:
+        output = network.encode(processor(list(images))["pixel_values"].to(network.device))
+        patch_mean = output.last.float().flatten(2).mean(2)
+        pooled = {"cls": [output.cls.float()], "mean": [patch_mean], "both": [output.cls.float(), patch_mean]}
+        return torch.cat(pooled[kind], dim=1).cpu()
 
     settings = {"features": kind, "processor": processor.to_dict(), **describe_network(network)}
-    return PictureEncoder(f"{name} {kind}", encode, settings)
+    return FeatureExtractor(name=f"{name} {kind}", encode=encode, settings=settings)
 
 
-def picture_features(
-    encoder: PictureEncoder,
+def extract_features(
+    encoder: FeatureExtractor,
     pictures: Sequence[Path],
     *,
     keep: Path | None = None,
     batch: int = 16,
     progress: Progress = lambda what, done, total: None,
 ) -> Tensor:
-    """Encode n pictures, `batch` at a time; finished parts of 256 are kept in a folder and not computed again.
+    """Encode n image files.
+
+    Args:
+        keep: Cache folder. Features are saved there in chunks of 256 images, which later calls reuse.
+        batch: Batch size in images.
 
     Returns:
-        (n, D) float32.
+        Features (n, D), float32.
 
     Raises:
-        ValueError: A picture cannot be read, or its features are not finite; it is named.
+        ValueError: An image cannot be read, or its features are not finite. The message names the file.
     """
-    parts: list[Tensor] = []
-    for start in range(0, len(pictures), PART):
-        some = pictures[start : start + PART]
-        file = None if keep is None else keep / f"{_fingerprint(encoder, some)}.npy"
-        if file is not None and file.is_file():
-            parts.append(torch.from_numpy(np.load(file, allow_pickle=False)))
+    chunks: list[Tensor] = []
+    for start in range(0, len(pictures), CHUNK_SIZE):
+        paths = pictures[start : start + CHUNK_SIZE]
+        cache_file = None if keep is None else keep / f"{_cache_key(encoder, paths)}.npy"
+        if cache_file is not None and cache_file.is_file():
+            chunks.append(torch.from_numpy(np.load(cache_file, allow_pickle=False)))
         else:
-            found = []
-            for features in _encoded(encoder, some, batch):
-                found.append(features)
-                progress("pictures", start + sum(map(len, found)), len(pictures))
-            parts.append(torch.cat(found))
-            if file is not None:
-                file.parent.mkdir(parents=True, exist_ok=True)
-                with whole_file(file) as partial:
-                    np.save(partial, parts[-1].numpy(), allow_pickle=False)
-        progress("pictures", start + len(some), len(pictures))
-    return torch.cat(parts)
+            batches = []
+            for features in _encode_batches(encoder, paths, batch):
+                batches.append(features)
+                progress("pictures", start + sum(map(len, batches)), len(pictures))
+            chunks.append(torch.cat(batches))
+
+            if cache_file is not None:
+                cache_file.parent.mkdir(parents=True, exist_ok=True)
+                with whole_file(cache_file) as temporary:
+                    np.save(temporary, chunks[-1].numpy(), allow_pickle=False)
+        progress("pictures", start + len(paths), len(pictures))
+    return torch.cat(chunks)
 
 
-def _encoded(encoder: PictureEncoder, pictures: Sequence[Path], batch: int) -> Iterator[Tensor]:
-    with ThreadPoolExecutor(READERS) as readers:
-        for start in range(0, len(pictures), batch):
-            some = pictures[start : start + batch]
-            features = encoder.encode(list(readers.map(lambda path: load_frame(path, name="picture"), some)))
+def _encode_batches(encoder: FeatureExtractor, paths: Sequence[Path], batch_size: int) -> Iterator[Tensor]:
+    """Decode images in parallel, and yield the features (B, D) of each batch."""
+    with ThreadPoolExecutor(DECODE_THREADS) as pool:
+        for start in range(0, len(paths), batch_size):
+            batch = paths[start : start + batch_size]
+            features = encoder.encode(list(pool.map(lambda path: load_frame(path, name="picture"), batch)))
             finite = features.isfinite().all(1)
             if not finite.all():
-                first = some[int(finite.int().argmin())]
-                raise ValueError(f"features of {first} are not finite; use --dtype float32, or check the weights")
+                bad_file = batch[int(finite.int().argmin())]
+                raise ValueError(f"features of {bad_file} are not finite; use --dtype float32, or check the weights")
             yield features
 
 
-def _fingerprint(encoder: PictureEncoder, pictures: Sequence[Path]) -> str:
-    stats = [(str(path), stat.st_size, stat.st_mtime_ns) for path, stat in ((path, path.stat()) for path in pictures)]
+def _cache_key(encoder: FeatureExtractor, paths: Sequence[Path]) -> str:
+    """Hash the encoder's settings, except for the device, and each file's path, size and modification time."""
+    files = []
+    for path in paths:
+        stat = path.stat()
+        files.append((str(path), stat.st_size, stat.st_mtime_ns))
     settings = {key: value for key, value in encoder.settings.items() if key != "device"}
-    return hashlib.sha256(json.dumps([settings, stats], sort_keys=True, default=str).encode()).hexdigest()[:32]
+    return hashlib.sha256(json.dumps([settings, files], sort_keys=True, default=str).encode()).hexdigest()[:32]
 
 
 # -- classifiers -------------------------------------------------------------------------------------------------------
@@ -213,119 +251,147 @@ def _fingerprint(encoder: PictureEncoder, pictures: Sequence[Path]) -> str:
 
 @dataclass(frozen=True)
 class ClassScores:
-    """Accuracy in percent."""
+    """Top-1 accuracies in percent."""
 
-    top1: float  # of all pictures, those whose class was named
-    mean_class: float  # the mean over classes of the same
-    classes: dict[str, float]  # the same for every class that occurs, by name
+    top1: float  # over all images
+    mean_class: float  # mean of the per-class accuracies
+    classes: dict[str, float]  # by name, for every class that occurs in the labels
 
 
 def class_scores(predicted: Tensor, labels: Tensor, classes: tuple[str, ...]) -> ClassScores:
-    """Score predictions (m,) against labels (m,)."""
-    right = (predicted == labels).double()
-    each = {name: right[labels == number].mean().item() * 100 for number, name in enumerate(classes)}
-    each = {name: value for number, (name, value) in enumerate(each.items()) if (labels == number).any()}
-    return ClassScores(right.mean().item() * 100, sum(each.values()) / len(each), each)
+    """Compute the accuracies of predictions (m,) against labels (m,)."""
+    correct = (predicted == labels).double()
+    per_class = {name: correct[labels == label].mean().item() * 100 for label, name in enumerate(classes)}
+    per_class = {name: value for label, (name, value) in enumerate(per_class.items()) if (labels == label).any()}
+    return ClassScores(
+        top1=correct.mean().item() * 100, mean_class=sum(per_class.values()) / len(per_class), classes=per_class
+    )
 
 
 def logistic_predict(train: Tensor, labels: Tensor, test: Tensor, *, classes: int) -> tuple[Tensor, float]:
-    """Classify by multinomial logistic regression, over features standardised by the training set.
+    """Classify by multinomial logistic regression with an L2 penalty, which is chosen by validation.
 
-    The penalty is the one of `PENALTIES` that does best on a fifth of the training set; the classifier then learns from
-    all of it. Shapes are those of `knn_predict`.
+    Args:
+        train: Training features (n, D).
+        labels: Training labels (n,), int64.
+        test: Test features (m, D).
+        classes: Number of classes.
 
     Returns:
-        Predictions (m,) int64, and the penalty.
+        Predicted labels (m,) int64, and the penalty that was chosen from `PENALTIES`.
     """
-    mean, std = train.double().mean(0), train.double().std(0, correction=0).clamp_min(1e-8)
-    inputs, queries = (train.double() - mean) / std, (test.double() - mean) / std
-    order = torch.randperm(len(inputs), generator=torch.Generator().manual_seed(SEED))
-    held, kept = order[: len(order) // 5], order[len(order) // 5 :]
-    best, penalty = -1.0, PENALTIES[-1]
+    # Standardise with the statistics of the training set.
+    mean = train.double().mean(0)
+    std = train.double().std(0, correction=0).clamp_min(1e-8)
+    inputs = (train.double() - mean) / std
+    queries = (test.double() - mean) / std
+
+    # Choose the penalty on a random fifth of the training set.
+    order = torch.randperm(len(inputs), generator=torch.Generator().manual_seed(VALIDATION_SEED))
+    val_rows = order[: len(order) // 5]
+    fit_rows = order[len(order) // 5 :]
+    best_accuracy = -1.0
+    penalty = PENALTIES[-1]
     for candidate in PENALTIES:
-        weight, bias = _fit(inputs[kept], labels[kept], classes, candidate)
-        right = ((inputs[held] @ weight + bias).argmax(1) == labels[held]).double().mean().item() if len(held) else 0.0
-        if right >= best:  # of equals the simpler one
-            best, penalty = right, candidate
-    weight, bias = _fit(inputs, labels, classes, penalty)
+        weight, bias = _fit_logistic(inputs[fit_rows], labels[fit_rows], classes, candidate)
+        accuracy = 0.0
+        if len(val_rows):
+            accuracy = ((inputs[val_rows] @ weight + bias).argmax(1) == labels[val_rows]).double().mean().item()
+        if accuracy >= best_accuracy:  # a tie goes to the stronger penalty
+            best_accuracy = accuracy
+            penalty = candidate
+
+    # Refit on the whole training set.
+    weight, bias = _fit_logistic(inputs, labels, classes, penalty)
     return (queries @ weight + bias).argmax(1), penalty
 
 
-def _fit(inputs: Tensor, labels: Tensor, classes: int, penalty: float) -> tuple[Tensor, Tensor]:
+def _fit_logistic(inputs: Tensor, labels: Tensor, classes: int, penalty: float) -> tuple[Tensor, Tensor]:
+    """Minimise cross-entropy + penalty·‖weight‖² with L-BFGS; return weight (D, classes) and bias (classes,)."""
     weight = torch.zeros(inputs.shape[1], classes, dtype=inputs.dtype, requires_grad=True)
     bias = torch.zeros(classes, dtype=inputs.dtype, requires_grad=True)
-    optimizer = torch.optim.LBFGS([weight, bias], max_iter=STEPS, line_search_fn="strong_wolfe")
+    optimizer = torch.optim.LBFGS([weight, bias], max_iter=LBFGS_ITERATIONS, line_search_fn="strong_wolfe")
 
-    def loss() -> Tensor:
+    def closure() -> Tensor:
         optimizer.zero_grad()
-        value = F.cross_entropy(inputs @ weight + bias, labels) + penalty * weight.square().sum()
-        value.backward()
-        return value
+        loss = F.cross_entropy(inputs @ weight + bias, labels) + penalty * weight.square().sum()
+        loss.backward()
+        return loss
 
     with torch.enable_grad():
-        optimizer.step(loss)
+        optimizer.step(closure)
     return weight.detach(), bias.detach()
 
 
-# -- evaluations -------------------------------------------------------------------------------------------------------
+# -- evaluation --------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class ClassificationEvaluation:
-    """Results of an evaluation of image features."""
+    """Results of `evaluate_classification`."""
 
-    data: str  # the pictures' folder
+    data: str  # root folder of the dataset
     classes: int
-    train: int  # pictures that were learned from
-    test: int  # that were measured on
-    split: str  # where the two come from
-    encoder: str  # what tables call it
-    numbers: dict[str, ClassScores]  # of each read-out: `knn` and `linear`
-    chance: float  # top-1 accuracy of naming the commonest class of the training set, in percent
-    settings: dict[str, Any]  # what the numbers depend on: weights, features, processor, precision, neighbours, penalty
+    train: int  # number of training images
+    test: int  # number of test images
+    split: str  # description of how the two sets were obtained
+    encoder: str  # name in tables
+    numbers: dict[str, ClassScores]  # by classifier: `knn` and `linear`
+    chance: float  # top-1 accuracy of always predicting the most frequent training class, in percent
+    settings: dict[str, Any]  # weights, features, processor, precision, neighbours, penalty
 
 
 def evaluate_classification(
-    encoder: PictureEncoder,
-    pictures: LabelledPictures,
+    encoder: FeatureExtractor,
+    pictures: ClassificationDataset,
     *,
     neighbors: int = 20,
     batch: int = 16,
     out: Path | None = None,
     progress: Progress = lambda what, done, total: None,
 ) -> ClassificationEvaluation:
-    """Classify frozen features.
+    """Evaluate frozen features with a k-NN classifier and a linear probe.
 
-    k-NN votes as in DINO's protocol (cosine, weight exp(cosine / 0.07), k = 20); the linear classifier is a multinomial
-    logistic regression whose penalty is chosen on a fifth of the training set.
+    The k-NN classifier follows DINO's protocol: cosine similarity, votes weighted by exp(cosine / 0.07), and k = 20.
+    The linear probe is a multinomial logistic regression whose penalty is chosen on a fifth of the training set.
 
     Args:
-        neighbors: k; at most the number of training pictures counts.
-        out: Folder for results.json and features/, from which an interrupted evaluation resumes.
+        neighbors: The k of k-NN; capped at the number of training images.
+        batch: Batch size of the encoder.
+        out: Folder for results.json and the cache features/, from which an interrupted evaluation resumes.
 
     Raises:
-        ValueError: A picture cannot be read, features are not finite, or fewer than one neighbour.
+        ValueError: An image cannot be read, features are not finite, or `neighbors` is below 1.
     """
     if neighbors < 1:
         raise ValueError(f"neighbors must be at least 1, got {neighbors}")
-    files, numbers = zip(*pictures.train, *pictures.test, strict=True)
-    keep = None if out is None else out / "features"
-    features = picture_features(encoder, files, keep=keep, batch=batch, progress=progress)
-    counts = [len(pictures.train), len(pictures.test)]
-    (learnt, asked), (known, truth) = features.split(counts), torch.tensor(numbers).split(counts)
-    count = len(pictures.classes)
-    linear, penalty = logistic_predict(learnt, known, asked, classes=count)
-    voted = knn_predict(learnt, known, asked, k=neighbors, classes=count)
-    scores = {name: class_scores(said, truth, pictures.classes) for name, said in (("knn", voted), ("linear", linear))}
+
+    # Encode both splits in one pass.
+    files, labels = zip(*pictures.train, *pictures.test, strict=True)
+    cache = None if out is None else out / "features"
+    features = extract_features(encoder, files, keep=cache, batch=batch, progress=progress)
+    sizes = [len(pictures.train), len(pictures.test)]
+    train_features, test_features = features.split(sizes)
+    train_labels, test_labels = torch.tensor(labels).split(sizes)
+
+    # Fit and score the two classifiers.
+    num_classes = len(pictures.classes)
+    linear_labels, penalty = logistic_predict(train_features, train_labels, test_features, classes=num_classes)
+    knn_labels = knn_predict(train_features, train_labels, test_features, k=neighbors, classes=num_classes)
+    scores = {
+        "knn": class_scores(knn_labels, test_labels, pictures.classes),
+        "linear": class_scores(linear_labels, test_labels, pictures.classes),
+    }
+
     result = ClassificationEvaluation(
         data=str(pictures.root),
-        classes=count,
-        train=len(learnt),
-        test=len(asked),
+        classes=num_classes,
+        train=len(train_features),
+        test=len(test_features),
         split=pictures.split,
         encoder=encoder.name,
         numbers=scores,
-        chance=(truth == known.bincount().argmax()).double().mean().item() * 100,
+        chance=(test_labels == train_labels.bincount().argmax()).double().mean().item() * 100,
         settings={**encoder.settings, "neighbours": neighbors, "penalty": penalty},
     )
     if out is not None:
@@ -334,17 +400,18 @@ def evaluate_classification(
 
 
 def classification_tables(result: ClassificationEvaluation) -> list[Rows]:
-    """Return the scores, and those of every class where there are not too many to look at."""
+    """Return a table of the overall accuracies and, for up to 40 classes, one of the per-class accuracies."""
     title = (
         f"{result.data}: accuracy in percent, {result.train} training and {result.test} test images (split: "
         f"{result.split})"
     )
-    numbers = result.numbers.items()
-    rows = [[result.encoder, name, shown(score.top1), shown(score.mean_class)] for name, score in numbers]
+    scores = result.numbers.items()
+    rows = [[result.encoder, name, shown(score.top1), shown(score.mean_class)] for name, score in scores]
     rows.append(["majority class", "-", shown(result.chance), "-"])
     tables = [Rows(title, ["features", "classifier", "top-1", "class mean"], rows)]
-    if result.classes <= SHOWN_CLASSES:
-        occurring = next(iter(result.numbers.values())).classes
-        each = [[name, *(shown(score.classes[name]) for _, score in numbers)] for name in occurring]
-        tables.append(Rows("Accuracy by class", ["class", *result.numbers], each))
+
+    if result.classes <= MAX_TABLE_CLASSES:
+        test_classes = next(iter(result.numbers.values())).classes
+        class_rows = [[name, *(shown(score.classes[name]) for _, score in scores)] for name in test_classes]
+        tables.append(Rows("Accuracy by class", ["class", *result.numbers], class_rows))
     return tables

@@ -1,4 +1,4 @@
-"""The evaluation loop: items, resumable records in a folder, tables."""
+"""The resumable evaluation loop that the tasks share, its output folder, and helpers for result tables."""
 
 import json
 import logging
@@ -20,76 +20,90 @@ from midway_hub.training.data.settings import comparable
 from midway_hub.training.data.views.transforms import normalise
 from midway_hub.training.engine.run_directory import versions
 
-CONFIGURATION, RESULTS = "configuration.json", "results.json"
-_AGAIN = "remove the folder or choose another one to evaluate again"
+CONFIGURATION = "configuration.json"
+RESULTS = "results.json"
+_RESTART_ADVICE = "remove the folder or choose another one to evaluate again"
 
-BEFORE = {"image_mean": [*IMAGENET.mean], "image_std": [*IMAGENET.std]}
-"""Values of keys that earlier releases did not write."""
-UNCHANGED = ("frames", "own_normalisation", "ways")  # newer keys that describe unchanged behaviour
+LEGACY_DEFAULTS = {"image_mean": [*IMAGENET.mean], "image_std": [*IMAGENET.std]}
+"""Settings that earlier releases did not record, with the values that they used."""
+DESCRIPTIVE_KEYS = ("frames", "own_normalisation", "ways")
+"""Settings that earlier releases did not record either, but that only describe unchanged behaviour."""
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 Progress = Callable[[str, int, int], None]
+"""Progress callback. It receives a description, the number of finished items, and their total."""
 Lines = Mapping[str, list[dict[str, Any]]]
-"""Measurements by method, one line per item."""
+"""Per-item results by method name. Each dict is one line of the JSONL file."""
 HeadProbe = Callable[[MidwayNetwork], dict[str, float]]
-"""Metrics of a network while its heads train."""
+"""Computes validation metrics of a network while its heads are trained."""
 
 logger = logging.getLogger("midway_hub")
 
 
 class Dataset(Protocol[T_co]):
-    """Indexed items, each with a `name`; files are opened on access."""
+    """An evaluation dataset. Every item has a `name`, and its files are opened on access."""
 
     @property
     def name(self) -> str: ...
     def __len__(self) -> int: ...
     def __getitem__(self, index: int) -> T_co: ...
 
-    def missing(self) -> list[str]: ...
+    def missing(self) -> list[str]:
+        """Return the files that the dataset needs but that do not exist."""
 
-    def fingerprint(self) -> Mapping[str, Any]: ...
+    def fingerprint(self) -> Mapping[str, Any]:
+        """Return a JSON-serialisable description of the data, which must match when an evaluation is resumed."""
 
 
 class Options(TypedDict, total=False):
-    """Options of every evaluation."""
+    """Options that all evaluations accept."""
 
     out: Path | None
-    """Folder for results.json, a line per measurement, and pictures/. An interrupted evaluation resumes from it."""
+    """Folder for results.json, the per-item results, and pictures/. An interrupted evaluation resumes from it."""
 
     limit: int | None
-    """Largest number of items, evenly spread over the dataset."""
+    """Maximum number of items, spread evenly over the dataset."""
 
     pictures: int
-    """Number of items to draw, with `out`; default: 8."""
+    """Number of items for which a preview image is saved in `out`; default: 8."""
 
     progress: Progress
     """Called with a description, the number of finished items, and their total."""
 
 
 @dataclass(frozen=True)
-class Kind:
-    """Layout of an evaluation's folder; file names are those of earlier releases, whose folders resume."""
+class FolderLayout:
+    """Layout of a task's output folder. File names match earlier releases, so that their folders can be resumed.
 
-    items: str  # what progress calls them
-    file: str  # holds a line per measurement
-    named: tuple[str, ...] = ()  # what the name of a picture holds behind the item's number: `item`, `method`
-    redrawn: bool = False  # whether measuring is quick enough to do it again for a picture alone
-    version: int = 1  # of the protocol: changed whenever the same estimate gives another number
+    Attributes:
+        items: Name of the items in progress reports.
+        file: JSONL file with one line per method and item.
+        named: The names that follow the item's index in the file name of a preview: `item`, `method`, both or neither.
+        redrawn: Whether an item is cheap enough to evaluate again only to draw a missing preview.
+        version: Protocol version. Increase it whenever the same prediction would get a different score.
+    """
 
-    def picture(self, folder: Path, index: int, *, method: str, item: str = "") -> Path:
-        words = {"method": method, "item": item}
-        return picture_file(folder / "pictures", index, *(words[word] for word in self.named))
+    items: str
+    file: str
+    named: tuple[str, ...] = ()
+    redrawn: bool = False
+    version: int = 1
+
+    def preview_file(self, folder: Path, index: int, *, method: str, item: str = "") -> Path:
+        """Return the path of the preview image of one method on one item."""
+        names = {"method": method, "item": item}
+        return picture_file(folder / "pictures", index, *(names[key] for key in self.named))
 
 
-KINDS = {
-    "flow": Kind("pairs", "per_pair.jsonl", ("method",), redrawn=True),
-    "point_flow": Kind("videos", "per_video.jsonl", ("item", "method")),
-    "dynamics": Kind("pairs", "per_pair.jsonl", ("method",), redrawn=True),
-    "segmentation": Kind("pictures", "per_picture.jsonl", redrawn=True),
-    "motion": Kind("videos", "per_video.jsonl", ("item",)),
-    "tapvid": Kind("videos", "per_video.jsonl", ("item", "method")),
-    "propagation": Kind("videos", "per_sequence.jsonl", ("item",)),
+LAYOUTS = {
+    "flow": FolderLayout(items="pairs", file="per_pair.jsonl", named=("method",), redrawn=True),
+    "point_flow": FolderLayout(items="videos", file="per_video.jsonl", named=("item", "method")),
+    "dynamics": FolderLayout(items="pairs", file="per_pair.jsonl", named=("method",), redrawn=True),
+    "segmentation": FolderLayout(items="pictures", file="per_picture.jsonl", redrawn=True),
+    "motion": FolderLayout(items="videos", file="per_video.jsonl", named=("item",)),
+    "tapvid": FolderLayout(items="videos", file="per_video.jsonl", named=("item", "method")),
+    "propagation": FolderLayout(items="videos", file="per_sequence.jsonl", named=("item",)),
 }
 
 
@@ -103,73 +117,99 @@ def evaluate(
     protocol: Mapping[str, Any] | None = None,
     **options: Unpack[Options],
 ) -> T:
-    """Evaluate methods on the items of a dataset, except where the folder holds the result.
+    """Evaluate methods on the items of a dataset, skipping the results that the output folder already contains.
 
     Args:
-        task: One of `KINDS`.
-        methods: By name, all settings that the results depend on; JSON-able.
-        measure: Maps a method's name, an item, and whether to draw it to JSON-able metrics and the picture.
-        gather: Aggregates all lines into the result, which is also written to results.json.
+        task: A key of `LAYOUTS`.
+        methods: For each method's name, all settings that its results depend on. Must be JSON-serialisable.
+        measure: Called with a method's name, an item, and whether to draw a preview. Returns JSON-serialisable metrics
+            and the preview image or None.
+        gather: Aggregates the per-item results.
         protocol: Further settings that all methods share.
 
+    Returns:
+        The result of `gather`, which is also written to results.json.
+
     Raises:
-        ValueError: There is nothing to measure, or the folder holds numbers of another configuration.
+        FileNotFoundError: Files of the dataset are missing.
+        ValueError: There is nothing to evaluate, or the folder contains results of another configuration.
     """
-    kind, out = KINDS[task], options.get("out")
+    layout = LAYOUTS[task]
+    out = options.get("out")
     progress = options.get("progress", lambda what, done, total: None)
-    indices = chosen_items(dataset, options.get("limit"))
-    shared = {"task": task, "version": kind.version, "dataset": dataset.name, "data": dataset.fingerprint()}
-    record = EvaluationRecord(out, kind.file, protocol={**shared, **(protocol or {})}, measured=methods)
+    indices = select_items(dataset, options.get("limit"))
+
+    # Open the output folder, which loads the results of an earlier run.
+    shared = {"task": task, "version": layout.version, "dataset": dataset.name, "data": dataset.fingerprint()}
+    record = EvaluationRecord(out, layout.file, protocol={**shared, **(protocol or {})}, measured=methods)
     folder = out or Path()
-    drawn = set() if out is None else {indices[number] for number in spread(len(indices), options.get("pictures", 8))}
+    preview_indices: set[int] = set()
+    if out is not None:
+        preview_indices = {indices[position] for position in spread(len(indices), options.get("pictures", 8))}
+
+    # Evaluate every method on every item. An item is loaded at most once, and only if a method needs it.
     for done, index in enumerate(indices):
-        progress(kind.items, done, len(indices))
+        progress(layout.items, done, len(indices))
         item = None
         for method in methods:
-            known = (method, index) in record
-            again = kind.redrawn and index in drawn and not kind.picture(folder, index, method=method).is_file()
-            if known and not again:
+            is_recorded = (method, index) in record
+            needs_redraw = (
+                layout.redrawn
+                and index in preview_indices
+                and not layout.preview_file(folder, index, method=method).is_file()
+            )
+            if is_recorded and not needs_redraw:
                 continue
+
             item = dataset[index] if item is None else item
-            numbers, picture = measure(method, item, index in drawn)
-            if picture is not None:
-                picture.save(kind.picture(folder, index, method=method, item=item.name))
-            if not known:
-                record.add(method, index, name=item.name, **numbers)
-    progress(kind.items, len(indices), len(indices))
+            metrics, preview = measure(method, item, index in preview_indices)
+            if preview is not None:
+                preview.save(layout.preview_file(folder, index, method=method, item=item.name))
+            if not is_recorded:
+                record.add(method, index, name=item.name, **metrics)
+    progress(layout.items, len(indices), len(indices))
+
+    # Aggregate the stored and the new results.
     result = gather({method: [record[method, index] for index in indices] for method in methods})
     record.finish(plain(result))
     return result
 
 
 def by_name(methods: Sequence[T], what: str) -> dict[str, T]:
-    """Return methods by their `name`.
+    """Index methods by their `name` attribute.
+
+    Args:
+        what: Noun for a method in error messages, such as `estimator`.
 
     Raises:
-        ValueError: There are none, or two of one name.
+        ValueError: There are no methods, or two have the same name.
     """
-    found: dict[str, T] = {}
+    indexed: dict[str, T] = {}
     for method in methods:
         name = method.name  # type: ignore[attr-defined]
-        if name in found:
+        if name in indexed:
             raise ValueError(f"two {what}s are named {name!r}; rename one")
-        found[name] = method
-    if not found:
+        indexed[name] = method
+    if not indexed:
         raise ValueError(f"nothing to evaluate; give at least one {what}")
-    return found
+    return indexed
 
 
-# -- which items -------------------------------------------------------------------------------------------------------
+# -- items -------------------------------------------------------------------------------------------------------------
 
 
-def chosen_items(dataset: Dataset[Any], limit: int | None = None) -> list[int]:
-    """Return the indices of the items to evaluate, at most `limit`, evenly spread.
+def select_items(dataset: Dataset[Any], limit: int | None = None) -> list[int]:
+    """Check a dataset and return the indices of at most `limit` evenly spaced items.
+
+    Logs a warning if the dataset does not have its published size.
 
     Raises:
+        FileNotFoundError: Files of the dataset are missing.
         ValueError: The dataset is empty, or the limit is below 1.
     """
     if limit is not None and limit < 1:
         raise ValueError(f"limit must be at least 1, got {limit}")
+
     missing = dataset.missing()
     if missing:
         more = [f"and {len(missing) - 5} more"] if len(missing) > 5 else []
@@ -177,22 +217,27 @@ def chosen_items(dataset: Dataset[Any], limit: int | None = None) -> list[int]:
         raise FileNotFoundError("\n  ".join([heading, *missing[:5], *more]))
     if not len(dataset):
         raise ValueError(f"{dataset.name} contains no samples; check --root")
-    published = getattr(dataset, "expected", None) or getattr(dataset, "published", None)
-    if published not in (None, len(dataset)):
-        text = "%s has %d of the %d published samples; results will not be comparable with published ones"
-        logger.warning(text, dataset.name, len(dataset), published)
+
+    published_size = getattr(dataset, "expected", None) or getattr(dataset, "published", None)
+    if published_size not in (None, len(dataset)):
+        message = "%s has %d of the %d published samples; results will not be comparable with published ones"
+        logger.warning(message, dataset.name, len(dataset), published_size)
     return spread(len(dataset), limit)
 
 
 def spread(count: int, wanted: int | None) -> list[int]:
-    """Return `wanted` evenly spaced indices below `count`; all of them by default."""
+    """Return `wanted` evenly spaced indices from `range(count)`, or all of them if `wanted` is None or too large."""
     if wanted is None or wanted >= count:
         return list(range(count))
-    return [int(number) for number in np.linspace(0, count, wanted, endpoint=False)]
+    return [int(index) for index in np.linspace(0, count, wanted, endpoint=False)]
 
 
 def first_items(dataset: Dataset[Any], limit: int | None) -> range:
-    """Return the indices of the first items; default: all."""
+    """Return the indices of the first `limit` items, or of all items if `limit` is None.
+
+    Raises:
+        ValueError: No item would be selected.
+    """
     count = len(dataset) if limit is None else min(limit, len(dataset))
     if count < 1:
         raise ValueError(f"{dataset.name} has {count} samples to evaluate; at least 1 is needed")
@@ -200,118 +245,129 @@ def first_items(dataset: Dataset[Any], limit: int | None) -> range:
 
 
 def picture_file(folder: Path, index: int, *names: str) -> Path:
-    """Return the file of an item's picture: its index, then names, safe for every file system."""
-    words = ["".join(letter if letter.isalnum() or letter in "-." else "_" for letter in name) for name in names]
-    return folder / fitting("_".join([f"{index:06d}", *words])[:120], ".png", folder)
+    """Return the path `INDEX_NAME_NAME.png` of a preview image, sanitised and shortened for any file system."""
+    safe_names = ["".join(char if char.isalnum() or char in "-." else "_" for char in name) for name in names]
+    return folder / fitting("_".join([f"{index:06d}", *safe_names])[:120], ".png", folder)
 
 
 def inputs_of(network: MidwayNetwork, *frames: np.ndarray) -> list[Tensor]:
-    """Convert frames (H, W, 3) uint8 to a network's input (1, 3, H, W), normalised as its checkpoint says."""
-    own = network.image_processor.normalisation
-    return [normalise(frame_tensor(frame, network.device), own) for frame in frames]
+    """Convert frames (H, W, 3) uint8 to network inputs (1, 3, H, W), with the checkpoint's normalisation."""
+    normalisation = network.image_processor.normalisation
+    return [normalise(frame_tensor(frame, network.device), normalisation) for frame in frames]
 
 
-# -- the folder --------------------------------------------------------------------------------------------------------
+# -- output folder -----------------------------------------------------------------------------------------------------
 
 
 class RecordMismatchError(ValueError):
-    """The folder holds numbers of another configuration; the message lists the differences."""
+    """The output folder contains results of another configuration. The message lists the differences."""
 
 
 class EvaluationRecord:
-    """Measurements that survive an interruption.
+    """Per-item results, appended to a JSONL file so that they survive an interruption.
+
+    Results are indexed by (method name, item index).
 
     Args:
-        folder: Created if missing; None: nothing is stored.
-        items: File with one line per measurement, such as `per_pair.jsonl`.
-        protocol: Settings that all measurements in the folder share: task, data, version.
-        measured: Settings of the methods by name; others may join a folder later.
+        folder: Created if it does not exist. With None, results are only kept in memory.
+        items: Name of the JSONL file, such as `per_pair.jsonl`.
+        protocol: Settings that all results in the folder share: task, data, version.
+        measured: Settings by method name. A later run may add other methods to the folder.
 
     Raises:
-        RecordMismatchError: The folder holds numbers of another protocol, or of other settings under the same name.
+        RecordMismatchError: The folder has another protocol, or other settings for a method of the same name.
     """
 
     def __init__(
         self, folder: Path | None, items: str, *, protocol: Mapping[str, Any], measured: Mapping[str, Mapping[str, Any]]
     ) -> None:
-        self.folder, self.protocol, self.measured = folder, plain(protocol), plain(measured)
-        self._items = None if folder is None else folder / items
-        self._known: dict[tuple[str, int], dict[str, Any]] = {}
+        self.folder = folder
+        self.protocol = plain(protocol)
+        self.measured = plain(measured)
+        self._lines_file = None if folder is None else folder / items
+        self._lines: dict[tuple[str, int], dict[str, Any]] = {}
         if folder is not None:
-            self._agree(folder / CONFIGURATION)
+            self._merge_configuration(folder / CONFIGURATION)
             (folder / "pictures").mkdir(exist_ok=True)
-            self._known = {(line["measured"], line["index"]): line for line in self._read(folder / items)}
+            self._lines = {(line["measured"], line["index"]): line for line in self._read_lines(folder / items)}
 
     def __contains__(self, key: tuple[str, int]) -> bool:
-        """Whether the method of a name was already evaluated on the item of an index."""
-        return key in self._known
+        return key in self._lines
 
     def __getitem__(self, key: tuple[str, int]) -> dict[str, Any]:
-        return self._known[key]
+        return self._lines[key]
 
     def add(self, measured: str, index: int, **values: Any) -> None:
-        """Store JSON-able metrics of a method on an item."""
+        """Store the JSON-serialisable metrics of the method named `measured` on one item."""
         line = {"measured": measured, "index": index, **plain(values)}
-        self._known[measured, index] = line
-        if self._items is not None:
-            with self._items.open("a", encoding="utf-8") as file:
+        self._lines[measured, index] = line
+        if self._lines_file is not None:
+            with self._lines_file.open("a", encoding="utf-8") as file:
                 file.write(json.dumps(line, allow_nan=False) + "\n")
 
     def finish(self, results: Mapping[str, Any]) -> None:
-        """Write results and package versions atomically."""
+        """Write results.json atomically, including the protocol and the package versions."""
         if self.folder is not None:
-            found = {"protocol": self.protocol, "versions": versions(), **results}
-            write_json(self.folder / RESULTS, plain(found))
+            document = {"protocol": self.protocol, "versions": versions(), **results}
+            write_json(self.folder / RESULTS, plain(document))
 
-    def _agree(self, file: Path) -> None:
-        """Check the configuration against the folder's, and store the union."""
-        before: dict[str, Any] = {"protocol": self.protocol, "measured": {}}
+    def _merge_configuration(self, file: Path) -> None:
+        """Check the configuration against the stored one, and store the union of both."""
+        stored: dict[str, Any] = {"protocol": self.protocol, "measured": {}}
         if file.is_file():
-            before = read_json(file, _AGAIN, keys=before)
-            need_keys(before["measured"], file, _AGAIN)
-        shared = {name: settings for name, settings in self.measured.items() if name in before["measured"]}
-        old = {"protocol": before["protocol"], **{name: before["measured"][name] for name in shared}}
-        now = {"protocol": self.protocol, **shared}
-        if found := changes(comparable(with_newer_keys(old, now)), comparable(now)):
+            stored = read_json(file, _RESTART_ADVICE, keys=stored)
+            need_keys(stored["measured"], file, _RESTART_ADVICE)
+
+        # Compare the protocol, and the methods that occur in both configurations.
+        common = {name: settings for name, settings in self.measured.items() if name in stored["measured"]}
+        previous = {"protocol": stored["protocol"], **{name: stored["measured"][name] for name in common}}
+        current = {"protocol": self.protocol, **common}
+        differences = changes(comparable(_fill_newer_keys(previous, current)), comparable(current))
+        if differences:
             raise RecordMismatchError(
-                f"{file.parent} contains an evaluation with different settings: {found}; use another folder"
+                f"{file.parent} contains an evaluation with different settings: {differences}; use another folder"
             )
+
         file.parent.mkdir(parents=True, exist_ok=True)
-        write_json(file, {"protocol": self.protocol, "measured": {**before["measured"], **self.measured}})
+        write_json(file, {"protocol": self.protocol, "measured": {**stored["measured"], **self.measured}})
 
     @staticmethod
-    def _read(items: Path) -> Iterator[dict[str, Any]]:
-        """Yield the lines; an incomplete last one, left by an interruption, is removed."""
-        text = items.read_text(encoding="utf-8") if items.is_file() else ""
-        whole = text[: text.rfind("\n") + 1]
-        if whole != text:
-            write_text(items, whole)
-        for number, line in enumerate(whole.splitlines(), 1):
+    def _read_lines(file: Path) -> Iterator[dict[str, Any]]:
+        """Yield the stored results. An incomplete last line, left by an interruption, is removed from the file."""
+        text = file.read_text(encoding="utf-8") if file.is_file() else ""
+        complete = text[: text.rfind("\n") + 1]
+        if complete != text:
+            write_text(file, complete)
+
+        for number, line in enumerate(complete.splitlines(), 1):
             try:
-                found = json.loads(line)
-                found["measured"], found["index"]
+                entry = json.loads(line)
+                entry["measured"], entry["index"]  # raises unless the line is a mapping with both keys
             except (ValueError, KeyError, TypeError, RecursionError):
-                raise damaged(items, f"line {number} is not a valid result", _AGAIN) from None
-            yield found
+                raise damaged(file, f"line {number} is not a valid result", _RESTART_ADVICE) from None
+            yield entry
 
 
 def stored_protocol(folder: Path) -> dict[str, Any]:
-    """Return the protocol of a folder's results; empty if there are none."""
+    """Return the protocol stored in an output folder, or an empty dict if there is none."""
     file = folder / CONFIGURATION
-    return read_json(file, _AGAIN, keys=("protocol",))["protocol"] if file.is_file() else {}
+    return read_json(file, _RESTART_ADVICE, keys=("protocol",))["protocol"] if file.is_file() else {}
 
 
-def with_newer_keys(old: Any, now: Any) -> Any:
-    """Fill in the keys that earlier releases did not write."""
-    if not isinstance(old, Mapping) or not isinstance(now, Mapping):
-        return old
-    then = BEFORE | {key: now.get(key) for key in UNCHANGED}
-    newer = {key: then[key] for key in now if key in then and key not in old}
-    return newer | {key: with_newer_keys(value, now.get(key)) for key, value in old.items()}
+def _fill_newer_keys(stored: Any, current: Any) -> Any:
+    """Complete a stored configuration, recursively, with the keys that earlier releases did not write."""
+    if not isinstance(stored, Mapping) or not isinstance(current, Mapping):
+        return stored
+    defaults = LEGACY_DEFAULTS | {key: current.get(key) for key in DESCRIPTIVE_KEYS}
+    added = {key: defaults[key] for key in current if key in defaults and key not in stored}
+    return added | {key: _fill_newer_keys(value, current.get(key)) for key, value in stored.items()}
 
 
 def plain(value: Any) -> Any:
-    """Return JSON-able data: tuples become lists, dataclasses mappings, NaN None."""
+    """Convert a value to JSON-serialisable data, recursively.
+
+    Dataclasses become dicts, tuples and arrays become lists, paths become strings, and NaN and infinity become None.
+    """
     if is_dataclass(value) and not isinstance(value, type):
         return plain(asdict(value))
     if isinstance(value, Mapping):
@@ -330,7 +386,7 @@ def plain(value: Any) -> Any:
 
 @dataclass(frozen=True)
 class Rows:
-    """A table: title, header, and rows of as many cells."""
+    """A table of formatted results. Every row has as many cells as the header."""
 
     title: str
     header: list[str]
@@ -338,10 +394,10 @@ class Rows:
 
 
 def part(measured: int, of: int, what: str) -> str:
-    """Format how much of a dataset was evaluated."""
+    """Format how much of a dataset was evaluated: `2 of 4 pairs`, or `4 pairs` for all of it."""
     return f"{measured} {what}" if measured == of else f"{measured} of {of} {what}"
 
 
 def shown(value: float) -> str:
-    """Format a number with two decimals; NaN as `-`."""
+    """Format a number with two decimals, and NaN as `-`."""
     return "-" if math.isnan(value) else f"{value:z.2f}"

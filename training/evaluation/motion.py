@@ -1,4 +1,4 @@
-"""Motion segmentation against ground truth: region similarity J (Guess What Moves, section 4)."""
+"""Evaluation of motion segmentation by region similarity J, the IoU of the masks (Guess What Moves, section 4)."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -23,24 +23,24 @@ from midway_hub.training.evaluation.labelled_videos import MOVING, SequenceSet
 from midway_hub.training.evaluation.loop import Dataset, Lines, Options, Rows, by_name, evaluate, part
 from midway_hub.training.evaluation.propagation_scores import region_similarity
 
-RATE = 2  # frames of a synthetic clip between two of its moments, as in training
-BINS = 256
+FRAME_RATE = 2  # frames per unit of time of a synthetic scene, as in training
+OTSU_BINS = 256
 
-Panel = tuple[str, Image.Image]
+Panel = tuple[str, Image.Image]  # caption and image
 
 
 # -- videos ------------------------------------------------------------------------------------------------------------
 
 
 class MovingVideo(Protocol):
-    """A video with motion masks of some frames."""
+    """A video with ground-truth motion masks for some of its frames."""
 
     @property
     def name(self) -> str: ...
 
     @property
     def numbers(self) -> Sequence[int]:
-        """Indices of the frames with masks."""
+        """Indices of the frames that have a mask."""
 
     def __len__(self) -> int: ...
 
@@ -54,109 +54,130 @@ class MovingVideo(Protocol):
 MovingVideos = Dataset[MovingVideo]
 
 
-class WorldVideo:
-    """A clip of one synthetic scene, whose objects move."""
+class SyntheticVideo:
+    """A `MovingVideo` rendered from one synthetic scene. Its masks mark the scene's objects."""
 
     def __init__(self, settings: WorldSettings, seed: int, frames: int) -> None:
-        self.name, self.numbers = f"world {seed}", range(frames)
-        self._worlds = Worlds(settings, [seed], torch.device("cpu"))
+        self.name = f"world {seed}"
+        self.numbers = range(frames)
+        self._scene = Worlds(settings, [seed], torch.device("cpu"))
 
     def __len__(self) -> int:
         return len(self.numbers)
 
     @cached_property
     def _moments(self) -> list[Any]:
-        return [self._worlds.moment(number / RATE) for number in self.numbers]
+        """The state of the scene at every frame."""
+        return [self._scene.moment(number / FRAME_RATE) for number in self.numbers]
 
     def frame(self, number: int) -> np.ndarray:
-        made = self._worlds.frame(number, self._moments[number], last=RATE)
-        return np.ascontiguousarray(made[0].permute(1, 2, 0).numpy())
+        rendered = self._scene.frame(number, self._moments[number], last=FRAME_RATE)
+        return np.ascontiguousarray(rendered[0].permute(1, 2, 0).numpy())
 
     def mask(self, number: int) -> np.ndarray:
+        # The first labels are those of the background planes, and all later ones are objects.
         return (self._moments[number].labels()[0] >= len(PLANES)).numpy().astype(np.uint8)
 
     def flow(self, first: int, second: int) -> np.ndarray:
-        """Return the exact flow (2, H, W) in pixels, of what is hidden in the other frame, too."""
+        """Return the exact flow (2, H, W) in pixels between two frames, including that of occluded pixels."""
         return correspondence(self._moments[first], self._moments[second])[0][0].numpy()
 
 
 class WorldVideos:
-    """Clips of synthetic scenes, rendered on access.
+    """A dataset of synthetic clips, which are rendered on access.
 
     Args:
-        seeds: One per clip; `held_out_seeds` gives those that no training sees.
+        seeds: One per clip. `held_out_seeds` returns seeds that are never used in training.
+        frames: Number of frames per clip.
     """
 
     name = "world"
 
     def __init__(self, settings: WorldSettings, seeds: Sequence[int], *, frames: int = 6) -> None:
-        self.settings, self.seeds, self.frames = settings, seeds, frames
+        self.settings = settings
+        self.seeds = seeds
+        self.frames = frames
 
     def __len__(self) -> int:
         return len(self.seeds)
 
-    def __getitem__(self, index: int) -> WorldVideo:
-        return WorldVideo(self.settings, int(self.seeds[index]), self.frames)
+    def __getitem__(self, index: int) -> SyntheticVideo:
+        return SyntheticVideo(self.settings, int(self.seeds[index]), self.frames)
 
     def missing(self) -> list[str]:
         return []
 
     def fingerprint(self) -> dict[str, Any]:
         seeds = [int(self.seeds[0]), len(self.seeds)] if len(self.seeds) else []
-        return {"worlds": self.settings.model_dump(mode="json"), "seeds": seeds, "frames": self.frames, "rate": RATE}
+        return {
+            "worlds": self.settings.model_dump(mode="json"),
+            "seeds": seeds,
+            "frames": self.frames,
+            "rate": FRAME_RATE,
+        }
 
 
 def open_moving_videos(name: str, root: Path) -> SequenceSet:
-    """Open a dataset by its name."""
+    """Open the motion segmentation dataset `name` in the folder `root`.
+
+    Raises:
+        ValueError: The name is unknown.
+    """
     if name not in MOVING:
         raise ValueError(f"unknown dataset {name!r}; choose from: world, {', '.join(MOVING)}")
     return MOVING[name](root)
 
 
 def flow_teller(video: MovingVideo, provider: FlowProvider | None) -> motion_masks.FlowBetween:
-    """Return the source of a video's flow: the provider, or by default the video itself."""
-    kept: dict[int, torch.Tensor] = {}
+    """Return a function that maps two frame indices of a video to the flow (2, H, W) between them.
 
-    def frame(number: int) -> torch.Tensor:
-        if number not in kept:
-            kept[number] = torch.from_numpy(video.frame(number)).permute(2, 0, 1)[None].contiguous()
-        return kept[number]
+    Args:
+        provider: Estimates the flow. With None, the ground truth of a synthetic video is used; for any other video,
+            the returned function then raises a ValueError.
+    """
+    cache: dict[int, torch.Tensor] = {}
 
-    def tell(first: int, second: int) -> np.ndarray:
+    def load(number: int) -> torch.Tensor:
+        if number not in cache:
+            cache[number] = torch.from_numpy(video.frame(number)).permute(2, 0, 1)[None].contiguous()
+        return cache[number]
+
+    def flow_between(first: int, second: int) -> np.ndarray:
         if provider is not None:
             names = [(f"{video.name}/{first}", f"{video.name}/{second}")]
-            return provider(frame(first), frame(second), names=names)[0].cpu().numpy()
-        if not isinstance(video, WorldVideo):
+            return provider(load(first), load(second), names=names)[0].cpu().numpy()
+        if not isinstance(video, SyntheticVideo):
             raise ValueError(
                 f"{video.name} has no ground-truth flow; choose an estimator, e.g. --flow dis or --flow raft_small"
             )
         return video.flow(first, second)
 
-    return tell
+    return flow_between
 
 
-# -- segmenters --------------------------------------------------------------------------------------------------------
+# -- methods -----------------------------------------------------------------------------------------------------------
 
 
 class MaskMaker(Protocol):
-    """A method of motion segmentation."""
+    """A motion segmentation method."""
 
     name: str  # in tables
-    settings: dict[str, Any]  # everything that its masks depend on, JSON-able
+    settings: dict[str, Any]  # everything that its masks depend on; JSON-serialisable
 
     def __call__(self, video: MovingVideo, flow: motion_masks.FlowBetween) -> Iterator[tuple[int, np.ndarray]]:
-        """Yield index and mask (H, W) bool of every frame with ground truth."""
+        """Yield the index and the predicted mask (H, W) bool of every frame that has ground truth."""
         ...
 
 
 class SegmenterMasks:
-    """Masks of a motion segmenter, which sees single frames.
+    """Masks from a motion segmenter, which takes single frames as input.
 
     Args:
-        short_side: Pixels that it sees frames at.
-        merge: Masks are merged to two sides by how a video moves, or by how they look: that is the paper's way, and
-            needs no flow.
-        steps: Steps that it is trained on each video first (test-time adaptation).
+        short_side: Short side of the segmenter's input in pixels.
+        merge: How its masks are merged into two segments: by the video's `motion`, or by their appearance (`looks`).
+            The paper merges by appearance, which needs no flow.
+        steps: Training steps on each video before it is segmented (test-time adaptation).
+        lr: Learning rate of those steps.
     """
 
     def __init__(
@@ -171,8 +192,12 @@ class SegmenterMasks:
     ) -> None:
         if merge not in ("motion", "looks"):
             raise ValueError(f"merge must be 'motion' or 'looks' (--merge appearance), got {merge!r}")
-        self.net, self.name, self._side, self._merge = net, name, short_side, merge
-        self._steps, self._lr = steps, lr
+        self.net = net
+        self.name = name
+        self._short_side = short_side
+        self._merge = merge
+        self._steps = steps
+        self._lr = lr
         self.settings = {
             "kind": "motion segmenter",
             "sha256": weights_digest(net),
@@ -182,26 +207,35 @@ class SegmenterMasks:
         }
 
     def __call__(self, video: MovingVideo, flow: motion_masks.FlowBetween) -> Iterator[tuple[int, np.ndarray]]:
-        numbers = list(video.numbers)
-        first = video.frame(numbers[0])
-        frame = (first.shape[0], first.shape[1])
-        size = motion_masks.seen_size(frame, self._side, self.net.patch_size)
-        net, merged, frames = self.net, None, None
+        indices = list(video.numbers)
+        first = video.frame(indices[0])
+        frame_size = (first.shape[0], first.shape[1])
+        input_size = motion_masks.seen_size(frame_size, self._short_side, self.net.patch_size)
+
+        # Test-time adaptation and merging by motion both need the flow of the video.
+        net = self.net
+        segments = None
+        frames = None
         if self._merge == "motion" or self._steps:
-            frames = [video.frame(number) for number in range(len(video))]
-            moves = motion_masks.Moves.gathered(net, frames, flow, size)
-            net = motion_masks.adapted(net, moves, steps=self._steps, lr=self._lr)
-            merged = motion_masks.sides_of(net, moves) if self._merge == "motion" else None
-        marked = [motion_masks.mark(net, frames[number] if frames else video.frame(number), size) for number in numbers]
-        for number, each, side in zip(numbers, marked, motion_masks.moving_sides(marked, merged), strict=True):
-            yield number, each.moving(side, frame)
+            frames = [video.frame(index) for index in range(len(video))]
+            frames_and_flow = motion_masks.Moves.gathered(net, frames, flow, input_size)
+            net = motion_masks.adapted(net, frames_and_flow, steps=self._steps, lr=self._lr)
+            segments = motion_masks.sides_of(net, frames_and_flow) if self._merge == "motion" else None
+
+        # Predict the masks of the annotated frames, and take the union of those in the moving segment.
+        predictions = [
+            motion_masks.mark(net, frames[index] if frames else video.frame(index), input_size) for index in indices
+        ]
+        is_moving = motion_masks.moving_sides(predictions, segments)
+        for index, prediction, selected in zip(indices, predictions, is_moving, strict=True):
+            yield index, prediction.moving(selected, frame_size)
 
 
 class ThresholdedFlow:
-    """Masks of where flow is long, by Otsu's threshold of each frame.
+    """Baseline that thresholds the flow magnitude of each frame with Otsu's method.
 
     Args:
-        relative: Take how flow differs from its median, not flow as it is: much of a camera's own motion is gone then.
+        relative: Subtract the median flow first, which removes much of the camera's motion.
     """
 
     def __init__(self, *, relative: bool = False) -> None:
@@ -210,46 +244,57 @@ class ThresholdedFlow:
         self.settings = {"kind": "Otsu's threshold", "relative": relative}
 
     def __call__(self, video: MovingVideo, flow: motion_masks.FlowBetween) -> Iterator[tuple[int, np.ndarray]]:
-        for number in video.numbers:
-            found = flow(number, number + 1 if number + 1 < len(video) else number - 1)
+        for index in video.numbers:
+            neighbour = index + 1 if index + 1 < len(video) else index - 1
+            vectors = flow(index, neighbour)
             if self._relative:
-                found = found - np.nanmedian(found, axis=(1, 2), keepdims=True)
-            length = np.hypot(*np.nan_to_num(found))
-            yield number, length > otsu_threshold(length)
+                vectors = vectors - np.nanmedian(vectors, axis=(1, 2), keepdims=True)
+            magnitude = np.hypot(*np.nan_to_num(vectors))
+            yield index, magnitude > otsu_threshold(magnitude)
 
 
 def otsu_threshold(values: np.ndarray) -> float:
-    """Return the threshold that maximises the variance between two groups (Otsu, 1979)."""
-    counts, edges = np.histogram(values, BINS)
-    middles = (edges[1:] + edges[:-1]) / 2
-    total, weight = counts.sum(), (counts * middles).sum()
-    below, weight_below = np.cumsum(counts)[:-1], np.cumsum(counts * middles)[:-1]  # neither group is empty
-    between = (weight * below / total - weight_below) ** 2 / np.maximum(below * (total - below), 1)
-    return float(edges[1:-1][between.argmax()])
+    """Return the threshold that maximises the between-class variance of the values (Otsu, 1979)."""
+    counts, edges = np.histogram(values, OTSU_BINS)
+    centres = (edges[1:] + edges[:-1]) / 2
+    total_count = counts.sum()
+    total_sum = (counts * centres).sum()
+
+    # The candidates are the inner bin edges, so that there are bins on both sides.
+    count_below = np.cumsum(counts)[:-1]
+    sum_below = np.cumsum(counts * centres)[:-1]
+
+    # Between-class variance of every candidate, up to a constant factor
+    deviation = total_sum * count_below / total_count - sum_below
+    variance = deviation**2 / np.maximum(count_below * (total_count - count_below), 1)
+    return float(edges[1:-1][variance.argmax()])
 
 
-# -- evaluations -------------------------------------------------------------------------------------------------------
+# -- evaluation --------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class MotionScores:
-    """Numbers of one maker of masks, in percent: means over videos of J."""
+    """J of one method in percent, averaged over videos.
 
-    j: float  # the assignment of the two sides to object and background chosen once per video
-    j_by_frame: float  # chosen again in every frame, as in the paper
-    j_unaided: float  # without a choice: as the masks say what moves
+    A method splits a frame into two segments. The scores differ in how it is decided which of them is the object.
+    """
+
+    j: float  # the better assignment is chosen once per video
+    j_by_frame: float  # the better assignment is chosen in every frame, as in the paper
+    j_unaided: float  # the method's own assignment
 
 
 @dataclass(frozen=True)
 class MotionEvaluation:
-    """Results of an evaluation of motion segmentation."""
+    """Results of `evaluate_motion`."""
 
     dataset: str
-    videos: int  # that were measured
-    of: int  # that the dataset has
-    numbers: dict[str, MotionScores]  # by maker
-    settings: dict[str, dict[str, Any]]  # what they depend on, by maker
-    flow: dict[str, Any]  # who told how frames move
+    videos: int  # number of evaluated videos
+    of: int  # number of videos in the dataset
+    numbers: dict[str, MotionScores]  # by method
+    settings: dict[str, dict[str, Any]]  # by method
+    flow: dict[str, Any]  # description of the flow's source
 
 
 def evaluate_motion(
@@ -259,83 +304,105 @@ def evaluate_motion(
     provider: FlowProvider | None = None,
     **options: Unpack[Options],
 ) -> MotionEvaluation:
-    """Evaluate motion segmentation; the first frame of a video does not count.
+    """Evaluate motion segmentation methods. The first frame of a video is not scored.
 
     Args:
-        provider: Tells flow, for those who ask; default: the videos do, as synthetic scenes can.
+        provider: Estimates flow for the methods that need it; default: the ground truth of synthetic videos.
     """
-    named, panels = by_name(makers, "method"), dict[str, list[Panel]]()
-    settings = {name: maker.settings for name, maker in named.items()}
-    flow = {"provider": "the videos"} if provider is None else provider.fingerprint()
+    methods = by_name(makers, "method")
+    panels: dict[str, list[Panel]] = {}
+    settings = {name: method.settings for name, method in methods.items()}
+    flow_source = {"provider": "the videos"} if provider is None else provider.fingerprint()
 
-    def measure(name: str, video: MovingVideo, drawn: bool) -> tuple[dict[str, Any], Image.Image | None]:
-        scores, (truth, found) = measure_video(video, named[name], provider)
-        if not drawn:
+    def measure(name: str, video: MovingVideo, draw: bool) -> tuple[dict[str, Any], Image.Image | None]:
+        scores, (truth_panel, prediction_panel) = measure_video(video, methods[name], provider)
+        if not draw:
             return scores, None
-        panels.setdefault(video.name, [truth]).append(found)  # all makers' masks side by side
+        # A video has one preview, to which each method adds its panel.
+        panels.setdefault(video.name, [truth_panel]).append(prediction_panel)
         return scores, strip(panels[video.name])
 
     def gather(lines: Lines) -> MotionEvaluation:
-        keys, count = ("j", "j_by_frame", "j_unaided"), len(next(iter(lines.values())))
-        means = {
-            name: [100 * float(np.mean([line[key] for line in some])) for key in keys] for name, some in lines.items()
-        }
-        numbers = {name: MotionScores(*values) for name, values in means.items()}
-        return MotionEvaluation(videos.name, count, len(videos), numbers, settings, flow)
+        scores = {}
+        for name, method_lines in lines.items():
+            means = {
+                key: 100 * float(np.mean([line[key] for line in method_lines]))
+                for key in ("j", "j_by_frame", "j_unaided")
+            }
+            scores[name] = MotionScores(**means)
 
-    return evaluate("motion", videos, settings, measure, gather, protocol={"flow": flow}, **options)
+        num_videos = len(next(iter(lines.values())))
+        return MotionEvaluation(
+            dataset=videos.name, videos=num_videos, of=len(videos), numbers=scores, settings=settings, flow=flow_source
+        )
+
+    return evaluate("motion", videos, settings, measure, gather, protocol={"flow": flow_source}, **options)
 
 
 def measure_video(
     video: MovingVideo, maker: MaskMaker, provider: FlowProvider | None = None
 ) -> tuple[dict[str, float], tuple[Panel, Panel]]:
-    """Return J of a video, from 0 to 1, by the names of `MotionScores`; and panels of a frame, truth and masks.
+    """Evaluate one method on one video.
+
+    Returns:
+        The fields of `MotionScores`, from 0 to 1; and two panels that show the true and the predicted mask on the
+        middle one of the scored frames.
 
     Raises:
-        ValueError: A mask is of another size than its frame, or no frame but the first is labelled.
+        ValueError: A mask does not have the size of its frame, or only the first frame has a mask.
     """
-    pairs, panels = [], None
-    counted = [number for number in video.numbers if number]
-    for number, found in maker(video, flow_teller(video, provider)):
-        if number not in counted:
+    frame_scores = []
+    panels = None
+    scored_indices = [index for index in video.numbers if index]  # all but frame 0
+    for index, predicted in maker(video, flow_teller(video, provider)):
+        if index not in scored_indices:
             continue
-        truth = video.mask(number)
-        if truth.shape != found.shape:
-            sizes = ["×".join(map(str, mask.shape)) for mask in (truth, found)]
+        truth = video.mask(index)
+        if truth.shape != predicted.shape:
+            sizes = ["×".join(map(str, mask.shape)) for mask in (truth, predicted)]
             raise ValueError(
-                f"{video.name}: the mask of frame {number} is {sizes[0]} pixels (height×width), but the frame is "
+                f"{video.name}: the mask of frame {index} is {sizes[0]} pixels (height×width), but the frame is "
                 f"{sizes[1]}; resize the masks to match"
             )
-        pairs.append(both_ways(found, truth))
-        if number == counted[len(counted) // 2]:
-            frame = video.frame(number)
-            named = f"{video.name}, frame {number}"
+        frame_scores.append(score_assignments(predicted, truth))
+
+        if index == scored_indices[len(scored_indices) // 2]:
+            frame = video.frame(index)
+            caption = f"{video.name}, frame {index}"
             panels = (
-                (named, motion_masks.overlay_moving(frame, truth == 1)),
-                (maker.name, motion_masks.overlay_moving(frame, found)),
+                (caption, motion_masks.overlay_moving(frame, truth == 1)),
+                (maker.name, motion_masks.overlay_moving(frame, predicted)),
             )
     if panels is None:
         raise ValueError(
             f"{video.name} has no masks after the first frame, which is not scored; add some or remove the video"
         )
-    scores = np.array(pairs)
-    return {
+
+    scores = np.array(frame_scores)  # (frames, 2): as predicted, and inverted
+    metrics = {
         "j": float(scores.mean(axis=0).max()),
         "j_by_frame": float(scores.max(axis=1).mean()),
         "j_unaided": float(scores[:, 0].mean()),
-    }, panels
+    }
+    return metrics, panels
 
 
-def both_ways(found: np.ndarray, truth: np.ndarray) -> tuple[float, float]:
-    """Return J of a mask (H, W) bool and of its complement; truth is 1, 0, or 255 where nothing counts."""
-    known = truth != IGNORE
-    return region_similarity(found & known, truth == 1), region_similarity(~found & known, truth == 1)
+def score_assignments(found: np.ndarray, truth: np.ndarray) -> tuple[float, float]:
+    """Return J of a predicted mask and J of its complement.
+
+    Args:
+        found: Predicted mask (H, W), bool.
+        truth: (H, W): 1 moving, 0 static, 255 ignored.
+    """
+    labelled = truth != IGNORE
+    return region_similarity(found & labelled, truth == 1), region_similarity(~found & labelled, truth == 1)
 
 
 def motion_table(result: MotionEvaluation) -> Rows:
+    """Return a table with the three variants of J, one row per method."""
     rows = [
-        [name, f"{each.j:.1f}", f"{each.j_by_frame:.1f}", f"{each.j_unaided:.1f}"]
-        for name, each in result.numbers.items()
+        [name, f"{scores.j:.1f}", f"{scores.j_by_frame:.1f}", f"{scores.j_unaided:.1f}"]
+        for name, scores in result.numbers.items()
     ]
     header = ["method", "J (assigned per video)", "J (assigned per frame)", "J (as predicted)"]
     return Rows(f"{result.dataset}, {part(result.videos, result.of, 'videos')}", header, rows)

@@ -1,4 +1,4 @@
-"""Semantic segmentation against ground truth, measured as mmsegmentation does."""
+"""Evaluation of semantic segmentation against ground truth, following mmsegmentation's protocol."""
 
 from __future__ import annotations
 
@@ -35,154 +35,185 @@ from midway_hub.training.evaluation.loop import (
 if TYPE_CHECKING:
     from midway_hub.training.data.segmentation.pipeline import SegmentationPipeline
 
-SMALL = ("pole", "bicycle", "person", "motorcycle", "traffic sign", "rider", "traffic light")
-RARE = ("bus", "wall", "train", "bicycle", "motorcycle", "rider")
-ROAD_CLASSES = 19
-MEASURED = "network"
+# PooDLe's class groups (App. H). Small classes cover few pixels of an image, and rare ones occur in few images.
+SMALL_CLASSES = ("pole", "bicycle", "person", "motorcycle", "traffic sign", "rider", "traffic light")
+RARE_CLASSES = ("bus", "wall", "train", "bicycle", "motorcycle", "rider")
+NUM_DRIVING_CLASSES = 19  # of BDD100K and Cityscapes, to which the groups apply
+METHOD_NAME = "network"  # of the only method in the output folder
 
 Slide = tuple[int, int] | Literal["default"] | None
 
 logger = logging.getLogger("midway_hub")
 
 
-# -- scores ------------------------------------------------------------------------------------------------------------
+# -- metrics -----------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class SegmentationResult:
-    """Numbers of one network on one dataset, in percent; NaN where nothing counts."""
+    """Metrics of one network on one dataset, in percent. A metric is NaN if no pixel contributes to it."""
 
-    miou: float  # mean over classes that occur (in truth or prediction) of intersection over union
-    accuracy: float  # share of the labelled pixels that are right (mmsegmentation's aAcc)
-    class_accuracy: float  # mean over classes that occur in the truth of the share that is right (mAcc)
-    iou: dict[str, float]  # per class; NaN for those that do not occur
-    recall: dict[str, float]  # per class (mmsegmentation's Acc); NaN for those that the truth does not hold
+    miou: float  # mean IoU over the classes that occur in the ground truth or the prediction
+    accuracy: float  # over all labelled pixels (mmsegmentation's aAcc)
+    class_accuracy: float  # mean recall over the classes that occur in the ground truth (mAcc)
+    iou: dict[str, float]  # per class; NaN for classes that do not occur
+    recall: dict[str, float]  # per class (mmsegmentation's Acc); NaN for classes that are not in the ground truth
     groups: dict[str, float]  # mIoU of PooDLe's class groups, for the 19 classes of BDD100K and Cityscapes
-    pixels: dict[str, int]  # labelled pixels of the truth, per class
+    pixels: dict[str, int]  # number of ground-truth pixels per class
 
 
 class SegmentationMeter:
-    """Accumulates a confusion matrix over a dataset; meters of several processes can be merged."""
+    """Accumulates a confusion matrix over a dataset. Meters of several processes can be merged."""
 
     def __init__(self, classes: Sequence[str]) -> None:
         self.classes = tuple(classes)
-        self._confusion = np.zeros((len(self.classes), len(self.classes)), dtype=np.int64)
+        self._confusion = np.zeros((len(self.classes), len(self.classes)), dtype=np.int64)  # [true, predicted]
 
     def update(self, labels: np.ndarray, truth: np.ndarray, *, name: str = "the picture") -> None:
-        """Add predicted class numbers (H, W); pixels whose truth (H, W) is 255 count nowhere."""
+        """Add the prediction for one image.
+
+        Args:
+            labels: Predicted class indices (H, W).
+            truth: True class indices (H, W). Pixels labelled 255 are ignored.
+            name: Name of the image in error messages.
+
+        Raises:
+            ValueError: The shapes differ, or a class index is out of range.
+        """
         if np.shape(labels) != np.shape(truth):
             raise ValueError(
                 f"{name}: the prediction has shape {np.shape(labels)}, but the ground truth has {np.shape(truth)}"
             )
-        counts, size = np.asarray(truth) != IGNORE, len(self.classes)
-        right, found = np.asarray(truth)[counts].astype(np.int64), np.asarray(labels)[counts].astype(np.int64)
-        for what, values in (("truth", right), ("prediction", found)):
-            wrong = np.unique(values[(values < 0) | (values >= size)]).tolist()
-            if wrong:
+        labelled = np.asarray(truth) != IGNORE
+        num_classes = len(self.classes)
+        true = np.asarray(truth)[labelled].astype(np.int64)
+        predicted = np.asarray(labels)[labelled].astype(np.int64)
+
+        for role, values in (("truth", true), ("prediction", predicted)):
+            invalid = np.unique(values[(values < 0) | (values >= num_classes)]).tolist()
+            if invalid:
                 raise ValueError(
-                    f"{name}: the {what} contains invalid labels {', '.join(map(str, wrong[:5]))}; expected 0 to "
-                    f"{size - 1}, or {IGNORE} for ignored pixels in the ground truth"
+                    f"{name}: the {role} contains invalid labels {', '.join(map(str, invalid[:5]))}; expected 0 to "
+                    f"{num_classes - 1}, or {IGNORE} for ignored pixels in the ground truth"
                 )
-        self._confusion += np.bincount(right * size + found, minlength=size * size).reshape(size, size)
+
+        counts = np.bincount(true * num_classes + predicted, minlength=num_classes * num_classes)
+        self._confusion += counts.reshape(num_classes, num_classes)
 
     def state(self) -> dict[str, Any]:
-        """Return what was counted as JSON-able data, for `merge`: the cells K·true + predicted that hold any."""
-        cells = np.flatnonzero(self._confusion)  # few of K·K, where K is large
+        """Return the confusion matrix as JSON-serialisable data.
+
+        With many classes K, most cells are zero, so only the others are listed, by their index K·true + predicted.
+        """
+        cells = np.flatnonzero(self._confusion)
         return {"classes": len(self.classes), "cells": cells.tolist(), "counts": self._confusion.flat[cells].tolist()}
 
     def merge(self, state: Mapping[str, Any]) -> None:
+        """Add the `state()` of another meter with the same number of classes."""
         if state["classes"] != len(self.classes):
             raise ValueError(f"cannot merge counts for {state['classes']} classes with counts for {len(self.classes)}")
         self._confusion.flat[state["cells"]] += np.array(state["counts"], dtype=np.int64)
 
     def result(self) -> SegmentationResult:
-        hit = np.diagonal(self._confusion)
-        true, found = self._confusion.sum(axis=1), self._confusion.sum(axis=0)
-        iou, recall = _percent(hit, true + found - hit), _percent(hit, true)
-        named = dict(zip(self.classes, iou.tolist(), strict=True))
+        """Return the metrics of all images added so far."""
+        num_correct = np.diagonal(self._confusion)
+        num_true = self._confusion.sum(axis=1)
+        num_predicted = self._confusion.sum(axis=0)
+
+        iou = _percent(num_correct, num_true + num_predicted - num_correct)
+        recall = _percent(num_correct, num_true)
+        class_iou = dict(zip(self.classes, iou.tolist(), strict=True))
+        groups = _class_groups(self.classes)
         return SegmentationResult(
-            miou=_mean(iou),
-            accuracy=float(_percent(hit.sum(), true.sum())),
-            class_accuracy=_mean(recall),
-            iou=named,
+            miou=_nanmean(iou),
+            accuracy=float(_percent(num_correct.sum(), num_true.sum())),
+            class_accuracy=_nanmean(recall),
+            iou=class_iou,
             recall=dict(zip(self.classes, recall.tolist(), strict=True)),
-            groups={group: _mean([named[name] for name in names]) for group, names in _groups(self.classes).items()},
-            pixels=dict(zip(self.classes, true.tolist(), strict=True)),
+            groups={group: _nanmean([class_iou[name] for name in names]) for group, names in groups.items()},
+            pixels=dict(zip(self.classes, num_true.tolist(), strict=True)),
         )
 
 
-def _groups(classes: Sequence[str]) -> dict[str, list[str]]:
-    """PooDLe's groups (App. H): by a class's share of a picture, and by how many pictures show it."""
-    if len(classes) != ROAD_CLASSES or not {*SMALL, *RARE} <= set(classes):
+def _class_groups(classes: Sequence[str]) -> dict[str, list[str]]:
+    """Return the classes of each of PooDLe's groups, or an empty dict for other class lists."""
+    if len(classes) != NUM_DRIVING_CLASSES or not {*SMALL_CLASSES, *RARE_CLASSES} <= set(classes):
         return {}
     return {
-        "large": [name for name in classes if name not in SMALL],
-        "small": list(SMALL),
-        "common": [name for name in classes if name not in RARE],
-        "rare": list(RARE),
+        "large": [name for name in classes if name not in SMALL_CLASSES],
+        "small": list(SMALL_CLASSES),
+        "common": [name for name in classes if name not in RARE_CLASSES],
+        "rare": list(RARE_CLASSES),
     }
 
 
-def _percent(part: Any, whole: Any) -> np.ndarray:
-    whole = np.asarray(whole, dtype=np.float64)
-    return 100 * np.asarray(part) / np.where(whole > 0, whole, np.nan)
+def _percent(count: Any, total: Any) -> np.ndarray:
+    """Return 100·count / total, and NaN where the total is 0."""
+    total = np.asarray(total, dtype=np.float64)
+    return 100 * np.asarray(count) / np.where(total > 0, total, np.nan)
 
 
-def _mean(values: Any) -> float:
-    known = [value for value in values if not np.isnan(value)]
-    return float(np.mean(known)) if known else float("nan")
+def _nanmean(values: Any) -> float:
+    """Like `np.nanmean`, but without a warning if all values are NaN."""
+    defined = [value for value in values if not np.isnan(value)]
+    return float(np.mean(defined)) if defined else float("nan")
 
 
-# -- evaluations -------------------------------------------------------------------------------------------------------
+# -- evaluation --------------------------------------------------------------------------------------------------------
 
 
 class ClassMismatchError(ValueError):
-    """A head's classes are not those of a dataset; the message says how they differ."""
+    """The classes of a head do not match those of a dataset. The message lists the differences."""
 
 
 def check_classes(head: Sequence[str], dataset: Sequence[str], *, name: str) -> list[str]:
-    """Compare the classes of a head with those of a dataset called `name`, in order.
+    """Compare the class names of a head with those of a dataset, index by index.
+
+    Args:
+        name: Name of the dataset in messages.
 
     Returns:
-        One line per class of another name, for a warning: the classes may be the same under other names.
+        One message per index at which the names differ. This is not an error, because they may be synonyms.
 
     Raises:
-        ClassMismatchError: There are more or fewer, or the same ones in another order.
+        ClassMismatchError: The numbers of classes differ, or the same classes are in a different order.
     """
     if len(head) != len(dataset):
-        lacks = [each for each in dataset if each not in head]
-        beyond = [each for each in head if each not in dataset]
+        only_in_dataset = [class_name for class_name in dataset if class_name not in head]
+        only_in_head = [class_name for class_name in head if class_name not in dataset]
         raise ClassMismatchError(
             f"the head has {len(head)} classes, but {name} has {len(dataset)}. Missing from the head: "
-            f"{_listed(lacks)}. Only in the head: {_listed(beyond)}. Evaluate on a dataset with the head's classes, "
-            "or train a head on this one"
+            f"{_format_list(only_in_dataset)}. Only in the head: {_format_list(only_in_head)}. Evaluate on a dataset "
+            "with the head's classes, or train a head on this one"
         )
-    pairs = enumerate(zip(head, dataset, strict=True))
-    differing = [
-        f"{n} is {ours!r} in the head but {theirs!r} in {name}" for n, (ours, theirs) in pairs if ours != theirs
+
+    differences = [
+        f"{index} is {head_class!r} in the head but {dataset_class!r} in {name}"
+        for index, (head_class, dataset_class) in enumerate(zip(head, dataset, strict=True))
+        if head_class != dataset_class
     ]
-    if differing and set(head) == set(dataset):
+    if differences and set(head) == set(dataset):
         raise ClassMismatchError(
-            f"the head and {name} order their classes differently: {_listed(differing)}. The scores would be wrong; "
-            "list the dataset's classes in the head's order"
+            f"the head and {name} order their classes differently: {_format_list(differences)}. The scores would be "
+            "wrong; list the dataset's classes in the head's order"
         )
-    return differing
+    return differences
 
 
-def _listed(names: Sequence[str]) -> str:
+def _format_list(names: Sequence[str]) -> str:
     return some_of(names, 8) or "none"
 
 
 @dataclass(frozen=True)
 class SegmentationEvaluation:
-    """Results of an evaluation of segmentation."""
+    """Results of `evaluate_segmentation`."""
 
     dataset: str
-    pictures: int  # that were measured
-    of: int  # that the dataset has
+    pictures: int  # number of evaluated images
+    of: int  # number of images in the dataset
     numbers: SegmentationResult
-    settings: dict[str, Any]  # what the numbers depend on: weights, head, resizing, window, precision, device
-    differing_names: list[str]  # classes that head and dataset call differently
+    settings: dict[str, Any]  # weights, head, resizing, sliding window, precision, device
+    differing_names: list[str]  # classes that have different names in the head and in the dataset
 
 
 def evaluate_segmentation(
@@ -193,24 +224,30 @@ def evaluate_segmentation(
     slide: Slide = "default",
     **options: Unpack[Options],
 ) -> SegmentationEvaluation:
-    """Evaluate a network as mmsegmentation does.
+    """Evaluate a network's segmentation head as mmsegmentation does.
 
-    Pictures are resized as the pipeline says, labels are not: logits are brought to the labels' size, then argmax.
+    Images are resized by the pipeline, but labels are not: the logits are resized to the labels before the argmax.
 
     Args:
-        pipeline: How pictures are resized; default: they keep their size.
-        slide: Side of the window and step in pixels, None for whole pictures, `default` for what the head says.
+        pipeline: Determines how images are resized; default: they keep their original size.
+        slide: Size and stride of the sliding window in pixels, None for whole images, or `default` for the head's
+            setting.
+
+    Raises:
+        MissingHeadError: The network has no segmentation head.
+        ClassMismatchError: The head's classes do not match the dataset's.
     """
     if not network.has_segmentation_head:
         raise MissingHeadError(
             "this network has no segmentation head to evaluate; train one with "
             "`python -m midway_hub.training segmentation RECIPE`"
         )
-    head, classes = network.segmentation_head.config, dataset.classes
+    head = network.segmentation_head.config
+    classes = dataset.classes
     window = head.slide if slide == "default" else slide
-    differing = check_classes(head.classes, classes, name=dataset.name)
-    if differing:
-        logger.warning("these class names differ and are assumed to mean the same: %s", "; ".join(differing))
+    differing_names = check_classes(head.classes, classes, name=dataset.name)
+    if differing_names:
+        logger.warning("these class names differ and are assumed to mean the same: %s", "; ".join(differing_names))
     settings = {
         "head": head.name,
         "features": head.features,
@@ -220,22 +257,30 @@ def evaluate_segmentation(
         **describe_network(network),
     }
 
-    def measure(name: str, sample: LabelledImage, drawn: bool) -> tuple[dict[str, Any], Image.Image | None]:
-        labels, meter = predict_labels(network, sample, pipeline, slide=window), SegmentationMeter(classes)
+    def measure(name: str, sample: LabelledImage, draw: bool) -> tuple[dict[str, Any], Image.Image | None]:
+        labels = predict_labels(network, sample, pipeline, slide=window)
+        meter = SegmentationMeter(classes)
         meter.update(labels, sample.labels, name=sample.name)
         height, width = sample.labels.shape
-        numbers = {"accuracy": meter.result().accuracy, "size": f"{height}x{width}", "state": meter.state()}
-        return numbers, segmentation_strip(sample, labels, classes, dataset.palette) if drawn else None
+        metrics = {"accuracy": meter.result().accuracy, "size": f"{height}x{width}", "state": meter.state()}
+        preview = segmentation_strip(sample, labels, classes, dataset.palette) if draw else None
+        return metrics, preview
 
     def gather(lines: Lines) -> SegmentationEvaluation:
         meter = SegmentationMeter(classes)
-        for line in lines[MEASURED]:
+        for line in lines[METHOD_NAME]:
             meter.merge(line["state"])
-        count = len(lines[MEASURED])
-        return SegmentationEvaluation(dataset.name, count, len(dataset), meter.result(), settings, differing)
+        return SegmentationEvaluation(
+            dataset=dataset.name,
+            pictures=len(lines[METHOD_NAME]),
+            of=len(dataset),
+            numbers=meter.result(),
+            settings=settings,
+            differing_names=differing_names,
+        )
 
-    shared = {"classes": classes}
-    return evaluate("segmentation", dataset, {MEASURED: settings}, measure, gather, protocol=shared, **options)
+    protocol = {"classes": classes}
+    return evaluate("segmentation", dataset, {METHOD_NAME: settings}, measure, gather, protocol=protocol, **options)
 
 
 @torch.no_grad()
@@ -246,7 +291,11 @@ def predict_labels(
     *,
     slide: tuple[int, int] | None,
 ) -> np.ndarray:
-    """Segment a picture as `evaluate_segmentation` does: (H, W) int64 class numbers, at the labels' size."""
+    """Segment one image as `evaluate_segmentation` does.
+
+    Returns:
+        Class indices (H, W) int64, at the size of the sample's labels.
+    """
     image = sample.image
     if pipeline is not None:
         from midway_hub.training.data.segmentation.pipeline import resize_for_test
@@ -258,18 +307,21 @@ def predict_labels(
 
 
 def segmentation_probe(dataset: SegmentationDataset, limit: int | None = None) -> HeadProbe:
-    """Return a measurement of a network's segmentation, for training, at the pictures' own size.
+    """Build a function that validates a network's segmentation head during training, at the original image size.
 
-    It gives, in percent, `segmentation/miou`, `segmentation/accuracy` and `segmentation/class_accuracy` of the first
-    `limit` pictures; default: all.
+    Args:
+        limit: Use only the first `limit` images; default: all.
+
+    Returns:
+        A probe that reports `segmentation/miou`, `segmentation/accuracy` and `segmentation/class_accuracy` in percent.
     """
-    pictures = first_items(dataset, limit)
+    indices = first_items(dataset, limit)
 
     @torch.no_grad()
     def measure(network: MidwayNetwork) -> dict[str, float]:
         check_classes(network.segmentation_head.config.classes, dataset.classes, name=dataset.name)
         meter = SegmentationMeter(dataset.classes)
-        for sample in map(dataset.__getitem__, pictures):
+        for sample in map(dataset.__getitem__, indices):
             labels = network.segment(*inputs_of(network, sample.image)).labels[0].cpu().numpy()
             meter.update(labels, sample.labels, name=sample.name)
         scores = meter.result()
@@ -278,47 +330,52 @@ def segmentation_probe(dataset: SegmentationDataset, limit: int | None = None) -
     return measure
 
 
-# -- pictures and tables -----------------------------------------------------------------------------------------------
+# -- previews and tables -----------------------------------------------------------------------------------------------
 
 
 def segmentation_strip(
     sample: LabelledImage, labels: np.ndarray, classes: Sequence[str], palette: Palette, *, width: int = 400
 ) -> Image.Image:
-    """Draw a picture, its truth and predicted labels (H, W) side by side, with a legend of the classes that occur."""
-    scored, grey = sample.labels != IGNORE, Image.fromarray(sample.image).convert("L")
-    right = f"{(labels == sample.labels)[scored].mean():.0%}" if scored.any() else "-"
+    """Draw an image, its ground truth and the predicted `labels` (H, W) side by side, with a legend."""
+    labelled = sample.labels != IGNORE
+    grey = Image.fromarray(sample.image).convert("L")
+    accuracy = f"{(labels == sample.labels)[labelled].mean():.0%}" if labelled.any() else "-"
     panels = [
         (sample.name, Image.fromarray(sample.image)),
         ("truth", overlay_labels(grey, sample.labels, palette)),
-        (f"prediction, {right} of pixels correct", overlay_labels(grey, labels, palette)),
+        (f"prediction, {accuracy} of pixels correct", overlay_labels(grey, labels, palette)),
     ]
+
+    # The legend goes to the right of the panels, and lists only the classes that occur.
     occurring = sorted({*np.unique(sample.labels).tolist(), *np.unique(labels).tolist()} - {IGNORE})
-    sheet, legend = strip(panels, width=width), class_legend(classes, palette, occurring)
-    joined = Image.new("RGB", (sheet.width + legend.width, max(sheet.height, legend.height)), PAPER)
-    joined.paste(sheet, (0, 0))
-    joined.paste(legend, (sheet.width, 0))
-    return joined
+    row = strip(panels, width=width)
+    legend = class_legend(classes, palette, occurring)
+    canvas = Image.new("RGB", (row.width + legend.width, max(row.height, legend.height)), PAPER)
+    canvas.paste(row, (0, 0))
+    canvas.paste(legend, (row.width, 0))
+    return canvas
 
 
 def segmentation_tables(result: SegmentationEvaluation) -> list[Rows]:
-    """Return the numbers in percent, one row; and IoU, accuracy and share of the pixels of every class."""
-    numbers = result.numbers
-    header = ["head", "input", "mIoU", "aAcc", "mAcc", *(f"mIoU {group}" for group in numbers.groups)]
-    values = [numbers.miou, numbers.accuracy, numbers.class_accuracy, *numbers.groups.values()]
+    """Return a table of the overall metrics, and one of IoU, accuracy and pixel frequency by class, in percent."""
+    scores = result.numbers
+    header = ["head", "input", "mIoU", "aAcc", "mAcc", *(f"mIoU {group}" for group in scores.groups)]
+    values = [scores.miou, scores.accuracy, scores.class_accuracy, *scores.groups.values()]
     title = f"{result.dataset}, {part(result.pictures, result.of, 'images')}"
-    total = max(sum(numbers.pixels.values()), 1)
-    by_class = [
-        [name, shown(numbers.iou[name]), shown(numbers.recall[name]), f"{100 * pixels / total:.2f}"]
-        for name, pixels in numbers.pixels.items()
+
+    total_pixels = max(sum(scores.pixels.values()), 1)
+    class_rows = [
+        [name, shown(scores.iou[name]), shown(scores.recall[name]), f"{100 * pixels / total_pixels:.2f}"]
+        for name, pixels in scores.pixels.items()
     ]
     return [
-        Rows(title, header, [[result.settings["head"], how(result.settings), *map(shown, values)]]),
-        Rows("By class", ["class", "IoU", "Acc", "% of pixels"], by_class),
+        Rows(title, header, [[result.settings["head"], _describe_input(result.settings), *map(shown, values)]]),
+        Rows("By class", ["class", "IoU", "Acc", "% of pixels"], class_rows),
     ]
 
 
-def how(settings: dict[str, Any]) -> str:
-    """Describe resolution and windows of a prediction."""
+def _describe_input(settings: dict[str, Any]) -> str:
+    """Describe the resolution and the sliding window that the network ran with."""
     size = f"within {'x'.join(map(str, settings['scale']))}" if settings["scale"] else "original size"
     if not settings["slide"]:
         return f"{size}, whole"

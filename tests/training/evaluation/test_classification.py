@@ -1,4 +1,4 @@
-"""What frozen features of whole pictures are worth: k nearest neighbours and a linear classifier."""
+"""Tests of image classification on frozen features, with k-NN and a linear probe."""
 
 import json
 from pathlib import Path
@@ -13,13 +13,13 @@ from tiny_networks import make_tiny_net
 from midway_hub import MidwayImageProcessor, MidwayNetwork
 from midway_hub.training.evaluation.classification import (
     PENALTIES,
-    PictureEncoder,
+    FeatureExtractor,
     class_scores,
     classification_tables,
     evaluate_classification,
+    extract_features,
     logistic_predict,
     network_encoder,
-    picture_features,
     read_pictures,
 )
 
@@ -44,14 +44,14 @@ def flat(tmp_path):
     return tmp_path / "pictures"
 
 
-def mean_colour(name: str = "colour", offset: float = 0.0) -> PictureEncoder:
-    return PictureEncoder(name, lambda some: torch.stack([x.mean((1, 2)) for x in some]) + offset, {"encoder": name})
+def mean_colour(name: str = "colour", offset: float = 0.0) -> FeatureExtractor:
+    return FeatureExtractor(name, lambda some: torch.stack([x.mean((1, 2)) for x in some]) + offset, {"encoder": name})
 
 
 # -- which pictures ------------------------------------------------------------------------------------------------
 
 
-def test_folders_for_training_and_testing_are_taken_as_they_are(tmp_path):
+def test_existing_splits_are_used(tmp_path):
     paint(tmp_path / "train", 3)
     paint(tmp_path / "val", 2)
     found = read_pictures(tmp_path)
@@ -60,7 +60,7 @@ def test_folders_for_training_and_testing_are_taken_as_they_are(tmp_path):
     assert found.split == "train/ and val/"
 
 
-def test_a_class_that_the_test_lacks_keeps_its_number(tmp_path):
+def test_labels_follow_the_training_classes(tmp_path):
     paint(tmp_path / "train", 2)
     paint(tmp_path / "test", 1)
     for file in (tmp_path / "test/green").iterdir():
@@ -70,19 +70,19 @@ def test_a_class_that_the_test_lacks_keeps_its_number(tmp_path):
 
 
 @pytest.mark.parametrize(("share", "each"), [(0.2, 2), (0.5, 5), (0.01, 1), (0.99, 9)])
-def test_a_split_takes_a_share_of_every_class(flat, share, each):
+def test_holdout_takes_a_fraction_per_class(flat, share, each):
     found = read_pictures(flat, test_share=share)
     assert [sum(label == wanted for _, label in found.test) for wanted in range(3)] == [each] * 3
     assert not {path for path, _ in found.train} & {path for path, _ in found.test}
 
 
-def test_a_split_does_not_depend_on_where_the_folder_lies(flat, tmp_path):
+def test_holdout_is_independent_of_root(flat, tmp_path):
     before = {path.relative_to(flat) for path, _ in read_pictures(flat).test}
     moved = flat.rename(tmp_path / "elsewhere")
     assert {path.relative_to(moved) for path, _ in read_pictures(moved).test} == before
 
 
-def test_folders_that_are_no_classes_are_refused(flat, tmp_path):
+def test_invalid_datasets_raise(flat, tmp_path):
     with pytest.raises(FileNotFoundError, match="nowhere not found"):
         read_pictures(tmp_path / "nowhere")
     (tmp_path / "empty").mkdir()
@@ -100,7 +100,7 @@ def test_folders_that_are_no_classes_are_refused(flat, tmp_path):
         read_pictures(flat, test_share=1.5)
 
 
-def test_classes_that_training_lacks_are_named(tmp_path):
+def test_unknown_test_classes_raise(tmp_path):
     paint(tmp_path / "train", 2)
     paint(tmp_path / "val", 1)
     (tmp_path / "val/red").rename(tmp_path / "val/yellow")
@@ -112,10 +112,10 @@ def test_classes_that_training_lacks_are_named(tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["cls", "mean", "both"])
-def test_features_are_those_of_encode(flat, kind):
+def test_features_match_network_encode(flat, kind):
     net = make_tiny_net()
     files = [path for path, _ in read_pictures(flat).test]
-    found = picture_features(network_encoder(net, PROCESSOR, name="net", kind=kind), files, batch=4)
+    found = extract_features(network_encoder(net, PROCESSOR, name="net", kind=kind), files, batch=4)
     with torch.no_grad():
         wanted = net.encode(PROCESSOR(list(map(str, files)))["pixel_values"])
     kinds = {"cls": [wanted.cls], "mean": [wanted.last.flatten(2).mean(2)]}
@@ -123,29 +123,29 @@ def test_features_are_those_of_encode(flat, kind):
     torch.testing.assert_close(found, torch.cat(kinds[kind], 1), rtol=1e-4, atol=1e-5)
 
 
-def test_finished_parts_are_not_computed_again_unless_something_changed(flat, tmp_path):
+def test_feature_cache_is_reused_and_invalidated(flat, tmp_path):
     files = [path for path, _ in read_pictures(flat).train]
-    first = picture_features(mean_colour(), files, keep=tmp_path / "kept")
-    again = picture_features(mean_colour(offset=1.0), files, keep=tmp_path / "kept")
+    first = extract_features(mean_colour(), files, keep=tmp_path / "kept")
+    again = extract_features(mean_colour(offset=1.0), files, keep=tmp_path / "kept")
     assert torch.equal(first, again)
-    other = picture_features(mean_colour("other", offset=1.0), files, keep=tmp_path / "kept")
+    other = extract_features(mean_colour("other", offset=1.0), files, keep=tmp_path / "kept")
     torch.testing.assert_close(other, first + 1)
     Image.new("RGB", (48, 41), (255, 255, 255)).save(files[0])
-    assert picture_features(mean_colour(), files, keep=tmp_path / "kept")[0].min() == 1
+    assert extract_features(mean_colour(), files, keep=tmp_path / "kept")[0].min() == 1
 
 
-def test_a_broken_picture_is_named(flat):
+def test_unreadable_image_is_named(flat):
     files = [path for path, _ in read_pictures(flat).test]
     files[2].write_bytes(b"no picture")
     with pytest.raises(ValueError, match=files[2].name):
-        picture_features(mean_colour(), files)
+        extract_features(mean_colour(), files)
 
 
-def test_features_that_are_not_finite_are_refused_with_the_pictures_name(flat):
+def test_non_finite_features_raise(flat):
     files = [path for path, _ in read_pictures(flat).test]
-    broken = PictureEncoder("broken", lambda some: torch.tensor([[float("nan")]] * len(some)), {})
+    broken = FeatureExtractor("broken", lambda some: torch.tensor([[float("nan")]] * len(some)), {})
     with pytest.raises(ValueError, match=f"{files[0].name} are not finite"):
-        picture_features(broken, files)
+        extract_features(broken, files)
 
 
 # -- read-outs -----------------------------------------------------------------------------------------------------
@@ -161,7 +161,7 @@ def clouds(count: int, *, seed: int) -> tuple[torch.Tensor, torch.Tensor]:
     return features * torch.logspace(-3, 3, 10) + 5, labels
 
 
-def test_the_linear_classifier_comes_close_to_the_best_there_is():
+def test_linear_probe_is_near_optimal():
     (train, labels), (test, truth) = clouds(600, seed=0), clouds(3000, seed=1)
     predicted, _ = logistic_predict(train, labels, test, classes=3)
     plain = (test[:, :2] - 5) / torch.logspace(-3, 3, 10)[:2]
@@ -171,7 +171,7 @@ def test_the_linear_classifier_comes_close_to_the_best_there_is():
     assert found > best - 0.02
 
 
-def test_a_penalty_is_chosen_where_features_are_many_and_mostly_noise():
+def test_noisy_features_get_a_stronger_penalty():
     def noisy(count, seed):
         labels = torch.arange(count) % 2
         features = torch.randn(count, 300, generator=torch.Generator().manual_seed(seed))
@@ -184,7 +184,7 @@ def test_a_penalty_is_chosen_where_features_are_many_and_mostly_noise():
     assert (predicted == truth).double().mean() > 0.7
 
 
-def test_scores_are_those_of_a_hand_made_case():
+def test_scores_match_worked_example():
     scores = class_scores(torch.tensor([0, 0, 1, 1]), torch.tensor([0, 0, 0, 1]), ("a", "b", "absent"))
     assert scores.top1 == pytest.approx(75)
     assert scores.classes == pytest.approx({"a": 200 / 3, "b": 100})
@@ -194,22 +194,22 @@ def test_scores_are_those_of_a_hand_made_case():
 # -- all of it -----------------------------------------------------------------------------------------------------
 
 
-def test_colours_are_read_out_of_the_mean_colour_and_not_out_of_noise(flat):
+def test_informative_features_beat_noise(flat):
     found = evaluate_classification(mean_colour(), read_pictures(flat))
     assert {name: scores.top1 for name, scores in found.numbers.items()} == {"knn": 100, "linear": 100}
     assert found.chance == pytest.approx(100 / 3)
     generator = torch.Generator().manual_seed(0)
-    noise = PictureEncoder("noise", lambda some: torch.randn(len(some), 8, generator=generator), {})
+    noise = FeatureExtractor("noise", lambda some: torch.randn(len(some), 8, generator=generator), {})
     assert evaluate_classification(noise, read_pictures(flat)).numbers["linear"].top1 < 90
 
 
-def test_classes_are_listed_where_there_are_not_too_many(flat):
+def test_tables_list_the_classes(flat):
     scores, classes = classification_tables(evaluate_classification(mean_colour(), read_pictures(flat)))
     assert [row[1] for row in scores.rows] == ["knn", "linear", "-"]
     assert [row[0] for row in classes.rows] == ["blue", "green", "red"]
 
 
-def test_the_command_measures_a_checkpoint_and_keeps_what_it_computed(flat, tmp_path, monkeypatch):
+def test_command_writes_results_and_cache(flat, tmp_path, monkeypatch):
     net = make_tiny_net()
     monkeypatch.setattr(MidwayNetwork, "from_pretrained", lambda name, **options: net)
     arguments = ["evaluate", "classification", "--root", str(flat), "-m", "in memory", "--size", "32", "--json"]
@@ -223,7 +223,7 @@ def test_the_command_measures_a_checkpoint_and_keeps_what_it_computed(flat, tmp_
     assert len(list((tmp_path / "out/features").glob("*.npy"))) == 1
 
 
-def test_the_command_names_what_is_wrong(flat):
+def test_command_reports_bad_arguments(flat):
     arguments = ["evaluate", "classification", "--root", str(flat), "-m", "midway_pico_untrained"]
     ran = run_training(*arguments, "--features", "patches")
     assert ran.exit_code == 1

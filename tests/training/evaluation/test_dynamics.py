@@ -1,4 +1,4 @@
-"""Motion read off dynamics against ground truth: what counts, what is summed, what is written."""
+"""Tests of coarse flow evaluation: estimators, ground truth at patches, metrics, output and the command."""
 
 import json
 import math
@@ -16,19 +16,19 @@ from midway_hub.models.dynamics.attention import DynamicsLevel
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.training.data.flow import build_flow_dataset
 from midway_hub.training.evaluation.dynamics import (
+    CoarseEstimate,
     Matching,
-    PatchPicture,
+    PatchRenderer,
     PatchTruth,
     Perturbation,
-    Reading,
     StandStill,
     coarse_strip,
+    confident_half_weights,
     dynamics_tables,
     evaluate_dynamics,
-    half_weights,
     patch_sums,
     patch_truth,
-    pooled,
+    pool_scores,
 )
 from midway_hub.training.evaluation.loop import RecordMismatchError
 
@@ -73,7 +73,9 @@ class Fixed:
             raise KeyboardInterrupt
         self.calls += 1
         grid = [side // 16 for side in source.shape[-2:]]
-        return {"peak": Reading(torch.tensor(self.flow).float()[:, None, None].expand(2, *grid), torch.ones(*grid))}
+        return {
+            "peak": CoarseEstimate(torch.tensor(self.flow).float()[:, None, None].expand(2, *grid), torch.ones(*grid))
+        }
 
 
 def truth_of(sample, **processor):
@@ -89,7 +91,7 @@ def scores_of(dataset, *readers, **options):
 
 
 @pytest.mark.parametrize("way", ["level 8, peak", "level 5, peak", "level 2, peak", "level 2, soft"])
-def test_a_predictor_that_permutes_patches_as_the_pair_does_has_no_error(way):
+def test_exact_permutation_has_zero_error(way):
     reader = Perturbation(permuting_net(), draws=2)
     found = scores_of(InMemory([permuted_pair()]), reader)["network: gates on"].ways[way]
     for region in ("all", "confident", "moving"):
@@ -98,19 +100,19 @@ def test_a_predictor_that_permutes_patches_as_the_pair_does_has_no_error(way):
     assert (found["all"].patches, found["confident"].patches, found["moving"].patches) == (12, 6, 12)
 
 
-def test_a_permutation_that_is_its_own_inverse_is_fully_confident():
+def test_self_inverse_permutation_is_fully_confident():
     frames = torch.randn(2, 1, 3, *SIZE)
     reading = Perturbation(permuting_net(), draws=2)(*frames)["level 5, peak"]
     torch.testing.assert_close(reading.confidence, torch.ones(GRID))
 
 
-def test_zero_motion_errs_by_the_length_of_the_motion():
+def test_zero_flow_error_equals_motion_magnitude():
     found = scores_of(InMemory([permuted_pair()]), StandStill())["zero"].ways["-"]["all"]
     assert found.epe == pytest.approx(32)
     assert found.hits == {"hit_0.5": 0, "hit_1": 0, "hit_2": 100}
 
 
-def test_matching_finds_patches_that_moved_by_whole_patches():
+def test_matching_finds_whole_patch_shifts():
     """Features of an encoder without blocks and positions depend on nothing but the patch."""
     net = make_deep_net(**NARROW)
     for encoder in (net.student, net.teacher):
@@ -123,14 +125,14 @@ def test_matching_finds_patches_that_moved_by_whole_patches():
     source = torch.randn(1, 3, *SIZE)
     readings = Matching(net)(source, source.roll(32, 3))
     sums = patch_sums(readings["peak"], truth_of(permuted_pair()), patch_size=16)
-    assert pooled([sums])["all"].epe == 0
+    assert pool_scores([sums])["all"].epe == 0
     assert readings["peak"].confidence.min() == 1
 
 
 # -- gates -------------------------------------------------------------------------------------------------------------
 
 
-def test_without_gates_heatmaps_equal_those_of_a_config_without_gating_and_the_same_weights():
+def test_without_gates_matches_ungated_config():
     net, plain = make_deep_net(**NARROW), make_deep_net(**NARROW, gating=False)
     plain.load_state_dict({key: value for key, value in net.state_dict().items() if ".gates." not in key})
     frames = torch.randn(2, 1, 3, *SIZE)
@@ -144,7 +146,7 @@ def test_without_gates_heatmaps_equal_those_of_a_config_without_gating_and_the_s
     assert (gated[2] - found).abs().max() > 1e-3
 
 
-def test_every_gate_at_one_is_what_without_gates_computes():
+def test_without_gates_equals_gates_of_one():
     net = make_deep_net(**NARROW).double()
     frames = torch.randn(2, 1, 3, *SIZE, dtype=torch.double)
     ungated = without_gates(net).infer_motion(*frames)
@@ -155,7 +157,7 @@ def test_every_gate_at_one_is_what_without_gates_computes():
         torch.testing.assert_close(found, expected)
 
 
-def test_removing_gates_leaves_the_network_as_it_was_and_copies_no_weights():
+def test_without_gates_shares_weights_and_keeps_original():
     net = make_deep_net(**NARROW)
     ungated = without_gates(net)
     assert net.config.gating
@@ -166,14 +168,14 @@ def test_removing_gates_leaves_the_network_as_it_was_and_copies_no_weights():
     assert not ungated.training
 
 
-def test_an_encoder_alone_has_no_gates():
+def test_network_without_dynamics_raises():
     with pytest.raises(ValueError, match="only an encoder"):
         without_gates(make_deep_net(**NARROW, dynamics=False))
     with pytest.raises(ValueError, match="has no dynamics"):
         Perturbation(make_deep_net(**NARROW, dynamics=False))
 
 
-def test_gates_that_are_not_there_cannot_be_on():
+def test_gates_on_requires_gating_units():
     with pytest.raises(ValueError, match="has no gating units"):
         Perturbation(make_deep_net(**NARROW, gating=False))
     assert Perturbation(make_deep_net(**NARROW, gating=False), gates=False).settings["gates"] == "none"
@@ -182,7 +184,7 @@ def test_gates_that_are_not_there_cannot_be_on():
 # -- the truth at patches ----------------------------------------------------------------------------------------------
 
 
-def test_occluded_invalid_and_leaving_patches_never_count():
+def test_occluded_invalid_and_leaving_patches_are_ignored():
     flow, valid, occluded = np.zeros((48, 64, 2)), np.ones(SIZE, bool), np.zeros(SIZE, bool)
     flow[:16, 48:, 0] = 9  # the centre of the last patch of the first row leaves the frame
     flow[:16, 32:48, 0] = 9
@@ -195,7 +197,7 @@ def test_occluded_invalid_and_leaving_patches_never_count():
     assert truth.flow[0, 0].tolist() == [0, 0, 9, 0]
 
 
-def test_unknown_flow_may_be_anything():
+def test_invalid_flow_may_be_nan():
     flow, valid = np.zeros((16, 32, 2)), np.ones((16, 32), bool)
     valid[:, :16], flow[:, :16] = False, np.nan
     truth = truth_of(flow_sample(flow, valid=valid))
@@ -203,12 +205,12 @@ def test_unknown_flow_may_be_anything():
     assert truth.flow.isfinite().all()
 
 
-def test_patches_that_are_padded_over_their_centre_do_not_count():
+def test_patches_with_padded_centre_are_ignored():
     truth = truth_of(flow_sample(np.zeros((16 + 8, 16 + 9, 2))))
     assert truth.counts.tolist() == [[True, True], [False, False]]
 
 
-def test_the_finer_truth_of_spring_is_read_at_the_same_centres():
+def test_supersampled_truth_at_patch_centres():
     flow = np.random.default_rng(0).normal(0, 1, (64, 96, 2)).astype(np.float32)
     truth = truth_of(flow_sample(flow, scale=2))
     centre = flow[32 + 15 : 32 + 17, 64 + 15 : 64 + 17].astype(float).mean(axis=(0, 1))
@@ -216,54 +218,54 @@ def test_the_finer_truth_of_spring_is_read_at_the_same_centres():
     assert truth.flow[:, 1, 2].tolist() == pytest.approx(centre.tolist())
 
 
-def test_on_resized_frames_displacements_are_the_models_and_errors_the_frames():
+def test_errors_are_in_original_pixels():
     sample = flow_sample(np.full((96, 128, 2), (8, -4)))
     truth = truth_of(sample, fit="shortest", size=48)
     assert truth.flow.shape == (2, *GRID)
     assert truth.flow[:, 1, 1].tolist() == [4, -2]
     assert truth.scale.tolist() == [2, 2]
-    sums = patch_sums(Reading(torch.zeros(2, *GRID), torch.ones(GRID)), truth, patch_size=16)
-    assert pooled([sums])["all"].epe == pytest.approx(math.hypot(8, 4))
+    sums = patch_sums(CoarseEstimate(torch.zeros(2, *GRID), torch.ones(GRID)), truth, patch_size=16)
+    assert pool_scores([sums])["all"].epe == pytest.approx(math.hypot(8, 4))
 
 
 # -- scores ------------------------------------------------------------------------------------------------------------
 
 
-def test_the_confident_half_is_that_of_highest_confidence():
-    assert half_weights(torch.tensor([0.1, 0.9, 0.5, 0.7])).tolist() == [0, 1, 0, 1]
-    assert half_weights(torch.tensor([0.1, 0.9, 0.5])).tolist() == [0, 1, 0.5]
+def test_confident_half_has_highest_confidence():
+    assert confident_half_weights(torch.tensor([0.1, 0.9, 0.5, 0.7])).tolist() == [0, 1, 0, 1]
+    assert confident_half_weights(torch.tensor([0.1, 0.9, 0.5])).tolist() == [0, 1, 0.5]
 
 
-def test_equally_sure_patches_on_the_edge_of_the_half_share_alike():
-    weights = half_weights(torch.tensor([1.0, 0.5, 0.5, 0.5001, 0.2, 0.1]))
+def test_confidence_ties_share_their_weight():
+    weights = confident_half_weights(torch.tensor([1.0, 0.5, 0.5, 0.5001, 0.2, 0.1]))
     assert weights.tolist() == pytest.approx([1, 2 / 3, 2 / 3, 2 / 3, 0, 0])
-    assert half_weights(torch.ones(7)).sum().item() == pytest.approx(3.5)
-    assert half_weights(torch.ones(0)).tolist() == []
+    assert confident_half_weights(torch.ones(7)).sum().item() == pytest.approx(3.5)
+    assert confident_half_weights(torch.ones(0)).tolist() == []
 
 
-def test_scores_are_those_computed_by_hand():
+def test_scores_match_worked_example():
     flow = torch.tensor([[[0.0, 3.0, 20.0, 40.0]], [[0.0, 4.0, 0.0, 0.0]]])
     truth = PatchTruth(torch.zeros(2, 1, 4).double(), torch.tensor([[True, True, True, True]]), torch.ones(2).double())
     truth.flow[0, 0, 3] = 10.0
     confidence = torch.tensor([[0.9, 0.1, 0.2, 0.8]])
-    found = pooled([patch_sums(Reading(flow, confidence), truth, patch_size=16)])
+    found = pool_scores([patch_sums(CoarseEstimate(flow, confidence), truth, patch_size=16)])
     assert found["all"].epe == pytest.approx((0 + 5 + 20 + 30) / 4)
     assert found["all"].hits == {"hit_0.5": 50, "hit_1": 50, "hit_2": 100}
     assert found["confident"].epe == pytest.approx((0 + 30) / 2)
     assert (found["moving"].epe, found["moving"].patches) == (30, 1)
 
 
-def test_all_patches_of_all_pairs_count_alike():
+def test_scores_are_pooled_over_patches():
     pairs = [flow_sample(np.full((16, 16, 2), (3, 4))), flow_sample(np.zeros((16, 48, 2)))]
     assert scores_of(InMemory(pairs), StandStill())["zero"].ways["-"]["all"].epe == pytest.approx(5 / 4)
 
 
-def test_a_reading_with_nan_or_of_another_grid_is_refused():
+def test_nan_or_wrong_grid_raises():
     truth = truth_of(permuted_pair())
     with pytest.raises(ValueError, match=r"coarse flow.* 24 .*NaN"):
-        patch_sums(Reading(torch.full((2, *GRID), torch.nan), torch.ones(GRID)), truth, patch_size=16)
+        patch_sums(CoarseEstimate(torch.full((2, *GRID), torch.nan), torch.ones(GRID)), truth, patch_size=16)
     with pytest.raises(ValueError, match=r"\(2, 3, 5\) .*\(2, 3, 4\)"):
-        patch_sums(Reading(torch.zeros(2, 3, 5), torch.ones(3, 5)), truth, patch_size=16)
+        patch_sums(CoarseEstimate(torch.zeros(2, 3, 5), torch.ones(3, 5)), truth, patch_size=16)
 
 
 # -- what is written ---------------------------------------------------------------------------------------------------
@@ -273,7 +275,7 @@ def pairs(count=4):
     return InMemory(shifted_pairs(count))
 
 
-def test_results_hold_every_way_region_and_setting(tmp_path):
+def test_results_contain_readouts_regions_and_settings(tmp_path):
     net = make_deep_net(**NARROW)
     readers = [Perturbation(net, draws=2, seed=5), Perturbation(net, gates=False, draws=2), Matching(net), StandStill()]
     evaluate_dynamics(InMemory([permuted_pair()]), readers, out=tmp_path)
@@ -290,7 +292,7 @@ def test_results_hold_every_way_region_and_setting(tmp_path):
     assert stored["protocol"]["task"] == "dynamics"
 
 
-def test_an_interrupted_evaluation_goes_on_where_it_was(tmp_path):
+def test_resume_after_interruption(tmp_path):
     with pytest.raises(KeyboardInterrupt):
         evaluate_dynamics(pairs(), [Fixed((1, 1), breaks_at=2)], out=tmp_path, pictures=0)
     assert not (tmp_path / "results.json").exists()
@@ -302,7 +304,7 @@ def test_an_interrupted_evaluation_goes_on_where_it_was(tmp_path):
     assert result.readers["fixed"].ways["peak"]["all"] == whole["all"]
 
 
-def test_other_settings_in_the_folder_are_refused_with_the_difference(tmp_path):
+def test_resume_with_other_settings_raises(tmp_path):
     evaluate_dynamics(pairs(1), [Fixed(draws=8)], out=tmp_path)
     with pytest.raises(RecordMismatchError, match=r"fixed\.draws was 8, now 16"):
         evaluate_dynamics(pairs(1), [Fixed(draws=16)], out=tmp_path)
@@ -310,28 +312,28 @@ def test_other_settings_in_the_folder_are_refused_with_the_difference(tmp_path):
         evaluate_dynamics(pairs(1), [Fixed(draws=8)], out=tmp_path, short_side=32)
 
 
-def test_pictures_are_drawn_of_some_pairs(tmp_path):
+def test_previews_are_saved(tmp_path):
     evaluate_dynamics(pairs(), [Fixed(), StandStill()], out=tmp_path, pictures=2)
     names = sorted(path.name for path in (tmp_path / "pictures").iterdir())
     assert names == ["000000_fixed.png", "000000_zero.png", "000002_fixed.png", "000002_zero.png"]
 
 
-def test_a_picture_shows_truth_and_reading_in_the_same_colours_and_what_does_not_count_grey():
+def test_preview_colours_and_ignored_patches():
     valid = np.ones(SIZE, bool)
     valid[:16, :16] = False
     sample = permuted_pair(valid=valid)
     inputs = MidwayImageProcessor()([sample.first, sample.second])
     truth = patch_truth(sample, inputs.geometry, patch_size=16)
     exact = torch.from_numpy(permuted_pair().flow[8::16, 8::16]).movedim(-1, 0)
-    reading = Reading(exact, torch.ones(GRID))
-    drawn = np.asarray(coarse_strip(PatchPicture(sample, truth, inputs.geometry, 16), {"peak": reading}, width=64))
+    reading = CoarseEstimate(exact, torch.ones(GRID))
+    drawn = np.asarray(coarse_strip(PatchRenderer(sample, truth, inputs.geometry, 16), {"peak": reading}, width=64))
     true, read = drawn[26:74, 144:208], drawn[26:74, 216:280]
     assert (true[1:16, 1:16] == 128).all()
     np.testing.assert_array_equal(true[16:], read[16:])
     assert (read[20, 4] != read[20, 60]).any()
 
 
-def test_tables_have_a_row_per_way_and_name_gates_and_levels():
+def test_tables_have_one_row_per_readout():
     net = make_deep_net(**NARROW)
     readers = [Perturbation(net, gates=gates, draws=1) for gates in (True, False)]
     result = evaluate_dynamics(InMemory([permuted_pair()]), [*readers, Matching(net), StandStill()])
@@ -346,7 +348,7 @@ def test_tables_have_a_row_per_way_and_name_gates_and_levels():
 LAST_LABELS = ["features peak", "features soft", "zero motion"]
 
 
-def test_tables_name_networks_where_there_are_several_and_dash_what_does_not_count():
+def test_tables_with_several_networks_and_nan():
     nothing = flow_sample(np.zeros((*SIZE, 2)), valid=np.zeros(SIZE, bool))
     net = make_deep_net(**NARROW)
     result = evaluate_dynamics(InMemory([nothing]), [Matching(net, model="a"), Matching(net, model="b"), StandStill()])
@@ -355,7 +357,7 @@ def test_tables_name_networks_where_there_are_several_and_dash_what_does_not_cou
     assert scores.rows[0][1:3] == ["-", "-"]
 
 
-def test_what_makes_no_sense_is_refused():
+def test_empty_or_duplicate_readers_raise():
     with pytest.raises(ValueError, match="nothing to evaluate"):
         evaluate_dynamics(pairs(1), [])
     with pytest.raises(ValueError, match=r"two.*'zero'"):
@@ -383,7 +385,7 @@ def chairs(shared, tmp_path):
     return root
 
 
-def test_on_real_chairs_zero_motion_errs_by_the_length_of_the_flow_at_patch_centres_that_stay(chairs):
+def test_zero_flow_on_real_chairs(chairs):
     lengths = []
     for file in sorted((chairs / "data").glob("*.flo")):
         flow = np.fromfile(file, np.float32, offset=12).reshape(384, 512, 2).astype(float)
@@ -419,7 +421,7 @@ WORLDS = ("--dataset", "world", "--worlds", 2, "--world-size", "48x64", *FEW_TEX
 
 
 @pytest.mark.whole
-def test_the_command_measures_levels_gates_and_features_on_held_out_worlds(checkpoint, tmp_path):
+def test_command_on_synthetic_scenes(checkpoint, tmp_path):
     code, out, err = command(*WORLDS, "-m", checkpoint, "--draws", 2, "--pictures", 1, "-o", tmp_path)
     assert code == 0, err
     assert "world, 2 pairs" in out
@@ -436,7 +438,7 @@ def test_the_command_measures_levels_gates_and_features_on_held_out_worlds(check
         assert picture.width == 10 * 300 + 9 * 8  # two frames, truth, three levels read in two ways, wheel
 
 
-def test_the_command_reads_a_data_set_from_files_and_prints_one_json_document(checkpoint, chairs):
+def test_command_on_files_prints_json(checkpoint, chairs):
     code, out, err = command(
         *("--dataset", "chairs/train", "--root", chairs, "-m", checkpoint, "--limit", 1),
         *("--draws", 1, "--gates", "on", "--short-side", 64, "--json"),
@@ -455,13 +457,13 @@ def test_the_command_reads_a_data_set_from_files_and_prints_one_json_document(ch
         ((*WORLDS, "-m", "x", "--draws", "0"), "--draws must be at least 1, got 0"),
     ],
 )
-def test_the_command_says_what_is_wrong_on_one_line(arguments, message):
+def test_command_reports_bad_arguments(arguments, message):
     code, _, err = command(*arguments)
     assert code == 1
     assert message in " ".join(err.split())
 
 
-def test_a_network_without_gating_units_is_measured_as_it_is(tmp_path):
+def test_command_without_gating_units(tmp_path):
     make_deep_net(**NARROW, gating=False).save_pretrained(tmp_path / "plain")
     code, out, err = command(*WORLDS, "-m", tmp_path / "plain", "--draws", 1, "--limit", 1, "--json")
     assert code == 0, err

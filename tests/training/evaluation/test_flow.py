@@ -1,4 +1,4 @@
-"""Evaluating flow: what is written, what is kept over an interruption, and what is refused."""
+"""Tests of flow evaluation: the output folder, resuming, tables, previews, the probe and the command."""
 
 import json
 import math
@@ -51,7 +51,7 @@ def stored(folder):
     return json.loads((folder / "results.json").read_text())
 
 
-def test_every_estimator_is_measured_on_every_pair():
+def test_every_estimator_sees_every_pair():
     result = evaluate_flow(pairs(), [ZeroMotion(), Constant()])
     assert result.estimators["zero"].numbers.pooled["epe"] == pytest.approx(SPEED)
     assert result.estimators["constant"].numbers.pooled["epe"] == 0
@@ -60,7 +60,7 @@ def test_every_estimator_is_measured_on_every_pair():
 
 
 @pytest.mark.whole
-def test_the_folder_holds_numbers_with_everything_they_depend_on(tmp_path):
+def test_results_contain_metrics_and_settings(tmp_path):
     net = make_tiny_net(flow_head=FLOW_HEAD)
     evaluate_flow(pairs(2), [NetworkFlow(net, tile=(32, 32), overlap=0.7), ZeroMotion()], out=tmp_path)
     written = stored(tmp_path)
@@ -74,26 +74,26 @@ def test_the_folder_holds_numbers_with_everything_they_depend_on(tmp_path):
     assert written["resolutions"] == {"48x64": 2}
 
 
-def test_numbers_that_do_not_exist_are_null_in_the_file_and_a_dash_in_the_table(tmp_path):
+def test_nan_is_stored_as_null(tmp_path):
     result = evaluate_flow(pairs(2), [ZeroMotion()], out=tmp_path)
     assert stored(tmp_path)["estimators"]["zero"]["numbers"]["pooled"]["occluded/epe"] is None
     assert flow_tables(result)[1].rows[0] == ["zero", f"{SPEED:.2f}", "-", "-", "-", "-"]
 
 
-def test_a_data_set_without_a_valid_pixel_gives_dashes():
+def test_no_valid_pixels_give_dashes():
     nothing = flow_sample(np.ones((8, 8, 2)), valid=np.zeros((8, 8), bool))
     row = flow_tables(evaluate_flow(InMemory([nothing]), [ZeroMotion()]))[0].rows[0]
     assert row[:8] == ["zero", *"-------"]
 
 
-def test_tables_have_a_row_per_estimator_and_a_row_per_sequence():
+def test_table_rows_per_estimator_and_sequence():
     result = evaluate_flow(pairs(3), [ZeroMotion(), Constant((0, 0), name="other")])
     assert [row[0] for row in flow_tables(result)[0].rows] == ["zero", "other"]
     assert flow_tables(result)[2].rows == [["even", "2", *[f"{SPEED:.2f}"] * 2], ["odd", "1", *[f"{SPEED:.2f}"] * 2]]
     assert [len(row) == len(table.header) for table in flow_tables(result) for row in table.rows] == [True] * 6
 
 
-def test_the_table_says_resolution_tiles_and_overlap():
+def test_table_shows_resolution_and_tiling():
     result = evaluate_flow(pairs(1), [Constant(tile=[320, 384], overlap=0.9), Constant(name="small", short_side=32)])
     assert [row[-1] for row in flow_tables(result)[0].rows] == [
         "original size, 320x384 tiles, overlap 0.9",
@@ -101,7 +101,7 @@ def test_the_table_says_resolution_tiles_and_overlap():
     ]
 
 
-def test_an_interrupted_evaluation_goes_on_where_it_was(tmp_path):
+def test_resume_after_interruption(tmp_path):
     with pytest.raises(KeyboardInterrupt):
         evaluate_flow(pairs(), [Constant((1, 1), breaks_at=2)], out=tmp_path, pictures=0)
     assert not (tmp_path / "results.json").exists()
@@ -115,7 +115,7 @@ def test_an_interrupted_evaluation_goes_on_where_it_was(tmp_path):
     )
 
 
-def test_a_line_that_was_torn_by_an_interruption_is_measured_again(tmp_path):
+def test_truncated_line_is_evaluated_again(tmp_path):
     evaluate_flow(pairs(), [Constant()], out=tmp_path, pictures=0)
     lines = tmp_path / "per_pair.jsonl"
     lines.write_text(lines.read_text()[:-40])
@@ -126,7 +126,7 @@ def test_a_line_that_was_torn_by_an_interruption_is_measured_again(tmp_path):
 
 
 @pytest.mark.whole
-def test_an_estimator_can_be_added_to_a_folder_later(tmp_path):
+def test_estimator_can_be_added_later(tmp_path):
     evaluate_flow(pairs(), [Constant()], out=tmp_path)
     first, other = Constant(), Constant((0, 0), name="other")
     result = evaluate_flow(pairs(), [first, other], out=tmp_path)
@@ -134,19 +134,19 @@ def test_an_estimator_can_be_added_to_a_folder_later(tmp_path):
     assert list(result.estimators) == ["constant", "other"]
 
 
-def test_other_settings_under_the_same_name_are_refused_with_the_difference(tmp_path):
+def test_resume_with_other_settings_raises(tmp_path):
     evaluate_flow(pairs(), [Constant(tile=[320, 384], overlap=0.7)], out=tmp_path)
     with pytest.raises(RecordMismatchError, match=r"constant\.overlap was 0\.7, now 0\.9"):
         evaluate_flow(pairs(), [Constant(tile=[320, 384], overlap=0.9)], out=tmp_path)
 
 
-def test_another_data_set_in_the_folder_is_refused_with_the_difference(tmp_path):
+def test_resume_with_other_dataset_raises(tmp_path):
     evaluate_flow(pairs(4), [Constant()], out=tmp_path)
     with pytest.raises(RecordMismatchError, match=r"protocol\.data\.pairs was 4, now 3"):
         evaluate_flow(pairs(3), [Constant()], out=tmp_path)
 
 
-def test_a_limit_spreads_over_the_data_set_and_can_be_raised(tmp_path):
+def test_limit_is_spread_and_can_be_raised(tmp_path):
     data = pairs(4)
     result = evaluate_flow(data, [Constant()], out=tmp_path, limit=2, pictures=0)
     assert data.reads == [1, 0, 1, 0]
@@ -157,13 +157,13 @@ def test_a_limit_spreads_over_the_data_set_and_can_be_raised(tmp_path):
     assert more.calls == 2
 
 
-def test_pictures_are_drawn_for_every_estimator_of_some_pairs(tmp_path):
+def test_previews_are_saved_per_estimator(tmp_path):
     evaluate_flow(pairs(4), [ZeroMotion(), Constant()], out=tmp_path, pictures=2)
     names = sorted(path.name for path in (tmp_path / "pictures").iterdir())
     assert names == ["000000_constant.png", "000000_zero.png", "000002_constant.png", "000002_zero.png"]
 
 
-def test_pictures_that_are_asked_for_later_are_drawn_without_counting_twice(tmp_path):
+def test_later_previews_do_not_duplicate_results(tmp_path):
     evaluate_flow(pairs(4), [Constant()], out=tmp_path, pictures=0)
     result = evaluate_flow(pairs(4), [Constant()], out=tmp_path, pictures=1)
     assert len(list((tmp_path / "pictures").iterdir())) == 1
@@ -171,7 +171,7 @@ def test_pictures_that_are_asked_for_later_are_drawn_without_counting_twice(tmp_
     assert len((tmp_path / "per_pair.jsonl").read_text().splitlines()) == 4
 
 
-def test_a_strip_shows_frames_truth_estimate_and_error():
+def test_strip_shows_truth_estimate_and_error():
     sample = shifted_pairs(1, shift=SHIFT)[0]
     perfect, wrong = (Constant(flow)(sample.first, sample.second) for flow in (SHIFT, (30, 30)))
     strips = [np.asarray(flow_strip(sample, flow, estimator="x", width=64)) for flow in (perfect, wrong)]
@@ -183,19 +183,19 @@ def test_a_strip_shows_frames_truth_estimate_and_error():
     assert panels[0][4].mean() < 10 < 200 < panels[1][4].mean()  # no error is dark, a large one bright
 
 
-def test_a_strip_of_a_finer_truth_has_panels_of_one_size():
+def test_strip_with_supersampled_truth():
     sample = flow_sample(np.ones((32, 48, 2)), scale=2)
     assert flow_strip(sample, np.zeros((2, 16, 24), np.float32), estimator="x", width=48).height == 32 + 26
 
 
-def test_missing_files_are_counted_and_named_before_anything_is_measured():
+def test_missing_files_are_reported_first():
     estimator = Constant()
     with pytest.raises(FileNotFoundError, match=r"in/memory is missing 7 files:\n  0\.png\n(.*\n)+.* and 2 more"):
         evaluate_flow(InMemory(shifted_pairs(1), missing=[f"{n}.png" for n in range(7)]), [estimator])
     assert estimator.calls == 0
 
 
-def test_fewer_pairs_than_published_are_warned_of(caplog):
+def test_incomplete_dataset_warns(caplog):
     data = pairs(2)
     data.expected = 22232
     with caplog.at_level("WARNING", logger="midway_hub"):
@@ -211,17 +211,17 @@ def test_fewer_pairs_than_published_are_warned_of(caplog):
         ([ZeroMotion()], {"limit": 0}, r"limit.*at least 1.*got 0"),
     ],
 )
-def test_what_makes_no_sense_is_refused(estimators, options, message):
+def test_invalid_arguments_raise(estimators, options, message):
     with pytest.raises(ValueError, match=message):
         evaluate_flow(pairs(1), estimators, **options)
 
 
-def test_an_empty_data_set_is_refused():
+def test_empty_dataset_raises():
     with pytest.raises(ValueError, match="in/memory contains no samples"):
         evaluate_flow(InMemory([]), [ZeroMotion()])
 
 
-def test_an_estimate_with_nan_stops_the_evaluation_and_is_not_kept(tmp_path):
+def test_nan_estimate_raises_and_is_not_stored(tmp_path):
     with pytest.raises(ValueError, match=r"pair 0: the estimate contains .* NaN"):
         evaluate_flow(pairs(1), [Constant((np.nan, 0), name="broken")], out=tmp_path)
     assert not (tmp_path / "per_pair.jsonl").exists()
@@ -236,7 +236,7 @@ def test_progress_counts_pairs():
 # -- on files ----------------------------------------------------------------------------------------------------------
 
 
-def test_springs_finer_truth_and_kittis_sparse_one_are_read_and_measured(tmp_path):
+def test_spring_and_kitti_ground_truth(tmp_path):
     for name, scale in (("spring/train", 2), ("kitti2015/train", 1)):
         tree = make_tree(name.split("/")[0], tmp_path / name)
         data = build_flow_dataset(name, tree.root)
@@ -251,7 +251,7 @@ def test_springs_finer_truth_and_kittis_sparse_one_are_read_and_measured(tmp_pat
 
 
 @pytest.mark.whole
-def test_on_real_chairs_dis_beats_zero_motion_which_errs_by_the_length_of_the_flow(shared, tmp_path):
+def test_dis_beats_zero_flow_on_chairs(shared, tmp_path):
     pytest.importorskip("cv2")
     (tmp_path / "data").mkdir()
     for folder in ("chairs_0", "chairs_1"):
@@ -271,7 +271,7 @@ def test_on_real_chairs_dis_beats_zero_motion_which_errs_by_the_length_of_the_fl
 
 
 @pytest.mark.whole
-def test_the_probe_gives_what_the_evaluation_gives():
+def test_probe_matches_evaluation():
     net, data = make_tiny_net(flow_head=FLOW_HEAD), pairs(3)
     found = flow_probe(data, limit=2)(net)
     numbers = evaluate_flow(InMemory(data.samples[:2]), [NetworkFlow(net)]).estimators["network"].numbers.pooled
@@ -281,7 +281,7 @@ def test_the_probe_gives_what_the_evaluation_gives():
     assert data.reads == [1, 1, 0]
 
 
-def test_a_probe_needs_something_to_measure_on():
+def test_probe_on_empty_dataset_raises():
     with pytest.raises(ValueError, match="in/memory has 0 samples"):
         flow_probe(InMemory([]))
 
@@ -308,7 +308,7 @@ WORLDS = ("--dataset", "world", "--worlds", 2, "--world-size", "48x64", *FEW_TEX
 
 
 @pytest.mark.whole
-def test_the_command_measures_a_checkpoint_and_peers_on_held_out_worlds(checkpoint, tmp_path):
+def test_command_on_synthetic_scenes(checkpoint, tmp_path):
     code, out, err = command(
         *WORLDS, "-m", checkpoint, "--peers", "zero,matching", "--tile", "32x32", "--overlap", 0.5, "-o", tmp_path
     )
@@ -322,7 +322,7 @@ def test_the_command_measures_a_checkpoint_and_peers_on_held_out_worlds(checkpoi
 
 
 @pytest.mark.whole
-def test_the_command_prints_one_json_document(checkpoint):
+def test_command_prints_json(checkpoint):
     code, out, err = command(*WORLDS, "-m", checkpoint, "--short-side", 32, "--json")
     assert code == 0, err
     estimators = json.loads(out)["estimators"]
@@ -330,7 +330,7 @@ def test_the_command_prints_one_json_document(checkpoint):
     assert "short_side" not in estimators["zero"]["settings"]
 
 
-def test_worlds_are_those_of_a_recipe_where_one_is_named():
+def test_command_uses_scenes_of_a_recipe():
     recipe = ("--dataset", "world:flow_synthetic_small", "--worlds", 2, *FEW_TEXTURES, "--json")
     code, out, err = command(*recipe, "-s", "motion.background_shift=0", "--peers", "zero")
     assert code == 0, err
@@ -339,7 +339,7 @@ def test_worlds_are_those_of_a_recipe_where_one_is_named():
     assert measured["estimators"]["zero"]["numbers"]["pooled"]["epe"] < 1e-6  # one plane, which alone moves there
 
 
-def test_two_photographs_are_measured_on_without_any_files():
+def test_command_on_motorcycle_pair():
     pytest.importorskip("skimage")
     code, out, err = command("--dataset", "motorcycle", "--peers", "zero", "--json")
     assert code == 0, err
@@ -349,7 +349,7 @@ def test_two_photographs_are_measured_on_without_any_files():
 
 
 @pytest.mark.whole
-def test_a_checkpoint_without_a_flow_head_still_serves_matching():
+def test_matching_needs_no_flow_head():
     code, out, err = command(*WORLDS, "-m", "midway_pico_untrained", "--peers", "matching", "--json")
     assert code == 0, err
     assert list(json.loads(out)["estimators"]) == ["matching"]
@@ -371,7 +371,7 @@ def test_a_checkpoint_without_a_flow_head_still_serves_matching():
         ((*WORLDS, "-m", "midway_pico_untrained", "--dtype", "int8"), "--dtype must be one of float32"),
     ],
 )
-def test_the_command_says_what_is_wrong_on_one_line(arguments, message):
+def test_command_reports_bad_arguments(arguments, message):
     code, _, err = command(*arguments)
     assert code == 1
     assert message in " ".join(err.split())

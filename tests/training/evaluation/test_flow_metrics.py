@@ -1,4 +1,4 @@
-"""Flow metrics against formulas written out over single pixels."""
+"""Tests of the flow metrics against per-pixel reference formulas."""
 
 import math
 
@@ -38,7 +38,7 @@ def mean(values):
     return sum(values) / len(values)
 
 
-def test_numbers_equal_the_formulas_over_single_pixels():
+def test_metrics_match_per_pixel_formulas():
     estimate, sample = random_sample()
     found = measured((estimate, sample)).pooled
     each = list(pixels(estimate, sample))
@@ -49,7 +49,7 @@ def test_numbers_equal_the_formulas_over_single_pixels():
     assert found["fl_all"] == pytest.approx(100 * mean(e > 3 and e / s > 0.05 for e, _, s, _ in each), rel=1e-12)
 
 
-def test_an_outlier_of_kitti_is_off_by_3_pixels_and_by_5_percent():
+def test_kitti_outlier_needs_both_thresholds():
     flow = np.zeros((1, 3, 2), np.float32)
     flow[0, :, 0] = (100, 10, 10)
     estimate = flow.transpose(2, 0, 1).copy()
@@ -57,7 +57,7 @@ def test_an_outlier_of_kitti_is_off_by_3_pixels_and_by_5_percent():
     assert measured((estimate, flow_sample(flow))).pooled["fl_all"] == pytest.approx(100 / 3)
 
 
-def test_regions_are_measured_by_true_speed_and_by_visibility():
+def test_regions_by_speed_and_occlusion():
     estimate, sample = random_sample()
     result = measured((estimate, sample))
     each = list(pixels(estimate, sample))
@@ -73,14 +73,14 @@ def test_regions_are_measured_by_true_speed_and_by_visibility():
         assert result.pooled[f"{region}/epe"] == pytest.approx(mean(errors), rel=1e-12)
 
 
-def test_speeds_of_exactly_10_and_40_pixels_belong_to_the_faster_region():
+def test_boundary_speeds_go_to_faster_region():
     flow = np.zeros((1, 2, 2), np.float32)
     flow[0, :, 1] = (10, 40)
     counted = measured((np.zeros((2, 1, 2)), flow_sample(flow))).pixels
     assert (counted["speed_0_10"], counted["speed_10_40"], counted["speed_40"]) == (0, 1, 1)
 
 
-def test_pixels_pool_over_the_data_set_and_images_count_alike():
+def test_pooled_and_per_image_means():
     size = {0: (4, 5), 1: (8, 10)}
     pairs = [random_sample(seed, size=size[seed]) for seed in size]
     result = measured(*pairs)
@@ -90,13 +90,13 @@ def test_pixels_pool_over_the_data_set_and_images_count_alike():
     assert result.pooled["epe"] != pytest.approx(result.per_image["epe"])
 
 
-def test_an_image_without_valid_pixels_does_not_count_as_an_image():
+def test_per_image_mean_skips_empty_images():
     good, (estimate, sample) = random_sample(0), random_sample(1)
     nothing = flow_sample(sample.flow, valid=np.zeros_like(sample.valid))
     assert measured(good, (estimate, nothing)).per_image == measured(good).per_image
 
 
-def test_invalid_pixels_never_count_whatever_stands_there():
+def test_invalid_pixels_are_ignored():
     estimate, sample = random_sample()
     spoilt = sample.flow.copy()
     spoilt[~sample.valid] = np.inf
@@ -104,7 +104,7 @@ def test_invalid_pixels_never_count_whatever_stands_there():
     assert measured((estimate, other)) == measured((estimate, sample))
 
 
-def test_flow_that_is_not_finite_is_not_valid():
+def test_non_finite_truth_is_invalid():
     flow = np.zeros((2, 2, 2), np.float32)
     flow[0, 0] = (np.nan, 0)
     result = measured((np.ones((2, 2, 2)), flow_sample(flow)))
@@ -112,14 +112,14 @@ def test_flow_that_is_not_finite_is_not_valid():
     assert result.pooled["epe"] == pytest.approx(math.sqrt(2))
 
 
-def test_no_valid_pixel_gives_nan_and_not_zero():
+def test_no_valid_pixels_give_nan():
     estimate, sample = random_sample()
     result = measured((estimate, flow_sample(sample.flow, valid=np.zeros_like(sample.valid))))
     assert result.pixels == dict.fromkeys(REGIONS, 0)
     assert all(math.isnan(value) for value in (*result.pooled.values(), *result.per_image.values()))
 
 
-def test_visible_and_occluded_are_nan_where_the_data_set_does_not_say():
+def test_occlusion_regions_are_nan_without_masks():
     estimate, sample = random_sample()
     result = measured((estimate, flow_sample(sample.flow, valid=sample.valid)))
     assert math.isnan(result.pooled["visible/epe"])
@@ -127,7 +127,7 @@ def test_visible_and_occluded_are_nan_where_the_data_set_does_not_say():
     assert not math.isnan(result.pooled["epe"])
 
 
-def test_sequences_are_pooled_apart():
+def test_sequences_are_pooled_separately():
     a, b, c = (random_sample(seed, sequence=name) for seed, name in enumerate("xyx"))
     result = measured(a, b, c)
     assert result.pairs == {"x": 2, "y": 1}
@@ -135,14 +135,14 @@ def test_sequences_are_pooled_apart():
 
 
 @pytest.mark.parametrize("broken", [np.nan, np.inf])
-def test_an_estimate_that_is_not_finite_is_an_error_that_names_the_pair(broken):
+def test_non_finite_estimate_raises(broken):
     estimate, sample = random_sample(name="ambush_5/frame_0003")
     estimate[1, 2, 3] = broken
     with pytest.raises(ValueError, match=r"ambush_5/frame_0003.* 1 values that are NaN or infinite"):
         FlowMeter().update(estimate, sample)
 
 
-def test_an_estimate_of_another_size_is_an_error_that_names_both():
+def test_estimate_shape_mismatch_raises():
     _, sample = random_sample(name="ambush_5/frame_0003")
     with pytest.raises(ValueError, match=r"ambush_5/frame_0003.*\(7, 9, 2\).*\(2, 7, 9\)"):
         FlowMeter().update(np.zeros((7, 9, 2)), sample)
@@ -162,7 +162,7 @@ def test_merged_meters_equal_one_meter():
     assert merged.per_image == pytest.approx(whole.per_image, rel=1e-12)
 
 
-def test_sums_of_many_pixels_keep_their_precision():
+def test_long_sums_keep_their_precision():
     flow = np.zeros((64, 64, 2), np.float32)
     estimate = np.full((2, 64, 64), 0.1, np.float32)
     meter = FlowMeter()
@@ -171,7 +171,7 @@ def test_sums_of_many_pixels_keep_their_precision():
     assert meter.result().pooled["epe"] == pytest.approx(math.sqrt(2) * float(np.float32(0.1)), rel=1e-13)
 
 
-def test_a_pixel_of_spring_takes_the_nearest_of_its_four_true_displacements():
+def test_spring_uses_nearest_true_vector():
     generator = np.random.default_rng(3)
     flow = generator.normal(scale=20, size=(6, 8, 2)).astype(np.float32)
     valid = generator.random((6, 8)) < 0.6

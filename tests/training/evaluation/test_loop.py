@@ -1,4 +1,4 @@
-"""The folder of an evaluation: what is damaged in it is named."""
+"""Tests of an evaluation's output folder: reloading results and reporting damaged files."""
 
 import json
 
@@ -18,7 +18,7 @@ def folder(tmp_path):
     return tmp_path / "results"
 
 
-def test_what_was_measured_is_found_again(folder):
+def test_results_are_reloaded(folder):
     assert opened(folder)["zero", 0]["epe"] == 1.5
 
 
@@ -33,14 +33,14 @@ def test_what_was_measured_is_found_again(folder):
         (b'{"protocol": "\xff"}', "UTF-8 at byte 14"),
     ],
 )
-def test_a_damaged_configuration_is_named_with_what_to_do(folder, content, seen):
+def test_damaged_configuration_is_reported(folder, content, seen):
     (folder / "configuration.json").write_bytes(content)
     with pytest.raises(DamagedFileError, match=rf"configuration\.json is damaged: .*{seen}; remove the folder"):
         opened(folder)
 
 
 @pytest.mark.parametrize("line", ["\0\0\0", "[]", '{"index": 3}', "{"])
-def test_a_damaged_line_is_named_by_its_number(folder, line):
+def test_damaged_line_is_reported_by_number(folder, line):
     items = folder / "per_pair.jsonl"
     items.write_text(items.read_text() + line + "\n" + json.dumps({"measured": "zero", "index": 2}) + "\n")
     with pytest.raises(DamagedFileError, match=r"per_pair\.jsonl is damaged: line 2"):

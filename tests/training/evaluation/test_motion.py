@@ -1,4 +1,4 @@
-"""Masks of what moves against truth: hand-made videos in the form of each data set, and numbers worked out by hand."""
+"""Tests of motion segmentation evaluation, on tiny videos in the layout of each dataset."""
 
 import numpy as np
 import pytest
@@ -8,11 +8,11 @@ from midway_hub.training.data.synthetic import WorldSettings, held_out_seeds
 from midway_hub.training.evaluation.motion import (
     ThresholdedFlow,
     WorldVideos,
-    both_ways,
     evaluate_motion,
     motion_table,
     open_moving_videos,
     otsu_threshold,
+    score_assignments,
 )
 
 SIZE = (12, 16)
@@ -67,14 +67,14 @@ def fbms(root):
         write(root / "Testset/cars1/GroundTruth" / f"cars1_{number:02}.pgm", 80 * mask(number))
 
 
-def test_davis_2016_is_read(tmp_path):
+def test_reads_davis_2016(tmp_path):
     davis2016(tmp_path)
     videos = open_moving_videos("davis2016/val", tmp_path)
     assert (len(videos), videos.missing()) == (1, [])
     np.testing.assert_array_equal(videos[0].mask(2), mask(2))
 
 
-def test_objects_of_segtrack_are_one_mask(tmp_path):
+def test_segtrack_objects_are_merged(tmp_path):
     stv2(tmp_path)
     videos = open_moving_videos("stv2", tmp_path)
     assert [video.name for video in (videos[0], videos[1])] == ["bmx", "frog"]
@@ -83,7 +83,7 @@ def test_objects_of_segtrack_are_one_mask(tmp_path):
     np.testing.assert_array_equal(videos[1].mask(3), mask(3))
 
 
-def test_what_is_no_background_moves_in_fbms(tmp_path):
+def test_fbms_foreground_counts_as_moving(tmp_path):
     fbms(tmp_path)
     videos = open_moving_videos("fbms", tmp_path)
     assert videos.missing() == []
@@ -92,14 +92,14 @@ def test_what_is_no_background_moves_in_fbms(tmp_path):
         np.testing.assert_array_equal(videos[index].mask(2), mask(2))
 
 
-def test_the_better_assignment_counts():
+def test_j_of_mask_and_complement():
     truth = mask(0)
-    assert both_ways(truth == 1, truth) == (1.0, 0.0)
+    assert score_assignments(truth == 1, truth) == (1.0, 0.0)
     half = truth.astype(bool)
     half[:, :3] = False  # half of the square
-    assert both_ways(half, truth)[0] == 0.5
+    assert score_assignments(half, truth)[0] == 0.5
     unknown = np.where(np.arange(SIZE[1]) < 3, 255, truth).astype(np.uint8)
-    assert both_ways(half, unknown)[0] == 1.0
+    assert score_assignments(half, unknown)[0] == 1.0
 
 
 class Told:
@@ -114,7 +114,7 @@ class Told:
         yield from ((number, self.masks(number)) for number in video.numbers)
 
 
-def test_scores_are_means_over_videos_without_their_first_frames(tmp_path):
+def test_scores_exclude_the_first_frame(tmp_path):
     davis2016(tmp_path / "data")
     videos = open_moving_videos("davis2016/val", tmp_path / "data")
     turned = Told("turned once", lambda number: (mask(number) == 1) ^ (number == 2))
@@ -127,14 +127,14 @@ def test_scores_are_means_over_videos_without_their_first_frames(tmp_path):
     assert motion_table(result).rows[1] == ["wrong at first", "100.0", "100.0", "100.0"]
 
 
-def test_masks_of_another_size_than_the_frames_are_refused(tmp_path):
+def test_mask_size_mismatch_raises(tmp_path):
     davis2016(tmp_path)
     videos = open_moving_videos("davis2016/val", tmp_path)
     with pytest.raises(ValueError, match=r"mask of frame 1 is 12×16 pixels .* 6×8"):
         evaluate_motion(videos, [Told("small", lambda number: np.zeros((6, 8), bool))])
 
 
-def test_thresholded_flow_finds_what_moves_before_a_still_camera():
+def test_thresholded_flow_with_static_camera():
     still = {"still_camera": 1.0, "still_object": 0.0, "displacement": (0.1, 0.2)}
     world = WorldSettings.model_validate(
         {"size": (48, 48), "objects": (1, 1), "object_radius": (0.2, 0.3), "motion": still, "textures": {"tiles": 4}}
@@ -143,6 +143,6 @@ def test_thresholded_flow_finds_what_moves_before_a_still_camera():
     assert result.numbers["flow, thresholded"].j > 70
 
 
-def test_otsu_parts_two_heaps():
+def test_otsu_separates_two_modes():
     values = np.concatenate([np.random.default_rng(0).normal(1, 0.1, 500), np.random.default_rng(1).normal(5, 0.3, 90)])
     assert (values > otsu_threshold(values)).sum() == 90

@@ -1,3 +1,5 @@
+"""Tests of the probes that run during pretraining."""
+
 import math
 from types import SimpleNamespace
 
@@ -74,7 +76,7 @@ def pixel_network(**changes) -> MidwayNetwork:
 # -- held-out data -------------------------------------------------------------------------------------------------
 
 
-def test_held_out_frames_are_normalised_and_cropped_around_their_centre():
+def test_pairs_are_normalised_and_centre_cropped():
     world = rendered(height=50, width=70)
     made = held_out_pairs(world, size=40)
     assert made.source.shape == (PAIRS, 3, 32, 32)
@@ -84,7 +86,7 @@ def test_held_out_frames_are_normalised_and_cropped_around_their_centre():
     torch.testing.assert_close(made.source[:, :, 5, 7].double(), expected, rtol=0, atol=1e-6)
 
 
-def test_pixels_that_leave_the_crop_or_are_occluded_are_not_visible():
+def test_occluded_and_leaving_pixels_are_not_visible():
     world = rendered(height=32, width=48)
     world.occluded[:, :4] = True
     visible = held_out_pairs(world, size=32).visible
@@ -93,13 +95,13 @@ def test_pixels_that_leave_the_crop_or_are_occluded_are_not_visible():
     assert visible[:, 4:, :16].all()
 
 
-def test_frames_smaller_than_a_patch_are_refused():
+def test_frames_smaller_than_a_patch_raise():
     with pytest.raises(ValueError, match=r"\(12, 80\) .*16 pixels"):
         held_out_pairs(rendered(height=12))
 
 
 @pytest.mark.whole
-def test_a_rendered_synthetic_world_can_be_probed():
+def test_probe_on_rendered_scenes():
     from midway_hub.training.data.synthetic import WorldSettings, held_out_seeds, render_pairs
 
     made = held_out_pairs(render_pairs(WorldSettings(size=(64, 64), textures=FEW_TILES), held_out_seeds(2)))
@@ -111,7 +113,7 @@ def test_a_rendered_synthetic_world_can_be_probed():
 # -- coarse flow ---------------------------------------------------------------------------------------------------
 
 
-def test_matching_pixels_finds_the_motion_of_noise_exactly(pairs):
+def test_pixel_matching_recovers_exact_shift(pairs):
     found = CoarseFlowProbe(pairs, perturbation_pairs=1, draws=1, batch_size=2)(pixel_network())
     assert found["coarse_flow/all/zero/epe"] == pytest.approx(16)
     assert found["coarse_flow/all/matching/epe"] == 0
@@ -120,7 +122,7 @@ def test_matching_pixels_finds_the_motion_of_noise_exactly(pairs):
     assert found["coarse_flow/zero/hit_0.5"] == 0
 
 
-def test_every_level_has_its_own_coarse_flow_scores(pairs):
+def test_coarse_flow_is_scored_per_level(pairs):
     found = CoarseFlowProbe(pairs, perturbation_pairs=2, draws=1)(make_deep_net())
     for level in (8, 5, 2):
         for number in ("epe", "hit_0.5", "hit_1", "hit_2", "epe_over_zero"):
@@ -129,7 +131,7 @@ def test_every_level_has_its_own_coarse_flow_scores(pairs):
         assert found[f"coarse_flow/level_{level}/epe_over_zero"] == pytest.approx(ratio)
 
 
-def test_perturbation_peaks_that_follow_the_motion_score_zero_error(pairs):
+def test_correct_perturbation_peaks_have_zero_error(pairs):
     class MovesRight(torch.nn.Module):
         def predict(self, motion, source):
             grid = source[:, 1:].unflatten(1, (4, 5)).roll(1, dims=2)
@@ -149,7 +151,7 @@ def test_perturbation_peaks_that_follow_the_motion_score_zero_error(pairs):
 
 
 @torch.no_grad()
-def test_prediction_errors_agree_with_the_cosine_formula(pairs):
+def test_prediction_errors_match_cosine_formula(pairs):
     net = make_deep_net()
     found = PredictionProbe(pairs, batch_size=2)(net)
     motion = net.infer_motion(pairs.source, pairs.target)
@@ -173,17 +175,17 @@ def test_prediction_errors_agree_with_the_cosine_formula(pairs):
             assert found[f"prediction/level_{level}/{name}"] == pytest.approx(2 - 2 * np.mean(cosines), abs=1e-4)
 
 
-def test_standing_still_predicts_a_world_that_stands_still():
+def test_trivial_error_is_zero_on_static_scenes():
     made = held_out_pairs(rendered(shift=0))
     assert PredictionProbe(made)(make_tiny_net())["prediction/level_2/trivial"] == pytest.approx(0, abs=1e-6)
 
 
-def test_opposite_features_have_the_largest_prediction_error():
+def test_opposite_features_have_maximal_error():
     features = torch.randn(2, 5, 8)
     assert prediction_error(-features, features).tolist() == pytest.approx([4, 4])
 
 
-def test_a_network_without_dynamics_is_probed_for_what_it_has(pairs):
+def test_probes_on_network_without_dynamics(pairs):
     net = make_tiny_net(dynamics=False)
     assert PredictionProbe(pairs)(net) == {}
     found = CoarseFlowProbe(pairs)(net)
@@ -197,23 +199,23 @@ def test_a_network_without_dynamics_is_probed_for_what_it_has(pairs):
 @pytest.mark.parametrize(
     ("spectrum", "rank"), [([1, 1, 1, 1], 4), ([5, 0, 0, 0], 1), ([2, 2, 0, 0], 2), ([3, 1, 0, 0], 4 / 3**0.75)]
 )
-def test_the_effective_rank_of_known_spectra(spectrum, rank):
+def test_effective_rank_of_known_spectra(spectrum, rank):
     left, _ = torch.linalg.qr(torch.randn(20, 4, dtype=torch.double))
     right, _ = torch.linalg.qr(torch.randn(4, 4, dtype=torch.double))
     features = left @ torch.diag(torch.tensor(spectrum, dtype=torch.double)) @ right
     assert effective_rank(features) == pytest.approx(rank)
 
 
-def test_features_that_are_all_alike_have_rank_one():
+def test_collapsed_features_have_rank_one():
     features = torch.randn(8).expand(50, 8) + 1e-6 * torch.randn(50, 8)
     assert effective_rank(features) == pytest.approx(1, abs=1e-3)
 
 
-def test_features_that_are_all_zero_have_rank_one():
+def test_zero_features_have_rank_one():
     assert effective_rank(torch.zeros(5, 3)) == 1
 
 
-def test_the_rank_of_cls_features_counts_both_frames(pairs):
+def test_cls_rank_uses_both_frames(pairs):
     net = make_tiny_net()
     found = RankProbe(pairs, batch_size=2)(net)
     both = torch.cat([net.encode(pairs.source).cls, net.encode(pairs.target).cls])
@@ -224,7 +226,7 @@ def test_the_rank_of_cls_features_counts_both_frames(pairs):
 # -- read-outs -----------------------------------------------------------------------------------------------------
 
 
-def test_the_nearest_neighbours_vote_by_similarity():
+def test_knn_weights_votes_by_similarity():
     train = torch.tensor([[1.0, 0.0], [0.9, 0.1], [0.0, 1.0], [0.1, 0.9], [-1.0, 0.0]])
     labels = torch.tensor([0, 0, 1, 1, 2])
     test = torch.tensor([[5.0, 0.5], [0.2, 2.0], [-3.0, 0.1]])
@@ -235,11 +237,11 @@ def test_the_nearest_neighbours_vote_by_similarity():
     assert knn_predict(close, torch.tensor([1, 0, 0]), torch.tensor([[1.0, 0.0]]), k=3, classes=2).tolist() == [1]
 
 
-def test_more_neighbours_than_samples_are_all_of_them():
+def test_knn_caps_k_at_training_size():
     assert knn_predict(torch.eye(2), torch.tensor([1, 1]), torch.eye(2), k=10, classes=2).tolist() == [1, 1]
 
 
-def test_the_linear_read_out_separates_what_is_separable():
+def test_linear_probe_separates_clusters():
     centres = torch.randn(4, 16)
     labels = torch.arange(4).repeat(50)
     features = 3 * centres[labels] + 0.3 * torch.randn(200, 16) + 100
@@ -247,14 +249,14 @@ def test_the_linear_read_out_separates_what_is_separable():
     assert (predicted == labels[100:]).all()
 
 
-def test_neither_read_out_finds_labels_that_are_not_there():
+def test_classifiers_fail_on_random_labels():
     features, labels = torch.randn(600, 16), torch.randint(4, (600,))
     for predict in (knn_predict, linear_predict):
         right = (predict(features[:300], labels[:300], features[300:], classes=4) == labels[300:]).float().mean()
         assert right < 0.4
 
 
-def test_the_ridge_solution_minimises_its_objective():
+def test_ridge_solution_minimises_its_objective():
     train, labels = torch.randn(30, 3, dtype=torch.double), torch.randint(2, (30,))
     inputs = (train - train.mean(0)) / train.std(0, correction=0)
     wanted = torch.nn.functional.one_hot(labels, 2).double()
@@ -273,23 +275,23 @@ def test_the_ridge_solution_minimises_its_objective():
     assert linear_predict(train, labels, test, ridge=0.5, classes=2).tolist() == scores.argmax(1).tolist()
 
 
-def test_accuracy_and_mean_iou_are_those_computed_by_hand():
+def test_accuracy_and_miou_match_worked_example():
     scores = classification_scores(torch.tensor([0, 0, 1, 1, 1]), torch.tensor([0, 1, 1, 1, 0]), classes=4)
     assert scores["accuracy"] == pytest.approx(3 / 5)
     assert scores["miou"] == pytest.approx((1 / 3 + 2 / 4) / 2)  # classes 2 and 3 do not occur
 
 
-def test_a_patch_has_the_class_of_most_of_its_labelled_pixels():
+def test_patch_label_is_the_majority_class():
     labels = torch.tensor([[[0, 0, 255, 255], [2, 0, 255, 1], [255, 255, 1, 2], [255, 255, 2, 2]]])
     assert patch_labels(labels, 2).tolist() == [[[0, 1], [255, 2]]]
 
 
-def test_frames_without_any_label_are_refused():
+def test_fully_unlabelled_frames_raise():
     with pytest.raises(ValueError, match="every label is 255"):
         patch_labels(torch.full((1, 4, 4), 255), 2)
 
 
-def test_the_dense_probe_reads_out_what_the_features_hold():
+def test_dense_probe_recovers_encoded_labels():
     labels = torch.randint(3, (8, 4, 5)).repeat_interleave(16, 1).repeat_interleave(16, 2)
     frames = torch.stack([(labels == 0).float(), (labels == 1).float(), (labels == 2).float()], dim=1)
     found = DenseProbe(LabelledFrames(frames, labels), neighbors=3, batch_size=3)(pixel_network())
@@ -301,7 +303,7 @@ def test_the_dense_probe_reads_out_what_the_features_hold():
     assert lost["dense/linear/accuracy"] < 0.7
 
 
-def test_one_labelled_frame_is_not_enough_to_train_and_test():
+def test_dense_probe_needs_two_frames():
     with pytest.raises(ValueError, match=r"at least 2 labelled frames.*got 1"):
         DenseProbe(LabelledFrames(torch.zeros(1, 3, 16, 16), torch.zeros(1, 16, 16, dtype=torch.long)))
 
@@ -319,7 +321,7 @@ def labelled_folder(root, *, mode: str = "L", size: tuple[int, int] = (80, 48)):
     return root / "images", root / "labels"
 
 
-def test_images_are_read_with_the_label_maps_of_the_same_names(tmp_path):
+def test_images_are_paired_with_label_maps(tmp_path):
     data = read_labelled_folder(*labelled_folder(tmp_path), size=40)
     assert data.frames.shape == (2, 3, 32, 32)
     assert [labels.unique().tolist() for labels in data.labels] == [[3], [4]]
@@ -334,12 +336,12 @@ def test_images_are_read_with_the_label_maps_of_the_same_names(tmp_path):
         ({"size": (40, 48)}, r"\(40, 48\) pixels.*\(80, 48\)"),
     ],
 )
-def test_label_maps_that_do_not_fit_are_refused(tmp_path, options, message):
+def test_invalid_label_maps_raise(tmp_path, options, message):
     with pytest.raises(ValueError, match=message):
         read_labelled_folder(*labelled_folder(tmp_path, **options))
 
 
-def test_missing_folders_and_missing_labels_are_refused(tmp_path):
+def test_missing_folders_or_labels_raise(tmp_path):
     images, _ = labelled_folder(tmp_path)
     with pytest.raises(FileNotFoundError, match="nowhere not found"):
         read_labelled_folder(images, tmp_path / "nowhere")
@@ -350,14 +352,14 @@ def test_missing_folders_and_missing_labels_are_refused(tmp_path):
 # -- the suite -----------------------------------------------------------------------------------------------------
 
 
-def test_only_the_probes_that_are_on_are_made(pairs):
+def test_only_enabled_probes_are_built(pairs):
     off = {"coarse_flow": False, "prediction": False, "dense": False, "rank": False}
     assert make_probes(ProbeSettings(**off), pairs) == {}
     for name in off:
         assert list(make_probes(ProbeSettings(**{**off, name: True}), pairs)) == [name]
 
 
-def test_every_probe_returns_finite_numbers_named_after_it(pairs):
+def test_probe_metrics_are_finite_and_prefixed(pairs):
     probes = make_probes(ProbeSettings(worlds=2, perturbation_worlds=1, perturbation_draws=1), pairs)
     found = run_probes(probes, make_tiny_net())
     assert {name.split("/")[0] for name in found} == {"coarse_flow", "prediction", "dense", "rank"}
@@ -365,7 +367,7 @@ def test_every_probe_returns_finite_numbers_named_after_it(pairs):
     assert all(f"{name}/seconds" in found for name in probes)
 
 
-def test_probes_give_the_same_numbers_again_and_leave_the_network_as_it_was(pairs):
+def test_probes_are_deterministic_without_side_effects(pairs):
     net = make_tiny_net(drop_path_rate=0.2)
     before = {name: value.clone() for name, value in net.state_dict().items()}
     probes = make_probes(ProbeSettings(perturbation_worlds=1, perturbation_draws=1), pairs)
@@ -378,7 +380,7 @@ def test_probes_give_the_same_numbers_again_and_leave_the_network_as_it_was(pair
     assert differing == []
 
 
-def test_labelled_folders_replace_the_worlds_in_the_dense_probe(pairs, tmp_path):
+def test_dense_probe_uses_labelled_folder(pairs, tmp_path):
     images, labels = labelled_folder(tmp_path)
     settings = ProbeSettings(coarse_flow=False, prediction=False, rank=False, size=32, images=images, labels=labels)
     assert make_probes(settings, pairs)["dense"].data.labels.unique().tolist() == [3, 4]
@@ -392,6 +394,6 @@ def test_labelled_folders_replace_the_worlds_in_the_dense_probe(pairs, tmp_path)
         ({"every": 10}, "Extra inputs are not permitted"),
     ],
 )
-def test_settings_that_make_no_sense_are_refused(values, message):
+def test_invalid_settings_raise(values, message):
     with pytest.raises(ValidationError, match=message):
         ProbeSettings(**values)

@@ -1,4 +1,4 @@
-"""Evaluating segmentation: what is compared, what is written, and what is refused."""
+"""Tests of segmentation evaluation: the protocol, class checks, output, the probe and the command."""
 
 import json
 import logging
@@ -64,7 +64,7 @@ def by_brightness():
     return network
 
 
-def test_a_network_that_is_right_everywhere_reaches_100(by_brightness):
+def test_perfect_prediction_scores_100(by_brightness):
     labels = np.random.default_rng(0).integers(0, 3, (40, 56)).astype(np.uint8)
     image = np.array([0, 115, 255], np.uint8)[labels][..., None].repeat(3, axis=-1)
     numbers = evaluate_segmentation(
@@ -73,7 +73,7 @@ def test_a_network_that_is_right_everywhere_reaches_100(by_brightness):
     assert (numbers.miou, numbers.accuracy, numbers.class_accuracy) == (100, 100, 100)
 
 
-def test_logits_are_resized_to_the_labels_before_the_most_likely_class_is_taken(by_brightness):
+def test_logits_are_resized_before_argmax(by_brightness):
     sample = labelled_pictures(1)[0]
     pipeline = SegmentationPipeline(scale=(84, 60))
     found = predict_labels(by_brightness, sample, pipeline, slide=None)
@@ -86,13 +86,13 @@ def test_logits_are_resized_to_the_labels_before_the_most_likely_class_is_taken(
     assert (found != nearest.numpy()).any()
 
 
-def test_without_a_pipeline_pictures_keep_their_size(by_brightness):
+def test_images_keep_their_size_without_pipeline(by_brightness):
     evaluate_segmentation(by_brightness, pictures(1))
     assert by_brightness.asked["size"] == (40, 56)
 
 
 @pytest.mark.parametrize(("asked", "used"), [("default", (64, 32)), (None, None), ((48, 16), (48, 16))])
-def test_the_window_is_the_heads_unless_another_is_asked_for(asked, used):
+def test_sliding_window_defaults_to_the_heads(asked, used):
     network = make_net(slide=(64, 32))
     network.__class__ = ByBrightness
     result = evaluate_segmentation(network, pictures(1), slide=asked)
@@ -100,7 +100,7 @@ def test_the_window_is_the_heads_unless_another_is_asked_for(asked, used):
     assert result.settings["slide"] == (None if used is None else list(used))
 
 
-def test_the_folder_holds_numbers_with_everything_they_depend_on(net, tmp_path):
+def test_results_contain_metrics_and_settings(net, tmp_path):
     result = evaluate_segmentation(net, pictures(), SegmentationPipeline(scale=(84, 60)), out=tmp_path)
     written = json.loads((tmp_path / "results.json").read_text())
     assert written["settings"]["scale"] == [84, 60]
@@ -112,7 +112,7 @@ def test_the_folder_holds_numbers_with_everything_they_depend_on(net, tmp_path):
     assert "torch" in written["versions"]
 
 
-def test_the_numbers_of_a_network_are_those_of_its_labels(net):
+def test_accuracy_matches_predicted_labels(net):
     data = pictures()
     result = evaluate_segmentation(net, data)
     right = total = 0
@@ -123,7 +123,7 @@ def test_the_numbers_of_a_network_are_those_of_its_labels(net):
     assert result.numbers.accuracy == pytest.approx(100 * right / total)
 
 
-def test_an_interrupted_evaluation_goes_on_where_it_was(net, tmp_path):
+def test_resume_after_interruption(net, tmp_path):
     evaluate_segmentation(net, pictures(), out=tmp_path, limit=1, pictures=0)
     data = pictures()
     result = evaluate_segmentation(net, data, out=tmp_path, pictures=0)
@@ -131,13 +131,13 @@ def test_an_interrupted_evaluation_goes_on_where_it_was(net, tmp_path):
     assert str(result.numbers) == str(evaluate_segmentation(net, pictures()).numbers)
 
 
-def test_another_configuration_in_the_folder_is_refused_with_the_difference(net, tmp_path):
+def test_resume_with_other_settings_raises(net, tmp_path):
     evaluate_segmentation(net, pictures(), out=tmp_path)
     with pytest.raises(RecordMismatchError, match=r"network\.slide was None, now \[48, 16\]"):
         evaluate_segmentation(net, pictures(), slide=(48, 16), out=tmp_path)
 
 
-def test_another_number_of_classes_is_an_error_that_names_both(net):
+def test_different_class_count_raises(net):
     data = pictures(classes=(*CLASSES, "unicorn"))
     wanted = "has 3 classes, but in/memory has 4. Missing from the head: unicorn. Only in the head: none"
     with pytest.raises(ClassMismatchError, match=wanted):
@@ -145,29 +145,29 @@ def test_another_number_of_classes_is_an_error_that_names_both(net):
     assert data.reads == [0, 0, 0]
 
 
-def test_the_same_classes_in_another_order_are_an_error():
+def test_different_class_order_raises():
     with pytest.raises(ClassMismatchError, match=r"0 .*'sky'.*'tree'.* 1 .*'tree'"):
         check_classes(("sky", "tree"), ("tree", "sky"), name="x")
 
 
-def test_classes_of_other_names_are_a_warning_that_lists_them(net, caplog):
+def test_different_class_names_warn(net, caplog):
     with caplog.at_level(logging.WARNING, logger="midway_hub"):
         result = evaluate_segmentation(net, pictures(1, classes=("sky", "plant", "house")))
     assert result.differing_names == ["1 is 'tree' in the head but 'plant' in in/memory"]
     assert "'tree' in the head but 'plant' in in/memory" in caplog.text
 
 
-def test_a_network_without_a_segmentation_head_says_what_to_do(tiny_net):
+def test_missing_segmentation_head_raises(tiny_net):
     with pytest.raises(MissingHeadError, match="training segmentation RECIPE"):
         evaluate_segmentation(tiny_net, pictures())
 
 
-def test_missing_files_are_named_before_anything_is_measured(net):
+def test_missing_files_are_reported_first(net):
     with pytest.raises(FileNotFoundError, match=r"in/memory is missing 1 file:\n  a\.png"):
         evaluate_segmentation(net, pictures(missing=["a.png"]))
 
 
-def test_tables_have_the_numbers_and_a_row_per_class(net):
+def test_tables_have_one_row_per_class(net):
     result = evaluate_segmentation(net, pictures())
     table, classes = segmentation_tables(result)
     assert table.rows[0] == [
@@ -179,12 +179,12 @@ def test_tables_have_the_numbers_and_a_row_per_class(net):
     assert sum(float(row[-1]) for row in classes.rows) == pytest.approx(100, abs=0.02)
 
 
-def test_pictures_are_drawn_of_some(net, tmp_path):
+def test_previews_are_saved(net, tmp_path):
     evaluate_segmentation(net, pictures(4), out=tmp_path, pictures=2)
     assert sorted(path.name for path in (tmp_path / "pictures").iterdir()) == ["000000.png", "000002.png"]
 
 
-def test_a_strip_lays_the_colours_of_classes_over_the_grey_picture_and_leaves_ignored_pixels_grey():
+def test_strip_overlays_classes_on_grey_image():
     labels = np.array([0, 2, 255], np.uint8).repeat(8)[None].repeat(8, axis=0)
     sample = LabelledImage(np.full((8, 24, 3), 100, np.uint8), labels, "x")
     truth = np.asarray(segmentation_strip(sample, labels, CLASSES, PALETTE, width=24))[26:34, 32:56]
@@ -193,7 +193,7 @@ def test_a_strip_lays_the_colours_of_classes_over_the_grey_picture_and_leaves_ig
         np.testing.assert_allclose(truth[4, place], 0.4 * 100 + 0.6 * np.array(PALETTE[label]), atol=1)
 
 
-def test_the_legend_shows_the_colours_of_classes_that_occur_and_no_others():
+def test_legend_lists_only_occurring_classes():
     sample = LabelledImage(np.zeros((20, 30, 3), np.uint8), np.zeros((20, 30), np.uint8), "x")
     drawn = np.asarray(segmentation_strip(sample, np.full((20, 30), 1), CLASSES, PALETTE, width=60))
     legend = {tuple(colour) for colour in drawn[:, 3 * 60 + 2 * 8 :].reshape(-1, 3).tolist()}
@@ -202,7 +202,7 @@ def test_the_legend_shows_the_colours_of_classes_that_occur_and_no_others():
     assert PALETTE[2] not in legend
 
 
-def test_the_probe_gives_what_the_evaluation_gives(net):
+def test_probe_matches_evaluation(net):
     found = segmentation_probe(pictures(), limit=2)(net)
     numbers = evaluate_segmentation(net, InMemory(pictures().samples[:2], classes=CLASSES)).numbers
     assert found == {
@@ -212,7 +212,7 @@ def test_the_probe_gives_what_the_evaluation_gives(net):
     }
 
 
-def test_the_probe_refuses_a_head_of_other_classes(net):
+def test_probe_rejects_other_classes(net):
     with pytest.raises(ClassMismatchError):
         segmentation_probe(pictures(classes=CLASSES[:2]))(net)
 
@@ -240,7 +240,7 @@ def checkpoint(tmp_path_factory):
 
 
 @pytest.mark.whole
-def test_the_command_measures_a_checkpoint_on_held_out_worlds(checkpoint, tmp_path):
+def test_command_on_synthetic_scenes(checkpoint, tmp_path):
     code, out, err = command(*WORLDS, "-m", checkpoint, "--slide", "48x32", "-o", tmp_path)
     assert code == 0, err
     assert "world, 2 images" in out
@@ -248,13 +248,13 @@ def test_the_command_measures_a_checkpoint_on_held_out_worlds(checkpoint, tmp_pa
     assert json.loads((tmp_path / "results.json").read_text())["settings"]["slide"] == [48, 32]
 
 
-def test_the_command_prints_one_json_document(checkpoint):
+def test_command_prints_json(checkpoint):
     code, out, err = command(*WORLDS, "-m", checkpoint, "--scale", "96x64", "--slide", "whole", "--json")
     assert code == 0, err
     assert json.loads(out)["settings"]["scale"] == [96, 64]
 
 
-def test_the_command_reads_a_folder_of_pictures_and_labels(checkpoint, tmp_path):
+def test_command_on_labelled_folder(checkpoint, tmp_path):
     from PIL import Image
 
     for part in ("images", "labels"):
@@ -269,7 +269,7 @@ def test_the_command_reads_a_folder_of_pictures_and_labels(checkpoint, tmp_path)
     assert json.loads(out)["pictures"] == 2
 
 
-def test_real_camvid_pictures_are_measured_and_drawn(shared, tmp_path):
+def test_command_on_real_camvid(shared, tmp_path):
     camvid = class_list("camvid")
     make_net(camvid.names, camvid.palette).save_pretrained(tmp_path / "net")
     code, out, err = command(
@@ -284,7 +284,7 @@ def test_real_camvid_pictures_are_measured_and_drawn(shared, tmp_path):
     assert len(list((tmp_path / "out" / "pictures").iterdir())) == 1
 
 
-def test_the_command_refuses_a_head_of_other_classes_on_one_line(tmp_path):
+def test_command_reports_class_mismatch(tmp_path):
     make_net().save_pretrained(tmp_path / "three")
     code, _, err = command(*WORLDS, "-m", tmp_path / "three")
     assert code == 1

@@ -1,4 +1,4 @@
-"""Segmentation metrics against mmsegmentation's formulas written out per class, and against torchmetrics."""
+"""Tests of the segmentation metrics against mmsegmentation's per-class formulas and against torchmetrics."""
 
 import math
 
@@ -32,7 +32,7 @@ def flat(pairs):
     return found[truth != 255], truth[truth != 255]
 
 
-def test_numbers_equal_the_formulas_per_class():
+def test_metrics_match_per_class_formulas():
     pairs = predictions()
     result, (found, truth) = measured(pairs), flat(pairs)
     ious, recalls = [], []
@@ -48,7 +48,7 @@ def test_numbers_equal_the_formulas_per_class():
     assert result.accuracy == pytest.approx(100 * np.mean(found == truth), rel=1e-12)
 
 
-def test_numbers_equal_those_of_torchmetrics():
+def test_metrics_match_torchmetrics():
     """Of its version 1.9.0: MulticlassJaccardIndex, and MulticlassAccuracy over pixels and over classes."""
     result = measured(predictions(classes=4))
     assert result.miou == pytest.approx(14.593035, rel=1e-6)
@@ -56,33 +56,33 @@ def test_numbers_equal_those_of_torchmetrics():
     assert result.class_accuracy == pytest.approx(25.469580, rel=1e-6)
 
 
-def test_a_class_that_does_not_occur_is_nan_and_left_out_of_the_mean():
+def test_absent_class_is_excluded_from_mean():
     result = measured(predictions())
     assert math.isnan(result.iou["unicorn"])
     assert math.isnan(result.recall["unicorn"])
     assert result.miou == pytest.approx(np.mean([result.iou[name] for name in CLASSES[:3]]))
 
 
-def test_a_class_that_is_only_predicted_counts_with_zero():
+def test_falsely_predicted_class_has_zero_iou():
     result = measured([(np.array([[0, 3]]), np.array([[0, 0]]))])
     assert result.iou["unicorn"] == 0
     assert math.isnan(result.recall["unicorn"])
     assert result.miou == pytest.approx((50 + 0) / 2)
 
 
-def test_the_mean_is_pooled_over_the_data_set_and_not_over_pictures():
+def test_miou_is_pooled_over_the_dataset():
     result = measured([(np.array([[0, 0]]), np.array([[0, 1]])), (np.array([[1, 1]]), np.array([[1, 1]]))])
     assert result.miou == pytest.approx((50 + 100 * 2 / 3) / 2)
 
 
-def test_ignored_pixels_count_nowhere_whatever_is_predicted_there():
+def test_ignored_pixels_do_not_count():
     truth = np.array([[0, 255, 1]])
     results = [measured([(np.array([[0, guess, 2]]), truth)]) for guess in (0, 1, 3)]
     assert all(str(result) == str(results[0]) for result in results)
     assert results[0].accuracy == 50
 
 
-def test_nothing_but_ignored_pixels_gives_nan():
+def test_only_ignored_pixels_give_nan():
     result = measured([(np.zeros((2, 2), int), np.full((2, 2), 255))])
     assert math.isnan(result.miou)
     assert math.isnan(result.accuracy)
@@ -98,23 +98,23 @@ def test_merged_meters_equal_one_meter():
     assert str(meter.result()) == str(measured(pairs))
 
 
-def test_counts_of_another_number_of_classes_do_not_merge():
+def test_merge_with_other_class_count_raises():
     with pytest.raises(ValueError, match=r"3 classes.*counts.*4"):
         SegmentationMeter(CLASSES).merge(SegmentationMeter(CLASSES[:3]).state())
 
 
 @pytest.mark.parametrize(("labels", "truth", "what"), [([[4]], [[0]], "prediction"), ([[0]], [[7]], "truth")])
-def test_a_number_that_is_no_class_is_an_error_that_names_it(labels, truth, what):
+def test_out_of_range_label_raises(labels, truth, what):
     with pytest.raises(ValueError, match=f"picture 7: the {what} contains invalid labels [47]; expected 0 to 3"):
         SegmentationMeter(CLASSES).update(np.array(labels), np.array(truth), name="picture 7")
 
 
-def test_labels_of_another_size_are_an_error_that_names_both():
+def test_label_shape_mismatch_raises():
     with pytest.raises(ValueError, match=r"\(2, 3\).*\(3, 2\)"):
         SegmentationMeter(CLASSES).update(np.zeros((2, 3), int), np.zeros((3, 2), int))
 
 
-def test_the_19_classes_of_driving_are_grouped_by_size_and_frequency():
+def test_driving_classes_are_grouped():
     names = class_list("cityscapes", None).names
     generator = np.random.default_rng(0)
     result = measured([(generator.integers(0, 19, (60, 60)), generator.integers(0, 19, (60, 60)))], names)
@@ -126,5 +126,5 @@ def test_the_19_classes_of_driving_are_grouped_by_size_and_frequency():
     assert result.groups["common"] == pytest.approx(np.mean([result.iou[name] for name in names if name not in rare]))
 
 
-def test_other_sets_of_classes_have_no_groups():
+def test_other_class_lists_have_no_groups():
     assert measured(predictions()).groups == {}
