@@ -1,4 +1,4 @@
-"""An audit tells latents that carry motion from latents that carry a picture, and from such that say nothing."""
+"""Tests of the latent audit, on constructed dynamics that encode motion, appearance or nothing."""
 
 import json
 import re
@@ -18,7 +18,7 @@ from midway_hub.media.video.reader import VideoError
 from midway_hub.media.video.writer import write_video
 from midway_hub.outputs import Motion
 from midway_hub.training.data.synthetic import TextureSettings
-from midway_hub.training.evaluation.audit.measure import agreement, audit_network, explained, fit_readout
+from midway_hub.training.evaluation.audit.measure import audit_network, cosine, fit_probe, r_squared
 from midway_hub.training.evaluation.audit.page import judge, write_audit
 from midway_hub.training.evaluation.audit.scenes import (
     CAMERA,
@@ -111,13 +111,13 @@ def constructed():
 
 
 @pytest.mark.whole
-def test_a_shift_a_picture_and_nothing_are_told_apart(constructed):
+def test_verdicts_of_constructed_dynamics(constructed):
     said = {name: str(judge(level)) for name, level in constructed.items()}
     assert said == {"Mover": "carries motion", "Copier": "carries a picture", "Mute": "says nothing"}
 
 
 @pytest.mark.whole
-def test_latents_that_are_a_shift_tell_the_shift_and_nothing_else(constructed):
+def test_shift_latents_encode_only_the_shift(constructed):
     found = constructed["Mover"]
     told = {name: each.latents for name, each in found.motion.items()}
     assert min(told["shift right"], told["shift down"]) > 0.8
@@ -131,7 +131,7 @@ def test_latents_that_are_a_shift_tell_the_shift_and_nothing_else(constructed):
 
 
 @pytest.mark.whole
-def test_latents_that_are_the_target_draw_it_and_bring_it_into_another_picture(constructed):
+def test_copied_target_leaks_appearance(constructed):
     found = constructed["Copier"]
     assert found.worlds.pull == pytest.approx(1, abs=1e-5)
     assert found.picture > 0.5
@@ -142,29 +142,29 @@ def test_latents_that_are_the_target_draw_it_and_bring_it_into_another_picture(c
     assert found.told < 0.2
 
 
-def test_the_parts_of_a_motion_are_read_off_its_flow():
+def test_camera_motion_from_flow():
     along = torch.arange(33.0) - 16
     y, x = torch.meshgrid(along, along, indexing="ij")
     flow = torch.stack([3 + 0.1 * x - 0.05 * y, -2 + 0.1 * y + 0.05 * x])[None]
     assert camera_motion(flow)[0].tolist() == pytest.approx([3, -2, 1.65, 0.825], abs=1e-5)
 
 
-def test_what_moves_before_a_still_background_is_found():
+def test_object_motion_from_flow():
     flow = torch.zeros(1, 2, 8, 8)
     flow[0, :, 2:5, 3:6] = torch.tensor([2.0, -1.0])[:, None, None]
     assert object_motion(flow)[0].tolist() == [2, -1]
 
 
-def test_a_linear_map_is_found_and_noise_is_not_read():
+def test_probe_fits_signal_but_not_noise():
     latents = torch.randn(400, 20)
     wanted = latents[:, :2] * torch.tensor([2.0, -3.0]) + 1
-    assert explained(fit_readout(latents[:300], wanted[:300])(latents[300:]), wanted[300:].double(), 1.0) > 0.999
+    assert r_squared(fit_probe(latents[:300], wanted[:300])(latents[300:]), wanted[300:].double(), 1.0) > 0.999
     noise = torch.randn(400, 2)
-    assert abs(explained(fit_readout(latents[:300], noise[:300])(latents[300:]), noise[300:].double())) < 0.15
-    assert agreement(wanted, -2 * wanted) == pytest.approx(-1)
+    assert abs(r_squared(fit_probe(latents[:300], noise[:300])(latents[300:]), noise[300:].double())) < 0.15
+    assert cosine(wanted, -2 * wanted) == pytest.approx(-1)
 
 
-def test_five_frames_are_three_scenes(tmp_path):
+def test_five_frames_give_three_scenes(tmp_path):
     for number in range(5):
         Image.new("RGB", (40, 30), (50 * number, 0, 0)).save(tmp_path / f"{number}.png")
     red = video_scenes([tmp_path], 12, 24).frames[:, :, 0, 0, 0]
@@ -178,7 +178,7 @@ def still_clip(tmp_path):
     return path
 
 
-def test_bad_input_is_a_sentence_and_leaves_no_folder(tmp_path, still_clip):
+def test_bad_input_leaves_no_folder(tmp_path, still_clip):
     net, out = make_tiny_net(), tmp_path / "out"
     broken, taken = tmp_path / "broken.mp4", tmp_path / "taken"
     broken.write_bytes(b"no video")
@@ -210,7 +210,7 @@ def noise(tmp_path):
 
 
 @pytest.mark.whole
-def test_one_page_and_its_numbers_are_written(tmp_path, noise):
+def test_page_and_results_are_written(tmp_path, noise):
     out, net = tmp_path / "out", make_tiny_net(depth=2, levels=(1, 0))
     write_audit(net, out, videos=[noise], worlds=40, textures=FEW["textures"])
     page = (out / "index.html").read_text()
@@ -223,7 +223,7 @@ def test_one_page_and_its_numbers_are_written(tmp_path, noise):
 
 
 @pytest.mark.slow
-def test_the_command_says_what_it_found(tmp_path, noise):
+def test_command_prints_verdicts(tmp_path, noise):
     make_tiny_net(depth=2, levels=(1, 0)).save_pretrained(tmp_path / "net")
     ran = run_cli("audit", tmp_path / "net", "--videos", noise, "--worlds", 40, "-o", tmp_path / "out")
     assert ran.exit_code == 0, ran.stderr
@@ -233,7 +233,7 @@ def test_the_command_says_what_it_found(tmp_path, noise):
 
 
 @pytest.mark.slow
-def test_a_trained_an_untrained_and_a_copying_network_are_told_apart():
+def test_verdicts_of_trained_untrained_and_copying_networks():
     trained = MidwayNetwork.from_pretrained("midway_pico", dtype="float32")
     textures = TextureSettings(tiles=32, tile_size=64)
     frames = render_scenes(CAMERA, CAMERA.settings(64, textures), range(384)).frames[:, 0]

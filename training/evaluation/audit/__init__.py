@@ -1,1 +1,1 @@
-"""Whether motion latents carry motion, or a picture of the target frame."""
+"""Audit of motion latents: do they encode motion, or leak the appearance of the target frame?"""

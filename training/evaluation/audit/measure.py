@@ -1,4 +1,9 @@
-"""An audit of motion latents: linear probes for motion and appearance, and latents transferred to other frames."""
+"""The measurements of an audit, for every prediction level.
+
+- Linear probes regress the motion, and the colour layout of the target frame, from the motion latents.
+- The transfer test applies the latents of one scene to another; `scenes.py` defines its donor and control.
+- Consistency tests compare the latents of static pairs, reversed pairs and half steps.
+"""
 
 import math
 from collections.abc import Callable, Mapping, Sequence
@@ -15,34 +20,34 @@ from midway_hub.hub.verify import describe_network
 from midway_hub.training.data.synthetic import TextureSettings, held_out_seeds
 from midway_hub.training.evaluation.audit.scenes import (
     CAMERA,
-    KINDS,
-    REVERSED,
-    SAME,
+    FULL_STEP,
+    REVERSED_STEP,
+    SCENE_KINDS,
+    STATIC_STEP,
     STEPS,
-    WHOLE,
-    Kind,
+    DynamicsRunner,
     Latents,
-    Observer,
+    SceneKind,
     Scenes,
     Step,
     render_scenes,
     video_scenes,
 )
 
-FIRST_WORLD = 1_000_000  # held-out scenes before this one are measured on in training and by other evaluations
-FEWEST_WORLDS = 40
-FEWEST = 10  # motions that a subset needs to be scored on its own
-SIZES = {
+FIRST_SCENE = 1_000_000  # index among the held-out scenes; training and other evaluations use the earlier ones
+MIN_SCENES = 40  # per kind, to fit the linear probes
+MIN_SUBSET_SIZE = 10  # frame pairs that a subset needs to get its own score
+MAGNITUDE_BINS = {
     "camera moves less than half a patch": 0.5,
     "camera moves half a patch to one": 1.0,
     "camera moves one patch to two": 2.0,
     "camera moves more than two patches": torch.inf,
 }
-"""Lengths of motion, by what they stay below, in patches."""
-NOTHING = 1e-5  # frames whose features differ by less than this error are the same one
+"""Exclusive upper bounds of the motion's magnitude, in patches."""
+STATIC_TOLERANCE = 1e-5  # frames whose features differ by no more than this prediction error count as identical
 PENALTIES = tuple(10.0**power for power in range(-5, 2))
-"""Weights of the squared coefficients against the mean squared error, tried on a part of the training."""
-HELD = 5  # one in so many rows is held back to choose the penalty by
+"""Candidate ridge penalties: weights of the squared coefficients, relative to the mean squared error."""
+VALIDATION_DIVISOR = 5  # one scene in this many is held out to choose the penalty
 
 Progress = Callable[[str, int, int], None]
 
@@ -51,52 +56,65 @@ Progress = Callable[[str, int, int], None]
 
 
 @dataclass(frozen=True)
-class Readout:
-    """A linear map from latents (n, F), standardised first, to what was asked of them, (n, C)."""
+class LinearProbe:
+    """An affine map from latents (n, F), which it standardises first, to targets (n, C)."""
 
-    mean: Tensor
-    scale: Tensor
-    weight: Tensor
-    offset: Tensor
+    mean: Tensor  # (F,)
+    scale: Tensor  # (F,)
+    weight: Tensor  # (F, C)
+    offset: Tensor  # (C,), the mean of the training targets
 
     def __call__(self, latents: Tensor) -> Tensor:
         return (latents.double() - self.mean) / self.scale @ self.weight + self.offset
 
 
-def fit_readout(latents: Tensor, wanted: Tensor, *, together: int = 1) -> Readout:
-    """Fit a linear map from latents (n, F) to (n, C) by ridge regression.
+def fit_probe(latents: Tensor, wanted: Tensor, *, together: int = 1) -> LinearProbe:
+    """Fit a linear probe by ridge regression.
 
-    The penalty is the one of `PENALTIES` that does best on the last fifth of the rows; all of them are then used. So
-    many rows as `together` says are of one scene, which is held back as a whole or not at all.
+    The penalty is chosen from `PENALTIES` by validation on the last fifth of the rows. The probe is then refitted on
+    all rows.
+
+    Args:
+        latents: Inputs (n, F).
+        wanted: Regression targets (n, C).
+        together: Number of consecutive rows per scene. The validation split never divides a scene.
     """
-    kept = len(latents) - len(latents) // together // HELD * together
-    tried = _fits(latents[:kept], wanted[:kept])
-    errors = [(fit(latents[kept:]) - wanted[kept:]).square().mean().item() for fit in tried]
-    return _fits(latents, wanted)[errors.index(min(errors))]
+    num_train = len(latents) - len(latents) // together // VALIDATION_DIVISOR * together
+    candidates = _fit_ridge_path(latents[:num_train], wanted[:num_train])
+    errors = [(probe(latents[num_train:]) - wanted[num_train:]).square().mean().item() for probe in candidates]
+    return _fit_ridge_path(latents, wanted)[errors.index(min(errors))]
 
 
-def _fits(latents: Tensor, wanted: Tensor) -> list[Readout]:
-    """Fit one map per penalty, off one decomposition."""
-    latents, wanted = latents.double(), wanted.double()
-    mean, offset = latents.mean(dim=0), wanted.mean(dim=0)
+def _fit_ridge_path(latents: Tensor, targets: Tensor) -> list[LinearProbe]:
+    """Fit one probe for each of `PENALTIES`, from a single SVD."""
+    latents = latents.double()
+    targets = targets.double()
+    mean = latents.mean(dim=0)
+    offset = targets.mean(dim=0)
     scale = latents.std(dim=0, correction=0).clamp_min(1e-8)
-    left, lengths, right = torch.linalg.svd((latents - mean) / scale, full_matrices=False)
-    seen = left.T @ (wanted - offset)
-    shrunk = [lengths / (lengths.square() + penalty * len(latents)) for penalty in PENALTIES]
-    return [Readout(mean, scale, right.T @ (each[:, None] * seen), offset) for each in shrunk]
+
+    # With standardised inputs U·diag(s)·Vᵀ and centred targets Y, the solution is V·diag(s / (s² + penalty·n))·UᵀY.
+    u, singular_values, vh = torch.linalg.svd((latents - mean) / scale, full_matrices=False)
+    projected = u.T @ (targets - offset)
+    probes = []
+    for penalty in PENALTIES:
+        shrinkage = singular_values / (singular_values.square() + penalty * len(latents))
+        weight = vh.T @ (shrinkage[:, None] * projected)
+        probes.append(LinearProbe(mean=mean, scale=scale, weight=weight, offset=offset))
+    return probes
 
 
-def explained(read: Tensor, truth: Tensor, mean: Tensor | float = 0.0) -> float:
-    """Return R²: the share of the truth's squares around `mean` that what was read explains.
+def r_squared(read: Tensor, truth: Tensor, mean: Tensor | float = 0.0) -> float:
+    """Return the R² of the estimates `read`, relative to a baseline that always predicts `mean`.
 
-    Below 0 it is worse than `mean`; 0 where there is nothing to explain.
+    It is negative if the estimates are worse than the baseline, and 0 if the baseline is already exact.
     """
-    squares = (truth - mean).square().sum().item()
-    return 1 - (read - truth).square().sum().item() / squares if squares > 1e-20 else 0.0
+    baseline_error = (truth - mean).square().sum().item()
+    return 1 - (read - truth).square().sum().item() / baseline_error if baseline_error > 1e-20 else 0.0
 
 
-def agreement(one: Tensor, other: Tensor) -> float:
-    """Return the cosine between two sets of numbers."""
+def cosine(one: Tensor, other: Tensor) -> float:
+    """Return the cosine similarity of two tensors of the same shape, each flattened to one vector."""
     return ((one * other).sum() / (one.norm() * other.norm()).clamp_min(1e-30)).item()
 
 
@@ -104,79 +122,89 @@ def agreement(one: Tensor, other: Tensor) -> float:
 
 
 @dataclass(frozen=True)
-class Told:
-    """How much of a component of motion a linear map reads off latents of scenes that it never saw: R²."""
+class ProbeScores:
+    """R² of the linear probe for one motion component on held-out scenes, and of two controls."""
 
-    latents: float  # off the latents of the two frames
-    shuffled: float  # by a map that was fitted to the motions of other pairs
-    source_alone: float  # off latents between the source frame and itself
+    latents: float  # from the latents of the frame pair
+    shuffled: float  # control: the probe was fitted to the motion of other pairs
+    source_alone: float  # control: from the latents between the source frame and itself
 
 
 @dataclass(frozen=True)
-class Behaviour:
-    """What can be measured without knowing how anything moves."""
+class ConsistencyScores:
+    """Results of the transfer and consistency tests, which need no ground-truth motion.
 
-    errors: dict[str, float]  # mean errors of predictions, by the names of `Observer.swaps`
-    pull: float  # how much nearer lent latents bring a prediction to their own target than a stranger's do: 0 to 1
-    still_spread: float  # variance of latents of still pairs over that of moving pairs: 0 if latents tell motion alone
-    reversed_latents: float  # 1 if latents of a reversed pair are opposite, around those of still pairs; -1 the same
-    reversed_motion: float  # likewise, of the motion that is read off them
-    composed_motion: float  # R² of the motion read off the whole way by the sum of what is read off its halves
+    Attributes:
+        errors: Mean prediction errors, with the names of `DynamicsRunner.transfer_errors`.
+        pull: Appearance leakage, from 0 to 1: how much closer to the donor's target a prediction is with the donor's
+            latents than with the control's.
+        still_spread: Variance of the latents of static pairs, relative to that of moving pairs. It is 0 if the latents
+            encode only motion.
+        reversed_latents: 1 if reversing a pair negates its latents, and -1 if it leaves them unchanged. Latents are
+            taken relative to their mean for static pairs.
+        reversed_motion: The same for the probed motion.
+        composed_motion: R² of the summed probed motion of two half steps, as an estimate of that of the full step.
+    """
+
+    errors: dict[str, float]
+    pull: float
+    still_spread: float
+    reversed_latents: float
+    reversed_motion: float
+    composed_motion: float
 
     @property
     def better(self) -> float:
-        """How much less predictions err than predicting that nothing moves, as a share; NaN where nothing does."""
+        """Relative reduction of the prediction error, compared with predicting no change; NaN for static scenes."""
         trivial = self.errors["nothing moves"]
-        return 1 - self.errors["own"] / trivial if trivial > NOTHING else math.nan
+        return 1 - self.errors["own"] / trivial if trivial > STATIC_TOLERANCE else math.nan
 
 
 @dataclass(frozen=True)
 class LevelAudit:
-    """The numbers of a prediction level."""
+    """Results of one prediction level, with or without gates."""
 
     level: int  # encoder block whose features are predicted
-    gates: bool  # whether predictors have their gates
-    motion: dict[str, Told]  # by component
-    sizes: dict[str, float]  # R² of the camera's motion, by its length
-    looks: dict[str, float]  # the same for plain scenes and for busy ones
-    picture: float  # R² of the target's patches, each frame's mean colour left out, read off the latents alone
-    halves: dict[str, float]  # R² of the camera's motion over the whole way, read off the whole and off its halves
-    worlds: Behaviour  # on scenes that the camera moves over
-    videos: Behaviour | None
-    points: dict[str, list[list[float]]]  # true and read pixels of every component, for plots: (n, 2) each
+    gates: bool  # whether the predictors used their gates
+    motion: dict[str, ProbeScores]  # by motion component
+    sizes: dict[str, float]  # R² of the camera motion, by its magnitude
+    looks: dict[str, float]  # R² of the camera motion, for low-contrast and high-contrast scenes
+    picture: float  # R² of the probe for the target's colour layout, see `_colour_layout`
+    halves: dict[str, float]  # R² of the camera motion of the full step, probed directly and summed over half steps
+    worlds: ConsistencyScores  # on the synthetic scenes with camera motion
+    videos: ConsistencyScores | None
+    points: dict[str, list[list[float]]]  # by component, true and probed motion (n, 2) in pixels, for scatter plots
 
     @property
     def told(self) -> float:
-        """R² of motion, mean over its components, each 0 at least."""
-        return sum(max(0.0, found.latents) for found in self.motion.values()) / len(self.motion)
+        """R² of the motion probes, clamped at 0 and averaged over the components."""
+        return sum(max(0.0, scores.latents) for scores in self.motion.values()) / len(self.motion)
 
     @property
     def followed(self) -> float:
-        """How much better a frame is predicted with another's latents if those tell its motion than if not."""
+        """Motion transfer: relative reduction of the prediction error with the donor's latents over the control's."""
         return 1 - self.worlds.errors["lent"] / max(self.worlds.errors["stranger"], 1e-12)
 
 
 @dataclass(frozen=True)
 class Audit:
-    """The result of an audit."""
+    """Results of `audit_network`."""
 
     model: str
-    network: dict[str, Any]  # its weights, normalisation and device
+    network: dict[str, Any]  # weights, normalisation and device
     size: int  # side of the frames in pixels
-    worlds: tuple[int, int]  # scenes of each kind that linear maps were fitted to, and tested on
-    videos: dict[str, Any]  # their names, and how many scenes of them there were
-    levels: tuple[LevelAudit, ...]  # of every level with gates, coarse to fine, then without
+    worlds: tuple[int, int]  # numbers of training and test scenes per kind
+    videos: dict[str, Any]  # their `names`, and the number of `scenes` read from them
+    levels: tuple[LevelAudit, ...]  # every level with gates, coarse to fine, then every level without
 
 
 @dataclass(frozen=True)
-class Seen:
-    """What an audit looked at, for pictures."""
+class AuditSamples:
+    """The data from which the report's figures are drawn."""
 
-    worlds: Scenes  # those that the camera moves over, with others that move alike
+    worlds: Scenes  # the test scenes with camera motion, including their `others`
     videos: Scenes | None
-    drawn: tuple[
-        Tensor, ...
-    ]  # by level, last frames as read off latents alone, a pixel a patch: (B, 3, h, w), 0 to 255
+    drawn: tuple[Tensor, ...]  # per level, target frames decoded from the latents: (B, 3, h, w), 0 to 255
 
 
 # -- measurements ------------------------------------------------------------------------------------------------------
@@ -192,219 +220,306 @@ def audit_network(
     textures: TextureSettings | None = None,
     reader: str = "auto",
     progress: Progress = lambda what, done, total: None,
-) -> tuple[Audit, Seen]:
-    """Measure whether motion latents carry motion, or a picture of the target.
+) -> tuple[Audit, AuditSamples]:
+    """Measure whether a network's motion latents encode motion, or the appearance of the target frame.
 
     Args:
-        net: With dynamics, in eval mode.
-        model: What results call it.
-        videos: Videos or folders of frames that are looked at beside synthetic scenes.
-        worlds: Scenes of each kind that linear maps are fitted to; half as many are tested on.
-        size: Side of the frames in pixels, rounded down to whole patches; default: that of the network's training crop.
-        textures: What the scenes look like.
-        progress: Called with what is being done, and how much of it.
+        net: A network with dynamics, in eval mode.
+        model: Its name in the results.
+        videos: Videos or folders of frames to test on, in addition to the synthetic scenes.
+        worlds: Number of synthetic scenes per kind on which the probes are fitted. They are tested on half as many.
+        size: Side of the frames in pixels, rounded down to whole patches; default: the network's training crop.
+        textures: Textures of the synthetic scenes.
+        progress: Called with a description, the number of finished items, and their total.
+
+    Returns:
+        The results, and the samples for the report's figures.
 
     Raises:
-        ValueError: No dynamics, training mode, too few scenes, frames of fewer than 3×3 patches, unfit videos, or
-            latents that are not finite.
+        ValueError: The network has no dynamics or is in training mode, there are too few scenes, the frames have fewer
+            than 3×3 patches, the videos are unsuitable, or the latents are not finite.
     """
     if not net.config.dynamics:
         raise ValueError(f"{model} has no dynamics to audit; choose a checkpoint with dynamics, e.g. midway_pico")
-    if worlds < FEWEST_WORLDS:
+    if worlds < MIN_SCENES:
         raise ValueError(
-            f"an audit needs at least {FEWEST_WORLDS} scenes to fit its linear probes, got {worlds}; raise --scenes"
+            f"an audit needs at least {MIN_SCENES} scenes to fit its linear probes, got {worlds}; raise --scenes"
         )
-    network, patch = describe_network(net), net.config.patch_size
-    pixels = net.config.image_size if size is None else size
-    side = pixels // patch * patch
-    if side < 3 * patch:
+    description = describe_network(net)
+    patch_size = net.config.patch_size
+    requested_side = net.config.image_size if size is None else size
+    side = requested_side // patch_size * patch_size
+    if side < 3 * patch_size:
         raise ValueError(
-            f"frames of {pixels} pixels contain fewer than 3×3 patches of {patch} pixels; use a size of at least "
-            f"{3 * patch}"
+            f"frames of {requested_side} pixels contain fewer than 3×3 patches of {patch_size} pixels; use a size of "
+            f"at least {3 * patch_size}"
         )
-    filmed = video_scenes(videos, max(12, worlds // 8), side, reader=reader) if videos else None
-    half = worlds // 2
-    seeds = held_out_seeds(worlds + 2 * half, start=FIRST_WORLD)
-    learned, tested = {}, {}
-    for number, kind in enumerate(KINDS):
-        progress("rendering scenes", number, len(KINDS))
-        settings = kind.settings(side, textures or TextureSettings())
-        learned[kind] = render_scenes(kind, settings, seeds[:worlds])
-        tested[kind] = render_scenes(kind, settings, seeds[worlds:-half], seeds[-half:] if kind is CAMERA else None)
-    progress("rendering scenes", len(KINDS), len(KINDS))
-    total, done = len(KINDS) * (worlds + half) + half + 2 * (0 if filmed is None else len(filmed)), 0
 
-    def tell(scenes: int) -> None:
+    clips = video_scenes(videos, max(12, worlds // 8), side, reader=reader) if videos else None
+
+    # Render the synthetic scenes. The seeds are split into training, test, and the appearance of the transfer subjects.
+    num_test = worlds // 2
+    seeds = held_out_seeds(worlds + 2 * num_test, start=FIRST_SCENE)
+    train_scenes = {}
+    test_scenes = {}
+    for index, kind in enumerate(SCENE_KINDS):
+        progress("rendering scenes", index, len(SCENE_KINDS))
+        settings = kind.settings(side, textures or TextureSettings())
+        appearance_seeds = seeds[-num_test:] if kind is CAMERA else None
+        train_scenes[kind] = render_scenes(kind, settings, seeds[:worlds])
+        test_scenes[kind] = render_scenes(kind, settings, seeds[worlds:-num_test], appearance_seeds)
+    progress("rendering scenes", len(SCENE_KINDS), len(SCENE_KINDS))
+
+    # Every scene passes through the network once; those of the transfer test pass twice.
+    num_clips = 0 if clips is None else len(clips)
+    total = len(SCENE_KINDS) * (worlds + num_test) + num_test + 2 * num_clips
+    done = 0
+
+    def advance(num_scenes: int) -> None:
         nonlocal done
-        done += scenes
+        done += num_scenes
         progress("inferring motion", done, total)
 
-    levels, drawn = _measured(Observer(net, tell), learned, tested, filmed, patch)
-    seen = {"names": [str(path) for path in videos], "scenes": 0 if filmed is None else len(filmed)}
-    return Audit(model, network, side, (worlds, half), seen, levels), Seen(tested[CAMERA], filmed, drawn)
+    levels, decoded = _audit_levels(DynamicsRunner(net, advance), train_scenes, test_scenes, clips, patch_size)
+    audit = Audit(
+        model=model,
+        network=description,
+        size=side,
+        worlds=(worlds, num_test),
+        videos={"names": [str(path) for path in videos], "scenes": num_clips},
+        levels=levels,
+    )
+    return audit, AuditSamples(worlds=test_scenes[CAMERA], videos=clips, drawn=decoded)
 
 
-def _measured(
-    observer: Observer, learned: dict[Kind, Scenes], tested: dict[Kind, Scenes], filmed: Scenes | None, patch: int
+def _audit_levels(
+    runner: DynamicsRunner,
+    train_scenes: dict[SceneKind, Scenes],
+    test_scenes: dict[SceneKind, Scenes],
+    clips: Scenes | None,
+    patch_size: int,
 ) -> tuple[tuple[LevelAudit, ...], tuple[Tensor, ...]]:
-    taught = {kind: observer.latents(scenes.frames, (*STEPS, SAME)) for kind, scenes in learned.items()}
-    latents = {kind: observer.latents(scenes.frames) for kind, scenes in tested.items()}
-    swaps = observer.swaps(tested[CAMERA], latents[CAMERA])
-    films = None if filmed is None else observer.latents(filmed.frames)
-    film_swaps = None if filmed is None or films is None else observer.swaps(filmed, films)
-    levels, drawings = [], []
-    for gates in observer.dynamics:
-        for number, level in enumerate(observer.levels):
-            pairs = {
-                kind: (Known(learned[kind], taught[kind][gates], number), Known(scenes, latents[kind][gates], number))
-                for kind, scenes in tested.items()
+    """Run all tests on every level, with and without gates; return `Audit.levels` and `AuditSamples.drawn`."""
+    # Run the network, for all levels at once.
+    train_latents = {
+        kind: runner.infer_latents(scenes.frames, (*STEPS, STATIC_STEP)) for kind, scenes in train_scenes.items()
+    }
+    test_latents = {kind: runner.infer_latents(scenes.frames) for kind, scenes in test_scenes.items()}
+    errors = runner.transfer_errors(test_scenes[CAMERA], test_latents[CAMERA])
+    clip_latents = None if clips is None else runner.infer_latents(clips.frames)
+    clip_errors = None if clips is None or clip_latents is None else runner.transfer_errors(clips, clip_latents)
+
+    results = []
+    decoded_targets = []
+    for gates in runner.dynamics:
+        for index, level in enumerate(runner.levels):
+            train = {
+                kind: _LevelLatents(scenes, train_latents[kind][gates], index) for kind, scenes in train_scenes.items()
             }
-            readings = {kind: read_motion(kind, *pair) for kind, pair in pairs.items()}
-            camera, seen = readings[CAMERA], pairs[CAMERA][1]
-            picture, drawn = drawn_targets(*pairs[CAMERA], patch)
-            drawings.append(drawn)
-            videos = None
-            if filmed is not None and films is not None and film_swaps is not None:
-                videos = behaviour(Known(filmed, films[gates], number), film_swaps[gates][number], camera.readout)
-            levels.append(
+            test = {
+                kind: _LevelLatents(scenes, test_latents[kind][gates], index) for kind, scenes in test_scenes.items()
+            }
+
+            # Linear probes for the motion of every kind of scene
+            probed = {kind: _probe_motion(kind, train[kind], test[kind]) for kind in test}
+            camera = probed[CAMERA]
+
+            # Linear probe for the appearance of the target
+            appearance_r2, decoded = _probe_appearance(train[CAMERA], test[CAMERA], patch_size)
+            decoded_targets.append(decoded)
+
+            # Transfer and consistency tests
+            scene_scores = _score_consistency(test[CAMERA], errors[gates][index], camera.readout)
+            video_scores = None
+            if clips is not None and clip_latents is not None and clip_errors is not None:
+                clip_data = _LevelLatents(clips, clip_latents[gates], index)
+                video_scores = _score_consistency(clip_data, clip_errors[gates][index], camera.readout)
+
+            results.append(
                 LevelAudit(
                     level=level,
                     gates=gates,
-                    motion={name: told for reading in readings.values() for name, told in reading.told.items()},
-                    sizes=by_size(camera, patch),
-                    looks=by_looks(camera, seen.scenes, patch),
-                    picture=picture,
-                    halves=halves(camera),
-                    worlds=behaviour(seen, swaps[gates][number], camera.readout),
-                    videos=videos,
-                    points={name: found for reading in readings.values() for name, found in reading.points().items()},
+                    motion={name: scores for motion in probed.values() for name, scores in motion.told.items()},
+                    sizes=_score_by_magnitude(camera, patch_size),
+                    looks=_score_by_contrast(camera, test_scenes[CAMERA], patch_size),
+                    picture=appearance_r2,
+                    halves=_score_half_steps(camera),
+                    worlds=scene_scores,
+                    videos=video_scores,
+                    points={name: points for motion in probed.values() for name, points in motion.points().items()},
                 )
             )
-    return tuple(levels), tuple(drawings[: len(observer.levels)])
+
+    # The figures show only the first variant, which is the unmodified network.
+    return tuple(results), tuple(decoded_targets[: len(runner.levels)])
 
 
 @dataclass(frozen=True)
-class Known:
-    """Scenes, and what a level of a network infers between their moments."""
+class _LevelLatents:
+    """Scenes, and a view of their motion latents at one level."""
 
     scenes: Scenes
     latents: Latents
-    level: int  # its number, from 0
+    level: int  # position among the levels, from 0
 
     def between(self, step: Step) -> Tensor:
-        """Return the latents between two moments, (B, F)."""
+        """Return the flattened latents (B, F) of one step."""
         return self.latents[step][self.level].flatten(1)
 
     @property
     def rows(self) -> Tensor:
-        """Latents of all `STEPS`, those of a scene behind each other: (3·B, F)."""
+        """The flattened latents (3·B, F) of all `STEPS`, with three consecutive rows per scene."""
         return torch.stack([self.between(step) for step in STEPS], dim=1).flatten(0, 1)
 
 
 @dataclass(frozen=True)
-class Reading:
-    """The motion of a kind of scenes, read off the latents of a level; in standard deviations of each component."""
+class _ProbedMotion:
+    """A motion probe for one kind of scene at one level, and its estimates on the test scenes.
 
-    readout: Readout  # from latents to motion
-    scale: Tensor  # (C,) pixels of a standard deviation
-    truth: Tensor  # (B, 3, C) of scenes that the readout never saw, by `STEPS`
-    read: Tensor  # likewise
-    told: dict[str, Told]  # by component
+    Motion is measured in standard deviations of each component.
+    """
+
+    readout: LinearProbe  # from latents to motion
+    scale: Tensor  # (C,) standard deviations in pixels
+    truth: Tensor  # (B, 3, C) true motion of each of `STEPS`
+    read: Tensor  # (B, 3, C) the probe's estimates
+    told: dict[str, ProbeScores]  # by component
 
     def points(self) -> dict[str, list[list[float]]]:
-        """Return the true and the read pixels of every component over the whole way."""
+        """Return, by component, the true and the probed motion (B, 2) of the full step, in pixels."""
         pairs = torch.stack([self.truth, self.read], dim=-1)[:, -1] * self.scale[:, None]
-        return {name: pairs[:, number].tolist() for number, name in enumerate(self.told)}
+        return {name: pairs[:, index].tolist() for index, name in enumerate(self.told)}
 
-    def scores(self, subsets: Mapping[str, Tensor]) -> dict[str, float]:
-        """Return R² over subsets (B, 3) bool of the motions; those that are too small are left out."""
-        large = {name: some for name, some in subsets.items() if some.sum() >= FEWEST}
-        return {name: explained(self.read[some], self.truth[some]) for name, some in large.items()}
+    def score_subsets(self, subsets: Mapping[str, Tensor]) -> dict[str, float]:
+        """Return the R² on subsets of the frame pairs, given as masks (B, 3). Small subsets are omitted."""
+        large = {name: mask for name, mask in subsets.items() if mask.sum() >= MIN_SUBSET_SIZE}
+        return {name: r_squared(self.read[mask], self.truth[mask]) for name, mask in large.items()}
 
 
-def read_motion(kind: Kind, learned: Known, tested: Known) -> Reading:
-    """Fit a linear map to the motion of some scenes, and test it on others."""
-    assert learned.scenes.motion is not None
-    assert tested.scenes.motion is not None
-    scale = learned.scenes.motion.flatten(0, 1).std(dim=0).clamp_min(1e-9)
-    wanted, truth = learned.scenes.motion / scale, tested.scenes.motion / scale
-    readout = fit_readout(learned.rows, wanted.flatten(0, 1), together=len(STEPS))
-    shuffled = fit_readout(learned.rows, wanted.roll(1, 0).flatten(0, 1), together=len(STEPS))
-    alone = fit_readout(learned.between(SAME), wanted[:, -1])(tested.between(SAME))
-    read, by_chance, flat = readout(tested.rows), shuffled(tested.rows), truth.flatten(0, 1)
-    told = {
-        name: Told(
-            latents=explained(read[:, number], flat[:, number]),
-            shuffled=explained(by_chance[:, number], flat[:, number]),
-            source_alone=explained(alone[:, number], truth[:, -1, number]),
+def _probe_motion(kind: SceneKind, train: _LevelLatents, test: _LevelLatents) -> _ProbedMotion:
+    """Fit a linear probe for the motion components, and two controls, and evaluate them on the test scenes."""
+    assert train.scenes.motion is not None
+    assert test.scenes.motion is not None
+
+    # Scale every component to unit variance on the training set.
+    scale = train.scenes.motion.flatten(0, 1).std(dim=0).clamp_min(1e-9)
+    train_motion = train.scenes.motion / scale
+    test_motion = test.scenes.motion / scale
+
+    # The first control gets the motion of the wrong scene; the second sees only the source frame.
+    probe = fit_probe(train.rows, train_motion.flatten(0, 1), together=len(STEPS))
+    shuffled_probe = fit_probe(train.rows, train_motion.roll(1, 0).flatten(0, 1), together=len(STEPS))
+    static_probe = fit_probe(train.between(STATIC_STEP), train_motion[:, -1])
+
+    # Score every component on the test scenes.
+    estimate = probe(test.rows)
+    shuffled_estimate = shuffled_probe(test.rows)
+    static_estimate = static_probe(test.between(STATIC_STEP))
+    truth = test_motion.flatten(0, 1)
+    scores = {
+        name: ProbeScores(
+            latents=r_squared(estimate[:, index], truth[:, index]),
+            shuffled=r_squared(shuffled_estimate[:, index], truth[:, index]),
+            source_alone=r_squared(static_estimate[:, index], test_motion[:, -1, index]),
         )
-        for number, name in enumerate(kind.components)
+        for index, name in enumerate(kind.components)
     }
-    return Reading(readout, scale, truth, read.unflatten(0, truth.shape[:2]), told)
+    return _ProbedMotion(
+        readout=probe, scale=scale, truth=test_motion, read=estimate.unflatten(0, test_motion.shape[:2]), told=scores
+    )
 
 
-def by_size(reading: Reading, patch_size: int) -> dict[str, float]:
-    length = (reading.truth * reading.scale).norm(dim=2) / patch_size
-    least = (0.0, *SIZES.values())[:-1]
-    bounds = zip(SIZES.items(), least, strict=True)
-    return reading.scores({name: (length >= low) & (length < high) for (name, high), low in bounds})
+def _score_by_magnitude(probed: _ProbedMotion, patch_size: int) -> dict[str, float]:
+    """Return the R² of the motion in each of `MAGNITUDE_BINS`."""
+    magnitude = (probed.truth * probed.scale).norm(dim=2) / patch_size
+    lower_bounds = (0.0, *MAGNITUDE_BINS.values())[:-1]
+    bins = zip(MAGNITUDE_BINS.items(), lower_bounds, strict=True)
+    return probed.score_subsets({name: (magnitude >= low) & (magnitude < high) for (name, high), low in bins})
 
 
-def by_looks(reading: Reading, scenes: Scenes, patch_size: int) -> dict[str, float]:
-    """Return R² of motion over the half of the scenes with less contrast within patches, and over the other half."""
-    contrast = contrast_of(scenes.frames[:, 0], patch_size)
-    plain = (contrast <= contrast.median())[:, None].expand(reading.truth.shape[:2])
-    return reading.scores({"camera over plain surfaces": plain, "camera over busy surfaces": ~plain})
+def _score_by_contrast(probed: _ProbedMotion, scenes: Scenes, patch_size: int) -> dict[str, float]:
+    """Return the R² of the motion for the scenes below and above the median `patch_contrast`."""
+    contrast = patch_contrast(scenes.frames[:, 0], patch_size)
+    is_low = (contrast <= contrast.median())[:, None].expand(probed.truth.shape[:2])
+    return probed.score_subsets({"camera over plain surfaces": is_low, "camera over busy surfaces": ~is_low})
 
 
-def contrast_of(frames: Tensor, patch_size: int) -> Tensor:
-    """Return the mean contrast within the patches of frames (B, 3, H, W) uint8, (B,)."""
+def patch_contrast(frames: Tensor, patch_size: int) -> Tensor:
+    """Return the standard deviation of the grey levels within a patch, averaged over patches.
+
+    Args:
+        frames: (B, 3, H, W) uint8.
+
+    Returns:
+        (B,).
+    """
     grey = frames.float().mean(dim=1, keepdim=True)
     return F.unfold(grey, patch_size, stride=patch_size).std(dim=1).mean(dim=1)
 
 
-def halves(reading: Reading) -> dict[str, float]:
-    """Return R² of the motion of the whole way, read off it, and added up from what was read off its halves."""
-    (first, second, whole), truth = reading.read.unbind(1), reading.truth[:, -1]
+def _score_half_steps(probed: _ProbedMotion) -> dict[str, float]:
+    """Return the R² of the full step's motion, probed directly and as the sum of the two probed half steps."""
+    first_half, second_half, full = probed.read.unbind(1)
+    truth = probed.truth[:, -1]
     return {
-        "camera over the whole way": explained(whole, truth),
-        "the same, two halves added": explained(first + second, truth),
+        "camera over the whole way": r_squared(full, truth),
+        "the same, two halves added": r_squared(first_half + second_half, truth),
     }
 
 
-def arrangement(frames: Tensor, patch_size: int) -> Tensor:
-    """Return the mean colours of a frame's patches, less that of the frame: (B, 3·N) of frames (B, 3, H, W) uint8."""
+def _colour_layout(frames: Tensor, patch_size: int) -> Tensor:
+    """Return the mean colour of every patch minus that of its frame, (B, 3·N), for frames (B, 3, H, W) uint8."""
     means = F.avg_pool2d(frames.double() / 255, patch_size).flatten(2)
     return (means - means.mean(dim=2, keepdim=True)).flatten(1)
 
 
-def drawn_targets(learned: Known, tested: Known, patch_size: int) -> tuple[float, Tensor]:
-    """Fit a linear map from latents to the target frames of some scenes, and have it draw those of others.
+def _probe_appearance(train: _LevelLatents, test: _LevelLatents, patch_size: int) -> tuple[float, Tensor]:
+    """Fit a linear probe for the colour layout of the target frame, and decode the targets of the test scenes.
 
     Returns:
-        R² against drawing the mean frame, each frame's own mean colour left out; and the pictures (B, 3, h, w) from 0
-        to 255, a pixel a patch, around mid grey.
+        The R² relative to the mean layout of the training set; and the decoded images (B, 3, h, w), with one pixel per
+        patch, on a scale of 0 to 255 and centred on mid-grey.
     """
-    frames, truth = learned.scenes.frames, arrangement(tested.scenes.frames[:, -1], patch_size)
-    targets = torch.stack([arrangement(frames[:, target], patch_size) for _, target in STEPS], dim=1)
-    readout = fit_readout(learned.rows, targets.flatten(0, 1), together=len(STEPS))
-    drawn = readout(tested.between(WHOLE))
+    frames = train.scenes.frames
+    truth = _colour_layout(test.scenes.frames[:, -1], patch_size)
+    targets = torch.stack([_colour_layout(frames[:, target], patch_size) for _, target in STEPS], dim=1)
+    probe = fit_probe(train.rows, targets.flatten(0, 1), together=len(STEPS))
+
+    decoded = probe(test.between(FULL_STEP))
     grid = (frames.shape[-2] // patch_size, frames.shape[-1] // patch_size)
-    return explained(drawn, truth, readout.offset), 255 * (drawn.unflatten(1, (3, *grid)) + 0.5)
+    return r_squared(decoded, truth, probe.offset), 255 * (decoded.unflatten(1, (3, *grid)) + 0.5)
 
 
-def behaviour(known: Known, swaps: Mapping[str, Tensor], readout: Readout) -> Behaviour:
-    """Measure what needs no known motion: `swaps` are those of the level, `readout` gives the camera's motion."""
-    whole, back, still, first, second = map(known.between, (WHOLE, REVERSED, SAME, *STEPS[:2]))
-    middle = still.mean(dim=0)
-    moved, moved_back, *parts = (readout(each) - readout(middle[None]) for each in (whole, back, first, second))
-    errors = {name: values.mean().item() for name, values in swaps.items()}
-    with_lent, with_strange = errors.pop("lent to lender"), errors.pop("stranger to lender")
-    return Behaviour(
+def _score_consistency(
+    data: _LevelLatents, transfer_errors: Mapping[str, Tensor], probe: LinearProbe
+) -> ConsistencyScores:
+    """Score the transfer and consistency tests of one level.
+
+    Args:
+        transfer_errors: This level's entry in the result of `DynamicsRunner.transfer_errors`.
+        probe: Maps this level's latents to camera motion.
+    """
+    full = data.between(FULL_STEP)
+    reverse = data.between(REVERSED_STEP)
+    static = data.between(STATIC_STEP)
+    first_half, second_half = map(data.between, STEPS[:2])
+
+    # The mean latent of static pairs stands for zero motion, so everything is measured relative to it.
+    origin = static.mean(dim=0)
+    full_motion, reverse_motion, first_motion, second_motion = (
+        probe(latents) - probe(origin[None]) for latents in (full, reverse, first_half, second_half)
+    )
+
+    # The two errors against the donor's target are reported only as their ratio.
+    errors = {name: values.mean().item() for name, values in transfer_errors.items()}
+    donor_error = errors.pop("lent to lender")
+    control_error = errors.pop("stranger to lender")
+
+    return ConsistencyScores(
         errors=errors,
-        pull=1 - with_lent / max(with_strange, 1e-12),
-        still_spread=(still.var(dim=0).sum() / whole.var(dim=0).sum().clamp_min(1e-30)).item(),
-        reversed_latents=agreement(whole - middle, middle - back),
-        reversed_motion=agreement(moved, -moved_back),
-        composed_motion=explained(parts[0] + parts[1], moved),
+        pull=1 - donor_error / max(control_error, 1e-12),
+        still_spread=(static.var(dim=0).sum() / full.var(dim=0).sum().clamp_min(1e-30)).item(),
+        reversed_latents=cosine(full - origin, origin - reverse),
+        reversed_motion=cosine(full_motion, -reverse_motion),
+        composed_motion=r_squared(first_motion + second_motion, full_motion),
     )
