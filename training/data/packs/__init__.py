@@ -1,4 +1,4 @@
-"""Packs: videos turned into what reads many times cheaper, written, verified and read."""
+"""Write, verify and read packs: videos converted to a format that is many times cheaper to read."""
 
 from midway_hub.training.data.packs.forecast import Forecast
 from midway_hub.training.data.packs.layout import PackError, PackSettings

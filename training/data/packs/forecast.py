@@ -1,4 +1,4 @@
-"""Forecasts of size and time for packs and features, measured on a few frames of a few videos."""
+"""Estimate the size of a pack or feature cache and the time to write it, from a few frames of a few videos."""
 
 import os
 import shutil
@@ -15,13 +15,14 @@ import numpy as np
 
 from midway_hub.media.video import VideoError, open_video
 from midway_hub.media.video.container import open_container
-from midway_hub.training.data.packs.forms import WRITERS, key_interval, read_frame, stored_frames
+from midway_hub.training.data.packs.forms import WRITERS, decode_resized, key_interval, read_frame
 from midway_hub.training.data.packs.layout import PackError, PackFolder, PackSettings, frames_to_keep, packed_size
 
-HEADERS = 200  # videos whose headers a forecast reads
-_SAMPLES = 4
-_SPOTS, _SPOT_FRAMES = 3, 15
-_READ = 24
+HEADERS = 200  # maximum number of videos whose headers are read
+_NUM_SAMPLES = 4  # videos of which some frames are packed as a trial
+_NUM_SEGMENTS = 3  # segments packed per sampled video
+_SEGMENT_FRAMES = 15  # minimum frames per segment
+_NUM_READS = 24  # random frame reads that are timed per sampled video
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -29,9 +30,16 @@ R = TypeVar("R")
 
 @dataclass(frozen=True)
 class Forecast:
-    """The cost of writing a pack or features: sizes in bytes, and the seconds that `processes` take together.
+    """Estimated cost of writing a pack or a feature cache.
 
-    `free` is what the disk has, `pairs_per_second` how many random pairs one CPU core then reads from a pack.
+    Attributes:
+        videos: Number of input videos.
+        frames: Number of frames that will be stored.
+        bytes: Size of the output.
+        free: Free disk space in bytes.
+        seconds: Wall-clock time with all `processes` running in parallel.
+        processes: Number of writing processes.
+        pairs_per_second: Random pairs that one CPU core will read per second. For packs only.
     """
 
     videos: int
@@ -44,36 +52,51 @@ class Forecast:
 
     @property
     def text(self) -> str:
+        """A one-line summary."""
         hours, minutes = divmod(round(self.seconds / 60), 60)
-        lasting = f"{hours} h {minutes:02d} min" if hours else f"{self.seconds / 60:.1f} min"
+        duration = f"{hours} h {minutes:02d} min" if hours else f"{self.seconds / 60:.1f} min"
         rate = self.pairs_per_second
         return (
             f"{self.videos} video{'s' * (self.videos != 1)}, about {self.frames} frames of "
             f"{self.bytes / max(1, self.frames) / 1e3:.0f} kB: {self.bytes / 1e9:.3g} GB "
-            f"({self.free / 1e9:.3g} GB free), {lasting} with {self.processes} "
+            f"({self.free / 1e9:.3g} GB free), {duration} with {self.processes} "
             f"process{'es' * (self.processes != 1)}"
             + ("" if rate is None else f"; the pack will load at about {rate:.0f} pairs per second per CPU core")
         )
 
 
 def forecast_files(files: Sequence[tuple[str, str]], folder: Path, settings: PackSettings) -> Forecast:
-    """Forecast a pack of files (name, path) by packing a few frames; a PackError says that none can be read."""
+    """Estimate the cost of a pack by packing a few frames and extrapolating.
+
+    Args:
+        files: (name, path) of each video.
+        folder: Where the pack would be written. Only its free space is read.
+
+    Raises:
+        PackError: No sampled video can be read, or the temporary folder is not writable.
+    """
+    # Pack a few frames of a few videos
     headers, reasons = read_headers([path for _, path in files], settings)
     try:
-        samples = try_each(spread(headers, _SAMPLES), lambda header: _measure(header, settings), reasons)
+        samples = _map_readable(_pick_evenly(headers, _NUM_SAMPLES), lambda header: _measure(header, settings), reasons)
     except OSError as error:
-        place = tempfile.gettempdir()
+        temp_dir = tempfile.gettempdir()
         raise PackError(
-            f"could not write the estimate's samples to {place}: {error}; set TMPDIR to a writable folder"
+            f"could not write the estimate's samples to {temp_dir}: {error}; set TMPDIR to a writable folder"
         ) from error
     if not samples:
         raise PackError(f"none of the sampled videos can be read; check the inputs. First error: {reasons[0]}")
+
+    # Size is proportional to the stored pixels, time to the decoded pixels
+    stored_pixels = sum(sample.frames * sample.header.stored_pixels for sample in samples)
+    decoded_pixels = sum(sample.frames * sample.header.pixels for sample in samples)
+    bytes_per_pixel = sum(sample.bytes for sample in samples) / stored_pixels
+    seconds_per_pixel = sum(sample.write_seconds for sample in samples) / decoded_pixels
+    open_seconds = fmean(sample.open_seconds for sample in samples)
+
+    # Extrapolate to the videos whose headers were read, and from those to all videos
+    seconds = sum(open_seconds + header.kept * header.pixels * seconds_per_pixel for header in headers)
     scale = len(files) / min(HEADERS, len(files))
-    pixels = sum(sample.frames * sample.header.stored_pixels for sample in samples)
-    bytes_per_pixel = sum(sample.bytes for sample in samples) / pixels
-    seconds_per_pixel = sum(s.storing for s in samples) / sum(s.frames * s.header.pixels for s in samples)
-    opening = fmean(sample.opening for sample in samples)
-    seconds = sum(opening + header.kept * header.pixels * seconds_per_pixel for header in headers)
     processes = min(settings.processes or usable_cores(), len(files))
     return Forecast(
         videos=len(files),
@@ -82,41 +105,55 @@ def forecast_files(files: Sequence[tuple[str, str]], folder: Path, settings: Pac
         free=free_bytes(folder),
         seconds=scale * seconds / processes,
         processes=processes,
-        pairs_per_second=1 / (2 * fmean(sample.reading for sample in samples)),
+        pairs_per_second=1 / (2 * fmean(sample.read_seconds for sample in samples)),
     )
 
 
 def usable_cores() -> int:
+    """Return the number of CPU cores that this process may run on."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 def free_bytes(folder: Path) -> int:
-    return shutil.disk_usage(next(place for place in [folder, *folder.absolute().parents] if place.exists())).free
+    """Return the free space on the disk of a folder, which need not exist yet."""
+    return shutil.disk_usage(next(path for path in [folder, *folder.absolute().parents] if path.exists())).free
 
 
 def check_room(folder: Path, size: int, free: int, error: type[Exception], advice: str) -> None:
-    """Raise an error if what a folder will hold is larger than what it holds and what is free."""
-    room = free + sum(path.stat().st_size for path in folder.rglob("*") if path.is_file())
-    if size > room:
+    """Check that the disk has room for a folder. Files that are already in the folder count towards its size.
+
+    Args:
+        size: Expected final size of the folder in bytes.
+        free: Free disk space in bytes.
+        error: The exception type to raise if there is not enough room.
+        advice: How to make the output smaller. It ends the message.
+    """
+    available = free + sum(path.stat().st_size for path in folder.rglob("*") if path.is_file())
+    if size > available:
         raise error(
-            f"{folder} needs about {size / 1e9:.3g} GB, but only {room / 1e9:.3g} GB is available; "
+            f"{folder} needs about {size / 1e9:.3g} GB, but only {available / 1e9:.3g} GB is available; "
             f"choose another disk, or {advice}"
         )
 
 
 class Header(NamedTuple):
-    """Facts from a video's header."""
+    """Sizes derived from a video's header, without decoding it."""
 
     path: str
-    pixels: int  # of a frame
-    kept: int  # frames that will be stored
-    stored_pixels: int  # of one of these
+    pixels: int  # per original frame
+    kept: int  # number of frames that will be stored
+    stored_pixels: int  # per stored frame
 
 
 def read_headers(paths: Sequence[str], settings: PackSettings) -> tuple[list[Header], list[str]]:
-    """Read the headers of some videos, and why others cannot be read."""
+    """Read the headers of up to `HEADERS` evenly spaced videos.
+
+    Returns:
+        The headers of the readable videos, and an error message for each of the others.
+    """
     reasons: list[str] = []
-    return try_each(spread(paths, HEADERS), lambda path: _read_header(path, settings), reasons), reasons
+    headers = _map_readable(_pick_evenly(paths, HEADERS), lambda path: _read_header(path, settings), reasons)
+    return headers, reasons
 
 
 def _read_header(path: str, settings: PackSettings) -> Header:
@@ -124,63 +161,77 @@ def _read_header(path: str, settings: PackSettings) -> Header:
         video = container.streams.best("video")
         if video is None or not video.width or not video.height:
             raise VideoError(f"{path}: has no video stream")
-        rate = float(video.average_rate or 25)
-        count = video.frames or round((container.duration or 0) / 1e6 * rate)
+        fps = float(video.average_rate or 25)
+        num_frames = video.frames or round((container.duration or 0) / 1e6 * fps)
         width, height = packed_size(video.width, video.height, settings)
-        kept = frames_to_keep(np.arange(count) / rate, settings).size
-        return Header(path, video.width * video.height, kept, width * height)
+        kept = frames_to_keep(np.arange(num_frames) / fps, settings).size
+        return Header(path=path, pixels=video.width * video.height, kept=kept, stored_pixels=width * height)
 
 
 class _Sample(NamedTuple):
-    """The cost of a few frames of a video."""
+    """Measured cost of packing a few frames of one video."""
 
     header: Header
     frames: int
     bytes: int
-    opening: float  # seconds to open the video,
-    storing: float  # to store the frames,
-    reading: float  # and to read one of them
+    open_seconds: float  # to open the video
+    write_seconds: float  # to decode and store all sampled frames
+    read_seconds: float  # to read one stored frame
 
 
 def _measure(header: Header, settings: PackSettings) -> _Sample:
-    """Pack some spots of a video into a temporary folder."""
+    """Pack a few segments of a video into a temporary folder, and read frames back."""
     with tempfile.TemporaryDirectory(prefix="midway-hub-") as temporary, ExitStack() as stack:
-        folder, now = PackFolder(Path(temporary)), time.perf_counter
+        folder = PackFolder(Path(temporary))
         folder.parts.mkdir()
-        started = now()
+
+        # Time opening the video
+        started = time.perf_counter()
         reader = stack.enter_context(open_video(header.path, reader=settings.reader, num_threads=1))
-        opening, storing = now() - started, 0.0
+        open_seconds = time.perf_counter() - started
+
+        # Time writing
+        write_seconds = 0.0
         writer = stack.enter_context(closing(WRITERS[settings.form](folder, 0, settings)))
         writer.begin("sample", packed_size(reader.width, reader.height, settings), 1)
-        for numbers in _spots(frames_to_keep(reader.timestamps, settings).ravel(), key_interval(settings)):
-            reader.get_frames(numbers[:1])  # seeking there is not what packing will do
-            started = now()
-            for frame in stored_frames(reader, numbers, settings):
+        for numbers in _pick_segments(frames_to_keep(reader.timestamps, settings).ravel(), key_interval(settings)):
+            reader.get_frames(numbers[:1])  # seek before timing: packing itself reads sequentially
+            started = time.perf_counter()
+            for frame in decode_resized(reader, numbers, settings):
                 writer.add(*frame)
-            storing += now() - started
-        started = now()
+            write_seconds += time.perf_counter() - started
+        started = time.perf_counter()
         video, rows = writer.end(0)
-        storing += now() - started
+        write_seconds += time.perf_counter() - started
         size = sum(file.bytes for file in writer.finish().values()) + rows.nbytes
-        file = stack.enter_context(folder.opened(video.file))
+
+        # Time random reads, after one warm-up read
+        file = stack.enter_context(folder.open(video.file))
         read_frame(file, video, rows, settings, 0)
-        started = now()
-        for place in np.random.default_rng(0).integers(0, len(rows), _READ).tolist():
-            read_frame(file, video, rows, settings, place)
-        return _Sample(header, len(rows), size, opening, storing, (now() - started) / _READ)
+        started = time.perf_counter()
+        for position in np.random.default_rng(0).integers(0, len(rows), _NUM_READS).tolist():
+            read_frame(file, video, rows, settings, position)
+        return _Sample(
+            header=header,
+            frames=len(rows),
+            bytes=size,
+            open_seconds=open_seconds,
+            write_seconds=write_seconds,
+            read_seconds=(time.perf_counter() - started) / _NUM_READS,
+        )
 
 
-def _spots(numbers: np.ndarray, interval: int) -> list[np.ndarray]:
-    """Return some stretches of the frames to be stored, each of whole intervals between key frames."""
-    length = -(-_SPOT_FRAMES // interval) * interval
-    if len(numbers) <= _SPOTS * length:
+def _pick_segments(numbers: np.ndarray, interval: int) -> list[np.ndarray]:
+    """Return evenly spaced segments of the frame numbers, each a multiple of the key frame interval long."""
+    length = -(-_SEGMENT_FRAMES // interval) * interval
+    if len(numbers) <= _NUM_SEGMENTS * length:
         return [numbers]
-    starts = np.linspace(0, len(numbers) - length, _SPOTS).astype(int)
+    starts = np.linspace(0, len(numbers) - length, _NUM_SEGMENTS).astype(int)
     return [numbers[start : start + length] for start in starts]
 
 
-def try_each(items: Sequence[T], measure: Callable[[T], R], reasons: list[str]) -> list[R]:
-    """Return what could be measured; append the reasons why others could not."""
+def _map_readable(items: Sequence[T], measure: Callable[[T], R], reasons: list[str]) -> list[R]:
+    """Apply `measure` to each item. Unreadable videos are skipped, and their errors appended to `reasons`."""
     results = []
     for item in items:
         try:
@@ -190,7 +241,7 @@ def try_each(items: Sequence[T], measure: Callable[[T], R], reasons: list[str]) 
     return results
 
 
-def spread(items: Sequence[T], count: int) -> list[T]:
-    """Return at most `count` of the items, evenly spread."""
-    places = np.linspace(0, len(items) - 1, min(count, len(items))).round().astype(int)
-    return [items[place] for place in places.tolist()]
+def _pick_evenly(items: Sequence[T], count: int) -> list[T]:
+    """Return at most `count` evenly spaced items."""
+    indices = np.linspace(0, len(items) - 1, min(count, len(items))).round().astype(int)
+    return [items[index] for index in indices.tolist()]

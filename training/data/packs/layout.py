@@ -1,10 +1,10 @@
-"""The files of a pack: each is written whole, and the manifest that lists them last.
+"""The settings and files of a pack. Each file is written atomically, and a shard's manifest is written last.
 
-pack.json            settings, versions, the videos it is made from, how many of them make a shard
-shards/00000.json    manifest of a shard: its files with sha256, its videos, what was rejected and why
-shards/00000.npy     one row per frame: number and time in the original, place in the file, checksum
-shards/00000.tar     its frames, in the form jpeg
-videos/NAME.mp4      its videos, in the form h264
+pack.json            settings, versions, the source videos, and the number of videos per shard
+shards/00000.json    manifest of a shard: its files with their sha256, its videos, and the rejected videos with reasons
+shards/00000.npy     index with one row per frame: original number and timestamp, byte range in the file, checksum
+shards/00000.tar     the shard's frames, with form=jpeg
+videos/NAME.mp4      the shard's videos, with form=h264
 .parts/              unfinished files
 """
 
@@ -22,21 +22,22 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_valida
 from midway_hub.media.files import publish
 from midway_hub.training.configuration.settings import Settings
 
-FACTS = "pack.json"
-LAYOUT = 1  # version of the files
-ROW = np.dtype([("number", "<i8"), ("seconds", "<f8"), ("offset", "<i8"), ("length", "<u4"), ("crc32", "<u4")])
-"""A stored frame: its number and time in the original, and place and checksum of its bytes in the file."""
-_ONLY_IN = {"jpeg": ("jpeg_quality",), "h264": ("crf", "gop")}
-_CHANGE_NOTHING = ("processes", "max_rejected")
-_MENDED = "run the pack command again to rebuild this shard"
+INFO_FILE = "pack.json"
+LAYOUT_VERSION = 1
+ROW_DTYPE = np.dtype([("number", "<i8"), ("seconds", "<f8"), ("offset", "<i8"), ("length", "<u4"), ("crc32", "<u4")])
+"""Index row of a stored frame: its number and timestamp in the original video, and its byte range and checksum."""
+
+_FORM_SETTINGS = {"jpeg": ("jpeg_quality",), "h264": ("crf", "gop")}  # settings that apply to one form only
+_RUNTIME_SETTINGS = ("processes", "max_rejected")  # settings that do not affect the content
+_REBUILD_ADVICE = "run the pack command again to rebuild this shard"
 
 
 class PackError(RuntimeError):
-    """A pack cannot be made, or cannot be used; the message says why and what to do."""
+    """A pack cannot be written or read."""
 
 
 class PackSettings(Settings):
-    """How videos are packed. All but `processes` and `max_rejected` decide what the pack holds."""
+    """How videos are packed. All settings except `processes` and `max_rejected` affect the pack's content."""
 
     form: Literal["jpeg", "h264"] = "jpeg"
     """`jpeg`: tar shards of JPEG frames, the fastest to read. `h264`: one MP4 per video with a key frame every `gop`
@@ -91,33 +92,41 @@ class PackSettings(Settings):
         return self
 
     def content(self) -> dict[str, Any]:
-        """Return what decides the content of a pack, as plain values."""
-        other = next(names for form, names in _ONLY_IN.items() if form != self.form)
-        return self.model_dump(mode="json", exclude={*_CHANGE_NOTHING, *other})
+        """Return the settings that affect the pack's content, as JSON values."""
+        other_form_settings = next(names for form, names in _FORM_SETTINGS.items() if form != self.form)
+        return self.model_dump(mode="json", exclude={*_RUNTIME_SETTINGS, *other_form_settings})
 
 
 def frames_to_keep(timestamps: np.ndarray, settings: PackSettings) -> np.ndarray:
-    """Choose frames of a video by `every` or `fps`, and within the budget `max_frames`, given the times (n,) of all.
+    """Choose the frames of a video to store: subsample by `every` or `fps`, then limit them to `max_frames`.
 
-    Returns increasing frame numbers, (runs, length) int64; a run has no gaps but those of thinning out.
+    Args:
+        timestamps: (n,) time of every frame in seconds.
+
+    Returns:
+        Increasing frame numbers, (runs, length) int64. The frames of a run are consecutive after subsampling.
     """
+    # Subsample
     if settings.fps is None:
         numbers = np.arange(0, len(timestamps), settings.every)
     else:
-        # Half a microsecond, so that 3/30 s counts as the start of the third tick of 1/30 s.
+        # Keep the first frame of each tick of 1/fps seconds. Half a microsecond is added so that rounding cannot put
+        # a frame that lies exactly on a boundary, such as 3/30 s, into the previous tick.
         ticks = np.floor((timestamps + 5e-7) * settings.fps)
         numbers = np.flatnonzero(np.diff(ticks, prepend=-1) > 0)
     if settings.max_frames is None or len(numbers) <= settings.max_frames:
         return numbers[None]
+
+    # Too many frames: take evenly spaced runs, or a single run from the middle
     runs = settings.max_frames // settings.run
     length = settings.max_frames // runs
-    room = len(numbers) - length
-    starts = np.linspace(0, room, runs).round().astype(np.int64) if runs > 1 else np.array([room // 2])
+    last_start = len(numbers) - length
+    starts = np.linspace(0, last_start, runs).round().astype(np.int64) if runs > 1 else np.array([last_start // 2])
     return numbers[starts[:, None] + np.arange(length)]
 
 
 def packed_size(width: int, height: int, settings: PackSettings) -> tuple[int, int]:
-    """Return width and height of stored frames; they are even in H.264, whose colour has half the resolution."""
+    """Return the width and height of the stored frames. For H.264 both are even, as chroma subsampling requires."""
     factor = 1.0 if settings.short_side is None else min(1.0, settings.short_side / min(width, height))
     if settings.form == "h264":
         return max(2, 2 * round(width * factor / 2)), max(2, 2 * round(height * factor / 2))
@@ -133,27 +142,27 @@ class StoredFile:
 
     @classmethod
     def of(cls, path: Path) -> Self:
-        """Measure a file."""
+        """Read a file to compute its size and hash."""
         with path.open("rb") as file:
             return cls(path.stat().st_size, hashlib.file_digest(file, "sha256").hexdigest())
 
 
 @dataclass(frozen=True, slots=True)
 class PackedVideo:
-    """The frames of one video."""
+    """Manifest entry of one video."""
 
-    name: str  # its path below the folder that was packed
-    file: str  # the file that holds it, relative to the pack
-    rows: tuple[int, int]  # first row of its frames and the one behind the last, in the rows of its shard
-    run: int  # length of a run of neighbouring frames
-    width: int  # as stored
+    name: str  # path of the original, relative to the input folder
+    file: str  # file that contains its frames, relative to the pack
+    rows: tuple[int, int]  # start and stop (exclusive) of its rows in the shard's index
+    run: int  # number of frames in each run of consecutive frames
+    width: int  # of the stored frames
     height: int
-    extradata: str = ""  # in the form h264 the decoder's configuration, hexadecimal
+    extradata: str = ""  # with form=h264, the decoder's configuration as hex
 
 
 @dataclass(frozen=True, slots=True)
 class Rejected:
-    """A video that is not in the pack, and why."""
+    """A video that was left out of the pack, and the reason."""
 
     file: str
     reason: str
@@ -162,7 +171,7 @@ class Rejected:
 class _Record(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid")
 
-    def encoded(self) -> bytes:
+    def to_bytes(self) -> bytes:
         return self.model_dump_json(indent=1).encode()
 
 
@@ -174,18 +183,19 @@ class Manifest(_Record):
     rejected: list[Rejected]
 
 
-class PackFacts(_Record):
+class PackInfo(_Record):
     """The content of `pack.json`."""
 
-    layout: int  # version of the files
+    layout: int  # version of the file layout
     settings: dict[str, Any]  # `PackSettings.content()` of the first run
     videos: list[tuple[str, int]]  # name and size in bytes of every video, in order
-    videos_per_shard: int  # neighbours in that order that make a shard
-    bytes_expected: int  # forecast size of the whole pack
-    versions: dict[str, str]  # the packages that made it
+    videos_per_shard: int  # each shard takes this many consecutive entries of `videos`
+    bytes_expected: int  # estimated size of the whole pack
+    versions: dict[str, str]  # of the packages that wrote it
 
     @property
     def shards(self) -> int:
+        """The number of shards."""
         return -(-len(self.videos) // self.videos_per_shard)
 
 
@@ -193,58 +203,80 @@ R = TypeVar("R", bound=_Record)
 
 
 class PackFolder:
-    """Reads and writes the files of a pack; `name` is what errors call it, by default its path."""
+    """Reads and writes the files of a pack. Error messages refer to it as `name`, which defaults to its path."""
 
     def __init__(self, path: Path, name: str | None = None) -> None:
-        self.path, self.name = path, name or str(path)
+        self.path = path
+        self.name = name or str(path)
         self.parts = path / ".parts"
 
-    def file_of(self, number: int, kind: Literal["json", "npy", "tar"]) -> str:
-        """Return the name of a shard's manifest, rows or frames."""
+    def shard_file(self, number: int, kind: Literal["json", "npy", "tar"]) -> str:
+        """Return the relative path of a shard's manifest (json), index (npy) or frames (tar)."""
         return f"shards/{number:05d}.{kind}"
 
     def read(self, name: str) -> bytes:
-        """Read a small file; a FileNotFoundError says that there is none."""
+        """Read a small file.
+
+        Raises:
+            FileNotFoundError: The pack has no such file.
+        """
         return (self.path / name).read_bytes()
 
-    def opened(self, name: str) -> IO[bytes]:
+    def open(self, name: str) -> IO[bytes]:
+        """Open a file for reading."""
         return (self.path / name).open("rb")
 
-    def facts(self) -> PackFacts:
-        """Read `pack.json`; a PackError says that it is missing, damaged or of another version."""
+    def info(self) -> PackInfo:
+        """Read `pack.json`.
+
+        Raises:
+            PackError: It is missing, is damaged, or has another layout version.
+        """
         try:
-            facts = self._record(PackFacts, FACTS, "pack again into an empty folder")
+            info = self._read_record(PackInfo, INFO_FILE, "pack again into an empty folder")
         except (FileNotFoundError, NotADirectoryError):
-            raise PackError(f"{self.name} is not a pack: it has no {FACTS}; create one with the pack command") from None
-        if facts.layout != LAYOUT:
-            seen = f"{self.name}/{FACTS} has layout {facts.layout}, this version reads {LAYOUT}"
-            raise PackError(f"{seen}; pack the videos again")
-        return facts
+            raise PackError(
+                f"{self.name} is not a pack: it has no {INFO_FILE}; create one with the pack command"
+            ) from None
+        if info.layout != LAYOUT_VERSION:
+            problem = f"{self.name}/{INFO_FILE} has layout {info.layout}, this version reads {LAYOUT_VERSION}"
+            raise PackError(f"{problem}; pack the videos again")
+        return info
 
     def is_finished(self, number: int) -> bool:
-        return (self.path / self.file_of(number, "json")).is_file()
+        """Return whether a shard has its manifest, which is written last."""
+        return (self.path / self.shard_file(number, "json")).is_file()
 
     def manifest(self, number: int) -> Manifest:
-        """Read a shard's manifest; a PackError says that it is missing or damaged."""
-        name = self.file_of(number, "json")
+        """Read a shard's manifest.
+
+        Raises:
+            PackError: It is missing or damaged.
+        """
+        name = self.shard_file(number, "json")
         try:
-            return self._record(Manifest, name, _MENDED)
+            return self._read_record(Manifest, name, _REBUILD_ADVICE)
         except FileNotFoundError:
             raise PackError(f"shard {number} is incomplete: {self.name}/{name} is missing") from None
 
     def rows(self, number: int) -> np.ndarray:
-        """Map a shard's rows into memory; a PackError says that they are damaged, an OSError that they are missing."""
-        path = self.path / self.file_of(number, "npy")
+        """Memory-map a shard's index: one `ROW_DTYPE` row per frame.
+
+        Raises:
+            PackError: The index is damaged.
+            OSError: The index is missing.
+        """
+        path = self.path / self.shard_file(number, "npy")
         try:
             rows = np.load(path, mmap_mode="r", allow_pickle=False)
-            if getattr(rows, "dtype", None) != ROW or rows.ndim != 1:
+            if getattr(rows, "dtype", None) != ROW_DTYPE or rows.ndim != 1:
                 raise ValueError("it lists no frames")
         except (ValueError, EOFError) as error:
-            raise PackError(f"{path} is damaged ({error}); {_MENDED}") from None
+            raise PackError(f"{path} is damaged ({error}); {_REBUILD_ADVICE}") from None
         return rows
 
-    def differences(self, manifest: Manifest) -> Iterator[str]:
-        """Compare the files of a shard with its manifest, and say what differs; reads all of them."""
+    def check_files(self, manifest: Manifest) -> Iterator[str]:
+        """Yield a message for each file of a shard that does not match the manifest. Reads the files in full."""
         for name, expected in manifest.files.items():
             path = self.path / name
             if not path.is_file():
@@ -255,29 +287,30 @@ class PackFolder:
                 yield f"{name} has changed since it was written (sha256 mismatch)"
 
     def publish(self, part: Path, name: str) -> StoredFile:
-        """Move a finished part to its place, once it is surely on the disk."""
-        stored, target = StoredFile.of(part), self.path / name
+        """Flush a finished temporary file to disk and rename it to `name`; return its size and hash."""
+        stored = StoredFile.of(part)
+        target = self.path / name
         target.parent.mkdir(parents=True, exist_ok=True)
         publish(part, target)
         return stored
 
     def write(self, name: str, data: bytes) -> StoredFile:
-        """Write a small file whole."""
+        """Write a small file atomically; return its size and hash."""
         part = self.parts / f"{Path(name).name}.{os.getpid()}"
         part.write_bytes(data)
         return self.publish(part, name)
 
     def write_rows(self, number: int, rows: np.ndarray) -> dict[str, StoredFile]:
-        """Write a shard's rows; returns the file by its name."""
+        """Write a shard's index; return its entry for `Manifest.files`."""
         buffer = io.BytesIO()
         np.save(buffer, rows, allow_pickle=False)
-        name = self.file_of(number, "npy")
+        name = self.shard_file(number, "npy")
         return {name: self.write(name, buffer.getvalue())}
 
-    def _record(self, kind: type[R], name: str, remedy: str) -> R:
+    def _read_record(self, record_type: type[R], name: str, remedy: str) -> R:
         try:
-            return kind.model_validate_json(self.read(name))
+            return record_type.model_validate_json(self.read(name))
         except ValidationError as error:
-            first = error.errors()[0]
-            seen = " ".join([".".join(map(str, first["loc"])), first["msg"]]).strip()
-            raise PackError(f"{self.name}/{name} is damaged ({seen}); {remedy}") from None
+            first_error = error.errors()[0]
+            problem = " ".join([".".join(map(str, first_error["loc"])), first_error["msg"]]).strip()
+            raise PackError(f"{self.name}/{name} is damaged ({problem}); {remedy}") from None

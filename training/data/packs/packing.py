@@ -1,4 +1,4 @@
-"""Turning videos into a pack, a shard at a time, in processes of which any may die at any time."""
+"""Write a pack shard by shard in worker processes. Packing can be resumed after any process is killed."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ from midway_hub.media.files import changes, no_empty_folder
 from midway_hub.media.finding import entries
 from midway_hub.media.video import VideoError, open_video
 from midway_hub.training.data.packs.forecast import Forecast, check_room, forecast_files, free_bytes, usable_cores
-from midway_hub.training.data.packs.forms import WRITERS, ShardWriter, stored_frames
+from midway_hub.training.data.packs.forms import WRITERS, ShardWriter, decode_resized
 from midway_hub.training.data.packs.layout import (
-    FACTS,
-    LAYOUT,
-    ROW,
+    INFO_FILE,
+    LAYOUT_VERSION,
+    ROW_DTYPE,
     Manifest,
     PackedVideo,
     PackError,
-    PackFacts,
     PackFolder,
+    PackInfo,
     PackSettings,
     Rejected,
     frames_to_keep,
@@ -45,9 +45,9 @@ from midway_hub.training.data.packs.layout import (
 
 logger = logging.getLogger("midway_hub")
 
-_SHARDS_AT_LEAST = 64
-_SHOWN = 5
-_SMALLER = "form=h264, a lower quality or short_side, every=2, or a frame budget (max_frames)"
+_MIN_SHARDS = 64  # a shard gets at most this fraction (1/64) of the videos, rounded up
+_MAX_LISTED = 5  # files named in an error message
+_SHRINK_ADVICE = "form=h264, a lower quality or short_side, every=2, or a frame budget (max_frames)"
 
 Task = TypeVar("Task")
 Result = TypeVar("Result")
@@ -55,7 +55,7 @@ Result = TypeVar("Result")
 
 @dataclass(frozen=True)
 class PackProgress:
-    """Progress of packing: videos, and frames and bytes that are stored, by earlier runs too."""
+    """Progress of packing. The counts include the shards that earlier runs finished."""
 
     files_total: int
     bytes_expected: int
@@ -65,6 +65,7 @@ class PackProgress:
     rejected: tuple[Rejected, ...] = ()
 
     def after(self, step: Step) -> PackProgress:
+        """Return the progress with one more step added."""
         return replace(
             self,
             files_done=self.files_done + step.files,
@@ -76,7 +77,7 @@ class PackProgress:
 
 @dataclass(frozen=True)
 class PackReport:
-    """A finished pack: its content, the shards made by this run and kept of earlier ones, and the time it took."""
+    """Summary of a finished pack. This run wrote `shards_made` shards and reused `shards_kept` from earlier runs."""
 
     folder: Path
     videos: int
@@ -95,73 +96,97 @@ def pack(
     *,
     progress: Callable[[PackProgress], None] | None = None,
 ) -> PackReport:
-    """Pack videos into a folder that `PackSource` reads; the same call resumes a run that was stopped.
+    """Pack videos into a folder that `PackSource` reads. Repeat the call to resume an interrupted run.
 
-    Videos are given as `midway_hub.apply.find_sources` takes them. Shards that are finished and sound are kept, all
-    others are made. The content of a shard depends on the videos and settings alone, not on the number of processes nor
-    on where an earlier run was stopped.
+    Finished shards that are intact are kept, and all others are written. The content of a shard depends only on the
+    videos and the settings, not on the number of processes or on where an earlier run stopped.
+
+    Args:
+        videos: Anything that `midway_hub.apply.find_sources` accepts.
+        out: The pack's folder.
+        progress: Called after every frame and every video.
 
     Raises:
-        PackError: The folder holds another pack or other files, another process packs into it, the disk has no room,
-            too many videos cannot be read, or a process died. The message says what to do.
+        PackError: The folder contains a different pack or other files, another process is packing into it, the disk is
+            too full, too many videos are unreadable, or a worker died.
     """
     settings = settings or PackSettings()
     started = time.monotonic()
     files = find_videos(videos, Path(out))
     folder = PackFolder(Path(out))
-    with _claimed(folder):
-        facts = _begin(folder, files, settings)
-        paths, size = dict(files), facts.videos_per_shard
-        named = [(name, paths[name]) for name, _ in facts.videos]  # in the order of the first run
+    with _lock_folder(folder):
+        # Assign the videos to shards, in the order of the first run
+        info = _load_or_plan(folder, files, settings)
+        paths = dict(files)
+        per_shard = info.videos_per_shard
+        ordered = [(name, paths[name]) for name, _ in info.videos]
         tasks = [
-            ShardTask(folder.path, number, tuple(named[number * size : (number + 1) * size]), settings)
-            for number in range(facts.shards)
+            ShardTask(
+                folder=folder.path,
+                number=number,
+                videos=tuple(ordered[number * per_shard : (number + 1) * per_shard]),
+                settings=settings,
+            )
+            for number in range(info.shards)
         ]
-        done, kept = PackProgress(files_total=len(files), bytes_expected=facts.bytes_expected), 0
+
+        # Write the shards, and stop as soon as too many videos are rejected
+        done = PackProgress(files_total=len(files), bytes_expected=info.bytes_expected)
+        shards_kept = 0
         with closing(run_tasks(make_shard, tasks, settings.processes or usable_cores())) as steps:
             for step in steps:
-                done, kept = done.after(step), kept + step.kept
+                done = done.after(step)
+                shards_kept += step.kept
                 if progress:
                     progress(done)
                 if len(done.rejected) > settings.max_rejected * done.files_total + 1e-9:
-                    shown = "\n".join(f"  {rejected.file}: {rejected.reason}" for rejected in done.rejected[:_SHOWN])
+                    listed = "\n".join(f"  {video.file}: {video.reason}" for video in done.rejected[:_MAX_LISTED])
                     raise PackError(
                         f"{len(done.rejected)} of {done.files_total} videos cannot be read, more than "
                         f"max_rejected={settings.max_rejected:g} allows; fix or remove them, or raise the limit, and "
-                        f"run again:\n{shown}"
+                        f"run again:\n{listed}"
                     )
+
     return PackReport(
         folder=folder.path,
         videos=len(files) - len(done.rejected),
         frames=done.frames,
         bytes=done.bytes,
         rejected=tuple(sorted(done.rejected, key=lambda rejected: rejected.file)),
-        shards_made=facts.shards - kept,
-        shards_kept=kept,
+        shards_made=info.shards - shards_kept,
+        shards_kept=shards_kept,
         seconds=time.monotonic() - started,
     )
 
 
 def forecast(videos: StrPath | Sequence[StrPath], out: StrPath, settings: PackSettings | None = None) -> Forecast:
-    """Forecast size, time and reading speed of a pack; writes nothing that stays. Arguments and errors as `pack`."""
+    """Estimate a pack's size, writing time and reading speed. Takes the arguments of `pack`, and leaves no files."""
     return forecast_files(find_videos(videos, Path(out)), Path(out), settings or PackSettings())
 
 
 def find_videos(videos: StrPath | Sequence[StrPath], out: Path) -> list[tuple[str, str]]:
-    """Return (name, path) of each video to pack; arguments and errors as `pack`."""
-    given = [videos] if isinstance(videos, str | os.PathLike) else list(videos)
-    for place in map(Path, given):
-        if place.is_dir() and out.resolve().is_relative_to(place.resolve()):
-            raise PackError(f"the output {out} is inside the input folder {place}; choose another with -o")
-    found = find_sources(given, kinds=("video",))
-    if str(found.left_out):
-        logger.warning("%s: %s", ", ".join(map(str, given)), found.left_out)
-    return [(source.name, str(source.paths[0].absolute())) for source in found.items]
+    """Return the name and absolute path of each video to pack.
+
+    Raises:
+        PackError: `out` is inside an input folder.
+    """
+    inputs = [videos] if isinstance(videos, str | os.PathLike) else list(videos)
+    for path in map(Path, inputs):
+        if path.is_dir() and out.resolve().is_relative_to(path.resolve()):
+            raise PackError(f"the output {out} is inside the input folder {path}; choose another with -o")
+
+    sources = find_sources(inputs, kinds=("video",))
+    if str(sources.left_out):
+        logger.warning("%s: %s", ", ".join(map(str, inputs)), sources.left_out)
+    return [(source.name, str(source.paths[0].absolute())) for source in sources.items]
 
 
 @contextmanager
-def _claimed(folder: PackFolder) -> Iterator[None]:
-    """Make the folder, unless no pack is begun in it; keep other processes out, and remove unfinished parts."""
+def _lock_folder(folder: PackFolder) -> Iterator[None]:
+    """Create and lock the pack's folder, and delete unfinished files on entry and exit.
+
+    A new folder is removed again if no pack was started in it.
+    """
     lock = folder.path / ".lock"
     try:
         with no_empty_folder(folder.path):
@@ -174,7 +199,7 @@ def _claimed(folder: PackFolder) -> Iterator[None]:
                 finally:
                     shutil.rmtree(folder.parts, ignore_errors=True)
                     if [*folder.path.iterdir()] == [lock]:
-                        with suppress(OSError):  # where files that are open cannot be deleted
+                        with suppress(OSError):  # some systems cannot delete an open file
                             lock.unlink()
     except Timeout:
         raise PackError(
@@ -184,43 +209,51 @@ def _claimed(folder: PackFolder) -> Iterator[None]:
         raise PackError(f"{folder.path} is a file, not a folder; choose another output") from None
 
 
-def _begin(folder: PackFolder, files: list[tuple[str, str]], settings: PackSettings) -> PackFacts:
-    """Read the facts of the pack that is there, or plan a new one; refuse other files, and a disk without room."""
-    described = [(name, Path(path).stat().st_size) for name, path in files]
-    if (folder.path / FACTS).exists():
-        facts = folder.facts()
-        before, now = facts.settings | {"videos": dict(facts.videos)}, settings.content() | {"videos": dict(described)}
-        if changed := changes(before, now):
+def _load_or_plan(folder: PackFolder, files: list[tuple[str, str]], settings: PackSettings) -> PackInfo:
+    """Read the folder's `pack.json` if it has one; otherwise plan a new pack and write it."""
+    video_sizes = [(name, Path(path).stat().st_size) for name, path in files]
+
+    # Resuming requires the same settings and videos
+    if (folder.path / INFO_FILE).exists():
+        info = folder.info()
+        stored = info.settings | {"videos": dict(info.videos)}
+        requested = settings.content() | {"videos": dict(video_sizes)}
+        if changed := changes(stored, requested):
             raise PackError(
                 f"{folder.path} contains a pack with different settings or videos: {changed}. Resume with the "
                 "original ones, or choose another folder"
             )
-        check_room(folder.path, facts.bytes_expected, free_bytes(folder.path), PackError, _SMALLER)
-        return facts
-    if others := [entry.name for entry in entries(folder.path)]:
-        shown = ", ".join(others[:_SHOWN])
-        raise PackError(f"{folder.path} is not a pack and is not empty ({shown}); choose another folder")
+        check_room(folder.path, info.bytes_expected, free_bytes(folder.path), PackError, _SHRINK_ADVICE)
+        return info
+
+    # A new pack requires an empty folder and enough disk space
+    if other_files := [entry.name for entry in entries(folder.path)]:
+        listed = ", ".join(other_files[:_MAX_LISTED])
+        raise PackError(f"{folder.path} is not a pack and is not empty ({listed}); choose another folder")
     expected = forecast_files(files, folder.path, settings)
     logger.info("packing %s", expected.text)
-    check_room(folder.path, expected.bytes, expected.free, PackError, _SMALLER)
-    by_size = settings.shard_bytes * len(files) // max(1, expected.bytes)
-    facts = PackFacts(
-        layout=LAYOUT,
+    check_room(folder.path, expected.bytes, expected.free, PackError, _SHRINK_ADVICE)
+
+    # Aim for `shard_bytes` per shard, but split small packs into more shards
+    limit_by_size = settings.shard_bytes * len(files) // max(1, expected.bytes)
+    limit_by_count = -(-len(files) // _MIN_SHARDS)
+    info = PackInfo(
+        layout=LAYOUT_VERSION,
         settings=settings.content(),
-        videos=described,
-        videos_per_shard=max(1, min(by_size, -(-len(files) // _SHARDS_AT_LEAST))),
+        videos=video_sizes,
+        videos_per_shard=max(1, min(limit_by_size, limit_by_count)),
         bytes_expected=expected.bytes,
         versions={"midway_hub": __version__, **{name: metadata.version(name) for name in ("av", "pillow")}},
     )
-    folder.write(FACTS, facts.encoded())
-    return facts
+    folder.write(INFO_FILE, info.to_bytes())
+    return info
 
 
 # Shards
 
 
 class ShardTask(NamedTuple):
-    """A shard of a pack, made of the videos (name, path)."""
+    """One shard to write. `videos` has the name and path of each of its videos."""
 
     folder: Path
     number: int
@@ -232,31 +265,39 @@ class ShardTask(NamedTuple):
 
 
 class Step(NamedTuple):
-    """Progress since the last step."""
+    """An increment of progress, sent by a worker."""
 
-    files: int = 0  # finished videos, the rejected ones included
-    frames: int = 0  # stored; negative where a video turned out bad after its first frames
+    files: int = 0  # finished videos, including rejected ones
+    frames: int = 0  # stored frames; negative if a partly written video is discarded
     bytes: int = 0
-    rejected: tuple[Rejected, ...] = ()  # videos left out
-    kept: bool = False  # whether an earlier run had made this shard
+    rejected: tuple[Rejected, ...] = ()
+    kept: bool = False  # whether the shard was reused from an earlier run
 
 
 def make_shard(task: ShardTask) -> Iterator[Step]:
-    """Make a shard, reporting every frame, or check and keep one that is finished; a PackError says what went wrong."""
+    """Write a shard, yielding progress after every frame. An existing shard is kept if it is intact.
+
+    Raises:
+        PackError: The shard cannot be written, or a video has disappeared.
+    """
     folder = PackFolder(task.folder)
-    with suppress(PackError):  # it is missing or damaged
-        finished = folder.manifest(task.number)
-        if not any(folder.differences(finished)):
-            frames = sum(last - first for first, last in (video.rows for video in finished.videos))
-            size = sum(file.bytes for file in finished.files.values())
-            yield Step(len(task.videos), frames, size, tuple(finished.rejected), kept=True)
+
+    # Reuse the shard of an earlier run if its files match its manifest
+    with suppress(PackError):  # the manifest is missing or damaged
+        existing = folder.manifest(task.number)
+        if not any(folder.check_files(existing)):
+            frames = sum(video.rows[1] - video.rows[0] for video in existing.videos)
+            size = sum(file.bytes for file in existing.files.values())
+            yield Step(files=len(task.videos), frames=frames, bytes=size, rejected=tuple(existing.rejected), kept=True)
             return
+
+    # The manifest marks a shard as finished, so it is deleted first and written last
     videos: list[PackedVideo] = []
-    rows: list[np.ndarray] = [np.empty(0, ROW)]
+    rows: list[np.ndarray] = [np.empty(0, ROW_DTYPE)]
     rejected: list[Rejected] = []
-    manifest = folder.file_of(task.number, "json")
+    manifest_name = folder.shard_file(task.number, "json")
     try:
-        (folder.path / manifest).unlink(missing_ok=True)
+        (folder.path / manifest_name).unlink(missing_ok=True)
         with closing(WRITERS[task.settings.form](folder, task.number, task.settings)) as writer:
             for name, path in task.videos:
                 result = yield from _pack_video(writer, name, path, sum(map(len, rows)), task.settings)
@@ -266,7 +307,7 @@ def make_shard(task: ShardTask) -> Iterator[Step]:
                     videos.append(result[0])
                     rows.append(result[1])
             files = writer.finish() | folder.write_rows(task.number, np.concatenate(rows))
-            folder.write(manifest, Manifest(files=files, videos=videos, rejected=rejected).encoded())
+            folder.write(manifest_name, Manifest(files=files, videos=videos, rejected=rejected).to_bytes())
     except OSError as error:
         raise PackError(
             f"the pack could not be written: {error.strerror or error}. Finished shards are kept; free some space and "
@@ -277,7 +318,7 @@ def make_shard(task: ShardTask) -> Iterator[Step]:
 def _pack_video(
     writer: ShardWriter, name: str, path: str, first_row: int, settings: PackSettings
 ) -> Generator[Step, None, tuple[PackedVideo, np.ndarray] | Rejected]:
-    """Store a video, or nothing of it."""
+    """Write one video and return its manifest entry and index rows. A damaged video is discarded entirely."""
     frames = size = 0
     try:
         try:
@@ -285,20 +326,23 @@ def _pack_video(
         except OSError as error:
             raise PackError(f"{path} can no longer be read: {error}; restore it and run again to resume") from error
         with reader:
-            kept = frames_to_keep(reader.timestamps, settings)
-            if kept.size < 2:
-                seen = f"but these settings keep {kept.size} of its {len(reader)}"
-                raise VideoError(f"{path}: a pair needs two frames, {seen}")
-            writer.begin(name, packed_size(reader.width, reader.height, settings), run=kept.shape[1])
-            for picture, number, seconds in stored_frames(reader, kept.ravel(), settings):
-                added = writer.add(picture, number, seconds)
-                frames, size = frames + 1, size + added
-                yield Step(frames=1, bytes=added)
+            numbers = frames_to_keep(reader.timestamps, settings)
+            if numbers.size < 2:
+                detail = f"but these settings keep {numbers.size} of its {len(reader)}"
+                raise VideoError(f"{path}: a pair needs two frames, {detail}")
+
+            writer.begin(name, packed_size(reader.width, reader.height, settings), run=numbers.shape[1])
+            for image, number, seconds in decode_resized(reader, numbers.ravel(), settings):
+                frame_bytes = writer.add(image, number, seconds)
+                frames += 1
+                size += frame_bytes
+                yield Step(frames=1, bytes=frame_bytes)
     except VideoError as error:
         writer.discard()
         rejected = Rejected(name, str(error).removeprefix(f"{path}: "))
         yield Step(files=1, frames=-frames, bytes=-size, rejected=(rejected,))
         return rejected
+
     packed = writer.end(first_row)
     yield Step(files=1)
     return packed
@@ -308,23 +352,28 @@ def _pack_video(
 
 
 def run_tasks(work: Callable[[Task], Iterator[Result]], tasks: Sequence[Task], processes: int) -> Generator[Result]:
-    """Run tasks in several processes, or in this one if `processes` is 1; yields what they yield, as it comes.
+    """Run `work` on every task in worker processes, and yield the results as they arrive.
 
-    When the iterator is closed, or a task fails, all processes are ended. When this process dies, they end themselves
-    at their next result. A PackError is raised if a task raises it, fails unexpectedly, or its process dies.
+    With one process or one task, the work runs in the calling process. Workers are terminated when the iterator is
+    closed or a task fails. If the calling process dies, they exit at their next result.
+
+    Raises:
+        PackError: A task raised it, a task failed unexpectedly in a worker, or a worker died.
     """
     if min(processes, len(tasks)) <= 1:
         for task in tasks:
             yield from work(task)
         return
-    context, waiting = get_context("spawn"), iter(tasks)  # a forked decoder may hang
-    workers: dict[Any, tuple[BaseProcess, Task]] = {}
+
+    context = get_context("spawn")  # a forked decoder may hang
+    pending = iter(tasks)
+    workers: dict[Any, tuple[BaseProcess, Task]] = {}  # by connection
     connection: Any
     process: BaseProcess
 
-    def give_next(connection: Any, process: BaseProcess) -> None:
-        task = next(waiting, None)
-        connection.send(task)
+    def assign_next_task(connection: Any, process: BaseProcess) -> None:
+        task = next(pending, None)
+        connection.send(task)  # None makes the worker exit
         if task is not None:
             workers[connection] = process, task
             return
@@ -333,12 +382,15 @@ def run_tasks(work: Callable[[Task], Iterator[Result]], tasks: Sequence[Task], p
         connection.close()
 
     try:
+        # Start the workers
         for _ in range(min(processes, len(tasks))):
-            connection, theirs = context.Pipe()
-            process = context.Process(target=_serve, args=(work, theirs), daemon=True)
+            connection, worker_end = context.Pipe()
+            process = context.Process(target=_run_worker, args=(work, worker_end), daemon=True)
             process.start()
-            theirs.close()  # so that the end of the process ends the connection
-            give_next(connection, process)
+            worker_end.close()  # so that the worker's death closes the pipe
+            assign_next_task(connection, process)
+
+        # Pass on results, and give each worker a new task when it is done
         while workers:
             for connection in wait(list(workers)):
                 process, task = workers[connection]
@@ -356,7 +408,7 @@ def run_tasks(work: Callable[[Task], Iterator[Result]], tasks: Sequence[Task], p
                 if kind == "result":
                     yield value
                 else:
-                    give_next(connection, process)
+                    assign_next_task(connection, process)
     finally:
         for connection, (process, _) in workers.items():
             process.terminate()
@@ -364,9 +416,10 @@ def run_tasks(work: Callable[[Task], Iterator[Result]], tasks: Sequence[Task], p
             connection.close()
 
 
-def _serve(work: Callable[[Any], Iterator[Any]], connection: Connection) -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent ends its workers itself
-    with suppress(EOFError, BrokenPipeError, ConnectionResetError):  # the parent is gone
+def _run_worker(work: Callable[[Any], Iterator[Any]], connection: Connection) -> None:
+    """Run the tasks that arrive on a connection, and send back ("result" | "done" | "error", value) messages."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # on Ctrl-C, the parent terminates its workers
+    with suppress(EOFError, BrokenPipeError, ConnectionResetError):  # the parent has died
         while (task := connection.recv()) is not None:
             try:
                 for result in work(task):

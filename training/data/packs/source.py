@@ -1,4 +1,4 @@
-"""Reading packs, local or remote: clips for training, and verification."""
+"""Read training clips from local and remote packs, and verify packs."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from midway_hub.training.data.clip import Clip, SampleError, choose_frames, make
 from midway_hub.training.data.needs import PAIR, Frames
 from midway_hub.training.data.packs.forms import DamagedFrameError, member_name, read_frame
 from midway_hub.training.data.packs.layout import (
-    FACTS,
+    INFO_FILE,
     Manifest,
     PackedVideo,
     PackError,
@@ -31,39 +31,52 @@ from midway_hub.training.data.packs.layout import (
 from midway_hub.training.data.packs.packing import run_tasks
 from midway_hub.training.data.sampler import mixed_order
 from midway_hub.training.data.shards.addresses import redacted
-from midway_hub.training.data.shards.remote import Facts, ShardCache, ShardError, copy, key_of, read_small
+from midway_hub.training.data.shards.remote import Facts, ShardCache, ShardError, cache_key, download, read_small
 
 if TYPE_CHECKING:
     from midway_hub.training.data.settings import GapSettings
 
-_DECODED = 2  # frames of each video that `verify` decodes
-_AT_ONCE = 16
-_REMEDY = "run check-pack to find all damage, and pack again with the same settings to repair it"
+_VERIFIED_FRAMES = 2  # frames per video that `verify` decodes
+_MAX_REQUESTS = 16  # concurrent downloads of manifests
+_REPAIR_ADVICE = "run check-pack to find all damage, and pack again with the same settings to repair it"
 
 
 class PackSource:
-    """Clips from a finished pack; the gap goes by the frame numbers and times of the originals.
+    """A `ClipSource` that reads a finished pack.
 
-    A pack of all frames gives the clips that a `VideoSource` of the originals gives for the same generator. A PackError
-    says that it is not a pack, not finished, damaged, or holds no video.
+    Gaps are measured in the frame numbers and timestamps of the original videos. With the same generator, a pack of
+    all frames gives the same clips as a `VideoSource` of the originals.
+
+    Args:
+        gap: Range of the distance between neighbouring frames of a clip.
+        frames: How many frames a clip has, and how they are arranged.
+        folder: Reads the pack's files instead of `path`; used for remote packs.
+
+    Raises:
+        PackError: The folder is not a pack, or the pack is incomplete, damaged or empty.
     """
 
     def __init__(
         self, path: Path, gap: GapSettings, *, frames: Frames = PAIR, folder: PackFolder | None = None
     ) -> None:
-        self.path, self.gap, self.frames = Path(path), gap, frames
+        self.path = Path(path)
+        self.gap = gap
+        self.frames = frames
         self._folder = folder or PackFolder(self.path)
-        facts = self._folder.facts()
-        self.settings = PackSettings(**facts.settings)
+        info = self._folder.info()
+        self.settings = PackSettings(**info.settings)
         self.rejected: list[Rejected] = []  # videos that packing left out
-        self._items: list[tuple[int, PackedVideo]] = []
-        if missing := [number for number in range(facts.shards) if not self._folder.is_finished(number)]:
+        self._items: list[tuple[int, PackedVideo]] = []  # shard number and manifest entry of each video
+
+        if missing := [number for number in range(info.shards) if not self._folder.is_finished(number)]:
             raise PackError(
-                f"pack {self._folder.name} is incomplete: {len(missing)} of {facts.shards} shards are missing (the "
+                f"pack {self._folder.name} is incomplete: {len(missing)} of {info.shards} shards are missing (the "
                 f"first is {missing[0]}); run the same pack command again to resume"
             )
+
+        # Collect the videos, and hash the checksums of all files for the fingerprint
         digest = hashlib.sha256()
-        for number in range(facts.shards):
+        for number in range(info.shards):
             manifest = self._folder.manifest(number)
             self.rejected += manifest.rejected
             self._items += [(number, video) for video in manifest.videos]
@@ -79,33 +92,37 @@ class PackSource:
         return len(self._items)
 
     def clips(self, index: int, count: int, generator: np.random.Generator) -> list[Clip]:
-        """Take `count` clips of one video; see `ClipSource`."""
+        """Draw `count` clips from one video; see `ClipSource`."""
         shard, video = self._items[index]
         try:
             rows = np.array(self._folder.rows(shard)[slice(*video.rows)])
-            chosen = self._choose(video, rows, count, generator)
-            with self._folder.opened(video.file) as file:
-                places = sorted({place for clip in chosen for place in clip})
-                pictures = {place: read_frame(file, video, rows, self.settings, place) for place in places}
+            chosen = self._draw_positions(video, rows, count, generator)
+            with self._folder.open(video.file) as file:
+                positions = sorted({position for clip in chosen for position in clip})
+                images = {position: read_frame(file, video, rows, self.settings, position) for position in positions}
         except (DamagedFrameError, PackError, OSError, ValueError) as error:
-            raise SampleError(f"{self._folder.name}/{video.file}", f"{error}; {_REMEDY}") from error
-        return make_clips(chosen, pictures, video.name, rows["number"], rows["seconds"])
+            raise SampleError(f"{self._folder.name}/{video.file}", f"{error}; {_REPAIR_ADVICE}") from error
+        return make_clips(chosen, images, video.name, rows["number"], rows["seconds"])
 
     def fingerprint(self) -> dict[str, Any]:
-        """Return kind, form, number of items and a hash of all checksums."""
+        """Return what identifies the data: the form, the number of videos and a hash of all checksums."""
         return {"kind": "pack", "form": self.settings.form, "items": len(self), "hash": self._hash}
 
-    def _choose(
+    def _draw_positions(
         self, video: PackedVideo, rows: np.ndarray, count: int, generator: np.random.Generator
     ) -> list[tuple[int, ...]]:
-        times, runs = rows["number" if self.gap.unit == "frames" else "seconds"], len(rows) // video.run
+        """Draw the frames of `count` clips, as indices into `rows`."""
+        times = rows["number" if self.gap.unit == "frames" else "seconds"]
+        runs = len(rows) // video.run
         if runs == 1:
             chosen = choose_frames(times, self.frames, self.gap.range, count, generator) or []
         else:
+            # A clip must not cross runs, so draw a run for each clip first
             chosen = []
             for start in (video.run * generator.integers(runs, size=count)).tolist():
                 clips = choose_frames(times[start : start + video.run], self.frames, self.gap.range, 1, generator)
-                chosen += [tuple(start + place for place in clip) for clip in clips or []]
+                chosen += [tuple(start + position for position in clip) for clip in clips or []]
+
         if len(chosen) < count:
             kept = f"{len(rows)} frames in the pack, in runs of {video.run} (set by every, fps, max_frames and run)"
             raise too_short(f"{self._folder.name}/{video.file}", kept, self.frames, self.gap)
@@ -116,7 +133,12 @@ class PackSource:
 
 
 class RemotePackSource(PackSource):
-    """Clips from a pack behind a URL, in an order that mixes few of its shards at a time; see `ShardedSource`."""
+    """A `ShardedSource` that reads a pack from a URL, downloading its files into a cache.
+
+    Args:
+        mixed: Number of shards whose videos are shuffled together at any time.
+        retries: How often a failed request is repeated.
+    """
 
     left_out: Sequence[tuple[str, str]] = ()
 
@@ -125,12 +147,12 @@ class RemotePackSource(PackSource):
     ) -> None:
         folder = _RemoteFolder(address, cache, retries)
         super().__init__(Path(), gap, frames=frames, folder=folder)
-        folder.records.clear()
+        folder.records.clear()  # the manifests are parsed by now
         self._mixed = mixed
         self._shards = [shard for shard, _ in self._items]
 
     def fingerprint(self) -> dict[str, Any]:
-        """Return that of the pack, and how its shards are mixed: from a folder, its videos come in another order."""
+        """Add `mixed_shards` to the pack's fingerprint, because a local pack is read in a different order."""
         return super().fingerprint() | {"mixed_shards": self._mixed}
 
     def order(self, generator: np.random.Generator) -> np.ndarray:
@@ -142,43 +164,51 @@ class RemotePackSource(PackSource):
     def fetch(self, number: int) -> None:
         files = {video.file for shard, video in self._items if shard == number}
         with suppress(ShardError):
-            for name in (self._folder.file_of(number, "npy"), *sorted(files)):
-                self._folder.opened(name).close()
+            for name in (self._folder.shard_file(number, "npy"), *sorted(files)):
+                self._folder.open(name).close()
 
 
 class _RemoteFolder(PackFolder):
-    """Reads `pack.json` and the manifests at the start, and other files through the cache."""
+    """A remote pack: `pack.json` and the manifests are downloaded up front, other files on demand into the cache."""
 
     def __init__(self, address: str, cache: ShardCache, retries: int) -> None:
         super().__init__(Path(), redacted(address))
-        self._address, self._cache, self._retries = address, cache, retries
+        self._address = address
+        self._cache = cache
+        self._retries = retries
         self._stored: dict[str, StoredFile] = {}
-        self.records: dict[str, bytes | None] = {}
-        self._load([FACTS])
-        self._load([self.file_of(number, "json") for number in range(self.facts().shards)])
+        self.records: dict[str, bytes | None] = {}  # contents of the JSON files by name; None if missing
+        self._download_records([INFO_FILE])
+        self._download_records([self.shard_file(number, "json") for number in range(self.info().shards)])
 
     def read(self, name: str) -> bytes:
-        if (data := self.records.get(name)) is None:
+        data = self.records.get(name)
+        if data is None:
             raise FileNotFoundError(name)
         return data
 
     def is_finished(self, number: int) -> bool:
-        return self.records.get(self.file_of(number, "json")) is not None
+        return self.records.get(self.shard_file(number, "json")) is not None
 
     def manifest(self, number: int) -> Manifest:
         manifest = super().manifest(number)
         self._stored |= manifest.files
         return manifest
 
-    def opened(self, name: str) -> IO[bytes]:
-        """Open a file of frames, checked by its sha256 when it is downloaded; a ShardError says that it cannot be."""
-        stored, address = self._stored[name], self._url(name)
-        facts = Facts(stored.bytes, digest=f"sha256:{stored.sha256}")
-        return self._cache.opened(
-            key_of(stored),
+    def open(self, name: str) -> IO[bytes]:
+        """Open a file from the cache, downloading it and checking its sha256 if necessary.
+
+        Raises:
+            ShardError: The file cannot be downloaded or cached.
+        """
+        stored = self._stored[name]
+        address = self._url(name)
+        metadata = Facts(stored.bytes, digest=f"sha256:{stored.sha256}")
+        return self._cache.open(
+            cache_key(stored),
             redacted(address),
             stored.bytes,
-            lambda file, reserve: copy(address, file, facts, self._retries, reserve),
+            lambda file, reserve: download(address, file, metadata, self._retries, reserve),
         )
 
     def rows(self, number: int) -> np.ndarray:
@@ -188,15 +218,15 @@ class _RemoteFolder(PackFolder):
         parts = urlsplit(self._address)
         return parts._replace(path=f"{parts.path.rstrip('/')}/{name}").geturl()
 
-    def _load(self, names: list[str]) -> None:
-        with ThreadPoolExecutor(_AT_ONCE) as pool:
-            found = pool.map(lambda name: read_small(self._url(name), self._retries), names)
-            self.records.update(zip(names, found, strict=True))
+    def _download_records(self, names: list[str]) -> None:
+        with ThreadPoolExecutor(_MAX_REQUESTS) as pool:
+            contents = pool.map(lambda name: read_small(self._url(name), self._retries), names)
+            self.records.update(zip(names, contents, strict=True))
 
 
 @functools.lru_cache(maxsize=32)
 def _remote_rows(folder: _RemoteFolder, number: int) -> np.ndarray:
-    with folder.opened(folder.file_of(number, "npy")) as file:
+    with folder.open(folder.shard_file(number, "npy")) as file:
         return np.load(file, allow_pickle=False)
 
 
@@ -205,7 +235,7 @@ def _remote_rows(folder: _RemoteFolder, number: int) -> np.ndarray:
 
 @dataclass(frozen=True)
 class VerifyReport:
-    """The findings of `verify`: the number of shards, the frames of sound ones, and problems by shard."""
+    """Result of `verify`. `frames` counts the intact shards only, and `problems` lists messages by shard number."""
 
     folder: Path
     shards: int
@@ -218,10 +248,10 @@ class VerifyReport:
 
     @property
     def text(self) -> str:
-        """The findings in lines, with what to do."""
+        """The report as text: one line per problem, and how to repair the pack."""
         if self.ok:
             return f"{self.folder}: all {self.shards} shards are intact, {self.frames} frames"
-        lines = [f"  shard {number}: {problem}" for number, found in self.problems.items() for problem in found]
+        lines = [f"  shard {number}: {problem}" for number, problems in self.problems.items() for problem in problems]
         head = f"{self.folder}: {len(self.problems)} of {self.shards} shards are missing or damaged:"
         return "\n".join(
             [head, *lines, "To repair it, pack again with the same videos and settings; intact shards are kept."]
@@ -229,33 +259,42 @@ class VerifyReport:
 
 
 def verify(path: Path, *, processes: int = 1, progress: Callable[[int, int], None] | None = None) -> VerifyReport:
-    """Check every file of a pack against its sha256, its index against the files, and decode some frames of each video.
+    """Verify a pack: check every file's sha256, compare the index with the files, and decode a few frames per video.
 
-    `progress` is called with the number of shards that are checked, and of all. A PackError says that there is no pack.
+    Args:
+        progress: Called with the number of checked shards and the total.
+
+    Raises:
+        PackError: The folder has no valid `pack.json`.
     """
     folder = PackFolder(Path(path))
-    facts = folder.facts()
-    check = functools.partial(_check_shard, folder, PackSettings(**facts.settings))
-    frames, problems = 0, {}
-    for done, (number, stored, found) in enumerate(run_tasks(check, range(facts.shards), processes), start=1):
-        if found:
-            problems[number] = found
+    info = folder.info()
+    check = functools.partial(_check_shard, folder, PackSettings(**info.settings))
+
+    frames = 0
+    problems = {}
+    results = run_tasks(check, range(info.shards), processes)
+    for done, (number, shard_frames, shard_problems) in enumerate(results, start=1):
+        if shard_problems:
+            problems[number] = shard_problems
         else:
-            frames += stored
+            frames += shard_frames
         if progress:
-            progress(done, facts.shards)
-    return VerifyReport(folder.path, facts.shards, frames, dict(sorted(problems.items())))
+            progress(done, info.shards)
+    return VerifyReport(folder=folder.path, shards=info.shards, frames=frames, problems=dict(sorted(problems.items())))
 
 
 def _check_shard(folder: PackFolder, settings: PackSettings, number: int) -> Iterator[tuple[int, int, list[str]]]:
-    """Yield the number of a shard, its frames, and what is wrong with it."""
+    """Yield one result for `run_tasks`: the shard's number, its frame count, and its problems."""
     try:
         manifest = folder.manifest(number)
     except PackError as error:
         yield number, 0, [str(error)]
         return
-    problems = list(folder.differences(manifest))
-    if not problems:  # else the rest would follow from them
+
+    # Stop at the first check that fails, because the later ones would report the same damage
+    problems = list(folder.check_files(manifest))
+    if not problems:
         rows = folder.rows(number)
         problems = list(_index_problems(folder, manifest, rows, settings))
         problems = problems or list(_decode_problems(folder, manifest, rows, settings))
@@ -263,7 +302,7 @@ def _check_shard(folder: PackFolder, settings: PackSettings, number: int) -> Ite
 
 
 def _index_problems(folder: PackFolder, manifest: Manifest, rows: np.ndarray, settings: PackSettings) -> Iterator[str]:
-    """Compare the manifest with the rows, and in the form jpeg these with the members of the tar file."""
+    """Compare the manifest with the index and, for form=jpeg, the index with the members of the tar file."""
     expected = [
         (member_name(video.name, number), offset, length)
         for video in manifest.videos
@@ -280,12 +319,13 @@ def _index_problems(folder: PackFolder, manifest: Manifest, rows: np.ndarray, se
 
 
 def _decode_problems(folder: PackFolder, manifest: Manifest, rows: np.ndarray, settings: PackSettings) -> Iterator[str]:
+    """Decode a few frames of each video, and check their size."""
     for video in manifest.videos:
-        part = rows[slice(*video.rows)]
+        video_rows = rows[slice(*video.rows)]
         try:
-            with folder.opened(video.file) as file:
-                for place in np.linspace(0, len(part) - 1, _DECODED).astype(int).tolist():
-                    shape = read_frame(file, video, part, settings, place).shape
+            with folder.open(video.file) as file:
+                for position in np.linspace(0, len(video_rows) - 1, _VERIFIED_FRAMES).astype(int).tolist():
+                    shape = read_frame(file, video, video_rows, settings, position).shape
                     if shape != (video.height, video.width, 3):
                         yield f"{video.name} has frames of {shape[1]}x{shape[0]}, not {video.width}x{video.height}"
         except DamagedFrameError as error:

@@ -1,1 +1,1 @@
-"""Videos in shards, local or remote: downloaded whole into a bounded cache, mixed by seed and pass, read at random."""
+"""Read videos from local or remote shards: downloaded into a bounded cache, and shuffled by seed and epoch."""

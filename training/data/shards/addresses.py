@@ -1,16 +1,19 @@
-"""Shard addresses: how those that hold secrets are printed and stored."""
+"""Shard addresses (paths, URLs and `pipe:` commands), and removing secrets before they are printed or stored."""
 
 import os
 import re
 from pathlib import PurePosixPath
 from urllib.parse import urlsplit
 
-PIPE, TAR, PARQUET = "pipe:", ".tar", ".parquet"
+PIPE = "pipe:"  # prefix of a shell command that writes a shard to stdout
+TAR = ".tar"
+PARQUET = ".parquet"
 REMOVED = "REMOVED"  # replaces secrets
 
 _SCHEME = re.compile(r"(?:^|::)(?:pipe:|[A-Za-z][A-Za-z0-9+.-]+://)")
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://[^\s'\"<>]+")
 _VARIABLE = re.compile(r"\$\w+|\$\{\w+\}")
+# Group 1 is the option or key that introduces a secret, and group 2 is the secret
 _SECRET_OPTION = re.compile(
     r"""(?ix) ( (?:^|\s)(?:-H|-u|--header|--user|--password|--token|--oauth2-bearer)(?:\s+|=)
               | \b(?:Bearer|Basic)\s+
@@ -26,11 +29,11 @@ def is_url(text: object) -> bool:
 
 def short_name(address: str) -> str:
     """Return the file name of a shard, which identifies it in fingerprints wherever it is stored."""
-    return redacted(address) if address.startswith(PIPE) else PurePosixPath(path_of(address)).name
+    return redacted(address) if address.startswith(PIPE) else PurePosixPath(url_path(address)).name
 
 
-def path_of(address: str) -> str:
-    """Return the path in a URL, or a path itself."""
+def url_path(address: str) -> str:
+    """Return the path component of a URL. A local path is returned unchanged."""
     return urlsplit(address).path if is_url(address) else address
 
 
@@ -39,12 +42,16 @@ def path_of(address: str) -> str:
 
 def redacted(text: str) -> str:
     """Remove passwords and query values from URLs, and tokens from commands; environment variables (`$NAME`) stay."""
-    urls_clean = _URL.sub(lambda found: _redacted_url(found[0]), text)
-    return _SECRET_OPTION.sub(lambda found: found[1] + _hidden(found[2]), urls_clean)
+    clean_urls = _URL.sub(lambda match: _redact_url(match[0]), text)
+    return _SECRET_OPTION.sub(lambda match: match[1] + _redact_value(match[2]), clean_urls)
 
 
 def expanded(address: str) -> str:
-    """Fill in an address's environment variables; a ValueError names one, or a secret, that is missing."""
+    """Return an address with its environment variables expanded.
+
+    Raises:
+        ValueError: A variable in a URL or command is not set, or the address had its secrets removed by `redacted`.
+    """
     if REMOVED in address:
         raise ValueError(
             f"{address} was saved without its credentials; pass data.path again, or use environment variables in it, "
@@ -58,16 +65,20 @@ def expanded(address: str) -> str:
     return full
 
 
-def _redacted_url(url: str) -> str:
+def _redact_url(url: str) -> str:
     parts = urlsplit(url)
+
+    # A user name without a password may itself be a token
     user, at, host = parts.netloc.rpartition("@")
     name, colon, password = user.partition(":")
-    login = f"{name}{colon}{_hidden(password)}" if colon else _hidden(name)
+    login = f"{name}{colon}{_redact_value(password)}" if colon else _redact_value(name)
+
     items = (item.partition("=") for item in parts.query.split("&") if item)
-    query = "&".join(name + (f"={_hidden(value)}" if equals else "") for name, equals, value in items)
+    query = "&".join(name + (f"={_redact_value(value)}" if equals else "") for name, equals, value in items)
     return f"{parts.scheme}://{login}{at}{host}{parts.path}" + (f"?{query}" if query else "")
 
 
-def _hidden(value: str) -> str:
-    rest = _VARIABLE.sub("", value).strip("\"'")
-    return value if not rest or rest == REMOVED else REMOVED
+def _redact_value(value: str) -> str:
+    """Replace a value with `REMOVED`, unless it is empty, consists only of variables, or is already redacted."""
+    literal = _VARIABLE.sub("", value).strip("\"'")
+    return value if not literal or literal == REMOVED else REMOVED

@@ -1,4 +1,4 @@
-"""Files from afar: read through fsspec or from a command, requests repeated when they fail, kept in a bounded cache."""
+"""Download files through fsspec or from a shell command, with retries and a size-limited disk cache."""
 
 import hashlib
 import logging
@@ -24,77 +24,99 @@ from midway_hub.training.data.shards.addresses import PIPE, expanded, redacted
 
 logger = logging.getLogger("midway_hub")
 
-BLOCK = 8 * 2**20  # bytes of a request
-AT_ONCE = 4  # concurrent requests for one file, where the file system allows
-SILENCE = 20.0  # seconds without an answer after which an HTTP server is given up
-FIRST_WAIT, LONGEST_WAIT = 1.0, 30.0  # seconds before a failed request is repeated; they double each time
-LONGEST_ASKED = 300.0  # longest wait in seconds that a server may ask for
-_FINAL = (FileNotFoundError, PermissionError, IsADirectoryError, ValueError, ImportError)
+BLOCK = 8 * 2**20  # bytes per request
+MAX_REQUESTS = 4  # concurrent requests for one file, if the file system supports them
+HTTP_TIMEOUT = 20.0  # seconds without data after which a request fails
+FIRST_WAIT = 1.0  # seconds before the first retry; the wait doubles with each attempt
+MAX_WAIT = 30.0  # seconds; upper limit of that wait
+MAX_RETRY_AFTER = 300.0  # seconds; if a server asks for a longer wait, the request fails
+_PERMANENT_ERRORS = (FileNotFoundError, PermissionError, IsADirectoryError, ValueError, ImportError)  # never retried
 
 T = TypeVar("T")
 Reserve = Callable[[int], None]
-"""Called with the length that a file is about to have."""
+"""Reserves cache space. A writer calls it with the size in bytes that its file is about to reach."""
 Write = Callable[[IO[bytes], Reserve], object]
+"""Writes the content of a cache entry to an open file."""
 
 
 class ShardError(SampleError):
-    """A remote file cannot be read; unless `always`, a later attempt may succeed."""
+    """A shard or remote file cannot be read. Unless `always` is set, a later attempt may succeed."""
 
     def __init__(self, file: str, reason: str, always: bool = False, passing: bool = True) -> None:
+        # `passing` follows from `always`. It is accepted because unpickling passes all four arguments.
         super().__init__(file, reason, always, passing=not always)
 
 
 class Facts(NamedTuple):
-    """Metadata of a remote file, where known: its size, its ETag or whatever else changes with it, and `sha256:...`."""
+    """Metadata of a file, as far as it is known. Its repr is part of cache keys, so renaming it invalidates caches."""
 
-    size: int | None = None
-    tag: str = ""
-    digest: str = ""
+    size: int | None = None  # in bytes
+    tag: str = ""  # ETag, or another value that changes with the content
+    digest: str = ""  # `sha256:...`
 
 
-def facts_of(address: str, retries: int) -> Facts:
-    """Look up the metadata of a file; a command has none. A ShardError says that there is no file, or no answer."""
+def fetch_metadata(address: str, retries: int) -> Facts:
+    """Look up the metadata of a remote file. A `pipe:` command has none.
+
+    Raises:
+        ShardError: The file does not exist, or the server does not respond.
+    """
     if address.startswith(PIPE):
         return Facts()
-    info = _request(address, lambda files, path: files.info(path), retries)
+    info = _request(address, lambda fs, path: fs.info(path), retries)
     tag = str(info.get("ETag") or info.get("etag") or info.get("blob_id") or info.get("mtime") or "")
-    lfs = info.get("lfs")  # of the Hugging Face Hub
+    lfs = info.get("lfs")  # set by the Hugging Face Hub
     sha256 = getattr(lfs, "sha256", None) or (lfs.get("sha256") if isinstance(lfs, dict) else None)
-    return Facts(info.get("size"), tag, f"sha256:{sha256}" if sha256 else "")
+    return Facts(size=info.get("size"), tag=tag, digest=f"sha256:{sha256}" if sha256 else "")
 
 
 def list_folder(address: str) -> list[str]:
-    """List the URLs of all files below a remote folder; a ShardError says that it cannot be listed."""
-    return _request(address, lambda files, path: [files.unstrip_protocol(file) for file in files.find(path)], retries=2)
+    """List the URLs of all files below a remote folder.
+
+    Raises:
+        ShardError: The folder cannot be listed.
+    """
+    return _request(address, lambda fs, path: [fs.unstrip_protocol(file) for file in fs.find(path)], retries=2)
 
 
 def read_small(address: str, retries: int) -> bytes | None:
-    """Read a small file; None if there is none. A ShardError says that it cannot be read."""
+    """Read a small remote file into memory. Returns None if it does not exist.
 
-    def ask(files: Any, path: str) -> bytes | None:
+    Raises:
+        ShardError: The file cannot be read for another reason.
+    """
+
+    def read(fs: Any, path: str) -> bytes | None:
         with suppress(FileNotFoundError):
-            return files.cat_file(path)
+            return fs.cat_file(path)
         return None
 
-    return _request(address, ask, retries)
+    return _request(address, read, retries)
 
 
 @contextmanager
-def seekable(address: str, block: int) -> Iterator[IO[bytes]]:
-    """Open a file of which only parts are read, `block` bytes ahead."""
-    files, path = _file_system(address)
-    with files.open(path, "rb", block_size=block, cache_type="readahead") as file:
+def open_seekable(address: str, block: int) -> Iterator[IO[bytes]]:
+    """Open a remote file for random access, with a read-ahead of `block` bytes."""
+    fs, path = _file_system(address)
+    with fs.open(path, "rb", block_size=block, cache_type="readahead") as file:
         yield file
 
 
-def copy(address: str, file: IO[bytes], facts: Facts, retries: int, reserve: Reserve) -> None:
-    """Download to an open file, and check size and hash; a ShardError says that the content cannot be read whole."""
-    digest, written = hashlib.sha256(), 0
-    for data in _printed(address) if address.startswith(PIPE) else _blocks(address, facts.size, retries):
+def download(address: str, file: IO[bytes], facts: Facts, retries: int, reserve: Reserve) -> None:
+    """Download to an open file, and check the size and hash against `facts` where they are known.
+
+    Raises:
+        ShardError: The download fails, or is truncated or corrupted.
+    """
+    digest = hashlib.sha256()
+    written = 0
+    blocks = _read_command(address) if address.startswith(PIPE) else _read_blocks(address, facts.size, retries)
+    for data in blocks:
         written += len(data)
         reserve(written)
         file.write(data)
         digest.update(data)
+
     if facts.size is not None and written != facts.size:
         raise ShardError(redacted(address), f"is truncated: received {written} of {facts.size} bytes")
     if facts.digest and facts.digest != f"sha256:{digest.hexdigest()}":
@@ -102,79 +124,99 @@ def copy(address: str, file: IO[bytes], facts: Facts, retries: int, reserve: Res
 
 
 def with_retries(address: str, ask: Callable[[], T], retries: int) -> T:
-    """Repeat a request that fails, after a wait that doubles or that the server asks for, until a ShardError."""
+    """Run a request, and retry it with exponential backoff or after the wait that the server asks for.
+
+    Args:
+        address: Used in messages.
+        ask: Makes the request.
+        retries: Maximum number of attempts after the first.
+
+    Raises:
+        ShardError: The failure is permanent, or the last attempt failed.
+    """
     for attempt in range(retries + 1):
         try:
-            with limited_waits(0):  # or huggingface_hub would wait by itself
+            with limited_waits(0):  # otherwise huggingface_hub adds its own waits
                 return ask()
-        except ShardError:  # the content is at fault, not the connection
+        except ShardError:  # a problem of the content, not of the connection
             raise
-        except Exception as raised:  # every file system has errors of its own
+        except Exception as raised:  # every file system has its own exception types
+            # fsspec reports refused connections and busy servers as missing files, so look for the cause
             error: BaseException = raised
             while isinstance(error, FileNotFoundError) and error.__cause__ is not None:
-                error = error.__cause__  # fsspec reports refused connections and busy servers as missing files
-            status, headers = _answer(error)
+                error = error.__cause__
+
+            # Fail at once if retrying cannot help
+            status, headers = _http_response(error)
             refused = 400 <= status < 500 and status not in PASSING
-            if refused or isinstance(error, _FINAL) or "Credentials" in type(error).__name__:
-                raise ShardError(redacted(address), _reason(error)) from None
-            asked = asked_to_wait(status, headers) or 0.0
-            if attempt == retries or asked > LONGEST_ASKED:
-                times = f" ({attempt + 1} attempts)" if attempt else ""
-                asks = f"; the server asked to retry after {asked:.0f} seconds" if asked else ""
-                raise ShardError(redacted(address), f"could not be downloaded{times}: {_reason(error)}{asks}") from None
-            logger.info("%s: %s; retrying", redacted(address), _reason(error))
-            time.sleep(max(asked, min(LONGEST_WAIT, FIRST_WAIT * 2**attempt) * random.uniform(0.5, 1.0)))
+            if refused or isinstance(error, _PERMANENT_ERRORS) or "Credentials" in type(error).__name__:
+                raise ShardError(redacted(address), _describe_error(error)) from None
+
+            # Give up after the last attempt, or if the server asks for too long a wait
+            retry_after = asked_to_wait(status, headers) or 0.0
+            if attempt == retries or retry_after > MAX_RETRY_AFTER:
+                attempts = f" ({attempt + 1} attempts)" if attempt else ""
+                hint = f"; the server asked to retry after {retry_after:.0f} seconds" if retry_after else ""
+                raise ShardError(
+                    redacted(address), f"could not be downloaded{attempts}: {_describe_error(error)}{hint}"
+                ) from None
+
+            # Back off, with jitter
+            logger.info("%s: %s; retrying", redacted(address), _describe_error(error))
+            time.sleep(max(retry_after, min(MAX_WAIT, FIRST_WAIT * 2**attempt) * random.uniform(0.5, 1.0)))
     raise AssertionError
 
 
-def _request(address: str, ask: Callable[[Any, str], T], retries: int) -> T:
-    """Ask fsspec's file system for a path in it."""
-    return with_retries(address, lambda: ask(*_file_system(address)), retries)
+def _request(address: str, operation: Callable[[Any, str], T], retries: int) -> T:
+    """Call `operation(file system, path)` for an address, with retries."""
+    return with_retries(address, lambda: operation(*_file_system(address)), retries)
 
 
-def _blocks(address: str, size: int | None, retries: int) -> Iterator[bytes]:
-    files, path = _file_system(address)
+def _read_blocks(address: str, size: int | None, retries: int) -> Iterator[bytes]:
+    """Yield the content of a remote file by range requests, or in one piece if its size is unknown."""
+    fs, path = _file_system(address)
     if size is None:
-        yield with_retries(address, lambda: files.cat_file(path), retries)
+        yield with_retries(address, lambda: fs.cat_file(path), retries)
         return
 
-    def ask(starts: list[int], ends: list[int]) -> list[bytes]:
-        parts = files.cat_ranges([path] * len(starts), starts, ends, on_error="raise")
+    def read_ranges(starts: list[int], ends: list[int]) -> list[bytes]:
+        parts = fs.cat_ranges([path] * len(starts), starts, ends, on_error="raise")
         for part, start, end in zip(parts, starts, ends, strict=True):
             if len(part) < end - start:
                 raise ConnectionError(f"the connection closed after {len(part)} of {end - start} bytes")
         return parts
 
-    at = 0
-    while at < size:
-        # The first one alone: a server that knows no ranges sends everything.
-        starts = list(range(at, size, BLOCK))[: AT_ONCE if at else 1]
+    offset = 0
+    while offset < size:
+        # The first block is requested alone, because a server without range support responds with the whole file
+        starts = list(range(offset, size, BLOCK))[: MAX_REQUESTS if offset else 1]
         ends = [min(size, start + BLOCK) for start in starts]
-        parts = with_retries(address, lambda s=starts, e=ends: ask(s, e), retries)  # type: ignore[misc]
+        parts = with_retries(address, lambda s=starts, e=ends: read_ranges(s, e), retries)  # type: ignore[misc]
         yield from parts
-        at += sum(map(len, parts))
+        offset += sum(map(len, parts))
 
 
-def _printed(address: str) -> Iterator[bytes]:
-    """Yield the output of a command in blocks."""
-    with tempfile.TemporaryFile() as errors:
+def _read_command(address: str) -> Iterator[bytes]:
+    """Run a `pipe:` command, and yield its output in blocks."""
+    with tempfile.TemporaryFile() as stderr:
         command = expanded(address).removeprefix(PIPE)
-        with subprocess.Popen(command, shell=True, stdout=subprocess.PIPE, stderr=errors) as running:
-            assert running.stdout is not None
+        with subprocess.Popen(command, shell=True, stdout=subprocess.PIPE, stderr=stderr) as process:
+            assert process.stdout is not None
             try:
-                while data := running.stdout.read(BLOCK):
+                while data := process.stdout.read(BLOCK):
                     yield data
             except GeneratorExit:
-                running.kill()
+                process.kill()
                 raise
-        if running.returncode:
-            errors.seek(0)
-            words = redacted(errors.read().decode(errors="replace").strip().rpartition("\n")[2])
-            raise ShardError(redacted(address), f"the command exited with code {running.returncode}: {words}")
+
+        if process.returncode:
+            stderr.seek(0)
+            last_line = redacted(stderr.read().decode(errors="replace").strip().rpartition("\n")[2])
+            raise ShardError(redacted(address), f"the command exited with code {process.returncode}: {last_line}")
 
 
 def _file_system(address: str) -> tuple[Any, str]:
-    """Return fsspec's file system for an address, and the path in it."""
+    """Return the fsspec file system of an address, and the path within it."""
     import fsspec
 
     full = expanded(address)
@@ -182,71 +224,88 @@ def _file_system(address: str) -> tuple[Any, str]:
     if urlsplit(full).scheme in ("http", "https") and "client_kwargs" not in fsspec.config.conf.get("http", {}):
         import aiohttp
 
-        timeout = aiohttp.ClientTimeout(total=None, sock_connect=SILENCE, sock_read=SILENCE)
+        timeout = aiohttp.ClientTimeout(total=None, sock_connect=HTTP_TIMEOUT, sock_read=HTTP_TIMEOUT)
         options = {"client_kwargs": {"timeout": timeout}}
     return fsspec.url_to_fs(full, **options)
 
 
-def _answer(error: BaseException) -> tuple[int, Mapping[str, str]]:
-    """Return status and headers of the response behind an error of aiohttp or huggingface_hub."""
+def _http_response(error: BaseException) -> tuple[int, Mapping[str, str]]:
+    """Return the HTTP status and headers of an aiohttp or huggingface_hub error; (0, {}) if it has none."""
     response = getattr(error, "response", None)
     status = getattr(error, "status", None) or getattr(response, "status_code", None)
     headers = getattr(error, "headers", None) or getattr(response, "headers", None)
     return (status if isinstance(status, int) else 0), headers or {}
 
 
-def _reason(error: BaseException) -> str:
-    """Describe an error in a line, without the secrets that libraries repeat."""
-    if isinstance(error, FileNotFoundError) or _answer(error)[0] == 404:
+def _describe_error(error: BaseException) -> str:
+    """Describe an error in one line, removing any secrets that the library's message contains."""
+    if isinstance(error, FileNotFoundError) or _http_response(error)[0] == 404:
         return "was not found"
     if isinstance(error, PermissionError):
         return f"is not accessible ({redacted(str(error)) or 'no permission'}); set credentials in the environment"
-    lacking = isinstance(error, ImportError) and error.__cause__  # fsspec says which package, not how to get it
-    text = explained(lacking or error).strip()
+
+    # fsspec's ImportError names the missing package but not how to install it, so explain its cause instead
+    import_cause = isinstance(error, ImportError) and error.__cause__
+    text = explained(import_cause or error).strip()
     return redacted(text.splitlines()[0] if text else type(error).__name__)
 
 
-# The cache. Of each key:
-#   KEY.whole     the file
-#   KEY.partial   the file while it is written, already as long as it will be; its writer holds KEY.lock
-#   KEY.failed    why it could not be written
+# The cache. The files of an entry are named by its key and one of these extensions.
 
-WHOLE, PARTIAL, FAILED, LOCK = ".whole", ".partial", ".failed", ".lock"
-ASK_AGAIN = 600.0  # seconds for which a failure is remembered
-STEP = 64 * 2**20  # bytes by which a file of unknown size grows
+COMPLETE = ".whole"  # the finished file
+PARTIAL = ".partial"  # the file while it is written, already extended to its reserved size
+FAILED = ".failed"  # the reason why it could not be written
+LOCK = ".lock"  # held by the process that writes the file
+
+ASK_AGAIN = 600.0  # seconds after a failure until the file is tried again
+GROWTH_STEP = 64 * 2**20  # bytes reserved at a time for a file of unknown size
 
 
-def key_of(*facts: object) -> str:
+def cache_key(*facts: object) -> str:
+    """Return a cache key: a hash of the arguments' repr."""
     return hashlib.sha256(repr(facts).encode(errors="surrogateescape")).hexdigest()[:32]
 
 
 class ShardCache:
-    """A folder of files that are made when they are first opened, shared by processes that may die at any time.
+    """A size-limited folder of files that are written when they are first opened.
 
-    The least recently used go first; room is reserved before a file is written. Open files stay readable when they go.
-    The folder may be deleted while nothing runs.
+    Several processes can share it, and any of them may be killed at any time. Space is reserved before a file is
+    written, by evicting the least recently used files. An evicted file stays readable for those who have it open. The
+    folder can be deleted while no process uses it.
     """
 
     def __init__(self, folder: Path, limit_bytes: int) -> None:
-        self.folder, self.limit_bytes = folder, limit_bytes
+        self.folder = folder
+        self.limit_bytes = limit_bytes
 
-    def opened(self, key: str, name: str, size: int | None, write: Write) -> IO[bytes]:
-        """Open a file; if it is not there, `write` writes it first, calling its second argument before the file grows.
+    def open(self, key: str, name: str, size: int | None, write: Write) -> IO[bytes]:
+        """Open a cached file, writing it first if it is missing.
 
-        The `size` in bytes is None where it is unknown. A ShardError about `name` says that it cannot be written, could
-        not a moment ago, or is larger than the cache.
+        Args:
+            key: Identifies the file; see `cache_key`.
+            name: What error messages call the file.
+            size: Its size in bytes, or None if unknown.
+            write: Writes the file. It must call its second argument before the file grows.
+
+        Raises:
+            ShardError: The file cannot be written, failed within the last `ASK_AGAIN` seconds, or is larger than the
+                cache.
         """
-        if (file := self.found(key)) is not None:
+        if (file := self.lookup(key)) is not None:
             return file
+
         failed = self._path(key, FAILED)
         try:
             self.folder.mkdir(parents=True, exist_ok=True)
             with FileLock(self._path(key, LOCK)):
-                if (file := self.found(key)) is not None:  # written while this process waited
+                if (file := self.lookup(key)) is not None:  # another process wrote it in the meantime
                     return file
+
+                # Repeat a recent failure without trying again
                 with suppress(FileNotFoundError):
                     if time.time() - failed.stat().st_mtime < ASK_AGAIN:
                         raise ShardError(name, failed.read_text(encoding="utf-8"))
+
                 try:
                     return self._write(key, name, size, write)
                 except ShardError as error:
@@ -256,47 +315,48 @@ class ShardCache:
             reason = f"cannot be cached in {self.folder}: {error.strerror or error}; set data.cache to another folder"
             raise ShardError(name, reason) from None
 
-    def found(self, key: str) -> IO[bytes] | None:
-        """Open a file if it is there."""
-        path = self._path(key, WHOLE)
+    def lookup(self, key: str) -> IO[bytes] | None:
+        """Open a cached file and mark it as recently used. Returns None if it is not cached."""
+        path = self._path(key, COMPLETE)
         try:
             file = path.open("rb")
         except (FileNotFoundError, NotADirectoryError):
             return None
-        with suppress(OSError):  # deleted by now, or owned by somebody else
+        with suppress(OSError):  # it was just evicted, or belongs to another user
             os.utime(path)
         return file
 
     def drop(self, key: str) -> None:
-        """Delete a file; whoever has it open can still read it."""
-        self._path(key, WHOLE).unlink(missing_ok=True)
+        """Delete a cached file. Processes that have it open can still read it."""
+        self._path(key, COMPLETE).unlink(missing_ok=True)
 
     def forget_failures(self) -> None:
-        """Let files that could not be written be tried again."""
+        """Delete the records of failures, so that those files are tried again."""
         for path in self.folder.glob(f"*{FAILED}"):
             path.unlink(missing_ok=True)
 
-    def _path(self, key: str, kind: str) -> Path:
-        return self.folder / (key + kind)
+    def _path(self, key: str, suffix: str) -> Path:
+        return self.folder / (key + suffix)
 
     def _write(self, key: str, name: str, size: int | None, write: Write) -> IO[bytes]:
         partial = self._path(key, PARTIAL)
 
         def reserve(length: int) -> None:
             if length > partial.stat().st_size:
-                self._extend(partial, name, max(length, min(self.limit_bytes, length + STEP)))
+                self._extend(partial, name, max(length, min(self.limit_bytes, length + GROWTH_STEP)))
 
-        # Two files of unknown size could wait for each other's room.
+        # Only one file of unknown size is written at a time: two could deadlock, each waiting for the other's space
         with FileLock(self.folder / "growing") if size is None else nullcontext():
-            self._extend(partial, name, min(STEP, self.limit_bytes) if size is None else size)
+            self._extend(partial, name, min(GROWTH_STEP, self.limit_bytes) if size is None else size)
             file = partial.open("r+b")
             try:
                 write(file, reserve)
                 file.truncate()
                 file.flush()
                 os.fsync(file.fileno())
-                with FileLock(self.folder / "lock"):  # else others who make room could see neither name
-                    partial.replace(self._path(key, WHOLE))
+                # Rename under the lock, or a concurrent eviction could miss the file under both names
+                with FileLock(self.folder / "lock"):
+                    partial.replace(self._path(key, COMPLETE))
             except BaseException:
                 file.close()
                 partial.unlink(missing_ok=True)
@@ -305,26 +365,26 @@ class ShardCache:
         return file
 
     def _extend(self, partial: Path, name: str, size: int) -> None:
-        """Give a file its length, once there is room for it."""
+        """Extend a partial file to `size` bytes, waiting until the cache has room for it."""
         if size > self.limit_bytes:
-            held = f"more than the cache size (data.cache_gib={self.limit_bytes / 2**30:.3g}); raise it"
-            raise ShardError(name, f"is {size / 2**30:.3g} GiB, {held}", always=True)
+            limit = f"more than the cache size (data.cache_gib={self.limit_bytes / 2**30:.3g}); raise it"
+            raise ShardError(name, f"is {size / 2**30:.3g} GiB, {limit}", always=True)
         while True:
             with FileLock(self.folder / "lock"):
-                if self._make_room(size, partial):
+                if self._evict(size, partial):
                     with partial.open("ab") as file:
                         file.truncate(size)
                     return
-            time.sleep(0.05)  # others are writing what fills the cache, and it can go when they have
+            time.sleep(0.05)  # the cache is full of files being written, which can be evicted once they are finished
 
-    def _make_room(self, size: int, beside: Path) -> bool:
-        """Delete the least recently used files until `size` more bytes are within the limit."""
-        kinds = (WHOLE, PARTIAL, ".list")  # lists are of earlier releases
-        files = (path for path in self.folder.iterdir() if path != beside and path.suffix in kinds)
-        return delete_oldest(files, self.limit_bytes - size, spare=self._is_written) <= self.limit_bytes - size
+    def _evict(self, size: int, partial: Path) -> bool:
+        """Delete the least recently used files until `partial` fits with `size` bytes; return whether it does."""
+        suffixes = (COMPLETE, PARTIAL, ".list")  # earlier releases wrote .list files
+        files = (path for path in self.folder.iterdir() if path != partial and path.suffix in suffixes)
+        return delete_oldest(files, self.limit_bytes - size, spare=self._is_being_written) <= self.limit_bytes - size
 
-    def _is_written(self, file: Path) -> bool:
-        """Return whether a process is writing a file: it holds the lock."""
+    def _is_being_written(self, file: Path) -> bool:
+        """Return whether a file is partial and its writer still holds the lock."""
         if file.suffix != PARTIAL:
             return False
         try:

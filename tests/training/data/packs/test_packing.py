@@ -1,4 +1,4 @@
-"""Packing continues where it was stopped, wherever that was, and makes what an undisturbed run makes."""
+"""Writing and verifying packs. An interrupted run resumes and gives the same pack as an uninterrupted one."""
 
 import json
 import re
@@ -57,7 +57,7 @@ def damaged_clip(tmp_path) -> Path:
 
 @pytest.mark.whole
 @pytest.mark.parametrize("form", FORMS)
-def test_a_killed_run_is_taken_up_and_gives_the_same_pack(clips, undisturbed, tmp_path, form):
+def test_killed_run_resumes_to_same_pack(clips, undisturbed, tmp_path, form):
     out = tmp_path / "pack"
     for frames in (31, 100):  # in the middle of the first and of the second video
         assert pack_in_process(clips, out, kill_after=frames, form=form, **ALONE).returncode == -9
@@ -71,7 +71,7 @@ def test_a_killed_run_is_taken_up_and_gives_the_same_pack(clips, undisturbed, tm
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/environ").exists(), reason="looks for processes in Linux's /proc")
 @pytest.mark.parametrize("form", FORMS)
-def test_processes_of_a_killed_run_end_too_and_the_pack_is_the_same(clips, undisturbed, tmp_path, form):
+def test_workers_exit_when_parent_is_killed(clips, undisturbed, tmp_path, form):
     out = tmp_path / "pack"
     assert pack_in_process(clips, out, kill_after=60, form=form, processes=2).returncode == -9
     deadline = time.monotonic() + 20
@@ -83,14 +83,14 @@ def test_processes_of_a_killed_run_end_too_and_the_pack_is_the_same(clips, undis
 
 
 @pytest.mark.whole
-def test_two_processes_make_what_one_makes(clips, undisturbed, tmp_path):
+def test_two_processes_write_same_pack(clips, undisturbed, tmp_path):
     done = []
     pack(clips, tmp_path / "pack", PackSettings(processes=2), progress=done.append)
     assert contents(tmp_path / "pack") == contents(undisturbed["jpeg"])
     assert (done[-1].files_done, done[-1].files_total, done[-1].frames) == (4, 4, 253)
 
 
-def test_progress_grows_frame_by_frame(clips, tmp_path):
+def test_progress_is_reported_per_frame(clips, tmp_path):
     seen = []
     pack(clips / "whole.mp4", tmp_path / "pack", PackSettings(**ALONE), progress=lambda done: seen.append(done.frames))
     assert seen == [*range(1, 71), 70]
@@ -98,7 +98,7 @@ def test_progress_grows_frame_by_frame(clips, tmp_path):
 
 @pytest.mark.whole
 @pytest.mark.parametrize("form", FORMS)
-def test_a_full_disk_is_an_error_and_the_run_can_go_on(clips, undisturbed, tmp_path, form):
+def test_resume_after_full_disk(clips, undisturbed, tmp_path, form):
     out = tmp_path / "pack"
     run = pack_in_process(clips, out, file_size=30_000, form=form, **ALONE)
     assert run.returncode == 1
@@ -108,13 +108,13 @@ def test_a_full_disk_is_an_error_and_the_run_can_go_on(clips, undisturbed, tmp_p
     assert contents(out) == contents(undisturbed[form])
 
 
-def test_a_finished_pack_is_checked_and_kept(clips, packed):
+def test_finished_pack_is_reused(clips, packed):
     report = pack(clips, packed["jpeg"], PackSettings(**ALONE))
     assert (report.shards_kept, report.shards_made, report.frames) == (4, 0, 253)
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_a_clip_with_damage_inside_is_left_out_whole_and_named(damaged_clip, tmp_path, form):
+def test_damaged_video_is_rejected(damaged_clip, tmp_path, form):
     settings = PackSettings(form=form, max_rejected=0.5, **ALONE)
     report = pack(damaged_clip, tmp_path / "pack", settings)
     assert [(r.file, "frame 40 cannot be decoded" in r.reason) for r in report.rejected] == [("b.mp4", True)]
@@ -125,10 +125,10 @@ def test_a_clip_with_damage_inside_is_left_out_whole_and_named(damaged_clip, tmp
     assert verify(tmp_path / "pack").ok
 
 
-def test_a_clip_that_is_left_out_leaves_nothing_in_a_shared_shard(damaged_clip, tmp_path, monkeypatch):
+def test_rejected_video_leaves_no_frames(damaged_clip, tmp_path, monkeypatch):
     from midway_hub.training.data.packs import packing
 
-    monkeypatch.setattr(packing, "_SHARDS_AT_LEAST", 1)
+    monkeypatch.setattr(packing, "_MIN_SHARDS", 1)
     pack(damaged_clip, tmp_path / "pack", PackSettings(max_rejected=0.5, **ALONE))
     assert [path.name for path in (tmp_path / "pack" / "shards").glob("*.tar")] == ["00000.tar"]
     report = verify(tmp_path / "pack")  # compares the members of the tar file with the index
@@ -136,7 +136,7 @@ def test_a_clip_that_is_left_out_leaves_nothing_in_a_shared_shard(damaged_clip, 
     assert report.frames == 120
 
 
-def test_too_many_bad_clips_stop_the_run_and_allowing_them_goes_on(damaged_clip, tmp_path):
+def test_max_rejected_stops_packing(damaged_clip, tmp_path):
     with pytest.raises(
         PackError, match=r"1 of 3 videos cannot be read, more than max_rejected=0.05 .*\n  b.mp4: frame 40"
     ):
@@ -144,7 +144,7 @@ def test_too_many_bad_clips_stop_the_run_and_allowing_them_goes_on(damaged_clip,
     assert pack(damaged_clip, tmp_path / "pack", PackSettings(max_rejected=0.4, **ALONE)).shards_kept == 1
 
 
-def test_a_clip_of_one_frame_is_left_out_with_the_reason(tmp_path):
+def test_single_frame_video_is_rejected(tmp_path):
     (tmp_path / "videos").mkdir()
     write_clip(tmp_path / "videos" / "short.mp4", 1)
     write_clip(tmp_path / "videos" / "long.mp4", 30)
@@ -171,16 +171,14 @@ def test_a_clip_of_one_frame_is_left_out_with_the_reason(tmp_path):
         ("", "CLIPS/pack", {}, "is inside the input folder"),
     ],
 )
-def test_folders_that_hold_or_would_hold_something_else_are_refused(
-    clips, packed, tmp_path, videos, out, settings, message
-):
+def test_conflicting_output_folder_raises(clips, packed, tmp_path, videos, out, settings, message):
     (tmp_path / "notes").mkdir()
     (tmp_path / "notes" / "mine.txt").write_text("mine")
     with pytest.raises(PackError, match=message):
         pack(clips / videos, tmp_path / out.replace("CLIPS", str(clips)), PackSettings(**settings, **ALONE))
 
 
-def test_the_order_in_which_videos_are_given_does_not_matter_to_a_later_run(clips, tmp_path):
+def test_resume_ignores_input_order(clips, tmp_path):
     paths = sorted(clips.glob("*.m*"))
     pack(paths, tmp_path / "pack", PackSettings(**ALONE))
     (tmp_path / "pack" / "shards" / "00001.json").unlink()
@@ -193,16 +191,16 @@ def test_the_order_in_which_videos_are_given_does_not_matter_to_a_later_run(clip
     ]
 
 
-def test_settings_of_the_other_form_do_not_matter(clips, packed):
+def test_resume_ignores_other_form_settings(clips, packed):
     assert pack(clips, packed["jpeg"], PackSettings(crf=30, gop=9, **ALONE)).shards_made == 0
 
 
-def test_two_runs_in_one_folder_are_refused(clips, packed):
+def test_concurrent_packing_raises(clips, packed):
     with FileLock(packed["jpeg"] / ".lock"), pytest.raises(PackError, match="another process is packing"):
         pack(clips, packed["jpeg"], PackSettings(**ALONE))
 
 
-def test_a_video_that_vanishes_stops_the_run_instead_of_being_left_out(clips, tmp_path):
+def test_vanished_video_stops_packing(clips, tmp_path):
     videos = shutil.copytree(clips, tmp_path / "videos")
 
     def remove(_: object) -> None:
@@ -234,9 +232,7 @@ STORED = {"jpeg": "shards/00003.tar", "h264": "videos/whole.mp4.mp4"}
         (_bytes_changed, "sha256 mismatch", "has changed since it was packed"),
     ],
 )
-def test_damage_is_found_by_verify_and_by_reading_and_packing_again_mends_it(
-    clips, undisturbed, packed, form, damage, found, read
-):
+def test_damaged_shard_is_detected_and_rebuilt(clips, undisturbed, packed, form, damage, found, read):
     out = packed[form]
     damage(out / STORED[form])
     report = verify(out)
@@ -250,7 +246,7 @@ def test_damage_is_found_by_verify_and_by_reading_and_packing_again_mends_it(
     assert contents(out) == contents(undisturbed[form])
 
 
-def test_a_missing_shard_and_a_damaged_manifest_are_found(packed):
+def test_verify_finds_missing_and_damaged_metadata(packed):
     (packed["jpeg"] / "shards" / "00001.json").unlink()
     (packed["jpeg"] / "shards" / "00002.json").write_text("{")
     (packed["jpeg"] / "shards" / "00003.npy").unlink()
@@ -262,7 +258,7 @@ def test_a_missing_shard_and_a_damaged_manifest_are_found(packed):
     assert problems[3] == ["shards/00003.npy is missing"]
 
 
-def test_an_index_that_does_not_fit_its_tar_file_is_found(packed):
+def test_verify_finds_index_mismatch(packed):
     path = packed["jpeg"] / "shards" / "00000.json"
     manifest = json.loads(path.read_text())
     manifest["videos"][0]["name"] = "day/other.mp4"
@@ -270,7 +266,7 @@ def test_an_index_that_does_not_fit_its_tar_file_is_found(packed):
     assert verify(packed["jpeg"]).problems == {0: ["the contents of shards/00000.tar do not match its index"]}
 
 
-def test_a_folder_that_is_no_pack_is_named(tmp_path):
+def test_invalid_pack_folder_raises(tmp_path):
     with pytest.raises(PackError, match=r"is not a pack: it has no pack\.json"):
         PackSource(tmp_path, GAP)
     (tmp_path / "pack.json").write_text("{}")
@@ -279,7 +275,7 @@ def test_a_folder_that_is_no_pack_is_named(tmp_path):
 
 
 @pytest.mark.whole
-def test_a_process_that_dies_is_reported_with_what_it_worked_on(tmp_path):
+def test_dead_worker_error_names_its_task(tmp_path):
     from midway_hub.training.data.packs.packing import run_tasks
 
     with pytest.raises(PackError, match=r"7 .*exit code -9.*resume"):

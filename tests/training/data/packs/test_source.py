@@ -1,4 +1,4 @@
-"""Packs hold the frames that they say, and give the pairs that the originals give."""
+"""Reading packs: they store the right frames and give the same pairs as the original videos."""
 
 import pickle
 import shutil
@@ -43,7 +43,7 @@ def draw(source: ClipSource, count: int, seed: int = 0) -> list:
 
 @pytest.mark.parametrize("gap", [GAP, GapSettings(seconds=(0.4, 0.9))], ids=str)
 @pytest.mark.parametrize("form", FORMS)
-def test_pairs_are_those_that_the_originals_give_for_the_same_generator(clips, packs, form, gap):
+def test_pairs_match_original_videos(clips, packs, form, gap):
     packed, original = draw(PackSource(packs[form], gap), 6), draw(VideoSource(clips, gap), 6)
     assert [(p.name, p.frames, p.seconds) for p in packed] == [(p.name, p.frames, p.seconds) for p in original]
     for ours, theirs in zip(packed, original, strict=True):
@@ -51,14 +51,14 @@ def test_pairs_are_those_that_the_originals_give_for_the_same_generator(clips, p
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_a_trimmed_clip_starts_at_its_first_visible_frame(packs, form):
+def test_trimmed_video_starts_at_visible_frame(packs, form):
     source = PackSource(packs[form], GAP)
     pairs = [pair for pair in draw(source, 6) if pair.name == "trimmed.mp4"]
     assert [number_of(pair.first) - pair.frames[0] for pair in pairs] == [17] * 6
 
 
 @pytest.mark.parametrize(("form", "error"), [("jpeg", 3.0), ("h264", 5.0)])
-def test_packed_frames_are_the_shrunk_originals_within_the_quality_asked_for(tmp_path, form, error):
+def test_packed_frames_match_resized_originals(tmp_path, form, error):
     clip = sample_clip()
     pack(clip, tmp_path / "pack", PackSettings(form=form, short_side=136, max_frames=12, run=12, processes=1))
     pair = PackSource(tmp_path / "pack", GapSettings(frames=(5, 8))).clips(0, 1, np.random.default_rng(0))[0]
@@ -75,7 +75,7 @@ def test_packed_frames_are_the_shrunk_originals_within_the_quality_asked_for(tmp
 @pytest.mark.parametrize(
     "name", ["derived_rot90_udacity.mov", "derived_vfr_cockatoo.mp4", "derived_trimcopy_cockatoo.mp4", "pancake.mkv"]
 )
-def test_real_clips_keep_numbers_times_and_orientation(sample_videos, tmp_path, form, name):
+def test_real_videos_keep_timestamps_and_orientation(sample_videos, tmp_path, form, name):
     settings = PackSettings(form=form, short_side=240, every=3, max_frames=40, run=20, processes=1)
     pack(sample_videos / name, tmp_path / "pack", settings)
     pairs = PackSource(tmp_path / "pack", GapSettings(frames=(6, 15))).clips(0, 5, np.random.default_rng(0))
@@ -91,12 +91,12 @@ def test_real_clips_keep_numbers_times_and_orientation(sample_videos, tmp_path, 
                 assert np.abs(ours.astype(int) - shrunk).mean() < 8
 
 
-def test_small_frames_are_not_enlarged(packs):
+def test_small_frames_are_not_upscaled(packs):
     pair = PackSource(packs["jpeg"], GAP).clips(0, 1, np.random.default_rng(0))[0]
     assert pair.first.shape == (96, 128, 3)
 
 
-def test_the_shards_are_tar_files_that_pillow_reads_picture_by_picture(packs, tmp_path):
+def test_jpeg_shards_are_standard_tar_files(packs, tmp_path):
     numbers = []
     for shard in sorted((packs["jpeg"] / "shards").glob("*.tar")):
         with tarfile.open(shard) as tar:
@@ -107,7 +107,7 @@ def test_the_shards_are_tar_files_that_pillow_reads_picture_by_picture(packs, tm
         assert number_of(np.asarray(image)) == 69
 
 
-def test_the_short_gop_files_are_videos_of_their_own(packs):
+def test_h264_files_are_standalone_videos(packs):
     with open_video(packs["h264"] / "videos" / "uneven.mkv.mp4") as packed:
         assert len(packed) == 60
         assert [number_of(frame) for frame in packed.get_frames([0, 31, 59])] == [0, 31, 59]
@@ -115,7 +115,7 @@ def test_the_short_gop_files_are_videos_of_their_own(packs):
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_reading_touches_only_the_bytes_of_the_frames_needed(packs, form, monkeypatch):
+def test_only_needed_bytes_are_read(packs, form, monkeypatch):
     import os
 
     read = []
@@ -129,7 +129,7 @@ def test_reading_touches_only_the_bytes_of_the_frames_needed(packs, form, monkey
     assert sum(read) <= most
 
 
-def test_every_thins_out_by_the_original_numbers(clips, tmp_path):
+def test_every_keeps_original_frame_numbers(clips, tmp_path):
     pack(clips / "whole.mp4", tmp_path / "pack", PackSettings(every=3, processes=1))
     pairs = PackSource(tmp_path / "pack", GAP).clips(0, 30, np.random.default_rng(0))
     gaps = {pair.frames[1] - pair.frames[0] for pair in pairs}
@@ -137,12 +137,12 @@ def test_every_thins_out_by_the_original_numbers(clips, tmp_path):
     assert all(number_of(pair.second) == pair.frames[1] for pair in pairs)
 
 
-def test_fps_keeps_the_first_frame_of_each_tick(clips, tmp_path):
+def test_fps_keeps_first_frame_per_tick(clips, tmp_path):
     pack(clips / "whole.mp4", tmp_path / "pack", PackSettings(fps=10, processes=1))
     assert np.load(tmp_path / "pack" / "shards" / "00000.npy")["number"].tolist() == list(range(0, 70, 3))
 
 
-def test_a_frame_budget_keeps_runs_and_no_pair_leaves_its_run(clips, tmp_path):
+def test_pairs_stay_within_runs(clips, tmp_path):
     pack(clips / "whole.mp4", tmp_path / "pack", PackSettings(max_frames=45, run=20, processes=1))
     numbers = np.load(tmp_path / "pack" / "shards" / "00000.npy")["number"].tolist()
     assert numbers == [*range(22), *range(48, 70)]
@@ -152,14 +152,14 @@ def test_a_frame_budget_keeps_runs_and_no_pair_leaves_its_run(clips, tmp_path):
     assert {pair.frames[1] - pair.frames[0] for pair in pairs} == set(range(10, 16))
 
 
-def test_a_gap_that_the_pack_cannot_give_is_an_error_that_names_the_settings(clips, tmp_path):
+def test_impossible_gap_error_names_settings(clips, tmp_path):
     pack(clips / "whole.mp4", tmp_path / "pack", PackSettings(every=40, processes=1))
     with pytest.raises(SampleError, match=r"a gap of 15-30 frames.*every, fps, max_frames") as caught:
         PackSource(tmp_path / "pack", GAP).clips(0, 5, np.random.default_rng(0))
     assert caught.value.always
 
 
-def test_pillow_decodes_to_the_same_pixels_where_torchvision_does_not(packs, monkeypatch):
+def test_pillow_fallback_matches_torchvision(packs, monkeypatch):
     from midway_hub.training.data.packs import forms
 
     fast = draw(PackSource(packs["jpeg"], GAP), 1)
@@ -168,7 +168,7 @@ def test_pillow_decodes_to_the_same_pixels_where_torchvision_does_not(packs, mon
         assert np.array_equal(ours.first, theirs.first)
 
 
-def test_a_pack_source_is_a_pair_source_that_pickles(packs):
+def test_pack_source_is_picklable(packs):
     source = PackSource(packs["jpeg"], GAP)
     assert isinstance(source, ClipSource)
     copy = pickle.loads(pickle.dumps(source))
@@ -176,14 +176,14 @@ def test_a_pack_source_is_a_pair_source_that_pickles(packs):
     assert len(copy) == 4
 
 
-def test_fingerprints_tell_packs_apart(packs, tmp_path, clips):
+def test_fingerprints_distinguish_packs(packs, tmp_path, clips):
     pack(clips, tmp_path / "other", PackSettings(jpeg_quality=91, processes=1))
     prints = [PackSource(path, GAP).fingerprint() for path in (packs["jpeg"], packs["h264"], tmp_path / "other")]
     assert len({fingerprint["hash"] for fingerprint in prints}) == 3
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_the_forecast_is_within_a_factor_of_two_in_frames_and_bytes(clips, packs, tmp_path, form):
+def test_forecast_matches_pack_size(clips, packs, tmp_path, form):
     expected = forecast(clips, tmp_path / "new", PackSettings(form=form, processes=1))
     size = sum(path.stat().st_size for path in packs[form].rglob("*") if path.is_file())
     assert 0.5 < expected.bytes / size < 2
@@ -195,7 +195,7 @@ def test_the_forecast_is_within_a_factor_of_two_in_frames_and_bytes(clips, packs
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
-def test_the_forecast_holds_for_real_clips(sample_videos, tmp_path, form):
+def test_forecast_on_real_videos(sample_videos, tmp_path, form):
     settings = PackSettings(form=form, short_side=180, every=2, processes=1, max_rejected=1)
     expected = forecast(sample_videos, tmp_path / "pack", settings)
     report = pack(sample_videos, tmp_path / "pack", settings)
@@ -204,7 +204,7 @@ def test_the_forecast_holds_for_real_clips(sample_videos, tmp_path, form):
     assert 0.25 < expected.seconds / report.seconds < 4  # other processes may take the machine in between
 
 
-def test_a_disk_without_room_is_refused_with_both_numbers(clips, tmp_path, monkeypatch):
+def test_insufficient_disk_space_raises(clips, tmp_path, monkeypatch):
     usage = shutil.disk_usage(tmp_path)._replace(free=10_000)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
     with pytest.raises(PackError, match=r"needs about \S+ GB, but only 1e-05 GB"):
@@ -222,13 +222,13 @@ def test_a_disk_without_room_is_refused_with_both_numbers(clips, tmp_path, monke
         ({"short_side": 0}, "short_side"),
     ],
 )
-def test_settings_that_make_no_sense_are_refused(changes, message):
+def test_invalid_settings_raise(changes, message):
     with pytest.raises(ValidationError, match=message):
         PackSettings(**changes)
 
 
 @pytest.mark.parametrize("content", [b"", b"\0" * 300, b"\x93NUMPY\x01\x00"])
-def test_a_damaged_index_of_a_pack_is_named(clips, packs, tmp_path, content):
+def test_damaged_index_raises(clips, packs, tmp_path, content):
     folder = tmp_path / "pack"
     shutil.copytree(packs["jpeg"], folder)
     index = next((folder / "shards").glob("*.npy"))
@@ -238,7 +238,7 @@ def test_a_damaged_index_of_a_pack_is_named(clips, packs, tmp_path, content):
         draw(source, 1)
 
 
-def test_a_pack_with_a_damaged_manifest_says_which_and_what_to_do(packs, tmp_path):
+def test_damaged_manifest_raises(packs, tmp_path):
     folder = tmp_path / "pack"
     shutil.copytree(packs["jpeg"], folder)
     manifest = next((folder / "shards").glob("*.json"))

@@ -1,4 +1,4 @@
-"""The cache of shards: within its limit whoever writes, and whole files only whoever dies."""
+"""The shard cache: it keeps its size limit with concurrent writers, and never serves a partly written file."""
 
 import hashlib
 import multiprocessing
@@ -29,7 +29,7 @@ def get(cache: ShardCache, number: int, *, sized: bool = True, pause: float = 0.
             file.write(data[start : start + len(data) // 10])
             time.sleep(pause)
 
-    with cache.opened(f"key{number}", str(number), len(content(number)) if sized else None, write) as file:
+    with cache.open(f"key{number}", str(number), len(content(number)) if sized else None, write) as file:
         return file.read()
 
 
@@ -54,7 +54,7 @@ def die_writing(folder: Path) -> None:
         file.flush()
         os.kill(os.getpid(), signal.SIGKILL)
 
-    ShardCache(folder, LIMIT).opened("key1", "1", len(content(1)), write)
+    ShardCache(folder, LIMIT).open("key1", "1", len(content(1)), write)
 
 
 @pytest.fixture
@@ -75,7 +75,7 @@ def start():
         process.join()
 
 
-def test_what_was_not_used_for_longest_goes_first(tmp_path):
+def test_least_recently_used_is_evicted(tmp_path):
     cache = ShardCache(tmp_path, LIMIT)
     for number in (0, 1, 2, 3, 0, 4):
         assert get(cache, number) == content(number)
@@ -84,7 +84,7 @@ def test_what_was_not_used_for_longest_goes_first(tmp_path):
 
 
 @pytest.mark.whole
-def test_many_processes_stay_within_the_limit_and_read_whole_files(tmp_path, start):
+def test_concurrent_processes_respect_size_limit(tmp_path, start):
     folder = tmp_path / "cache"
     running = [start(read_many, folder, seed) for seed in range(4)]
     most = 0
@@ -95,37 +95,37 @@ def test_many_processes_stay_within_the_limit_and_read_whole_files(tmp_path, sta
     assert 3 * SIZE < most <= LIMIT
 
 
-def test_what_a_killed_process_left_half_written_is_never_read(tmp_path, start):
+def test_partial_file_is_never_read(tmp_path, start):
     process = start(die_writing, tmp_path)
     process.join()
     assert process.exitcode == -signal.SIGKILL
     assert (tmp_path / "key1.partial").exists()
     cache = ShardCache(tmp_path, LIMIT)
-    assert cache.found("key1") is None
+    assert cache.lookup("key1") is None
     for number in (2, 3, 4, 5):  # its room is made free
         get(cache, number)
     assert not (tmp_path / "key1.partial").exists()
     assert get(cache, 1) == content(1)
 
 
-def test_an_open_file_can_be_read_after_it_has_gone(tmp_path):
+def test_evicted_open_file_stays_readable(tmp_path):
     cache = ShardCache(tmp_path, SIZE + 10)
     get(cache, 0)
-    with cache.found("key0") as file:
+    with cache.lookup("key0") as file:
         get(cache, 1)
-        assert cache.found("key0") is None
+        assert cache.lookup("key0") is None
         assert file.read() == content(0)
 
 
 @pytest.mark.parametrize("sized", [True, False])
-def test_what_is_larger_than_the_cache_is_told(tmp_path, sized):
+def test_file_larger_than_cache_raises(tmp_path, sized):
     with pytest.raises(ShardError, match=r"7: is .* GiB, .*data.cache_gib=") as told:
         get(ShardCache(tmp_path, SIZE // 2), 7, sized=sized)
     assert not told.value.passing
     assert held(tmp_path) < 200
 
 
-def test_a_failure_is_told_at_once_for_a_while(tmp_path):
+def test_recent_failure_is_not_retried(tmp_path):
     cache, calls = ShardCache(tmp_path, LIMIT), []
 
     def write(file, room):
@@ -134,15 +134,15 @@ def test_a_failure_is_told_at_once_for_a_while(tmp_path):
 
     for _ in range(3):
         with pytest.raises(ShardError, match=r"far.tar: was not found"):
-            cache.opened("key", "far.tar", 10, write)
+            cache.open("key", "far.tar", 10, write)
     assert len(calls) == 1
     cache.forget_failures()
     with pytest.raises(ShardError):
-        cache.opened("key", "far.tar", 10, write)
+        cache.open("key", "far.tar", 10, write)
     assert len(calls) == 2
 
 
-def test_a_folder_that_cannot_be_written_is_told(tmp_path):
+def test_unwritable_cache_folder_raises(tmp_path):
     (tmp_path / "file").write_text("")
     with pytest.raises(ShardError, match=r"0.*cannot be cached.*file/cache.*data.cache"):
         get(ShardCache(tmp_path / "file" / "cache", LIMIT), 0)

@@ -1,4 +1,4 @@
-"""Shards: what is in them, wherever they are, whatever goes wrong; and that they give the samples that files give."""
+"""Finding, listing and reading local and remote shards, including damaged shards and failing servers."""
 
 import pickle
 import socket
@@ -16,7 +16,7 @@ from midway_hub.training.data.sampler import mixed_order
 from midway_hub.training.data.settings import DataSettings, GapSettings
 from midway_hub.training.data.shards import remote
 from midway_hub.training.data.shards.addresses import expanded, redacted
-from midway_hub.training.data.shards.reader import Member, list_tar, samples_of
+from midway_hub.training.data.shards.reader import Member, group_samples, list_tar
 from midway_hub.training.data.shards.source import find_shards
 from midway_hub.training.data.sources import build_source
 
@@ -55,7 +55,7 @@ def numbers(source) -> list[tuple[int, ...]]:
 # -- what is named -------------------------------------------------------------------------------------------------
 
 
-def test_patterns_lists_and_folders_name_shards(shards, tmp_path):
+def test_find_shards_expands_patterns_and_lists(shards, tmp_path):
     all_of_them = [str(shards / f"{number:02d}.tar") for number in range(SHARDS)]
     (tmp_path / "list.txt").write_text(f"# mine\n{shards}/{{00..02}}.tar\nhttps://host/x.tar?key=$KEY\n")
     assert find_shards(str(shards)) == all_of_them
@@ -77,11 +77,11 @@ def test_patterns_lists_and_folders_name_shards(shards, tmp_path):
         ("s3://bucket/{000..031}.tar", "s3://bucket/{000..031}.tar"),
     ],
 )
-def test_addresses_are_told_without_secrets(given, told):
+def test_secrets_are_redacted(given, told):
     assert redacted(given) == told
 
 
-def test_what_was_written_down_without_its_secret_is_asked_for_again(monkeypatch):
+def test_redacted_address_cannot_be_expanded(monkeypatch):
     settings = DataSettings(source="webdataset", path="https://host/a.tar?token=abc")
     written = settings.model_dump(mode="json")["path"]
     assert written == "https://host/a.tar?token=REMOVED"
@@ -110,11 +110,11 @@ def members(*names: str) -> list[Member]:
         (["a.txt", "b.json", "one.jpg"], {}),
     ],
 )
-def test_members_make_videos_by_webdatasets_convention(names, videos):
-    assert {sample.name: len(sample.members) for sample in samples_of(members(*names))} == videos
+def test_members_are_grouped_into_videos(names, videos):
+    assert {sample.name: len(sample.members) for sample in group_samples(members(*names))} == videos
 
 
-def test_the_webdataset_package_reads_and_writes_the_same_samples(shards, opened, tmp_path):
+def test_compatible_with_webdataset_package(shards, opened, tmp_path):
     webdataset = pytest.importorskip("webdataset")
     theirs = [sample["mp4"] for sample in webdataset.WebDataset(str(shards / "00.tar"), shardshuffle=False)]
     with webdataset.TarWriter(str(tmp_path / "theirs.tar")) as writer:
@@ -123,7 +123,7 @@ def test_the_webdataset_package_reads_and_writes_the_same_samples(shards, opened
     assert numbers(opened(tmp_path / "theirs.tar")) == numbers(opened(shards / "00.tar"))
 
 
-def test_a_pack_is_read_by_webdataset_and_as_shards(tmp_path, opened):
+def test_pack_is_readable_as_webdataset(tmp_path, opened):
     webdataset = pytest.importorskip("webdataset")
     write_clip(tmp_path / "clip.mp4", 30)
     pack(tmp_path / "clip.mp4", tmp_path / "pack", PackSettings(processes=1))
@@ -136,7 +136,7 @@ def test_a_pack_is_read_by_webdataset_and_as_shards(tmp_path, opened):
     assert numbers(as_pack) == numbers(as_shards)
 
 
-def test_frames_in_shards_have_the_times_of_their_names(tmp_path, opened):
+def test_frame_times_come_from_names(tmp_path, opened):
     write_tar(tmp_path / "a.tar", {f"clip/{1000 + 40 * n}.jpg": jpeg(n) for n in range(12)})
     source = opened(tmp_path / "a.tar", frame_times="ms", gap={"frames": None, "seconds": [0.08, 0.08]})
     (clip,) = source.clips(0, 1, np.random.default_rng(0))
@@ -145,7 +145,7 @@ def test_frames_in_shards_have_the_times_of_their_names(tmp_path, opened):
 
 
 @pytest.mark.parametrize("whole", [1, 2])
-def test_of_a_shard_that_is_cut_off_the_whole_videos_are_used(shards, tmp_path, opened, whole):
+def test_truncated_shard_keeps_complete_videos(shards, tmp_path, opened, whole):
     data = (shards / "00.tar").read_bytes()
     with tarfile.open(shards / "00.tar") as tar:
         third = [member for member in tar if member.name.endswith(".mp4")][whole]
@@ -157,7 +157,7 @@ def test_of_a_shard_that_is_cut_off_the_whole_videos_are_used(shards, tmp_path, 
     assert reason.startswith(f"only {whole} of its videos are used: it is truncated")
 
 
-def test_what_lies_behind_a_damaged_header_is_used_though_the_standard_library_sees_an_end(shards, tmp_path):
+def test_listing_continues_past_damaged_header(shards, tmp_path):
     data = bytearray((shards / "00.tar").read_bytes())
     with tarfile.open(shards / "00.tar") as tar:
         second = tar.getmembers()[2]
@@ -172,7 +172,7 @@ def test_what_lies_behind_a_damaged_header_is_used_though_the_standard_library_s
 # -- the order of a pass -----------------------------------------------------------------------------------------------
 
 
-def test_a_pass_takes_every_item_once_and_few_shards_at_a_time():
+def test_order_mixes_few_shards_at_once():
     sizes = [50 + 7 * (shard % 3) for shard in range(40)]
     order = mixed_order(sizes, 4, np.random.default_rng(0))
     assert sorted(order) == list(range(sum(sizes)))
@@ -183,7 +183,7 @@ def test_a_pass_takes_every_item_once_and_few_shards_at_a_time():
     assert not np.array_equal(order, mixed_order(sizes, 4, np.random.default_rng(1)))
 
 
-def test_with_as_many_shards_as_there_are_the_order_is_any():
+def test_mixing_all_shards_is_uniform():
     firsts = [mixed_order([10, 10], 8, np.random.default_rng(seed))[0] for seed in range(400)]
     assert np.bincount(firsts, minlength=20).min() > 5  # 20 expected of each
 
@@ -192,7 +192,7 @@ def test_with_as_many_shards_as_there_are_the_order_is_any():
 
 
 @pytest.mark.parametrize("ranges", [True, False])
-def test_shards_behind_a_server_give_what_files_give(shards, opened, ranges):
+def test_http_shards_match_local_shards(shards, opened, ranges):
     local = opened(shards)
     with serving(shards, ranges=ranges) as server:
         far = opened(f"{server.url}/{{00..03}}.tar")
@@ -204,7 +204,7 @@ def test_shards_behind_a_server_give_what_files_give(shards, opened, ranges):
 
 
 @pytest.mark.whole
-def test_a_slow_bucket_with_a_missing_and_a_broken_shard_gives_the_others(shards, opened, monkeypatch):
+def test_s3_with_missing_and_broken_shards(shards, opened, monkeypatch):
     pytest.importorskip("moto")
     keys = {"AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "test", "AWS_DEFAULT_REGION": "us-east-1"}
     faults = {"silent": {"00.tar": 0.1}, "status": {"01.tar": 404}, "cut": {"02.tar": 1}}
@@ -222,11 +222,11 @@ def test_a_slow_bucket_with_a_missing_and_a_broken_shard_gives_the_others(shards
         assert numbers(far) == numbers(local)
 
 
-def test_shards_that_a_command_prints_give_what_files_give(shards, opened):
+def test_pipe_shards_match_local_shards(shards, opened):
     assert numbers(opened(f"pipe:cat {shards}/{{00..03}}.tar")) == numbers(opened(shards))
 
 
-def test_only_headers_are_fetched_of_large_members(tmp_path, opened, monkeypatch):
+def test_listing_fetches_only_headers(tmp_path, opened, monkeypatch):
     monkeypatch.setattr("midway_hub.training.data.shards.reader.BLOCK", 2**18)
     write_tar(tmp_path / "large.tar", {f"{n}.mp4": bytes(2**20) for n in range(5)})
     with serving(tmp_path) as server:
@@ -234,7 +234,7 @@ def test_only_headers_are_fetched_of_large_members(tmp_path, opened, monkeypatch
         assert server.bodies() < 2**20
 
 
-def test_a_connection_that_ends_halfway_is_taken_up_again(shards, opened):
+def test_interrupted_download_is_retried(shards, opened):
     with serving(shards) as server:
         far = opened(f"{server.url}/00.tar", retries=3)
         server.cut["00.tar"] = 0
@@ -245,7 +245,7 @@ def test_a_connection_that_ends_halfway_is_taken_up_again(shards, opened):
         assert numbers(far) == numbers(opened(shards / "00.tar"))
 
 
-def test_a_busy_server_is_asked_again_when_it_wants_to_be(shards, opened, monkeypatch):
+def test_retry_after_header_is_respected(shards, opened, monkeypatch):
     waits = []
     with serving(shards) as server:
         monkeypatch.setattr(remote.time, "sleep", lambda seconds: seconds and waits.append(seconds))
@@ -257,8 +257,8 @@ def test_a_busy_server_is_asked_again_when_it_wants_to_be(shards, opened, monkey
             opened(f"{server.url}/01.tar")
 
 
-def test_a_server_that_falls_silent_is_given_up(shards, opened, monkeypatch):
-    monkeypatch.setattr(remote, "SILENCE", 0.2)
+def test_silent_server_times_out(shards, opened, monkeypatch):
+    monkeypatch.setattr(remote, "HTTP_TIMEOUT", 0.2)
     with serving(shards) as server:
         far = opened(f"{server.url}/00.tar")
         server.silent["00.tar"] = 0.6
@@ -266,12 +266,12 @@ def test_a_server_that_falls_silent_is_given_up(shards, opened, monkeypatch):
             far.clips(0, 1, np.random.default_rng(0))
 
 
-def test_reading_processes_that_are_spawned_get_a_source_that_works(shards, opened):
+def test_shard_source_is_picklable(shards, opened):
     source = opened(shards)
     assert numbers(pickle.loads(pickle.dumps(source))) == numbers(source)
 
 
-def test_missing_shards_are_named_and_the_others_used(shards, opened):
+def test_missing_shards_are_skipped_and_reported(shards, opened):
     with serving(shards) as server:
         server.status["01.tar"] = 503
         far = opened(f"{server.url}/{{00..04}}.tar")
@@ -281,7 +281,7 @@ def test_missing_shards_are_named_and_the_others_used(shards, opened):
     assert reasons[f"{server.url}/01.tar"].startswith("could not be downloaded (2 attempts): 503")
 
 
-def test_a_run_keeps_the_shards_that_it_began_with(shards, tmp_path):
+def test_resume_uses_recorded_shards(shards, tmp_path):
     settings = {"source": "webdataset", "max_rejected": 0.5, "retries": 0, "gap": GAP, "cache": tmp_path / "cache"}
     with serving(shards) as server:
         server.status["02.tar"] = 404
@@ -299,7 +299,7 @@ def test_a_run_keeps_the_shards_that_it_began_with(shards, tmp_path):
     assert "secret" not in (tmp_path / "run" / "shards.json").read_text()
 
 
-def test_no_secret_is_told_in_errors(shards, opened):
+def test_errors_contain_no_secrets(shards, opened):
     with serving(shards, token="very-secret") as server:
         assert len(opened(f"{server.url}/00.tar?token=very-secret")) == VIDEOS
         with pytest.raises(ValueError, match=r"shard .*/00.tar\?token=REMOVED: .*403") as told:
@@ -307,7 +307,7 @@ def test_no_secret_is_told_in_errors(shards, opened):
     assert "also-secret" not in str(told.value)
 
 
-def test_a_pack_behind_a_url_gives_what_its_folder_gives(tmp_path, opened):
+def test_remote_pack_matches_local_pack(tmp_path, opened):
     (tmp_path / "videos").mkdir()
     for name in ("a", "b", "c"):
         write_clip(tmp_path / "videos" / f"{name}.mp4", 20, first=100 * (ord(name) - 96))
@@ -346,7 +346,7 @@ def test_a_pack_behind_a_url_gives_what_its_folder_gives(tmp_path, opened):
         ("nowhere://bucket/0.tar", r"Protocol not known: nowhere"),
     ],
 )
-def test_what_cannot_be_read_is_a_sentence(tmp_path, monkeypatch, opened, path, message):
+def test_unreadable_path_error_messages(tmp_path, monkeypatch, opened, path, message):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "texts").mkdir()
     (tmp_path / "texts" / "a.txt").write_text("a")
@@ -363,12 +363,12 @@ def test_what_cannot_be_read_is_a_sentence(tmp_path, monkeypatch, opened, path, 
             opened(path, max_rejected=0)
 
 
-def test_an_address_is_refused_where_files_are_read():
+def test_video_source_rejects_urls():
     with pytest.raises(ValueError, match=r"data.path is the URL https://h/v.mp4\?key=REMOVED, but data"):
         DataSettings(source="videos", path="https://h/v.mp4?key=abc")
 
 
-def test_a_damaged_video_is_a_sample_error_that_names_it(shards, tmp_path, opened):
+def test_damaged_video_raises_sample_error(shards, tmp_path, opened):
     write_tar(tmp_path / "a.tar", {"bad.mp4": b"no video at all" * 100, "none.mp4": b""})
     source = opened(tmp_path / "a.tar")
     for item, message in enumerate(("a.tar/bad.mp4: cannot be opened as a video", "a.tar/none.mp4: is empty")):

@@ -1,4 +1,4 @@
-"""Hugging Face data sets of videos: in Parquet files, tar shards and folders, found as `datasets` finds them."""
+"""Hugging Face video datasets, stored as Parquet files, tar shards or folders of videos."""
 
 import os
 import subprocess
@@ -46,7 +46,7 @@ def hundreds(source):
     return [number_of(source.clips(item, 1, np.random.default_rng(0))[0].first) // 100 for item in range(len(source))]
 
 
-def test_videos_in_parquet_files_are_read_at_random(clips, tmp_path, opened):
+def test_parquet_videos_allow_random_access(clips, tmp_path, opened):
     rows = [{"bytes": clip, "path": "x.mp4"} for clip in clips]
     write_parquet(tmp_path / "set" / "data" / "train-00000-of-00002.parquet", {"label": [1, 2], "video": rows[:2]})
     write_parquet(tmp_path / "set" / "data" / "train-00001-of-00002.parquet", {"label": [3], "video": rows[2:]})
@@ -57,7 +57,7 @@ def test_videos_in_parquet_files_are_read_at_random(clips, tmp_path, opened):
     assert hundreds(opened(tmp_path / "set", split="test", column="video")) == [1, 2]
 
 
-def test_the_column_that_the_features_call_a_video_is_taken(clips, tmp_path, opened):
+def test_video_feature_selects_the_column(clips, tmp_path, opened):
     said = {"huggingface": '{"info": {"features": {"clip": {"_type": "Video"}, "sound": {"_type": "Audio"}}}}'}
     write_parquet(tmp_path / "set" / "train.parquet", {"sound": [b"-"] * 3, "clip": [*clips[:2], None]}, said)
     source = opened(tmp_path / "set")
@@ -66,7 +66,7 @@ def test_the_column_that_the_features_call_a_video_is_taken(clips, tmp_path, ope
     assert number_of(source.clips(1, 1, np.random.default_rng(0))[0].first) // 100 == 1
 
 
-def test_folders_of_videos_and_of_shards_are_data_sets_too(clips, tmp_path, opened):
+def test_video_and_shard_folders_are_datasets(clips, tmp_path, opened):
     for split, numbers in {"train": (0, 2), "validation": (1,)}.items():
         (tmp_path / "videos" / split).mkdir(parents=True)
         for number in numbers:
@@ -77,7 +77,7 @@ def test_folders_of_videos_and_of_shards_are_data_sets_too(clips, tmp_path, open
     assert hundreds(opened(tmp_path / "shards")) == [0, 1, 2, 3]
 
 
-def test_what_a_data_set_has_not_is_a_sentence(clips, tmp_path, opened):
+def test_missing_dataset_parts_raise(clips, tmp_path, opened):
     write_parquet(tmp_path / "set" / "train.parquet", {"text": ["a"], "video": clips[:1]})
     write_parquet(tmp_path / "texts" / "train.parquet", {"text": ["a"]})
     with pytest.raises(ValueError, match=r"column 'clip'.*data.column.*text \(string\), video"):
@@ -94,7 +94,7 @@ def test_what_a_data_set_has_not_is_a_sentence(clips, tmp_path, opened):
         opened(tmp_path / "nowhere" / "at" / "all")
 
 
-def test_without_the_extra_it_is_named(tmp_path, monkeypatch, opened):
+def test_missing_datasets_package_is_named(tmp_path, monkeypatch, opened):
     monkeypatch.setitem(sys.modules, "datasets", None)
     with pytest.raises(ModuleNotFoundError) as told:
         opened(tmp_path)
@@ -117,7 +117,7 @@ print([number_of(source.clips(item, 1, np.random.default_rng(0))[0].first) // 10
 
 
 @pytest.mark.slow
-def test_a_data_set_of_the_hub_is_read_by_its_name(clips, tmp_path):
+def test_hub_dataset_is_read_by_name(clips, tmp_path):
     write_parquet(tmp_path / "a.parquet", {"video": [{"bytes": clip, "path": "x.mp4"} for clip in clips]})
     with running_hub() as hub:
         files = {"README.md": b"# Clips\n", "data/train-00000-of-00001.parquet": (tmp_path / "a.parquet").read_bytes()}
