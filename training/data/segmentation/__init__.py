@@ -1,4 +1,4 @@
-"""Images with a class for every pixel: data sets, what their label files mean, and training's pipeline."""
+"""Semantic segmentation data: datasets, class lists, label encodings and the augmentation pipeline."""
 
 from midway_hub.training.data.segmentation.classes import (
     CLASS_LISTS,

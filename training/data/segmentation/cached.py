@@ -1,4 +1,4 @@
-"""Segmentation examples as crops of cached feature maps: a frozen encoder runs once per image, not once per step."""
+"""Train segmentation on crops of cached feature maps, so that a frozen encoder runs once per view, not per step."""
 
 from __future__ import annotations
 
@@ -50,6 +50,8 @@ class CacheSettings(Settings):
 
 @dataclass(frozen=True)
 class _View:
+    """One image at one scale, possibly flipped."""
+
     dataset: SegmentationDataset
     index: int
     short_side: int
@@ -57,7 +59,12 @@ class _View:
 
 
 class CachedExamples:
-    """`Examples` of `features` (D, h, w), `labels` and `weights` (4h, 4w). Call `encode` before reading any."""
+    """Training `Examples` that are random crops of precomputed features. Call `encode` before reading any.
+
+    Args:
+        dataset: The main dataset, which defines the classes.
+        partial: An additional dataset in which only some classes are labelled; see `CacheSettings.partial`.
+    """
 
     def __init__(
         self, dataset: SegmentationDataset, partial: SegmentationDataset | None, settings: CacheSettings
@@ -66,36 +73,39 @@ class CachedExamples:
         self._partial = partial
         self._settings = settings
         self._encoded: list[LabelledFeatures] = []
-        self._weights = np.zeros(IGNORE + 1, dtype=np.float32)
+        self._weights = np.zeros(IGNORE + 1, dtype=np.float32)  # loss weight of each label value
 
         self._views = [
             _View(dataset, index, side, flip=number % 2 == 1)
             for number, side in enumerate(settings.short_sides)
-            for index in self._chosen(dataset)
+            for index in self._select_indices(dataset)
         ]
         if partial is not None:
             side = settings.partial_short_side
-            self._views += [_View(partial, index, side, flip=False) for index in self._chosen(partial)]
+            self._views += [_View(partial, index, side, flip=False) for index in self._select_indices(partial)]
 
     def __len__(self) -> int:
         return len(self._views)
 
     def encode(self, net: MidwayNetwork, folder: Path) -> None:
-        """Encode every view, or read it from a folder in which it was cached before."""
+        """Encode every view, or load it from `folder` if it is already cached there, and compute the loss weights."""
         head = net.segmentation_head.config
-        source = json.dumps([Trunk.of_network(net).hashes("segmentation", head.requires), head.features, head.layers])
+        trunk_hashes = Trunk.of_network(net).hashes("segmentation", head.requires)
+        encoder_key = json.dumps([trunk_hashes, head.features, head.layers])
         folder.mkdir(parents=True, exist_ok=True)
 
         self._encoded = []
         with told(logger.info) as progress:
             for view in self._views:
-                self._encoded.append(self._encode_view(net, view, folder, source))
+                self._encoded.append(self._encode_view(net, view, folder, encoder_key))
                 progress.update("encoding images", len(self._encoded), len(self))
 
-        self._weights = label_weights(each.labels for each in self._encoded).numpy()
+        # Rare classes get higher weights. The label after the last class marks the unlabelled pixels of `partial`.
+        self._weights = label_weights(encoded.labels for encoded in self._encoded).numpy()
         self._weights[len(self.dataset.classes)] *= self._settings.unlisted_weight
 
     def example(self, index: int, generator: np.random.Generator) -> dict[str, np.ndarray]:
+        """Return a random crop of a view: `features` (D, h, w), and `labels` and loss `weights`, both (4h, 4w)."""
         crop = self._encoded[index].crop(generator)
         return {
             "features": crop.features.transpose(2, 0, 1),
@@ -107,22 +117,25 @@ class CachedExamples:
         partial = {} if self._partial is None else {"partial": dict(self._partial.fingerprint())}
         return {**self.dataset.fingerprint(), **partial}
 
-    def _chosen(self, dataset: SegmentationDataset) -> list[int]:
+    def _select_indices(self, dataset: SegmentationDataset) -> list[int]:
+        """Return the indices of at most `limit` evenly spaced images."""
         count = min(len(dataset), self._settings.limit)
         return [number * len(dataset) // count for number in range(count)]
 
-    def _encode_view(self, net: MidwayNetwork, view: _View, folder: Path, source: str) -> LabelledFeatures:
+    def _encode_view(self, net: MidwayNetwork, view: _View, folder: Path, encoder_key: str) -> LabelledFeatures:
         sample = view.dataset[view.index]
         labels = sample.labels
-        if view.dataset is self._partial:
+        if view.dataset is self._partial:  # its unlabelled pixels get an extra label: any of the unlisted classes
             labels = np.where(labels == IGNORE, np.uint8(len(view.dataset.classes)), labels)
+
+        # The patch grid of the resized image
         scale = view.short_side / min(labels.shape) / net.patch_size
         grid = (round(scale * labels.shape[0]), round(scale * labels.shape[1]))
         if isinstance(view.dataset, ExportedFolder):  # these may be scribbles; published datasets are dense
             labels = reduce_labels(labels, grid)
 
-        # The file is named by all that its contents depend on, so it cannot be stale
-        key = hashlib.sha256(f"{source} {labels.shape} {grid} {view.flip}".encode())
+        # The file name is a hash of everything that the content depends on, so a cached file is never stale
+        key = hashlib.sha256(f"{encoder_key} {labels.shape} {grid} {view.flip}".encode())
         key.update(sample.image.tobytes())
         key.update(labels.tobytes())
         path = folder / f"{key.hexdigest()}.safetensors"
@@ -130,6 +143,6 @@ class CachedExamples:
             return LabelledFeatures(**load_file(path))
 
         encoded = encode_labelled(net, sample.image, labels, grid=grid, flip=view.flip)
-        with whole_file(path) as partial:
-            save_file(vars(encoded), partial)
+        with whole_file(path) as temporary:
+            save_file(vars(encoded), temporary)
         return encoded

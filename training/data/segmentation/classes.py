@@ -1,4 +1,4 @@
-"""Lists of classes with their colours, and how label files number them."""
+"""Class lists with their palettes, and the encodings that map the values in label files to classes."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ class ClassList:
     """The classes of a dataset, in the order of their labels."""
 
     names: tuple[str, ...]  # one per class
-    palette: tuple[Colour, ...]  # red, green and blue of each
+    palette: tuple[Colour, ...]  # one RGB colour per class
 
     def __post_init__(self) -> None:
         if not 2 <= len(self.names) <= IGNORE:
             raise ValueError(
                 f"segmentation needs 2 to {IGNORE} classes (the value {IGNORE} means ignored), got {len(self.names)}"
             )
-        twice = sorted({name for name in self.names if self.names.count(name) > 1})
-        if twice:
-            raise ValueError(f"class names must be unique; duplicated: {', '.join(twice)}")
+        duplicates = sorted({name for name in self.names if self.names.count(name) > 1})
+        if duplicates:
+            raise ValueError(f"class names must be unique; duplicated: {', '.join(duplicates)}")
         if len(self.palette) != len(self.names):
             raise ValueError(f"{len(self.names)} classes need as many colours, got {len(self.palette)}")
         for colour in self.palette:
@@ -46,10 +46,10 @@ class ClassList:
 
     @classmethod
     def parsed(cls, text: str) -> ClassList:
-        """Read classes written as `NAME #RRGGBB, NAME #RRGGBB, ...`."""
+        """Parse a class list written as `NAME #RRGGBB, NAME #RRGGBB, ...`."""
         entries = re.findall(r"([^,#]+) #(\w{2})(\w{2})(\w{2})", " ".join(text.split()))
         colours = ((int(red, 16), int(green, 16), int(blue, 16)) for _, red, green, blue in entries)
-        return cls(tuple(name.strip() for name, *_ in entries), tuple(colours))
+        return cls(names=tuple(name.strip() for name, *_ in entries), palette=tuple(colours))
 
 
 # The 150 classes of ADE20K's scene parsing benchmark (`ADEChallengeData2016`), named and coloured as in its tables and
@@ -81,11 +81,11 @@ bulletin board #b8ff00, shower #0085ff, radiator #ffd600, glass #19c2c2, clock #
 
 # The 19 train ids that Cityscapes and BDD100K share. BDD100K's own table swaps the colours of wall and fence.
 CITYSCAPES = ClassList(
-    names=tuple(each.name for each in cityscapes.CLASSES),
-    palette=tuple(each.colour for each in cityscapes.CLASSES if each.colour is not None),
+    names=tuple(entry.name for entry in cityscapes.CLASSES),
+    palette=tuple(entry.colour for entry in cityscapes.CLASSES if entry.colour is not None),
 )
 
-CITYSCAPES_LABEL_IDS = tuple(each.value for each in cityscapes.CLASSES)
+CITYSCAPES_LABEL_IDS = tuple(entry.value for entry in cityscapes.CLASSES)
 """The label id of each train id, as in `*_gtFine_labelIds.png`; the other ids up to 33 are ignored."""
 
 # In CamVid's label maps, 11 is void.
@@ -107,87 +107,112 @@ CLASS_LISTS: dict[str, ClassList] = {
 
 
 def class_list(classes: str | Sequence[str], palette: Sequence[Sequence[int]] | None = None) -> ClassList:
-    """Return the classes of a name of `CLASS_LISTS`, or a list of one's own by the names in the order of their labels.
+    """Look up a built-in class list, or create a custom one.
 
-    `palette` replaces the colours; a list of one's own has `distinct_colours` by default.
+    Args:
+        classes: A key of `CLASS_LISTS`, or the class names in label order.
+        palette: One RGB colour per class. Defaults to the built-in list's palette, or to `distinct_colours`.
+
+    Raises:
+        ValueError: The key is unknown, or the names or colours are invalid.
     """
     colours = None if palette is None else tuple((int(r), int(g), int(b)) for r, g, b in palette)
     if not isinstance(classes, str):
         return ClassList(tuple(classes), distinct_colours(len(classes)) if colours is None else colours)
     if classes not in CLASS_LISTS:
         raise ValueError(f"unknown class list {classes!r}{did_you_mean(classes, CLASS_LISTS)}")
-    known = CLASS_LISTS[classes]
-    return known if colours is None else ClassList(known.names, colours)
+    built_in = CLASS_LISTS[classes]
+    return built_in if colours is None else ClassList(built_in.names, colours)
 
 
 def distinct_colours(count: int) -> tuple[Colour, ...]:
-    """Return colours 1, 2, ... of PASCAL VOC's colour map: the bits of the number, highest first."""
+    """Return colours 1 to `count` of the PASCAL VOC colour map."""
 
     def level(number: int, channel: int) -> int:
-        return sum((number >> 3 * bit + channel & 1) << 7 - bit for bit in range(3))
+        # Every third bit of the number goes to the same channel, which is filled from its highest bit down
+        return sum(((number >> (3 * bit + channel)) & 1) << (7 - bit) for bit in range(3))
 
     return tuple((level(number, 0), level(number, 1), level(number, 2)) for number in range(1, count + 1))
 
 
-# -- encodings of label files ------------------------------------------------------------------------------------------
+# Encodings of label files
 
 
 class LabelError(ValueError):
-    """A label map holds values that are not classes."""
+    """A label map contains values that are neither classes nor ignored."""
 
 
 @dataclass(frozen=True)
 class Encoding:
-    """What the values of a label file mean; calling it turns a raw map into class numbers."""
+    """Maps the values in a label file to class indices. An RGB colour is treated as the value 0xRRGGBB."""
 
-    name: str  # one of `ENCODINGS`
-    meaning: Mapping[int, int]  # class number, or 255 to ignore, of all values that may occur; a colour's is 0xrrggbb
-    classes: int  # how many
-    coloured: bool = False  # whether files are colour images rather than one number per pixel
+    name: str  # a key of `ENCODINGS`
+    meaning: Mapping[int, int]  # every valid value -> its class index, or 255 if it is ignored
+    classes: int  # number of classes
+    coloured: bool = False  # whether label files are RGB images instead of one number per pixel
 
     def __call__(self, raw: np.ndarray) -> np.ndarray:
-        """Return class numbers (H, W) uint8, 255 for ignored pixels; a LabelError names values that are not classes."""
+        """Convert a label map to class indices.
+
+        Args:
+            raw: (H, W) uint8, or (H, W, 3) uint8 if `coloured`.
+
+        Returns:
+            (H, W) uint8, with 255 for ignored pixels.
+
+        Raises:
+            LabelError: The map contains values that are not in `meaning`.
+        """
         values = self.values(raw)
-        known = np.array(sorted(self.meaning))
-        labels = np.array([self.meaning[value] for value in known], dtype=np.uint8)
-        domain = values if self.coloured else np.arange(256)  # numbers are looked up in a table of all of them
-        place = np.searchsorted(known, domain).clip(max=len(known) - 1)
-        result, unknown = labels[place], known[place] != domain
+        valid_values = np.array(sorted(self.meaning))
+        labels = np.array([self.meaning[value] for value in valid_values], dtype=np.uint8)
+
+        # Colours are searched per pixel. For numbers, build a lookup table of all 256 values and index it.
+        queries = values if self.coloured else np.arange(256)
+        indices = np.searchsorted(valid_values, queries).clip(max=len(valid_values) - 1)
+        result = labels[indices]
+        is_invalid = valid_values[indices] != queries
         if not self.coloured:
-            result, unknown = result[values], unknown[values]
-        if unknown.any():
-            found, counts = np.unique(values[unknown], return_counts=True)
-            shown = [f"{self.show(value)} at {count:,} pixels" for value, count in zip(found, counts, strict=True)]
+            result = result[values]
+            is_invalid = is_invalid[values]
+
+        if is_invalid.any():
+            invalid, counts = np.unique(values[is_invalid], return_counts=True)
+            listed = [f"{self.show(value)} at {count:,} pixels" for value, count in zip(invalid, counts, strict=True)]
             raise LabelError(
-                f"{len(found)} invalid label{'s' * (len(found) > 1)}: {some_of(shown)}; " + self.explain(found.tolist())
+                f"{len(invalid)} invalid label{'s' * (len(invalid) > 1)}: {some_of(listed)}; "
+                + self.explain(invalid.tolist())
             )
         return result
 
     def count(self, raw: np.ndarray) -> dict[int, int]:
-        """Return how many pixels have each value, those of no class included."""
-        found, counts = np.unique(self.values(raw), return_counts=True)
-        return dict(zip(found.tolist(), counts.tolist(), strict=True))
+        """Return the number of pixels with each value in a label map, including invalid values."""
+        values, counts = np.unique(self.values(raw), return_counts=True)
+        return dict(zip(values.tolist(), counts.tolist(), strict=True))
 
     def show(self, value: int) -> str:
+        """Format a value as a number, or as `#rrggbb` if it is a colour."""
         return f"#{value:06x}" if self.coloured else str(value)
 
     def values(self, raw: np.ndarray) -> np.ndarray:
-        """Return the values of a raw map, (H, W): as they are, or colours as numbers."""
-        wanted = "(H, W, 3) colours" if self.coloured else "(H, W) numbers"
+        """Return one integer per pixel of a label map, (H, W). Colours are packed as 0xRRGGBB."""
+        expected = "(H, W, 3) colours" if self.coloured else "(H, W) numbers"
         if raw.dtype != np.uint8 or raw.ndim != (3 if self.coloured else 2) or (self.coloured and raw.shape[2] != 3):
-            raise ValueError(f"encoding {self.name} reads {wanted} in uint8, got {raw.shape} {raw.dtype}")
+            raise ValueError(f"encoding {self.name} reads {expected} in uint8, got {raw.shape} {raw.dtype}")
         if not self.coloured:
             return raw
         red, green, blue = np.moveaxis(raw.astype(np.int32), 2, 0)
         return red << 16 | green << 8 | blue
 
     def explain(self, unknown: Collection[int]) -> str:
-        """Guess why a label map holds values that are not classes, and say what to do."""
+        """Return the likely cause of the invalid values `unknown`, and how to fix it."""
         if self.coloured:
             return "every colour must be in the palette; resizing, blending or saving as JPEG introduces others"
         if self.name == "cityscapes_label_ids":
             return "label ids are 0 to 33; is this an instance map (*_instanceIds.png)?"
-        count, first = self.classes, int(self.name == "zero_is_ignored")
+
+        count = self.classes
+        first = int(self.name == "zero_is_ignored")  # value of the first class
         if set(unknown) == {254}:
             return (
                 "254 is probably 255 after 1 was subtracted from every label; set ignore=[254], or encode the labels "
@@ -206,24 +231,28 @@ class Encoding:
         )
 
 
-def _numbers(name: str, classes: ClassList, ignore: Collection[int] = ()) -> Encoding:
-    """Return an encoding of one number per class; 255 and the values of `ignore` are ignored."""
+def _make_numeric_encoding(name: str, classes: ClassList, ignore: Collection[int] = ()) -> Encoding:
+    """Create an encoding with one value per class. 255 and the values in `ignore` are ignored."""
     if not all(0 <= value <= 255 for value in ignore):
         raise ValueError(f"ignore must list values from 0 to 255, got {list(ignore)}")
-    numbers: Sequence[int] = range(len(classes))
+
+    class_values: Sequence[int] = range(len(classes))
     void: dict[int, int] = {}
     if name == "zero_is_ignored":
-        numbers, void = range(1, len(classes) + 1), {0: IGNORE}
+        class_values = range(1, len(classes) + 1)
+        void = {0: IGNORE}
     elif name == "cityscapes_label_ids":
         if len(classes) != len(CITYSCAPES_LABEL_IDS):
             raise ValueError(f"encoding {name} needs {len(CITYSCAPES_LABEL_IDS)} classes, got {len(classes)}")
-        numbers, void = CITYSCAPES_LABEL_IDS, dict.fromkeys(range(LAST_LABEL_ID + 1), IGNORE)
-    meaning = void | {value: label for label, value in enumerate(numbers)}
+        class_values = CITYSCAPES_LABEL_IDS
+        void = dict.fromkeys(range(LAST_LABEL_ID + 1), IGNORE)
+
+    meaning = void | {value: label for label, value in enumerate(class_values)}
     return Encoding(name, meaning | dict.fromkeys((IGNORE, *ignore), IGNORE), len(classes))
 
 
-def _colours(classes: ClassList, ignore: Collection[int] = ()) -> Encoding:
-    """Return the encoding by the palette; black is ignored unless a class has it, as are the colours of `ignore`."""
+def _make_colour_encoding(classes: ClassList, ignore: Collection[int] = ()) -> Encoding:
+    """Create an encoding from the palette. It ignores the colours in `ignore`, and black unless a class has it."""
     meaning: dict[int, int] = {}
     for label, (red, green, blue) in enumerate(classes.palette):
         value = red << 16 | green << 8 | blue
@@ -237,8 +266,8 @@ def _colours(classes: ClassList, ignore: Collection[int] = ()) -> Encoding:
     return Encoding("colours", meaning, len(classes), coloured=True)
 
 
-def _coco_stuff(classes: ClassList, ignore: Collection[int] = ()) -> Encoding:
-    """Return the encoding that merges the 171 classes of COCO-Stuff's label maps into its 27 groups."""
+def _make_coco_stuff_encoding(classes: ClassList, ignore: Collection[int] = ()) -> Encoding:
+    """Create the encoding that merges the 171 classes of COCO-Stuff's label maps into its 27 groups."""
     if len(classes) != len(COCO_STUFF):
         raise ValueError(
             f"encoding coco_stuff has {len(COCO_STUFF)} classes, got {len(classes)}; set classes=coco_stuff"
@@ -250,15 +279,17 @@ def _coco_stuff(classes: ClassList, ignore: Collection[int] = ()) -> Encoding:
 
 
 ENCODINGS: dict[str, Callable[..., Encoding]] = {
-    **{name: partial(_numbers, name) for name in ("train_ids", "zero_is_ignored", "cityscapes_label_ids")},
-    "coco_stuff": _coco_stuff,
-    "colours": _colours,
+    "train_ids": partial(_make_numeric_encoding, "train_ids"),
+    "zero_is_ignored": partial(_make_numeric_encoding, "zero_is_ignored"),
+    "cityscapes_label_ids": partial(_make_numeric_encoding, "cityscapes_label_ids"),
+    "coco_stuff": _make_coco_stuff_encoding,
+    "colours": _make_colour_encoding,
 }
-"""By name, what makes an `Encoding` of the classes and, optionally, further values to `ignore`.
+"""Factories of `Encoding` by name. Each takes a `ClassList` and, optionally, additional values to `ignore`.
 
 - `train_ids`: values 0 to K-1 are the K classes.
 - `zero_is_ignored`: values 1 to K are the classes, 0 is ignored: mmsegmentation's `reduce_zero_label`.
 - `cityscapes_label_ids`: Cityscapes' own ids, of which 19 are classes and the others up to 33 ignored.
 - `coco_stuff`: COCO-Stuff's values 0 to 181, merged into its 27 groups.
-- `colours`: every class has its colour of the palette.
+- `colours`: RGB label maps in which each class has its palette colour.
 """

@@ -1,8 +1,8 @@
-"""COCO-Stuff's 27 groups of classes (Caesar, Uijlings and Ferrari, 2018), under names that say what they contain."""
+"""COCO-Stuff's 27 groups of classes (Caesar, Uijlings and Ferrari, 2018), some with more descriptive names."""
 
 from collections.abc import Sequence
 
-# By name: the colour, and the values in the dataset's label maps. Comments give the dataset's name where it differs.
+# Group name -> (hex colour, values in the dataset's label maps). A comment gives the original name where it differs.
 GROUPS: dict[str, tuple[str, Sequence[int]]] = {
     "person": ("dc143c", (0,)),
     "vehicle": ("1e46dc", range(1, 9)),

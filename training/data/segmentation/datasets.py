@@ -1,4 +1,4 @@
-"""Segmentation datasets: published ones by name, one's own folders, and synthetic scenes."""
+"""Segmentation datasets: published benchmarks, custom folders, and synthetic scenes."""
 
 import hashlib
 import logging
@@ -25,31 +25,35 @@ from midway_hub.training.data.sources.videos import hash_files
 from midway_hub.training.data.synthetic import CLASSES, PALETTE, render_pairs
 from midway_hub.training.data.synthetic.source import SceneSet, facts_of
 
-AUTO = "auto"  # the encoding of folders that are read as `fit_examples` reads them
+AUTO = "auto"  # value of `encoding` that detects the label format, as `fit_examples` does
 
 logger = logging.getLogger("midway_hub")
 
 
 @dataclass(frozen=True)
 class LabelledImage:
-    """An image with labels."""
+    """An image with a class label for every pixel."""
 
     image: np.ndarray  # (H, W, 3) uint8 RGB
-    labels: np.ndarray  # (H, W) uint8 class numbers from 0; 255 (`midway_hub.models.heads.IGNORE`) is ignored
-    name: str  # what tables and contact sheets call it
+    labels: np.ndarray  # (H, W) uint8 class indices from 0; 255 (`midway_hub.models.heads.IGNORE`) is ignored
+    name: str  # shown in tables and contact sheets
 
 
 class SegmentationDataset(Protocol):
-    """Labelled images by number; opening one does not read another."""
+    """An indexable collection of labelled images. Each is read on demand, independently of the others."""
 
     name: str  # such as `bdd100k/val`
-    classes: tuple[str, ...]  # names, in the order of their labels
-    palette: tuple[tuple[int, int, int], ...]  # red, green and blue of every class
+    classes: tuple[str, ...]  # class names in label order
+    palette: tuple[tuple[int, int, int], ...]  # one RGB colour per class
 
     def __len__(self) -> int: ...
 
     def __getitem__(self, index: int) -> LabelledImage:
-        """Read an image and its labels; a `SampleError` names a file that is missing, broken, or no label map."""
+        """Read an image and its labels.
+
+        Raises:
+            SampleError: A file is missing or damaged, or the label file is not a valid label map.
+        """
         ...
 
     def missing(self) -> list[str]:
@@ -57,26 +61,32 @@ class SegmentationDataset(Protocol):
         ...
 
     def fingerprint(self) -> Mapping[str, Any]:
-        """Return what identifies the data, JSON-able: name, number of images, a hash of the list of files."""
+        """Return JSON values that identify the data: the name, the number of images, and a hash of the file list."""
         ...
 
 
 def check_segmentation_dataset(dataset: SegmentationDataset) -> None:
-    """Refuse a dataset with missing files by a FileNotFoundError; warn of an unpublished number of images."""
+    """Check that a dataset has all its files, and warn if its number of images differs from the published one.
+
+    Raises:
+        FileNotFoundError: Images or label maps are missing.
+    """
     missing = dataset.missing()
     if missing:
         raise FileNotFoundError(
             f"{dataset.name}: {len(missing)} file{'s' * (len(missing) > 1)} missing for its {len(dataset)} images: "
             f"{some_of(missing)}; complete the dataset, or remove the incomplete samples"
         )
+
     published = getattr(dataset, "published", None)
     if published not in (None, len(dataset)):
-        seen = f"{len(dataset)} images, but the published dataset has {published}"
-        logger.warning("%s has %s: results cannot be compared with published ones", dataset.name, seen)
+        mismatch = f"{len(dataset)} images, but the published dataset has {published}"
+        logger.warning("%s has %s: results cannot be compared with published ones", dataset.name, mismatch)
 
 
-# -- files -------------------------------------------------------------------------------------------------------------
+# Reading files
 
+# Appended to the message of a LabelMapError, depending on what the file turned out to contain
 _ADVICE = {
     "colours": "; set the folder or suffix of the label maps, or use encoding=colours or auto for colour masks",
     "numbers": ": encoding=colours needs an RGB image; try encoding=train_ids",
@@ -85,7 +95,7 @@ _ADVICE = {
 
 
 def _read(reader: Callable[[str | Path], np.ndarray], path: str | Path) -> np.ndarray:
-    """Read a file, or raise the `SampleError` that names it."""
+    """Call `reader` on a file, and convert its errors to a `SampleError`."""
     try:
         return reader(path)
     except FileNotFoundError:
@@ -98,22 +108,34 @@ def _read(reader: Callable[[str | Path], np.ndarray], path: str | Path) -> np.nd
 
 
 def read_image(path: str | Path) -> np.ndarray:
-    """Return an image (H, W, 3) uint8 RGB, turned upright and rounded to 8 bits; `SampleError` if it is broken."""
+    """Read an image as (H, W, 3) uint8 RGB, rotated upright and rounded to 8 bits.
+
+    Raises:
+        SampleError: The file is missing or damaged.
+    """
     return _read(read_picture, path)
 
 
 def read_label_map(path: str | Path, *, coloured: bool = False) -> np.ndarray:
-    """Return what a label file holds, (H, W) uint8 numbers or (H, W, 3) uint8 colours, or raise a `SampleError`."""
+    """Read the raw values of a label file: (H, W) uint8, or (H, W, 3) uint8 RGB if `coloured`.
+
+    Raises:
+        SampleError: The file is missing, is damaged, or is another kind of image.
+    """
     return _read(label_files.read_label_colours if coloured else label_files.read_label_map, path)
 
 
 def read_mask(path: str | Path) -> np.ndarray:
-    """Return a mask of one object, (H, W) uint8 of 0 and 1, as `read_binary_mask`; `SampleError` if it is broken."""
+    """Read the mask of one object as (H, W) uint8 with values 0 and 1; see `read_binary_mask`.
+
+    Raises:
+        SampleError: The file is missing or damaged.
+    """
     return _read(label_files.read_binary_mask, path)
 
 
 class LabelledFile(NamedTuple):
-    """Paths of an image and its label map, either of which may be missing; the name is their common part."""
+    """Paths of an image and its label map, either of which may not exist. `name` is the part that they share."""
 
     name: str
     image: str
@@ -121,7 +143,12 @@ class LabelledFile(NamedTuple):
 
 
 class LabelledFolder:
-    """A `SegmentationDataset` of files; `published` is the number of images of the complete one, where it is known."""
+    """A `SegmentationDataset` of image files and label maps.
+
+    Args:
+        encoding: Converts the values in the label maps to class indices.
+        published: Number of images in the complete dataset, if known.
+    """
 
     def __init__(
         self,
@@ -132,26 +159,34 @@ class LabelledFolder:
         *,
         published: int | None = None,
     ) -> None:
-        self.name, self.files, self.encoding, self.published = name, tuple(files), encoding, published
-        self.classes, self.palette = classes.names, classes.palette
+        self.name = name
+        self.files = tuple(files)
+        self.encoding = encoding
+        self.published = published
+        self.classes = classes.names
+        self.palette = classes.palette
 
     def __len__(self) -> int:
         return len(self.files)
 
     def __getitem__(self, index: int) -> LabelledImage:
         item = self.files[index]
-        image, raw = read_image(item.image), self.raw_labels(index)
+        image = read_image(item.image)
+        raw = self.raw_labels(index)
         if image.shape[:2] != raw.shape[:2]:
-            seen = " and ".join(f"{array.shape[1]}x{array.shape[0]}" for array in (raw, image))
-            reason = f"the label map and its image differ in size: {seen} ({item.image}); resize the label map to match"
+            sizes = " and ".join(f"{array.shape[1]}x{array.shape[0]}" for array in (raw, image))
+            reason = (
+                f"the label map and its image differ in size: {sizes} ({item.image}); resize the label map to match"
+            )
             raise SampleError(item.labels, reason, always=True)
+
         try:
             return LabelledImage(image, self.encoding(raw), item.name)
         except LabelError as error:
             raise SampleError(item.labels, str(error), always=True) from error
 
     def raw_labels(self, index: int) -> np.ndarray:
-        """Return what a label file holds, (H, W) or (H, W, 3) uint8, whatever its values are."""
+        """Read a label map without converting or validating its values, (H, W) or (H, W, 3) uint8."""
         return read_label_map(self.files[index].labels, coloured=self.encoding.coloured)
 
     def missing(self) -> list[str]:
@@ -173,7 +208,11 @@ class LabelledFolder:
 class ExportedFolder:
     """A `SegmentationDataset` of a folder in any format that `fit_examples` reads.
 
-    Its labels are matched to `classes` by name, so that folders which number their classes differently agree.
+    The folder's classes are matched to `classes` by name, so folders that number their classes differently can be
+    combined. Classes that are not in `classes` are ignored.
+
+    Raises:
+        ValueError: None of the folder's classes is in `classes`.
     """
 
     def __init__(self, name: str, root: Path, folder: LabelFolder, classes: ClassList) -> None:
@@ -192,8 +231,10 @@ class ExportedFolder:
             )
         if unlisted:
             logger.warning("%s: ignoring classes that are not among those to learn: %s", root, some_of(unlisted))
-        self._labels = np.full(IGNORE + 1, IGNORE, dtype=np.uint8)
-        self._labels[: len(folder.classes)] = [ids.get(_class_key(name), IGNORE) for name in folder.classes]
+
+        # Lookup table from the folder's labels to the indices of `classes`
+        self._label_table = np.full(IGNORE + 1, IGNORE, dtype=np.uint8)
+        self._label_table[: len(folder.classes)] = [ids.get(_class_key(name), IGNORE) for name in folder.classes]
 
     def __len__(self) -> int:
         return len(self.folder.samples)
@@ -204,7 +245,7 @@ class ExportedFolder:
             image, labels = self.folder.read(index)
         except (OSError, ValueError) as error:
             raise SampleError(str(sample.annotation), str(error), always=True) from error
-        return LabelledImage(image, self._labels[labels], self._relative(sample.image.with_suffix("")))
+        return LabelledImage(image, self._label_table[labels], self._relative(sample.image.with_suffix("")))
 
     def missing(self) -> list[str]:
         return [str(path) for path in self._files() if not path.is_file()]
@@ -227,35 +268,47 @@ class ExportedFolder:
 
 
 def _class_key(name: str) -> str:
+    """Return the name by which a class is matched: all names of the background count as one."""
     return "background" if is_background(name) else name
 
 
 def _pair_files(images: Path, labels: Path, image_suffixes: Sequence[str], label_suffix: str) -> list[LabelledFile]:
-    """Pair the files of two folder trees whose paths are equal but for their suffixes, sorted by name."""
-    trees = ((images, image_suffixes), (labels, [label_suffix]))
-    found = [_by_name(*tree) for tree in trees]
+    """Pair images and label maps whose relative paths differ only in their suffixes, sorted by name.
+
+    A file without a partner is paired with the path at which the partner is expected.
+    """
+    image_paths = _find_by_name(images, image_suffixes)
+    label_paths = _find_by_name(labels, [label_suffix])
     return [
-        LabelledFile(name, *(its.get(name) or _expected(name, *tree) for its, tree in zip(found, trees, strict=True)))
-        for name in sorted({*found[0], *found[1]})
+        LabelledFile(
+            name=name,
+            image=image_paths.get(name) or _expected_path(name, images, image_suffixes),
+            labels=label_paths.get(name) or _expected_path(name, labels, [label_suffix]),
+        )
+        for name in sorted({*image_paths, *label_paths})
     ]
 
 
-def _by_name(folder: Path, suffixes: Sequence[str]) -> dict[str, str]:
-    found = {}
+def _find_by_name(folder: Path, suffixes: Sequence[str]) -> dict[str, str]:
+    """Find the files with these suffixes below a folder, keyed by their relative path without the suffix."""
+    paths = {}
     for path in files_below(folder, links_last=True):
         suffix = next((suffix for suffix in suffixes if path.name.lower().endswith(suffix.lower())), None)
         if suffix is not None:
-            found[path.relative_to(folder).as_posix()[: -len(suffix)]] = str(path)
-    return found
+            paths[path.relative_to(folder).as_posix()[: -len(suffix)]] = str(path)
+    return paths
 
 
-def _expected(name: str, folder: Path, suffixes: Sequence[str]) -> str:
-    """Return where a file should be; it may exist although the search skipped it, in a folder with two links to it."""
-    places = [folder / f"{name}{suffix}" for suffix in suffixes]
-    return str(next((place for place in places if place.is_symlink() or place.exists()), places[0]))
+def _expected_path(name: str, folder: Path, suffixes: Sequence[str]) -> str:
+    """Return the path of a file that the search did not find.
+
+    The file may still exist, because the search visits a folder only once even if two links lead to it.
+    """
+    candidates = [folder / f"{name}{suffix}" for suffix in suffixes]
+    return str(next((path for path in candidates if path.is_symlink() or path.exists()), candidates[0]))
 
 
-# -- datasets by name -------------------------------------------------------------------------------------------------
+# Datasets by name
 
 
 class FolderLayout(Settings):
@@ -293,7 +346,7 @@ class FolderLayout(Settings):
 
     @field_validator("encoding")
     @classmethod
-    def _known(cls, value: str) -> str:
+    def _check_encoding(cls, value: str) -> str:
         if value not in (*ENCODINGS, AUTO):
             raise ValueError(f"unknown encoding {value!r}{did_you_mean(value, ENCODINGS)}")
         return value
@@ -354,7 +407,7 @@ _PUBLISHED: dict[str, tuple[FolderLayout, dict[str, tuple[str, int]]]] = {
         {"train": ("train", 25910), "val": ("val", 6170)},
     ),
 }
-"""Layouts of published datasets (paper App. B.4), and the folder and number of images of each split."""
+"""Published datasets (paper App. B.4): the layout, and for each split its folder, which replaces `{}`, and size."""
 
 
 SEGMENTATION_DATASETS: dict[str, FolderLayout] = {
@@ -374,51 +427,62 @@ SEGMENTATION_DATASETS: dict[str, FolderLayout] = {
 
 
 def build_segmentation_dataset(name: str, root: str | Path, **options: Any) -> LabelledFolder | ExportedFolder:
-    """Find the files of a dataset, one of `SEGMENTATION_DATASETS`, in its folder.
+    """Find the files of a segmentation dataset below `root`.
 
-    Options are fields of `FolderLayout` that differ from the dataset's own, such as `encoding="train_ids"` and
-    `label_suffix="_gtFine_labelTrainIds.png"` for Cityscapes' train ids. A FileNotFoundError says that there is no file
-    of the dataset, a ValueError that a name or an option is unknown or does not fit. A `folder` may also be the export
-    of an annotation tool (`is_export`), which brings its own classes.
+    Args:
+        name: A key of `SEGMENTATION_DATASETS`. `folder` reads custom data, which may also be the export of an
+            annotation tool with its own classes; see `is_export`.
+        **options: Overrides of the dataset's `FolderLayout`. For example, Cityscapes' train ids are read with
+            `encoding="train_ids"` and `label_suffix="_gtFine_labelTrainIds.png"`.
+
+    Raises:
+        FileNotFoundError: No file of the dataset is found.
+        ValueError: The name or an option is unknown or invalid.
     """
     if name not in SEGMENTATION_DATASETS:
-        near = did_you_mean(name, SEGMENTATION_DATASETS)
-        raise ValueError(f"unknown segmentation dataset {name!r}{near} ('folder' reads your own images and label maps)")
+        hint = did_you_mean(name, SEGMENTATION_DATASETS)
+        raise ValueError(f"unknown segmentation dataset {name!r}{hint} ('folder' reads your own images and label maps)")
     for option in options:
         if option == "reduce_zero_label":
             raise ValueError(f"{name} takes encoding='zero_is_ignored' or 'train_ids', not reduce_zero_label")
         if option not in FolderLayout.model_fields:
             raise ValueError(f"{name} has no option {option!r}{did_you_mean(option, FolderLayout.model_fields)}")
-    layout, root = FolderLayout(**{**SEGMENTATION_DATASETS[name].model_dump(), **options}), Path(root)
+
+    layout = FolderLayout(**{**SEGMENTATION_DATASETS[name].model_dump(), **options})
+    root = Path(root)
     if is_export(name, root, options):
         return _open_export(name, root, layout, options)
 
     classes = class_list(layout.classes, layout.palette)
     encoding = ENCODINGS[layout.encoding](classes, layout.ignore)
-    images, labels = split_folder(root / layout.images), split_folder(root / layout.labels)
+
+    images = split_folder(root / layout.images)
+    labels = split_folder(root / layout.labels)
     warn_of_splits(images, f"options images={layout.images}/SPLIT and labels={layout.labels}/SPLIT")
     files = _pair_files(images, labels, layout.image_suffixes, layout.label_suffix)
     if not files:
-        raise FileNotFoundError(f"{name}: {_nothing_found(root, layout)}")
+        raise FileNotFoundError(f"{name}: {_explain_no_files(root, layout)}")
     return LabelledFolder(name, files, classes, encoding, published=layout.published)
 
 
 def is_export(name: str, root: Path, options: Mapping[str, Any]) -> bool:
-    """Return whether a dataset is read as `fit_examples` reads it, rather than by the layout in its options.
+    """Return whether a dataset's format is detected, as in `fit_examples`, instead of given by a `FolderLayout`.
 
-    That is so with `encoding=auto`, and for a `folder` without layout options that has no PNG files in `labels/`.
+    It is detected with `encoding=auto`, and for a `folder` that has no layout options and no PNG files in `labels/`.
     """
     if "encoding" in options:
         return options["encoding"] == AUTO
     if name != "folder" or options.keys() - {"classes", "palette"} or not root.is_dir() or not entries(root):
         return False
-    return not _by_name(root / "labels", [".png"])
+    return not _find_by_name(root / "labels", [".png"])
 
 
 def _open_export(name: str, root: Path, layout: FolderLayout, options: Mapping[str, Any]) -> ExportedFolder:
     keys = ("images", "labels", "image_suffixes", "label_suffix", "ignore")
-    if fixed := [key for key in keys if key in options and getattr(layout, key) != getattr(FolderLayout(), key)]:
-        raise ValueError(f"encoding={AUTO} finds the files and their meaning itself; remove {', '.join(fixed)}")
+    conflicting = [key for key in keys if key in options and getattr(layout, key) != getattr(FolderLayout(), key)]
+    if conflicting:
+        raise ValueError(f"encoding={AUTO} finds the files and their meaning itself; remove {', '.join(conflicting)}")
+
     files = tuple((path, path.stat().st_mtime_ns) for path in files_below(root))
     folder = _open_label_folder(root, files)
     if "classes" in options:
@@ -428,40 +492,45 @@ def _open_export(name: str, root: Path, layout: FolderLayout, options: Mapping[s
 
 @lru_cache(maxsize=2)
 def _open_label_folder(root: Path, files: tuple[tuple[Path, int], ...]) -> LabelFolder:
-    """Open a folder once while its files stay the same: this reads all labels, and a run asks for its classes often."""
+    """Open a folder of labels. This reads all of them, and a run asks for its classes often, so the result is cached.
+
+    `files`, the paths with their modification times, only serves as the cache key.
+    """
     folder = open_label_folder(root)
     logger.info("%s: reading %s", root, folder.description)
     return folder
 
 
-def _nothing_found(root: Path, layout: FolderLayout) -> str:
+def _explain_no_files(root: Path, layout: FolderLayout) -> str:
     if not root.is_dir():
         return f"folder {root} not found (resolved to {root.absolute()}); check the path"
-    looked = (
+    message = (
         f"no files found; looked in {root} for {layout.images}/**/*{{{','.join(layout.image_suffixes)}}} and "
         f"{layout.labels}/**/*{layout.label_suffix}"
     )
-    deeper = [root / name for name in folders(root) if (root / name / layout.images.split("/")[0]).is_dir()]
-    if deeper:
-        return f"{looked}; is the root {' or '.join(map(str, deeper[:3]))}?"
-    there = [f"{entry.name}/" if entry.is_dir() else entry.name for entry in entries(root)]
-    return f"{looked}; the folder contains {some_of(there, 8) or 'nothing'}"
+
+    # The dataset may be one level further down
+    likely_roots = [root / name for name in folders(root) if (root / name / layout.images.split("/")[0]).is_dir()]
+    if likely_roots:
+        return f"{message}; is the root {' or '.join(map(str, likely_roots[:3]))}?"
+    contents = [f"{entry.name}/" if entry.is_dir() else entry.name for entry in entries(root)]
+    return f"{message}; the folder contains {some_of(contents, 8) or 'nothing'}"
 
 
-# -- synthetic scenes --------------------------------------------------------------------------------------------------
+# Synthetic scenes
 
 
 class WorldSegmentation(SceneSet):
-    """A `SegmentationDataset` of synthetic scenes: the first frame of each, and its classes."""
+    """A `SegmentationDataset` of synthetic scenes: the first frame of each, with its class labels."""
 
     classes: tuple[str, ...] = CLASSES
     palette: tuple[tuple[int, int, int], ...] = PALETTE
 
     def __getitem__(self, index: int) -> LabelledImage:
         seed = self.seeds[index]
-        made = render_pairs(self.settings, [seed])
-        image = np.ascontiguousarray(made.first[0].permute(1, 2, 0).numpy())
-        return LabelledImage(image, made.labels[0].numpy(), f"world {seed}")
+        rendered = render_pairs(self.settings, [seed])
+        image = np.ascontiguousarray(rendered.first[0].permute(1, 2, 0).numpy())
+        return LabelledImage(image, rendered.labels[0].numpy(), f"world {seed}")
 
     def fingerprint(self) -> dict[str, Any]:
         return {

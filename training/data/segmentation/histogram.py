@@ -1,4 +1,4 @@
-"""Counting what label files hold, to catch a wrong encoding before training on it."""
+"""Count the values in a dataset's label maps, to detect a wrong encoding before training."""
 
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -14,8 +14,9 @@ from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.segmentation.classes import ADE20K, Encoding
 from midway_hub.training.data.segmentation.datasets import LabelledFolder, SegmentationDataset
 
-IGNORED, UNKNOWN = "(ignored)", "(no class)"
-MUCH_IGNORED = 0.5
+IGNORED = "(ignored)"  # shown instead of a class name
+UNKNOWN = "(no class)"
+MAX_IGNORED_FRACTION = 0.5  # of all pixels; more than this gives a warning
 
 
 @dataclass(frozen=True)
@@ -23,25 +24,25 @@ class ValueCount:
     """How often a value occurs in the label maps."""
 
     value: str  # as in the files: a number, or `#rrggbb`
-    label: int | None  # class number, 255 if the value is ignored, None if it is not a class
-    name: str  # of the class
-    pixels: int  # how many have it
-    share: float  # of all pixels
-    pictures: int  # how many have such pixels
+    label: int | None  # class index; 255 if the value is ignored, None if it is invalid
+    name: str  # class name, `IGNORED` or `UNKNOWN`
+    pixels: int  # number of pixels with this value
+    share: float  # their fraction of all counted pixels
+    pictures: int  # number of images in which it occurs
 
 
 @dataclass(frozen=True)
 class LabelHistogram:
-    """What the label maps of a dataset hold."""
+    """Counts of the values in a dataset's label maps, and the problems that they suggest."""
 
-    dataset: str  # its name
-    encoding: str  # how values were read
-    looked_at: int  # label maps that were opened
-    pictures: int  # all label maps
-    values: tuple[ValueCount, ...]  # one per value that occurs, and one per class that does not; by value
-    all_ignored: tuple[str, ...]  # pictures in which every pixel is ignored
-    unreadable: tuple[str, ...]  # label maps that could not be read, with the reason
-    warnings: tuple[str, ...]  # what looks wrong
+    dataset: str  # name of the dataset
+    encoding: str  # name of the encoding with which the values were read
+    looked_at: int  # number of label maps that were checked
+    pictures: int  # number of images in the dataset
+    values: tuple[ValueCount, ...]  # sorted by value; includes the classes that never occur
+    all_ignored: tuple[str, ...]  # names of the images in which every pixel is ignored
+    unreadable: tuple[str, ...]  # error messages of the label maps that could not be read
+    warnings: tuple[str, ...]
 
     def table(self) -> str:
         """Return the report as text: a row per value, then the warnings."""
@@ -61,93 +62,133 @@ def label_histogram(
     by_number: bool = False,
     progress: Callable[[int, int], None] | None = None,
 ) -> LabelHistogram:
-    """Count the values of label maps and say what looks wrong; unknown values and broken files are counted as well.
+    """Count the values in a dataset's label maps. Invalid values and unreadable files are reported, not raised.
 
-    Files are counted as they are, other datasets by their class numbers; of many, `limit` pictures, spread over the
-    dataset. With `by_number`, every number but 255 is a class named by itself, as before classes are named, and none
-    is reported missing. `progress` is called with the number of pictures done and to do.
+    For a `LabelledFolder`, the raw values in the files are counted; for other datasets, the class indices.
+
+    Args:
+        limit: Check at most this many evenly spaced images.
+        by_number: Treat every value except 255 as a class named by its number, and report no class as absent. For
+            data whose classes have not been named yet.
+        progress: Called with the number of checked images and the total.
     """
     if limit is not None and limit < 1:
         raise ValueError(f"limit must be at least 1 image, got {limit}")
     count = len(dataset) if limit is None else min(limit, len(dataset))
-    files = dataset if isinstance(dataset, LabelledFolder) else None
+
+    # Choose how to interpret the values
+    folder = dataset if isinstance(dataset, LabelledFolder) else None
     classes = tuple(f"class {number}" for number in range(IGNORE)) if by_number else dataset.classes
     encoding = Encoding("train_ids", {value: value for value in (*range(len(classes)), IGNORE)}, len(classes))
-    if files is not None and not by_number:
-        encoding = files.encoding
-    pixels, seen_in = Counter[int](), Counter[int]()
-    all_ignored, unreadable = [], []
-    for done, index in enumerate(np.linspace(0, len(dataset) - 1, count).round().astype(int).tolist(), start=1):
+    if folder is not None and not by_number:
+        encoding = folder.encoding
+
+    # Count the pixels and images with each value
+    pixels = Counter[int]()
+    images = Counter[int]()
+    all_ignored = []
+    unreadable = []
+    indices = np.linspace(0, len(dataset) - 1, count).round().astype(int).tolist()
+    for done, index in enumerate(indices, start=1):
         try:
-            raw = dataset[index].labels if files is None else files.raw_labels(index)
+            raw = dataset[index].labels if folder is None else folder.raw_labels(index)
         except SampleError as error:
             unreadable.append(str(error))
         else:
-            found = encoding.count(raw)
-            pixels.update(found)
-            seen_in.update(found.keys())
-            if all(encoding.meaning.get(value) == IGNORE for value in found):
-                all_ignored.append(dataset[index].name if files is None else files.files[index].name)
+            counts = encoding.count(raw)
+            pixels.update(counts)
+            images.update(counts.keys())
+            if all(encoding.meaning.get(value) == IGNORE for value in counts):
+                all_ignored.append(dataset[index].name if folder is None else folder.files[index].name)
         if progress is not None:
             progress(done, count)
 
+    # One row per value that occurs or belongs to a class
     expected = set() if by_number else {value for value, label in encoding.meaning.items() if label != IGNORE}
     values = []
     for value in sorted(expected | set(pixels)):
         label = encoding.meaning.get(value)
-        name = UNKNOWN if label is None else IGNORED if label == IGNORE else classes[label]
-        share = pixels[value] / max(1, pixels.total())
-        values.append(ValueCount(encoding.show(value), label, name, pixels[value], share, seen_in[value]))
+        if label is None:
+            name = UNKNOWN
+        elif label == IGNORE:
+            name = IGNORED
+        else:
+            name = classes[label]
+        values.append(
+            ValueCount(
+                value=encoding.show(value),
+                label=label,
+                name=name,
+                pixels=pixels[value],
+                share=pixels[value] / max(1, pixels.total()),
+                pictures=images[value],
+            )
+        )
+
+    # Warn of a wrong encoding, absent classes and unusable label maps
     absent = [item.name for item in values if item.label not in (None, IGNORE) and not item.pixels]
-    where = "the dataset" if count == len(dataset) else f"the {count} images checked"
-    lists = (
-        (absent, "class" if len(absent) == 1 else "classes", f"with no pixels in {where}"),
+    scope = "the dataset" if count == len(dataset) else f"the {count} images checked"
+    findings = (
+        (absent, "class" if len(absent) == 1 else "classes", f"with no pixels in {scope}"),
         (all_ignored, f"image{'s' * (len(all_ignored) > 1)}", "in which every pixel is ignored"),
         (unreadable, f"label map{'s' * (len(unreadable) > 1)}", "that cannot be read"),
     )
-    warnings = _suspicions(encoding, pixels, classes)
-    warnings += [f"{len(names)} {what} {which}: {some_of(names)}" for names, what, which in lists if names]
-    seen = (tuple(values), tuple(all_ignored), tuple(unreadable), tuple(warnings))
-    return LabelHistogram(dataset.name, encoding.name, count, len(dataset), *seen)
+    warnings = _diagnose_encoding(encoding, pixels, classes)
+    warnings += [f"{len(names)} {noun} {problem}: {some_of(names)}" for names, noun, problem in findings if names]
+
+    return LabelHistogram(
+        dataset=dataset.name,
+        encoding=encoding.name,
+        looked_at=count,
+        pictures=len(dataset),
+        values=tuple(values),
+        all_ignored=tuple(all_ignored),
+        unreadable=tuple(unreadable),
+        warnings=tuple(warnings),
+    )
 
 
-def _suspicions(encoding: Encoding, pixels: Mapping[int, int], classes: Sequence[str]) -> list[str]:
-    """Say what looks wrong about how many pixels of a dataset have each value."""
-    total, present = sum(pixels.values()), set(pixels)
+def _diagnose_encoding(encoding: Encoding, pixels: Mapping[int, int], classes: Sequence[str]) -> list[str]:
+    """Return a warning for each sign of a wrong encoding, given the number of pixels with each value."""
+    total = sum(pixels.values())
+    present = set(pixels)
     if not total:
         return ["no label could be read"]
+
+    # Invalid values, or mostly ignored ones
     unknown = sorted(present - set(encoding.meaning))
     ignored = sum(count for value, count in pixels.items() if encoding.meaning.get(value) == IGNORE)
-    found = []
+    warnings = []
     if unknown:
         share = sum(pixels[value] for value in unknown) / total
-        shown = ", ".join(map(encoding.show, unknown[:8])) + ", ..." * (len(unknown) > 8)
-        found.append(
-            f"{share:.2%} of the pixels have invalid labels ({shown}), which would stop training: "
+        listed = ", ".join(map(encoding.show, unknown[:8])) + ", ..." * (len(unknown) > 8)
+        warnings.append(
+            f"{share:.2%} of the pixels have invalid labels ({listed}), which would stop training: "
             + encoding.explain(unknown)
         )
-    if ignored > MUCH_IGNORED * total:
-        found.append(f"{ignored / total:.1%} of the pixels are ignored: is encoding={encoding.name} the right one?")
+    if ignored > MAX_IGNORED_FRACTION * total:
+        warnings.append(f"{ignored / total:.1%} of the pixels are ignored: is encoding={encoding.name} the right one?")
 
-    # Values that can all be read, but seem to mean something else.
-    count, numbers = len(classes), present - {IGNORE}
+    # Patterns of values that are typical of another encoding
+    count = len(classes)
+    numbers = present - {IGNORE}
     if encoding.name == "train_ids" and 0 not in present and count in numbers:
-        found.append(
+        warnings.append(
             f"labels seem to be off by one: {classes[0]!r} (0) never occurs, but the value {count} does; use "
             "encoding=zero_is_ignored"
         )
     if encoding.name == "train_ids" and 0 in present and tuple(classes) == ADE20K.names:
-        found.append(
+        warnings.append(
             "0 is read as 'wall', but in ADE20K's own files it is 'other' and 'wall' is 1; use "
             "encoding=zero_is_ignored unless these labels are already reduced"
         )
     if encoding.name == "zero_is_ignored" and IGNORE in present:
-        found.append(
+        warnings.append(
             "the value 255 occurs in addition to the ignored 0. If these labels are already reduced, 0 is "
             f"{classes[0]!r} and every class is off by one; in that case use encoding=train_ids"
         )
     if encoding.name == "cityscapes_label_ids" and IGNORE in present and numbers and max(numbers) < count:
-        found.append(
+        warnings.append(
             f"255 occurs, but no value from {count} to 33; these look like train ids, so use encoding=train_ids"
         )
-    return found
+    return warnings

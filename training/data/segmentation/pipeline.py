@@ -1,4 +1,4 @@
-"""mmsegmentation's standard pipeline: resizing, cropping and photometric distortion, within a grey level of OpenCV."""
+"""mmsegmentation's standard pipeline: resize, crop and photometric distortion, within a grey level of OpenCV."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ Colour = tuple[int, ...]
 
 
 def padding_for(normalisation: Normalisation) -> Colour:
-    """Return the colour nearest to 0 after normalisation; mmsegmentation pads with 0 after it."""
+    """Return the RGB colour that is closest to 0 after normalisation, which is what mmsegmentation pads with."""
     return tuple(min(max(round(255 * mean), 0), 255) for mean in normalisation.mean)
 
 
-PADDING = padding_for(IMAGENET)  # what images are padded with under ImageNet's normalisation: within 0.01 of 0
+PADDING = padding_for(IMAGENET)  # within 0.01 of 0 after ImageNet normalisation
 
 
 class SegmentationPipeline(Settings):
@@ -46,7 +46,7 @@ class SegmentationPipeline(Settings):
     """Whether brightness, contrast, saturation and hue are distorted."""
 
     @model_validator(mode="after")
-    def _valid(self) -> SegmentationPipeline:
+    def _check_sizes(self) -> SegmentationPipeline:
         low, high = self.ratio_range
         if not 0 < low <= high:
             raise ValueError(f"ratio_range must be (min, max), both above 0, got {self.ratio_range}")
@@ -62,42 +62,56 @@ def augment_segmentation(
     *,
     padding: Colour = PADDING,
 ) -> LabelledImage:
-    """Make a training crop: resize at random, crop, mirror, distort colours, pad.
+    """Make a training crop: random resize, crop, flip, photometric distortion and padding.
 
-    Only the crop is resized, so that large scales cost no more than small ones. A smaller image is padded on the right
-    and below, with label 255 and the colour `padding` (see `padding_for`).
+    Args:
+        padding: RGB colour with which a small image is padded on the right and at the bottom; see `padding_for`.
+
+    Returns:
+        An image and labels of size `settings.crop`. Padded pixels have the label 255.
     """
+    # Draw the scale, and resize the labels
     ratio = generator.uniform(*settings.ratio_range)
     scale = int(settings.scale[0] * ratio), int(settings.scale[1] * ratio)
     height, width = sample.labels.shape
     size = rescaled_size(height, width, scale)
     labels = resize_nearest(sample.labels, size)
+
+    # Crop. Only the cropped part of the image is resized, so that large scales cost no more than small ones.
     rows, columns = choose_crop(labels, settings.crop, settings.cat_max_ratio, generator)
-    image, labels = resize_bilinear(sample.image, size, rows=rows, columns=columns), labels[rows, columns]
+    image = resize_bilinear(sample.image, size, rows=rows, columns=columns)
+    labels = labels[rows, columns]
+
+    # Flip horizontally, and distort the colours
     if generator.random() < settings.flip:
-        image, labels = image[:, ::-1], labels[:, ::-1]
+        image = image[:, ::-1]
+        labels = labels[:, ::-1]
     if settings.photometric:
         image = distort(image, generator)
+
+    # Pad to the crop size
     height, width = labels.shape
-    padded = np.full((*settings.crop, 3), padding, dtype=np.uint8), np.full(settings.crop, IGNORE, dtype=np.uint8)
-    padded[0][:height, :width], padded[1][:height, :width] = image, labels
-    return LabelledImage(*padded, sample.name)
+    padded_image = np.full((*settings.crop, 3), padding, dtype=np.uint8)
+    padded_labels = np.full(settings.crop, IGNORE, dtype=np.uint8)
+    padded_image[:height, :width] = image
+    padded_labels[:height, :width] = labels
+    return LabelledImage(image=padded_image, labels=padded_labels, name=sample.name)
 
 
 def resize_for_test(image: np.ndarray, settings: SegmentationPipeline) -> np.ndarray:
-    """Resize an image (H, W, 3) to `settings.scale`, its proportions kept: BDD100K's 1280x720 becomes 1820x1024.
+    """Resize an image (H, W, 3) to fit `settings.scale`, keeping its aspect ratio.
 
-    Labels keep their size: logits are resized to it before they are compared.
+    For example, BDD100K's 1280x720 becomes 1820x1024. Labels are not resized: evaluation resizes the logits to them.
     """
     height, width = image.shape[:2]
     return resize_bilinear(image, rescaled_size(height, width, settings.scale))
 
 
-# -- resizing ----------------------------------------------------------------------------------------------------------
+# Resizing
 
 
 def rescaled_size(height: int, width: int, scale: tuple[int, int]) -> tuple[int, int]:
-    """Return the height and width of an image resized to fit a largest long and short side, by mmcv's rule."""
+    """Return the height and width of an image resized to the maximum long and short side in `scale`, as in mmcv."""
     factor = min(max(scale) / max(height, width), min(scale) / min(height, width))
     return max(1, int(height * factor + 0.5)), max(1, int(width * factor + 0.5))
 
@@ -105,7 +119,13 @@ def rescaled_size(height: int, width: int, scale: tuple[int, int]) -> tuple[int,
 def resize_bilinear(
     image: np.ndarray, size: tuple[int, int], *, rows: slice = slice(None), columns: slice = slice(None)
 ) -> np.ndarray:
-    """Resize an image (H, W, 3) uint8 as OpenCV's INTER_LINEAR, or compute some rows and columns of the result."""
+    """Resize an (H, W, 3) uint8 image like OpenCV's INTER_LINEAR.
+
+    Args:
+        size: Height and width of the resized image.
+        rows: Compute only these rows of the resized image.
+        columns: Compute only these columns.
+    """
     axes = []
     for old, new, part in zip(image.shape[:2], size, (rows, columns), strict=True):
         start, stop, _ = part.indices(new)
@@ -114,34 +134,42 @@ def resize_bilinear(
 
 
 def resize_nearest(labels: np.ndarray, size: tuple[int, int]) -> np.ndarray:
-    """Resize labels (H, W) as OpenCV's INTER_NEAREST, which rounds places down."""
+    """Resize labels (H, W) like OpenCV's INTER_NEAREST, which rounds coordinates down."""
     if tuple(size) == labels.shape:
         return labels
     rows, columns = (
-        np.minimum((np.arange(new) * (1 / (new / old))).astype(np.int64), old - 1)  # rounded as OpenCV rounds
+        np.minimum((np.arange(new) * (1 / (new / old))).astype(np.int64), old - 1)  # same rounding error as OpenCV
         for old, new in zip(labels.shape, size, strict=True)
     )
     return labels[rows[:, None], columns]
 
 
-# -- cropping ----------------------------------------------------------------------------------------------------------
+# Cropping
 
-RETRIES = 10
+CROP_RETRIES = 10
 
 
 def choose_crop(
     labels: np.ndarray, crop: tuple[int, int], cat_max_ratio: float, generator: np.random.Generator
 ) -> tuple[slice, slice]:
-    """Draw the rows and columns of a crop, again up to ten times while one class fills too much of it.
+    """Draw a random crop that is not dominated by one class, like mmsegmentation's `RandomCrop`.
 
-    As mmsegmentation's `RandomCrop`: each class has to stay below `cat_max_ratio` of the labelled pixels, and 1 takes
-    the first crop. Where an image is smaller than the crop, it is taken whole along that axis.
+    Args:
+        labels: (H, W).
+        crop: Height and width of the crop. Along an axis on which the image is smaller, all of it is taken.
+        cat_max_ratio: A crop is redrawn, up to ten times, unless every class covers less than this fraction of its
+            labelled pixels. 1 accepts the first crop.
+
+    Returns:
+        The rows and columns of the crop.
     """
-    for _ in range(RETRIES + 1):
-        rows, columns = (
-            slice(start := int(generator.integers(max(size - wanted, 0) + 1)), start + min(wanted, size))
-            for size, wanted in zip(labels.shape, crop, strict=True)
-        )
+    height, width = labels.shape
+    crop_height, crop_width = crop
+    for _ in range(CROP_RETRIES + 1):
+        top = int(generator.integers(max(height - crop_height, 0) + 1))
+        left = int(generator.integers(max(width - crop_width, 0) + 1))
+        rows = slice(top, top + min(crop_height, height))
+        columns = slice(left, left + min(crop_width, width))
         if cat_max_ratio >= 1:
             break
         counts = np.bincount(labels[rows, columns].ravel(), minlength=IGNORE + 1)[:IGNORE]
@@ -150,50 +178,63 @@ def choose_crop(
     return rows, columns
 
 
-# -- photometric distortion --------------------------------------------------------------------------------------------
+# Photometric distortion
 
-BRIGHTNESS, CONTRAST, SATURATION, HUE = 32, (0.5, 1.5), (0.5, 1.5), 18
-HUES = 180  # OpenCV's hue is degrees / 2, so that it fits into 8 bits
+BRIGHTNESS = 32  # maximum shift in grey levels
+CONTRAST = (0.5, 1.5)  # range of the factor
+SATURATION = (0.5, 1.5)  # range of the factor
+HUE = 18  # maximum shift in OpenCV's hue units
+HUE_PERIOD = 180  # OpenCV's hue unit is 2 degrees, so that a hue fits into 8 bits
 
 
 def distort(image: np.ndarray, generator: np.random.Generator) -> np.ndarray:
-    """Change brightness, contrast, saturation and hue of (H, W, 3) uint8 RGB, each with probability 0.5.
+    """Change the brightness, contrast, saturation and hue of an (H, W, 3) uint8 RGB image, each with probability 0.5.
 
-    Contrast changes before or after saturation and hue, with probability 0.5. Results are clipped and truncated after
-    each step, as in mmsegmentation's `PhotoMetricDistortion`.
+    As in mmsegmentation's `PhotoMetricDistortion`, values are clipped and truncated after each step.
     """
 
-    def happens() -> bool:
+    def flip_coin() -> bool:
         return bool(generator.integers(2))
 
-    if happens():
-        image = _affine(image, 1, generator.uniform(-BRIGHTNESS, BRIGHTNESS))
-    contrast_first = happens()
-    if contrast_first and happens():
-        image = _affine(image, generator.uniform(*CONTRAST), 0)
-    saturation = generator.uniform(*SATURATION) if happens() else None
-    turn = int(generator.integers(-HUE, HUE)) if happens() else None
-    image = change_colours(image, saturation, turn)
-    if not contrast_first and happens():
-        image = _affine(image, generator.uniform(*CONTRAST), 0)
+    # Brightness
+    if flip_coin():
+        image = _scale_and_shift(image, 1, generator.uniform(-BRIGHTNESS, BRIGHTNESS))
+
+    # Contrast comes either before or after saturation and hue, with equal probability
+    contrast_first = flip_coin()
+    if contrast_first and flip_coin():
+        image = _scale_and_shift(image, generator.uniform(*CONTRAST), 0)
+
+    # Saturation and hue
+    saturation = generator.uniform(*SATURATION) if flip_coin() else None
+    hue_shift = int(generator.integers(-HUE, HUE)) if flip_coin() else None
+    image = change_colours(image, saturation, hue_shift)
+
+    if not contrast_first and flip_coin():
+        image = _scale_and_shift(image, generator.uniform(*CONTRAST), 0)
     return image
 
 
 def change_colours(image: np.ndarray, saturation: float | None, turn: int | None) -> np.ndarray:
-    """Multiply the saturation, then turn the hue by units of 2 degrees; None leaves either.
+    """Scale the saturation of an (H, W, 3) uint8 RGB image, and then shift its hue.
 
-    mmsegmentation goes by way of 8-bit hues and saturations, which adds some rounding.
+    mmsegmentation converts to 8-bit HSV for this, so its results have additional rounding errors.
+
+    Args:
+        saturation: Factor of the saturation; None leaves it unchanged.
+        turn: Hue shift in units of 2 degrees; None leaves it unchanged.
     """
     if saturation is not None:
+        # Scale each channel's distance from the HSV value, but not beyond a saturation of 1
         value = image.max(axis=2, keepdims=True).astype(np.float32)
-        missing = value - image
-        most = value / np.maximum(missing.max(axis=2, keepdims=True), 1)  # to a saturation of 1
-        image = (value - missing * np.minimum(np.float32(saturation), most)).astype(np.uint8)
+        distance = value - image
+        max_factor = value / np.maximum(distance.max(axis=2, keepdims=True), 1)
+        image = (value - distance * np.minimum(np.float32(saturation), max_factor)).astype(np.uint8)
     if turn is not None:
-        levels = torch.from_numpy(np.ascontiguousarray(image)).permute(2, 0, 1)[None].to(torch.float32)
-        image = turn_hue(levels, np.array([turn / HUES]))[0].permute(1, 2, 0).to(torch.uint8).numpy()
+        batch = torch.from_numpy(np.ascontiguousarray(image)).permute(2, 0, 1)[None].to(torch.float32)
+        image = turn_hue(batch, np.array([turn / HUE_PERIOD]))[0].permute(1, 2, 0).to(torch.uint8).numpy()
     return image
 
 
-def _affine(values: np.ndarray, factor: float, offset: float) -> np.ndarray:
+def _scale_and_shift(values: np.ndarray, factor: float, offset: float) -> np.ndarray:
     return np.clip(values.astype(np.float32) * np.float32(factor) + np.float32(offset), 0, 255).astype(np.uint8)

@@ -1,4 +1,4 @@
-"""`data.cache`: a segmentation head is trained on features that are computed once."""
+"""`data.cache`: training a segmentation head on precomputed features."""
 
 import numpy as np
 import pytest
@@ -31,7 +31,7 @@ def write(images, labels, background):
 
 
 @pytest.mark.whole
-def test_a_chain_trains_a_head_on_its_inputs_and_encodes_each_view_once(tmp_path, monkeypatch):
+def test_chain_encodes_each_view_once(tmp_path, monkeypatch):
     make_tiny_net().save_pretrained(tmp_path / "start")
     write(tmp_path / "coco/images/train2017", tmp_path / "coco/annotations/train2017", SKY)
     write(tmp_path / "things/images", tmp_path / "things/labels", 255)
@@ -63,12 +63,12 @@ def test_a_chain_trains_a_head_on_its_inputs_and_encodes_each_view_once(tmp_path
     assert 27 in examples.example(5, np.random.default_rng(0))["labels"]  # any stuff
 
 
-def test_an_encoder_that_trains_cannot_be_cached():
+def test_cache_requires_frozen_encoder():
     with pytest.raises(ConfigError, match=r"start\.freeze=true"):
         SegmentationFinetuning.load("segmentation_coco", ["start.freeze=false"])
 
 
-def test_all_missing_inputs_are_named_before_a_stage_starts(tmp_path, monkeypatch):
+def test_missing_inputs_are_reported_up_front(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     code, _, err = command("reproduce", "midway_dinov2", "--scale", "cpu", "things=nowhere", f"labels={tmp_path}")
     assert code == 1

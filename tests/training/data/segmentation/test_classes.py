@@ -1,4 +1,4 @@
-"""What label files hold, and which class numbers come of it."""
+"""Class lists, and the encodings that map the values in label files to class indices."""
 
 import pickle
 
@@ -29,12 +29,12 @@ def every_value(*values):
     return np.array([values], dtype=np.uint8)
 
 
-def test_train_ids_stay_what_they_are():
+def test_train_ids_are_unchanged():
     raw = every_value(*range(19), 255)
     assert np.array_equal(encode("train_ids", STREET)(raw), raw)
 
 
-def test_zero_is_ignored_does_what_reduce_zero_label_does():
+def test_zero_is_ignored_matches_reduce_zero_label():
     raw = every_value(*range(151), 255)
     reduced = raw.copy()  # step by step, as mmsegmentation does it in 8 bits
     reduced[reduced == 0] = 255
@@ -43,29 +43,29 @@ def test_zero_is_ignored_does_what_reduce_zero_label_does():
     assert np.array_equal(encode("zero_is_ignored", ADE)(raw), reduced)
 
 
-def test_label_ids_of_cityscapes_become_train_ids():
+def test_cityscapes_label_ids_become_train_ids():
     entries = [entry.rsplit(maxsplit=2) for entry in CITYSCAPES_TABLE.replace("\n", " ").split(",")]
     labels = encode("cityscapes_label_ids", STREET)(every_value(*(int(number) for _, number, _ in entries)))
     assert labels[0].tolist() == [int(train_id) for _, _, train_id in entries]
 
 
-def test_label_ids_belong_to_the_classes_that_the_table_names():
+def test_cityscapes_label_ids_match_class_names():
     entries = [entry.rsplit(maxsplit=2) for entry in CITYSCAPES_TABLE.replace("\n", " ").split(",")]
     names = {int(train_id): name.strip() for name, _, train_id in entries if train_id != "255"}
     assert STREET.names == tuple(names[label] for label in range(19))
 
 
-def test_colours_give_the_class_that_has_them():
+def test_colours_map_to_classes():
     raw = np.array([[STREET.palette[4], STREET.palette[13], (0, 0, 0)]], dtype=np.uint8)
     assert encode("colours", STREET)(raw).tolist() == [[4, 13, 255]]
 
 
-def test_a_class_that_is_black_is_a_class():
+def test_black_can_be_a_class():
     classes = class_list(["nothing", "thing"], [(0, 0, 0), (255, 0, 0)])
     assert encode("colours", classes)(np.zeros((1, 1, 3), dtype=np.uint8)).tolist() == [[0]]
 
 
-def test_further_values_can_be_ignored():
+def test_extra_values_can_be_ignored():
     assert encode("train_ids", STREET, ignore=[19, 254])(every_value(3, 19, 254)).tolist() == [[3, 255, 255]]
 
 
@@ -73,7 +73,7 @@ def test_a_class_can_be_ignored():
     assert encode("train_ids", STREET, ignore=[0])(every_value(0, 1)).tolist() == [[255, 1]]
 
 
-def test_labels_come_as_bytes_of_the_size_that_came_in():
+def test_output_is_uint8_of_same_size():
     labels = encode("zero_is_ignored", ADE)(np.ones((3, 7), dtype=np.uint8))
     assert labels.dtype == np.uint8
     assert labels.shape == (3, 7)
@@ -91,22 +91,22 @@ def test_labels_come_as_bytes_of_the_size_that_came_in():
         ("train_ids", STREET, range(60, 80), r"20 invalid labels: .*64 at 1 pixels and 15 more"),
     ],
 )
-def test_values_of_no_class_are_refused_with_the_likely_mistake(encoding, classes, raw, message):
+def test_invalid_values_raise_with_hint(encoding, classes, raw, message):
     with pytest.raises(LabelError, match=message):
         encode(encoding, classes)(every_value(*raw))
 
 
-def test_colours_of_no_class_are_refused_by_their_name():
+def test_invalid_colours_are_named():
     with pytest.raises(LabelError, match=r"1 invalid label: #010203 at 4 pixels; .*resizing, blending"):
         encode("colours", STREET)(np.full((2, 2, 3), (1, 2, 3), dtype=np.uint8))
 
 
-def test_colours_that_two_classes_share_tell_nothing():
+def test_duplicate_palette_colours_raise():
     with pytest.raises(ValueError, match="'road' and 'skyscraper' share the colour #8c8c8c"):
         encode("colours", ADE)
 
 
-def test_label_ids_need_the_19_classes():
+def test_label_ids_need_19_classes():
     with pytest.raises(ValueError, match="needs 19 classes, got 150"):
         encode("cityscapes_label_ids", ADE)
 
@@ -119,25 +119,25 @@ def test_label_ids_need_the_19_classes():
         ("colours", np.zeros((2, 2), np.uint8), r"reads \(H, W, 3\) colours in uint8, got \(2, 2\) uint8"),
     ],
 )
-def test_arrays_of_another_form_are_refused(encoding, raw, message):
+def test_wrong_shape_or_dtype_raises(encoding, raw, message):
     with pytest.raises(ValueError, match=message):
         encode(encoding, STREET)(raw)
 
 
 @pytest.mark.parametrize("ignore", [[-1], [256]])
-def test_ignored_values_are_bytes(ignore):
+def test_ignored_values_must_fit_uint8(ignore):
     with pytest.raises(ValueError, match=r"ignore.*0 to 255.*got \[(-1|256)\]"):
         encode("train_ids", STREET, ignore=ignore)
 
 
 @pytest.mark.parametrize("name", sorted(ENCODINGS))
-def test_encodings_survive_pickling(name):
+def test_encodings_are_picklable(name):
     made = encode(name, class_list("coco_stuff") if name == "coco_stuff" else STREET)
     assert pickle.loads(pickle.dumps(made)) == made
 
 
 @pytest.mark.parametrize(("name", "count"), [("ade20k", 150), ("bdd100k", 19), ("camvid", 11), ("world", 9)])
-def test_lists_have_their_number_of_classes(name, count):
+def test_class_list_sizes(name, count):
     assert len(class_list(name)) == len(class_list(name).palette) == count
 
 
@@ -148,11 +148,11 @@ def test_lists_have_their_number_of_classes(name, count):
         *((89, "television receiver", (0, 255, 194)), (149, "flag", (92, 0, 255))),
     ],
 )
-def test_ade20k_has_its_classes_in_order(label, name, colour):
+def test_ade20k_class_order(label, name, colour):
     assert (ADE.names[label], ADE.palette[label]) == (name, colour)
 
 
-def test_lists_of_ones_own_get_colours_that_differ():
+def test_custom_classes_get_distinct_colours():
     classes = class_list([f"thing {number}" for number in range(255)])
     assert len(set(classes.palette)) == 255
     assert distinct_colours(2) == ((128, 0, 0), (0, 128, 0))
@@ -168,6 +168,6 @@ def test_lists_of_ones_own_get_colours_that_differ():
         ((["road", "sky"], [(1, 2, 3), (1, 2, 300)]), r"from 0 to 255, got \(1, 2, 300\)"),
     ],
 )
-def test_lists_that_do_not_work_are_refused(arguments, message):
+def test_invalid_class_lists_raise(arguments, message):
     with pytest.raises(ValueError, match=message):
         class_list(*arguments)

@@ -1,4 +1,4 @@
-"""Data sets of labelled pictures: hand-made trees in the published layouts, and the real samples."""
+"""Segmentation datasets, on small generated folders in the published layouts and on real samples."""
 
 import logging
 import pickle
@@ -89,7 +89,7 @@ CITY = "leftImg8bit/train/{0}/{0}_000000_000019_leftImg8bit.png", "gtFine/train/
         ),
     ],
 )
-def test_published_layouts_give_class_numbers(tmp_path, name, options, files, expected):
+def test_published_layouts_give_class_indices(tmp_path, name, options, files, expected):
     for image, labels, values in files:
         picture(tmp_path / image)
         label_map(tmp_path / labels, values)
@@ -99,7 +99,7 @@ def test_published_layouts_give_class_numbers(tmp_path, name, options, files, ex
     assert name.startswith(("ade20k", "wt_sem")) or dataset.classes[18] == "bicycle"
 
 
-def test_a_folder_takes_classes_of_ones_own(tmp_path):
+def test_folder_accepts_custom_classes(tmp_path):
     plain_tree(tmp_path, [0, 1])
     dataset = build_segmentation_dataset(
         "folder", tmp_path, classes=["ground", "thing"], palette=[(1, 2, 3), (4, 5, 6)]
@@ -107,7 +107,7 @@ def test_a_folder_takes_classes_of_ones_own(tmp_path):
     assert (dataset.classes, dataset.palette) == (("ground", "thing"), ((1, 2, 3), (4, 5, 6)))
 
 
-def test_colour_pictures_are_read_by_their_palette(tmp_path):
+def test_colour_labels_use_the_palette(tmp_path):
     picture(tmp_path / "images/a.png")
     colours = np.zeros((*SMALL, 3), dtype=np.uint8)
     colours[:, :2], colours[:, 2:] = (128, 64, 128), (0, 0, 142)
@@ -116,14 +116,14 @@ def test_colour_pictures_are_read_by_their_palette(tmp_path):
     assert sample.labels[0].tolist() == [0, 0, 13, 13, 13, 13]
 
 
-def test_palette_files_give_their_indices(tmp_path):
+def test_indexed_png_gives_its_indices(tmp_path):
     written = Image.fromarray(np.resize(np.arange(4, dtype=np.uint8), SMALL), "P")
     written.putpalette([200, 10, 10, 10, 200, 10, 10, 10, 200, 255, 255, 255])
     written.save(tmp_path / "a.png")
     assert read_label_map(tmp_path / "a.png")[0].tolist() == [0, 1, 2, 3, 0, 1]
 
 
-def test_pictures_of_one_channel_become_rgb(tmp_path):
+def test_greyscale_images_become_rgb(tmp_path):
     plain_tree(tmp_path, [0])
     save(tmp_path / "images/0.png", np.full(SMALL, 7, dtype=np.uint8))
     image = build_segmentation_dataset("folder", tmp_path)[0].image
@@ -148,7 +148,7 @@ def jpeg_labels(path):
         (lambda path: label_map(path, [3, 19]), "1 invalid label: 19 at 12 pixels; .*off by one"),
     ],
 )
-def test_label_files_that_cannot_be_right_are_named(tmp_path, spoil, message):
+def test_invalid_label_files_are_named(tmp_path, spoil, message):
     dataset = build_segmentation_dataset("folder", plain_tree(tmp_path, [0]))
     spoil(tmp_path / "labels/0.png")
     with pytest.raises(SampleError, match=message) as caught:
@@ -157,20 +157,20 @@ def test_label_files_that_cannot_be_right_are_named(tmp_path, spoil, message):
     assert caught.value.always
 
 
-def test_numbers_are_refused_where_colours_are_wanted(tmp_path):
+def test_colour_encoding_rejects_numeric_labels(tmp_path):
     dataset = build_segmentation_dataset("folder", plain_tree(tmp_path, [0]), encoding="colours")
     with pytest.raises(SampleError, match=r"class indices \(mode L\).*needs an RGB image"):
         dataset[0]
 
 
-def test_a_picture_that_is_gone_is_named(tmp_path):
+def test_deleted_image_is_named(tmp_path):
     dataset = build_segmentation_dataset("folder", plain_tree(tmp_path, [0]))
     (tmp_path / "images/0.png").unlink()
     with pytest.raises(SampleError, match=r"images/0\.png: file not found"):
         dataset[0]
 
 
-def test_missing_files_of_both_kinds_are_known_without_opening_any(tmp_path):
+def test_missing_lists_images_and_labels(tmp_path):
     plain_tree(tmp_path, [0], [0], [0])
     (tmp_path / "labels/1.png").unlink()
     (tmp_path / "images/2.png").rename(tmp_path / "images/3.png")
@@ -179,7 +179,7 @@ def test_missing_files_of_both_kinds_are_known_without_opening_any(tmp_path):
     assert dataset.missing() == [str(tmp_path / path) for path in expected]
 
 
-def test_missing_files_are_counted_and_named_before_training(tmp_path):
+def test_check_reports_missing_files(tmp_path):
     plain_tree(tmp_path, *[[0]] * 8)
     for number in range(7):
         (tmp_path / f"labels/{number}.png").unlink()
@@ -189,7 +189,7 @@ def test_missing_files_are_counted_and_named_before_training(tmp_path):
         check_segmentation_dataset(dataset)
 
 
-def test_a_data_set_with_fewer_pictures_than_published_is_noticed(tmp_path, caplog):
+def test_incomplete_dataset_warns(tmp_path, caplog):
     picture(tmp_path / "images/10k/val/a1.jpg")
     label_map(tmp_path / "labels/sem_seg/masks/val/a1.png", [0])
     with caplog.at_level(logging.WARNING, "midway_hub"):
@@ -197,13 +197,13 @@ def test_a_data_set_with_fewer_pictures_than_published_is_noticed(tmp_path, capl
     assert "bdd100k/val has 1 images, but the published dataset has 1000" in caplog.text
 
 
-def test_a_complete_data_set_passes_in_silence(tmp_path, caplog):
+def test_complete_dataset_does_not_warn(tmp_path, caplog):
     with caplog.at_level(logging.WARNING, "midway_hub"):
         check_segmentation_dataset(build_segmentation_dataset("folder", plain_tree(tmp_path, [0])))
     assert not caplog.records
 
 
-def test_published_sizes_are_the_data_sets():
+def test_published_dataset_sizes():
     published = {name: layout.published for name, layout in SEGMENTATION_DATASETS.items()}
     assert published == {
         **{"bdd100k/train": 7000, "bdd100k/val": 1000, "cityscapes/train": 2975, "cityscapes/val": 500},
@@ -227,12 +227,12 @@ def test_published_sizes_are_the_data_sets():
         ("ade20k/val", {"encoding": "cityscapes_label_ids"}, "needs 19 classes, got 150"),
     ],
 )
-def test_unknown_names_and_options_get_a_hint(tmp_path, name, options, message):
+def test_unknown_names_and_options_give_hints(tmp_path, name, options, message):
     with pytest.raises(ValueError, match=message):
         build_segmentation_dataset(name, plain_tree(tmp_path, [0]), **options)
 
 
-def test_an_empty_folder_says_what_was_looked_for(tmp_path):
+def test_empty_folder_error_shows_patterns(tmp_path):
     (tmp_path / "pictures").mkdir()
     wanted = (
         r"looked in .* for images/10k/val/\*\*/\*{\.jpg} and labels/sem_seg/masks/val/.*; the folder contains pictures/"
@@ -241,18 +241,18 @@ def test_an_empty_folder_says_what_was_looked_for(tmp_path):
         build_segmentation_dataset("bdd100k/val", tmp_path)
 
 
-def test_a_root_one_too_high_is_noticed(tmp_path):
+def test_error_suggests_nested_root(tmp_path):
     picture(tmp_path / "bdd100k/images/10k/val/a.jpg")
     with pytest.raises(FileNotFoundError, match=r"is the root .*/bdd100k\?"):
         build_segmentation_dataset("bdd100k/val", tmp_path)
 
 
-def test_a_root_that_is_not_there_is_named(tmp_path):
+def test_missing_root_is_named(tmp_path):
     with pytest.raises(FileNotFoundError, match="nowhere not found"):
         build_segmentation_dataset("bdd100k/val", tmp_path / "nowhere")
 
 
-def test_the_fingerprint_tells_data_apart_and_survives_moving(tmp_path):
+def test_fingerprint_depends_on_data_not_location(tmp_path):
     one = build_segmentation_dataset("folder", plain_tree(tmp_path / "a", [0], [1])).fingerprint()
     moved = build_segmentation_dataset("folder", plain_tree(tmp_path / "b", [0], [1])).fingerprint()
     label_map(tmp_path / "b/labels/1.png", range(19), size=(64, 64))
@@ -262,13 +262,13 @@ def test_the_fingerprint_tells_data_apart_and_survives_moving(tmp_path):
     assert len({str(print_) for print_ in (one, changed, ignoring)}) == 3
 
 
-def test_data_sets_survive_pickling(tmp_path):
+def test_datasets_are_picklable(tmp_path):
     dataset = build_segmentation_dataset("folder", plain_tree(tmp_path, [5]))
     again = pickle.loads(pickle.dumps(dataset))
     assert np.array_equal(again[0].labels, dataset[0].labels)
 
 
-def test_scenes_give_their_first_frame_and_its_classes():
+def test_scenes_give_first_frame_and_labels():
     seeds = held_out_seeds(2)
     dataset = WorldSegmentation(WORLD, seeds)
     sample, made = dataset[1], render_pairs(WORLD, [seeds[1]])
@@ -277,7 +277,7 @@ def test_scenes_give_their_first_frame_and_its_classes():
     assert (len(dataset), dataset.classes, dataset.missing()) == (2, CLASSES, [])
 
 
-def test_scenes_of_other_seeds_are_other_data():
+def test_scene_fingerprint_depends_on_seeds():
     one, other = (WorldSegmentation(WORLD, held_out_seeds(3, start)).fingerprint() for start in (0, 3))
     assert one != other
     assert one == WorldSegmentation(WORLD, list(held_out_seeds(3))).fingerprint()
@@ -288,7 +288,7 @@ def test_scenes_need_seeds():
         WorldSegmentation(WORLD, [])
 
 
-def test_real_ade20k_files_have_the_classes_that_they_show(shared):
+def test_real_ade20k_labels(shared):
     dataset = build_segmentation_dataset(
         "ade20k/val", shared / "data/segmentation/ade20k", images="images", labels="labels"
     )
@@ -300,13 +300,13 @@ def test_real_ade20k_files_have_the_classes_that_they_show(shared):
     assert shown == {"wall", "building", "sky", "tree", "road", "grass", "plant"}
 
 
-def test_a_real_bdd100k_palette_file_gives_train_ids(shared):
+def test_real_bdd100k_labels(shared):
     raw = read_label_map(shared / "data/segmentation/bdd100k/labels/sem_seg_0.png")
     assert raw.shape == (720, 1280)
     assert np.unique(raw).tolist() == [0, 1, 2, 5, 6, 7, 8, 9, 10, 13, 14]
 
 
-def test_real_camvid_files_have_sky_above_and_road_below(shared):
+def test_real_camvid_labels(shared):
     dataset = build_segmentation_dataset("folder", shared / "data/segmentation/camvid", classes="camvid", ignore=[11])
     sky, road = (dataset.classes.index(name) for name in ("sky", "road"))
     for index in range(5):
@@ -315,7 +315,7 @@ def test_real_camvid_files_have_sky_above_and_road_below(shared):
         assert np.nonzero(labels == sky)[0].mean() < 120 < 240 < np.nonzero(labels == road)[0].mean()
 
 
-def test_real_camvid_files_do_not_pass_for_eleven_classes_without_void(shared):
+def test_real_camvid_requires_ignoring_void(shared):
     dataset = build_segmentation_dataset("folder", shared / "data/segmentation/camvid", classes="camvid")
     with pytest.raises(SampleError, match=r"1 invalid label: 11 at 7,980 pixels; .*if 11 is void, ignore=\[11\]"):
         dataset[0]

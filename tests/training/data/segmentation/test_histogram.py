@@ -1,4 +1,4 @@
-"""The report on what label files hold: each mistake it has to catch, made on purpose."""
+"""The label histogram: its counts, and its warnings about deliberately wrong labels."""
 
 import json
 
@@ -40,7 +40,7 @@ def about(histogram, *words):
     return [warning for warning in histogram.warnings if all(word in warning for word in words)]
 
 
-def test_every_value_is_counted_in_pixels_and_pictures(tmp_path):
+def test_counts_pixels_and_images(tmp_path):
     found = report(tmp_path, [0, 0, 1, 255], [0, 18, 18, 18])
     counted = {item.value: (item.name, item.label, item.pixels, item.pictures) for item in found.values if item.pixels}
     assert counted == {
@@ -50,7 +50,7 @@ def test_every_value_is_counted_in_pixels_and_pictures(tmp_path):
     assert row(found, 0).share == 3 / 8
 
 
-def test_labels_in_order_raise_no_suspicion(tmp_path):
+def test_correct_labels_give_no_warnings(tmp_path):
     found = report(tmp_path, [*range(19), 255])
     assert found.warnings == ()
     assert "no problems found" in found.table()
@@ -75,23 +75,23 @@ def test_labels_in_order_raise_no_suspicion(tmp_path):
         ([[0, 1]], {"classes": ["a", "b", "c", "d"]}, ("2 classes with no pixels in the dataset: c, d",)),
     ],
 )
-def test_mistakes_are_noticed(tmp_path, maps, options, words):
+def test_label_mistakes_give_warnings(tmp_path, maps, options, words):
     assert about(report(tmp_path, *map(list, maps), **options), *words)
 
 
-def test_values_of_no_class_are_counted_rather_than_raised(tmp_path):
+def test_invalid_values_are_counted(tmp_path):
     found = report(tmp_path, [0, 0, 0, 40])
     assert (row(found, 40).name, row(found, 40).label) == ("(no class)", None)
     assert about(found, "25.00% of the pixels have invalid labels (40), which would stop training")
 
 
-def test_ade20k_files_read_as_they_are_meant_raise_no_suspicion_but_of_absent_classes(tmp_path):
+def test_correct_ade20k_only_warns_of_absent_classes(tmp_path):
     found = report(tmp_path, [0, *range(1, 150)], classes="ade20k", encoding="zero_is_ignored")
     assert found.warnings == ("1 class with no pixels in the dataset: flag",)
 
 
 @pytest.mark.parametrize(("ignored", "noticed"), [(5, False), (6, True)])
-def test_more_ignored_than_labelled_pixels_are_noticed(tmp_path, ignored, noticed):
+def test_mostly_ignored_pixels_warn(tmp_path, ignored, noticed):
     found = report(tmp_path, [255] * ignored + [0] * (10 - ignored))
     assert bool(about(found, "60.0% of the pixels are ignored")) == noticed
 
@@ -100,13 +100,13 @@ def test_absent_classes_have_a_row(tmp_path):
     assert row(report(tmp_path, [0, 1], classes=["a", "b", "c", "d"]), 3).pixels == 0
 
 
-def test_maps_in_which_nothing_counts_are_counted_and_named(tmp_path):
+def test_fully_ignored_maps_are_reported(tmp_path):
     found = report(tmp_path, [255, 255], [0, 255], [255, 255])
     assert found.all_ignored == ("0", "2")
     assert about(found, "2 images in which every pixel is ignored: 0, 2")
 
 
-def test_maps_that_cannot_be_read_are_counted_and_named(tmp_path):
+def test_unreadable_maps_are_reported(tmp_path):
     dataset = build_segmentation_dataset("folder", tree(tmp_path, [0], [0]))
     (tmp_path / "labels/1.png").write_bytes(b"nonsense")
     found = label_histogram(dataset)
@@ -114,13 +114,13 @@ def test_maps_that_cannot_be_read_are_counted_and_named(tmp_path):
     assert row(found, 0).pixels == 1
 
 
-def test_a_data_set_of_which_nothing_can_be_read_is_no_clean_bill(tmp_path):
+def test_fully_unreadable_dataset_warns(tmp_path):
     dataset = build_segmentation_dataset("folder", tree(tmp_path, [0]))
     (tmp_path / "labels/0.png").unlink()
     assert about(label_histogram(dataset), "no label could be read")
 
 
-def test_colours_are_counted_by_their_names(tmp_path):
+def test_colours_are_shown_as_hex(tmp_path):
     dataset = build_segmentation_dataset("folder", tree(tmp_path, [0]), encoding="colours")
     Image.fromarray(np.array([[(128, 64, 128), (1, 2, 3)]], dtype=np.uint8)).save(tmp_path / "labels/0.png")
     found = label_histogram(dataset)
@@ -128,26 +128,26 @@ def test_colours_are_counted_by_their_names(tmp_path):
     assert about(found, "#010203", "which would stop training")
 
 
-def test_a_limit_spreads_over_the_data_set(tmp_path):
+def test_limit_samples_evenly(tmp_path):
     found = report(tmp_path, *([number] for number in range(9)), limit=3)
     assert [item.value for item in found.values if item.pixels] == ["0", "4", "8"]
     assert (found.looked_at, found.pictures) == (3, 9)
     assert about(found, "16 classes with no pixels in the 3 images checked")
 
 
-def test_a_limit_of_nothing_is_refused(tmp_path):
+def test_zero_limit_raises(tmp_path):
     with pytest.raises(ValueError, match="at least 1 image, got 0"):
         report(tmp_path, [0], limit=0)
 
 
-def test_progress_is_told(tmp_path):
+def test_progress_is_reported(tmp_path):
     told = []
     dataset = build_segmentation_dataset("folder", tree(tmp_path, [0], [1]))
     label_histogram(dataset, progress=lambda done, total: told.append((done, total)))
     assert told == [(1, 2), (2, 2)]
 
 
-def test_the_report_is_plain_data_and_text(tmp_path):
+def test_report_as_dict_and_table(tmp_path):
     found = report(tmp_path, [0, 19])
     assert json.loads(json.dumps(found.to_dict()))["looked_at"] == 1
     assert "read as train_ids" in found.table()
@@ -155,7 +155,7 @@ def test_the_report_is_plain_data_and_text(tmp_path):
     assert "\n! 50.00% of the pixels have invalid labels (19)" in found.table()
 
 
-def test_scenes_are_counted_by_their_class_numbers():
+def test_synthetic_scenes_are_counted():
     settings = WorldSettings(size=(32, 32), textures=TextureSettings(tiles=4, tile_size=32))
     dataset = WorldSegmentation(settings, held_out_seeds(2))
     found = label_histogram(dataset)
@@ -163,7 +163,7 @@ def test_scenes_are_counted_by_their_class_numbers():
     assert [item.pixels for item in found.values] == np.bincount(labels.ravel(), minlength=9).tolist()
 
 
-def test_real_ade20k_files_pass_by_their_encoding_and_not_as_train_ids(shared):
+def test_real_ade20k_needs_its_encoding(shared):
     root = shared / "data/segmentation/ade20k"
     right = build_segmentation_dataset("ade20k/val", root, images="images", labels="labels")
     wrong = build_segmentation_dataset("ade20k/val", root, images="images", labels="labels", encoding="train_ids")
@@ -171,7 +171,7 @@ def test_real_ade20k_files_pass_by_their_encoding_and_not_as_train_ids(shared):
     assert about(label_histogram(wrong), "0 is read as 'wall'")
 
 
-def test_real_camvid_files_show_their_void(shared):
+def test_real_camvid_reports_void(shared):
     root = shared / "data/segmentation/camvid"
     found = label_histogram(build_segmentation_dataset("folder", root, classes="camvid"))
     assert about(found, "(11)", "if 11 is void, ignore=[11]")

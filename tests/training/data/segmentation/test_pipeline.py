@@ -1,4 +1,4 @@
-"""Resizing, cropping and colours before training, against OpenCV and formulas of their own."""
+"""The segmentation pipeline, compared with OpenCV and with reference formulas."""
 
 import colorsys
 
@@ -59,17 +59,17 @@ def coordinates(height, width):
         ((1280, 720), (2048, 1024), (1820, 1024)),
     ],
 )
-def test_sizes_keep_proportions_by_the_rule_of_mmcv(size, scale, expected):
+def test_rescaled_size_matches_mmcv(size, scale, expected):
     assert rescaled_size(*size, scale) == expected
 
 
-def test_testing_resizes_the_picture_whole():
+def test_resize_for_test_keeps_whole_image():
     image = noise(72, 128)
     assert resize_for_test(image, SegmentationPipeline(scale=(205, 102))).shape == (102, 181, 3)
 
 
 @pytest.mark.parametrize("size", [(31, 47), (90, 130), (30, 40), (15, 20), (60, 80), (100, 23), (1, 1)])
-def test_pictures_are_resized_as_opencv_does_but_for_rounding(size):
+def test_image_resize_matches_opencv(size):
     cv2 = pytest.importorskip("cv2")
     image = noise(30, 40)
     theirs = cv2.resize(image, size[::-1], interpolation=cv2.INTER_LINEAR)
@@ -77,27 +77,27 @@ def test_pictures_are_resized_as_opencv_does_but_for_rounding(size):
 
 
 @pytest.mark.parametrize("size", [(31, 47), (90, 130), (15, 20), (20, 25), (100, 23)])
-def test_labels_are_resized_as_opencv_does(size):
+def test_label_resize_matches_opencv(size):
     cv2 = pytest.importorskip("cv2")
     labels = noise(36, 40)[..., 0]
     assert np.array_equal(resize_nearest(labels, size), cv2.resize(labels, size[::-1], interpolation=cv2.INTER_NEAREST))
 
 
 @pytest.mark.parametrize("size", [(31, 47), (90, 130), (15, 20)])
-def test_pictures_are_resized_within_a_grey_level_of_torch(size):
+def test_image_resize_matches_torch(size):
     image = noise(30, 40)
     channels = torch.from_numpy(image).double().permute(2, 0, 1)[None]
     exact = torch.nn.functional.interpolate(channels, size, mode="bilinear", align_corners=False)
     assert np.abs(resize_bilinear(image, size) - exact[0].permute(1, 2, 0).numpy()).max() < 1
 
 
-def test_labels_of_a_resized_map_are_labels_of_the_map():
+def test_label_resize_adds_no_values():
     labels = np.array([[0, 255], [7, 18]], dtype=np.uint8)
     assert np.array_equal(resize_nearest(labels, (4, 6)), labels.repeat(2, axis=0).repeat(3, axis=1))
 
 
 @pytest.mark.parametrize("size", [(61, 83), (17, 22)])
-def test_a_window_of_a_resized_picture_is_cut_out_of_it(size):
+def test_partial_resize_matches_full_resize(size):
     image = noise(30, 40)
     window = slice(5, 12), slice(11, 20)
     part = resize_bilinear(image, size, rows=window[0], columns=window[1])
@@ -105,7 +105,7 @@ def test_a_window_of_a_resized_picture_is_cut_out_of_it(size):
 
 
 @pytest.mark.parametrize(("saturation", "turn"), [(0.5, None), (1.5, None), (None, 18), (None, -18), (1.2, 5)])
-def test_saturation_and_hue_change_as_by_opencv_but_for_the_rounding_of_8_bits(saturation, turn):
+def test_colour_changes_match_opencv(saturation, turn):
     cv2 = pytest.importorskip("cv2")
     image = noise(200, 200)
     hsv = cv2.cvtColor(image, cv2.COLOR_RGB2HSV).astype(float)
@@ -117,19 +117,19 @@ def test_saturation_and_hue_change_as_by_opencv_but_for_the_rounding_of_8_bits(s
     assert difference.mean() < 1
 
 
-def test_saturation_and_hue_mean_what_they_say():
+def test_colour_changes_match_hsv_definition():
     image = noise(30, 30)
     pixels = [colorsys.rgb_to_hsv(*pixel) for pixel in image.reshape(-1, 3) / 255]
     exact = [colorsys.hsv_to_rgb((h + 10 / 180) % 1, min(1, 1.3 * s), v) for h, s, v in pixels]
     assert np.abs(change_colours(image, 1.3, 10).reshape(-1, 3) - 255 * np.array(exact)).max() <= 3
 
 
-def test_a_third_of_a_turn_makes_red_green():
+def test_hue_shift_turns_red_to_green():
     red = np.full((2, 2, 3), (200, 0, 0), dtype=np.uint8)
     assert (change_colours(red, None, 60) == (0, 200, 0)).all()
 
 
-def test_saturation_zero_leaves_the_brightest_channel():
+def test_zero_saturation_keeps_brightest_channel():
     image = noise(8, 8)
     assert np.array_equal(change_colours(image, 0.0, None), image.max(axis=2, keepdims=True).repeat(3, axis=2))
 
@@ -163,7 +163,7 @@ class Scripted:
         ((0, 0, 0, 0, 0), []),
     ],
 )
-def test_each_change_is_drawn_from_the_range_of_mmsegmentation(coins, asked):
+def test_distortion_ranges_match_mmsegmentation(coins, asked):
     generator = Scripted(coins, [1] * len(asked))
     distort(noise(2, 2), generator)
     assert (generator.asked, generator.coins) == (asked, [])
@@ -195,14 +195,14 @@ def _more_saturated(colour):
     return 255 * np.array(colorsys.hsv_to_rgb(hue, min(2 * saturation, 1), value))
 
 
-def test_changes_happen_half_of_the_time():
+def test_distortions_have_probability_one_half():
     image = np.full((1, 1, 3), (90, 130, 170), dtype=np.uint8)
     generator = rng()
     unchanged = sum(np.array_equal(distort(image, generator), image) for _ in range(2000))
     assert 90 < unchanged < 190  # all four stay away in 1 of 16, that is 125; others change too little to be seen
 
 
-def test_crops_in_which_one_class_takes_too_much_are_drawn_again():
+def test_dominated_crops_are_redrawn():
     labels = np.zeros((40, 400), dtype=np.uint8)
     labels[:, 390:] = 1  # only crops at the right edge are mixed: 10 of their 20 columns
     shares = [labels[choose_crop(labels, (40, 20), 0.75, rng(seed))].mean() for seed in range(200)]
@@ -220,14 +220,14 @@ class Counting:
         return self.drawn % high
 
 
-def test_a_crop_is_drawn_ten_times_more_at_most():
+def test_crop_retries_at_most_ten_times():
     counting = Counting()
     rows, columns = choose_crop(np.zeros((8, 200), dtype=np.uint8), (8, 20), 0.75, counting)
     assert counting.drawn == 2 * 11
     assert (rows, columns) == (slice(0, 8), slice(22, 42))  # the last one drawn
 
 
-def test_pixels_that_count_nowhere_have_no_share_in_a_crop():
+def test_crop_ratio_excludes_ignored_pixels():
     labels = np.full((10, 10), 255, dtype=np.uint8)
     labels[0, :2], labels[0, 2:4] = 3, 4
 
@@ -236,11 +236,11 @@ def test_pixels_that_count_nowhere_have_no_share_in_a_crop():
     assert counting.drawn == 2  # rows and columns of the first crop, which has half of each class
 
 
-def test_a_crop_of_a_smaller_picture_is_all_of_it():
+def test_crop_covers_smaller_image():
     assert choose_crop(np.zeros((8, 30), np.uint8), (16, 20), 1, rng())[0] == slice(0, 8)
 
 
-def test_nothing_changes_a_picture_when_nothing_is_asked_for():
+def test_disabled_augmentation_is_identity():
     sample = coordinates(30, 40)
     made = augment_segmentation(sample, STILL, rng())
     assert np.array_equal(made.image, sample.image)
@@ -248,14 +248,14 @@ def test_nothing_changes_a_picture_when_nothing_is_asked_for():
     assert made.name == sample.name
 
 
-def test_mirroring_turns_picture_and_labels_together():
+def test_flip_applies_to_image_and_labels():
     sample = coordinates(30, 40)
     made = augment_segmentation(sample, STILL.model_copy(update={"flip": 1.0}), rng())
     assert np.array_equal(made.labels, sample.labels[:, ::-1])
     assert np.array_equal(made.image[..., 1], made.labels)
 
 
-def test_half_of_the_pictures_are_mirrored():
+def test_flip_has_probability_one_half():
     settings = STILL.model_copy(update={"flip": 0.5})
     generator = rng()
     mirrored = sum(augment_segmentation(coordinates(3, 4), settings, generator).labels[0, 0] > 0 for _ in range(300))
@@ -263,7 +263,7 @@ def test_half_of_the_pictures_are_mirrored():
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_labels_stay_with_their_pixels_through_resizing_and_cropping(seed):
+def test_labels_stay_aligned_with_pixels(seed):
     settings = STILL.model_copy(update={"ratio_range": (0.5, 3.0), "crop": (16, 24), "flip": 0.5})
     made = augment_segmentation(coordinates(30, 40), settings, rng(seed))
     inside = made.labels != 255
@@ -271,7 +271,7 @@ def test_labels_stay_with_their_pixels_through_resizing_and_cropping(seed):
     assert np.abs(made.image[..., 1][inside].astype(int) - made.labels[inside]).max() <= 2
 
 
-def test_small_pictures_are_padded_to_the_right_and_below():
+def test_padding_is_right_and_bottom():
     made = augment_segmentation(coordinates(30, 40), STILL.model_copy(update={"crop": (36, 50)}), rng())
     assert made.image.shape == (36, 50, 3)
     assert (made.image[30:] == PADDING).all()
@@ -279,13 +279,13 @@ def test_small_pictures_are_padded_to_the_right_and_below():
     assert np.array_equal(np.argwhere(made.labels != 255).max(axis=0), [29, 39])
 
 
-def test_padding_is_next_to_nothing_after_normalisation():
+def test_padding_normalises_to_zero():
     padding = torch.tensor(PADDING, dtype=torch.uint8).view(3, 1, 1)
     assert normalise(padding).abs().max() < 0.01
 
 
 @pytest.mark.parametrize("mean", [(0.5, 0.5, 0.5), (0.0, 0.0, 0.0), (1.0, 0.25, -0.1)])
-def test_padding_is_what_another_normalisation_makes_nothing_of(mean):
+def test_padding_follows_the_normalisation(mean):
     padding = padding_for(Normalisation(mean, (0.5, 0.5, 0.5)))
     assert padding == tuple(round(255 * max(value, 0)) for value in mean)
     settings = STILL.model_copy(update={"crop": (36, 50)})
@@ -299,14 +299,14 @@ def test_padding_is_what_another_normalisation_makes_nothing_of(mean):
     assert (made.examples.example(0, rng())["image"][:, 35, 49] == padding).all()
 
 
-def test_padding_keeps_its_colour_when_colours_are_distorted():
+def test_padding_is_not_distorted():
     settings = STILL.model_copy(update={"crop": (36, 50), "photometric": True})
     assert all(
         (augment_segmentation(coordinates(30, 40), settings, rng(s)).image[35, 49] == PADDING).all() for s in range(9)
     )
 
 
-def test_crops_have_their_size_whatever_the_picture():
+def test_crop_size_is_constant():
     settings = SegmentationPipeline(scale=(128, 64), crop=(48, 56))
     for seed, size in enumerate([(17, 90), (90, 17), (64, 128), (5, 5), (1, 300)]):
         sample = LabelledImage(noise(*size), rng(seed).integers(0, 3, size).astype(np.uint8), "noise")
@@ -316,7 +316,7 @@ def test_crops_have_their_size_whatever_the_picture():
         assert made.labels.flags.c_contiguous
 
 
-def test_the_same_numbers_give_the_same_crop_and_others_another():
+def test_crop_is_determined_by_seed():
     sample = LabelledImage(noise(60, 80), rng().integers(0, 3, (60, 80)).astype(np.uint8), "noise")
     settings = SegmentationPipeline(scale=(128, 64), crop=(48, 48))
     one, again, other = (augment_segmentation(sample, settings, rng(seed)) for seed in (1, 1, 2))
@@ -324,7 +324,7 @@ def test_the_same_numbers_give_the_same_crop_and_others_another():
     assert not np.array_equal(one.image, other.image)
 
 
-def test_the_sample_itself_is_left_alone():
+def test_input_sample_is_not_modified():
     sample = LabelledImage(noise(60, 80), np.zeros((60, 80), np.uint8), "noise")
     before = sample.image.copy()
     augment_segmentation(sample, SegmentationPipeline(scale=(128, 64), crop=(48, 48)), rng())
@@ -335,6 +335,6 @@ def test_the_sample_itself_is_left_alone():
     "wrong",
     [{"ratio_range": (2, 1)}, {"ratio_range": (0, 1)}, {"crop": (0, 5)}, {"cat_max_ratio": 0}, {"flip": 2}, {"hue": 1}],
 )
-def test_settings_that_do_not_work_are_refused(wrong):
+def test_invalid_settings_raise(wrong):
     with pytest.raises(ValidationError):
         SegmentationPipeline(**wrong)
