@@ -1,4 +1,4 @@
-"""Flow as data: providers, their cache, which pixels are valid, and crops."""
+"""Flow providers, the flow cache, validity masks and flow crops."""
 
 from __future__ import annotations
 
@@ -99,20 +99,20 @@ class Counting:
         ({"provider": "dis", "occlusion": "brox"}, "forward_backward"),
     ],
 )
-def test_settings_that_do_not_fit_are_refused_with_a_sentence(values, message):
+def test_invalid_settings_raise(values, message):
     with pytest.raises(ValidationError, match=message):
         FlowProviderSettings(**values)
 
 
 @pytest.mark.parametrize("provider", ["world"])
-def test_nothing_is_opened_where_no_flow_is_computed(provider):
+def test_world_opens_no_provider(provider):
     assert opened(provider) is None
 
 
 # -- providers ---------------------------------------------------------------------------------------------------------
 
 
-def test_dis_finds_a_shift_and_is_the_estimator_of_the_command_line():
+def test_dis_recovers_a_shift():
     pytest.importorskip("cv2")
     first, second = shifted(3, -2)
     flow = opened("dis")(first, second)
@@ -124,14 +124,14 @@ def test_dis_finds_a_shift_and_is_the_estimator_of_the_command_line():
     np.testing.assert_array_equal(flow[0].numpy(), expected)
 
 
-def test_dis_without_opencv_says_what_to_install(monkeypatch):
+def test_dis_without_opencv_gives_install_hint(monkeypatch):
     monkeypatch.setitem(sys.modules, "cv2", None)
     with pytest.raises(ImportError, match=r"dis needs OpenCV: .*pip install '\.\[peers\]'"):
         opened("dis")
 
 
 @pytest.mark.parametrize(("height", "width"), [(45, 61), (128, 136)])
-def test_raft_takes_a_batch_of_any_size_and_equals_the_estimator_pair_by_pair(height, width):
+def test_batched_raft_matches_single_pairs(height, width):
     provider = opened("raft_small", weights="random", updates=2)
     first, second = noise(2, height, width), noise(2, height, width, seed=1)
     flow = provider(first, second)
@@ -143,7 +143,7 @@ def test_raft_takes_a_batch_of_any_size_and_equals_the_estimator_pair_by_pair(he
 
 
 @pytest.mark.parametrize("limit", ["VOLUME_BYTES", "CUDNN_BATCH"])
-def test_raft_splits_batches_whose_correlation_volumes_are_too_large(monkeypatch, limit):
+def test_raft_splits_large_batches(monkeypatch, limit):
     provider = opened("raft_small", weights="random", updates=1)
     first, second = noise(3), noise(3, seed=1)
     whole, sizes = provider(first, second), []
@@ -153,7 +153,7 @@ def test_raft_splits_batches_whose_correlation_volumes_are_too_large(monkeypatch
     assert sizes == [1, 1, 1]
 
 
-def test_raft_takes_a_file_of_weights_and_its_fingerprint_does_not_say_where_it_lies(tmp_path):
+def test_raft_fingerprint_ignores_weights_path(tmp_path):
     states = {"a.pth": RAFT("small").network.state_dict()}
     states["b.pth"] = {
         name: value * 0.5 if value.is_floating_point() else value for name, value in states["a.pth"].items()
@@ -171,7 +171,7 @@ def test_raft_takes_a_file_of_weights_and_its_fingerprint_does_not_say_where_it_
     assert not {"device", "weights"} & of["a.pth"].keys()
 
 
-def test_raft_without_weights_says_how_to_name_them(tmp_path, monkeypatch):
+def test_raft_without_weights_gives_hint(tmp_path, monkeypatch):
     monkeypatch.setenv("TORCH_HOME", str(tmp_path))
     from torchvision.models.optical_flow import Raft_Small_Weights
 
@@ -180,7 +180,7 @@ def test_raft_without_weights_says_how_to_name_them(tmp_path, monkeypatch):
         opened("raft_small")
 
 
-def test_opening_a_provider_leaves_torchs_random_numbers_alone():
+def test_opening_preserves_torch_random_state():
     torch.manual_seed(5)
     state = torch.random.get_rng_state()
     opened("raft_small", weights="random")
@@ -188,19 +188,19 @@ def test_opening_a_provider_leaves_torchs_random_numbers_alone():
     assert torch.equal(torch.random.get_rng_state(), state)
 
 
-def test_ptlflow_that_is_not_installed_is_one_sentence(monkeypatch):
+def test_missing_ptlflow_gives_install_hint(monkeypatch):
     monkeypatch.setitem(sys.modules, "ptlflow", None)
     with pytest.raises(ImportError, match=r"^ptlflow:raft_small needs the package ptlflow: pip install .*\[ptlflow\]"):
         opened("ptlflow:raft_small")
 
 
-def test_an_unknown_model_of_ptlflow_is_one_sentence_with_near_ones():
+def test_unknown_ptlflow_model_suggests_names():
     pytest.importorskip("ptlflow")
     with pytest.raises(ValueError, match=r"no model 'raft_smal' .*raft_small"):
         opened("ptlflow:raft_smal", weights="random")
 
 
-def test_a_model_of_ptlflow_gives_flow_at_the_frames_size():
+def test_ptlflow_output_has_frame_size():
     pytest.importorskip("ptlflow")
     provider = opened("ptlflow:raft_small", weights="random")
     flow = provider(noise(2, 130, 140), noise(2, 130, 140, seed=1))
@@ -208,7 +208,7 @@ def test_a_model_of_ptlflow_gives_flow_at_the_frames_size():
     assert provider.fingerprint()["kind"] == "ptlflow raft_small"
 
 
-def test_a_checkpoint_gives_the_flow_that_its_network_gives():
+def test_midway_provider_matches_network():
     first, second = noise(2, 70, 90), noise(2, 70, 90, seed=1)
     network = MidwayNetwork.from_pretrained("midway_pico")
     with torch.no_grad():
@@ -217,7 +217,7 @@ def test_a_checkpoint_gives_the_flow_that_its_network_gives():
     torch.testing.assert_close(flow, expected)
 
 
-def test_a_checkpoint_is_known_by_its_weights_and_updates_and_not_by_its_place(tmp_path):
+def test_midway_fingerprint_ignores_location(tmp_path):
     MidwayNetwork.from_pretrained("midway_pico").save_pretrained(tmp_path / "copy")
     first, copy, other = (
         opened(f"midway:{name}", **more).fingerprint()
@@ -227,7 +227,7 @@ def test_a_checkpoint_is_known_by_its_weights_and_updates_and_not_by_its_place(t
     json.dumps(first)
 
 
-def test_a_checkpoint_without_a_flow_head_is_refused(tmp_path):
+def test_checkpoint_without_flow_head_raises(tmp_path):
     network = MidwayNetwork.from_pretrained("midway_pico")
     del network.flow_head
     network.config.flow_head = None
@@ -236,7 +236,7 @@ def test_a_checkpoint_without_a_flow_head_is_refused(tmp_path):
         opened(f"midway:{tmp_path / 'plain'}")
 
 
-def test_estimates_do_not_change_under_autocast():
+def test_autocast_does_not_change_flow():
     first, second = noise(1, 64, 64), noise(1, 64, 64, seed=1)
     for provider in (opened("raft_small", weights="random", updates=2), opened("midway:midway_pico")):
         expected = provider(first, second)
@@ -253,7 +253,7 @@ def test_estimates_do_not_change_under_autocast():
         (noise(), noise(2, 40, 48), r"got \(2, 3, 40, 56\) on cpu and \(2, 3, 40, 48\)"),
     ],
 )
-def test_other_tensors_are_refused(first, second, message, tmp_path):
+def test_invalid_frames_raise(first, second, message, tmp_path):
     for provider in (
         opened("raft_small", weights="random"),
         FilesFlow(tmp_path),
@@ -263,7 +263,7 @@ def test_other_tensors_are_refused(first, second, message, tmp_path):
             provider(first, second)
 
 
-def test_flow_with_one_number_that_is_not_finite_is_not_known():
+def test_non_finite_flow_becomes_unknown():
     flow = torch.zeros(1, 2, 2, 2, dtype=torch.float64)
     flow[0, 0, 0, 0], flow[0, 1, 1, 1] = NAN, float("inf")
     found = only_known(flow)
@@ -281,7 +281,7 @@ def folder(tmp_path):
 
 
 @pytest.mark.parametrize("suffix", [".flo", ".png", ".npy", ".npz", ".pfm"])
-def test_files_are_found_by_the_names_of_both_frames(folder, suffix):
+def test_files_are_found_by_frame_names(folder, suffix):
     flow = np.random.default_rng(0).integers(-640, 640, (4, 5, 2)).astype(np.float32) / 64
     known = np.ones((4, 5), bool)
     if suffix != ".pfm":
@@ -296,7 +296,7 @@ def test_files_are_found_by_the_names_of_both_frames(folder, suffix):
     torch.testing.assert_close(found, torch.stack([expected, -expected]), rtol=0, atol=0, equal_nan=True)
 
 
-def test_files_that_are_missing_or_do_not_fit_are_sentences(folder):
+def test_missing_or_mismatched_files_raise(folder):
     provider, frames = FilesFlow(folder), noise(1, 4, 5)
     with pytest.raises(ValueError, match="none of names"):
         provider(frames, frames)
@@ -314,7 +314,7 @@ def test_files_that_are_missing_or_do_not_fit_are_sentences(folder):
         opened("files", path=folder / "none")
 
 
-def test_others_ignore_names():
+def test_estimators_ignore_names():
     first, second, names = noise(1, 64, 64), noise(1, 64, 64, seed=1), [("a", "b")]
     provider = opened("midway:midway_pico")
     assert torch.equal(provider(first, second, names=names), provider(first, second))
@@ -327,7 +327,7 @@ def kept(folder):
     return sorted(folder.glob("*/*.npz"))
 
 
-def test_what_was_computed_is_found_again_and_is_the_same(tmp_path):
+def test_cached_flow_equals_computed_flow(tmp_path):
     inner = Counting(unknown=True)
     cached = CachedFlow(inner, tmp_path / "c", 10**6)
     first, second = noise(), noise(seed=1)
@@ -339,7 +339,7 @@ def test_what_was_computed_is_found_again_and_is_the_same(tmp_path):
     assert (cached.hits, cached.misses, len(kept(tmp_path / "c"))) == (0, 2, 2)
 
 
-def test_only_missing_pairs_are_computed_with_their_names(tmp_path):
+def test_cache_computes_only_missing_pairs(tmp_path):
     cached = CachedFlow(inner := Counting(), tmp_path / "c", 10**6)
     first, second = noise(3), noise(3, seed=1)
     cached(first[1:2], second[1:2])
@@ -349,7 +349,7 @@ def test_only_missing_pairs_are_computed_with_their_names(tmp_path):
     torch.testing.assert_close(flow, inner(first, second), rtol=2**-11, atol=0)
 
 
-def test_direction_content_and_shape_are_told_apart(tmp_path):
+def test_cache_key_covers_direction_content_shape(tmp_path):
     cached = CachedFlow(Counting(), tmp_path / "c", 10**6)
     one, other = noise(1), noise(1, seed=1)
     changed = one.clone()
@@ -365,7 +365,7 @@ def test_direction_content_and_shape_are_told_apart(tmp_path):
     assert (cached.hits, cached.misses, cached.damaged) == (0, 5, 0)
 
 
-def test_strides_and_channels_last_do_not_matter(tmp_path):
+def test_cache_key_ignores_memory_layout(tmp_path):
     cached = CachedFlow(Counting(), tmp_path / "c", 10**6)
     first, second = noise(), noise(seed=1)
     cached(first, second)
@@ -373,7 +373,7 @@ def test_strides_and_channels_last_do_not_matter(tmp_path):
     assert (cached.hits, cached.misses) == (2, 2)
 
 
-def test_flow_that_sixteen_bits_cannot_hold_is_not_known_from_the_first_time(tmp_path):
+def test_float16_overflow_becomes_unknown(tmp_path):
     class Far(Counting):
         def __call__(self, first, second, *, names=None):
             flow = super().__call__(first, second)
@@ -389,7 +389,7 @@ def test_flow_that_sixteen_bits_cannot_hold_is_not_known_from_the_first_time(tmp
 
 
 @pytest.mark.parametrize("damage", ["empty", "cut", "flipped", "other size", "no archive"])
-def test_damaged_files_are_computed_anew(tmp_path, damage):
+def test_damaged_cache_files_are_recomputed(tmp_path, damage):
     cached = CachedFlow(Counting(), tmp_path / "c", 10**6)
     first, second = noise(1), noise(1, seed=1)
     expected = cached(first, second)
@@ -407,7 +407,7 @@ def test_damaged_files_are_computed_anew(tmp_path, damage):
     assert cached.hits == 1
 
 
-def test_the_cache_of_another_provider_is_refused_with_what_differs(tmp_path):
+def test_cache_of_another_provider_raises(tmp_path):
     CachedFlow(Counting(), tmp_path / "c", 10**6)
     with pytest.raises(ValueError, match=r"provider\.kind was 'counting', now 'dis'; choose another"):
         CachedFlow(Counting("dis"), tmp_path / "c", 10**6)
@@ -416,7 +416,7 @@ def test_the_cache_of_another_provider_is_refused_with_what_differs(tmp_path):
         CachedFlow(Counting(), tmp_path / "c", 10**6)
 
 
-def test_a_folder_of_other_things_is_refused(tmp_path):
+def test_invalid_cache_folder_or_size_raises(tmp_path):
     (tmp_path / "photo.jpg").touch()
     with pytest.raises(ValueError, match=r"photo\.jpg .*no provider\.json, .*; choose another folder"):
         CachedFlow(Counting(), tmp_path, 10**6)
@@ -424,7 +424,7 @@ def test_a_folder_of_other_things_is_refused(tmp_path):
         CachedFlow(Counting(), tmp_path / "c", 0)
 
 
-def test_the_folder_stays_within_its_limit_and_what_was_not_used_for_longest_goes(tmp_path):
+def test_cache_evicts_least_recently_used(tmp_path):
     one = CachedFlow(Counting(), tmp_path / "probe", 10**6)
     one(noise(1), noise(1, seed=1))
     size = kept(tmp_path / "probe")[0].stat().st_size
@@ -449,7 +449,7 @@ def test_the_folder_stays_within_its_limit_and_what_was_not_used_for_longest_goe
     assert len(kept(tmp_path / "c")) <= 2
 
 
-def test_files_that_nobody_finishes_are_deleted(tmp_path):
+def test_stale_partial_files_are_deleted(tmp_path):
     cached = CachedFlow(Counting(), tmp_path / "c", 10**6)
     (tmp_path / "c" / "ab").mkdir()
     left, busy = (tmp_path / "c" / "ab" / name for name in (".left.partial", ".busy.partial"))
@@ -460,7 +460,7 @@ def test_files_that_nobody_finishes_are_deleted(tmp_path):
     assert (left.exists(), busy.exists()) == (False, True)
 
 
-def test_a_cache_that_cannot_be_written_still_answers(tmp_path, monkeypatch, caplog):
+def test_unwritable_cache_still_returns_flow(tmp_path, monkeypatch, caplog):
     cached = CachedFlow(Counting(), tmp_path / "c", 10**6)
 
     def full(file, **arrays):
@@ -486,7 +486,7 @@ def _fill(folder: Path, seed: int, limit: int, answers) -> None:
 
 
 @pytest.mark.parametrize("share", [1.0, 0.4])
-def test_processes_share_a_folder(tmp_path, share):
+def test_processes_share_a_cache(tmp_path, share):
     processes = multiprocessing.get_context("fork")
     answers = processes.Queue()
     size = 12 * 2 * 2 * 40 * 56 + 12 * 600
@@ -506,7 +506,7 @@ def test_processes_share_a_folder(tmp_path, share):
     assert all(read_flow(path).valid.all() for path in kept(tmp_path / "c"))
 
 
-def test_settings_open_a_provider_with_its_cache(tmp_path):
+def test_settings_enable_the_cache(tmp_path):
     provider = opened("midway:midway_pico", cache=tmp_path / "c", cache_gib=0.5)
     first, second = noise(1, 64, 64), noise(1, 64, 64, seed=1)
     assert torch.equal(provider(first, second), provider(first, second))
@@ -519,7 +519,7 @@ def test_settings_open_a_provider_with_its_cache(tmp_path):
 # -- masks -------------------------------------------------------------------------------------------------------------
 
 
-def test_warping_by_whole_pixels_fetches_exactly_the_pixel_that_flow_points_at():
+def test_integer_warp_is_exact():
     maps = torch.arange(2 * 6 * 8, dtype=torch.float32).view(1, 2, 6, 8)
     fetched = warp(maps, constant(2, -1))
     torch.testing.assert_close(fetched[..., 1:, :-2], maps[..., :-1, 2:], rtol=0, atol=1e-4)
@@ -527,7 +527,7 @@ def test_warping_by_whole_pixels_fetches_exactly_the_pixel_that_flow_points_at()
     torch.testing.assert_close(fetched[..., -2:], torch.zeros(1, 2, 6, 2), rtol=0, atol=1e-4)
 
 
-def test_a_target_is_in_the_frame_to_its_very_edge():
+def test_in_frame_includes_the_edge():
     seen = in_frame(constant(2.5, 0))[0]
     assert seen[0].tolist() == [True] * 6 + [False] * 2  # 5 + 2.5 = 7.5, the right edge of the last pixel
     assert in_frame(constant(0, -1))[0, :, 0].tolist() == [False] + [True] * 5
@@ -535,7 +535,7 @@ def test_a_target_is_in_the_frame_to_its_very_edge():
     assert in_frame(constant(0, 0)).all()
 
 
-def test_flow_there_and_back_by_whole_pixels_has_no_error():
+def test_consistent_flow_has_zero_error():
     assert float(forward_backward_error(constant(2, -1), constant(-2, 1)).max()) < 1e-5
     np.testing.assert_allclose(forward_backward_error(constant(2, -1), constant(-2, 1 + 3)).numpy(), 3, rtol=1e-5)
     occluded = forward_backward_occluded(constant(2, -1), constant(-2, 1))[0]
@@ -544,7 +544,7 @@ def test_flow_there_and_back_by_whole_pixels_has_no_error():
     assert torch.equal(occluded, expected)
 
 
-def test_errors_are_read_where_the_flow_leads():
+def test_backward_flow_is_sampled_at_target():
     flow, backward = constant(2, 1), constant(-2, -1)
     backward[0, 0, 4, 5] += 5.0
     error = forward_backward_error(flow, backward)[0]
@@ -554,14 +554,14 @@ def test_errors_are_read_where_the_flow_leads():
     assert float(error[3, 3]) == pytest.approx(5, abs=1e-4)
 
 
-def test_the_limit_of_flowe_is_a_distance():
+def test_flowe_threshold_is_a_distance():
     inside, outside = (forward_backward_occluded(constant(0, 0), constant(0, length)) for length in (3.53, 3.55))
     assert not inside.any()
     assert outside.all()
     assert forward_backward_occluded(constant(0, 0), constant(0, 1.5), pixels=1).all()
 
 
-def test_the_limit_of_ddflow_grows_with_the_flow():
+def test_ddflow_threshold_grows_with_flow():
     # |f + b|^2 = 25 is held against 0.1 (400 + 225) + 0.5 = 63 and 0.01 (400 + 225) + 0.5 = 6.75.
     flow, backward = constant(20, 0, 4, 60), constant(-15, 0, 4, 60)
     assert not ddflow_occluded(flow, backward)[0, :, :40].any()
@@ -572,7 +572,7 @@ def test_the_limit_of_ddflow_grows_with_the_flow():
 
 
 @pytest.mark.parametrize("test", [forward_backward_occluded, ddflow_occluded])
-def test_what_is_not_known_is_not_relied_on_and_spoils_nothing_else(test):
+def test_unknown_flow_only_invalidates_dependent_pixels(test):
     flow, backward = constant(1, 0), constant(-1, 0)
     flow[0, :, 2, 2] = NAN
     backward[0, 0, 4, 5] = NAN
@@ -582,7 +582,7 @@ def test_what_is_not_known_is_not_relied_on_and_spoils_nothing_else(test):
     assert torch.equal(hidden, expected)
 
 
-def test_an_unknown_pixel_has_no_error_and_is_occluded():
+def test_unknown_pixel_has_nan_error():
     flow = constant(0, 0)
     flow[0, 1, 2, 2] = NAN
     wanted = torch.zeros(6, 8, dtype=torch.bool)
@@ -592,14 +592,14 @@ def test_an_unknown_pixel_has_no_error_and_is_occluded():
     assert torch.equal(ddflow_occluded(flow, constant(0, 0))[0], wanted)
 
 
-def test_a_covered_pixel_is_occluded_in_a_scene_of_two_layers():
+def test_covered_pixels_are_occluded():
     flow, backward = constant(0, 0, 4, 12), constant(0, 0, 4, 12)
     flow[0, 0, :, 2:5], backward[0, 0, :, 6:9] = 4.0, -4.0  # a square moves from columns 2-4 to 6-8
     for test in (forward_backward_occluded, ddflow_occluded):
         assert test(flow, backward)[0, 0].tolist() == [column in (6, 7, 8) for column in range(12)]
 
 
-def test_settings_choose_the_test_and_its_numbers():
+def test_settings_select_the_occlusion_test():
     flow, backward = constant(0, 0), constant(0, 1)
     valid = {
         name: bool(valid_pixels(flow, backward, FlowProviderSettings(occlusion=kind, **numbers)).all())
@@ -618,7 +618,7 @@ def test_settings_choose_the_test_and_its_numbers():
 # -- crop --------------------------------------------------------------------------------------------------------------
 
 
-def test_a_crop_of_its_own_size_is_exact():
+def test_crop_without_resize_is_exact():
     flow = torch.randn(2, 9, 11)
     moved, valid = crop_flow(flow, torch.ones(9, 11, dtype=torch.bool), (2, 3, 5, 6), (5, 6))
     assert torch.equal(moved, flow[:, 2:7, 3:9])
@@ -628,7 +628,7 @@ def test_a_crop_of_its_own_size_is_exact():
 
 
 @pytest.mark.parametrize("size", [(8, 4), (16, 32), (24, 12)])
-def test_flow_is_in_pixels_of_the_view(size):
+def test_cropped_flow_is_in_view_pixels(size):
     flow = constant(2, -4, 20, 20)[0]
     moved, valid = crop_flow(flow, torch.ones(20, 20, dtype=torch.bool), (2, 3, 16, 8), size)
     down, across = size[0] / 16, size[1] / 8
@@ -636,12 +636,12 @@ def test_flow_is_in_pixels_of_the_view(size):
     assert torch.equal(valid, in_frame(moved[None])[0])
 
 
-def test_targets_that_leave_the_box_are_invalid_even_within_the_frame():
+def test_targets_outside_the_crop_are_invalid():
     _, valid = crop_flow(constant(3, 0, 10, 20)[0], torch.ones(10, 20, dtype=torch.bool), (1, 2, 8, 8), (8, 8))
     assert valid.tolist() == [[True] * 5 + [False] * 3] * 8
 
 
-def test_a_point_leads_to_the_same_place_in_the_view_as_in_the_frame():
+def test_crop_preserves_affine_motion():
     """An affine motion: the view's flow at the centre of a view pixel is that of the frame there, in view pixels."""
     y, x = torch.meshgrid(torch.arange(40.0), torch.arange(50.0), indexing="ij")
     flow = torch.stack([0.1 * x - 0.05 * y + 1, 0.02 * x + 0.1 * y - 2])
@@ -653,7 +653,7 @@ def test_a_point_leads_to_the_same_place_in_the_view_as_in_the_frame():
     torch.testing.assert_close(moved[:, 1:-1], torch.stack([expected_x, expected_y])[:, 1:-1], rtol=1e-4, atol=1e-4)
 
 
-def test_a_view_pixel_is_known_where_all_it_is_made_of_is():
+def test_resized_pixel_needs_all_sources_valid():
     valid = torch.ones(8, 8, dtype=torch.bool)
     valid[2, 2] = False
     flow = constant(0, 0, 8, 8)[0]
@@ -668,6 +668,6 @@ def test_a_view_pixel_is_known_where_all_it_is_made_of_is():
 
 
 @pytest.mark.parametrize("box", [(-1, 0, 4, 4), (0, 5, 4, 4), (0, 0, 0, 4), (5, 0, 4, 4)])
-def test_a_box_beyond_the_frame_is_refused(box):
+def test_box_outside_the_frame_raises(box):
     with pytest.raises(ValueError, match="is outside the flow"):
         crop_flow(constant(0, 0, 8, 8)[0], torch.ones(8, 8, dtype=torch.bool), box, (4, 4))

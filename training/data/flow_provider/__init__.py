@@ -1,7 +1,7 @@
-"""The optical flow that a method asks for: who provides it, which of its pixels are valid, and how it is cropped.
+"""Optical flow for the methods that train with it: flow providers, validity masks, and cropping flow to the views.
 
-Flow is (B, 2, H, W) in pixels, x then y; pixel (0, 0) has its centre at (0, 0) and reaches from -0.5 to 0.5. NaN is
-unknown, and nothing relies on it.
+Flow is (B, 2, H, W) in pixels, x then y. Pixel (0, 0) has its centre at (0, 0) and extends from -0.5 to 0.5. NaN marks
+unknown flow, which never counts as valid.
 """
 
 from midway_hub.training.data.flow_provider.batches import FlowAsked, crop_flow

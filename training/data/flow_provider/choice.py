@@ -1,4 +1,4 @@
-"""The settings that choose a flow provider, and opening it."""
+"""Settings of the flow provider, and the function that creates it from them."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from midway_hub.training.data.flow_provider.providers import (
 )
 
 RAFTS = ("raft_large", "raft_small")
-FLOWE_PIXELS = 3.54
-"""Distance between where flow there and back leads and where it began that the port of FlowE lets pass."""
-DDFLOW_SLOPE, DDFLOW_OFFSET = 0.1, 0.5  # DDFlow's test as PooDLe has it
+FLOWE_PIXELS = 3.54  # maximum forward-backward error in pixels, as in PooDLe's port of FlowE
+DDFLOW_SLOPE = 0.1  # alpha 1 of DDFlow's occlusion test, as in PooDLe
+DDFLOW_OFFSET = 0.5  # alpha 2, in squared pixels
 
 
 class FlowProviderSettings(Settings):
-    """Where a method that is told of flow has it from. Flow is computed on whole, unaugmented frames."""
+    """The source of optical flow for methods that train with it. Flow is computed on whole, unaugmented frames."""
 
     provider: str = WORLD
     """`world` (ground truth, for synthetic scenes only); `dis` (OpenCV); `raft_large`, `raft_small` (torchvision);
@@ -74,16 +74,16 @@ class FlowProviderSettings(Settings):
     """Absolute threshold of `ddflow` (alpha 2), in squared pixels."""
 
     @model_validator(mode="after")
-    def _is_known(self) -> FlowProviderSettings:
+    def _check_provider(self) -> FlowProviderSettings:
         prefixes = (PTLFLOW, MIDWAY)
-        named = any(self.provider.startswith(prefix) and self.provider != prefix for prefix in prefixes)
-        if not named and self.provider not in (WORLD, "dis", *RAFTS, FILES):
+        names_model = any(self.provider.startswith(prefix) and self.provider != prefix for prefix in prefixes)
+        if not names_model and self.provider not in (WORLD, "dis", *RAFTS, FILES):
             known = (WORLD, *PEERS, f"{MIDWAY}NAME_OR_FOLDER", FILES)
             raise ValueError(f"unknown flow provider {self.provider!r}{did_you_mean(self.provider, known)}")
         return self
 
     @model_validator(mode="after")
-    def _fits_together(self) -> FlowProviderSettings:
+    def _check_options(self) -> FlowProviderSettings:
         name = f"provider={self.provider}"
         if (self.provider == FILES) != (self.path is not None):
             raise ValueError(
@@ -99,10 +99,16 @@ class FlowProviderSettings(Settings):
 
 
 def open_flow_provider(settings: FlowProviderSettings, *, device: torch.device | str = "cpu") -> FlowProvider | None:
-    """Make the provider that settings name, with its cache if they ask for one; None for `world`: its data bring flow.
+    """Create the configured flow provider, wrapped in a cache if one is set. Torch's random state is preserved.
 
-    Torch's random state is preserved. Errors name a package, a model, its weights or flow head, or files that are
-    missing, and a cache that is another provider's.
+    Returns:
+        The provider, or None for `world`, because synthetic scenes include their flow.
+
+    Raises:
+        ImportError: The provider's package is not installed.
+        FileNotFoundError: The folder of precomputed flow does not exist.
+        MissingHeadError: The Midway checkpoint has no flow head.
+        ValueError: The model or its weights cannot be loaded, or the cache belongs to another provider.
     """
     name = settings.provider
     provider: FlowProvider | None = None
@@ -119,6 +125,7 @@ def open_flow_provider(settings: FlowProviderSettings, *, device: torch.device |
         if isinstance(peer, RAFT) and settings.updates is not None:
             peer.updates = peer.settings["updates"] = settings.updates
         provider = (RaftFlow if isinstance(peer, RAFT) else PeerFlow)(peer, device)
+
     if provider is None or settings.cache is None:
         return provider
     return CachedFlow(provider, settings.cache, int(settings.cache_gib * 2**30))

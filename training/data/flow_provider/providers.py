@@ -27,32 +27,40 @@ from midway_hub.training.data.views.transforms import normalise
 
 logger = logging.getLogger("midway_hub")
 
-WORLD, FILES, MIDWAY = "world", "files", "midway:"
+WORLD = "world"  # the ground truth of synthetic scenes
+FILES = "files"  # precomputed flow
+MIDWAY = "midway:"  # prefix of a checkpoint with a flow head
 
 Names = Sequence[tuple[str, str]]
-"""Of every pair of a batch, what its two frames are called, such as `("clip/00001", "clip/00016")`."""
+"""The names of both frames of every pair in a batch, such as `("clip/00001", "clip/00016")`."""
 
 
 class FlowProvider(Protocol):
     """Estimates or looks up the optical flow between frames."""
 
-    device: torch.device  # where it computes
+    device: torch.device  # on which it computes
 
     def __call__(self, first: Tensor, second: Tensor, *, names: Names | None = None) -> Tensor:
-        """Return the flow from each first frame to its second one, both (B, 3, H, W) uint8 RGB as they were read.
+        """Return the flow from `first` to `second`.
 
-        It is (B, 2, H, W) float32 pixels, x to the right, then y down, NaN in both where it is unknown, on the frames'
-        device. Only providers that look flow up read the `names` of the frames.
+        Args:
+            first: (B, 3, H, W) uint8 RGB, as decoded.
+            second: Same shape, dtype and device as `first`.
+            names: Used only by providers that look up precomputed flow.
+
+        Returns:
+            (B, 2, H, W) float32 in pixels, x (right) then y (down), on the frames' device. Both channels are NaN where
+            the flow is unknown.
         """
         ...
 
     def fingerprint(self) -> dict[str, Any]:
-        """Return all that the numbers depend on besides the frames, JSON-able; nothing of where it runs or lies."""
+        """Return JSON values for everything besides the frames that determines the flow, without devices or paths."""
         ...
 
 
 def check_frames(first: Tensor, second: Tensor) -> None:
-    """Raise a ValueError for frames that are not (B, 3, H, W) uint8, empty, or differ in shape or device."""
+    """Raise a ValueError unless both frames are non-empty (B, 3, H, W) uint8 with the same shape and device."""
     for frames in (first, second):
         if frames.ndim != 4 or frames.shape[1] != 3 or frames.dtype != torch.uint8 or not frames.numel():
             raise ValueError(
@@ -67,22 +75,23 @@ def check_frames(first: Tensor, second: Tensor) -> None:
 
 
 def only_known(flow: Tensor) -> Tensor:
-    """Return flow (B, 2, H, W) as float32 with NaN in both numbers where either is not finite."""
+    """Return flow (B, 2, H, W) as float32, with NaN in both channels where either is not finite."""
     flow = flow.float()
     return torch.where(flow.isfinite().all(dim=1, keepdim=True), flow, torch.nan)
 
 
-# -- estimators --------------------------------------------------------------------------------------------------------
+# Estimators
 
-VOLUME_BYTES = 4 * 2**30
-"""Memory that the correlation volumes of a batch may take in RAFT; more pairs are computed one after the other."""
-VOLUME_STRIDE, VOLUME_LEVELS, FLOAT_BYTES = 8, 4 / 3, 4
+VOLUME_BYTES = 4 * 2**30  # memory for RAFT's correlation volumes; larger batches are split
+VOLUME_STRIDE = 8  # pixels per cell of the correlation volume
+VOLUME_LEVELS = 4 / 3  # size of the correlation pyramid relative to its finest level
+FLOAT_BYTES = 4
 CUDNN_BATCH = 65_535
 """Largest batch of cuDNN's `grid_sample`. RAFT samples its correlation volume with one batch entry per cell."""
 
 
-class _Estimated:
-    """What providers that compute flow have in common: no gradient, full precision, the same checks."""
+class _FlowEstimator:
+    """Base class of the providers that compute flow. It checks the frames, and disables gradients and autocast."""
 
     device: torch.device
 
@@ -95,48 +104,60 @@ class _Estimated:
         raise NotImplementedError
 
 
-class PeerFlow(_Estimated):
-    """An estimator of `midway_hub.models.flow_peers`, called pair by pair."""
+class PeerFlow(_FlowEstimator):
+    """A baseline estimator from `midway_hub.models.flow_peers`, run on one pair at a time."""
 
     def __init__(self, peer: FlowPeer, device: torch.device | str = "cpu") -> None:
-        self.peer, self.device = peer, checked_device(device)
+        self.peer = peer
+        self.device = checked_device(device)
 
     def _estimate(self, first: Tensor, second: Tensor) -> Tensor:
-        pairs = zip(*(frames.permute(0, 2, 3, 1).contiguous().cpu().numpy() for frames in (first, second)), strict=True)
-        return torch.from_numpy(np.stack([self.peer(*pair) for pair in pairs]))
+        sources, targets = (frames.permute(0, 2, 3, 1).contiguous().cpu().numpy() for frames in (first, second))
+        flows = [self.peer(source, target) for source, target in zip(sources, targets, strict=True)]
+        return torch.from_numpy(np.stack(flows))
 
     def fingerprint(self) -> dict[str, Any]:
-        return lasting(self.peer.settings)
+        return _make_fingerprint(self.peer.settings)
 
 
 class RaftFlow(PeerFlow):
-    """torchvision's RAFT on whole batches; frames of any size are padded as the estimator pads them."""
+    """torchvision's RAFT, run on batches. Frames of any size are padded in the same way as for a single pair."""
 
     peer: RAFT
 
     def _estimate(self, first: Tensor, second: Tensor) -> Tensor:
         height, width = first.shape[-2:]
+
+        # The batch size is limited by the memory of the all-pairs correlation volume, and by cuDNN
         cells = padded_frames(first[:1]).shape[-2:].numel() // VOLUME_STRIDE**2
-        fit_in_memory = int(VOLUME_BYTES / (cells**2 * VOLUME_LEVELS * FLOAT_BYTES))
-        at_once = max(1, min(fit_in_memory, CUDNN_BATCH // cells))
-        found = []
-        for pair in zip(first.split(at_once), second.split(at_once), strict=True):
+        pairs_in_memory = int(VOLUME_BYTES / (cells**2 * VOLUME_LEVELS * FLOAT_BYTES))
+        batch_size = max(1, min(pairs_in_memory, CUDNN_BATCH // cells))
+
+        # Scale to [-1, 1] and pad; keep the last iteration's flow, without the padding
+        flows = []
+        for pair in zip(first.split(batch_size), second.split(batch_size), strict=True):
             padded = [padded_frames(frames.to(self.device) / 127.5 - 1) for frames in pair]
-            found.append(self.peer.network(*padded, num_flow_updates=self.peer.updates)[-1][..., :height, :width])
-        return torch.cat(found)
+            flows.append(self.peer.network(*padded, num_flow_updates=self.peer.updates)[-1][..., :height, :width])
+        return torch.cat(flows)
 
 
-class MidwayFlow(_Estimated):
-    """A Midway checkpoint with a flow head, by registry name, Hub repo or folder, on frames at their own size.
+class MidwayFlow(_FlowEstimator):
+    """A Midway checkpoint with a flow head, run on frames at their original size.
 
-    `updates` are those of a correlation head; default: as its configuration says. Raises a MissingHeadError where
-    there is no flow head, and a ValueError where there is no such checkpoint, or it makes no updates.
+    Args:
+        name: A registry name, Hub repository or folder.
+        updates: Iterations of a recurrent flow head. None uses the number in its configuration.
+
+    Raises:
+        MissingHeadError: The checkpoint has no flow head.
+        ValueError: The checkpoint does not exist, or `updates` is set and its head is not recurrent.
     """
 
     def __init__(self, name: str, *, updates: int | None = None, device: torch.device | str = "cpu") -> None:
         self.network = MidwayNetwork.from_pretrained(name, device=device).requires_grad_(False)
         self.network.check_flow_options(updates=updates)
-        self.updates, self.device = updates, self.network.device
+        self.updates = updates
+        self.device = self.network.device
 
     def _estimate(self, first: Tensor, second: Tensor) -> Tensor:
         normalisation = self.network.image_processor.normalisation
@@ -145,7 +166,7 @@ class MidwayFlow(_Estimated):
 
     def fingerprint(self) -> dict[str, Any]:
         tile = self.network.flow_head.window()
-        return lasting(
+        return _make_fingerprint(
             {
                 "kind": "flow head",
                 "tile": None if tile is None else list(tile),
@@ -157,120 +178,154 @@ class MidwayFlow(_Estimated):
         )
 
 
-def lasting(settings: dict[str, Any]) -> dict[str, Any]:
-    """Return what an estimator's settings say of its numbers: not where it runs, nor where known weights came from."""
-    without = {"device", "short_side", *(("weights", "commit") if settings.get("sha256") else ())}
-    return {key: value for key, value in settings.items() if key not in without}
+def _make_fingerprint(settings: dict[str, Any]) -> dict[str, Any]:
+    """Drop the settings that do not determine the flow, including the origin of weights whose hash is known."""
+    excluded = {"device", "short_side", *(("weights", "commit") if settings.get("sha256") else ())}
+    return {key: value for key, value in settings.items() if key not in excluded}
 
 
-# -- files -------------------------------------------------------------------------------------------------------------
+# Precomputed flow
 
 
 class FilesFlow:
-    """Flow in files, FOLDER/FIRST_SECOND.flo by the names of the frames; the folder mirrors these names.
-
-    Calls raise a ValueError without a pair of names for every pair of frames, a FileNotFoundError for a pair without
-    a file, and a FlowFileError for one that is damaged, or of frames of another size.
-    """
+    """Reads precomputed flow by the names of the frames: from `clip/1` to `clip/16`, it is `folder/clip/1_16.flo`."""
 
     def __init__(self, folder: Path) -> None:
         if not folder.is_dir():
             raise FileNotFoundError(f"flow folder {folder} not found; check data.flow.path")
-        self.folder, self.device = folder, torch.device("cpu")
+        self.folder = folder
+        self.device = torch.device("cpu")
 
     def __call__(self, first: Tensor, second: Tensor, *, names: Names | None = None) -> Tensor:
+        """Return the flow; see `FlowProvider`.
+
+        Raises:
+            ValueError: `names` does not have one entry per pair of frames.
+            FileNotFoundError: A pair has no flow file.
+            FlowFileError: A file is damaged, or its size differs from that of the frames.
+        """
         check_frames(first, second)
         if names is None or len(names) != len(first):
-            said = "none" if names is None else f"{len(names)}"
+            num_names = "none" if names is None else f"{len(names)}"
             raise ValueError(
-                f"precomputed flow is looked up by frame name; got {len(first)} pairs of frames and {said} of names"
+                f"precomputed flow is looked up by frame name; got {len(first)} pairs of frames and {num_names} of "
+                "names"
             )
-        found = np.stack([self._read(*pair, (first.shape[2], first.shape[3])) for pair in names])
-        return to_device(torch.from_numpy(found).permute(0, 3, 1, 2).contiguous(), first.device)
+        flow = np.stack([self._read(*pair, (first.shape[2], first.shape[3])) for pair in names])
+        return to_device(torch.from_numpy(flow).permute(0, 3, 1, 2).contiguous(), first.device)
 
     def fingerprint(self) -> dict[str, Any]:
         return {"kind": FILES}
 
     def _read(self, first: str, second: str, size: tuple[int, int]) -> np.ndarray:
+        """Read the flow (H, W, 2) between two named frames, trying each supported file format."""
         stems = [Path(name).with_suffix("") if kind_of(name) == "image" else Path(name) for name in (first, second)]
         files = [self.folder / f"{stems[0]}_{stems[1].name}{suffix}" for suffix in FLOW_SUFFIXES]
-        found = next((file for file in files if file.is_file()), None)
-        if found is None:
+        path = next((file for file in files if file.is_file()), None)
+        if path is None:
             raise FileNotFoundError(
                 f"no flow found from {first} to {second}; expected {files[0]} (or {', '.join(FLOW_SUFFIXES[1:])})"
             )
-        field = read_flow(found)
+
+        field = read_flow(path)
         if field.valid.shape != size:
-            seen = "×".join(map(str, field.valid.shape))
-            raise FlowFileError(f"{found} is {seen} pixels (height×width), but its frames are {size[0]}×{size[1]}")
+            actual = "×".join(map(str, field.valid.shape))
+            raise FlowFileError(f"{path} is {actual} pixels (height×width), but its frames are {size[0]}×{size[1]}")
         return field.with_unknown(np.nan)
 
 
-# -- cache -------------------------------------------------------------------------------------------------------------
+# Cache
 
-RECORD = "provider.json"
-FORMAT = 1  # version of the files; to be raised with every change of them
+RECORD_FILE = "provider.json"  # identifies the provider that a cache folder belongs to
+FORMAT_VERSION = 1  # increment whenever the files change
 SUFFIX = ".npz"
-LOOKS = 64
-"""How often the folder is listed while a process fills it once: only then does it see what others wrote, and frees as
-much as it may write until the next time."""
-ABANDONED = 3600.0  # age in seconds at which a partial file is left over from a process that ended
+SCANS_PER_FILL = 64
+"""A process scans the folder each time it has written 1/64 of the size limit. Only then does it see what other
+processes wrote, and it frees as much space as it may write before the next scan."""
+STALE_PARTIAL_SECONDS = 3600.0  # an older partial file was left by a process that has ended
 
 
 class CachedFlow:
-    """A provider whose answers are kept in a folder, one file per pair of frames; several processes may share it.
+    """Caches another provider's flow in a folder, one file per pair of frames. Several processes can share the folder.
 
-    Answers are rounded to float16 whether they were there or not, so that a run sees the same numbers either way: 1/64
-    pixel at a length of 32. What float16 cannot hold is unknown. Files are `.npz` of `flow`, as
-    `midway_hub.media.flow.read_flow` reads them; their checksum tells damage, and damaged ones are recomputed.
+    Flow is rounded to float16 on a miss as well as on a hit, so a run gets the same values either way. The precision is
+    1/64 pixel at a displacement of 32 pixels, and flow beyond the range of float16 becomes unknown. Each file is an
+    `.npz` with the array `flow`, which `midway_hub.media.flow.read_flow` reads. Files that fail their checksum are
+    recomputed.
 
-    A folder serves one provider; a ValueError refuses that of another one. Its least recently used files go when all
-    take more than `limit_bytes`; where several processes write, each may be a 64th part beyond.
+    Args:
+        limit_bytes: Size above which the least recently used files are deleted. If several processes write, each may
+            exceed it by 1/64.
 
-    `hits` pairs were found, `misses` computed, of which `damaged` were there.
+    Attributes:
+        hits: Number of pairs that were read from the cache.
+        misses: Number of pairs that were computed.
+        damaged: Number of misses that were due to a damaged file.
+
+    Raises:
+        ValueError: The folder is the cache of another provider, or contains other files.
     """
 
     def __init__(self, provider: FlowProvider, folder: Path, limit_bytes: int) -> None:
         if limit_bytes < 1:
             raise ValueError(f"the flow cache size must be at least 1 byte, got {limit_bytes}")
-        self.provider, self.folder, self.limit_bytes = provider, folder, limit_bytes
+        self.provider = provider
+        self.folder = folder
+        self.limit_bytes = limit_bytes
         self.device = provider.device
         self.hits = self.misses = self.damaged = 0
-        record = {"format": FORMAT, "provider": provider.fingerprint()}
-        self._key = json.dumps(record, sort_keys=True, indent=2) + "\n"  # as files have been named by since the first
-        self._written = limit_bytes  # since the folder was listed; it may be too full already
+
+        # The key is hashed into every file name, so changing its formatting would invalidate existing caches
+        record = {"format": FORMAT_VERSION, "provider": provider.fingerprint()}
+        self._key = json.dumps(record, sort_keys=True, indent=2) + "\n"
+        self._bytes_since_scan = limit_bytes  # forces a scan at the first write, as the folder may already be full
         self._has_warned = False
-        claim(folder, RECORD, record)
+        claim(folder, RECORD_FILE, record)
 
     def __call__(self, first: Tensor, second: Tensor, *, names: Names | None = None) -> Tensor:
-        """Return the flow; see `FlowProvider`. All pairs that are missing are computed together."""
+        """Return the flow; see `FlowProvider`."""
         check_frames(first, second)
-        paths, size = self._paths(first, second), (first.shape[2], first.shape[3])
-        found = {place: flow for place, path in enumerate(paths) if (flow := self._read(path, size)) is not None}
-        missing = [place for place in range(len(paths)) if place not in found]
+        paths = self._cache_paths(first, second)
+        size = (first.shape[2], first.shape[3])
+
+        # Read the cached pairs
+        flows: dict[int, np.ndarray] = {}
+        for index, path in enumerate(paths):
+            cached = self._read(path, size)
+            if cached is not None:
+                flows[index] = cached
+
+        # Compute the others in one batch, and store them
+        missing = [index for index in range(len(paths)) if index not in flows]
         if missing:
             rows = to_device(torch.tensor(missing), first.device)
-            asked = None if names is None else [names[place] for place in missing]
-            made = self.provider(first[rows], second[rows], names=asked).permute(0, 2, 3, 1).cpu().numpy()
-            found |= {place: self._keep(paths[place], flow) for place, flow in zip(missing, made, strict=True)}
-        self.hits, self.misses = self.hits + len(paths) - len(missing), self.misses + len(missing)
-        flow = torch.from_numpy(np.stack([found[place] for place in range(len(paths))]))
+            missing_names = None if names is None else [names[index] for index in missing]
+            computed = self.provider(first[rows], second[rows], names=missing_names).permute(0, 2, 3, 1).cpu().numpy()
+            flows |= {index: self._store(paths[index], flow) for index, flow in zip(missing, computed, strict=True)}
+        self.hits += len(paths) - len(missing)
+        self.misses += len(missing)
+
+        flow = torch.from_numpy(np.stack([flows[index] for index in range(len(paths))]))
         return to_device(flow.permute(0, 3, 1, 2).contiguous(), first.device)
 
     def fingerprint(self) -> dict[str, Any]:
         return {**self.provider.fingerprint(), "cached_as": "float16"}
 
-    def _paths(self, first: Tensor, second: Tensor) -> list[Path]:
-        frames = [np.ascontiguousarray(frames.cpu().numpy()) for frames in (first, second)]
-        said = f"{self._key}{frames[0].shape[1:]}{frames[1].shape[1:]}".encode()
-        names = [
-            hashlib.sha256(said + hashlib.sha256(one.data).digest() + hashlib.sha256(other.data).digest()).hexdigest()
-            for one, other in zip(*frames, strict=True)
-        ]
-        return [self.folder / name[:2] / f"{name[2:]}{SUFFIX}" for name in names]
+    def _cache_paths(self, first: Tensor, second: Tensor) -> list[Path]:
+        """Return the file of each pair, named by a hash of the provider and of both frames' shapes and pixels."""
+        sources, targets = (np.ascontiguousarray(frames.cpu().numpy()) for frames in (first, second))
+        prefix = f"{self._key}{sources.shape[1:]}{targets.shape[1:]}".encode()
+
+        paths = []
+        for source, target in zip(sources, targets, strict=True):
+            source_hash = hashlib.sha256(source.data).digest()
+            target_hash = hashlib.sha256(target.data).digest()
+            name = hashlib.sha256(prefix + source_hash + target_hash).hexdigest()
+            paths.append(self.folder / name[:2] / f"{name[2:]}{SUFFIX}")
+        return paths
 
     def _read(self, path: Path, size: tuple[int, int]) -> np.ndarray | None:
-        """Return flow (H, W, 2), None where it is missing or damaged."""
+        """Read cached flow (H, W, 2) and mark it as recently used. Returns None if the file is missing or damaged."""
         try:
             field = read_flow(path)
             if field.valid.shape != size:
@@ -280,27 +335,29 @@ class CachedFlow:
             return None
         except OSError:
             return None
-        with suppress(OSError):  # deleted by now, or not ours to touch
+        with suppress(OSError):  # it was just evicted, or belongs to another user
             os.utime(path)
         return field.with_unknown(np.nan)
 
-    def _keep(self, path: Path, flow: np.ndarray) -> np.ndarray:
+    def _store(self, path: Path, flow: np.ndarray) -> np.ndarray:
+        """Write flow (H, W, 2) as float16, and return it as `_read` would. A failed write only logs a warning."""
         with np.errstate(over="ignore"):
             half = flow.astype(np.float16)
         try:
             path.parent.mkdir(exist_ok=True)
             with whole_file(path, durable=False) as partial, partial.open("xb") as file:
                 np.savez(file, flow=half)
-                self._written += file.tell()
-            if self._written >= self.limit_bytes // LOOKS:
-                self._make_room()
+                self._bytes_since_scan += file.tell()
+            if self._bytes_since_scan >= self.limit_bytes // SCANS_PER_FILL:
+                self._evict()
         except OSError as error:
             if not self._has_warned:
                 logger.warning("cannot cache flow in %s (%s); it will be recomputed each time", self.folder, error)
             self._has_warned = True
         return FlowField.of(half).with_unknown(np.nan)
 
-    def _make_room(self) -> None:
-        remove_partials(self.folder, "*/.*", older_than=ABANDONED)
-        delete_oldest(self.folder.glob(f"*/[!.]*{SUFFIX}"), self.limit_bytes - self.limit_bytes // LOOKS)
-        self._written = 0
+    def _evict(self) -> None:
+        """Delete stale partial files, and evict old entries to make room for the writes until the next scan."""
+        remove_partials(self.folder, "*/.*", older_than=STALE_PARTIAL_SECONDS)
+        delete_oldest(self.folder.glob(f"*/[!.]*{SUFFIX}"), self.limit_bytes - self.limit_bytes // SCANS_PER_FILL)
+        self._bytes_since_scan = 0

@@ -1,4 +1,8 @@
-"""Which pixels of a flow field are valid: known, not occluded, and with a target inside the frame."""
+"""Validity masks for flow. A pixel is valid if its flow is known, it is not occluded, and its target is in the frame.
+
+In the formulas, f is the forward flow at a pixel and b is the backward flow at that pixel's target. Both arguments
+`flow` and `backward` are (B, 2, H, W) in pixels.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +18,15 @@ from midway_hub.training.data.flow_provider.choice import (
     FlowProviderSettings,
 )
 
-KNOWN = 1 - 1e-4  # interpolated weight of known pixels at which all of them are known; only rounding keeps it from 1
+# An interpolated value is known if the known pixels have at least this total weight: 1, up to rounding error
+MIN_KNOWN_WEIGHT = 1 - 1e-4
 
 
 def valid_pixels(flow: Tensor, backward: Tensor | None, settings: FlowProviderSettings) -> Tensor:
-    """Return which pixels are visible in the other frame, (B, H, W) bool, by the test of `settings.occlusion`."""
+    """Return which pixels are visible in the other frame, (B, H, W) bool, using the test `settings.occlusion`.
+
+    `backward` may be None only if that test is `none`.
+    """
     if settings.occlusion == "none":
         return in_frame(flow)
     assert backward is not None
@@ -30,37 +38,53 @@ def valid_pixels(flow: Tensor, backward: Tensor | None, settings: FlowProviderSe
 def in_frame(flow: Tensor, *, margin: float = 0.0) -> Tensor:
     """Return which pixels' targets lie within the frame, (B, H, W) bool; False where flow is unknown.
 
-    A margin of 0.5 ends at the middle of the outermost pixels, not at the frame's very edge.
+    Args:
+        margin: Minimum distance in pixels from the edge of the frame. 0.5 ends at the centres of the outermost pixels.
     """
     height, width = flow.shape[-2:]
     x, y = (places(flow) + flow).unbind(1)
-    least = margin - 0.5
-    return (x >= least) & (x <= width - 1 - least) & (y >= least) & (y <= height - 1 - least)
+    lower = margin - 0.5
+    return (x >= lower) & (x <= width - 1 - lower) & (y >= lower) & (y <= height - 1 - lower)
 
 
 def forward_backward_error(flow: Tensor, backward: Tensor) -> Tensor:
-    """Return |f(x) + b(x + f(x))| in pixels, (B, H, W) float32; NaN where either flow is unknown."""
-    along, back, known = _there_and_back(flow, backward)
-    return torch.where(known, lengths(along + back), torch.nan)
+    """Return the forward-backward error |f + b| in pixels, (B, H, W) float32; NaN where either flow is unknown."""
+    forward, warped_backward, known = _warp_backward_flow(flow, backward)
+    return torch.where(known, lengths(forward + warped_backward), torch.nan)
 
 
 def forward_backward_occluded(flow: Tensor, backward: Tensor, *, pixels: float = FLOWE_PIXELS) -> Tensor:
-    """Return which pixels are occluded, (B, H, W) bool: |f + b(f)| > pixels (Xiong et al. 2021)."""
+    """FlowE's occlusion test (Xiong et al. 2021): |f + b| > pixels.
+
+    Returns:
+        (B, H, W) bool. Also True where either flow is unknown or the target is outside the frame.
+    """
     return ~(forward_backward_error(flow, backward) <= pixels) | ~in_frame(flow)
 
 
 def ddflow_occluded(
     flow: Tensor, backward: Tensor, *, slope: float = DDFLOW_SLOPE, offset: float = DDFLOW_OFFSET
 ) -> Tensor:
-    """Return which pixels are occluded: |f + b(f)|^2 > slope (|f|^2 + |b(f)|^2) + offset (Liu et al. 2019)."""
-    along, _, known = _there_and_back(flow, backward)
-    return occluded(along, backward.nan_to_num(0.0), slope=slope, offset=offset) | ~known
+    """DDFlow's occlusion test (Liu et al. 2019): |f + b|^2 > slope (|f|^2 + |b|^2) + offset.
+
+    Returns:
+        (B, H, W) bool. Also True where either flow is unknown or the target is outside the frame.
+    """
+    forward, _, known = _warp_backward_flow(flow, backward)
+    return occluded(forward, backward.nan_to_num(0.0), slope=slope, offset=offset) | ~known
 
 
-def _there_and_back(flow: Tensor, backward: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-    """Return the flow, 0 where unknown; the backward flow at its targets; and whether both are known, (B, H, W)."""
-    known, known_back = (each.isfinite().all(dim=1, keepdim=True) for each in (flow, backward))
-    along = torch.where(known, flow.float(), 0.0)
-    both = torch.cat([torch.where(known_back, backward.float(), 0.0), known_back.float()], dim=1)
-    found = warp(both, along, outside="border")
-    return along, found[:, :2], known[:, 0] & (found[:, 2] >= KNOWN)
+def _warp_backward_flow(flow: Tensor, backward: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+    """Sample the backward flow at the targets of the forward flow.
+
+    Returns:
+        f and b, both (B, 2, H, W) with unknown flow replaced by 0, and where both are known, (B, H, W) bool.
+    """
+    forward_known = flow.isfinite().all(dim=1, keepdim=True)
+    backward_known = backward.isfinite().all(dim=1, keepdim=True)
+    forward = torch.where(forward_known, flow.float(), 0.0)
+
+    # Warp the mask as a third channel, to find the samples that an unknown pixel contributed to
+    planes = torch.cat([torch.where(backward_known, backward.float(), 0.0), backward_known.float()], dim=1)
+    warped = warp(planes, forward, outside="border")
+    return forward, warped[:, :2], forward_known[:, 0] & (warped[:, 2] >= MIN_KNOWN_WEIGHT)
