@@ -1,1 +1,1 @@
-"""Training data: clips of videos, packs and synthetic scenes, their views, and labelled datasets."""
+"""Training data: clips from videos, packs and synthetic scenes, their augmented views, and labelled datasets."""

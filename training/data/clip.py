@@ -1,4 +1,4 @@
-"""Clips: frames of one video, which every source of training data gives, and how they are chosen."""
+"""Clips (a few frames of one video), the protocol of the sources that yield them, and the sampling of their frames."""
 
 from __future__ import annotations
 
@@ -10,12 +10,17 @@ import numpy as np
 
 from midway_hub.training.data.needs import Frames
 
-SLACK = 5e-7  # seconds by which a time may miss its range, for the rounding of timestamps; no frame is that short
+TIME_TOLERANCE = 5e-7  # seconds; absorbs the rounding of timestamps, and is far shorter than any frame
 
 
 @dataclass(frozen=True)
 class KnownFlow:
-    """Flow between two frames: (2, H, W) float32 pixels (x, y), and (H, W) bool where it is known and visible."""
+    """Optical flow between two frames of a clip.
+
+    Attributes:
+        flow: (2, H, W) float32, (x, y) in pixels.
+        valid: (H, W) bool, True where the flow is known and the point is not occluded.
+    """
 
     flow: np.ndarray
     valid: np.ndarray
@@ -23,20 +28,28 @@ class KnownFlow:
 
 @dataclass(frozen=True)
 class Clip:
-    """Frames of one video, in the order of time.
+    """T frames of one video, in temporal order.
 
-    If it comes with features of an encoder, no views are made, and the pictures are previews.
+    Attributes:
+        pictures: The frames, each (H, W, 3) uint8 RGB.
+        name: Name of the file or synthetic scene.
+        frames: Index of each frame in the video.
+        times: Time of each frame in seconds, relative to the first.
+        flow: Optical flow, by (source, target) index within the clip.
+        features: Precomputed encoder features (T, ...), by name. If there are any, no views are made, and `pictures`
+            are only previews.
     """
 
-    pictures: tuple[np.ndarray, ...]  # T frames, (H, W, 3) uint8 RGB each
-    name: str  # the file or synthetic scene
-    frames: tuple[int, ...]  # their numbers in it
-    times: tuple[float, ...]  # seconds, counted from the first
-    flow: Mapping[tuple[int, int], KnownFlow] = field(default_factory=dict)  # by (frame, other frame) of the clip
-    features: Mapping[str, np.ndarray] = field(default_factory=dict)  # (T, ...) by name
+    pictures: tuple[np.ndarray, ...]
+    name: str
+    frames: tuple[int, ...]
+    times: tuple[float, ...]
+    flow: Mapping[tuple[int, int], KnownFlow] = field(default_factory=dict)
+    features: Mapping[str, np.ndarray] = field(default_factory=dict)
 
     @classmethod
     def of_pair(cls, first: np.ndarray, second: np.ndarray, name: str, frames: tuple[int, int], seconds: float) -> Clip:
+        """Build a clip from two frames that are `seconds` apart."""
         return cls((first, second), name, frames, (0.0, seconds))
 
     @property
@@ -55,73 +68,92 @@ class Clip:
 
 @runtime_checkable
 class ClipSource(Protocol):
-    """A numbered collection of files or synthetic scenes that clips are taken from."""
+    """An indexed collection of items (files or synthetic scenes) from which clips are sampled."""
 
     def __len__(self) -> int:
-        """Return the number of items of one pass."""
+        """Return the number of items in one pass over the data."""
 
     def clips(self, index: int, count: int, generator: np.random.Generator) -> list[Clip]:
-        """Open item `index` and draw `count` clips by `generator` alone; a SampleError says that it has none."""
+        """Open item `index` and sample `count` clips, using no randomness other than `generator`.
+
+        Raises:
+            SampleError: The item cannot provide the clips.
+        """
 
     def fingerprint(self) -> dict[str, Any]:
-        """Return what identifies the data, as plain values; stored in the run's data.json."""
+        """Return plain values that identify the data; they are stored in the run's data.json."""
 
 
 @runtime_checkable
 class ShardedSource(ClipSource, Protocol):
-    """A source whose items lie in shards that are downloaded whole, so that the order of a pass matters."""
+    """A source whose items are stored in shards. Shards are downloaded in full, so the reading order matters."""
 
     left_out: Sequence[tuple[str, str]]
-    """(file, reason) of what was missing when the source was opened."""
+    """(file, reason) for everything that was missing when the source was opened."""
 
     def order(self, generator: np.random.Generator) -> np.ndarray:
-        """Draw the order of a pass, (items,) int64, of which only few shards are needed at a time."""
+        """Draw a permutation (items,) int64 for one pass that needs only a few shards at a time."""
 
     def shard_of(self, index: int) -> int:
-        """Return the number of the shard that holds an item."""
+        """Return the index of the shard that contains an item."""
 
     def fetch(self, number: int) -> None:
-        """Download a shard before it is needed; errors are raised when it is read."""
+        """Prefetch a shard. Errors are not raised here, but when the shard is read."""
 
 
 def order_of(source: ClipSource, generator: np.random.Generator) -> np.ndarray:
-    """Draw an order of a source's items, (items,) int64, that is cheap to read."""
+    """Draw a permutation (items,) int64 of a source's items that is cheap to read."""
     return source.order(generator) if isinstance(source, ShardedSource) else generator.permutation(len(source))
 
 
 class SampleError(RuntimeError):
-    """An item cannot give the frames asked of it.
+    """An item cannot provide the requested frames.
 
-    It fails `always`, so that trying again is of no use, or is `passing`, as with a remote file: a later attempt may
-    succeed, and a resumed run skips the item again.
+    Attributes:
+        file: Name of the item.
+        reason: What went wrong.
+        always: The failure is permanent, so the item is not worth retrying.
+        passing: The failure is transient, as with an unreachable remote file. A later attempt may succeed, but a
+            resumed run skips the item again when it repeats the same step.
     """
 
     def __init__(self, file: str, reason: str, always: bool = False, passing: bool = False) -> None:
-        super().__init__(file, reason, always, passing)  # all of them as arguments, so that it survives pickling
-        self.file, self.reason, self.always, self.passing = file, reason, always, passing
+        super().__init__(file, reason, always, passing)  # unpickling calls the constructor with these arguments
+        self.file = file
+        self.reason = reason
+        self.always = always
+        self.passing = passing
 
     def __str__(self) -> str:
         return f"{self.file}: {self.reason}"
 
 
 def too_short(name: str, kept: str, frames: Frames, gap: object) -> SampleError:
-    """Return the error about a video whose frames (`kept`, in words) hold no clip."""
-    room = f"a gap of {gap}" if frames.kind == "pair" else f"{frames.count} frames that are {gap} apart"
-    return SampleError(name, f"too short for {room}: it has {kept}", always=True)
+    """Build the error for a video that is too short for a clip; `kept` describes its length, e.g. "12 frames"."""
+    required = f"a gap of {gap}" if frames.kind == "pair" else f"{frames.count} frames that are {gap} apart"
+    return SampleError(name, f"too short for {required}: it has {kept}", always=True)
 
 
 def make_clips(
     chosen: Iterable[tuple[int, ...]], pictures: Mapping[int, np.ndarray], name: str, numbers: Any, times: Any
 ) -> list[Clip]:
-    """Make clips of chosen frames of one video, whose pictures, numbers and seconds are given by place."""
+    """Assemble clips from the sampled frames of one video.
+
+    Args:
+        chosen: For each clip, the indices of its frames in `pictures`, `numbers` and `times`.
+        pictures: The sampled frames, (H, W, 3) uint8.
+        name: Name of the video.
+        numbers: Frame numbers in the original video.
+        times: Timestamps in seconds.
+    """
     return [
         Clip(
-            tuple(pictures[place] for place in clip),
-            name,
-            tuple(int(numbers[place]) for place in clip),
-            tuple(float(times[place] - times[clip[0]]) for place in clip),
+            pictures=tuple(pictures[index] for index in indices),
+            name=name,
+            frames=tuple(int(numbers[index]) for index in indices),
+            times=tuple(float(times[index] - times[indices[0]]) for index in indices),
         )
-        for clip in chosen
+        for indices in chosen
     ]
 
 
@@ -134,15 +166,21 @@ def choose_frames(
     *,
     first: int | None = None,
 ) -> list[tuple[int, ...]] | None:
-    """Draw `count` clips, independent of each other, as numbers of frames; None if no clip fits.
+    """Sample the frames of `count` independent clips from one video.
 
-    The frames of a window are equally far apart, by a distance that is uniform in the range. Those of a sandwich lie
-    around the current one (T-CoRe, section 3.1), and are all the same where the video is too short.
+    The frames of a window are evenly spaced, with a stride that is uniform over `gap`. A sandwich is a past, a current
+    and a future frame (T-CoRe, section 3.1), or one frame three times if the video is too short.
 
     Args:
-        times: (n,) times of a video's frames, increasing, in the unit of `gap`; frame numbers where it counts frames.
-        gap: Least and most distance of neighbours, both included.
-        first: The first frame of all pairs, if it is not drawn.
+        times: (n,) increasing times of the video's frames, in the unit of `gap`: seconds or frame numbers.
+        frames: The kind of clip and its number of frames.
+        gap: Minimum and maximum distance between consecutive frames of a clip, inclusive.
+        count: Number of clips.
+        generator: The source of randomness.
+        first: For pairs, a fixed first frame; by default it is sampled.
+
+    Returns:
+        For each clip, the indices of its frames in `times`; None if no clip fits into the video.
     """
     if frames.kind == "pair":
         return choose_pairs(times, gap, count, generator, first=first)
@@ -152,58 +190,82 @@ def choose_frames(
         return None
     if frames.kind == "sandwich":
         return [_choose_sandwich(len(times), frames, generator) for _ in range(count)]
-    return [(number,) for number in generator.integers(len(times), size=count).tolist()]
+    return [(index,) for index in generator.integers(len(times), size=count).tolist()]
 
 
 def choose_pairs(
     times: np.ndarray, gap: tuple[float, float], count: int, generator: np.random.Generator, *, first: int | None = None
 ) -> list[tuple[int, ...]] | None:
-    """Draw pairs as `choose_frames`.
+    """Sample frame pairs; the arguments and the result are those of `choose_frames`.
 
-    The first frame is uniform over those that leave room for the largest gap, the second uniform over the frames in the
-    range behind it. With constant frame rate, the gap is uniform over the range and independent of the first frame.
+    The first frame is uniform over the frames that leave room for the largest gap, and the second is uniform over the
+    frames within `gap` after it. At a constant frame rate, the gap is thus uniform and independent of the first frame.
     """
-    starts, begin, end = within_gap(times, gap)
+    candidates, begin, end = find_pair_ranges(times, gap)
     if first is not None:
-        starts = starts[starts == first]
-    if not len(starts):
+        candidates = candidates[candidates == first]
+    if not len(candidates):
         return None
-    firsts = generator.choice(starts, size=count)
-    seconds = generator.integers(begin[firsts], end[firsts])
-    return list(zip(firsts.tolist(), seconds.tolist(), strict=True))
+
+    first_frames = generator.choice(candidates, size=count)
+    second_frames = generator.integers(begin[first_frames], end[first_frames])
+    return list(zip(first_frames.tolist(), second_frames.tolist(), strict=True))
 
 
-def within_gap(times: np.ndarray, gap: tuple[float, float]) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Return the possible first frames of a pair; and for every frame, where those within the range begin and end."""
-    least, most = gap
-    begin = np.maximum(np.searchsorted(times, times + least - SLACK, side="left"), np.arange(len(times)) + 1)
-    end = np.searchsorted(times, times + most + SLACK, side="right")
-    return np.flatnonzero((end > begin) & (times + most <= times[-1] + SLACK)), begin, end
+def find_pair_ranges(times: np.ndarray, gap: tuple[float, float]) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Find the frames that can start a pair, and the frames that can follow each frame.
+
+    Returns:
+        The indices of the valid first frames, and `begin` and `end`, each (n,): the frames within `gap` after frame i
+        are `range(begin[i], end[i])`.
+    """
+    min_gap, max_gap = gap
+    begin = np.searchsorted(times, times + min_gap - TIME_TOLERANCE, side="left")
+    begin = np.maximum(begin, np.arange(len(times)) + 1)  # a frame is never paired with itself
+    end = np.searchsorted(times, times + max_gap + TIME_TOLERANCE, side="right")
+    max_gap_fits = times + max_gap <= times[-1] + TIME_TOLERANCE
+    return np.flatnonzero((end > begin) & max_gap_fits), begin, end
 
 
 def _choose_windows(
     times: np.ndarray, length: int, gap: tuple[float, float], count: int, generator: np.random.Generator
 ) -> list[tuple[int, ...]] | None:
-    starts = np.flatnonzero(times + (length - 1) * gap[1] <= times[-1] + SLACK) if len(times) else np.zeros(0, int)
-    if not len(starts):
+    """Sample `count` windows of `length` evenly spaced frames; None if none fits."""
+    if not len(times):
         return None
-    whole = np.issubdtype(np.asarray(times).dtype, np.integer)
-    steps = generator.integers(int(gap[0]), int(gap[1]) + 1, count) if whole else generator.uniform(*gap, count)
-    wanted = times[generator.choice(starts, size=count)][:, None] + steps[:, None] * np.arange(length)
-    after = np.searchsorted(times, wanted).clip(1, len(times) - 1)
+
+    # A first frame must leave room for the largest stride
+    candidates = np.flatnonzero(times + (length - 1) * gap[1] <= times[-1] + TIME_TOLERANCE)
+    if not len(candidates):
+        return None
+
+    # Draw a stride and a first frame for each window
+    if np.issubdtype(np.asarray(times).dtype, np.integer):
+        strides: np.ndarray = generator.integers(int(gap[0]), int(gap[1]) + 1, count)
+    else:
+        strides = generator.uniform(*gap, count)
+    first_frames = generator.choice(candidates, size=count)
+    target_times = times[first_frames][:, None] + strides[:, None] * np.arange(length)
+
+    # Take the frame nearest to each target time
+    after = np.searchsorted(times, target_times).clip(1, len(times) - 1)
     before = after - 1
-    nearest = np.where(wanted - times[before] <= times[after] - wanted, before, after)
-    return [tuple(clip) for clip in nearest.tolist()]
+    nearest = np.where(target_times - times[before] <= times[after] - target_times, before, after)
+    return [tuple(indices) for indices in nearest.tolist()]
 
 
-def _choose_sandwich(length: int, frames: Frames, generator: np.random.Generator) -> tuple[int, ...]:
-    """Draw past, current and future of a video of so many frames; one frame three times where one is missing."""
-    (low, high), (near, far) = frames.center, frames.around
-    least, most = int(low * length), int(high * length) - 1
-    if least <= most:
-        current = int(generator.integers(least, most + 1))
-        past = range(max(0, current - int(far * length)), current - int(near * length) + 1)
-        future = range(current + int(near * length), min(length - 1, current + int(far * length)) + 1)
+def _choose_sandwich(num_frames: int, frames: Frames, generator: np.random.Generator) -> tuple[int, ...]:
+    """Sample a past, a current and a future frame, or one frame three times if the video is too short."""
+    # Convert fractions of the video's length to frames
+    earliest = int(frames.center[0] * num_frames)
+    latest = int(frames.center[1] * num_frames) - 1
+    min_offset = int(frames.around[0] * num_frames)
+    max_offset = int(frames.around[1] * num_frames)
+
+    if earliest <= latest:
+        current = int(generator.integers(earliest, latest + 1))
+        past = range(max(0, current - max_offset), current - min_offset + 1)
+        future = range(current + min_offset, min(num_frames - 1, current + max_offset) + 1)
         if len(past) and len(future):
             return int(generator.choice(past)), current, int(generator.choice(future))
-    return (int(generator.integers(length)),) * 3
+    return (int(generator.integers(num_frames)),) * 3

@@ -1,7 +1,7 @@
-"""Visits and what they give: clips with their views, or why an item cannot be read; joined to micro-batches.
+"""The work of the data loader's workers: read visits, replace unreadable items, and collate micro-batches.
 
-A micro-batch leaves a reading process in one of three forms (`Payload`): `views_on` returns the views of each by group,
-(B, V, 3, h, w) uint8 on the device, what goes with them, and the flow asked for.
+A visit opens one item of a source and yields a sample for each of its clips. A micro-batch leaves a worker as one of
+three payloads, depending on how much is left for the training device to do (see `Payload`).
 """
 
 from __future__ import annotations
@@ -22,22 +22,24 @@ from torch.utils.data import Dataset
 from midway_hub.training.data.clip import Clip, ClipSource, SampleError
 from midway_hub.training.data.flow_provider import FlowAsked
 from midway_hub.training.data.needs import Needs
-from midway_hub.training.data.sampler import Visit, generator, turns
+from midway_hub.training.data.sampler import Visit, candidate_items, generator
 from midway_hub.training.data.settings import DataSettings
 from midway_hub.training.data.synthetic import WorldSettings, WorldSource, render_moments
 from midway_hub.training.data.transfer import to_device
 from midway_hub.training.data.views import ViewDraw, apply_views, apply_views_batched, draw_views
 
 T = TypeVar("T")
-Views = dict[str, Tensor]
-LISTED = 10
+ViewBatch = dict[str, Tensor]
+"""Views (B, V, 3, h, w) uint8 by group, together with their geometry and flow if these were requested."""
+
+MAX_LISTED_FILES = 10  # rejected files that an error message names
 
 
-# Items that cannot be read
+# Unreadable items
 
 
 class Rejection(NamedTuple):
-    """An item that could not be read; `passing` as of `SampleError`."""
+    """An item that could not be read. `passing` marks a transient failure, as in `SampleError`."""
 
     item: int
     file: str
@@ -46,100 +48,129 @@ class Rejection(NamedTuple):
 
 
 class TooManyRejectedError(RuntimeError):
-    """More of the data is unreadable than `data.max_rejected` allows: the rest would be another dataset."""
+    """More items are unreadable than `data.max_rejected` allows, so the run would train on a different dataset."""
 
 
 class Quarantine:
-    """Collects what this process could not read, each file once, and stops the run above a share of the items.
+    """Records the files that this process could not read, and stops the run if there are too many.
 
-    What was unreachable counts for one pass: else shards that have long been back would end a long run.
+    A transient failure counts for one pass only. Otherwise short outages would add up and end a long run.
+
+    Args:
+        items: Number of items in the source.
+        max_rejected: Fraction of them that may be rejected.
     """
 
     def __init__(self, items: int, max_rejected: float) -> None:
-        self._items, self._max_rejected = items, max_rejected
-        self._rejected: dict[str, Rejection] = {}
-        self._until: dict[int, float] = {}
+        self._num_items = items
+        self._max_rejected = max_rejected
+        self._rejections: dict[str, Rejection] = {}  # the first rejection of each file
+        self._expiry: dict[int, float] = {}  # by item, the number of passes at which its rejection stops counting
 
     def add(self, rejections: Iterable[Rejection], passes: float = 0.0) -> None:
-        """Add items that were rejected after so many passes; a TooManyRejectedError lists them if they are too many."""
+        """Record rejected items; `passes` is the number of this process's visits so far, divided by the items.
+
+        Raises:
+            TooManyRejectedError: The limit is exceeded. The message lists the files.
+        """
         for rejection in rejections:
-            self._rejected.setdefault(rejection.file, rejection)
-            self._until[rejection.item] = passes + 1 if rejection.passing else math.inf
-        rejected = sum(until > passes for until in self._until.values())
-        if exceeds(rejected, self._items, self._max_rejected):
+            self._rejections.setdefault(rejection.file, rejection)
+            self._expiry[rejection.item] = passes + 1 if rejection.passing else math.inf
+
+        num_rejected = sum(expiry > passes for expiry in self._expiry.values())
+        if exceeds(num_rejected, self._num_items, self._max_rejected):
             raise TooManyRejectedError(
-                f"{rejected} of {self._items} items cannot be read, more than "
+                f"{num_rejected} of {self._num_items} items cannot be read, more than "
                 f"data.max_rejected={self._max_rejected:g} allows; fix or remove them, or raise the limit:\n"
-                f"{self.listed()}"
+                f"{self.format_files()}"
             )
 
     def records(self) -> list[dict[str, str]]:
-        """Return `file` and `reason` of each rejected file."""
-        return [{"file": rejection.file, "reason": rejection.reason} for rejection in self._rejected.values()]
+        """Return the `file` and `reason` of each rejected file."""
+        return [{"file": rejection.file, "reason": rejection.reason} for rejection in self._rejections.values()]
 
-    def listed(self) -> str:
-        """Return the first rejected files, a line each, and how many more there are."""
-        lines = [f"  {rejection.file}: {rejection.reason}" for rejection in self._rejected.values()]
-        return "\n".join(lines[:LISTED] + [f"  ... and {len(lines) - LISTED} more"] * (len(lines) > LISTED))
+    def format_files(self) -> str:
+        """List the first few rejected files, one per line, followed by the number of the others."""
+        lines = [f"  {rejection.file}: {rejection.reason}" for rejection in self._rejections.values()]
+        if len(lines) > MAX_LISTED_FILES:
+            lines = [*lines[:MAX_LISTED_FILES], f"  ... and {len(lines) - MAX_LISTED_FILES} more"]
+        return "\n".join(lines)
 
 
 def exceeds(rejected: int, items: int, max_rejected: float) -> bool:
-    """Return whether so many rejected items are more than the share allowed."""
+    """Return whether `rejected` out of `items` is more than the fraction `max_rejected`."""
     return rejected > max_rejected * items + 1e-9
 
 
-class Turns:
-    """Reads a visit's item, or those that replace it (`turns`); what is known to be unreadable is not opened again."""
+class FallbackReader:
+    """Reads the item of a visit, and falls back on other items (`candidate_items`) if it cannot be read.
+
+    An item that has failed permanently is not opened again, but is still reported each time.
+    """
 
     def __init__(
         self, items: int, seed: int, max_rejected: float, near: Callable[[int], list[int]] | None = None
     ) -> None:
-        self._items, self._seed, self._max_rejected, self._near = items, seed, max_rejected, near
-        self._unreadable: dict[int, SampleError] = {}
+        self._num_items = items
+        self._seed = seed
+        self._max_rejected = max_rejected
+        self._nearby_items = near
+        self._permanent_errors: dict[int, SampleError] = {}
 
-    def take(self, visit: Visit, read: Callable[[int, int], T]) -> tuple[T | None, list[Rejection]]:
-        """Return what `read` gives of an item and the number of the attempt, and which items were tried in vain."""
+    def read(self, visit: Visit, read: Callable[[int, int], T]) -> tuple[T | None, list[Rejection]]:
+        """Call `read(item, attempt)` on one candidate after another, until it raises no `SampleError`.
+
+        Returns:
+            Its result, and the items that failed before. The result is None if every attempt failed, or if more items
+            failed than `max_rejected` allows.
+        """
         rejections: dict[int, Rejection] = {}
-        order = turns(visit.item, self._items, seed=self._seed, number=visit.number, near=self._near)
-        for attempt, item in enumerate(order):
+        candidates = candidate_items(
+            visit.item, self._num_items, seed=self._seed, number=visit.number, near=self._nearby_items
+        )
+        for attempt, item in enumerate(candidates):
             try:
-                if item in self._unreadable:
-                    raise self._unreadable[item]
+                if item in self._permanent_errors:
+                    raise self._permanent_errors[item]
                 return read(item, attempt), [*rejections.values()]
             except SampleError as error:
                 if error.always:
-                    self._unreadable[item] = error.with_traceback(None)
-                rejections[item] = Rejection(item, error.file, error.reason, error.passing)
-                if exceeds(len(rejections), self._items, self._max_rejected):
+                    self._permanent_errors[item] = error.with_traceback(None)
+                rejections[item] = Rejection(item=item, file=error.file, reason=error.reason, passing=error.passing)
+                if exceeds(len(rejections), self._num_items, self._max_rejected):
                     break
         return None, [*rejections.values()]
 
 
-class Misses:
-    """Errors that may pass, by visit and attempt, recorded in a file so that a resumed run skips the same items.
+class TransientErrorLog:
+    """Records transient read errors by visit and attempt, so that a resumed run skips the same items.
 
-    A server that is back by then would otherwise change the samples of a step that is taken again. Several processes
-    may write the file; without one nothing is recorded.
+    Without it, a server that has recovered in the meantime would change the samples of a repeated step.
+
+    Args:
+        file: A JSON Lines file, to which several processes may append. If None, nothing is recorded.
     """
 
     def __init__(self, file: Path | None = None) -> None:
         self._file = file
-        self._known: dict[tuple[int, int], SampleError] = {}
+        self._errors: dict[tuple[int, int], SampleError] = {}
 
     def load(self) -> None:
-        """Read what all processes have written so far."""
+        """Read the errors that all processes have recorded so far."""
         if self._file is None or not self._file.exists():
             return
         for line in self._file.read_text(encoding="utf-8").splitlines():
-            with suppress(ValueError):  # the last line of a process that was killed: nothing came of that visit
+            with suppress(ValueError):  # a line cut off by a killed process, whose visit was never trained on
                 visit, attempt, name, reason = json.loads(line)
-                self._known[visit, attempt] = SampleError(name, reason, passing=True)
+                self._errors[visit, attempt] = SampleError(name, reason, passing=True)
 
     @contextmanager
-    def again(self, visit: int, attempt: int) -> Iterator[None]:
-        """Raise the recorded error of an attempt instead of running the block, or record a new one that may pass."""
-        if (before := self._known.get((visit, attempt))) is not None:
-            raise before.with_traceback(None)
+    def replay_or_record(self, visit: int, attempt: int) -> Iterator[None]:
+        """Raise the error recorded for this attempt, if any. Otherwise run the block, and record a transient error."""
+        recorded = self._errors.get((visit, attempt))
+        if recorded is not None:
+            raise recorded.with_traceback(None)
+
         try:
             yield
         except SampleError as error:
@@ -150,13 +181,16 @@ class Misses:
             raise
 
 
-# Visits
+# Datasets of visits
 
 
-class Visited(NamedTuple):
-    """The result of a visit: a sample per clip, or None if no item could be read, and the items tried in vain.
+class VisitResult(NamedTuple):
+    """The samples of one visit.
 
-    Clips are described by (name, *frames, seconds from the first to the last).
+    Attributes:
+        samples: One per clip; None if no item could be read.
+        clips: For each clip, (name, *frame indices, duration in seconds).
+        rejections: The items that were tried and failed.
     """
 
     samples: list[Any] | None
@@ -164,10 +198,11 @@ class Visited(NamedTuple):
     rejections: list[Rejection]
 
 
-class VisitDataset(Dataset[Visited]):
-    """Maps a `Visit` to its samples, which depend on the visit alone, not on what was read before.
+class VisitDataset(Dataset[VisitResult]):
+    """Maps a `Visit` to its samples. They depend only on the visit, not on what was read before.
 
-    `data.augment` says whether views are made here, or frames and draws handed on to the device.
+    With `data.augment=cpu`, a sample is a dict of finished views. With `device`, it is a clip and its `ViewDraw`, from
+    which the training device makes the views.
     """
 
     def __init__(
@@ -180,64 +215,88 @@ class VisitDataset(Dataset[Visited]):
         data: DataSettings,
         flow: FlowAsked | None = None,
         near: Callable[[int], list[int]] | None = None,
-        misses: Misses | None = None,
+        misses: TransientErrorLog | None = None,
     ) -> None:
-        self._source, self._needs, self._flow, self._misses = source, needs, flow, misses or Misses()
-        self._seed, self._count, self._makes = seed, clips_per_visit, data.augment == "cpu"
-        self._turns = Turns(len(source), seed, data.max_rejected, near)
+        self._source = source
+        self._needs = needs
+        self._flow = flow
+        self._error_log = misses or TransientErrorLog()
+        self._seed = seed
+        self._clips_per_visit = clips_per_visit
+        self._augment_on_cpu = data.augment == "cpu"
+        self._reader = FallbackReader(len(source), seed, data.max_rejected, near)
 
-    def __getitem__(self, visit: Visit) -> Visited:
+    def __getitem__(self, visit: Visit) -> VisitResult:
         def read(item: int, attempt: int) -> tuple[list[Clip], list[Any]]:
-            with self._misses.again(visit.number, attempt):
-                drawn = generator(self._seed, "frames", visit.drawn_by, attempt)
-                clips = self._source.clips(item, self._count, drawn)
-            return clips, [
-                self._sample(clip, number) for number, clip in enumerate(clips, visit.drawn_by * self._count)
-            ]
+            with self._error_log.replay_or_record(visit.number, attempt):
+                rng = generator(self._seed, "frames", visit.drawn_by, attempt)
+                clips = self._source.clips(item, self._clips_per_visit, rng)
+            first_sample = visit.drawn_by * self._clips_per_visit
+            return clips, [self._make_sample(clip, number) for number, clip in enumerate(clips, first_sample)]
 
-        found, rejections = self._turns.take(visit, read)
-        if found is None:
-            return Visited(None, [], rejections)
-        return Visited(found[1], [(clip.name, *clip.frames, clip.seconds) for clip in found[0]], rejections)
+        result, rejections = self._reader.read(visit, read)
+        if result is None:
+            return VisitResult(samples=None, clips=[], rejections=rejections)
 
-    def _sample(self, clip: Clip, number: int) -> Any:
+        clips, samples = result
+        descriptions = [(clip.name, *clip.frames, clip.seconds) for clip in clips]
+        return VisitResult(samples=samples, clips=descriptions, rejections=rejections)
+
+    def _make_sample(self, clip: Clip, sample_number: int) -> Any:
+        """Draw the augmentation of a clip, and apply it unless that is left to the device."""
         height, width = clip.first.shape[:2]
         if min(height, width) < 2:
             raise SampleError(clip.name, f"its frames are {width}x{height} pixels, too small to crop", always=True)
-        draw = draw_views(self._needs, (height, width), generator(self._seed, "views", number))
-        if not self._makes and not clip.features:
-            return self._flow.with_flow(clip) if self._flow is not None and self._flow.comes_with_data else clip, draw
-        return apply_views(clip, draw) | (self._flow.of_clip(clip, draw) if self._flow is not None else {})
+        draw = draw_views(self._needs, (height, width), generator(self._seed, "views", sample_number))
+
+        # The device makes the views; only flow that is part of the data is loaded here
+        if not self._augment_on_cpu and not clip.features:
+            if self._flow is not None and self._flow.comes_with_data:
+                clip = self._flow.with_flow(clip)
+            return clip, draw
+
+        views = apply_views(clip, draw)
+        if self._flow is not None:
+            views |= self._flow.of_clip(clip, draw)
+        return views
 
 
-class WorldDataset(Dataset[Visited]):
-    """Maps a `Visit` to the seeds of synthetic scenes that the device renders, those of `WorldSource.clips`."""
+class SceneSeedDataset(Dataset[VisitResult]):
+    """Maps a `Visit` to the seeds of the scenes that `WorldSource.clips` would render, for the device to render."""
 
     def __init__(self, source: WorldSource, *, needs: Needs, seed: int, clips_per_visit: int) -> None:
-        self._source, self._needs, self._seed, self._count = source, needs, seed, clips_per_visit
+        self._source = source
+        self._needs = needs
+        self._seed = seed
+        self._clips_per_visit = clips_per_visit
 
-    def __getitem__(self, visit: Visit) -> Visited:
-        seeds = self._source.seeds(visit.item, self._count, generator(self._seed, "frames", visit.drawn_by, 0))
-        settings, frames = self._source.settings, self._needs.frames.count
+    def __getitem__(self, visit: Visit) -> VisitResult:
+        rng = generator(self._seed, "frames", visit.drawn_by, 0)
+        seeds = self._source.seeds(visit.item, self._clips_per_visit, rng)
+        settings = self._source.settings
+        num_frames = self._needs.frames.count
+
         samples = []
-        for number, seed in enumerate(seeds, visit.drawn_by * self._count):
-            draw = draw_views(self._needs, settings.size, generator(self._seed, "views", number))
-            samples.append(WorldSeed(settings, seed, draw, frames))
-        return Visited(samples, [(f"world {seed}", *range(frames), self._source.seconds) for seed in seeds], [])
+        for sample_number, seed in enumerate(seeds, visit.drawn_by * self._clips_per_visit):
+            draw = draw_views(self._needs, settings.size, generator(self._seed, "views", sample_number))
+            samples.append(SceneSeed(settings=settings, seed=seed, draw=draw, frames=num_frames))
+
+        descriptions = [(f"world {seed}", *range(num_frames), self._source.seconds) for seed in seeds]
+        return VisitResult(samples=samples, clips=descriptions, rejections=[])
 
 
-def join(visited: Sequence[Visited]) -> dict[str, Any]:
-    """Collate visits to a micro-batch: `payload` (None if a visit gave nothing), `clips` and `rejected`."""
+def collate_visits(visited: Sequence[VisitResult]) -> dict[str, Any]:
+    """Collate visits into a micro-batch: `payload` (None if a visit has no samples), `clips` and `rejected`."""
     samples = [sample for visit in visited for sample in visit.samples or ()]
-    payload: Payload | None = None
+    payload: Payload | None
     if any(visit.samples is None for visit in visited):
-        pass
-    elif isinstance(samples[0], WorldSeed):
-        payload = UnmadeWorlds(samples)
+        payload = None
+    elif isinstance(samples[0], SceneSeed):
+        payload = UnrenderedScenes(samples)
     elif isinstance(samples[0], dict):
-        payload = MadeViews({name: torch.stack([sample[name] for sample in samples]) for name in samples[0]})
+        payload = FinishedViews({name: torch.stack([sample[name] for sample in samples]) for name in samples[0]})
     else:
-        payload = RawFrames.of(samples)
+        payload = RawFrames.from_samples(samples)
     return {
         "payload": payload,
         "clips": [clip for visit in visited for clip in visit.clips],
@@ -245,60 +304,72 @@ def join(visited: Sequence[Visited]) -> dict[str, Any]:
     }
 
 
-# Payloads: tuples, of which the loader pins the tensors
+# Payloads. They are named tuples, so that the DataLoader can pin their tensors.
 
 
-class MadeViews(NamedTuple):
-    """Views made by the reading process: (B, V, 3, h, w) uint8 by group, and what goes with them."""
+class FinishedViews(NamedTuple):
+    """Views that a worker has already made."""
 
-    views: Views
+    views: ViewBatch
 
-    def views_on(self, device: torch.device, flow: FlowAsked | None = None) -> Views:
+    def views_on(self, device: torch.device, flow: FlowAsked | None = None) -> ViewBatch:
+        """Copy the views to `device`. They already include their flow."""
         return {group: views.to(device, non_blocking=True) for group, views in self.views.items()}
 
 
 class SameSizeClips(NamedTuple):
-    """Clips whose frames have one size: their n positions in the micro-batch, and (n, T, H, W, 3) uint8 frames."""
+    """The n clips of a micro-batch that have the same frame size."""
 
-    places: list[int]
-    frames: Tensor
+    places: list[int]  # their indices in the micro-batch
+    frames: Tensor  # (n, T, H, W, 3) uint8
     draws: list[ViewDraw]
-    clips: list[Clip]  # without their frames
+    clips: list[Clip]  # with `pictures` removed
 
 
 class RawFrames(NamedTuple):
-    """Whole frames and the draws of their views, which the device makes; one part per frame size."""
+    """Uncropped frames and their augmentation parameters, grouped by frame size."""
 
     parts: list[SameSizeClips]
 
     @classmethod
-    def of(cls, samples: Sequence[tuple[Clip, ViewDraw]]) -> RawFrames:
-        """Group B clips by the size of their frames."""
-        places: dict[tuple[int, ...], list[int]] = {}
-        for place, (clip, _) in enumerate(samples):
-            places.setdefault(clip.first.shape, []).append(place)
+    def from_samples(cls, samples: Sequence[tuple[Clip, ViewDraw]]) -> RawFrames:
+        """Group the clips of a micro-batch by frame size, and stack the frames of each group."""
+        indices_by_shape: dict[tuple[int, ...], list[int]] = {}
+        for index, (clip, _) in enumerate(samples):
+            indices_by_shape.setdefault(clip.first.shape, []).append(index)
+
         parts = []
-        for chosen in places.values():
-            clips, draws = zip(*(samples[place] for place in chosen), strict=True)
-            frames = torch.from_numpy(np.stack([clip.pictures for clip in clips]))
-            parts.append(SameSizeClips(chosen, frames, [*draws], [replace(clip, pictures=()) for clip in clips]))
+        for indices in indices_by_shape.values():
+            clips, draws = zip(*(samples[index] for index in indices), strict=True)
+            part = SameSizeClips(
+                places=indices,
+                frames=torch.from_numpy(np.stack([clip.pictures for clip in clips])),
+                draws=[*draws],
+                clips=[replace(clip, pictures=()) for clip in clips],
+            )
+            parts.append(part)
         return cls(parts)
 
-    def views_on(self, device: torch.device, flow: FlowAsked | None = None) -> Views:
-        made = []
+    def views_on(self, device: torch.device, flow: FlowAsked | None = None) -> ViewBatch:
+        """Make the views and the requested flow on `device`."""
+        part_views = []
         for part in self.parts:
             frames = part.frames.to(device, non_blocking=True).permute(0, 1, 4, 2, 3)
             views = apply_views_batched(frames, part.draws)
-            made.append(views | (flow.of_batch(frames, part.draws, part.clips) if flow is not None else {}))
-        if len(made) == 1:
-            return made[0]
-        order = torch.tensor([place for part in self.parts for place in part.places]).argsort()
+            if flow is not None:
+                views |= flow.of_batch(frames, part.draws, part.clips)
+            part_views.append(views)
+        if len(part_views) == 1:
+            return part_views[0]
+
+        # Restore the order of the micro-batch
+        order = torch.tensor([index for part in self.parts for index in part.places]).argsort()
         order = to_device(order, device)
-        return {name: torch.cat([views[name] for views in made])[order] for name in made[0]}
+        return {name: torch.cat([views[name] for views in part_views])[order] for name in part_views[0]}
 
 
-class WorldSeed(NamedTuple):
-    """A synthetic scene that is yet to be rendered, and what was drawn for its views."""
+class SceneSeed(NamedTuple):
+    """A synthetic scene that has not been rendered yet, and the augmentation parameters of its views."""
 
     settings: WorldSettings
     seed: int
@@ -306,17 +377,23 @@ class WorldSeed(NamedTuple):
     frames: int = 2
 
 
-class UnmadeWorlds(NamedTuple):
-    """Synthetic scenes that the device renders, of which it makes the views."""
+class UnrenderedScenes(NamedTuple):
+    """Synthetic scenes that are both rendered and augmented on the training device."""
 
-    worlds: list[WorldSeed]
+    worlds: list[SceneSeed]
 
-    def views_on(self, device: torch.device, flow: FlowAsked | None = None) -> Views:
-        seeds, draws = [world.seed for world in self.worlds], [world.draw for world in self.worlds]
-        wanted = () if flow is None else flow.pairs
-        rendered = render_moments(self.worlds[0].settings, seeds, self.worlds[0].frames, flow=wanted, device=device)
+    def views_on(self, device: torch.device, flow: FlowAsked | None = None) -> ViewBatch:
+        """Render the scenes on `device`, and make their views and the requested flow."""
+        seeds = [scene.seed for scene in self.worlds]
+        draws = [scene.draw for scene in self.worlds]
+        flow_pairs = () if flow is None else flow.pairs
+        rendered = render_moments(self.worlds[0].settings, seeds, self.worlds[0].frames, flow=flow_pairs, device=device)
+
         views = apply_views_batched(rendered.frames, draws)
-        return views | (flow.of_known(rendered.flow, draws) if flow is not None else {})
+        if flow is not None:
+            views |= flow.of_known(rendered.flow, draws)
+        return views
 
 
-Payload = MadeViews | RawFrames | UnmadeWorlds
+Payload = FinishedViews | RawFrames | UnrenderedScenes
+"""The data of a micro-batch as it leaves a worker. `views_on(device, flow)` turns it into a `ViewBatch`."""

@@ -1,9 +1,12 @@
-"""Features of whole videos, computed once: what training on a frozen encoder reads in the place of pixels.
+"""A cache of encoder features for entire videos, which training on a frozen encoder reads instead of pixels.
 
-`features.json` in a folder says what they are, safetensors files hold a video each, or a part of one. A file holds n
-frames: `block_B` (n, 1+N, D) for every block that is kept, `pictures` (n, 4h, 4w, 3) uint8 to look at, `frame_indices`
-(n,) int64 and `timestamps` (n,) float64 seconds. Files are named as checkpoints' shards are:
-`day/clip.mp4-00001-of-00003.safetensors`.
+The folder contains `features.json`, which describes the features, and one or more safetensors shards per video. They
+are named like the shards of a checkpoint: `day/clip.mp4-00001-of-00003.safetensors`. A shard of n frames contains:
+
+- `block_B`: tokens (n, 1+N, D), for every cached encoder block B.
+- `pictures`: previews (n, 4h, 4w, 3) uint8, where (h, w) is the patch grid.
+- `frame_indices`: (n,) int64.
+- `timestamps`: (n,) float64, in seconds.
 """
 
 from __future__ import annotations
@@ -40,96 +43,128 @@ from midway_hub.training.data.views import apply_views, draw_views
 if TYPE_CHECKING:
     from midway_hub.training.data.settings import GapSettings
 
-RECORD = "features.json"
-FORMAT = 1  # version of the files; to be raised with every change of them
-SHARD_BYTES = 2**28  # approximate size of a file, which is lost when a process is killed
-PIXELS = 4  # side of a patch in the small pictures
-OPEN = 256  # files that a process keeps open
-SHARED_FROM = 16  # videos per process from which processes share videos; fewer are shared file by file
+METADATA_FILE = "features.json"
+FORMAT = 1  # version of the file format; increment it with every change
+SHARD_BYTES = 2**28  # approximate size of a shard, and so the most work that a killed process loses
+PREVIEW_PATCH_SIZE = 4  # pixels per patch side in the previews
+MAX_OPEN_SHARDS = 256  # per process
+MIN_VIDEOS_PER_PROCESS = 16  # with fewer videos, the work is distributed by shard instead of by video
 REMEDY = "delete it and run the same cache-features command again to recompute it"
 
 Dtype = Literal["float16", "float32"]
 Encode = Callable[[Tensor], Mapping[int, Tensor]]
-"""From views (n, 3, h, w) uint8 to tokens (n, 1+N, D) by block."""
+"""Maps views (n, 3, h, w) uint8 to tokens (n, 1+N, D) by encoder block."""
 
 
 class FeaturesError(ValueError):
-    """A folder of features cannot be used; the message says what to do."""
+    """A feature cache cannot be read or written; the message says what to do."""
 
 
 @dataclass(frozen=True)
 class FeatureFacts:
-    """The facts that all features of a folder share."""
+    """The metadata of a feature cache.
+
+    Attributes:
+        encoder: Name of the encoder.
+        encoder_sha256: Hash of its weights.
+        blocks: The encoder blocks whose tokens are cached.
+        size: Height and width of the encoder's input, in pixels.
+        grid: Patch grid (h, w).
+        width: Token dimension D.
+        dtype: Type in which the tokens are stored.
+        every: Every k-th frame of a video is cached.
+        fps: Alternatively, the approximate number of cached frames per second of video.
+        format: Version of the file format.
+    """
 
     encoder: str
-    encoder_sha256: str  # hash of its weights
-    blocks: tuple[int, ...]  # blocks whose tokens are kept
-    size: tuple[int, int]  # height and width in pixels of the frames that it saw
-    grid: tuple[int, int]  # patch grid (h, w)
-    width: int  # width D of a token
+    encoder_sha256: str
+    blocks: tuple[int, ...]
+    size: tuple[int, int]
+    grid: tuple[int, int]
+    width: int
     dtype: Dtype = "float16"
-    every: int = 1  # of a video, every k-th frame is kept
-    fps: float | None = None  # or about as many frames a second
+    every: int = 1
+    fps: float | None = None
     format: int = FORMAT
 
     @property
     def frame_bytes(self) -> int:
-        patches = self.grid[0] * self.grid[1]
-        tokens = len(self.blocks) * (1 + patches) * self.width * (2 if self.dtype == "float16" else 4)
-        return tokens + patches * PIXELS**2 * 3 + 16
+        """Bytes stored per frame: tokens, preview, and 16 for the frame index and timestamp."""
+        num_patches = self.grid[0] * self.grid[1]
+        token_bytes = len(self.blocks) * (1 + num_patches) * self.width * (2 if self.dtype == "float16" else 4)
+        return token_bytes + num_patches * PREVIEW_PATCH_SIZE**2 * 3 + 16
 
     @property
     def shard_frames(self) -> int:
-        """Frames of a file; the last one of a video may have fewer."""
+        """Frames per shard; the last shard of a video may have fewer."""
         return max(1, SHARD_BYTES // self.frame_bytes)
 
 
-def read_facts(folder: Path) -> tuple[FeatureFacts, list[str]]:
-    """Read the facts of a folder, and the names of its videos; errors as of `FeatureSource`."""
+def read_metadata(folder: Path) -> tuple[FeatureFacts, list[str]]:
+    """Read the metadata of a feature cache and the names of its videos.
+
+    Raises:
+        FileNotFoundError: The folder does not exist.
+        FeaturesError: The metadata is missing, damaged, or in another format version.
+    """
     if not folder.is_dir():
         raise FileNotFoundError(f"data.path: folder {folder} not found; create it with the cache-features command")
-    record = folder / RECORD
-    if not record.is_file():
+    file = folder / METADATA_FILE
+    if not file.is_file():
         raise FeaturesError(
-            f"{folder} contains no features ({RECORD} is missing); create them with the cache-features command"
+            f"{folder} contains no features ({METADATA_FILE} is missing); create them with the cache-features command"
         )
-    said = read_json(record, REMEDY, keys=("facts", "videos"))
-    if not isinstance(said["facts"], dict) or said["facts"].get("format") != FORMAT:
+
+    stored = read_json(file, REMEDY, keys=("facts", "videos"))
+    if not isinstance(stored["facts"], dict) or stored["facts"].get("format") != FORMAT:
         raise FeaturesError(
-            f"{record} was written by another version of this package (expected {FORMAT}); run cache-features again "
+            f"{file} was written by another version of this package (expected {FORMAT}); run cache-features again "
             "in a new folder"
         )
-    values: dict[str, Any] = {k: tuple(v) if isinstance(v, list) else v for k, v in said["facts"].items()}
+
+    values: dict[str, Any] = {
+        key: tuple(value) if isinstance(value, list) else value for key, value in stored["facts"].items()
+    }
     try:
-        return FeatureFacts(**values), [str(name) for name in said["videos"]]
+        return FeatureFacts(**values), [str(name) for name in stored["videos"]]
     except TypeError as error:
-        raise FeaturesError(f"{record} is damaged: {error}; {REMEDY}") from error
+        raise FeaturesError(f"{file} is damaged: {error}; {REMEDY}") from error
 
 
 def claim_features(folder: Path, facts: FeatureFacts, videos: Sequence[tuple[str, str]]) -> None:
-    """Record that a new folder is to hold features of videos (name, path); refuse one that holds anything else."""
-    if (folder / RECORD).is_file():  # the same weights may be called otherwise by now: the hash tells
-        facts = replace(facts, encoder=read_facts(folder)[0].encoder)
-    named = {"videos": [name for name, _ in videos], "videos_hash": hash_files(videos)}
-    claim(folder, RECORD, {"facts": asdict(facts), **named}, FeaturesError)
+    """Write the metadata of a new cache for `videos` (name, path), or check that an existing cache matches it.
+
+    Raises:
+        FeaturesError: The folder contains other features, or other files.
+    """
+    # An encoder is identified by the hash of its weights, since its name may have changed
+    if (folder / METADATA_FILE).is_file():
+        facts = replace(facts, encoder=read_metadata(folder)[0].encoder)
+    inputs = {"videos": [name for name, _ in videos], "videos_hash": hash_files(videos)}
+    claim(folder, METADATA_FILE, {"facts": asdict(facts), **inputs}, FeaturesError)
 
 
 def shard_path(folder: Path, video: str, number: int, count: int) -> Path:
-    """Return where part `number`, from 0, of `count` of a video lies."""
-    place = folder / video
-    return place.with_name(fitting(place.name, f"-{number + 1:05}-of-{count:05}.safetensors", folder))
+    """Return the path of shard `number` (zero-based) of a video that has `count` shards."""
+    base = folder / video
+    return base.with_name(fitting(base.name, f"-{number + 1:05}-of-{count:05}.safetensors", folder))
 
 
-def shards_of(folder: Path, videos: Sequence[str]) -> dict[str, list[Path]]:
-    """Find the files of every video that has all of them."""
+def find_complete_shards(folder: Path, videos: Sequence[str]) -> dict[str, list[Path]]:
+    """Return the shards of each video, omitting the videos for which any shard is missing."""
+    # List the shards on disk, without temporary files
     paths = (path.relative_to(folder) for path in folder.rglob("*.safetensors"))
-    there = {str(path) for path in paths if not any(part.startswith(".midway-hub") for part in path.parts)}
-    counts = {int(found[1]) for name in there if (found := re.search(r"-of-(\d{5})\.", name))}
+    existing = {str(path) for path in paths if not any(part.startswith(".midway-hub") for part in path.parts)}
+
+    # A video's number of shards is not recorded, so try each count that occurs in a file name
+    matches = (re.search(r"-of-(\d{5})\.", name) for name in existing)
+    counts = {int(match[1]) for match in matches if match}
     complete = {}
     for video in videos:
         for count in counts:
             shards = [shard_path(folder, video, number, count) for number in range(count)]
-            if all(str(path.relative_to(folder)) in there for path in shards):
+            if all(str(path.relative_to(folder)) in existing for path in shards):
                 complete[video] = shards
     return complete
 
@@ -138,25 +173,33 @@ def shards_of(folder: Path, videos: Sequence[str]) -> dict[str, list[Path]]:
 
 
 class FeatureSource:
-    """Clips from a finished folder of features; the gap goes by the frame numbers and times of the videos.
+    """A `ClipSource` that reads a complete feature cache.
 
-    A folder with all frames gives the clips that a `VideoSource` of the videos gives for the same generator. Errors are
-    a FileNotFoundError where there is no folder, and a FeaturesError where it is not finished or a file is damaged.
+    Gaps are measured in the frame numbers and times of the original videos. If every frame was cached, the same
+    generator selects the same clips as with a `VideoSource`.
+
+    Raises:
+        FileNotFoundError: The folder does not exist.
+        FeaturesError: The cache is incomplete, empty or damaged.
     """
 
     def __init__(self, path: Path, gap: GapSettings, *, frames: Frames = PAIR) -> None:
-        self.path, self.gap, self.frames = path, gap, frames
-        self.facts, self.videos = read_facts(path)
-        found = shards_of(path, self.videos)
-        missing = [video for video in self.videos if video not in found]
+        self.path = path
+        self.gap = gap
+        self.frames = frames
+        self.facts, self.videos = read_metadata(path)
+
+        shards_by_video = find_complete_shards(path, self.videos)
+        missing = [video for video in self.videos if video not in shards_by_video]
         if missing:
             raise FeaturesError(
                 f"the features in {path} are incomplete: {len(missing)} of {len(self.videos)} videos are missing "
                 f"(first: {missing[0]}); run the same cache-features command again to resume"
             )
-        self._shards = [found[video] for video in self.videos]
-        self._rows = [[_count_frames(shard) for shard in shards] for shards in self._shards]
-        if not any(map(sum, self._rows)):
+
+        self._shards = [shards_by_video[video] for video in self.videos]
+        self._shard_lengths = [[_count_frames(shard) for shard in shards] for shards in self._shards]
+        if not any(map(sum, self._shard_lengths)):
             raise FeaturesError(
                 f"{path} contains no frames: none of its {len(self.videos)} videos could be read; check the videos "
                 "and run cache-features again"
@@ -166,72 +209,87 @@ class FeatureSource:
         return len(self.videos)
 
     def clips(self, index: int, count: int, generator: np.random.Generator) -> list[Clip]:
-        """Take `count` clips of one video; see `ClipSource`."""
+        """Sample `count` clips from one video, with the tokens of block B in `features["frames/B"]`."""
         name = self.videos[index]
         try:
-            if not sum(self._rows[index]):
-                reason = (_open(self._shards[index][0]).metadata() or {}).get("failed", "it has no frames")
+            # A video that could not be decoded has an empty shard that records why
+            if not sum(self._shard_lengths[index]):
+                reason = (_open_shard(self._shards[index][0]).metadata() or {}).get("failed", "it has no frames")
                 raise SampleError(name, f"no features could be computed: {reason}", always=True)
-            numbers, seconds = (self._whole(index, column) for column in ("frame_indices", "timestamps"))
-            times = numbers if self.gap.unit == "frames" else seconds
-            chosen = choose_frames(times, self.frames, self.gap.range, count, generator)
-            if chosen is None:
-                raise too_short(name, f"features of {len(numbers)} frames", self.frames, self.gap)
-            places = sorted({place for clip in chosen for place in clip})
-            pictures = dict(zip(places, self._rows_of(index, "pictures", places), strict=True))
+
+            # Sample the frames
+            frame_indices = self._read_column(index, "frame_indices")
+            timestamps = self._read_column(index, "timestamps")
+            times = frame_indices if self.gap.unit == "frames" else timestamps
+            clip_rows = choose_frames(times, self.frames, self.gap.range, count, generator)
+            if clip_rows is None:
+                raise too_short(name, f"features of {len(frame_indices)} frames", self.frames, self.gap)
+
+            # Read their previews and tokens
+            all_rows = sorted({row for rows in clip_rows for row in rows})
+            previews = dict(zip(all_rows, self._read_rows(index, "pictures", all_rows), strict=True))
+            clips = make_clips(clip_rows, previews, name, frame_indices, timestamps)
             return [
-                replace(
-                    clip, features={f"frames/{b}": self._rows_of(index, f"block_{b}", its) for b in self.facts.blocks}
-                )
-                for clip, its in zip(make_clips(chosen, pictures, name, numbers, seconds), chosen, strict=True)
+                replace(clip, features=self._read_tokens(index, rows))
+                for clip, rows in zip(clips, clip_rows, strict=True)
             ]
         except (OSError, SafetensorError) as error:
             raise SampleError(name, f"its features cannot be read: {error}; {REMEDY}") from error
 
     def fingerprint(self) -> dict[str, Any]:
-        """Return kind, number of items, a hash of the files' names and sizes, and what the features are."""
+        """Return the number of videos, a hash of the shards' names and sizes, and how the features were computed."""
         files = [(str(shard.relative_to(self.path)), str(shard)) for shards in self._shards for shard in shards]
-        facts = json.loads(json.dumps(asdict(self.facts)))
-        said = {name: facts[name] for name in ("encoder", "encoder_sha256", "blocks", "size", "dtype")}
-        return {"kind": "features", "items": len(self), "hash": hash_files(files), **said}
+        metadata = json.loads(json.dumps(asdict(self.facts)))  # converts tuples to lists
+        encoding = {name: metadata[name] for name in ("encoder", "encoder_sha256", "blocks", "size", "dtype")}
+        return {"kind": "features", "items": len(self), "hash": hash_files(files), **encoding}
 
-    def _whole(self, index: int, column: str) -> np.ndarray:
-        return np.concatenate([_open(shard).get_tensor(column) for shard in self._shards[index]])
+    def _read_column(self, video_index: int, column: str) -> np.ndarray:
+        return np.concatenate([_open_shard(shard).get_tensor(column) for shard in self._shards[video_index]])
 
-    def _rows_of(self, index: int, column: str, places: Sequence[int]) -> np.ndarray:
-        """Read some rows of a column, and nothing else of the files."""
-        ends = list(accumulate(self._rows[index]))
-        found = []
-        for place in places:
-            shard = int(np.searchsorted(ends, place, side="right"))
-            row = place - (ends[shard - 1] if shard else 0)
-            found.append(_open(self._shards[index][shard]).get_slice(column)[row : row + 1])
-        return np.concatenate(found)
+    def _read_tokens(self, video_index: int, rows: Sequence[int]) -> dict[str, np.ndarray]:
+        return {f"frames/{block}": self._read_rows(video_index, f"block_{block}", rows) for block in self.facts.blocks}
+
+    def _read_rows(self, video_index: int, column: str, rows: Sequence[int]) -> np.ndarray:
+        """Read only the given rows of a column. Rows are counted across all shards of the video."""
+        shard_ends = list(accumulate(self._shard_lengths[video_index]))
+        values = []
+        for row in rows:
+            shard = int(np.searchsorted(shard_ends, row, side="right"))
+            offset = row - (shard_ends[shard - 1] if shard else 0)
+            values.append(_open_shard(self._shards[video_index][shard]).get_slice(column)[offset : offset + 1])
+        return np.concatenate(values)
 
 
 def _count_frames(shard: Path) -> int:
     try:
-        return _open(shard).get_slice("timestamps").get_shape()[0]
+        return _open_shard(shard).get_slice("timestamps").get_shape()[0]
     except (OSError, SafetensorError) as error:
         raise FeaturesError(f"{shard} is damaged ({error}); {REMEDY}") from error
 
 
-def _open(path: Path) -> Any:
-    return _opened(path, path.stat().st_mtime_ns)
+def _open_shard(path: Path) -> Any:
+    return _open_cached(path, path.stat().st_mtime_ns)
 
 
-@lru_cache(OPEN)
-def _opened(path: Path, modified: int) -> Any:
-    """Map a file into memory; one that was rewritten since is another."""
+@lru_cache(MAX_OPEN_SHARDS)
+def _open_cached(path: Path, mtime_ns: int) -> Any:
+    """Memory-map a shard. `mtime_ns` is part of the cache key, so that a rewritten file is opened again."""
     return safe_open(path, framework="np")
 
 
-# Writing: a file at a time, which appears whole or not at all
+# Writing. Each shard is written atomically.
 
 
 @dataclass(frozen=True)
 class Written:
-    """The work of a process: frames and bytes written, videos that were finished, and (name, reason) of failed ones."""
+    """What one process wrote to a feature cache.
+
+    Attributes:
+        frames: Number of frames that it encoded.
+        bytes: Total size of the shards that it wrote.
+        kept: Number of videos that were already complete.
+        failed: (name, reason) of the videos that could not be read.
+    """
 
     frames: int = 0
     bytes: int = 0
@@ -241,41 +299,53 @@ class Written:
 
 @dataclass(frozen=True)
 class Writer:
-    """Turns frames into the columns of a file."""
+    """Encodes the frames of a video into the columns of a shard.
+
+    Attributes:
+        facts: The metadata of the cache.
+        needs: The method's views, which must be a single group of uncropped frames.
+        encode: Runs the encoder.
+        batch: Frames per call of the encoder.
+        reader: Name of the video reader.
+    """
 
     facts: FeatureFacts
-    needs: Needs  # the views of the method: one group, of whole frames
+    needs: Needs
     encode: Encode
-    batch: int = 32  # frames that the encoder sees at a time
+    batch: int = 32
     reader: str = "auto"
 
     @property
     def choice(self) -> PackSettings:
+        """The temporal subsampling, in the form that `frames_to_keep` takes."""
         return PackSettings(every=self.facts.every, fps=self.facts.fps)
 
     def numbers(self, video: FrameReader) -> np.ndarray:
+        """Return the indices (n,) of the frames to cache."""
         return frames_to_keep(video.timestamps, self.choice).ravel()
 
     def rows(self, video: FrameReader, numbers: np.ndarray) -> Iterator[dict[str, np.ndarray]]:
-        """Compute named columns, batch by batch."""
+        """Encode the frames with indices `numbers`, and yield the columns of a shard for each batch."""
         for start in range(0, len(numbers), self.batch):
-            some = numbers[start : start + self.batch]
-            views = self._views(video.get_frames(some))
+            indices = numbers[start : start + self.batch]
+            views = self._make_views(video.get_frames(indices))
             with torch.inference_mode():
                 tokens = self.encode(views)
-            columns = {f"block_{block}": _stored(tokens[block], self.facts) for block in self.facts.blocks}
+
+            columns = {f"block_{block}": _to_storage_dtype(tokens[block], self.facts) for block in self.facts.blocks}
             yield {
                 **columns,
-                "pictures": _small(views, self.facts.grid),
-                "frame_indices": some.astype(np.int64),
-                "timestamps": np.asarray(video.timestamps, np.float64)[some],
+                "pictures": _make_previews(views, self.facts.grid),
+                "frame_indices": indices.astype(np.int64),
+                "timestamps": np.asarray(video.timestamps, np.float64)[indices],
             }
 
-    def _views(self, frames: np.ndarray) -> Tensor:
-        """Make the views that the method would be given of these frames."""
-        clip = Clip(tuple(frames), "video", tuple(range(len(frames))), (0.0,) * len(frames))
+    def _make_views(self, frames: np.ndarray) -> Tensor:
+        """Preprocess frames exactly as the data loader would for this method."""
+        clip = Clip(pictures=tuple(frames), name="video", frames=tuple(range(len(frames))), times=(0.0,) * len(frames))
         needs = replace(self.needs, frames=Frames("window", len(frames)))
-        (views,) = apply_views(clip, draw_views(needs, clip.first.shape[:2], np.random.default_rng(0))).values()
+        draw = draw_views(needs, clip.first.shape[:2], np.random.default_rng(0))
+        (views,) = apply_views(clip, draw).values()
         return views
 
 
@@ -288,120 +358,164 @@ def write_features(
     world_size: int = 1,
     progress: Callable[[int], None] = lambda frames: None,
 ) -> Written:
-    """Compute this process's share of the features of videos (name, path); the same call resumes a run that was killed.
+    """Compute this process's share of a feature cache. Repeating the call resumes an interrupted run.
 
-    `progress` is called with the number of frames that were just finished. A FeaturesError says that the folder holds
-    something else, a StorageError that a file cannot be written; finished ones are whole.
+    Args:
+        videos: (name, path) of all videos.
+        folder: The folder of the cache.
+        writer: Encodes the frames.
+        rank: Index of this process.
+        world_size: Number of processes that share the work.
+        progress: Called after each batch with its number of frames.
+
+    Raises:
+        FeaturesError: The folder contains other data, or the features overflow float16.
+        StorageError: A shard cannot be written. Those written before remain valid.
     """
     with no_empty_folder(folder):
         claim_features(folder, writer.facts, videos)
     remove_leftovers(folder)
-    finished, by_file = shards_of(folder, [name for name, _ in videos]), len(videos) < SHARED_FROM * world_size
-    frames = size = kept = 0
+    complete = find_complete_shards(folder, [name for name, _ in videos])
+    split_by_shard = len(videos) < MIN_VIDEOS_PER_PROCESS * world_size
+
+    num_frames = 0
+    num_bytes = 0
+    num_kept = 0
     failed: list[tuple[str, str]] = []
-    for number, (name, path) in enumerate(videos):
+    for video_index, (name, path) in enumerate(videos):
+        # Work is assigned round-robin: by shard if there are few videos, otherwise by video
+        def owns_shard(shard_index: int, video_index: int = video_index) -> bool:
+            offset = shard_index if split_by_shard else 0
+            return (video_index + offset) % world_size == rank
 
-        def is_mine(part: int, number: int = number) -> bool:
-            return (number + part * by_file) % world_size == rank
-
-        if name in finished:
-            kept += 1
-        elif by_file or is_mine(0):
-            for file, written in _write_video(name, path, folder, writer, is_mine, progress):
-                if isinstance(written, str):
-                    failed.append((name, written))
+        if name in complete:
+            num_kept += 1
+        elif split_by_shard or owns_shard(0):
+            for file, frames_or_reason in _write_video(name, path, folder, writer, owns_shard, progress):
+                if isinstance(frames_or_reason, str):
+                    failed.append((name, frames_or_reason))
                 else:
-                    frames, size = frames + written, size + file.stat().st_size
-    return Written(frames, size, kept, tuple(failed))
+                    num_frames += frames_or_reason
+                    num_bytes += file.stat().st_size
+    return Written(frames=num_frames, bytes=num_bytes, kept=num_kept, failed=tuple(failed))
 
 
 def forecast_features(
     videos: Sequence[tuple[str, str]], folder: Path, writer: Writer, *, processes: int = 1
 ) -> Forecast:
-    """Forecast size and time from the headers of some videos, and from a batch of the first that can be read."""
-    headers, reasons = read_headers([path for _, path in videos], writer.choice)
-    seconds = next((rate for header in headers if (rate := _seconds_per_frame(header.path, writer, reasons))), None)
-    if seconds is None:
-        raise FeaturesError(f"none of the sampled videos can be read; check data.path. First error: {reasons[0]}")
-    frames = round(len(videos) / min(HEADERS, len(videos)) * sum(header.kept for header in headers))
-    processes = min(processes, max(1, frames))
-    size = frames * writer.facts.frame_bytes
-    return Forecast(len(videos), frames, size, free_bytes(folder), frames * seconds / processes, processes)
+    """Estimate the size of a feature cache and the time to compute it.
+
+    Raises:
+        FeaturesError: None of the sampled videos can be read.
+    """
+    # Read the headers of a sample of the videos, and time one batch of the first readable one
+    headers, errors = read_headers([path for _, path in videos], writer.choice)
+    timings = (_measure_seconds_per_frame(header.path, writer, errors) for header in headers)
+    seconds_per_frame = next((timing for timing in timings if timing), None)
+    if seconds_per_frame is None:
+        raise FeaturesError(f"none of the sampled videos can be read; check data.path. First error: {errors[0]}")
+
+    # Extrapolate to all videos
+    num_frames = round(len(videos) / min(HEADERS, len(videos)) * sum(header.kept for header in headers))
+    processes = min(processes, max(1, num_frames))
+    return Forecast(
+        videos=len(videos),
+        frames=num_frames,
+        bytes=num_frames * writer.facts.frame_bytes,
+        free=free_bytes(folder),
+        seconds=num_frames * seconds_per_frame / processes,
+        processes=processes,
+    )
 
 
 def need_room(forecast: Forecast, folder: Path) -> None:
-    """Raise a FeaturesError if the disk has no room for the features; existing files count as free."""
+    """Raise a FeaturesError if the features do not fit on the disk. Files already in the folder count as free space."""
     advice = "keep fewer frames (--fps, --every) or blocks (model.levels)"
     check_room(folder, forecast.bytes, forecast.free, FeaturesError, advice)
 
 
 def _write_video(
-    name: str, path: str, folder: Path, writer: Writer, is_mine: Callable[[int], bool], progress: Callable[[int], None]
+    name: str,
+    path: str,
+    folder: Path,
+    writer: Writer,
+    owns_shard: Callable[[int], bool],
+    progress: Callable[[int], None],
 ) -> Iterator[tuple[Path, int | str]]:
-    """Write this process's missing files of a video; yields each with its frames, or the reason why it is empty."""
+    """Write the missing shards of a video that belong to this process.
+
+    Yields:
+        The path of each shard, with its number of frames or, if it is empty, the reason.
+    """
     try:
         with open_video(path, reader=writer.reader) as video:
-            numbers, per_file = writer.numbers(video), writer.facts.shard_frames
-            count = max(1, math.ceil(len(numbers) / per_file))
-            for part in filter(is_mine, range(count)):
-                file, some = shard_path(folder, name, part, count), numbers[part * per_file : (part + 1) * per_file]
+            frame_indices = writer.numbers(video)
+            shard_frames = writer.facts.shard_frames
+            num_shards = max(1, math.ceil(len(frame_indices) / shard_frames))
+            for shard in filter(owns_shard, range(num_shards)):
+                file = shard_path(folder, name, shard, num_shards)
+                indices = frame_indices[shard * shard_frames : (shard + 1) * shard_frames]
                 if file.is_file():
                     continue
                 try:
-                    _save(folder, file, writer.rows(video, some), progress, encoder=writer.facts.encoder)
-                    yield file, len(some)
+                    _save_shard(folder, file, writer.rows(video, indices), progress, encoder=writer.facts.encoder)
+                    yield file, len(indices)
                 except VideoError as error:
-                    yield _save_empty(folder, file, error)
+                    yield _save_empty_shard(folder, file, error)
     except StorageError:
         raise
     except (VideoError, OSError) as error:
-        if is_mine(0):
-            yield _save_empty(folder, shard_path(folder, name, 0, 1), error)
+        # An unreadable video gets a single empty shard, so that the cache can still be completed
+        if owns_shard(0):
+            yield _save_empty_shard(folder, shard_path(folder, name, 0, 1), error)
 
 
-def _save(
-    folder: Path, file: Path, rows: Iterable[dict[str, np.ndarray]], progress: Callable[[int], None], **metadata: str
+def _save_shard(
+    folder: Path, file: Path, batches: Iterable[dict[str, np.ndarray]], progress: Callable[[int], None], **metadata: str
 ) -> None:
     with Spool(folder) as spool:
-        for columns in rows:
+        for columns in batches:
             for column, values in columns.items():
                 spool.append(column, values)
             progress(len(columns["timestamps"]))
         spool.save(file, {"format": "pt", **metadata}, "safetensors")
 
 
-def _save_empty(folder: Path, file: Path, error: Exception) -> tuple[Path, str]:
+def _save_empty_shard(folder: Path, file: Path, error: Exception) -> tuple[Path, str]:
+    """Write a shard without frames that records the error; return its path and the error message."""
     empty = {"timestamps": np.zeros(0), "frame_indices": np.zeros(0, np.int64)}
-    _save(folder, file, [empty], lambda frames: None, failed=str(error))
+    _save_shard(folder, file, [empty], lambda frames: None, failed=str(error))
     return file, str(error)
 
 
-def _seconds_per_frame(path: str, writer: Writer, reasons: list[str]) -> float | None:
-    """Time a batch, after one that warms up."""
+def _measure_seconds_per_frame(path: str, writer: Writer, errors: list[str]) -> float | None:
+    """Time one batch after a warm-up. If the video cannot be read, append the reason to `errors` and return None."""
     try:
         with open_video(path, reader=writer.reader) as video:
-            numbers = writer.numbers(video)[: writer.batch]
+            indices = writer.numbers(video)[: writer.batch]
             for _ in range(2):
                 started = time.perf_counter()
-                list(writer.rows(video, numbers))
-            return (time.perf_counter() - started) / len(numbers)
+                list(writer.rows(video, indices))
+            return (time.perf_counter() - started) / len(indices)
     except (VideoError, OSError) as error:
-        reasons.append(str(error))
+        errors.append(str(error))
         return None
 
 
-def _stored(tokens: Tensor, facts: FeatureFacts) -> np.ndarray:
-    need_finite(tokens, f"what {facts.encoder} makes of a frame")
-    dtype = getattr(torch, facts.dtype)
-    if tokens.numel() and (largest := float(tokens.abs().max())) > torch.finfo(dtype).max:
+def _to_storage_dtype(tokens: Tensor, metadata: FeatureFacts) -> np.ndarray:
+    """Convert tokens to the cache's dtype, after checking that they are finite and do not overflow it."""
+    need_finite(tokens, f"what {metadata.encoder} makes of a frame")
+    dtype = getattr(torch, metadata.dtype)
+    largest = float(tokens.abs().max()) if tokens.numel() else 0.0
+    if largest > torch.finfo(dtype).max:
         raise FeaturesError(
-            f"features of {facts.encoder} reach {largest:.3g}, above float16's maximum of 65504; use --dtype float32 "
-            "and a new folder"
+            f"features of {metadata.encoder} reach {largest:.3g}, above float16's maximum of 65504; use --dtype "
+            "float32 and a new folder"
         )
     return tokens.to(dtype).cpu().numpy()
 
 
-def _small(views: Tensor, grid: tuple[int, int]) -> np.ndarray:
-    """Return small pictures (n, 4h, 4w, 3) uint8 of views (n, 3, H, W)."""
-    small = F.adaptive_avg_pool2d(views.float(), (PIXELS * grid[0], PIXELS * grid[1]))
-    return small.round().to(torch.uint8).permute(0, 2, 3, 1).contiguous().cpu().numpy()
+def _make_previews(views: Tensor, grid: tuple[int, int]) -> np.ndarray:
+    """Downsample views (n, 3, H, W) to previews (n, 4h, 4w, 3) uint8."""
+    previews = F.adaptive_avg_pool2d(views.float(), (PREVIEW_PATCH_SIZE * grid[0], PREVIEW_PATCH_SIZE * grid[1]))
+    return previews.round().to(torch.uint8).permute(0, 2, 3, 1).contiguous().cpu().numpy()

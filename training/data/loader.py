@@ -1,4 +1,4 @@
-"""Micro-batches of views for the engine: sampled by number, read by worker processes, finished on the device."""
+"""The pretraining data loader. Workers read micro-batches by number, and the training device finishes them."""
 
 from __future__ import annotations
 
@@ -23,11 +23,18 @@ from torch.utils.data import DataLoader, Dataset
 
 from midway_hub.training.configuration.settings import Oddities, Settings
 from midway_hub.training.data.clip import ClipSource, ShardedSource
-from midway_hub.training.data.dataset import Misses, Quarantine, TooManyRejectedError, VisitDataset, WorldDataset, join
+from midway_hub.training.data.dataset import (
+    Quarantine,
+    SceneSeedDataset,
+    TooManyRejectedError,
+    TransientErrorLog,
+    VisitDataset,
+    collate_visits,
+)
 from midway_hub.training.data.flow_provider import WORLD, FlowAsked
 from midway_hub.training.data.needs import Needs
 from midway_hub.training.data.sampler import Sampler, generator
-from midway_hub.training.data.settings import DataSettings, GapSettings, Place, check_place
+from midway_hub.training.data.settings import DataLocation, DataSettings, GapSettings, check_location
 from midway_hub.training.data.synthetic import WorldSettings, WorldSource
 from midway_hub.training.data.views import normalise_views
 from midway_hub.training.engine.protocol import Batch, RunLength
@@ -36,7 +43,7 @@ from midway_hub.training.engine.protocol import Batch, RunLength
 
 
 class ReadingProcessDiedError(RuntimeError):
-    """A process that reads the data died, usually because memory ran out."""
+    """A data loader worker died, usually because it ran out of memory."""
 
 
 def read_micro_batches(
@@ -52,11 +59,24 @@ def read_micro_batches(
     start_method: str | None = None,
     pin_memory: bool = False,
 ) -> Iterator[dict[str, Any]]:
-    """Yield micro-batches `first`, ..., `last - 1`; workers start with the first one and end with the iteration.
+    """Yield micro-batches `first`, ..., `last - 1`. Workers start with the first one and exit when iteration ends.
 
-    `dataset` maps a `Visit` to what was read, and `join` collates the visits of a micro-batch: `rejected` items, and
-    None where a visit gave nothing. A TooManyRejectedError says that more of the data is unreadable than is allowed, a
-    ReadingProcessDiedError that a worker died.
+    Args:
+        dataset: Maps a `Visit` to its samples.
+        sampler: Provides the visits of each micro-batch.
+        first: Number of the first micro-batch.
+        last: One past the number of the last.
+        join: Collates visits into a dict that lists the unreadable items under `rejected`. One of its values is None
+            if a visit has no samples.
+        quarantine: Collects the unreadable items.
+        workers: Number of worker processes; 0 reads in this process.
+        prefetch: Micro-batches that each worker reads ahead.
+        start_method: Multiprocessing start method; None: the platform's default.
+        pin_memory: Whether to return tensors in pinned memory.
+
+    Raises:
+        TooManyRejectedError: More of the data is unreadable than allowed.
+        ReadingProcessDiedError: A worker died.
     """
     loader = DataLoader(
         dataset,
@@ -65,20 +85,22 @@ def read_micro_batches(
         collate_fn=join,
         pin_memory=pin_memory,
         worker_init_fn=start_worker,
-        # Its own generator: the loader seeds its workers from it, and would else take from the global one.
+        # Without a generator of its own, the loader would draw its workers' seeds from the global one.
         generator=torch.Generator(),
         multiprocessing_context=start_method if workers else None,
         prefetch_factor=prefetch if workers else None,
     )
     if workers:
-        gc.collect()  # a forked process that frees a decoder of this one waits for its threads for ever
+        # Free unreachable video decoders now: a forked worker that frees one waits forever for the decoder's threads.
+        gc.collect()
+
     try:
         for number, batch in enumerate(loader, first):
-            quarantine.add(batch["rejected"], number * sampler.share / sampler.items)
-            if any(found is None for found in batch.values()):
-                listed = quarantine.listed()
+            quarantine.add(batch["rejected"], number * sampler.visits_per_micro_batch / sampler.items)
+            if any(value is None for value in batch.values()):
+                files = quarantine.format_files()
                 raise TooManyRejectedError(
-                    f"no usable item was found for micro-batch {number}; fix or remove these:\n{listed}"
+                    f"no usable item was found for micro-batch {number}; fix or remove these:\n{files}"
                 )
             yield batch
     except RuntimeError as error:
@@ -91,31 +113,35 @@ def read_micro_batches(
 
 
 def start_worker(worker: int) -> None:
-    """Let a reading process run until its parent ends it or is gone.
+    """Make a worker ignore signals from outside, and exit when its parent terminates it or dies.
 
-    A Ctrl-C and a scheduler's SIGTERM reach every process of the run. A reading process that died of it would take the
-    training process with it, which is about to save. A SIGTERM from the training process itself ends it at once, and
-    so does its death: torch does not tell workers from a fork server, Python 3.14's default, that it was killed.
+    Ctrl-C and a scheduler's SIGTERM reach every process of a run. If a worker died of them, the training process would
+    fail before it could save a checkpoint. A SIGTERM from the training process itself still ends the worker at once.
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGUSR1, signal.SIG_IGN)
-    if hasattr(signal, "sigwaitinfo"):  # elsewhere the sender is not known, and SIGTERM ends the process
-        # Before any thread starts: one that does not block the signal would take and lose it.
+
+    # Accept SIGTERM only from the parent. Without sigwaitinfo the sender is unknown, and any SIGTERM ends the worker.
+    if hasattr(signal, "sigwaitinfo"):
+        # Block it before starting a thread: a thread that does not block it could receive and discard it.
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # for threads that libraries started before
-        threading.Thread(target=_end_when_told_by_parent, daemon=True).start()
-    if (parent := multiprocessing.parent_process()) is not None:
-        threading.Thread(target=_end_after, args=(parent.sentinel,), daemon=True).start()
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # for threads that libraries have already started
+        threading.Thread(target=_exit_on_parent_sigterm, daemon=True).start()
+
+    # With a fork server (the default in Python 3.14), torch's workers do not notice that their parent was killed.
+    parent = multiprocessing.parent_process()
+    if parent is not None:
+        threading.Thread(target=_exit_on_parent_death, args=(parent.sentinel,), daemon=True).start()
 
 
-def _end_when_told_by_parent() -> None:
+def _exit_on_parent_sigterm() -> None:
     parent = multiprocessing.parent_process()
     while signal.sigwaitinfo({signal.SIGTERM}).si_pid != (parent.pid if parent else os.getppid()):
         pass
     os._exit(0)
 
 
-def _end_after(sentinel: int) -> None:
+def _exit_on_parent_death(sentinel: int) -> None:
     multiprocessing.connection.wait([sentinel])
     os._exit(1)
 
@@ -123,41 +149,55 @@ def _end_after(sentinel: int) -> None:
 # Shards
 
 
-class Prefetcher:
-    """Fetches the shards of the next `reach` micro-batches, whose items are given by number, in threads of its own."""
+class ShardPrefetcher:
+    """Downloads the shards of upcoming micro-batches in background threads.
+
+    Args:
+        source: The source whose shards are downloaded.
+        items: Maps the number of a micro-batch to its items.
+        numbers: The micro-batches that will be read.
+        reach: Number of micro-batches to look ahead.
+    """
 
     THREADS = 4
 
     def __init__(
         self, source: ShardedSource, items: Callable[[int], Iterable[int]], numbers: range, reach: int
     ) -> None:
-        self._source, self._items, self._numbers, self._reach = source, items, numbers, reach
-        self._wanted: SimpleQueue[int | None] = SimpleQueue()
-        self._next = numbers.start
-        self._needed: dict[int, int] = {}  # the last micro-batch that needs a shard
+        self._source = source
+        self._items_of_batch = items
+        self._batch_numbers = numbers
+        self._lookahead = reach
+        self._queue: SimpleQueue[int | None] = SimpleQueue()  # shards to download; None stops a thread
+        self._next_batch = numbers.start  # the first micro-batch whose shards have not been queued
+        self._last_use: dict[int, int] = {}  # by shard, the latest micro-batch so far that needs it
 
-    def reached(self, number: int) -> None:
-        """Set the current micro-batch; threads start with the first, when reading processes have started."""
-        if self._next == self._numbers.start:
+    def advance(self, number: int) -> None:
+        """Queue the shards of the micro-batches up to `number + reach`."""
+        # The threads start on the first call, that is, after the worker processes
+        if self._next_batch == self._batch_numbers.start:
             for _ in range(self.THREADS):
-                threading.Thread(target=self._fetch, name="prefetch", daemon=True).start()
-        while self._next < min(self._numbers.stop, number + self._reach + 1):
-            for shard in map(self._source.shard_of, self._items(self._next)):
-                if self._next - self._needed.get(shard, self._next - self._reach - 1) > self._reach:
-                    self._wanted.put(shard)
-                self._needed[shard] = self._next
-            self._next += 1
+                threading.Thread(target=self._download_queued, name="prefetch", daemon=True).start()
 
-    def end(self) -> None:
-        """Fetch no more; running downloads finish."""
+        while self._next_batch < min(self._batch_numbers.stop, number + self._lookahead + 1):
+            for shard in map(self._source.shard_of, self._items_of_batch(self._next_batch)):
+                # Skip a shard that a recent micro-batch needs as well
+                last_use = self._last_use.get(shard)
+                if last_use is None or self._next_batch - last_use > self._lookahead:
+                    self._queue.put(shard)
+                self._last_use[shard] = self._next_batch
+            self._next_batch += 1
+
+    def stop(self) -> None:
+        """Discard the queued shards and stop the threads. Downloads in progress are completed."""
         with suppress(Empty):
             while True:
-                self._wanted.get_nowait()
+                self._queue.get_nowait()
         for _ in range(self.THREADS):
-            self._wanted.put(None)
+            self._queue.put(None)
 
-    def _fetch(self) -> None:
-        while (shard := self._wanted.get()) is not None:
+    def _download_queued(self) -> None:
+        while (shard := self._queue.get()) is not None:
             self._source.fetch(shard)
 
 
@@ -165,11 +205,27 @@ class Prefetcher:
 
 
 class ClipBatches:
-    """The engine's `Batches`: every micro-batch is a pure function of its number, whoever reads it.
+    """Micro-batches of augmented clips; implements the engine's `Batches`.
 
-    A flow provider that `finish` asks runs on `device`, one in a reading process on the CPU. The file `misses` records
-    what was unreachable, so that a resumed run skips it again. Errors say that the method needs flow and there is no
-    provider, or that the visits of a step cannot be shared by the processes and micro-batches.
+    Each micro-batch is a pure function of its number, whichever worker reads it.
+
+    Args:
+        source: Where the clips come from.
+        data: The `data` section of the configuration.
+        needs: The frames, views and flow that the method requires.
+        seed: The seed of the run.
+        run_length: Provides the visits per step and the batch size.
+        rank: Index of this process.
+        world_size: Number of processes.
+        accumulate: Micro-batches per step and process.
+        compat: The quirks of released code to reproduce; default: none.
+        pin_memory: Whether to return tensors in pinned memory.
+        device: Where the flow provider runs with `data.augment=device`. In a worker, it runs on the CPU.
+        misses: A file that records transient read errors, so that a resumed run skips the same items.
+
+    Raises:
+        ValueError: The method needs flow and there is no provider, or the visits of a step cannot be split evenly over
+            the processes and micro-batches.
     """
 
     def __init__(
@@ -189,9 +245,11 @@ class ClipBatches:
         misses: Path | None = None,
     ) -> None:
         compat = compat or Oddities()
-        self.source, self._data, self._pin_memory = source, data, pin_memory
-        self._shards = source if isinstance(source, ShardedSource) else None
-        self._misses = Misses(misses)
+        self.source = source
+        self._data = data
+        self._pin_memory = pin_memory
+        self._sharded_source = source if isinstance(source, ShardedSource) else None
+        self._error_log = TransientErrorLog(misses)
         self._sampler = Sampler(
             len(source),
             seed=seed,
@@ -201,83 +259,92 @@ class ClipBatches:
             accumulate=accumulate,
             repeats_order=compat.sampler_repeats_order,
             same_draws_on_every_rank=compat.same_seed_on_every_rank,
-            order=self._shards.order if self._shards else None,
+            order=self._sharded_source.order if self._sharded_source else None,
         )
-        per_visit, here = self._sampler.pairs_per_visit, data.augment == "cpu"
-        self._flow = FlowAsked.by(needs, data.flow, "cpu" if here else device)
-        rendered = isinstance(source, WorldSource) and data.flow.provider == WORLD
-        if self._flow is not None and not rendered:
-            self._flow.provider  # noqa: B018  # opened now, so that what is missing is said before a run starts
-        self._dataset: VisitDataset | WorldDataset
-        if isinstance(source, WorldSource) and rendered and not here:
-            self._dataset = WorldDataset(source, needs=needs, seed=seed, clips_per_visit=per_visit)
+        clips_per_visit = self._sampler.pairs_per_visit
+        augment_on_cpu = data.augment == "cpu"
+
+        # Open the flow provider now, so that errors are reported before the run starts. Rendered flow needs none.
+        self._flow = FlowAsked.by(needs, data.flow, "cpu" if augment_on_cpu else device)
+        flow_is_rendered = isinstance(source, WorldSource) and data.flow.provider == WORLD
+        if self._flow is not None and not flow_is_rendered:
+            self._flow.provider  # noqa: B018
+
+        # If the device renders the scenes, workers only draw their seeds
+        self._dataset: VisitDataset | SceneSeedDataset
+        if isinstance(source, WorldSource) and flow_is_rendered and not augment_on_cpu:
+            self._dataset = SceneSeedDataset(source, needs=needs, seed=seed, clips_per_visit=clips_per_visit)
         else:
             self._dataset = VisitDataset(
                 source,
                 needs=needs,
                 seed=seed,
-                clips_per_visit=per_visit,
+                clips_per_visit=clips_per_visit,
                 data=data,
                 flow=self._flow,
-                near=self._sampler.coming if self._shards else None,
-                misses=self._misses,
+                near=self._sampler.upcoming_items if self._sharded_source else None,
+                misses=self._error_log,
             )
         self._quarantine = Quarantine(len(source), data.max_rejected)
 
     def iterate(self, first: int, last: int) -> Iterator[Batch]:
-        """Yield this process's micro-batches `first`, ..., `last - 1`; errors as of `read_micro_batches`."""
-        self._misses.load()
+        """Yield this process's micro-batches `first`, ..., `last - 1`; see `read_micro_batches` for the errors."""
+        self._error_log.load()
         batches = read_micro_batches(
             self._dataset,
             self._sampler,
             first,
             last,
-            join=join,
+            join=collate_visits,
             quarantine=self._quarantine,
             workers=self._data.workers,
             prefetch=self._data.prefetch,
             start_method=self._data.start_method,
             pin_memory=self._pin_memory,
         )
-        prefetcher = self._prefetcher(self._shards, range(first, last)) if self._shards else None
+        prefetcher = self._build_prefetcher(self._sharded_source, range(first, last)) if self._sharded_source else None
+
         try:
             for number, batch in enumerate(batches, first):
                 if prefetcher is not None:
-                    prefetcher.reached(number)
+                    prefetcher.advance(number)
                 yield batch
         finally:
             if prefetcher is not None:
-                prefetcher.end()
+                prefetcher.stop()
 
     def finish(self, batch: Batch, device: torch.device) -> dict[str, Tensor]:
-        """Return the views by group, (B, V, 3, h, w) float32 on `device`, normalised, and what goes with them."""
+        """Return normalised views (B, V, 3, h, w) float32 on `device` by group, with their geometry and flow."""
         return normalise_views(batch["payload"].views_on(device, self._flow))
 
     def fingerprint(self) -> dict[str, Any]:
-        """Return what identifies the data and how clips are taken from it."""
-        taken: dict[str, Any] = {"gap": str(self._data.gap), "pairs_per_visit": self._sampler.pairs_per_visit}
+        """Return plain values that identify the data and how clips are sampled from it."""
+        sampling: dict[str, Any] = {"gap": str(self._data.gap), "pairs_per_visit": self._sampler.pairs_per_visit}
         if self._flow is not None:
-            taken["flow"] = self._flow.fingerprint()
-        return {**self.source.fingerprint(), **taken}
+            sampling["flow"] = self._flow.fingerprint()
+        return {**self.source.fingerprint(), **sampling}
 
     def rejected(self) -> list[dict[str, str]]:
-        """Return `file` and `reason` of what could not be read so far."""
-        left_out = self._shards.left_out if self._shards else ()
-        return [*({"file": file, "reason": reason} for file, reason in left_out), *self._quarantine.records()]
+        """Return the `file` and `reason` of everything that could not be read so far."""
+        missing = self._sharded_source.left_out if self._sharded_source else ()
+        return [*({"file": file, "reason": reason} for file, reason in missing), *self._quarantine.records()]
 
-    def _prefetcher(self, shards: ShardedSource, numbers: range) -> Prefetcher:
-        a_shard = len(shards) / (shards.shard_of(len(shards) - 1) + 1)
-        reach = max(self._data.workers * self._data.prefetch, math.ceil(2 * a_shard / self._sampler.visits_apart)) + 1
-        return Prefetcher(
-            shards, lambda number: [visit.item for visit in self._sampler.micro_batch(number)], numbers, reach
-        )
+    def _build_prefetcher(self, source: ShardedSource, batch_numbers: range) -> ShardPrefetcher:
+        def items_of_batch(number: int) -> list[int]:
+            return [visit.item for visit in self._sampler.micro_batch(number)]
+
+        # Stay ahead of the workers, and look ahead by at least the items of two average shards
+        items_per_shard = len(source) / (source.shard_of(len(source) - 1) + 1)
+        batches_in_two_shards = math.ceil(2 * items_per_shard / self._sampler.micro_batch_stride)
+        lookahead = max(self._data.workers * self._data.prefetch, batches_in_two_shards) + 1
+        return ShardPrefetcher(source, items_of_batch, batch_numbers, lookahead)
 
 
-# Replay: old data beside new, so that it is not forgotten
+# Replay: old data is mixed into the new data to prevent forgetting
 
 
 class ReplaySettings(Settings):
-    """Old data that is mixed into new data; settings that are not given here are those of `data`."""
+    """Old data that is mixed into the new data. Settings that are not listed here are taken from `data`."""
 
     share: float = Field(0.0, ge=0, lt=1)
     """Fraction of each micro-batch taken from the replay data, rounded to at least one video; 0 disables replay."""
@@ -285,7 +352,7 @@ class ReplaySettings(Settings):
     source: Literal["synthetic", "videos", "frames", "pack", "webdataset", "huggingface"] = "synthetic"
     """Like `data.source`."""
 
-    path: Place | None = None
+    path: DataLocation | None = None
     """Like `data.path`."""
 
     pattern: str = "*"
@@ -298,14 +365,18 @@ class ReplaySettings(Settings):
     """Like `data.world`; null: the same as `data.world`."""
 
     @model_validator(mode="after")
-    def _comes_from_somewhere(self) -> ReplaySettings:
-        check_place("replay", self.source, self.path)
+    def _check_source(self) -> ReplaySettings:
+        check_location("replay", self.source, self.path)
         if self.path is not None and not self.share:
             raise ValueError("replay.path has no effect with replay.share=0; set e.g. replay.share=0.25")
         return self
 
     def visits(self, together: int) -> int:
-        """Return how many of the visits of a micro-batch are replayed; a ValueError says that there is but one."""
+        """Return how many of the `together` visits of a micro-batch read replay data.
+
+        Raises:
+            ValueError: Replay is enabled, but a micro-batch has only one visit.
+        """
         if not self.share:
             return 0
         if together < 2:
@@ -316,15 +387,23 @@ class ReplaySettings(Settings):
         return min(together - 1, max(1, round(self.share * together)))
 
     def data(self, new: DataSettings) -> DataSettings:
-        """Return the settings of the old data, given those of the new."""
-        said: dict[str, Any] = {"source": self.source, "path": self.path, "pattern": self.pattern}
-        said |= {"gap": self.gap or new.gap, "world": self.world or new.world}
-        return new.model_copy(update={**said, "every_pair": False, "frame_times": None, "workers": min(1, new.workers)})
+        """Derive the data settings of the replay data from those of the new data."""
+        overrides: dict[str, Any] = {
+            "source": self.source,
+            "path": self.path,
+            "pattern": self.pattern,
+            "gap": self.gap or new.gap,
+            "world": self.world or new.world,
+            "every_pair": False,
+            "frame_times": None,
+            "workers": min(1, new.workers),
+        }
+        return new.model_copy(update=overrides)
 
 
 @dataclass(frozen=True)
 class ReplayedBatches:
-    """The engine's `Batches`: every micro-batch is one of new data, followed by one of old data."""
+    """Micro-batches that concatenate new data and replay data; implements the engine's `Batches`."""
 
     new: ClipBatches
     old: ClipBatches
@@ -335,15 +414,16 @@ class ReplayedBatches:
 
     def iterate(self, first: int, last: int) -> Iterator[Batch]:
         with closing(self.new.iterate(first, last)) as new, closing(self.old.iterate(first, last)) as old:  # type: ignore[type-var]
-            for pair in zip(new, old, strict=True):
-                yield dict(zip(("new", "old"), pair, strict=True))
+            for new_batch, old_batch in zip(new, old, strict=True):
+                yield {"new": new_batch, "old": old_batch}
 
     def finish(self, batch: Batch, device: torch.device) -> dict[str, Tensor]:
-        new, old = self.new.finish(batch["new"], device), self.old.finish(batch["old"], device)
+        new = self.new.finish(batch["new"], device)
+        old = self.old.finish(batch["old"], device)
         return {name: torch.cat([new[name], old[name]]) for name in new}
 
     def fingerprint(self) -> dict[str, Any]:
-        """Return what identifies the new data, and under `replay` the old."""
+        """Return the fingerprint of the new data, with that of the replay data under `replay`."""
         return {**self.new.fingerprint(), "replay": self.old.fingerprint()}
 
     def rejected(self) -> list[dict[str, str]]:
@@ -351,11 +431,11 @@ class ReplayedBatches:
 
 
 def replay_seed(seed: int) -> int:
-    """Return the seed of replayed data, so that its synthetic scenes are not those of the new data."""
+    """Derive a seed for the replay data, so that its synthetic scenes differ from those of the new data."""
     return int(generator(seed, "replay").integers(2**31))
 
 
 def part_of(run_length: RunLength, visits: int) -> RunLength:
-    """Return the length of a run that has so many of the visits of each step."""
-    pairs = run_length.batch_size // run_length.visits_per_step
-    return replace(run_length, visits_per_step=visits, batch_size=visits * pairs)
+    """Return `run_length` with only `visits` visits per step, and the batch size reduced in proportion."""
+    pairs_per_visit = run_length.batch_size // run_length.visits_per_step
+    return replace(run_length, visits_per_step=visits, batch_size=visits * pairs_per_visit)

@@ -1,4 +1,4 @@
-"""Short clips for dynamics on a frozen encoder: synthetic scenes, and as many excerpts of real videos.
+"""Short clips for training dynamics on a frozen encoder: half synthetic scenes, half excerpts of real videos.
 
 Scenes have photographic textures and move by half a patch to a third of the frame. Most real footage comes from a fixed
 camera, so three excerpts in four get a synthetic pan and zoom.
@@ -21,9 +21,9 @@ from midway_hub.training.data.synthetic.source import facts_of
 from midway_hub.training.data.synthetic.surfaces import SCIKIT_IMAGE
 
 SIDE = 224  # pixels
-FRAMES = 4
+FRAMES = 4  # per clip
 FPS = 4
-MOVING_SHARE = 0.75  # of the excerpts
+MOVING_SHARE = 0.75  # fraction of the excerpts that get a pan and zoom
 
 
 class MixedClipsConfig(Settings):
@@ -77,40 +77,43 @@ def fingerprint(config: MixedClipsConfig) -> dict[str, Any]:
 def write_mixed_clips(
     config: MixedClipsConfig, folder: Path, progress: Callable[[int, int], None] = lambda done, total: None
 ) -> None:
-    """Write clips of four frames of 224×224 pixels. Clips that are in the folder already are kept.
+    """Write clips of four frames of 224×224 pixels. Existing clips in the folder are kept.
 
     Args:
         config: The videos and the number of clips.
         folder: Output folder; it is created if necessary.
-        progress: Called with the number of pairs of a synthetic and a real clip that are done, and their total.
+        progress: Called with (done, total), which count one synthetic and one real clip together.
     """
     videos = [path for _, path in find_videos(config.videos)]
     scenes = scene_settings(config.photographs)
     folder.mkdir(parents=True, exist_ok=True)
 
     for number in range(config.count):
-        real = folder / f"{number:05}_real.mp4"
-        if not real.is_file():
+        real_path = folder / f"{number:05}_real.mp4"
+        if not real_path.is_file():  # it is written last, so the synthetic clip exists if it does
             scene = render_moments(scenes, [number], FRAMES).frames[0].movedim(1, -1).numpy()
             write_video(folder / f"{number:05}_scene.mp4", scene, fps=FPS)
-            write_video(real, _excerpt(videos[number % len(videos)], np.random.default_rng(number)), fps=FPS)
+            excerpt = _sample_excerpt(videos[number % len(videos)], np.random.default_rng(number))
+            write_video(real_path, excerpt, fps=FPS)
         progress(number + 1, config.count)
 
 
-def _excerpt(path: str, generator: np.random.Generator) -> list[np.ndarray]:
-    """Take frames over 0.3 to 1 second of a video, through a square window that moves at a constant speed."""
+def _sample_excerpt(path: str, generator: np.random.Generator) -> list[np.ndarray]:
+    """Sample frames that span 0.3 to 1 second of a video, cropped to a square that moves at a constant speed."""
     with open_video(path) as video:
         span = min(len(video) - 1, round(generator.uniform(0.3, 1) * video.fps))
-        frames = video.get_frames(generator.integers(len(video) - span) + np.linspace(0, span, FRAMES).astype(int))
+        start = generator.integers(len(video) - span)
+        frames = video.get_frames(start + np.linspace(0, span, FRAMES).astype(int))
 
-    # Draw the window of the first frame and of the last one
-    size = np.array(frames.shape[2:0:-1])
+    # Draw the crops of the first and the last frame
+    size = np.array(frames.shape[2:0:-1])  # (width, height)
     moves = generator.random() < MOVING_SHARE
     side = generator.uniform(0.55, 0.85) * size.min()
     last_side = side * (1 + moves * generator.uniform(-0.15, 0.15))
     corner = generator.uniform(0, size - side)
     last_corner = np.clip(corner + moves * generator.uniform(-side / 3, side / 3, 2), 0, size - last_side - 0.01)
 
+    # Interpolate linearly between them
     boxes = np.linspace([*corner, *(corner + side)], [*last_corner, *(last_corner + last_side)], FRAMES)
     return [
         np.asarray(Image.fromarray(frame).resize((SIDE, SIDE), box=tuple(box)))

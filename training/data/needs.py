@@ -10,7 +10,7 @@ from pydantic import AfterValidator, Field, ValidationInfo
 from midway_hub.training.configuration.settings import Settings
 
 
-def _ordered(interval: tuple[float, float]) -> tuple[float, float]:
+def _check_order(interval: tuple[float, float]) -> tuple[float, float]:
     if interval[0] > interval[1]:
         raise ValueError(f"the minimum {interval[0]} is above the maximum {interval[1]}; swap them")
     return interval
@@ -24,13 +24,13 @@ def within(low: float, high: float) -> AfterValidator:
         high: Highest allowed value.
 
     Returns:
-        A pydantic validator that refuses other ranges.
+        A pydantic validator that rejects other ranges.
     """
 
     def check(value: tuple[float, float], info: ValidationInfo) -> tuple[float, float]:
         if not low <= value[0] <= value[1] <= high:
-            given = f"[{low:g}, {high:g}], got {list(value)}"
-            raise ValueError(f"{info.field_name} must be a range [min, max] within {given}")
+            details = f"[{low:g}, {high:g}], got {list(value)}"
+            raise ValueError(f"{info.field_name} must be a range [min, max] within {details}")
         return value
 
     return AfterValidator(check)
@@ -40,12 +40,12 @@ Range = tuple[float, float]
 Probability = Annotated[float, Field(ge=0, le=1)]
 ViewSize = Annotated[int, Field(ge=16, le=1024)]
 Share = Annotated[float, Field(gt=0, le=1)]
-ShareRange = Annotated[tuple[Share, Share], AfterValidator(_ordered)]
+ShareRange = Annotated[tuple[Share, Share], AfterValidator(_check_order)]
 Positive = Annotated[float, Field(gt=0)]
-AspectRange = Annotated[tuple[Positive, Positive], AfterValidator(_ordered)]
+AspectRange = Annotated[tuple[Positive, Positive], AfterValidator(_check_order)]
 Strength = Annotated[float, Field(ge=0, le=1)]
 Radius = Annotated[float, Field(gt=0, le=5)]
-RadiusRange = Annotated[tuple[Radius, Radius], AfterValidator(_ordered)]
+RadiusRange = Annotated[tuple[Radius, Radius], AfterValidator(_check_order)]
 
 
 class ColorRecipe(Settings):
@@ -60,12 +60,19 @@ class ColorRecipe(Settings):
 
 @dataclass(frozen=True)
 class Palette:
-    """The colour augmentation of a group of views."""
+    """The colour augmentation that all views of a group have in common.
 
-    jitter: tuple[float, float, float, float] = (0.4, 0.4, 0.2, 0.1)  # brightness, contrast, saturation, hue (turns)
-    jitter_probability: float = 0.8  # share of the views whose colours are jittered
-    grayscale_probability: float = 0.2  # share of the views that lose their colours
-    blur_radius: tuple[float, float] = (0.1, 2.0)  # standard deviation of the Gaussian blur in pixels of the view
+    Attributes:
+        jitter: Strength of the colour jitter: brightness, contrast, saturation, and hue as a fraction of a full turn.
+        jitter_probability: Probability of colour jitter.
+        grayscale_probability: Probability of converting a view to greyscale.
+        blur_radius: Range of the Gaussian blur's standard deviation, in pixels of the view.
+    """
+
+    jitter: tuple[float, float, float, float] = (0.4, 0.4, 0.2, 0.1)
+    jitter_probability: float = 0.8
+    grayscale_probability: float = 0.2
+    blur_radius: tuple[float, float] = (0.1, 2.0)
 
 
 @dataclass(frozen=True)
@@ -75,19 +82,25 @@ class Frames:
     The frames of a `single`, `pair` or `window` are `data.gap` apart, with one gap for the whole window. A `sandwich`
     is a past, a current and a future frame, spaced by fractions of the video's length.
 
+    Attributes:
+        kind: How the frames are sampled.
+        count: Number of frames T in a clip.
+        around: For a sandwich, the range of the distance from the current frame to the past and to the future frame.
+        center: For a sandwich, the range of the current frame's position in the video.
+
     Raises:
         ValueError: `count` does not match `kind`.
     """
 
     kind: Literal["single", "pair", "window", "sandwich"]
-    count: int  # frames T of a clip
-    around: tuple[float, float] = (0.15, 0.25)  # distance of a sandwich's past and future from its current frame
-    center: tuple[float, float] = (0.3, 0.7)  # where a sandwich's current frame may be
+    count: int
+    around: tuple[float, float] = (0.15, 0.25)
+    center: tuple[float, float] = (0.3, 0.7)
 
     def __post_init__(self) -> None:
-        fixed = {"single": 1, "pair": 2, "sandwich": 3}.get(self.kind)
-        if (fixed is not None and self.count != fixed) or self.count < 1:
-            raise ValueError(f"a {self.kind} needs a frame count of {fixed or 'at least 1'}, got count={self.count}")
+        required = {"single": 1, "pair": 2, "sandwich": 3}.get(self.kind)
+        if (required is not None and self.count != required) or self.count < 1:
+            raise ValueError(f"a {self.kind} needs a frame count of {required or 'at least 1'}, got count={self.count}")
 
     def __str__(self) -> str:
         return {"single": "1 frame", "pair": "2 frames"}.get(self.kind, f"{self.count} frames ({self.kind})")
@@ -100,28 +113,49 @@ PAIR = Frames("pair", 2)
 class Crops:
     """A named group of views, batched as (B, V, 3, h, w) and ordered by frame.
 
-    With `geometry`, the batch also contains `GROUP/to_frame` (B, V, 2, 3), the affine map from view pixels to frame
-    pixels; the centre of the first pixel is at 0.5.
+    Each view is a random box, resized to `size`. The boxes are drawn inside a parent region: the frame, or the first
+    box of the group `within`.
+
+    If `rotate`, `scale` or `affine_flip` is set, the batch also contains a random affine transform for each view,
+    `GROUP/affine` (B, V, 2, 3). The loader does not apply it; the method does.
+
+    Attributes:
+        size: Height and width of the views in pixels.
+        count: Number of views per frame.
+        frames: Indices of the clip's frames to crop from; None: all.
+        area: Range of a box's area, as a fraction of the parent region.
+        aspect: Range of a box's aspect ratio (width / height); None: that of the parent region.
+        within: The group whose first box is the parent region; None: the frame.
+        same_box: Whether all frames share the same boxes and flips.
+        flip: Probability of a horizontal flip. With None there are no flips, and no random numbers are drawn for them.
+        rotate: Maximum rotation of the affine transform, in degrees in either direction.
+        scale: Range of the affine transform's magnification.
+        affine_flip: Probability that the affine transform includes a horizontal flip.
+        color: Colour recipes, which the views of a frame use in turn; empty: no colour augmentation.
+        color_by_frame: Cycle through the recipes by frame instead of by view.
+        palette: The colour augmentation that all views have in common.
+        pixels: Whether the views are produced. If False, the group only serves as a parent region.
+        canvas: Whether the frames are first resized to this group's single view, from which later groups are cropped.
+        geometry: Whether the batch also contains `GROUP/to_frame` (B, V, 2, 3), the affine map from view pixels to
+            frame pixels. The centre of the first pixel is at 0.5.
     """
 
-    size: tuple[int, int]  # height and width of the views
-    count: int = 1  # views of every frame
-    frames: tuple[int, ...] | None = None  # which frames of the clip; None: all
-    area: tuple[float, float] = (0.4, 1.0)  # of a box, as shares of what it is cut from
-    aspect: tuple[float, float] | None = (3 / 4, 4 / 3)  # width over height; None: that of what it is cut from
-    within: str | None = None  # the group whose first box the boxes are cut from; None: the frame
-    same_box: bool = False  # whether the frames share boxes and mirroring
-    flip: float | None = None  # share of the boxes that are mirrored; None: none, and nothing is drawn
-    rotate: float = (
-        0.0  # degrees, both ways, that an affine of the batch (`GROUP/affine`) turns by; the method applies it
-    )
-    scale: tuple[float, float] = (1.0, 1.0)  # factors that the affine enlarges by
-    affine_flip: float = 0.0  # share of the affines that mirror
-    color: tuple[ColorRecipe, ...] = ()  # recipes, in turn over the views of a frame; none: colours stay as they are
-    color_by_frame: bool = False  # the recipes go by frame instead
+    size: tuple[int, int]
+    count: int = 1
+    frames: tuple[int, ...] | None = None
+    area: tuple[float, float] = (0.4, 1.0)
+    aspect: tuple[float, float] | None = (3 / 4, 4 / 3)
+    within: str | None = None
+    same_box: bool = False
+    flip: float | None = None
+    rotate: float = 0.0
+    scale: tuple[float, float] = (1.0, 1.0)
+    affine_flip: float = 0.0
+    color: tuple[ColorRecipe, ...] = ()
+    color_by_frame: bool = False
     palette: Palette = Palette()
-    pixels: bool = True  # whether the views are made: a group may be drawn only for others to be cut from
-    canvas: bool = False  # whether the frames are shrunk to this group's one view, from which later groups are cut
+    pixels: bool = True
+    canvas: bool = False
     geometry: bool = False
 
     @property
@@ -148,50 +182,66 @@ class Crops:
         Returns:
             One line of text.
         """
-        which = self.of(frames)
-        where = f"within {self.within}" if self.within else "of the frame"
+        if len(self.of(frames)) == 1:
+            sharing = "of one frame"
+        elif self.same_box:
+            sharing = "shared by all frames"
+        else:
+            sharing = "per frame"
+        parent = f"within {self.within}" if self.within else "of the frame"
         boxes = f"{self.count} box{'es' if self.count > 1 else ''}"
-        owner = "of one frame" if len(which) == 1 else "shared by all frames" if self.same_box else "per frame"
         size = f"{self.size[0]} px" if self.size[0] == self.size[1] else f"{self.size[0]}x{self.size[1]} px"
-        words = [f"{boxes} {owner}", size, f"area {_range(self.area)} {where}"]
-        words += [f"flipped with probability {self.flip:.0%}"] if self.flip else []
-        words += (
-            [f"rotated by up to {self.rotate:g} degrees, scaled by {_range(self.scale)}"] if self.has_affine else []
-        )
-        words += ["not shown" if not self.pixels else "colour augmentation" if self.color else "no colour augmentation"]
-        return ", ".join(words)
+        parts = [f"{boxes} {sharing}", size, f"area {_format_range(self.area)} {parent}"]
+
+        if self.flip:
+            parts.append(f"flipped with probability {self.flip:.0%}")
+        if self.has_affine:
+            parts.append(f"rotated by up to {self.rotate:g} degrees, scaled by {_format_range(self.scale)}")
+        if not self.pixels:
+            parts.append("not shown")
+        else:
+            parts.append("colour augmentation" if self.color else "no colour augmentation")
+        return ", ".join(parts)
 
 
 @dataclass(frozen=True)
 class Needs:
     """Everything that a method requires of the data; read by the loader, the doctor and the sample previews.
 
+    Attributes:
+        frames: The frames of a clip.
+        crops: The groups of views, by name. A group must come before those that are cropped from it.
+        flow: The (source, target) frames of the clip between which optical flow is required.
+        flow_on: The group to whose views the flow is cropped, and in whose pixels it is measured.
+
     Raises:
         ValueError: A group's name contains a slash, a group refers to a later group or a missing frame, or `flow_on` is
-            not a group with one unmirrored box that all frames share.
+            not a group with one unflipped box that all frames share.
     """
 
     frames: Frames
-    crops: Mapping[str, Crops] = field(default_factory=dict)  # by name; one that others are cut from stands before them
-    flow: tuple[tuple[int, int], ...] = ()  # (frame, other frame) whose flow is wanted, in pixels of views of `flow_on`
-    flow_on: str | None = None  # a group with one unmirrored box that all frames share
+    crops: Mapping[str, Crops] = field(default_factory=dict)
+    flow: tuple[tuple[int, int], ...] = ()
+    flow_on: str | None = None
 
     def __post_init__(self) -> None:
-        count, seen = self.frames.count, set()
+        count = self.frames.count
+        earlier_groups: set[str] = set()
         for name, crops in self.crops.items():
             if "/" in name:
                 raise ValueError(f"the name of a group of views must not contain a slash, got {name!r}")
-            if crops.within is not None and crops.within not in seen:
+            if crops.within is not None and crops.within not in earlier_groups:
                 raise ValueError(f"group {name} is cropped from {crops.within!r}, which must be listed before it")
             if not all(0 <= frame < count for frame in crops.of(self.frames)):
                 raise ValueError(
                     f"group {name} uses frames {crops.frames}, but a clip only has frames 0 to {count - 1}"
                 )
-            seen.add(name)
+            earlier_groups.add(name)
+
         if not self.flow:
             return
-        on = self.crops.get(self.flow_on or "")
-        if on is None or on.count != 1 or on.flip is not None or not (on.same_box or count == 1):
+        group = self.crops.get(self.flow_on or "")
+        if group is None or group.count != 1 or group.flip is not None or not (group.same_box or count == 1):
             raise ValueError(
                 f"flow_on must name a group with one unflipped box shared by all frames, got flow_on={self.flow_on!r}"
             )
@@ -213,5 +263,5 @@ class Views(Settings):
         """Return what the method requires of the data."""
 
 
-def _range(interval: tuple[float, float]) -> str:
+def _format_range(interval: tuple[float, float]) -> str:
     return f"{interval[0]:g}–{interval[1]:g}"

@@ -1,4 +1,4 @@
-"""Which items are visited when: a pure function of the seed and the step, whatever the number of processes."""
+"""The order in which items are read: a pure function of the seed and the step, for any number of processes."""
 
 import hashlib
 from collections.abc import Callable, Iterator, Sequence
@@ -9,22 +9,33 @@ import numpy as np
 
 from midway_hub.training.engine.protocol import RunLength
 
-Order = Callable[[np.random.Generator], np.ndarray]
-COMING = 32  # visits that `Sampler.coming` looks ahead
-SPARE_ATTEMPTS = 10  # attempts beyond one for every item, where items are readable in parts
+DrawOrder = Callable[[np.random.Generator], np.ndarray]
+"""Draws the permutation of the items for one pass."""
+
+LOOKAHEAD = 32  # visits whose items `Sampler.upcoming_items` returns
+EXTRA_ATTEMPTS = 10  # after every item was tried once; a partly damaged item may succeed with other frames
 
 
 def generator(seed: int, purpose: str, *numbers: int) -> np.random.Generator:
-    """Return the generator of one purpose (what is drawn) and one item (such as a visit and an attempt)."""
-    # A hash, because SeedSequence takes (1,) and (1, 0), and (2**32,) and (0, 1), for the same.
+    """Return an independent random generator for each combination of the arguments.
+
+    Args:
+        seed: The seed of the run.
+        purpose: What is drawn, e.g. "frames" or "views".
+        *numbers: What it is drawn for, e.g. a visit and an attempt.
+    """
+    # Hash the key, because SeedSequence does not distinguish (1,) from (1, 0), or (2**32,) from (0, 1).
     digest = hashlib.blake2b(repr((seed, purpose, numbers)).encode(), digest_size=16).digest()
     return np.random.Generator(np.random.Philox(key=int.from_bytes(digest, "little")))
 
 
 class Visit(NamedTuple):
-    """One opening of one item; visits are numbered since the start of the run, over all processes.
+    """One access to an item, such as opening a video to sample several clips from it.
 
-    `drawn_by` is the number that seeds its frames and views: its own, unless processes draw alike.
+    Attributes:
+        number: Index of the visit since the start of the run, counted over all processes.
+        item: Index of the item in its source.
+        drawn_by: The number that seeds its frames and views; equal to `number` unless `same_draws_on_every_rank`.
     """
 
     number: int
@@ -33,14 +44,25 @@ class Visit(NamedTuple):
 
 
 class Sampler:
-    """Deals the visits of every optimizer step out to processes and micro-batches.
+    """Distributes the visits of each optimizer step over processes and micro-batches.
 
-    The visits of a step are numbered over all processes; micro-batch k of process r takes a contiguous share of them,
-    so that the same visits make up a step however many processes and micro-batches share it. A pass takes each item
-    once, in a new random order, or in the one that `order` draws (see `ShardedSource`).
+    Visits are numbered over all processes, and each micro-batch of each process takes a contiguous range of them. A
+    step therefore consists of the same visits however it is split. Each pass visits every item once, in a new order.
 
-    By quirks of released code (`compat`), with `repeats_order` every pass takes the order of the first, and with
-    `same_draws_on_every_rank` visits at the same place on different processes have frames and views drawn alike.
+    Args:
+        items: Number of items in the source.
+        seed: The seed of the run.
+        run_length: Provides the visits per step and the batch size.
+        rank: Index of this process.
+        world_size: Number of processes.
+        accumulate: Micro-batches per step and process.
+        repeats_order: Reuse the order of the first pass in every pass; a quirk of released code (`compat`).
+        same_draws_on_every_rank: Seed the frames and views of corresponding visits identically on all processes; also
+            a quirk of released code.
+        order: Draws the order of a pass (see `ShardedSource`); default: a uniformly random permutation.
+
+    Raises:
+        ValueError: `rank` is out of range, or the visits or the batch size of a step cannot be split evenly.
     """
 
     def __init__(
@@ -54,7 +76,7 @@ class Sampler:
         accumulate: int = 1,
         repeats_order: bool = False,
         same_draws_on_every_rank: bool = False,
-        order: Order | None = None,
+        order: DrawOrder | None = None,
     ) -> None:
         visits = run_length.visits_per_step
         if not 0 <= rank < world_size:
@@ -68,61 +90,86 @@ class Sampler:
             raise ValueError(
                 f"the batch size ({run_length.batch_size} pairs) must be a multiple of the {visits} videos per step"
             )
-        self.items, self.seed = items, seed
+
+        self.items = items
+        self.seed = seed
         self.pairs_per_visit = run_length.batch_size // visits
-        self.share = visits // (world_size * accumulate)
-        self.visits_apart = self.share * world_size  # from a micro-batch to the next
-        self._visits, self._accumulate, self._rank, self._world_size = visits, accumulate, rank, world_size
-        self._repeats_order, self._same_draws, self._draw = repeats_order, same_draws_on_every_rank, order
+        self.visits_per_micro_batch = visits // (world_size * accumulate)
+        self.micro_batch_stride = self.visits_per_micro_batch * world_size  # visits from one micro-batch to the next
+        self._visits_per_step = visits
+        self._accumulate = accumulate
+        self._rank = rank
+        self._world_size = world_size
+        self._repeats_order = repeats_order
+        self._same_draws = same_draws_on_every_rank
+        self._draw_order = order
 
     def micro_batch(self, number: int) -> list[Visit]:
         """Return the visits of this process's micro-batch `number`, which belongs to step `number // accumulate`."""
-        step, part = divmod(number, self._accumulate)
-        first = step * self._visits + (part * self._world_size + self._rank) * self.share
-        first_drawn_by = number * self.share if self._same_draws else first
-        return [Visit(first + k, self.item(first + k), first_drawn_by + k) for k in range(self.share)]
+        size = self.visits_per_micro_batch
+        step, index_in_step = divmod(number, self._accumulate)
+        first = step * self._visits_per_step + (index_in_step * self._world_size + self._rank) * size
+        first_drawn_by = number * size if self._same_draws else first
+        return [Visit(number=first + k, item=self.item(first + k), drawn_by=first_drawn_by + k) for k in range(size)]
 
     def item(self, visit: int) -> int:
-        """Return the item that a visit takes: every pass over the source is a permutation of it."""
-        number, place = divmod(visit, self.items)
-        return int(_order(self.items, self.seed, 0 if self._repeats_order else number, self._draw)[place])
+        """Return the item that a visit reads. Each pass over the source is a permutation of its items."""
+        pass_index, position = divmod(visit, self.items)
+        order = _order_of_pass(self.items, self.seed, 0 if self._repeats_order else pass_index, self._draw_order)
+        return int(order[position])
 
-    def coming(self, visit: int) -> list[int]:
-        """Return the items of the visits that follow one."""
-        return [self.item(visit + later) for later in range(1, COMING + 1)]
+    def upcoming_items(self, visit: int) -> list[int]:
+        """Return the items of the next `LOOKAHEAD` visits."""
+        return [self.item(visit + offset) for offset in range(1, LOOKAHEAD + 1)]
 
 
 @lru_cache(maxsize=4)
-def _order(items: int, seed: int, number: int, draw: Order | None) -> np.ndarray:
-    drawn_from = generator(seed, "order of a pass", number)
-    return drawn_from.permutation(items) if draw is None else draw(drawn_from)
+def _order_of_pass(num_items: int, seed: int, pass_index: int, draw_order: DrawOrder | None) -> np.ndarray:
+    rng = generator(seed, "order of a pass", pass_index)
+    return rng.permutation(num_items) if draw_order is None else draw_order(rng)
 
 
 def mixed_order(sizes: Sequence[int], at_once: int, generator: np.random.Generator) -> np.ndarray:
-    """Draw the order of a pass over samples in shards of these sizes, of which few are needed at any time.
+    """Shuffle sharded samples so that only a few shards are in use at any time.
 
-    Shards are put in random order, as on a ring. Each is read for as long as `at_once` shards take, its samples spread
-    evenly at random over that time. With as many as there are, the order is uniform.
+    The shards start one time unit apart, in random order, on a circular time axis. Each sample gets a uniformly random
+    time within `at_once` units of its shard's start, and the samples are sorted by time.
+
+    Args:
+        sizes: Number of samples in each shard.
+        at_once: Number of shards that are mixed at a time. If that is all of them, the shuffle is uniform.
+        generator: The source of randomness.
+
+    Returns:
+        A permutation of all samples, (sum(sizes),) int64.
     """
-    shards = len(sizes)
-    begins = np.repeat(generator.permutation(shards), sizes)
-    times = (begins + min(at_once, shards) * generator.random(len(begins))) % shards
+    num_shards = len(sizes)
+    starts = np.repeat(generator.permutation(num_shards), sizes)
+    times = (starts + min(at_once, num_shards) * generator.random(len(starts))) % num_shards
     return np.argsort(times, kind="stable")
 
 
-def turns(
+def candidate_items(
     item: int, items: int, *, seed: int, number: int, near: Callable[[int], list[int]] | None = None
 ) -> Iterator[int]:
-    """Yield the item of a visit, then those that replace it if it cannot be read, in an order that the visit gives.
+    """Yield the item of a visit, then the substitutes to try if it cannot be read.
 
-    `near` returns items that are cheap to read and tried first, given the number of the visit.
+    Args:
+        item: The item that the visit should read.
+        items: Number of items in the source.
+        seed: The seed of the run.
+        number: Number of the visit, which seeds the order of the substitutes.
+        near: Maps the number of a visit to items that are cheap to read; these are tried first.
     """
     yield item
+
     if near is not None:
-        cheap = near(number)
-        yield from (cheap[place] for place in generator(seed, "near substitute", number).permutation(len(cheap)))
+        nearby = near(number)
+        yield from (nearby[index] for index in generator(seed, "near substitute", number).permutation(len(nearby)))
+
+    # Cycle through all items in random order, with the one that already failed last
     order = generator(seed, "substitute", number).permutation(items).tolist()
     order.remove(item)
     order.append(item)
-    for attempt in range(items - 1 + SPARE_ATTEMPTS):
+    for attempt in range(items - 1 + EXTRA_ATTEMPTS):
         yield order[attempt % items]

@@ -15,39 +15,41 @@ from midway_hub.training.data.shards.addresses import is_url, redacted
 from midway_hub.training.data.synthetic.settings import WorldSettings
 
 TimeUnit = Literal["s", "ms", "us", "ns"]
-_REMOTE = ("pack", "webdataset", "huggingface")
+_REMOTE_SOURCES = ("pack", "webdataset", "huggingface")  # the sources that accept a URL
 
 
-def _path_or_address(value: object) -> object:
+def _parse_location(value: object) -> object:
     return Path(value) if isinstance(value, str) and not is_url(value) else value
 
 
-def _shown(place: Path | str) -> str:
-    return redacted(place) if isinstance(place, str) else str(place)
+def _format_location(location: Path | str) -> str:
+    return redacted(location) if isinstance(location, str) else str(location)
 
 
-Place = Annotated[Path | str, BeforeValidator(_path_or_address), PlainSerializer(_shown, return_type=str)]
-"""Where data are: a path, or an address as text, which is stored without its secrets."""
+DataLocation = Annotated[
+    Path | str, BeforeValidator(_parse_location), PlainSerializer(_format_location, return_type=str)
+]
+"""A local path, or a URL as a string. Secrets in a URL are redacted when it is serialised."""
 
 
-def check_place(section: str, source: str, path: Path | str | None) -> None:
-    """Raise a ValueError where the `source` and `path` of a section do not go together."""
+def check_location(section: str, source: str, path: Path | str | None) -> None:
+    """Raise a ValueError if the `path` of a configuration section does not suit its `source`."""
     if source == "synthetic" and path is not None:
         raise ValueError(
-            f"{section}.path is {_shown(path)}, but {section}.source=synthetic reads no files; add "
+            f"{section}.path is {_format_location(path)}, but {section}.source=synthetic reads no files; add "
             f"{section}.source=videos (or frames, pack)"
         )
     if source != "synthetic" and path is None:
         raise ValueError(f"{section}.source={source} needs {section}.path; add {section}.path=FOLDER")
-    if isinstance(path, str) and source not in _REMOTE:
+    if isinstance(path, str) and source not in _REMOTE_SOURCES:
         raise ValueError(
             f"{section}.path is the URL {redacted(path)}, but {section}.source={source} reads local files; download "
-            f"them, or use a source that takes URLs: {', '.join(_REMOTE)}"
+            f"them, or use a source that takes URLs: {', '.join(_REMOTE_SOURCES)}"
         )
 
 
 class GapSettings(Settings):
-    """How far apart the two frames of a pair are: exactly one of the two ranges is given."""
+    """The gap between the two frames of a pair, in either frames or seconds."""
 
     frames: tuple[int, int] | None = None
     """[min, max] gap in frames, inclusive; sampled uniformly."""
@@ -56,7 +58,7 @@ class GapSettings(Settings):
     """[min, max] gap in seconds; sampled uniformly over the frames in that range."""
 
     @model_validator(mode="after")
-    def _one_range(self) -> GapSettings:
+    def _check_range(self) -> GapSettings:
         if (self.frames is None) == (self.seconds is None):
             raise ValueError(
                 f"set exactly one of gap.frames and gap.seconds, got frames={self.frames} and seconds={self.seconds}; "
@@ -69,10 +71,10 @@ class GapSettings(Settings):
 
     @property
     def range(self) -> tuple[float, float]:
-        """The least and the most, in `unit`."""
-        chosen = self.frames or self.seconds
-        assert chosen is not None
-        return chosen
+        """The minimum and maximum gap, in `unit`."""
+        bounds = self.frames or self.seconds
+        assert bounds is not None
+        return bounds
 
     @property
     def unit(self) -> Literal["frames", "seconds"]:
@@ -84,14 +86,14 @@ class GapSettings(Settings):
 
 
 class DataSettings(Settings):
-    """Where frame pairs come from, how many are taken at a time, and who reads them."""
+    """The source of the frame pairs, how they are sampled, and how they are loaded."""
 
     source: Literal["synthetic", "videos", "frames", "pack", "features", "webdataset", "huggingface"] = "synthetic"
     """`synthetic` (scenes rendered on the fly), `videos`, `frames` (image files), `pack` (from the pack command),
     `features` (from cache-features), `webdataset` (tar shards) or `huggingface` (a dataset).
     """
 
-    path: Place | None = None
+    path: DataLocation | None = None
     """Location of the data. `videos`: a folder, a `.txt` list or one video. `frames`: a folder of images, or one
     subfolder per video. `features`: their folder. `pack`: a folder or URL. `webdataset`: a folder, a list, a pattern
     such as `https://host/{000..031}.tar` (any fsspec URL) or `pipe:COMMAND`. `huggingface`: org/name or a folder.
@@ -170,14 +172,14 @@ class DataSettings(Settings):
 
     @field_validator("pattern")
     @classmethod
-    def _pattern_matches_something(cls, value: str) -> str:
+    def _check_pattern(cls, value: str) -> str:
         if not value:
             raise ValueError("the pattern is empty; use '*' to match all files")
         return value
 
     @model_validator(mode="after")
-    def _fits_together(self) -> DataSettings:
-        check_place("data", self.source, self.path)
+    def _check_source_options(self) -> DataSettings:
+        check_location("data", self.source, self.path)
         if self.frame_times is not None and self.source not in ("frames", "webdataset"):
             raise ValueError(
                 f"data.frame_times reads timestamps from file names and needs data.source=frames, got {self.source}"
@@ -191,23 +193,23 @@ class DataSettings(Settings):
 
 # Fingerprints
 
-SCENES = "synthetic world"  # `source` in the fingerprint of synthetic scenes
-PLACE = "folder"  # where files of flow lay, as earlier releases wrote it
+SYNTHETIC_SOURCE = "synthetic world"  # value of `source` in the fingerprint of synthetic scenes
+LEGACY_FOLDER_KEY = "folder"  # earlier releases recorded the location of flow files under this key
 
 
 def comparable(fingerprint: Mapping[str, Any]) -> dict[str, Any]:
-    """Reduce a fingerprint to what identifies the data, whichever release wrote it and wherever they are.
+    """Normalise a fingerprint, so that the same data compares equal across releases and locations.
 
-    Settings of synthetic scenes get the keys that were added later.
+    Locations are removed, and the settings of synthetic scenes are completed with the keys that later releases added.
     """
-    found = {key: _comparable(value) for key, value in fingerprint.items() if key != PLACE}
-    if found.get("source") == SCENES:
+    normalised = {key: _normalise_value(value) for key, value in fingerprint.items() if key != LEGACY_FOLDER_KEY}
+    if normalised.get("source") == SYNTHETIC_SOURCE:
         settings = WorldSettings.model_validate(fingerprint["settings"], context=STORED)
-        found["settings"] = settings.model_dump(mode="json", exclude={"textures": {"photographs"}})
-    return found
+        normalised["settings"] = settings.model_dump(mode="json", exclude={"textures": {"photographs"}})
+    return normalised
 
 
-def _comparable(value: Any) -> Any:
+def _normalise_value(value: Any) -> Any:
     if isinstance(value, list):
-        return [_comparable(item) for item in value]
+        return [_normalise_value(item) for item in value]
     return comparable(value) if isinstance(value, Mapping) else value

@@ -1,4 +1,4 @@
-"""Batches of labelled examples for the engine: a pure function of the seed and the step, read by worker processes."""
+"""The data loader for labelled examples. Each micro-batch is a pure function of the seed and its number."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Literal, Protocol
@@ -11,7 +11,7 @@ from torch.utils.data import Dataset
 
 from midway_hub.processing import IMAGENET, Normalisation
 from midway_hub.training.configuration.settings import Settings
-from midway_hub.training.data.dataset import Quarantine, Turns
+from midway_hub.training.data.dataset import FallbackReader, Quarantine
 from midway_hub.training.data.loader import read_micro_batches
 from midway_hub.training.data.sampler import Sampler, Visit, generator
 from midway_hub.training.data.synthetic.drawing import FIRST_HELD_OUT
@@ -25,14 +25,18 @@ Example = dict[str, np.ndarray]
 
 
 class Examples(Protocol):
-    """Labelled examples by number, augmented: arrays of equal shapes, whichever the number."""
+    """An indexed dataset of augmented, labelled examples. The arrays have the same shapes in every example."""
 
     def __len__(self) -> int: ...
 
     def example(self, index: int, generator: np.random.Generator, /) -> Example:
-        """Read an example, arrays by name, and augment it by the generator alone, or raise a `SampleError`.
+        """Read an example and augment it, using no randomness other than `generator`.
 
-        Arrays of uint8 and (3, H, W) are frames, normalised on the device.
+        Returns:
+            Arrays by name. Those that are (3, H, W) uint8 are treated as frames, and normalised on the device.
+
+        Raises:
+            SampleError: The example cannot be read.
         """
         ...
 
@@ -40,7 +44,7 @@ class Examples(Protocol):
 
 
 class LoadingSettings(Settings):
-    """How examples are read."""
+    """How labelled examples are batched and loaded."""
 
     batch_size: int = Field(8, ge=1)
     """Examples per optimizer step, across all processes and micro-batches."""
@@ -59,10 +63,12 @@ class LoadingSettings(Settings):
 
 
 class SupervisedBatches:
-    """Micro-batches of examples, in a new random order in every pass; the engine's `Batches`.
+    """Micro-batches of labelled examples, reshuffled in every pass; implements the engine's `Batches`.
 
-    An example that cannot be read is replaced by another one, and the reason is kept. A ValueError says that the
-    examples of a step cannot be shared by the processes and micro-batches.
+    An unreadable example is replaced by another one, and reported by `rejected`.
+
+    Raises:
+        ValueError: The examples of a step cannot be split evenly over the processes and micro-batches.
     """
 
     def __init__(
@@ -78,21 +84,24 @@ class SupervisedBatches:
         pin_memory: bool = False,
         normalisation: Normalisation = IMAGENET,
     ) -> None:
-        self.examples, self._loading, self._seed = examples, loading, seed
-        self._pin_memory, self._normalisation = pin_memory, normalisation
+        self.examples = examples
+        self._loading = loading
+        self._seed = seed
+        self._pin_memory = pin_memory
+        self._normalisation = normalisation
         self._sampler = Sampler(
             len(examples), seed=seed, run_length=run_length, rank=rank, world_size=world_size, accumulate=accumulate
         )
         self._quarantine = Quarantine(len(examples), loading.max_rejected)
 
     def iterate(self, first: int, last: int) -> Iterator[Batch]:
-        """Yield this process's micro-batches `first`, ..., `last - 1`; errors as of `read_micro_batches`."""
+        """Yield this process's micro-batches `first`, ..., `last - 1`; see `read_micro_batches` for the errors."""
         return read_micro_batches(
             _ExampleDataset(self.examples, self._seed, self._loading.max_rejected),
             self._sampler,
             first,
             last,
-            join=_join,
+            join=_collate,
             quarantine=self._quarantine,
             workers=self._loading.workers,
             prefetch=self._loading.prefetch,
@@ -100,8 +109,9 @@ class SupervisedBatches:
         )
 
     def finish(self, batch: Batch, device: torch.device) -> dict[str, Tensor]:
-        """Return the arrays on `device`, frames (B, 3, H, W) normalised."""
-        return self._normalised({name: array.to(device, non_blocking=True) for name, array in batch["arrays"].items()})
+        """Copy the arrays to `device`, and normalise those that are frames (B, 3, H, W)."""
+        arrays = {name: array.to(device, non_blocking=True) for name, array in batch["arrays"].items()}
+        return self._normalise_frames(arrays)
 
     def fingerprint(self) -> dict[str, Any]:
         return dict(self.examples.fingerprint())
@@ -109,43 +119,54 @@ class SupervisedBatches:
     def rejected(self) -> list[dict[str, str]]:
         return self._quarantine.records()
 
-    def _normalised(self, arrays: dict[str, Tensor]) -> dict[str, Tensor]:
+    def _normalise_frames(self, arrays: dict[str, Tensor]) -> dict[str, Tensor]:
         def are_frames(array: Tensor) -> bool:
             return array.dtype == torch.uint8 and array.ndim == 4 and array.shape[1] == 3
 
-        return {name: normalise(t, self._normalisation) if are_frames(t) else t for name, t in arrays.items()}
+        return {
+            name: normalise(array, self._normalisation) if are_frames(array) else array
+            for name, array in arrays.items()
+        }
 
 
 class _ExampleDataset(Dataset[dict[str, Any]]):
+    """Maps a `Visit` to the `arrays` of an example (None if none could be read) and the `rejected` items."""
+
     def __init__(self, examples: Examples, seed: int, max_rejected: float) -> None:
-        self._examples, self._seed, self._turns = examples, seed, Turns(len(examples), seed, max_rejected)
+        self._examples = examples
+        self._seed = seed
+        self._reader = FallbackReader(len(examples), seed, max_rejected)
 
     def __getitem__(self, visit: Visit) -> dict[str, Any]:
         def read(item: int, attempt: int) -> Example:
             return self._examples.example(item, generator(self._seed, "example", visit.number))
 
-        arrays, rejected = self._turns.take(visit, read)
+        arrays, rejected = self._reader.read(visit, read)
         return {"arrays": arrays, "rejected": rejected}
 
 
-def _join(read: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    rejected = [rejection for one in read for rejection in one["rejected"]]
-    if any(one["arrays"] is None for one in read):
+def _collate(samples: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    rejected = [rejection for sample in samples for rejection in sample["rejected"]]
+    examples = [sample["arrays"] for sample in samples]
+    if any(example is None for example in examples):
         return {"arrays": None, "rejected": rejected}
-    arrays = {name: torch.from_numpy(np.stack([one["arrays"][name] for one in read])) for name in read[0]["arrays"]}
+
+    arrays = {name: torch.from_numpy(np.stack([example[name] for example in examples])) for name in examples[0]}
     return {"arrays": arrays, "rejected": rejected}
 
 
-# -- synthetic scenes as labelled examples: rendered by reading processes, or by batches on the training device --------
+# Synthetic scenes as labelled examples, rendered either by the workers or in batches on the training device
 
 Task = Literal["flow", "segmentation"]
 
 
-def labelled(scenes: WorldPairs, task: Task) -> dict[str, Tensor]:
-    """Return what a task learns from: frames in grey levels, and the ground truth.
+def select_task_tensors(scenes: WorldPairs, task: Task) -> dict[str, Tensor]:
+    """Select a task's input frames (values from 0 to 255) and ground truth from rendered scenes.
 
-    Flow: `source` and `target` (B, 3, H, W), `flow` (B, 2, H, W), `valid` and `occluded` (B, H, W); points that become
-    occluded are valid too, as in the published datasets. Segmentation: `image` (B, 3, H, W) and `labels` (B, H, W).
+    Returns:
+        For segmentation, `image` (B, 3, H, W) and `labels` (B, H, W). For flow, `source` and `target` (B, 3, H, W),
+        `flow` (B, 2, H, W), and `valid` and `occluded` (B, H, W). As in the published datasets, points that become
+        occluded are valid too.
     """
     if task == "segmentation":
         return {"image": scenes.first, "labels": scenes.labels}
@@ -159,20 +180,30 @@ def labelled(scenes: WorldPairs, task: Task) -> dict[str, Tensor]:
 
 
 def world_seed(draw: np.random.Generator) -> int:
-    """Draw the seed of a scene that is not one of the held-out ones."""
+    """Draw the seed of a training scene; it is never that of a held-out scene."""
     return int(draw.integers(0, FIRST_HELD_OUT))
 
 
 class WorldExamples:
-    """`Examples` of synthetic scenes: every turn renders a new one, and `length` of them count as one pass.
+    """Synthetic scenes as `Examples`. Every read renders a new scene, whatever the index.
 
-    `shares` are families of scenes, by what differs from `settings`; a ValueError says that one's are not valid.
+    Args:
+        settings: Settings of the scenes.
+        task: Determines the arrays of an example; see `select_task_tensors`.
+        length: Number of examples that count as one pass.
+        shares: A mixture of scene families, each defined by how it differs from `settings`.
+
+    Raises:
+        ValueError: The settings of a family are invalid.
     """
 
     def __init__(
         self, settings: WorldSettings, task: Task, *, length: int = 10_000, shares: Sequence[WorldShare] = ()
     ) -> None:
-        self.settings, self.task, self.length, self._shares = settings, task, length, shares
+        self.settings = settings
+        self.task = task
+        self.length = length
+        self._shares = shares
         self.mixture = Mixture.of(settings, shares)
 
     def __len__(self) -> int:
@@ -180,19 +211,20 @@ class WorldExamples:
 
     def example(self, index: int, generator: np.random.Generator) -> dict[str, np.ndarray]:
         scenes = self.mixture.render([world_seed(generator)])
-        return {name: values[0].numpy() for name, values in labelled(scenes, self.task).items()}
+        return {name: values[0].numpy() for name, values in select_task_tensors(scenes, self.task).items()}
 
     def fingerprint(self) -> dict[str, Any]:
-        found = WorldSource(self.settings, length=self.length).fingerprint()
+        fingerprint = WorldSource(self.settings, length=self.length).fingerprint()
         if not self._shares:
-            return found
-        pictures = [WorldSource(family).fingerprint()["photographs"] for family in self.mixture.families]
+            return fingerprint
+
+        photographs = [WorldSource(family).fingerprint()["photographs"] for family in self.mixture.families]
         shares = [share.model_dump(mode="json") for share in self._shares]
-        return {**found, "mixture": shares, "mixture_photographs": pictures}
+        return {**fingerprint, "mixture": shares, "mixture_photographs": photographs}
 
 
 class WorldBatches(SupervisedBatches):
-    """The same examples as `SupervisedBatches` gives, rendered a micro-batch at a time on the training device."""
+    """Yields the same examples as `SupervisedBatches`, but renders each micro-batch on the training device."""
 
     examples: WorldExamples
 
@@ -200,13 +232,12 @@ class WorldBatches(SupervisedBatches):
         super().__init__(examples, LoadingSettings(), **sharing)
 
     def iterate(self, first: int, last: int) -> Iterator[Batch]:
-        """Yield the seeds of this process's micro-batches."""
+        """Yield the scene seeds of this process's micro-batches `first`, ..., `last - 1`."""
         for number in range(first, last):
             visits = self._sampler.micro_batch(number)
             yield {"seeds": [world_seed(generator(self._seed, "example", visit.number)) for visit in visits]}
 
     def finish(self, batch: Batch, device: torch.device) -> dict[str, Tensor]:
-        """Render the scenes on `device`, frames normalised."""
-        return self._normalised(
-            labelled(self.examples.mixture.render(batch["seeds"], device=device), self.examples.task)
-        )
+        """Render the scenes on `device`, and normalise their frames."""
+        scenes = self.examples.mixture.render(batch["seeds"], device=device)
+        return self._normalise_frames(select_task_tensors(scenes, self.examples.task))

@@ -1,4 +1,4 @@
-"""Copies from the host to the training device that do not synchronise with it."""
+"""Host-to-device copies that do not synchronise with the device."""
 
 import numpy as np
 import torch
@@ -14,7 +14,7 @@ def to_device(values: Tensor | np.ndarray, device: torch.device | str, dtype: to
     Args:
         values: A tensor or array.
         device: Where to copy them.
-        dtype: Converted to on the host, since MPS has no float64; default: unchanged.
+        dtype: The type to convert to; default: unchanged. The host converts, because MPS has no float64.
 
     Returns:
         The values on the device. On the CPU they may share memory with `values`.

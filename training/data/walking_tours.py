@@ -1,4 +1,4 @@
-"""Instructions and checks for the videos that the paper trains on. Downloads nothing."""
+"""How to obtain Walking Tours, and checks of local copies of it and of BDD100K. Nothing is downloaded."""
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -12,16 +12,16 @@ from midway_hub.media.finding import SPLITS, VIDEO_SUFFIXES, files_in, split_fol
 from midway_hub.media.video import FrameReader, VideoError, open_video
 
 LICENCE = "CC-BY, by the channels that published them"
-BDD_FILES = {"train": 70_000, "val": 10_000, "test": 20_000}
-_SPOTS = 5
-_SLACK = 30.0
+BDD_FILES = {"train": 70_000, "val": 10_000, "test": 20_000}  # number of videos in each split
+_PROBE_FRAMES = 5  # frames that are decoded to check a video
+_DURATION_TOLERANCE = 30.0  # seconds
 
 
 class Tour(NamedTuple):
     """A Walking Tours video."""
 
-    name: str  # of its file here, without the suffix
-    youtube: str  # its id there
+    name: str  # local file name, without the extension
+    youtube: str  # YouTube video id
 
 
 TOURS = (
@@ -39,7 +39,7 @@ TOURS = (
 
 
 def instructions() -> str:
-    """Return what to get and how to name it."""
+    """Return instructions for obtaining the videos and naming their files."""
     lines = "\n".join(f"  {tour.name + '.mp4':<18} https://www.youtube.com/watch?v={tour.youtube}" for tour in TOURS)
     return f"""\
 Walking Tours: ten videos on YouTube, {LICENCE}. This command downloads nothing.
@@ -56,22 +56,28 @@ Then run this command again with the folder; and `pack` the videos before traini
 seeking in hours of video is slow."""
 
 
-class Wanted(NamedTuple):
+class ExpectedVideo(NamedTuple):
     """Expected properties of a video."""
 
     seconds: tuple[float, float]  # shortest and longest duration
-    short_side: int  # pixels
+    short_side: int  # minimum, in pixels
     fps: float | None = None
 
 
-TOUR = Wanted(seconds=(59 * 60.0, (2 * 60 + 55) * 60.0), short_side=720)
-"""The shortest is Wildlife, the longest Bangkok; copies differ in size and rate."""
-BDD_CLIP = Wanted(seconds=(40.0, 40.0), short_side=720, fps=30.0)
+# Wildlife is the shortest tour and Bangkok the longest. Copies differ in resolution and frame rate.
+EXPECTED_TOUR = ExpectedVideo(seconds=(59 * 60.0, (2 * 60 + 55) * 60.0), short_side=720)
+EXPECTED_BDD_CLIP = ExpectedVideo(seconds=(40.0, 40.0), short_side=720, fps=30.0)
 
 
 @dataclass(frozen=True)
 class Found:
-    """What is known of one video: its file's facts, positions that could be decoded of those asked, and remarks."""
+    """The result of checking one video. Its properties are None if it is missing or cannot be opened.
+
+    Attributes:
+        readable: Number of probed frames that could be decoded.
+        asked: Number of frames that were probed.
+        remarks: The problems that were found; empty if there are none.
+    """
 
     name: str
     path: Path | None = None
@@ -84,7 +90,7 @@ class Found:
     remarks: tuple[str, ...] = ()
 
     def cells(self) -> tuple[str, ...]:
-        """Return the row of a table: name, minutes, pixels, frames per second, readable positions and remarks."""
+        """Return a table row: name, minutes, resolution, frame rate, decodable frames and remarks."""
         return (
             self.name,
             "-" if self.seconds is None else f"{self.seconds / 60:.1f}",
@@ -97,7 +103,7 @@ class Found:
 
 @dataclass(frozen=True)
 class FolderCheck:
-    """The videos of a folder, missing ones included, and remarks about the folder as a whole."""
+    """The result of checking a folder: one entry per video, even a missing one, and remarks on the folder itself."""
 
     videos: tuple[Found, ...]
     remarks: tuple[str, ...] = ()
@@ -113,79 +119,104 @@ class FolderCheck:
 
 
 def check_walking_tours(folder: str | Path, *, progress: Callable[[str], None] | None = None) -> FolderCheck:
-    """Check a folder of Walking Tours videos, named as `instructions()` says, or with the YouTube id in the name.
+    """Check a folder of Walking Tours videos.
 
-    `progress` is called with a file's name before it is opened. A FileNotFoundError says that there is no folder.
+    Args:
+        folder: Contains the videos, either named as in `instructions()` or with their YouTube id in the name.
+        progress: Called with a file's name before it is opened.
+
+    Raises:
+        FileNotFoundError: The folder does not exist.
     """
-    files, checked = videos_in(Path(folder)), []
+    files = videos_in(Path(folder))
+    results = []
     for tour in TOURS:
-        path = next((p for p in files if p.stem.lower() == tour.name or tour.youtube in p.name), None)
-        if path is not None and progress:
+        path = next((file for file in files if file.stem.lower() == tour.name or tour.youtube in file.name), None)
+        if path is None:
+            results.append(Found(tour.name, remarks=("missing",)))
+            continue
+        if progress:
             progress(path.name)
-        checked.append(check_video(tour.name, path, TOUR) if path else Found(tour.name, remarks=("missing",)))
-    return FolderCheck(tuple(checked))
+        results.append(check_video(tour.name, path, EXPECTED_TOUR))
+    return FolderCheck(tuple(results))
 
 
 def check_bdd100k(
     folder: str | Path, *, split: str = "train", samples: int = 20, progress: Callable[[str], None] | None = None
 ) -> FolderCheck:
-    """Check a folder of BDD100K videos: count the files and open some of them, spread evenly over the sorted list.
+    """Check a folder of BDD100K videos: count the files, and open a sample of them.
 
-    `folder` is the flat one of a split (`bdd100k/videos/train`), or the one above it; `split` is train, val or test, by
-    any of their usual names. `progress` is called with a file's name before it is opened.
+    Args:
+        folder: The folder of a split (`bdd100k/videos/train`), or its parent.
+        split: train, val or test, or another common name for one of them.
+        samples: Number of videos to open, spread evenly over the sorted files.
+        progress: Called with a file's name before it is opened.
 
     Raises:
         ValueError: There is no such split, or `samples` is negative.
+        FileNotFoundError: The folder does not exist.
     """
-    known = SPLITS.get(split.lower())
-    if known is None:
+    split_name = SPLITS.get(split.lower())
+    if split_name is None:
         raise ValueError(f"split must be one of {', '.join(BDD_FILES)}, got {split!r}")
     if samples < 0:
         raise ValueError(f"samples must be at least 0, got {samples}")
-    below = split_folder(Path(folder) / split)
-    files, wanted = videos_in(below if below.is_dir() else Path(folder), (".mov",)), BDD_FILES[known]
-    remarks = () if len(files) == wanted else (f"found {len(files)} .mov files, but the {known} split has {wanted}",)
-    checked = []
-    for place in np.unique(np.linspace(0, len(files) - 1, samples if files else 0).astype(int)):
+
+    # Count the files
+    subfolder = split_folder(Path(folder) / split)
+    files = videos_in(subfolder if subfolder.is_dir() else Path(folder), (".mov",))
+    expected_count = BDD_FILES[split_name]
+    remarks: tuple[str, ...] = ()
+    if len(files) != expected_count:
+        remarks = (f"found {len(files)} .mov files, but the {split_name} split has {expected_count}",)
+
+    # Open some of them
+    results = []
+    for index in np.unique(np.linspace(0, len(files) - 1, samples if files else 0).astype(int)):
         if progress:
-            progress(files[place].name)
-        checked.append(check_video(files[place].name, files[place], BDD_CLIP))
-    return FolderCheck(tuple(checked), remarks)
+            progress(files[index].name)
+        results.append(check_video(files[index].name, files[index], EXPECTED_BDD_CLIP))
+    return FolderCheck(tuple(results), remarks)
 
 
 def videos_in(folder: Path, suffixes: Sequence[str] = VIDEO_SUFFIXES) -> tuple[Path, ...]:
-    """List the videos of a flat folder in natural order; a FileNotFoundError says that there is none."""
+    """List the videos directly in a folder, in natural order.
+
+    Raises:
+        FileNotFoundError: The folder does not exist.
+    """
     if not folder.is_dir():
         raise FileNotFoundError(f"{folder} is not a folder; give the folder that contains the videos")
     return files_in(folder, suffixes)
 
 
-def check_video(name: str, path: Path, wanted: Wanted) -> Found:
-    """Open a video and decode frames at several positions, from the first to the last."""
+def check_video(name: str, path: Path, wanted: ExpectedVideo) -> Found:
+    """Compare a video's properties with the expected ones, and decode a few frames from the first to the last."""
     try:
         with open_video(path, num_threads=1) as reader:
-            spots = np.unique(np.linspace(0, len(reader) - 1, _SPOTS).astype(int)).tolist()
-            broken = [spot for spot in spots if not _readable(reader, spot)]
-            facts = (reader.duration, reader.width, reader.height, reader.fps)
+            probes = np.unique(np.linspace(0, len(reader) - 1, _PROBE_FRAMES).astype(int)).tolist()
+            broken = [index for index in probes if not _can_decode(reader, index)]
+            properties = (reader.duration, reader.width, reader.height, reader.fps)
     except (VideoError, OSError) as error:
         return Found(name, path, remarks=(f"cannot be opened: {error}",))
-    remarks = (*_differences(*facts, wanted), *(f"frame {spot} cannot be decoded" for spot in broken))
-    return Found(name, path, *facts, readable=len(spots) - len(broken), asked=len(spots), remarks=remarks)
+
+    remarks = (*_describe_mismatches(*properties, wanted), *(f"frame {index} cannot be decoded" for index in broken))
+    return Found(name, path, *properties, readable=len(probes) - len(broken), asked=len(probes), remarks=remarks)
 
 
-def _readable(reader: FrameReader, spot: int) -> bool:
+def _can_decode(reader: FrameReader, index: int) -> bool:
     try:
-        reader.get_frames([spot])
+        reader.get_frames([index])
     except VideoError:
         return False
     return True
 
 
-def _differences(seconds: float, width: int, height: int, fps: float, wanted: Wanted) -> Iterator[str]:
-    shortest, longest = wanted.seconds
-    if not shortest - _SLACK <= seconds <= longest + _SLACK:
+def _describe_mismatches(seconds: float, width: int, height: int, fps: float, expected: ExpectedVideo) -> Iterator[str]:
+    shortest, longest = expected.seconds
+    if not shortest - _DURATION_TOLERANCE <= seconds <= longest + _DURATION_TOLERANCE:
         yield f"lasts {seconds / 60:.1f} min, expected {shortest / 60:.1f} to {longest / 60:.1f} min"
-    if min(width, height) < wanted.short_side:
-        yield f"{width}x{height}, expected a short side of at least {wanted.short_side}"
-    if wanted.fps is not None and abs(fps - wanted.fps) > 1:
-        yield f"{fps:.2f} frames per second, expected about {wanted.fps:g}"
+    if min(width, height) < expected.short_side:
+        yield f"{width}x{height}, expected a short side of at least {expected.short_side}"
+    if expected.fps is not None and abs(fps - expected.fps) > 1:
+        yield f"{fps:.2f} frames per second, expected about {expected.fps:g}"

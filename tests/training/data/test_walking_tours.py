@@ -1,4 +1,4 @@
-"""What to get to train as the paper does, and whether a folder holds it."""
+"""The Walking Tours instructions, and the checks of Walking Tours and BDD100K folders."""
 
 import shutil
 
@@ -8,7 +8,7 @@ from video_clips import write_clip
 from midway_hub.training.data.walking_tours import (
     BDD_FILES,
     TOURS,
-    Wanted,
+    ExpectedVideo,
     check_bdd100k,
     check_video,
     check_walking_tours,
@@ -22,7 +22,7 @@ def clip(tmp_path_factory):
     return write_clip(tmp_path_factory.mktemp("clips") / "clip.mp4")
 
 
-def test_instructions_name_every_tour_its_id_and_the_licence():
+def test_instructions_list_tours_and_licence():
     text = instructions()
     assert len(TOURS) == 10
     assert all(f"{tour.name}.mp4" in text and f"watch?v={tour.youtube}" in text for tour in TOURS)
@@ -37,7 +37,7 @@ def test_empty_folder_misses_every_tour(tmp_path):
     assert not check.complete
 
 
-def test_tours_are_found_by_name_in_any_case_and_by_id(tmp_path, clip):
+def test_tours_are_found_by_name_or_id(tmp_path, clip):
     shutil.copy(clip, tmp_path / "Venice.MP4")
     shutil.copy(clip, tmp_path / "a walk [_NmYvuEILw4].mkv")
     opened = []
@@ -47,7 +47,7 @@ def test_tours_are_found_by_name_in_any_case_and_by_id(tmp_path, clip):
     assert opened == ["Venice.MP4", "a walk [_NmYvuEILw4].mkv"]
 
 
-def test_what_a_file_says_of_itself_is_held_against_what_is_known(tmp_path, clip):
+def test_unexpected_properties_are_reported(tmp_path, clip):
     shutil.copy(clip, tmp_path / "venice.mp4")
     (venice,) = [video for video in check_walking_tours(tmp_path).videos if video.path]
     assert (venice.width, venice.height, venice.readable, venice.asked) == (128, 96, 5, 5)
@@ -59,32 +59,32 @@ def test_what_a_file_says_of_itself_is_held_against_what_is_known(tmp_path, clip
     )
 
 
-def test_video_as_it_should_be_has_no_remarks(clip):
-    wanted = Wanted(seconds=(1.0, 3.0), short_side=96, fps=30.0)
+def test_matching_video_has_no_remarks(clip):
+    wanted = ExpectedVideo(seconds=(1.0, 3.0), short_side=96, fps=30.0)
     assert check_video("clip", clip, wanted).remarks == ()
-    slower = Wanted(seconds=(1.0, 3.0), short_side=96, fps=25.0)
+    slower = ExpectedVideo(seconds=(1.0, 3.0), short_side=96, fps=25.0)
     assert check_video("clip", clip, slower).remarks == ("30.00 frames per second, expected about 25",)
 
 
-def test_damage_in_the_middle_is_found(tmp_path):
+def test_mid_file_damage_is_detected(tmp_path):
     path = write_clip(tmp_path / "clip.mp4", options={"g": "10"})
     content = bytearray(path.read_bytes())
     start, stop = len(content) // 3, 2 * len(content) // 3
     content[start:stop] = bytes(byte ^ 0x5A for byte in content[start:stop])
     path.write_bytes(content)
-    found = check_video("clip", path, Wanted(seconds=(0, 9), short_side=1))
+    found = check_video("clip", path, ExpectedVideo(seconds=(0, 9), short_side=1))
     assert found.remarks
     assert found.readable < found.asked or "cannot be opened" in found.remarks[0]
 
 
-def test_file_that_is_no_video_is_named_with_the_reason(tmp_path):
+def test_invalid_video_file_is_reported(tmp_path):
     (tmp_path / "venice.mp4").write_bytes(b"not a video")
     text = str(check_walking_tours(tmp_path))
     assert "cannot be opened" in text
     assert "venice" in text
 
 
-def test_bdd_folder_is_counted_and_sampled_evenly(tmp_path, clip):
+def test_bdd_folder_is_counted_and_sampled(tmp_path, clip):
     for number in range(9):
         shutil.copy(clip, tmp_path / f"{number}.mov")
     (tmp_path / "notes.txt").write_text("no video")
@@ -94,20 +94,20 @@ def test_bdd_folder_is_counted_and_sampled_evenly(tmp_path, clip):
     assert "found 9 .mov files" in str(check)
 
 
-def test_bdd_folder_with_the_right_count_has_no_remark_on_it(tmp_path, clip, monkeypatch):
+def test_complete_bdd_folder_has_no_remarks(tmp_path, clip, monkeypatch):
     monkeypatch.setitem(BDD_FILES, "val", 2)
     for number in range(2):
         shutil.copy(clip, tmp_path / f"{number}.mov")
     assert check_bdd100k(tmp_path, split="val", samples=0).remarks == ()
 
 
-def test_folder_that_is_not_there_is_refused(tmp_path):
+def test_missing_folder_raises(tmp_path):
     for check in (check_walking_tours, check_bdd100k):
         with pytest.raises(FileNotFoundError, match="nowhere is not a folder"):
             check(tmp_path / "nowhere")
 
 
-def test_unknown_split_and_negative_count_are_refused(tmp_path):
+def test_invalid_split_and_sample_count_raise(tmp_path):
     with pytest.raises(ValueError, match=r"split.*train, val, test.*got 'night'"):
         check_bdd100k(tmp_path, split="night")
     with pytest.raises(ValueError, match=r"samples.*at least 0.*got -1"):

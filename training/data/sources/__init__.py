@@ -1,4 +1,4 @@
-"""Where clips come from: the source that a configuration asks for."""
+"""Sources of clips, and the factory that opens the one that a configuration selects."""
 
 from pathlib import Path
 
@@ -17,40 +17,59 @@ def build_source(
     index_cache: Path | None = None,
     shards: Path | None = None,
 ) -> ClipSource:
-    """Open the source of clips that the `data` section of a configuration names, and check that it holds any.
+    """Open the source that the `data` section of a configuration selects, and check that it contains data.
 
-    Synthetic scenes follow from `seed`, and come with their flow where `flow` is wanted. The folder `index_cache` keeps
-    lists of the videos' frames, so that a visit need not read a whole file; `shards` records those that a run began
-    with. Errors say that there is nothing at `data.path`, or what there is instead.
+    Args:
+        settings: The `data` section.
+        frames: The kind of clip to sample.
+        flow: Whether the method needs optical flow. Synthetic scenes then include their ground truth, unless
+            `data.flow` selects another provider.
+        seed: The seed of synthetic scenes.
+        index_cache: A folder that caches the frame index of each video, so that a visit need not scan the whole file.
+        shards: A folder in which to record the shards that a run started with.
+
+    Raises:
+        FileNotFoundError: There is nothing at `data.path`.
+        ValueError: `data.path` contains no usable data; the message says what it contains instead.
     """
-    path, gap = settings.path, settings.gap
+    path = settings.path
+    gap = settings.gap
+
     if settings.source == "synthetic":
         from midway_hub.training.data.synthetic import WorldSource
 
         return WorldSource(settings.world, seed, frames=frames, flow=flow and settings.flow.provider == WORLD)
+
     if settings.source in ("webdataset", "huggingface"):
         from midway_hub.training.data.shards.source import open_shards
 
         return open_shards(settings, frames, shards)
-    if not isinstance(path, Path):
+
+    if not isinstance(path, Path):  # a URL, which among the remaining sources only a pack accepts
         from midway_hub.training.data.packs.source import RemotePackSource
         from midway_hub.training.data.shards.source import open_cache
 
-        mixed, retries = settings.mixed_shards, settings.retries
-        return RemotePackSource(str(path), open_cache(settings), gap, mixed=mixed, retries=retries, frames=frames)
+        return RemotePackSource(
+            str(path), open_cache(settings), gap, mixed=settings.mixed_shards, retries=settings.retries, frames=frames
+        )
+
     if settings.source == "pack":
         from midway_hub.training.data.packs import PackSource
 
         return PackSource(path, gap, frames=frames)
+
     if settings.source == "features":
         from midway_hub.training.data.features import FeatureSource
 
         return FeatureSource(path, gap, frames=frames)
+
     if settings.source == "videos":
         from midway_hub.training.data.sources.videos import VideoSource
 
-        reader, pattern = settings.reader, settings.pattern
-        return VideoSource(path, gap, pattern=pattern, reader=reader, index_cache=index_cache, frames=frames)
+        return VideoSource(
+            path, gap, pattern=settings.pattern, reader=settings.reader, index_cache=index_cache, frames=frames
+        )
+
     from midway_hub.training.data.sources.frames import FrameSource
 
     return FrameSource(

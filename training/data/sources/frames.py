@@ -1,4 +1,4 @@
-"""Clips from decoded frames, one folder of numbered images per video, and when each frame was, by its name."""
+"""Sample clips from videos that are stored as folders of images, whose names give their order and timing."""
 
 import logging
 from collections import Counter
@@ -11,22 +11,25 @@ import numpy as np
 
 from midway_hub.media.finding import Series, count_endings, series_of
 from midway_hub.media.picture_files import read_picture
-from midway_hub.training.data.clip import SLACK, Clip, SampleError, choose_frames, too_short, within_gap
+from midway_hub.training.data.clip import TIME_TOLERANCE, Clip, SampleError, choose_frames, find_pair_ranges, too_short
 from midway_hub.training.data.needs import PAIR, Frames
 from midway_hub.training.data.settings import GapSettings, TimeUnit
 from midway_hub.training.data.sources.videos import find_files, hash_files
 
 logger = logging.getLogger("midway_hub")
 
-SECONDS: dict[TimeUnit, int] = {"s": 1, "ms": 10**3, "us": 10**6, "ns": 10**9}
-"""Units of time in a second."""
-CUT = 10  # usual steps from which an irregular one is a cut: no pair of frames spans it
+UNITS_PER_SECOND: dict[TimeUnit, int] = {"s": 1, "ms": 10**3, "us": 10**6, "ns": 10**9}
+CUT_FACTOR = 10  # in irregular numbering, a step of this many median steps is a cut, which no pair spans
 
 
 class FrameFolder(NamedTuple):
-    """Decoded frames of one video: their folder below the one searched, file names in order, and the video's name.
+    """The image files of one video.
 
-    The name is the folder, and where it holds several videos, the form of the names, too: `day/left_*.png`.
+    Attributes:
+        folder: Their folder, relative to the root of the dataset.
+        names: Their file names, in temporal order.
+        name: Name of the video: the folder or, if that contains several videos, a pattern such as `day/left_*.png`.
+        series: The numbering that was parsed from the file names.
     """
 
     folder: str
@@ -36,112 +39,155 @@ class FrameFolder(NamedTuple):
 
 
 def find_frame_folders(path: Path, pattern: str = "*") -> list[FrameFolder]:
-    """Find the folders of decoded frames: `path` itself if it holds images, and all folders below it that do.
+    """Find the videos that are stored as images in `path` and its subfolders.
 
-    Frames are in natural order. Those of several videos in one folder, such as two cameras', are told apart by their
-    names (`midway_hub.media.finding.series_of`); files named unlike all others are left out with a warning. Errors
-    name a folder that is not there, or holds no image that matches the pattern (e.g. `frame_*.png`) or has an order.
+    Frames are sorted in natural order. Several videos in one folder, such as those of two cameras, are distinguished by
+    their file names (`midway_hub.media.finding.series_of`). Files that fit no video are skipped with a warning.
+
+    Args:
+        path: The root of the dataset.
+        pattern: A glob that selects the images, e.g. `frame_*.png`.
+
+    Raises:
+        FileNotFoundError: The path does not exist.
+        ValueError: The path is a file, no image matches the pattern, or the file names in a folder define no order.
     """
     if path.is_file():
         raise ValueError(
             f"data.source=frames needs a folder of images, but {path} is a file; for a video, use data.source=videos"
         )
-    folders: dict[str, list[str]] = {}
-    items = [PurePosixPath(item.name) for item in find_files(path, "image")]
-    for item in items:
-        if item.match(pattern):
-            folders.setdefault(item.parent.as_posix(), []).append(item.name)
-    if not folders:
-        held = count_endings(Counter(item.suffix.lower() for item in items))
-        raise ValueError(f"no image in {path} matches data.pattern={pattern!r}; found {held}")
-    return [video for folder in sorted(folders) for video in _videos_of(path, folder, folders[folder])]
+
+    names_by_folder: dict[str, list[str]] = {}
+    images = [PurePosixPath(item.name) for item in find_files(path, "image")]
+    for image in images:
+        if image.match(pattern):
+            names_by_folder.setdefault(image.parent.as_posix(), []).append(image.name)
+    if not names_by_folder:
+        extensions = count_endings(Counter(image.suffix.lower() for image in images))
+        raise ValueError(f"no image in {path} matches data.pattern={pattern!r}; found {extensions}")
+
+    videos: list[FrameFolder] = []
+    for folder in sorted(names_by_folder):
+        videos.extend(_split_into_videos(path, folder, names_by_folder[folder]))
+    return videos
 
 
-def _videos_of(path: Path, folder: str, names: list[str]) -> Iterator[FrameFolder]:
+def _split_into_videos(root: Path, folder: str, names: list[str]) -> Iterator[FrameFolder]:
+    """Group the images of one folder into videos by their names."""
     try:
-        found, strays = series_of(names)
+        videos, strays = series_of(names)
     except ValueError as error:
-        raise ValueError(f"folder {path / folder}: {error}, or choose files with data.pattern") from None
+        raise ValueError(f"folder {root / folder}: {error}, or choose files with data.pattern") from None
+
     if strays:
-        shown = ", ".join(strays[:3])
-        logger.warning("%s: skipped %d files that are not named like the frames: %s", path / folder, len(strays), shown)
-    if len(found) > 1:
-        forms = ", ".join(f"{series.form} ({len(series.names)})" for series in found[:4])
-        logger.info("%s contains %d videos: %s", path / folder, len(found), forms)
-    for series in found:
-        yield FrameFolder(folder, [*series.names], f"{folder}/{series.form}" if len(found) > 1 else folder, series)
+        examples = ", ".join(strays[:3])
+        logger.warning(
+            "%s: skipped %d files that are not named like the frames: %s", root / folder, len(strays), examples
+        )
+    if len(videos) > 1:
+        patterns = ", ".join(f"{series.form} ({len(series.names)})" for series in videos[:4])
+        logger.info("%s contains %d videos: %s", root / folder, len(videos), patterns)
+
+    for series in videos:
+        name = f"{folder}/{series.form}" if len(videos) > 1 else folder
+        yield FrameFolder(folder=folder, names=[*series.names], name=name, series=series)
 
 
 @dataclass(frozen=True)
-class Places:
-    """Where the frames of a video are."""
+class Timeline:
+    """The position in time of each of a video's n images.
 
-    frames: np.ndarray  # (n,) int64 frame numbers
-    seconds: np.ndarray | None = None  # (n,) float64, times from the first one; None where names tell none
-    missing: int = 0  # frames that a regular numbering leaves out
-    remark: str = ""  # what users should know; empty where the numbering is regular and complete
-
-
-def places_of(series: Series, unit: TimeUnit | None = None) -> Places:
-    """Read places and, in a `unit`, times out of the names of one video's frames, or raise a ValueError.
-
-    Numbers in equal steps are places, so that a frame that is missing leaves its place empty: the frames around it are
-    not consecutive. Numbers in other steps, such as a camera's timestamps, give an order alone: the frames are
-    consecutive, but for steps of ten usual ones and more, which are cuts.
+    Attributes:
+        frames: (n,) int64 frame numbers, starting at 0. They jump at missing frames and at cuts.
+        seconds: (n,) float64 times relative to the first frame; None unless the file names are read as timestamps.
+        missing: Number of frames that are missing from a regular numbering.
+        remark: A note for the user; empty if the numbering is regular and complete.
     """
-    in_order, seconds = np.arange(len(series.names)), None
+
+    frames: np.ndarray
+    seconds: np.ndarray | None = None
+    missing: int = 0
+    remark: str = ""
+
+
+def places_of(series: Series, unit: TimeUnit | None = None) -> Timeline:
+    """Derive the timeline of a video from its file names.
+
+    If the numbers in the names increase in equal steps, a missing file leaves a hole: the frames on either side are not
+    consecutive. Irregular numbers, such as a camera's timestamps, only define the order. Such frames are consecutive,
+    except where a step is at least `CUT_FACTOR` times the median, which is treated as a cut.
+
+    Args:
+        series: The file names and their numbering.
+        unit: If given, the names are also read as timestamps in this unit.
+
+    Raises:
+        ValueError: `unit` is given, but the names contain no timestamps.
+    """
+    consecutive = np.arange(len(series.names))
+    seconds = None
     if unit is not None:
         if series.stamps is None:
             raise ValueError(
                 f"data.frame_times={unit} needs timestamps in the file names, got {series.names[0]}; set it to null"
             )
-        scale = SECONDS[unit] * 10**series.decimals
+        scale = UNITS_PER_SECOND[unit] * 10**series.decimals
         seconds = np.array([(stamp - series.stamps[0]) / scale for stamp in series.stamps])
     if series.numbers is None or len(series.numbers) < 2:
-        return Places(in_order, seconds)
-    # Python's own numbers first: timestamps of nanoseconds may be beyond those of numpy.
+        return Timeline(consecutive, seconds)
+
+    # Subtract as Python integers, because nanosecond timestamps may be too large for numpy
     numbers = np.array([number - series.numbers[0] for number in series.numbers], dtype=np.float64)
     steps = np.diff(numbers)
-    usual, least = float(np.median(steps)), float(steps.min())
-    if (steps == usual).all():
-        return Places(in_order, seconds)
-    if usual == least and not (steps % least).any():
-        frames = np.rint(numbers / least).astype(np.int64)
-        missing, gap = int(frames[-1]) + 1 - len(frames), int(np.argmax(steps > least))
-        seen = f"{series.names[gap]} is followed by {series.names[gap + 1]}"
-        return Places(frames, seconds, missing, f"{missing} frames are missing: {seen}")
-    jumps = np.where(steps >= CUT * usual, np.ceil(steps / usual), 1).astype(np.int64)
-    cuts = int((jumps > 1).sum())
-    cut = f", {cuts} of them treated as cuts" if cuts else ""
-    remark = f"its frame numbers increase in steps of {least:.6g} to {steps.max():.6g}{cut}"
-    return Places(np.concatenate([[0], np.cumsum(jumps)]), seconds, 0, remark)
+    median_step = float(np.median(steps))
+    min_step = float(steps.min())
+
+    # Regular and complete
+    if (steps == median_step).all():
+        return Timeline(consecutive, seconds)
+
+    # Regular, with missing frames: every step is a multiple of the usual one
+    if median_step == min_step and not (steps % min_step).any():
+        frames = np.rint(numbers / min_step).astype(np.int64)
+        missing = int(frames[-1]) + 1 - len(frames)
+        first_hole = int(np.argmax(steps > min_step))
+        example = f"{series.names[first_hole]} is followed by {series.names[first_hole + 1]}"
+        return Timeline(frames, seconds, missing=missing, remark=f"{missing} frames are missing: {example}")
+
+    # Irregular: every step counts as one frame, except at cuts
+    increments = np.where(steps >= CUT_FACTOR * median_step, np.ceil(steps / median_step), 1).astype(np.int64)
+    num_cuts = int((increments > 1).sum())
+    cuts_note = f", {num_cuts} of them treated as cuts" if num_cuts else ""
+    remark = f"its frame numbers increase in steps of {min_step:.6g} to {steps.max():.6g}{cuts_note}"
+    return Timeline(np.concatenate([[0], np.cumsum(increments)]), seconds, missing=0, remark=remark)
 
 
 @dataclass(frozen=True)
 class Clock:
-    """Measures how far apart decoded frames are: by the times in their names (`frame_times`), or their frame rate."""
+    """Measures gaps between images: by the timestamps in their names if `frame_times` is set, else by `frame_rate`."""
 
     gap: GapSettings
     frame_rate: float = 30.0
     frame_times: TimeUnit | None = None
 
     @property
-    def timed(self) -> bool:
-        """Whether gaps are measured by the times in names."""
+    def uses_timestamps(self) -> bool:
+        """Whether gaps are measured by the timestamps in the file names, rather than in frames."""
         return self.frame_times is not None and self.gap.unit == "seconds"
 
     @property
     def range(self) -> tuple[float, float]:
-        """The least and the largest gap, in the unit of `axis`."""
-        scale = 1 if self.gap.unit == "frames" or self.timed else self.frame_rate
-        least, most = self.gap.range
-        return float(least * scale), float(most * scale)
+        """The minimum and maximum gap, in the unit of `positions`."""
+        scale = 1 if self.gap.unit == "frames" or self.uses_timestamps else self.frame_rate
+        min_gap, max_gap = self.gap.range
+        return float(min_gap * scale), float(max_gap * scale)
 
-    def axis(self, places: Places) -> np.ndarray:
-        """Return where the frames of a video are, in the unit that gaps are measured in."""
-        return places.seconds if self.timed and places.seconds is not None else places.frames
+    def positions(self, places: Timeline) -> np.ndarray:
+        """Return the position (n,) of each image: seconds if `uses_timestamps`, otherwise its frame number."""
+        return places.seconds if self.uses_timestamps and places.seconds is not None else places.frames
 
-    def seconds(self, places: Places, first: int, second: int) -> float:
+    def seconds(self, places: Timeline, first: int, second: int) -> float:
+        """Return the time from image `first` to image `second`."""
         if places.seconds is not None:
             return float(places.seconds[second] - places.seconds[first])
         return int(places.frames[second] - places.frames[first]) / self.frame_rate
@@ -150,7 +196,7 @@ class Clock:
 def clips_of_frames(
     name: str,
     files: Sequence[str],
-    places: Places,
+    places: Timeline,
     clock: Clock,
     frames: Frames,
     count: int,
@@ -159,31 +205,50 @@ def clips_of_frames(
     *,
     first: int | None = None,
 ) -> list[Clip]:
-    """Take clips of a video's decoded frames; a SampleError says that it is too short, or frames do not fit together.
+    """Sample clips from a video that is stored as images.
 
-    `read` reads a frame, given its number among the `files`: (H, W, 3) uint8. `first` is the first frame of all clips,
-    if it is not drawn.
+    Args:
+        name: Name of the video.
+        files: File names of its images, in order.
+        places: Their timeline.
+        clock: Measures the gaps between them.
+        frames: The kind of clip to sample.
+        count: Number of clips.
+        generator: The source of randomness.
+        read: Maps an index into `files` to the image, (H, W, 3) uint8.
+        first: For pairs, a fixed first frame; by default it is sampled.
+
+    Raises:
+        SampleError: The video is too short, or the frames of a clip differ in size.
     """
-    axis = clock.axis(places)
-    if first is not None:  # what it can reach, and the frame behind that, which shows that there is room
-        axis = axis[first : np.searchsorted(axis, axis[first] + clock.range[1] + SLACK, side="right") + 1]
-    chosen = choose_frames(axis, frames, clock.range, count, generator, first=None if first is None else 0)
-    if chosen is None:
-        raise too_short(name, f"{len(axis)} frames", frames, clock.gap)
+    positions = clock.positions(places)
+    if first is not None:
+        # Search only the frames within the largest gap of `first`, and one more, which shows that this gap fits
+        end = np.searchsorted(positions, positions[first] + clock.range[1] + TIME_TOLERANCE, side="right") + 1
+        positions = positions[first:end]
+    clip_offsets = choose_frames(positions, frames, clock.range, count, generator, first=None if first is None else 0)
+    if clip_offsets is None:
+        raise too_short(name, f"{len(positions)} frames", frames, clock.gap)
+
     clips = []
-    for numbers in (tuple((first or 0) + number for number in clip) for clip in chosen):
-        images = tuple(map(read, numbers))
-        for number, image in zip(numbers, images, strict=True):
+    for offsets in clip_offsets:
+        indices = tuple((first or 0) + offset for offset in offsets)
+        images = tuple(map(read, indices))
+        for index, image in zip(indices, images, strict=True):
             if image.shape != images[0].shape:
-                sizes = " and ".join(f"{it.shape[1]}x{it.shape[0]}" for it in (images[0], image))
-                raise SampleError(name, f"frames {files[numbers[0]]} and {files[number]} differ in size: {sizes}")
-        times = tuple(clock.seconds(places, numbers[0], number) for number in numbers)
-        clips.append(Clip(images, name, numbers, times))
+                sizes = " and ".join(f"{frame.shape[1]}x{frame.shape[0]}" for frame in (images[0], image))
+                raise SampleError(name, f"frames {files[indices[0]]} and {files[index]} differ in size: {sizes}")
+        times = tuple(clock.seconds(places, indices[0], index) for index in indices)
+        clips.append(Clip(pictures=images, name=name, frames=indices, times=times))
     return clips
 
 
 def read_frame(source: Path | bytes, name: str) -> np.ndarray:
-    """Read a decoded frame, (H, W, 3) uint8; a SampleError says that it cannot be read."""
+    """Decode an image file, given by its path or its contents, to (H, W, 3) uint8.
+
+    Raises:
+        SampleError: It cannot be read.
+    """
     try:
         return read_picture(source, name)
     except (OSError, ValueError) as error:
@@ -191,10 +256,22 @@ def read_frame(source: Path | bytes, name: str) -> np.ndarray:
 
 
 class FrameSource:
-    """Clips from folders of images; an item is a video or, with `every_pair`, a first frame.
+    """A `ClipSource` that reads folders of images.
 
-    With `every_pair`, every frame that leaves room for the largest gap is the first of a pair once per pass. Errors are
-    those of `find_frame_folders`, and a ValueError if names give no times, or no video is long enough for `every_pair`.
+    Args:
+        path: The root of the dataset; see `find_frame_folders`.
+        gap: The gap between consecutive frames of a clip.
+        pattern: A glob that selects the images.
+        frame_rate: Frames per second, unless `frame_times` is given.
+        frame_times: The unit of the timestamps in the file names, if these are to be used.
+        every_pair: Make each frame that leaves room for the largest gap an item, so that it starts a pair once per
+            pass. By default an item is a video.
+        frames: The kind of clip to sample.
+
+    Raises:
+        FileNotFoundError: The path does not exist.
+        ValueError: There are no usable images, or their names lack the timestamps for `frame_times`; or, with
+            `every_pair`, the clips are not pairs or no video is long enough.
     """
 
     def __init__(
@@ -208,65 +285,80 @@ class FrameSource:
         every_pair: bool = False,
         frames: Frames = PAIR,
     ) -> None:
-        self.path, self.gap, self.every_pair, self.frames = path, gap, every_pair, frames
+        self.path = path
+        self.gap = gap
+        self.every_pair = every_pair
+        self.frames = frames
         self._clock = Clock(gap, frame_rate, frame_times)
         if every_pair and frames.kind != "pair":
             raise ValueError(
                 f"data.every_pair supports only frame pairs, but this method needs {frames}; set it to false"
             )
+
         self.folders = find_frame_folders(path, pattern)
-        self._places = [self._read_places(video) for video in self.folders]
+        self._timelines = [self._read_timeline(video) for video in self.folders]
         if not every_pair:
             return
-        self._firsts = [within_gap(self._clock.axis(places), self._clock.range)[0] for places in self._places]
-        self._ends = np.cumsum([len(firsts) for firsts in self._firsts])
-        if not self._ends[-1]:
+
+        # The items are the valid first frames of all videos, numbered consecutively
+        self._first_frames = [
+            find_pair_ranges(self._clock.positions(timeline), self._clock.range)[0] for timeline in self._timelines
+        ]
+        self._item_ends = np.cumsum([len(first_frames) for first_frames in self._first_frames])
+        if not self._item_ends[-1]:
             longest = max(len(video.names) for video in self.folders)
             raise ValueError(
                 f"no folder in {path} has enough frames for a gap of {gap} (the longest has {longest}); lower data.gap"
             )
 
     def __len__(self) -> int:
-        return int(self._ends[-1]) if self.every_pair else len(self.folders)
+        return int(self._item_ends[-1]) if self.every_pair else len(self.folders)
 
     def clips(self, index: int, count: int, generator: np.random.Generator) -> list[Clip]:
-        number, first = index, None
+        """Sample `count` clips from one item; see `ClipSource`."""
+        video_index = index
+        first = None
         if self.every_pair:
-            number = int(np.searchsorted(self._ends, index, side="right"))
-            first = int(self._firsts[number][index - self._ends[number]])  # counted from the end
-        folder, files, name, _ = self.folders[number]
+            video_index = int(np.searchsorted(self._item_ends, index, side="right"))
+            index_from_end = index - self._item_ends[video_index]  # negative
+            first = int(self._first_frames[video_index][index_from_end])
+        folder, files, name, _ = self.folders[video_index]
 
         def read(frame: int) -> np.ndarray:
             return read_frame(self.path / folder / files[frame], f"{folder}/{files[frame]}")
 
-        places, clock = self._places[number], self._clock
-        return clips_of_frames(name, files, places, clock, self.frames, count, generator, read, first=first)
+        timeline = self._timelines[video_index]
+        return clips_of_frames(name, files, timeline, self._clock, self.frames, count, generator, read, first=first)
 
     def fingerprint(self) -> dict[str, Any]:
-        """Return kind, number of items and of files, a hash of the files' names and sizes, and what is amiss."""
-        named = [f"{video.folder}/{name}" for video in self.folders for name in video.names]
-        amiss = {
-            "missing_frames": sum(places.missing for places in self._places),
-            "videos_of_uneven_numbers": sum(bool(places.remark) and not places.missing for places in self._places),
+        """Return the numbers of items and files, a hash of the files' names and sizes, and any numbering problems."""
+        files = [f"{video.folder}/{name}" for video in self.folders for name in video.names]
+        problems = {
+            "missing_frames": sum(timeline.missing for timeline in self._timelines),
+            "videos_of_uneven_numbers": sum(
+                bool(timeline.remark) and not timeline.missing for timeline in self._timelines
+            ),
         }
         return {
             "kind": "frames",
             "items": len(self),
-            "files": len(named),
-            "hash": hash_files((name, str(self.path / name)) for name in named),
-            **{what: count for what, count in amiss.items() if count},
+            "files": len(files),
+            "hash": hash_files((name, str(self.path / name)) for name in files),
+            **{problem: count for problem, count in problems.items() if count},
         }
 
-    def _read_places(self, video: FrameFolder) -> Places:
-        """Read places out of names, and log where they are not what a decoder writes."""
-        unit, where = self._clock.frame_times, self.path / video.name
+    def _read_timeline(self, video: FrameFolder) -> Timeline:
+        """Derive the timeline of a video, and log missing frames or irregular numbering."""
+        unit = self._clock.frame_times
+        location = self.path / video.name
         try:
-            places = places_of(video.series, unit)
+            timeline = places_of(video.series, unit)
         except ValueError as error:
-            raise ValueError(f"{where}: {error}") from None
-        if places.missing:
-            logger.warning("%s: %s. Frames on either side are not treated as consecutive", where, places.remark)
-        elif places.remark:
+            raise ValueError(f"{location}: {error}") from None
+
+        if timeline.missing:
+            logger.warning("%s: %s. Frames on either side are not treated as consecutive", location, timeline.remark)
+        elif timeline.remark:
             advice = "" if unit else "; if they are timestamps, set data.frame_times=ns (or us, ms, s)"
-            logger.info("%s: %s; the frames are used in order%s", where, places.remark, advice)
-        return places
+            logger.info("%s: %s; the frames are used in order%s", location, timeline.remark, advice)
+        return timeline

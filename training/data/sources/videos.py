@@ -1,4 +1,4 @@
-"""Clips from video files, opened once for several (paper, appendix A), and how files of a dataset are found."""
+"""Find video files and sample clips from them. Each opened video yields several clips (paper, appendix A)."""
 
 import hashlib
 import logging
@@ -18,43 +18,59 @@ from midway_hub.training.data.settings import GapSettings
 
 logger = logging.getLogger("midway_hub")
 
-OTHERS = {
+# By the kind of file that was expected, the advice to give if there is none
+SOURCE_HINTS = {
     "image": "for videos, use data.source=videos",
     "video": "for a folder of frames use data.source=frames, and for a pack data.source=pack",
 }
 
 
 def find_files(path: Path, kind: Literal["image", "video"]) -> tuple[Source, ...]:
-    """Find the images or videos of a folder, a list, or one file; errors say what there is instead."""
+    """Find the images or videos in a folder, a list, or a single file.
+
+    Raises:
+        FileNotFoundError: The path does not exist.
+        ValueError: It contains no file of this kind; the message says what it contains instead.
+    """
     try:
-        found = find_sources(path, kinds=(kind,))
+        listing = find_sources(path, kinds=(kind,))
     except FileNotFoundError as error:
         raise FileNotFoundError(f"data.path: {error} (resolved to {path.absolute()})") from None
     except ValueError as error:
-        raise ValueError(f"data.path: {error}; {OTHERS[kind]}") from None
-    if str(found.left_out):
-        logger.warning("%s: %s", path, found.left_out)
-    return found.items
+        raise ValueError(f"data.path: {error}; {SOURCE_HINTS[kind]}") from None
+
+    if str(listing.left_out):
+        logger.warning("%s: %s", path, listing.left_out)
+    return listing.items
 
 
 def find_videos(path: Path, pattern: str = "*") -> list[tuple[str, str]]:
-    """Return (name, path) of the videos of a folder and all folders below it, a `.txt` list, or one video.
+    """Find the videos of a dataset.
 
-    Those of a folder are sorted as text: runs in progress depend on the order. `pattern` is matched against the end of
-    the path below the folder, e.g. `*.mov`, `day/*.mp4`. Errors as `find_files`.
+    Args:
+        path: A folder, which is searched recursively, a `.txt` list, or one video.
+        pattern: A glob that is matched against the end of the path within the folder, e.g. `*.mov` or `day/*.mp4`.
+
+    Returns:
+        (name, path) of each video.
+
+    Raises:
+        FileNotFoundError: The path does not exist.
+        ValueError: There are no videos, or none matches the pattern.
     """
     items = find_files(path, "video")
-    if path.is_dir():
+    if path.is_dir():  # lexicographic, not natural order: runs in progress depend on it
         items = tuple(sorted(items, key=lambda item: PurePosixPath(item.name)))
-    found = [(item.name, str(item.paths[0])) for item in items if PurePosixPath(item.name).match(pattern)]
-    if not found:
-        others = Counter(PurePosixPath(item.name).suffix.lower() for item in items)
-        raise ValueError(f"no video in {path} matches data.pattern={pattern!r}; found {count_endings(others)}")
-    return found
+
+    videos = [(item.name, str(item.paths[0])) for item in items if PurePosixPath(item.name).match(pattern)]
+    if not videos:
+        extensions = Counter(PurePosixPath(item.name).suffix.lower() for item in items)
+        raise ValueError(f"no video in {path} matches data.pattern={pattern!r}; found {count_endings(extensions)}")
+    return videos
 
 
 def hash_files(files: Iterable[tuple[str, str]]) -> str:
-    """Hash names and sizes of files (name, path), which finds added, missing and cut-off ones without reading them."""
+    """Hash the names and sizes of files (name, path), to detect added, missing and truncated ones without reading."""
     digest = hashlib.sha256()
     for name, path in files:
         try:
@@ -66,10 +82,19 @@ def hash_files(files: Iterable[tuple[str, str]]) -> str:
 
 
 class VideoSource:
-    """Clips of exactly the frames asked for, from the videos that `find_videos` finds, whose errors are raised.
+    """A `ClipSource` that decodes video files, with frame-accurate seeking.
 
-    `index_cache` is a folder that keeps the videos' lists of frames between visits, processes and restarts. A
-    ValueError says that the video reader cannot be used here.
+    Args:
+        path: A folder, a `.txt` list, or one video; see `find_videos`.
+        gap: The gap between consecutive frames of a clip.
+        pattern: A glob that selects the videos.
+        reader: Name of the video reader.
+        index_cache: A folder that caches the frame index of each video across visits, processes and restarts.
+        frames: The kind of clip to sample.
+
+    Raises:
+        FileNotFoundError: The path does not exist.
+        ValueError: No video matches, or the reader is unavailable.
     """
 
     def __init__(
@@ -82,19 +107,23 @@ class VideoSource:
         index_cache: Path | None = None,
         frames: Frames = PAIR,
     ) -> None:
-        if reader != "auto" and (state := available_readers().get(reader, "unknown")).startswith(("not ", "cannot ")):
-            raise ValueError(f"data.reader={reader} is unavailable: {state}; use data.reader=auto")
-        self.gap, self.frames = gap, frames
-        self._options = {"reader": reader, "index_cache": index_cache}
+        if reader != "auto":
+            status = available_readers().get(reader, "unknown")
+            if status.startswith(("not ", "cannot ")):
+                raise ValueError(f"data.reader={reader} is unavailable: {status}; use data.reader=auto")
+
+        self.gap = gap
+        self.frames = frames
+        self._open_options = {"reader": reader, "index_cache": index_cache}
         self.files = find_videos(path, pattern)
 
     def __len__(self) -> int:
         return len(self.files)
 
     def clips(self, index: int, count: int, generator: np.random.Generator) -> list[Clip]:
-        """Open one video and take `count` clips from it; see `ClipSource`."""
+        """Open one video and sample `count` clips from it; see `ClipSource`."""
         name, path = self.files[index]
-        return clips_of_video(path, name, self.gap, count, generator, frames=self.frames, **self._options)
+        return clips_of_video(path, name, self.gap, count, generator, frames=self.frames, **self._open_options)
 
     def fingerprint(self) -> dict[str, Any]:
         return {"kind": "videos", "items": len(self), "hash": hash_files(self.files)}
@@ -110,25 +139,33 @@ def clips_of_video(
     frames: Frames = PAIR,
     **options: Any,
 ) -> list[Clip]:
-    """Open one video with `options` of `open_video`, and take clips; a SampleError says that it cannot give them."""
+    """Open one video and sample `count` clips from it. `options` are passed to `open_video`.
+
+    Raises:
+        SampleError: The video cannot be opened or is too short, or a sampled frame cannot be decoded.
+    """
     try:
         video = open_video(path, num_threads=1, **options)
     except (VideoError, OSError) as error:
-        raise SampleError(name, _reason(error, path), always=isinstance(error, VideoError)) from error
+        raise SampleError(name, _message_without_path(error, path), always=isinstance(error, VideoError)) from error
+
     with video:
-        numbers = np.arange(len(video))
-        times = numbers if gap.unit == "frames" else video.timestamps
-        chosen = choose_frames(times, frames, gap.range, count, generator)
-        if chosen is None:
-            kept = f"{len(video)} frames ({video.duration:.2f} s, {video.fps:.3g} fps)"
-            raise too_short(name, kept, frames, gap)
-        places = np.unique(np.ravel(chosen))
+        # Sample the frames of all clips
+        frame_numbers = np.arange(len(video))
+        times = frame_numbers if gap.unit == "frames" else video.timestamps
+        clip_indices = choose_frames(times, frames, gap.range, count, generator)
+        if clip_indices is None:
+            length = f"{len(video)} frames ({video.duration:.2f} s, {video.fps:.3g} fps)"
+            raise too_short(name, length, frames, gap)
+
+        # Decode each of them once, in order
+        indices = np.unique(np.ravel(clip_indices))
         try:
-            pictures = dict(zip(places.tolist(), video.get_frames(places), strict=True))
+            images = dict(zip(indices.tolist(), video.get_frames(indices), strict=True))
         except (VideoError, OSError) as error:
-            raise SampleError(name, _reason(error, path)) from error
-        return make_clips(chosen, pictures, name, numbers, video.timestamps)
+            raise SampleError(name, _message_without_path(error, path)) from error
+        return make_clips(clip_indices, images, name, frame_numbers, video.timestamps)
 
 
-def _reason(error: Exception, path: str) -> str:
+def _message_without_path(error: Exception, path: str) -> str:
     return str(error).removeprefix(f"{path}: ")

@@ -1,4 +1,4 @@
-"""The views a network sees of a clip: drawn once per sample, cut and coloured on a CPU or batched on a device."""
+"""Augmented views of a clip. `draw` samples their parameters, and `transforms` applies them on any device."""
 
 from midway_hub.training.data.needs import ColorRecipe
 from midway_hub.training.data.views.draw import ColourDraw, CropDraw, DinoViews, ViewDraw, ViewSettings, draw_views
@@ -10,8 +10,8 @@ from midway_hub.training.data.views.transforms import (
     normalise_views,
 )
 
-GROUPS = ("globals", "locals", "dense")  # the groups of views of `ViewSettings`
-ColourRecipe = ColorRecipe
+GROUPS = ("globals", "locals", "dense")  # the groups of views that `ViewSettings` produces
+ColourRecipe = ColorRecipe  # the spelling of the first release
 
 __all__ = [
     "GROUPS",

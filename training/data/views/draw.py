@@ -1,4 +1,7 @@
-"""The views of DINO and Midway: their settings, and all that is random about them, drawn once as plain numbers."""
+"""The view settings of DINO and Midway, and the sampling of augmentation parameters for any method.
+
+All randomness is drawn here, once per clip, as plain numbers. `transforms` applies the result deterministically.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ from midway_hub.training.data.needs import (
 
 
 class DinoViews(Views):
-    """Views of one frame or two that are compared. Defaults are the paper's (appendix B; areas are shares)."""
+    """DINO's global and local views, of one or two frames. The defaults are the paper's (appendix B)."""
 
     frames: Annotated[int, Field(ge=1, le=2)] = 2
     """Number of frames to crop views from: 2 as in Midway's comparison, 1 as in the original DINO."""
@@ -82,40 +85,54 @@ class DinoViews(Views):
 
     @model_validator(mode="before")
     @classmethod
-    def _without_dense(cls, values: Any) -> Any:
-        """Leave out what only methods with dynamics read: recipes and runs of before named it for DINO, too."""
+    def _drop_dense_keys(cls, values: Any) -> Any:
+        """Ignore the `dense_*` keys unless the class has them. Older recipes and runs set them for DINO as well."""
         if isinstance(values, dict):
-            known = as_known(values, cls.model_fields).items()
-            return {k: v for k, v in known if not k.startswith("dense_") or k in cls.model_fields}
+            items = as_known(values, cls.model_fields).items()
+            return {key: value for key, value in items if not key.startswith("dense_") or key in cls.model_fields}
         return values
 
     def palette(self) -> Palette:
-        return Palette(self.jitter, self.jitter_probability, self.grayscale_probability, self.blur_radius)
+        """Return the colour augmentation that all views have in common."""
+        return Palette(
+            jitter=self.jitter,
+            jitter_probability=self.jitter_probability,
+            grayscale_probability=self.grayscale_probability,
+            blur_radius=self.blur_radius,
+        )
 
     def needs(self) -> Needs:
-        palette, within = self.palette(), None
+        """Return the groups `globals` and `locals`, which are cropped from `initial` if there is an initial crop."""
+        palette = self.palette()
+        parent = None
         crops: dict[str, Crops] = {}
         if self.initial_area is not None:
-            within = "initial"
-            side = (self.global_size, self.global_size)
-            crops["initial"] = Crops(side, area=self.initial_area, aspect=self.aspect, same_box=True, pixels=False)
+            parent = "initial"
+            crops["initial"] = Crops(
+                size=(self.global_size, self.global_size),
+                area=self.initial_area,
+                aspect=self.aspect,
+                same_box=True,
+                pixels=False,
+            )
+
         crops["globals"] = Crops(
-            (self.global_size, self.global_size),
-            2,
+            size=(self.global_size, self.global_size),
+            count=2,
             area=self.global_area,
             aspect=self.aspect,
-            within=within,
+            within=parent,
             same_box=True,
             flip=self.flip_probability,
             color=(self.global_1, self.global_2),
             palette=palette,
         )
         crops["locals"] = Crops(
-            (self.local_size, self.local_size),
-            self.local_count,
+            size=(self.local_size, self.local_size),
+            count=self.local_count,
             area=self.local_area,
             aspect=self.aspect,
-            within=within,
+            within=parent,
             flip=self.flip_probability,
             color=(self.local,),
             palette=palette,
@@ -124,7 +141,7 @@ class DinoViews(Views):
 
 
 class ViewSettings(DinoViews):
-    """The views of Midway: those that are compared, and one crop that both frames share for the dynamics."""
+    """Midway's views: those of DINO, and a dense crop for the dynamics loss that both frames share."""
 
     frames: Annotated[int, Field(ge=2, le=2)] = 2
     """Frames per sample; the dynamics need two."""
@@ -139,9 +156,10 @@ class ViewSettings(DinoViews):
     """Apply colour augmentation to the dynamics views."""
 
     def needs(self) -> Needs:
+        """Return DINO's groups and the group `dense`."""
         needs = super().needs()
         dense = Crops(
-            (self.dense_size, self.dense_size),
+            size=(self.dense_size, self.dense_size),
             area=self.dense_area,
             aspect=self.aspect,
             same_box=True,
@@ -154,185 +172,285 @@ class ViewSettings(DinoViews):
 
 Box = tuple[int, int, int, int]
 """Top, left, height and width in pixels."""
-TRIES = 10
+
+MAX_BOX_ATTEMPTS = 10
 JITTER_OPERATIONS = ("brightness", "contrast", "saturation", "hue")
 
 
 def random_box(
     within: Box, area: tuple[float, float], aspect: tuple[float, float] | None, generator: np.random.Generator
 ) -> Box:
-    """Draw a box inside another one, by the rule of torchvision's RandomResizedCrop.
+    """Draw a box inside another one, as torchvision's RandomResizedCrop does.
 
-    `area` bounds its share of the outer box's area, `aspect` its width over height (None: the outer box's own), drawn
-    evenly in its logarithm. Returns the first of ten draws that fits, else the largest centred box of a permitted
-    aspect.
+    Args:
+        within: The outer box.
+        area: Range of the area, as a fraction of the outer box's.
+        aspect: Range of the aspect ratio (width / height), sampled log-uniformly; None: that of the outer box.
+        generator: The source of randomness.
+
+    Returns:
+        The first of ten attempts that fits, or else the largest centred box whose aspect ratio is in the range.
     """
-    top, left, height, width = within
-    aspect = aspect or (width / height, width / height)
-    logarithms = np.log(aspect)
-    for _ in range(TRIES):
-        pixels = height * width * generator.uniform(*area)
-        ratio = math.exp(generator.uniform(*logarithms))
-        w, h = round(math.sqrt(pixels * ratio)), round(math.sqrt(pixels / ratio))
-        if 0 < w <= width and 0 < h <= height:
-            i, j = generator.integers(height - h + 1), generator.integers(width - w + 1)
-            return top + int(i), left + int(j), h, w
-    h, w = min(height, round(width / aspect[0])), min(width, round(height * aspect[1]))
-    return top + (height - h) // 2, left + (width - w) // 2, max(h, 1), max(w, 1)
+    top, left, outer_height, outer_width = within
+    aspect = aspect or (outer_width / outer_height, outer_width / outer_height)
+    log_aspect = np.log(aspect)
+
+    for _ in range(MAX_BOX_ATTEMPTS):
+        target_area = outer_height * outer_width * generator.uniform(*area)
+        ratio = math.exp(generator.uniform(*log_aspect))
+        width = round(math.sqrt(target_area * ratio))
+        height = round(math.sqrt(target_area / ratio))
+        if 0 < width <= outer_width and 0 < height <= outer_height:
+            offset_y = generator.integers(outer_height - height + 1)
+            offset_x = generator.integers(outer_width - width + 1)
+            return top + int(offset_y), left + int(offset_x), height, width
+
+    # Fall back on a centre crop
+    height = min(outer_height, round(outer_width / aspect[0]))
+    width = min(outer_width, round(outer_height * aspect[1]))
+    return top + (outer_height - height) // 2, left + (outer_width - width) // 2, max(height, 1), max(width, 1)
 
 
 @dataclass(frozen=True, eq=False)
 class ColourDraw:
-    """How the colours of V views change, in the order of the attributes."""
+    """The colour augmentation parameters of V views: jitter, greyscale, blur and solarization, applied in this order.
 
-    jitter: np.ndarray  # (V,) bool, whether the four jitter operations are applied
-    factors: np.ndarray  # (V, 4) float64 of brightness, contrast and saturation (1 changes nothing), and turns of hue
-    order: np.ndarray  # (V, 4) int64 which of the four comes first, second, ...
-    grayscale: np.ndarray  # (V,) bool
-    blur: np.ndarray  # (V,) float64 standard deviation in pixels, 0 for none
-    solarize: np.ndarray  # (V,) bool
+    Attributes:
+        jitter: (V,) bool, whether the four jitter operations are applied.
+        factors: (V, 4) float64: the factors of brightness, contrast and saturation (1 changes nothing), and the hue
+            shift as a fraction of a full turn.
+        order: (V, 4) int64, indices into `JITTER_OPERATIONS` in the order of application.
+        grayscale: (V,) bool.
+        blur: (V,) float64, standard deviation in pixels; 0 for no blur.
+        solarize: (V,) bool.
+    """
+
+    jitter: np.ndarray
+    factors: np.ndarray
+    order: np.ndarray
+    grayscale: np.ndarray
+    blur: np.ndarray
+    solarize: np.ndarray
 
     def __len__(self) -> int:
         return len(self.jitter)
 
     def __getitem__(self, index: slice | np.ndarray) -> ColourDraw:
-        return ColourDraw(*(getattr(self, item.name)[index] for item in fields(self)))
+        return ColourDraw(*(getattr(self, field.name)[index] for field in fields(self)))
 
     @classmethod
     def concatenate(cls, draws: Sequence[ColourDraw]) -> ColourDraw:
-        return cls(*(np.concatenate([getattr(draw, item.name) for draw in draws]) for item in fields(cls)))
+        """Join several draws along the view dimension."""
+        return cls(*(np.concatenate([getattr(draw, field.name) for draw in draws]) for field in fields(cls)))
 
 
 @dataclass(frozen=True, eq=False)
 class CropDraw:
-    """One group of views: all crops of the first of its frames, then of the next one, ..."""
+    """The augmentation parameters of one group of V views, ordered by frame.
 
-    size: tuple[int, int]  # height and width of the views in pixels
-    frames: np.ndarray  # (V,) int64, which frame of the clip each view is of
-    boxes: np.ndarray  # (V, 4) int64 top, left, height and width in pixels of the frame
-    flips: np.ndarray  # (V,) bool, whether the view is mirrored
+    Attributes:
+        size: Height and width of the views in pixels.
+        frames: (V,) int64, the frame of the clip that each view is cropped from.
+        boxes: (V, 4) int64: top, left, height and width in pixels of the frame.
+        flips: (V,) bool, whether a view is flipped horizontally.
+        colour: The colour augmentation.
+        affine: (V, 2, 3) float32 transforms that the method applies itself; see `Crops`.
+        geometry: Whether the batch includes `to_frame`.
+    """
+
+    size: tuple[int, int]
+    frames: np.ndarray
+    boxes: np.ndarray
+    flips: np.ndarray
     colour: ColourDraw
-    affine: np.ndarray | None = None  # (V, 2, 3) float32, for the method to apply: `Crops.rotate`
-    geometry: bool = False  # whether `to_frame` is handed on
+    affine: np.ndarray | None = None
+    geometry: bool = False
 
     def __len__(self) -> int:
         return len(self.boxes)
 
     def to_frame(self) -> np.ndarray:
-        """Return (V, 2, 3) float32 maps from pixels of the views to pixels of their frames."""
-        (height, width), (top, left, h, w) = self.size, self.boxes.T.astype(float)
+        """Return the affine maps (V, 2, 3) float32 from view pixels (x, y) to frame pixels."""
+        view_height, view_width = self.size
+        top, left, height, width = self.boxes.T.astype(float)
         maps = np.zeros((len(self), 2, 3), np.float32)
-        maps[:, 0, 0], maps[:, 1, 1] = np.where(self.flips, -w, w) / width, h / height
-        maps[:, 0, 2], maps[:, 1, 2] = np.where(self.flips, left + w, left), top
+
+        # Scale
+        maps[:, 0, 0] = np.where(self.flips, -width, width) / view_width
+        maps[:, 1, 1] = height / view_height
+
+        # Translation; a flipped view starts at the right edge of its box
+        maps[:, 0, 2] = np.where(self.flips, left + width, left)
+        maps[:, 1, 2] = top
         return maps
 
 
 @dataclass(frozen=True, eq=False)
 class ViewDraw:
-    """The views of one clip."""
+    """The augmentation parameters of all views of one clip.
 
-    size: tuple[int, int]  # height and width of the frames
-    outer: dict[str, Box]  # by name, boxes that are not shown and that views are cut from
-    groups: dict[str, CropDraw]  # by name, the groups of views
-    canvas: CropDraw | None = None  # what frames are shrunk to first; boxes of the groups then lie in it
+    Attributes:
+        size: Height and width of the frames.
+        outer: By name, the boxes that produce no views, but from which views are cropped.
+        groups: By name, the groups of views.
+        canvas: A crop that is applied to the frames first. The boxes of the groups are then in its pixels.
+    """
+
+    size: tuple[int, int]
+    outer: dict[str, Box]
+    groups: dict[str, CropDraw]
+    canvas: CropDraw | None = None
 
     def in_frame(self, box: Box) -> Box:
-        """Return where a box of a group lies in the frame."""
+        """Convert a group's box to pixels of the original frame. Without a canvas, it is unchanged."""
         if self.canvas is None:
             return box
-        (rows, columns), (top, left, height, width) = self.canvas.size, self.canvas.boxes[0].tolist()
-        down, across = height / rows, width / columns
-        return top + round(box[0] * down), left + round(box[1] * across), round(box[2] * down), round(box[3] * across)
+
+        canvas_height, canvas_width = self.canvas.size
+        top, left, height, width = self.canvas.boxes[0].tolist()
+        scale_y = height / canvas_height
+        scale_x = width / canvas_width
+        return (
+            top + round(box[0] * scale_y),
+            left + round(box[1] * scale_x),
+            round(box[2] * scale_y),
+            round(box[3] * scale_x),
+        )
 
 
-STREAMS = ("initial", "globals", "locals", "dense")
-"""Groups whose randomness comes first, so that they stay as they were drawn since the first release."""
+STANDARD_GROUPS = ("initial", "globals", "locals", "dense")
+"""The groups that are seeded directly from the clip's generator, which keeps their draws as in the first release."""
 
 
 def draw_views(needs: Needs, size: tuple[int, int], generator: np.random.Generator) -> ViewDraw:
-    """Draw boxes, flips and colours of one clip's views.
+    """Draw the boxes, flips and colour augmentation of one clip's views.
 
-    Every group has randomness of its own: what is drawn for one does not depend on which others are asked for, and the
-    generator moves on by the same amount whatever is drawn. Frames of less than 2 pixels in a direction are a
-    ValueError.
+    Each group has its own random stream, so its parameters do not depend on which other groups are requested.
+
+    Args:
+        needs: The groups of views.
+        size: Height and width of the frames.
+        generator: Seeds the streams. It always advances by the same amount.
+
+    Raises:
+        ValueError: The frames are smaller than 2×2 pixels.
     """
     height, width = size
     if min(height, width) < 2:
         raise ValueError(f"frames are {height}×{width} pixels, but at least 2×2 is needed; remove this file")
-    keys = generator.integers(2**63, size=len(STREAMS))
-    known = dict(zip(STREAMS, keys.tolist(), strict=True))
-    firsts: dict[str, Box] = {}
-    outer, groups, canvas = {}, {}, None
+
+    seeds = generator.integers(2**63, size=len(STANDARD_GROUPS))
+    standard_seeds = dict(zip(STANDARD_GROUPS, seeds.tolist(), strict=True))
+
+    first_boxes: dict[str, Box] = {}  # by group, the region that `within` refers to
+    outer = {}
+    groups = {}
+    canvas = None
     for name, crops in needs.crops.items():
-        stream = np.random.default_rng(known.get(name, [int(keys[0]), *name.encode()]))
-        drawn = _draw_group(crops, needs.frames, firsts.get(crops.within or "", (0, 0, height, width)), stream)
-        top, left, h, w = drawn.boxes[0].tolist()
-        firsts[name] = (top, left, h, w)
+        # Any other group is seeded by the first seed and its name
+        stream = np.random.default_rng(standard_seeds.get(name, [int(seeds[0]), *name.encode()]))
+        parent_box = first_boxes.get(crops.within or "", (0, 0, height, width))
+        group = _draw_group(crops, needs.frames, parent_box, stream)
+
+        top, left, box_height, box_width = group.boxes[0].tolist()
+        first_boxes[name] = (top, left, box_height, box_width)
         if crops.pixels:
-            groups[name] = drawn
+            groups[name] = group
         else:
-            outer[name] = firsts[name]
+            outer[name] = first_boxes[name]
+
+        # Boxes within a canvas are drawn in the pixels of the resized canvas
         if crops.canvas:
-            canvas, firsts[name] = drawn, (0, 0, *crops.size)
-    return ViewDraw((height, width), outer, groups, canvas)
+            canvas = group
+            first_boxes[name] = (0, 0, *crops.size)
+    return ViewDraw(size=(height, width), outer=outer, groups=groups, canvas=canvas)
 
 
-def _draw_group(crops: Crops, frames: Frames, within: Box, generator: np.random.Generator) -> CropDraw:
-    which = crops.of(frames)
-    repeats = len(which) if crops.same_box else 1
-    drawn = crops.count * len(which) // repeats
-    boxes = [random_box(within, crops.area, crops.aspect, generator) for _ in range(drawn)]
-    flips = np.zeros(drawn, bool) if crops.flip is None else generator.random(drawn) < crops.flip
-    recipes = [
-        crops.color[(place if crops.color_by_frame else view) % len(crops.color)]
-        for place in range(len(which))
-        for view in range(crops.count)
-        if crops.color
-    ]
-    count = crops.count * len(which)
+def _draw_group(crops: Crops, frames: Frames, parent_box: Box, generator: np.random.Generator) -> CropDraw:
+    """Draw the boxes, flips, colours and affine transforms of one group, in this order."""
+    frame_indices = crops.of(frames)
+    num_views = crops.count * len(frame_indices)
+
+    # With `same_box`, the boxes and flips are drawn for one frame and repeated for the others
+    repeats = len(frame_indices) if crops.same_box else 1
+    num_boxes = num_views // repeats
+    boxes = [random_box(parent_box, crops.area, crops.aspect, generator) for _ in range(num_boxes)]
+    flips = np.zeros(num_boxes, bool) if crops.flip is None else generator.random(num_boxes) < crops.flip
+
+    # Assign the colour recipes cyclically, by frame or by view
+    recipes = []
+    if crops.color:
+        for frame in range(len(frame_indices)):
+            for view in range(crops.count):
+                position = frame if crops.color_by_frame else view
+                recipes.append(crops.color[position % len(crops.color)])
+
     return CropDraw(
         size=crops.size,
-        frames=np.repeat(which, crops.count),
+        frames=np.repeat(frame_indices, crops.count),
         boxes=np.array(boxes * repeats),
         flips=np.tile(flips, repeats),
-        colour=_colour(crops.palette, recipes, generator) if recipes else unchanged(count),
-        affine=_affine(crops, count, generator) if crops.has_affine else None,
+        colour=_draw_colours(crops.palette, recipes, generator) if recipes else unchanged(num_views),
+        affine=_draw_affines(crops, num_views, generator) if crops.has_affine else None,
         geometry=crops.geometry,
     )
 
 
-def _affine(crops: Crops, count: int, generator: np.random.Generator) -> np.ndarray:
-    """Draw affines (count, 2, 3) around the middle, in `torch.nn.functional.affine_grid`'s coordinates."""
+def _draw_affines(crops: Crops, count: int, generator: np.random.Generator) -> np.ndarray:
+    """Draw affine transforms (count, 2, 3) about the centre, in `torch.nn.functional.affine_grid`'s coordinates."""
     angle = np.deg2rad(generator.uniform(-crops.rotate, crops.rotate, count))
-    factor = generator.uniform(*crops.scale, count)
-    mirrored = np.where(generator.random(count) < crops.affine_flip, -1.0, 1.0)
+    scale = generator.uniform(*crops.scale, count)
+    flip_sign = np.where(generator.random(count) < crops.affine_flip, -1.0, 1.0)
+
+    # The matrices map output to input, so magnification divides. Both axes span [-1, 1], hence the aspect ratios.
     height, width = crops.size
-    cos, sin = np.cos(angle) / factor, np.sin(angle) / factor
+    cos = np.cos(angle) / scale
+    sin = np.sin(angle) / scale
     maps = np.zeros((count, 2, 3))
-    maps[:, 0, 0], maps[:, 0, 1] = cos * mirrored, -sin * height / width
-    maps[:, 1, 0], maps[:, 1, 1] = sin * width / height * mirrored, cos
+    maps[:, 0, 0] = cos * flip_sign
+    maps[:, 0, 1] = -sin * height / width
+    maps[:, 1, 0] = sin * width / height * flip_sign
+    maps[:, 1, 1] = cos
     return maps.astype(np.float32)
 
 
-def _colour(palette: Palette, recipes: Sequence[ColorRecipe], generator: np.random.Generator) -> ColourDraw:
-    """Draw colour changes, one view per recipe."""
+def _draw_colours(palette: Palette, recipes: Sequence[ColorRecipe], generator: np.random.Generator) -> ColourDraw:
+    """Draw the colour augmentation of one view per recipe."""
     count = len(recipes)
+
+    # Colour jitter
     brightness, contrast, saturation, hue = palette.jitter
     low = (1 - brightness, 1 - contrast, 1 - saturation, -hue)
     high = (1 + brightness, 1 + contrast, 1 + saturation, hue)
     jitter = generator.random(count) < palette.jitter_probability
     factors = generator.uniform(low, high, size=(count, 4))
     order = generator.permuted(np.tile(np.arange(4), (count, 1)), axis=1)
+
+    # Greyscale, blur and solarization
     grayscale = generator.random(count) < palette.grayscale_probability
     blurred = generator.random(count) < [recipe.blur for recipe in recipes]
-    least, most = palette.blur_radius
-    radius = generator.uniform(least, most, size=count)
+    min_radius, max_radius = palette.blur_radius
+    radius = generator.uniform(min_radius, max_radius, size=count)
     solarize = generator.random(count) < [recipe.solarize for recipe in recipes]
-    return ColourDraw(jitter, factors, order, grayscale, np.where(blurred, radius, 0.0), solarize)
+
+    return ColourDraw(
+        jitter=jitter,
+        factors=factors,
+        order=order,
+        grayscale=grayscale,
+        blur=np.where(blurred, radius, 0.0),
+        solarize=solarize,
+    )
 
 
 def unchanged(count: int) -> ColourDraw:
-    """Return what changes no colour of so many views."""
-    no = np.zeros(count, dtype=bool)
-    factors = np.tile([1.0, 1.0, 1.0, 0.0], (count, 1))
-    return ColourDraw(no, factors, np.tile(np.arange(4), (count, 1)), no, np.zeros(count), no)
+    """Return colour parameters that leave `count` views unchanged."""
+    never = np.zeros(count, dtype=bool)
+    return ColourDraw(
+        jitter=never,
+        factors=np.tile([1.0, 1.0, 1.0, 0.0], (count, 1)),
+        order=np.tile(np.arange(4), (count, 1)),
+        grayscale=never,
+        blur=np.zeros(count),
+        solarize=never,
+    )
