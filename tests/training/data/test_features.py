@@ -1,4 +1,4 @@
-"""Training dynamics on a frozen encoder: on features that were computed once, or with the encoder in the loop."""
+"""Training dynamics on a frozen encoder, from cached features or with the encoder in the loop."""
 
 import signal
 from dataclasses import replace
@@ -81,7 +81,7 @@ def weights(run):
 
 
 @pytest.mark.whole
-def test_training_on_features_is_training_on_frames(run, clips, tmp_path):
+def test_cached_training_matches_uncached(run, clips, tmp_path):
     pretrain(config("videos", clips), tmp_path / "run")
     ours, theirs = weights(run), weights(tmp_path / "run")
     assert ours.keys() == theirs.keys()
@@ -92,7 +92,7 @@ def test_training_on_features_is_training_on_frames(run, clips, tmp_path):
 
 
 @pytest.mark.whole
-def test_windows_of_the_grid_are_the_same_in_the_loop(features, clips):
+def test_cached_grid_windows_match_uncached(features, clips):
     losses = []
     for source, path in (("features", features), ("videos", clips)):
         parts = build_parts(config(source, path, "method.window=0.3"))
@@ -106,7 +106,7 @@ def test_windows_of_the_grid_are_the_same_in_the_loop(features, clips):
 
 
 @pytest.mark.whole
-def test_features_give_the_pairs_that_videos_give(features, clips):
+def test_features_and_videos_sample_same_pairs(features, clips):
     import numpy as np
 
     ours, theirs = (open_source(config(*where)) for where in (("features", features), ("videos", clips)))
@@ -118,7 +118,7 @@ def test_features_give_the_pairs_that_videos_give(features, clips):
 
 
 @pytest.mark.whole
-def test_the_forecast_is_what_the_folder_becomes(clips, tmp_path):
+def test_forecast_matches_written_cache(clips, tmp_path):
     cache = FeatureCache(config("videos", clips), tmp_path / "f", every=3, device="cpu")
     forecast = cache.forecast()
     assert not (tmp_path / "f").exists()
@@ -152,7 +152,7 @@ cache.write(cache.forecast(), progress)
 
 
 @pytest.mark.slow
-def test_a_killed_process_is_taken_up(clips, tmp_path, monkeypatch):
+def test_caching_resumes_after_kill(clips, tmp_path, monkeypatch):
     folder = tmp_path / "killed"
     ran = run_python("-c", JOB, clips, folder)
     assert ran.returncode == -signal.SIGKILL
@@ -169,7 +169,7 @@ def test_a_killed_process_is_taken_up(clips, tmp_path, monkeypatch):
 
 
 @pytest.mark.whole
-def test_two_processes_make_what_one_makes(clips, tmp_path, monkeypatch):
+def test_two_processes_write_the_same_cache(clips, tmp_path, monkeypatch):
     monkeypatch.setattr(store, "SHARD_BYTES", 400_000)
     cached(clips, tmp_path / "one", "views.size=32")
     for rank in (1, 0):
@@ -180,7 +180,7 @@ def test_two_processes_make_what_one_makes(clips, tmp_path, monkeypatch):
 
 
 @pytest.mark.whole
-def test_a_video_that_cannot_be_read_is_told_and_left_out(clips, tmp_path):
+def test_unreadable_video_is_reported_and_skipped(clips, tmp_path):
     (tmp_path / "clips").mkdir()
     (tmp_path / "clips" / "good.mp4").write_bytes((clips / "b.mp4").read_bytes())
     (tmp_path / "clips" / "broken.mp4").write_bytes(b"no video" * 100)
@@ -191,7 +191,7 @@ def test_a_video_that_cannot_be_read_is_told_and_left_out(clips, tmp_path):
 
 
 @pytest.mark.whole
-def test_features_that_do_not_suit_the_run_are_refused(features, tmp_path):
+def test_mismatched_features_are_rejected(features, tmp_path):
     with pytest.raises(ValueError, match=r"midway:midway_pico, but model.encoder is timm:test_vit@untrained"):
         build_parts(config("features", features, "model.encoder=timm:test_vit@untrained"))
     with pytest.raises(ValueError, match=r"48×64 pixels .* blocks \[0, 1, 2\] at 64×64"):
@@ -204,7 +204,7 @@ def test_features_that_do_not_suit_the_run_are_refused(features, tmp_path):
 
 
 @pytest.mark.whole
-def test_a_damaged_file_is_named(features, tmp_path):
+def test_damaged_shard_is_named(features, tmp_path):
     import shutil
 
     folder = tmp_path / "f"
@@ -216,7 +216,7 @@ def test_a_damaged_file_is_named(features, tmp_path):
 
 
 @pytest.mark.whole
-def test_what_cannot_be_begun_is_said_before_anything_is_written(clips, features, tmp_path):
+def test_invalid_requests_fail_before_writing(clips, features, tmp_path):
     cache = FeatureCache(config("videos", clips), tmp_path / "f", device="cpu")
     with pytest.raises(FeaturesError, match=r"needs about .* GB, but only"):
         cache.write(replace(cache.forecast(), free=1000))
@@ -242,7 +242,7 @@ def test_what_cannot_be_begun_is_said_before_anything_is_written(clips, features
 
 
 @pytest.mark.whole
-def test_a_checkpoint_of_another_encoder_is_refused(run, clips):
+def test_checkpoint_of_another_encoder_is_rejected(run, clips):
     network = build_parts(config("videos", clips)).method.network
     state = weights(run)
     network.load_state_dict(state)
@@ -251,7 +251,7 @@ def test_a_checkpoint_of_another_encoder_is_refused(run, clips):
         network.load_state_dict(state)
 
 
-def test_an_encoder_is_known_by_its_hash_not_its_name(tmp_path):
+def test_encoder_is_identified_by_hash(tmp_path):
     facts = store.FeatureFacts("transformers:a/b@old", "0" * 64, (1, 2), (32, 32), (2, 2), 8)
     (tmp_path / "a.mp4").write_bytes(b"video")
     videos = [("a.mp4", str(tmp_path / "a.mp4"))]
@@ -262,7 +262,7 @@ def test_an_encoder_is_known_by_its_hash_not_its_name(tmp_path):
 
 
 @pytest.mark.whole
-def test_a_run_goes_on_from_dynamics_on_their_encoder(run, features):
+def test_warm_start_from_exported_dynamics(run, features):
     begun = ("features", features, f"start.weights={run / 'export'}")
     state, before = build_parts(config(*begun)).method.network.state_dict(), weights(run)
     for name, value in before.items():
@@ -274,7 +274,7 @@ def test_a_run_goes_on_from_dynamics_on_their_encoder(run, features):
 
 
 @pytest.mark.whole
-def test_numbers_beyond_float16_are_told_before_anything_is_written(clips, tmp_path):
+def test_float16_overflow_fails_before_writing(clips, tmp_path):
     sizes = {"hidden_size": 16, "num_hidden_layers": 4, "num_attention_heads": 2, "patch_size": 14, "image_size": 28}
     encoder = Dinov2Model(Dinov2Config(**sizes))
     encoder.layernorm.weight.data.fill_(1e5)
@@ -287,7 +287,7 @@ def test_numbers_beyond_float16_are_told_before_anything_is_written(clips, tmp_p
 
 
 @pytest.mark.whole
-def test_the_commands_cache_and_say_what_it_costs(clips, tmp_path):
+def test_cache_features_command_and_dry_run(clips, tmp_path):
     options = (
         "small/latent_dynamics",
         *SMALL,
@@ -308,7 +308,7 @@ def test_the_commands_cache_and_say_what_it_costs(clips, tmp_path):
 
 
 @pytest.mark.whole
-def test_every_command_works_on_the_result(run, clips, tmp_path):
+def test_inference_commands_accept_the_export(run, clips, tmp_path):
     network, clip = run / "export", clips / "b.mp4"
     assert "midway:midway_pico, frozen, not in this folder" in " ".join(command(hub_app, "info", network)[1].split())
     size = ("--model", network, "--size", 64)
@@ -323,7 +323,7 @@ def test_every_command_works_on_the_result(run, clips, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_flow_head_is_trained_on_top(run, tmp_path):
+def test_flow_head_trains_on_the_export(run, tmp_path):
     small = (
         "task.head={kind: correlation, pyramid_dims: [8, 8, 8], depth: 0, match_dim: 8, hidden_dim: 8, context_dim: 8, "
         "motion_dim: 8, levels: 2, updates: 1, refinements: 1}",

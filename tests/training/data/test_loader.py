@@ -1,4 +1,4 @@
-"""Micro-batches are a function of their number: not of workers, processes, resumption, or what could not be read."""
+"""The pretraining loader: determinism across workers, processes and resumption; unreadable data; worker processes."""
 
 import json
 import multiprocessing
@@ -90,7 +90,7 @@ def clip_settings(clips, **changes):
     return {"source": "videos", "path": clips, "gap": {"frames": [3, 6]}, "max_rejected": 0.3, **changes}
 
 
-def test_a_micro_batch_holds_the_views_of_all_its_pairs():
+def test_micro_batch_shapes_and_dtype():
     views, pairs = finished(make_batches(groups=GROUPS), 0, 1)[0]
     assert {group: tuple(view.shape) for group, view in views.items()} == {
         "globals": (12, 4, 3, 16, 16),
@@ -101,11 +101,11 @@ def test_a_micro_batch_holds_the_views_of_all_its_pairs():
     assert len(pairs) == 12
 
 
-def test_only_the_groups_asked_for_are_made():
+def test_only_requested_groups_are_made():
     assert set(finished(make_batches(groups=("globals",)), 0, 1)[0][0]) == {"globals"}
 
 
-def test_views_are_normalised_by_imagenet_statistics():
+def test_views_use_imagenet_normalisation():
     batches = make_batches()
     batch = next(batches.iterate(0, 1))
     levels = batch["payload"].views["dense"].double()
@@ -118,7 +118,7 @@ def test_views_are_normalised_by_imagenet_statistics():
 
 @pytest.mark.whole
 @pytest.mark.parametrize("augment", ["cpu", "device"])
-def test_number_of_workers_changes_nothing(clips, augment):
+def test_batches_independent_of_workers(clips, augment):
     settings = clip_settings(clips, augment=augment)
     source = build_source(DataSettings(**settings))
     alone = finished(make_batches(source, data=settings), 0, 5)
@@ -127,7 +127,7 @@ def test_number_of_workers_changes_nothing(clips, augment):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
-def test_every_way_to_start_workers_gives_the_same(clips, method):
+def test_batches_independent_of_start_method(clips, method):
     settings = clip_settings(clips)
     source = build_source(DataSettings(**settings))
     alone = finished(make_batches(source, data=settings), 0, 3)
@@ -140,13 +140,13 @@ def test_iteration_can_start_anywhere():
     assert_equal(finished(make_batches(), 0, 7)[3:], finished(make_batches(), 3, 7))
 
 
-def test_seeds_give_other_views():
+def test_seed_changes_the_views():
     one, other = (finished(make_batches(seed=seed), 0, 1)[0][0]["dense"] for seed in (0, 1))
     assert not torch.equal(one, other)
 
 
 @pytest.mark.parametrize(("world_size", "accumulate"), [(2, 1), (1, 2), (2, 2)])
-def test_processes_and_micro_batches_share_the_same_samples(world_size, accumulate):
+def test_samples_independent_of_world_size_and_accumulation(world_size, accumulate):
     whole = finished(make_batches(), 0, 3)
     ranks = [make_batches(rank=rank, world_size=world_size, accumulate=accumulate) for rank in range(world_size)]
     parts = [finished(rank, 0, 3 * accumulate) for rank in ranks]
@@ -160,7 +160,7 @@ def test_processes_and_micro_batches_share_the_same_samples(world_size, accumula
 
 
 @pytest.mark.parametrize("same", [True, False])
-def test_released_seeding_draws_the_same_views_on_every_process(same):
+def test_same_seed_quirk_repeats_views(same):
     compat = Compat(same_seed_on_every_rank=same)
     first, second = (
         finished(make_batches(GreySource(), rank=rank, world_size=2, compat=compat), 0, 2) for rank in (0, 1)
@@ -179,7 +179,7 @@ class MomentSource(MadeUpSource):
 
 
 @pytest.mark.parametrize("same", [True, False])
-def test_released_seeding_takes_the_same_moments_of_different_videos_on_every_process(same):
+def test_same_seed_quirk_repeats_frame_indices(same):
     compat = Compat(same_seed_on_every_rank=same)
     names, moments = [], []
     for rank in (0, 1):
@@ -194,7 +194,7 @@ def test_released_seeding_takes_the_same_moments_of_different_videos_on_every_pr
 
 @pytest.mark.parametrize("augment", ["cpu", "device"])
 @pytest.mark.parametrize("same", [True, False])
-def test_released_seeding_draws_worlds_alike_but_for_their_item(augment, same):
+def test_same_seed_quirk_repeats_scene_generators(augment, same):
     drawn = []
 
     class Recorded(WorldSource):
@@ -212,7 +212,7 @@ def test_released_seeding_draws_worlds_alike_but_for_their_item(augment, same):
     assert (drawn[0] == drawn[1]) is same
 
 
-def test_device_makes_the_views_that_the_cpu_makes():
+def test_device_augmentation_matches_cpu():
     cpu, device = (
         finished(make_batches(groups=GROUPS, data={"augment": augment}), 0, 1)[0] for augment in ("cpu", "device")
     )
@@ -223,7 +223,7 @@ def test_device_makes_the_views_that_the_cpu_makes():
         assert not torch.equal(cpu[0][group][0], cpu[0][group][1])
 
 
-def test_device_takes_frames_of_several_sizes_and_keeps_their_order():
+def test_mixed_frame_sizes_keep_their_order():
     sizes = ((24, 32), (20, 20), (24, 32), (30, 18))
     cpu, device = (
         finished(make_batches(MadeUpSource(sizes=sizes), groups=GROUPS, data={"augment": augment}), 0, 2)
@@ -238,7 +238,7 @@ def test_device_takes_frames_of_several_sizes_and_keeps_their_order():
 
 @pytest.mark.gpu
 @pytest.mark.parametrize("augment", ["cpu", "device"])
-def test_pinned_micro_batches_give_the_same_views_on_a_gpu(augment):
+def test_pinned_batches_on_gpu_match_cpu(augment):
     sizes = ((24, 32), (20, 20))
     options = {"groups": GROUPS, "data": {"augment": augment}}
     expected = finished(make_batches(MadeUpSource(sizes=sizes), **options), 0, 2)
@@ -252,7 +252,7 @@ def test_pinned_micro_batches_give_the_same_views_on_a_gpu(augment):
 
 
 @pytest.mark.whole
-def test_global_randomness_is_left_alone():
+def test_global_rng_is_untouched():
     before = torch.get_rng_state(), np.random.get_state()[1].copy()
     finished(make_batches(workers=1), 0, 2)
     assert torch.equal(torch.get_rng_state(), before[0])
@@ -260,7 +260,7 @@ def test_global_randomness_is_left_alone():
 
 
 @pytest.mark.whole
-def test_synthetic_worlds_are_the_same_whether_read_or_rendered_on_the_device():
+def test_device_rendering_matches_worker_rendering():
     settings = {"source": "synthetic", "world": {"size": [32, 48], "textures": {"tiles": 4, "tile_size": 64}}}
     source = build_source(DataSettings(**settings), seed=5)
     cpu, device = (
@@ -273,11 +273,11 @@ def test_synthetic_worlds_are_the_same_whether_read_or_rendered_on_the_device():
     assert {name for name, *_ in cpu[0][1]}.isdisjoint(name for name, *_ in cpu[1][1])
 
 
-# What cannot be read
+# Unreadable data
 
 
 @pytest.mark.whole
-def test_a_bad_file_is_reported_once_with_its_reason(clips):
+def test_bad_file_is_reported_once(clips):
     settings = clip_settings(clips)
     source = build_source(DataSettings(**settings))
     for workers in (0, 2):
@@ -291,7 +291,7 @@ def test_a_bad_file_is_reported_once_with_its_reason(clips):
 
 
 @pytest.mark.whole
-def test_what_was_read_before_does_not_change_what_is_read():
+def test_batches_independent_of_earlier_failures():
     shaky = {"bad": (1,), "shaky": (2, 4)}
     everything = finished(make_batches(MadeUpSource(**shaky), data={"max_rejected": 0.5}), 0, 12)
     for start in (3, 8):
@@ -301,7 +301,7 @@ def test_what_was_read_before_does_not_change_what_is_read():
 
 
 @pytest.mark.whole
-def test_a_bad_item_is_opened_once_and_reported_each_time():
+def test_bad_item_opened_once_but_always_reported():
     source = MadeUpSource(bad=(1,))
     batches = make_batches(source, data={"max_rejected": 0.5})
     visited = [batch["rejected"] for batch in batches.iterate(0, 10)]
@@ -310,7 +310,7 @@ def test_a_bad_item_is_opened_once_and_reported_each_time():
 
 
 @pytest.mark.whole
-def test_substitutes_are_spread_over_the_other_items():
+def test_substitutes_are_spread_over_items():
     source = MadeUpSource(40, bad=(7,))
     batches = make_batches(source, visits=40, pairs=1)
     extra = []
@@ -321,7 +321,7 @@ def test_substitutes_are_spread_over_the_other_items():
     assert len(set(extra)) > 6
 
 
-def test_more_bad_files_than_allowed_stop_the_run_with_a_list():
+def test_too_many_bad_files_raise():
     batches = make_batches(MadeUpSource(bad=(1, 2, 3)), data={"max_rejected": 0.25})
     with pytest.raises(TooManyRejectedError, match=r"3 of 8 items .* data.max_rejected=0.25") as caught:
         finished(batches, 0, 10)
@@ -330,7 +330,7 @@ def test_more_bad_files_than_allowed_stop_the_run_with_a_list():
     assert len(batches.rejected()) == 3
 
 
-def test_as_many_bad_files_as_allowed_do_not_stop_the_run():
+def test_bad_files_at_the_limit_are_tolerated():
     batches = make_batches(MadeUpSource(bad=(1, 2)), data={"max_rejected": 0.25})
     finished(batches, 0, 10)
     assert len(batches.rejected()) == 2
@@ -338,26 +338,26 @@ def test_as_many_bad_files_as_allowed_do_not_stop_the_run():
 
 @pytest.mark.whole
 @pytest.mark.parametrize("workers", [0, 1])
-def test_nothing_readable_at_all_is_an_error_even_where_all_may_be_rejected(workers):
+def test_no_readable_item_always_raises(workers):
     batches = make_batches(MadeUpSource(3, bad=range(3)), workers=workers, data={"max_rejected": 1.0})
     with pytest.raises(TooManyRejectedError, match=r"micro-batch 0.*\n  .*no index"):
         finished(batches, 0, 1)
 
 
-def test_a_single_video_with_damage_gives_other_pairs_and_says_so():
+def test_damaged_single_video_is_resampled():
     batches = make_batches(MadeUpSource(1, shaky=(0,)), data={"max_rejected": 1.0})
     assert len(finished(batches, 0, 4)) == 4
     assert batches.rejected() == [{"file": "0.mp4", "reason": "a frame is damaged"}]
 
 
-def test_frames_too_small_for_views_are_rejected():
+def test_tiny_frames_are_rejected():
     batches = make_batches(MadeUpSource(sizes=((1, 40), (24, 32))), data={"max_rejected": 0.5})
     finished(batches, 0, 2)
     assert batches.rejected()[0]["reason"] == "its frames are 40x1 pixels, too small to crop"
 
 
 @pytest.mark.whole
-def test_an_error_in_a_source_is_not_taken_for_a_bad_file():
+def test_unexpected_source_error_propagates():
     for workers in (0, 1):
         with pytest.raises(KeyError, match="no such thing"):
             finished(make_batches(FaultySource(), workers=workers), 0, 1)
@@ -367,7 +367,7 @@ def test_an_error_in_a_source_is_not_taken_for_a_bad_file():
 
 
 @pytest.mark.whole
-def test_workers_last_for_the_iteration_and_use_one_thread_each():
+def test_workers_are_persistent_and_single_threaded():
     threads = torch.get_num_threads()
     torch.set_num_threads(2)
     try:
@@ -382,7 +382,7 @@ def test_workers_last_for_the_iteration_and_use_one_thread_each():
 
 
 @pytest.mark.whole
-def test_an_unfinished_iteration_ends_its_workers():
+def test_closing_the_iterator_stops_workers():
     before = set(multiprocessing.active_children())
     unfinished = make_batches(workers=2).iterate(0, 10)
     next(unfinished)
@@ -392,7 +392,7 @@ def test_an_unfinished_iteration_ends_its_workers():
 
 
 @pytest.mark.whole
-def test_a_killed_worker_is_an_error_that_says_what_to_do():
+def test_killed_worker_raises_with_advice():
     batches = make_batches(KilledSource(), workers=1)
     with pytest.raises(ReadingProcessDiedError, match=r"died .* lower data.workers \(1\) or data.prefetch \(2\)"):
         finished(batches, 0, 5)
@@ -400,12 +400,12 @@ def test_a_killed_worker_is_an_error_that_says_what_to_do():
 
 @pytest.mark.whole
 @pytest.mark.skipif(not hasattr(signal, "sigwaitinfo"), reason="the sender of a signal is not known here")
-def test_signals_to_all_processes_leave_the_workers_reading():
+def test_workers_ignore_outside_signals():
     assert_equal(finished(make_batches(), 0, 4), finished(make_batches(TerminatedSource(), workers=2), 0, 4))
 
 
 @pytest.mark.slow
-def test_ctrl_c_ends_the_run_and_its_workers(tmp_path):
+def test_ctrl_c_stops_run_and_workers(tmp_path):
     script = tmp_path / "run.py"
     script.write_text(
         textwrap.dedent(
@@ -440,10 +440,10 @@ def test_ctrl_c_ends_the_run_and_its_workers(tmp_path):
     assert not any(Path(f"/proc/{pid}").exists() for pid in workers)
 
 
-# What identifies the data
+# Fingerprint
 
 
-def test_fingerprint_is_plain_data_and_knows_how_pairs_are_taken():
+def test_fingerprint_is_json_and_includes_sampling():
     fingerprint = make_batches().fingerprint()
     assert json.loads(json.dumps(fingerprint)) == fingerprint
     assert fingerprint == {"kind": "made up", "items": 8, "gap": "15-30 frames", "pairs_per_visit": 3}

@@ -1,4 +1,4 @@
-"""Micro-batches from shards are a function of their number: not of workers, processes, the cache, or passing faults."""
+"""Loading from shards: batches do not depend on workers, processes or the cache, and outages are replayed on resume."""
 
 import json
 import time
@@ -73,7 +73,7 @@ def taken(made: ClipBatches, first: int, last: int) -> list[tuple]:
 
 
 @pytest.mark.whole
-def test_workers_and_processes_give_the_samples_of_one_process(batches):
+def test_samples_independent_of_workers_and_processes(batches):
     alone = taken(batches(), 0, 10)
     assert len({clip[0] for clip, _ in alone}) == SHARDS * VIDEOS  # a pass takes every video
     assert taken(batches(workers=2, cache="new"), 0, 10) == alone
@@ -85,14 +85,14 @@ def test_workers_and_processes_give_the_samples_of_one_process(batches):
 
 
 @pytest.mark.whole
-def test_a_cache_of_two_shards_is_enough(batches, server, tmp_path):
+def test_two_shard_cache_is_enough(batches, server, tmp_path):
     largest = max(path.stat().st_size for path in server.folder.iterdir())
     expected = taken(batches(), 0, 8)
     assert taken(batches(cache="small", cache_gib=2.2 * largest / 2**30), 0, 8) == expected
     assert sum(path.stat().st_size for path in (tmp_path / "small").iterdir()) <= 2.2 * largest
 
 
-def test_shards_are_fetched_before_they_are_needed(batches, server):
+def test_shards_are_prefetched(batches, server):
     made = batches()
     for number, _ in enumerate(made.iterate(0, 8)):
         time.sleep(0.05)  # a step
@@ -104,7 +104,7 @@ def test_shards_are_fetched_before_they_are_needed(batches, server):
 
 
 @pytest.mark.whole
-def test_a_run_that_goes_on_does_without_what_it_did_without(batches, server, tmp_path, monkeypatch):
+def test_resume_skips_the_same_shards(batches, server, tmp_path, monkeypatch):
     whole = taken(batches("other"), 0, 8)
     made = batches(cache="new")
     server.status["03.tar"] = 503
@@ -122,7 +122,7 @@ def test_a_run_that_goes_on_does_without_what_it_did_without(batches, server, tm
 
 
 @pytest.mark.whole
-def test_shards_that_are_back_do_not_count_for_ever(batches, server, tmp_path, monkeypatch):
+def test_transient_failures_expire(batches, server, tmp_path, monkeypatch):
     monkeypatch.setattr(remote, "ASK_AGAIN", 0.0)
     made = batches(cache="new")
     passes = SHARDS * VIDEOS // VISITS
@@ -134,7 +134,7 @@ def test_shards_that_are_back_do_not_count_for_ever(batches, server, tmp_path, m
     server.status.clear()
 
 
-def test_what_takes_the_place_of_a_missing_video_lies_in_shards_that_are_at_hand(batches, server):
+def test_substitutes_come_from_nearby_shards(batches, server):
     made = batches(cache="new")
     order = made.source.order(np.random.default_rng(0))
     assert sorted(order) == list(range(SHARDS * VIDEOS))

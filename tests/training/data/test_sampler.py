@@ -1,4 +1,4 @@
-"""Which items are visited when: whole passes, and steps that do not depend on how they are shared."""
+"""The sampler: complete passes, and steps that do not depend on how they are split over processes."""
 
 import itertools
 
@@ -25,23 +25,23 @@ def visits_of_step(step, world_size, accumulate, **options):
 
 
 @pytest.mark.parametrize(("world_size", "accumulate"), [(1, 2), (2, 1), (3, 2), (2, 6), (12, 1)])
-def test_a_step_takes_the_same_visits_however_it_is_shared(world_size, accumulate):
+def test_step_independent_of_its_split(world_size, accumulate):
     for step in (0, 7):
         assert visits_of_step(step, world_size, accumulate) == visits_of_step(step, 1, 1)
 
 
-def test_steps_follow_each_other_without_overlap():
+def test_steps_do_not_overlap():
     numbers = [visit.number for step in range(20) for visit in visits_of_step(step, 2, 3)]
     assert numbers == list(range(20 * VISITS))
 
 
-def test_every_pass_takes_every_item_once():
+def test_each_item_once_per_pass():
     sampler = make_sampler(items=50)
     for number in range(3):
         assert sorted(sampler.item(visit) for visit in range(50 * number, 50 * number + 50)) == list(range(50))
 
 
-def test_passes_and_seeds_differ_in_order():
+def test_order_differs_by_pass_and_seed():
     orders = {
         tuple(make_sampler(seed=seed).item(visit) for visit in range(50 * number, 50 * number + 50))
         for seed, number in itertools.product((1, 2), (0, 1, 2))
@@ -49,21 +49,21 @@ def test_passes_and_seeds_differ_in_order():
     assert len(orders) == 6
 
 
-def test_released_sampler_repeats_the_order_of_the_first_pass():
+def test_repeats_order_quirk_reuses_first_pass():
     repeating, plain = make_sampler(repeats_order=True), make_sampler()
     assert [repeating.item(visit) for visit in range(150)] == 3 * [plain.item(visit) for visit in range(50)]
 
 
-def test_length_of_the_run_does_not_change_what_is_taken():
+def test_visits_independent_of_run_length():
     assert make_sampler(steps=10).micro_batch(4) == make_sampler(steps=1000).micro_batch(4)
 
 
-def test_every_visit_is_drawn_by_a_number_of_its_own():
+def test_each_visit_has_its_own_seed():
     numbers = [visit.drawn_by for step in range(3) for visit in visits_of_step(step, 2, 2)]
     assert numbers == list(range(3 * VISITS))
 
 
-def test_released_seeding_draws_alike_on_all_processes_and_differently_in_time():
+def test_same_draws_quirk_repeats_across_ranks_only():
     ranks = [
         [
             visit.drawn_by
@@ -78,7 +78,7 @@ def test_released_seeding_draws_alike_on_all_processes_and_differently_in_time()
     assert len(set(ranks[0])) == len(ranks[0])
 
 
-def test_fewer_items_than_visits_of_a_step_are_taken_in_turn():
+def test_small_dataset_wraps_within_a_step():
     items = [visit.item for visit in make_sampler(items=5).micro_batch(0)]
     assert sorted(items[:5]) == sorted(items[5:10]) == list(range(5))
 
@@ -91,18 +91,18 @@ def test_fewer_items_than_visits_of_a_step_are_taken_in_turn():
         ({"rank": 2, "world_size": 2}, "2 processes, got 2"),
     ],
 )
-def test_visits_that_cannot_be_shared_are_refused(options, message):
+def test_invalid_process_split_is_rejected(options, message):
     with pytest.raises(ValueError, match=message):
         make_sampler(**options)
 
 
-def test_pairs_that_cannot_be_shared_among_visits_are_refused():
+def test_indivisible_batch_size_is_rejected():
     run_length = RunLength(steps=1, steps_per_epoch=1, batch_size=10, visits_per_step=4)
     with pytest.raises(ValueError, match=r"10 pairs.* 4 videos"):
         Sampler(5, seed=0, run_length=run_length)
 
 
-def test_randomness_of_different_purposes_and_numbers_differs():
+def test_generators_differ_by_purpose_and_number():
     keys = [
         (0, "views", 1),
         (1, "views", 1),

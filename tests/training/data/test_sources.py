@@ -1,4 +1,4 @@
-"""Frame pairs from videos and decoded frames: exactly the frames that were drawn, drawn evenly, or a reason why not."""
+"""Sampling frame pairs from videos and image folders: distributions, frame accuracy and errors."""
 
 import json
 import pickle
@@ -46,7 +46,7 @@ def write_frames(folder: Path, numbers, *, name="frame_{:06d}.png") -> Path:
     return folder
 
 
-# Choosing
+# Sampling frames
 
 
 def test_gaps_and_first_frames_are_uniform():
@@ -62,18 +62,18 @@ def test_gaps_and_first_frames_are_uniform():
         assert chi_squared < kinds - 1 + 5 * np.sqrt(2 * (kinds - 1))
 
 
-def test_gap_does_not_depend_on_the_first_frame():
+def test_gap_independent_of_first_frame():
     pairs = np.array(choose_pairs(np.arange(60), (15, 30), 40_000, draw()))
     correlation = np.corrcoef(pairs[:, 0], pairs[:, 1] - pairs[:, 0])[0, 1]
     assert abs(correlation) < 5 / np.sqrt(len(pairs))
 
 
-def test_seconds_mean_the_same_as_frames_where_the_rate_is_constant():
+def test_seconds_match_frames_at_constant_rate():
     by_frames = choose_pairs(np.arange(90), (15, 30), 1000, draw())
     assert choose_pairs(np.arange(90) / 30, (0.5, 1.0), 1000, draw()) == by_frames
 
 
-def test_seconds_are_kept_where_the_rate_varies():
+def test_gap_in_seconds_at_variable_rate():
     times = np.cumsum(draw().uniform(0.01, 0.2, 300))
     pairs = np.array(choose_pairs(times, (0.5, 0.7), 5000, draw()))
     distance = times[pairs[:, 1]] - times[pairs[:, 0]]
@@ -81,19 +81,19 @@ def test_seconds_are_kept_where_the_rate_varies():
     assert distance.max() <= 0.7 + 1e-6
 
 
-def test_frames_further_apart_than_the_gap_give_no_pair():
+def test_sparse_frames_give_no_pair():
     assert choose_pairs(np.arange(100) / 1.0, (0.2, 0.5), 5, draw()) is None
 
 
 @pytest.mark.parametrize(("frames", "fits"), [(30, False), (31, True)])
-def test_largest_gap_has_to_fit(frames, fits):
+def test_largest_gap_must_fit(frames, fits):
     assert (choose_pairs(np.arange(frames), (15, 30), 5, draw()) is not None) is fits
 
 
 # Videos
 
 
-def test_pairs_are_the_frames_they_say_they_are(clips):
+def test_video_frames_match_their_indices(clips):
     source = VideoSource(clips, FRAMES, pattern="[ab].*")
     assert isinstance(source, ClipSource)
     for index in range(len(source)):
@@ -104,7 +104,7 @@ def test_pairs_are_the_frames_they_say_they_are(clips):
 
 
 @pytest.mark.parametrize("name", ["derived_rot90_udacity.mov", "derived_vfr_cockatoo.mp4", "pancake.mkv"])
-def test_pairs_of_real_clips_are_what_the_reader_gives(sample_videos, name):
+def test_real_video_frames_match_the_reader(sample_videos, name):
     source = VideoSource(sample_videos / name, GapSettings(seconds=(0.3, 0.6)))
     pairs = source.clips(0, 3, draw())
     with open_video(sample_videos / name) as reader:
@@ -132,20 +132,20 @@ def test_five_pairs_open_the_video_once(clips, monkeypatch):
     assert len(asked) == 1
 
 
-def test_choice_of_frames_is_the_generators_alone(clips):
+def test_sampling_depends_only_on_generator(clips):
     source = VideoSource(clips / "a.mov", FRAMES)
     again = [pair.frames for pair in source.clips(0, 5, draw(1))]
     assert [pair.frames for pair in source.clips(0, 5, draw(1))] == again
     assert [pair.frames for pair in source.clips(0, 5, draw(2))] != again
 
 
-def test_a_video_too_short_for_the_gap_is_rejected_with_its_numbers(clips):
+def test_short_video_is_rejected(clips):
     source = VideoSource(clips / "short.mp4", FRAMES)
     with pytest.raises(SampleError, match=r"short.mp4: too short .*5-9 frames.*6 frames \(0.20 s, 30 fps\)"):
         source.clips(0, 5, draw())
 
 
-def test_a_truncated_video_is_rejected_for_good(sample_videos):
+def test_truncated_video_is_rejected_permanently(sample_videos):
     source = VideoSource(sample_videos / "derived_truncated_nomoov_pancake.mov", FRAMES)
     with pytest.raises(SampleError, match="the file is truncated") as caught:
         source.clips(0, 5, draw())
@@ -153,7 +153,7 @@ def test_a_truncated_video_is_rejected_for_good(sample_videos):
     assert caught.value.reason.count("derived_truncated") == 0
 
 
-def test_a_damaged_frame_is_rejected_for_this_draw_and_never_replaced(sample_videos):
+def test_damaged_frame_rejects_only_this_draw(sample_videos):
     source = VideoSource(sample_videos / "corrupted_720p.mp4", FRAMES)
     failed = []
     for seed in range(6):
@@ -166,7 +166,7 @@ def test_a_damaged_frame_is_rejected_for_this_draw_and_never_replaced(sample_vid
     assert all("cannot be decoded" in error.reason for error in failed)
 
 
-def test_a_video_that_has_gone_is_rejected(clips, tmp_path):
+def test_deleted_video_is_rejected(clips, tmp_path):
     shutil.copy(clips / "a.mov", tmp_path / "a.mov")
     source = VideoSource(tmp_path, FRAMES)
     (tmp_path / "a.mov").unlink()
@@ -174,12 +174,12 @@ def test_a_video_that_has_gone_is_rejected(clips, tmp_path):
         source.clips(0, 5, draw())
 
 
-def test_rejection_survives_pickling():
+def test_sample_error_survives_pickling():
     error = pickle.loads(pickle.dumps(SampleError("a.mp4", "too short", always=True)))
     assert (error.file, error.reason, error.always, str(error)) == ("a.mp4", "too short", True, "a.mp4: too short")
 
 
-def test_folder_list_and_single_video_name_the_same_file(clips, tmp_path):
+def test_folder_list_and_file_inputs_agree(clips, tmp_path):
     listing = tmp_path / "videos.txt"
     listing.write_text(f"# two\n{clips / 'a.mov'}\n\n{clips / 'day' / 'b.mp4'}\n")
     assert [name for name, _ in VideoSource(clips, FRAMES).files] == ["a.mov", "day/b.mp4", "short.mp4"]
@@ -188,23 +188,23 @@ def test_folder_list_and_single_video_name_the_same_file(clips, tmp_path):
 
 
 @pytest.mark.parametrize(("pattern", "names"), [("*.mov", ["a.mov"]), ("day/*", ["day/b.mp4"])])
-def test_pattern_chooses_videos(clips, pattern, names):
+def test_pattern_selects_videos(clips, pattern, names):
     assert [name for name, _ in VideoSource(clips, FRAMES, pattern=pattern).files] == names
 
 
-def test_folders_that_link_to_each_other_are_searched_once(tmp_path):
+def test_symlinked_folders_are_searched_once(tmp_path):
     write_frames(tmp_path / "a", range(2))
     (tmp_path / "a" / "back").symlink_to(tmp_path)
     assert len(FrameSource(tmp_path, GapSettings(frames=(1, 1)))) == 1
 
 
-def test_a_reader_that_is_not_installed_is_refused_before_training(clips, monkeypatch):
+def test_missing_reader_is_rejected_early(clips, monkeypatch):
     monkeypatch.setattr(videos, "available_readers", lambda: {"torchcodec": "not installed (pip install torchcodec)"})
     with pytest.raises(ValueError, match=r"data.reader=torchcodec .*not installed"):
         VideoSource(clips, FRAMES, reader="torchcodec")
 
 
-def test_fingerprint_knows_names_and_sizes_and_not_the_place(clips, tmp_path):
+def test_fingerprint_covers_names_and_sizes_only(clips, tmp_path):
     before = VideoSource(clips, FRAMES).fingerprint()
     copy = tmp_path / "copy"
     shutil.copytree(clips, copy)
@@ -216,7 +216,7 @@ def test_fingerprint_knows_names_and_sizes_and_not_the_place(clips, tmp_path):
     assert len({before["hash"], longer["hash"], VideoSource(copy, FRAMES).fingerprint()["hash"]}) == 3
 
 
-def test_lists_are_read_as_those_of_features_are(clips, tmp_path):
+def test_lists_are_parsed_as_for_inference(clips, tmp_path):
     names = ["#20 clap.mp4", "b.mov", "plain.mp4"]
     for name in names:
         shutil.copy(clips / "short.mp4", tmp_path / name)
@@ -224,7 +224,7 @@ def test_lists_are_read_as_those_of_features_are(clips, tmp_path):
     assert [name for name, _ in VideoSource(tmp_path / "videos.txt", FRAMES).files] == names
 
 
-def test_what_is_left_out_of_folders_and_lists_is_said(clips, tmp_path, caplog):
+def test_skipped_files_are_logged(clips, tmp_path, caplog):
     VideoSource(clips, FRAMES)
     assert "left out 1 files (1 .md)" in caplog.text
     (tmp_path / "videos.txt").write_text(f"# first\n# second\n{clips / 'a.mov'}\n")
@@ -232,7 +232,7 @@ def test_what_is_left_out_of_folders_and_lists_is_said(clips, tmp_path, caplog):
     assert "videos.txt: skipped 2 comment lines in lists" in caplog.text
 
 
-def test_videos_of_a_folder_keep_the_order_that_earlier_runs_were_begun_with(clips, tmp_path):
+def test_video_order_matches_earlier_releases(clips, tmp_path):
     for name in ("10.mp4", "9.mp4", "B.mp4", "a.mp4", "sub/1.mp4", "sub-1.mp4"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         shutil.copy(clips / "short.mp4", tmp_path / name)
@@ -240,7 +240,7 @@ def test_videos_of_a_folder_keep_the_order_that_earlier_runs_were_begun_with(cli
     assert found == ["10.mp4", "9.mp4", "B.mp4", "a.mp4", "sub/1.mp4", "sub-1.mp4"]
 
 
-# Decoded frames
+# Image folders
 
 
 @pytest.fixture(scope="module")
@@ -252,7 +252,7 @@ def decoded(tmp_path_factory) -> Path:
     return folder
 
 
-def test_pairs_of_decoded_frames_are_the_files_they_say_they_are(decoded):
+def test_image_frames_match_their_indices(decoded):
     source = FrameSource(decoded, FRAMES, frame_rate=25)
     assert len(source) == 2
     for index, offset in ((0, 0), (1, 100)):
@@ -263,7 +263,7 @@ def test_pairs_of_decoded_frames_are_the_files_they_say_they_are(decoded):
             assert pair.seconds == (second - first) / 25
 
 
-def test_every_frame_is_the_first_of_a_pair_once_per_pass(decoded):
+def test_every_pair_visits_each_first_frame(decoded):
     source = FrameSource(decoded, GapSettings(frames=(5, 5)), every_pair=True)
     pairs = [source.clips(index, 1, draw())[0] for index in range(len(source))]
     numbers = [(number_of(pair.first), number_of(pair.second)) for pair in pairs]
@@ -271,7 +271,7 @@ def test_every_frame_is_the_first_of_a_pair_once_per_pass(decoded):
     assert [pair.frames for pair in pairs[-2:]] == [(5, 10), (6, 11)]
 
 
-def test_every_first_frame_draws_its_gap_from_the_whole_range(decoded):
+def test_every_pair_samples_the_full_gap_range(decoded):
     source = FrameSource(decoded, FRAMES, every_pair=True)
     assert len(source) == 11 + 3
     gaps = {first: set() for first in (0, 10, 100, 102)}
@@ -283,13 +283,13 @@ def test_every_first_frame_draws_its_gap_from_the_whole_range(decoded):
     assert all(seen == {5, 6, 7, 8, 9} for seen in gaps.values())
 
 
-def test_seconds_of_decoded_frames_go_by_the_frame_rate(decoded):
+def test_image_times_follow_the_frame_rate(decoded):
     source = FrameSource(decoded, GapSettings(seconds=(0.5, 0.5)), frame_rate=10, every_pair=True)
     assert len(source) == 15 + 7
     assert source.clips(3, 1, draw())[0].frames == (3, 8)
 
 
-def test_a_frame_number_beyond_the_padding_keeps_its_place(tmp_path):
+def test_numbers_beyond_the_padding_stay_ordered(tmp_path):
     write_frames(tmp_path, range(8, 13), name="frame_{:01d}.png")
     source = FrameSource(tmp_path, GapSettings(frames=(1, 1)), every_pair=True)
     assert [number_of(source.clips(index, 1, draw())[0].first) for index in range(4)] == [8, 9, 10, 11]
@@ -310,7 +310,7 @@ def all_pairs(source, seeds=40):
         ([0, 5, 10, 20, 25], (1, 1), 1, {(0, 5), (5, 10), (20, 25)}),
     ],
 )
-def test_frames_around_a_missing_one_are_not_consecutive(tmp_path, caplog, numbers, gap, missing, pairs):
+def test_missing_frame_leaves_a_hole(tmp_path, caplog, numbers, gap, missing, pairs):
     write_frames(tmp_path, numbers)
     source = FrameSource(tmp_path, GapSettings(frames=gap), every_pair=True)
     assert all_pairs(source) == pairs
@@ -325,7 +325,7 @@ def test_frames_around_a_missing_one_are_not_consecutive(tmp_path, caplog, numbe
     )
 
 
-def test_a_numbering_without_holes_is_nothing_to_speak_of(tmp_path, caplog):
+def test_complete_numbering_logs_nothing(tmp_path, caplog):
     write_frames(tmp_path, range(0, 30, 3))
     assert not {"missing_frames", "videos_of_uneven_numbers"} & FrameSource(tmp_path, FRAMES).fingerprint().keys()
     assert not caplog.records
@@ -334,14 +334,14 @@ def test_a_numbering_without_holes_is_nothing_to_speak_of(tmp_path, caplog):
 @pytest.mark.parametrize(
     "form", ["{}.png", "frame_{}.png", "frame ({}).png", "{}_left.png", "v1.{}.png", "{}.0s.png", "shot2_{}.png"]
 )
-def test_frames_whose_numbers_are_not_padded_are_in_order(tmp_path, form):
+def test_unpadded_numbers_are_ordered(tmp_path, form):
     write_frames(tmp_path, range(12), name=form)
     source = FrameSource(tmp_path, GapSettings(frames=(1, 1)), every_pair=True)
     assert all_pairs(source, seeds=1) == {(number, number + 1) for number in range(11)}
 
 
 @pytest.mark.parametrize("forms", [("a_{}.png", "b_{}.png"), ("cam0_{}.png", "cam1_{}.png"), ("{}_l.png", "{}_r.png")])
-def test_two_cameras_in_one_folder_are_two_videos(tmp_path, caplog, forms):
+def test_two_cameras_are_two_videos(tmp_path, caplog, forms):
     caplog.set_level("INFO", logger="midway_hub")
     for form, first in zip(forms, (0, 100), strict=True):
         folder = write_frames(tmp_path / "aside", range(first, first + 4), name="{}.png")
@@ -356,7 +356,7 @@ def test_two_cameras_in_one_folder_are_two_videos(tmp_path, caplog, forms):
     assert all_pairs(only, seeds=1) == {(0, 1), (1, 2), (2, 3)}
 
 
-def test_files_named_unlike_the_frames_are_left_out_and_named(tmp_path, caplog):
+def test_stray_files_are_skipped_and_logged(tmp_path, caplog):
     write_frames(tmp_path, range(4), name="{}.png")
     write_frames(tmp_path, [50], name="cover.png")
     assert FrameSource(tmp_path, GapSettings(frames=(1, 1)), every_pair=True).folders[0][1] == [
@@ -373,7 +373,7 @@ def test_files_named_unlike_the_frames_are_left_out_and_named(tmp_path, caplog):
         (["f_1.png", "f_01.png", "f_2.png"], "f_01.png and f_1.png"),
     ],
 )
-def test_frames_without_an_order_are_refused_with_their_folder(tmp_path, names, message):
+def test_unordered_names_are_rejected(tmp_path, names, message):
     for number, name in enumerate(names):
         write_frames(tmp_path / "day", [number], name=name)
     with pytest.raises(ValueError, match=rf"folder .*day: {message}.*choose files with data.pattern"):
@@ -389,7 +389,7 @@ STAMPED = {  # unit, names of frames at 0, 50, 103, 150, 900 and 950 millisecond
 
 
 @pytest.mark.parametrize("unit", ["ns", "us", "ms"])
-def test_timestamps_are_taken_in_order_and_no_pair_spans_a_cut(tmp_path, caplog, unit):
+def test_no_pair_spans_a_timestamp_cut(tmp_path, caplog, unit):
     caplog.set_level("INFO", logger="midway_hub")
     for number, name in enumerate(STAMPED[unit]):
         write_frames(tmp_path, [number], name=name)
@@ -403,7 +403,7 @@ def test_timestamps_are_taken_in_order_and_no_pair_spans_a_cut(tmp_path, caplog,
 
 
 @pytest.mark.parametrize("unit", ["ns", "us", "ms"])
-def test_timestamps_can_be_times(tmp_path, unit):
+def test_timestamps_give_frame_times(tmp_path, unit):
     for number, name in enumerate(STAMPED[unit]):
         write_frames(tmp_path, [number], name=name)
     source = FrameSource(tmp_path, GapSettings(seconds=(0.045, 0.05)), frame_times=unit, every_pair=True)
@@ -415,7 +415,7 @@ def test_timestamps_can_be_times(tmp_path, unit):
     assert {round(pair.seconds, 6) for pair in consecutive.clips(0, 100, draw())} == {0.05, 0.053, 0.047}
 
 
-def test_seconds_and_their_fraction_are_one_time(tmp_path):
+def test_decimal_timestamps_are_parsed(tmp_path):
     for number in range(12):
         write_frames(tmp_path, [number], name=f"{1305031102 + number // 5}.{number % 5 * 200_000 + 313:06d}.png")
     source = FrameSource(tmp_path, GapSettings(seconds=(0.4, 0.4)), frame_times="s", every_pair=True)
@@ -423,7 +423,7 @@ def test_seconds_and_their_fraction_are_one_time(tmp_path):
     assert source.clips(3, 1, draw())[0].seconds == pytest.approx(0.4)
 
 
-def test_times_that_are_not_in_the_names_are_refused(tmp_path):
+def test_frame_times_without_timestamps_are_rejected(tmp_path):
     write_frames(tmp_path, range(3), name="{}.png")
     for number, name in enumerate("abc"):
         write_frames(tmp_path / "b", [number], name=f"{name}.png")
@@ -431,7 +431,7 @@ def test_times_that_are_not_in_the_names_are_refused(tmp_path):
         FrameSource(tmp_path, FRAMES, frame_times="ms")
 
 
-def test_a_damaged_image_is_rejected_by_its_name(tmp_path):
+def test_damaged_image_is_named(tmp_path):
     write_frames(tmp_path / "a", range(10))
     (tmp_path / "a" / "frame_000004.png").write_bytes(b"\x89PNG\r\n\x1a\n damaged")
     source = FrameSource(tmp_path, GapSettings(frames=(4, 4)), every_pair=True)
@@ -449,7 +449,7 @@ def test_frames_that_change_size_are_rejected(tmp_path):
         source.clips(1, 1, draw())
 
 
-def test_a_folder_too_short_for_the_gap_is_rejected(decoded):
+def test_short_folder_is_rejected(decoded):
     source = FrameSource(decoded, GapSettings(frames=(5, 12)))
     assert source.clips(0, 1, draw())
     with pytest.raises(SampleError, match=r"b: too short .*12 frames"):
@@ -477,7 +477,7 @@ def test_a_folder_too_short_for_the_gap_is_rejected(decoded):
         (FrameSource, "DECODED", {"every_pair": True}, "the longest has 20"),
     ],
 )
-def test_places_without_data_are_refused_with_what_is_there(clips, decoded, tmp_path, kind, place, options, message):
+def test_path_without_data_reports_its_contents(clips, decoded, tmp_path, kind, place, options, message):
     (tmp_path / "empty").mkdir()
     (tmp_path / "videos.txt").write_text("gone.mp4\n")
     path = tmp_path / place.replace("CLIPS", str(clips)).replace("DECODED", str(decoded))
@@ -485,7 +485,7 @@ def test_places_without_data_are_refused_with_what_is_there(clips, decoded, tmp_
         kind(path, GapSettings(frames=(20, 20)), **options)
 
 
-def test_fingerprint_of_frames_notices_a_missing_one(tmp_path):
+def test_fingerprint_detects_a_missing_frame(tmp_path):
     write_frames(tmp_path, range(6))
     before = FrameSource(tmp_path, FRAMES).fingerprint()
     (tmp_path / "frame_000005.png").unlink()
@@ -497,7 +497,7 @@ def test_fingerprint_of_frames_notices_a_missing_one(tmp_path):
 # Settings
 
 
-def test_settings_choose_the_source(clips, decoded):
+def test_settings_select_the_source(clips, decoded):
     assert isinstance(build_source(DataSettings(source="videos", path=clips)), VideoSource)
     chosen = build_source(
         DataSettings(source="frames", path=decoded, every_pair=True, pairs_per_visit=1, gap={"frames": [5, 5]})
@@ -505,7 +505,7 @@ def test_settings_choose_the_source(clips, decoded):
     assert len(chosen) == 15 + 7
 
 
-def test_a_folder_that_is_no_pack_is_refused(clips):
+def test_non_pack_folder_is_rejected(clips):
     with pytest.raises(PackError, match="is not a pack"):
         build_source(DataSettings(source="pack", path=clips))
 
@@ -532,7 +532,7 @@ def test_a_folder_that_is_no_pack_is_refused(clips):
         ({"worker": 2}, "Extra inputs are not permitted"),
     ],
 )
-def test_impossible_settings_are_refused(settings, message):
+def test_invalid_settings_are_rejected(settings, message):
     with pytest.raises(ValidationError, match=message):
         DataSettings(**settings)
 
@@ -545,5 +545,5 @@ def test_impossible_settings_are_refused(settings, message):
         ({"frames": (8, 8)}, "8 frames"),
     ],
 )
-def test_a_gap_reads_as_it_is_meant(gap, text):
+def test_gap_string_format(gap, text):
     assert str(GapSettings(**gap)) == text

@@ -1,4 +1,4 @@
-"""Batches of labelled examples: a pure function of their number, whatever reads them and whatever is unreadable."""
+"""Batches of labelled examples: determinism, unreadable examples, normalisation and synthetic scenes."""
 
 import numpy as np
 import pytest
@@ -49,30 +49,30 @@ def draws(batch):
     return batch["arrays"]["draw"].tolist()
 
 
-def test_a_pass_takes_every_example_once():
+def test_each_example_once_per_pass():
     seen = [number for batch in make(batch_size=5).iterate(0, 2) for number in numbers(batch)]
     assert sorted(seen) == list(range(10))
 
 
-def test_batches_do_not_depend_on_where_reading_begins():
+def test_batches_independent_of_start():
     whole = list(make().iterate(0, 6))
     resumed = list(make().iterate(4, 6))
     assert [numbers(b) for b in resumed] == [numbers(b) for b in whole[4:]]
     assert [draws(b) for b in resumed] == [draws(b) for b in whole[4:]]
 
 
-def test_batches_do_not_depend_on_worker_processes():
+def test_batches_independent_of_workers():
     alone, with_workers = (list(make(workers=workers).iterate(0, 4)) for workers in (0, 2))
     assert [draws(b) for b in alone] == [draws(b) for b in with_workers]
 
 
-def test_two_processes_share_the_examples_of_a_step():
+def test_processes_split_a_step():
     (whole,) = make().iterate(1, 2)
     shares = [next(iter(make(rank=rank, world_size=2).iterate(1, 2))) for rank in (0, 1)]
     assert numbers(shares[0]) + numbers(shares[1]) == numbers(whole)
 
 
-def test_an_unreadable_example_gives_its_turn_to_another_and_is_named():
+def test_unreadable_example_is_replaced_and_reported():
     batches = make(Numbered(broken=[2, 7]))
     seen = [number for batch in batches.iterate(0, 5) for number in numbers(batch)]
     assert len(seen) == 20
@@ -80,17 +80,17 @@ def test_an_unreadable_example_gives_its_turn_to_another_and_is_named():
     assert {entry["file"] for entry in batches.rejected()} == {"2.png", "7.png"}
 
 
-def test_what_takes_an_unreadable_turn_does_not_depend_on_what_was_read_before():
+def test_substitute_independent_of_earlier_reads():
     whole = [numbers(b) for b in make(Numbered(broken=[2, 7])).iterate(0, 5)]
     assert [numbers(b) for b in make(Numbered(broken=[2, 7])).iterate(3, 5)] == whole[3:]
 
 
-def test_too_many_unreadable_examples_stop_the_run():
+def test_too_many_unreadable_examples_raise():
     with pytest.raises(TooManyRejectedError, match="it is broken"):
         list(make(Numbered(broken=range(6))).iterate(0, 5))
 
 
-def test_frames_are_normalised_and_other_arrays_left_alone():
+def test_only_frames_are_normalised():
     batches = make()
     (batch,) = batches.iterate(0, 1)
     finished = batches.finish(batch, CPU)
@@ -102,7 +102,7 @@ def test_frames_are_normalised_and_other_arrays_left_alone():
 
 @pytest.mark.whole
 @pytest.mark.parametrize("task", ["flow", "segmentation"])
-def test_scenes_are_the_same_whether_read_or_rendered_on_the_device(task):
+def test_device_rendering_matches_worker_rendering(task):
     examples = WorldExamples(WORLD, task, length=100)
     run_length = RunLength(steps=20, steps_per_epoch=5, batch_size=3, visits_per_step=3)
     read = SupervisedBatches(examples, LoadingSettings(batch_size=3, workers=0), seed=1, run_length=run_length)

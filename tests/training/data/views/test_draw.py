@@ -1,4 +1,4 @@
-"""What is random about the views of a pair: boxes, flips, colours, and what they depend on."""
+"""Sampling of augmentation parameters: boxes, flips, colours, and the independence of their random streams."""
 
 import pickle
 from dataclasses import replace
@@ -36,7 +36,7 @@ def within(boxes, outer):
     return (boxes[:, :2] >= (top, left)).all() and (ends <= (top + height, left + width)).all()
 
 
-def test_box_areas_and_aspects_lie_in_their_ranges():
+def test_box_area_and_aspect_ranges():
     generator = np.random.default_rng(0)
     boxes = np.array([random_box((0, 0, 1000, 1500), (0.2, 0.4), (3 / 4, 4 / 3), generator) for _ in range(1000)])
     areas, aspects = boxes[:, 2] * boxes[:, 3] / 1.5e6, boxes[:, 3] / boxes[:, 2]
@@ -48,7 +48,7 @@ def test_box_areas_and_aspects_lie_in_their_ranges():
     assert abs(np.log(aspects).mean()) < 0.02
 
 
-def test_boxes_agree_in_distribution_with_torchvision():
+def test_box_distribution_matches_torchvision():
     import torch
     from torchvision.transforms.v2 import RandomResizedCrop
 
@@ -66,19 +66,19 @@ def test_boxes_agree_in_distribution_with_torchvision():
     ("outer", "expected"),
     [((5, 7, 100, 10), (48, 7, 13, 10)), ((5, 7, 10, 100), (5, 50, 10, 13)), ((5, 7, 10, 10), (5, 7, 10, 10))],
 )
-def test_where_no_box_fits_the_largest_centred_one_is_taken(outer, expected):
+def test_box_falls_back_on_centre_crop(outer, expected):
     tall_and_wide = (0.99, 1.0) if outer[2] != outer[3] else (1.2, 1.2)
     assert random_box(outer, tall_and_wide, (3 / 4, 4 / 3), np.random.default_rng(0)) == expected
 
 
 @pytest.mark.whole
-def test_globals_and_locals_lie_in_the_initial_crop(many):
+def test_globals_and_locals_inside_initial_crop(many):
     for one in many:
         assert within(one.groups["globals"].boxes, one.outer["initial"])
         assert within(one.groups["locals"].boxes, one.outer["initial"])
 
 
-def test_areas_of_initial_global_local_and_dense_boxes_are_those_of_the_settings(many):
+def test_box_areas_follow_the_settings(many):
     def shares(group, outer):
         return [np.prod(one.groups[group].boxes[:, 2:], axis=1) / np.prod(outer(one)[2:]) for one in many]
 
@@ -92,13 +92,13 @@ def test_areas_of_initial_global_local_and_dense_boxes_are_those_of_the_settings
         assert high * 0.9 < values.max() <= high * 1.03
 
 
-def test_without_an_initial_crop_boxes_come_from_the_whole_frame():
+def test_no_initial_crop_uses_whole_frame():
     one = draw(initial_area=None, global_area=(1.0, 1.0), size=(100, 100), aspect=(1, 1))
     assert one.outer == {}
     assert one.groups["globals"].boxes.tolist() == [[0, 0, 100, 100]] * 4
 
 
-def test_both_frames_share_global_and_dense_boxes_and_global_flips(many):
+def test_frames_share_global_and_dense_crops(many):
     for one in many:
         globals_, dense = one.groups["globals"], one.groups["dense"]
         assert (globals_.boxes[:2] == globals_.boxes[2:]).all()
@@ -111,7 +111,7 @@ def test_the_two_global_boxes_differ(many):
     assert all((one.groups["globals"].boxes[0] != one.groups["globals"].boxes[1]).any() for one in many)
 
 
-def test_local_boxes_and_flips_of_the_two_frames_are_independent(many):
+def test_local_crops_are_independent_across_frames(many):
     areas = np.array(
         [np.prod(one.groups["locals"].boxes[[0, 8], 2:], axis=1) / np.prod(one.outer["initial"][2:]) for one in many]
     )
@@ -120,7 +120,7 @@ def test_local_boxes_and_flips_of_the_two_frames_are_independent(many):
     assert abs(np.corrcoef(flips.T)[0, 1]) < 0.12
 
 
-def test_colours_are_drawn_for_each_view_of_each_frame(many):
+def test_colours_are_drawn_per_view(many):
     factors = np.array([one.groups["globals"].colour.factors[:, 0] for one in many])
     correlation = np.corrcoef(factors.T)
     assert np.abs(correlation - np.eye(4)).max() < 0.15
@@ -141,14 +141,14 @@ def test_colours_are_drawn_for_each_view_of_each_frame(many):
         ("dense", lambda colour: colour.solarize, [0.0, 0.2]),
     ],
 )
-def test_changes_come_as_often_as_their_recipe_says(many, group, change, expected):
+def test_colour_frequencies_follow_the_recipe(many, group, change, expected):
     frequency = np.mean([change(one.groups[group].colour) for one in many], axis=0)
     assert frequency == pytest.approx(expected, abs=0.09)
     for value, wanted in zip(frequency, expected, strict=True):
         assert wanted not in (0, 1) or value == wanted
 
 
-def test_flips_come_half_of_the_time(many):
+def test_flip_frequency_is_one_half(many):
     assert np.mean([one.groups["globals"].flips[:2] for one in many]) == pytest.approx(0.5, abs=0.05)
     assert np.mean([one.groups["locals"].flips for one in many]) == pytest.approx(0.5, abs=0.03)
 
@@ -162,50 +162,50 @@ def test_factors_span_their_ranges(many):
     assert blur.max() == pytest.approx(2.0, abs=0.01)
 
 
-def test_all_orders_of_the_jitter_operations_come_equally_often(many):
+def test_jitter_order_is_uniform(many):
     orders = np.concatenate([one.groups["locals"].colour.order for one in many])
     kinds, counts = np.unique(orders, axis=0, return_counts=True)
     assert len(kinds) == 24
     assert counts / len(orders) == pytest.approx(np.full(24, 1 / 24), abs=0.01)
 
 
-def test_without_dense_colour_the_dynamics_views_keep_their_colours_and_their_boxes():
+def test_dense_color_off_keeps_the_boxes():
     kept, changed = draw(dense_color=False).groups["dense"], draw().groups["dense"]
     assert not (kept.colour.jitter | kept.colour.grayscale | kept.colour.solarize).any()
     assert not kept.colour.blur.any()
     assert (kept.boxes == changed.boxes).all()
 
 
-def test_the_same_generator_gives_the_same_draw():
+def test_same_generator_gives_same_draw():
     assert pickle.dumps(draw(3)) == pickle.dumps(draw(3))
     assert pickle.dumps(draw(3)) != pickle.dumps(draw(4))
 
 
 @pytest.mark.parametrize("group", GROUPS)
-def test_a_group_does_not_depend_on_which_others_are_drawn(group):
+def test_group_independent_of_other_groups(group):
     assert pickle.dumps(draw(groups=(group,)).groups[group]) == pickle.dumps(draw().groups[group])
 
 
-def test_the_generator_moves_on_by_the_same_amount_whatever_is_drawn():
+def test_generator_advances_by_a_fixed_amount():
     generators = [np.random.default_rng(0) for _ in range(2)]
     draw_views(ViewSettings().needs(), SIZE, generators[0])
     draw_views(needs(ViewSettings(initial_area=None, local_count=1), ("dense",)), (90, 120), generators[1])
     assert generators[0].random() == generators[1].random()
 
 
-def test_the_number_of_locals_leaves_the_globals_as_they_are():
+def test_globals_independent_of_local_count():
     few, many_ = draw(local_count=2).groups["globals"], draw(local_count=8).groups["globals"]
     assert pickle.dumps(few) == pickle.dumps(many_)
 
 
-def test_a_draw_survives_pickling_and_is_small():
+def test_draw_is_picklable_and_small():
     one = draw()
     data = pickle.dumps(one)
     assert len(data) < 8000
     assert (pickle.loads(data).groups["locals"].boxes == one.groups["locals"].boxes).all()
 
 
-def test_frames_of_two_pixels_can_be_drawn_for_and_smaller_ones_are_refused():
+def test_minimum_frame_size_is_two_pixels():
     assert (draw(size=(2, 2)).groups["locals"].boxes[:, 2:] >= 1).all()
     with pytest.raises(ValueError, match=r"1×1280 pixels.*2×2"):
         draw(size=(1, 1280))
@@ -231,18 +231,18 @@ PAIR = Frames("pair", 2)
         ),
     ],
 )
-def test_needs_that_cannot_be_met_are_refused(arguments, message):
+def test_invalid_needs_are_rejected(arguments, message):
     with pytest.raises(ValueError, match=message):
         Needs(PAIR, **arguments)
 
 
 @pytest.mark.parametrize(("kind", "count"), [("single", 2), ("pair", 1), ("sandwich", 2), ("window", 0)])
-def test_a_clip_has_the_frames_of_its_kind(kind, count):
+def test_frame_count_must_match_kind(kind, count):
     with pytest.raises(ValueError, match=rf"a {kind} needs"):
         Frames(kind, count)
 
 
-def test_views_of_a_window_come_frame_by_frame_and_share_boxes_where_they_are_to():
+def test_window_view_order_and_shared_boxes():
     window = Needs(
         Frames("window", 3),
         {"shared": Crops((20, 30), 2, same_box=True, flip=0.5), "own": Crops((16, 16), 2, frames=(0, 2))},
@@ -255,7 +255,7 @@ def test_views_of_a_window_come_frame_by_frame_and_share_boxes_where_they_are_to
     assert len({tuple(box) for box in drawn["own"].boxes.tolist()}) == 4
 
 
-def test_affines_stay_in_their_ranges_and_are_drawn_for_each_view():
+def test_affines_are_per_view_and_in_range():
     crops = Crops((64, 128), aspect=(2, 2), same_box=True, rotate=10, scale=(0.9, 1.1), affine_flip=0.5)
     drawn = [
         draw_views(Needs(PAIR, {"crops": crops}), SIZE, np.random.default_rng(seed)).groups["crops"].affine
@@ -289,7 +289,7 @@ def test_affines_stay_in_their_ranges_and_are_drawn_for_each_view():
         ({"local_number": 8}, "Extra inputs"),
     ],
 )
-def test_settings_out_of_range_are_refused(changes, message):
+def test_out_of_range_settings_are_rejected(changes, message):
     with pytest.raises(ValidationError, match=message):
         ViewSettings(**changes)
 
@@ -302,13 +302,13 @@ def test_needs_describe_their_groups():
     assert "initial" not in " ".join(ViewSettings(initial_area=None).needs().describe())
 
 
-def test_views_of_one_frame_are_those_of_dino_itself():
+def test_single_frame_views_match_dino():
     asked = DinoViews(frames=1, initial_area=None, local_count=3).needs()
     assert asked.frames.count == 1
     drawn = draw_views(asked, SIZE, np.random.default_rng(0)).groups
     assert {name: len(crops) for name, crops in drawn.items()} == {"globals": 2, "locals": 3}
 
 
-def test_what_only_dynamics_read_is_no_part_of_dinos_views_and_may_still_be_named():
+def test_dino_views_ignore_dense_keys():
     assert "dense_size" not in DinoViews.model_fields
     assert DinoViews(dense_size=32) == DinoViews()

@@ -1,4 +1,4 @@
-"""The views of frame pairs, of one clip or batched, with torch's resizing or with the one for other devices."""
+"""Making views of single clips and of batches, with the CPU's resizing and with that for other devices."""
 
 import pickle
 from dataclasses import replace
@@ -118,14 +118,14 @@ def photographs(shared):
 # Views made on the CPU
 
 
-def test_views_have_the_shapes_and_the_order_of_their_groups(pairs):
+def test_view_shapes_and_group_order(pairs):
     views = apply_views(pairs[0], draws_for(pairs)[0])
     shapes = {group: tuple(view.shape) for group, view in views.items()}
     assert shapes == {"globals": (4, 3, 48, 48), "locals": (6, 3, 24, 24), "dense": (2, 3, 48, 48)}
     assert all(view.dtype == torch.uint8 for view in views.values())
 
 
-def test_the_first_half_of_a_group_comes_from_frame_x_and_the_rest_from_frame_y():
+def test_views_are_ordered_by_frame():
     black, white = np.zeros((60, 80, 3), np.uint8), np.full((60, 80, 3), 255, np.uint8)
     pair = Clip.of_pair(black, white, "flat", (0, 1), 1.0)
     plain = ViewSettings(**SMALL.model_dump() | {"jitter_probability": 0, "global_2": {"blur": 0, "solarize": 0}})
@@ -137,7 +137,7 @@ def test_the_first_half_of_a_group_comes_from_frame_x_and_the_rest_from_frame_y(
             assert (late >= 254).all()  # torchvision's grayscale takes white down by one level
 
 
-def test_a_view_without_colour_changes_is_the_resized_and_mirrored_crop(pairs):
+def test_plain_view_is_resized_flipped_crop(pairs):
     plain = {"jitter_probability": 0, "grayscale_probability": 0, "flip_probability": 1}
     plain |= {name: {"blur": 0, "solarize": 0} for name in ("global_1", "global_2", "local")}
     pair, draw = pairs[0], draws_for(pairs, ViewSettings(**SMALL.model_dump() | plain))[0]
@@ -148,7 +148,7 @@ def test_a_view_without_colour_changes_is_the_resized_and_mirrored_crop(pairs):
     assert np.abs(ours - expected).max() <= 1
 
 
-def test_read_only_frames_are_taken_without_a_warning(pairs, recwarn):
+def test_read_only_frames_raise_no_warning(pairs, recwarn):
     pair = frame_pair()
     for frame in (pair.first, pair.second):
         frame.flags.writeable = False
@@ -156,22 +156,22 @@ def test_read_only_frames_are_taken_without_a_warning(pairs, recwarn):
     assert not recwarn.list
 
 
-def test_frames_that_are_not_uint8_are_refused(pairs):
+def test_non_uint8_frames_are_rejected(pairs):
     floats = Clip.of_pair(pairs[0].first / 255, pairs[0].second, "clip.mp4", (3, 18), 0.5)
     with pytest.raises(ValueError, match=r"clip.mp4: frame 3 is float64"):
         apply_views(floats, draws_for(pairs)[0])
 
 
-def test_frames_of_two_sizes_are_refused(pairs):
+def test_mixed_frame_sizes_are_rejected(pairs):
     uneven = Clip.of_pair(pairs[0].first, pairs[0].second[:-2], "clip.mp4", (3, 18), 0.5)
     with pytest.raises(ValueError, match=r"clip.mp4: frame 18 has shape \(118, 160, 3\), .* \(120, 160, 3\)"):
         apply_views(uneven, draws_for(pairs)[0])
 
 
-# The batched way
+# Batched views
 
 
-def test_batched_views_agree_with_those_of_the_cpu_on_noise(pairs, as_on_a_gpu):
+def test_batched_matches_cpu_on_noise(pairs, as_on_a_gpu):
     draws = draws_for(pairs)
     reference = [apply_views(pair, draw) for pair, draw in zip(pairs, draws, strict=True)]
     as_on_a_gpu()
@@ -180,7 +180,7 @@ def test_batched_views_agree_with_those_of_the_cpu_on_noise(pairs, as_on_a_gpu):
     )
 
 
-def test_batched_views_agree_with_those_of_the_cpu_on_photographs_at_full_size(photographs, as_on_a_gpu):
+def test_batched_matches_cpu_on_photographs(photographs, as_on_a_gpu):
     draws = draws_for(photographs, ViewSettings(local_count=4))
     reference = [apply_views(pair, draw) for pair, draw in zip(photographs, draws, strict=True)]
     as_on_a_gpu()
@@ -188,7 +188,7 @@ def test_batched_views_agree_with_those_of_the_cpu_on_photographs_at_full_size(p
     assert_nearly_equal(views, {group: torch.stack([one[group] for one in reference]) for group in GROUPS})
 
 
-def test_batched_views_do_not_depend_on_what_else_is_in_the_batch(pairs, as_on_a_gpu):
+def test_views_independent_of_other_batch_items(pairs, as_on_a_gpu):
     as_on_a_gpu()
     draws = draws_for(pairs)
     together = batched(pairs, draws)
@@ -199,14 +199,14 @@ def test_batched_views_do_not_depend_on_what_else_is_in_the_batch(pairs, as_on_a
     assert all(within_a_level(backwards[group].flip(0), together[group]) for group in GROUPS)
 
 
-def test_batched_views_do_not_depend_on_the_memory_they_may_take(pairs, as_on_a_gpu):
+def test_views_independent_of_chunk_memory(pairs, as_on_a_gpu):
     as_on_a_gpu()
     draws = draws_for(pairs)
     roomy, tight = batched(pairs, draws), batched(pairs, draws, memory=1)
     assert all(within_a_level(roomy[group], tight[group]) for group in GROUPS)
 
 
-def test_batched_views_are_exact_under_autocast_and_low_matmul_precision(pairs, as_on_a_gpu):
+def test_views_exact_under_reduced_precision(pairs, as_on_a_gpu):
     as_on_a_gpu()
     draws = draws_for(pairs)
     expected = batched(pairs, draws)
@@ -222,7 +222,7 @@ def test_batched_views_are_exact_under_autocast_and_low_matmul_precision(pairs, 
 
 
 @pytest.mark.gpu
-def test_batched_views_on_a_gpu_agree_with_those_of_the_cpu(pairs):
+def test_gpu_views_match_cpu(pairs):
     draws = draws_for(pairs)
     assert_nearly_equal(batched(pairs, draws, "cuda"), batched(pairs, draws))
 
@@ -236,35 +236,35 @@ def test_batched_views_on_a_gpu_agree_with_those_of_the_cpu(pairs):
         (torch.zeros(2, 2, 3, 60, 160).byte(), 2, "views were sampled for"),
     ],
 )
-def test_batches_that_do_not_fit_their_draws_are_refused(pairs, frames, count, message):
+def test_frames_must_match_their_draws(pairs, frames, count, message):
     with pytest.raises(ValueError, match=message):
         apply_views_batched(frames, draws_for(pairs)[:count])
 
 
-def test_draws_of_different_groups_are_refused_in_one_batch(pairs):
+def test_mixed_groups_in_a_batch_are_rejected(pairs):
     mixed = [*draws_for(pairs[:1]), *draws_for(pairs[:1], groups=("dense",))]
     with pytest.raises(ValueError, match="same layout"):
         batched(pairs[:2], mixed)
 
 
-# Its kernels, against torch and torchvision
+# Kernels, compared with torch and torchvision
 
 
 @pytest.mark.parametrize("length", [1, 2, 17, 48, 100, 333])
-def test_resize_weights_are_those_of_torch(length):
+def test_resize_weights_match_torch(length):
     rows = torch.eye(length, dtype=torch.float64)[None, None]
     expected = interpolate(rows, size=(length, 48), mode="bicubic", antialias=True)[0, 0].T
     weights = resize_weights(torch.tensor([length]), 48, length)[0]
     torch.testing.assert_close(weights.double(), expected, rtol=0, atol=2**-15)
 
 
-def test_resize_weights_of_short_rows_are_zero_beyond_their_length():
+def test_resize_weights_are_zero_in_padding():
     weights = resize_weights(torch.tensor([30, 90]), 48, 90)
     assert (weights[0, :, 30:] == 0).all()
     torch.testing.assert_close(weights[0, :, :30], resize_weights(torch.tensor([30]), 48, 30)[0])
 
 
-def test_resized_crops_equal_torchvisions_on_uint8():
+def test_resized_crops_match_torchvision():
     image, generator = on_device([noise(200, 260)]), np.random.default_rng(0)
     sides = generator.integers(1, 190, (30, 2))
     boxes = np.concatenate([generator.integers(0, 11, (30, 2)), sides], axis=1)
@@ -295,7 +295,7 @@ def levels():
     ],
 )
 @pytest.mark.parametrize("factor", [0.0, 0.63, 1.0, 1.37, 2.0])
-def test_blending_agrees_with_torchvision(levels, operation, theirs, factor):
+def test_blend_matches_torchvision(levels, operation, theirs, factor):
     ours = blend(levels.float(), np.full(5, operation), np.full(5, factor))
     apart = (ours - torch.stack([theirs(view, factor) for view in levels])).abs()
     assert apart.max() <= 1
@@ -303,7 +303,7 @@ def test_blending_agrees_with_torchvision(levels, operation, theirs, factor):
 
 
 @pytest.mark.parametrize("turns", [-0.5, -0.08, 0.0, 0.03, 0.1, 0.41])
-def test_turned_hues_agree_with_torchvision(levels, turns):
+def test_hue_shift_matches_torchvision(levels, turns):
     ours = turn_hue(levels.float(), np.full(5, turns))
     apart = (ours - torch.stack([functional.adjust_hue(view, turns) for view in levels])).abs()
     assert apart.max() <= 1
@@ -311,7 +311,7 @@ def test_turned_hues_agree_with_torchvision(levels, turns):
 
 
 @pytest.mark.parametrize("deviation", [0.1, 0.5, 1.0, 2.0])
-def test_blurred_views_agree_with_torchvision(levels, deviation):
+def test_blur_matches_torchvision(levels, deviation):
     taps = 2 * int(np.ceil(3 * deviation)) + 1
     theirs = functional.gaussian_blur(levels, [taps, taps], [deviation])
     apart = (blur(levels.float(), np.full(5, deviation)) - theirs).abs()
@@ -320,14 +320,14 @@ def test_blurred_views_agree_with_torchvision(levels, deviation):
 
 
 @pytest.mark.parametrize("deviation", [0.5, 1.0, 2.0])
-def test_blurred_photographs_are_near_to_pillows(photographs, deviation):
+def test_blur_is_close_to_pillow(photographs, deviation):
     picture = Image.fromarray(photographs[0].first).resize((224, 224))
     theirs = np.asarray(picture.filter(ImageFilter.GaussianBlur(deviation))).astype(float)
     ours = blur(on_device([np.asarray(picture)]).float(), np.array([deviation]))[0].permute(1, 2, 0).numpy()
     assert np.abs(ours - theirs).mean() < 0.7
 
 
-def test_each_view_is_changed_by_its_own_factors_and_in_its_own_order(levels):
+def test_jitter_parameters_are_per_view(levels):
     generator = np.random.default_rng(0)
     draw = ColourDraw(
         jitter=np.array([True, True, True, False, True]),
@@ -343,18 +343,18 @@ def test_each_view_is_changed_by_its_own_factors_and_in_its_own_order(levels):
         torch.testing.assert_close(together[index], alone[0], rtol=0, atol=1e-2)
 
 
-def test_solarising_inverts_the_bright_half_like_torchvision():
+def test_solarise_matches_torchvision():
     ramp = torch.arange(256, dtype=torch.uint8).view(1, 1, 16, 16).expand(1, 3, -1, -1)
     no = np.zeros(1, dtype=bool)
     draw = ColourDraw(no, np.ones((1, 4)), np.arange(4)[None], no, np.zeros(1), ~no)
     assert torch.equal(change_colours(ramp.float(), draw), functional.solarize(ramp, 128).float())
 
 
-# Normalising and looking
+# Normalisation and the contact sheet
 
 
 @pytest.mark.parametrize("dtype", [torch.uint8, torch.float32, torch.float16])
-def test_normalised_views_have_imagenets_mean_and_deviation(dtype):
+def test_views_use_imagenet_normalisation(dtype):
     from torchvision.transforms.v2.functional import normalize
 
     levels = torch.randint(0, 256, (2, 4, 3, 8, 8))
@@ -367,7 +367,7 @@ def test_normalised_views_have_imagenets_mean_and_deviation(dtype):
     assert torch.equal(views["globals"], before)
 
 
-def test_a_contact_sheet_shows_frames_boxes_and_all_views(pairs):
+def test_contact_sheet_shows_frames_and_views(pairs):
     sheet = contact_sheet(pairs[0], draws_for(pairs, SMALL.model_copy(update={"local_count": 8}))[0])
     assert sheet.width == 1240
     colours = {colour for _, colour in sheet.getcolors(sheet.width * sheet.height)}
@@ -376,7 +376,7 @@ def test_a_contact_sheet_shows_frames_boxes_and_all_views(pairs):
     assert only_dense.height < sheet.height
 
 
-def test_views_are_the_same_from_a_draw_that_travelled(pairs):
+def test_pickled_draw_gives_same_views(pairs):
     draw = draws_for(pairs)[0]
     travelled = pickle.loads(pickle.dumps(draw))
     assert isinstance(travelled, ViewDraw)
