@@ -1,10 +1,11 @@
-"""BADJA (Biggs et al. 2018): animals' joints that people labelled in DAVIS videos, tracked and scored by PCK."""
+"""Point tracking on BADJA (Biggs et al. 2018): manually annotated animal joints in DAVIS videos, scored by PCK."""
 
 import json
 import logging
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import product
 from pathlib import Path
 from typing import Any, Unpack
 
@@ -20,9 +21,9 @@ from midway_hub.training.data.sources.videos import hash_files
 from midway_hub.training.evaluation.loop import Lines, Options, Rows, by_name, evaluate, part, shown
 from midway_hub.training.evaluation.tapvid import PointTracker, Queries
 
-ANNOTATED_SIZE = (1920, 1080)  # width and height of the frames that joints were labelled in
+ANNOTATED_SIZE = (1920, 1080)  # width and height in pixels of the frames in which the joints were annotated
 RESOLUTIONS = ("480p", "Full-Resolution")  # folders of DAVIS, in order of preference
-THRESHOLD = 0.2  # of the square root of the animal's area
+PCK_THRESHOLD = 0.2  # fraction of the square root of the animal's area
 
 logger = logging.getLogger("midway_hub")
 
@@ -36,7 +37,7 @@ class JointVideo:
     annotated: np.ndarray  # (K,) indices of the annotated frames; the first is 0
     joints: np.ndarray  # (K, J, 2), x and y in pixels
     visible: np.ndarray  # (K, J) bool
-    areas: np.ndarray  # (K,) pixels of the animal's mask
+    areas: np.ndarray  # (K,) area of the animal's mask in pixels
 
 
 class BadjaVideos:
@@ -46,33 +47,33 @@ class BadjaVideos:
         root: The folder that contains `joint_annotations`, or its parent. `DAVIS` is inside that folder or beside it.
 
     Raises:
-        FileNotFoundError: There are no annotations, or the frames of none of them.
+        FileNotFoundError: There are no annotations, or no annotated sequence has frames in DAVIS.
     """
 
     name = "badja"
 
     def __init__(self, root: Path) -> None:
-        homes = [home for home in (root, root / "badja", root / "BADJA") if (home / "joint_annotations").is_dir()]
-        if not homes:
+        # Locate the annotations, and list the folders in which the frames may be
+        candidates = [path for path in (root, root / "badja", root / "BADJA") if (path / "joint_annotations").is_dir()]
+        if not candidates:
             raise FileNotFoundError(f"there is no joint_annotations in {root}; --root must be the folder of BADJA")
-        home = homes[0].resolve()
-        folders = [
+        badja_dir = candidates[0].resolve()
+        image_dirs = [
             parent / davis / "JPEGImages" / resolution
-            for resolution in RESOLUTIONS
-            for parent in (home, home.parent)
-            for davis in ("DAVIS", "davis")
+            for resolution, parent, davis in product(RESOLUTIONS, (badja_dir, badja_dir.parent), ("DAVIS", "davis"))
         ]
 
+        # Pair each annotation file with the first folder that has its sequence
         self._sequences: list[tuple[Path, Path]] = []
         skipped = []
-        for file in sorted((home / "joint_annotations").glob("[!.]*.json")):
-            frames = next((folder / file.stem for folder in folders if (folder / file.stem).is_dir()), None)
-            if frames is None:
+        for file in sorted((badja_dir / "joint_annotations").glob("[!.]*.json")):
+            frame_dir = next((folder / file.stem for folder in image_dirs if (folder / file.stem).is_dir()), None)
+            if frame_dir is None:
                 skipped.append(file.stem)
             else:
-                self._sequences.append((file, frames))
+                self._sequences.append((file, frame_dir))
         if not self._sequences:
-            raise FileNotFoundError(f"there is no DAVIS/JPEGImages with BADJA's sequences in or beside {home}")
+            raise FileNotFoundError(f"there is no DAVIS/JPEGImages with BADJA's sequences in or beside {badja_dir}")
         if skipped:
             logger.warning("skipping BADJA sequences whose frames are not in DAVIS: %s", ", ".join(skipped))
 
@@ -81,23 +82,31 @@ class BadjaVideos:
 
     def __getitem__(self, index: int) -> JointVideo:
         file, folder = self._sequences[index]
+
+        # Read the joints, which are stored as (y, x), and keep those that are visible in the first annotated frame
         try:
             labels = sorted(json.loads(file.read_bytes()), key=lambda label: label["image_path"])
             numbers = np.array([int(Path(label["image_path"]).stem) for label in labels])
             joints = np.array([label["joints"] for label in labels], dtype=np.float64)[..., ::-1]
             visible = np.array([label["visibility"] for label in labels], dtype=bool)
-            joints, visible = joints[:, visible[0]], visible[:, visible[0]]
+            joints = joints[:, visible[0]]
+            visible = visible[:, visible[0]]
         except (ValueError, KeyError, TypeError, IndexError) as error:
             raise SampleError(str(file), f"is not an annotation of BADJA: {error!r}", always=True) from error
         if not visible[1:].any():
             raise SampleError(str(file), "no joint of the first annotated frame is visible later", always=True)
 
+        # Read the frames, and the animal's area from the masks of DAVIS
         frames = [read_picture(folder / f"{number:05d}.jpg", "frame") for number in range(numbers[0], numbers[-1] + 1)]
-        masks = folder.parents[2] / "Annotations" / folder.parent.name / folder.name
-        areas = np.array([read_binary_mask(masks / f"{number:05d}.png").sum() for number in numbers])
+        mask_dir = folder.parents[2] / "Annotations" / folder.parent.name / folder.name
+        areas = np.array([read_binary_mask(mask_dir / f"{number:05d}.png").sum() for number in numbers])
+
+        # Scale the joints to the size of the frames
         if folder.parent.name == "480p":
             joints = joints * frames[0].shape[1::-1] / ANNOTATED_SIZE
-        return JointVideo(file.stem, frames, numbers - numbers[0], joints, visible, areas)
+        return JointVideo(
+            name=file.stem, frames=frames, annotated=numbers - numbers[0], joints=joints, visible=visible, areas=areas
+        )
 
     def missing(self) -> list[str]:
         return []
@@ -108,9 +117,13 @@ class BadjaVideos:
 
 
 def pck(video: JointVideo, tracks: np.ndarray) -> float:
-    """Return the percentage of visible joints, after the first frame, that tracks (J, T, 2) are close enough to."""
+    """Compute the percentage of correct keypoints over the visible joints of all annotated frames but the first.
+
+    Args:
+        tracks: (J, T, 2), predicted x and y in pixels.
+    """
     errors = np.linalg.norm(tracks[:, video.annotated].swapaxes(0, 1) - video.joints, axis=2)
-    correct = errors < THRESHOLD * np.sqrt(video.areas)[:, None]
+    correct = errors < PCK_THRESHOLD * np.sqrt(video.areas)[:, None]
     return 100 * float(correct[1:][video.visible[1:]].mean())
 
 
@@ -120,9 +133,9 @@ class BadjaResult:
 
     tracker: str
     pck: float  # mean over the sequences, in percent
-    sequences: dict[str, float]  # PCK by name
+    sequences: dict[str, float]  # PCK by sequence name
     seconds: float  # median time per frame
-    settings: dict[str, Any]  # what the numbers depend on
+    settings: dict[str, Any]  # the tracker's settings
 
 
 @dataclass(frozen=True)
@@ -130,8 +143,8 @@ class BadjaEvaluation:
     """Results of an evaluation on BADJA."""
 
     dataset: str
-    videos: int  # that were measured
-    of: int  # that were found
+    videos: int  # number of videos evaluated
+    of: int  # number of videos available
     results: list[BadjaResult]
 
 
@@ -140,47 +153,52 @@ def evaluate_badja(
 ) -> BadjaEvaluation:
     """Track the joints of each sequence's first annotated frame, and score their positions in the later ones.
 
-    A joint is correct within 0.2 times the square root of the animal's area. Predicted visibility does not count.
+    A joint is correct within 0.2 times the square root of the animal's area. Predicted visibility is ignored.
 
     Args:
-        dataset: The sequences.
-        trackers: What to evaluate.
-        **options: As for every evaluation.
+        **options: The options of every evaluation; see `Options`.
 
     Returns:
         PCK per tracker and sequence.
     """
-    named = by_name(trackers, "tracker")
+    trackers_by_name = by_name(trackers, "tracker")
 
-    def measure(method: str, video: JointVideo, drawn: bool) -> tuple[dict[str, Any], Image.Image | None]:
+    def measure(method: str, video: JointVideo, preview: bool) -> tuple[dict[str, Any], Image.Image | None]:
         points = video.joints[0]
         started = time.perf_counter()
-        tracks, lost = named[method](video.frames, Queries(np.zeros(len(points), np.int64), points, both_ways=False))
-        numbers = {"pck": pck(video, tracks), "seconds": (time.perf_counter() - started) / len(video.frames)}
-        if not drawn:
-            return numbers, None
-        last = TrackedFrame(len(video.frames) - 1, tracks[:, -1], np.ones(len(points), np.float32), lost[:, -1])
-        return numbers, TrackLook().picture(video.frames[-1], [last], [method, f"PCK {numbers['pck']:.0f}"])
+        queries = Queries(frames=np.zeros(len(points), np.int64), points=points, both_ways=False)
+        tracks, occluded = trackers_by_name[method](video.frames, queries)
+        metrics = {"pck": pck(video, tracks), "seconds": (time.perf_counter() - started) / len(video.frames)}
+        if not preview:
+            return metrics, None
 
-    def gather(lines: Lines) -> BadjaEvaluation:
+        last_frame = TrackedFrame(
+            number=len(video.frames) - 1,
+            positions=tracks[:, -1],
+            confidence=np.ones(len(points), np.float32),
+            lost=occluded[:, -1],
+        )
+        return metrics, TrackLook().picture(video.frames[-1], [last_frame], [method, f"PCK {metrics['pck']:.0f}"])
+
+    def aggregate(records_by_method: Lines) -> BadjaEvaluation:
         results = [
             BadjaResult(
                 tracker=method,
-                pck=float(np.mean([line["pck"] for line in measured])),
-                sequences={line["name"]: line["pck"] for line in measured},
-                seconds=float(np.median([line["seconds"] for line in measured])),
-                settings=dict(named[method].settings),
+                pck=float(np.mean([record["pck"] for record in records])),
+                sequences={record["name"]: record["pck"] for record in records},
+                seconds=float(np.median([record["seconds"] for record in records])),
+                settings=dict(trackers_by_name[method].settings),
             )
-            for method, measured in lines.items()
+            for method, records in records_by_method.items()
         ]
-        return BadjaEvaluation(dataset.name, len(results[0].sequences), len(dataset), results)
+        return BadjaEvaluation(dataset=dataset.name, videos=len(results[0].sequences), of=len(dataset), results=results)
 
-    settings = {name: tracker.settings for name, tracker in named.items()}
-    return evaluate("tapvid", dataset, settings, measure, gather, protocol={"threshold": THRESHOLD}, **options)
+    settings = {name: tracker.settings for name, tracker in trackers_by_name.items()}
+    return evaluate("tapvid", dataset, settings, measure, aggregate, protocol={"threshold": PCK_THRESHOLD}, **options)
 
 
 def badja_table(result: BadjaEvaluation) -> Rows:
-    """Return one row per tracker, in percent."""
+    """Tabulate PCK in percent, with one row per tracker and one column per sequence."""
     rows = [
         [row.tracker, *map(shown, row.sequences.values()), shown(row.pck), f"{row.seconds:.2g}"]
         for row in result.results

@@ -1,4 +1,4 @@
-"""Videos with labelled frames, as the archives of DAVIS, VIP, JHMDB, SegTrack v2 and FBMS-59 unpack."""
+"""Video datasets with labelled frames, in their published layouts: DAVIS, VIP, JHMDB, SegTrack v2 and FBMS-59."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -13,29 +13,48 @@ from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.segmentation.datasets import read_image, read_label_map, read_mask
 from midway_hub.training.data.sources.videos import hash_files
 
+# Number of videos in the published datasets
 DAVIS_VIDEOS = {"2016": {"val": 20, "train": 30}, "2017": {"val": 30, "train": 60}}
-VIP_CLASSES = (
-    *("background", "hat", "hair", "sun-glasses", "upper-clothes", "dress", "coat", "socks", "pants", "gloves"),
-    *("scarf", "skirt", "torso-skin", "face", "right-arm", "left-arm", "right-leg", "left-leg", "right-shoe"),
-    "left-shoe",
-)
 VIP_VIDEOS = 50
 JHMDB_VIDEOS = 268
-JHMDB_JOINTS = 15
 STV2_VIDEOS = 14
 FBMS_VIDEOS = 30
-PICTURES = (".jpg", ".jpeg", ".png", ".bmp")
-MASKS = (".ppm", ".pgm", ".png")
-"""Kinds of FBMS-59's label files, the first that there is of a frame: its grey ones lose objects that colours show."""
+
+VIP_CLASSES = (
+    "background",
+    "hat",
+    "hair",
+    "sun-glasses",
+    "upper-clothes",
+    "dress",
+    "coat",
+    "socks",
+    "pants",
+    "gloves",
+    "scarf",
+    "skirt",
+    "torso-skin",
+    "face",
+    "right-arm",
+    "left-arm",
+    "right-leg",
+    "left-leg",
+    "right-shoe",
+    "left-shoe",
+)
+JHMDB_JOINTS = 15
+IMAGE_EXTENSIONS = (".jpg", ".jpeg", ".png", ".bmp")
+FBMS_LABEL_EXTENSIONS = (".ppm", ".pgm", ".png")
+"""In order of preference: the greyscale label files of FBMS-59 lose objects that the colour files show."""
 
 
 @dataclass(frozen=True)
 class LabelledSequence:
-    """A video with label files for some of its frames, from 0."""
+    """A video with label files for some of its frames. Frames are numbered from 0."""
 
     name: str
     frames: tuple[Path, ...]
-    labels: Mapping[int, Path]  # by the number of the frame; or one file for all frames under 0
+    labels: Mapping[int, Path]  # by frame number; a single file that covers all frames has the key 0
     binary: bool = False  # whether the label files are masks of one object, white on black
 
     def __len__(self) -> int:
@@ -43,6 +62,7 @@ class LabelledSequence:
 
     @property
     def numbers(self) -> list[int]:
+        """The numbers of the labelled frames, ascending."""
         return sorted(self.labels)
 
     def frame(self, number: int) -> np.ndarray:
@@ -50,28 +70,29 @@ class LabelledSequence:
         return read_image(self.frames[number])
 
     def label_map(self, number: int) -> np.ndarray:
-        """Read the labels (H, W) uint8 of a frame: 0 is the background, 255 unknown.
+        """Read the labels (H, W) uint8 of a frame: 0 is the background, 255 is unlabelled.
 
         Raises:
-            SampleError: The file is missing or broken, or does not hold exact 8-bit labels.
+            SampleError: The file is missing or corrupt, or does not contain exact 8-bit labels.
         """
-        return (read_mask if self.binary else read_label_map)(self.labels[number])
+        read = read_mask if self.binary else read_label_map
+        return read(self.labels[number])
 
     def mask(self, number: int) -> np.ndarray:
-        """Read the labels of a frame with all objects as one: 1, 0, and 255 where that does not count."""
+        """Read the foreground mask (H, W) uint8 of a frame: 1 for any object, 0 for the background, 255 to ignore."""
         labels = self.label_map(number)
         return np.where(labels == 255, 255, labels > 0).astype(np.uint8)
 
 
 @dataclass(frozen=True)
 class SequenceSet:
-    """A dataset of labelled videos; see `Dataset`."""
+    """A `Dataset` of labelled videos."""
 
     name: str  # such as `davis2017/val`
-    task: str  # what is measured: `davis`, `vip`, `jhmdb` or `motion`
+    task: str  # selects the metrics: `davis`, `vip`, `jhmdb` or `motion`
     sequences: tuple[LabelledSequence, ...]
-    expected: int  # videos of the dataset as it is published
-    wanted: tuple[str, ...] = ()  # files and folders that should be there and are not, found while listing
+    expected: int  # number of videos in the published dataset
+    wanted: tuple[str, ...] = ()  # files and folders that were found to be missing while the videos were listed
 
     def __len__(self) -> int:
         return len(self.sequences)
@@ -80,112 +101,164 @@ class SequenceSet:
         return self.sequences[index]
 
     def missing(self) -> list[str]:
-        """Return what should be there and is not, without opening any file."""
-        lost = [str(path) for item in self.sequences for path in item.labels.values() if not path.is_file()]
-        return [*self.wanted, *lost]
+        """List the missing files and folders, without opening any file."""
+        missing_labels = [str(path) for video in self.sequences for path in video.labels.values() if not path.is_file()]
+        return [*self.wanted, *missing_labels]
 
     def fingerprint(self) -> dict[str, Any]:
-        """Return what identifies the data: name, number of videos, a hash of the list of files."""
-        files = [(item.name, path) for item in self.sequences for path in (*item.frames, *item.labels.values())]
-        hashed = hash_files((f"{name}/{path.name}", str(path)) for name, path in files)
-        masks = {"masks": "binary"} if any(item.binary for item in self.sequences) else {}
-        return {"name": self.name, "sequences": len(self), "files": hashed, **masks}
+        """Identify the data by its name, the number of videos and a hash of the file list."""
+        files = [(video.name, path) for video in self.sequences for path in (*video.frames, *video.labels.values())]
+        digest = hash_files((f"{name}/{path.name}", str(path)) for name, path in files)
+        masks = {"masks": "binary"} if any(video.binary for video in self.sequences) else {}
+        return {"name": self.name, "sequences": len(self), "files": digest, **masks}
 
 
-# -- labels that are followed ------------------------------------------------------------------------------------------
+# -- label propagation datasets ----------------------------------------------------------------------------------------
 
 
 def davis_sequences(root: Path, *, split: str = "val", binary: bool = False) -> SequenceSet:
-    """DAVIS-2017: JPEGImages/480p/SEQUENCE/00000.jpg, Annotations/480p/SEQUENCE/00000.png, ImageSets/2017/val.txt.
+    """List the videos of DAVIS-2017 or DAVIS-2016.
 
-    With `binary`, masks are of one object, white on black, and the videos are DAVIS-2016's where its list is there:
-    ImageSets/2016/val.txt or ImageSets/480p/val.txt.
+    Args:
+        root: Contains JPEGImages/480p/SEQUENCE/00000.jpg, Annotations/480p/SEQUENCE/00000.png and
+            ImageSets/2017/SPLIT.txt.
+        binary: Read the labels as masks of one object, white on black. The videos are then those of DAVIS-2016 if its
+            list exists: ImageSets/2016/SPLIT.txt or ImageSets/480p/SPLIT.txt.
+
+    Raises:
+        FileNotFoundError: The list of videos is missing.
     """
-    lists = [root / "ImageSets" / folder / f"{split}.txt" for folder in ("2016", "480p", "2017")]
-    listing = next((file for file in lists[:2] if binary and file.is_file()), lists[2])
-    year = "2017" if listing == lists[2] else "2016"
+    lists_2016 = [root / "ImageSets" / folder / f"{split}.txt" for folder in ("2016", "480p")]
+    list_2017 = root / "ImageSets" / "2017" / f"{split}.txt"
+    video_list = next((file for file in lists_2016 if binary and file.is_file()), list_2017)
+    year = "2017" if video_list == list_2017 else "2016"
+
     # A line is the name of a video, or, in DAVIS-2016, /JPEGImages/480p/SEQUENCE/00000.jpg and its mask
-    lines = [line.split()[0].split("/") for line in read_names(listing)]
-    names = dict.fromkeys(parts[-2] if len(parts) > 1 else parts[0] for parts in lines)
+    entries = [line.split()[0].split("/") for line in read_names(video_list)]
+    names = dict.fromkeys(parts[-2] if len(parts) > 1 else parts[0] for parts in entries)
+
     videos = [(name, root / "JPEGImages/480p" / name, root / "Annotations/480p" / name) for name in names]
     expected = DAVIS_VIDEOS[year].get(split, len(names))
-    return _with_masks("davis", f"davis{year}/{split}", videos, expected, every=True, binary=binary)
+    return _make_mask_dataset("davis", f"davis{year}/{split}", videos, expected, all_labelled=True, binary=binary)
 
 
 def vip_sequences(root: Path) -> SequenceSet:
-    """VIP: Images/VIDEO/*.jpg, Annotations/Category_ids/VIDEO/*.png, lists/val_videos.txt, in VIP_Fine or in `root`."""
+    """List the validation videos of VIP.
+
+    Args:
+        root: Contains Images/VIDEO/*.jpg, Annotations/Category_ids/VIDEO/*.png and lists/val_videos.txt, directly or in
+            a folder VIP_Fine.
+
+    Raises:
+        FileNotFoundError: The list of videos is missing.
+    """
     root = root / "VIP_Fine" if (root / "VIP_Fine").is_dir() else root
     names = read_names(root / "lists/val_videos.txt")
     videos = [(name, root / "Images" / name, root / "Annotations/Category_ids" / name) for name in names]
-    return _with_masks("vip", "vip/val", videos, VIP_VIDEOS, every=False)
+    return _make_mask_dataset("vip", "vip/val", videos, VIP_VIDEOS, all_labelled=False)
 
 
 def jhmdb_sequences(root: Path) -> SequenceSet:
-    """JHMDB: Rename_Images/ACTION/VIDEO/00001.png, joint_positions/ACTION/VIDEO/joint_positions.mat.
+    """List the test videos of split 1 of JHMDB.
 
-    The test videos of split 1 are those with a 2 in splits/ACTION_test_split1.txt; without that folder, all videos.
+    They are marked with a 2 in splits/ACTION_test_split1.txt. Without the folder `splits`, all videos are listed.
+
+    Args:
+        root: Contains Rename_Images/ACTION/VIDEO/00001.png and joint_positions/ACTION/VIDEO/joint_positions.mat.
+
+    Raises:
+        FileNotFoundError: The folder of frames is missing.
     """
-    frames, joints, splits = (root / name for name in ("Rename_Images", "joint_positions", "splits"))
-    if not frames.is_dir():
-        raise FileNotFoundError(f"folder {frames} not found; --root must be the JHMDB folder")
-    if splits.is_dir():
-        names = [name for file in files_in(splits, (".txt",)) for name in _test_videos(file)]
+    frame_dir = root / "Rename_Images"
+    joint_dir = root / "joint_positions"
+    split_dir = root / "splits"
+    if not frame_dir.is_dir():
+        raise FileNotFoundError(f"folder {frame_dir} not found; --root must be the JHMDB folder")
+
+    if split_dir.is_dir():
+        names = [name for file in files_in(split_dir, (".txt",)) for name in _read_test_videos(file)]
     else:
-        names = sorted(f"{action}/{name}" for action in folders(frames) for name in folders(frames / action))
+        names = sorted(f"{action}/{name}" for action in folders(frame_dir) for name in folders(frame_dir / action))
+
     sequences = [
-        LabelledSequence(name, files_in(frames / name), {0: joints / name / "joint_positions.mat"}) for name in names
+        LabelledSequence(name, files_in(frame_dir / name), labels={0: joint_dir / name / "joint_positions.mat"})
+        for name in names
     ]
-    wanted = tuple(f"{frames / item.name}/00001.png" for item in sequences if not item.frames)
-    return SequenceSet("jhmdb/split1", "jhmdb", tuple(sequences), JHMDB_VIDEOS, wanted)
+    missing = tuple(f"{frame_dir / video.name}/00001.png" for video in sequences if not video.frames)
+    return SequenceSet(
+        name="jhmdb/split1", task="jhmdb", sequences=tuple(sequences), expected=JHMDB_VIDEOS, wanted=missing
+    )
 
 
-def _test_videos(file: Path) -> list[str]:
+def _read_test_videos(file: Path) -> list[str]:
     """Return `action/video` for the lines `video.avi 2` of a list such as `brush_hair_test_split1.txt`."""
     action = file.name.removesuffix("_test_split1.txt")
     rows = [line.rsplit(maxsplit=1) for line in read_names(file)]
     return [f"{action}/{row[0].removesuffix('.avi')}" for row in rows if len(row) == 2 and row[1] == "2"]
 
 
-def _with_masks(
-    task: str, name: str, videos: list[tuple[str, Path, Path]], expected: int, *, every: bool, binary: bool = False
+def _make_mask_dataset(
+    task: str,
+    name: str,
+    videos: list[tuple[str, Path, Path]],
+    expected: int,
+    *,
+    all_labelled: bool,
+    binary: bool = False,
 ) -> SequenceSet:
-    """List videos whose label files are called as the frames; the first frame, or every one, must have one."""
-    sequences, wanted = [], []
-    for title, pictures, masks in videos:
-        frames = files_in(pictures)
+    """Build a dataset whose label files are PNGs with the same names as the frames.
+
+    Args:
+        videos: Name, folder of frames and folder of label files of each video.
+        all_labelled: Whether every frame must have a label file, or only the first.
+    """
+    sequences = []
+    missing = []
+    for video_name, frame_dir, label_dir in videos:
+        frames = files_in(frame_dir)
         if not frames:
-            wanted.append(f"{pictures}/*.jpg")
-        files = [masks / f"{frame.stem}.png" for frame in frames]
-        needed = {number: file for number, file in enumerate(files) if every or number == 0 or file.is_file()}
-        sequences.append(LabelledSequence(title, frames, needed, binary))
-    return SequenceSet(name, task, tuple(sequences), expected, tuple(wanted))
+            missing.append(f"{frame_dir}/*.jpg")
+
+        # Required label files are listed even if they do not exist, so that `SequenceSet.missing` reports them
+        files = [label_dir / f"{frame.stem}.png" for frame in frames]
+        labels = {number: file for number, file in enumerate(files) if all_labelled or number == 0 or file.is_file()}
+        sequences.append(LabelledSequence(video_name, frames, labels, binary))
+    return SequenceSet(name=name, task=task, sequences=tuple(sequences), expected=expected, wanted=tuple(missing))
 
 
 def read_names(file: Path) -> list[str]:
-    """Return the lines of a list, empty ones left out; where there is none, a FileNotFoundError says what is wanted."""
+    """Read the non-empty lines of a list of videos.
+
+    Raises:
+        FileNotFoundError: The file does not exist.
+    """
     if not file.is_file():
         raise FileNotFoundError(f"video list {file} not found; --root must be the folder of the unpacked dataset")
     return [line.strip() for line in read_lines(file) if line.strip()]
 
 
-# -- joints ------------------------------------------------------------------------------------------------------------
+# -- JHMDB joints ------------------------------------------------------------------------------------------------------
 
 
 def joint_positions(file: Path) -> np.ndarray:
-    """Return the joints (T, 15, 2) of a video of JHMDB, x and y in pixels from 0."""
-    stored = read_mat_array(file, "pos_img")
-    if stored.ndim == 2:  # MATLAB drops the last axis of a video of one frame
-        stored = stored[..., None]
-    if stored.ndim != 3 or stored.shape[:2] != (2, JHMDB_JOINTS):
-        raise SampleError(str(file), f"pos_img must have shape (2, {JHMDB_JOINTS}, T), got {stored.shape}", always=True)
-    return stored.transpose(2, 1, 0) - 1
+    """Read the joints (T, 15, 2) of a JHMDB video, as zero-based x and y in pixels.
+
+    Raises:
+        SampleError: The file cannot be read, or its array `pos_img` has the wrong shape.
+    """
+    joints = read_mat_array(file, "pos_img")
+    if joints.ndim == 2:  # MATLAB drops the last axis if the video has one frame
+        joints = joints[..., None]
+    if joints.ndim != 3 or joints.shape[:2] != (2, JHMDB_JOINTS):
+        raise SampleError(str(file), f"pos_img must have shape (2, {JHMDB_JOINTS}, T), got {joints.shape}", always=True)
+    return joints.transpose(2, 1, 0) - 1  # MATLAB counts from 1
 
 
 def read_mat_array(path: str | Path, name: str) -> np.ndarray:
-    """Return the array called `name` of a MATLAB file of version 5.
+    """Read the array called `name` from a version 5 MATLAB file.
 
     Raises:
-        SampleError: The file is missing, broken or of another version, or holds no such array of real numbers.
+        SampleError: The file is missing, corrupt or of another version, or contains no such array of real numbers.
     """
     from scipy.io import loadmat, matlab, whosmat
 
@@ -196,81 +269,116 @@ def read_mat_array(path: str | Path, name: str) -> np.ndarray:
         if not file.read(128).startswith(b"MATLAB 5.0"):
             reason = "is not a version 5 MATLAB file; save it again in MATLAB with save(..., '-v7')"
             raise SampleError(str(path), reason, always=True)
+
     try:
-        found = loadmat(path, variable_names=[name]).get(name)
-        others = [] if _is_numbers(found) else [title for title, _, _ in whosmat(path)]
+        array = loadmat(path, variable_names=[name]).get(name)
+        variables = [] if _is_real_array(array) else [variable for variable, _, _ in whosmat(path)]
     except (matlab.MatReadError, ValueError, TypeError, KeyError, OSError) as error:
         raise SampleError(str(path), f"is damaged ({error})", always=True) from error
-    if not _is_numbers(found):
-        there = ", ".join(others) or "nothing"
-        raise SampleError(str(path), f"contains no numeric array {name!r}, only {there}", always=True)
-    return found
+    if not _is_real_array(array):
+        available = ", ".join(variables) or "nothing"
+        raise SampleError(str(path), f"contains no numeric array {name!r}, only {available}", always=True)
+    return array
 
 
-def _is_numbers(found: object) -> bool:
-    return isinstance(found, np.ndarray) and found.dtype.kind in "iuf"
+def _is_real_array(value: object) -> bool:
+    return isinstance(value, np.ndarray) and value.dtype.kind in "iuf"
 
 
-# -- things that move --------------------------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True)
-class ObjectFolders(LabelledSequence):
-    """A video of SegTrack v2 with several objects: GroundTruth/VIDEO/1/, /2/, ..., a mask of each."""
-
-    def label_map(self, number: int) -> np.ndarray:
-        first = self.labels[number]
-        objects = first.parent.parent
-        return np.maximum.reduce([read_mask(objects / name / first.name) for name in folders(objects)])
+# -- motion segmentation datasets --------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
-class ColouredObjects(LabelledSequence):
-    """A video of FBMS-59, whose objects have a colour or grey each; the background's is that of most of the border."""
+class MultiObjectSequence(LabelledSequence):
+    """A SegTrack v2 video with one folder of masks per object: GroundTruth/VIDEO/1/, GroundTruth/VIDEO/2/, ..."""
 
     def label_map(self, number: int) -> np.ndarray:
+        """Read the union (H, W) uint8 of all objects' masks in a frame."""
+        first_mask = self.labels[number]
+        video_dir = first_mask.parent.parent
+        return np.maximum.reduce([read_mask(video_dir / name / first_mask.name) for name in folders(video_dir)])
+
+
+@dataclass(frozen=True)
+class ColourCodedSequence(LabelledSequence):
+    """An FBMS-59 video, whose label files give each object its own colour or grey level."""
+
+    def label_map(self, number: int) -> np.ndarray:
+        """Read the foreground mask (H, W) uint8 of a frame."""
         path = self.labels[number]
-        found = read_label_map(path, coloured=path.suffix.lower() == ".ppm")
-        channels = found.reshape(*found.shape[:2], -1).astype(np.int64)
+        pixels = read_label_map(path, coloured=path.suffix.lower() == ".ppm")
+
+        # Pack the channels of each pixel into one integer
+        channels = pixels.reshape(*pixels.shape[:2], -1).astype(np.int64)
         colours = (channels * (1, 256, 65536)[: channels.shape[-1]]).sum(axis=-1)
+
+        # The background is the most frequent colour on the image border
         border = np.concatenate([colours[0], colours[-1], colours[:, 0], colours[:, -1]])
         values, counts = np.unique(border, return_counts=True)
         return (colours != values[counts.argmax()]).astype(np.uint8)
 
 
 def stv2_sequences(root: Path) -> SequenceSet:
-    """SegTrack v2: JPEGImages/VIDEO/*.png and GroundTruth/VIDEO/*.png, or GroundTruth/VIDEO/OBJECT/*.png."""
+    """List the videos of SegTrack v2.
+
+    Args:
+        root: Contains JPEGImages/VIDEO/*.png, and GroundTruth/VIDEO/*.png or GroundTruth/VIDEO/OBJECT/*.png.
+
+    Raises:
+        FileNotFoundError: There are no folders of frames.
+    """
     sequences = []
-    for folder in _folders(root / "JPEGImages", "SegTrack v2"):
-        frames, truth = files_in(folder, PICTURES), root / "GroundTruth" / folder.name
-        objects = folders(truth)
-        files = {path.stem: path for path in files_in(truth / objects[0] if objects else truth, PICTURES)}
-        labels = {number: files.get(f.stem, truth / f"{f.stem}.png") for number, f in enumerate(frames)}
-        sequences.append((ObjectFolders if objects else LabelledSequence)(folder.name, frames, labels, True))
-    return SequenceSet("stv2", "motion", tuple(sequences), STV2_VIDEOS)
+    for folder in _list_video_folders(root / "JPEGImages", "SegTrack v2"):
+        frames = files_in(folder, IMAGE_EXTENSIONS)
+        label_dir = root / "GroundTruth" / folder.name
+
+        # If there are several objects, the masks of the first one are listed
+        objects = folders(label_dir)
+        mask_dir = label_dir / objects[0] if objects else label_dir
+        masks = {path.stem: path for path in files_in(mask_dir, IMAGE_EXTENSIONS)}
+        labels = {number: masks.get(frame.stem, label_dir / f"{frame.stem}.png") for number, frame in enumerate(frames)}
+
+        sequence_class = MultiObjectSequence if objects else LabelledSequence
+        sequences.append(sequence_class(folder.name, frames, labels, binary=True))
+    return SequenceSet(name="stv2", task="motion", sequences=tuple(sequences), expected=STV2_VIDEOS)
 
 
 def fbms_sequences(root: Path) -> SequenceSet:
-    """FBMS-59's test set: Testset/VIDEO/*.jpg, and for some frames Testset/VIDEO/GroundTruth/*.ppm or *.pgm."""
-    sequences, wanted = [], []
-    for folder in _folders(root / "Testset" if (root / "Testset").is_dir() else root, "FBMS-59"):
-        frames = files_in(folder, PICTURES)
-        files: dict[str, Path] = {}
-        for suffix in reversed(MASKS):
-            found = [path for path in files_in(folder / "GroundTruth", (suffix,)) if "PROB" not in path.name]
-            files |= {path.stem.removesuffix("_gt"): path for path in found}
-        labels = {number: files[frame.stem] for number, frame in enumerate(frames) if frame.stem in files}
+    """List the test videos of FBMS-59.
+
+    Args:
+        root: The folder Testset or its parent. Testset contains VIDEO/*.jpg and, for some frames,
+            VIDEO/GroundTruth/*.ppm or *.pgm.
+
+    Raises:
+        FileNotFoundError: There are no folders of frames.
+    """
+    test_dir = root / "Testset" if (root / "Testset").is_dir() else root
+    sequences = []
+    missing = []
+    for folder in _list_video_folders(test_dir, "FBMS-59"):
+        frames = files_in(folder, IMAGE_EXTENSIONS)
+
+        # The preferred format comes last, so that it replaces the others
+        label_files: dict[str, Path] = {}
+        for extension in reversed(FBMS_LABEL_EXTENSIONS):
+            paths = [path for path in files_in(folder / "GroundTruth", (extension,)) if "PROB" not in path.name]
+            label_files |= {path.stem.removesuffix("_gt"): path for path in paths}
+
+        labels = {number: label_files[frame.stem] for number, frame in enumerate(frames) if frame.stem in label_files}
         if not labels:
-            wanted.append(f"{folder}/GroundTruth/*.ppm, named as the frames")
-        sequences.append(ColouredObjects(folder.name, frames, labels))
-    return SequenceSet("fbms", "motion", tuple(sequences), FBMS_VIDEOS, tuple(wanted))
+            missing.append(f"{folder}/GroundTruth/*.ppm, named as the frames")
+        sequences.append(ColourCodedSequence(folder.name, frames, labels))
+    return SequenceSet(
+        name="fbms", task="motion", sequences=tuple(sequences), expected=FBMS_VIDEOS, wanted=tuple(missing)
+    )
 
 
-def _folders(root: Path, name: str) -> list[Path]:
-    found = [root / name for name in folders(root)]
-    if not found:
-        raise FileNotFoundError(f"no folders of frames in {root}; --root must be the {name} folder")
-    return found
+def _list_video_folders(root: Path, dataset_name: str) -> list[Path]:
+    video_dirs = [root / name for name in folders(root)]
+    if not video_dirs:
+        raise FileNotFoundError(f"no folders of frames in {root}; --root must be the {dataset_name} folder")
+    return video_dirs
 
 
 PROPAGATED: dict[str, Callable[[Path], SequenceSet]] = {
@@ -278,11 +386,12 @@ PROPAGATED: dict[str, Callable[[Path], SequenceSet]] = {
     "vip": vip_sequences,
     "jhmdb": jhmdb_sequences,
 }
-"""Datasets whose labels are followed, by name."""
+"""Loaders of the label propagation datasets, by name."""
+
 MOVING: dict[str, Callable[[Path], SequenceSet]] = {
     "davis2016/val": lambda root: davis_sequences(root, binary=True),
     "davis2016/train": lambda root: davis_sequences(root, split="train", binary=True),
     "stv2": stv2_sequences,
     "fbms": fbms_sequences,
 }
-"""Datasets of which it is known what moves, by name."""
+"""Loaders of the motion segmentation datasets, by name."""

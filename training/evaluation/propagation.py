@@ -1,8 +1,9 @@
-"""Label propagation: an encoder's features are measured by where they carry the labels of a video's first frame."""
+"""Evaluation of an encoder's features by propagating the labels of a video's first frame: DAVIS, VIP and JHMDB."""
 
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
+from itertools import chain
 from pathlib import Path
 from typing import Any, Unpack
 
@@ -50,8 +51,8 @@ from midway_hub.training.evaluation.propagation_scores import (
 )
 from midway_hub.training.evaluation.segmentation import SegmentationMeter, SegmentationResult
 
-TIMM = "timm:"
-MEASURED = "encoder"
+TIMM_PREFIX = "timm:"
+METHOD_NAME = "encoder"  # under which the encoder's results are stored in the evaluation's folder
 
 logger = logging.getLogger("midway_hub")
 
@@ -61,43 +62,58 @@ logger = logging.getLogger("midway_hub")
 
 @dataclass(frozen=True)
 class MeasuredEncoder:
-    """An encoder to propagate labels with."""
+    """An encoder under evaluation, with the settings that its results depend on."""
 
-    name: str  # what tables call it
-    encode: Encoder  # normalised frames (1, 3, H, W) to features (1, D, h, w); a `FrameEncoder` says how they are made
-    settings: Mapping[str, Any]  # weights, features, layer, what frames must be, precision, device; JSON-able
+    name: str  # shown in tables
+    # Maps normalised frames (1, 3, H, W) to features (1, D, h, w). A `FrameEncoder` also specifies the preprocessing.
+    encode: Encoder
+    settings: Mapping[str, Any]  # weights, features, layer, input size, precision and device; JSON-serialisable
     device: torch.device
 
 
 def load_encoder(
     name: str, *, features: FeatureSource = "teacher", layer: int = -1, device: str = "cpu", dtype: str = "float32"
 ) -> MeasuredEncoder:
-    """Load a checkpoint of this package, or `timm:NAME` with the weights that timm gives it.
+    """Load an encoder for evaluation.
+
+    Args:
+        name: A checkpoint of this package, or `timm:NAME` for a timm model with its pretrained weights.
+        features: Which features of a `MidwayNetwork` to use; other encoders ignore it.
+        layer: Index of the block or stage; negative values count from the end.
 
     Raises:
-        ValueError: An unknown name, precision, layer or kind of features.
+        ValueError: The name, precision, layer or feature source is unknown.
     """
     precision = best_precision(device) if checked_precision(dtype) == "best" else getattr(torch, dtype)
-    if not name.startswith(TIMM):
+    if not name.startswith(TIMM_PREFIX):
         network = encoders.load_encoder(name, device=device, dtype=precision)
         if isinstance(network, ConvNetwork):
-            return maps_encoder(network, name=name, layer=layer)
+            return conv_encoder(network, name=name, layer=layer)
         return network_encoder(network, name=name, features=features, layer=layer)
-    place = checked_device(device)
-    module = load_timm(name.removeprefix(TIMM))
-    return module_encoder(module.to(place, precision).eval(), name=name, layer=layer)
+
+    torch_device = checked_device(device)
+    module = load_timm(name.removeprefix(TIMM_PREFIX))
+    return timm_encoder(module.to(torch_device, precision).eval(), name=name, layer=layer)
 
 
 def network_encoder(
     network: MidwayNetwork, *, name: str, features: FeatureSource = "teacher", layer: int = -1
 ) -> MeasuredEncoder:
+    """Wrap one layer of a `MidwayNetwork` for evaluation."""
     encode = network_features(network, features, layer=layer)
     settings = {"features": features, "layer": layer, "frames": encode.described(), **describe_network(network)}
-    return MeasuredEncoder(f"{name} {features} {layer}", encode, settings, network.device)
+    return MeasuredEncoder(name=f"{name} {features} {layer}", encode=encode, settings=settings, device=network.device)
 
 
-def maps_encoder(network: ConvNetwork, *, name: str, layer: int = -1) -> MeasuredEncoder:
-    """Take a map, from 0 or backwards from -1, of a convolutional encoder that a run exported."""
+def conv_encoder(network: ConvNetwork, *, name: str, layer: int = -1) -> MeasuredEncoder:
+    """Wrap one feature map of a convolutional encoder, as exported by a training run, for evaluation.
+
+    Args:
+        layer: Index of the feature map; negative values count from the end.
+
+    Raises:
+        ValueError: The layer is out of range.
+    """
     count = len(network.dims)
     if not -count <= layer < count:
         raise ValueError(
@@ -106,80 +122,89 @@ def maps_encoder(network: ConvNetwork, *, name: str, layer: int = -1) -> Measure
     encode = FrameEncoder(
         lambda frames: network.encode(frames.to(network.dtype), layers=[layer]).layers[0], multiple=network.strides[-1]
     )
-    return _described(network, encode, name, features="maps", layer=layer)
+    return _wrap_module(network, encode, name, features="maps", layer=layer)
 
 
-def module_encoder(module: nn.Module, *, name: str, layer: int = -1) -> MeasuredEncoder:
-    """Take the features of a model of timm's, through its final norm where it has one for them.
+def timm_encoder(module: nn.Module, *, name: str, layer: int = -1) -> MeasuredEncoder:
+    """Wrap one layer of a timm model for evaluation. The features go through the final norm if the model supports that.
 
-    Frames are normalised by the mean and standard deviation of the model's `pretrained_cfg`. Their sides are whole
-    patches, or whole steps of the coarsest map that a convolutional model makes. A model of a fixed size, whose kind
-    cannot take others, gets frames of that size, whatever their proportions.
+    Frames are normalised with the mean and standard deviation in the model's `pretrained_cfg`. Their height and width
+    are multiples of the patch size, or of the largest stride of a convolutional model. A model that accepts only one
+    input size gets frames of that size, whatever their aspect ratio.
 
     Args:
-        layer: Block or stage from 0; negatives from the last.
+        layer: Index of the block or stage; negative values count from the end.
 
     Raises:
-        ValueError: It is in training mode, has no `forward_intermediates` or `pretrained_cfg`, takes no RGB frames, or
-            its `pretrained_cfg` normalises by something that is not a mean and standard deviation.
+        ValueError: The model is in training mode, lacks `forward_intermediates` or `pretrained_cfg`, does not take RGB
+            input, or has an invalid mean or standard deviation.
     """
     config: Any = getattr(module, "pretrained_cfg", None)
     if not hasattr(module, "forward_intermediates") or not config or module.training:
         raise ValueError(
             f"{name} must be a timm model with forward_intermediates and pretrained_cfg, in eval mode (model.eval())"
         )
+
+    # Channels and normalisation
     channels, height, width = config["input_size"]
     if channels != 3:
         raise ValueError(f"{name} takes {channels} input channels; choose an RGB model with 3")
     try:
-        own = normalisation(config["mean"], config["std"])
+        mean_and_std = normalisation(config["mean"], config["std"])
     except ValueError as error:
         raise ValueError(f"the pretrained_cfg of {name}: {error}") from error
-    size = (height, width) if config.get("fixed_input_size") and not _takes_any_size(module) else None
+
+    # Input size: fixed, or a multiple of the largest stride
+    size = (height, width) if config.get("fixed_input_size") and not _accepts_any_size(module) else None
     if size is not None:
         logger.warning("%s accepts only %d×%d pixels; frames are resized to that", name, *size)
-    steps = [int(info["reduction"]) for info in getattr(module, "feature_info", None) or () if "reduction" in info]
-    encode = FrameEncoder(_timm_features(module, name, layer), own, multiple=max(steps, default=1), size=size)
-    return _described(module, encode, name, features="timm", layer=layer, tag=config.get("tag"))
+    strides = [int(info["reduction"]) for info in getattr(module, "feature_info", None) or () if "reduction" in info]
+
+    extract = _make_timm_extractor(module, name, layer)
+    encode = FrameEncoder(extract, mean_and_std, multiple=max(strides, default=1), size=size)
+    return _wrap_module(module, encode, name, features="timm", layer=layer, tag=config.get("tag"))
 
 
-def _described(module: nn.Module, encode: FrameEncoder, name: str, *, layer: int, **settings: Any) -> MeasuredEncoder:
-    weights = next(module.parameters())
+def _wrap_module(module: nn.Module, encode: FrameEncoder, name: str, *, layer: int, **settings: Any) -> MeasuredEncoder:
+    """Build a `MeasuredEncoder`, adding the module's weights, precision, device and preprocessing to `settings`."""
+    parameter = next(module.parameters())
     settings |= {
         "layer": layer,
         "frames": encode.described(),
         "weights": name,
         "sha256": weights_digest(module),
-        "dtype": str(weights.dtype).removeprefix("torch."),
-        "device": str(weights.device),
+        "dtype": str(parameter.dtype).removeprefix("torch."),
+        "device": str(parameter.device),
         **encode.normalisation.to_dict(),
     }
-    return MeasuredEncoder(f"{name} {layer}", encode, settings, weights.device)
+    return MeasuredEncoder(name=f"{name} {layer}", encode=encode, settings=settings, device=parameter.device)
 
 
-def _takes_any_size(module: nn.Module) -> bool:
-    parts = (module, getattr(module, "patch_embed", None))
-    return any(getattr(part, ANY_SIZE, False) for part in parts) or not getattr(parts[1], "strict_img_size", True)
+def _accepts_any_size(module: nn.Module) -> bool:
+    patch_embed = getattr(module, "patch_embed", None)
+    dynamic_size = any(getattr(owner, ANY_SIZE, False) for owner in (module, patch_embed))
+    return dynamic_size or not getattr(patch_embed, "strict_img_size", True)
 
 
-def _timm_features(module: nn.Module, name: str, layer: int) -> Encoder:
+def _make_timm_extractor(module: nn.Module, name: str, layer: int) -> Encoder:
+    """Return a function that maps normalised frames (1, 3, H, W) to the features (1, D, h, w) of one layer."""
     dtype = next(module.parameters()).dtype
 
     def encode(frames: Tensor) -> Tensor:
         options: dict[str, Any] = {"indices": [layer], "stop_early": True, "intermediates_only": True}
         try:
             try:
-                found = module.forward_intermediates(frames.to(dtype), norm=True, **options)  # type: ignore[operator]
-            except AssertionError as error:  # some kinds have no norm for them
+                maps = module.forward_intermediates(frames.to(dtype), norm=True, **options)  # type: ignore[operator]
+            except AssertionError as error:  # some architectures have no norm for intermediate features
                 if "norm" not in str(error):
                     raise
-                found = module.forward_intermediates(frames.to(dtype), norm=False, **options)  # type: ignore[operator]
+                maps = module.forward_intermediates(frames.to(dtype), norm=False, **options)  # type: ignore[operator]
         except (AssertionError, RuntimeError) as error:
             if isinstance(error, torch.OutOfMemoryError):
                 raise
             height, width = frames.shape[-2:]
             raise ValueError(f"{name}, layer {layer}, cannot encode a frame of {height}×{width}: {error}") from error
-        return found[0]
+        return maps[0]
 
     return encode
 
@@ -188,135 +213,163 @@ def _timm_features(module: nn.Module, name: str, layer: int) -> Encoder:
 
 
 @dataclass(frozen=True)
-class Propagation:
-    """A video whose first frame's labels an encoder carries on; what was found is kept in a folder, if there is one."""
+class VideoPropagation:
+    """Label propagation through one video, which saves the predictions and collects preview images."""
 
     encoder: MeasuredEncoder
     item: LabelledSequence
     protocol: PropagationProtocol
-    folder: Path | None
-    panels: list[tuple[str, Image.Image]]  # of the first, middle and last frame, filled in on the way
+    folder: Path | None  # for the predictions; None: they are not saved
+    panels: list[tuple[str, Image.Image]]  # captions and previews, appended by `add_preview`
 
-    def labels(self, first: np.ndarray) -> Iterator[tuple[int, np.ndarray]]:
-        """Yield number and label map (H, W) of every frame."""
-        frames, device = self.item.frames, self.encoder.device
-        found = propagate_labels(self.encoder.encode, frames, first, self.protocol, device=device)
-        for number, labels in enumerate(found):
+    def predict_labels(self, first: np.ndarray) -> Iterator[tuple[int, np.ndarray]]:
+        """Propagate the label map `first` (H, W), and yield the number and predicted label map of every frame."""
+        frames = self.item.frames
+        predictions = propagate_labels(self.encoder.encode, frames, first, self.protocol, device=self.encoder.device)
+        for number, labels in enumerate(predictions):
             if self.folder is not None:
                 label_map(labels, object_palette()).save(self.folder / f"{frames[number].stem}.png")
-            self.show(number, len(frames), labels, overlay_objects)
+            self.add_preview(number, len(frames), labels, overlay_objects)
             yield number, labels
 
-    def show(self, number: int, count: int, found: np.ndarray, draw: Callable[..., Image.Image]) -> None:
-        """Draw what was found in one of `count` frames, if it is one of those to be shown."""
+    def add_preview(self, number: int, count: int, found: np.ndarray, draw: Callable[..., Image.Image]) -> None:
+        """Draw the prediction `found` on its frame, if that is the first, middle or last of `count` frames."""
         if number in (0, count // 2, count - 1):
             self.panels.append((f"{self.item.name}, frame {number}", draw(self.item.frame(number), found)))
 
 
-def measure_objects(video: Propagation) -> dict[str, Any]:
-    """DAVIS: J and F of each object in all frames but the first and the last."""
-    item = video.item
-    if len(item) < 3:
-        reason = f"has {len(item)} frames; at least 3 are needed, because the first and last are not scored"
-        raise SampleError(item.name, reason, always=True)
-    first = item.label_map(0)
+def measure_objects(video: VideoPropagation) -> dict[str, Any]:
+    """Score a DAVIS video: J and F of each object in all frames but the first and the last.
+
+    Raises:
+        SampleError: The video has fewer than 3 frames, or its first label map has no valid objects.
+    """
+    sequence = video.item
+    if len(sequence) < 3:
+        reason = f"has {len(sequence)} frames; at least 3 are needed, because the first and last are not scored"
+        raise SampleError(sequence.name, reason, always=True)
+    first = sequence.label_map(0)
     try:
-        ids = object_numbers(first, item.labels[0])
+        ids = object_numbers(first, sequence.labels[0])
     except ValueError as error:
-        raise SampleError(item.name, str(error), always=True) from error
-    found = [
-        score_frame(labels, item.label_map(number), ids)
-        for number, labels in video.labels(first)
-        if 0 < number < len(item) - 1
+        raise SampleError(sequence.name, str(error), always=True) from error
+
+    # Score frame by frame, then regroup the scores by object
+    frame_scores = [
+        score_frame(labels, sequence.label_map(number), ids)
+        for number, labels in video.predict_labels(first)
+        if 0 < number < len(sequence) - 1
     ]
     objects: list[dict[str, Any]] = [
-        {"id": label, "j": [j[place] for j, _ in found], "f": [f[place] for _, f in found]}
-        for place, label in enumerate(ids)
+        {"id": label, "j": [j[index] for j, _ in frame_scores], "f": [f[index] for _, f in frame_scores]}
+        for index, label in enumerate(ids)
     ]
-    return {"frames": len(item), "jf_mean": davis_scores(objects).jf_mean, "objects": objects}
+    return {"frames": len(sequence), "jf_mean": davis_scores(objects).jf_mean, "objects": objects}
 
 
-def measure_parts(video: Propagation) -> dict[str, Any]:
-    """VIP: which class was taken for which in all labelled frames, the first one included, as CropMAE's code does."""
-    item, meter = video.item, SegmentationMeter(VIP_CLASSES)
-    for number, labels in video.labels(item.label_map(0)):
-        if number in item.labels:
-            meter.update(labels, item.label_map(number), name=f"{item.name}, frame {number}")
-    return {"frames": len(item), "labelled": len(item.labels), "state": meter.state()}
+def measure_parts(video: VideoPropagation) -> dict[str, Any]:
+    """Score a VIP video: the confusion matrix of all labelled frames, including the first, as in CropMAE's code."""
+    sequence = video.item
+    meter = SegmentationMeter(VIP_CLASSES)
+    for number, labels in video.predict_labels(sequence.label_map(0)):
+        if number in sequence.labels:
+            meter.update(labels, sequence.label_map(number), name=f"{sequence.name}, frame {number}")
+    return {"frames": len(sequence), "labelled": len(sequence.labels), "state": meter.state()}
 
 
-def measure_joints(video: Propagation) -> dict[str, Any]:
-    """JHMDB: how far off each joint is in all frames but the first."""
-    truth, encoder = joint_positions(video.item.labels[0]), video.encoder
+def measure_joints(video: VideoPropagation) -> dict[str, Any]:
+    """Score a JHMDB video: the normalised error of each joint in all frames but the first."""
+    # The numbers of frames and annotations may differ; use the frames that have both
+    truth = joint_positions(video.item.labels[0])
     frames = video.item.frames[: len(truth)]
     truth = truth[: len(frames)]
-    found = np.stack(list(propagate_keypoints(encoder.encode, frames, truth[0], video.protocol, device=encoder.device)))
+
+    encoder = video.encoder
+    keypoints = propagate_keypoints(encoder.encode, frames, truth[0], video.protocol, device=encoder.device)
+    predicted = np.stack(list(keypoints))
+
     if video.folder is not None:
         with whole_file(video.folder / "joints.npy") as partial:
-            np.save(partial, found.astype(np.float32))
-    for number, joints in enumerate(found):
-        video.show(number, len(found), joints, draw_keypoints)
-    return {"frames": len(frames), "distances": normalised_distances(found, truth)}
+            np.save(partial, predicted.astype(np.float32))
+    for number, joints in enumerate(predicted):
+        video.add_preview(number, len(predicted), joints, draw_keypoints)
+    return {"frames": len(frames), "distances": normalised_distances(predicted, truth)}
 
 
-MEASURES = {"davis": measure_objects, "vip": measure_parts, "jhmdb": measure_joints}
+MEASURE_BY_TASK = {"davis": measure_objects, "vip": measure_parts, "jhmdb": measure_joints}
 
 
-# -- evaluations -------------------------------------------------------------------------------------------------------
+# -- evaluation --------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class PropagationEvaluation:
-    """An evaluation of label propagation."""
+    """Results of a label propagation evaluation."""
 
     dataset: str
     task: str  # `davis`, `vip` or `jhmdb`
-    sequences: int  # videos that were measured
-    of: int  # that the dataset has
-    propagation: dict[str, Any]  # the protocol, its name first, with the normalisation that the encoder's frames got
-    numbers: DavisScores | SegmentationResult | PoseScores  # DAVIS: J&F, J, F. VIP: mIoU. JHMDB: PCK. In percent
-    encoder: str  # what tables call the encoder
-    settings: dict[str, Any]  # what the numbers depend on beside: weights, features, layer, precision, device
+    sequences: int  # number of videos evaluated
+    of: int  # number of videos in the dataset
+    propagation: dict[str, Any]  # the protocol: its name, then its settings, including the normalisation used
+    numbers: DavisScores | SegmentationResult | PoseScores  # in percent: J and F (DAVIS), mIoU (VIP) or PCK (JHMDB)
+    encoder: str  # the encoder's name in tables
+    settings: dict[str, Any]  # the encoder's weights, features, layer, precision and device
 
 
 def evaluate_propagation(
     encoder: MeasuredEncoder, dataset: SequenceSet, protocol: PropagationProtocol, **options: Unpack[Options]
 ) -> PropagationEvaluation:
-    """Propagate the labels of every video's first frame, and measure them in the others.
+    """Propagate the labels of every video's first frame, and score them against the ground truth.
 
-    The folder of the evaluation also gets predictions/: indexed PNGs in DAVIS' naming, for JHMDB joints.npy.
+    With `out`, the predictions are saved in its subfolder predictions/: indexed PNGs named as in DAVIS, or joints.npy
+    for JHMDB.
 
     Args:
-        protocol: How labels are propagated; the encoder's frames are of its own patches and normalisation.
+        protocol: Settings of the propagation. Frames are sized for the encoder's patches and, if the protocol allows
+            it, normalised with the encoder's mean and standard deviation.
+        **options: The options of every evaluation; see `Options`.
     """
-    rules, out = fitted_protocol(protocol, encoder.encode), options.get("out")
+    fitted = fitted_protocol(protocol, encoder.encode)
+    out = options.get("out")
 
-    def measure(name: str, item: LabelledSequence, drawn: bool) -> tuple[dict[str, Any], Image.Image | None]:
-        folder = None if out is None else out / "predictions" / item.name
+    def measure(method: str, sequence: LabelledSequence, preview: bool) -> tuple[dict[str, Any], Image.Image | None]:
+        folder = None if out is None else out / "predictions" / sequence.name
         if folder is not None:
             folder.mkdir(parents=True, exist_ok=True)
-        video = Propagation(encoder, item, rules, folder, [])
+        video = VideoPropagation(encoder=encoder, item=sequence, protocol=fitted, folder=folder, panels=[])
         try:
-            return MEASURES[dataset.task](video), strip(video.panels) if drawn else None
+            metrics = MEASURE_BY_TASK[dataset.task](video)
+            return metrics, strip(video.panels) if preview else None
         except ValueError as error:
-            raise ValueError(f"{item.name}: {error}") from error
+            raise ValueError(f"{sequence.name}: {error}") from error
 
-    def gather(lines: Lines) -> PropagationEvaluation:
-        found = lines[MEASURED]
-        counts, numbers = (len(found), len(dataset)), _pooled(dataset.task, found)
-        about = encoder.name, dict(encoder.settings)
-        return PropagationEvaluation(dataset.name, dataset.task, *counts, asdict(rules), numbers, *about)
+    def aggregate(records_by_method: Lines) -> PropagationEvaluation:
+        records = records_by_method[METHOD_NAME]
+        return PropagationEvaluation(
+            dataset=dataset.name,
+            task=dataset.task,
+            sequences=len(records),
+            of=len(dataset),
+            propagation=asdict(fitted),
+            numbers=_pool_scores(dataset.task, records),
+            encoder=encoder.name,
+            settings=dict(encoder.settings),
+        )
 
-    shared = {"propagation": asdict(rules)}
-    return evaluate("propagation", dataset, {MEASURED: encoder.settings}, measure, gather, protocol=shared, **options)
+    methods = {METHOD_NAME: encoder.settings}
+    shared = {"propagation": asdict(fitted)}
+    return evaluate("propagation", dataset, methods, measure, aggregate, protocol=shared, **options)
 
 
-def _pooled(task: str, videos: Sequence[Mapping[str, Any]]) -> DavisScores | SegmentationResult | PoseScores:
+def _pool_scores(task: str, videos: Sequence[Mapping[str, Any]]) -> DavisScores | SegmentationResult | PoseScores:
+    """Compute the metrics of a dataset from the results of its videos."""
     if task == "davis":
-        return davis_scores([each for video in videos for each in video["objects"]])
+        return davis_scores([scores for video in videos for scores in video["objects"]])
+
     if task == "jhmdb":
-        joints = zip(*(video["distances"] for video in videos), strict=True)
-        return pose_scores([[away for some in joint for away in some] for joint in joints])
+        by_joint = zip(*(video["distances"] for video in videos), strict=True)
+        return pose_scores([list(chain.from_iterable(by_video)) for by_video in by_joint])
+
     meter = SegmentationMeter(VIP_CLASSES)
     for video in videos:
         meter.merge(video["state"])
@@ -324,26 +377,29 @@ def _pooled(task: str, videos: Sequence[Mapping[str, Any]]) -> DavisScores | Seg
 
 
 def propagation_table(result: PropagationEvaluation) -> Rows:
-    """Return the numbers in percent, one row, under the protocol's name, and how frames came to the encoder."""
-    numbers = result.numbers
-    if isinstance(numbers, DavisScores):
+    """Tabulate the metrics in percent and the preprocessing in one row. The title names the protocol."""
+    scores = result.numbers
+    if isinstance(scores, DavisScores):
         header = ["J&F", "J mean", "J recall", "J decay", "F mean", "F recall", "F decay", "objects"]
-        values = [shown(numbers.jf_mean)]
-        for each in (numbers.j, numbers.f):
-            values += [shown(each.mean), shown(each.recall), shown(each.decay)]
-        values.append(str(numbers.objects))
-    elif isinstance(numbers, PoseScores):
-        header = [*(f"PCK@{limit}" for limit in numbers.pck), "joints"]
-        values = [*map(shown, numbers.pck.values()), str(numbers.keypoints)]
+        values = [shown(scores.jf_mean)]
+        for stats in (scores.j, scores.f):
+            values += [shown(stats.mean), shown(stats.recall), shown(stats.decay)]
+        values.append(str(scores.objects))
+    elif isinstance(scores, PoseScores):
+        header = [*(f"PCK@{threshold}" for threshold in scores.pck), "joints"]
+        values = [*map(shown, scores.pck.values()), str(scores.keypoints)]
     else:
-        header, values = ["mIoU", "pixel accuracy"], [shown(numbers.miou), shown(numbers.accuracy)]
+        header = ["mIoU", "pixel accuracy"]
+        values = [shown(scores.miou), shown(scores.accuracy)]
+
     title = f"{result.dataset}, {part(result.sequences, result.of, 'videos')}, protocol {result.propagation['name']}"
-    return Rows(title, ["features", *header, "frames"], [[result.encoder, *values, _frames(result)]])
+    return Rows(title, ["features", *header, "frames"], [[result.encoder, *values, _format_preprocessing(result)]])
 
 
-def _frames(result: PropagationEvaluation) -> str:
-    """Say how frames came to the encoder: of which patches or size, and what they were normalised by."""
-    asked = result.settings.get("frames") or {"multiple": 1, "size": None}
-    sides = f"{asked['multiple']}s" if asked["size"] is None else "x".join(map(str, asked["size"]))
-    mean, std = (" ".join(f"{value:.4g}" for value in result.propagation[key]) for key in ("image_mean", "image_std"))
-    return f"{sides}, mean {mean}, std {std}"
+def _format_preprocessing(result: PropagationEvaluation) -> str:
+    """Format the input size (`224x224`, or `16s` for multiples of 16) and the normalisation."""
+    frames = result.settings.get("frames") or {"multiple": 1, "size": None}
+    size = f"{frames['multiple']}s" if frames["size"] is None else "x".join(map(str, frames["size"]))
+    mean = " ".join(f"{value:.4g}" for value in result.propagation["image_mean"])
+    std = " ".join(f"{value:.4g}" for value in result.propagation["image_std"])
+    return f"{size}, mean {mean}, std {std}"

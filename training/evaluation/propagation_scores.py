@@ -1,4 +1,4 @@
-"""Scores of propagated labels: J and F of objects (DAVIS, Perazzi et al. 2016) and PCK of keypoints (JHMDB)."""
+"""Label propagation metrics: J and F for object masks (DAVIS, Perazzi et al. 2016) and PCK for keypoints (JHMDB)."""
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
@@ -7,66 +7,79 @@ from itertools import product
 
 import numpy as np
 
-TOLERANCE = 0.008  # how far apart boundaries may be and still match, as a share of the image's diagonal
-BINS = 4
-THRESHOLDS = (0.1, 0.2, 0.3, 0.4, 0.5)
-BOX_SHARE = 0.6
-FAR = 1e9  # distance in a frame whose box has no extent: nothing is near
+BOUNDARY_TOLERANCE = 0.008  # largest distance between matching boundary pixels, as a fraction of the image diagonal
+DECAY_BINS = 4  # a video is split into this many parts; decay compares the first with the last
+PCK_THRESHOLDS = (0.1, 0.2, 0.3, 0.4, 0.5)  # normalised distances
+PCK_BOX_SCALE = 0.6  # distances are normalised by this fraction of the diagonal of the joints' bounding box
+EMPTY_BOX_DISTANCE = 1e9  # normalised distance if the bounding box has no extent: above every threshold
 
 
 # -- masks -------------------------------------------------------------------------------------------------------------
 
 
 def region_similarity(found: np.ndarray, truth: np.ndarray) -> float:
-    """J: intersection over union of two masks (H, W) bool, between 0 and 1; 1 where both are empty."""
-    found, truth = _checked(found, truth)
+    """Compute J, the intersection over union of a predicted and a ground-truth mask, both (H, W) bool.
+
+    Returns:
+        A value from 0 to 1; 1 if both masks are empty.
+    """
+    found, truth = _check_masks(found, truth)
     union = np.count_nonzero(found | truth)
     return np.count_nonzero(found & truth) / union if union else 1.0
 
 
 def boundary_accuracy(found: np.ndarray, truth: np.ndarray) -> float:
-    """F: harmonic mean of the shares of either mask's boundary that lies near the other one, between 0 and 1.
+    """Compute F, the boundary F-measure of a predicted and a ground-truth mask, both (H, W) bool.
 
-    Near is up to `tolerance_pixels` away. A mask without a boundary, such as an empty one, finds none of the other's;
-    where neither has one, F is 1.
+    A boundary pixel matches if the other mask's boundary is at most `tolerance_pixels` away.
+
+    Returns:
+        A value from 0 to 1; 1 if neither mask has a boundary (an empty mask has none), and 0 if only one has.
     """
-    lines = [boundary(mask) for mask in _checked(found, truth)]
-    lengths = [np.count_nonzero(line) for line in lines]
-    if not all(lengths):
-        return 0.0 if any(lengths) else 1.0
+    predicted_boundary, true_boundary = (boundary(mask) for mask in _check_masks(found, truth))
+    predicted_length = np.count_nonzero(predicted_boundary)
+    true_length = np.count_nonzero(true_boundary)
+    if not predicted_length or not true_length:
+        return 0.0 if predicted_length or true_length else 1.0
+
+    # Match each boundary against the other one, dilated by the tolerance
     radius = tolerance_pixels(*truth.shape)
-    near_found, near_truth = (dilate(line, radius) for line in lines)
-    precision = np.count_nonzero(lines[0] & near_truth) / lengths[0]
-    recall = np.count_nonzero(lines[1] & near_found) / lengths[1]
+    near_predicted = dilate(predicted_boundary, radius)
+    near_true = dilate(true_boundary, radius)
+    precision = np.count_nonzero(predicted_boundary & near_true) / predicted_length
+    recall = np.count_nonzero(true_boundary & near_predicted) / true_length
     return 2 * precision * recall / (precision + recall) if precision + recall else 0.0
 
 
 def tolerance_pixels(height: int, width: int) -> int:
-    """Return how many pixels apart boundaries may be in an image of that size."""
-    return math.ceil(TOLERANCE * math.hypot(height, width))
+    """Return the boundary tolerance in pixels for an image of this size."""
+    return math.ceil(BOUNDARY_TOLERANCE * math.hypot(height, width))
 
 
 def boundary(mask: np.ndarray) -> np.ndarray:
-    """Return the pixels (H, W) bool that differ from the one to the right, below, or right below, inside the image."""
-    beyond = np.pad(mask, ((0, 1), (0, 1)), mode="edge")
-    return (mask ^ beyond[:-1, 1:]) | (mask ^ beyond[1:, :-1]) | (mask ^ beyond[1:, 1:])
+    """Mark the pixels (H, W) bool that differ from their right, lower or lower right neighbour inside the image."""
+    padded = np.pad(mask, ((0, 1), (0, 1)), mode="edge")
+    return (mask ^ padded[:-1, 1:]) | (mask ^ padded[1:, :-1]) | (mask ^ padded[1:, 1:])
 
 
 def dilate(mask: np.ndarray, radius: int) -> np.ndarray:
-    """Return all pixels (H, W) bool whose centre is at most `radius` pixels from one of the mask's."""
+    """Dilate a mask (H, W) bool with a disk of `radius` pixels."""
     height, width = mask.shape
-    grown = np.zeros((height + 2 * radius, width + 2 * radius), dtype=bool)
-    rows, columns = np.nonzero(mask)  # boundaries are few pixels, which makes this faster than a filter
-    for down, right in product(range(-radius, radius + 1), repeat=2):
-        if down**2 + right**2 <= radius**2:
-            grown[rows + radius + down, columns + radius + right] = True
-    return grown[radius : radius + height, radius : radius + width]
+    dilated = np.zeros((height + 2 * radius, width + 2 * radius), dtype=bool)
+    rows, columns = np.nonzero(mask)  # a boundary has few pixels, so shifting them is faster than a filter
+    for dy, dx in product(range(-radius, radius + 1), repeat=2):
+        if dy**2 + dx**2 <= radius**2:
+            dilated[rows + radius + dy, columns + radius + dx] = True
+    return dilated[radius : radius + height, radius : radius + width]
 
 
-def _checked(found: np.ndarray, truth: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    if np.shape(found) != np.shape(truth) or np.ndim(found) != 2:
-        raise ValueError(f"masks must have the same shape (height, width), got {np.shape(found)} and {np.shape(truth)}")
-    return np.asarray(found, dtype=bool), np.asarray(truth, dtype=bool)
+def _check_masks(predicted: np.ndarray, truth: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Check that two masks have the same shape (H, W), and convert them to bool."""
+    if np.shape(predicted) != np.shape(truth) or np.ndim(predicted) != 2:
+        raise ValueError(
+            f"masks must have the same shape (height, width), got {np.shape(predicted)} and {np.shape(truth)}"
+        )
+    return np.asarray(predicted, dtype=bool), np.asarray(truth, dtype=bool)
 
 
 # -- DAVIS-2017 --------------------------------------------------------------------------------------------------------
@@ -74,59 +87,89 @@ def _checked(found: np.ndarray, truth: np.ndarray) -> tuple[np.ndarray, np.ndarr
 
 @dataclass(frozen=True)
 class Statistics:
-    """What J or F of an object is over time, between 0 and 1; of several objects: the means of it, in percent."""
+    """Statistics of J or F over time: from 0 to 1 for one object, and in percent when averaged over objects."""
 
     mean: float  # over frames
-    recall: float  # share of the frames where it is above one half
-    decay: float  # mean of the first quarter of the frames minus that of the last
+    recall: float  # fraction of the frames with a score above 0.5
+    decay: float  # mean of the first quarter of the frames minus the mean of the last quarter
 
 
 @dataclass(frozen=True)
 class DavisScores:
-    """DAVIS-2017's numbers, in percent."""
+    """The metrics of DAVIS-2017, in percent."""
 
-    jf_mean: float  # J&F, the mean of the two means
+    jf_mean: float  # J&F, the average of `j.mean` and `f.mean`
     j: Statistics  # region similarity
     f: Statistics  # boundary accuracy
-    objects: int  # that they are the means of
+    objects: int  # number of objects averaged over
 
 
 def score_frame(found: np.ndarray, truth: np.ndarray, ids: Sequence[int]) -> tuple[list[float], list[float]]:
-    """Return J and F of each object `ids` in one frame, of label maps (H, W).
+    """Compute J and F of each object in one frame.
 
-    As in the official semi-supervised evaluation, unknown pixels (255) belong to no object: finding one there counts as
-    an error.
+    As in the official semi-supervised evaluation, unlabelled pixels (255) belong to no object: predicting one there
+    counts as an error.
+
+    Args:
+        found: (H, W), the predicted label map.
+        truth: (H, W), the ground-truth label map.
+        ids: Labels of the objects to score.
+
+    Returns:
+        The J values and the F values, in the order of `ids`.
     """
     masks = [(found == label, truth == label) for label in ids]
-    similarity = [region_similarity(mine, true) for mine, true in masks]
-    return similarity, [boundary_accuracy(mine, true) for mine, true in masks]
+    j = [region_similarity(predicted, target) for predicted, target in masks]
+    f = [boundary_accuracy(predicted, target) for predicted, target in masks]
+    return j, f
 
 
 def statistics(values: Sequence[float]) -> Statistics:
-    """Sum up J or F of one object, one value per frame, the sequence's first and last frame already left out."""
+    """Summarise J or F of one object over time.
+
+    Args:
+        values: One score per frame, without the first and the last frame of the sequence.
+
+    Raises:
+        ValueError: There are no values.
+    """
     if not len(values):
         raise ValueError("no frames to score; at least 3 are needed, because the first and last are not scored")
-    over_time = np.asarray(values, dtype=np.float64)
-    edges = np.floor(np.linspace(1, len(over_time), BINS + 1) + 0.5 + 1e-10).astype(int) - 1  # halves up
-    first, last = over_time[edges[0] : edges[1] + 1], over_time[edges[-2] : edges[-1] + 1]
+    scores = np.asarray(values, dtype=np.float64)
+
+    # The edges of the bins are rounded half up. Neighbouring bins share the frame at their edge.
+    edges = np.floor(np.linspace(1, len(scores), DECAY_BINS + 1) + 0.5 + 1e-10).astype(int) - 1
+    first_bin = scores[edges[0] : edges[1] + 1]
+    last_bin = scores[edges[-2] : edges[-1] + 1]
     return Statistics(
-        mean=float(over_time.mean()), recall=float((over_time > 0.5).mean()), decay=float(first.mean() - last.mean())
+        mean=float(scores.mean()),
+        recall=float((scores > 0.5).mean()),
+        decay=float(first_bin.mean() - last_bin.mean()),
     )
 
 
 def davis_scores(objects: Iterable[Mapping[str, Sequence[float]]]) -> DavisScores:
-    """Return the numbers of a dataset: of every object of every sequence, values `j` and `f` as for `statistics`."""
+    """Average J and F over all objects of a dataset.
+
+    Args:
+        objects: For each object of each sequence, its per-frame scores under the keys `j` and `f`; see `statistics`.
+
+    Raises:
+        ValueError: There are no objects.
+    """
     objects = list(objects)
     if not objects:
         raise ValueError("no objects to score; the first label map of a sequence must mark them with values above 0")
-    j, f = (_means([statistics(item[key]) for item in objects]) for key in ("j", "f"))
+    j = _average_in_percent([statistics(scores["j"]) for scores in objects])
+    f = _average_in_percent([statistics(scores["f"]) for scores in objects])
     return DavisScores(jf_mean=(j.mean + f.mean) / 2, j=j, f=f, objects=len(objects))
 
 
-def _means(found: Sequence[Statistics]) -> Statistics:
-    """In percent."""
+def _average_in_percent(per_object: Sequence[Statistics]) -> Statistics:
     return Statistics(
-        *(100 * float(np.mean([getattr(each, field) for each in found])) for field in ("mean", "recall", "decay"))
+        mean=100 * float(np.mean([stats.mean for stats in per_object])),
+        recall=100 * float(np.mean([stats.recall for stats in per_object])),
+        decay=100 * float(np.mean([stats.decay for stats in per_object])),
     )
 
 
@@ -135,49 +178,62 @@ def _means(found: Sequence[Statistics]) -> Statistics:
 
 @dataclass(frozen=True)
 class PoseScores:
-    """JHMDB's numbers, in percent."""
+    """The metrics of JHMDB."""
 
-    pck: dict[str, float]  # by threshold, the mean over joints of the share that is found within it
-    keypoints: int  # that counted
+    pck: dict[str, float]  # by threshold: percentage of correct keypoints, computed per joint and then averaged
+    keypoints: int  # number of keypoints scored
 
 
 def normalised_distances(found: np.ndarray, truth: np.ndarray) -> list[list[float]]:
-    """Return how far off the joints of a video are, in parts of 0.6 times the diagonal of the true joints' box.
+    """Compute the joint errors of a video, divided by 0.6 times the diagonal of the ground-truth bounding box.
 
-    The first frame does not count, nor does a joint where it was not found; the box of a frame is that of the joints
-    that were found in it.
+    The first frame is skipped, and so are joints without a prediction. The bounding box of a frame covers only the
+    joints that have a prediction in that frame.
 
     Args:
-        found: (T, J, 2) x and y in pixels; NaN for joints that were not found.
-        truth: (T, J, 2).
+        found: (T, J, 2), predicted x and y in pixels; NaN where there is no prediction.
+        truth: (T, J, 2), ground-truth x and y in pixels.
 
     Returns:
-        For each of the J joints, one number per frame in which it counts; `FAR` where the box has no extent.
+        For each of the J joints, one distance per scored frame; `EMPTY_BOX_DISTANCE` if the box has no extent.
+
+    Raises:
+        ValueError: The shapes differ, or are not (T, J, 2).
     """
-    found, truth = np.asarray(found, dtype=np.float64), np.asarray(truth, dtype=np.float64)
+    found = np.asarray(found, dtype=np.float64)
+    truth = np.asarray(truth, dtype=np.float64)
     if found.shape != truth.shape or found.ndim != 3 or found.shape[2] != 2:
         raise ValueError(
             f"predicted and true joints must both have shape (frames, joints, 2), got {found.shape} and {truth.shape}"
         )
-    seen = np.isfinite(found).all(axis=2)
+
+    valid = np.isfinite(found).all(axis=2)
     distances: list[list[float]] = [[] for _ in range(truth.shape[1])]
     for frame in range(1, len(truth)):
-        if not seen[frame].any():
+        if not valid[frame].any():
             continue
-        box = np.ptp(truth[frame, seen[frame]], axis=0)
-        unit = BOX_SHARE * np.hypot(*box)
-        away = np.linalg.norm(found[frame] - truth[frame], axis=1)
-        for joint in np.flatnonzero(seen[frame]):
-            distances[joint].append(float(away[joint] / unit) if unit else FAR)
+        box_size = np.ptp(truth[frame, valid[frame]], axis=0)
+        scale = PCK_BOX_SCALE * np.hypot(*box_size)
+        errors = np.linalg.norm(found[frame] - truth[frame], axis=1)
+        for joint in np.flatnonzero(valid[frame]):
+            distances[joint].append(float(errors[joint] / scale) if scale else EMPTY_BOX_DISTANCE)
     return distances
 
 
 def pose_scores(distances: Sequence[Sequence[float]]) -> PoseScores:
-    """Return PCK of a dataset, given the distances of each joint in all videos together."""
-    counted = [np.asarray(of_joint) for of_joint in distances if len(of_joint)]
-    if not counted:
+    """Compute the PCK of a dataset.
+
+    Args:
+        distances: For each joint, its normalised distances in all videos.
+
+    Raises:
+        ValueError: No joint has a distance.
+    """
+    per_joint = [np.asarray(joint_distances) for joint_distances in distances if len(joint_distances)]
+    if not per_joint:
         raise ValueError("no joints to score after the first frame")
-    return PoseScores(
-        pck={f"{limit:g}": 100 * float(np.mean([(each <= limit).mean() for each in counted])) for limit in THRESHOLDS},
-        keypoints=sum(map(len, counted)),
-    )
+
+    pck = {}
+    for threshold in PCK_THRESHOLDS:
+        pck[f"{threshold:g}"] = 100 * float(np.mean([(errors <= threshold).mean() for errors in per_joint]))
+    return PoseScores(pck=pck, keypoints=sum(map(len, per_joint)))

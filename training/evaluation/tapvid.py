@@ -1,4 +1,4 @@
-"""Tracking any point (TAP-Vid, Doersch et al. 2022): videos with true tracks, queries, scores and the evaluation."""
+"""Point tracking by the TAP-Vid protocol (Doersch et al. 2022): query sampling, metrics and the evaluation."""
 
 from __future__ import annotations
 
@@ -19,22 +19,29 @@ from midway_hub.training.evaluation.loop import Dataset, Lines, Options, Rows, b
 
 Mode = Literal["first", "strided"]
 MODES: tuple[Mode, ...] = get_args(Mode)
-STRIDE = 5  # frames from one query of a point to the next in the mode `strided`
-SIDE = 256  # all distances are measured in frames of 256×256 pixels, whatever size the trackers saw
-THRESHOLDS = (1, 2, 4, 8, 16)
-FAILED = 50
-MOST_DRAWN = 16  # tracks per picture
-WIDTH = 320
+QUERY_STRIDE = 5  # frames between two queries of the same point in the mode `strided`
+BENCHMARK_SIZE = 256  # pixels; errors are measured at 256×256, whatever the size at which the trackers ran
+THRESHOLDS = (1, 2, 4, 8, 16)  # pixels at the benchmark size
+FAILURE_DISTANCE = 50  # pixels at the benchmark size; a larger error ends a track's survival
+MAX_PREVIEW_TRACKS = 16
+PANEL_WIDTH = 320  # pixels of each panel of a preview
 
 
 # -- videos and queries ------------------------------------------------------------------------------------------------
 
 
-class Frames(Sequence[np.ndarray]):
-    """Some frames of a video, (H, W, 3) uint8 RGB, by number; resized when they are asked for."""
+class FrameSubset(Sequence[np.ndarray]):
+    """A lazy view of some frames (H, W, 3) uint8 RGB of a video, which are resized on access.
+
+    Args:
+        numbers: Indices of the frames in `source`.
+        size: Height and width to resize to; None keeps the original size.
+    """
 
     def __init__(self, source: Sequence[np.ndarray], numbers: range, size: tuple[int, int] | None = None) -> None:
-        self.source, self.numbers, self.size = source, numbers, size
+        self.source = source
+        self.numbers = numbers
+        self.size = size
 
     def __len__(self) -> int:
         return len(self.numbers)
@@ -48,108 +55,114 @@ class Frames(Sequence[np.ndarray]):
 
 @dataclass(frozen=True)
 class PointVideo:
-    """A video of T frames and N points that are known in it.
+    """A video of T frames with N ground-truth point tracks.
 
     Raises:
-        SampleError: The arrays do not fit each other, or there is nothing to track.
+        SampleError: The shapes do not match, the coordinates are not normalised, or there is nothing to track.
     """
 
     name: str  # such as `bike-packing`
     frames: Sequence[np.ndarray]  # (H, W, 3) uint8 RGB each
-    # (N, T, 2), x and y in shares of the width and the height: (0, 0) is the corner of the top left pixel, (1, 1) that
-    # of the lower right one. Where a point is occluded they say nothing
+    # (N, T, 2), x and y normalised by the width and the height: (0, 0) is the top left corner of the image and (1, 1)
+    # the bottom right corner. The values are undefined where a point is occluded.
     points: np.ndarray
-    occluded: np.ndarray  # (N, T) bool, whether the point is hidden or outside
+    occluded: np.ndarray  # (N, T) bool, whether the point is occluded or outside the frame
 
     def __post_init__(self) -> None:
-        tracks, count = self.occluded.shape[:1], len(self.frames)
-        if self.points.shape != (*tracks, count, 2) or self.occluded.shape != (*tracks, count):
-            raise self._refusal(
-                f"points are {self.points.shape} and occluded {self.occluded.shape}; expected (N, {count}, 2) and "
-                f"(N, {count}) for its {count} frames"
+        num_frames = len(self.frames)
+        expected_shape = (*self.occluded.shape[:1], num_frames)
+        if self.points.shape != (*expected_shape, 2) or self.occluded.shape != expected_shape:
+            raise self._make_error(
+                f"points are {self.points.shape} and occluded {self.occluded.shape}; expected (N, {num_frames}, 2) and "
+                f"(N, {num_frames}) for its {num_frames} frames"
             )
-        if count < 2:
-            raise self._refusal(f"has {count} frame; a track needs at least 2")
+        if num_frames < 2:
+            raise self._make_error(f"has {num_frames} frame; a track needs at least 2")
         if self.occluded.all():
-            raise self._refusal("no point is ever visible, so there is nothing to track")
-        seen = self.points[~self.occluded]
-        inside = ((seen >= 0) & (seen <= 1)).all(axis=1)
-        if not np.isfinite(seen).all() or inside.mean() < 0.5:  # a few overshoot at the edge, pixels nearly all
-            raise self._refusal(
-                f"visible points lie outside the frame, x and y from {np.min(seen):.4g} to {np.max(seen):.4g}; "
+            raise self._make_error("no point is ever visible, so there is nothing to track")
+
+        # A few annotations may lie just outside the frame, but coordinates in pixels would nearly all be outside [0, 1]
+        visible = self.points[~self.occluded]
+        inside = ((visible >= 0) & (visible <= 1)).all(axis=1)
+        if not np.isfinite(visible).all() or inside.mean() < 0.5:
+            raise self._make_error(
+                f"visible points lie outside the frame, x and y from {np.min(visible):.4g} to {np.max(visible):.4g}; "
                 "expected coordinates normalised to [0, 1]"
             )
 
-    def every(self, step: int) -> PointVideo | None:
-        """Return the video with every `step`-th frame alone; None if then there is nothing left to track."""
+    def subsampled(self, step: int) -> PointVideo | None:
+        """Return the video with only every `step`-th frame; None if that leaves nothing to track."""
         numbers = range(0, len(self.frames), step)
         occluded = self.occluded[:, ::step]
         if len(numbers) < 2 or occluded[:, :-1].all():
             return None
-        return replace(self, frames=Frames(self.frames, numbers), points=self.points[:, ::step], occluded=occluded)
+        return replace(self, frames=FrameSubset(self.frames, numbers), points=self.points[:, ::step], occluded=occluded)
 
     def resized(self, size: tuple[int, int] | None) -> PointVideo:
-        return replace(self, frames=Frames(self.frames, range(len(self.frames)), size))
+        """Return the video with its frames resized to (height, width); None keeps the original size."""
+        return replace(self, frames=FrameSubset(self.frames, range(len(self.frames)), size))
 
-    def _refusal(self, reason: str) -> SampleError:
+    def _make_error(self, reason: str) -> SampleError:
         return SampleError(self.name, reason, always=True)
 
 
 class PointVideos(Dataset[PointVideo], Protocol):
-    """A dataset of videos with true tracks."""
+    """A dataset of videos with ground-truth tracks."""
 
     @property
     def fps(self) -> float | None:
-        """Frames per second; None where the dataset does not say."""
+        """Frames per second; None if unknown."""
 
     @property
     def size(self) -> tuple[int, int] | None:
-        """Height and width that its protocol resizes frames to; None: as they are."""
+        """Height and width to which the dataset's protocol resizes frames; None for the original size."""
 
 
 @dataclass(frozen=True)
 class Queries:
-    """Points that a tracker is given, each in one frame, to find them in the others."""
+    """The Q query points of a video. A tracker is given each in one frame, and has to locate it in the others."""
 
-    frames: np.ndarray  # (Q,) int64, where they are given
-    points: np.ndarray  # (Q, 2) float64, x and y in pixels from the top left one's centre; maybe a little outside
-    both_ways: bool  # whether they are wanted in the frames before, too
+    frames: np.ndarray  # (Q,) int64, the frame of each query
+    # (Q, 2) float64, x and y in pixels; the centre of the top left pixel is (0, 0). May lie slightly outside the frame.
+    points: np.ndarray
+    both_ways: bool  # whether to track backward in time as well
 
 
-Found = tuple[np.ndarray, np.ndarray]
-"""x and y in pixels of the frames (Q, T, 2), and whether a point is occluded (Q, T) bool, of Q queries in T frames."""
+PredictedTracks = tuple[np.ndarray, np.ndarray]
+"""Positions (Q, T, 2) as x and y in pixels, and occlusion flags (Q, T) bool, of Q queries in T frames."""
 
 
 class PointTracker(Protocol):
-    """A point tracker."""
+    """The interface of the trackers that are evaluated."""
 
-    name: str  # in tables
+    name: str  # shown in tables
     settings: dict[str, Any]  # everything that its tracks depend on, JSON-serialisable
 
-    def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> Found:
-        """Track every query through all frames (H, W, 3) uint8 RGB that it asks for; no track depends on the others."""
+    def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> PredictedTracks:
+        """Track the queries through frames (H, W, 3) uint8 RGB. No track may depend on the other queries."""
         ...
 
 
-def ask(video: PointVideo, mode: Mode) -> tuple[Queries, np.ndarray]:
-    """Choose queries as TAP-Vid does (Doersch et al. 2022, appendix H).
+def sample_queries(video: PointVideo, mode: Mode) -> tuple[Queries, np.ndarray]:
+    """Sample queries from the ground-truth tracks as TAP-Vid does (Doersch et al. 2022, appendix H).
 
-    In the mode `first` each point is asked once, where it is first visible, to be followed from there; in `strided` in
-    every fifth frame that shows it, to be followed both ways.
+    Args:
+        mode: `first` queries each point in the first frame in which it is visible, and tracks it forward. `strided`
+            queries it in every fifth frame, if it is visible there, and tracks it in both directions.
 
     Returns:
-        The queries, and (Q,) int64, which point each of them is.
+        The queries, and the index (Q,) int64 of each query's ground-truth track.
     """
     check_mode(mode)
-    seen = ~video.occluded
+    visible = ~video.occluded
     if mode == "first":
-        tracks = np.flatnonzero(seen.any(axis=1))
-        frames = seen[tracks].argmax(axis=1)
+        track_indices = np.flatnonzero(visible.any(axis=1))
+        frames = visible[track_indices].argmax(axis=1)
     else:
-        frames, tracks = np.nonzero(seen[:, ::STRIDE].T)
-        frames = frames * STRIDE
-    points = to_pixels(video.points[tracks, frames], video.frames[0].shape[:2])
-    return Queries(frames, points, mode == "strided"), tracks
+        frames, track_indices = np.nonzero(visible[:, ::QUERY_STRIDE].T)
+        frames = frames * QUERY_STRIDE
+    points = to_pixels(video.points[track_indices, frames], video.frames[0].shape[:2])
+    return Queries(frames=frames, points=points, both_ways=mode == "strided"), track_indices
 
 
 def check_mode(mode: str) -> None:
@@ -159,54 +172,64 @@ def check_mode(mode: str) -> None:
 
 
 def to_pixels(shares: np.ndarray, size: tuple[int, int]) -> np.ndarray:
-    """Turn shares of width and height into pixels of frames of a height and width, counted from the first's centre."""
+    """Convert normalised coordinates to pixels, with (0, 0) at the centre of the top left pixel.
+
+    Args:
+        shares: (..., 2), x and y as fractions of the width and the height.
+        size: Height and width of the frames.
+    """
     return shares.astype(np.float64) * size[::-1] - 0.5
 
 
-def to_shares(pixels: np.ndarray, size: tuple[int, int]) -> np.ndarray:
-    """Undo `to_pixels`."""
+def to_normalised(pixels: np.ndarray, size: tuple[int, int]) -> np.ndarray:
+    """Convert pixels to normalised coordinates; the inverse of `to_pixels`."""
     return (pixels + 0.5) / size[::-1]
 
 
-# -- scores ------------------------------------------------------------------------------------------------------------
+# -- metrics -----------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class TrackScores:
-    """Tracking metrics in percent; NaN where nothing counts."""
+    """Tracking metrics in percent; NaN if there is nothing to score."""
 
-    aj: float  # average Jaccard: true positives over visible points plus false positives, at the five thresholds
-    delta_avg: float  # mean over the distances of the share of visible points found within 1, 2, 4, 8 and 16 pixels
-    oa: float  # occlusion accuracy: the share of correct visibility predictions
-    # mean share of the frames to be tracked that pass before a track is first off by over 50 pixels (PointOdyssey,
-    # Zheng et al. 2023)
+    aj: float  # average Jaccard: true positives / (visible points + false positives), averaged over the thresholds
+    delta_avg: float  # fraction of visible points within 1, 2, 4, 8 and 16 pixels, averaged over these thresholds
+    oa: float  # occlusion accuracy: fraction of correct visibility predictions
+    # Mean fraction of a track's frames that pass before its error first exceeds 50 pixels (PointOdyssey, Zheng et al.
+    # 2023)
     survival: float
 
 
 def score_video(video: PointVideo, found: np.ndarray, hidden: np.ndarray, queries: Mode = "first") -> TrackScores:
-    """Score the tracks of a video, from any tracker.
+    """Score any tracker's predictions for one video.
 
     Args:
-        found: (Q, T, 2), x and y in pixels of its frames in every one of them, for the queries that `ask` gives, in
-            their order; the centre of the top left pixel is (0, 0). Where a point is hidden: the best guess.
-        hidden: (Q, T) bool, whether it is occluded or outside.
+        found: (Q, T, 2), predicted x and y in pixels of the video's frames, in the order of `sample_queries`. The
+            centre of the top left pixel is (0, 0). Occluded points need a position too: the tracker's best estimate.
+        hidden: (Q, T) bool, whether a point is predicted to be occluded or outside the frame.
+        queries: The query mode with which the predictions were made.
+
+    Raises:
+        ValueError: The shapes do not match the queries, or a position is not finite.
     """
-    asked, tracks = ask(video, queries)
-    wanted = (len(tracks), len(video.frames))
-    if found.shape != (*wanted, 2) or hidden.shape != wanted:
+    sampled, track_indices = sample_queries(video, queries)
+    shape = (len(track_indices), len(video.frames))
+    if found.shape != (*shape, 2) or hidden.shape != shape:
         raise ValueError(
-            f"{video.name}: got positions {found.shape} and hidden {hidden.shape}; expected {(*wanted, 2)} and "
-            f"{wanted} for its {wanted[0]} queries (mode {queries}) and {wanted[1]} frames"
+            f"{video.name}: got positions {found.shape} and hidden {hidden.shape}; expected {(*shape, 2)} and "
+            f"{shape} for its {shape[0]} queries (mode {queries}) and {shape[1]} frames"
         )
     if not np.isfinite(found).all():
         raise ValueError(f"tracks of {video.name} contain NaN or infinity; occluded points need a finite position too")
+
     return track_scores(
-        to_shares(found, video.frames[0].shape[:2]) * SIDE,
+        to_normalised(found, video.frames[0].shape[:2]) * BENCHMARK_SIZE,
         hidden.astype(bool),
-        video.points[tracks] * SIDE,
-        video.occluded[tracks],
-        asked.frames,
-        both_ways=asked.both_ways,
+        video.points[track_indices] * BENCHMARK_SIZE,
+        video.occluded[track_indices],
+        sampled.frames,
+        both_ways=sampled.both_ways,
     )
 
 
@@ -219,68 +242,88 @@ def track_scores(
     *,
     both_ways: bool,
 ) -> TrackScores:
-    """Score the tracks of one video; all its queries and frames count alike.
+    """Compute the metrics of one video, pooled over all its queries and frames.
 
-    The frame of the query never counts. Where a point is truly occluded, its position does not count.
+    The query frame is never scored. Positions are not scored where the ground truth is occluded.
 
     Args:
-        found: (Q, T, 2) x and y in pixels of 256×256.
-        found_occluded: (Q, T) bool.
-        truth: (Q, T, 2) likewise.
-        occluded: (Q, T) bool.
-        queried: (Q,) frame of each query.
-        both_ways: Whether the frames before the query count, as in the mode `strided`, or those after it alone.
+        found: (Q, T, 2), predicted x and y in pixels at 256×256.
+        found_occluded: (Q, T) bool, predicted occlusion.
+        truth: (Q, T, 2), ground-truth x and y in pixels at 256×256.
+        occluded: (Q, T) bool, ground-truth occlusion.
+        queried: (Q,), the frame of each query.
+        both_ways: Whether the frames before the query are scored too, as in the mode `strided`.
     """
-    after = np.arange(truth.shape[1]) - queried[:, None]
-    counts = after != 0 if both_ways else after > 0
-    seen, said = ~occluded & counts, ~found_occluded & counts
-    error = np.where(seen, np.linalg.norm(found.astype(np.float64) - np.where(seen[..., None], truth, 0), axis=-1), 0)
-    within, jaccard = [], []
+    # Select the frames to score
+    offsets = np.arange(truth.shape[1]) - queried[:, None]
+    scored = offsets != 0 if both_ways else offsets > 0
+    visible = ~occluded & scored
+    predicted_visible = ~found_occluded & scored
+
+    # Position error, 0 where it is not scored; the ground truth may be NaN there
+    target = np.where(visible[..., None], truth, 0)
+    error = np.where(visible, np.linalg.norm(found.astype(np.float64) - target, axis=-1), 0)
+
+    # Position accuracy and Jaccard index at each threshold
+    accuracy = []
+    jaccard = []
     for threshold in THRESHOLDS:
-        hit = seen & (error < threshold)
-        within.append(_percent(hit.sum(), seen.sum()))
-        jaccard.append(_percent((hit & said).sum(), seen.sum() + (said & ~hit).sum()))
-    agree = (found_occluded == occluded) & counts
+        within = visible & (error < threshold)
+        true_positives = (within & predicted_visible).sum()
+        false_positives = (predicted_visible & ~within).sum()
+        accuracy.append(_percent(within.sum(), visible.sum()))
+        jaccard.append(_percent(true_positives, visible.sum() + false_positives))
+
+    correct_occlusion = (found_occluded == occluded) & scored
     return TrackScores(
         aj=float(np.mean(jaccard)),
-        delta_avg=float(np.mean(within)),
-        oa=_percent(agree.sum(), counts.sum()),
-        survival=_survival(error > FAILED, after, counts),
+        delta_avg=float(np.mean(accuracy)),
+        oa=_percent(correct_occlusion.sum(), scored.sum()),
+        survival=_survival_rate(error > FAILURE_DISTANCE, offsets, scored),
     )
 
 
 def mean_scores(scores: Sequence[TrackScores]) -> TrackScores:
-    """Average over videos, as TAP-Vid does; a video in which nothing counts is left out."""
-    columns = {item.name: np.array([getattr(score, item.name) for score in scores]) for item in fields(TrackScores)}
-    return TrackScores(
-        **{name: float(np.nanmean(values)) if (~np.isnan(values)).any() else np.nan for name, values in columns.items()}
-    )
+    """Average each metric over videos, as TAP-Vid does, ignoring the videos for which it is NaN."""
+    means = {}
+    for field in fields(TrackScores):
+        values = np.array([getattr(score, field.name) for score in scores])
+        means[field.name] = float(np.nanmean(values)) if (~np.isnan(values)).any() else np.nan
+    return TrackScores(**means)
 
 
-def _survival(failed: np.ndarray, after: np.ndarray, counts: np.ndarray) -> float:
-    """Share of each query's frames that lie before the first failure on their side of the query; their mean."""
-    onward = np.logical_or.accumulate(failed & (after > 0), axis=1)
-    back = np.logical_or.accumulate((failed & (after < 0))[:, ::-1], axis=1)[:, ::-1]
-    alive = counts & ~np.where(after > 0, onward, back)
-    asked = counts.sum(axis=1)
-    shares = alive.sum(axis=1)[asked > 0] / asked[asked > 0]
-    return 100 * float(shares.mean()) if len(shares) else np.nan
+def _survival_rate(failed: np.ndarray, offsets: np.ndarray, scored: np.ndarray) -> float:
+    """Compute the percentage of a query's scored frames that precede its first failure, averaged over the queries.
+
+    Args:
+        failed: (Q, T) bool, whether the error exceeds the failure distance.
+        offsets: (Q, T), frame index minus query frame.
+        scored: (Q, T) bool.
+    """
+    # A failure ends the track in its direction of time, starting from the query
+    failed_forward = np.logical_or.accumulate(failed & (offsets > 0), axis=1)
+    failed_backward = np.logical_or.accumulate((failed & (offsets < 0))[:, ::-1], axis=1)[:, ::-1]
+    alive = scored & ~np.where(offsets > 0, failed_forward, failed_backward)
+
+    num_scored = scored.sum(axis=1)
+    fractions = alive.sum(axis=1)[num_scored > 0] / num_scored[num_scored > 0]
+    return 100 * float(fractions.mean()) if len(fractions) else np.nan
 
 
-def _percent(part: int, whole: int) -> float:
-    return 100 * float(part) / float(whole) if whole else np.nan
+def _percent(count: int, total: int) -> float:
+    return 100 * float(count) / float(total) if total else np.nan
 
 
-# -- evaluations -------------------------------------------------------------------------------------------------------
+# -- evaluation --------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class Gap:
-    """Time between the frames that trackers see."""
+    """The interval between the frames that the trackers are given."""
 
-    step: int  # every so many frames are taken
-    seconds: float | None  # how long that is; None: the dataset does not say
-    asked: float | None  # what was asked for; None: every frame
+    step: int  # in frames of the original video
+    seconds: float | None  # duration of `step`; None if the frame rate is unknown
+    asked: float | None  # the requested interval in seconds; None for every frame
 
 
 @dataclass(frozen=True)
@@ -290,21 +333,21 @@ class TrackerResult:
     tracker: str
     gap: Gap
     scores: TrackScores  # mean over the videos
-    videos: int  # that are long enough for the gap
-    queries: int  # tracks that were asked for in them
+    videos: int  # number of videos that have something to track at this gap
+    queries: int  # number of queries in these videos
     seconds: float  # median time per frame
-    settings: dict[str, Any]  # what the numbers depend on
+    settings: dict[str, Any]  # the tracker's settings
 
 
 @dataclass(frozen=True)
 class TapVidEvaluation:
-    """Results of an evaluation of trackers."""
+    """Results of a point tracking evaluation."""
 
     dataset: str
     queries: Mode
-    videos: int  # that were measured
-    of: int  # that the dataset has
-    size: tuple[int, int] | None  # height and width that frames were resized to; None: they were seen as they are
+    videos: int  # number of videos evaluated
+    of: int  # number of videos in the dataset
+    size: tuple[int, int] | None  # height and width to which frames were resized; None for the original size
     results: list[TrackerResult]  # one per tracker and gap
 
 
@@ -318,115 +361,151 @@ def evaluate_tapvid(
     fps: float | None = None,
     **options: Unpack[Options],
 ) -> TapVidEvaluation:
-    """Evaluate trackers by TAP-Vid's protocol.
+    """Evaluate trackers by the TAP-Vid protocol.
 
     Args:
-        size: Height and width that frames are resized to, 256×256 in the benchmark; None: as they are. Errors are
-            always measured at 256×256, and results at different sizes are not comparable.
-        gaps: Seconds between frames; videos are subsampled to each of them. Default: every frame.
-        fps: Frames per second; default: as the dataset says.
+        queries: The query mode; see `sample_queries`.
+        size: Height and width to which frames are resized, 256×256 in the benchmark; None keeps the original size.
+            Errors are always measured at 256×256, and results at different sizes are not comparable.
+        gaps: Seconds between frames; the videos are subsampled to each of them. Default: every frame.
+        fps: Frames per second. Default: the dataset's frame rate.
+        **options: The options of every evaluation; see `Options`.
+
+    Raises:
+        ValueError: An option or a tracker's output is invalid, or a gap leaves nothing to track in any video.
     """
     check_mode(queries)
-    named = by_name(trackers, "tracker")
-    steps = _steps(gaps, dataset.fps if fps is None else fps, dataset.name)
+    trackers_by_name = by_name(trackers, "tracker")
+
+    # Each combination of a tracker and a gap is evaluated as one method
+    frame_gaps = _resolve_gaps(gaps, dataset.fps if fps is None else fps, dataset.name)
     methods = {
         name if gap.asked is None else f"{name}, {gap.asked:g} s": (tracker, gap)
-        for gap in steps
-        for name, tracker in named.items()
+        for gap in frame_gaps
+        for name, tracker in trackers_by_name.items()
     }
 
-    def measure(method: str, item: PointVideo, drawn: bool) -> tuple[dict[str, Any], Image.Image | None]:
-        """Track what is asked of a video and score it; where nothing can be tracked there are no scores."""
+    def measure(method: str, original: PointVideo, preview: bool) -> tuple[dict[str, Any], Image.Image | None]:
+        """Track and score the queries of one video. The scores are None if there is nothing to track."""
         tracker, gap = methods[method]
-        video = item.resized(size).every(gap.step)
+        video = original.resized(size).subsampled(gap.step)
         if video is None:
             return {"scores": None}, None
-        asked, tracks = ask(video, queries)
-        if not len(tracks):
+        sampled, track_indices = sample_queries(video, queries)
+        if not len(track_indices):
             return {"scores": None}, None
+
         started = time.perf_counter()
-        found, hidden = tracker(video.frames, asked)
+        positions, occluded = tracker(video.frames, sampled)
         seconds = (time.perf_counter() - started) / len(video.frames)
+
         try:
-            scores = score_video(video, found, hidden, queries)
+            scores = score_video(video, positions, occluded, queries)
         except ValueError as error:
             raise ValueError(f"{tracker.name}: {error}") from error
-        numbers = {"scores": scores, "queries": len(tracks), "frames": len(video.frames), "seconds": seconds}
+        metrics = {"scores": scores, "queries": len(track_indices), "frames": len(video.frames), "seconds": seconds}
         caption = f"{tracker.name}, AJ {scores.aj:.0f}"
-        return numbers, tracks_strip(video, asked, tracks, (found, hidden), caption) if drawn else None
+        image = draw_preview(video, sampled, track_indices, (positions, occluded), caption) if preview else None
+        return metrics, image
 
-    def gather(lines: Lines) -> TapVidEvaluation:
-        results = [_gathered(some, *methods[method]) for method, some in lines.items()]
-        count = len(next(iter(lines.values())))
-        return TapVidEvaluation(dataset.name, queries, count, len(dataset), size, results)
+    def aggregate(records_by_method: Lines) -> TapVidEvaluation:
+        results = [_average_videos(records, *methods[method]) for method, records in records_by_method.items()]
+        num_videos = len(next(iter(records_by_method.values())))
+        return TapVidEvaluation(
+            dataset=dataset.name, queries=queries, videos=num_videos, of=len(dataset), size=size, results=results
+        )
 
     settings = {name: {**tracker.settings, "step": gap.step} for name, (tracker, gap) in methods.items()}
     shared = {"queries": queries, "size": size}
-    return evaluate("tapvid", dataset, settings, measure, gather, protocol=shared, **options)
+    return evaluate("tapvid", dataset, settings, measure, aggregate, protocol=shared, **options)
 
 
-def _steps(gaps: Sequence[float], fps: float | None, name: str) -> list[Gap]:
+def _resolve_gaps(gaps: Sequence[float], fps: float | None, dataset_name: str) -> list[Gap]:
+    """Round gaps in seconds to whole frames. Without gaps, the result is a single gap of one frame."""
     if fps is None:
         if gaps:
-            raise ValueError(f"{name} has no frame rate, which gaps in seconds need; pass --fps (fps=)")
-        return [Gap(1, None, None)]
+            raise ValueError(f"{dataset_name} has no frame rate, which gaps in seconds need; pass --fps (fps=)")
+        return [Gap(step=1, seconds=None, asked=None)]
     if not all(0 < number < math.inf for number in (fps, *gaps)):
         raise ValueError(f"gaps and frames per second must be finite and above 0, got {list(gaps)} and {fps:g}")
     if not gaps:
-        return [Gap(1, 1 / fps, None)]
+        return [Gap(step=1, seconds=1 / fps, asked=None)]
     steps = [max(1, round(gap * fps)) for gap in gaps]
-    return [Gap(step, step / fps, gap) for gap, step in zip(gaps, steps, strict=True)]
+    return [Gap(step=step, seconds=step / fps, asked=gap) for gap, step in zip(gaps, steps, strict=True)]
 
 
-def _gathered(lines: Sequence[Mapping[str, Any]], tracker: PointTracker, gap: Gap) -> TrackerResult:
-    kept = [line for line in lines if line["scores"] is not None]
-    if not kept:
+def _average_videos(records: Sequence[Mapping[str, Any]], tracker: PointTracker, gap: Gap) -> TrackerResult:
+    """Combine the per-video records of one tracker at one gap."""
+    scored = [record for record in records if record["scores"] is not None]
+    if not scored:
         raise ValueError(
             f"no video is long enough for steps of {gap.step} frames with a point to track; use a shorter gap"
         )
-    known = [{name: np.nan if n is None else n for name, n in line["scores"].items()} for line in kept]
-    scores, queries = mean_scores([TrackScores(**each) for each in known]), sum(line["queries"] for line in kept)
-    seconds = float(np.median([line["seconds"] for line in kept]))
-    return TrackerResult(tracker.name, gap, scores, len(kept), queries, seconds, dict(tracker.settings))
+
+    video_scores = []
+    for record in scored:
+        # The records are JSON, in which NaN is stored as None
+        metrics = {name: np.nan if value is None else value for name, value in record["scores"].items()}
+        video_scores.append(TrackScores(**metrics))
+    return TrackerResult(
+        tracker=tracker.name,
+        gap=gap,
+        scores=mean_scores(video_scores),
+        videos=len(scored),
+        queries=sum(record["queries"] for record in scored),
+        seconds=float(np.median([record["seconds"] for record in scored])),
+        settings=dict(tracker.settings),
+    )
 
 
-def tracks_strip(
-    video: PointVideo, queries: Queries, tracks: np.ndarray, found: tuple[np.ndarray, np.ndarray], caption: str
+def draw_preview(
+    video: PointVideo, queries: Queries, tracks: np.ndarray, found: PredictedTracks, caption: str
 ) -> Image.Image:
-    """Draw a frame half way and the last one, each with the true tracks and those that were found.
+    """Draw the ground-truth and the predicted tracks side by side, on the middle and on the last frame.
 
-    Points have the same colour and number in all four panels, and are crosses where they are occluded.
+    A point has the same colour and number in all four panels, and is drawn as a cross where it is occluded.
 
     Args:
-        tracks: (Q,) which of its points each query is.
-        found: Places (Q, T, 2) in pixels of the frames and whether they are occluded (Q, T).
+        tracks: (Q,), the index of each query's ground-truth track.
+        found: The tracker's predictions.
+        caption: Shown with the predictions.
     """
     size = video.frames[0].shape[:2]
-    scale = max(1, round(WIDTH / size[1]))  # marks are drawn finer than a small frame's pixels
-    chosen = np.unique(np.linspace(0, len(tracks) - 1, MOST_DRAWN).round().astype(int))
-    asked = queries.frames[chosen]
+    height, width = size
+    scale = max(1, round(PANEL_WIDTH / width))  # small frames are enlarged, so that the markers stay sharp
+
+    # Draw an evenly spaced subset of the queries
+    selected = np.unique(np.linspace(0, len(tracks) - 1, MAX_PREVIEW_TRACKS).round().astype(int))
+    query_frames = queries.frames[selected]
     truth = to_pixels(np.nan_to_num(video.points[tracks]), size), video.occluded[tracks]
+
     panels = []
     for number in sorted({len(video.frames) // 2, len(video.frames) - 1}):
         frame = Image.fromarray(video.frames[number])
-        larger = np.asarray(frame.resize((size[1] * scale, size[0] * scale), Image.Resampling.BICUBIC))
-        for text, (places, hidden) in ((f"{video.name}, truth", truth), (caption, found)):
-            inside = places[chosen].clip(0, [size[1] - 1, size[0] - 1])
-            lost = hidden[chosen] | ((np.arange(len(video.frames)) < asked[:, None]) & (not queries.both_ways))
-            drawn, sure = (inside + 0.5) * scale - 0.5, np.ones(len(chosen), np.float32)
-            ways = [TrackedFrame(at, drawn[:, at], sure, lost[:, at]) for at in range(number + 1)]
-            panels.append((text, TrackLook().picture(larger, ways, [f"frame {number}"])))
-    return strip(panels, width=WIDTH)
+        enlarged = np.asarray(frame.resize((width * scale, height * scale), Image.Resampling.BICUBIC))
+        for title, (positions, occluded) in ((f"{video.name}, truth", truth), (caption, found)):
+            clipped = positions[selected].clip(0, [width - 1, height - 1])
+            scaled = (clipped + 0.5) * scale - 0.5
+            confidence = np.ones(len(selected), np.float32)
+
+            # A point that is only tracked forward is drawn as occluded before its query frame
+            before_query = np.arange(len(video.frames)) < query_frames[:, None]
+            lost = occluded[selected] | (before_query & (not queries.both_ways))
+
+            history = [TrackedFrame(t, scaled[:, t], confidence, lost[:, t]) for t in range(number + 1)]
+            panels.append((title, TrackLook().picture(enlarged, history, [f"frame {number}"])))
+    return strip(panels, width=PANEL_WIDTH)
 
 
 def tapvid_table(result: TapVidEvaluation) -> Rows:
-    """Return one row per tracker and gap, in percent."""
+    """Tabulate the metrics in percent, with one row per tracker and gap."""
     rows = []
-    for found in result.results:
-        scores, gap = found.scores, found.gap.seconds
-        numbers = map(shown, (scores.aj, scores.delta_avg, scores.oa, scores.survival))
-        counts = str(found.videos), str(found.queries), f"{found.seconds:.2g}"
-        rows.append(["1 frame" if gap is None else f"{gap:.2f} s", found.tracker, *numbers, *counts])
+    for entry in result.results:
+        scores = entry.scores
+        gap = "1 frame" if entry.gap.seconds is None else f"{entry.gap.seconds:.2f} s"
+        metrics = map(shown, (scores.aj, scores.delta_avg, scores.oa, scores.survival))
+        rows.append([gap, entry.tracker, *metrics, str(entry.videos), str(entry.queries), f"{entry.seconds:.2g}"])
+
     size = "original size" if result.size is None else f"{result.size[0]}x{result.size[1]}"
     title = f"{result.dataset}, {part(result.videos, result.of, 'videos')}, queries {result.queries}, {size}"
     header = ["gap", "tracker", "AJ", "<delta_avg", "OA", "survival", "videos", "tracks", "s/frame"]

@@ -19,20 +19,20 @@ from midway_hub.training.data.sources.videos import hash_files
 from midway_hub.training.data.synthetic import WorldSettings
 from midway_hub.training.data.synthetic.scenes import render_tracks
 from midway_hub.training.evaluation.loop import Progress
-from midway_hub.training.evaluation.tapvid import SIDE, PointVideo, to_shares
+from midway_hub.training.evaluation.tapvid import BENCHMARK_SIZE, PointVideo, to_normalised
 
-KEYS = ("video", "points", "occluded")
+PICKLE_KEYS = ("video", "points", "occluded")
 TRACKS_FILE = "tracks.json"
 FRAMES_FOLDER = "JPEGImages/480p"  # as in DAVIS
-RATE = 3  # frames between two moments of a scene: 6 a second with the default `seconds`
+FRAMES_PER_INTERVAL = 3  # synthetic frames per `WorldSettings.seconds`, which gives 6 fps with its default
 
 
 @dataclass(frozen=True)
 class Layout:
-    """How a dataset is published."""
+    """The file names, size and frame rate of a published dataset."""
 
-    files: str  # pattern of its files' names
-    videos: int | None = None  # None: that depends on when they were downloaded, or is not known
+    files: str  # glob pattern
+    videos: int | None = None  # None if unknown, or if it depends on when the videos were downloaded
     fps: float | None = None
 
 
@@ -47,52 +47,66 @@ LAYOUTS = {
 
 
 def find_layout(name: str) -> Layout:
-    """Return a dataset's layout; an unknown name raises a ValueError."""
+    """Look up the layout of a dataset.
+
+    Raises:
+        ValueError: The name is unknown.
+    """
     if name not in LAYOUTS:
         raise ValueError(f"unknown dataset {name!r}; choose from {', '.join(LAYOUTS)}, badja or world")
     return LAYOUTS[name]
 
 
 class PickledVideos:
-    """`PointVideos` from pickles, which are read without running any code.
+    """`PointVideos` from pickles in TAP-Vid's format, which are read without executing any code.
 
-    One file at a time is held in memory. A file holds a dictionary of videos by name or a list of them; a video's
-    frames are one array (T, H, W, 3) uint8, or a picture file each (JPEG).
+    A file contains a dictionary of videos by name, or a list of videos. A video's frames are one array (T, H, W, 3)
+    uint8, or one encoded image (JPEG) each. Only one file at a time is kept in memory.
 
     Args:
-        root: The pickle, or the folder of them.
+        name: A key of `LAYOUTS`.
+        root: A pickle, or a folder of pickles.
+
+    Raises:
+        FileNotFoundError: No file matches the dataset's layout.
+        ValueError: The name is unknown, or a file is not in TAP-Vid's format.
     """
 
-    size = (SIDE, SIDE)
+    size = (BENCHMARK_SIZE, BENCHMARK_SIZE)
 
     def __init__(self, name: str, root: Path) -> None:
         layout = find_layout(name)
-        self.name, self.fps, self.expected = name, layout.fps, layout.videos
+        self.name = name
+        self.fps = layout.fps
+        self.expected = layout.videos
+
         self._files = [path for path in files_in(root, (".pkl",)) if path.match(layout.files)]
         if root.is_file():
             self._files = [root]
         if not self._files:
             raise FileNotFoundError(f"there is no {layout.files} in {root}; --root must be the pickle or its folder")
-        self._held: tuple[Path, dict[str, Mapping[str, Any]]] | None = None
+
+        self._cache: tuple[Path, dict[str, Mapping[str, Any]]] | None = None
         self._videos = [(file, name) for file in self._files for name in self._read(file)]
 
     def _read(self, file: Path) -> dict[str, Mapping[str, Any]]:
-        """Return the videos of a file by name; the one that was read last is kept."""
-        if self._held is None or self._held[0] != file:
-            self._held = None  # before the next one takes its place in memory
-            self._held = file, _videos_of(file)
-        return self._held[1]
+        """Return the videos of a file by name. The most recently read file is cached."""
+        if self._cache is None or self._cache[0] != file:
+            self._cache = None  # free the previous file before loading the next
+            self._cache = file, _load_videos(file)
+        return self._cache[1]
 
     def __len__(self) -> int:
         return len(self._videos)
 
     def __getitem__(self, index: int) -> PointVideo:
         file, name = self._videos[index]
-        parts = self._read(file)[name]
-        points, occluded = (parts[key] for key in KEYS[1:])
-        if not all(isinstance(each, np.ndarray) and each.dtype.kind in "biuf" for each in (points, occluded)):
+        entry = self._read(file)[name]
+        points = entry["points"]
+        occluded = entry["occluded"]
+        if not all(isinstance(array, np.ndarray) and array.dtype.kind in "biuf" for array in (points, occluded)):
             raise SampleError(name, "its points or occluded are not arrays of numbers", always=True)
-        return PointVideo(name, _frames_of(parts["video"], name), points, occluded.astype(bool))
+        return PointVideo(name, _as_frames(entry["video"], name), points, occluded.astype(bool))
 
     def missing(self) -> list[str]:
         return []
@@ -102,59 +116,70 @@ class PickledVideos:
         return {"name": self.name, "videos": len(self), "files": files}
 
 
-class _Pictures(Sequence[np.ndarray]):
-    """Frames that are stored as picture files, decoded one by one."""
+class _EncodedFrames(Sequence[np.ndarray]):
+    """Frames that are stored as encoded images, and decoded on access."""
 
-    def __init__(self, stored: Any, name: str) -> None:
-        self._stored, self._name = stored, name
+    def __init__(self, encoded: Any, video_name: str) -> None:
+        self._encoded = encoded
+        self._video_name = video_name
 
     def __len__(self) -> int:
-        return len(self._stored)
+        return len(self._encoded)
 
     def __getitem__(self, index: Any) -> Any:
         from PIL import Image
 
         title = f"frame {index}"
         try:
-            stored = self._stored[index]
-            with Image.open(io.BytesIO(stored.encode("latin-1") if isinstance(stored, str) else stored)) as image:
+            data = self._encoded[index]
+            with Image.open(io.BytesIO(data.encode("latin-1") if isinstance(data, str) else data)) as image:
                 return upright_pixels(image, title)
-        except (OSError, TypeError, ValueError) as error:  # an unknown kind of file, or a damaged one
-            raise SampleError(self._name, f"{title} is not an image: {error}", always=True) from error
+        except (OSError, TypeError, ValueError) as error:  # an unknown format or a corrupt image
+            raise SampleError(self._video_name, f"{title} is not an image: {error}", always=True) from error
 
 
-def _videos_of(file: Path) -> dict[str, Mapping[str, Any]]:
-    """Read the videos of one file: their parts by their names."""
+def _load_videos(file: Path) -> dict[str, Mapping[str, Any]]:
+    """Load one pickle, and return a dictionary with the keys `PICKLE_KEYS` for each video, by name."""
     try:
-        held = load_pickle(file)
+        content = load_pickle(file)
     except ConversionError as error:
         raise ValueError(f"{file} cannot be read: {error}") from error
-    named = held if isinstance(held, dict) else dict(enumerate(held)) if isinstance(held, list | tuple) else {}
+
+    if isinstance(content, dict):
+        entries = content
+    elif isinstance(content, list | tuple):
+        entries = dict(enumerate(content))
+    else:
+        entries = {}
+
+    # One malformed entry invalidates the file. A video without a name is named after the file and its index.
     videos: dict[str, Mapping[str, Any]] = {}
-    for name, parts in named.items():
-        texts = {_text(key): value for key, value in parts.items()} if isinstance(parts, dict) else {}
-        if not set(KEYS) <= set(texts):
+    for name, entry in entries.items():
+        video = {_decode_key(key): value for key, value in entry.items()} if isinstance(entry, dict) else {}
+        if not set(PICKLE_KEYS) <= set(video):
             videos = {}
             break
-        videos[name if isinstance(name, str) else f"{file.stem} {_text(name)}"] = texts
+        videos[name if isinstance(name, str) else f"{file.stem} {_decode_key(name)}"] = video
     if not videos:
         raise ValueError(
-            f"{file} is not a TAP-Vid pickle: expected a dictionary or a list of videos, each with {', '.join(KEYS)}"
+            f"{file} is not a TAP-Vid pickle: expected a dictionary or a list of videos, each with "
+            f"{', '.join(PICKLE_KEYS)}"
         )
     return videos
 
 
-def _frames_of(stored: Any, name: str) -> Sequence[np.ndarray]:
-    is_array = isinstance(stored, np.ndarray)
-    if is_array and stored.dtype == np.uint8 and stored.ndim == 4 and stored.shape[3] == 3:
-        return stored
-    if isinstance(stored, list | tuple) or (is_array and stored.ndim == 1 and stored.dtype.kind in "SO"):
-        return _Pictures(stored, name)
-    seen = f"an array {stored.shape} of {stored.dtype}" if is_array else type(stored).__name__
-    raise SampleError(name, f"video is {seen}; expected (T, H, W, 3) uint8 or a JPEG per frame", always=True)
+def _as_frames(video: Any, name: str) -> Sequence[np.ndarray]:
+    """Return the `video` entry of a pickle as a sequence of frames (H, W, 3) uint8."""
+    is_array = isinstance(video, np.ndarray)
+    if is_array and video.dtype == np.uint8 and video.ndim == 4 and video.shape[3] == 3:
+        return video
+    if isinstance(video, list | tuple) or (is_array and video.ndim == 1 and video.dtype.kind in "SO"):
+        return _EncodedFrames(video, name)
+    description = f"an array {video.shape} of {video.dtype}" if is_array else type(video).__name__
+    raise SampleError(name, f"video is {description}; expected (T, H, W, 3) uint8 or a JPEG per frame", always=True)
 
 
-def _text(key: Any) -> str:
+def _decode_key(key: Any) -> str:
     return key.decode(errors="replace") if isinstance(key, bytes) else str(key)
 
 
@@ -162,15 +187,15 @@ class FolderVideos:
     """`PointVideos` from a folder with `tracks.json` and `JPEGImages/480p/VIDEO/*.jpg`.
 
     The file maps each video's name to its `width` and `height`, `points` (N, T, 2) as x and y in pixels from the
-    image's corner, and `occluded` (N, T).
+    image's top left corner, and `occluded` (N, T).
 
     Raises:
-        ValueError: The file is not of this form.
+        ValueError: The file does not have this format.
     """
 
     name = "tracks"
     fps = None
-    size = (SIDE, SIDE)
+    size = (BENCHMARK_SIZE, BENCHMARK_SIZE)
 
     def __init__(self, root: Path) -> None:
         self._file = root / TRACKS_FILE
@@ -205,7 +230,7 @@ def open_tracks(root: Path) -> FolderVideos | PickledVideos:
     """Open a folder with `tracks.json`, or else a pickle in TAP-Vid's format or a folder of them.
 
     Raises:
-        FileNotFoundError: There is neither.
+        FileNotFoundError: Neither exists at `root`.
     """
     if (root / TRACKS_FILE).is_file():
         return FolderVideos(root)
@@ -218,7 +243,9 @@ class WorldVideos:
     """`PointVideos` of synthetic scenes, rendered on demand.
 
     Args:
-        seeds: One per clip; `held_out_seeds` gives those that no training sees.
+        seeds: One per clip. `held_out_seeds` returns seeds that training never uses.
+        frames: Number of frames per clip.
+        points: Number of tracks per clip.
     """
 
     name = "world"
@@ -226,19 +253,22 @@ class WorldVideos:
 
     def __init__(self, settings: WorldSettings, seeds: Sequence[int], *, frames: int = 49, points: int = 24) -> None:
         self._pairs = WorldFlow(settings, seeds)
-        self.settings, self.seeds, self.frames, self.points = settings, seeds, frames, points
-        self.fps = RATE / settings.seconds
+        self.settings = settings
+        self.seeds = seeds
+        self.frames = frames
+        self.points = points
+        self.fps = FRAMES_PER_INTERVAL / settings.seconds
 
     def __len__(self) -> int:
         return len(self.seeds)
 
     def __getitem__(self, index: int) -> PointVideo:
-        """Render a clip; see `PointVideos`. Occluded points have positions too."""
+        """Render a clip. Its tracks have valid positions even where they are occluded."""
         seed = int(self.seeds[index])
-        made = render_tracks(self.settings, seed, self.frames, points=self.points, rate=RATE)
-        frames = np.ascontiguousarray(made.frames.permute(0, 2, 3, 1).numpy())
-        points = to_shares(made.points, self.settings.size).astype(np.float32)
-        return PointVideo(f"world {seed}", frames, points, made.occluded)  # type: ignore[arg-type]  # rows are frames
+        clip = render_tracks(self.settings, seed, self.frames, points=self.points, rate=FRAMES_PER_INTERVAL)
+        frames = np.ascontiguousarray(clip.frames.permute(0, 2, 3, 1).numpy())  # (T, H, W, 3), used as a sequence
+        points = to_normalised(clip.points, self.settings.size).astype(np.float32)
+        return PointVideo(f"world {seed}", frames, points, clip.occluded)  # type: ignore[arg-type]
 
     def missing(self) -> list[str]:
         return []
@@ -248,12 +278,13 @@ class WorldVideos:
 
 
 def write_world_pickle(videos: WorldVideos, out: Path, *, progress: Progress = lambda what, done, total: None) -> None:
-    """Write clips, all at once, as a pickle in the form of TAP-Vid-DAVIS: a dictionary of videos by name."""
-    held: dict[str, dict[str, np.ndarray]] = {}
-    for done in range(len(videos)):
-        progress("clips", done, len(videos))
-        video = videos[done]
-        held[video.name] = {"video": np.asarray(video.frames), "points": video.points, "occluded": video.occluded}
+    """Render all clips into memory, and write them in the format of TAP-Vid-DAVIS: a dictionary of videos by name."""
+    entries: dict[str, dict[str, np.ndarray]] = {}
+    for index in range(len(videos)):
+        progress("clips", index, len(videos))
+        video = videos[index]
+        entries[video.name] = {"video": np.asarray(video.frames), "points": video.points, "occluded": video.occluded}
     progress("clips", len(videos), len(videos))
+
     with whole_file(out) as partial, partial.open("wb") as file:
-        pickle.dump(held, file, protocol=4)
+        pickle.dump(entries, file, protocol=4)

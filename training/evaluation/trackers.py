@@ -1,4 +1,4 @@
-"""Point trackers: the package's own, features and chained flow alone, a fitted field, OpenCV, and a static baseline."""
+"""Point trackers for evaluation: the package's trackers, and baselines that match features, chain flow or stay put."""
 
 from __future__ import annotations
 
@@ -25,87 +25,121 @@ from midway_hub.models.flow_peers import make_peer
 from midway_hub.models.layers.flow import occluded
 from midway_hub.plugins import how_to_install
 from midway_hub.processing import MidwayImageProcessor
-from midway_hub.training.evaluation.tapvid import Found, Queries
+from midway_hub.training.evaluation.tapvid import PredictedTracks, Queries
 
-Move = Callable[[int, int, np.ndarray], tuple[np.ndarray, np.ndarray]]
-"""From a frame to the next, by number, and points (P, 2) there: where they are, and whether the way back leads back."""
+MovePoints = Callable[[int, int, np.ndarray], tuple[np.ndarray, np.ndarray]]
+"""Moves points (P, 2) from a source frame to an adjacent target frame, both given by number.
+
+It returns the new positions (P, 2), and whether each point passed the forward-backward check, (P,) bool.
+"""
 
 
-def follow(start: Callable[[int], TrackedWay | ChainedWay], frames: int, queries: Queries) -> Found:
-    """Track each query from its own frame: forward and, if the queries ask for it, backward.
+def track_queries(start: Callable[[int], PatchPass | ChainedPass], frames: int, queries: Queries) -> PredictedTracks:
+    """Track each query from its own frame in a forward pass and, if `queries.both_ways`, in a backward pass.
 
     Args:
-        start: Makes a way that begins in a frame, without points.
+        start: Creates a pass that starts at the given frame and has no points yet.
+        frames: Number of frames in the video.
+
+    Returns:
+        The tracks. In frames that no pass reaches, a point is occluded and stays at its query position.
     """
-    places = np.repeat(queries.points[:, None], frames, axis=1)
+    positions = np.repeat(queries.points[:, None], frames, axis=1)
     hidden = np.ones((len(queries.frames), frames), dtype=bool)
-    for numbers in (range(frames), range(frames - 1, -1, -1))[: 2 if queries.both_ways else 1]:
-        way, joined = start(numbers[0]), np.zeros(0, dtype=int)
+
+    frame_orders = [range(frames)]
+    if queries.both_ways:
+        frame_orders.append(range(frames - 1, -1, -1))
+
+    for numbers in frame_orders:
+        current_pass = start(numbers[0])
+        active = np.zeros(0, dtype=int)  # indices of the queries, in the order in which they were added
         for number in numbers:
             if number != numbers[0]:
-                way.go_to(number)
+                current_pass.advance(number)
+
+            # Add the queries of this frame, then record all active points
             new = np.flatnonzero(queries.frames == number)
-            way.join(queries.points[new])
-            joined = np.concatenate([joined, new])
-            places[joined, number], hidden[joined, number] = way.report()
-    return places, hidden
+            current_pass.add_points(queries.points[new])
+            active = np.concatenate([active, new])
+            positions[active, number], hidden[active, number] = current_pass.state()
+    return positions, hidden
 
 
-class TrackedWay:
-    """A tracker by patches on its way through a video in one direction.
+class PatchPass:
+    """One pass of a patch-based `Tracker` through a video, forward or backward.
 
-    `step` takes it to a frame by number; `size` are the frames' height and width.
+    Args:
+        step: Advances the tracker to the frame with the given number.
+        size: Shape of the frames, starting with height and width.
     """
 
     def __init__(self, tracker: Tracker, step: Callable[[int], None], size: tuple[int, ...]) -> None:
-        self._tracker, self.go_to, self._edge = tracker, step, np.array([size[1], size[0]]) - 1
+        self._tracker = tracker
+        self.advance = step
+        self._max_xy = np.array([size[1], size[0]]) - 1
 
-    def join(self, points: np.ndarray) -> None:
-        """Add points (P, 2) of the current frame."""
+    def add_points(self, points: np.ndarray) -> None:
+        """Start tracking points (P, 2) of the current frame; those outside it are moved to its edge."""
         if len(points):
-            self._tracker.join(points.clip(0, self._edge))
+            self._tracker.join(points.clip(0, self._max_xy))
 
-    def report(self) -> tuple[np.ndarray, np.ndarray]:
-        """Return where all points are, (P, 2), and which are occluded, (P,), in the order in which they joined."""
-        now = self._tracker.report()
-        return now.positions, now.lost
+    def state(self) -> tuple[np.ndarray, np.ndarray]:
+        """Return the positions (P, 2) and occlusion flags (P,) of all points, in the order in which they were added."""
+        tracked = self._tracker.report()
+        return tracked.positions, tracked.lost
 
 
-class ChainedWay:
-    """Points moved from frame to frame, as `TrackedWay`; what was hidden or outside cannot be found again."""
+class ChainedPass:
+    """One pass through a video that chains frame-to-frame motion. It has the same interface as `PatchPass`.
 
-    def __init__(self, move: Move, size: tuple[int, ...], number: int) -> None:
-        self._move, self._edge, self._number = move, np.array([size[1], size[0]]) - 0.5, number
-        self._at, self._hidden = np.empty((0, 2)), np.zeros(0, dtype=bool)
+    A point that fails the forward-backward check or leaves the frame stays occluded for the rest of the pass.
 
-    def go_to(self, number: int) -> None:
-        if len(self._at):
-            self._at, back = self._move(self._number, number, self._at)
-            inside = ((self._at >= -0.5) & (self._at <= self._edge)).all(axis=1)
-            self._hidden = self._hidden | ~back | ~inside
+    Args:
+        size: Height and width of the frames.
+        number: The frame at which the pass starts.
+    """
+
+    def __init__(self, move: MovePoints, size: tuple[int, ...], number: int) -> None:
+        self._move = move
+        self._max_xy = np.array([size[1], size[0]]) - 0.5
+        self._number = number
+        self._positions = np.empty((0, 2))
+        self._occluded = np.zeros(0, dtype=bool)
+
+    def advance(self, number: int) -> None:
+        if len(self._positions):
+            self._positions, consistent = self._move(self._number, number, self._positions)
+            inside = ((self._positions >= -0.5) & (self._positions <= self._max_xy)).all(axis=1)
+            self._occluded = self._occluded | ~consistent | ~inside
         self._number = number
 
-    def join(self, points: np.ndarray) -> None:
-        self._at = np.concatenate([self._at, points])
-        self._hidden = np.concatenate([self._hidden, np.zeros(len(points), dtype=bool)])
+    def add_points(self, points: np.ndarray) -> None:
+        self._positions = np.concatenate([self._positions, points])
+        self._occluded = np.concatenate([self._occluded, np.zeros(len(points), dtype=bool)])
 
-    def report(self) -> tuple[np.ndarray, np.ndarray]:
-        return self._at, self._hidden
+    def state(self) -> tuple[np.ndarray, np.ndarray]:
+        return self._positions, self._occluded
 
 
 class NetworkTracker:
-    """Points followed patch by patch, as `track_points` does, by a network's dynamics or features.
+    """Tracks points on the patch grid with a network's dynamics or features, as `track_points` does.
 
-    Every frame is encoded once; where tracks go both ways the encoded frames of a video are held until its end. Frames
-    are seen at `short_side` pixels; default: as they are.
+    Every frame is encoded once. For bidirectional queries, all encoded frames of a video are kept in memory.
+
+    Args:
+        short_side: Size in pixels to which frames are resized. Default: the original size.
+        name: Shown in tables.
     """
 
     def __init__(
         self, network: MidwayNetwork, options: TrackOptions, *, short_side: int | None = None, name: str
     ) -> None:
-        self.network, self.options, self.name = network, options, name
-        patch = network.config.patch_size
-        self._processor = network.image_processor.with_short_side(short_side, multiple=patch)
+        self.network = network
+        self.options = options
+        self.name = name
+        patch_size = network.config.patch_size
+        self._processor = network.image_processor.with_short_side(short_side, multiple=patch_size)
         self.settings: dict[str, Any] = {
             "kind": "tracks by " + ("features" if options.method == "similarity" else "dynamics"),
             "short_side": short_side,
@@ -113,38 +147,43 @@ class NetworkTracker:
             **describe_network(network),
         }
 
-    def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> Found:
+    def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> PredictedTracks:
+        """Track the queries; see `PointTracker`."""
 
         def encode(number: int) -> tuple[EncodedFrame, PatchPlaces]:
             inputs = self._processor([frames[number]])
             pixels = inputs["pixel_values"].to(self.network.device)
-            places = PatchPlaces.of(inputs.geometry, self.network.config.patch_size)
-            return EncodedFrame(self.network, pixels, self.options.method), places
+            coordinates = PatchPlaces.of(inputs.geometry, self.network.config.patch_size)
+            return EncodedFrame(self.network, pixels, self.options.method), coordinates
 
-        def start(number: int) -> TrackedWay:
-            first, places = seen(number)
-            tracker = Tracker(self.network, first, places, np.empty((0, 2)), self.options)
-            return TrackedWay(tracker, lambda number: tracker.step(*seen(number)), frames[0].shape)
+        get_frame = cache(encode) if queries.both_ways else encode
 
-        seen = cache(encode) if queries.both_ways else encode
-        return follow(start, len(frames), queries)
+        def start(number: int) -> PatchPass:
+            first, coordinates = get_frame(number)
+            tracker = Tracker(self.network, first, coordinates, np.empty((0, 2)), self.options)
+            return PatchPass(tracker, lambda number: tracker.step(*get_frame(number)), frames[0].shape)
+
+        return track_queries(start, len(frames), queries)
 
 
 class PointTracks:
-    """Flow, pixel alignment and features combined: what `midway-hub track` does by default.
+    """The default tracker of `midway-hub track`, which combines flow, pixel alignment and features.
 
     Args:
         network: A network with a flow head.
-        short_side: Size in pixels that frames are tracked at; default: the original size.
-        encoder: As for `track_points`.
-        name: In tables.
+        short_side: Size in pixels at which frames are tracked. Default: the original size.
+        encoder: See `track_points`.
+        name: Shown in tables.
     """
 
     def __init__(
         self, network: MidwayNetwork, *, short_side: int | None = None, encoder: MidwayNetwork | None = None, name: str
     ) -> None:
         network.require_flow_head()
-        self.network, self.name, self._size, self._encoder = network, name, short_side, encoder
+        self.network = network
+        self.name = name
+        self._short_side = short_side
+        self._encoder = encoder
         self.settings: dict[str, Any] = {
             "kind": "flow, alignment and features, weighted by their reliability",
             "short_side": short_side,
@@ -152,8 +191,8 @@ class PointTracks:
             **describe_network(network),
         }
 
-    def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> Found:
-        """Track; see `PointTracker`."""
+    def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> PredictedTracks:
+        """Track the queries; see `PointTracker`."""
         points = queries.points.clip(0, np.array(frames[0].shape[1::-1]) - 1)
         steps = track_points(
             self.network,
@@ -161,7 +200,7 @@ class PointTracks:
             points,
             query_frames=queries.frames,
             backward=queries.both_ways,
-            size=self._size,
+            size=self._short_side,
             encoder=self._encoder,
             method="flow",
         )
@@ -170,95 +209,113 @@ class PointTracks:
 
 
 class FeatureMatching:
-    """Each point is where a frame's features are most similar to those of its query, and always visible."""
+    """Locates each point at the nearest neighbour of its query feature in every frame. Points are always visible."""
 
     def __init__(self, encoder: MidwayNetwork, *, name: str) -> None:
-        self.encoder, self.name = encoder, name
+        self.encoder = encoder
+        self.name = name
         self.settings: dict[str, Any] = {"kind": "nearest feature of the query", **describe_network(encoder)}
 
     @torch.inference_mode()
-    def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> Found:
-        """Track; see `PointTracker`."""
+    def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> PredictedTracks:
+        """Track the queries; see `PointTracker`."""
         processor = MidwayImageProcessor(multiple=1)
 
-        def describe(number: int) -> FeatureMap:
+        def encode(number: int) -> FeatureMap:
             return FeatureMap.of_encoder(self.encoder, processor([frames[number]])["pixel_values"])
 
+        # Sample the feature of each query in its own frame
         points = torch.from_numpy(queries.points).float()
-        by_frame = {number: describe(number).at(points) for number in np.unique(queries.frames).tolist()}
-        wanted = torch.stack([by_frame[number][query] for query, number in enumerate(queries.frames.tolist())])
+        by_frame = {number: encode(number).at(points) for number in np.unique(queries.frames).tolist()}
+        query_features = torch.stack([by_frame[number][query] for query, number in enumerate(queries.frames.tolist())])
+
+        # Match them in every frame independently
         tracks = []
         for number in range(len(frames)):
-            features = describe(number)
-            tracks.append(features.locate(wanted, features.best_match(wanted))[0])
+            features = encode(number)
+            tracks.append(features.locate(query_features, features.best_match(query_features))[0])
         return torch.stack(tracks, 1).numpy(), np.zeros((len(points), len(frames)), dtype=bool)
 
 
 class FlowTracker:
     """Chains a network's flow; a point is occluded from the first failed forward-backward check onward.
 
-    A correlation head starts from the flow before. Where tracks go both ways, the flows of a video are held until its
-    end: 16 bytes per pixel and frame.
+    A correlation head is warm-started with the previous flow. For bidirectional queries, all flows of a video are kept
+    in memory, which takes 16 bytes per pixel and frame.
     """
 
     def __init__(self, network: MidwayNetwork, *, name: str) -> None:
         network.require_flow_head()
-        self.network, self.name = network, name
+        self.network = network
+        self.name = name
         self.settings: dict[str, Any] = {"kind": "chained flow", **describe_network(network)}
 
-    def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> Found:
-        flows = _Flows(clip_flow(self.network, frames, both=True), keep=queries.both_ways)
+    def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> PredictedTracks:
+        """Track the queries; see `PointTracker`."""
+        flows = _FlowCache(clip_flow(self.network, frames, both=True), keep=queries.both_ways)
 
         def move(source: int, target: int, points: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-            flow, hidden = flows(source, target)
-            nearest = points.round().astype(int).clip(0, np.array(hidden.shape)[::-1] - 1)
-            return points + _sampled(flow, points), ~hidden[nearest[:, 1], nearest[:, 0]]
+            flow, occlusion = flows(source, target)
+            nearest = points.round().astype(int).clip(0, np.array(occlusion.shape)[::-1] - 1)
+            return points + _sample_flow(flow, points), ~occlusion[nearest[:, 1], nearest[:, 0]]
 
-        return follow(lambda number: ChainedWay(move, frames[0].shape[:2], number), len(frames), queries)
+        return track_queries(lambda number: ChainedPass(move, frames[0].shape[:2], number), len(frames), queries)
 
 
-class _Flows:
-    """Flow and occlusion between neighbouring frames, either way, out of one pass through a clip."""
+class _FlowCache:
+    """Provides the flow between adjacent frames, in either direction, from a single pass through a clip.
+
+    Args:
+        estimates: The bidirectional flow of each consecutive pair, in order.
+        keep: Whether to keep all estimates, as a backward pass needs, or only the latest.
+    """
 
     def __init__(self, estimates: Iterator[Any], *, keep: bool) -> None:
-        self._estimates, self._keep = estimates, keep
-        self._known: dict[int, Any] = {}
-        self._next = 0
+        self._estimates = estimates
+        self._keep = keep
+        self._cache: dict[int, Any] = {}
+        self._next_index = 0
 
     def __call__(self, source: int, target: int) -> tuple[np.ndarray, np.ndarray]:
-        first = min(source, target)
-        while self._next <= first:
+        """Return the flow (H, W, 2) from frame `source` to frame `target`, and its occlusion mask (H, W) bool."""
+        index = min(source, target)
+        while self._next_index <= index:
             if not self._keep:
-                self._known.clear()
-            self._known[self._next] = next(self._estimates)
-            self._next += 1
-        pair = self._known[first]
+                self._cache.clear()
+            self._cache[self._next_index] = next(self._estimates)
+            self._next_index += 1
+
+        pair = self._cache[index]
         if source < target:
             return pair.flow, pair.occluded
-        back, onward = (torch.from_numpy(flow).movedim(-1, 0)[None] for flow in (pair.backward, pair.flow))
-        return pair.backward, occluded(back, onward)[0].numpy()
+        backward, forward = (torch.from_numpy(flow).movedim(-1, 0)[None] for flow in (pair.backward, pair.flow))
+        return pair.backward, occluded(backward, forward)[0].numpy()
 
 
-def _sampled(flow: np.ndarray, points: np.ndarray) -> np.ndarray:
-    """Read flow (H, W, 2) at points (P, 2), bilinearly; beside the frame, as at its edge."""
+def _sample_flow(flow: np.ndarray, points: np.ndarray) -> np.ndarray:
+    """Sample flow (H, W, 2) bilinearly at points (P, 2). Points outside the frame get the flow at its edge."""
     height, width = flow.shape[:2]
-    inside = points.clip(0, [width - 1, height - 1])
-    left, top = np.minimum(inside.astype(int), [max(width - 2, 0), max(height - 2, 0)]).T
-    across, down = (inside - np.stack([left, top], axis=1)).T[..., None]
-    right, below = np.minimum(left + 1, width - 1), np.minimum(top + 1, height - 1)
-    upper = flow[top, left] * (1 - across) + flow[top, right] * across
-    lower = flow[below, left] * (1 - across) + flow[below, right] * across
-    return upper * (1 - down) + lower * down
+    clipped = points.clip(0, [width - 1, height - 1])
+
+    # The four surrounding pixels, and the position between them
+    left, top = np.minimum(clipped.astype(int), [max(width - 2, 0), max(height - 2, 0)]).T
+    weight_x, weight_y = (clipped - np.stack([left, top], axis=1)).T[..., None]
+    right = np.minimum(left + 1, width - 1)
+    bottom = np.minimum(top + 1, height - 1)
+
+    upper = flow[top, left] * (1 - weight_x) + flow[top, right] * weight_x
+    lower = flow[bottom, left] * (1 - weight_x) + flow[bottom, right] * weight_x
+    return upper * (1 - weight_y) + lower * weight_y
 
 
 class FitTracker:
-    """Points of a field that is fitted to the flow between all frames first, as `midway-hub fit-video` does.
+    """Fits a field to the flow between all frames, as `midway-hub fit-video` does, and reads the tracks from it.
 
-    It takes minutes for a video, and finds points that come back.
+    It takes minutes per video, and recovers points that reappear.
 
     Args:
-        size: Short side in pixels that frames are fitted at.
-        folder: Where fits are kept, so that one that was interrupted resumes; None: nowhere.
+        size: Short side in pixels at which the frames are fitted.
+        folder: Where to store the fits, so that an interrupted one resumes. Default: a temporary folder.
     """
 
     def __init__(
@@ -272,8 +329,12 @@ class FitTracker:
         progress: Callable[[str, int, int], None] = lambda what, done, total: None,
     ) -> None:
         network.require_flow_head()
-        self.network, self.fit, self.name, self.size = network, settings, name, size
-        self._folder, self._progress = folder, progress
+        self.network = network
+        self.fit = settings
+        self.name = name
+        self.size = size
+        self._folder = folder
+        self._progress = progress
         self.settings: dict[str, Any] = {
             "kind": "a field fitted to the video",
             "size": size,
@@ -281,26 +342,31 @@ class FitTracker:
             **describe_network(network),
         }
 
-    def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> Found:
-        seen = np.stack([frames[number] for number in range(len(frames))])
+    def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> PredictedTracks:
+        """Track the queries; see `PointTracker`."""
+        # Fit the field
+        video = np.stack([frames[number] for number in range(len(frames))])
         with TemporaryDirectory() as temporary:
-            folder = Path(temporary) / "fit" if self._folder is None else self._folder / self._place(seen)
+            folder = Path(temporary) / "fit" if self._folder is None else self._folder / self._cache_key(video)
             folder.parent.mkdir(parents=True, exist_ok=True)
-            fit_frames(self.network, list(seen), folder, settings=self.fit, size=self.size, progress=self._progress)
+            fit_frames(self.network, list(video), folder, settings=self.fit, size=self.size, progress=self._progress)
             fitted = FittedVideo.load(folder)
-        places = np.empty((len(queries.frames), len(frames), 2))
-        hidden = np.ones(places.shape[:2], dtype=bool)
-        edge = np.array(seen.shape[2:0:-1]) - 1
-        for frame in np.unique(queries.frames):
-            asked = queries.frames == frame
-            tracks = fitted.track(queries.points[asked].clip(0, edge), frame=int(frame))
-            places[asked], hidden[asked] = tracks.positions.swapaxes(0, 1), tracks.lost.T
-        return places, hidden
 
-    def _place(self, frames: np.ndarray) -> str:
+        # Read the tracks, one query frame at a time
+        positions = np.empty((len(queries.frames), len(frames), 2))
+        hidden = np.ones(positions.shape[:2], dtype=bool)
+        max_xy = np.array(video.shape[2:0:-1]) - 1
+        for frame in np.unique(queries.frames):
+            in_frame = queries.frames == frame
+            tracks = fitted.track(queries.points[in_frame].clip(0, max_xy), frame=int(frame))
+            positions[in_frame] = tracks.positions.swapaxes(0, 1)
+            hidden[in_frame] = tracks.lost.T
+        return positions, hidden
+
+    def _cache_key(self, frames: np.ndarray) -> str:
         """Hash everything that a fit depends on."""
-        about = json.dumps(self.settings, sort_keys=True, default=str).encode()
-        return hashlib.sha256(about + frames.tobytes()).hexdigest()[:16]
+        settings = json.dumps(self.settings, sort_keys=True, default=str).encode()
+        return hashlib.sha256(settings + frames.tobytes()).hexdigest()[:16]
 
 
 class ChainedDIS:
@@ -312,15 +378,19 @@ class ChainedDIS:
         self._dis = make_peer("dis")
         self.settings: dict[str, Any] = {"kind": "chained flow", "flow": self._dis.settings, "back_within": 1.0}
 
-    def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> Found:
-        """Track; see `PointTracker`."""
+    def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> PredictedTracks:
+        """Track the queries; see `PointTracker`."""
 
         def move(source: int, target: int, points: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-            there = points + _sampled(np.moveaxis(self._dis(frames[source], frames[target]), 0, -1), points)
-            back = there + _sampled(np.moveaxis(self._dis(frames[target], frames[source]), 0, -1), there)
-            return there, np.linalg.norm(back - points, axis=1) < self.settings["back_within"]
+            forward = np.moveaxis(self._dis(frames[source], frames[target]), 0, -1)
+            moved = points + _sample_flow(forward, points)
 
-        return follow(lambda number: ChainedWay(move, frames[0].shape[:2], number), len(frames), queries)
+            # Forward-backward check
+            backward = np.moveaxis(self._dis(frames[target], frames[source]), 0, -1)
+            returned = moved + _sample_flow(backward, moved)
+            return moved, np.linalg.norm(returned - points, axis=1) < self.settings["back_within"]
+
+        return track_queries(lambda number: ChainedPass(move, frames[0].shape[:2], number), len(frames), queries)
 
 
 class LucasKanade:
@@ -335,38 +405,44 @@ class LucasKanade:
         except ImportError as error:
             raise ImportError(f"the Lucas-Kanade baseline (lk) needs OpenCV: {how_to_install('cv2')}") from error
         self._cv2: Any = cv2
-        rules = {"window": 21, "levels": 3, "back_within": 1.0}
-        self.settings = {"kind": "OpenCV Lucas-Kanade", **rules, "version": cv2.__version__}
+        hyperparameters = {"window": 21, "levels": 3, "back_within": 1.0}
+        self.settings = {"kind": "OpenCV Lucas-Kanade", **hyperparameters, "version": cv2.__version__}
 
-    def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> Found:
+    def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> PredictedTracks:
+        """Track the queries; see `PointTracker`."""
 
         @lru_cache(maxsize=2)
         def grey(number: int) -> np.ndarray:
             return np.asarray(self._cv2.cvtColor(np.ascontiguousarray(frames[number]), self._cv2.COLOR_RGB2GRAY))
 
         def move(source: int, target: int, points: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-            there, found = self._flow(grey(source), grey(target), points)
-            back, returned = self._flow(grey(target), grey(source), there)
-            near = np.linalg.norm(back - points, axis=1) < self.settings["back_within"]
-            return np.where(found[:, None], there, points), found & returned & near
+            moved, forward_ok = self._track_pair(grey(source), grey(target), points)
+            returned, backward_ok = self._track_pair(grey(target), grey(source), moved)
+            consistent = np.linalg.norm(returned - points, axis=1) < self.settings["back_within"]
 
-        return follow(lambda number: ChainedWay(move, frames[0].shape[:2], number), len(frames), queries)
+            # A point that OpenCV loses keeps its last position
+            return np.where(forward_ok[:, None], moved, points), forward_ok & backward_ok & consistent
 
-    def _flow(self, source: np.ndarray, target: np.ndarray, points: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        size, levels = (self.settings["window"],) * 2, self.settings["levels"]
+        return track_queries(lambda number: ChainedPass(move, frames[0].shape[:2], number), len(frames), queries)
+
+    def _track_pair(self, source: np.ndarray, target: np.ndarray, points: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Return the positions (P, 2) of points in the target frame, and whether OpenCV tracked each, (P,) bool."""
+        window = (self.settings["window"],) * 2
+        levels = self.settings["levels"]
         start = points.astype(np.float32)[:, None]
-        moved, found, _ = self._cv2.calcOpticalFlowPyrLK(source, target, start, None, winSize=size, maxLevel=levels)
-        return moved[:, 0].astype(np.float64), found[:, 0] == 1
+        moved, status, _ = self._cv2.calcOpticalFlowPyrLK(source, target, start, None, winSize=window, maxLevel=levels)
+        return moved[:, 0].astype(np.float64), status[:, 0] == 1
 
 
 class StandStill:
-    """The static baseline: points stay where they are and are always visible."""
+    """The static baseline: points stay at their query positions and are always visible."""
 
     name = "still"
 
     def __init__(self) -> None:
         self.settings: dict[str, Any] = {"kind": "standing still"}
 
-    def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> Found:
-        stays = np.repeat(queries.points[:, None], len(frames), axis=1)
-        return stays, np.zeros(stays.shape[:2], dtype=bool)
+    def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> PredictedTracks:
+        """Track the queries; see `PointTracker`."""
+        positions = np.repeat(queries.points[:, None], len(frames), axis=1)
+        return positions, np.zeros(positions.shape[:2], dtype=bool)

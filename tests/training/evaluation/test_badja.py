@@ -1,4 +1,4 @@
-"""BADJA: its layout, its protocol, and the baselines."""
+"""Tests of the BADJA dataset, its PCK protocol and the baseline trackers."""
 
 import json
 
@@ -50,13 +50,13 @@ def run(*arguments):
 
 
 @pytest.mark.parametrize("folder", [".", "badja"])
-def test_queries_are_the_joints_of_the_first_annotated_frame(root, folder):
+def test_queries_are_first_frame_joints(root, folder):
     (video,) = BadjaVideos(root / folder)
     assert (len(video.frames), video.annotated.tolist(), video.areas.tolist()) == (6, [0, 1, 5], [900] * 3)
     assert video.joints[0].tolist() == [[32, 20], [52, 30]]
 
 
-def test_pck_counts_visible_joints_of_later_frames(root):
+def test_pck_counts_visible_later_joints(root):
     pytest.importorskip("cv2")
     options = ("-m", "midway_pico_fast", "--short-side", 64, "--out", root / "out", "--trackers", "track,dis,lk,still")
     ran = run("--root", root, *options, "--json")
@@ -66,7 +66,7 @@ def test_pck_counts_visible_joints_of_later_frames(root):
     assert "66.67" in run("--root", root, *options).stdout
 
 
-def test_matching_finds_a_query_in_the_same_frame():
+def test_feature_matching_on_identical_frames():
     frame = np.random.default_rng(0).integers(0, 256, (64, 96, 3), np.uint8)
     points = np.array([[23.5, 39.5], [71.5, 23.5]])
     tracker = FeatureMatching(make_tiny_net(), name="matching")
@@ -75,7 +75,7 @@ def test_matching_finds_a_query_in_the_same_frame():
     assert not hidden.any()
 
 
-def test_wrong_folders_annotations_and_options_are_refused(root):
+def test_invalid_inputs_are_rejected(root):
     with pytest.raises(FileNotFoundError, match="joint_annotations"):
         BadjaVideos(root / "DAVIS")
     assert "--gap" in run("--root", root, "--gap", 1).stderr

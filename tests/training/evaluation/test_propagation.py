@@ -1,4 +1,4 @@
-"""Evaluating label propagation: what is read, what is measured, what is written, and what is refused."""
+"""Tests of the label propagation evaluation: datasets, metrics, output files, encoders and the command."""
 
 import json
 import re
@@ -31,9 +31,9 @@ from midway_hub.training.evaluation.propagation import (
     MeasuredEncoder,
     evaluate_propagation,
     load_encoder,
-    module_encoder,
     network_encoder,
     propagation_table,
+    timm_encoder,
 )
 from midway_hub.training.evaluation.propagation_scores import davis_scores, score_frame
 from midway_hub.training.evaluation.segmentation import SegmentationMeter
@@ -133,7 +133,7 @@ def jhmdb(tmp_path):
 # -- reading -----------------------------------------------------------------------------------------------------------
 
 
-def test_davis_is_read_as_its_list_says(davis):
+def test_davis_follows_its_video_list(davis):
     data = davis_sequences(davis)
     assert (data.name, len(data), data.expected, data.missing()) == ("davis2017/val", 2, 30, [])
     assert [item.name for item in data.sequences] == ["other", "still"]
@@ -141,7 +141,7 @@ def test_davis_is_read_as_its_list_says(davis):
     assert sorted(data[0].labels) == list(range(5))
 
 
-def test_what_davis_lacks_is_named(davis):
+def test_missing_davis_files_are_listed(davis):
     (davis / "Annotations/480p/still/00003.png").unlink()
     (davis / "ImageSets/2017/val.txt").write_text("other\nstill\ngone\n")
     lost = davis_sequences(davis).missing()
@@ -150,12 +150,12 @@ def test_what_davis_lacks_is_named(davis):
     assert lost[1].endswith("480p/still/00003.png")
 
 
-def test_a_folder_that_is_no_davis_is_refused(tmp_path):
+def test_folder_without_davis_is_rejected(tmp_path):
     with pytest.raises(FileNotFoundError, match=r"val\.txt not found"):
         davis_sequences(tmp_path)
 
 
-def test_vip_is_read_from_either_folder_and_labels_only_some_frames(vip):
+def test_vip_roots_and_sparse_labels(vip):
     for root in (vip, vip / "VIP_Fine"):
         data = vip_sequences(root)
         assert [path.stem.lstrip("0") for path in data[0].frames] == ["1", "2", "10"]
@@ -163,7 +163,7 @@ def test_vip_is_read_from_either_folder_and_labels_only_some_frames(vip):
     assert len(VIP_CLASSES) == 20
 
 
-def test_jhmdb_takes_the_test_videos_of_split_1(jhmdb):
+def test_jhmdb_uses_split_1_test_videos(jhmdb):
     assert [item.name for item in jhmdb_sequences(jhmdb).sequences] == ["run/third", "walk/second"]
     for file in (jhmdb / "splits").iterdir():
         file.unlink()
@@ -171,14 +171,14 @@ def test_jhmdb_takes_the_test_videos_of_split_1(jhmdb):
     assert [item.name for item in jhmdb_sequences(jhmdb).sequences] == ["run/third", "walk/first", "walk/second"]
 
 
-def test_joints_are_counted_from_0(jhmdb):
+def test_joints_are_zero_based(jhmdb):
     joints = joint_positions(jhmdb / "joint_positions/run/third/joint_positions.mat")
     assert joints.shape == (4, 15, 2)
     np.testing.assert_allclose(joints[2, 0], [0, 0])
     np.testing.assert_allclose(joints[2, 14], [80, 48])
 
 
-def test_a_file_of_other_joints_is_refused(tmp_path):
+def test_wrong_joint_count_is_rejected(tmp_path):
     (tmp_path / "a.mat").write_bytes(mat_file(np.zeros((2, 14, 5))))
     with pytest.raises(SampleError, match=r"pos_img .*\(2, 15, T\), got \(2, 14, 5\)"):
         joint_positions(tmp_path / "a.mat")
@@ -188,14 +188,14 @@ def test_a_file_of_other_joints_is_refused(tmp_path):
 
 
 @pytest.mark.parametrize("protocol", [PROTOCOL, replace(CROPMAE, size=PROTOCOL.size)], ids=lambda p: p.name)
-def test_a_video_of_identical_frames_scores_100(placed, davis, protocol):
+def test_identical_frames_score_100(placed, davis, protocol):
     (davis / "ImageSets/2017/val.txt").write_text("still\n")
     numbers = evaluate_propagation(placed, davis_sequences(davis), protocol).numbers
     assert (numbers.jf_mean, numbers.j.mean, numbers.f.mean) == (100, 100, 100)
     assert (numbers.j.recall, numbers.j.decay, numbers.objects) == (100, 0, 2)
 
 
-def test_davis_numbers_are_those_of_all_frames_but_the_first_and_the_last(net, davis):
+def test_davis_skips_first_and_last_frame(net, davis):
     encoder = network_encoder(net, name="tiny")
     found = evaluate_propagation(encoder, davis_sequences(davis), PROTOCOL).numbers
     objects = []
@@ -209,7 +209,7 @@ def test_davis_numbers_are_those_of_all_frames_but_the_first_and_the_last(net, d
     assert 0 < found.jf_mean < 100
 
 
-def test_vip_numbers_are_of_all_labelled_frames_pooled(placed, vip):
+def test_vip_pools_all_labelled_frames(placed, vip):
     result = evaluate_propagation(placed, vip_sequences(vip), PROTOCOL)
     meter = SegmentationMeter(VIP_CLASSES)
     meter.update(stripes(0, 4, 13), stripes(0, 4, 13))
@@ -217,14 +217,14 @@ def test_vip_numbers_are_of_all_labelled_frames_pooled(placed, vip):
     assert result.numbers.miou == meter.result().miou == pytest.approx((100 + 100 + 50 + 0) / 4)
 
 
-def test_jhmdb_numbers_are_of_all_frames_but_the_first(placed, jhmdb):
+def test_jhmdb_skips_the_first_frame(placed, jhmdb):
     protocol = replace(find_protocol("cropmae", dataset="jhmdb"), size=PROTOCOL.size)
     numbers = evaluate_propagation(placed, jhmdb_sequences(jhmdb), protocol).numbers
     assert numbers.keypoints == 2 * 15 * 3  # three frames of the four that have joints, of five
     assert numbers.pck["0.1"] < numbers.pck["0.3"] == 100  # at most half a patch off, of a box of 80×48
 
 
-def test_joints_that_move_away_are_not_found(placed, jhmdb):
+def test_displaced_joints_score_0(placed, jhmdb):
     joints = np.zeros((2, 15, 4))
     joints[0], joints[1] = np.linspace(1, 9, 15)[:, None], np.linspace(1, 9, 15)[:, None]
     joints[:, :, 1:] += 60
@@ -236,7 +236,7 @@ def test_joints_that_move_away_are_not_found(placed, jhmdb):
 # -- what is written ---------------------------------------------------------------------------------------------------
 
 
-def test_the_folder_holds_numbers_with_the_protocol_and_everything_else_they_depend_on(net, davis, tmp_path):
+def test_results_record_protocol_and_settings(net, davis, tmp_path):
     encoder = network_encoder(net, name="tiny", features="backward", layer=1)
     result = evaluate_propagation(encoder, davis_sequences(davis), PROTOCOL, out=tmp_path / "out")
     written = json.loads((tmp_path / "out/results.json").read_text())
@@ -251,7 +251,7 @@ def test_the_folder_holds_numbers_with_the_protocol_and_everything_else_they_dep
     assert "torch" in written["versions"]
 
 
-def test_predictions_are_indexed_pngs_in_davis_naming(placed, davis, tmp_path):
+def test_predictions_are_indexed_pngs(placed, davis, tmp_path):
     evaluate_propagation(placed, davis_sequences(davis), PROTOCOL, out=tmp_path / "out")
     folder = tmp_path / "out/predictions/still"
     assert sorted(path.name for path in folder.iterdir()) == [f"{n:05d}.png" for n in range(5)]
@@ -260,13 +260,13 @@ def test_predictions_are_indexed_pngs_in_davis_naming(placed, davis, tmp_path):
         np.testing.assert_array_equal(np.array(written), stripes(0, 3, 5))
 
 
-def test_joints_are_kept_as_numbers(placed, jhmdb, tmp_path):
+def test_predicted_joints_are_saved(placed, jhmdb, tmp_path):
     evaluate_propagation(placed, jhmdb_sequences(jhmdb), PROTOCOL, out=tmp_path / "out")
     assert np.load(tmp_path / "out/predictions/run/third/joints.npy").shape == (4, 15, 2)
 
 
 @pytest.mark.parametrize("layout", ["davis", "vip", "jhmdb"])
-def test_pictures_are_drawn_of_some_videos(placed, layout, request, tmp_path):
+def test_previews_are_written(placed, layout, request, tmp_path):
     read = {"davis": davis_sequences, "vip": vip_sequences, "jhmdb": jhmdb_sequences}[layout]
     evaluate_propagation(placed, read(request.getfixturevalue(layout)), PROTOCOL, out=tmp_path / "out", pictures=1)
     (file,) = (tmp_path / "out/pictures").iterdir()
@@ -274,7 +274,7 @@ def test_pictures_are_drawn_of_some_videos(placed, layout, request, tmp_path):
         assert picture.width == 3 * 400 + 2 * 8
 
 
-def test_an_interrupted_evaluation_goes_on_where_it_was(net, davis, tmp_path):
+def test_interrupted_evaluation_resumes(net, davis, tmp_path):
     seen = []
     plain = network_encoder(net, name="tiny")
     counting = replace(plain, encode=lambda frames: seen.append(1) or plain.encode(frames))
@@ -286,14 +286,14 @@ def test_an_interrupted_evaluation_goes_on_where_it_was(net, davis, tmp_path):
     assert result.numbers == evaluate_propagation(plain, data, PROTOCOL).numbers
 
 
-def test_another_protocol_in_the_folder_is_refused_with_the_difference(placed, davis, tmp_path):
+def test_resume_with_another_protocol_is_rejected(placed, davis, tmp_path):
     data = davis_sequences(davis)
     evaluate_propagation(placed, data, PROTOCOL, out=tmp_path / "out")
     with pytest.raises(RecordMismatchError, match=r"top_k was 5, now 7"):
         evaluate_propagation(placed, data, replace(PROTOCOL, top_k=7), out=tmp_path / "out")
 
 
-def test_the_table_carries_the_protocols_name(placed, davis, vip, jhmdb):
+def test_table_title_names_the_protocol(placed, davis, vip, jhmdb):
     sets = ((davis_sequences(davis), "J&F"), (vip_sequences(vip), "mIoU"), (jhmdb_sequences(jhmdb), "PCK@0.1"))
     for data, column in sets:
         table = propagation_table(evaluate_propagation(placed, data, PROTOCOL))
@@ -305,13 +305,13 @@ def test_the_table_carries_the_protocols_name(placed, davis, vip, jhmdb):
 # -- refusals ----------------------------------------------------------------------------------------------------------
 
 
-def test_missing_files_are_named_before_anything_is_measured(placed, davis):
+def test_missing_files_fail_early(placed, davis):
     (davis / "Annotations/480p/still/00003.png").unlink()
     with pytest.raises(FileNotFoundError, match=r"davis2017/val is missing 1 file:\n  .*00003\.png"):
         evaluate_propagation(placed, davis_sequences(davis), PROTOCOL)
 
 
-def test_trouble_says_in_which_video(placed, davis):
+def test_error_names_the_video(placed, davis):
     save_frame(davis / "JPEGImages/480p/still/00002.jpg", 0, size=(HEIGHT, WIDTH - 16))
     with pytest.raises(ValueError, match="still: frame 2 has 64×80 pixels"):
         evaluate_propagation(placed, davis_sequences(davis), PROTOCOL)
@@ -334,7 +334,7 @@ def numbered_lines(davis, *names):
     (davis / "ImageSets/480p/val.txt").write_text("\n".join(lines))
 
 
-def test_masks_of_black_and_white_are_refused_or_taken_as_one_object(placed, davis, tmp_path):
+def test_black_and_white_masks_need_binary(placed, davis, tmp_path):
     black_and_white(davis)
     with pytest.raises(SampleError, match=r"other.*no objects, only.*0, 255.*--binary-masks"):
         evaluate_propagation(placed, davis_sequences(davis), PROTOCOL)
@@ -343,7 +343,7 @@ def test_masks_of_black_and_white_are_refused_or_taken_as_one_object(placed, dav
     assert result.numbers.j.mean > 50
 
 
-def test_binary_masks_are_scored_as_the_same_masks_of_ones_and_zeros(placed, davis):
+def test_binary_masks_score_like_indexed_masks(placed, davis):
     for file in (davis / "Annotations/480p").glob("*/*.png"):
         save_labels(file, np.array(Image.open(file)) > 0)
     numbered = evaluate_propagation(placed, davis_sequences(davis), PROTOCOL).numbers
@@ -352,13 +352,13 @@ def test_binary_masks_are_scored_as_the_same_masks_of_ones_and_zeros(placed, dav
     assert evaluate_propagation(placed, davis_sequences(davis, binary=True), PROTOCOL).numbers == numbered
 
 
-def test_a_resumed_evaluation_does_not_read_masks_in_another_way(placed, davis, tmp_path):
+def test_resume_with_another_mask_format_is_rejected(placed, davis, tmp_path):
     evaluate_propagation(placed, davis_sequences(davis), PROTOCOL, out=tmp_path / "out")
     with pytest.raises(ValueError, match="data"):
         evaluate_propagation(placed, davis_sequences(davis, binary=True), PROTOCOL, out=tmp_path / "out")
 
 
-def test_the_lists_of_davis_2016_are_read(davis):
+def test_davis_2016_lists(davis):
     numbered_lines(davis, "still", "other")
     data = davis_sequences(davis, binary=True)
     assert (data.name, data.expected, [item.name for item in data.sequences]) == (
@@ -373,13 +373,13 @@ def test_the_lists_of_davis_2016_are_read(davis):
     assert davis_sequences(davis).name == "davis2017/val"
 
 
-def test_soft_masks_are_refused_by_their_file(placed, davis):
+def test_soft_masks_are_rejected(placed, davis):
     save_labels(davis / "Annotations/480p/other/00000.png", stripes(0, 255, 255, 7))
     with pytest.raises(SampleError, match=r"other/00000\.png.*mask.*soft edges"):
         evaluate_propagation(placed, davis_sequences(davis), PROTOCOL)
 
 
-def test_the_command_takes_binary_masks_of_davis_alone(model, davis, vip):
+def test_binary_masks_option_is_davis_only(model, davis, vip):
     black_and_white(davis)
     numbered_lines(davis, "still")
     code, out, err = command("--dataset", "davis", "--root", davis, "-m", model, *SMALL, "--binary-masks", "--json")
@@ -389,30 +389,30 @@ def test_the_command_takes_binary_masks_of_davis_alone(model, davis, vip):
     assert (code, "--binary-masks applies only to --dataset davis" in err) == (1, True)
 
 
-def test_a_video_without_objects_is_refused(placed, davis):
+def test_video_without_objects_is_rejected(placed, davis):
     save_labels(davis / "Annotations/480p/other/00000.png", stripes(0, 0, 255))
     with pytest.raises(SampleError, match=r"other.*00000\.png.*no objects, only.*0, 255.*--binary-masks"):
         evaluate_propagation(placed, davis_sequences(davis), PROTOCOL)
 
 
-def test_a_class_that_vip_does_not_have_is_refused(placed, vip):
+def test_unknown_vip_class_is_rejected(placed, vip):
     save_labels(vip / "VIP_Fine/Annotations/Category_ids/videos7/000000000010.png", stripes(0, 4, 20))
     with pytest.raises(ValueError, match=re.escape("videos7, frame 2: the truth contains invalid labels 20")):
         evaluate_propagation(placed, vip_sequences(vip), PROTOCOL)
 
 
-def test_a_model_of_timms_is_measured_by_its_normed_patches(davis):
+def test_timm_features_are_normed_patch_tokens(davis):
     import timm
 
     vit = timm.create_model("vit_tiny_patch16_224", embed_dim=24, depth=3, num_heads=2, dynamic_img_size=True).eval()
-    encoder = module_encoder(vit, name="timm:tiny", layer=-1)
+    encoder = timm_encoder(vit, name="timm:tiny", layer=-1)
     frames = torch.randn(1, 3, 32, 48)
     with torch.no_grad():
         expected = vit.forward_features(frames)[:, 1:].transpose(1, 2).unflatten(2, (2, 3))
         torch.testing.assert_close(encoder.encode(frames), expected)
     assert evaluate_propagation(encoder, davis_sequences(davis), PROTOCOL).settings["features"] == "timm"
     with pytest.raises(ValueError, match="in eval mode"):
-        module_encoder(vit.train(), name="timm:tiny")
+        timm_encoder(vit.train(), name="timm:tiny")
 
 
 SMALL_MODELS = {
@@ -456,11 +456,11 @@ def timm_models(monkeypatch):
         ("resnet18", (64, 96)),
     ],
 )
-def test_models_of_timms_get_frames_as_they_were_trained_on_them(davis, timm_models, tmp_path, name, size):
+def test_timm_models_get_their_own_preprocessing(davis, timm_models, tmp_path, name, size):
     module, seen = load_timm(name).eval(), []
     forward = module.forward_intermediates
     module.forward_intermediates = lambda frames, **options: seen.append(frames) or forward(frames, **options)
-    encoder = module_encoder(module, name=f"timm:{name}")
+    encoder = timm_encoder(module, name=f"timm:{name}")
     black, objects = [np.zeros((HEIGHT, WIDTH, 3), np.uint8)] * 2, np.eye(HEIGHT, WIDTH, dtype=np.uint8)
     assert len(list(propagate_labels(encoder.encode, black, objects, PROTOCOL))) == 2
     config = timm_models.models.get_pretrained_cfg(name)
@@ -478,12 +478,12 @@ def test_models_of_timms_get_frames_as_they_were_trained_on_them(davis, timm_mod
     assert frames.startswith("224x224" if size == (224, 224) else f"{encoder.encode.multiple}s")
 
 
-def test_a_model_of_one_size_says_so(timm_models, caplog):
+def test_fixed_size_model_warns(timm_models, caplog):
     load_encoder("timm:beit_base_patch16_224")
     assert "only 224×224 pixels" in caplog.text
 
 
-def test_the_protocol_as_released_normalises_every_encoder_by_its_own_numbers(timm_models):
+def test_protocol_and_encoder_normalisation(timm_models):
     encoder = load_encoder("timm:vit_tiny_patch16_224.augreg_in21k")
     assert fitted_protocol(find_protocol("dino_as_released"), encoder.encode).image_std == (0.228, 0.224, 0.225)
     asked = adjusted(DINO, {"image_std": [0.1, 0.2, 0.3]})
@@ -500,7 +500,7 @@ def test_the_protocol_as_released_normalises_every_encoder_by_its_own_numbers(ti
         ("vit_small_patch14_dinov2", -3, r"layer -3.*56×84.*index"),
     ],
 )
-def test_what_timm_cannot_do_is_a_sentence(timm_models, name, layer, says):
+def test_timm_errors_are_explained(timm_models, name, layer, says):
     frames, objects = [np.zeros((64, 96, 3), np.uint8)], np.eye(64, 96, dtype=np.uint8)
 
     def run():
@@ -518,14 +518,14 @@ def test_what_timm_cannot_do_is_a_sentence(timm_models, name, layer, says):
         ({"input_size": (1, 32, 32)}, "x takes 1 input channels"),
     ],
 )
-def test_a_model_whose_frames_cannot_be_made_is_refused(timm_models, changes, says):
+def test_invalid_timm_config_is_rejected(timm_models, changes, says):
     module = timm_models.create_model("resnet18").eval()
     module.pretrained_cfg = {**module.pretrained_cfg, **changes}
     with pytest.raises(ValueError, match=says):
-        module_encoder(module, name="x")
+        timm_encoder(module, name="x")
 
 
-def test_frames_of_a_network_are_of_whole_patches():
+def test_frames_are_multiples_of_patch_size():
     net = make_tiny_net(patch_size=14, image_size=56)
     encoder = network_encoder(net, name="tiny")
     protocol = replace(DINO, size=FrameSize("short", 64))
@@ -552,7 +552,7 @@ def model(net, monkeypatch):
 
 
 @pytest.mark.parametrize(("layout", "rules"), [("davis", ""), ("vip", "/vip"), ("jhmdb", "/jhmdb")])
-def test_the_command_measures_a_checkpoint_by_the_rules_of_the_data_set(model, layout, rules, request):
+def test_command_uses_the_dataset_protocol(model, layout, rules, request):
     root = request.getfixturevalue(layout)
     by = ("--protocol", "cropmae")
     code, out, err = command("--dataset", layout, "--root", root, "-m", model, *SMALL, *by, "--json")
@@ -562,7 +562,7 @@ def test_the_command_measures_a_checkpoint_by_the_rules_of_the_data_set(model, l
     assert found["task"] == layout
 
 
-def test_the_command_writes_a_folder_and_a_table(net, davis, tmp_path):
+def test_command_writes_results_and_table(net, davis, tmp_path):
     net.save_pretrained(tmp_path / "net")
     out = tmp_path / "out"
     arguments = ("--dataset", "davis", "--root", davis, "-m", tmp_path / "net", "--protocol", "dino", *SMALL)
@@ -581,13 +581,13 @@ def test_the_command_writes_a_folder_and_a_table(net, davis, tmp_path):
         (["--features", "deep"], "features must be one of teacher, student, backward"),
     ],
 )
-def test_the_command_says_what_is_wrong_on_one_line(model, davis, changed, wanted):
+def test_command_rejects_invalid_options(model, davis, changed, wanted):
     code, _, err = command("--dataset", "davis", "--root", davis, "-m", model, *SMALL, *changed)
     assert code == 1
     assert wanted in " ".join(err.split())
 
 
-def test_real_frames_in_davis_layout_are_measured(model, shared, tmp_path):
+def test_command_on_real_davis_frames(model, shared, tmp_path):
     """Frames and first mask of a video of DAVIS; its other masks are not there, so the first one stands in for them."""
     source, root = shared / "data/davis", tmp_path / "DAVIS"
     first = np.array(Image.open(source / "Annotations/480p/judo/00000.png"))
@@ -606,7 +606,7 @@ def test_real_frames_in_davis_layout_are_measured(model, shared, tmp_path):
 
 
 @pytest.mark.parametrize("form", ["{}.jpg", "frame_{}.png", "frame ({}).png", "{}_left.png", "v1.{}.png"])
-def test_frames_are_in_the_order_of_their_numbers(tmp_path, form):
+def test_frames_are_sorted_numerically(tmp_path, form):
     for number in range(12):
         (tmp_path / form.format(number)).write_bytes(b"")
     assert [path.name for path in files_in(tmp_path)] == [form.format(number) for number in range(12)]
@@ -614,6 +614,6 @@ def test_frames_are_in_the_order_of_their_numbers(tmp_path, form):
 
 @pytest.mark.parametrize("start", [b"", b"\xef\xbb\xbf"])
 @pytest.mark.parametrize("end", [b"\n", b"\r\n"])
-def test_lists_of_videos_may_have_a_byte_order_mark(tmp_path, start, end):
+def test_video_list_with_byte_order_mark(tmp_path, start, end):
     (tmp_path / "val.txt").write_bytes(start + end.join([b"bike-packing", b" judo ", b""]))
     assert read_names(tmp_path / "val.txt") == ["bike-packing", "judo"]

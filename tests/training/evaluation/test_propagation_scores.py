@@ -1,4 +1,4 @@
-"""J, F, PCK and their sums: by hand, and against formulas written another way."""
+"""Tests of J, F and PCK against worked examples and independent implementations, and of the MATLAB reader."""
 
 import base64
 import io
@@ -12,7 +12,7 @@ from midway_hub.media.labels import object_numbers
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.evaluation.labelled_videos import read_mat_array
 from midway_hub.training.evaluation.propagation_scores import (
-    FAR,
+    EMPTY_BOX_DISTANCE,
     boundary,
     boundary_accuracy,
     davis_scores,
@@ -60,20 +60,20 @@ def test_j_is_intersection_over_union():
     assert region_similarity(truth, truth) == 1
 
 
-def test_j_of_two_empty_masks_is_1_and_of_one_is_0():
+def test_j_of_empty_masks():
     empty, full = rectangle(0, 0, 0, 0), rectangle(0, 0, 5, 5)
     assert region_similarity(empty, empty) == 1
     assert region_similarity(empty, full) == region_similarity(full, empty) == 0
 
 
-def test_an_object_found_where_the_truth_is_unknown_is_an_error_as_in_the_official_score():
+def test_prediction_on_unlabelled_pixels_is_an_error():
     truth = np.array([[1, 1, 255, 255], [0, 0, 0, 0]], np.uint8)
     found = np.array([[1, 1, 1, 0], [0, 0, 0, 0]], np.uint8)
     (similarity,), _ = score_frame(found, truth, [1])
     assert similarity == 2 / 3
 
 
-def test_masks_of_two_sizes_are_refused():
+def test_mask_shape_mismatch_is_rejected():
     with pytest.raises(ValueError, match=r"got \(60, 80\) and \(5, 5\)"):
         region_similarity(rectangle(0, 0, 1, 1), np.zeros((5, 5), bool))
 
@@ -81,13 +81,13 @@ def test_masks_of_two_sizes_are_refused():
 # -- F -----------------------------------------------------------------------------------------------------------------
 
 
-def test_the_tolerance_is_8_thousandths_of_the_diagonal_rounded_up():
+def test_boundary_tolerance_in_pixels():
     assert tolerance_pixels(480, 854) == 8
     assert tolerance_pixels(480, 880) == 9
     assert tolerance_pixels(3, 4) == 1
 
 
-def test_a_boundary_is_where_a_neighbour_to_the_right_below_or_between_differs():
+def test_boundary_matches_reference_loop():
     for seed in range(5):
         mask = np.random.default_rng(seed).random((7, 9)) > 0.5
         expected = np.zeros_like(mask)
@@ -100,7 +100,7 @@ def test_a_boundary_is_where_a_neighbour_to_the_right_below_or_between_differs()
 
 
 @pytest.mark.parametrize("radius", [0, 1, 2, 5, 8])
-def test_a_dilation_reaches_all_pixels_within_the_radius(radius):
+def test_dilation_covers_the_radius(radius):
     mask = np.random.default_rng(radius).random((23, 31)) > 0.98
     mask[0, 0] = True
     points = np.argwhere(mask)
@@ -109,7 +109,7 @@ def test_a_dilation_reaches_all_pixels_within_the_radius(radius):
     np.testing.assert_array_equal(dilate(mask, radius), apart <= radius + 1e-9)
 
 
-def test_a_dilation_is_opencvs_with_a_disk():
+def test_dilation_matches_opencv():
     cv2 = pytest.importorskip("cv2")
     y, x = np.mgrid[-8:9, -8:9]
     disk = (x**2 + y**2 <= 64).astype(np.uint8)
@@ -127,30 +127,30 @@ def f_by_distances(found, truth):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_f_is_that_of_the_distances_between_all_boundary_pixels(seed):
+def test_f_matches_pairwise_distances(seed):
     found, truth = blobs(seed), blobs(seed + 10)
     assert boundary_accuracy(found, truth) == pytest.approx(f_by_distances(found, truth), abs=1e-12)
 
 
-def test_j_and_f_of_real_masks_agree_with_independent_formulas(davis_masks):
+def test_j_and_f_on_real_masks(davis_masks):
     for found, truth in davis_masks:
         union = (found.astype(int) + truth > 0).sum()
         assert region_similarity(found, truth) == pytest.approx((found * truth.astype(int)).sum() / union)
         assert boundary_accuracy(found, truth) == pytest.approx(f_by_distances(found, truth), abs=1e-12)
 
 
-def test_real_masks_are_their_own_perfect_prediction(davis_masks):
+def test_identical_real_masks_score_1(davis_masks):
     for _, truth in davis_masks:
         assert (region_similarity(truth, truth), boundary_accuracy(truth, truth)) == (1, 1)
 
 
-def test_f_is_1_within_the_tolerance_and_0_far_from_it():
+def test_f_inside_and_outside_the_tolerance():
     truth = rectangle(20, 20, 40, 40, size=(480, 854))
     assert boundary_accuracy(rectangle(20, 28, 40, 48, size=(480, 854)), truth) > 0.99
     assert boundary_accuracy(rectangle(300, 300, 320, 320, size=(480, 854)), truth) == 0
 
 
-def test_without_boundaries_f_is_1_and_with_one_alone_0():
+def test_f_of_masks_without_boundaries():
     empty, full = rectangle(0, 0, 0, 0), rectangle(10, 10, 20, 20)
     assert boundary_accuracy(empty, empty) == 1
     assert boundary_accuracy(empty, full) == boundary_accuracy(full, empty) == 0
@@ -160,7 +160,7 @@ def test_without_boundaries_f_is_1_and_with_one_alone_0():
 # -- over time and objects ---------------------------------------------------------------------------------------------
 
 
-def test_recall_is_the_share_above_one_half_and_decay_first_quarter_minus_last():
+def test_mean_recall_and_decay():
     found = statistics([0.9, 0.8, 0.7, 0.6, 0.5, 0.4, 0.3, 0.2])
     assert found.mean == pytest.approx(0.55)
     assert found.recall == 4 / 8
@@ -168,7 +168,7 @@ def test_recall_is_the_share_above_one_half_and_decay_first_quarter_minus_last()
     assert found.decay == pytest.approx((0.9 + 0.8 + 0.7) / 3 - (0.4 + 0.3 + 0.2) / 3)
 
 
-def test_bins_are_those_of_rounded_even_steps():
+def test_decay_bins_match_reference():
     for length in range(1, 130):
         values = np.random.default_rng(length).random(length)
         edges = np.round(np.linspace(1, length, 5) + 1e-10).astype(int) - 1
@@ -176,7 +176,7 @@ def test_bins_are_those_of_rounded_even_steps():
         assert statistics(values).decay == pytest.approx(bins[0].mean() - bins[3].mean()), length
 
 
-def test_numbers_are_means_over_all_objects_in_percent():
+def test_davis_scores_average_over_objects():
     scores = davis_scores([{"j": [0.6] * 5, "f": [0.8] * 5}, {"j": [0.2, 0.3, 0.4], "f": [0.4] * 3}])
     assert scores.j.mean == pytest.approx(100 * (0.6 + 0.3) / 2)
     assert scores.f.mean == pytest.approx(100 * (0.8 + 0.4) / 2)
@@ -184,7 +184,7 @@ def test_numbers_are_means_over_all_objects_in_percent():
     assert (scores.j.recall, scores.f.recall, scores.objects) == (50, 50, 2)
 
 
-def test_objects_are_the_numbers_of_the_first_label_map():
+def test_object_ids_come_from_first_label_map():
     labels = np.array([[0, 3, 255], [7, 3, 0]], np.uint8)
     assert object_numbers(labels, "first.png") == [3, 7]
     j, f = score_frame(labels, np.array([[0, 3, 0], [3, 3, 0]], np.uint8), [3, 7])
@@ -192,7 +192,7 @@ def test_objects_are_the_numbers_of_the_first_label_map():
     assert len(f) == 2
 
 
-def test_nothing_to_score_is_said():
+def test_empty_davis_scores_are_rejected():
     with pytest.raises(ValueError, match="no objects"):
         davis_scores([])
     with pytest.raises(ValueError, match="at least 3"):
@@ -202,7 +202,7 @@ def test_nothing_to_score_is_said():
 # -- PCK ---------------------------------------------------------------------------------------------------------------
 
 
-def test_distances_are_in_parts_of_the_box_of_the_true_joints():
+def test_distances_are_normalised_by_box():
     truth = np.zeros((3, 15, 2))
     truth[:, 1] = [30, 40]  # the box is 30×40, its diagonal 50, the unit 30
     found = truth.copy()
@@ -213,7 +213,7 @@ def test_distances_are_in_parts_of_the_box_of_the_true_joints():
     assert distances[1] == pytest.approx([0, 1])
 
 
-def test_neither_the_first_frame_nor_lost_joints_count_and_the_box_is_of_those_that_were_found():
+def test_first_frame_and_lost_joints_are_skipped():
     truth = np.zeros((2, 15, 2))
     truth[:, 1], truth[:, 2] = [30, 40], [300, 400]
     found = truth.copy()
@@ -226,19 +226,19 @@ def test_neither_the_first_frame_nor_lost_joints_count_and_the_box_is_of_those_t
     assert distances[2] == []
 
 
-def test_a_box_without_extent_has_nothing_near():
+def test_distance_for_an_empty_box():
     truth, found = np.zeros((2, 15, 2)), np.ones((2, 15, 2))
-    assert normalised_distances(found, truth) == [[FAR]] * 15
+    assert normalised_distances(found, truth) == [[EMPTY_BOX_DISTANCE]] * 15
 
 
-def test_pck_is_the_mean_over_joints_of_the_share_within():
+def test_pck_averages_over_joints():
     scores = pose_scores([[0.05, 0.1, 0.3], [0.45], []])
     assert scores.pck["0.1"] == pytest.approx(100 * (2 / 3 + 0) / 2)
     assert scores.pck["0.5"] == 100
     assert scores.keypoints == 4
 
 
-def test_joints_of_two_shapes_or_none_at_all_are_refused():
+def test_invalid_joints_are_rejected():
     with pytest.raises(ValueError, match=r"\(frames, joints, 2\)"):
         normalised_distances(np.zeros((2, 15, 2)), np.zeros((2, 14, 2)))
     with pytest.raises(ValueError, match="no joints"):
@@ -272,37 +272,37 @@ def matlab_file(request, tmp_path):
     return tmp_path / "joints.mat"
 
 
-def test_arrays_of_matlab_files_are_read(matlab_file):
+def test_read_mat_array(matlab_file):
     np.testing.assert_array_equal(read_mat_array(matlab_file, "pos_img"), np.arange(12.0).reshape(2, 3, 2) + 0.5)
     np.testing.assert_array_equal(read_mat_array(matlab_file, "small"), [[1, -2, 3]])
 
 
-def test_what_is_no_array_of_numbers_is_refused_with_what_there_is(matlab_file):
+def test_non_numeric_mat_variable_is_rejected(matlab_file):
     with pytest.raises(SampleError, match="'joints', only note, small, pos_img"):
         read_mat_array(matlab_file, "joints")
     with pytest.raises(SampleError, match="array 'note'"):
         read_mat_array(matlab_file, "note")
 
 
-def test_a_cut_off_file_is_broken(matlab_file):
+def test_truncated_mat_file_is_rejected(matlab_file):
     matlab_file.write_bytes(matlab_file.read_bytes()[:-20])
     with pytest.raises(SampleError, match="is damaged"):
         read_mat_array(matlab_file, "pos_img")
 
 
 @pytest.mark.parametrize("content", [b"", b"\x89HDF\r\n", b"MATLAB 4" + bytes(200)])
-def test_files_of_other_versions_are_refused(tmp_path, content):
+def test_other_mat_versions_are_rejected(tmp_path, content):
     (tmp_path / "joints.mat").write_bytes(content)
     with pytest.raises(SampleError, match="version 5"):
         read_mat_array(tmp_path / "joints.mat", "pos_img")
 
 
-def test_a_missing_file_is_named(tmp_path):
+def test_missing_mat_file_is_reported(tmp_path):
     with pytest.raises(SampleError, match=r"joints\.mat: file not found"):
         read_mat_array(tmp_path / "joints.mat", "pos_img")
 
 
-def test_what_scipy_writes_today_is_read(tmp_path):
+def test_read_mat_files_written_by_scipy(tmp_path):
     for number, dtype in enumerate(("f8", "f4", "i4", "u1", "i8")):
         array = np.random.default_rng(number).integers(0, 100, (2, 15, 7)).astype(dtype)
         buffer = io.BytesIO()

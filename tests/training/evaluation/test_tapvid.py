@@ -1,4 +1,4 @@
-"""Tracking any point: what is asked, how it is scored, what is read, what trackers do, and what is refused."""
+"""Tests of the TAP-Vid evaluation: metrics, query sampling, pickles, trackers and commands."""
 
 import io
 import json
@@ -23,9 +23,9 @@ from midway_hub.training.evaluation.loop import RecordMismatchError
 from midway_hub.training.evaluation.tapvid import (
     PointVideo,
     Queries,
-    ask,
     evaluate_tapvid,
     mean_scores,
+    sample_queries,
     score_video,
     tapvid_table,
     to_pixels,
@@ -77,7 +77,7 @@ class Videos:
 # -- scores ------------------------------------------------------------------------------------------------------------
 
 
-def test_scores_are_those_computed_by_hand():
+def test_scores_match_a_worked_example():
     """Asked in frame 1; then off by 3 px, hidden and said so, off by 60 px, and right but said to be hidden."""
     truth, found = np.zeros((1, 6, 2)), np.zeros((1, 6, 2))
     found[0, :, 0] = [99, 0, 3, 99, 60, 0]
@@ -92,7 +92,7 @@ def test_scores_are_those_computed_by_hand():
     assert scores.survival == pytest.approx(100 * 2 / 4)  # until the 60 px
 
 
-def test_a_distance_of_the_threshold_itself_is_too_far():
+def test_distance_threshold_is_exclusive():
     found = np.zeros((1, 2, 2))
     found[0, 1] = 4, 0
     scores = track_scores(
@@ -133,7 +133,7 @@ def by_loops(found, said, truth, occluded, queried, both_ways):
 
 @pytest.mark.parametrize("both_ways", [False, True])
 @pytest.mark.parametrize("seed", range(5))
-def test_scores_of_random_tracks_are_those_of_the_protocol_in_loops(seed, both_ways):
+def test_scores_match_reference_loops(seed, both_ways):
     random = np.random.default_rng(seed)
     truth = random.uniform(0, 256, (9, 14, 2))
     found = truth + random.normal(0, 1, truth.shape) * random.choice([0.5, 3, 12, 45], (9, 14, 1))
@@ -144,7 +144,7 @@ def test_scores_of_random_tracks_are_those_of_the_protocol_in_loops(seed, both_w
     np.testing.assert_allclose([scores.aj, scores.delta_avg, scores.oa, scores.survival], expected, rtol=1e-12)
 
 
-def test_where_a_point_is_occluded_its_place_does_not_count():
+def test_occluded_positions_are_ignored():
     truth = np.zeros((1, 3, 2))
     truth[0, 1] = np.nan
     scores = track_scores(
@@ -153,7 +153,7 @@ def test_where_a_point_is_occluded_its_place_does_not_count():
     assert (scores.aj, scores.delta_avg, scores.oa, scores.survival) == (100, 100, 100, 100)
 
 
-def test_videos_count_alike_and_one_without_anything_to_count_not_at_all():
+def test_mean_skips_unscored_videos():
     good, bad, empty = (
         track_scores(np.full((1, 2, 2), away), hidden, np.zeros((1, 2, 2)), hidden, np.array([asked]), both_ways=False)
         for away, asked in ((0.0, 0), (99.0, 0), (0.0, 1))
@@ -163,7 +163,7 @@ def test_videos_count_alike_and_one_without_anything_to_count_not_at_all():
     assert math.isnan(mean_scores([empty]).aj)
 
 
-def test_given_tracks_of_a_video_are_scored_in_pixels_of_its_frames():
+def test_score_video_rescales_pixels():
     """Three pixels of 64 to the right are 12 of 256: within 16 of them alone. The last frame is said to be hidden."""
     clip = still_video()
     found = np.repeat(to_pixels(clip.points[:, :1], SIZE) + np.array([3, 0]), 12, axis=1)
@@ -184,7 +184,7 @@ def test_given_tracks_of_a_video_are_scored_in_pixels_of_its_frames():
         (np.full((3, 12, 2), np.nan), np.zeros((3, 12)), "clip contain NaN"),
     ],
 )
-def test_tracks_that_are_none_of_the_video_are_refused(found, hidden, message):
+def test_invalid_tracks_are_rejected(found, hidden, message):
     with pytest.raises(ValueError, match=message):
         score_video(still_video(), found, hidden)
 
@@ -192,22 +192,22 @@ def test_tracks_that_are_none_of_the_video_are_refused(found, hidden, message):
 # -- queries -----------------------------------------------------------------------------------------------------------
 
 
-def test_each_point_is_asked_once_where_it_is_first_seen():
-    queries, tracks = ask(still_video(), "first")
+def test_queries_in_first_mode():
+    queries, tracks = sample_queries(still_video(), "first")
     assert (tracks.tolist(), queries.frames.tolist(), queries.both_ways) == ([0, 1, 2], [0, 2, 11], False)
     np.testing.assert_allclose(queries.points[0], [31.5, 23.5])  # the corner between the four middle pixels
 
 
-def test_strided_queries_are_all_that_is_seen_in_every_fifth_frame():
-    queries, tracks = ask(still_video(), "strided")
+def test_queries_in_strided_mode():
+    queries, tracks = sample_queries(still_video(), "strided")
     assert list(zip(queries.frames.tolist(), tracks.tolist(), strict=True)) == [(0, 0), (5, 0), (5, 1), (10, 0)]
     assert queries.both_ways
 
 
-def test_a_point_that_was_annotated_beside_the_frame_is_asked_there_and_can_be_tracked():
+def test_query_outside_the_frame():
     """Few are: here one of two. A network looks for it from the frame's edge."""
     clip = video([[[1.25, 0.0]] * 2, [[0.5, 0.5]] * 2], [[0, 0]] * 2)
-    queries, _ = ask(clip, "first")
+    queries, _ = sample_queries(clip, "first")
     assert queries.points.tolist() == [[79.5, -0.5], [31.5, 23.5]]
     tracker = trackers.NetworkTracker(make_tiny_net(), TrackOptions(method="similarity", when_lost="ignore"), name="x")
     found, _ = tracker(clip.frames, queries)
@@ -250,7 +250,7 @@ def clips():
     ids=["davis", "rgb_stacking", "robotap", "kinetics, lists", "kinetics, dictionary"],
 )
 @pytest.mark.parametrize("protocol", [2, 5])
-def test_every_published_layout_is_read(tmp_path, clips, dataset, files, protocol):
+def test_published_layouts_are_read(tmp_path, clips, dataset, files, protocol):
     for name, held in files(clips).items():
         write(tmp_path / name, held, protocol)
     found = PickledVideos(dataset, tmp_path)
@@ -264,12 +264,12 @@ def test_every_published_layout_is_read(tmp_path, clips, dataset, files, protoco
         np.testing.assert_array_equal(read.frames[5], expected)
 
 
-def test_frames_are_resized_to_the_benchmarks_size_one_by_one(tmp_path, clips):
+def test_frames_are_resized_to_benchmark_size(tmp_path, clips):
     found = PickledVideos("pickle", write(tmp_path / "mine.pkl", [entry(clips[0])]))
     assert found.size == (256, 256)
     resized = found[0].resized(found.size)
     assert resized.frames[3].shape == (256, 256, 3)
-    assert ask(resized, "first")[0].points[0].tolist() == [127.5, 127.5]
+    assert sample_queries(resized, "first")[0].points[0].tolist() == [127.5, 127.5]
 
 
 def replaced(**parts):
@@ -288,7 +288,7 @@ def replaced(**parts):
         ([{"video": 1, "points": 2}], "is not a TAP-Vid pickle"),
     ],
 )
-def test_a_pickle_of_something_else_is_refused(tmp_path, held, message):
+def test_unrelated_pickle_is_rejected(tmp_path, held, message):
     with pytest.raises(ValueError, match=message):
         PickledVideos("pickle", write(tmp_path / "mine.pkl", held))
 
@@ -316,13 +316,13 @@ def test_a_pickle_of_something_else_is_refused(tmp_path, held, message):
         ),
     ],
 )
-def test_a_video_that_is_none_says_what_is_wrong(tmp_path, held, message):
+def test_malformed_video_is_rejected(tmp_path, held, message):
     found = PickledVideos("pickle", write(tmp_path / "mine.pkl", {"cat": held}))
     with pytest.raises(SampleError, match="cat: .*" + message):
         found[0]
 
 
-def test_a_frame_that_is_no_picture_is_named(tmp_path):
+def test_undecodable_frame_is_reported(tmp_path):
     found = PickledVideos("pickle", write(tmp_path / "mine.pkl", {"cat": replaced(video=[b"no picture" * 9] * 12)}))
     with pytest.raises(SampleError, match=r"cat.*frame 2.*not an image"):
         found[0].frames[2]
@@ -340,7 +340,7 @@ def queries_at(*asked, both_ways=False):
 
 
 @pytest.mark.parametrize("method", ["dynamics", "similarity"])
-def test_a_query_of_the_first_frame_is_tracked_as_track_points_does(method):
+def test_network_tracker_matches_track_points(method):
     net, frames, points = make_tiny_net(), [noise(seed) for seed in range(4)], [(5, 5), (40, 20)]
     options = TrackOptions(method=method, draws=1)
     found, hidden = trackers.NetworkTracker(net, options, name="x")(
@@ -351,7 +351,7 @@ def test_a_query_of_the_first_frame_is_tracked_as_track_points_does(method):
     np.testing.assert_array_equal(hidden, np.stack([step.lost for step in steps], axis=1))
 
 
-def test_a_query_in_the_middle_is_tracked_both_ways_whatever_else_is_asked():
+def test_mid_video_query_is_tracked_bidirectionally():
     net, frames = make_tiny_net(), [noise(seed) for seed in range(5)]
     tracker = trackers.NetworkTracker(net, TrackOptions(method="similarity", when_lost="ignore"), name="x")
     found, _ = tracker(frames, queries_at((0, (9, 9)), (2, (40, 20)), (4, (3, 40)), both_ways=True))
@@ -362,7 +362,7 @@ def test_a_query_in_the_middle_is_tracked_both_ways_whatever_else_is_asked():
 
 
 @pytest.mark.parametrize("both_ways", [False, True])
-def test_each_frame_is_encoded_once_for_all_queries(both_ways):
+def test_each_frame_is_encoded_once(both_ways):
     net, counted = make_tiny_net(), []
     teacher = net.encoder("teacher")
     tokens = teacher.tokens
@@ -379,7 +379,7 @@ def smooth_clip(shift, count=6):
     return [wide[40 - shift[1] * t :, 40 - shift[0] * t :][: SIZE[0], : SIZE[1]].copy() for t in range(count)]
 
 
-def test_lucas_kanade_follows_a_shift_both_ways_and_tells_what_leaves_the_frame():
+def test_lucas_kanade_follows_a_shift():
     pytest.importorskip("cv2")
     frames = smooth_clip((3, -1))
     found, hidden = trackers.LucasKanade()(frames, queries_at((2, (30, 24)), (2, (58, 24)), both_ways=True))
@@ -390,7 +390,7 @@ def test_lucas_kanade_follows_a_shift_both_ways_and_tells_what_leaves_the_frame(
 
 
 @pytest.mark.parametrize("both_ways", [False, True])
-def test_the_packages_tracker_takes_up_queries_in_any_frame(both_ways):
+def test_default_tracker_accepts_any_query_frame(both_ways):
     net = MidwayNetwork.from_pretrained("midway_pico")
     frames = smooth_clip((2, -1))
     tracker = trackers.PointTracks(net, name="track")
@@ -407,7 +407,7 @@ def exact_flows(clip):
 
 
 @pytest.mark.parametrize("both_ways", [False, True])
-def test_exact_flow_chained_is_the_true_track_until_it_is_hidden(monkeypatch, both_ways):
+def test_chained_exact_flow_matches_true_tracks(monkeypatch, both_ways):
     clip, truth = render_clip(SMALL, 4, 6), render_tracks(SMALL, 4, 6, points=40)
     monkeypatch.setattr(trackers, "clip_flow", lambda net, frames, both: exact_flows(clip))
     monkeypatch.setattr(trackers, "describe_network", lambda network: {})
@@ -428,13 +428,13 @@ def test_exact_flow_chained_is_the_true_track_until_it_is_hidden(monkeypatch, bo
 # -- evaluations -------------------------------------------------------------------------------------------------------
 
 
-def test_standing_still_is_right_on_a_video_that_stands_still():
+def test_static_baseline_on_a_static_video():
     (found,) = evaluate_tapvid(Videos(still_video()), [trackers.StandStill()]).results
     assert (found.scores.delta_avg, found.scores.survival, found.queries) == (100, 100, 3)
     assert found.scores.oa == pytest.approx(100 * (11 + 4) / (11 + 9))
 
 
-def test_a_gap_leaves_frames_out_and_videos_that_are_too_short():
+def test_gap_subsamples_and_skips_short_videos():
     seen = []
 
     class Counting(trackers.StandStill):
@@ -448,7 +448,7 @@ def test_a_gap_leaves_frames_out_and_videos_that_are_too_short():
     assert [row[0] for row in tapvid_table(result).rows] == ["0.10 s", "0.50 s"]
 
 
-def test_a_video_without_a_point_in_every_fifth_frame_is_not_measured_with_strided_queries(tmp_path):
+def test_video_without_strided_queries_is_skipped(tmp_path):
     hidden = np.ones((1, 12), bool)
     hidden[0, 1:4] = False
     between = video(np.full((1, 12, 2), 0.5), hidden, name="between")
@@ -457,7 +457,7 @@ def test_a_video_without_a_point_in_every_fifth_frame_is_not_measured_with_strid
     assert evaluate_tapvid(Videos(between), [trackers.StandStill()]).results[0].scores.oa == pytest.approx(100 * 2 / 10)
 
 
-def test_what_was_measured_is_not_tracked_again(tmp_path):
+def test_interrupted_evaluation_resumes(tmp_path):
     data, out = Videos(still_video(name="a"), still_video(name="b")), tmp_path / "results"
 
     class Breaking(trackers.StandStill):
@@ -494,7 +494,7 @@ def test_what_was_measured_is_not_tracked_again(tmp_path):
         ({"trackers": [trackers.StandStill()] * 2}, r"two.*'still'"),
     ],
 )
-def test_what_cannot_be_evaluated_is_said(options, message):
+def test_invalid_evaluation_options_are_rejected(options, message):
     with pytest.raises(ValueError, match=message):
         evaluate_tapvid(Videos(still_video()), **{"trackers": [trackers.StandStill()], **options})
 
@@ -509,7 +509,7 @@ def run(*arguments):
     return run_training(*arguments)
 
 
-def test_a_written_pickle_gives_the_numbers_of_its_worlds(tmp_path):
+def test_written_pickle_matches_synthetic_dataset(tmp_path):
     file = tmp_path / "worlds.pkl"
     assert run("write-tapvid", file, *TINY_WORLDS).exit_code == 0
     by_python = pickle.loads(file.read_bytes())  # as every other reader of the benchmark does
@@ -525,7 +525,7 @@ def test_a_written_pickle_gives_the_numbers_of_its_worlds(tmp_path):
 
 
 @pytest.mark.parametrize("mode", ["first", "strided"])
-def test_numbers_of_a_worlds_pickle_are_those_of_the_protocol_in_loops(tmp_path, mode):
+def test_command_scores_match_reference_loops(tmp_path, mode):
     """Read by Python, queries chosen and scores counted one by one, for points that stay where they were asked."""
     file = tmp_path / "worlds.pkl"
     assert run("write-tapvid", file, *TINY_WORLDS).exit_code == 0
@@ -550,7 +550,7 @@ def test_numbers_of_a_worlds_pickle_are_those_of_the_protocol_in_loops(tmp_path,
     np.testing.assert_allclose([measured[name] for name in names], expected, rtol=1e-6)
 
 
-def test_the_bundled_network_is_tracked_with_in_every_way(tmp_path):
+def test_command_runs_all_default_trackers(tmp_path):
     ran = run("evaluate", "tapvid", "--dataset", "world", "-m", "midway_pico", *TINY_WORLDS, "--draws", 1, "--limit", 1)
     assert ran.exit_code == 0, ran.stderr
     for tracker in ("track", "dynamics", "features", "flow", "lk", "still"):
@@ -576,20 +576,20 @@ def test_the_bundled_network_is_tracked_with_in_every_way(tmp_path):
         (("--dataset", "world", "--resolution", "big"), "--resolution must be HEIGHTxWIDTH in pixels"),
     ],
 )
-def test_a_wrong_option_is_said_in_a_sentence(tmp_path, monkeypatch, arguments, message):
+def test_command_rejects_invalid_options(tmp_path, monkeypatch, arguments, message):
     monkeypatch.chdir(tmp_path)
     ran = run("evaluate", "tapvid", *arguments)
     assert ran.exit_code == 1
     assert message in " ".join(ran.stderr.split())
 
 
-def test_a_data_set_that_does_not_say_its_frame_rate_needs_it_for_gaps(tmp_path):
+def test_gaps_need_a_frame_rate(tmp_path):
     file = write(tmp_path / "mine.pkl", [entry(still_video())])
     ran = run("evaluate", "tapvid", "--dataset", "pickle", "--root", file, "--trackers", "still", "--gap", "1")
     assert "pickle has no frame rate" in " ".join(ran.stderr.split())
 
 
-def test_places_are_shares_of_the_frame_from_corner_to_corner():
+def test_normalised_coordinates_to_pixels():
     assert to_pixels(np.array([[0, 0], [1, 1], [0.5, 0.5]]), (10, 20)).tolist() == [
         [-0.5, -0.5],
         [19.5, 9.5],
