@@ -1,4 +1,4 @@
-"""Reports of runs: an offline HTML page, export with a model card, a forecast, a trace of a step."""
+"""Reports of runs: an offline HTML report, export with a model card, a cost forecast and a training step trace."""
 
 from midway_hub.training.report.page import write_report
 

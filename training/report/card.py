@@ -1,4 +1,4 @@
-"""The model card of exported weights: how they were trained, on what, and the command that repeats it."""
+"""The model card of exported weights: how and on what data they were trained, and the command to reproduce them."""
 
 import hashlib
 import json
@@ -16,40 +16,67 @@ from midway_hub.training.recipes.configuration import Configuration
 from midway_hub.training.report.record import RunRecord, flatten
 
 LoadRecipe = Callable[[str, Sequence[str]], Configuration]
-"""From a recipe and dotted overrides to the configuration of a run of one kind."""
+"""Loads the configuration for one kind of run from a recipe name and dotted overrides."""
 
 _TAGS = ["midway", "video", "self-supervised-learning", "vision-transformer"]
-_ARCHITECTURE = (
-    *("timm", "output_stride", "embed_dim", "depth", "num_heads", "dynamics", "motion_dim", "num_motion_tokens"),
-    *("levels", "patch_size", "image_size", "positions", "num_registers"),
+
+_ARCHITECTURE_KEYS = (
+    "timm",
+    "output_stride",
+    "embed_dim",
+    "depth",
+    "num_heads",
+    "dynamics",
+    "motion_dim",
+    "num_motion_tokens",
+    "levels",
+    "patch_size",
+    "image_size",
+    "positions",
+    "num_registers",
 )
-_OF_OWN_ENCODERS = ("num_heads", "positions", "num_registers")
-"""What says nothing of a network on somebody else's encoder."""
+"""The keys of config.json that the card lists."""
 
-_LISTS = ("photographs", "mixture", "mixture_photographs")  # of a fingerprint; too long to print, so they are counted
+_BUILTIN_ENCODER_KEYS = ("num_heads", "positions", "num_registers")
+"""Keys that are omitted for a network with an external encoder, because they do not apply to it."""
 
-_NO_RESULTS = ("epoch", "time", "seconds", "per_second", "wait", "memory", "grad", "learning_rate", "decay", "momentum")
+_COUNTED_KEYS = ("photographs", "mixture", "mixture_photographs")
+"""Entries of the data fingerprint that are too long to print, so that only their length is shown."""
+
+_EXCLUDED_METRICS = (
+    "epoch",
+    "time",
+    "seconds",
+    "per_second",
+    "wait",
+    "memory",
+    "grad",
+    "learning_rate",
+    "decay",
+    "momentum",
+)
+"""A metric whose name contains one of these is not a result, and is left out of the card."""
 
 
 @dataclass(frozen=True)
 class StageFacts:
-    """What a card says about one stage of a chain."""
+    """The description of one stage of a chain, for the model card."""
 
     name: str
     recipe: str
     description: str
     start: str  # the stage or checkpoint whose weights it starts from
-    record: RunRecord | None  # None for a stage that only makes data
+    record: RunRecord | None  # None for a stage that only generates data
 
 
 @dataclass(frozen=True)
 class ChainFacts:
-    """What a card says about the chain that made a checkpoint."""
+    """The description of the chain of training stages that produced a checkpoint, for the model card."""
 
     recipe: str
     description: str
     stages: Sequence[StageFacts]
-    inputs: Sequence[tuple[str, str, str]]  # name, path and description of each folder of data
+    inputs: Sequence[tuple[str, str, str]]  # name, path and description of each data folder
 
 
 def write_card(
@@ -63,23 +90,36 @@ def write_card(
     best: Mapping[str, Any] | None = None,
     chain: ChainFacts | None = None,
 ) -> Path:
-    """Write the model card of the network that a run made and that is saved in `folder`.
+    """Write the model card of an exported network.
 
-    `step` is that of the weights. Where they are the best of the run, `best` has the `name` of the number that says so
-    and its `value`. With `chain`, the card describes every stage, of which `record` is the last.
+    Args:
+        folder: The exported network, which must contain its config.json.
+        record: The run that trained it.
+        step: The optimizer step of the weights.
+        name: The card's title.
+        command: The command that reproduces the weights.
+        best: If these are the run's best weights, the `name` and `value` of the metric that selected them.
+        chain: The chain whose last stage is `record`. The card then describes every stage.
+
+    Returns:
+        The path of the card.
     """
     config = json.loads((folder / "config.json").read_text(encoding="utf-8"))
+
+    # Credit the weights from which the run, or any stage of the chain, started
     records = [record] if chain is None else [stage.record for stage in chain.stages if stage.record]
-    origins = [each.origin for each in records if each.origin.get("licence")]
-    base_model = next(filter(None, (each.origin.get("repo_id") for each in records)), None)
-    omitted = _OF_OWN_ENCODERS if config.get("encoder") else ()
-    architecture = [(name, config[name]) for name in _ARCHITECTURE if name in config and name not in omitted]
+    origins = [run.origin for run in records if run.origin.get("licence")]
+    base_model = next(filter(None, (run.origin.get("repo_id") for run in records)), None)
+
+    omitted = _BUILTIN_ENCODER_KEYS if config.get("encoder") else ()
+    architecture = [(key, config[key]) for key in _ARCHITECTURE_KEYS if key in config and key not in omitted]
     versions = [(package, version) for package, version in record.versions.items() if version is not None]
+
     sections = [
         card_header(license=licence, base_model=base_model, tags=_TAGS),
         f"# {markdown_text(name)}",
-        _summary(record, step, best) if chain is None else _chain_summary(chain),
-        _loading(config.get("model_type")),
+        _run_summary(record, step, best) if chain is None else _chain_summary(chain),
+        _loading_section(config.get("model_type")),
         encoder_note(config),
         "## Architecture\n\n" + markdown_table(("property", "value"), architecture),
         f"## Reproducing\n\n{markdown_block(command)}",
@@ -97,10 +137,11 @@ def write_card(
 
 
 def _run_sections(record: RunRecord, step: int, heading: str) -> list[str]:
+    """Return the sections on training, data and metrics; `heading` is their Markdown prefix, such as `##`."""
     return [
         f"{heading} Training\n\n" + markdown_table(("property", "value"), record.facts(step).items()),
-        f"{heading} Data\n\n" + markdown_table(("property", "value"), _data(record.data)),
-        f"{heading} Measured\n\n" + _measured(record, step),
+        f"{heading} Data\n\n" + markdown_table(("property", "value"), _data_rows(record.data)),
+        f"{heading} Measured\n\n" + _format_metrics(record, step),
     ]
 
 
@@ -120,43 +161,52 @@ def _chain_sections(chain: ChainFacts) -> Iterator[str]:
             yield from _run_sections(stage.record, stage.record.step, "###")
 
 
-def _summary(record: RunRecord, step: int, best: Mapping[str, Any] | None) -> str:
-    text = f"{_what_it_is(record)}, using the recipe {markdown_code(record.recipe)}."
-    after = f"These are the weights after {step:,}" + (f" of {record.length:,} steps" if record.length else " steps")
+def _run_summary(record: RunRecord, step: int, best: Mapping[str, Any] | None) -> str:
+    """Return the opening paragraph, with a note if the weights are not those at the end of the run."""
+    text = f"{_describe_training(record)}, using the recipe {markdown_code(record.recipe)}."
+    total = f" of {record.length:,} steps" if record.length else " steps"
+    progress = f"These are the weights after {step:,}{total}"
     if best is not None:
         return (
-            f"{text}\n\n> **Best weights of the run, not the last.** {after}, selected for their "
+            f"{text}\n\n> **Best weights of the run, not the last.** {progress}, selected for their "
             f"{markdown_code(best['name'])} of {best['value']:.5g}, which makes that figure optimistic."
         )
-    return f"{text}\n\n> **Intermediate checkpoint.** {after}." if record.length and step < record.length else text
+    if record.length and step < record.length:
+        return f"{text}\n\n> **Intermediate checkpoint.** {progress}."
+    return text
 
 
-def _what_it_is(record: RunRecord) -> str:
-    kind, weights = record.config.get("kind", "pretrain"), record.setting("start", "weights")
-    name = markdown_code(Path(weights).name or weights) if weights else None
+def _describe_training(record: RunRecord) -> str:
+    """Describe the task and the initial weights in one clause."""
+    kind = record.config.get("kind", "pretrain")
+    weights = record.setting("start", "weights")
+    weights_name = markdown_code(Path(weights).name or weights) if weights else None
+
     if kind == "pretrain":
-        onwards = f", continuing from {name}" if name else ""
+        continued = f", continuing from {weights_name}" if weights_name else ""
         method = markdown_code(record.setting("method", "name"))
-        return f"A network pretrained on video without labels, with {method}{onwards}"
+        return f"A network pretrained on video without labels, with {method}{continued}"
     if kind == "segment_motion":
-        start = name or "an untrained encoder"
+        start = weights_name or "an untrained encoder"
         return f"A moving-object segmenter, trained on the optical flow of unlabelled videos, starting from {start}"
     head = {"flow": "an optical flow head", "segmentation": "a segmentation head"}[kind]
     trained = "only the head" if record.setting("start", "freeze") else "the whole network"
-    return f"A network with {head}, finetuned ({trained}) from {name or 'an untrained network'}"
+    return f"A network with {head}, finetuned ({trained}) from {weights_name or 'an untrained network'}"
 
 
-def _loading(kind: str) -> str:
-    if kind == "midway_motion_segmenter":
+def _loading_section(model_type: str) -> str:
+    if model_type == "midway_motion_segmenter":
         return "## Loading\n\n```bash\nmidway-hub segment-motion VIDEO --model path/to/this/folder\n```"
-    name, call = ("MidwayNetwork", "MidwayNetwork.from_pretrained") if kind == "midway" else ("load_encoder",) * 2
+    name = "MidwayNetwork" if model_type == "midway" else "load_encoder"
+    call = "MidwayNetwork.from_pretrained" if model_type == "midway" else "load_encoder"
     return f'## Loading\n\n```python\nfrom midway_hub import {name}\n\nnet = {call}("path/to/this/folder")\n```'
 
 
-def _data(data: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+def _data_rows(data: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Yield the table rows that summarise a run's data.json."""
     fingerprint = data.get("fingerprint", {})
     for name, value in fingerprint.items():
-        if name in _LISTS:
+        if name in _COUNTED_KEYS:
             yield name, len(value)
         elif value != "" and not isinstance(value, Mapping):
             yield name, value
@@ -165,38 +215,48 @@ def _data(data: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     yield "rejected files", len(data.get("rejected", ()))
 
 
-def _measured(record: RunRecord, step: int) -> str:
+def _format_metrics(record: RunRecord, step: int) -> str:
+    """Tabulate the last finite value of each metric that was logged up to `step`."""
     rows = []
     for metric, values in record.series.items():
-        logged = [(v, at) for at, v in zip(record.steps, values, strict=True) if at <= step and math.isfinite(v)]
-        if logged and not any(word in metric for word in _NO_RESULTS):
-            rows.append((metric, f"{logged[-1][0]:.5g}", f"{logged[-1][1]:,}"))
+        logged = [
+            (logged_step, value)
+            for logged_step, value in zip(record.steps, values, strict=True)
+            if logged_step <= step and math.isfinite(value)
+        ]
+        if logged and not any(word in metric for word in _EXCLUDED_METRICS):
+            last_step, last_value = logged[-1]
+            rows.append((metric, f"{last_value:.5g}", f"{last_step:,}"))
     if not rows:
         return "Nothing was logged up to this step."
     text = "The last values logged up to the exported step; training losses are averaged over the logging interval."
     return f"{text}\n\n" + markdown_table(("metric", "value", "step"), rows)
 
 
-def command_of(record: RunRecord, load: LoadRecipe | None = None) -> str:
-    """Put together the command that makes a run again: its recipe, and every setting in which the run differs.
+def reproduction_command(record: RunRecord, load: LoadRecipe | None = None) -> str:
+    """Build the command that reproduces a run: its recipe, and an override for every setting that differs from it.
 
-    The place of the data is left for the reader to fill in. Without `load`, or where there is no such recipe any more,
-    the command is that of the run's own `config.yaml`.
+    Data paths are replaced by the placeholder `PATH`. Without `load`, or if the recipe can no longer be loaded, the
+    command refers to the run's `config.yaml` instead.
     """
     command = ["python", "-m", "midway_hub.training", record.config.get("kind", "pretrain")]
     recipe = record.recipe
     try:
-        wanted = load(recipe, ()).to_dict() if load else None
+        recipe_config = load(recipe, ()).to_dict() if load else None
     except (ValueError, OSError):
-        wanted = None
-    if wanted is None:
+        recipe_config = None
+    if recipe_config is None:
         return f"{shlex.join(command)} config.yaml  # from the run directory"
+
     settings = flatten(record.config)
-    changed = [key for key in differences(wanted, record.config) if key in settings.keys() - {"recipe", "description"}]
-    return shlex.join([*command, recipe, *(f"{key}={_value(key, settings[key])}" for key in changed)])
+    overridable = settings.keys() - {"recipe", "description"}
+    changed = [key for key in differences(recipe_config, record.config) if key in overridable]
+    overrides = [f"{key}={_format_override(key, settings[key])}" for key in changed]
+    return shlex.join([*command, recipe, *overrides])
 
 
-def _value(key: str, value: Any) -> str:
+def _format_override(key: str, value: Any) -> str:
     if not isinstance(value, str):
         return json.dumps(value)
-    return "PATH" if key.endswith(("path", "images", "labels", "root")) or ".roots." in key else value
+    is_path = key.endswith(("path", "images", "labels", "root")) or ".roots." in key
+    return "PATH" if is_path else value

@@ -23,14 +23,14 @@ from midway_hub.models.auto import load_encoder
 from midway_hub.models.parts import IncompatibleHeadError
 from midway_hub.training.engine.checkpoint import BEST, CheckpointError, checkpoint_steps, verify
 from midway_hub.training.engine.protocol import Trainable
-from midway_hub.training.report.card import ChainFacts, LoadRecipe, command_of, write_card
+from midway_hub.training.report.card import ChainFacts, LoadRecipe, reproduction_command, write_card
 from midway_hub.training.report.record import read_run
 
 _log = logging.getLogger("midway_hub")
 
 Dtype = Literal["float32", "float16", "bfloat16"]
 DTYPES = ("float32", "float16", "bfloat16")
-SIDE = 64
+GOLDEN_IMAGE_SIZE = 64  # pixels; side of the fixed image from which reference features are computed
 
 
 class ExportError(RuntimeError):
@@ -38,7 +38,7 @@ class ExportError(RuntimeError):
 
 
 class JoinError(RuntimeError):
-    """Two networks cannot be joined: what their heads read differs."""
+    """Heads cannot be joined: they were trained on different weights, or there is no head to add."""
 
 
 def export_run(
@@ -56,28 +56,33 @@ def export_run(
     finish: Callable[[Any], Any] = lambda network: network,
     chain: ChainFacts | None = None,
 ) -> Path:
-    """Write a run's weights as a network of the hub, with processor, golden outputs and a card.
+    """Export a run's weights as a loadable network, with its processor, golden outputs and model card.
 
-    What pretraining trained beside the network is written into a file of its own, `heads.safetensors`: runs that
-    continue from the weights take it up, and nothing else needs it.
+    The pretraining heads are saved separately, in `heads.safetensors`. Only runs that continue from the weights use it.
 
-    The folder is made beside its place, loaded strictly, its outputs compared, and only then moved there. The run may
-    still be training: nothing of it is changed.
+    The export is atomic: it is written to a temporary folder, loaded strictly and verified, and only then moved to
+    `out`. The run directory is only read, so the run may still be training.
 
     Args:
-        out: Folder to write; it must not hold anything yet.
-        build: Makes the method from the run's configuration (`config.yaml` as plain values).
-        step: Which checkpoint; by default the newest whole one.
-        licence: SPDX name of the weights' licence, such as `"cc-by-4.0"`, for the card; by default none is stated.
-        command: The command that the run was made with, for the card; by default put together from the configuration.
-        load: Reads recipes of the run's kind, so that the command says in what the run differs from its recipe.
-        best: Take the best weights that the run has kept (`evaluation.keep_best`) instead of the last ones.
-        finish: What is done to the network before it is written, such as giving it heads of other runs.
-        chain: The chain whose last stage the run is; the card then describes all of its stages.
+        out: The folder to write; it must be empty or not exist.
+        build: Builds the method from the run's configuration (`config.yaml` as a dictionary).
+        step: The checkpoint to export. Default: the newest complete one.
+        licence: SPDX identifier of the weights' licence for the card, such as `"cc-by-4.0"`. Default: none is stated.
+        name: The card's title. Default: the name of `out`.
+        command: The training command for the card. Default: derived from the configuration.
+        load: Loads recipes of the run's kind, so that the derived command can be the recipe plus overrides.
+        best: Export the best weights that the run has kept (`evaluation.keep_best`) instead of the last ones.
+        finish: Applied to the network before it is written, for example to attach the heads of other runs.
+        chain: The chain whose last stage this run is. The card then describes all of its stages.
+
+    Returns:
+        `out`.
 
     Raises:
-        ExportError: There is no whole checkpoint, it does not fit the configuration or holds no best weights where
-            those are wanted, or the written network does not do what the trained one does.
+        ExportError: There is no complete checkpoint; it does not match the configuration, has non-finite weights, or
+            lacks the requested best weights; or the exported network fails verification.
+        FileExistsError: `out` is not empty.
+        ValueError: The dtype is unknown, or both `best` and `step` are given.
     """
     out = Path(out)
     if dtype not in DTYPES:
@@ -85,56 +90,66 @@ def export_run(
     if best and step is not None:
         raise ValueError(f"use either --best or --step, not both; got step {step}")
     need_empty(out)
+
+    # Select the weights
     record = read_run(run_dir)
     if not record.config:
         raise ExportError(f"{record.directory} cannot be exported: {'; '.join(record.unreadable)}")
-    checkpoint = _newest_whole(record.directory, step)
-    kept = _kept_best(checkpoint) if best else None
-    step = kept["step"] if kept else int(checkpoint.name.removeprefix("step_"))
+    checkpoint = _find_checkpoint(record.directory, step)
+    best_info = _read_best_info(checkpoint) if best else None
+    step = best_info["step"] if best_info else int(checkpoint.name.removeprefix("step_"))
+    weights = checkpoint / (BEST if best_info else "network.safetensors")
+
+    # Rebuild the network
     trainable = build(record.config)
-    trained = finish(_restored(trainable, checkpoint / (BEST if kept else "network.safetensors"), record.directory))
+    trained = finish(_restore_network(trainable, weights, record.directory))
+
+    # Write to a temporary folder, which becomes `out` if the export passes verification
     remove_partials(out.parent, f".{glob.escape(out.name)}.*")
     with whole_folder(out) as folder:
-        _write(trained, trainable.heads(), folder, getattr(torch, dtype))
-        command = command or command_of(record, load)
+        _save_network(trained, trainable.heads(), folder, getattr(torch, dtype))
+        command = command or reproduction_command(record, load)
         name = name or out.name
-        write_card(folder, record, step=step, licence=licence, name=name, command=command, best=kept, chain=chain)
-        _check(folder)
+        write_card(folder, record, step=step, licence=licence, name=name, command=command, best=best_info, chain=chain)
+        _verify_export(folder)
         need_empty(out)
     _log.info("exported step %d of %s to %s", step, record.directory, out)
     return out
 
 
 def set_export_aside(run_dir: Path) -> None:
-    """Give what a run exported the name of its step, `export_step_N`, before the run continues for longer."""
-    export, steps = run_dir / "export", checkpoint_steps(run_dir)
+    """Rename a run's folder `export` to `export_step_N`, before the run is extended."""
+    export = run_dir / "export"
+    steps = checkpoint_steps(run_dir)
     if export.exists() and steps:
-        aside = run_dir / f"export_step_{steps[-1]}"
-        export.rename(aside)
-        _log.info("the export of step %d was moved to %s", steps[-1], aside)
+        renamed = run_dir / f"export_step_{steps[-1]}"
+        export.rename(renamed)
+        _log.info("the export of step %d was moved to %s", steps[-1], renamed)
 
 
-def _newest_whole(run_dir: Path, step: int | None) -> Path:
-    """Return the folder of the checkpoint asked for, or of the newest whole one."""
-    steps, wrong = checkpoint_steps(run_dir), []
+def _find_checkpoint(run_dir: Path, step: int | None) -> Path:
+    """Return the folder of the checkpoint at `step`, or of the newest complete one if `step` is None."""
+    steps = checkpoint_steps(run_dir)
     if step is not None and step not in steps:
         raise ExportError(f"{run_dir} has no checkpoint at step {step}; available steps: {steps or 'none'}")
+
+    errors = []
     for candidate in [step] if step is not None else reversed(steps):
         folder = run_dir / "checkpoints" / f"step_{candidate}"
         try:
             verify(folder)
             return folder
         except CheckpointError as error:
-            wrong.append(str(error))
+            errors.append(str(error))
             _log.warning("%s", error)
     raise ExportError(
-        f"{run_dir} has no complete checkpoint ({'; '.join(wrong) or 'none was saved'}); resume the run until it "
+        f"{run_dir} has no complete checkpoint ({'; '.join(errors) or 'none was saved'}); resume the run until it "
         "saves one"
     )
 
 
-def _kept_best(checkpoint: Path) -> dict[str, Any]:
-    """Return which weights the run has found best: step, name of the number, and its value."""
+def _read_best_info(checkpoint: Path) -> dict[str, Any]:
+    """Return the `step` of the run's best weights, and the `name` and `value` of the metric that selected them."""
     best = read_json(checkpoint / "engine.json", "export another step").get("best")
     if best is None:
         raise ExportError(
@@ -144,59 +159,69 @@ def _kept_best(checkpoint: Path) -> dict[str, Any]:
     return best
 
 
-def _restored(trainable: Trainable, weights: Path, run_dir: Path) -> PreTrainedModel:
+def _restore_network(trainable: Trainable, weights: Path, run_dir: Path) -> PreTrainedModel:
+    """Load the weights into `trainable`, and return the network that it exports."""
     try:
         trainable.network.load_state_dict(load_file(weights))
     except RuntimeError as error:
         raise ExportError(f"the checkpoint of {run_dir} does not match its config.yaml: {error}") from error
+
     exported = trainable.export()
-    broken = [key for key, value in exported.state_dict().items() if not torch.isfinite(value).all()]
-    if broken:
-        raise ExportError(f"the weights of {run_dir} are not finite: {', '.join(broken[:5])}; export an earlier step")
+    non_finite = [key for key, value in exported.state_dict().items() if not torch.isfinite(value).all()]
+    if non_finite:
+        raise ExportError(
+            f"the weights of {run_dir} are not finite: {', '.join(non_finite[:5])}; export an earlier step"
+        )
     return exported
 
 
-def _write(network: PreTrainedModel, heads: dict[str, Tensor], folder: Path, dtype: torch.dtype) -> None:
+def _save_network(network: PreTrainedModel, heads: dict[str, Tensor], folder: Path, dtype: torch.dtype) -> None:
     network.to(dtype).save_pretrained(folder)
+
+    # Golden outputs, computed from the weights after their conversion to `dtype`
     if isinstance(network, MidwayNetwork):
         save_golden(MidwayNetwork.from_pretrained(folder), folder)
     else:
-        save_file({"features": _features(network)}, folder / GOLDEN, metadata={"format": "pt"})
+        save_file({"features": _golden_features(network)}, folder / GOLDEN, metadata={"format": "pt"})
+
+    # Pretraining heads; integer tensors keep their dtype
     if heads:
         dtypes = {name: dtype if value.is_floating_point() else None for name, value in heads.items()}
-        stored = {name: value.to("cpu", dtypes[name], copy=True) for name, value in heads.items()}
-        save_file(stored, folder / HEADS, metadata={"format": "pt"})
+        tensors = {name: value.to("cpu", dtypes[name], copy=True) for name, value in heads.items()}
+        save_file(tensors, folder / HEADS, metadata={"format": "pt"})
 
 
 @torch.no_grad()
-def _features(network: Any) -> Tensor:
-    """Features of a fixed image, float32 on the CPU."""
-    picture = torch.linspace(-2, 2, 3 * SIDE * SIDE).reshape(1, 3, SIDE, SIDE)
-    return network.float().encode(picture).last.contiguous()
+def _golden_features(network: Any) -> Tensor:
+    """Compute the features of a fixed image, in float32 on the CPU."""
+    size = GOLDEN_IMAGE_SIZE
+    image = torch.linspace(-2, 2, 3 * size * size).reshape(1, 3, size, size)
+    return network.float().encode(image).last.contiguous()
 
 
-def _check(folder: Path) -> None:
+def _verify_export(folder: Path) -> None:
+    """Load an exported network, and raise an ExportError if it fails its checks or differs from its golden outputs."""
     loaded = load_encoder(folder)
     if isinstance(loaded, MidwayNetwork):
         failed = [f"{check.name}: {check.detail}" for check in verify_network(folder) if check.passed is False]
         if failed:
             raise ExportError(f"the exported network failed verification: {'; '.join(failed)}")
-    elif not torch.allclose(_features(loaded), load_file(folder / GOLDEN)["features"], rtol=1e-3, atol=1e-4):
+    elif not torch.allclose(_golden_features(loaded), load_file(folder / GOLDEN)["features"], rtol=1e-3, atol=1e-4):
         raise ExportError("the exported encoder's features differ from those of the trained one")
 
 
 def join_heads(
     network: MidwayNetwork, folder: Path, settings: Mapping[str, Mapping[str, Any]] | None = None
 ) -> MidwayNetwork:
-    """Return a copy of a network with the heads that it lacks taken from another checkpoint.
+    """Return a copy of a network, extended by the heads that only another checkpoint has.
 
     Args:
-        network: The network. It keeps its own heads.
+        network: Keeps its own heads.
         folder: The other checkpoint.
-        settings: Values of the heads' configurations to override, by task.
+        settings: Overrides of the heads' configurations, by task.
 
     Raises:
-        JoinError: A head reads features of other weights, or the other checkpoint has no head to add.
+        JoinError: A head was trained on a different encoder or dynamics, or the checkpoint has no head to add.
     """
     tasks = [task for task in MidwayConfig.from_pretrained(folder).head_configs if task not in network.heads]
     if not tasks:

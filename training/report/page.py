@@ -1,4 +1,4 @@
-"""The page of a run, written from its directory alone."""
+"""A self-contained HTML report of a run, generated from its directory alone."""
 
 import io
 import math
@@ -19,11 +19,12 @@ from midway_hub.media.files import write_text
 from midway_hub.media.finding import natural_key
 from midway_hub.training.report.record import RunRecord, flatten, read_run
 
-REPORT, SAMPLES = "report.html", "samples"
-SILENT_AFTER = 600.0  # seconds without a heartbeat after which a run that is marked as running counts as silent
+REPORT_FILE = "report.html"
+SAMPLES_FOLDER = "samples"
+HEARTBEAT_TIMEOUT = 600.0  # seconds without a heartbeat after which the report warns that a running run may have died
 
-_LOOKS = {"finished": "good", "running": "", "interrupted": ""}
-_TOP = """
+_STATE_CSS_CLASSES = {"finished": "good", "running": "", "interrupted": ""}  # any other state is "bad"
+_HEADER_TEMPLATE = """
 <h1>{{ name }}<span class="state {{ look }}">{{ state }}</span></h1>
 <progress value="{{ record.step }}" max="{{ record.length or 1 }}"></progress>
 <p class="soft">step {{ "{:,}".format(record.step) }}
@@ -31,7 +32,7 @@ _TOP = """
 {{ facts }}
 {% for warning in warnings %}<p class="warning">{{ warning }}</p>{% endfor %}
 """
-_PLOTS = """
+_PLOTS_TEMPLATE = """
 <div class="plots">{% for plot in plots %}
 <figure class="plot"><h3>{{ plot.title }}{% if plot.logarithmic %} <span class="soft">(log scale)</span>{% endif %}</h3>
 {{ draw(plot, steps) }}
@@ -46,46 +47,58 @@ _PLOTS = """
 def write_report(
     run_dir: str | Path, *, sheets: Mapping[str, Picture] | None = None, out: str | Path | None = None
 ) -> Path:
-    """Write the page of a run; it may still be running, have crashed, or have logged nothing yet.
+    """Write the HTML report of a run, which may still be running, have crashed, or have logged nothing yet.
 
     Args:
-        sheets: Pictures by caption, shown before those under `samples/` of the run directory.
-        out: Where to; by default `report.html` in the run directory.
+        sheets: Images by caption, shown before those in `samples/` of the run directory.
+        out: The file to write. Default: `report.html` in the run directory.
 
     Returns:
-        The page. Everything is inside it, so it can be sent by mail.
+        The path of the report. The file is self-contained, so it can be sent by email.
     """
     record = read_run(run_dir)
-    events, steps = list(_events(record)), defaultdict(list)
+
+    # Resumes and incidents are listed in a table, and marked in every plot
+    events = list(_list_events(record))
+    event_steps = defaultdict(list)
     for step, kind, _ in events:
-        steps[kind].append(step)
-    pictures = [*(sheets or {}).items(), *_samples(record.directory / SAMPLES)]
-    reasons = [(number.get("name"), number.get("value"), number.get("reason")) for number in record.derived]
-    settings, versions = (table(("name", "value"), flatten(each).items()) for each in (record.config, record.versions))
-    how = {"steps": steps, "draw": draw, "colours": COLOURS}
+        event_steps[kind].append(step)
+
+    # Sections
+    images = [*(sheets or {}).items(), *_find_samples(record.directory / SAMPLES_FOLDER)]
+    derived = [(quantity.get("name"), quantity.get("value"), quantity.get("reason")) for quantity in record.derived]
+    settings = table(("name", "value"), flatten(record.config).items())
+    versions = table(("name", "value"), flatten(record.versions).items())
+    plot_context = {"steps": event_steps, "draw": draw, "colours": COLOURS}
     sections = {
         "Incidents": table(("step", "event", "detail"), events),
-        **{title: html(_PLOTS, plots=plots, **how) for title, plots in plots_of(record).items()},
-        "Samples": embed(pictures),
-        "Data": _data(record.data) if record.data else Markup(),
-        "Training plan": table(("quantity", "value", "derived from"), reasons),
+        **{title: html(_PLOTS_TEMPLATE, plots=plots, **plot_context) for title, plots in make_plots(record).items()},
+        "Samples": embed(images),
+        "Data": _data_section(record.data) if record.data else Markup(),
+        "Training plan": table(("quantity", "value", "derived from"), derived),
         "Settings": folded("All settings", settings) + folded("Versions", versions),
     }
-    path = Path(out) if out is not None else record.directory / REPORT
-    name, state = record.directory.resolve().name, record.run.get("state", "unknown")
-    about = {"name": name, "state": state, "look": _LOOKS.get(state, "bad"), "record": record}
-    top = html(_TOP, facts=facts(_facts(record)), warnings=_warnings(record), **about)
-    write_text(path, page(name, top, sections, made=f"from {record.directory}"))
+
+    # Header
+    name = record.directory.resolve().name
+    state = record.run.get("state", "unknown")
+    header_context = {"name": name, "state": state, "look": _STATE_CSS_CLASSES.get(state, "bad"), "record": record}
+    header = html(_HEADER_TEMPLATE, facts=facts(_summary_rows(record)), warnings=_warnings(record), **header_context)
+
+    path = Path(out) if out is not None else record.directory / REPORT_FILE
+    write_text(path, page(name, header, sections, made=f"from {record.directory}"))
     return path
 
 
-def _facts(record: RunRecord) -> dict[str, Any]:
-    run, found = record.run, record.facts(record.step)
-    if losses := [loss for loss in record.series.get("loss", ()) if math.isfinite(loss)]:
-        found["last loss"] = f"{losses[-1]:.4g}"
+def _summary_rows(record: RunRecord) -> dict[str, Any]:
+    run = record.run
+    rows = record.facts(record.step)
+    losses = [loss for loss in record.series.get("loss", ()) if math.isfinite(loss)]
+    if losses:
+        rows["last loss"] = f"{losses[-1]:.4g}"
     if "started" in run:
-        found |= {"started": _moment(run["started"]), "last heartbeat": _moment(run["heartbeat"]["time"])}
-    return found
+        rows |= {"started": _format_time(run["started"]), "last heartbeat": _format_time(run["heartbeat"]["time"])}
+    return rows
 
 
 def _warnings(record: RunRecord) -> Iterator[str]:
@@ -93,10 +106,10 @@ def _warnings(record: RunRecord) -> Iterator[str]:
     if "error" in run:
         yield run["error"]
     if run.get("state") == "running" and "heartbeat" in run:
-        silent = time.time() - datetime.fromisoformat(run["heartbeat"]["time"]).timestamp()
-        if silent > SILENT_AFTER:
+        elapsed = time.time() - datetime.fromisoformat(run["heartbeat"]["time"]).timestamp()
+        if elapsed > HEARTBEAT_TIMEOUT:
             yield (
-                f"The run is marked as running, but its last heartbeat was {silent / 60:.0f} minutes before this "
+                f"The run is marked as running, but its last heartbeat was {elapsed / 60:.0f} minutes before this "
                 "report was written. If the process has died, use `resume` to continue from the last checkpoint."
             )
     if count := run.get("incident_count", len(run.get("incidents", ()))):
@@ -106,43 +119,49 @@ def _warnings(record: RunRecord) -> Iterator[str]:
     yield from record.unreadable
 
 
-def _events(record: RunRecord) -> Iterator[tuple[int, str, str]]:
-    """Yield step, kind and details of what happened to the run: resumes, signals, steps that were not taken."""
-    happened = [{**resume, "kind": "resumed"} for resume in record.run.get("resumes", ())]
-    for event in sorted([*happened, *record.run.get("incidents", ())], key=lambda event: event["step"]):
-        details = [f"time {_moment(event['time'])}"] if "time" in event else []
-        details += [f"{name} {_said(value)}" for name, value in event.items() if name not in ("step", "kind", "time")]
+def _list_events(record: RunRecord) -> Iterator[tuple[int, str, str]]:
+    """Yield the step, kind and details of each resume and incident (such as a signal or a skipped step), by step."""
+    resumes = [{**resume, "kind": "resumed"} for resume in record.run.get("resumes", ())]
+    for event in sorted([*resumes, *record.run.get("incidents", ())], key=lambda event: event["step"]):
+        details = [f"time {_format_time(event['time'])}"] if "time" in event else []
+        details += [
+            f"{name} {_format_value(value)}" for name, value in event.items() if name not in ("step", "kind", "time")
+        ]
         yield event["step"], event["kind"], "; ".join(details)
 
 
-def _said(value: Any) -> str:
+def _format_value(value: Any) -> str:
+    """Format nested mappings and lists on one line."""
     if isinstance(value, Mapping):
-        return ", ".join(f"{name.replace('_', ' ')} {_said(item)}" for name, item in value.items())
-    return " | ".join(map(_said, value)) if isinstance(value, list) else str(value)
+        return ", ".join(f"{name.replace('_', ' ')} {_format_value(item)}" for name, item in value.items())
+    return " | ".join(map(_format_value, value)) if isinstance(value, list) else str(value)
 
 
-def _moment(text: str) -> str:
-    return datetime.fromisoformat(text).astimezone().strftime("%Y-%m-%d %H:%M:%S")
+def _format_time(timestamp: str) -> str:
+    """Format an ISO timestamp in local time."""
+    return datetime.fromisoformat(timestamp).astimezone().strftime("%Y-%m-%d %H:%M:%S")
 
 
-def _samples(folder: Path) -> Iterator[tuple[str, Path]]:
+def _find_samples(folder: Path) -> Iterator[tuple[str, Path]]:
+    """Yield a caption and the path of each image in a folder."""
     for path in sorted(folder.glob("*"), key=lambda path: natural_key(path.name)):
         if path.suffix.lower() in (".png", ".jpg", ".jpeg"):
-            yield f"sample {path.stem}" if path.stem.isdigit() else path.stem.replace("_", " "), path
+            caption = f"sample {path.stem}" if path.stem.isdigit() else path.stem.replace("_", " ")
+            yield caption, path
 
 
-def _data(data: Mapping[str, Any]) -> Markup:
-    rejected = [(each["file"], each["reason"]) for each in data.get("rejected", ())]
-    return table(("fingerprint", ""), flatten(data.get("fingerprint", {})).items()) + (
-        folded(f"{len(rejected)} files were rejected", table(("file", "reason"), rejected))
-        or Markup("<p>No files were rejected.</p>")
-    )
+def _data_section(data: Mapping[str, Any]) -> Markup:
+    rejected = [(entry["file"], entry["reason"]) for entry in data.get("rejected", ())]
+    fingerprint = table(("fingerprint", ""), flatten(data.get("fingerprint", {})).items())
+    rejected_files = folded(f"{len(rejected)} files were rejected", table(("file", "reason"), rejected))
+    return fingerprint + (rejected_files or Markup("<p>No files were rejected.</p>"))
 
 
-# -- curves ------------------------------------------------------------------------------------------------------------
+# -- plots -------------------------------------------------------------------------------------------------------------
 
 
-GROUPS = (  # the first pattern that fits a metric's whole name decides
+# A metric belongs to the first group whose pattern matches its entire name
+METRIC_GROUPS = (
     ("clock", r"time|timestamp|epoch"),
     ("speed", r"(?:.*/)?(.*per_second|seconds.*|.*wait|.*memory.*)"),
     ("probes", r".+/.+"),
@@ -158,6 +177,7 @@ GROUPS = (  # the first pattern that fits a metric's whole name decides
     ("total", r".*loss.*"),
     ("others", r".*"),
 )
+# The groups in each section of the report; `clock` is not plotted
 SECTIONS = {
     "Losses": ("total", "dino", "dynamics", "teacher", "task", "error"),
     "Probes": ("probes",),
@@ -166,24 +186,25 @@ SECTIONS = {
     "Speed and data wait": ("speed",),
     "Others": ("others",),
 }
-TITLES = {
+# Groups whose metrics share one plot, with its title
+GROUP_TITLES = {
     "total": "Total",
     "dino": "DINO",
     "error": "End-point error",
     "gradients": "Gradient norms",
     "clipped": "Fraction of gradients clipped",
 }
-LOGARITHMIC = {"total", "dynamics", "gradients", "others"}
-WIDEST_LINEAR = 30.0
-"""From this ratio of the largest to the smallest value on, plots of these groups have a logarithmic axis."""
 
-EXACT = {"schedules", "probes"}
-SMOOTHED_OVER = 0.02  # share of the run that the running mean of every other group's metrics is taken over
+LOG_SCALE_GROUPS = {"total", "dynamics", "gradients", "others"}
+MAX_LINEAR_RATIO = 30.0  # these groups get a log scale if the ratio of the largest to the smallest value exceeds this
 
-MOST_NAMED = 20
+UNSMOOTHED_GROUPS = {"schedules", "probes"}
+SMOOTHING_FRACTION = 0.02  # window of the running mean for all other groups, as a fraction of the logged values
+
+MAX_TOOLTIP_STEPS = 20  # steps listed in the tooltip of an event marker
 COLOURS = ("#2866c4", "#d9822b", "#1a8f6b", "#b8479b", "#7a5fd0", "#a8882a", "#2a96b5", "#8d6a52")
 
-_LOOK: Any = {
+_MATPLOTLIB_STYLE: Any = {
     "svg.fonttype": "none",
     "path.simplify_threshold": 1.0,
     "font.size": 9,
@@ -198,13 +219,13 @@ _LOOK: Any = {
 
 @dataclass(frozen=True)
 class Curve:
-    """A metric where it is finite."""
+    """The finite values of one metric."""
 
     name: str
-    label: str  # what tells it apart from the others of its plot
+    label: str  # shown in the legend
     steps: np.ndarray
     values: np.ndarray
-    smooth: np.ndarray | None  # the running mean; None for a metric that is not noisy
+    smooth: np.ndarray | None  # the running mean; None if the metric is not smoothed
 
 
 @dataclass(frozen=True)
@@ -214,53 +235,65 @@ class Plot:
     title: str
     curves: list[Curve]
     logarithmic: bool
-    reference: tuple[str, float] | None = None
+    reference: tuple[str, float] | None = None  # label and value of a horizontal line
 
 
-def plots_of(record: RunRecord) -> dict[str, list[Plot]]:
-    """Sort a run's metrics into plots by the title of their section; each metric is in exactly one."""
+def make_plots(record: RunRecord) -> dict[str, list[Plot]]:
+    """Arrange a run's metrics in plots, by section title. Each metric but time and epoch is in exactly one plot."""
+    # Build one curve per metric, and collect the curves by group and plot title
     grouped: dict[str, dict[str, list[Curve]]] = defaultdict(lambda: defaultdict(list))
     for name, logged in record.series.items():
         values = np.array(logged)
         finite = np.isfinite(values)
         if finite.any():
-            group, title, label = _place(name)
-            steps, values = np.array(record.steps)[finite], values[finite]
-            window = 0 if group in EXACT else round(SMOOTHED_OVER * len(values))
+            group, title, label = _classify_metric(name)
+            steps = np.array(record.steps)[finite]
+            values = values[finite]
+            window = 0 if group in UNSMOOTHED_GROUPS else round(SMOOTHING_FRACTION * len(values))
             smooth = running_mean(values, window) if window > 1 else None
-            grouped[group][title].append(Curve(name, label, steps, values, smooth))
+            grouped[group][title].append(Curve(name=name, label=label, steps=steps, values=values, smooth=smooth))
+
+    # A plot with more curves than there are colours is split into several
     sections: dict[str, list[Plot]] = defaultdict(list)
     for section, groups in SECTIONS.items():
         for group in groups:
             for title, curves in grouped[group].items():
-                parts = [curves[start : start + len(COLOURS)] for start in range(0, len(curves), len(COLOURS))]
-                sections[section] += [_plot(record, group, title, part) for part in parts]
+                chunks = [curves[start : start + len(COLOURS)] for start in range(0, len(curves), len(COLOURS))]
+                sections[section] += [_make_plot(record, group, title, chunk) for chunk in chunks]
     return sections
 
 
-def _place(name: str) -> tuple[str, str, str]:
-    """Return a metric's group, the title of its plot, and its label there."""
-    group = next(group for group, pattern in GROUPS if re.fullmatch(pattern, name, re.IGNORECASE))
+def _classify_metric(name: str) -> tuple[str, str, str]:
+    """Return a metric's group, the title of its plot, and its label in the legend."""
+    group = next(group for group, pattern in METRIC_GROUPS if re.fullmatch(pattern, name, re.IGNORECASE))
     if group == "dynamics":
         level = re.search(r"\d+", name)
         return group, f"Dynamics, level {level[0]}" if level else "Dynamics", name
-    words = re.sub("^probe/(?=.+/)", "", name).split("/")
-    if len(words) == 1:
-        return group, TITLES.get(group, name.replace("_", " ")), name
+
+    parts = re.sub("^probe/(?=.+/)", "", name).split("/")
+    if len(parts) == 1:
+        return group, GROUP_TITLES.get(group, name.replace("_", " ")), name
     if group == "speed":
-        return group, "Probe time (seconds)", "/".join(words[:-1])
-    title = f"{words[0]}: {words[-1]}".replace("_", " ")  # all ways to get a number share a plot, baselines included
-    return group, title, "/".join(words[1:-1]) or words[-1]
+        return group, "Probe time (seconds)", "/".join(parts[:-1])
+
+    # `PROBE/VARIANT/METRIC`: all variants of a probe's metric share a plot, including the baselines
+    title = f"{parts[0]}: {parts[-1]}".replace("_", " ")
+    return group, title, "/".join(parts[1:-1]) or parts[-1]
 
 
-def _plot(record: RunRecord, group: str, title: str, curves: list[Curve]) -> Plot:
+def _make_plot(record: RunRecord, group: str, title: str, curves: list[Curve]) -> Plot:
     values = np.concatenate([curve.values for curve in curves])
-    wide = values.min() > 0 and values.max() / values.min() > WIDEST_LINEAR
-    return Plot(title, curves, wide and group in LOGARITHMIC, _collapse(record) if group == "dino" else None)
+    wide_range = values.min() > 0 and values.max() / values.min() > MAX_LINEAR_RATIO
+    return Plot(
+        title=title,
+        curves=curves,
+        logarithmic=wide_range and group in LOG_SCALE_GROUPS,
+        reference=_collapse_reference(record) if group == "dino" else None,
+    )
 
 
-def _collapse(record: RunRecord) -> tuple[str, float] | None:
-    """ln(prototypes): where the DINO loss stays when every view gets the same answer."""
+def _collapse_reference(record: RunRecord) -> tuple[str, float] | None:
+    """Return a reference line at ln(prototypes), the DINO loss of a network that has collapsed to a uniform output."""
     for name, value in flatten(record.config).items():
         if name.endswith("prototypes") and isinstance(value, int) and value > 1:
             return f"collapse: ln({value})", math.log(value)
@@ -269,48 +302,63 @@ def _collapse(record: RunRecord) -> tuple[str, float] | None:
 
 def running_mean(values: Sequence[float] | np.ndarray, window: int) -> np.ndarray:
     """Average every value with those before it, weighted by `exp(-distance / window)`."""
-    decay, total, weight, means = math.exp(-1 / window), 0.0, 0.0, []
+    decay = math.exp(-1 / window)
+    total = 0.0
+    weight = 0.0
+    means = []
     for value in values:
-        total, weight = decay * total + value, decay * weight + 1
+        total = decay * total + value
+        weight = decay * weight + 1
         means.append(total / weight)
     return np.array(means)
 
 
 def draw(plot: Plot, events: Mapping[str, Sequence[int]] | None = None) -> Markup:
-    """Draw a plot as SVG in the page's own colour of text.
+    """Render a plot as inline SVG that inherits the text colour of the page.
 
-    Events, by what happened to the run and at which steps, are lines across it, named to who points at them.
+    Args:
+        events: The steps at which each kind of event occurred. They are drawn as vertical lines with a tooltip.
     """
     from matplotlib import rc_context
     from matplotlib.figure import Figure
     from matplotlib.ticker import EngFormatter, MaxNLocator
 
     events = events or {}
-    with rc_context(_LOOK):
+    with rc_context(_MATPLOTLIB_STYLE):
         figure = Figure(figsize=(4.8, 2.4), layout="constrained")
         axes = figure.subplots()
+
+        # Curves; a smoothed one is drawn on top of its faded raw values
         for number, curve in enumerate(plot.curves):
             marker = "o" if len(curve.values) == 1 else None
             (line,) = axes.plot(curve.steps, curve.values, marker=marker, color=COLOURS[number])
             if curve.smooth is not None:
                 line.set(alpha=0.3, linewidth=0.8)
                 axes.plot(curve.steps, curve.smooth, color=COLOURS[number])
+
+        # Reference line and event markers
         if plot.reference is not None:
             text, value = plot.reference
             axes.axhline(value, color="gray", linestyle="--", linewidth=1)
             axes.annotate(text, (1, value), (0, 2), ("axes fraction", "data"), "offset points", ha="right")
         for number, (kind, steps) in enumerate(events.items()):
-            colour, height = "gray" if kind == "resumed" else "tab:red", axes.get_xaxis_transform()
-            axes.vlines(steps, 0, 1, colour, linewidths=1, transform=height, gid=f"event{number}")
+            colour = "gray" if kind == "resumed" else "tab:red"
+            transform = axes.get_xaxis_transform()
+            axes.vlines(steps, 0, 1, colour, linewidths=1, transform=transform, gid=f"event{number}")
+
+        # Axes
         if plot.logarithmic:
             axes.set_yscale("log")
         axes.xaxis.set_major_formatter(EngFormatter(sep=""))
         axes.xaxis.set_major_locator(MaxNLocator("auto", steps=[1, 2, 5, 10], integer=True))
+
         file = io.StringIO()
-        unwanted = dict.fromkeys(("Creator", "Date", "Format", "Type"))
-        figure.savefig(file, format="svg", transparent=True, metadata=unwanted)
+        no_metadata = dict.fromkeys(("Creator", "Date", "Format", "Type"))
+        figure.savefig(file, format="svg", transparent=True, metadata=no_metadata)
+
+    # Adapt the SVG to the page: inherit the text colour, add the tooltips, and drop the XML header
     svg = file.getvalue().replace("#000000", "currentColor")
     for number, (kind, steps) in enumerate(events.items()):
-        hint = escape(f"{kind}: step {', '.join(map(str, steps[:MOST_NAMED]))}")
-        svg = svg.replace(f'<g id="event{number}">', f"<g><title>{hint}</title>")
+        tooltip = escape(f"{kind}: step {', '.join(map(str, steps[:MAX_TOOLTIP_STEPS]))}")
+        svg = svg.replace(f'<g id="event{number}">', f"<g><title>{tooltip}</title>")
     return Markup(svg[svg.index("<svg") :])

@@ -1,4 +1,4 @@
-"""Reader of a run directory, whatever state the run is in."""
+"""Reading the directory of a run that is running, has finished or has crashed."""
 
 import json
 import math
@@ -10,45 +10,52 @@ from typing import Any, TypeVar
 
 from midway_hub.training.configuration.text import parse_yaml
 
-CONFIG, RUN, DATA, METRICS, DERIVED = "config.yaml", "run.json", "data.json", "metrics.jsonl", "derived.json"
+CONFIG = "config.yaml"
+RUN = "run.json"
+DATA = "data.json"
+METRICS = "metrics.jsonl"
+DERIVED = "derived.json"
 ORIGIN = "origin.json"
 
-_SAMPLES = {"segmentation": "pictures", "segment_motion": "clips of three frames"}
+_SAMPLE_NAMES = {"segmentation": "pictures", "segment_motion": "clips of three frames"}
+"""What a training sample is called, for the kinds of run that do not train on frame pairs."""
 
 T = TypeVar("T", dict[str, Any], list[Any])
 
 
 @dataclass(frozen=True)
 class RunRecord:
-    """The files of a run directory as plain data; empty where there is none yet."""
+    """The contents of a run directory. A field is empty if its file is missing or unreadable."""
 
     directory: Path
     config: dict[str, Any]  # every resolved setting
     run: dict[str, Any]  # state, versions, resumes, incidents, ...
     data: dict[str, Any]  # fingerprint and rejected files
-    derived: list[dict[str, Any]]  # numbers by name, value and reason
-    origin: dict[str, Any]  # whose weights it began with, if any
-    steps: list[int]  # at which something was logged, ascending
-    series: dict[str, list[float]]  # metric at each of `steps`; NaN where it was not logged
-    unreadable: list[str]  # a sentence each
+    derived: list[dict[str, Any]]  # quantities derived from the settings, each with `name`, `value` and `reason`
+    origin: dict[str, Any]  # provenance of the initial weights, if there were any
+    steps: list[int]  # the steps at which metrics were logged, ascending
+    series: dict[str, list[float]]  # each metric's value at each of `steps`; NaN where it was not logged
+    unreadable: list[str]  # one message per missing or corrupt file
 
     def setting(self, section: str, name: str) -> Any:
+        """Return the setting `section.name`, or None if the configuration does not have it."""
         return (self.config.get(section) or {}).get(name)
 
     @property
     def step(self) -> int:
-        """The last step that the run or its log tells of."""
+        """The latest step according to the heartbeat or the metrics."""
         return max(self.run.get("heartbeat", {}).get("step", 0), *self.steps[-1:], 0)
 
     @property
     def length(self) -> int | None:
-        """Optimizer steps of the whole run, if they are known."""
+        """The total number of optimizer steps, if known."""
         return self.run.get("steps") or self.config.get("steps")
 
     @property
     def batch_size(self) -> int | None:
-        """Frame pairs (or pictures) of one optimizer step, if the configuration tells."""
-        visits, pairs = self.setting("data", "visits_per_step"), self.setting("data", "pairs_per_visit")
+        """The number of samples (frame pairs or images) per optimizer step, if known."""
+        visits = self.setting("data", "visits_per_step")
+        pairs = self.setting("data", "pairs_per_visit")
         return self.setting("data", "batch_size") or (visits * pairs if visits and pairs else None)
 
     @property
@@ -60,50 +67,65 @@ class RunRecord:
         return self.run.get("versions", {})
 
     def facts(self, step: int) -> dict[str, Any]:
-        """Describe how the weights after `step` steps were trained."""
-        run, kind = self.run, self.config.get("kind", "pretrain")
-        devices = Counter(run.get("devices", ()))
-        facts: dict[str, Any] = {"recipe": self.recipe}
-        facts["optimizer steps"] = f"{step:,}" + (f" of {self.length:,}" if self.length else "")
-        if self.batch_size:
-            what = _SAMPLES.get(kind, "frame pairs")
-            facts |= {f"{what} per step": f"{self.batch_size:,}", f"{what} seen": f"{step * self.batch_size:,}"}
-        facts["devices"] = ", ".join(f"{n} x {name}" if n > 1 else name for name, n in devices.items()) or "unknown"
-        facts["precision"] = self.setting("engine", "precision") or "unknown"
-        if hours := self._hours(step):
-            facts["training hours"] = f"{hours:.2f}"
-        facts["seed"] = self.config.get("seed", "unknown")
-        if kind != "pretrain":
-            facts["dynamics"] = self.setting("start", "dynamics")
-            facts["encoder for both frames"] = self.setting("start", "encoder")
-        elif start := run.get("start"):
-            facts["starts from"] = f"{start.get('weights')}, sha256 {start.get('sha256')}"
-            said = {number["name"]: number["value"] for number in self.derived}
-            facts |= {name: value for name, value in said.items() if name.startswith(("weights of", "left out"))}
-        if changes := run.get("lengths"):
-            longer = (f"from {each['from']:,} to {each['to']:,} steps at step {each['step']:,}" for each in changes)
-            facts["extended"] = "; ".join(longer)
-        facts["resumes"] = len(run.get("resumes", ()))
-        facts["incidents"] = run.get("incident_count", len(run.get("incidents", ())))
-        quirks = [name for name, on in self.config.get("compat", {}).items() if on is True]
-        return {**facts, "quirks of the released code": ", ".join(quirks) or "none"}
+        """Describe the training up to `step`, as table rows for the report and the model card."""
+        run = self.run
+        kind = self.config.get("kind", "pretrain")
 
-    def _hours(self, step: int) -> float:
-        """Hours of the steps themselves: each line has the mean time of the steps since the line before."""
-        total, before = 0.0, 0
-        for at, seconds in zip(self.steps, self.series.get("seconds_per_step", ()), strict=False):
-            if at <= step and math.isfinite(seconds):
-                total, before = total + (at - before) * seconds, at
-        return total / 3600
+        # Amount of training
+        rows: dict[str, Any] = {"recipe": self.recipe}
+        rows["optimizer steps"] = f"{step:,}" + (f" of {self.length:,}" if self.length else "")
+        if self.batch_size:
+            samples = _SAMPLE_NAMES.get(kind, "frame pairs")
+            rows[f"{samples} per step"] = f"{self.batch_size:,}"
+            rows[f"{samples} seen"] = f"{step * self.batch_size:,}"
+
+        # Hardware and time
+        devices = Counter(run.get("devices", ()))
+        rows["devices"] = ", ".join(f"{n} x {name}" if n > 1 else name for name, n in devices.items()) or "unknown"
+        rows["precision"] = self.setting("engine", "precision") or "unknown"
+        if hours := self._training_hours(step):
+            rows["training hours"] = f"{hours:.2f}"
+
+        # Initialisation
+        rows["seed"] = self.config.get("seed", "unknown")
+        if kind != "pretrain":
+            rows["dynamics"] = self.setting("start", "dynamics")
+            rows["encoder for both frames"] = self.setting("start", "encoder")
+        elif start := run.get("start"):
+            rows["starts from"] = f"{start.get('weights')}, sha256 {start.get('sha256')}"
+            derived = {quantity["name"]: quantity["value"] for quantity in self.derived}
+            rows |= {name: value for name, value in derived.items() if name.startswith(("weights of", "left out"))}
+
+        # History of the run
+        if changes := run.get("lengths"):
+            rows["extended"] = "; ".join(
+                f"from {change['from']:,} to {change['to']:,} steps at step {change['step']:,}" for change in changes
+            )
+        rows["resumes"] = len(run.get("resumes", ()))
+        rows["incidents"] = run.get("incident_count", len(run.get("incidents", ())))
+
+        quirks = [name for name, enabled in self.config.get("compat", {}).items() if enabled is True]
+        return {**rows, "quirks of the released code": ", ".join(quirks) or "none"}
+
+    def _training_hours(self, step: int) -> float:
+        """Sum the time spent in training steps up to `step`."""
+        total_seconds = 0.0
+        previous_step = 0
+        # Each logged value is the mean time of the steps since the previous one
+        for logged_step, seconds in zip(self.steps, self.series.get("seconds_per_step", ()), strict=False):
+            if logged_step <= step and math.isfinite(seconds):
+                total_seconds = total_seconds + (logged_step - previous_step) * seconds
+                previous_step = logged_step
+        return total_seconds / 3600
 
 
 def read_run(run_dir: str | Path) -> RunRecord:
-    """Read the directory of a run that is running, has ended, or crashed while it wrote.
+    """Read a run directory, even if the run is in progress or crashed while writing.
 
-    A damaged or missing file is named in `unreadable`, not raised.
+    Missing and corrupt files do not raise an error, but are listed in `RunRecord.unreadable`.
 
     Raises:
-        FileNotFoundError: It has neither `run.json` nor `config.yaml`.
+        FileNotFoundError: The directory contains neither `run.json` nor `config.yaml`.
     """
     directory = Path(run_dir)
     if not (directory / RUN).is_file() and not (directory / CONFIG).is_file():
@@ -111,9 +133,10 @@ def read_run(run_dir: str | Path) -> RunRecord:
             f"{directory} is not a run directory: it contains neither {RUN} nor {CONFIG}. Give the folder that "
             "training wrote, e.g. runs/smoke"
         )
-    trouble: list[str] = []
+    problems: list[str] = []
 
     def read(name: str, empty: T, *, optional: bool = False) -> T:
+        """Parse a JSON or YAML file. Return `empty` if that fails, or if the content is of another type."""
         path = directory / name
         if optional and not path.is_file():
             return empty
@@ -121,16 +144,16 @@ def read_run(run_dir: str | Path) -> RunRecord:
             text = path.read_text(encoding="utf-8")
             value = json.loads(text) if path.suffix == ".json" else parse_yaml(text, name)
         except FileNotFoundError:
-            trouble.append(f"{name} is missing")
+            problems.append(f"{name} is missing")
         except (OSError, ValueError, RecursionError) as error:
-            trouble.append(f"{name} cannot be read: {error}")
+            problems.append(f"{name} cannot be read: {error}")
         else:
             if isinstance(value, type(empty)):
                 return value
-            trouble.append(f"{name} contains a {type(value).__name__}, expected a {type(empty).__name__}")
+            problems.append(f"{name} contains a {type(value).__name__}, expected a {type(empty).__name__}")
         return empty
 
-    steps, series = _columns(directory / METRICS, trouble)
+    steps, series = _read_metrics(directory / METRICS, problems)
     return RunRecord(
         directory=directory,
         config=read(CONFIG, {}),
@@ -140,7 +163,7 @@ def read_run(run_dir: str | Path) -> RunRecord:
         origin=read(ORIGIN, {}, optional=True),
         steps=steps,
         series=series,
-        unreadable=trouble,
+        unreadable=problems,
     )
 
 
@@ -155,23 +178,26 @@ def flatten(nested: Mapping[str, Any], separator: str = ".") -> dict[str, Any]:
     return flat
 
 
-def _columns(path: Path, trouble: list[str]) -> tuple[list[int], dict[str, list[float]]]:
-    """Read metrics. A step that was logged twice, before a crash and after the resume, has what was logged last."""
+def _read_metrics(path: Path, problems: list[str]) -> tuple[list[int], dict[str, list[float]]]:
+    """Read metrics.jsonl into `RunRecord.steps` and `RunRecord.series`, appending any error messages to `problems`."""
     if not path.is_file():
-        trouble.append(f"{path.name} is missing")
+        problems.append(f"{path.name} is missing")
         return [], {}
-    merged: dict[int, dict[str, float]] = {}
-    bad = 0
+
+    # If a step was logged twice, before a crash and after the resume, the later values win
+    by_step: dict[int, dict[str, float]] = {}
+    bad_lines = 0
     with path.open(encoding="utf-8", errors="replace") as lines:
         for line in filter(str.strip, lines):
             try:
                 row = json.loads(line)
-                numbers = {name: value for name, value in row.items() if isinstance(value, int | float)}
-                merged.setdefault(int(numbers.pop("step")), {}).update(numbers)
+                metrics = {name: value for name, value in row.items() if isinstance(value, int | float)}
+                by_step.setdefault(int(metrics.pop("step")), {}).update(metrics)
             except (ValueError, TypeError, KeyError, AttributeError):
-                bad += 1
-    if bad:
-        trouble.append(f"{path.name}: unreadable lines: {bad} (a killed run may leave a partial line)")
-    steps = sorted(merged)
-    names = dict.fromkeys(name for step in steps for name in merged[step])
-    return steps, {name: [merged[step].get(name, math.nan) for step in steps] for name in names}
+                bad_lines += 1
+    if bad_lines:
+        problems.append(f"{path.name}: unreadable lines: {bad_lines} (a killed run may leave a partial line)")
+
+    steps = sorted(by_step)
+    names = dict.fromkeys(name for step in steps for name in by_step[step])
+    return steps, {name: [by_step[step].get(name, math.nan) for step in steps] for name in names}

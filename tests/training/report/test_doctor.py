@@ -1,4 +1,4 @@
-"""What a run will cost, and what helps most: the calculation with given numbers, the measuring on small real parts."""
+"""Tests of the cost forecast and its advice on given timings, and of the measurements on small inputs."""
 
 import time
 from dataclasses import asdict, replace
@@ -126,7 +126,7 @@ def test_forecast(measured, plan, wanted):
 # -- the advice --------------------------------------------------------------------------------------------------------
 
 
-def test_packing_helps_most_where_decoding_is_what_is_slow():
+def test_slow_decoding_suggests_packing():
     measured = Measured(reading=0.5, augmenting=0.01, step=0.01, step_bf16=0.005, reading_packed=0.01, cores=8)
     found = diagnose(measured, PLAN)
     assert [change.what for change in found.changes] == ["pack the videos", "7 workers"]
@@ -135,14 +135,14 @@ def test_packing_helps_most_where_decoding_is_what_is_slow():
     assert found.problems == ()
 
 
-def test_precision_helps_most_where_the_device_is_what_is_slow():
+def test_slow_device_suggests_bfloat16():
     measured = Measured(reading=0.001, augmenting=0.001, step=0.1, step_bf16=0.04, reading_packed=0.0005, cores=8)
     found = diagnose(measured, PLAN)
     assert [change.what for change in found.changes] == ["bfloat16"]
     assert found.changes[0].factor == pytest.approx(2.5)
 
 
-def test_augmenting_on_the_device_helps_where_views_are_what_is_slow():
+def test_slow_augmentation_suggests_the_device():
     measured = Measured(reading=0.01, augmenting=0.5, augmenting_on_device=0.001, step=0.01, cores=8)
     found = diagnose(measured, PLAN)
     assert found.changes[0].how == "data.augment=device"
@@ -157,13 +157,13 @@ def test_changes_together_beat_each_alone():
     assert found.together.hours < min(change.forecast.hours for change in found.changes)
 
 
-def test_nothing_is_advised_where_nothing_helps():
+def test_no_advice_if_nothing_helps():
     found = diagnose(Measured(reading=0.001, augmenting=0.001, step=0.1, cores=8), PLAN)
     assert found.changes == ()
     assert "None of the changes tested" in summarise(found, STARVED, PLAN)
 
 
-def test_what_is_done_already_is_not_advised():
+def test_applied_changes_are_not_suggested():
     measured = Measured(
         reading=0.5, augmenting=0.5, augmenting_on_device=0.1, step=1.0, step_bf16=0.1, reading_packed=0.1, cores=8
     )
@@ -171,7 +171,7 @@ def test_what_is_done_already_is_not_advised():
     assert diagnose(measured, plan).changes == ()
 
 
-def test_batch_that_does_not_fit_gets_the_accumulation_that_does():
+def test_oversized_batch_suggests_accumulation():
     measured = Measured(reading=0.1, augmenting=0.1, step=0.1, memory_fixed=GIB, memory_per_pair=GIB, memory=20 * GIB)
     (problem,) = diagnose(measured, RunPlan(steps=1, pairs=100, processes=2)).problems
     assert "50 pairs needs 51.00 GiB, but only 20.00 GiB is available (17 pairs fit)" in problem
@@ -179,7 +179,7 @@ def test_batch_that_does_not_fit_gets_the_accumulation_that_does():
     assert not diagnose(measured, RunPlan(steps=1, pairs=100, processes=2, accumulate=3)).problems
 
 
-def test_model_that_does_not_fit_at_all_is_said_so():
+def test_oversized_model_is_reported():
     measured = Measured(
         reading=0.1, augmenting=0.1, step=0.1, memory_fixed=9 * GIB, memory_per_pair=GIB, memory=9 * GIB
     )
@@ -187,19 +187,19 @@ def test_model_that_does_not_fit_at_all_is_said_so():
     assert "smaller model" in problem
 
 
-def test_checkpoints_that_do_not_fit_are_said_so():
+def test_insufficient_disk_is_reported():
     measured = Measured(reading=0.1, augmenting=0.1, step=0.1, checkpoint=2 * GIB, free_disk=5 * GIB)
     (problem,) = diagnose(measured, PLAN).problems
     assert "3 checkpoints need 6.00 GiB, but only 5.00 GiB is free" in problem
 
 
 @pytest.mark.parametrize("changes", [{"reading": float("nan")}, {"augmenting": -1.0}, {"step": 0.0}])
-def test_impossible_times_are_refused(changes):
+def test_invalid_timings_are_rejected(changes):
     with pytest.raises(ValueError, match=r"non-negative time|above 0 s"):
         Measured(**{"reading": 1.0, "augmenting": 1.0, "step": 1.0, **changes})
 
 
-def test_summary_has_the_numbers_the_problem_and_the_advice():
+def test_summary_shows_timings_problems_and_advice():
     measured = Measured(
         reading=0.5, augmenting=0.1, step=0.01, reading_packed=0.01, cores=8, checkpoint=GIB, free_disk=GIB
     )
@@ -212,23 +212,23 @@ def test_summary_has_the_numbers_the_problem_and_the_advice():
 # -- the measuring -----------------------------------------------------------------------------------------------------
 
 
-def test_reading_time_is_the_source_s_own():
+def test_reading_time_matches_the_source():
     per_pair, pairs = measure_reading(Pairs(seconds=0.05), pairs_per_visit=5, seconds=0.12)
     assert 0.01 <= per_pair < 0.1
     assert len(pairs) == 5
 
 
-def test_items_that_cannot_be_read_are_passed_over():
+def test_unreadable_items_are_skipped():
     _, pairs = measure_reading(Pairs(4, broken=(0, 1, 2)), pairs_per_visit=2, seconds=0.01)
     assert pairs[0].name == "3.mov"
 
 
-def test_data_of_which_nothing_can_be_read_is_an_error_with_the_reason():
+def test_unreadable_data_raises_with_reason():
     with pytest.raises(NothingToMeasureError, match=r"3 items tried \(of 3\).*moov atom"):
         measure_reading(Pairs(3, broken=(0, 1, 2)), pairs_per_visit=2)
 
 
-def test_readers_are_compared_and_those_that_cannot_read_say_why():
+def test_readers_report_rate_or_error():
     def source(name):
         if name == "missing":
             raise ValueError("not installed")
@@ -240,7 +240,7 @@ def test_readers_are_compared_and_those_that_cannot_read_say_why():
     assert rates["missing"] == "not installed"
 
 
-def test_packed_reading_and_batched_views_take_some_time():
+def test_packed_reading_and_batched_augmentation_timings():
     _, pairs = measure_reading(Pairs(), pairs_per_visit=2, seconds=0.01)
     threads = torch.get_num_threads()
     assert 0 < measure_packed_reading(pairs, short_side=24, seconds=0.01) < 0.1
@@ -248,7 +248,7 @@ def test_packed_reading_and_batched_views_take_some_time():
     assert torch.get_num_threads() == threads
 
 
-def test_views_of_a_batch_come_from_few_pairs():
+def test_views_fill_batch_from_few_pairs():
     _, pairs = measure_reading(Pairs(), pairs_per_visit=2, seconds=0.01)
     made = views_of(pairs, needs("globals", "dense"), batch=5)
     assert {group: tuple(views.shape) for group, views in made.items()} == {
@@ -257,7 +257,7 @@ def test_views_of_a_batch_come_from_few_pairs():
     }
 
 
-def test_examination_measures_every_part_of_a_run(tmp_path):
+def test_examine_measures_every_stage(tmp_path):
     plan = RunPlan(steps=10, pairs=2, workers=1, shares_cores=True)
     said = []
     found = examine(
@@ -305,7 +305,7 @@ def test_batch_is_halved_until_it_fits():
         measure_step(tiny_method(), views, torch.device("cpu"), batch=4, steps=1)
 
 
-def test_machine_tells_what_it_has(tmp_path):
+def test_describe_machine_reports_resources(tmp_path):
     machine = describe_machine(torch.device("cpu"), tmp_path / "not" / "there")
     assert machine.cores == usable_cores() >= 1
     assert machine.free_disk > 0

@@ -1,4 +1,4 @@
-"""From a run directory to a network of the hub."""
+"""Tests of exporting a run as a loadable network with a model card."""
 
 import shlex
 import shutil
@@ -20,7 +20,7 @@ from midway_hub.training.engine.protocol import Run, RunLength
 from midway_hub.training.engine.settings import EngineSettings
 from midway_hub.training.methods import make_method
 from midway_hub.training.report import write_report
-from midway_hub.training.report.export import ExportError, command_of, export_run, write_card
+from midway_hub.training.report.export import ExportError, export_run, reproduction_command, write_card
 from midway_hub.training.report.record import read_run
 from midway_hub.training.runs.run import write_origin
 from midway_hub.training.tasks.base import ContinuedSettings
@@ -85,13 +85,13 @@ def step_of(out):
 
 
 @pytest.mark.whole
-def test_exported_weights_load_and_are_those_of_the_checkpoint(a_run, newest):
+def test_exported_weights_match_the_checkpoint(a_run, newest):
     assert holds_weights_of(newest, a_run[1])
     assert MidwayNetwork.from_pretrained(newest).config.drop_path_rate == 0
     assert MidwayImageProcessor.from_pretrained(newest).multiple == 16
 
 
-def test_a_run_that_kept_no_best_weights_says_how_to_keep_them(a_run, tmp_path):
+def test_missing_best_weights_are_explained(a_run, tmp_path):
     run, _ = a_run
     for folder in (run / "checkpoints").iterdir():
         assert (folder / "engine.json").is_file()
@@ -115,13 +115,13 @@ def test_exported_folder_passes_every_check(newest, earlier):
     assert "golden outputs" in [check.name for check in checks]
 
 
-def test_newest_checkpoint_is_taken_unless_a_step_is_asked_for(newest, earlier):
+def test_default_step_is_the_newest(newest, earlier):
     assert step_of(newest) == 100
     assert step_of(earlier) == 50
 
 
 @pytest.mark.whole
-def test_damaged_newest_checkpoint_is_passed_over_and_left_alone(tmp_path):
+def test_corrupt_newest_checkpoint_is_skipped(tmp_path):
     run, _ = checkpointed(tmp_path / "run")
     weights = run / "checkpoints" / "step_100" / "network.safetensors"
     weights.write_bytes(weights.read_bytes()[:-100])
@@ -130,13 +130,13 @@ def test_damaged_newest_checkpoint_is_passed_over_and_left_alone(tmp_path):
     assert sorted(path.relative_to(run) for path in run.rglob("*")) == before
 
 
-def test_weights_are_stored_in_the_dtype_asked_for(newest, earlier):
+def test_weights_have_the_requested_dtype(newest, earlier):
     for out, dtype in ((newest, torch.float32), (earlier, torch.float16)):
         stored = safetensors.torch.load_file(out / "model.safetensors")
         assert {tensor.dtype for tensor in stored.values()} == {dtype}
 
 
-def test_card_holds_the_facts_of_the_run(newest):
+def test_card_describes_the_run(newest):
     card = (newest / "README.md").read_text()
     assert "\nlicense: cc-by-4.0\n" in card.split("---")[1]
     assert MARKER in card
@@ -160,7 +160,7 @@ def test_card_holds_the_facts_of_the_run(newest):
     assert "learning_rate" not in card
 
 
-def test_card_of_an_earlier_step_says_so_and_knows_nothing_later(earlier):
+def test_card_of_an_intermediate_checkpoint(earlier):
     card = (earlier / "README.md").read_text()
     assert "after 50 of 100 steps" in card
     assert "| dynamics_8 | 1.25 | 50 |" in card
@@ -169,24 +169,26 @@ def test_card_of_an_earlier_step_says_so_and_knows_nothing_later(earlier):
     assert "license:" not in card
 
 
-def test_command_of_a_run_names_what_differs_from_its_recipe(tmp_path):
+def test_command_lists_recipe_overrides(tmp_path):
     from midway_hub.training.runs.pretraining_config import load_config
 
     overrides = ["seed=3", "data.source=videos", "data.path=/home/somebody/clips", "views.global_area=[0.5, 1.0]"]
     config = load_config("smoke", overrides).to_dict()
-    command = command_of(read_run(write_run(tmp_path / "run", config=config)), load_config)
+    command = reproduction_command(read_run(write_run(tmp_path / "run", config=config)), load_config)
     words = shlex.split(command)
     assert words[:5] == ["python", "-m", "midway_hub.training", "pretrain", "smoke"]
     assert sorted(words[5:]) == ["data.path=PATH", "data.source=videos", "seed=3", "views.global_area=[0.5, 1.0]"]
     assert load_config("smoke", words[5:]).views == load_config("smoke", overrides).views
 
 
-def test_command_of_a_recipe_that_is_gone_points_to_the_run(tmp_path):
+def test_command_falls_back_to_run_config(tmp_path):
     record = read_run(write_run(tmp_path / "run", config={**CONFIG, "recipe": "gone.yaml"}))
-    assert command_of(record) == "python -m midway_hub.training pretrain config.yaml  # from the run directory"
+    assert (
+        reproduction_command(record) == "python -m midway_hub.training pretrain config.yaml  # from the run directory"
+    )
 
 
-def test_cells_of_the_card_cannot_break_its_tables(newest, tmp_path):
+def test_card_escapes_table_cells(newest, tmp_path):
     data = {"fingerprint": {"kind": "a|b\nc"}, "rejected": []}
     record = read_run(write_run(tmp_path / "run", data=data))
     shutil.copy(newest / "config.json", tmp_path)
@@ -194,7 +196,7 @@ def test_cells_of_the_card_cannot_break_its_tables(newest, tmp_path):
     assert "| kind | a\\|b c |" in card
 
 
-def test_card_says_whose_weights_the_run_began_with_and_so_does_the_next_one(newest, tmp_path):
+def test_card_credits_the_initial_weights(newest, tmp_path):
     released = origin_of("midway_vits_bdd100k")
     run = write_run(tmp_path / "run")
     write_origin(run, ContinuedSettings(weights=released.name))
@@ -208,7 +210,7 @@ def test_card_says_whose_weights_the_run_began_with_and_so_does_the_next_one(new
     assert read_run(run).origin["name"] == released.name
 
 
-def test_folder_with_files_is_refused_and_kept(a_run, tmp_path):
+def test_non_empty_output_folder_is_rejected(a_run, tmp_path):
     (tmp_path / "out").mkdir()
     (tmp_path / "out" / "mine.txt").write_text("mine")
     with pytest.raises(FileExistsError, match=r"out is not empty; choose another folder"):
@@ -223,18 +225,18 @@ def test_folder_with_files_is_refused_and_kept(a_run, tmp_path):
         ({"build": lambda config: build({**config, "method": {"name": "dino"}})}, r"not match.*config.yaml"),
     ],
 )
-def test_what_cannot_be_exported_leaves_nothing_behind(a_run, tmp_path, changes, message):
+def test_failed_export_leaves_no_files(a_run, tmp_path, changes, message):
     with pytest.raises(ExportError, match=message):
         export_run(a_run[0], tmp_path / "out", **{"build": build, **changes})
     assert list(tmp_path.iterdir()) == []
 
 
-def test_run_without_a_checkpoint_is_named(tmp_path):
+def test_run_without_checkpoint_is_rejected(tmp_path):
     with pytest.raises(ExportError, match="has no complete checkpoint"):
         export_run(write_run(tmp_path / "run"), tmp_path / "out", build=build)
 
 
-def test_weights_that_are_not_finite_are_not_exported(tmp_path):
+def test_non_finite_weights_are_rejected(tmp_path):
     run, trainable = checkpointed(tmp_path / "run", steps=())
     with torch.no_grad():
         trainable.network.model.student.cls_token.fill_(float("nan"))
@@ -245,7 +247,7 @@ def test_weights_that_are_not_finite_are_not_exported(tmp_path):
     assert not (tmp_path / "out").exists()
 
 
-def test_network_that_does_not_pass_its_checks_is_not_put_in_place(a_run, tmp_path, monkeypatch):
+def test_failed_verification_leaves_no_files(a_run, tmp_path, monkeypatch):
     from midway_hub.training.report import export
 
     def save_other_golden(net, folder):
@@ -257,12 +259,12 @@ def test_network_that_does_not_pass_its_checks_is_not_put_in_place(a_run, tmp_pa
     assert list(tmp_path.iterdir()) == []
 
 
-def test_unknown_dtype_is_refused_with_those_that_there_are(a_run, tmp_path):
+def test_unknown_dtype_is_rejected(a_run, tmp_path):
     with pytest.raises(ValueError, match="one of float32, float16, bfloat16, got 'int8'"):
         export_run(a_run[0], tmp_path / "out", build=build, dtype="int8")
 
 
-def test_markup_in_names_is_text_on_the_card_and_in_the_report(newest, tmp_path):
+def test_markup_in_names_is_escaped(newest, tmp_path):
     markup = "`<i>a</i>"
     run = write_run(tmp_path / "run", config={**CONFIG, "recipe": markup, "start": {"weights": "`<i>b"}})
     shutil.copy(newest / "config.json", tmp_path)

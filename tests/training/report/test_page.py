@@ -1,4 +1,4 @@
-"""The page of a run: it says what the run directory says, in whatever state that is, and needs nothing but itself."""
+"""Tests of the HTML report of a run."""
 
 import json
 import math
@@ -12,7 +12,7 @@ from PIL import Image
 from run_folders import CONFIG, RUN, metrics, write_run
 
 from midway_hub.training.report import write_report
-from midway_hub.training.report.page import Curve, Plot, draw, plots_of, running_mean
+from midway_hub.training.report.page import Curve, Plot, draw, make_plots, running_mean
 from midway_hub.training.report.record import read_run
 
 FEW = [{"step": 10, "dynamics_8": 1.5}, {"step": 20, "dynamics_8": 1.0}]  # every plot takes its time to draw
@@ -51,7 +51,7 @@ def read(page):
     return parser
 
 
-def test_page_needs_nothing_but_itself(tmp_path):
+def test_report_is_self_contained(tmp_path):
     run = write_run(tmp_path / "run")
     (run / "samples").mkdir()
     Image.new("RGB", (8, 8)).save(run / "samples" / "pairs.png")
@@ -64,7 +64,7 @@ def test_page_needs_nothing_but_itself(tmp_path):
     assert not re.search(r"url\((?!#)|https?://", re.sub(r"xmlns(:\w+)?=\S+", "", page.read_text()))
 
 
-def test_page_says_what_the_run_says(tmp_path):
+def test_report_shows_the_run_details(tmp_path):
     text = " ".join(read(write_report(write_run(tmp_path / "run"))).text)
     for said in (
         "finished",
@@ -86,7 +86,7 @@ def test_page_says_what_the_run_says(tmp_path):
     assert "lr_counts_repeats" not in text.split("Settings")[1].split("Data")[0]
 
 
-def test_derived_numbers_are_shown_with_their_reasons(tmp_path):
+def test_derived_quantities_show_their_reasons(tmp_path):
     run = write_run(tmp_path / "run", lines=FEW)
     (run / "derived.json").write_text(json.dumps([{"name": "steps", "value": 100, "reason": "2 epochs x 50"}]))
     text = " ".join(read(write_report(run)).text)
@@ -94,7 +94,7 @@ def test_derived_numbers_are_shown_with_their_reasons(tmp_path):
     assert "2 epochs x 50" in text
 
 
-def test_run_that_logged_nothing_has_a_page(tmp_path):
+def test_report_of_a_run_without_metrics(tmp_path):
     run = write_run(tmp_path / "run", run={"state": "running"}, data=None, lines=[])
     parser = read(write_report(run))
     assert "svg" not in parser.tags
@@ -102,7 +102,7 @@ def test_run_that_logged_nothing_has_a_page(tmp_path):
     assert "data.json is missing" in " ".join(parser.text)
 
 
-def test_half_a_line_and_a_broken_file_are_named_not_raised(tmp_path):
+def test_corrupt_files_are_reported(tmp_path):
     run = write_run(tmp_path / "run", lines=FEW)
     with (run / "metrics.jsonl").open("a") as lines:
         lines.write('{"step": 11')
@@ -113,12 +113,12 @@ def test_half_a_line_and_a_broken_file_are_named_not_raised(tmp_path):
     assert "dynamics_8" in text
 
 
-def test_folder_that_is_no_run_is_refused(tmp_path):
+def test_non_run_folder_is_rejected(tmp_path):
     with pytest.raises(FileNotFoundError, match=r"neither run\.json nor config\.yaml"):
         write_report(tmp_path)
 
 
-def test_everything_from_outside_is_escaped(tmp_path):
+def test_run_contents_are_escaped(tmp_path):
     evil = "<script>alert('x')</script>\"&"
     config = {**CONFIG, "recipe": evil, "compat": {evil: True}}
     run = {**RUN, "state": evil, "error": evil, "incidents": [{"kind": evil, "step": 60, "why": [{evil: evil}]}]}
@@ -130,7 +130,7 @@ def test_everything_from_outside_is_escaped(tmp_path):
     assert "script" not in read(page).tags
 
 
-def test_run_without_a_sign_of_life_is_said_to_be_silent(tmp_path):
+def test_stale_heartbeat_warns(tmp_path):
     def page(minutes):
         beat = (datetime.now(UTC) - timedelta(minutes=minutes)).isoformat("T", "seconds")
         run = {**RUN, "state": "running", "heartbeat": {"time": beat, "step": 50}}
@@ -140,39 +140,39 @@ def test_run_without_a_sign_of_life_is_said_to_be_silent(tmp_path):
     assert "last heartbeat was" not in page(1)
 
 
-def test_steps_logged_again_after_a_resume_count_once(tmp_path):
+def test_repeated_steps_count_once(tmp_path):
     lines = [{"step": 10, "loss": 1.0}, {"step": 20, "loss": 2.0}, {"step": 20, "loss": 3.0}, {"step": 30, "loss": 4.0}]
     record = read_run(write_run(tmp_path / "run", lines=lines))
     assert record.steps == [10, 20, 30]
     assert record.series["loss"] == [1.0, 3.0, 4.0]
 
 
-def test_values_that_are_not_finite_leave_gaps(tmp_path):
+def test_non_finite_values_are_dropped(tmp_path):
     lines = [{"step": 1, "loss": 1.0}, {"step": 2, "loss": None}, {"step": 3, "loss": 3.0}]
     run = write_run(tmp_path / "run", lines=lines)
-    (curve,) = plots_of(read_run(run))["Losses"][0].curves
+    (curve,) = make_plots(read_run(run))["Losses"][0].curves
     assert (curve.steps.tolist(), curve.values.tolist()) == ([1, 3], [1.0, 3.0])
     read(write_report(run))
 
 
 def test_level_and_copy_error_share_a_plot(tmp_path):
-    plots = {plot.title: plot for plot in plots_of(read_run(write_run(tmp_path / "run")))["Losses"]}
+    plots = {plot.title: plot for plot in make_plots(read_run(write_run(tmp_path / "run")))["Losses"]}
     assert [curve.name for curve in plots["Dynamics, level 8"].curves] == ["dynamics_8", "copy_error_8"]
 
 
-def test_collapse_is_marked_where_the_dino_loss_is(tmp_path):
-    plots = {plot.title: plot for plot in plots_of(read_run(write_run(tmp_path / "run")))["Losses"]}
+def test_dino_plot_marks_collapse(tmp_path):
+    plots = {plot.title: plot for plot in make_plots(read_run(write_run(tmp_path / "run")))["Losses"]}
     assert plots["DINO"].reference == ("collapse: ln(256)", math.log(256))
     assert plots["Total"].reference is None
 
 
-def test_all_ways_to_get_a_probe_s_number_share_a_plot(tmp_path):
-    (plot,) = plots_of(read_run(write_run(tmp_path / "run")))["Probes"]
+def test_probe_variants_share_a_plot(tmp_path):
+    (plot,) = make_plots(read_run(write_run(tmp_path / "run")))["Probes"]
     assert plot.title == "coarse flow: epe"
     assert [curve.label for curve in plot.curves] == ["level_8", "zero"]
 
 
-def test_resumes_and_incidents_are_drawn_into_every_plot(tmp_path):
+def test_events_are_marked_in_every_plot(tmp_path):
     page = write_report(write_run(tmp_path / "run")).read_text()
     plots = page.count("<svg")
     assert plots > 5
@@ -181,12 +181,12 @@ def test_resumes_and_incidents_are_drawn_into_every_plot(tmp_path):
 
 def test_every_metric_is_drawn_exactly_once(tmp_path):
     names = [name for line in metrics() for name in line if name not in ("step", "epoch", "time")]
-    sections = plots_of(read_run(write_run(tmp_path / "run")))
+    sections = make_plots(read_run(write_run(tmp_path / "run")))
     drawn = [curve.name for plots in sections.values() for plot in plots for curve in plot.curves]
     assert sorted(drawn) == sorted(set(names))
 
 
-def test_long_series_take_little_room_and_keep_every_peak():
+def test_long_series_is_compact_and_keeps_peaks():
     steps, values = np.arange(10_000), np.random.default_rng(0).normal(size=10_000)
     values[4321] = 100.0
     svg = draw(Plot("noise", [Curve("noise", "noise", steps, values, None)], logarithmic=False))
@@ -202,7 +202,7 @@ def test_running_mean_weighs_by_distance():
     assert (means[0], means[2]) == (3.0, pytest.approx(wanted))
 
 
-def test_page_is_written_elsewhere_if_asked_and_replaces_an_older_one(tmp_path):
+def test_out_overwrites_an_existing_file(tmp_path):
     run, out = write_run(tmp_path / "run", lines=FEW), tmp_path / "page.html"
     out.write_text("old")
     assert write_report(run, out=out) == out

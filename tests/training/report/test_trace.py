@@ -1,4 +1,4 @@
-"""The reading map of a step."""
+"""Tests of the training step trace."""
 
 import re
 
@@ -9,7 +9,7 @@ from torch import nn
 
 from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.methods import make_method
-from midway_hub.training.report.trace import Call, fold, landmarks, record_calls, trace_step
+from midway_hub.training.report.trace import Call, merge_calls, record_calls, trace_step, traced_modules
 
 PAIRS = 2
 
@@ -42,7 +42,7 @@ def row(text, *cells):
     return re.search(r"\b" + r"\s+".join(map(re.escape, cells)), text) is not None
 
 
-def test_modules_come_in_the_order_in_which_they_run(text):
+def test_modules_are_in_execution_order(text):
     order = [
         "model.teacher.patch_embed",
         "teacher_head",
@@ -55,14 +55,14 @@ def test_modules_come_in_the_order_in_which_they_run(text):
     assert places == sorted(places)
 
 
-def test_shapes_are_those_of_the_batch(text):
+def test_shapes_match_the_batch(text):
     assert row(text, "globals", "2x4x3x64x64", "float32")
     assert row(text, "model.student.patch_embed", "PatchEmbed", "8x3x64x64", "8x4x4x48")  # 2 pairs x 4 global views
     assert row(text, "model.student.blocks.{0..2}", "Block", "8x5x48", "8x5x48")  # local views: 2x2 patches and CLS
     assert row(text, "model.dynamics.levels.1.midway.0", "SelfAttentionBlock", "4x44x24", "4x44x24")
 
 
-def test_losses_name_their_formulas_and_have_their_values(text, method, batch):
+def test_losses_show_values_and_formulas(text, method, batch):
     assert "losses.dino_loss: " in text
     assert "losses.prediction_loss: " in text
     assert "model.dynamics_" not in text
@@ -70,7 +70,7 @@ def test_losses_name_their_formulas_and_have_their_values(text, method, batch):
         assert re.search(rf"^ {name}\s+\d+\.\d+\s+losses\.", text, re.MULTILINE)
 
 
-def test_optimizer_groups_count_every_trained_parameter_once(text, method):
+def test_optimizer_groups_cover_trained_parameters(text, method):
     trained = sum(p.numel() for p in method.network.parameters() if p.requires_grad)
     groups = re.findall(r"^ (?:student|dynamics)_(?:matrices|vectors)\s+\d+\s+([\d,]+)", text, re.MULTILINE)
     assert len(groups) == 4
@@ -78,20 +78,20 @@ def test_optimizer_groups_count_every_trained_parameter_once(text, method):
     assert f"{trained / 1e6:.2f} M parameters are trained" in text
 
 
-def test_averages_name_what_they_follow_and_how_much_they_keep(text):
+def test_moving_averages_show_source_and_momentum(text):
     assert row(text, "model.teacher", "model.student")
     assert row(text, "teacher_head", "student_head")
     assert row(text, "model.dynamics.levels.1.backward_ema", "model.dynamics.levels.1.backward")
     assert re.search(r"model\.teacher\s+model\.student\s+[\d,]+\s+0\.996", text)
 
 
-def test_last_layer_has_no_gradient_in_the_first_epoch_only(text, method, batch):
+def test_last_layer_is_frozen_in_first_epoch(text, method, batch):
     assert "without a gradient" in text
     assert "student_head.last_layer" in text.split("without a gradient")[1]
     assert "without a gradient" not in trace_step(method, batch, step=10)
 
 
-def test_tracing_changes_no_weight_and_leaves_no_gradient(method, batch):
+def test_tracing_has_no_side_effects(method, batch):
     before = {name: value.clone() for name, value in method.network.state_dict().items()}
     trace_step(method, batch)
     assert all(torch.equal(value, before[name]) for name, value in method.network.state_dict().items())
@@ -99,15 +99,15 @@ def test_tracing_changes_no_weight_and_leaves_no_gradient(method, batch):
     assert not any(module._forward_hooks for module in method.network.modules())
 
 
-def test_map_has_no_control_characters_and_keeps_to_its_width(text):
+def test_output_is_plain_and_fits_width(text):
     assert "\x1b" not in text
     assert max(map(len, text.splitlines())) <= 140
 
 
-def test_blocks_in_a_row_are_folded_and_their_parameters_added():
+def test_consecutive_blocks_are_merged():
     calls = [Call(f"blocks.{index}", "Block", "2x3", "2x3", 10) for index in range(3)]
     other = Call("norm", "LayerNorm", "2x3", "2x3", 5)
-    folded = fold([*calls, other, other, calls[0]])
+    folded = merge_calls([*calls, other, other, calls[0]])
     assert [(call.name, call.parameters, call.times) for call in folded] == [
         ("blocks.{0..2}", 30, 3),
         ("norm", 5, 2),
@@ -115,17 +115,17 @@ def test_blocks_in_a_row_are_folded_and_their_parameters_added():
     ]
 
 
-def test_calls_on_other_shapes_are_not_folded():
+def test_different_shapes_are_not_merged():
     calls = [Call("blocks.0", "Block", "2x3", "2x3", 10), Call("blocks.1", "Block", "4x3", "4x3", 10)]
-    assert fold(calls) == calls
+    assert merge_calls(calls) == calls
 
 
-def test_what_is_inside_a_block_is_not_watched():
+def test_submodules_of_blocks_are_not_traced():
     network = nn.ModuleDict({"blocks": nn.ModuleList([nn.Sequential(nn.Linear(2, 2), nn.GELU()) for _ in range(2)])})
-    assert [name for name, _ in landmarks(network)] == ["blocks.0", "blocks.1"]
+    assert [name for name, _ in traced_modules(network)] == ["blocks.0", "blocks.1"]
 
 
-def test_hooks_are_gone_even_if_the_forward_fails():
+def test_hooks_are_removed_after_an_error():
     network = nn.ModuleDict({"head": nn.Linear(2, 2)})
     with pytest.raises(RuntimeError), record_calls(network):
         network["head"](torch.zeros(1, 3))
