@@ -1,4 +1,4 @@
-"""Rendering synthetic scenes: which layer is seen at a pixel, where its point is at other times, and its colour."""
+"""Render synthetic scenes: the visible layer at each pixel, its correspondence in other frames, and its colour."""
 
 from __future__ import annotations
 
@@ -19,167 +19,224 @@ from midway_hub.training.data.synthetic.drawing import (
     OFFSET,
     TEXTURE,
     TILE,
+    Appearance,
     Draws,
-    Looks,
 )
 from midway_hub.training.data.synthetic.settings import EffectSettings, MotionSettings
 from midway_hub.training.data.synthetic.surfaces import Atlas, silhouettes, structure_distance
 from midway_hub.training.data.transfer import to_device
 
-LAYER_MASK = 31
-LEAST = 1e-6
-BEHIND_ALL = 1e-30
-LINE_WIDTH = 0.05  # of a lane marking, as a share of the lane's width
-DASH_LENGTH = 0.3  # as a share of the dashes' period
-SOLID_EVERY = 3  # one in so many lane markings is solid
+LAYER_MASK = 31  # the five bits of a depth key that contain the layer index
+EPS = 1e-6
+BACKGROUND_INVERSE_DEPTH = 1e-30  # sorts the background behind all other layers
+LINE_WIDTH = 0.05  # of a lane marking, as a fraction of the lane's width
+DASH_LENGTH = 0.3  # fraction of the dashes' period
+SOLID_EVERY = 3  # every third lane marking is solid
 
 
 @dataclass(frozen=True)
 class Camera:
-    """The K layers of B scenes as seen at one moment."""
+    """Projection of the K layers of B scenes at one time.
 
-    from_pixel: Tensor  # (B, K, 3, 3) from pixels (x, y, 1) to (u, v, 1) / depth
-    # (B, K) side of a pixel on the layer at inverse depth 1, in units of u and v; it grows as depth^1.5
+    Attributes:
+        from_pixel: (B, K, 3, 3), homographies from pixels (x, y, 1) to (u, v, 1) / depth.
+        per_pixel: (B, K), side of a pixel's footprint on the layer at depth 1, in units of u and v. The footprint grows
+            as depth^1.5.
+        sharp: (B, K), pixels per unit of u and v at the layer's centre.
+    """
+
+    from_pixel: Tensor
     per_pixel: Tensor
-    sharp: Tensor  # (B, K) what turns distances on a layer at its centre into pixels
+    sharp: Tensor
 
 
 @dataclass(frozen=True)
-class Places:
-    """Points of the frame on all layers; each (B, K, H, W)."""
+class LayerPoints:
+    """Intersections of the viewing rays with all layers. Each attribute is (B, K, H, W).
 
-    u: Tensor  # coordinates on the layer, with v
+    Attributes:
+        u: First coordinate on the layer.
+        v: Second coordinate on the layer.
+        near: Inverse depth.
+        radius: Radius of the outline in the direction of the point; 1 on planes.
+        cover: Fraction of the pixel that the layer covers, ignoring the other layers.
+    """
+
+    u: Tensor
     v: Tensor
-    near: Tensor  # inverse depth
-    radius: Tensor  # the outline's radius in the direction of the place; 1 on planes
-    cover: Tensor  # how much of the pixel the layer would cover, 0 to 1, were there no others
+    near: Tensor
+    radius: Tensor
+    cover: Tensor
 
-    def order(self) -> Tensor:
-        """Numbers that are larger the nearer, and hold the layer in their last five bits; (B, K, H, W) int32.
+    def depth_keys(self) -> Tensor:
+        """Return keys (B, K, H, W) int32 that are larger for nearer layers and end in five bits of layer index.
 
-        Positive floats are ordered as their bits are. The maximum over layers then says which it is.
+        Positive floats sort like their bit patterns, so one maximum over the layers gives the nearest one's index.
         """
-        near = self.near.clone()
-        near[:, 0] = BEHIND_ALL
-        layers = torch.arange(near.shape[1], dtype=torch.int32, device=near.device)
-        return (near.view(torch.int32) & ~LAYER_MASK) | layers.view(1, -1, 1, 1)
+        inverse_depth = self.near.clone()
+        inverse_depth[:, 0] = BACKGROUND_INVERSE_DEPTH
+        layers = torch.arange(inverse_depth.shape[1], dtype=torch.int32, device=inverse_depth.device)
+        return (inverse_depth.view(torch.int32) & ~LAYER_MASK) | layers.view(1, -1, 1, 1)
 
 
-def camera(to_pixel: np.ndarray, device: torch.device) -> Camera:
-    """Return the camera of homographies (B, K, 3, 3) from layers to pixels, as float64."""
+def make_camera(to_pixel: np.ndarray, device: torch.device) -> Camera:
+    """Invert float64 homographies (B, K, 3, 3) from layers to pixels, and move the result to the device as float32."""
     inverse = np.linalg.inv(to_pixel)
     per_pixel = np.sqrt(np.abs(np.linalg.det(inverse)))
-    depth = np.maximum(to_pixel[..., 2, 2], LEAST)
-    packed = np.concatenate(
-        [inverse.reshape(*per_pixel.shape, 9), np.stack([per_pixel, 1 / (per_pixel * depth**1.5)], -1)], -1
+    centre_depth = np.maximum(to_pixel[..., 2, 2], EPS)
+    pixels_per_unit = 1 / (per_pixel * centre_depth**1.5)
+
+    # Transfer everything in one array
+    packed = np.concatenate([inverse.reshape(*per_pixel.shape, 9), np.stack([per_pixel, pixels_per_unit], -1)], -1)
+    on_device = to_device(packed, device, torch.float32)
+    return Camera(
+        from_pixel=on_device[..., :9].unflatten(-1, (3, 3)), per_pixel=on_device[..., 9], sharp=on_device[..., 10]
     )
-    moved = to_device(packed, device, torch.float32)
-    return Camera(moved[..., :9].unflatten(-1, (3, 3)), moved[..., 9], moved[..., 10])
 
 
-def grid(size: tuple[int, int], device: torch.device) -> tuple[Tensor, Tensor]:
-    """Return x (1, 1, 1, W) and y (1, 1, H, 1) of the pixels' centres."""
+def pixel_grid(size: tuple[int, int], device: torch.device) -> tuple[Tensor, Tensor]:
+    """Return the coordinates x (1, 1, 1, W) and y (1, 1, H, 1) of the pixel centres."""
     height, width = size
     x = torch.arange(width, device=device, dtype=torch.float32).view(1, 1, 1, -1)
     y = torch.arange(height, device=device, dtype=torch.float32).view(1, 1, -1, 1)
     return x, y
 
 
-def locate(looks: Looks, seen: Camera, x: Tensor, y: Tensor) -> Places:
-    """Find points of the frame, x and y in pixels that broadcast to (B, 1, H, W), on all layers."""
+def intersect_layers(looks: Appearance, seen: Camera, x: Tensor, y: Tensor) -> LayerPoints:
+    """Intersect the viewing rays through `x` and `y`, in pixels and broadcastable to (B, 1, H, W), with all layers."""
     planes = looks.planes
-    entry = seen.from_pixel[..., None, None]
-    u, v, near = (entry[:, :, i, 0] * x + (entry[:, :, i, 1] * y + entry[:, :, i, 2]) for i in range(3))
-    slope = torch.hypot(seen.from_pixel[:, :planes, 2, 0], seen.from_pixel[:, :planes, 2, 1]).clamp_(min=LEAST)
-    beyond = near[:, :planes] - looks.nearest[:, :planes, None, None]
-    near = near.clamp_(min=LEAST)
-    depth = near.reciprocal()
-    u, v = u.mul_(depth), v.mul_(depth)
 
-    uo, vo = u[:, planes:], v[:, planes:]
+    # Apply the inverse homographies
+    matrix = seen.from_pixel[..., None, None]
+    u, v, inverse_depth = (matrix[:, :, i, 0] * x + (matrix[:, :, i, 1] * y + matrix[:, :, i, 2]) for i in range(3))
+
+    # Planes end at a minimum inverse depth; margin / slope is the distance to that edge in pixels
+    slope = torch.hypot(seen.from_pixel[:, :planes, 2, 0], seen.from_pixel[:, :planes, 2, 1]).clamp_(min=EPS)
+    margin = inverse_depth[:, :planes] - looks.nearest[:, :planes, None, None]
+
+    # Perspective division
+    inverse_depth = inverse_depth.clamp_(min=EPS)
+    depth = inverse_depth.reciprocal()
+    u = u.mul_(depth)
+    v = v.mul_(depth)
+
+    # Signed distance to each object's outline or hole, positive inside
+    object_u = u[:, planes:]
+    object_v = v[:, planes:]
     tables = silhouettes(u.device)
     outline = looks.outline[:, planes:, None, None]
-    radius, slant = tables.look_up(outline, uo, vo)
-    distance = torch.addcmul(uo * uo, vo, vo).sqrt_()
-    inside = torch.minimum(radius - distance, distance - tables.hole[outline] * radius).mul_(slant)
-    cut = looks.structure[:, planes:] >= 0
-    if cut.any():
-        edge = structure_distance(looks.structure[:, planes:][cut], uo[cut], vo[cut])
-        inside[cut] = torch.minimum(inside[cut], edge)
-    inside = inside.mul_(seen.sharp[:, planes:, None, None])
-    radius = torch.cat([torch.ones_like(beyond), radius], dim=1)
-    cover = torch.cat([beyond.div_(slope[..., None, None]), inside], dim=1).add_(0.5).clamp_(0, 1)
-    return Places(u, v, near, radius, cover.mul_(looks.present[..., None, None]))
+    radius, slant = tables.look_up(outline, object_u, object_v)
+    centre_distance = torch.addcmul(object_u * object_u, object_v, object_v).sqrt_()
+    signed_distance = torch.minimum(radius - centre_distance, centre_distance - tables.hole[outline] * radius)
+    signed_distance = signed_distance.mul_(slant)
+
+    # Intersect the objects that have a structure with it
+    is_cut = looks.structure[:, planes:] >= 0
+    if is_cut.any():
+        cut_distance = structure_distance(looks.structure[:, planes:][is_cut], object_u[is_cut], object_v[is_cut])
+        signed_distance[is_cut] = torch.minimum(signed_distance[is_cut], cut_distance)
+
+    # Anti-aliasing: coverage goes from 0 to 1 over one pixel across an edge
+    signed_distance = signed_distance.mul_(seen.sharp[:, planes:, None, None])
+    radius = torch.cat([torch.ones_like(margin), radius], dim=1)
+    cover = torch.cat([margin.div_(slope[..., None, None]), signed_distance], dim=1).add_(0.5).clamp_(0, 1)
+    return LayerPoints(u=u, v=v, near=inverse_depth, radius=radius, cover=cover.mul_(looks.present[..., None, None]))
 
 
-# Non-rigid motion: frames after the first are seen through a smooth displacement that grows with time.
+# Non-rigid motion: frames after the first are distorted by a smooth displacement field that grows with time
 
-WAVES = 3
-WAVELENGTHS = (0.5, 2.0)  # in frame sides
-STEPS = 16  # of the inversion, each of which makes the error less by the displacement's slope, at most 0.63
+WAVES = 3  # sinusoids per displacement field
+WAVELENGTHS = (0.5, 2.0)  # frame sides
+INVERSION_STEPS = 16  # each multiplies the error by the slope of the displacement, which is at most 0.63
 
 
 @dataclass(frozen=True)
 class Lens:
-    """Displacements of B scenes: at pixel x the point x + b(x) of the undistorted frame is seen."""
+    """Displacement fields b of B scenes, each a sum of sinusoids: pixel x shows the undistorted frame at x + b(x).
 
-    height: Tensor  # (B, WAVES, 2) in pixels, x then y
-    number: Tensor  # (B, WAVES, 2) radians per pixel along x and y
-    phase: Tensor  # (B, WAVES) radians
+    Attributes:
+        height: (B, WAVES, 2), amplitudes along x and y, in pixels.
+        number: (B, WAVES, 2), wave vectors, in radians per pixel along x and y.
+        phase: (B, WAVES), in radians.
+    """
+
+    height: Tensor
+    number: Tensor
+    phase: Tensor
 
     def at(self, passed: Tensor, rows: Tensor | slice = slice(None)) -> Lens:
-        """Return the displacement in some of the scenes, `passed` (B,) times that of frame 1."""
-        return Lens((self.height * passed[:, None, None])[rows], self.number[rows], self.phase[rows])
+        """Scale the displacement of frame 1 by the motion's progress `passed` (B,), and select the scenes `rows`."""
+        return Lens(
+            height=(self.height * passed[:, None, None])[rows], number=self.number[rows], phase=self.phase[rows]
+        )
 
     def displacement(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-        """Return b at pixels, each (B, H, W)."""
-        number, phase = self.number[..., None, None], self.phase[..., None, None]
-        wave = torch.sin(number[:, :, 0] * x[:, None] + number[:, :, 1] * y[:, None] + phase)
-        height = self.height[..., None, None]
-        return (height[:, :, 0] * wave).sum(1), (height[:, :, 1] * wave).sum(1)
+        """Return the x and y components of b at pixels (x, y); all are (B, H, W)."""
+        wave_vector = self.number[..., None, None]
+        phase = self.phase[..., None, None]
+        wave = torch.sin(wave_vector[:, :, 0] * x[:, None] + wave_vector[:, :, 1] * y[:, None] + phase)
+        amplitude = self.height[..., None, None]
+        return (amplitude[:, :, 0] * wave).sum(1), (amplitude[:, :, 1] * wave).sum(1)
 
-    def seen(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-        """Return which points of the undistorted frame pixels show, each (B, H, W)."""
-        along, down = self.displacement(x, y)
-        return x + along, y + down
+    def undistort(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+        """Map pixels (B, H, W) to the points of the undistorted frame that they show."""
+        dx, dy = self.displacement(x, y)
+        return x + dx, y + dy
 
-    def shown(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the pixels that show points of the undistorted frame: the inverse of `seen`, by fixed-point steps."""
-        right, lower = x, y
-        for _ in range(STEPS):
-            along, down = self.displacement(right, lower)
-            right, lower = x - along, y - down
-        return right, lower
+    def distort(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+        """Map points of the undistorted frame to pixels, inverting `undistort` by fixed-point iteration."""
+        pixel_x = x
+        pixel_y = y
+        for _ in range(INVERSION_STEPS):
+            dx, dy = self.displacement(pixel_x, pixel_y)
+            pixel_x = x - dx
+            pixel_y = y - dy
+        return pixel_x, pixel_y
 
 
 def draw_lens(settings: MotionSettings, draws: Draws, side: int, device: torch.device) -> Lens:
-    """Draw the displacements of scenes whose frames have a shorter side of `side` pixels."""
-    bent = draws.happens(settings.warp_probability, 1, 1)
-    shares = draws.between(0.2, 1, WAVES, 1)
-    direction = draws.between(0, 2 * np.pi, WAVES)
-    strength = draws.between(0.1, 1, 1, 1) * settings.warp * side
-    height = bent * strength * shares / shares.sum(axis=1, keepdims=True)
-    turn, length = draws.between(0, 2 * np.pi, WAVES), draws.log_between(*WAVELENGTHS, WAVES) * side
-    number = 2 * np.pi / length[..., None] * np.stack([np.cos(turn), np.sin(turn)], axis=-1)
-    vectors = height * np.stack([np.cos(direction), np.sin(direction)], axis=-1)
-    phase = draws.between(0, 2 * np.pi, WAVES)
-    return Lens(*(to_device(part, device, torch.float32) for part in (vectors, number, phase)))
+    """Sample displacement fields for frames whose shorter side has `side` pixels."""
+    # Divide a total amplitude among the waves
+    is_warped = draws.bernoulli(settings.warp_probability, 1, 1)
+    weights = draws.uniform(0.2, 1, WAVES, 1)
+    direction = draws.uniform(0, 2 * np.pi, WAVES)
+    strength = draws.uniform(0.1, 1, 1, 1) * settings.warp * side
+    amplitude = is_warped * strength * weights / weights.sum(axis=1, keepdims=True)
+
+    # A wave's orientation is independent of the direction in which it displaces pixels
+    orientation = draws.uniform(0, 2 * np.pi, WAVES)
+    wavelength = draws.log_uniform(*WAVELENGTHS, WAVES) * side
+    wave_vector = 2 * np.pi / wavelength[..., None] * np.stack([np.cos(orientation), np.sin(orientation)], axis=-1)
+    amplitude_xy = amplitude * np.stack([np.cos(direction), np.sin(direction)], axis=-1)
+    phase = draws.uniform(0, 2 * np.pi, WAVES)
+    return Lens(*(to_device(array, device, torch.float32) for array in (amplitude_xy, wave_vector, phase)))
+
+
+# Ground truth: classes, flow and occlusion
 
 
 @dataclass(frozen=True)
 class Moment:
-    """B scenes at one moment."""
+    """The state of B scenes at one time, from which a frame and its ground truth are computed.
 
-    to_pixel: np.ndarray  # (B, K, 3, 3) float64 homographies from layers to pixels
-    looks: Looks  # the layers
-    seen: Camera  # the same homographies, inverted, on the device
-    places: Places  # the frame's pixels on all layers
-    lens: Lens | None = None  # what the frame is seen through; None: nothing
+    Attributes:
+        to_pixel: (B, K, 3, 3) float64, homographies from layers to pixels.
+        looks: Appearance of the layers.
+        seen: The inverted homographies, on the device.
+        places: Where each pixel's viewing ray meets each layer.
+        lens: The non-rigid distortion of the frame, if any.
+    """
+
+    to_pixel: np.ndarray
+    looks: Appearance
+    seen: Camera
+    places: LayerPoints
+    lens: Lens | None = None
 
     @cached_property
     def visible(self) -> Tensor:
-        """The nearest layer that covers more than half of each pixel, (B, H, W) int64."""
-        return ((self.places.order() * (self.places.cover > 0.5)).amax(dim=1) & LAYER_MASK).long()
+        """Index (B, H, W) int64 of the nearest layer that covers more than half of each pixel."""
+        return ((self.places.depth_keys() * (self.places.cover > 0.5)).amax(dim=1) & LAYER_MASK).long()
 
     def labels(self) -> Tensor:
         """Return the class of each pixel, (B, H, W) uint8."""
@@ -187,204 +244,274 @@ class Moment:
 
 
 def correspondence(source: Moment, target: Moment) -> tuple[Tensor, Tensor]:
-    """Follow every pixel of one moment's frame into another's.
+    """Compute the exact flow and occlusion from `source` to `target`.
 
     Returns:
-        Flow (B, 2, H, W) in pixels, x then y; and (B, H, W) bool, whether the point is hidden or outside there.
+        Flow (B, 2, H, W) in pixels, x then y, and a mask (B, H, W) of the source pixels that are occluded or out of
+        frame in the target.
     """
-    x, y = (axis[:, 0].expand(source.visible.shape) for axis in grid(source.visible.shape[1:], source.visible.device))
-    (right, down), hidden = follow(source, target, source.visible, x, y)
-    return torch.stack([right - x, down - y], dim=1), hidden
+    grid = pixel_grid(source.visible.shape[1:], source.visible.device)
+    x, y = (axis[:, 0].expand(source.visible.shape) for axis in grid)
+    (target_x, target_y), occluded = track_points(source, target, source.visible, x, y)
+    return torch.stack([target_x - x, target_y - y], dim=1), occluded
 
 
-def follow(source: Moment, target: Moment, layer: Tensor, x: Tensor, y: Tensor) -> tuple[tuple[Tensor, Tensor], Tensor]:
-    """Follow points x, y (B, P, Q) in pixels, on layers (B, P, Q) int64, from one moment's frame into another's.
+def track_points(
+    source: Moment, target: Moment, layer: Tensor, x: Tensor, y: Tensor
+) -> tuple[tuple[Tensor, Tensor], Tensor]:
+    """Map points of the source frame into the target frame.
+
+    Args:
+        layer: (B, P, Q) int64, the layer that each point lies on.
+        x: (B, P, Q), in pixels; likewise `y`.
 
     Returns:
-        Their x and y in the target, each (B, P, Q) in pixels, also outside of its frame; and (B, P, Q) bool, whether
-        they are hidden or outside there.
+        The points' x and y in the target, each (B, P, Q) in pixels and possibly out of frame, and a mask (B, P, Q) of
+        the points that are occluded or out of frame.
     """
     height, width = target.visible.shape[1:]
-    from_x, from_y = (x, y) if source.lens is None else source.lens.seen(x, y)
-    maps = to_device(target.to_pixel @ np.linalg.inv(source.to_pixel), layer.device, torch.float32)
-    first_row = torch.arange(len(layer), device=layer.device)[:, None] * maps.shape[1]
-    rows = maps.reshape(-1, 9).index_select(0, (first_row + layer.flatten(1)).view(-1)).view(*layer.shape, 9)
-    right, down, depth = (rows[..., i] * from_x + rows[..., i + 1] * from_y + rows[..., i + 2] for i in (0, 3, 6))
+    source_x, source_y = (x, y) if source.lens is None else source.lens.undistort(x, y)
+
+    # Gather the source-to-target homography of each point's layer
+    homographies = to_device(target.to_pixel @ np.linalg.inv(source.to_pixel), layer.device, torch.float32)
+    scene_offset = torch.arange(len(layer), device=layer.device)[:, None] * homographies.shape[1]
+    flat_layer = (scene_offset + layer.flatten(1)).view(-1)
+    matrix = homographies.reshape(-1, 9).index_select(0, flat_layer).view(*layer.shape, 9)
+
+    # Apply it
+    target_x, target_y, depth = (
+        matrix[..., i] * source_x + matrix[..., i + 1] * source_y + matrix[..., i + 2] for i in (0, 3, 6)
+    )
     in_front = depth > 0
     depth = depth.clamp_(min=1e-6)
-    right, down = right / depth, down / depth
-    hidden = _hidden(locate(target.looks, target.seen, right[:, None], down[:, None]), layer)
+    target_x = target_x / depth
+    target_y = target_y / depth
+
+    # Occlusion is tested in the undistorted frame, the frame's bounds in the distorted one
+    occluded = _is_occluded(intersect_layers(target.looks, target.seen, target_x[:, None], target_y[:, None]), layer)
     if target.lens is not None:
-        right, down = target.lens.shown(right, down)
-    inside = in_front & (right >= -0.5) & (right <= width - 0.5) & (down >= -0.5) & (down <= height - 0.5)
-    return (right, down), hidden | ~inside
+        target_x, target_y = target.lens.distort(target_x, target_y)
+    inside = in_front & (target_x >= -0.5) & (target_x <= width - 0.5) & (target_y >= -0.5) & (target_y <= height - 0.5)
+    return (target_x, target_y), occluded | ~inside
 
 
-def _hidden(places: Places, layer: Tensor) -> Tensor:
-    """Whether some other layer covers the point and is nearer there than its own layer (B, H, W)."""
-    order = places.order()
-    own = order.gather(1, layer[:, None])
-    covering = (order * (places.cover > 0.5)).scatter_(1, layer[:, None], 0)
-    return covering.amax(dim=1) > own[:, 0]
+def _is_occluded(points: LayerPoints, layer: Tensor) -> Tensor:
+    """Return a mask (B, H, W) of the points that are covered by a layer nearer than their own `layer` (B, H, W)."""
+    keys = points.depth_keys()
+    own_key = keys.gather(1, layer[:, None])
+    other_keys = (keys * (points.cover > 0.5)).scatter_(1, layer[:, None], 0)
+    return other_keys.amax(dim=1) > own_key[:, 0]
 
 
-# Colour: that of the nearest layer at every pixel, with smooth edges.
+# Colour
 
 
 def render(moment: Moment, atlas: Atlas) -> Tensor:
-    """Return the colours of one moment, (3, B, H, W) in [0, 1]."""
-    places = moment.places
+    """Render the nearest layer at each pixel, with anti-aliased edges.
+
+    Returns:
+        RGB images (3, B, H, W) in [0, 1], without camera effects.
+    """
+    points = moment.places
     paint = torch.cat([moment.looks.paint, moment.seen.per_pixel[..., None]], dim=-1).flatten(0, 1)
-    order = places.order().mul_(places.cover > 0)
-    first = order.amax(dim=1)
-    second = order.mul_(order != first[:, None]).amax(dim=1)
-    row, index = _flat(first, places)
-    colours = _colours(places, paint, atlas, row, index)
-    # Through a partly covered pixel the next layer shows.
-    cover = places.cover.view(-1).index_select(0, index)
+
+    # Find the two nearest layers at each pixel
+    keys = points.depth_keys().mul_(points.cover > 0)
+    nearest = keys.amax(dim=1)
+    second_nearest = keys.mul_(keys != nearest[:, None]).amax(dim=1)
+
+    # Colour of the nearest layer
+    layer_index, point_index = _flat_indices(nearest, points)
+    colours = _sample_colours(points, paint, atlas, layer_index, point_index)
+
+    # Where it covers only part of the pixel, blend it with the second nearest
+    cover = points.cover.view(-1).index_select(0, point_index)
     edge = (cover < 1).nonzero()[:, 0]
-    row, index = (numbers[edge] for numbers in _flat(second, places))
-    behind = _colours(places, paint, atlas, row, index)
+    layer_index, point_index = (indices[edge] for indices in _flat_indices(second_nearest, points))
+    behind = _sample_colours(points, paint, atlas, layer_index, point_index)
     colours[:, edge] = torch.lerp(behind, colours[:, edge], cover[edge])
-    return colours.clamp_(0, 1).view(3, *first.shape)
+    return colours.clamp_(0, 1).view(3, *nearest.shape)
 
 
-def _flat(order: Tensor, places: Places) -> tuple[Tensor, Tensor]:
-    """Number the layer that `order` (B, H, W) names at every pixel, among (B, K), and its point, among (B, K, H, W)."""
-    scenes, layers, height, width = places.u.shape
-    scene = torch.arange(0, scenes * layers, layers, dtype=torch.int32, device=order.device)
-    pixel = torch.arange(height * width, dtype=torch.int32, device=order.device)
-    row = (order.flatten(1) & LAYER_MASK).add_(scene[:, None])
-    return row.view(-1), torch.add(pixel, row, alpha=height * width).view(-1)
+def _flat_indices(keys: Tensor, points: LayerPoints) -> tuple[Tensor, Tensor]:
+    """Convert one depth key per pixel (B, H, W) to flat indices of its layer in (B, K) and point in (B, K, H, W)."""
+    num_scenes, num_layers, height, width = points.u.shape
+    scene_offset = torch.arange(0, num_scenes * num_layers, num_layers, dtype=torch.int32, device=keys.device)
+    pixel = torch.arange(height * width, dtype=torch.int32, device=keys.device)
+    layer_index = (keys.flatten(1) & LAYER_MASK).add_(scene_offset[:, None])
+    return layer_index.view(-1), torch.add(pixel, layer_index, alpha=height * width).view(-1)
 
 
-def _colours(places: Places, paint: Tensor, atlas: Atlas, row: Tensor, index: Tensor) -> Tensor:
-    """Colours (3, M) of points on layers, numbered as `_flat` does; `paint` ends with `Camera.per_pixel`."""
-    u, v, near, radius = (
-        values.view(-1).index_select(0, index) for values in (places.u, places.v, places.near, places.radius)
+def _sample_colours(
+    points: LayerPoints, paint: Tensor, atlas: Atlas, layer_index: Tensor, point_index: Tensor
+) -> Tensor:
+    """Compute the colours (3, M) of M points.
+
+    Args:
+        paint: (B·K, 24), `Appearance.paint` followed by `Camera.per_pixel`.
+        layer_index: (M,), from `_flat_indices`; likewise `point_index`.
+    """
+    u, v, inverse_depth, radius = (
+        values.view(-1).index_select(0, point_index) for values in (points.u, points.v, points.near, points.radius)
     )
-    rows = paint.index_select(0, row)
-    x, y = (rows[:, i] * u + rows[:, i + 1] * v + rows[:, i + 2] for i in (TEXTURE.start, TEXTURE.start + 3))
-    footprint = rows[:, -1] / near.sqrt().mul_(near)
-    texture = atlas.sample(rows[:, TILE].int(), torch.stack([x, y], dim=1), rows[:, DENSITY] * footprint)
-    colours = torch.addcmul(rows[:, OFFSET].T, rows[:, GAIN].T, texture)
+    params = paint.index_select(0, layer_index)
+
+    # Sample the texture and recolour it
+    x, y = (params[:, i] * u + params[:, i + 1] * v + params[:, i + 2] for i in (TEXTURE.start, TEXTURE.start + 3))
+    footprint = params[:, -1] / inverse_depth.sqrt().mul_(inverse_depth)
+    texture = atlas.sample(params[:, TILE].int(), torch.stack([x, y], dim=1), params[:, DENSITY] * footprint)
+    colours = torch.addcmul(params[:, OFFSET].T, params[:, GAIN].T, texture)
+
+    # Add white lane markings, then shading
     if paint[:, MARKINGS.start].any():
-        cover = _markings(rows[:, MARKINGS], u, v, footprint)
+        cover = _marking_coverage(params[:, MARKINGS], u, v, footprint)
         colours = torch.lerp(colours, torch.ones_like(colours), cover)
-    return colours.mul_(_shade(rows[:, LIGHT], u.div_(radius), v.div_(radius)))
+    return colours.mul_(_shading(params[:, LIGHT], u.div_(radius), v.div_(radius)))
 
 
-def _markings(markings: Tensor, u: Tensor, v: Tensor, footprint: Tensor) -> Tensor:
-    """How much of each pixel lane markings cover, 0 to 1; `footprint` is its side in units of u and v."""
+def _marking_coverage(markings: Tensor, u: Tensor, v: Tensor, footprint: Tensor) -> Tensor:
+    """Return the alpha of the lane markings at each pixel; `footprint` is the pixel's side in units of u and v."""
     opacity, lanes, lane_phase, dashes, dash_phase = markings.unbind(1)
-    across = lanes * u + lane_phase
-    on_line = _stripes(across, LINE_WIDTH, lanes * footprint)
-    on_dash = _stripes(dashes * v + dash_phase, DASH_LENGTH, dashes * footprint)
-    solid = across.round() % SOLID_EVERY == 0
-    return opacity * on_line * torch.where(solid, 1.0, on_dash)
+    lane_position = lanes * u + lane_phase
+    on_line = _stripe_coverage(lane_position, LINE_WIDTH, lanes * footprint)
+    on_dash = _stripe_coverage(dashes * v + dash_phase, DASH_LENGTH, dashes * footprint)
+    is_solid = lane_position.round() % SOLID_EVERY == 0
+    return opacity * on_line * torch.where(is_solid, 1.0, on_dash)
 
 
-def _stripes(place: Tensor, width: float, footprint: Tensor) -> Tensor:
-    """How much of each pixel is covered by stripes around the whole numbers; all lengths are in periods."""
-    footprint = footprint.clamp(LEAST, 1)
-    distance = (place - place.round()).abs()
+def _stripe_coverage(position: Tensor, width: float, footprint: Tensor) -> Tensor:
+    """Return the fraction of each pixel covered by stripes centred on the integers; all lengths are in periods."""
+    footprint = footprint.clamp(EPS, 1)
+    distance = (position - position.round()).abs()
     overlap = ((width + footprint) / 2 - distance).clamp(0, width)
     return (overlap / footprint).clamp(max=1)
 
 
-def _shade(light: Tensor, x: Tensor, y: Tensor) -> Tensor:
-    """Brightness of a bulging layer, 1 where it faces the camera; x and y are 0 at its centre and 1 at its rim."""
-    along_u, along_v, ahead, bulge = light.unbind(1)
-    x, y = x.mul_(bulge), y.mul_(bulge)
-    facing = torch.addcmul(x * x, y, y).neg_().add_(1).clamp_(min=0).sqrt_()
-    return x.mul_(along_u).addcmul_(along_v, y).addcmul_(ahead, facing.sub_(1)).add_(1)
+def _shading(light: Tensor, x: Tensor, y: Tensor) -> Tensor:
+    """Return the brightness factor of a bulging layer, which is 1 where the surface faces the camera.
+
+    `x` and `y` are 0 at the layer's centre and 1 at its rim. Both are overwritten.
+    """
+    light_u, light_v, light_z, bulge = light.unbind(1)
+
+    # Surface normal (x, y, z) of a spherical cap
+    x = x.mul_(bulge)
+    y = y.mul_(bulge)
+    z = torch.addcmul(x * x, y, y).neg_().add_(1).clamp_(min=0).sqrt_()
+
+    # 1 + light · (normal - (0, 0, 1))
+    return x.mul_(light_u).addcmul_(light_v, y).addcmul_(light_z, z.sub_(1)).add_(1)
 
 
-# From a scene to its frames: how long the shutter is open, how light falls, sensor noise, compression.
+# Camera effects: motion blur, lighting changes, sensor noise and compression
 
-NOISE_SIDE = 512
-TINTED, SLANTED = 0.2, 0.4  # shares of the lighting's strength that change colours apart, and across the frame
+NOISE_SIDE = 512  # pixels; side of the precomputed noise image
+TINT_FRACTION = 0.2  # of the lighting strength, sampled per colour channel
+GRADIENT_FRACTION = 0.4  # of the lighting strength, varying across the frame
 
 
 @dataclass(frozen=True)
 class Effects:
-    """What happens to the frames of B scenes."""
+    """Sampled camera effects of B scenes.
 
-    shutter: np.ndarray  # (B,) time in frames that the shutter is open, 0 for no motion blur
-    # (B, 2, 3, 3) at time 0, and what is added by time 1: per colour the factor in the middle, and its growth from the
-    # left edge to the right and from top to bottom
+    Attributes:
+        shutter: (B,), exposure time in frames; 0 for no motion blur.
+        light: (B, 2, 3, 3), the lighting at time 0 and its change by time 1. For each colour channel: the gain at the
+            centre, its increase from the left edge to the right, and its increase from top to bottom.
+        noise: (B,), standard deviation of the sensor noise.
+        noise_start: (B, 2) int64, the first frame's offset into the noise image, and the step from frame to frame.
+        quality: (B,) int, JPEG quality; 0 for no compression.
+    """
+
+    shutter: np.ndarray
     light: np.ndarray
-    noise: np.ndarray  # (B,) standard deviation of the noise
-    # (B, 2) int64 where in the pool of noise the first frame's begins, and how far apart frames' are
+    noise: np.ndarray
     noise_start: np.ndarray
-    quality: np.ndarray  # (B,) int of the JPEG encoder that frames go through, 0 for none
+    quality: np.ndarray
 
 
 def draw_effects(settings: EffectSettings, draws: Draws, later: Draws) -> Effects:
-    """Draw the effects within the ranges of the settings."""
-    blurred, lit, noisy = (
-        draws.happens(p) for p in (settings.blur_probability, settings.lighting_probability, settings.noise_probability)
-    )
-    strength = settings.lighting_strength * lit[:, None, None, None]
-    light = strength * np.concatenate(
-        [
-            (1 - TINTED - SLANTED) * draws.signed(1, 2, 1, 1) + TINTED * draws.signed(1, 2, 3, 1),
-            SLANTED * np.broadcast_to(draws.signed(1, 2, 1, 2), (len(lit), 2, 3, 2)),
-        ],
-        axis=-1,
-    )
+    """Sample the camera effects from the ranges in `settings`.
+
+    Args:
+        draws: The scenes' main random stream.
+        later: The stream for features that were added later; here, compression.
+    """
+    has_blur = draws.bernoulli(settings.blur_probability)
+    has_lighting = draws.bernoulli(settings.lighting_probability)
+    has_noise = draws.bernoulli(settings.noise_probability)
+
+    # Lighting: overall brightness, tint and a linear gradient, around a gain of 1
+    strength = settings.lighting_strength * has_lighting[:, None, None, None]
+    brightness = (1 - TINT_FRACTION - GRADIENT_FRACTION) * draws.symmetric(1, 2, 1, 1)
+    tint = TINT_FRACTION * draws.symmetric(1, 2, 3, 1)
+    gradient = GRADIENT_FRACTION * np.broadcast_to(draws.symmetric(1, 2, 1, 2), (len(has_lighting), 2, 3, 2))
+    light = strength * np.concatenate([brightness + tint, gradient], axis=-1)
     light[:, 0, :, 0] += 1
+
+    is_compressed = later.bernoulli(settings.compression_probability)
+    quality = later.uniform(*settings.compression_quality).round().astype(int)
     return Effects(
-        shutter=blurred * draws.between(*settings.blur_shutter),
+        shutter=has_blur * draws.uniform(*settings.blur_shutter),
         light=light,
-        noise=noisy * draws.between(0.1, 1.0) * settings.noise_strength,
-        noise_start=draws.whole(0, NOISE_SIDE**2 - 1, 2),
-        quality=later.happens(settings.compression_probability)
-        * later.between(*settings.compression_quality).round().astype(int),
+        noise=has_noise * draws.uniform(0.1, 1.0) * settings.noise_strength,
+        noise_start=draws.integers(0, NOISE_SIDE**2 - 1, 2),
+        quality=is_compressed * quality,
     )
 
 
-def expose(pictures: Tensor, effects: Effects, frame: int, passed: np.ndarray) -> Tensor:
-    """Light pictures (3, B, H, W) in [0, 1] and turn them into frames (B, 3, H, W) uint8.
+def apply_effects(pictures: Tensor, effects: Effects, frame: int, passed: np.ndarray) -> Tensor:
+    """Apply lighting, sensor noise, quantisation and compression to rendered images.
 
-    Noise depends on the number of the frame; `passed` (B,) is how far the light has changed, 0 in frame 0 and 1 in
-    frame 1.
+    Args:
+        pictures: (3, B, H, W) in [0, 1].
+        frame: Index of the frame, which selects the noise.
+        passed: (B,), progress of the lighting change: 0 at time 0 and 1 at time 1.
+
+    Returns:
+        Frames (B, 3, H, W) uint8.
     """
     *_, height, width = pictures.shape
     device = pictures.device
+
+    # Lighting
     light = (effects.light[:, 0] + effects.light[:, 1] * passed[:, None, None]).transpose(2, 1, 0)
-    factor = to_device(light, device, torch.float32)[..., None, None]
+    gain = to_device(light, device, torch.float32)[..., None, None]
     x = torch.linspace(-0.5, 0.5, width, device=device)
     y = torch.linspace(-0.5, 0.5, height, device=device)[:, None]
-    lit = pictures * (factor[1] * x + (factor[2] * y + factor[0]))
+    images = pictures * (gain[1] * x + (gain[2] * y + gain[0]))
+
+    # Sensor noise, which is stronger in bright regions
     if effects.noise.any():
         start = (effects.noise_start[:, 0] + frame * effects.noise_start[:, 1]) % NOISE_SIDE**2
         strength = to_device(effects.noise, device, torch.float32)[:, None, None]
-        spread = lit.add(0.5).mul_(strength)
-        lit = lit.addcmul_(spread, _noise(to_device(start, device), height, width))
-    frames = lit.mul_(255).round_().clamp_(0, 255).to(torch.uint8).transpose(0, 1).contiguous()
+        std = images.add(0.5).mul_(strength)
+        images = images.addcmul_(std, _crop_noise(to_device(start, device), height, width))
+
+    # Quantisation and compression
+    frames = images.mul_(255).round_().clamp_(0, 255).to(torch.uint8).transpose(0, 1).contiguous()
     for scene in np.flatnonzero(effects.quality):
-        frames[scene] = compressed(frames[scene], int(effects.quality[scene]))
+        frames[scene] = jpeg_compress(frames[scene], int(effects.quality[scene]))
     return frames
 
 
-def compressed(frame: Tensor, quality: int) -> Tensor:
-    """Send a frame (3, H, W) uint8 through Pillow's JPEG encoder and back, on the CPU."""
-    written = io.BytesIO()
-    Image.fromarray(frame.permute(1, 2, 0).cpu().numpy()).save(written, "JPEG", quality=quality)
-    read = torch.from_numpy(np.array(Image.open(written)))
-    return read.permute(2, 0, 1).to(frame.device)
+def jpeg_compress(frame: Tensor, quality: int) -> Tensor:
+    """Encode a frame (3, H, W) uint8 as JPEG with Pillow and decode it again, on the CPU."""
+    buffer = io.BytesIO()
+    Image.fromarray(frame.permute(1, 2, 0).cpu().numpy()).save(buffer, "JPEG", quality=quality)
+    decoded = torch.from_numpy(np.array(Image.open(buffer)))
+    return decoded.permute(2, 0, 1).to(frame.device)
 
 
-def _noise(start: Tensor, height: int, width: int) -> Tensor:
-    """Gaussian noise (3, B, H, W) from the pool, beginning at `start` (B,)."""
+def _crop_noise(start: Tensor, height: int, width: int) -> Tensor:
+    """Crop Gaussian noise (3, B, H, W) from the noise image at flat offsets `start` (B,), wrapping around."""
     y = (start // NOISE_SIDE)[:, None] + torch.arange(height, device=start.device)
     x = (start % NOISE_SIDE)[:, None] + torch.arange(width, device=start.device)
-    place = (y % NOISE_SIDE * NOISE_SIDE)[:, :, None] + (x % NOISE_SIDE)[:, None]
-    return _noise_pool(start.device)[:, place]
+    index = (y % NOISE_SIDE * NOISE_SIDE)[:, :, None] + (x % NOISE_SIDE)[:, None]
+    return _noise_image(start.device)[:, index]
 
 
 @lru_cache(maxsize=4)
-def _noise_pool(device: torch.device) -> Tensor:
+def _noise_image(device: torch.device) -> Tensor:
     generator = np.random.Generator(np.random.Philox(key=11))
     return torch.from_numpy(generator.standard_normal((3, NOISE_SIDE**2), dtype=np.float32)).to(device)

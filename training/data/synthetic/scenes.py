@@ -1,4 +1,4 @@
-"""Synthetic scenes rendered from seeds: pairs, clips and point tracks, with their exact flow, occlusion and classes."""
+"""Render synthetic scenes from seeds as pairs, clips and point tracks, with exact flow, occlusion and classes."""
 
 from __future__ import annotations
 
@@ -17,112 +17,145 @@ from PIL import Image
 from torch import Tensor
 from torchvision.utils import flow_to_image
 
-from midway_hub.training.data.synthetic.drawing import Draws, draw_looks, draw_placement
+from midway_hub.training.data.synthetic.drawing import Draws, draw_appearance, draw_placement
 from midway_hub.training.data.synthetic.rendering import (
     Moment,
-    camera,
+    apply_effects,
     correspondence,
     draw_effects,
     draw_lens,
-    expose,
-    follow,
-    grid,
-    locate,
+    intersect_layers,
+    make_camera,
+    pixel_grid,
     render,
+    track_points,
 )
 from midway_hub.training.data.synthetic.settings import PALETTE, WorldSettings
 from midway_hub.training.data.synthetic.surfaces import atlas
 from midway_hub.training.data.transfer import to_device
 
-NUMBERS = 1536  # random numbers of one scene, more than the largest needs
-LATER_NUMBERS = 256  # likewise, of features that came with later versions
-PORTION = 1 << 20  # pixels rendered at once on a device; each takes some hundred bytes per layer
-CPU_PORTION = 2**14  # larger ones would leave the cache
-CHOSEN_IN = 4  # frames of a clip, evenly spread from the first, in which tracked points are chosen
-STEADY = 1e-3  # sway, in radians from the first frame to the last, at which motion is even
-GAP = 4  # pixels between the scenes of a contact sheet
+MAIN_STREAM_LENGTH = 1536  # random numbers per scene, more than the largest scene needs
+EXTRA_STREAM_LENGTH = 256  # likewise, for each stream of features that were added later
+GPU_CHUNK_PIXELS = 1 << 20  # pixels rendered at once; each takes a few hundred bytes per layer
+CPU_CHUNK_PIXELS = 2**14  # larger chunks would not fit in the CPU's cache
+QUERY_FRAMES = 4  # tracked points are sampled in this many evenly spaced frames, starting with the first
+LINEAR_SWAY = 1e-3  # radians from the first frame to the last; small enough for constant velocity
+SHEET_GAP = 4  # pixels between the scenes of a contact sheet
 
 
 class Worlds:
-    """B drawn scenes on a device, of which any frame can be rendered."""
+    """A batch of B sampled scenes on a device, which can be rendered at any time.
+
+    Time is measured in frames: the two frames of a pair are at times 0 and 1.
+    """
 
     def __init__(self, settings: WorldSettings, seeds: Sequence[int], device: torch.device) -> None:
-        self.settings, self.device = settings, device
-        draws, later = Draws(seeds, NUMBERS), Draws(seeds, LATER_NUMBERS, block=1)
+        self.settings = settings
+        self.device = device
+        draws = Draws(seeds, MAIN_STREAM_LENGTH)
+        later = Draws(seeds, EXTRA_STREAM_LENGTH, block=1)
+
+        # Geometry, without the layers that no scene of the batch has
         placement = draw_placement(settings, draws, later)
-        used = np.logical_or.reduce(placement.present, axis=0)  # by any of the scenes
-        self.motion = placement.motion.trimmed(used)
-        surface = Draws(seeds, LATER_NUMBERS, block=4)
-        self.looks = draw_looks(settings, draws, later, surface, placement).trimmed(used).to(device)
+        used_layers = np.logical_or.reduce(placement.present, axis=0)
+        self.motion = placement.motion.select_layers(used_layers)
+
+        # Appearance and camera effects
+        surface = Draws(seeds, EXTRA_STREAM_LENGTH, block=4)
+        self.appearance = (
+            draw_appearance(settings, draws, later, surface, placement).select_layers(used_layers).to(device)
+        )
         self.effects = draw_effects(settings.effects, draws, later)
         self.atlas = atlas(settings.textures, device)
+
+        # Non-rigid distortion, and the map from centred coordinates in frame sides to pixels
         height, width = settings.size
         side = min(settings.size)
         self.lens = draw_lens(settings.motion, later, side, device) if settings.motion.warp else None
-        self._pixels = np.array([[side, 0, (width - 1) / 2], [0, side, (height - 1) / 2], [0, 0, 1.0]])
+        self._viewport = np.array([[side, 0, (width - 1) / 2], [0, side, (height - 1) / 2], [0, 0, 1.0]])
 
-    def moving_as(self, others: Worlds) -> Worlds:
-        """Return scenes that look like these, with the layout and the motion of others of the same settings.
+    def with_motion_of(self, others: Worlds) -> Worlds:
+        """Combine the appearance of these scenes with the layout and motion of `others`, which have the same settings.
 
         Raises:
-            ValueError: They do not have the same layers, as where the number of objects is drawn.
+            ValueError: The scenes have different layers, for example because the number of objects is random.
         """
-        if not torch.equal(self.looks.present, others.looks.present):
+        if not torch.equal(self.appearance.present, others.appearance.present):
             raise ValueError(
                 "scenes that share their motion must have the same layers; use fixed values for objects, ground and "
                 "wall"
             )
-        moved = copy.copy(self)
-        moved.motion, moved.lens = others.motion, others.lens
-        return moved
+        combined = copy.copy(self)
+        combined.motion = others.motion
+        combined.lens = others.lens
+        return combined
 
     def moment(self, time: float | np.ndarray, rows: np.ndarray | slice = slice(None)) -> Moment:
-        """Return where everything is at a time in frames, in all scenes or in some."""
+        """Compute the state of the scenes that `rows` selects at `time`, a scalar or (B,)."""
         times = np.broadcast_to(time, self.motion.focal.shape)[:, None]
-        to_pixel = np.ascontiguousarray((self._pixels @ self.motion.at(times)[:, 0])[rows])
-        chosen = rows if isinstance(rows, slice) else to_device(rows, self.device)
-        looks = self.looks if isinstance(chosen, slice) else self.looks.rows(chosen)
-        seen = camera(to_pixel, self.device)
-        x, y = grid(self.settings.size, self.device)
+        to_pixel = np.ascontiguousarray((self._viewport @ self.motion.homographies(times)[:, 0])[rows])
+        index = rows if isinstance(rows, slice) else to_device(rows, self.device)
+        appearance = self.appearance if isinstance(index, slice) else self.appearance.select_scenes(index)
+        camera = make_camera(to_pixel, self.device)
+        x, y = pixel_grid(self.settings.size, self.device)
         if self.lens is None:
-            return Moment(to_pixel, looks, seen, locate(looks, seen, x, y))
-        # Beyond frame 1 the warp stays as it is: a stronger one would show some places twice.
-        passed = to_device(self.motion.passed(times)[:, 0].clip(-1, 1), self.device, torch.float32)
-        lens = self.lens.at(passed, chosen)
-        size = (len(to_pixel), *self.settings.size)
-        bent = lens.seen(x[:, 0].expand(size), y[:, 0].expand(size))
-        return Moment(to_pixel, looks, seen, locate(looks, seen, *(axis[:, None] for axis in bent)), lens)
+            points = intersect_layers(appearance, camera, x, y)
+            return Moment(to_pixel=to_pixel, looks=appearance, seen=camera, places=points)
+
+        # The distortion stops growing at time 1: a stronger one would show some points twice
+        progress = to_device(self.motion.progress(times)[:, 0].clip(-1, 1), self.device, torch.float32)
+        lens = self.lens.at(progress, index)
+        shape = (len(to_pixel), *self.settings.size)
+        x, y = lens.undistort(x[:, 0].expand(shape), y[:, 0].expand(shape))
+        points = intersect_layers(appearance, camera, x[:, None], y[:, None])
+        return Moment(to_pixel=to_pixel, looks=appearance, seen=camera, places=points, lens=lens)
 
     def frame(self, number: int, moment: Moment, *, last: int = 1) -> Tensor:
-        """Return frame `number` of every scene, (B, 3, H, W) uint8, given its moment; frame `last` is at time 1."""
-        pictures = render(moment, self.atlas)
+        """Render one frame of every scene, with camera effects.
+
+        Args:
+            number: Index of the frame.
+            moment: The scenes' state at time `number / last`.
+            last: Index of the frame at time 1.
+
+        Returns:
+            (B, 3, H, W) uint8.
+        """
+        images = render(moment, self.atlas)
+
+        # Motion blur: average sub-frames over the exposure time; the central one is already rendered
         blurred = np.flatnonzero(self.effects.shutter)
         if len(blurred):
             rows = to_device(blurred, self.device)
             samples = self.settings.effects.blur_samples
-            for part in np.linspace(-0.5, 0.5, samples):
-                if part:
-                    other = self.moment(number / last + part * self.effects.shutter, blurred)
-                    pictures[:, rows] += render(other, self.atlas)
-            pictures[:, rows] /= samples
+            for offset in np.linspace(-0.5, 0.5, samples):
+                if offset:
+                    subframe = self.moment(number / last + offset * self.effects.shutter, blurred)
+                    images[:, rows] += render(subframe, self.atlas)
+            images[:, rows] /= samples
+
         times = np.full((len(self.effects.shutter), 1), number / last)
-        return expose(pictures, self.effects, number, self.motion.passed(times)[:, 0])
+        return apply_effects(images, self.effects, number, self.motion.progress(times)[:, 0])
 
     def clip(self, frames: int, *, last: int = 1) -> tuple[list[Moment], Tensor]:
-        """Return the moments of frames 0, 1, ..., and the frames, (B, T, 3, H, W) uint8; frame `last` is at time 1."""
+        """Render the first T = `frames` frames of every scene; frame `last` is at time 1.
+
+        Returns:
+            The state at each frame, and the frames (B, T, 3, H, W) uint8.
+        """
         moments = [self.moment(number / last) for number in range(frames)]
-        made = [self.frame(number, moment, last=last) for number, moment in enumerate(moments)]
-        return moments, torch.stack(made, dim=1)
+        images = [self.frame(number, moment, last=last) for number, moment in enumerate(moments)]
+        return moments, torch.stack(images, dim=1)
 
 
 def _chunks(settings: WorldSettings, seeds: Sequence[int], device: torch.device | str) -> Iterator[Worlds]:
-    """Yield scenes in the portions that a device renders at once."""
+    """Yield the scenes in batches of the size that the device renders at once."""
     if not len(seeds):
         raise ValueError("at least one seed is required")
     device = torch.device(device)
-    portion = max(1, (CPU_PORTION if device.type == "cpu" else PORTION) // math.prod(settings.size))
-    for start in range(0, len(seeds), portion):
-        yield Worlds(settings, seeds[start : start + portion], device)
+    chunk_size = max(1, (CPU_CHUNK_PIXELS if device.type == "cpu" else GPU_CHUNK_PIXELS) // math.prod(settings.size))
+    for start in range(0, len(seeds), chunk_size):
+        yield Worlds(settings, seeds[start : start + chunk_size], device)
 
 
 @dataclass(frozen=True)
@@ -132,12 +165,12 @@ class WorldPairs:
     Attributes:
         first: (B, 3, H, W) uint8 RGB.
         second: (B, 3, H, W) uint8 RGB.
-        flow: (B, 2, H, W) float32 pixels from the first frame to the second, x right and y down.
-        backward_flow: (B, 2, H, W) from the second frame to the first.
-        occluded: (B, H, W) bool, first-frame pixels that are hidden in the second frame or out of it.
-        backward_occluded: (B, H, W) bool, the same of the second frame.
-        labels: (B, H, W) uint8 class of the first frame's pixels, by `CLASSES`.
-        second_labels: (B, H, W) uint8 class of the second frame's pixels.
+        flow: (B, 2, H, W) float32 in pixels, from the first frame to the second, x to the right and y down.
+        backward_flow: (B, 2, H, W), from the second frame to the first.
+        occluded: (B, H, W) bool, pixels of the first frame that are occluded or out of frame in the second.
+        backward_occluded: (B, H, W) bool, likewise for pixels of the second frame.
+        labels: (B, H, W) uint8, classes of the first frame's pixels, as indices into `CLASSES`.
+        second_labels: (B, H, W) uint8, classes of the second frame's pixels.
     """
 
     first: Tensor
@@ -151,50 +184,61 @@ class WorldPairs:
 
     @classmethod
     def of(cls, scenes: Worlds) -> Self:
-        """Render frames 0 and 1 of drawn scenes."""
-        (first, second), frames = scenes.clip(2)
-        (flow, occluded), (back, back_occluded) = correspondence(first, second), correspondence(second, first)
-        x, y = frames.unbind(1)
-        return cls(x, y, flow, back, occluded, back_occluded, first.labels(), second.labels())
+        """Render frames 0 and 1 of `scenes` with their ground truth."""
+        (source, target), frames = scenes.clip(2)
+        flow, occluded = correspondence(source, target)
+        backward_flow, backward_occluded = correspondence(target, source)
+        first, second = frames.unbind(1)
+        return cls(
+            first=first,
+            second=second,
+            flow=flow,
+            backward_flow=backward_flow,
+            occluded=occluded,
+            backward_occluded=backward_occluded,
+            labels=source.labels(),
+            second_labels=target.labels(),
+        )
 
     def rows(self, index: Tensor) -> Self:
-        return type(self)(*(getattr(self, item.name)[index] for item in fields(self)))
+        """Index the batch dimension."""
+        return type(self)(*(getattr(self, field.name)[index] for field in fields(self)))
 
 
-def concatenated(parts: Sequence[Any]) -> Any:
-    """Concatenate batches: tensors, or equal tuples, dictionaries and dataclasses of these."""
+def concatenate_batches(parts: Sequence[Any]) -> Any:
+    """Concatenate tensors along the batch dimension, recursing into tuples, dicts and dataclasses."""
     first = parts[0]
     if isinstance(first, Tensor):
         return torch.cat(tuple(parts))
     if isinstance(first, tuple):
-        return tuple(map(concatenated, zip(*parts, strict=True)))
+        return tuple(map(concatenate_batches, zip(*parts, strict=True)))
     if isinstance(first, dict):
-        return {key: concatenated([part[key] for part in parts]) for key in first}
-    return type(first)(*(concatenated([getattr(part, item.name) for part in parts]) for item in fields(first)))
+        return {key: concatenate_batches([part[key] for part in parts]) for key in first}
+    return type(first)(*(concatenate_batches([getattr(part, field.name) for part in parts]) for field in fields(first)))
 
 
 def render_pairs(settings: WorldSettings, seeds: Sequence[int], *, device: torch.device | str = "cpu") -> WorldPairs:
     """Render frame pairs with exact flow, occlusion and segmentation.
 
-    Each pair is a pure function of settings and seed, whatever else is in the batch.
+    Each pair depends only on the settings and its seed, not on the rest of the batch.
 
     Args:
-        seeds: One per pair, from 0 to 2^63 - 1; from 2^62 on they are held out (`held_out_seeds`).
+        seeds: One per pair, from 0 to 2^63 - 1. Seeds from 2^62 on are held out (see `held_out_seeds`).
 
     Raises:
-        ValueError: No seeds, or one out of range.
+        ValueError: `seeds` is empty, or a seed is out of range.
     """
-    return concatenated([WorldPairs.of(scenes) for scenes in _chunks(settings, seeds, device)])
+    return concatenate_batches([WorldPairs.of(scenes) for scenes in _chunks(settings, seeds, device)])
 
 
 @dataclass(frozen=True)
 class WorldMoments:
-    """T frames of each of B scenes, evenly from the first frame of `render_pairs` to its second.
+    """T frames of each of B scenes, evenly spaced from the first frame of `render_pairs` to its second.
 
     Attributes:
         frames: (B, T, 3, H, W) uint8 RGB.
-        flow: By (frame, other frame), (B, 2, H, W) float32 pixels, and (B, H, W) bool, whether the point is visible
-            there.
+        flow: Maps (source index, target index) to the flow, (B, 2, H, W) float32 in pixels, and a mask (B, H, W) of the
+            source pixels that are visible in the target.
     """
 
     frames: Tensor
@@ -202,10 +246,12 @@ class WorldMoments:
 
     @classmethod
     def of(cls, scenes: Worlds, frames: int, flow: Sequence[tuple[int, int]]) -> Self:
-        """Render drawn scenes."""
-        moments, pictures = scenes.clip(frames, last=max(1, frames - 1))
-        found = {(i, j): correspondence(moments[i], moments[j]) for i, j in flow}
-        return cls(pictures, {pair: (moved, ~hidden) for pair, (moved, hidden) in found.items()})
+        """Render `scenes`; the other arguments are those of `render_moments`."""
+        moments, images = scenes.clip(frames, last=max(1, frames - 1))
+        correspondences = {(i, j): correspondence(moments[i], moments[j]) for i, j in flow}
+        return cls(
+            frames=images, flow={pair: (vectors, ~occluded) for pair, (vectors, occluded) in correspondences.items()}
+        )
 
 
 def render_moments(
@@ -216,8 +262,14 @@ def render_moments(
     flow: Sequence[tuple[int, int]] = (),
     device: torch.device | str = "cpu",
 ) -> WorldMoments:
-    """Render some frames of scenes, and the exact flow for each (frame, other frame) of `flow`; see `render_pairs`."""
-    return concatenated([WorldMoments.of(scenes, frames, flow) for scenes in _chunks(settings, seeds, device)])
+    """Render evenly spaced frames from the first frame of `render_pairs` to its second.
+
+    Args:
+        seeds: One per scene, as in `render_pairs`.
+        frames: Number of frames per scene.
+        flow: The (source index, target index) pairs for which the exact flow is computed.
+    """
+    return concatenate_batches([WorldMoments.of(scenes, frames, flow) for scenes in _chunks(settings, seeds, device)])
 
 
 def render_alike(
@@ -229,29 +281,36 @@ def render_alike(
     flow: Sequence[tuple[int, int]] = (),
     device: torch.device | str = "cpu",
 ) -> tuple[WorldMoments, Tensor]:
-    """Render scenes as `render_moments` does, and for each one another that looks different and moves alike.
+    """Render scenes as `render_moments` does, and a variant of each with the same motion but another appearance.
 
-    `looks` are the seeds of the scenes that the others look like, one for each of `seeds`; all must have the same
-    layers. Returns the scenes, and the frames of the others, (B, T, 3, H, W) uint8.
+    Args:
+        looks: For each of `seeds`, the seed of the scene whose appearance the variant takes.
+
+    Returns:
+        The scenes, and the frames of their variants, (B, T, 3, H, W) uint8.
+
+    Raises:
+        ValueError: A scene and its variant have different layers.
     """
-    found, others = [], []
-    for scenes, own in zip(_chunks(settings, seeds, device), _chunks(settings, looks, device), strict=True):
-        found.append(WorldMoments.of(scenes, frames, flow))
-        others.append(WorldMoments.of(own.moving_as(scenes), frames, ()).frames)
-    return concatenated(found), torch.cat(others)
+    originals = []
+    variants = []
+    for scenes, donors in zip(_chunks(settings, seeds, device), _chunks(settings, looks, device), strict=True):
+        originals.append(WorldMoments.of(scenes, frames, flow))
+        variants.append(WorldMoments.of(donors.with_motion_of(scenes), frames, ()).frames)
+    return concatenate_batches(originals), torch.cat(variants)
 
 
 @dataclass(frozen=True)
 class WorldClip:
-    """T consecutive frames of one scene; flow and occlusion are between frames 0 .. T - 2 and the next one each.
+    """T consecutive frames of one scene, with ground truth between neighbouring frames.
 
     Attributes:
         frames: (T, 3, H, W) uint8 RGB.
-        flow: (T - 1, 2, H, W) float32 pixels from each frame to the next.
-        backward_flow: (T - 1, 2, H, W) from the next frame back to each.
-        occluded: (T - 1, H, W) bool.
-        backward_occluded: (T - 1, H, W) bool.
-        labels: (T, H, W) uint8.
+        flow: (T - 1, 2, H, W) float32 in pixels, from frame t to frame t + 1.
+        backward_flow: (T - 1, 2, H, W), from frame t + 1 to frame t.
+        occluded: (T - 1, H, W) bool, pixels of frame t that are not visible in frame t + 1.
+        backward_occluded: (T - 1, H, W) bool, pixels of frame t + 1 that are not visible in frame t.
+        labels: (T, H, W) uint8, indices into `CLASSES`.
     """
 
     frames: Tensor
@@ -265,20 +324,33 @@ class WorldClip:
 def render_frames(
     settings: WorldSettings, seeds: Sequence[int], *, device: torch.device | str = "cpu"
 ) -> tuple[Tensor, Tensor]:
-    """Render the frames of `render_pairs` alone: first and second, (B, 3, H, W) uint8 each."""
+    """Render the first and second frames of `render_pairs`, each (B, 3, H, W) uint8, without ground truth."""
     first, second = render_moments(settings, seeds, device=device).frames.unbind(1)
     return first, second
 
 
 def render_clip(settings: WorldSettings, seed: int, frames: int, *, device: torch.device | str = "cpu") -> WorldClip:
-    """Render several consecutive frames of one scene, at least 2; the first two are those of `render_pairs`."""
+    """Render consecutive frames of one scene; the first two are those of `render_pairs`.
+
+    Raises:
+        ValueError: `frames` is less than 2.
+    """
     if frames < 2:
         raise ValueError(f"a clip needs at least 2 frames, got {frames}")
-    moments, pictures = Worlds(settings, [seed], torch.device(device)).clip(frames)
-    flow, occluded = zip(*(correspondence(here, there) for here, there in pairwise(moments)), strict=True)
-    back, back_occluded = zip(*(correspondence(there, here) for here, there in pairwise(moments)), strict=True)
+    moments, images = Worlds(settings, [seed], torch.device(device)).clip(frames)
+    forward = [correspondence(current, following) for current, following in pairwise(moments)]
+    backward = [correspondence(following, current) for current, following in pairwise(moments)]
+    flow, occluded = zip(*forward, strict=True)
+    backward_flow, backward_occluded = zip(*backward, strict=True)
     labels = [moment.labels() for moment in moments]
-    return WorldClip(pictures[0], *map(torch.cat, (flow, back, occluded, back_occluded, labels)))
+    return WorldClip(
+        frames=images[0],
+        flow=torch.cat(flow),
+        backward_flow=torch.cat(backward_flow),
+        occluded=torch.cat(occluded),
+        backward_occluded=torch.cat(backward_occluded),
+        labels=torch.cat(labels),
+    )
 
 
 @dataclass(frozen=True)
@@ -287,9 +359,9 @@ class WorldTracks:
 
     Attributes:
         frames: (T, 3, H, W) uint8 RGB.
-        points: (N, T, 2) float64 in pixels, x then y, the centre of the top left one being (0, 0); known where a point
-            is hidden or outside of the frame, too.
-        occluded: (N, T) bool, whether it is.
+        points: (N, T, 2) float64 in pixels, x then y, with (0, 0) at the centre of the top left pixel. Also valid where
+            a point is occluded or out of frame.
+        occluded: (N, T) bool, whether a point is occluded or out of frame.
     """
 
     frames: Tensor
@@ -306,44 +378,65 @@ def render_tracks(
     rate: int = 1,
     device: torch.device | str = "cpu",
 ) -> WorldTracks:
-    """Render a clip of a scene and follow points through it.
+    """Render a clip of one scene and track points through it.
 
-    Points are chosen at random in four frames of the clip, by turns anywhere and on an object that is visible there.
-    `rate` frames pass from the first frame of `render_pairs` to its second, which is `settings.seconds`; with 1 the
-    frames are those of `render_clip`.
+    The points are sampled in four frames of the clip, alternately anywhere and on a visible object.
+
+    Args:
+        rate: Frames per `settings.seconds`, the time between the two frames of `render_pairs`. With 1, the frames are
+            those of `render_clip`.
+
+    Raises:
+        ValueError: `frames` is less than 2, or `points` or `rate` less than 1.
     """
     if frames < 2 or points < 1 or rate < 1:
         raise ValueError(
             f"a clip with tracks needs at least 2 frames, 1 point and a rate of 1, got {frames}, {points} and {rate}"
         )
-    moments, pictures = Worlds(settings, [seed], torch.device(device)).clip(frames, last=rate)
-    where, occluded = np.empty((points, frames, 2)), np.empty((points, frames), dtype=bool)
-    draws = Draws([seed], 2 * points, block=3).unit(points, 2)[0]
-    starts = (draws[:, 0] * CHOSEN_IN).astype(int) * frames // CHOSEN_IN
-    for start in np.unique(starts):
-        rows = np.flatnonzero(starts == start)
-        layer, x, y = _choose_points(moments[start], rows, draws[rows, 1])
+    moments, images = Worlds(settings, [seed], torch.device(device)).clip(frames, last=rate)
+    positions = np.empty((points, frames, 2))
+    occluded = np.empty((points, frames), dtype=bool)
+
+    # Two random numbers per point select its query frame and its pixel
+    draws = Draws([seed], 2 * points, block=3).random(points, 2)[0]
+    query_frames = (draws[:, 0] * QUERY_FRAMES).astype(int) * frames // QUERY_FRAMES
+
+    # Map the points of each query frame into all frames
+    for query_frame in np.unique(query_frames):
+        rows = np.flatnonzero(query_frames == query_frame)
+        layer, x, y = _choose_points(moments[query_frame], rows, draws[rows, 1])
         for number, target in enumerate(moments):
-            (right, down), hidden = follow(moments[start], target, layer, x, y)
-            where[rows, number] = torch.stack([right, down], dim=-1)[0, 0].cpu().numpy()
-            occluded[rows, number] = hidden[0, 0].cpu().numpy()
-    return WorldTracks(pictures[0], where, occluded)
+            (target_x, target_y), target_occluded = track_points(moments[query_frame], target, layer, x, y)
+            positions[rows, number] = torch.stack([target_x, target_y], dim=-1)[0, 0].cpu().numpy()
+            occluded[rows, number] = target_occluded[0, 0].cpu().numpy()
+    return WorldTracks(frames=images[0], points=positions, occluded=occluded)
 
 
-def _choose_points(moment: Moment, numbers: np.ndarray, shares: np.ndarray) -> tuple[Tensor, Tensor, Tensor]:
-    """Return layers, x and y, each (1, 1, P), of pixels chosen by a share of 0 to 1; odd numbers lie on objects."""
-    seen = moment.visible[0].flatten()
-    anywhere = torch.arange(len(seen), device=seen.device)
-    objects = (seen >= moment.looks.planes).nonzero()[:, 0]
-    among = [objects if number % 2 and len(objects) else anywhere for number in numbers]
-    pixels = torch.stack([some[int(share * len(some))] for some, share in zip(among, shares, strict=True)])
+def _choose_points(moment: Moment, point_ids: np.ndarray, fractions: np.ndarray) -> tuple[Tensor, Tensor, Tensor]:
+    """Choose a pixel for each of P points; points with odd ids lie on objects, if any are visible.
+
+    Args:
+        fractions: (P,) in [0, 1), the position of each point in its list of candidate pixels.
+
+    Returns:
+        The layer, x and y of the pixels, each (1, 1, P).
+    """
+    layers = moment.visible[0].flatten()
+    all_pixels = torch.arange(len(layers), device=layers.device)
+    object_pixels = (layers >= moment.looks.planes).nonzero()[:, 0]
+    pools = [object_pixels if point_id % 2 and len(object_pixels) else all_pixels for point_id in point_ids]
+    pixels = torch.stack([pool[int(fraction * len(pool))] for pool, fraction in zip(pools, fractions, strict=True)])
+
     width = moment.visible.shape[2]
     x, y = (axis.float()[None, None] for axis in (pixels % width, pixels // width))
-    return seen[pixels][None, None], x, y
+    return layers[pixels][None, None], x, y
 
 
 class CameraMotion(NamedTuple):
-    """How a camera moves from the first frame of a clip to its last: degrees, and log growth of the focal length."""
+    """Camera motion from the first frame of a clip to its last.
+
+    The angles are in degrees; `zoom` is the logarithm of the factor on the focal length.
+    """
 
     yaw: float = 0.0
     pitch: float = 0.0
@@ -365,44 +458,57 @@ KNOWN_MOTIONS: Mapping[str, CameraMotion] = MappingProxyType(
         "roll counter-clockwise": CameraMotion(roll=-30),
     }
 )
-"""Camera motions whose flow does not depend on depth, by name."""
+"""Named camera motions whose flow does not depend on depth."""
 
 
 def render_known_motion(settings: WorldSettings, seed: int, motion: CameraMotion, frames: int) -> np.ndarray:
-    """Render a clip, (frames, H, W, 3) uint8 RGB, of a scene in which nothing but the camera moves, at an even pace.
+    """Render a clip of a static scene with a camera that moves at constant velocity.
 
-    Equal seeds look alike, whatever the motion.
+    The seed alone determines the scene's appearance, whatever the motion.
+
+    Returns:
+        (frames, H, W, 3) uint8 RGB.
+
+    Raises:
+        ValueError: `frames` is less than 2.
     """
     if frames < 2:
         raise ValueError(f"a motion needs at least 2 frames, got {frames}")
     scenes = Worlds(settings, [seed], torch.device("cpu"))
-    still = {name: np.zeros_like(getattr(scenes.motion, name)) for name in ("camera_shift", "shift", "spin", "growth")}
+    zeros = {name: np.zeros_like(getattr(scenes.motion, name)) for name in ("camera_shift", "shift", "spin", "growth")}
     scenes.motion = replace(
         scenes.motion,
-        **still,
-        sway=np.array([STEADY]),
+        **zeros,
+        sway=np.array([LINEAR_SWAY]),
         strength=np.ones(1),
         camera_turn=np.radians([[motion.pitch, motion.yaw, motion.roll]]),
         camera_zoom=np.array([motion.zoom]),
     )
-    _, pictures = scenes.clip(frames, last=frames - 1)
-    return pictures[0].permute(0, 2, 3, 1).contiguous().numpy()
+    _, images = scenes.clip(frames, last=frames - 1)
+    return images[0].permute(0, 2, 3, 1).contiguous().numpy()
 
 
 def world_sheet(settings: WorldSettings, seeds: Sequence[int], *, columns: int = 2, zoom: int = 1) -> Image.Image:
-    """Draw a contact sheet of scenes, `columns` side by side, each pixel of a frame `zoom` pixels wide.
+    """Draw a contact sheet of scenes.
 
-    Returns:
-        Per scene its first and second frame, flow (hue for direction, saturation for length, relative to the longest),
-        occlusion (white where hidden in the second frame or out of it), and classes in the colours of `PALETTE`.
+    Each scene has five panels: the first frame, the second frame, the flow (hue for direction, saturation for length
+    relative to the longest vector), the occlusion mask (white where occluded or out of frame in the second frame) and
+    the classes in the colours of `PALETTE`.
+
+    Args:
+        columns: Scenes per row.
+        zoom: Factor by which the sheet is enlarged.
     """
+    # The panels of each scene, side by side
     pairs = render_pairs(settings, seeds)
     classes = torch.tensor(PALETTE, dtype=torch.uint8)[pairs.labels.long()].permute(0, 3, 1, 2)
-    hidden = (pairs.occluded[:, None] * 255).to(torch.uint8).expand_as(classes)
-    flow = torch.stack([flow_to_image(one) for one in pairs.flow])
-    rows = torch.cat([pairs.first, pairs.second, flow, hidden, classes], dim=3)  # (B, 3, H, 5 W)
-    rows = F.pad(rows, (0, GAP, 0, GAP), value=255)
-    blank = rows.new_full((-len(rows) % columns, *rows.shape[1:]), 255)
-    sheet = torch.cat([rows, blank]).unflatten(0, (-1, columns)).permute(0, 3, 1, 4, 2).flatten(2, 3).flatten(0, 1)
-    picture = Image.fromarray(sheet.numpy())
-    return picture.resize((picture.width * zoom, picture.height * zoom), Image.Resampling.NEAREST)
+    occlusion = (pairs.occluded[:, None] * 255).to(torch.uint8).expand_as(classes)
+    flow = torch.stack([flow_to_image(scene_flow) for scene_flow in pairs.flow])
+    strips = torch.cat([pairs.first, pairs.second, flow, occlusion, classes], dim=3)  # (B, 3, H, 5 W)
+
+    # Arrange the strips in a grid, filling the last row with white
+    strips = F.pad(strips, (0, SHEET_GAP, 0, SHEET_GAP), value=255)
+    blank = strips.new_full((-len(strips) % columns, *strips.shape[1:]), 255)
+    sheet = torch.cat([strips, blank]).unflatten(0, (-1, columns)).permute(0, 3, 1, 4, 2).flatten(2, 3).flatten(0, 1)
+    image = Image.fromarray(sheet.numpy())
+    return image.resize((image.width * zoom, image.height * zoom), Image.Resampling.NEAREST)

@@ -1,4 +1,4 @@
-"""What synthetic scenes are made of and how they move: the ranges that each scene is drawn from."""
+"""Settings of synthetic scenes: the ranges from which their content and motion are sampled."""
 
 from __future__ import annotations
 
@@ -11,20 +11,30 @@ from midway_hub.media.labels import WORLD_CLASSES, WORLD_PLANES, WORLD_SHAPES
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.needs import Range, within
 
-PLANES, SHAPES = WORLD_PLANES, WORLD_SHAPES
+PLANES = WORLD_PLANES
+SHAPES = WORLD_SHAPES
 CLASSES = WORLD_CLASSES  # name of each segmentation label: the planes, then the shapes of objects
 
 PALETTE = (
-    *((70, 130, 180), (107, 142, 35), (160, 82, 45)),
-    *((220, 20, 60), (255, 200, 0), (0, 160, 120), (255, 120, 0), (150, 60, 200), (240, 110, 190)),
+    # Planes
+    (70, 130, 180),
+    (107, 142, 35),
+    (160, 82, 45),
+    # Shapes
+    (220, 20, 60),
+    (255, 200, 0),
+    (0, 160, 120),
+    (255, 120, 0),
+    (150, 60, 200),
+    (240, 110, 190),
 )
 """RGB colour of each label."""
 
-MAX_OBJECTS = 29  # most objects of a scene: with the three planes they fill the five bits that a layer's number has
+MAX_OBJECTS = 29  # with the three planes, this fills the five bits that the renderer has for a layer's index
 
 
 def check_weights(name: str, weights: dict[str, float], known: tuple[str, ...]) -> None:
-    """Refuse weights of unknown things, negative weights, and weights that are all zero."""
+    """Raise a ValueError if the setting `name` has a key outside `known`, a negative weight, or only zeros."""
     unknown = sorted(set(weights) - set(known))
     if unknown:
         raise ValueError(f"unknown entries {unknown} in {name}; choose from: {', '.join(known)}")
@@ -32,16 +42,22 @@ def check_weights(name: str, weights: dict[str, float], known: tuple[str, ...]) 
         raise ValueError(f"{name} must be non-negative and not all 0, got {weights}")
 
 
-ALL_SHAPES = dict.fromkeys(SHAPES, 1.0)
-ALL_TEXTURES = {
-    "leaves": 5.0, "fractal": 3.0, "gradient": 1.0, "grating": 1.0, "checkers": 1.0, "bricks": 1.0, "patchwork": 0.0,
-}  # fmt: skip
+DEFAULT_SHAPE_WEIGHTS = dict.fromkeys(SHAPES, 1.0)
+DEFAULT_TEXTURE_WEIGHTS = {
+    "leaves": 5.0,
+    "fractal": 3.0,
+    "gradient": 1.0,
+    "grating": 1.0,
+    "checkers": 1.0,
+    "bricks": 1.0,
+    "patchwork": 0.0,
+}
 
 
 class TextureSettings(Settings):
-    """The pool of tiles that all scenes take their textures from, cut, turned, scaled and recoloured for each layer.
+    """The pool of texture tiles that all scenes share; each layer shifts, rotates, scales and recolours one tile.
 
-    A pool is a pure function of these settings, made once per process.
+    The pool depends only on these settings and is generated once per process.
     """
 
     tiles: int = Field(default=64, ge=1, le=4096)
@@ -50,7 +66,7 @@ class TextureSettings(Settings):
     tile_size: int = 256
     """Side of a tile in texels, a power of two."""
 
-    weights: dict[str, float] = ALL_TEXTURES
+    weights: dict[str, float] = DEFAULT_TEXTURE_WEIGHTS
     """Relative weight of each texture family: leaves (dead leaves), fractal (1/f noise), gradient, grating, checkers,
     bricks, patchwork (unnatural blots of all colours; off by default).
     """
@@ -79,15 +95,15 @@ class TextureSettings(Settings):
     """Probability that the ground has solid and dashed lane markings."""
 
     @model_validator(mode="after")
-    def _valid(self) -> TextureSettings:
-        check_weights("textures.weights", self.weights, tuple(ALL_TEXTURES))
+    def _validate(self) -> TextureSettings:
+        check_weights("textures.weights", self.weights, tuple(DEFAULT_TEXTURE_WEIGHTS))
         if self.tile_size < 32 or self.tile_size & (self.tile_size - 1):
             raise ValueError(f"textures.tile_size must be a power of two of at least 32, got {self.tile_size}")
         return self
 
 
 class MotionSettings(Settings):
-    """How camera and objects move from one frame to the next; all are drawn, then slowed down to `displacement`."""
+    """Camera and object motion between two frames; it is sampled, then slowed down to fit `displacement`."""
 
     displacement: Annotated[Range, within(0, 1)] = (0.02, 0.25)
     """Range of the fastest layer's displacement, as a fraction of the frame's short side; sampled uniformly per scene.
@@ -137,7 +153,7 @@ class MotionSettings(Settings):
 
 
 class EffectSettings(Settings):
-    """Camera effects between a scene and its frames."""
+    """Shading and camera effects."""
 
     shading: float = Field(default=0.5, ge=0, le=1)
     """Probability that an object is shaded as if it bulged towards the camera."""
@@ -171,14 +187,14 @@ class EffectSettings(Settings):
 
     @field_validator("blur_samples")
     @classmethod
-    def _odd(cls, value: int) -> int:
+    def _check_odd(cls, value: int) -> int:
         if value % 2 == 0:
             raise ValueError(f"effects.blur_samples must be odd, got {value}")
         return value
 
 
 class WorldSettings(Settings):
-    """A family of scenes: a background, perhaps a ground and a wall, and flat objects at several distances."""
+    """A family of scenes: a background, an optional ground and wall, and flat objects at several depths."""
 
     size: tuple[int, int] = (128, 128)
     """Height and width of the frames in pixels."""
@@ -201,7 +217,7 @@ class WorldSettings(Settings):
     tilt: float = Field(default=20.0, ge=0, le=45)
     """Maximum tilt of the background and objects away from the camera, in degrees."""
 
-    shapes: dict[str, float] = ALL_SHAPES
+    shapes: dict[str, float] = DEFAULT_SHAPE_WEIGHTS
     """Relative weight of each object shape. The shapes are also the classes, with background, ground and wall."""
 
     structures: float = Field(default=0.0, ge=0, le=1)
@@ -227,7 +243,7 @@ class WorldSettings(Settings):
     """Blur, light and noise."""
 
     @model_validator(mode="after")
-    def _valid(self) -> WorldSettings:
+    def _validate(self) -> WorldSettings:
         height, width = self.size
         if min(self.size) < 16:
             raise ValueError(f"size must be at least 16 x 16 pixels, got {height} x {width}")
@@ -238,23 +254,30 @@ class WorldSettings(Settings):
         return self
 
     def _check_snapping(self) -> None:
-        """Refuse a limit on displacement that would slow snapped motions down to broken multiples."""
+        """Reject a displacement limit that would scale snapped motions down to fractions of a step."""
         motion = self.motion
-        reach = max(motion.object_shift, motion.background_shift) + 0.75 * motion.snap / min(self.size)
-        if motion.snap and motion.displacement[0] < reach:
+        max_shift = max(motion.object_shift, motion.background_shift) + 0.75 * motion.snap / min(self.size)
+        if motion.snap and motion.displacement[0] < max_shift:
             raise ValueError(
-                f"motion.snap={motion.snap} needs motion.displacement of at least {reach:.3f} with these shifts, got "
-                f"{list(motion.displacement)}; raise it or reduce the shifts"
+                f"motion.snap={motion.snap} needs motion.displacement of at least {max_shift:.3f} with these shifts, "
+                f"got {list(motion.displacement)}; raise it or reduce the shifts"
             )
 
 
 STILL = MotionSettings(
-    camera_shift=0, camera_forward=0, camera_turn=0, camera_roll=0, camera_zoom=0, object_shift=0, object_turn=0,
+    camera_shift=0,
+    camera_forward=0,
+    camera_turn=0,
+    camera_roll=0,
+    camera_zoom=0,
+    object_shift=0,
+    object_turn=0,
     object_scale=0,
-)  # fmt: skip
-"""Nothing moves."""
+)
+"""No motion."""
 
-CLEAR = EffectSettings(shading=0, blur_probability=0, lighting_probability=0, noise_probability=0)  # no camera effects
+CLEAR = EffectSettings(shading=0, blur_probability=0, lighting_probability=0, noise_probability=0)
+"""No shading or camera effects."""
 
 SHIFT_ONLY = WorldSettings(
     size=(64, 64),
@@ -265,4 +288,4 @@ SHIFT_ONLY = WorldSettings(
     motion=STILL.model_copy(update={"displacement": (0.6, 0.6), "background_shift": 0.375, "snap": 16}),
     effects=CLEAR,
 )
-"""One textured plane that moves by whole patches: the easiest scene there is."""
+"""The simplest scene: one textured plane that translates by whole patches."""

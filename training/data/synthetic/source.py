@@ -16,31 +16,33 @@ from midway_hub.training.configuration.text import merged
 from midway_hub.training.data.clip import Clip, KnownFlow
 from midway_hub.training.data.needs import PAIR, Frames
 from midway_hub.training.data.synthetic.drawing import FIRST_HELD_OUT, Draws
-from midway_hub.training.data.synthetic.scenes import WorldPairs, concatenated, render_moments, render_pairs
+from midway_hub.training.data.synthetic.scenes import WorldPairs, concatenate_batches, render_moments, render_pairs
 from midway_hub.training.data.synthetic.settings import WorldSettings
 from midway_hub.training.data.synthetic.surfaces import find_photographs
 from midway_hub.training.data.transfer import to_device
 
-VERSION = 1  # of the scenes: changed whenever a seed gives another picture
+VERSION = 1  # increase it whenever a change makes a seed render different images
 
 
 def facts_of(settings: WorldSettings) -> dict[str, Any]:
-    """Return what scenes depend on beside their seeds, JSON-able."""
+    """Return everything besides the seeds that determines the scenes, as a JSON-serialisable dict."""
     photographs = [[path.name, path.stat().st_size] for path in find_photographs(settings.textures.photographs)]
     return {"version": VERSION, "settings": settings.model_dump(mode="json"), "photographs": photographs}
 
 
 class WorldSource:
-    """A `ClipSource` of scenes: every visit makes new ones. The frames of longer clips lie between those of a pair.
+    """A `ClipSource` that renders new scenes on every access.
+
+    Clips of more than two frames span the same time as a pair, with the additional frames in between.
 
     Args:
-        seed: Each seed gives other scenes.
-        length: Visits that count as one pass.
-        frames: What a clip is.
-        flow: Whether clips come with the flow from each frame to every other.
+        seed: Different seeds give different scenes.
+        length: Number of items in one pass over the source.
+        frames: Specifies the number of frames per clip.
+        flow: Whether clips include the flow from each frame to every other.
 
     Raises:
-        ValueError: A length below 1 or a seed below 0.
+        ValueError: `length` is less than 1, or `seed` is negative.
     """
 
     def __init__(
@@ -54,9 +56,11 @@ class WorldSource:
     ) -> None:
         if length < 1 or seed < 0:
             raise ValueError(f"a source of scenes needs length >= 1 and seed >= 0, got length={length} and seed={seed}")
-        self.settings, self.seed, self.length = settings, seed, length
+        self.settings = settings
+        self.seed = seed
+        self.length = length
         self.frames = frames
-        self._flow = tuple(permutations(range(frames.count), 2)) if flow else ()
+        self._flow_pairs = tuple(permutations(range(frames.count), 2)) if flow else ()
 
     @property
     def seconds(self) -> float:
@@ -67,41 +71,50 @@ class WorldSource:
         return self.length
 
     def seeds(self, index: int, count: int, generator: np.random.Generator) -> list[int]:
-        """Return the seeds, none of them held out, of the scenes that `clips` renders, so that a device can do it."""
+        """Return the seeds of the scenes that `clips` would render, so that they can be rendered on a device instead.
+
+        None of them is a held-out seed.
+
+        Raises:
+            IndexError: `index` is out of range.
+        """
         if not 0 <= index < self.length:
             raise IndexError(f"index {index} is out of range for {self.length} items")
-        drawn = generator.integers(0, 1 << 64, size=count, dtype=np.uint64)
-        keyed = [
-            np.random.SeedSequence((self.seed, index, int(number))).generate_state(1, np.uint64) for number in drawn
+        entropy = generator.integers(0, 1 << 64, size=count, dtype=np.uint64)
+        states = [
+            np.random.SeedSequence((self.seed, index, int(number))).generate_state(1, np.uint64) for number in entropy
         ]
-        return [int(key[0]) % FIRST_HELD_OUT for key in keyed]
+        return [int(state[0]) % FIRST_HELD_OUT for state in states]
 
     def clips(self, index: int, count: int, generator: np.random.Generator) -> list[Clip]:
-        """Render scenes and take one clip of each; see `ClipSource`."""
-        seeds, length = self.seeds(index, count, generator), self.frames.count
-        rendered = render_moments(self.settings, seeds, length, flow=self._flow)
-        pictures = rendered.frames.permute(0, 1, 3, 4, 2).contiguous().numpy()
-        times = tuple(np.linspace(0, self.seconds, length).tolist())
-        return [
-            Clip(
-                tuple(pictures[row]),
-                f"world {seed}",
-                tuple(range(length)),
-                times,
-                {pair: KnownFlow(flow[row].numpy(), seen[row].numpy()) for pair, (flow, seen) in rendered.flow.items()},
-            )
-            for row, seed in enumerate(seeds)
-        ]
+        """Render one clip of each of `count` new scenes; see `ClipSource`."""
+        seeds = self.seeds(index, count, generator)
+        num_frames = self.frames.count
+        rendered = render_moments(self.settings, seeds, num_frames, flow=self._flow_pairs)
+        images = rendered.frames.permute(0, 1, 3, 4, 2).contiguous().numpy()
+        times = tuple(np.linspace(0, self.seconds, num_frames).tolist())
+
+        clips = []
+        for row, seed in enumerate(seeds):
+            known_flow = {
+                pair: KnownFlow(flow[row].numpy(), visible[row].numpy())
+                for pair, (flow, visible) in rendered.flow.items()
+            }
+            clips.append(Clip(tuple(images[row]), f"world {seed}", tuple(range(num_frames)), times, known_flow))
+        return clips
 
     def fingerprint(self) -> dict[str, Any]:
         return {"source": "synthetic world", "seed": self.seed, "length": self.length, **facts_of(self.settings)}
 
 
 class SceneSet:
-    """One scene per seed, rendered on access: what datasets of scenes have in common.
+    """Base class of datasets that have one scene per seed and render it on access.
 
     Args:
-        seeds: `held_out_seeds` gives those that no training run sees.
+        seeds: Use `held_out_seeds` for scenes that training never sees.
+
+    Raises:
+        ValueError: `seeds` is empty.
     """
 
     name = "world"
@@ -109,7 +122,8 @@ class SceneSet:
     def __init__(self, settings: WorldSettings, seeds: Sequence[int]) -> None:
         if not len(seeds):
             raise ValueError("at least one seed is required")
-        self.settings, self.seeds = settings, seeds
+        self.settings = settings
+        self.seeds = seeds
 
     def __len__(self) -> int:
         return len(self.seeds)
@@ -119,7 +133,7 @@ class SceneSet:
 
 
 class WorldShare(Settings):
-    """One family of a mixture."""
+    """One family of scenes in a mixture."""
 
     weight: float = Field(1.0, gt=0)
     """Relative sampling weight of this family of scenes."""
@@ -131,40 +145,43 @@ class WorldShare(Settings):
 
 @dataclass(frozen=True)
 class Mixture:
-    """Families of scenes, such as small motions and large ones; a scene's seed alone says which it belongs to."""
+    """Weighted families of scenes, such as small and large motions. A scene's seed alone determines its family."""
 
     families: tuple[WorldSettings, ...]
     weights: tuple[float, ...]
 
     @classmethod
     def of(cls, base: WorldSettings, shares: Sequence[WorldShare] = ()) -> Mixture:
-        """Apply each share's differences to a base; without shares there is the base alone.
+        """Build one family per share by applying its overrides to `base`; without shares, `base` is the only family.
 
         Raises:
-            ValueError: Differences that are not valid settings, or frames of another size.
+            ValueError: The overrides are invalid or change the frame size.
         """
         if not shares:
-            return cls((base,), (1.0,))
-        values = base.model_dump(mode="json")
-        families = tuple(WorldSettings.model_validate(merged(values, share.world)) for share in shares)
+            return cls(families=(base,), weights=(1.0,))
+        base_values = base.model_dump(mode="json")
+        families = tuple(WorldSettings.model_validate(merged(base_values, share.world)) for share in shares)
         for family in families:
             if family.size != base.size:
                 raise ValueError(f"all scenes of a mixture must have size {base.size}, got {family.size}")
-        return cls(families, tuple(share.weight for share in shares))
+        return cls(families=families, weights=tuple(share.weight for share in shares))
 
     def family(self, seeds: Sequence[int]) -> np.ndarray:
-        """Return the number of each scene's family."""
+        """Return the index (B,) of each scene's family."""
         if len(self.families) == 1:
             return np.zeros(len(seeds), dtype=int)
-        return Draws(seeds, 1, block=2).which(self.weights)
+        return Draws(seeds, 1, block=2).choice(self.weights)
 
     def render(self, seeds: Sequence[int], *, device: torch.device | str = "cpu") -> WorldPairs:
-        """Render the pairs of scenes, in their order; see `render_pairs`."""
-        of = self.family(seeds)
-        rows = [np.flatnonzero(of == number) for number in range(len(self.families))]
-        parts = [
-            render_pairs(family, [seeds[row] for row in its.tolist()], device=device)
-            for family, its in zip(self.families, rows, strict=True)
-            if len(its)
+        """Render one pair per seed with the settings of its family; see `render_pairs`."""
+        # Render the scenes of each family together
+        family_index = self.family(seeds)
+        rows_by_family = [np.flatnonzero(family_index == index) for index in range(len(self.families))]
+        batches = [
+            render_pairs(family, [seeds[row] for row in rows.tolist()], device=device)
+            for family, rows in zip(self.families, rows_by_family, strict=True)
+            if len(rows)
         ]
-        return concatenated(parts).rows(to_device(np.argsort(np.concatenate(rows)), device))
+
+        # Restore the order of `seeds`
+        return concatenate_batches(batches).rows(to_device(np.argsort(np.concatenate(rows_by_family)), device))

@@ -1,4 +1,4 @@
-"""Flow, occlusion and classes of synthetic scenes, against independent formulas."""
+"""Tests of the flow, occlusion and classes of synthetic scenes against independent formulas."""
 
 import math
 from functools import cache
@@ -69,9 +69,9 @@ def outline_angles() -> np.ndarray:
 
 def covers(scenes: Worlds, scene: int, layer: int, u: float, v: float) -> bool:
     """Whether a layer's outline has (u, v) inside: by the angle, in float64."""
-    if layer < scenes.looks.planes:
+    if layer < scenes.appearance.planes:
         return True
-    row, tables = int(scenes.looks.outline[scene, layer]), silhouettes(CPU)
+    row, tables = int(scenes.appearance.outline[scene, layer]), silhouettes(CPU)
     radii = tables.edge.view(-1, DIRECTIONS)[row].double().numpy()
     edge = np.interp(math.atan2(v, u), outline_angles(), radii, period=2 * np.pi)
     return max(float(tables.hole[row]), 0) * edge < math.hypot(u, v) < edge
@@ -82,15 +82,15 @@ def nearest_layer(scenes: Worlds, homographies: np.ndarray, scene: int, x: float
     best, best_inverse_depth = 0, 0.0
     for layer in range(1, homographies.shape[1]):
         u, v, inverse_depth = np.linalg.solve(homographies[scene, layer], [x, y, 1.0])
-        seen = inverse_depth > max(float(scenes.looks.nearest[scene, layer]), 1e-6)
-        if not seen or not scenes.looks.present[scene, layer] or inverse_depth <= best_inverse_depth:
+        seen = inverse_depth > max(float(scenes.appearance.nearest[scene, layer]), 1e-6)
+        if not seen or not scenes.appearance.present[scene, layer] or inverse_depth <= best_inverse_depth:
             continue
         if covers(scenes, scene, layer, u / inverse_depth, v / inverse_depth):
             best, best_inverse_depth = layer, inverse_depth
     return best
 
 
-def test_warping_the_second_frame_by_the_flow_gives_the_first():
+def test_flow_warps_second_frame_to_first():
     pairs = render_pairs(WORLD.model_copy(update={"textures": SMOOTH}), SEEDS)
     seen = ~pairs.occluded
     warped = (warp(pairs.second, pairs.flow) - pairs.first.float()).abs().mean(dim=1)[seen]
@@ -99,7 +99,7 @@ def test_warping_the_second_frame_by_the_flow_gives_the_first():
     assert warped.mean() < 0.2 * unmoved.mean()
 
 
-def test_a_plane_moved_by_whole_patches_is_the_same_picture_shifted():
+def test_whole_patch_shift_translates_the_image():
     pairs = render_pairs(SHIFT_ONLY.model_copy(update={"textures": TEXTURES}), SEEDS)
     shifts = pairs.flow[:, :, 0, 0]
     torch.testing.assert_close(pairs.flow, shifts[..., None, None].expand_as(pairs.flow), rtol=0, atol=1e-4)
@@ -112,7 +112,7 @@ def test_a_plane_moved_by_whole_patches_is_the_same_picture_shifted():
         assert (here.int() - there.int()).abs().max() <= 1
 
 
-def test_scenes_of_other_looks_move_exactly_alike():
+def test_render_alike_keeps_the_motion():
     settings = WORLD.model_copy(update={"objects": (2, 2), "ground_probability": 0.0, "wall_probability": 0.0})
     scenes, others = render_alike(settings, SEEDS, range(100, 116), flow=[(1, 0)])
     flow, seen = scenes.flow[1, 0]
@@ -123,12 +123,12 @@ def test_scenes_of_other_looks_move_exactly_alike():
         assert warped.mean() < 0.1 * apart.mean()
 
 
-def test_scenes_of_other_layers_cannot_move_alike():
+def test_render_alike_rejects_different_layers():
     with pytest.raises(ValueError, match="the same layers"):
         render_alike(WORLD, SEEDS, range(100, 116))
 
 
-def test_shifting_hides_exactly_what_leaves_the_frame():
+def test_shift_occludes_pixels_leaving_the_frame():
     pairs = render_pairs(SHIFT_ONLY.model_copy(update={"textures": TEXTURES}), SEEDS)
     y, x = torch.meshgrid(torch.arange(64), torch.arange(64), indexing="ij")
     target_x, target_y = x + pairs.flow[:, 0].round(), y + pairs.flow[:, 1].round()
@@ -136,14 +136,14 @@ def test_shifting_hides_exactly_what_leaves_the_frame():
     assert torch.equal(pairs.occluded, outside)
 
 
-def test_flow_there_and_back_leads_home_where_nothing_is_hidden():
+def test_forward_backward_flow_consistency():
     pairs = render_pairs(WORLD, SEEDS)
     home = (warp(pairs.backward_flow, pairs.flow) + pairs.flow).norm(dim=1)[~pairs.occluded]
     assert home.median() < 0.01
     assert (home > 0.5).float().mean() < 0.02  # between two layers, interpolation mixes their flows
 
 
-def test_occlusion_and_classes_agree_with_a_search_over_layers_in_float64():
+def test_occlusion_and_classes_match_float64_reference():
     scenes, pairs = Worlds(WORLD, SEEDS, CPU), render_pairs(WORLD, SEEDS)
     first, second = (scenes.moment(time).to_pixel for time in (0, 1))
     draw = np.random.default_rng(0)
@@ -155,14 +155,14 @@ def test_occlusion_and_classes_agree_with_a_search_over_layers_in_float64():
         tx, ty = target[:2] / target[2]
         outside = target[2] <= 0 or not (-0.5 <= tx <= 79.5 and -0.5 <= ty <= 63.5)
         hidden = outside or nearest_layer(scenes, second, scene, tx, ty) != layer
-        agreed["class"].append(int(pairs.labels[scene, y, x]) == int(scenes.looks.label[scene, layer]))
+        agreed["class"].append(int(pairs.labels[scene, y, x]) == int(scenes.appearance.label[scene, layer]))
         agreed["hidden"].append(bool(pairs.occluded[scene, y, x]) == hidden)
     assert np.mean(agreed["class"]) > 0.995  # a pixel on an edge may fall on either side in float32
     assert np.mean(agreed["hidden"]) > 0.995
     assert 0.02 < pairs.occluded.float().mean() < 0.4
 
 
-def test_a_turning_camera_moves_all_depths_alike():
+def test_camera_rotation_flow_ignores_depth():
     settings = WORLD.model_copy(
         update={"motion": still_but(camera_turn=10.0, camera_roll=20.0), "ground_probability": 1.0, "objects": (4, 4)}
     )
@@ -173,7 +173,7 @@ def test_a_turning_camera_moves_all_depths_alike():
     assert bend.max() < 0.1
 
 
-def test_driving_straight_ahead_expands_from_the_middle_by_the_ratio_of_distances():
+def test_forward_motion_gives_radial_flow():
     settings = one_plane(camera_forward=1.0)
     pairs, scenes = render_pairs(settings, SEEDS), Worlds(settings, SEEDS, CPU)
     x, y = centred_pixels(64, 80)
@@ -193,7 +193,7 @@ def test_zoom_scales_the_frame():
     np.testing.assert_allclose(pairs.flow, expected, atol=1e-3)
 
 
-def test_nearer_objects_move_faster_when_the_camera_goes_sideways():
+def test_sideways_motion_gives_parallax():
     settings = WORLD.model_copy(
         update={"motion": still_but(camera_shift=0.5), "tilt": 0.0, "ground_probability": 0.0, "wall_probability": 0.0}
     )
@@ -206,7 +206,7 @@ def test_nearer_objects_move_faster_when_the_camera_goes_sideways():
 
 
 @pytest.mark.parametrize("limit", [0.05, 0.25])
-def test_nothing_moves_farther_than_the_limit(limit):
+def test_displacement_limit_is_respected(limit):
     motion = MotionSettings(displacement=(limit, limit))
     pairs = render_pairs(WORLD.model_copy(update={"motion": motion}), range(24))
     farthest = pairs.flow.norm(dim=1).amax(dim=(1, 2))
@@ -214,14 +214,14 @@ def test_nothing_moves_farther_than_the_limit(limit):
     assert farthest.max() > 0.8 * limit * 64
 
 
-def test_in_a_still_scene_nothing_moves_and_nothing_is_hidden():
+def test_static_scene_has_no_flow_or_occlusion():
     pairs = render_pairs(WORLD.model_copy(update={"motion": STILL}), range(8))
     assert pairs.flow.abs().max() < 1e-4
     assert not pairs.occluded.any()
     assert torch.equal(pairs.first, pairs.second)
 
 
-def test_a_clip_begins_with_the_pair_and_goes_on_consistently():
+def test_clip_extends_the_pair_consistently():
     clip, pairs = render_clip(WORLD, 5, 6), render_pairs(WORLD, [5])
     assert torch.equal(clip.frames[:2], torch.cat([pairs.first, pairs.second]))
     torch.testing.assert_close(clip.flow[:1], pairs.flow, rtol=0, atol=1e-3)
@@ -235,20 +235,20 @@ def test_a_clip_begins_with_the_pair_and_goes_on_consistently():
     assert warped < 0.4 * unmoved
 
 
-def test_a_clip_needs_two_frames():
+def test_clip_needs_two_frames():
     with pytest.raises(ValueError, match="at least 2 frames, got 1"):
         render_clip(WORLD, 0, 1)
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_only_the_shapes_asked_for_appear(shape):
+def test_only_requested_shapes_appear(shape):
     settings = WORLD.model_copy(update={"shapes": {shape: 1.0}, "objects": (3, 3)})
     found = render_pairs(settings, range(6)).labels.unique().tolist()
     assert set(found) <= {*range(len(PLANES)), CLASSES.index(shape)}
     assert CLASSES.index(shape) in found
 
 
-def test_outlines_have_the_area_of_their_shape():
+def test_outline_areas_match_their_shapes():
     tables = silhouettes(CPU)
     radii = tables.edge.double().view(len(SHAPES), VARIANTS, DIRECTIONS).numpy()
     angles = np.diff(outline_angles(), append=2 * np.pi)

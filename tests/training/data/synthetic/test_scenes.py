@@ -1,4 +1,4 @@
-"""Synthetic scenes: pure functions of settings and seed, looks like nature, refuses bad settings."""
+"""Tests of synthetic scenes: determinism, seeds, textures, camera effects and validation of settings."""
 
 import hashlib
 import json
@@ -56,7 +56,7 @@ def slope(picture: np.ndarray) -> float:
     return np.polyfit(np.log(np.sqrt(edges[:-1] * edges[1:])), [np.log(power[inside].mean()) for inside in band], 1)[0]
 
 
-def test_pairs_have_the_shapes_and_types_promised():
+def test_pair_shapes_and_dtypes():
     pairs = render_pairs(WORLD, [1, 2, 3])
     kinds = {name: (tuple(getattr(pairs, name).shape), getattr(pairs, name).dtype) for name in NAMES}
     assert kinds["first"] == kinds["second"] == ((3, 3, 48, 64), torch.uint8)
@@ -70,13 +70,13 @@ def largest_difference(one, other):
     return (one.double() - other.double()).abs().max()
 
 
-def test_a_pair_does_not_depend_on_its_batch():
+def test_pair_is_independent_of_its_batch():
     together, alone = render_pairs(WORLD, [9, 4, 7]), render_pairs(WORLD, [4])
     for name in NAMES:
         assert largest_difference(getattr(together, name)[1:2], getattr(alone, name)) < 1e-3, name
 
 
-def test_scenes_rendered_as_one_batch_are_those_rendered_one_by_one():
+def test_batched_and_chunked_rendering_agree():
     seeds = list(range(12))
     together, alone = WorldPairs.of(Worlds(WORLD, seeds, CPU)), render_pairs(WORLD, seeds)
     for name in ("flow", "backward_flow"):
@@ -89,14 +89,14 @@ def test_scenes_rendered_as_one_batch_are_those_rendered_one_by_one():
     assert (together.occluded != alone.occluded).float().mean() < 1e-3
 
 
-def test_frames_alone_are_those_of_the_pairs():
+def test_render_moments_matches_render_pairs():
     pairs, (first, second) = render_pairs(WORLD, [3, 5]), render_moments(WORLD, [3, 5]).frames.unbind(1)
     assert torch.equal(first, pairs.first)
     assert torch.equal(second, pairs.second)
 
 
 @pytest.mark.whole
-def test_another_process_makes_the_same_scenes():
+def test_scenes_are_reproducible_across_processes():
     code = (
         "import sys; sys.path[:0] = sys.argv[1:]; import tests.training.data.synthetic.test_scenes as t;"
         "import torch; torch.set_num_threads(1); print(t.digest(t.WORLD, [3, 8]))"
@@ -107,7 +107,7 @@ def test_another_process_makes_the_same_scenes():
 
 
 @pytest.mark.gpu
-def test_a_gpu_makes_the_scenes_of_the_cpu():
+def test_gpu_rendering_matches_cpu():
     seeds = list(range(100))
     ours, theirs = render_pairs(WORLD, seeds), render_pairs(WORLD, seeds, device="cuda")
     assert (ours.first.int() - theirs.first.cpu().int()).abs().float().mean() < 0.1
@@ -118,11 +118,11 @@ def test_a_gpu_makes_the_scenes_of_the_cpu():
         assert largest_difference(getattr(again, name), getattr(theirs, name)[40:43]) < 1e-3, name
 
 
-def test_other_seeds_make_other_scenes():
+def test_different_seeds_give_different_scenes():
     assert len({frame.numpy().tobytes() for frame in render_moments(WORLD, range(8)).frames[:, 0]}) == 8
 
 
-def test_held_out_scenes_lie_beyond_all_that_training_draws():
+def test_training_never_draws_held_out_seeds():
     source = WorldSource(WORLD, seed=3, length=5)
     drawn = [seed for index in range(5) for seed in source.seeds(index, 200, np.random.default_rng(index))]
     held_out = held_out_seeds(1000)
@@ -133,23 +133,23 @@ def test_held_out_scenes_lie_beyond_all_that_training_draws():
 
 
 @pytest.mark.parametrize("arguments", [(-1, 0), (1, -1), (1, 1 << 62)])
-def test_impossible_held_out_seeds_are_refused(arguments):
+def test_invalid_held_out_ranges_are_rejected(arguments):
     with pytest.raises(ValueError, match="held-out seeds need"):
         held_out_seeds(*arguments)
 
 
 @pytest.mark.parametrize("seed", [-1, 1 << 63, 0.5, True, "3"])
-def test_what_is_no_seed_is_refused(seed):
+def test_invalid_seeds_are_rejected(seed):
     with pytest.raises(ValueError, match=r"integer from 0 to 2\^63 - 1, got"):
         render_pairs(WORLD, [seed])
 
 
-def test_no_seeds_are_refused():
+def test_empty_seed_list_is_rejected():
     with pytest.raises(ValueError, match="at least one seed"):
         render_pairs(WORLD, [])
 
 
-def test_a_source_gives_the_pairs_of_its_seeds():
+def test_source_clips_match_their_seeds():
     source = WorldSource(WORLD, seed=1, length=7)
     assert isinstance(source, ClipSource)
     assert len(source) == 7
@@ -164,7 +164,7 @@ def test_a_source_gives_the_pairs_of_its_seeds():
         assert (pair.name, pair.frames, pair.seconds) == (f"world {seed}", (0, 1), WORLD.seconds)
 
 
-def test_seeds_of_a_source_depend_on_seed_item_and_generator():
+def test_source_seeds_depend_on_all_inputs():
     def seeds(seed: int, index: int, drawn: int) -> tuple[int, ...]:
         return tuple(WorldSource(WORLD, seed).seeds(index, 2, np.random.default_rng(drawn)))
 
@@ -172,12 +172,12 @@ def test_seeds_of_a_source_depend_on_seed_item_and_generator():
     assert len({seeds(0, 0, 0), seeds(1, 0, 0), seeds(0, 1, 0), seeds(0, 0, 1)}) == 4
 
 
-def test_a_fingerprint_is_json_and_tells_sources_apart():
+def test_source_fingerprints_are_distinct_json():
     marks = [WorldSource(WORLD), WorldSource(WORLD, 1), WorldSource(WORLD, length=5), WorldSource(SHIFT_ONLY)]
     assert len({json.dumps(source.fingerprint()) for source in marks}) == 4
 
 
-def test_a_source_refuses_what_it_does_not_have():
+def test_source_rejects_bad_length_and_index():
     with pytest.raises(ValueError, match="length=0"):
         WorldSource(WORLD, length=0)
     with pytest.raises(IndexError, match="index 10000 "):
@@ -185,14 +185,14 @@ def test_a_source_refuses_what_it_does_not_have():
 
 
 @pytest.mark.whole
-def test_power_falls_with_frequency_as_in_nature():
+def test_power_spectrum_resembles_natural_images():
     settings = WorldSettings(textures=TextureSettings(tiles=12, tile_size=128), effects=CLEAR)
     slopes = [slope(frame.float().mean(dim=0).numpy()) for frame in render_moments(settings, range(40)).frames[:, 0]]
     assert -2.6 < np.mean(slopes) < -1.6
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_tiles_repeat_without_a_seam(family):
+def test_tiles_are_seamless(family):
     ratios = []
     for number in range(4):
         tile = FAMILIES[family](64, np.random.default_rng(number)).mean(axis=2)
@@ -201,13 +201,13 @@ def test_tiles_repeat_without_a_seam(family):
     assert np.mean(ratios) < 1.3
 
 
-def test_every_patch_has_something_to_match():
+def test_nearly_all_patches_have_texture():
     frames = render_moments(WorldSettings(textures=TEXTURES, size=(64, 64), effects=CLEAR), range(24)).frames[:, 0]
     patches = frames.float().mean(dim=1).unfold(1, 16, 16).unfold(2, 16, 16).flatten(3)
     assert (patches.std(dim=-1) > 2).float().mean() > 0.97  # grey levels of 255
 
 
-def test_sampling_an_atlas_between_texels_and_sizes_is_trilinear():
+def test_atlas_sampling_is_trilinear():
     pool = atlas(TEXTURES, CPU)
     tile = torch.from_numpy(make_tiles(TEXTURES)[2]).float()
     half = tile.view(32, 2, 32, 2, 3).mean(dim=(1, 3))
@@ -235,24 +235,24 @@ def test_photographs_become_tiles(tmp_path):
     assert sum(red) == 2
 
 
-def test_a_folder_without_photographs_is_refused(tmp_path):
+def test_empty_photograph_folder_is_rejected(tmp_path):
     settings = WORLD.model_copy(update={"textures": TextureSettings(tiles=4, tile_size=64, photographs=tmp_path)})
     with pytest.raises(FileNotFoundError, match=r"textures\.photographs: no readable images"):
         render_pairs(settings, [0])
 
 
-def test_a_fingerprint_lists_the_photographs(tmp_path):
+def test_fingerprint_lists_the_photographs(tmp_path):
     Image.new("RGB", (9, 9)).save(tmp_path / "a.png")
     source = WorldSource(WORLD.model_copy(update={"textures": TextureSettings(photographs=tmp_path)}))
     assert source.fingerprint()["photographs"] == [["a.png", (tmp_path / "a.png").stat().st_size]]
 
 
-def test_a_scene_can_hold_as_many_objects_as_there_may_be():
+def test_scene_with_maximum_object_count():
     labels = render_pairs(WORLD.model_copy(update={"objects": (29, 29)}), [0]).labels
     assert len(labels.unique()) > 6
 
 
-def test_noise_is_as_strong_as_it_was_drawn():
+def test_noise_has_the_sampled_strength():
     quiet = WORLD.model_copy(update={"effects": CLEAR, "motion": STILL})
     noisy = quiet.model_copy(update={"effects": CLEAR.model_copy(update={"noise_probability": 1.0})})
     clean, grainy = render_moments(quiet, range(16)).frames[:, 0], render_moments(noisy, range(16)).frames.unbind(1)
@@ -265,7 +265,7 @@ def test_noise_is_as_strong_as_it_was_drawn():
     assert not torch.equal(grainy[0], grainy[1])
 
 
-def test_light_changes_brightness_no_more_than_its_strength():
+def test_lighting_change_is_bounded():
     effects = CLEAR.model_copy(update={"lighting_probability": 1.0, "lighting_strength": 0.2})
     settings = WORLD.model_copy(update={"effects": effects, "motion": STILL})
     first, second = (frames.float() for frames in render_moments(settings, range(16)).frames.unbind(1))
@@ -275,7 +275,7 @@ def test_light_changes_brightness_no_more_than_its_strength():
     assert (ratio - 1).abs().max() < 0.2 / (1 - 0.2) + 0.02
 
 
-def test_motion_blur_smooths_along_the_motion_alone():
+def test_motion_blur_follows_the_motion():
     sideways = STILL.model_copy(update={"background_shift": 0.2, "displacement": (0.2, 0.2)})
     sharp = SHIFT_ONLY.model_copy(update={"motion": sideways, "textures": TEXTURES})
     blurred = sharp.model_copy(update={"effects": EffectSettings(**{**CLEAR.model_dump(), "blur_probability": 1})})
@@ -289,7 +289,7 @@ def test_motion_blur_smooths_along_the_motion_alone():
     assert ((kept_x < kept_y) == (along[:, 0] > along[:, 1]))[moved].float().mean() > 0.8
 
 
-def test_a_sheet_shows_five_pictures_per_scene():
+def test_sheet_has_five_panels_per_scene():
     sheet = world_sheet(WORLD, range(3), columns=2, zoom=2)
     assert sheet.size == (2 * 2 * (5 * 64 + 4), 2 * 2 * (48 + 4))
     assert len(sheet.getcolors(1 << 20)) > 500
@@ -317,6 +317,6 @@ def test_a_sheet_shows_five_pictures_per_scene():
         (EffectSettings, {"noise_probability": 2}, "less than or equal to 1"),
     ],
 )
-def test_bad_settings_are_refused_with_what_was_seen_and_wanted(section, values, message):
+def test_invalid_settings_are_rejected(section, values, message):
     with pytest.raises(ValueError, match=message):
         section(**values)

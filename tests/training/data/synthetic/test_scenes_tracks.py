@@ -1,4 +1,4 @@
-"""Tracks through clips of scenes, against the exact flow between their frames."""
+"""Tests of point tracks in synthetic clips against the exact flow between their frames."""
 
 import numpy as np
 import pytest
@@ -25,12 +25,12 @@ def around(values, x, y):
     return values[..., top : top + 2, left : left + 2].reshape(*values.shape[:-2], 4), weights
 
 
-def test_frames_are_those_of_the_clip(clips):
+def test_track_frames_match_render_clip(clips):
     for clip, tracks in clips:
         assert torch.equal(clip.frames, tracks.frames)
 
 
-def test_tracks_are_the_flows_one_after_the_other(clips):
+def test_tracks_match_chained_flow(clips):
     """Each is carried on by bilinear flow, from frame to frame, as long as it is seen and no edge is near."""
     errors, moved = [], []
     for clip, tracks in clips:
@@ -50,7 +50,7 @@ def test_tracks_are_the_flows_one_after_the_other(clips):
     assert max(errors) < 0.1
 
 
-def test_points_are_occluded_where_the_flow_says_so(clips):
+def test_track_occlusion_matches_flow_occlusion(clips):
     compared = {True: 0, False: 0}
     for clip, tracks in clips:
         for points, occluded in zip(tracks.points, tracks.occluded, strict=True):
@@ -64,17 +64,17 @@ def test_points_are_occluded_where_the_flow_says_so(clips):
     assert compared[False] > 500
 
 
-def test_points_come_back_from_behind_what_hid_them(clips):
+def test_points_reappear_after_occlusion(clips):
     tracks = [track for _, tracks in clips for track in tracks.occluded]
     assert any(np.diff(track.astype(int)).min() < 0 < np.diff(track.astype(int)).max() for track in tracks)
     assert all(np.isfinite(tracks.points).all() for _, tracks in clips)
 
 
-def test_a_finer_clip_shows_the_same_scene_more_often():
+def test_higher_rate_adds_intermediate_frames():
     coarse, fine = (render_tracks(WORLD, 3, 1 + 2 * rate, rate=rate) for rate in (1, 3))
     assert torch.equal(coarse.frames, fine.frames[::3])
 
 
-def test_a_clip_of_one_frame_has_no_tracks():
+def test_tracks_need_two_frames():
     with pytest.raises(ValueError, match=r"2 frames.*got 1, 24 and 1"):
         render_tracks(WORLD, 0, 1)

@@ -1,4 +1,4 @@
-"""What makes scenes more like real pairs: warps, cut-out shapes, limbs, compression, and families in one batch."""
+"""Tests of optional scene features: warps, cut-out structures, limbs, compression and mixtures."""
 
 import sys
 from pathlib import Path
@@ -19,11 +19,11 @@ from midway_hub.training.data.synthetic import (
     render_pairs,
 )
 from midway_hub.training.data.synthetic.drawing import Draws, draw_placement
-from midway_hub.training.data.synthetic.rendering import compressed, draw_lens
-from midway_hub.training.data.synthetic.scenes import LATER_NUMBERS, NUMBERS, Worlds
+from midway_hub.training.data.synthetic.rendering import draw_lens, jpeg_compress
+from midway_hub.training.data.synthetic.scenes import EXTRA_STREAM_LENGTH, MAIN_STREAM_LENGTH, Worlds
 from midway_hub.training.data.synthetic.source import Mixture, WorldShare
 from midway_hub.training.data.synthetic.surfaces import (
-    SIDE,
+    STRUCTURE_SIDE,
     STRUCTURES,
     atlas,
     find_photographs,
@@ -44,18 +44,18 @@ def world(**changes) -> WorldSettings:
     return WorldSettings.model_validate({**WORLD.model_dump(), **changes})
 
 
-def test_a_lens_is_inverted_by_what_shows_a_place():
-    lens = draw_lens(MotionSettings(warp=0.05), Draws(SEEDS, LATER_NUMBERS, block=1), 64, CPU)
+def test_lens_undistort_inverts_distort():
+    lens = draw_lens(MotionSettings(warp=0.05), Draws(SEEDS, EXTRA_STREAM_LENGTH, block=1), 64, CPU)
     x, y = (axis.expand(8, 64, 80) for axis in places(torch.zeros(1, 1, 64, 80))[0].split(1))
-    moved = lens.seen(*lens.shown(x, y))
+    moved = lens.undistort(*lens.distort(x, y))
     torch.testing.assert_close(torch.stack(moved), torch.stack([x, y]), atol=2e-3, rtol=0)
     along, down = lens.displacement(x, y)
     assert 0.5 < float(torch.hypot(along, down).amax()) <= 0.05 * 64
     still = lens.at(torch.zeros(8))
-    assert torch.equal(still.seen(x, y)[0], x)
+    assert torch.equal(still.undistort(x, y)[0], x)
 
 
-def test_flow_of_a_warped_scene_is_exact():
+def test_warped_scene_has_exact_flow():
     pairs = render_pairs(world(textures=SMOOTH.model_dump(), motion={"warp": 0.04, "displacement": (0, 0.1)}), SEEDS)
     seen = ~pairs.occluded
     back = warp(pairs.backward_flow, pairs.flow, outside="border")
@@ -69,26 +69,26 @@ def test_flow_of_a_warped_scene_is_exact():
     assert not torch.equal(unwarped.second, pairs.second)
 
 
-def test_nothing_that_was_added_changes_scenes_that_do_not_ask_for_it():
+def test_disabled_features_leave_scenes_unchanged():
     plain = render_pairs(WORLD, SEEDS)
     zero = render_pairs(world(structures=0.0, articulation=0.0, motion={"warp": 0.0}), SEEDS)
     for name in ("first", "second", "flow", "labels"):
         assert torch.equal(getattr(plain, name), getattr(zero, name))
 
 
-def test_distances_to_structures_have_the_right_sign_and_slope():
+def test_structure_distance_sign_and_slope():
     table = structures(CPU)
-    assert table.shape == (STRUCTURES, SIDE, SIDE)
+    assert table.shape == (STRUCTURES, STRUCTURE_SIDE, STRUCTURE_SIDE)
     share = (table > 0).flatten(1).float().mean(1)
     assert (share > 0.02).all()
     assert (share < 0.9).all()
-    slope = (table[:, 1:] - table[:, :-1]).abs() * SIDE / 2
+    slope = (table[:, 1:] - table[:, :-1]).abs() * STRUCTURE_SIDE / 2
     assert float(slope.max()) < 1.01  # a distance grows by no more than one goes
-    centre = torch.tensor([[[(40 + 0.5) * 2 / SIDE - 1]]])
+    centre = torch.tensor([[[(40 + 0.5) * 2 / STRUCTURE_SIDE - 1]]])
     torch.testing.assert_close(structure_distance(torch.tensor([5]), centre, centre)[0, 0, 0], table[5, 40, 40])
 
 
-def test_structures_cut_objects_out_and_keep_what_shows_through_exact():
+def test_structures_cut_objects_with_exact_flow():
     solid, cut = render_pairs(WORLD, SEEDS), render_pairs(world(structures=1.0), SEEDS)
     objects = [int((pairs.labels > 2).sum()) for pairs in (solid, cut)]
     assert 0.05 * objects[0] < objects[1] < 0.8 * objects[0]
@@ -97,14 +97,16 @@ def test_structures_cut_objects_out_and_keep_what_shows_through_exact():
     assert float(apart.median()) < 1e-2
 
 
-def test_limbs_turn_around_a_joint_that_their_carrier_takes_along():
+def test_limb_joints_move_with_their_parent():
     settings = world(articulation=1.0, objects=(6, 6), motion={"still_object": 0.0, "displacement": (1, 1)})
-    motion = draw_placement(settings, Draws(SEEDS, NUMBERS), Draws(SEEDS, LATER_NUMBERS, block=1)).motion
+    motion = draw_placement(
+        settings, Draws(SEEDS, MAIN_STREAM_LENGTH), Draws(SEEDS, EXTRA_STREAM_LENGTH, block=1)
+    ).motion
     carriers, limbs = slice(3, 9, 2), slice(4, 9, 2)  # every second object, after three planes
     assert not motion.spin[:, carriers].any()
     assert motion.spin[:, limbs].any()
     times = np.array([[0.0, 1.0]] * len(SEEDS))
-    seen = motion.at(times)
+    seen = motion.homographies(times)
     joint = seen[:, :, limbs, :2, 2] / seen[:, :, limbs, 2:, 2]
     # The carrier's point of the same direction: their centres differ by an offset that does not turn.
     offset = (motion.origin[:, limbs] / 0.995 - motion.origin[:, carriers])[:, None]
@@ -116,9 +118,9 @@ def test_limbs_turn_around_a_joint_that_their_carrier_takes_along():
             np.testing.assert_allclose(carried[:, :2] / carried[:, 2:], joint[row, :, index], atol=1e-3)
 
 
-def test_compression_is_that_of_a_real_encoder_and_of_the_scenes_that_drew_it():
+def test_jpeg_compression_applies_per_scene():
     frame = torch.randint(0, 256, (3, 40, 56), dtype=torch.uint8)
-    rough, fine = compressed(frame, 10), compressed(frame, 95)
+    rough, fine = jpeg_compress(frame, 10), jpeg_compress(frame, 95)
     errors = [(picture.float() - frame.float()).abs().mean() for picture in (rough, fine)]
     assert errors[0] > errors[1] > 0
     settings = world(effects={**CLEAR.model_dump(), "compression_probability": 0.5})
@@ -136,7 +138,7 @@ SHARES = (
 )
 
 
-def test_a_scene_of_a_mixture_is_of_the_family_that_its_seed_says():
+def test_seed_determines_the_mixture_family():
     mixture = Mixture.of(WORLD, SHARES)
     families = mixture.family(list(range(400)))
     assert 60 < families.sum() < 140  # one in four
@@ -148,7 +150,7 @@ def test_a_scene_of_a_mixture_is_of_the_family_that_its_seed_says():
     assert Mixture.of(WORLD).families == (WORLD,)
 
 
-def test_both_ways_of_rendering_give_the_same_examples_of_a_mixture():
+def test_mixture_batches_match_single_examples():
     examples = WorldExamples(WORLD, "flow", shares=SHARES)
     line = RunLength(steps=2, steps_per_epoch=2, batch_size=4, visits_per_step=4)
     batches = WorldBatches(examples, seed=3, run_length=line)
@@ -162,7 +164,7 @@ def test_both_ways_of_rendering_give_the_same_examples_of_a_mixture():
     assert np.array_equal(one["occluded"], examples.mixture.render([seed]).occluded[0].numpy())
 
 
-def test_a_mixture_is_part_of_what_identifies_the_data():
+def test_fingerprint_includes_the_mixture():
     plain, mixed = WorldExamples(WORLD, "flow"), WorldExamples(WORLD, "flow", shares=SHARES)
     assert "mixture" not in plain.fingerprint()
     found = mixed.fingerprint()
@@ -171,7 +173,7 @@ def test_a_mixture_is_part_of_what_identifies_the_data():
     assert found == plain.fingerprint()
 
 
-def test_other_photographs_of_one_family_are_other_data(tmp_path):
+def test_fingerprint_includes_family_photographs(tmp_path):
     Image.new("RGB", (40, 40)).save(tmp_path / "a.png")
     share = WorldShare(world={"textures": {"photographs": str(tmp_path)}})
     examples = WorldExamples(WORLD, "flow", shares=[share])
@@ -180,7 +182,7 @@ def test_other_photographs_of_one_family_are_other_data(tmp_path):
     assert examples.fingerprint() != before
 
 
-def test_families_that_use_the_same_tiles_share_a_pool():
+def test_families_with_equal_tiles_share_an_atlas():
     one, other, third = (
         atlas(TextureSettings(**{"tiles": 4, "tile_size": 64, **changes}), CPU)
         for changes in ({"sharpness": (0.3, 0.5)}, {"recolor": 0.0}, {"tiles": 5})
@@ -189,12 +191,12 @@ def test_families_that_use_the_same_tiles_share_a_pool():
     assert third is not one
 
 
-def test_a_warp_goes_with_as_many_objects_as_there_can_be():
+def test_warp_with_maximum_object_count():
     pairs = render_pairs(world(objects=(29, 29), motion={"warp": 0.02}), SEEDS[:1])
     assert pairs.flow.isfinite().all()
 
 
-def test_a_warped_clip_stays_exact_to_its_end():
+def test_warped_clip_has_exact_flow():
     settings = world(objects=(0, 0), ground_probability=0.0, wall_probability=0.0, motion={"warp": 0.05})
     for seed in range(4):
         clip = render_clip(settings, seed, 6)
@@ -211,22 +213,22 @@ def test_a_warped_clip_stays_exact_to_its_end():
         ({"world": {"objects": [3, 1]}}, "objects must be a range"),
     ],
 )
-def test_shares_that_make_no_scene_are_refused(share, message):
+def test_invalid_shares_are_rejected(share, message):
     with pytest.raises(ValueError, match=message):
         FlowData.model_validate({"world": WORLD.model_dump(), "mixture": [share]})
 
 
-def test_what_is_measured_is_the_base_of_a_mixture():
+def test_held_out_scenes_use_base_settings():
     data = FlowData.model_validate({"world": WORLD.model_dump(), "mixture": [s.model_dump() for s in SHARES]})
     assert data.held_out("world", None, 2).settings == WORLD
     assert len(data.examples().mixture.families) == 2
 
 
-def test_training_can_be_measured_on_two_photographs_without_a_folder():
+def test_motorcycle_evaluation_needs_no_folder():
     assert FlowData().held_out("motorcycle", None, 2).name == "motorcycle"
 
 
-def test_photographs_of_scikit_image_are_found_or_asked_for(monkeypatch):
+def test_scikit_image_photographs_and_install_hint(monkeypatch):
     pytest.importorskip("skimage")
     found = find_photographs(Path("scikit-image"))
     assert "coffee.png" in [path.name for path in found]
