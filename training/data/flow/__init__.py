@@ -1,4 +1,4 @@
-"""Pairs of frames with ground-truth flow: datasets, mixtures of them, synthetic scenes, and their augmentation."""
+"""Frame pairs with ground-truth flow: datasets, mixtures, synthetic scenes and augmentation."""
 
 from midway_hub.training.data.flow.augment import FlowAugment, augment_flow
 from midway_hub.training.data.flow.builtin import PhotographedFlow, WorldFlow

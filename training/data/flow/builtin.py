@@ -11,11 +11,11 @@ from midway_hub.training.data.synthetic.source import SceneSet
 
 
 class PhotographedFlow:
-    """A `FlowDataset` of one pair: the motorcycle of Middlebury's stereo benchmark of 2014 (Scharstein et al.).
+    """A `FlowDataset` with one pair: the motorcycle of the Middlebury 2014 stereo benchmark (Scharstein et al.).
 
-    scikit-image includes it at a quarter of its size, 500x741, with the disparities that structured light gave: a
-    still scene, seen from two places, 7 to 60 pixels apart. It tells whether flow trained on synthetic scenes holds for
-    photographs where no dataset is at hand.
+    scikit-image includes it at quarter resolution, 500x741, with disparities of 7 to 60 pixels measured by structured
+    light. It is a static scene seen from two viewpoints. Use it to check that a network trained on synthetic scenes
+    transfers to photographs when no dataset is available.
     """
 
     name = "motorcycle"
@@ -33,7 +33,7 @@ class PhotographedFlow:
         valid = np.isfinite(disparity) & (disparity > 0)
         flow = np.zeros((*disparity.shape, 2), np.float32)
         flow[..., 0] = np.where(valid, -disparity, 0)
-        return FlowSample(left, right, flow, valid, name=self.name)
+        return FlowSample(first=left, second=right, flow=flow, valid=valid, name=self.name)
 
     def missing(self) -> list[str]:
         return []
@@ -43,7 +43,7 @@ class PhotographedFlow:
 
 
 class WorldFlow(SceneSet):
-    """A `FlowDataset` of synthetic scenes, whose flow is known everywhere, at occluded pixels too."""
+    """A `FlowDataset` of synthetic scenes, whose flow is valid everywhere, including occluded pixels."""
 
     sparse = False
 
@@ -53,10 +53,12 @@ class WorldFlow(SceneSet):
         seed = int(self.seeds[index])
         pairs = render_pairs(self.settings, [seed])
         first, second, flow = (
-            np.ascontiguousarray(part[0].permute(1, 2, 0).numpy()) for part in (pairs.first, pairs.second, pairs.flow)
+            np.ascontiguousarray(batch[0].permute(1, 2, 0).numpy()) for batch in (pairs.first, pairs.second, pairs.flow)
         )
         occluded = pairs.occluded[0].numpy()
-        return FlowSample(first, second, flow, np.ones_like(occluded), name=f"world {seed}", occluded=occluded)
+        return FlowSample(
+            first=first, second=second, flow=flow, valid=np.ones_like(occluded), name=f"world {seed}", occluded=occluded
+        )
 
     def fingerprint(self) -> Mapping[str, Any]:
         seeds: Any = [int(seed) for seed in self.seeds]

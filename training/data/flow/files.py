@@ -1,4 +1,4 @@
-"""Flow datasets of files: what they consist of, and how their pairs are read."""
+"""The interface of flow datasets, and its implementation for pairs that are stored as files."""
 
 import hashlib
 import inspect
@@ -21,25 +21,34 @@ from midway_hub.training.data.clip import SampleError
 
 @dataclass(frozen=True)
 class FlowSample:
-    """A pair of frames with ground truth.
+    """A frame pair with ground-truth flow.
 
-    Spring's flow is on a grid twice as fine as its frames, in pixels of the frames: there `flow_scale` is 2, and flow
-    and valid are (2H, 2W).
+    Attributes:
+        first: (H, W, 3) uint8 RGB, the source frame.
+        second: (H, W, 3) uint8 RGB, the target frame.
+        flow: (H, W, 2) float32 in pixels, from source to target, x to the right and y down; 0 where it is invalid.
+        valid: (H, W) bool, where the flow is known.
+        name: Name of the pair in result tables, such as `ambush_5/frame_0003`.
+        sequence: Name of its group in result tables, such as `ambush_5`.
+        occluded: (H, W) bool, source pixels that are not visible in the target; None if unknown.
+        flow_scale: Resolution of `flow` and `valid` relative to the frames. It is 2 for Spring, where both are
+            (2H, 2W); the flow is still in pixels of the frames.
+        sparse: Whether the flow is known only at scattered pixels (KITTI, HD1K), so that resizing must not interpolate.
     """
 
-    first: np.ndarray  # (H, W, 3) uint8 RGB, the source
-    second: np.ndarray  # (H, W, 3) uint8 RGB, the target
-    flow: np.ndarray  # (H, W, 2) float32 in pixels, source to target, x to the right, y down; 0 where it is not valid
-    valid: np.ndarray  # (H, W) bool, where the flow is known
-    name: str  # what tables call the pair, such as `ambush_5/frame_0003`
-    sequence: str = ""  # what it is grouped by in tables, such as `ambush_5`
-    occluded: np.ndarray | None = None  # (H, W) bool, source pixels not visible in the target; None: that is unknown
+    first: np.ndarray
+    second: np.ndarray
+    flow: np.ndarray
+    valid: np.ndarray
+    name: str
+    sequence: str = ""
+    occluded: np.ndarray | None = None
     flow_scale: int = 1
-    sparse: bool = False  # whether flow is known at scattered pixels only (KITTI, HD1K), which resizing has to respect
+    sparse: bool = False
 
 
 class FlowDataset(Protocol):
-    """Pairs with ground truth, by number; opening one does not read another."""
+    """A map-style dataset of `FlowSample`s; accessing one pair does not read any other."""
 
     name: str  # such as `sintel/subtrain/clean`
     sparse: bool  # as in `FlowSample`
@@ -47,7 +56,11 @@ class FlowDataset(Protocol):
     def __len__(self) -> int: ...
 
     def __getitem__(self, index: int) -> FlowSample:
-        """Read a pair; raises a `SampleError` that names the file if one is missing, broken or does not fit."""
+        """Read a pair.
+
+        Raises:
+            SampleError: One of its files is missing, corrupt or of the wrong size; the error names the file.
+        """
         ...
 
     def missing(self) -> list[str]:
@@ -55,55 +68,77 @@ class FlowDataset(Protocol):
         ...
 
     def fingerprint(self) -> Mapping[str, Any]:
-        """Return what identifies the data, JSON-able: name, number of pairs, a hash of the list of files."""
+        """Return a JSON-serialisable identity of the data: its name, number of pairs and a hash of the file list."""
         ...
 
 
 class PairFiles(NamedTuple):
-    """The files of a pair, relative to the folder of the dataset; "" for one that the dataset does not have."""
+    """The files of one pair, relative to the dataset's folder; "" for a file that the dataset does not have."""
 
     first: str
     second: str
     flow: str
     name: str  # as in `FlowSample`
     sequence: str = ""
-    occlusion: str = ""  # what tells the occluded pixels of the source
-    invalid: str = ""  # mask of the pixels whose flow does not count
+    occlusion: str = ""  # the file from which the source frame's occlusion mask is read
+    invalid: str = ""  # mask of the pixels whose flow is ignored
 
     def files(self) -> list[str]:
+        """Return the paths that are not empty."""
         return [file for file in (self.first, self.second, self.flow, self.occlusion, self.invalid) if file]
 
 
 @dataclass(frozen=True)
 class FileForm:
-    """How to understand the files of a dataset; by default, flow is known at every pixel of the frames."""
+    """How the files of a dataset are interpreted; by default, flow is dense and has the resolution of the frames.
 
-    sparse: bool = False  # as in `FlowSample`
+    Attributes:
+        sparse: As in `FlowSample`.
+        flow_scale: As in `FlowSample`.
+        largest: Flow that exceeds this many pixels along either axis is invalid.
+        occluded: Reads an occlusion file, given its path and the flow's validity mask. None if the file is a mask.
+    """
+
+    sparse: bool = False
     flow_scale: int = 1
-    largest: float = math.inf  # flow above it, in pixels along either axis, is unknown
-    # Reads an occlusion file, given the pixels where the flow is known; None: it is a mask.
+    largest: float = math.inf
     occluded: Callable[[Path, np.ndarray], np.ndarray] | None = None
 
 
 @dataclass(frozen=True)
 class FlowSet:
-    """A dataset, or a split of one, before its folder is looked at."""
+    """The definition of a dataset or of one of its splits, independent of where it is stored.
+
+    Attributes:
+        description: One line for the list of datasets.
+        layout: The expected paths of its files below the dataset's folder, for error messages.
+        find: Lists the pairs in a folder. Its keyword-only parameters are the options for users, unless they are bound
+            with `functools.partial`.
+        form: How the files are interpreted.
+        expected: Number of pairs in the published dataset, if known.
+    """
 
     description: str
-    layout: str  # where its files are expected below its folder
-    find: Callable[..., Iterable[PairFiles]]  # lists the pairs of a folder; keywords with a default are users' options
+    layout: str
+    find: Callable[..., Iterable[PairFiles]]
     form: FileForm = FileForm()
-    expected: int | None = None  # number of pairs of the published dataset, where that is known
+    expected: int | None = None
 
     def options(self) -> list[str]:
         """Return the names of the options for users."""
-        fixed = self.find.keywords if isinstance(self.find, partial) else {}
+        bound = self.find.keywords if isinstance(self.find, partial) else {}
         parameters = inspect.signature(self.find).parameters.values()
-        return [item.name for item in parameters if item.kind is item.KEYWORD_ONLY and item.name not in fixed]
+        return [param.name for param in parameters if param.kind is param.KEYWORD_ONLY and param.name not in bound]
 
 
 class PairList:
-    """A `FlowDataset` of listed files; training has no use for `occlusions`."""
+    """A `FlowDataset` that reads its pairs from a list of files.
+
+    Args:
+        root: The folder that the paths in `pairs` are relative to.
+        occlusions: Whether to read occlusion masks, which training does not need.
+        expected: Number of pairs in the published dataset, if known.
+    """
 
     def __init__(
         self,
@@ -111,15 +146,19 @@ class PairList:
         root: Path,
         pairs: Iterable[PairFiles],
         *,
-        form: FileForm = FileForm(),  # frozen
+        form: FileForm = FileForm(),  # frozen, so safe as a default
         occlusions: bool = True,
         expected: int | None = None,
     ) -> None:
-        self.name, self.root, self.form, self.expected = name, Path(root), form, expected
+        self.name = name
+        self.root = Path(root)
+        self.form = form
+        self.expected = expected
         self.sparse = form.sparse
-        # One text rather than a list: some hundred thousand objects would be copied into every reading process.
-        listed = (pair if occlusions else pair._replace(occlusion="") for pair in pairs)
-        lines = ["\0".join(pair).encode("utf-8", "surrogateescape") for pair in listed]
+
+        # Store all paths in one bytes object: a list would copy hundreds of thousands of objects into every worker
+        records = (pair if occlusions else pair._replace(occlusion="") for pair in pairs)
+        lines = ["\0".join(pair).encode("utf-8", "surrogateescape") for pair in records]
         self._ends = np.cumsum([len(line) for line in lines], dtype=np.int64)
         self._text = b"".join(lines)
 
@@ -134,10 +173,18 @@ class PairList:
         return PairFiles(*self._text[start : int(self._ends[index])].decode("utf-8", "surrogateescape").split("\0"))
 
     def __getitem__(self, index: int) -> FlowSample:
-        files, form = self.files(index), self.form
-        first, second = self._read(files.first, read_frame), self._read(files.second, read_frame)
+        files = self.files(index)
+        form = self.form
+
+        # Frames
+        first = self._read(files.first, read_frame)
+        second = self._read(files.second, read_frame)
         if first.shape != second.shape:
-            raise self._error(files.second, f"{_by(second)} pixels, but {self.root / files.first} has {_by(first)}")
+            raise self._error(
+                files.second, f"{_format_size(second)} pixels, but {self.root / files.first} has {_format_size(first)}"
+            )
+
+        # Flow, and where it is valid
         field = self._read(files.flow, read_flow)
         self._check_size(files.flow, field.valid, first)
         valid = field.valid & (np.abs(field.flow) <= form.largest).all(axis=2)
@@ -147,11 +194,14 @@ class PairList:
             valid &= ~invalid
         if not valid.any():
             raise self._error(files.flow, "the flow has no valid pixel (all are NaN, infinite or marked invalid)")
+
+        # Occlusion
         occluded = None
         if files.occlusion:
             read = form.occluded
             occluded = self._read(files.occlusion, read_mask if read is None else lambda path: read(path, field.valid))
             self._check_size(files.occlusion, occluded, first)
+
         return FlowSample(
             first=first,
             second=second,
@@ -165,56 +215,72 @@ class PairList:
         )
 
     def missing(self) -> list[str]:
+        # List each folder once instead of testing every file
         names_in = cache(lambda folder: frozenset(entry.name for entry in entries(self.root / folder)))
-        wanted = dict.fromkeys(file for index in range(len(self)) for file in self.files(index).files())
-        places = ((file, *file.rpartition("/")[::2]) for file in wanted)
-        return [str(self.root / file) for file, folder, name in places if name not in names_in(folder)]
+        required = dict.fromkeys(file for index in range(len(self)) for file in self.files(index).files())
+        missing = []
+        for file in required:
+            folder, _, name = file.rpartition("/")
+            if name not in names_in(folder):
+                missing.append(str(self.root / file))
+        return missing
 
     def fingerprint(self) -> Mapping[str, Any]:
-        files = hashlib.sha256(self._text + self._ends.tobytes()).hexdigest()
-        return {"name": self.name, "pairs": len(self), "files": files}
+        digest = hashlib.sha256(self._text + self._ends.tobytes()).hexdigest()
+        return {"name": self.name, "pairs": len(self), "files": digest}
 
-    def _check_size(self, file: str, got: np.ndarray, frame: np.ndarray, scale: int | None = None) -> None:
+    def _check_size(self, file: str, mask: np.ndarray, reference: np.ndarray, scale: int | None = None) -> None:
+        """Raise a `SampleError` unless `mask` is `scale` times as large as `reference` (default: `flow_scale`)."""
         scale = scale or self.form.flow_scale
-        wanted = (scale * frame.shape[0], scale * frame.shape[1])
-        if got.shape != wanted:
-            raise self._error(file, f"{_by(got)} pixels, expected {wanted[0]}×{wanted[1]} (height×width)")
+        size = (scale * reference.shape[0], scale * reference.shape[1])
+        if mask.shape != size:
+            raise self._error(file, f"{_format_size(mask)} pixels, expected {size[0]}×{size[1]} (height×width)")
 
     def _read(self, file: str, reader: Callable[[Path], Any]) -> Any:
+        """Read a file, converting failures to a `SampleError`."""
         path = self.root / file
         try:
             return reader(path)
         except FileNotFoundError:
             raise self._error(file, "file not found") from None
-        except (OSError, EOFError, ValueError, SyntaxError) as error:  # the last is what Pillow makes of broken PNGs
+        except (OSError, EOFError, ValueError, SyntaxError) as error:  # Pillow raises SyntaxError for corrupt PNGs
             raise self._error(file, str(error).removeprefix(f"{path}: ")) from error
 
     def _error(self, file: str, reason: str) -> SampleError:
         return SampleError(str(self.root / file), reason, always=True)
 
 
-def _by(array: np.ndarray) -> str:
+def _format_size(array: np.ndarray) -> str:
     return f"{array.shape[0]}×{array.shape[1]}"
 
 
 def read_frame(path: Path) -> np.ndarray:
-    """Return a frame, (H, W, 3) uint8 RGB, turned upright; one of 16 bits per channel would silently lose 8 of them."""
-    with opened_picture(path, "frame") as (picture, _):
-        stored = str(getattr(picture, "tile", ""))  # Pillow reads a 16-bit PNG as RGB, and tells it here alone
-        if picture.mode.startswith(("I", "F")) or ";16" in stored:
+    """Read a frame as (H, W, 3) uint8 RGB, rotated upright.
+
+    Raises:
+        ValueError: The file has more than 8 bits per channel, which would otherwise be truncated silently.
+    """
+    with opened_picture(path, "frame") as (image, _):
+        # Pillow opens a 16-bit PNG in mode RGB; only the raw mode in `tile` reveals its bit depth
+        raw_format = str(getattr(image, "tile", ""))
+        if image.mode.startswith(("I", "F")) or ";16" in raw_format:
             raise ValueError("expected a frame with 8 bits per channel, got more; is it a flow file?")
     return read_picture(path, "frame")
 
 
 def read_mask(path: Path) -> np.ndarray:
-    """Return what a mask marks, (H, W) bool: every pixel that is not 0, or not black, in an image or a .npy."""
+    """Read a mask (H, W) bool from an image or a .npy file; every pixel that is not 0 or black is True.
+
+    Raises:
+        ValueError: The array is not two-dimensional.
+    """
     refuse_irregular(path)
     if path.suffix == ".npy":
-        marks = array_of(path.read_bytes())
+        values = array_of(path.read_bytes())
     else:
-        with opened_picture(path, "mask") as (picture, title):
-            pixels = upright_pixels(picture, title)
-        marks = pixels.max(axis=2) if pixels.ndim == 3 else pixels
-    if marks.ndim != 2:
-        raise ValueError(f"expected a mask of shape (height, width), got {marks.shape}")
-    return marks != 0
+        with opened_picture(path, "mask") as (image, title):
+            pixels = upright_pixels(image, title)
+        values = pixels.max(axis=2) if pixels.ndim == 3 else pixels
+    if values.ndim != 2:
+        raise ValueError(f"expected a mask of shape (height, width), got {values.shape}")
+    return values != 0

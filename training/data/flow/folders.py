@@ -1,4 +1,4 @@
-"""A user's own flow dataset: two folder trees, or a list of pairs."""
+"""Custom flow datasets, given as parallel folders of frames and flow or as a list of pairs."""
 
 import logging
 from collections.abc import Iterator
@@ -18,84 +18,112 @@ from midway_hub.training.data.flow.files import PairFiles
 from midway_hub.training.data.sources.frames import places_of
 
 logger = logging.getLogger("midway_hub")
-LIST, IMAGES, FLOW, OCCLUSIONS = "pairs.txt", "images", "flow", "occlusions"
+
+# Default names below the dataset's folder
+LIST_FILE = "pairs.txt"
+IMAGES_FOLDER = "images"
+FLOW_FOLDER = "flow"
+OCCLUSIONS_FOLDER = "occlusions"
 
 
-def folder_pairs(root: Path, *, pairs: str = LIST, images: str = IMAGES, flow: str = FLOW) -> Iterator[PairFiles]:
-    """List the pairs of a list if there is one, else those of two folder trees.
+def folder_pairs(
+    root: Path, *, pairs: str = LIST_FILE, images: str = IMAGES_FOLDER, flow: str = FLOW_FOLDER
+) -> Iterator[PairFiles]:
+    """List the pairs in the list file if it exists, otherwise those in the folders of frames and flow.
 
-    In the trees, `flow/day/7.flo` is the flow from `images/day/7.png` to the frame after it, in natural order; a frame
-    that is missing from a regular numbering has no neighbours. Masks of occluded pixels may lie in `occlusions/`. A
-    line of the list holds the first frame, the second and the flow, relative to `root`, as
-    `midway_hub.media.finding.read_list` reads it.
+    In the folders, `flow/day/7.flo` is the flow from `images/day/7.png` to the next frame in natural order. No pair
+    spans a gap in a regular numbering. Occlusion masks are read from `occlusions/` where they exist.
+
+    Args:
+        pairs: The list file. Each line has the first frame, the second frame and the flow, relative to `root`, in the
+            format of `midway_hub.media.finding.read_list`.
+        images: The folder of frames.
+        flow: The folder of flow files.
+
+    Raises:
+        ValueError: During iteration, if a line does not have three paths or the frames cannot be paired unambiguously.
     """
     if (root / pairs).is_file():
-        return _of_list(root, root / pairs)
+        return _pairs_from_list(root, root / pairs)
     warn_of_splits(root / images, f"options images={images}/SPLIT and flow={flow}/SPLIT")
-    return _of_trees(root, _split_tree(root, images), _split_tree(root, flow))
+    return _pairs_from_folders(root, _resolve_split(root, images), _resolve_split(root, flow))
 
 
-def _split_tree(root: Path, tree: str) -> str:
-    return tree if (root / tree).exists() else (Path(tree).parent / split_folder(root / tree).name).as_posix()
+def _resolve_split(root: Path, folder: str) -> str:
+    """Return `folder`, with the name of a split replaced by the spelling on disk, such as `Valid` for `val`."""
+    return folder if (root / folder).exists() else (Path(folder).parent / split_folder(root / folder).name).as_posix()
 
 
-def _of_list(root: Path, listing: Path) -> Iterator[PairFiles]:
-    for number, written in read_list(listing, columns=3, root=root)[0]:
-        if len(written) != 3:
+def _pairs_from_list(root: Path, list_file: Path) -> Iterator[PairFiles]:
+    for line_number, paths in read_list(list_file, columns=3, root=root)[0]:
+        if len(paths) != 3:
             raise ValueError(
-                f"{listing}, line {number} has {len(written)} paths, expected three: first frame, second frame, flow. "
-                "Separate them with tabs, or quote paths that contain spaces"
+                f"{list_file}, line {line_number} has {len(paths)} paths, expected three: first frame, second frame, "
+                "flow. Separate them with tabs, or quote paths that contain spaces"
             )
-        first, second, flow = written
-        yield PairFiles(first, second, flow, Path(flow).with_suffix("").as_posix(), _folder_of(Path(flow)))
+        first, second, flow = paths
+        yield PairFiles(
+            first, second, flow, name=Path(flow).with_suffix("").as_posix(), sequence=_parent_folder(Path(flow))
+        )
 
 
-def _of_trees(root: Path, images: str, flow: str) -> Iterator[PairFiles]:
-    fields: dict[str, str] = {}  # by the path below the folder of flow without ending
+def _pairs_from_folders(root: Path, images: str, flow: str) -> Iterator[PairFiles]:
+    # Index the flow files by stem: the path below their folder, without the extension
+    flow_files: dict[str, str] = {}
     for path in files_below(root / flow, links_last=True):
         if path.suffix.lower() in FLOW_SUFFIXES:
-            stem, file = path.relative_to(root / flow).with_suffix("").as_posix(), path.relative_to(root).as_posix()
-            if fields.setdefault(stem, file) != file:
-                raise ValueError(f"{root / fields[stem]} and {path} are flow files for the same frame; remove one")
-    frames, after = _frames(root, images) if fields else ({}, {})
-    without_partner = [stem for stem in sorted(fields, key=natural_path_key) if stem in frames and stem not in after]
-    for stem in sorted(fields.keys() - without_partner, key=natural_path_key):
-        hidden = f"{OCCLUSIONS}/{stem}.png"
+            stem = path.relative_to(root / flow).with_suffix("").as_posix()
+            file = path.relative_to(root).as_posix()
+            if flow_files.setdefault(stem, file) != file:
+                raise ValueError(f"{root / flow_files[stem]} and {path} are flow files for the same frame; remove one")
+
+    # Skip flow whose frame exists but has no successor
+    frames, next_frames = _index_frames(root, images) if flow_files else ({}, {})
+    skipped = [stem for stem in sorted(flow_files, key=natural_path_key) if stem in frames and stem not in next_frames]
+
+    # Flow without a frame stays in the list, so that the frame is reported as missing
+    for stem in sorted(flow_files.keys() - skipped, key=natural_path_key):
+        occlusion = f"{OCCLUSIONS_FOLDER}/{stem}.png"
         yield PairFiles(
-            frames.get(stem, f"{images}/{stem}.png"),  # named as missing where it does not exist
-            after.get(stem, f"{images}/{stem}.png"),
-            fields[stem],
+            first=frames.get(stem, f"{images}/{stem}.png"),
+            second=next_frames.get(stem, f"{images}/{stem}.png"),
+            flow=flow_files[stem],
             name=stem,
-            sequence=_folder_of(Path(stem)),
-            occlusion=hidden if (root / hidden).is_file() else "",
+            sequence=_parent_folder(Path(stem)),
+            occlusion=occlusion if (root / occlusion).is_file() else "",
         )
-    if without_partner:
-        shown = ", ".join(without_partner[:3])
-        logger.warning("%s: skipped %d flow files without a next frame: %s", root, len(without_partner), shown)
+
+    if skipped:
+        examples = ", ".join(skipped[:3])
+        logger.warning("%s: skipped %d flow files without a next frame: %s", root, len(skipped), examples)
 
 
-def _frames(root: Path, images: str) -> tuple[dict[str, str], dict[str, str]]:
-    """Return the frames, and the frame after each, relative to the root, by their path without ending."""
-    names: dict[str, list[str]] = {}
+def _index_frames(root: Path, images: str) -> tuple[dict[str, str], dict[str, str]]:
+    """Return two maps from a frame's stem to a path relative to `root`: the frame's own, and the next frame's."""
+    names_by_folder: dict[str, list[str]] = {}
     for path in files_below(root / images, links_last=True):
         if kind_of(path) == "image":
-            names.setdefault(path.parent.relative_to(root / images).as_posix(), []).append(path.name)
+            names_by_folder.setdefault(path.parent.relative_to(root / images).as_posix(), []).append(path.name)
+
+    # Each folder is one video
     frames: dict[str, str] = {}
-    after: dict[str, str] = {}
-    for folder, held in names.items():
+    next_frames: dict[str, str] = {}
+    for folder, names in names_by_folder.items():
         try:
-            series = one_series(held)
+            series = one_series(names)
         except ValueError as error:
-            raise ValueError(f"folder {root / images / folder}: {error}, or list the pairs in {root / LIST}") from None
-        places = places_of(series).frames
+            raise ValueError(
+                f"folder {root / images / folder}: {error}, or list the pairs in {root / LIST_FILE}"
+            ) from None
+        frame_numbers = places_of(series).frames
         files = [(Path(images) / folder / name).as_posix() for name in series.names]
         stems = [(Path(folder) / name).with_suffix("").as_posix() for name in series.names]
         frames.update(zip(stems, files, strict=True))
-        for number, stem in enumerate(stems[:-1]):
-            if places is None or places[number + 1] == places[number] + 1:
-                after[stem] = files[number + 1]
-    return frames, after
+        for index, stem in enumerate(stems[:-1]):
+            if frame_numbers is None or frame_numbers[index + 1] == frame_numbers[index] + 1:
+                next_frames[stem] = files[index + 1]
+    return frames, next_frames
 
 
-def _folder_of(path: Path) -> str:
+def _parent_folder(path: Path) -> str:
     return "" if path.parent == Path() else path.parent.as_posix()

@@ -1,4 +1,4 @@
-"""Mixtures of flow datasets, and the check that their files exist."""
+"""Mixtures of flow datasets, and a check for missing files."""
 
 import logging
 from collections.abc import Iterable, Mapping, Sequence
@@ -18,7 +18,7 @@ logger = logging.getLogger("midway_hub")
 
 
 class FlowPart(Settings):
-    """A dataset of a mixture."""
+    """One dataset in a mixture."""
 
     name: Annotated[str, AfterValidator(check_flow_name)]
     """Dataset name, e.g. `sintel/subtrain/clean`; the `datasets` command lists them."""
@@ -45,6 +45,7 @@ PAPER_MIX = tuple(
     )
 )
 """The mixture of the paper's main tables (CroCo v2's): 793,052 entries."""
+
 ABLATION_MIX = tuple(FlowPart(name=name) for name in ("chairs/train", "things/train/clean", "things/train/final"))
 """The smaller mixture of the paper's ablations: FlyingChairs and FlyingThings3D; their weights are not published."""
 
@@ -60,7 +61,7 @@ class FlowMixSettings(Settings):
 
     @field_validator("roots")
     @classmethod
-    def _known(cls, value: dict[str, Path]) -> dict[str, Path]:
+    def _check_roots(cls, value: dict[str, Path]) -> dict[str, Path]:
         known = list(dict.fromkeys(name.split("/")[0] for name in FLOW_DATASETS))
         unknown = sorted(set(value) - set(known))
         if unknown:
@@ -68,7 +69,7 @@ class FlowMixSettings(Settings):
         return value
 
     def root_of(self, part: FlowPart) -> Path:
-        """Return the folder of a part, or raise a ValueError if none is given."""
+        """Return the folder of a part, or raise a ValueError if none is set."""
         family = part.name.split("/")[0]
         root = part.root or self.roots.get(family)
         if root is None:
@@ -77,7 +78,7 @@ class FlowMixSettings(Settings):
 
 
 class PartCount(NamedTuple):
-    """What a dataset contributes to a mixture: `pairs`, each `repeat` times."""
+    """The contribution of a dataset to a mixture: its number of pairs, and how often each is repeated."""
 
     name: str
     pairs: int
@@ -89,14 +90,22 @@ class PartCount(NamedTuple):
 
 
 class MixedFlow:
-    """A `FlowDataset` of several: all of the first, as often as it counts, then all of the second, and so on.
+    """A `FlowDataset` that concatenates several datasets, each repeated a number of times.
 
-    Its `counts` say what each part contributes. A ValueError refuses empty parts, and a mixture without any.
+    Args:
+        parts: Each dataset with its repeat count.
+
+    Attributes:
+        counts: The contribution of each part.
+
+    Raises:
+        ValueError: There are no parts, or a part contributes no entries.
     """
 
     def __init__(self, parts: Sequence[tuple[FlowDataset, int]], *, name: str = "mixture") -> None:
-        self.name, self.parts = name, tuple(parts)
-        self.sparse = any(dataset.sparse for dataset, _ in self.parts)  # each sample says so itself
+        self.name = name
+        self.parts = tuple(parts)
+        self.sparse = any(dataset.sparse for dataset, _ in self.parts)  # each sample also has its own flag
         self.counts = [PartCount(dataset.name, len(dataset), repeat) for dataset, repeat in self.parts]
         for part in self.counts or [PartCount("a mixture without parts", 0, 1)]:
             if part.entries < 1:
@@ -109,16 +118,17 @@ class MixedFlow:
         return int(self._ends[-1])
 
     def locate(self, index: int) -> tuple[FlowDataset, int]:
-        """Return the dataset of an entry, and its number there."""
+        """Return the dataset that an entry belongs to, and the index of its pair in that dataset."""
         if not 0 <= index < len(self):
             raise IndexError(f"index {index} is out of range for {len(self)} entries")
         part = int(np.searchsorted(self._ends, index, side="right"))
         dataset = self.parts[part][0]
-        return dataset, (index - int(self._ends[part])) % len(dataset)  # counted from its end
+        # The offset from the end of the part is negative; the modulo maps it into the dataset
+        return dataset, (index - int(self._ends[part])) % len(dataset)
 
     def __getitem__(self, index: int) -> FlowSample:
-        dataset, number = self.locate(index)
-        return dataset[number]
+        dataset, pair_index = self.locate(index)
+        return dataset[pair_index]
 
     def missing(self) -> list[str]:
         return list(dict.fromkeys(file for dataset, _ in self.parts for file in dataset.missing()))
@@ -129,7 +139,7 @@ class MixedFlow:
 
 
 def build_flow_mix(settings: FlowMixSettings) -> MixedFlow:
-    """List the pairs of a mixture for training, without their occlusions; errors as for `build_flow_dataset`."""
+    """Build a mixture for training, without occlusion masks. Raises the errors of `build_flow_dataset`."""
     parts = []
     for part in settings.parts:
         options = {"occlusions": False, **part.options}
@@ -139,12 +149,12 @@ def build_flow_mix(settings: FlowMixSettings) -> MixedFlow:
 
 @dataclass(frozen=True)
 class FlowCheck:
-    """Which files of a dataset exist."""
+    """The result of checking one dataset for missing files."""
 
     name: str
-    pairs: int  # those with missing files included
+    pairs: int  # including those with missing files
     missing: tuple[str, ...]
-    expected: int | None = None  # pairs of the published dataset, where that is known
+    expected: int | None = None  # number of pairs in the published dataset, if known
 
     def __str__(self) -> str:
         if not self.missing:
@@ -153,23 +163,36 @@ class FlowCheck:
 
 
 def check_flow_datasets(datasets: Iterable[FlowDataset], *, allowed: float = 0.0) -> list[FlowCheck]:
-    """Count and name missing files of datasets, and of each part of mixtures; warn of unpublished numbers of pairs.
+    """Check datasets for missing files and log the results.
 
-    More than `allowed` per pair are a FileNotFoundError; pairs with missing files raise a `SampleError` later.
+    Also warns if a dataset has a different number of pairs than the published one.
+
+    Args:
+        datasets: The parts of a mixture are checked separately.
+        allowed: Tolerated number of missing files per pair. Reading an affected pair raises a `SampleError`.
+
+    Raises:
+        FileNotFoundError: A dataset has more missing files than allowed.
     """
     checks = []
     for dataset in datasets:
-        for part in [part for part, _ in dataset.parts] if isinstance(dataset, MixedFlow) else [dataset]:
-            checks.append(FlowCheck(part.name, len(part), tuple(part.missing()), getattr(part, "expected", None)))
+        parts = [part for part, _ in dataset.parts] if isinstance(dataset, MixedFlow) else [dataset]
+        for part in parts:
+            check = FlowCheck(
+                name=part.name, pairs=len(part), missing=tuple(part.missing()), expected=getattr(part, "expected", None)
+            )
+            checks.append(check)
+
     for check in checks:
         logger.log(logging.WARNING if check.missing else logging.INFO, "%s", check)
         if check.expected not in (None, check.pairs) and not check.missing:
-            compared = f"found {check.pairs} complete pairs, but the published dataset has {check.expected}"
-            logger.warning("%s: %s; results will not be comparable with published ones", check.name, compared)
+            mismatch = f"found {check.pairs} complete pairs, but the published dataset has {check.expected}"
+            logger.warning("%s: %s; results will not be comparable with published ones", check.name, mismatch)
+
     if any(len(check.missing) > allowed * check.pairs for check in checks):
-        found = "\n".join(f"  {check}" for check in checks if check.missing)
+        details = "\n".join(f"  {check}" for check in checks if check.missing)
         raise FileNotFoundError(
-            f"flow datasets are incomplete (the limit is {allowed:g} missing files per pair):\n{found}\nunpack their "
+            f"flow datasets are incomplete (the limit is {allowed:g} missing files per pair):\n{details}\nunpack their "
             "archives again, or raise data.max_missing"
         )
     return checks

@@ -1,4 +1,4 @@
-"""The published flow datasets: where their files are, which make a pair, and what their splits are."""
+"""File layouts and splits of the published flow datasets."""
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
@@ -13,18 +13,20 @@ from midway_hub.media.flow import read_flow
 from midway_hub.training.data.flow.files import FileForm, FlowSet, PairFiles
 
 CAMERAS = ("left", "right")
-BOTH_WAYS = {"into_future": 1, "into_past": -1}
-SPRING_DIRECTIONS = {"FW": 1, "BW": -1}  # to the next frame, and to the one before
+
+# Step from a frame's number to its partner's, for each direction of the flow
+THINGS_DIRECTIONS = {"into_future": 1, "into_past": -1}
+SPRING_DIRECTIONS = {"FW": 1, "BW": -1}
 
 
-def numbered(folder: Path, pattern: str) -> dict[int, str]:
-    """Return the files of a folder whose whole name matches, by the number that is the pattern's first group."""
-    form = re.compile(pattern)
-    matches = (form.fullmatch(entry.name) for entry in entries(folder))
+def find_numbered(folder: Path, pattern: str) -> dict[int, str]:
+    """Return the file names in `folder` that fully match `pattern`, keyed by the number in its first group."""
+    regex = re.compile(pattern)
+    matches = (regex.fullmatch(entry.name) for entry in entries(folder))
     return {int(match[1]): match.string for match in matches if match}
 
 
-def pairs_of(
+def sequence_pairs(
     root: Path,
     image: str,
     flow: str,
@@ -37,40 +39,49 @@ def pairs_of(
     last_has_flow: bool = False,
     without_flow: bool = True,
 ) -> Iterator[PairFiles]:
-    """List the pairs of one sequence by templates of their files' names, relative to the root.
+    """List the pairs of one sequence from templates of their paths, relative to `root`.
 
-    `{n:04d}` stands for the number of a pair's first frame, `{m:04d}` for that of the second; in `image`, `{n:04d}` is
-    the frame's own number. Other arguments are as in `PairFiles`.
+    `flow`, `name`, `sequence`, `occlusion` and `invalid` are templates for the fields of `PairFiles`. In them,
+    `{n:04d}` stands for the number of the pair's first frame and `{m:04d}` for that of the second.
 
     Args:
-        towards: From a frame to its partner: 1 for the next, -1 for the one before.
-        last_has_flow: Whether the frame without partner has a flow file as well.
-        without_flow: Whether two frames without their flow count as well, so that the missing file can be named.
+        image: Template for both frames, in which `{n:04d}` is the frame's own number.
+        towards: Step from a frame to its partner: 1 for the next frame, -1 for the previous one.
+        last_has_flow: Whether the final frame, which has no partner, has a flow file anyway. That file is skipped.
+        without_flow: Whether to list adjacent frames whose flow file is absent, so that it is reported as missing.
     """
-    images, flows = (_numbers(root, template) for template in (image, flow))
-    known = images | flows
-    within = range(min(known), max(known) + 1) if known else range(0)
-    starts = {number for number in flows if not last_has_flow or number + towards in within}
+    images, flows = (_find_frame_numbers(root, template) for template in (image, flow))
+    numbers = images | flows
+    frame_range = range(min(numbers), max(numbers) + 1) if numbers else range(0)
+
+    # A pair starts at each flow file, and optionally at each frame whose partner exists
+    starts = {number for number in flows if not last_has_flow or number + towards in frame_range}
     starts |= {number for number in images if without_flow and number + towards in images}
+
     for start in sorted(starts):
         end = start + towards
-        filled = (template.format(n=start, m=end) for template in (flow, name, sequence, occlusion, invalid))
-        yield PairFiles(image.format(n=start), image.format(n=end), *filled)
+        fields = (template.format(n=start, m=end) for template in (flow, name, sequence, occlusion, invalid))
+        yield PairFiles(image.format(n=start), image.format(n=end), *fields)
 
 
-def _numbers(root: Path, template: str) -> set[int]:
+def _find_frame_numbers(root: Path, template: str) -> set[int]:
+    """Return the values of `n` for which a file matches the template."""
     folder, _, file = template.rpartition("/")
     pattern = re.sub(r"\\\{n:0\dd\\\}", r"(\\d+)", re.escape(file))
-    return set(numbered(root / folder, re.sub(r"\\\{m:0\dd\\\}", r"\\d+", pattern)))
+    return set(find_numbered(root / folder, re.sub(r"\\\{m:0\dd\\\}", r"\\d+", pattern)))
 
 
-def _of_split(names: Sequence[str], split: str, held_out: Sequence[str]) -> list[str]:
-    """Return all names for `train`, those held out for `subval`, and the others for `subtrain`."""
+def _select_split(names: Sequence[str], split: str, held_out: Sequence[str]) -> list[str]:
+    """Return all names for `train`, the held-out ones for `subval`, and the others for `subtrain`."""
     return [name for name in names if split == "train" or (name in held_out) == (split == "subval")]
 
 
-def chosen_of(option: str, chosen: Sequence[str], known: Iterable[str]) -> tuple[str, ...]:
-    """Return a user's choice, which may be a single name; raises a ValueError for unknown ones, or none."""
+def check_choices(option: str, chosen: Sequence[str], known: Iterable[str]) -> tuple[str, ...]:
+    """Return the value of an option, a single name or several, as a tuple.
+
+    Raises:
+        ValueError: It is empty or has a name that is not in `known`.
+    """
     chosen = (chosen,) if isinstance(chosen, str) else tuple(chosen)
     if not chosen or not set(chosen) <= set(known):
         raise ValueError(
@@ -81,20 +92,27 @@ def chosen_of(option: str, chosen: Sequence[str], known: Iterable[str]) -> tuple
 
 # FlyingChairs (Dosovitskiy et al., 2015)
 
-SPLIT_FILES = ("FlyingChairs_train_val.txt", "chairs_split.txt")
+CHAIRS_SPLIT_FILES = ("FlyingChairs_train_val.txt", "chairs_split.txt")
 
 
 def chairs_pairs(root: Path, *, part: str) -> Iterator[PairFiles]:
-    """List the pairs whose line in the split file is `part`: 1 for training, 2 for validation."""
-    kinds = ("img1.ppm", "img2.ppm", "flow.flo")
-    numbers = sorted({number for kind in kinds for number in numbered(root / "data", rf"(\d+)_{kind}")})
+    """List the pairs whose line in the split file is `part`: "1" for training, "2" for validation.
+
+    Raises:
+        FileNotFoundError: There are pairs but no split file.
+        ValueError: The split file is too short or contains other values.
+    """
+    suffixes = ("img1.ppm", "img2.ppm", "flow.flo")
+    numbers = sorted({number for suffix in suffixes for number in find_numbered(root / "data", rf"(\d+)_{suffix}")})
     if not numbers:
         return
-    file = next((root / name for name in SPLIT_FILES if (root / name).is_file()), None)
+
+    # Line i of the split file belongs to pair i
+    file = next((root / name for name in CHAIRS_SPLIT_FILES if (root / name).is_file()), None)
     if file is None:
         raise FileNotFoundError(
-            f"{root} has pairs, but neither {' nor '.join(SPLIT_FILES)}; download one from the dataset's website into "
-            "that folder"
+            f"{root} has pairs, but neither {' nor '.join(CHAIRS_SPLIT_FILES)}; download one from the dataset's "
+            "website into that folder"
         )
     split = file.read_text(encoding="utf-8", errors="replace").split()
     if len(split) < numbers[-1] or set(split) - {"1", "2"}:
@@ -102,15 +120,16 @@ def chairs_pairs(root: Path, *, part: str) -> Iterator[PairFiles]:
             f"{file} has {len(split)} lines ({', '.join(sorted(set(split))[:4])}); expected 1 (training) or 2 "
             f"(validation) for each of the pairs 1 to {numbers[-1]}"
         )
+
     for number in numbers:
         if split[number - 1] == part:
-            first, second, flow = (f"data/{number:05d}_{kind}" for kind in kinds)
+            first, second, flow = (f"data/{number:05d}_{suffix}" for suffix in suffixes)
             yield PairFiles(first, second, flow, name=f"{number:05d}")
 
 
-# FlyingThings3D (Mayer et al., 2016): the full dataset, and its subset, whose layout is another
+# FlyingThings3D (Mayer et al., 2016): the full dataset, and its subset, which has a different layout
 
-TEST_PAIRS = 1024
+THINGS_TEST_PAIRS = 1024
 
 
 def things_pairs(
@@ -119,35 +138,38 @@ def things_pairs(
     folder: str,
     look: str,
     cameras: Sequence[str] = ("left",),
-    directions: Sequence[str] = tuple(BOTH_WAYS),
+    directions: Sequence[str] = tuple(THINGS_DIRECTIONS),
 ) -> Iterator[PairFiles]:
-    """List pairs by direction, then sequence, then frame; `folder` is TRAIN or TEST, `look` the pass."""
+    """List pairs by direction, then sequence, then frame; `folder` is TRAIN or TEST, `look` is clean or final."""
     trees = (root / f"frames_{look}pass", root / "optical_flow")
-    pictures, flows = (split_folder(tree / folder).relative_to(root).as_posix() for tree in trees)
-    parts = product((pictures, flows), "ABC")
+    images, flows = (split_folder(tree / folder).relative_to(root).as_posix() for tree in trees)
+    parts = product((images, flows), "ABC")
     sequences = sorted({f"{part}/{number}" for tree, part in parts for number in folders(root / tree / part)})
-    chosen = chosen_of("directions", directions, BOTH_WAYS), chosen_of("cameras", cameras, CAMERAS)
-    for direction, camera, sequence in product(*chosen, sequences):
-        towards = "IntoFuture" if direction == "into_future" else "IntoPast"
-        yield from pairs_of(
+    directions = check_choices("directions", directions, THINGS_DIRECTIONS)
+    cameras = check_choices("cameras", cameras, CAMERAS)
+
+    for direction, camera, sequence in product(directions, cameras, sequences):
+        label = "IntoFuture" if direction == "into_future" else "IntoPast"
+        yield from sequence_pairs(
             root,
-            f"{pictures}/{sequence}/{camera}/{{n:04d}}.png",
-            f"{flows}/{sequence}/{direction}/{camera}/OpticalFlow{towards}_{{n:04d}}_{camera[0].upper()}.pfm",
+            f"{images}/{sequence}/{camera}/{{n:04d}}.png",
+            f"{flows}/{sequence}/{direction}/{camera}/OpticalFlow{label}_{{n:04d}}_{camera[0].upper()}.pfm",
             name=f"{sequence}/{camera}/{direction}/{{n:04d}}",
             sequence=sequence,
-            towards=BOTH_WAYS[direction],
+            towards=THINGS_DIRECTIONS[direction],
             last_has_flow=True,
         )
 
 
 def test1024_pairs(root: Path, *, look: str) -> list[PairFiles]:
-    """List CroCo's 1024 of the test pairs, evenly spread over the sequences; fewer are all taken.
+    """List CroCo's subset of 1024 test pairs, which is spread evenly over the sequences.
 
-    Pairs are in the order of their sequences; as many as do not fit are left off the end, then every 7th is taken.
+    The pairs are sorted by sequence, truncated to a multiple of 1024 and subsampled with a constant stride, which is 7
+    for the full test set. If there are fewer than 1024 pairs, all are returned.
     """
     pairs = sorted(things_pairs(root, folder="TEST", look=look), key=lambda pair: pair.sequence)
-    stride, rest = divmod(len(pairs), TEST_PAIRS)
-    return pairs[: len(pairs) - rest : stride] if stride else pairs
+    stride, remainder = divmod(len(pairs), THINGS_TEST_PAIRS)
+    return pairs[: len(pairs) - remainder : stride] if stride else pairs
 
 
 def subset_pairs(
@@ -156,46 +178,54 @@ def subset_pairs(
     split: str,
     look: str,
     cameras: Sequence[str] = ("left",),
-    directions: Sequence[str] = tuple(BOTH_WAYS),
+    directions: Sequence[str] = tuple(THINGS_DIRECTIONS),
 ) -> Iterator[PairFiles]:
-    """List a pair for each flow file: frames are numbered on across sequences, and only flows tell them apart.
+    """List one pair per flow file of the FlyingThings3D subset.
 
-    Some published flow holds NaN; those pixels are not valid, and the pairs stay.
+    Frame numbers continue across sequences, so only the flow files show where a sequence ends. Some of the published
+    flow contains NaN; those pixels are invalid, and the pairs are kept.
     """
     split = split_folder(root / split).name
-    chosen = chosen_of("cameras", cameras, CAMERAS), chosen_of("directions", directions, BOTH_WAYS)
-    for camera, direction in product(*chosen):
-        hidden = f"{split}/flow_occlusions/{camera}/{direction}"
-        yield from pairs_of(
+    cameras = check_choices("cameras", cameras, CAMERAS)
+    directions = check_choices("directions", directions, THINGS_DIRECTIONS)
+
+    for camera, direction in product(cameras, directions):
+        occlusions = f"{split}/flow_occlusions/{camera}/{direction}"
+        yield from sequence_pairs(
             root,
             f"{split}/image_{look}/{camera}/{{n:07d}}.png",
             f"{split}/flow/{camera}/{direction}/{{n:07d}}.flo",
             name=f"{camera}/{direction}/{{n:07d}}",
-            occlusion=f"{hidden}/{{n:07d}}.png" if (root / hidden).is_dir() else "",
-            towards=BOTH_WAYS[direction],
+            occlusion=f"{occlusions}/{{n:07d}}.png" if (root / occlusions).is_dir() else "",
+            towards=THINGS_DIRECTIONS[direction],
             without_flow=False,
         )
 
 
-# MPI-Sintel (Butler et al., 2012), with the split of CroCo v2 into training and validation scenes
+# MPI-Sintel (Butler et al., 2012), with CroCo v2's split into training and validation scenes
 
 SINTEL_SUBVAL = ("temple_2", "temple_3")
 
 
 def sintel_pairs(root: Path, *, split: str, look: str, exclude_masked: bool = False) -> Iterator[PairFiles]:
-    """List pairs by scene; `exclude_masked` leaves out the pixels of the `invalid` masks, unlike published numbers."""
+    """List pairs by scene.
+
+    Args:
+        look: The render pass, clean or final.
+        exclude_masked: Ignore the pixels in the `invalid` masks. Published results include them.
+    """
     training = split_folder(root / "training")
     scenes = sorted({*folders(training / look), *folders(training / "flow")})
-    hides = (training / "occlusions").is_dir()
-    for scene in _of_split(scenes, split, SINTEL_SUBVAL):
+    has_occlusions = (training / "occlusions").is_dir()
+    for scene in _select_split(scenes, split, SINTEL_SUBVAL):
         frame = f"{scene}/frame_{{n:04d}}"
-        yield from pairs_of(
+        yield from sequence_pairs(
             root,
             f"{training.name}/{look}/{frame}.png",
             f"{training.name}/flow/{frame}.flo",
             name=frame,
             sequence=scene,
-            occlusion=f"{training.name}/occlusions/{frame}.png" if hides else "",
+            occlusion=f"{training.name}/occlusions/{frame}.png" if has_occlusions else "",
             invalid=f"{training.name}/invalid/{frame}.png" if exclude_masked else "",
         )
 
@@ -206,49 +236,51 @@ KITTI_SUBVAL = slice(-10, None)
 
 
 def kitti_pairs(root: Path, *, images: str, part: slice = slice(None)) -> Iterator[PairFiles]:
-    """List the pairs of frames 10 and 11, of which a part is taken."""
+    """List frames 10 and 11 of each scene; `images` is the folder of frames, `part` selects a range of scenes."""
     training = split_folder(root / "training")
-    parts = (training / images, training / "flow_occ")
-    numbers = sorted({number for folder in parts for number in numbered(folder, r"(\d+)_10\.png")})
-    with_visible = (training / "flow_noc").is_dir()
+    subfolders = (training / images, training / "flow_occ")
+    numbers = sorted({number for folder in subfolders for number in find_numbered(folder, r"(\d+)_10\.png")})
+    has_flow_noc = (training / "flow_noc").is_dir()
     for number in numbers[part]:
         name = f"{number:06d}_10"
         first, second = (f"{training.name}/{images}/{number:06d}_{frame}.png" for frame in (10, 11))
-        visible = f"{training.name}/flow_noc/{name}.png" if with_visible else ""
-        yield PairFiles(first, second, f"{training.name}/flow_occ/{name}.png", name=name, occlusion=visible)
+        flow_noc = f"{training.name}/flow_noc/{name}.png" if has_flow_noc else ""
+        yield PairFiles(first, second, f"{training.name}/flow_occ/{name}.png", name=name, occlusion=flow_noc)
 
 
-def _kitti_occluded(path: Path, valid: np.ndarray) -> np.ndarray:
-    """Return the pixels whose flow is known with occluded ones (`flow_occ`), but not without (`flow_noc`)."""
+def _read_kitti_occlusion(path: Path, valid: np.ndarray) -> np.ndarray:
+    """Return the occluded pixels: those that are `valid` in `flow_occ` but not in the `flow_noc` file at `path`."""
     return valid & ~read_flow(path).valid
 
 
-def _kitti(year: int, description: str, expected: int, part: slice = slice(None)) -> FlowSet:
+def _define_kitti(year: int, description: str, expected: int, part: slice = slice(None)) -> FlowSet:
     images = "colored_0" if year == 2012 else "image_2"
     return FlowSet(
-        f"KITTI {year}, {description}",
-        f"training/{images}/NNNNNN_{{10,11}}.png and training/flow_occ/NNNNNN_10.png",
-        partial(kitti_pairs, images=images, part=part),
-        FileForm(sparse=True, occluded=_kitti_occluded),
-        expected,
+        description=f"KITTI {year}, {description}",
+        layout=f"training/{images}/NNNNNN_{{10,11}}.png and training/flow_occ/NNNNNN_10.png",
+        find=partial(kitti_pairs, images=images, part=part),
+        form=FileForm(sparse=True, occluded=_read_kitti_occlusion),
+        expected=expected,
     )
 
 
 # HD1K (Kondermann et al., 2016)
 
-HD1K_IMAGES, HD1K_FLOWS = "hd1k_input/image_2", "hd1k_flow_gt/flow_occ"
+HD1K_IMAGES = "hd1k_input/image_2"
+HD1K_FLOWS = "hd1k_flow_gt/flow_occ"
 
 
 def hd1k_pairs(root: Path) -> Iterator[PairFiles]:
-    """List pairs within a sequence; the last frame of a sequence has no partner."""
-    both = (numbered(root / folder, r"(\d{6})_\d{4}\.png") for folder in (HD1K_IMAGES, HD1K_FLOWS))
-    for number in sorted({number for found in both for number in found}):
+    """List pairs by sequence; the last frame of a sequence has no partner."""
+    listings = (find_numbered(root / folder, r"(\d{6})_\d{4}\.png") for folder in (HD1K_IMAGES, HD1K_FLOWS))
+    for number in sorted({number for listing in listings for number in listing}):
         name = f"{number:06d}_{{n:04d}}"
-        image, flow = f"{HD1K_IMAGES}/{name}.png", f"{HD1K_FLOWS}/{name}.png"
-        yield from pairs_of(root, image, flow, name=name, sequence=f"{number:06d}", last_has_flow=True)
+        image = f"{HD1K_IMAGES}/{name}.png"
+        flow = f"{HD1K_FLOWS}/{name}.png"
+        yield from sequence_pairs(root, image, flow, name=name, sequence=f"{number:06d}", last_has_flow=True)
 
 
-# Spring (Mehl et al., 2023), whose flow is on a grid twice as fine as its frames
+# Spring (Mehl et al., 2023), whose flow has twice the resolution of its frames
 
 SPRING_SUBVAL = ("0041",)
 
@@ -262,11 +294,13 @@ def spring_pairs(
 ) -> Iterator[PairFiles]:
     """List pairs by scene, camera, direction and frame."""
     train = split_folder(root / "train")
-    scenes = _of_split(folders(train), split, SPRING_SUBVAL)
-    chosen = chosen_of("cameras", cameras, CAMERAS), chosen_of("directions", directions, SPRING_DIRECTIONS)
-    for scene, camera, direction in product(scenes, *chosen):
+    scenes = _select_split(folders(train), split, SPRING_SUBVAL)
+    cameras = check_choices("cameras", cameras, CAMERAS)
+    directions = check_choices("directions", directions, SPRING_DIRECTIONS)
+
+    for scene, camera, direction in product(scenes, cameras, directions):
         flow = f"flow_{direction}_{camera}"
-        yield from pairs_of(
+        yield from sequence_pairs(
             root,
             f"{train.name}/{scene}/frame_{camera}/frame_{camera}_{{n:04d}}.png",
             f"{train.name}/{scene}/{flow}/{flow}_{{n:04d}}.flo5",
@@ -286,23 +320,27 @@ def tartanair_pairs(
 ) -> Iterator[PairFiles]:
     """List pairs by environment and trajectory.
 
-    An environment lies in a folder of its name twice (as the archives unpack) or once. `exclude_masked` leaves out the
-    pixels of the dataset's masks (dynamic objects, occlusions).
+    An environment may be in `ENV/ENV`, as the archives unpack, or in `ENV`.
+
+    Args:
+        levels: The difficulty levels to include.
+        exclude_masked: Ignore the pixels in the dataset's masks (dynamic objects and occlusions).
     """
-    levels = chosen_of("levels", levels, TARTANAIR_LEVELS)
+    levels = check_choices("levels", levels, TARTANAIR_LEVELS)
     for environment, level in product(folders(root), levels):
-        twice = f"{environment}/{environment}"
-        below = f"{twice if (root / twice).is_dir() else environment}/{level}"
-        for trajectory in folders(root / below):
-            folder, name = f"{below}/{trajectory}", f"{environment}/{level}/{trajectory}"
+        nested = f"{environment}/{environment}"
+        level_folder = f"{nested if (root / nested).is_dir() else environment}/{level}"
+        for trajectory in folders(root / level_folder):
+            folder = f"{level_folder}/{trajectory}"
+            name = f"{environment}/{level}/{trajectory}"
             mask = f"{folder}/flow/{{n:06d}}_{{m:06d}}_mask.npy"
-            yield from pairs_of(
+            yield from sequence_pairs(
                 root,
                 f"{folder}/image_left/{{n:06d}}_left.png",
                 f"{folder}/flow/{{n:06d}}_{{m:06d}}_flow.npy",
                 name=f"{name}/{{n:06d}}",
                 sequence=name,
-                occlusion=mask if _numbers(root, mask) else "",
+                occlusion=mask if _find_frame_numbers(root, mask) else "",
                 invalid=mask if exclude_masked else "",
             )
 
@@ -319,18 +357,19 @@ def middlebury_pairs(root: Path) -> Iterator[PairFiles]:
 
 # VIPER (Richter et al., 2017)
 
-VIPER_LARGEST = 512.0  # pixels; larger flow marks pixels where it is unknown
+VIPER_MAX_FLOW = 512.0  # pixels; larger values mark unknown flow
 
 
 def viper_pairs(root: Path, *, split: str) -> Iterator[PairFiles]:
-    """List a pair for each flow file that is not of the last frame."""
+    """List one pair per flow file, except for that of each sequence's last frame."""
     split = split_folder(root / split).name
     for sequence in folders(root / split / "flow"):
         images = f"{split}/img/{sequence}"
-        pictures = numbered(root / images, rf"{re.escape(sequence)}_(\d+)\.(?:jpg|png)")
-        yield from pairs_of(
+        frame_files = find_numbered(root / images, rf"{re.escape(sequence)}_(\d+)\.(?:jpg|png)")
+        extension = next(iter(frame_files.values()), ".jpg")[-4:]
+        yield from sequence_pairs(
             root,
-            f"{images}/{sequence}_{{n:05d}}{next(iter(pictures.values()), '.jpg')[-4:]}",
+            f"{images}/{sequence}_{{n:05d}}{extension}",
             f"{split}/flow/{sequence}/{sequence}_{{n:05d}}.npz",
             name=f"{sequence}_{{n:05d}}",
             sequence=sequence,
@@ -339,102 +378,105 @@ def viper_pairs(root: Path, *, split: str) -> Iterator[PairFiles]:
         )
 
 
-LOOKS = ("clean", "final")
-SETS: dict[str, FlowSet] = {
+# The table of datasets
+
+PASSES = ("clean", "final")
+PUBLISHED_DATASETS: dict[str, FlowSet] = {
     **{
         f"chairs/{split}": FlowSet(
-            f"FlyingChairs, {meaning}",
-            f"data/NNNNN_img1.ppm, data/NNNNN_img2.ppm, data/NNNNN_flow.flo and {' or '.join(SPLIT_FILES)}",
-            partial(chairs_pairs, part=part),
+            description=f"FlyingChairs, {description}",
+            layout=f"data/NNNNN_img1.ppm, data/NNNNN_img2.ppm, data/NNNNN_flow.flo and "
+            f"{' or '.join(CHAIRS_SPLIT_FILES)}",
+            find=partial(chairs_pairs, part=part),
             expected=expected,
         )
-        for split, meaning, part, expected in (("train", "training", "1", 22232), ("val", "validation", "2", 640))
+        for split, description, part, expected in (("train", "training", "1", 22232), ("val", "validation", "2", 640))
     },
     **{
         f"things/{split}/{look}": FlowSet(
-            f"FlyingThings3D, {meaning}, {look} pass",
-            f"frames_{look}pass/{folder}/{{A,B,C}}/NNNN/left/NNNN.png and "
+            description=f"FlyingThings3D, {description}, {look} pass",
+            layout=f"frames_{look}pass/{folder}/{{A,B,C}}/NNNN/left/NNNN.png and "
             f"optical_flow/{folder}/{{A,B,C}}/NNNN/into_{{future,past}}/left/OpticalFlowInto{{Future,Past}}_NNNN_L.pfm",
-            partial(find, look=look),
+            find=partial(find, look=look),
             expected=expected,
         )
-        for look in LOOKS
-        for split, meaning, folder, find, expected in (
+        for look in PASSES
+        for split, description, folder, find, expected in (
             ("train", "training", "TRAIN", partial(things_pairs, folder="TRAIN"), 40302),
             ("test", "test", "TEST", partial(things_pairs, folder="TEST"), 7866),
-            ("test1024", "1024 pairs of the test set", "TEST", test1024_pairs, TEST_PAIRS),
+            ("test1024", "1024 pairs of the test set", "TEST", test1024_pairs, THINGS_TEST_PAIRS),
         )
     },
     **{
         f"things_subset/{split}/{look}": FlowSet(
-            f"FlyingThings3D subset, {meaning}, {look} pass",
-            f"{split}/image_{look}/left/NNNNNNN.png and {split}/flow/left/into_{{future,past}}/NNNNNNN.flo",
-            partial(subset_pairs, split=split, look=look),
+            description=f"FlyingThings3D subset, {description}, {look} pass",
+            layout=f"{split}/image_{look}/left/NNNNNNN.png and {split}/flow/left/into_{{future,past}}/NNNNNNN.flo",
+            find=partial(subset_pairs, split=split, look=look),
         )
-        for (split, meaning), look in product((("train", "training"), ("val", "validation")), LOOKS)
+        for (split, description), look in product((("train", "training"), ("val", "validation")), PASSES)
     },
     **{
         f"sintel/{split}/{look}": FlowSet(
-            f"MPI-Sintel, {meaning}, {look} pass",
-            f"training/{look}/SCENE/frame_NNNN.png and training/flow/SCENE/frame_NNNN.flo"
+            description=f"MPI-Sintel, {description}, {look} pass",
+            layout=f"training/{look}/SCENE/frame_NNNN.png and training/flow/SCENE/frame_NNNN.flo"
             + (f" (scenes {' and '.join(SINTEL_SUBVAL)})" if split == "subval" else ""),
-            partial(sintel_pairs, split=split, look=look),
+            find=partial(sintel_pairs, split=split, look=look),
             expected=expected,
         )
-        for split, meaning, expected in (
+        for split, description, expected in (
             ("train", "training", 1041),
             ("subtrain", "training set minus two scenes", 943),
             ("subval", "two scenes", 98),
         )
-        for look in LOOKS
+        for look in PASSES
     },
-    "kitti2012/train": _kitti(2012, "training", 194),
-    "kitti2015/train": _kitti(2015, "training", 200),
-    "kitti2015/subtrain": _kitti(2015, "training set minus the last 10", 190, slice(KITTI_SUBVAL.start)),
-    "kitti2015/subval": _kitti(2015, "last 10 of the training set", 10, KITTI_SUBVAL),
+    "kitti2012/train": _define_kitti(2012, "training", 194),
+    "kitti2015/train": _define_kitti(2015, "training", 200),
+    "kitti2015/subtrain": _define_kitti(2015, "training set minus the last 10", 190, slice(KITTI_SUBVAL.start)),
+    "kitti2015/subval": _define_kitti(2015, "last 10 of the training set", 10, KITTI_SUBVAL),
     "hd1k/train": FlowSet(
-        "HD1K, training",
-        f"{HD1K_IMAGES}/SSSSSS_NNNN.png and {HD1K_FLOWS}/SSSSSS_NNNN.png",
-        hd1k_pairs,
-        FileForm(sparse=True),
+        description="HD1K, training",
+        layout=f"{HD1K_IMAGES}/SSSSSS_NNNN.png and {HD1K_FLOWS}/SSSSSS_NNNN.png",
+        find=hd1k_pairs,
+        form=FileForm(sparse=True),
         expected=1047,
     ),
     **{
         f"spring/{split}": FlowSet(
-            f"Spring, {meaning}",
-            "train/SSSS/frame_{left,right}/frame_{left,right}_NNNN.png and "
+            description=f"Spring, {description}",
+            layout="train/SSSS/frame_{left,right}/frame_{left,right}_NNNN.png and "
             "train/SSSS/flow_{FW,BW}_{left,right}/flow_{FW,BW}_{left,right}_NNNN.flo5"
             + (f" (scene {SPRING_SUBVAL[0]})" if split == "subval" else ""),
-            partial(spring_pairs, split=split),
-            FileForm(flow_scale=2),
-            expected,
+            find=partial(spring_pairs, split=split),
+            form=FileForm(flow_scale=2),
+            expected=expected,
         )
-        for split, meaning, expected in (
+        for split, description, expected in (
             ("train", "training", 19852),
             ("subtrain", "training set minus one scene", 19472),
             ("subval", "one scene", 380),
         )
     },
     "tartanair/train": FlowSet(
-        "TartanAir, all environments",
-        "ENV/ENV/{Easy,Hard}/PNNN/image_left/NNNNNN_left.png and .../flow/NNNNNN_NNNNNN_flow.npy",
-        tartanair_pairs,
+        description="TartanAir, all environments",
+        layout="ENV/ENV/{Easy,Hard}/PNNN/image_left/NNNNNN_left.png and .../flow/NNNNNN_NNNNNN_flow.npy",
+        find=tartanair_pairs,
         expected=306268,
     ),
     "middlebury/train": FlowSet(
-        "Middlebury, the sequences with public ground truth",
-        "other-data/SEQUENCE/frame{10,11}.png and other-gt-flow/SEQUENCE/flow10.flo",
-        middlebury_pairs,
+        description="Middlebury, the sequences with public ground truth",
+        layout="other-data/SEQUENCE/frame{10,11}.png and other-gt-flow/SEQUENCE/flow10.flo",
+        find=middlebury_pairs,
         expected=8,
     ),
     **{
         f"viper/{split}": FlowSet(
-            f"VIPER, {meaning}",
-            f"{split}/img/SSS/SSS_NNNNN.{{jpg,png}} and {split}/flow/SSS/SSS_NNNNN.npz",
-            partial(viper_pairs, split=split),
-            FileForm(largest=VIPER_LARGEST),
+            description=f"VIPER, {description}",
+            layout=f"{split}/img/SSS/SSS_NNNNN.{{jpg,png}} and {split}/flow/SSS/SSS_NNNNN.npz",
+            find=partial(viper_pairs, split=split),
+            form=FileForm(largest=VIPER_MAX_FLOW),
         )
-        for split, meaning in (("train", "training"), ("val", "validation"))
+        for split, description in (("train", "training"), ("val", "validation"))
     },
 }
-"""By name, such as `sintel/subtrain/clean`."""
+"""The published datasets by name, such as `sintel/subtrain/clean`."""

@@ -1,26 +1,25 @@
-"""Flow datasets by name."""
+"""The registry of flow datasets."""
 
 from pathlib import Path
 from typing import Any
 
-from midway_hub.media.finding import (
-    folders,
-)
+from midway_hub.media.finding import folders
 from midway_hub.training.configuration.settings import did_you_mean
 from midway_hub.training.data.flow.files import FileForm, FlowSet, PairList
-from midway_hub.training.data.flow.folders import FLOW, IMAGES, LIST, folder_pairs
-from midway_hub.training.data.flow.published import SETS
+from midway_hub.training.data.flow.folders import FLOW_FOLDER, IMAGES_FOLDER, LIST_FILE, folder_pairs
+from midway_hub.training.data.flow.published import PUBLISHED_DATASETS
 
 _SETS: dict[str, FlowSet] = {
-    **SETS,
+    **PUBLISHED_DATASETS,
     **{
         name: FlowSet(
-            f"your own frames and flow, valid at {known} pixels",
-            f"{IMAGES}/**/NAME.png and {FLOW}/**/NAME.flo (or another flow format), or a list {LIST}",
-            folder_pairs,
-            form,
+            description=f"your own frames and flow, valid at {coverage} pixels",
+            layout=f"{IMAGES_FOLDER}/**/NAME.png and {FLOW_FOLDER}/**/NAME.flo (or another flow format), "
+            f"or a list {LIST_FILE}",
+            find=folder_pairs,
+            form=form,
         )
-        for name, known, form in (
+        for name, coverage, form in (
             ("folder", "all", FileForm()),
             ("folder/sparse", "scattered", FileForm(sparse=True)),
         )
@@ -32,7 +31,11 @@ FLOW_DATASETS: dict[str, str] = {name: flow_set.description for name, flow_set i
 
 
 def register_flow_dataset(name: str, flow_set: FlowSet) -> None:
-    """Register a dataset for training, evaluation and the command `datasets`; a ValueError refuses a name in use."""
+    """Register a dataset for training, evaluation and the `datasets` command.
+
+    Raises:
+        ValueError: A different dataset is already registered under this name.
+    """
     if _SETS.get(name, flow_set) != flow_set:
         raise ValueError(f"a flow dataset named {name!r} is already registered; choose another name")
     _SETS[name] = flow_set
@@ -40,37 +43,51 @@ def register_flow_dataset(name: str, flow_set: FlowSet) -> None:
 
 
 def check_flow_name(name: str) -> str:
-    """Return the name of a dataset, or raise a ValueError that names similar ones."""
+    """Return `name` if it is registered, otherwise raise a ValueError that suggests similar names."""
     if name not in _SETS:
-        of_family = [known for known in _SETS if known.startswith(f"{name}/")]
-        raise ValueError(f"unknown flow dataset {name!r}{did_you_mean(name, of_family or _SETS)}")
+        same_family = [known for known in _SETS if known.startswith(f"{name}/")]
+        raise ValueError(f"unknown flow dataset {name!r}{did_you_mean(name, same_family or _SETS)}")
     return name
 
 
 def build_flow_dataset(name: str, root: Path, *, occlusions: bool = True, **options: Any) -> PairList:
-    """List the pairs of a dataset, such as `sintel/subtrain/clean`, without opening any.
+    """Build a registered dataset by listing its pairs, without reading any.
 
-    The folder `root` is the dataset's own and holds what its archives unpack to. Options are what the reader of the
-    dataset takes, such as `cameras=("left", "right")` for FlyingThings3D. A ValueError says that there is no such data
-    set or option, a FileNotFoundError that there is no folder, or no pair in it, and what was looked for.
+    Args:
+        name: A key of `FLOW_DATASETS`, such as `sintel/subtrain/clean`.
+        root: The dataset's own folder, which contains its unpacked archives.
+        occlusions: Whether samples include occlusion masks, if the dataset has them.
+        **options: Options of the dataset's reader, such as `cameras=("left", "right")` for FlyingThings3D.
+
+    Raises:
+        ValueError: The dataset or an option is unknown.
+        FileNotFoundError: The folder does not exist or contains no pairs.
     """
     flow_set = _SETS[check_flow_name(name)]
-    known = ["occlusions", *flow_set.options()]
+    known_options = ["occlusions", *flow_set.options()]
     for option in options:
-        if option not in known:
-            raise ValueError(f"{name} has no option {option!r}{did_you_mean(option, known)}")
+        if option not in known_options:
+            raise ValueError(f"{name} has no option {option!r}{did_you_mean(option, known_options)}")
     root = Path(root)
     if not root.is_dir():
         raise FileNotFoundError(f"{name}: folder {root} not found (resolved to {root.absolute()}); check the path")
-    # A choice of cameras or directions changes the number; leaving out masked pixels does not.
+
+    # Selecting cameras or directions changes the number of pairs; excluding masked pixels does not
     expected = flow_set.expected if set(options) <= {"exclude_masked"} else None
     pairs = flow_set.find(root, **options)
-    made = PairList(name, root, pairs, form=flow_set.form, occlusions=occlusions, expected=expected)
-    if not len(made):
-        inside = folders(root)
-        deeper = (folder for folder in inside if next(iter(flow_set.find(root / folder, **options)), None) is not None)
-        there = f"{', '.join(inside[:6])}{', ...' * (len(inside) > 6)}" if inside else "no folders"
-        found = next(deeper, None)
-        hint = f"It contains {there}" if found is None else f"{root / found} contains pairs; use that folder instead"
+    dataset = PairList(name, root, pairs, form=flow_set.form, occlusions=occlusions, expected=expected)
+    if not len(dataset):
+        hint = _suggest_root(flow_set, root, options)
         raise FileNotFoundError(f"{name}: no pairs found in {root}; expected {flow_set.layout}. {hint}")
-    return made
+    return dataset
+
+
+def _suggest_root(flow_set: FlowSet, root: Path, options: dict[str, Any]) -> str:
+    """Return a hint for a folder without pairs: a subfolder that has some, or else what the folder contains."""
+    subfolders = folders(root)
+    for folder in subfolders:
+        first_pair = next(iter(flow_set.find(root / folder, **options)), None)
+        if first_pair is not None:
+            return f"{root / folder} contains pairs; use that folder instead"
+    contents = f"{', '.join(subfolders[:6])}{', ...' * (len(subfolders) > 6)}" if subfolders else "no folders"
+    return f"It contains {contents}"

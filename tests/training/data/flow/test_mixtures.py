@@ -1,4 +1,4 @@
-"""Mixtures of flow data sets, and the check before training."""
+"""Tests of mixtures of flow datasets and of the check for missing files."""
 
 import logging
 from collections import Counter
@@ -34,7 +34,7 @@ def roots(tmp_path_factory):
     return {family.name: family for family in folder.iterdir()}
 
 
-def test_the_papers_mixture_has_793052_entries():
+def test_paper_mixture_has_793052_entries():
     entries = {part.name: part.repeat * _SETS[part.name].expected for part in PAPER_MIX}
     assert sum(entries.values()) == 793_052
     assert entries["sintel/subtrain/clean"] + entries["sintel/subtrain/final"] == 75_440
@@ -43,11 +43,11 @@ def test_the_papers_mixture_has_793052_entries():
     assert entries["tartanair/train"] == 306_268
 
 
-def test_the_ablation_mixture_is_chairs_and_things():
+def test_ablation_mixture_is_chairs_and_things():
     assert {part.name.split("/")[0] for part in ABLATION_MIX} == {"chairs", "things"}
 
 
-def test_the_papers_mixture_counts_each_pair_as_often_as_it_should(roots):
+def test_paper_mixture_repeat_counts(roots):
     mix = build_flow_mix(FlowMixSettings(roots=roots))
     pairs = {count.name: count.pairs for count in mix.counts}
     assert pairs["sintel/subtrain/clean"] == 2
@@ -58,7 +58,7 @@ def test_the_papers_mixture_counts_each_pair_as_often_as_it_should(roots):
     assert visits == {(part.name, i): part.repeat for part in PAPER_MIX for i in range(pairs[part.name])}
 
 
-def test_an_entry_is_the_pair_of_its_part(roots):
+def test_entries_map_to_their_parts(roots):
     chairs = build_flow_dataset("chairs/train", roots["chairs"])
     scenes = WorldFlow(WorldSettings(size=(16, 16), textures=FEW), held_out_seeds(2))
     mix = MixedFlow([(chairs, 2), (scenes, 1)])
@@ -76,12 +76,12 @@ def test_training_does_not_read_occlusions(roots):
     assert all(mix[i].occluded is None for i in range(0, len(mix), 20))
 
 
-def test_a_part_can_have_its_own_folder_and_options(roots):
+def test_part_with_own_root_and_options(roots):
     part = FlowPart(name="things/train/clean", root=roots["things"], options={"directions": ["into_past"]})
     assert build_flow_mix(FlowMixSettings(parts=[part])).counts == [("things/train/clean", 5, 1)]
 
 
-def test_a_mixture_is_sparse_if_a_part_is(roots, tmp_path):
+def test_mixture_is_sparse_if_any_part_is(roots, tmp_path):
     make_tree("hd1k", tmp_path)
     chairs, hd1k = build_flow_dataset("chairs/train", roots["chairs"]), build_flow_dataset("hd1k/train", tmp_path)
     assert MixedFlow([(chairs, 1), (hd1k, 1)]).sparse
@@ -89,12 +89,12 @@ def test_a_mixture_is_sparse_if_a_part_is(roots, tmp_path):
     assert [MixedFlow([(chairs, 1), (hd1k, 1)])[i].sparse for i in (0, 3)] == [False, True]
 
 
-def test_a_part_without_folder_says_which_setting_gives_it():
+def test_missing_root_error_names_the_setting():
     with pytest.raises(ValueError, match=r"chairs/train .*roots\.chairs"):
         build_flow_mix(FlowMixSettings(parts=ABLATION_MIX, roots={}))
 
 
-def test_unknown_names_are_refused_when_settings_are_read():
+def test_settings_reject_unknown_names():
     with pytest.raises(ValidationError, match="did you mean 'chairs/train'"):
         FlowPart(name="chairs/trian")
     with pytest.raises(ValidationError, match=r"roots: chair; .*chairs"):
@@ -102,24 +102,24 @@ def test_unknown_names_are_refused_when_settings_are_read():
 
 
 @pytest.mark.parametrize("changes", [{"parts": []}, {"parts": [{"name": "chairs/train", "repeat": 0}]}])
-def test_mixtures_of_nothing_are_refused(changes):
+def test_settings_reject_empty_mixtures(changes):
     with pytest.raises(ValidationError):
         FlowMixSettings(**changes)
 
 
-def test_a_mixture_without_parts_is_refused():
+def test_mixture_without_parts_is_rejected():
     with pytest.raises(ValueError, match="without parts has 0 pairs"):
         MixedFlow([])
 
 
-def test_the_fingerprint_changes_with_a_repeat(roots):
+def test_fingerprint_depends_on_repeat(roots):
     chairs = build_flow_dataset("chairs/train", roots["chairs"])
     once, twice = (MixedFlow([(chairs, repeat)]).fingerprint() for repeat in (1, 2))
     assert once != twice
     assert twice["parts"][0]["files"] == chairs.fingerprint()["files"]
 
 
-def test_missing_files_are_counted_and_named_before_training(tmp_path, roots, caplog):
+def test_missing_files_are_counted_and_named(tmp_path, roots, caplog):
     make_tree("sintel", tmp_path)
     gone = [f"training/clean/alley_1/frame_000{number}.png" for number in (1, 3)]
     for name in gone:
@@ -142,7 +142,7 @@ def test_missing_files_are_counted_and_named_before_training(tmp_path, roots, ca
     assert "chairs/train: 3 pairs, no files missing" in caplog.text
 
 
-def test_many_missing_files_are_named_in_part(tmp_path):
+def test_long_missing_file_list_is_truncated(tmp_path):
     make_tree("kitti2015", tmp_path)
     for number in range(6):
         (tmp_path / f"training/image_2/{number:06d}_11.png").unlink()
@@ -150,7 +150,7 @@ def test_many_missing_files_are_named_in_part(tmp_path):
         check_flow_datasets([build_flow_dataset("kitti2015/train", tmp_path)], allowed=0.1)
 
 
-def test_scenes_miss_nothing():
+def test_synthetic_scenes_have_no_missing_files():
     (check,) = check_flow_datasets([WorldFlow(WorldSettings(), held_out_seeds(3))])
     assert check.missing == ()
     assert check.pairs == 3

@@ -1,4 +1,4 @@
-"""Flow data sets: each layout, its splits, and what is said of files that are missing or broken."""
+"""Tests of the flow datasets: layouts, splits, and errors for missing or corrupt files."""
 
 import itertools
 import logging
@@ -65,7 +65,7 @@ def names(dataset):
 
 
 @pytest.mark.parametrize("name", FLOW_DATASETS)
-def test_every_data_set_gives_samples_of_the_contract(name, trees):
+def test_sample_shapes_and_dtypes(name, trees):
     dataset = build_flow_dataset(name, trees(name.split("/")[0]).root)
     assert dataset.name == name
     assert len(dataset) > 0
@@ -88,7 +88,7 @@ def test_every_data_set_gives_samples_of_the_contract(name, trees):
 
 
 @pytest.mark.parametrize("name", FLOW_DATASETS)
-def test_flow_is_what_was_written_bit_for_bit(name, trees):
+def test_flow_is_read_bit_for_bit(name, trees):
     tree = trees(name.split("/")[0])
     dataset = build_flow_dataset(name, tree.root)
     for index in range(len(dataset)):
@@ -127,7 +127,7 @@ LOOKS = ("clean", "final")
         ("hd1k/train", {}, "HD1K", {}),
     ],
 )
-def test_pairs_equal_torchvisions(name, options, theirs, arguments, trees, monkeypatch):
+def test_pairs_match_torchvision(name, options, theirs, arguments, trees, monkeypatch):
     listdir = os.listdir
     monkeypatch.setattr(os, "listdir", lambda folder: sorted(listdir(folder)))  # torchvision does not sort Sintel's
     root = trees(name.split("/")[0]).root
@@ -135,7 +135,7 @@ def test_pairs_equal_torchvisions(name, options, theirs, arguments, trees, monke
     same_as_torchvision(build_flow_dataset(name, root, **options), reference)
 
 
-def test_real_chairs_read_as_torchvision_reads_them(shared, tmp_path):
+def test_real_chairs_match_torchvision(shared, tmp_path):
     root = tmp_path / "FlyingChairs"
     (root / "data").mkdir(parents=True)
     for folder in ("chairs_0", "chairs_1"):
@@ -147,7 +147,7 @@ def test_real_chairs_read_as_torchvision_reads_them(shared, tmp_path):
     same_as_torchvision(ours, torchvision_datasets.FlyingChairs(tmp_path))
 
 
-def test_a_real_sparse_flow_is_known_where_its_png_says(shared, tmp_path):
+def test_real_sparse_flow_matches_dense(shared, tmp_path):
     folder = shared / "data" / "flow" / "chairs_0"
     files = PairFiles("00001_img1.ppm", "00001_img2.ppm", "derived_kitti_sparse.png", name="sparse")
     dense = PairList("dense", folder, [files._replace(flow="00001_flow.flo")])[0]
@@ -156,13 +156,13 @@ def test_a_real_sparse_flow_is_known_where_its_png_says(shared, tmp_path):
     np.testing.assert_allclose(sparse.flow[sparse.valid], dense.flow[sparse.valid], atol=0.5 / 64)
 
 
-def test_chairs_take_the_other_name_of_the_split_file(trees, tmp_path):
+def test_chairs_accepts_alternative_split_file(trees, tmp_path):
     make_tree("chairs", tmp_path)
     (tmp_path / "FlyingChairs_train_val.txt").rename(tmp_path / "chairs_split.txt")
     assert names(build_flow_dataset("chairs/val", tmp_path)) == ["00002", "00005"]
 
 
-def test_chairs_without_split_file_name_both_files(tmp_path):
+def test_chairs_missing_split_file_error(tmp_path):
     make_tree("chairs", tmp_path)
     (tmp_path / "FlyingChairs_train_val.txt").unlink()
     with pytest.raises(FileNotFoundError, match=r"neither FlyingChairs_train_val\.txt nor chairs_split\.txt"):
@@ -170,21 +170,21 @@ def test_chairs_without_split_file_name_both_files(tmp_path):
 
 
 @pytest.mark.parametrize("text", ["1\n2\n", "1\n2\n3\n1\n1\n"])
-def test_a_split_file_that_does_not_fit_is_refused(tmp_path, text):
+def test_chairs_invalid_split_file_is_rejected(tmp_path, text):
     make_tree("chairs", tmp_path)
     (tmp_path / "FlyingChairs_train_val.txt").write_text(text)
     with pytest.raises(ValueError, match="pairs 1 to 5"):
         build_flow_dataset("chairs/train", tmp_path)
 
 
-def test_chairs_missing_a_pair_keep_their_split(tmp_path):
+def test_chairs_split_survives_a_missing_pair(tmp_path):
     make_tree("chairs", tmp_path)
     for file in (tmp_path / "data").glob("00001*"):
         file.unlink()
     assert names(build_flow_dataset("chairs/val", tmp_path)) == ["00002", "00005"]
 
 
-def test_sintel_subtrain_and_subval_part_the_training_scenes(trees):
+def test_sintel_splits_partition_the_scenes(trees):
     root = trees("sintel").root
     train, subtrain, subval = (
         set(names(build_flow_dataset(f"sintel/{split}/clean", root))) for split in ("train", "subtrain", "subval")
@@ -194,7 +194,7 @@ def test_sintel_subtrain_and_subval_part_the_training_scenes(trees):
     assert {name.split("/")[0] for name in subval} == {"temple_2", "temple_3"}
 
 
-def test_sintels_occlusions_and_invalid_masks_are_read(trees):
+def test_sintel_occlusion_and_invalid_masks(trees):
     root = trees("sintel").root
     plain = build_flow_dataset("sintel/train/clean", root)[0]
     masked = build_flow_dataset("sintel/train/clean", root, exclude_masked=True)[0]
@@ -207,13 +207,13 @@ def test_sintels_occlusions_and_invalid_masks_are_read(trees):
     np.testing.assert_array_equal(masked.valid, ~marks["invalid"])
 
 
-def test_occlusions_are_left_unread_on_demand(trees):
+def test_occlusions_can_be_disabled(trees):
     dataset = build_flow_dataset("sintel/train/clean", trees("sintel").root, occlusions=False)
     assert dataset[0].occluded is None
     assert not any("occlusions" in file for file in dataset.files(0))
 
 
-def test_kittis_occluded_pixels_are_those_that_only_flow_occ_knows(trees):
+def test_kitti_occlusion_comes_from_flow_noc(trees):
     root = trees("kitti2015").root
     sample = build_flow_dataset("kitti2015/train", root)[3]
     noc = torchvision_valid(root / "training/flow_noc/000003_10.png")
@@ -227,7 +227,7 @@ def torchvision_valid(path: Path) -> np.ndarray:
     return _read_16bits_png_with_flow_and_valid_mask(str(path))[1]
 
 
-def test_the_last_ten_kitti_pairs_are_held_out(trees):
+def test_kitti_holds_out_last_ten_pairs(trees):
     root = trees("kitti2015").root
     train, subtrain, subval = (
         names(build_flow_dataset(f"kitti2015/{split}", root)) for split in ("train", "subtrain", "subval")
@@ -236,7 +236,7 @@ def test_the_last_ten_kitti_pairs_are_held_out(trees):
     assert len(subval) == 10
 
 
-def test_the_1024_test_pairs_are_every_seventh_in_the_order_of_sequences_of_all_but_the_last_698(monkeypatch):
+def test_things_test1024_takes_every_seventh_pair(monkeypatch):
     def pairs(*args: object, **kwargs: object) -> list[PairFiles]:
         """Two directions of 19 sequences of 207 pairs, by direction first."""
         numbered = itertools.product(("future", "past"), range(19), range(207))
@@ -248,12 +248,12 @@ def test_the_1024_test_pairs_are_every_seventh_in_the_order_of_sequences_of_all_
     assert found == sorted(pair.name for pair in pairs())[: 7 * 1024 : 7]
 
 
-def test_the_test_pairs_are_in_the_order_of_published_subsets(trees):
+def test_things_test_pairs_order(trees):
     found = names(build_flow_dataset("things/test/clean", trees("things").root))
     assert found == sorted(found, key=lambda name: (name.split("/")[3], name))
 
 
-def test_things_flow_into_the_past_leads_to_the_frame_before(trees):
+def test_things_into_past_targets_previous_frame(trees):
     dataset = build_flow_dataset("things/train/final", trees("things").root, directions=["into_past"])
     files = dataset.files(0)
     assert files.first.endswith("A/0000/left/0007.png")
@@ -261,13 +261,13 @@ def test_things_flow_into_the_past_leads_to_the_frame_before(trees):
     assert files.flow.endswith("into_past/left/OpticalFlowIntoPast_0007_L.pfm")
 
 
-def test_the_subset_of_things_makes_no_pair_across_sequences(trees):
+def test_things_subset_pairs_stay_within_sequences(trees):
     dataset = build_flow_dataset("things_subset/train/clean", trees("things_subset").root)
     steps = {(int(Path(files.first).stem), int(Path(files.second).stem)) for files in map(dataset.files, range(8))}
     assert steps == {(0, 1), (1, 2), (3, 4), (4, 5), (1, 0), (2, 1), (4, 3), (5, 4)}
 
 
-def test_nan_in_things_is_not_valid_and_the_rest_stays(tmp_path):
+def test_things_nan_flow_is_invalid(tmp_path):
     make_tree("things_subset", tmp_path)
     path = tmp_path / "train/flow/left/into_future/0000000.flo"
     values = np.frombuffer(path.read_bytes()[12:], "<f4").copy()
@@ -277,7 +277,7 @@ def test_nan_in_things_is_not_valid_and_the_rest_stays(tmp_path):
     assert np.argwhere(~sample.valid).tolist() == [[0, 2]]
 
 
-def test_spring_has_both_cameras_and_directions_on_a_finer_grid(trees):
+def test_spring_cameras_and_directions(trees):
     dataset = build_flow_dataset("spring/train", trees("spring").root)
     assert len(dataset) == 2 * 2 * 2 * 2
     back = next(dataset.files(i) for i in range(len(dataset)) if "0001/right/BW" in dataset.files(i).name)
@@ -287,20 +287,20 @@ def test_spring_has_both_cameras_and_directions_on_a_finer_grid(trees):
     assert not dataset[0].valid.all()  # NaN in the file
 
 
-def test_springs_scene_0041_is_held_out(trees):
+def test_spring_holds_out_scene_0041(trees):
     root = trees("spring").root
     subtrain, subval = (build_flow_dataset(f"spring/{split}", root) for split in ("subtrain", "subval"))
     assert {subtrain[i].sequence for i in range(8)} == {"0001"}
     assert {subval[i].sequence for i in range(8)} == {"0041"}
 
 
-def test_tartanair_reads_environments_named_twice_and_once(trees):
+def test_tartanair_nested_and_flat_layouts(trees):
     dataset = build_flow_dataset("tartanair/train", trees("tartanair").root)
     assert names(dataset) == [f"{place}/{i:06d}" for place in ("ocean/Hard/P001", "office/Easy/P000") for i in (0, 1)]
     assert dataset[0].occluded is None  # there are no masks
 
 
-def test_tartanairs_masks_say_what_is_occluded_or_left_out(tmp_path):
+def test_tartanair_masks_for_occlusion_and_exclusion(tmp_path):
     tree = make_tree("tartanair", tmp_path)
     marks = [tree.mask(f"ocean/Hard/P001/flow/{i:06d}_{i + 1:06d}_mask.npy") for i in (0, 1)]
     np.testing.assert_array_equal(build_flow_dataset("tartanair/train", tmp_path)[1].occluded, marks[1])
@@ -309,7 +309,7 @@ def test_tartanairs_masks_say_what_is_occluded_or_left_out(tmp_path):
     np.testing.assert_array_equal(excluded[0].valid, ~marks[0])
 
 
-def test_middleburys_large_numbers_are_unknown_flow(trees):
+def test_middlebury_huge_flow_is_invalid(trees):
     tree = trees("middlebury")
     raw = np.frombuffer((tree.root / "other-gt-flow/Venus/flow10.flo").read_bytes()[12:], "<f4").reshape(*SIZE, 2)
     sample = build_flow_dataset("middlebury/train", tree.root)[1]
@@ -317,7 +317,7 @@ def test_middleburys_large_numbers_are_unknown_flow(trees):
     assert not sample.valid.all()
 
 
-def test_vipers_flow_above_512_pixels_is_unknown(tmp_path):
+def test_viper_flow_above_512_is_invalid(tmp_path):
     make_tree("viper", tmp_path)
     u = np.zeros(SIZE, dtype=np.float16)
     u[1, 2], u[3, 4] = 513, 512
@@ -344,7 +344,7 @@ def test_vipers_flow_above_512_pixels_is_unknown(tmp_path):
         ("things_subset", "things_subset/val/final", "val/image_final/left/0000004.png"),
     ],
 )
-def test_a_file_that_is_gone_is_named_and_its_pair_stays_listed(family, name, gone, tmp_path):
+def test_missing_file_is_reported_and_pair_kept(family, name, gone, tmp_path):
     make_tree(family, tmp_path)
     whole = build_flow_dataset(name, tmp_path)
     (tmp_path / gone).unlink()
@@ -353,7 +353,7 @@ def test_a_file_that_is_gone_is_named_and_its_pair_stays_listed(family, name, go
     assert names(rest) == names(whole)
 
 
-def test_looking_for_missing_files_reads_none(tmp_path):
+def test_missing_file_check_reads_no_files(tmp_path):
     make_tree("sintel", tmp_path)
     for file in tmp_path.rglob("*.*"):
         file.write_bytes(b"")
@@ -386,7 +386,7 @@ def deep_flow(root):
         ),
     ],
 )
-def test_files_that_cannot_be_right_are_sample_errors_that_name_them(pair, tmp_path, spoil, file, message):
+def test_corrupt_files_raise_sample_errors(pair, tmp_path, spoil, file, message):
     spoil(tmp_path)
     with pytest.raises(SampleError, match=message) as caught:
         pair[0]
@@ -395,7 +395,7 @@ def test_files_that_cannot_be_right_are_sample_errors_that_name_them(pair, tmp_p
     assert file != "f.flo" or str(caught.value).count(file) == 1
 
 
-def test_a_flow_png_with_8_bits_per_channel_is_refused(tmp_path, pair):
+def test_8_bit_flow_png_is_rejected(tmp_path, pair):
     Image.new("RGB", SIZE[::-1]).save(tmp_path / "f.png")
     with pytest.raises(SampleError, match=r"f\.png.*(8|16).bit"):
         PairList("one", tmp_path, [PairFiles("a.png", "b.png", "f.png", name="one")])[0]
@@ -418,42 +418,42 @@ def test_grey_frames_become_rgb(pair, tmp_path):
         ("spring/train", {"cameras": ["left", "middle"]}, r"cameras.*left, right.*got left, middle"),
     ],
 )
-def test_unknown_names_and_options_get_a_hint(name, options, message, tmp_path):
+def test_unknown_names_and_options_get_hints(name, options, message, tmp_path):
     with pytest.raises(ValueError, match=message):
         build_flow_dataset(name, tmp_path, **options)
 
 
-def test_a_folder_that_is_not_there_is_named(tmp_path):
+def test_missing_root_is_named(tmp_path):
     with pytest.raises(FileNotFoundError, match="nowhere not found"):
         build_flow_dataset("hd1k/train", tmp_path / "nowhere")
 
 
 @pytest.mark.parametrize("name", FLOW_DATASETS)
-def test_a_folder_without_pairs_says_what_was_looked_for(name, tmp_path):
+def test_root_without_pairs_lists_its_contents(name, tmp_path):
     (tmp_path / "other").mkdir()
     with pytest.raises(FileNotFoundError, match=r"no pairs found in .*It contains other"):
         build_flow_dataset(name, tmp_path)
 
 
-def test_the_folder_above_the_data_set_points_to_it(trees):
+def test_parent_folder_error_suggests_the_root(trees):
     root = trees("sintel").root
     with pytest.raises(FileNotFoundError, match=f"{root} contains pairs"):
         build_flow_dataset("sintel/train/clean", root.parent)
 
 
-def test_data_sets_travel_to_other_processes(trees):
+def test_datasets_can_be_pickled(trees):
     for family, name in (("kitti2015", "kitti2015/train"), ("spring", "spring/train")):
         dataset = build_flow_dataset(name, trees(family).root)
         copy = pickle.loads(pickle.dumps(dataset))
         np.testing.assert_array_equal(copy[1].flow, dataset[1].flow)
 
 
-def test_numbers_beyond_the_last_pair_are_refused(pair):
+def test_index_out_of_range_is_rejected(pair):
     with pytest.raises(IndexError, match="index 1 "):
         pair[1]
 
 
-def test_the_fingerprint_tells_lists_of_files_apart(trees, tmp_path):
+def test_fingerprint_depends_on_the_file_list(trees, tmp_path):
     make_tree("hd1k", tmp_path)
     before = build_flow_dataset("hd1k/train", tmp_path).fingerprint()
     assert before == build_flow_dataset("hd1k/train", trees("hd1k").root).fingerprint()  # wherever it is
@@ -461,7 +461,7 @@ def test_the_fingerprint_tells_lists_of_files_apart(trees, tmp_path):
     assert build_flow_dataset("hd1k/train", tmp_path).fingerprint() != before
 
 
-def test_checking_warns_of_unpublished_numbers(trees, caplog):
+def test_unexpected_pair_count_warns(trees, caplog):
     with caplog.at_level(logging.WARNING, "midway_hub"):
         (check,) = check_flow_datasets([build_flow_dataset("hd1k/train", trees("hd1k").root)])
     assert check.pairs == 3
@@ -469,7 +469,7 @@ def test_checking_warns_of_unpublished_numbers(trees, caplog):
     assert "hd1k/train: found 3 complete pairs, but the published dataset has 1047" in caplog.text
 
 
-def test_a_scene_is_what_render_pairs_makes():
+def test_world_flow_matches_render_pairs():
     settings, seeds = WorldSettings(size=(32, 48), textures=FEW), held_out_seeds(2)
     dataset, truth = WorldFlow(settings, seeds), render_pairs(settings, seeds)
     for index in (1, 0):
@@ -484,19 +484,19 @@ def test_a_scene_is_what_render_pairs_makes():
     assert len(dataset) == 2
 
 
-def test_scenes_without_seeds_are_refused():
+def test_world_flow_rejects_empty_seeds():
     with pytest.raises(ValueError, match="at least one seed"):
         WorldFlow(WorldSettings(), [])
 
 
-def test_the_fingerprint_of_scenes_tells_seeds_apart():
+def test_world_flow_fingerprint_depends_on_seeds():
     first, second = (WorldFlow(WorldSettings(), held_out_seeds(3, start)).fingerprint() for start in (0, 3))
     assert first != second
     assert first["pairs"] == 3
 
 
 @pytest.mark.parametrize("shape", [(10**7, 10**7), (2**40,), (5, 3)])
-def test_a_mask_that_announces_more_than_it_holds_is_refused_by_its_header(tmp_path, shape):
+def test_truncated_npy_mask_is_rejected(tmp_path, shape):
     with (tmp_path / "mask.npy").open("wb") as file:
         np.lib.format.write_array_header_1_0(file, {"descr": "|u1", "fortran_order": False, "shape": shape})
         file.write(bytes(7))
@@ -504,7 +504,7 @@ def test_a_mask_that_announces_more_than_it_holds_is_refused_by_its_header(tmp_p
         read_mask(tmp_path / "mask.npy")
 
 
-# -- one's own ---------------------------------------------------------------------------------------------------------
+# Custom datasets
 
 
 def listed(root, **options):
@@ -519,7 +519,7 @@ def place(root, *names):
 
 
 @pytest.mark.parametrize("form", ["{}", "frame_{}", "frame ({})", "{}_left", "v1.{}"])
-def test_the_flow_of_a_frame_leads_to_the_next_one_in_natural_order(tmp_path, form):
+def test_folder_pairs_follow_natural_order(tmp_path, form):
     for number in range(12):
         place(tmp_path, f"images/{form.format(number)}.jpg", f"flow/{form.format(number)}.flo")
     pairs = listed(tmp_path)
@@ -529,21 +529,21 @@ def test_the_flow_of_a_frame_leads_to_the_next_one_in_natural_order(tmp_path, fo
     ]
 
 
-def test_own_folders_may_be_called_otherwise_and_lie_deep(tmp_path):
+def test_custom_folder_names_and_nesting(tmp_path):
     place(tmp_path, *(f"rgb/a/b/{number}.png" for number in (1, 2)), "of/a/b/1.png")
     (pair,) = listed(tmp_path, images="rgb", flow="of")
     assert (pair.first, pair.second, pair.flow) == ("rgb/a/b/1.png", "rgb/a/b/2.png", "of/a/b/1.png")
     assert (pair.name, pair.sequence) == ("a/b/1", "a/b")
 
 
-def test_flow_into_a_frame_that_is_missing_is_skipped_and_named(tmp_path, caplog):
+def test_flow_without_next_frame_is_skipped(tmp_path, caplog):
     for number in (0, 1, 2, 4, 5):
         place(tmp_path, f"images/{number}.png", f"flow/{number}.flo")
     assert [pair.name for pair in listed(tmp_path)] == ["0", "1", "4"]
     assert "skipped 2 flow files without a next frame: 2, 5" in caplog.text
 
 
-def test_flow_without_its_frame_is_a_missing_file(tmp_path):
+def test_flow_without_frame_is_reported_missing(tmp_path):
     place(tmp_path, "images/1.png", "images/2.png", "flow/1.flo", "flow/7.flo")
     dataset = build_flow_dataset("folder", tmp_path)
     assert dataset.missing() == [str(tmp_path / "images/7.png")]
@@ -559,7 +559,7 @@ def test_flow_without_its_frame_is_a_missing_file(tmp_path):
         (["flow/1.npz", "images/1.png", "images/2.png"], "for the same frame"),
     ],
 )
-def test_frames_that_may_be_paired_in_several_ways_are_refused(tmp_path, names, message):
+def test_ambiguous_frame_names_are_rejected(tmp_path, names, message):
     place(tmp_path, "flow/1.flo", *names)
     with pytest.raises(ValueError, match=message):
         listed(tmp_path)
@@ -567,7 +567,7 @@ def test_frames_that_may_be_paired_in_several_ways_are_refused(tmp_path, names, 
 
 @pytest.mark.parametrize("end", ["\n", "\r\n"])
 @pytest.mark.parametrize("mark", ["", "\ufeff"])
-def test_a_list_of_pairs_comes_before_the_folders(tmp_path, end, mark):
+def test_pair_list_takes_precedence_over_folders(tmp_path, end, mark):
     place(tmp_path, "images/1.png", "images/2.png", "flow/1.flo", "#1.png")
     lines = ["# first second flow", "b.png a.png x/1.flo", "", "'two words.png' a.png 2.flo", "c d.png\te.png\t3.flo"]
     (tmp_path / "pairs.txt").write_bytes((mark + end.join([*lines, "#1.png a.png 4.flo", "#", "# don't"])).encode())
@@ -581,7 +581,7 @@ def test_a_list_of_pairs_comes_before_the_folders(tmp_path, end, mark):
     assert [(pair.name, pair.sequence) for pair in pairs] == [("x/1", "x"), ("2", ""), ("3", ""), ("4", "")]
 
 
-def test_a_list_may_have_another_name_and_absolute_paths(tmp_path, pair):
+def test_custom_list_name_and_absolute_paths(tmp_path, pair):
     files = [str(pair.root / name) for name in ("a.png", "b.png", "f.flo")]
     (tmp_path / "lists").mkdir()
     (tmp_path / "lists/val.tsv").write_text("\t".join(files))
@@ -591,19 +591,19 @@ def test_a_list_may_have_another_name_and_absolute_paths(tmp_path, pair):
 
 
 @pytest.mark.parametrize("line", ["a.png b.png", "a.png b.png c.flo d", "a.png 'b.png c.flo", "a.png\tb.png"])
-def test_a_line_that_is_no_pair_is_named(tmp_path, line):
+def test_malformed_list_line_is_named(tmp_path, line):
     (tmp_path / "pairs.txt").write_text(f"a.png b.png c.flo\n{line}\n")
     with pytest.raises(ValueError, match=r"pairs.txt, line 2"):
         listed(tmp_path)
 
 
-def test_a_folder_without_flow_says_what_was_looked_for(tmp_path):
+def test_folder_without_flow_shows_expected_layout(tmp_path):
     place(tmp_path, "images/1.png")
     with pytest.raises(FileNotFoundError, match=r"no pairs found.*images/\*\*/NAME.png.*flow/\*\*/NAME.flo"):
         listed(tmp_path)
 
 
-def test_two_photographs_are_a_data_set_without_files():
+def test_motorcycle_pair_has_consistent_flow():
     pytest.importorskip("skimage")
     data = PhotographedFlow()
     sample = data[0]
