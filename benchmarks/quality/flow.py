@@ -1,8 +1,9 @@
 """Optical flow on real benchmarks: error and time beside DIS and RAFT-small, and the quality of the uncertainty.
 
-    python benchmarks/quality/flow.py ROOT [-m NAME[:UPDATES] ...] [--threads 1] [--pictures FOLDER]
+    python benchmarks/quality/flow.py ROOT [--tracks DAVIS] [-m NAME[:UPDATES] ...] [--threads 2] [--pictures FOLDER]
 
 ROOT contains one folder per dataset, each with a `pairs.txt` as for `evaluate flow --dataset folder`.
+DAVIS contains real videos with tracked points, as for `evaluate flow --dataset tracks`.
 RAFT-small's errors are read from ROOT/baselines.tsv, if that exists; its time is that of torchvision's model.
 """
 
@@ -29,8 +30,11 @@ from midway_hub.media.drawing import strip
 from midway_hub.media.flow import flow_picture
 from midway_hub.models.flow_peers import DIS, RAFT
 from midway_hub.training.data.flow import FlowSample, build_flow_dataset
+from midway_hub.training.evaluation.flow import LatentFlow
+from midway_hub.training.evaluation.point_flow import GAPS, PointPair, point_flow_strip, point_pairs
+from midway_hub.training.evaluation.tapvid_data import open_tracks
 
-MODELS = ("midway_pico_fast", "midway_pico_flow", "midway_dinov2")
+MODELS = ("midway_pico_flow", "midway_dinov2", "midway_pico_flow_v2")
 TIMED_SIZE = (640, 480)  # width and height
 REMOVED = (0.0, 0.05, 0.1, 0.2, 0.5, 0.8)  # shares of the pixels, for the sparsification curve
 WORST = 10  # pairs that are drawn
@@ -38,6 +42,7 @@ PANEL_WIDTH = 400  # pixels
 
 Pairs = Mapping[tuple[str, str], FlowSample]  # by dataset and name
 Errors = Mapping[tuple[str, str], float]
+PointPairs = Sequence[tuple[str, PointPair]]  # each with its video's name
 
 
 @dataclass(frozen=True)
@@ -55,12 +60,18 @@ class Model:
         return cls(MidwayNetwork.from_pretrained(text), None)
 
     @torch.inference_mode()
-    def estimate(self, pair: FlowSample) -> tuple[np.ndarray, np.ndarray]:
+    def estimate(self, pair: FlowSample | PointPair) -> tuple[np.ndarray, np.ndarray]:
         """Return flow (H, W, 2) and uncertainty (H, W) at the pair's original size."""
         frames = torch.from_numpy(np.stack([pair.first, pair.second])).permute(0, 3, 1, 2) / 255
         source, target = self.net.image_processor.normalisation(frames).split(1)
         output = self.net.flow(source, target, updates=self.updates)
         return output.flow[0].permute(1, 2, 0).numpy(), output.uncertainty[0].numpy()
+
+
+def read_point_pairs(root: Path) -> PointPairs:
+    dataset = open_tracks(root)
+    videos = (dataset[index] for index in range(len(dataset)))
+    return [(video.name, pair) for video in videos for pair in point_pairs(video)]
 
 
 def read_pairs(root: Path) -> Pairs:
@@ -157,6 +168,46 @@ def draw_worst(model: Model, errors: Errors, dis_errors: Errors, pairs: Pairs, f
         strip([(title, image.resize(size)) for title, image in panels.items()]).save(folder / f"{rank}.png")
 
 
+def measure_at_points(models: Mapping[str, Model], pairs: PointPairs) -> dict[str, list[float]]:
+    """Return every pair's error at its points, for DIS, zero flow, the models, and latents that are displacements."""
+    dis = DIS()
+    errors = {
+        "DIS": [pair.error(dis(pair.first, pair.second)) for _, pair in pairs],
+        "zero flow": [float(np.linalg.norm(pair.displacements, axis=1).mean()) for _, pair in pairs],
+    }
+    for name, model in models.items():
+        steps = partial(track, pairs, console=Console(stderr=True), transient=True)
+        errors[name] = [pair.error(model.estimate(pair)[0].transpose(2, 0, 1)) for _, pair in steps(name)]
+        if model.net.config.has_warp_dynamics:
+            latents = LatentFlow(model.net)
+            errors[f"{name}, latents"] = [pair.error(latents(pair.first, pair.second)) for _, pair in steps("latents")]
+    return errors
+
+
+def point_table(errors: Mapping[str, Sequence[float]], pairs: PointPairs) -> Table:
+    def overall(name: str, gap: int) -> float:
+        """Return the geometric mean, over the videos, of their mean errors at a gap."""
+        by_video: dict[str, list[float]] = {}
+        for (video, pair), error in zip(pairs, errors[name], strict=True):
+            if pair.gap == gap:
+                by_video.setdefault(video, []).append(error)
+        return statistics.geometric_mean(map(statistics.mean, by_video.values()))
+
+    table = Table("", *(f"gap {gap}" for gap in GAPS), "divided by", title="Error at the tracked points of real videos")
+    for name in errors:
+        baseline = "zero flow" if name.endswith(", latents") else "DIS"
+        table.add_row(name, *(f"{overall(name, gap) / overall(baseline, gap):.2f}" for gap in GAPS), baseline)
+    return table
+
+
+def draw_worst_at_points(model: Model, ratios: np.ndarray, pairs: PointPairs, folder: Path) -> None:
+    """Draw the pairs of real videos with the largest ratios of a model's error to DIS's."""
+    for rank, index in enumerate(np.argsort(-ratios)[:WORST]):
+        _, pair = pairs[index]
+        flows = {"ours": model.estimate(pair)[0].transpose(2, 0, 1), "DIS": DIS()(pair.first, pair.second)}
+        point_flow_strip(pair, flows).save(folder / f"video_{rank}.png")
+
+
 def dis_flow(pair: FlowSample) -> np.ndarray:
     return DIS()(pair.first, pair.second).transpose(1, 2, 0)
 
@@ -164,10 +215,11 @@ def dis_flow(pair: FlowSample) -> np.ndarray:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("root", type=Path)
+    parser.add_argument("--tracks", type=Path, help="videos with tracked points, such as TAP-Vid-DAVIS")
     parser.add_argument(
         "-m", "--models", nargs="+", default=MODELS, help="names or folders, each with optional :UPDATES"
     )
-    parser.add_argument("--threads", type=int, default=1, help="of torch and OpenCV")
+    parser.add_argument("--threads", type=int, default=2, help="of torch and OpenCV")
     parser.add_argument("--rounds", type=int, default=7, help="of timing")
     parser.add_argument("--pictures", type=Path, help="folder for the last model's worst pairs")
     options = parser.parse_args()
@@ -192,9 +244,16 @@ def main() -> None:
     console = Console(width=160, markup=False)
     console.print(error_table(errors, pairs, time_models(models, next(iter(pairs.values())), options.rounds)))
     console.print(sparsification_table(curves))
+    last = options.models[-1]
     if options.pictures:
-        last = options.models[-1]
         draw_worst(models[last], errors[last], errors["DIS"], pairs, options.pictures)
+
+    if options.tracks:
+        tracked = read_point_pairs(options.tracks)
+        at_points = measure_at_points(models, tracked)
+        console.print(point_table(at_points, tracked))
+        if options.pictures:
+            draw_worst_at_points(models[last], np.divide(at_points[last], at_points["DIS"]), tracked, options.pictures)
 
 
 if __name__ == "__main__":

@@ -298,9 +298,7 @@ def match_cells(features: Tensor, key_features: Tensor) -> Tensor:
 
 
 def contrast_loss(query: Tensor, positive: Tensor, negatives: Tensor, temperature: float) -> Tensor:
-    """Mean cross-entropy of telling the positive key from negatives (van den Oord et al. 2018; He et al. 2020).
-
-    This is the InfoNCE loss.
+    """InfoNCE: cross-entropy of the positive key against the negatives (van den Oord et al. 2018; He et al. 2020).
 
     Args:
         query: (n, C) unit vectors.

@@ -328,10 +328,7 @@ def token_loss(predicted: Tensor, target: Tensor) -> Tensor:
 
 
 def covariance_loss(embeddings: Tensor) -> Tensor:
-    """Mean squared covariance of two different numbers of embeddings (n, D) (DynaMo, eq. 3; Bardes et al. 2022).
-
-    The mean is over the off-diagonal entries of the D × D covariance matrix.
-    """
+    """Mean square of the off-diagonal covariances of embeddings (n, D) (DynaMo, eq. 3; Bardes et al. 2022)."""
     values = at_least_float32(embeddings)
     centred = values - values.mean(dim=0)
     with exactly(values):

@@ -44,7 +44,7 @@ def teacher_probabilities(outputs: Tensor, centre: Tensor, *, temperature: float
 
 
 def cross_entropy(student: Tensor, teacher: Tensor, temperature: float) -> Tensor:
-    """Cross-entropy of the student's distributions (Caron et al. 2021, equation 2), one for each.
+    """Cross-entropy between the teacher's and the student's distributions (Caron et al. 2021, equation 2).
 
     Args:
         student: Logits (..., K).

@@ -454,7 +454,7 @@ def encode_masked(encoder: MidwayEncoder, images: Tensor, masks: Tensor, mask_to
 
 
 def view_loss(globals_: Tensor, locals_: Tensor, teacher: Tensor, temperature: float) -> Tensor:
-    """Cross-entropy between views as DINOv2 weighs it: the mean over all local and crossed global pairs.
+    """Mean cross-entropy between views, with equal weight for every pair of views, as in DINOv2.
 
     Each local view is compared with both of the teacher's global views, and each global view with the other one. This
     gives 2L + 2 pairs of equal weight per sample.
@@ -473,15 +473,13 @@ def view_loss(globals_: Tensor, locals_: Tensor, teacher: Tensor, temperature: f
 
 
 def agreement_loss(past: Tensor, future: Tensor) -> Tensor:
-    """Mean squared difference of two completions (M, K), before any temperature; both have gradients."""
+    """Mean squared difference of the logits (M, K) of two reconstructions; both have gradients."""
     squared_error = (at_least_float32(past) - at_least_float32(future)).square()
     return squared_error.sum() / max(1, squared_error.numel())  # zero if no patch is masked
 
 
 def koleo_loss(features: Tensor) -> Tensor:
-    """Mean of −log of the distance to the nearest other one, of unit vectors (Sablayrolles et al. 2019).
-
-    This is the KoLeo regulariser, which pushes each feature away from its nearest neighbour in the batch.
+    """KoLeo regulariser: mean of −log of each feature's distance to its nearest neighbour (Sablayrolles et al. 2019).
 
     Args:
         features: (B, D); they are L2-normalised here. The loss is zero if B < 2.

@@ -217,7 +217,7 @@ def _error_path(location: Sequence[str | int], values: Any) -> tuple[str, ...]:
         if isinstance(values, Mapping):
             values = values.get(part)
         elif isinstance(values, list | tuple) and isinstance(part, int):
-            values = values[part]
+            values = values[part] if part < len(values) else None  # an item that is missing
         elif values is not None:
             return tuple(map(str, location[:depth]))
     return tuple(map(str, location))

@@ -228,4 +228,7 @@ def _explain_plan(
     # Weights
     yield Derived("starts from", start.weights or "an untrained network", "start.weights")
     yield Derived("dynamics", start.dynamics, "start.dynamics")
-    yield Derived("trains", "the head" if start.freeze else "everything", f"start.freeze={start.freeze}")
+    if start.freeze_encoder and not start.freeze:
+        yield Derived("trains", "everything but the encoder", "start.freeze_encoder=True")
+    else:
+        yield Derived("trains", "the head" if start.freeze else "everything", f"start.freeze={start.freeze}")

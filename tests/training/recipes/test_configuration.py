@@ -27,6 +27,11 @@ def with_data(name):
     return [] if read_recipe(name)["data"].get("source", "synthetic") == "synthetic" else ["data.path=somewhere"]
 
 
+def test_missing_item_of_a_pair_is_named():
+    with pytest.raises(ConfigError, match=r"data\.world\.size\.1"):
+        load_config("smoke", ["data.world.size=[32]"])
+
+
 def test_no_two_recipe_files_share_a_name():
     assert len(list_recipes()) == len(list((ROOT / "training/recipes").rglob("*.yaml")))
 

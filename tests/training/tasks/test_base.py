@@ -532,3 +532,16 @@ def test_export_matches_the_trained_network(tmp_path):
         expected = task.network.model.predict_flow(BATCH["source"], BATCH["target"])
         found = exported.predict_flow(BATCH["source"], BATCH["target"])
     np.testing.assert_allclose(found, expected, atol=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("override", "trained"),
+    [
+        ("start.freeze=true", "the head"),
+        ("start.freeze_encoder=true", "everything but the encoder"),
+        ("start.freeze=false", "everything"),
+    ],
+)
+def test_plan_names_the_trained_parts(override, trained):
+    plan = make_task_plan(load_task_config("flow", "flow_synthetic_small", [override]), items=100, world_size=1)
+    assert {each.name: each.value for each in plan.derived}["trains"] == trained

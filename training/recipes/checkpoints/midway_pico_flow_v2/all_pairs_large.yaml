@@ -3,7 +3,7 @@
 kind: flow
 base: all_pairs_small
 description: the all-pairs flow head on large collages, while the learning rate decays
-steps: 2100
+steps: 1750
 data:
   collages: {size: [256, 448], displacement: [2.0, 160.0], objects: [2, 8], radius: [10.0, 140.0]}
   batch_size: 2
