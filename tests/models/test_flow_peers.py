@@ -284,7 +284,7 @@ def test_peers_are_built_by_name_in_order(tiny_net):
 @pytest.mark.parametrize(
     ("names", "message"),
     [
-        (["raft"], "'raft'.*zero, matching, dis, raft_large, raft_small, ptlflow:NAME"),
+        (["raft"], "'raft'.*zero, matching, latents, dis, raft_large, raft_small, ptlflow:NAME"),
         (["matching"], "matching.*--model"),
         (["zero=file.pth"], "'zero=file.pth'.*zero"),
         (["raft_large"], r"raft_large.*not found.*raft_large_C_T_SKHT_V2-\w+\.pth"),

@@ -342,7 +342,7 @@ def test_a_recipe_is_shown_as_one_that_does_the_same(name, tmp_path):
     values = read_recipe(name, kind=kind)
     text = shown(settings_of(kind), values)
     again = {key: value for key, value in parse_yaml(text, name).items() if key != "kind"}
-    placeless = ("synthetic", "world", "files")
+    placeless = ("synthetic", "world", "collages", "files")
     place = {} if values.get("data", {}).get("source", "world") in placeless else {"path": "x"}
     with_data = [{**each, "data": {**each["data"], **place}} if place else each for each in (values, again)]
     assert validate(settings_of(kind), with_data[0]) == validate(settings_of(kind), with_data[1])
