@@ -1,15 +1,17 @@
 """Query points for tracking, from a CSV file or inside a mask."""
 
 import math
+import re
 from pathlib import Path
 
 import numpy as np
 
 from midway_hub.analysis.tracking import grid_points
-from midway_hub.media.csv_numbers import read_table
+from midway_hub.media.csv_numbers import Table, read_table
 
 FRAME_COLUMNS = ("frame", "frames", "t", "frame_index", "frame_idx", "frame_number", "frame_id", "query_frame")
-TIME_COLUMNS = ("time", "seconds", "timestamp", "time_(s)", "time_s", "slice")
+TIME_COLUMNS = ("time", "seconds", "timestamp", "time_(s)", "time_s")
+FRAME_IN_NAME = re.compile(r"(\d+)(?:\.[a-z]+)?$", re.IGNORECASE)  # as in DeepLabCut's `img004.png`
 MASK_POINTS = 64  # about as many points are spread over a mask by default
 
 
@@ -26,11 +28,18 @@ def read_queries(path: str | Path, *, default_frame: int = 0) -> tuple[np.ndarra
     Raises:
         ValueError: A column is missing or a value is invalid or ambiguous; the message names the line.
     """
-    table = read_table(path, ("x", "y"))
+    return queries_from_table(read_table(path, ("x", "y")), default_frame=default_frame)
+
+
+def queries_from_table(table: Table, *, default_frame: int = 0) -> tuple[np.ndarray, np.ndarray]:
+    """Do as `read_queries` for a table with the columns `x` and `y`."""
+    path = table.path
     points = table.numbers(("x", "y"))
     column = table.find(FRAME_COLUMNS)
     if column is None:
-        if other := next((name for name in table.header if name in TIME_COLUMNS or "frame" in name), None):
+        if table.header[0] == "coords":
+            return points, _deeplabcut_frames(table)
+        if other := next(filter(_may_name_frames, table.header), None):
             raise ValueError(f"{path} has a column {other!r} but no column 'frame'; add one with frame numbers, from 0")
         return points, np.full(len(points), default_frame, dtype=np.int64)
 
@@ -39,6 +48,25 @@ def read_queries(path: str | Path, *, default_frame: int = 0) -> tuple[np.ndarra
         if not (0 <= frame < 2**53 and frame.is_integer()):
             raise ValueError(f"{path}, line {line}: {column} must be a frame number, from 0, got {frame:g}")
     return points, frames.astype(np.int64)
+
+
+def _may_name_frames(column: str) -> bool:
+    """Return whether a column gives times or frames in an unknown way; ImageJ's slices, for example, count from 1."""
+    return column in TIME_COLUMNS or "frame" in column or column.startswith("slice")
+
+
+def _deeplabcut_frames(table: Table) -> np.ndarray:
+    """Read the frames from DeepLabCut's row labels, which end with a frame number or with the name of its image."""
+    label_column = table.header.index("x") - 1
+    frames = []
+    for line, cells in table.rows:
+        number = FRAME_IN_NAME.search(cells[label_column])
+        if number is None or int(number[1]) >= 2**53:
+            raise ValueError(
+                f"{table.path}, line {line}: {cells[label_column]!r} has no frame number; add a column 'frame', from 0"
+            )
+        frames.append(int(number[1]))
+    return np.array(frames, dtype=np.int64)
 
 
 def mask_points(mask: np.ndarray, across: int | None = None) -> np.ndarray:

@@ -36,12 +36,21 @@ def with_progress(items: Iterable[T], task: str, total: int | None, progress: bo
 
 
 def stack(arrays: Iterable[np.ndarray], count: int | None) -> np.ndarray:
-    """Stack `count` arrays of one shape as they arrive, without holding them twice.
+    """Stack arrays of one shape as they arrive; if their `count` is known, without holding them twice.
 
     Raises:
-        MemoryError: The result would be too large; this is known after the first array.
+        MemoryError: The result would be too large; with a `count`, this is known after the first array.
+        ValueError: There are no arrays.
     """
-    assert count is not None  # only streams have no count
+    if count is None:
+        kept: list[np.ndarray] = []
+        for array in arrays:
+            kept.append(array)
+            check_fits(array, 2 * len(kept))  # stacking copies them
+        if not kept:
+            raise ValueError("the iterator has too few frames: it needs one for embeddings, and two for motion")
+        return np.stack(kept)
+
     stacked = np.empty(0)
     for position, array in enumerate(arrays):
         if position == 0:

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from midway_hub.analysis.tracking import MAX_SIZE, track_points
 from midway_hub.api.collecting import stack, stack_or_list, with_progress
-from midway_hub.api.inputs import FrameSource, SingleImage, VideoFile, open_pairs, open_source
+from midway_hub.api.inputs import FrameSource, SingleImage, StreamedFrame, VideoFile, open_pairs, open_source
 from midway_hub.api.models import Device, Model, get_fitted_network, get_flow_estimator, get_network
 from midway_hub.api.queries import query_points
 from midway_hub.api.results import FlowResult, SegmentationResult, TrackResult
@@ -42,6 +42,7 @@ class CommonOptions(TypedDict, total=False):
     device: Device
     size: Size
     every: int
+    stretch: bool
     progress: bool | Progress
 
 
@@ -74,6 +75,7 @@ def flow(
     device: Device = None,
     size: Size = None,
     every: int = 1,
+    stretch: bool = False,
     stream: bool = False,
     progress: bool | Progress = True,
 ) -> FlowResult | Iterator[FlowResult]:
@@ -90,6 +92,7 @@ def flow(
         size: Short side of the network's input in pixels, or `"original"`; default: what suits the model. Results are
             always in pixels of the input.
         every: Use every k-th frame of a clip.
+        stretch: Map the range of values that the frames use to the full scale, for thermal and microscopy footage.
         stream: Return an iterator of one result per pair, which needs constant memory.
         progress: Report progress on stderr if the call takes more than a few seconds. Or a function to call after every
             frame with the task's name, the frames that are done, and their total (0: unknown).
@@ -107,11 +110,11 @@ def flow(
         (480, 640, 2)
     """
     short_side: int | Literal["default"] | None = "default" if size is None else _short_side(size)
-    frames = open_pairs(source, target, task="flow", every=every, stream=stream)
+    frames = open_pairs(source, target, task="flow", every=every, stream=stream, stretch=stretch)
     net, name = get_flow_estimator(model, device)
 
-    waiting = deque[np.ndarray]()
-    estimates = clip_flow(net, _queued(frames, waiting) if stream else frames, size=short_side)
+    waiting = deque[StreamedFrame]()
+    estimates = clip_flow(net, _queued(frames, frames, waiting) if stream else frames, size=short_side)
     estimates = with_progress(estimates, "flow", _pairs(frames), progress)
     if stream:
         return (
@@ -153,6 +156,7 @@ def segment(
     device: Device = None,
     size: Size = None,
     every: int = 1,
+    stretch: bool = False,
     stream: bool = False,
     progress: bool | Progress = True,
 ) -> SegmentationResult | Iterator[SegmentationResult]:
@@ -170,6 +174,7 @@ def segment(
         device: As for `flow`.
         size: As for `flow`.
         every: Use every k-th frame of a clip.
+        stretch: As for `flow`.
         stream: Return an iterator of one result per frame, which needs constant memory.
         progress: As for `flow`. False also hides the summary of the examples' classes.
 
@@ -188,7 +193,7 @@ def segment(
         'sky'
     """
     short_side: LabelSize = None if size is None else _short_side(size) or "original"
-    frames = open_source(source, every=every, stream=stream, any_names=True)
+    frames = open_source(source, every=every, stream=stream, stretch=stretch, any_names=True)
     if examples is None:
         net, name = get_network(model, device)
     else:
@@ -196,8 +201,10 @@ def segment(
     if keyframes is None:
         keyframes = keyframe_interval(net, every=every) if isinstance(frames, VideoFile) else 1
 
-    waiting = deque[np.ndarray]()
-    maps = clip_labels(net, _queued(frames, waiting) if stream else frames, keyframes=keyframes, size=short_side)
+    waiting = deque[StreamedFrame]()
+    maps = clip_labels(
+        net, _queued(frames, frames, waiting) if stream else frames, keyframes=keyframes, size=short_side
+    )
     maps = with_progress(maps, "segment", frames.count, progress)
     head = net.segmentation_head.config
     if stream:
@@ -226,6 +233,7 @@ def track(
     device: Device = None,
     size: Size = None,
     every: int = 1,
+    stretch: bool = False,
     stream: bool = False,
     progress: bool | Progress = True,
 ) -> TrackResult | Iterator[TrackResult]:
@@ -234,14 +242,15 @@ def track(
     Args:
         source: A clip, as for `flow`.
         points: (N, 2), x and y in pixels of the first frame; (N, 3), x, y and the frame that the point is given in; a
-            CSV file with the columns x, y and optionally frame; a mask of the first frame (an array (H, W), a PIL image
-            or an image file), in which about 64 points are placed; or the number of points per row of a grid. Default:
-            a grid of 10 points per row.
+            CSV file or a data frame with the columns x, y and optionally frame; a mask of the first frame (an array
+            (H, W), a PIL image or an image file), in which about 64 points are placed; or the number of points per row
+            of a grid. Default: a grid of 10 points per row.
         model: A checkpoint's name or path, or a loaded `MidwayNetwork`. Default: `midway_dinov2`; if its encoder cannot
             be downloaded, `midway_pico_flow` with a warning.
         device: As for `flow`.
         size: Short side in pixels that points are tracked at, or `"original"`, which is most accurate; default: 224.
         every: Use every k-th frame. The frames in `points` count all frames, and must be multiples of it.
+        stretch: As for `flow`.
         stream: Return an iterator of one result per frame, which needs constant memory.
         progress: As for `flow`.
 
@@ -258,7 +267,7 @@ def track(
         (250, 2, 2)
     """
     short_side = _short_side(size)
-    frames = open_source(source, every=every, stream=stream)
+    frames = open_source(source, every=every, stream=stream, stretch=stretch)
     if frames.count == 1:
         raise ValueError("track needs a video or several frames, got one image")
 
@@ -271,8 +280,8 @@ def track(
     check_among_frames(query_frames, frames.length or int(query_frames.max()) + 1, every)
     net, name = get_network(model, device, fallback=FLOW_MODEL)
 
-    waiting = deque[np.ndarray]()
-    clip = _queued(chain([first], rest), waiting) if stream else chain([first], rest)
+    waiting = deque[StreamedFrame]()
+    clip = _queued(chain([first], rest), frames, waiting) if stream else chain([first], rest)
     steps = track_points(net, clip, start, query_frames=query_frames // every, size=short_side)
     steps = with_progress(steps, "track", frames.count, progress)
     if stream:
@@ -308,6 +317,7 @@ def embed(
     device: Device = None,
     size: Size = None,
     every: int = 1,
+    stretch: bool = False,
     stream: bool = False,
     progress: bool | Progress = True,
 ) -> np.ndarray | Iterator[np.ndarray]:
@@ -320,6 +330,7 @@ def embed(
         device: As for `flow`.
         size: Short side of the network's input in pixels, or `"original"`; default: 224.
         every: Use every k-th frame of a clip.
+        stretch: As for `flow`.
         stream: Return an iterator of one array (D,) per frame, which needs constant memory.
         progress: As for `flow`.
 
@@ -335,9 +346,9 @@ def embed(
         >>> mh.embed("clip.mp4").shape
         (250, 384)
     """
-    frames = open_source(source, every=every, stream=stream, any_names=True)
+    frames = open_source(source, every=every, stream=True, stretch=stretch, any_names=True)  # no frame is kept
     net, _ = get_network(model, device)
-    embeddings = clip_embeddings(net, frames, _processor(net, size), batch=_batch(frames))
+    embeddings = clip_embeddings(net, frames, _processor(net, size), batch=_batch(frames, stream))
     embeddings = with_progress(embeddings, "embed", frames.count, progress)
     if stream:
         return embeddings
@@ -361,6 +372,7 @@ def motion(
     device: Device = None,
     size: Size = None,
     every: int = 1,
+    stretch: bool = False,
     stream: bool = False,
     progress: bool | Progress = True,
 ) -> np.ndarray | Iterator[np.ndarray]:
@@ -374,6 +386,7 @@ def motion(
         device: As for `flow`.
         size: Short side of the network's input in pixels, or `"original"`; default: 224.
         every: Use every k-th frame of a clip.
+        stretch: As for `flow`.
         stream: Return an iterator of one array (M, D) per pair, which needs constant memory.
         progress: As for `flow`.
 
@@ -390,9 +403,9 @@ def motion(
         >>> mh.motion("clip.mp4").shape
         (249, 256, 4)
     """
-    frames = open_pairs(source, target, task="motion", every=every, stream=stream)
+    frames = open_pairs(source, target, task="motion", every=every, stream=True, stretch=stretch)  # no frame is kept
     net, _ = get_network(model, device)
-    latents = clip_motion(net, frames, _processor(net, size), batch=_batch(frames))
+    latents = clip_motion(net, frames, _processor(net, size), batch=_batch(frames, stream))
     latents = with_progress(latents, "motion", _pairs(frames), progress)
     if stream:
         return latents
@@ -417,22 +430,22 @@ def _processor(net: MidwayNetwork, size: Size) -> MidwayImageProcessor:
     return net.image_processor.with_short_side(_short_side(size))
 
 
-def _batch(frames: FrameSource) -> int:
-    """Return the batch size; the frames of an iterator may be live, and do not wait for later ones."""
-    return 1 if frames.count is None else BATCH
+def _batch(frames: FrameSource, stream: bool) -> int:
+    """Return the batch size; the frames of a streamed iterator may be live, and do not wait for later ones."""
+    return 1 if stream and frames.count is None else BATCH
 
 
 def _pairs(frames: FrameSource) -> int | None:
     return None if frames.count is None else frames.count - 1
 
 
-def _queued(frames: Iterable[Tensor], waiting: deque[np.ndarray]) -> Iterator[Tensor]:
-    """Pass frames on, and queue a copy of each for the result that is drawn on it."""
-    for frame in frames:
-        waiting.append(as_pixels(frame.cpu()))
+def _queued(frames: Iterable[Tensor], source: FrameSource, waiting: deque[StreamedFrame]) -> Iterator[Tensor]:
+    """Pass on the frames of a source, and queue a copy of each for the result that is drawn on it."""
+    for position, frame in enumerate(frames):
+        waiting.append(StreamedFrame(as_pixels(frame.cpu()), source, position))
         yield frame
 
 
-def _origin(model: str, frame: np.ndarray) -> dict[str, Any]:
+def _origin(model: str, frame: StreamedFrame) -> dict[str, Any]:
     """Return the fields that every result of a stream has."""
-    return {"model": model, "_source": SingleImage(frame), "_has_time_axis": False}
+    return {"model": model, "_source": frame, "_has_time_axis": False}

@@ -14,7 +14,7 @@ import numpy as np
 from PIL import Image
 
 from midway_hub.analysis.tracks import TrackedFrame, Tracks
-from midway_hub.api.inputs import FrameSource
+from midway_hub.api.inputs import FrameSource, StreamedFrame
 from midway_hub.apply import writing
 from midway_hub.apply.flow_colours import FlowLook, common_scale
 from midway_hub.apply.frames import as_pixels
@@ -144,8 +144,12 @@ class Result(ABC):
 
     def _numbered_files(self, folder: Path, pattern: str) -> list[Path]:
         """Create a folder, and return a path in it for every frame, named by its number in the source."""
-        files = [folder / pattern.format(position * self._source.every) for position in range(self._length)]
-        writing.folder_of_one_run(folder, (file.name for file in files))
+        source = self._source
+        files = [folder / pattern.format(source.number(position)) for position in range(self._length)]
+        if not isinstance(source, StreamedFrame):
+            writing.folder_of_one_run(folder, (file.name for file in files))
+        elif source.number(0) == 0 or not folder.is_dir():  # the first result checks the folder for the whole stream
+            writing.folder_of_one_run(folder, map(pattern.format, range(0, source.length or 1, source.every)))
         writing.check_places(self._source.files, files)
         return files
 
@@ -260,19 +264,21 @@ class TrackResult(Result):
     def _draw(self, position: int, frame: np.ndarray) -> Image.Image:
         look = TrackLook()
         trail = range(max(0, position - look.trail), position + 1)
-        caption = [f"frame {position * self._source.every}"] if self._has_time_axis else []
+        caption = [f"frame {self._source.number(position)}"] if self._has_time_axis else []
         return look.picture(frame, [self._step(each) for each in trail], caption)
 
     def _step(self, position: int) -> TrackedFrame:
         tracks, visible, confidence = (self._per_frame(name)[position] for name in self._ARRAYS)
-        return TrackedFrame(number=position, positions=tracks, confidence=confidence, lost=~visible)
+        return TrackedFrame(
+            number=self._source.number(position), positions=tracks, confidence=confidence, lost=~visible
+        )
 
     def _formats(self) -> Sequence[str]:
         return (".csv", ".npz", ".json")
 
     def _save_arrays(self, out: Path, suffix: str) -> None:
-        about = {"model": self.model, "seconds": self._source.times()}
-        Tracks.collect(map(self._step, range(self._length)), every=self._source.every, about=about).save(out)
+        about = {"model": self.model, "seconds": list(map(self._source.time, range(self._length)))}
+        Tracks.collect(map(self._step, range(self._length)), about=about).save(out)
 
 
 def _samples(positions: np.ndarray) -> np.ndarray:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
-from PIL import Image, ImageDraw, ImageFont
+from PIL import Image, ImageDraw
 
 from midway_hub import api
 from midway_hub.analysis.tracks import TrackedFrame
@@ -14,7 +14,7 @@ from midway_hub.app import figures
 from midway_hub.app.clips import Clip
 from midway_hub.apply.tracks import TrackLook
 from midway_hub.apply.writing import Progress, no_progress
-from midway_hub.media.drawing import INK, PAPER, stacked, strip
+from midway_hub.media.drawing import INK, PAPER, font_for, stacked, strip
 from midway_hub.media.flow import flow_picture
 from midway_hub.media.labels import overlay_labels
 from midway_hub.media.video.writer import write_video
@@ -200,7 +200,7 @@ def _panel(image: Image.Image, legend: Image.Image) -> Image.Image:
 
 def _legend(entries: Sequence[LegendEntry], width: int) -> Image.Image:
     """Draw entries from left to right, in as many lines of `width` pixels as they need."""
-    font = ImageFont.load_default(size=FONT_SIZE)
+    font = font_for((text for text, _ in entries), FONT_SIZE)
     legend = Image.new("RGB", (width, LINE_HEIGHT * max(1, len(entries))), PAPER)
     draw = ImageDraw.Draw(legend)
     left = 0.0

@@ -252,7 +252,7 @@ def _file(path: Path, name: str, kinds: Sequence[Kind], *, where: str = "") -> S
     if not path.exists():
         raise missing_file(path, where=where)
     refuse_irregular(path)
-    kind = finding.kind_of(path)
+    kind = "video" if finding.is_animation(path) else finding.kind_of(path)
     if path.is_dir() or kind is None or kind not in kinds:
         seen = "is a folder" if path.is_dir() else f"has the extension {path.suffix!r}"
         advice = "; run `pip install pillow-heif` to read it" if path.suffix.lower() in finding.HEIF_SUFFIXES else ""
@@ -262,7 +262,7 @@ def _file(path: Path, name: str, kinds: Sequence[Kind], *, where: str = "") -> S
 
 def _pair(paths: Sequence[Path], command: str) -> tuple[Path, Path] | None:
     """Return the two images that are given; None where there is no image among the inputs."""
-    images = [path for path in paths if finding.kind_of(path) == "image" and not path.is_dir()]
+    images = [path for path in paths if finding.kind_of(path) == "image" and not finding.is_clip(path)]
     if not images:
         return None
     if len(images) != 2 or len(paths) != 2:

@@ -24,7 +24,7 @@ from midway_hub.analysis.tracks import TrackedFrame, Tracks, checked_tracks_file
 from midway_hub.apply.frames import Clip
 from midway_hub.apply.writing import Progress, check_places, no_progress
 from midway_hub.media.drawing import INK, PAPER
-from midway_hub.media.labels import read_binary_mask
+from midway_hub.media.labels import foreground_mask
 from midway_hub.media.video import as_uint8, open_video
 from midway_hub.models.network import MidwayNetwork
 
@@ -284,11 +284,13 @@ def write_video_tracks(
     }
 
 
-def spread_points(size: tuple[int, int], grid: int | None, mask: str | Path | np.ndarray | None) -> np.ndarray:
+def spread_points(
+    size: tuple[int, int], grid: int | None, mask: str | Path | Image.Image | np.ndarray | None
+) -> np.ndarray:
     """Return a grid of points over frames of a height and width, or over a mask."""
     if mask is None:
         return grid_points(size, min(DEFAULT_GRID, size[1]) if grid is None else grid)
-    pixels = read_binary_mask(mask) if isinstance(mask, str | Path) else np.asarray(mask)
+    pixels = foreground_mask(mask)
     if pixels.shape != size:
         shape = "×".join(map(str, pixels.shape))
         raise ValueError(

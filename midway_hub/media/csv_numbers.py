@@ -27,7 +27,7 @@ Row = tuple[int, list[str]]  # line number from 1, cells
 class Table:
     """The cells of a CSV file."""
 
-    path: Path
+    path: Path | str  # or what to call a table in memory
     header: list[str]  # lower case, without spaces and pixel units
     rows: list[Row]
     delimiter: str
@@ -95,17 +95,25 @@ def read_table(path: str | Path, required: Sequence[str]) -> Table:
     return Table(path, header, rows, delimiter)
 
 
+def column_name(title: str) -> str:
+    """Normalise the title of a column as in `Table.header`."""
+    return UNIT.sub("", title.lower()).strip("# ").replace(" ", "_")
+
+
 def _find_header(
     candidates: Mapping[str, list[Row]], required: Sequence[str], path: Path
 ) -> tuple[str, int, list[str]]:
     """Return the delimiter, the header's line (0 if there is none) and the names of the columns."""
     for delimiter, rows in candidates.items():
-        for line, cells in rows:
-            names = [UNIT.sub("", cell.lower()).strip("# ").replace(" ", "_") for cell in cells]
+        for index, (line, cells) in enumerate(rows):
+            names = list(map(column_name, cells))
             while names and not names[-1]:
                 names.pop()
             if all(names.count(name) == 1 for name in required):
-                return delimiter, line, names
+                # A `#` of its own is NumPy's comment sign, unless the rows have a column for it.
+                width = max((sum(map(bool, row)) for _, row in rows[index + 1 :] if row[0][:1] != "#"), default=0)
+                is_comment = delimiter == " " and cells[0] == "#" and width < len(names)
+                return delimiter, line, names[1:] if is_comment else names
 
     for delimiter, rows in candidates.items():
         if rows and len(rows[0][1]) == len(required) and all(NUMBER.fullmatch(cell) for cell in rows[0][1]):

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import textwrap
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from functools import lru_cache
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -24,6 +26,33 @@ CAPTION_HEIGHT = 26
 INK, PAPER = (32, 33, 36), (255, 255, 255)
 
 
+def font_for(texts: Iterable[str], size: float) -> ImageFont.ImageFont | ImageFont.FreeTypeFont:
+    """Return a font that has the letters of `texts`, such as class or file names. Pillow's own covers only ASCII."""
+    text = "".join(texts)
+    if text.isascii():
+        return ImageFont.load_default(size=size)
+    return ImageFont.truetype(_find_font(frozenset(map(ord, text))), size)
+
+
+@lru_cache(maxsize=64)
+def _find_font(characters: frozenset[int]) -> str:
+    """Return the file of matplotlib's DejaVu Sans or, if that lacks characters, of the system font that has most."""
+    from matplotlib import font_manager
+
+    def count_missing(file: str) -> int:
+        return len(characters - font_manager.get_font(file).get_charmap().keys())
+
+    dejavu = str(font_manager.findfont("DejaVu Sans"))
+    if not count_missing(dejavu):
+        return dejavu
+    # "Last Resort" maps every character to a placeholder.
+    fonts = [
+        font for font in font_manager.fontManager.ttflist if "lastresort" not in font.name.replace(" ", "").lower()
+    ]
+    fonts.sort(key=lambda font: (font.style != "normal", font.weight != 400, font.fname))
+    return min([dejavu, *(font.fname for font in fonts if Path(font.fname).is_file())], key=count_missing)
+
+
 def heat_colours(values: np.ndarray, *, top: float) -> np.ndarray:
     """Colour values (H, W) from 0 to `top` on the heat scale; returns (H, W, 3) uint8."""
     position = np.clip(values / max(top, 1e-12), 0, 1) * (len(HEAT) - 1)
@@ -39,7 +68,7 @@ def strip(panels: Sequence[tuple[str, Image.Image]], *, width: int = 400, gap: i
     scaled = [(text, image.resize((width, round(image.height * width / image.width)))) for text, image in panels]
     height = max(image.height for _, image in scaled) + CAPTION_HEIGHT
     sheet = Image.new("RGB", (len(scaled) * (width + gap) - gap, height), PAPER)
-    draw, font = ImageDraw.Draw(sheet), ImageFont.load_default(size=15)
+    draw, font = ImageDraw.Draw(sheet), font_for((text for text, _ in panels), 15)
     end = sheet.width
     for index, (text, image) in reversed([*enumerate(scaled)]):
         left = index * (width + gap)
@@ -98,7 +127,7 @@ def captioned_sheet(
     picture: Image.Image, sentences: Sequence[str], *, legend: Image.Image | None = None
 ) -> Image.Image:
     """Set a picture on a sheet, below it a legend, if any, and sentences, each from a new line on."""
-    font = ImageFont.load_default(size=FONT_SIZE)
+    font = font_for(sentences, FONT_SIZE)
     least = max((font.getlength(word) for sentence in sentences for word in sentence.split()), default=0)
     width = max(picture.width, legend.width if legend else 0, round(least), 320) + 2 * MARGIN
     letters = max(1, int((width - 2 * MARGIN) / (0.52 * FONT_SIZE)))

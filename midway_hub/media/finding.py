@@ -43,6 +43,7 @@ VIDEO_SUFFIXES = (
 )
 """Endings of videos that FFmpeg opens, the usual ones first; files of others, such as `.ogg`, mostly hold sound."""
 LIST_SUFFIX = ".txt"
+ANIMATION_FORMATS = ("PNG", "WEBP")  # whose extension does not say whether a file is a still image
 
 _LEFT_BESIDE = {
     *("@eadir", "#recycle", "#snapshot", "@recycle", "@recently-snapshot", "@tmp"),  # Synology, QNAP
@@ -62,8 +63,21 @@ def kind_of(path: str | PurePath) -> Kind | None:
 
 
 def is_clip(path: str | PurePath) -> bool:
-    """Return whether a path names a clip for `open_video`: a video, a folder of frames or a multi-page TIFF."""
-    return Path(path).is_dir() or kind_of(path) == "video"
+    """Return whether a path names a clip: a video, a folder of frames, a multi-page TIFF or an animation."""
+    return Path(path).is_dir() or kind_of(path) == "video" or is_animation(Path(path))
+
+
+def is_animation(path: Path) -> bool:
+    """Return whether a .png or .webp file has several frames. `kind_of` does not ask, so that folders list quickly."""
+    from PIL import Image
+
+    if path.suffix[1:].upper() not in ANIMATION_FORMATS or not path.is_file():
+        return False
+    try:
+        with Image.open(path, formats=ANIMATION_FORMATS) as image:
+            return getattr(image, "is_animated", False)
+    except Exception:  # Pillow raises anything for a damaged file; whoever reads it reports that
+        return False
 
 
 def count_endings(endings: Mapping[str, int]) -> str:

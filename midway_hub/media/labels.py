@@ -1,22 +1,27 @@
 """Label maps: read as the numbers that were stored, written as indexed PNGs, and laid over frames with a legend."""
 
+import logging
+import os
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 
 import numpy as np
-from PIL import Image, ImageDraw, ImageFont
+from PIL import Image, ImageDraw
 
-from midway_hub.media.drawing import INK, PAPER
+from midway_hub.media.drawing import INK, PAPER, font_for
 from midway_hub.media.files import IrregularFileError
 from midway_hub.media.picture_files import opened_picture, upright, upright_pixels
 from midway_hub.models.heads import IGNORE
 
 _LOSSLESS = ("BMP", "PNG", "PPM", "TIFF")  # no GIF: writers sort its colours, which changes the numbers
 _MANY = 64
+_MAX_GREY_LEVELS = 16  # in a mask that has one grey level per object; soft edges have more
 _WHITE_OF = {"L;2": 85, "L;4": 17}  # by how much Pillow stretches grey of 2 and 4 bits, whose white it makes 255
 _AS_STORED = ("1", "L", "LA", "P", "P;1", "P;2", "P;4", "I;16", "I;16B", "I;16L", "I;16N", "I;32N", "I;32", "I;32B")
 _TIFF_COMPRESSION, _TIFF_JPEG = 259, (6, 7)
+
+logger = logging.getLogger("midway_hub")
 
 
 class LabelMapError(ValueError):
@@ -84,17 +89,51 @@ def read_binary_mask(path: str | Path) -> np.ndarray:
     The object is brighter than half; of an indexed file, and of one that holds 0 and 1 alone, it is what is above 0.
     """
     with _opened(path) as picture:
-        if picture.mode == "P":
-            return (np.array(_upright(path, picture)) > 0).astype(np.uint8)
-        try:
-            pixels = upright_pixels(picture, str(path))
-        except ValueError as error:
-            raise LabelMapError(path, f"is damaged ({error})") from error
-    if pixels.dtype not in (np.uint8, np.uint16):
+        values = _mask_values(picture, path)
+    if values.dtype not in (np.uint8, np.uint16):
         raise LabelMapError(path, f"has mode {picture.mode}; save masks as 8-bit images")
-    light = pixels.max(axis=2) if pixels.ndim == 3 else pixels
-    numbers = light.max() <= 1 and picture.format in _LOSSLESS
-    return (light > (0 if numbers else np.iinfo(light.dtype).max // 2)).astype(np.uint8)
+    are_ids = picture.mode == "P" or (values.max() <= 1 and picture.format in _LOSSLESS)
+    return (values > (0 if are_ids else np.iinfo(values.dtype).max // 2)).astype(np.uint8)
+
+
+def foreground_mask(mask: str | os.PathLike[str] | Image.Image | np.ndarray) -> np.ndarray:
+    """Return the pixels (H, W) bool of all objects in a mask, which is read alike from a file, an image or an array.
+
+    Object ids, grey levels and colours are foreground where they are not 0, except that 255 beside small ids marks
+    pixels to ignore. Probabilities, soft edges and JPEGs are foreground above half of their largest value.
+
+    Raises:
+        LabelMapError: The file cannot be read.
+    """
+    is_lossy = False
+    if isinstance(mask, str | os.PathLike | Image.Image):
+        with nullcontext(mask) if isinstance(mask, Image.Image) else _opened(Path(mask)) as picture:
+            values = _mask_values(picture, "the mask" if picture is mask else str(mask))
+            is_lossy = picture.format in ("JPEG", "MPO")
+    else:
+        values = np.asarray(mask)
+
+    levels = np.unique(values[values > 0])
+    if len(levels) < 2 and not is_lossy:
+        return values > 0
+    largest = levels.max(initial=0)
+    has_fractions = values.dtype.kind == "f" and (levels != levels.round()).any()
+    if largest == IGNORE and not (is_lossy or has_fractions) and levels[-2] <= _MANY:
+        logger.warning("the mask has object ids and the value %d; pixels of that value are ignored", IGNORE)
+        return (values > 0) & (values != IGNORE)
+    is_soft = len(levels) > _MAX_GREY_LEVELS and (largest in (255, 65535) or values.all())
+    return values > (largest / 2 if is_lossy or has_fractions or is_soft else 0)
+
+
+def _mask_values(picture: Image.Image, name: str | Path) -> np.ndarray:
+    """Return (H, W): the palette indices of an indexed image, or else the brightest channel; transparency is 0."""
+    if picture.mode == "P":
+        return np.array(_upright(name, picture))
+    try:
+        pixels = upright_pixels(picture, str(name), background=0)
+    except ValueError as error:
+        raise LabelMapError(name, f"is damaged ({error})") from error
+    return pixels.max(axis=2) if pixels.ndim == 3 else pixels
 
 
 def object_numbers(labels: np.ndarray, path: str | Path) -> list[int]:
@@ -283,7 +322,7 @@ def most_common(labels: np.ndarray, count: int) -> list[int]:
 
 def class_legend(classes: Sequence[str], palette: Palette, shown: Sequence[int], *, font_size: int = 14) -> Image.Image:
     """Draw a colour and a name for each of the `shown` classes, with a heading for those of synthetic scenes."""
-    font, line = ImageFont.load_default(size=font_size), round(LINE * font_size)
+    font, line = font_for(classes, font_size), round(LINE * font_size)
     heading = [WORLD_HEADING] if are_of_worlds(classes) else []
     width = max((font.getlength(text) for text in (*heading, *(classes[label] for label in shown))), default=0)
     legend = Image.new("RGB", (round(width) + 2 * line, max(1, line * (len(heading) + len(shown)))), PAPER)

@@ -22,6 +22,7 @@ with suppress(ImportError):  # what iPhones photograph in
 _ORIENTATION, _TURNED = 0x0112, (5, 6, 7, 8)  # EXIF, 4.6.5: those whose width is the height of what is stored
 _BITS, _PHOTOMETRIC, _WHITE_IS_ZERO = 258, 262, 0  # TIFF 6.0, section 8
 _DEEP, _FULL = ("PNG", "PPM"), 65535
+BACKGROUND = 128  # grey level behind transparent pixels, against which both black and white drawings are visible
 
 
 def read_picture(source: str | os.PathLike[str] | bytes, name: str = "picture") -> np.ndarray:
@@ -29,7 +30,7 @@ def read_picture(source: str | os.PathLike[str] | bytes, name: str = "picture") 
 
     Returns:
         (H, W, 3) uint8, turned upright as its EXIF orientation says. Deeper pictures are rounded to 8 bits, grey is
-        repeated, alpha is dropped, and a colour profile is not applied.
+        repeated, transparent pixels are grey, and a colour profile is not applied.
 
     Raises:
         ValueError: As `opened_picture` and `upright_pixels`, or floats outside [0, 1].
@@ -76,8 +77,10 @@ def opened_picture(source: str | os.PathLike[str] | bytes, name: str) -> Iterato
         yield image, title
 
 
-def upright_pixels(image: Image.Image, name: str) -> np.ndarray:
-    """Decode a PIL image (of several pictures the current one), turned upright.
+def upright_pixels(image: Image.Image, name: str, *, background: int = BACKGROUND) -> np.ndarray:
+    """Decode a PIL image (of several pictures the current one), turned upright and composited over a grey level.
+
+    An alpha channel that is the same everywhere is ignored, and so is the colour key of a grey or RGB file.
 
     Returns:
         (H, W, 3) uint8 RGB; of grey with more than 8 bits (H, W) uint16, whose white is 65535; of 32-bit whole numbers
@@ -92,8 +95,11 @@ def upright_pixels(image: Image.Image, name: str) -> np.ndarray:
     if image.mode in ("I", "F"):
         return np.array(decoded)
     try:
-        if "transparency" in decoded.info:  # Pillow warns when a palette's transparency is dropped directly
+        if decoded.mode in ("RGBA", "LA", "PA") or (decoded.mode == "P" and "transparency" in decoded.info):
             decoded = decoded.convert("RGBA")
+            least_alpha, most_alpha = decoded.getchannel("A").getextrema()
+            if least_alpha != most_alpha:
+                decoded = Image.alpha_composite(Image.new("RGBA", decoded.size, (*[background] * 3, 255)), decoded)
         return np.array(decoded.convert("RGB"))
     except ValueError as error:
         raise ValueError(f"{name} has the unsupported colour mode {image.mode} ({error}); save it as RGB") from error
@@ -170,7 +176,7 @@ def _checked(file: IO[bytes], name: str) -> Image.Image:
     # Phones write JPEGs that hold a preview or a depth map as a second picture (MPO): the first is the photograph.
     if getattr(image, "is_animated", False) and image.format != "MPO":
         raise ValueError(
-            f"{name} contains several images ({image.format}); pass them separately, for example [frame.copy() for "
-            "frame in PIL.ImageSequence.Iterator(image)]"
+            f"{name} contains several images ({image.format}); pass it alone as a clip, or pass its frames, for "
+            "example [frame.copy() for frame in PIL.ImageSequence.Iterator(image)]"
         )
     return image

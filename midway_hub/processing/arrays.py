@@ -6,6 +6,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from midway_hub.media.picture_files import BACKGROUND
 from midway_hub.processing.validation import FLOATS, bounds
 
 _CHANNELS = (1, 3, 4)
@@ -15,6 +16,8 @@ _FULL_SCALE = {torch.uint8: 255, torch.uint16: 65535}
 _NUMPY_TYPES = (np.uint8, np.uint16, np.float16, np.float32, np.float64)
 
 _TOLERANCE = 1e-4
+
+MIN_STACK_SIDE = 16  # pixels; a shorter axis may be a channel axis, so that the array is not taken for grey frames
 
 
 def pixels_from_array(array: np.ndarray | Tensor, name: str) -> Tensor:
@@ -32,10 +35,24 @@ def pixels_from_array(array: np.ndarray | Tensor, name: str) -> Tensor:
         pixels = pixels[None]
     elif channels_last:
         pixels = pixels.movedim(-1, -3)
-    if pixels.shape[-3] == 4:
-        pixels = pixels.narrow(-3, 0, 3)
     pixels = _to_unit(pixels, name)
+    if pixels.shape[-3] == 4:
+        pixels = _composite(*pixels.split([3, 1], dim=-3))
     return pixels.expand(*pixels.shape[:-3], 3, *pixels.shape[-2:]).contiguous()
+
+
+def is_grey_stack(array: np.ndarray | Tensor) -> bool:
+    """Return whether an array is (T, H, W), because it cannot be read as one image with a channel axis."""
+    if array.ndim != 3 or min(array.shape[1:]) < MIN_STACK_SIDE:
+        return False
+    return array.shape[0] not in (_CHANNELS if isinstance(array, Tensor) else (3,))
+
+
+def _composite(colours: Tensor, alpha: Tensor) -> Tensor:
+    """Composite colours (..., 3, H, W) over the background. An image whose alpha is constant counts as opaque."""
+    varies = (alpha != alpha[..., :1, :1]).any(dim=(-2, -1), keepdim=True)
+    alpha = torch.where(varies, alpha, 1.0)
+    return colours * alpha + BACKGROUND / 255 * (1 - alpha)
 
 
 def _is_channels_last(array: np.ndarray | Tensor, name: str) -> bool:

@@ -31,17 +31,22 @@ def load_frame(source: Any, *, name: str = "frame") -> Tensor:
         ValueError: The image is damaged, animated or too large, or the array has an unsupported shape or range.
         OSError: The file cannot be read, or the URL does not give an image (`FetchError`).
     """
+    return pixels_from_array(*decode_frame(source, name))
+
+
+def decode_frame(source: Any, name: str) -> tuple[np.ndarray | Tensor, str]:
+    """Return the pixels of an image in their own dtype, and its name for error messages; see `load_frame`."""
     if isinstance(source, (str, os.PathLike)):
         with opened_picture(source, name) as (image, title):
-            return pixels_from_array(upright_pixels(image, title), title)
+            return upright_pixels(image, title), title
     if isinstance(source, Image.Image):
-        return pixels_from_array(upright_pixels(source, name), name)
+        return upright_pixels(source, name), name
     if isinstance(source, Tensor):
         check_dense_tensor(source, name)
     if isinstance(source, (np.ndarray, Tensor)):
         if source.ndim not in (2, 3):
             raise ValueError(f"{name} has shape {tuple(source.shape)}; one frame is {layout(source)}")
-        return pixels_from_array(source, name)
+        return source, name
     raise TypeError(f"{name} is of type {type(source).__name__}; expected {ACCEPTED}")
 
 

@@ -12,6 +12,10 @@ Size = tuple[int, int]
 
 FITS = ("pad", "resize", "shortest", "contain", "crop")
 UNDO_MODES = ("bilinear", "bicubic", "nearest")
+# A thin frame that is enlarged to a short side has so many patches that attention does not finish. It is refused if it
+# exceeds both of these.
+MAX_ASPECT_RATIO = 16
+MAX_ENLARGED_SIDE = 8192  # pixels
 
 
 @dataclass(frozen=True)
@@ -74,6 +78,12 @@ def place(source: Size, fit: str, size: Size | None, multiple: int) -> tuple[Pla
         placement = Placement(source, resized, (0, 0), resized)
     else:  # "shortest" and "crop": the frame covers `size`
         resized = _scaled(source, max(ratios))
+        is_thin = max(source) > MAX_ASPECT_RATIO * min(source)
+        if fit == "shortest" and is_thin and max(resized) > max(*source, MAX_ENLARGED_SIDE):
+            raise ValueError(
+                f"a frame of {by(source)} is too thin to be enlarged to a short side of {size[0]}: it would become "
+                f"{by(resized)}; use a smaller size or the original size, or cut it into pieces"
+            )
         kept = size if fit == "crop" else resized
         placement = Placement(source, resized, ((resized[0] - kept[0]) // 2, (resized[1] - kept[1]) // 2), kept)
     height, width = placement.kept if fit == "shortest" else size

@@ -354,13 +354,25 @@ class MidwayImageProcessor(BaseImageProcessor):
     def _undo_flow_output(
         self, output: FlowOutput, geometry: Geometry, mode: str, fill: float
     ) -> FlowOutput | list[FlowOutput]:
-        """Flow in the original pixels, and the logarithm of its scale: plus that of the mean factor of x and y."""
-        flow = self.undo_flow(output.flow, geometry, mode=mode, fill=fill)
-        longer = _pixels_of_the_frame(output.uncertainty, geometry).log().mean(dim=1)
-        uncertainty = self._undo(output.uncertainty + longer.view(-1, 1, 1), geometry, mode, fill)
-        if isinstance(flow, Tensor) and isinstance(uncertainty, Tensor):
-            return FlowOutput(flow, uncertainty)
-        return [FlowOutput(one[None], how[None]) for one, how in zip(flow, uncertainty, strict=True)]
+        """Bring every field back to the original size. Pixels that were cropped away count as occluded."""
+        fields: dict[str, Any] = {}
+        for name in ("flow", "backward"):
+            if (flow := getattr(output, name)) is not None:
+                fields[name] = self.undo_flow(flow, geometry, mode=mode, fill=fill)
+        for name in ("occluded", "backward_occluded"):
+            if (mask := getattr(output, name)) is not None:
+                fields[name] = self._undo(mask, geometry, "nearest", True)
+
+        # The uncertainty is the logarithm of a length, which changes by the mean scale factor of x and y.
+        log_scale = _pixels_of_the_frame(output.uncertainty, geometry).log().mean(dim=1)
+        fields["uncertainty"] = self._undo(output.uncertainty + log_scale.view(-1, 1, 1), geometry, mode, fill)
+
+        if isinstance(fields["flow"], Tensor):
+            return FlowOutput(**fields)
+        return [
+            FlowOutput(**{name: values[index][None] for name, values in fields.items()})
+            for index in range(len(geometry))
+        ]
 
     def _undo(self, dense: Tensor, geometry: Geometry, mode: str, fill: float) -> Tensor | list[Tensor]:
         first = geometry.placements[0]

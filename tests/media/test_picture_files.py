@@ -75,12 +75,13 @@ def test_grey_pngs_of_any_depth_are_scaled_to_full_light(tmp_path, depth, interl
 
 @pytest.mark.parametrize("depth", [1, 2, 4, 8])
 @pytest.mark.parametrize("clear", [False, True])
-def test_palettes_give_their_colours_transparent_or_not(tmp_path, depth, clear):
+def test_palettes_give_their_colours_over_grey(tmp_path, depth, clear):
     generator = np.random.default_rng(2)
     samples, colours = generator.integers(0, 2**depth, SIZE), generator.integers(0, 256, (2**depth, 3))
     chunks = [(b"PLTE", colours.astype(np.uint8).tobytes()), *([(b"tRNS", b"\0\x80")] if clear else [])]
     path = write_png(tmp_path / "a.png", samples, depth, PALETTE, chunks=chunks)
-    np.testing.assert_array_equal(read_picture(path), colours[samples])
+    alpha = np.select([samples == 0, samples == 1], [0, 128 / 255], 1)[..., None] if clear else 1
+    assert np.abs(read_picture(path) - (colours[samples] * alpha + 128 * (1 - alpha))).max() < (1 if clear else 1e-6)
 
 
 @pytest.mark.parametrize(
@@ -88,12 +89,15 @@ def test_palettes_give_their_colours_transparent_or_not(tmp_path, depth, clear):
     [(RGB, []), (RGB, [(b"tRNS", b"\0\1\0\2\0\3")]), (RGB_ALPHA, []), (GREY_ALPHA, [])],
 )
 @pytest.mark.parametrize("depth", [8, 16])
-def test_colour_and_alpha_of_pngs_give_the_colours(tmp_path, colour, chunks, depth):
+def test_colour_and_alpha_of_pngs_give_the_colours_over_grey(tmp_path, colour, chunks, depth):
     channels = {RGB: 3, RGB_ALPHA: 4, GREY_ALPHA: 2}[colour]
     samples = np.random.default_rng(3).integers(0, 2**depth, (*SIZE, channels))
     path = write_png(tmp_path / "a.png", samples, depth, colour, chunks=chunks)
     seen = samples[..., :1].repeat(3, axis=2) if colour == GREY_ALPHA else samples[..., :3]
-    assert np.abs(read_picture(path) - seen / (2**depth - 1) * 255).max() < (1 if depth == 16 else 1e-6)
+    alpha = 1 if colour == RGB else samples[..., -1:] / (2**depth - 1)
+    expected = seen / (2**depth - 1) * 255 * alpha + 128 * (1 - alpha)
+    tolerance = (1 if depth == 16 else 1e-6) + (colour != RGB)
+    assert np.abs(read_picture(path) - expected).max() < tolerance
 
 
 @pytest.mark.parametrize("plain", [False, True])

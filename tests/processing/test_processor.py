@@ -191,17 +191,20 @@ def test_grey_is_repeated_to_three_channels(tmp_path: Path) -> None:
         torch.testing.assert_close(load_frame(holder), expected)
 
 
-def test_alpha_is_dropped(tmp_path: Path) -> None:
-    pixels = np.dstack([picture(16, 20), picture(16, 20, seed=1)[..., 0]])
+@pytest.mark.parametrize("unused", [False, True])
+def test_alpha_is_composited_over_grey_unless_it_is_constant(tmp_path: Path, unused: bool) -> None:
+    pixels = np.dstack([picture(16, 20), picture(16, 20, seed=1)[..., 0] * (not unused)])
+    alpha = 1 if unused else pixels[..., 3:] / 255
+    expected = (pixels[..., :3] * alpha + 128 * (1 - alpha)) / 255
     Image.fromarray(pixels).save(tmp_path / "alpha.png")
     for holder in (pixels, torch.from_numpy(pixels).permute(2, 0, 1), Image.fromarray(pixels), tmp_path / "alpha.png"):
-        torch.testing.assert_close(load_frame(holder), torch.from_numpy(pixels[..., :3]).permute(2, 0, 1) / 255)
+        np.testing.assert_allclose(load_frame(holder).permute(1, 2, 0), expected, atol=1 / 255)
 
 
 def test_a_palette_with_transparency_is_read_by_its_colours(recwarn: pytest.WarningsRecorder) -> None:
     image = Image.fromarray(picture(16, 20)).convert("P")
     colours = load_frame(image.convert("RGB"))
-    file = Image.open(encoded(image, "PNG", transparency=bytes(range(256))))
+    file = Image.open(encoded(image, "PNG", transparency=bytes([255] * 255 + [254])))
     assert file.mode == "P"
     torch.testing.assert_close(load_frame(file), colours)
     assert not recwarn.list

@@ -9,9 +9,16 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
+from midway_hub.media.finding import is_animation
 from midway_hub.media.tiff import is_tiff_stack
 from midway_hub.media.video.container import index_video
-from midway_hub.media.video.images import ImageFilesReader, TiffStackReader, numbered_pictures, open_files
+from midway_hub.media.video.images import (
+    AnimationReader,
+    ImageFilesReader,
+    TiffStackReader,
+    numbered_pictures,
+    open_files,
+)
 from midway_hub.media.video.index_cache import cached_index
 from midway_hub.media.video.other_readers import DecordReader, TorchCodecReader
 from midway_hub.media.video.pyav_reader import PyAVReader
@@ -31,10 +38,10 @@ def open_video(
     index_cache: str | os.PathLike[str] | None = None,
     stretch: bool = False,
 ) -> FrameReader:
-    """Open a clip for frame-exact reading: a video file, a folder of frames, a multi-page TIFF or a single image.
+    """Open a clip for frame-exact reading: a video, a folder of frames, a multi-page TIFF, an animation or an image.
 
     A folder's images are sorted by the numbers in their names. Folders and TIFFs are treated as 24 frames per second
-    and are always read with Pillow.
+    and, like animated PNG and WebP, are always read with Pillow.
 
     `"auto"` selects PyAV, which was frame-accurate on every file tested and reports corrupt frames. decord and
     torchcodec conceal corruption, so they are used only on request, and never for files that they are known to misread.
@@ -70,6 +77,8 @@ def open_video(
         video = open_files(place, numbered_pictures(place))
     elif is_tiff_stack(place):
         video = TiffStackReader(place)
+    elif is_animation(place):
+        video = AnimationReader(place)
     else:
         index = index_video(place, stream) if index_cache is None else cached_index(place, stream, Path(index_cache))
         video = _open_indexed(index, reader, num_threads)

@@ -1,5 +1,6 @@
 """Frames of more than 8 bits: their range of values, and conversion between them and 8-bit frames."""
 
+import logging
 from collections.abc import Iterable
 
 import numpy as np
@@ -9,6 +10,9 @@ OUTLIERS = 1e-4  # share of the pixels at each end that does not count for the r
 
 _FULL_SCALE = {np.dtype(np.uint8): 255, np.dtype(np.uint16): 65535}
 _TOLERANCE = 1e-4  # by which floats may leave [0, 1], as in `load_frame`
+RANGE_SAMPLES = 16  # frames, spread over a clip, on which its range of values is measured
+
+logger = logging.getLogger("midway_hub")
 
 
 def as_float(pixels: np.ndarray) -> np.ndarray:
@@ -28,6 +32,22 @@ def value_range(frames: Iterable[np.ndarray]) -> tuple[float, float]:
     if not bounds:
         return 0.0, 1.0
     return float(np.min(bounds)), float(np.max(bounds))
+
+
+def range_samples(length: int) -> list[int]:
+    """Return the numbers of the frames on which the range of a clip of `length` frames is measured."""
+    return np.unique(np.linspace(0, length - 1, RANGE_SAMPLES).round().astype(int)).tolist()
+
+
+def warn_if_narrow(name: object, low: float, high: float) -> None:
+    """Log a warning if the range of values of the clip called `name` is narrow."""
+    if high - low < NARROW_RANGE:
+        logger.warning(
+            "%s: the frames use a narrow range (%.2g%% of the full scale) and will look almost uniform to the "
+            "network; use --stretch (stretch=True in Python) to increase the contrast",
+            name,
+            100 * (high - low),
+        )
 
 
 def to_unit_range(pixels: np.ndarray, stretch: tuple[float, float] | None = None) -> np.ndarray:

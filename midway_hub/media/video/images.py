@@ -1,22 +1,28 @@
-"""Images as the frames of a clip: a single image, a folder of frames, or the pages of a TIFF."""
+"""Images as the frames of a clip: a single image, a folder of frames, the pages of a TIFF, or an animation."""
 
 from __future__ import annotations
 
+import logging
+import math
 from abc import abstractmethod
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from fractions import Fraction
 from pathlib import Path
 
 import numpy as np
-from PIL import Image
+from PIL import Image, ImageSequence
 
-from midway_hub.media.finding import files_in, one_series
+from midway_hub.media.finding import ANIMATION_FORMATS, files_in, one_series
 from midway_hub.media.picture_files import check_pixel_count, opened_picture, upright_pixels, upright_size
-from midway_hub.media.tiff import frame_pages
+from midway_hub.media.tiff import frame_pages, hyperstack_axes
 from midway_hub.media.video.reader import IMAGES, STILL, FrameReader, FrameValueError, VideoIndex
 
 FOLDER_FPS = 24.0  # frames per second of a folder of frames or a TIFF stack, as in DAVIS
 STILL_FPS = 25.0  # of a single image, as in FFmpeg
+DEFAULT_DURATION = 100  # milliseconds for which browsers show a frame of an animation that has no duration
+
+logger = logging.getLogger("midway_hub")
 
 
 class ImageReader(FrameReader):
@@ -74,7 +80,12 @@ class TiffStackReader(ImageReader):
         self._image = Image.open(path, formats=["TIFF"])
         try:
             check_pixel_count(self._image, str(path))
-            self._pages, cut = self._list_pages()
+            axes = hyperstack_axes(self._image)
+            pages, cut = self._list_pages()
+            self._pages = pages[:: math.prod(axes.values())]
+            if axes:
+                counts = " and ".join(f"{size} {axis}" for axis, size in axes.items())
+                logger.warning("%s has %s per frame; only the first is read. Split them in ImageJ", path, counts)
             self._image.seek(self._pages[0])
             self._describe(index_images(path, self._image, len(self._pages), cut=cut), num_threads=1)
         except BaseException:
@@ -96,6 +107,43 @@ class TiffStackReader(ImageReader):
         name = f"page {self._pages[number]}"
         check_pixel_count(self._image, name)
         return upright_pixels(self._image, name)
+
+    def _release(self) -> None:
+        self._image.close()
+
+
+class AnimationReader(ImageReader):
+    """Reads the frames of an animated PNG or WebP. They build on each other, so reading in order is fastest."""
+
+    def __init__(self, path: Path) -> None:
+        self._image = Image.open(path, formats=ANIMATION_FORMATS)
+        try:
+            check_pixel_count(self._image, str(path))
+            durations = self._read_durations(path)
+            ticks = np.cumsum([0, *durations])
+            index = index_images(path, self._image, len(durations))
+            self._describe(replace(index, time_base=Fraction(1, 1000), pts=ticks[:-1], end=int(ticks[-1])), 1)
+        except BaseException:
+            self._image.close()
+            raise
+
+    def _read_durations(self, path: Path) -> list[int]:
+        """Return how long each frame is shown, in milliseconds."""
+        durations: list[int] = []
+        try:
+            for frame in ImageSequence.Iterator(self._image):
+                frame.load()  # WebP sets the duration when it decodes a frame
+                durations.append(round(frame.info.get("duration", 0)) or DEFAULT_DURATION)
+        except Exception as error:  # Pillow raises anything for a damaged file
+            raise FrameValueError(f"{path}: frame {len(durations)} cannot be decoded: {error}") from error
+        return durations
+
+    def _pixels(self, number: int) -> np.ndarray:
+        if number < self._image.tell():  # Pillow fails to rewind a PNG from the middle
+            self._image.close()
+            self._image = Image.open(self.path, formats=ANIMATION_FORMATS)
+        self._image.seek(number)
+        return upright_pixels(self._image, f"frame {number}")
 
     def _release(self) -> None:
         self._image.close()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ctypes
 import functools
-import logging
 import math
 import operator
 import os
@@ -22,11 +21,14 @@ from typing import ClassVar
 
 import numpy as np
 
-from midway_hub.media.video.depth import NARROW_RANGE, as_uint8, to_unit_range, value_range
-
-logger = logging.getLogger("midway_hub")
-
-RANGE_SAMPLES = 16  # frames, spread over a clip, on which its range of values is measured
+from midway_hub.media.video.depth import (
+    NARROW_RANGE,
+    as_uint8,
+    range_samples,
+    to_unit_range,
+    value_range,
+    warn_if_narrow,
+)
 
 _open_readers: weakref.WeakSet[FrameReader] = weakref.WeakSet()
 
@@ -169,7 +171,7 @@ class FrameReader(ABC):
             deep = full_depth and pixels.dtype != np.uint8
             yield values if deep else as_uint8(values)
         if deep and self._range is None:
-            self._warn_of_narrow_range()
+            warn_if_narrow(self.path, *self._measure_range())
 
     def has_narrow_range(self) -> bool:
         """Return whether frames have more than 8 bits and use so few of their values that they should be stretched."""
@@ -182,8 +184,7 @@ class FrameReader(ABC):
 
     def _measure_range(self) -> tuple[float, float]:
         if self._range is None:
-            numbers = np.unique(np.linspace(0, len(self) - 1, RANGE_SAMPLES).round().astype(int))
-            self._range = value_range(self._decodable(numbers.tolist()))
+            self._range = value_range(self._decodable(range_samples(len(self))))
         return self._range
 
     def _decodable(self, numbers: Sequence[int]) -> Iterator[np.ndarray]:
@@ -191,16 +192,6 @@ class FrameReader(ABC):
         for number in numbers:
             with suppress(VideoError):
                 yield from self._read_full_depth([number])
-
-    def _warn_of_narrow_range(self) -> None:
-        low, high = self._measure_range()
-        if high - low < NARROW_RANGE:
-            logger.warning(
-                "%s: the frames use a narrow range (%.2g%% of the full scale) and will look almost uniform to the "
-                "network; use --stretch (stretch=True in Python) to increase the contrast",
-                self.path,
-                100 * (high - low),
-            )
 
     def index_at(self, seconds: float) -> int:
         """Return the index of the frame that is displayed at the given time.

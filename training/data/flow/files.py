@@ -279,7 +279,7 @@ def read_mask(path: Path) -> np.ndarray:
         values = array_of(path.read_bytes())
     else:
         with opened_picture(path, "mask") as (image, title):
-            pixels = upright_pixels(image, title)
+            pixels = upright_pixels(image, title, background=0)
         values = pixels.max(axis=2) if pixels.ndim == 3 else pixels
     if values.ndim != 2:
         raise ValueError(f"expected a mask of shape (height, width), got {values.shape}")
