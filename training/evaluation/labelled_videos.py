@@ -176,7 +176,8 @@ def jhmdb_sequences(root: Path) -> SequenceSet:
         raise FileNotFoundError(f"folder {frame_dir} not found; --root must be the JHMDB folder")
 
     if split_dir.is_dir():
-        names = [name for file in files_in(split_dir, (".txt",)) for name in _read_test_videos(file)]
+        lists = [file for file in files_in(split_dir, (".txt",)) if file.name.endswith("_test_split1.txt")]
+        names = [name for file in lists for name in _read_test_videos(file)]
     else:
         names = sorted(f"{action}/{name}" for action in folders(frame_dir) for name in folders(frame_dir / action))
 

@@ -425,7 +425,7 @@ def measure_reading(
         Seconds per pair, and the pairs of the last readable item as input for the other measurements.
 
     Raises:
-        NothingToMeasureError: Every item that was tried is unreadable. The message includes the first error.
+        NothingToMeasureError: The source is empty, or every item that was tried is unreadable.
     """
     errors = []
     num_pairs = 0
@@ -444,6 +444,8 @@ def measure_reading(
         if elapsed > seconds or (not pairs and len(errors) >= 20):
             break
 
+    if not pairs and not errors:
+        raise NothingToMeasureError("the source has no items; check data.path")
     if not pairs:
         raise NothingToMeasureError(
             f"none of the {len(errors)} items tried (of {len(source)}) can be read; check data.path. First error: "

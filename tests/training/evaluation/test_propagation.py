@@ -164,6 +164,7 @@ def test_vip_roots_and_sparse_labels(vip):
 
 
 def test_jhmdb_uses_split_1_test_videos(jhmdb):
+    (jhmdb / "splits/walk_test_split2.txt").write_text("first.avi 2\nsecond.avi 1\n")
     assert [item.name for item in jhmdb_sequences(jhmdb).sequences] == ["run/third", "walk/second"]
     for file in (jhmdb / "splits").iterdir():
         file.unlink()

@@ -228,6 +228,11 @@ def test_unreadable_data_raises_with_reason():
         measure_reading(Pairs(3, broken=(0, 1, 2)), pairs_per_visit=2)
 
 
+def test_empty_data_raises():
+    with pytest.raises(NothingToMeasureError):
+        measure_reading(Pairs(0), pairs_per_visit=2)
+
+
 def test_readers_report_rate_or_error():
     def source(name):
         if name == "missing":

@@ -321,7 +321,7 @@ def gradient(size: int, generator: np.random.Generator) -> np.ndarray:
 def grating(size: int, generator: np.random.Generator) -> np.ndarray:
     """Generate a tile of slightly bent, unevenly coloured stripes, from sinusoidal to sharp."""
     y, x = np.mgrid[:size, :size] * (2 * np.pi / size)
-    periods = generator.integers(3, size // 12, size=2) * generator.choice([-1, 1], size=2)
+    periods = generator.integers(3, max(4, size // 12), size=2) * generator.choice([-1, 1], size=2)
     phase = periods[0] * x + (periods[1] * y if generator.random() < 0.5 else 0)
     phase = phase + generator.uniform(0, 2.5) * power_law_noise(size, 3.2, generator)
     stripes = np.tanh(np.sin(phase) * generator.uniform(0.7, 5)) * 1.4

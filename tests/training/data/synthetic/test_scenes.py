@@ -201,6 +201,11 @@ def test_tiles_are_seamless(family):
     assert np.mean(ratios) < 1.3
 
 
+@pytest.mark.parametrize("family", FAMILIES)
+def test_tiles_of_the_smallest_size(family):
+    assert FAMILIES[family](32, np.random.default_rng(0)).shape == (32, 32, 3)
+
+
 def test_nearly_all_patches_have_texture():
     frames = render_moments(WorldSettings(textures=TEXTURES, size=(64, 64), effects=CLEAR), range(24)).frames[:, 0]
     patches = frames.float().mean(dim=1).unfold(1, 16, 16).unfold(2, 16, 16).flatten(3)
