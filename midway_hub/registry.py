@@ -24,9 +24,10 @@ class RegisteredName(str):
 
 DEFAULT_MODEL: str = RegisteredName("midway_pico")
 BEST_MODEL: str = RegisteredName("midway_dinov2")  # does every task on real footage; downloads its encoder
-FLOW_MODEL: str = RegisteredName("midway_pico_flow")  # the default where people wait for flow
+FLOW_MODEL: str = RegisteredName("midway_pico_flow_v2")  # the default where people wait for flow
 MOTION_MODEL = "midway_dinov2_small"  # the encoder and the dynamics of BEST_MODEL
-FLOW_HEAD = "affine_flow_head"  # our best flow head; it reads pixels only
+FLOW_HEAD = "affine_flow_head"  # of BEST_MODEL; it reads pixels only
+ALL_PAIRS_HEAD = "all_pairs_flow_head"  # of FLOW_MODEL; it reads pixels only
 SEGMENTATION_HEAD = "coco_segmentation_head"  # 27 classes of real scenes; it reads DINOv2-small
 MOTION_SEGMENTER = "motion_segmenter_pico"  # bundled, but no `MidwayNetwork`, and so without an entry
 
@@ -314,6 +315,13 @@ _STORED = (
         parameters={"flow head": 331_687},
     ),
     _head(
+        name=ALL_PAIRS_HEAD,
+        summary="A flow head that keeps small moving subjects, and reads pixels only; inside the package.",
+        task=("flow",),
+        sha256="581328fa98d13b1258241860e096bb5410fa7d7867b8f729183ebfa30f0fd1d4",
+        parameters={"flow head": 531_428},
+    ),
+    _head(
         name=SEGMENTATION_HEAD,
         summary="A segmentation head for COCO-Stuff's 27 groups of classes on DINOv2-small; inside the package.",
         task=("segmentation",),
@@ -597,6 +605,12 @@ _COMPOSED = (
         "Fast optical flow for real footage, beside `midway_pico`'s encoder and dynamics; inside the package.",
         base="midway_pico_fast",
         heads=[FLOW_HEAD],
+    ),
+    compose(
+        "midway_pico_flow_v2",
+        "Fast optical flow that keeps small subjects, beside `midway_pico`'s encoder and dynamics; inside the package.",
+        base="midway_pico_fast",
+        heads=[ALL_PAIRS_HEAD],
     ),
     compose(
         "midway_dinov2",

@@ -21,6 +21,7 @@ NAMES = [
     "midway_pico_untrained",
     "midway_dinov2_small",
     "midway_pico_flow",
+    "midway_pico_flow_v2",
     "midway_dinov2",
     "midway_vits_flow",
 ]
@@ -81,6 +82,7 @@ def test_bundled_weights_and_their_golden_outputs_never_change_under_a_name() ->
     """New weights get a new name, and a line here; what is here stays as it is."""
     released = {
         "affine_flow_head/model.safetensors": "22ec8dc395ce8a2e2310122aa56afdce62a142c9002482f55efa973bf7f17ec8",
+        "all_pairs_flow_head/model.safetensors": "581328fa98d13b1258241860e096bb5410fa7d7867b8f729183ebfa30f0fd1d4",
         "coco_segmentation_head/model.safetensors": "ce106295d4af65e19748dfe79372597ab0c2db180a5c62f2c85f19c8fa6978d0",
         "midway_dinov2/golden.safetensors": "0705929ea2cce9fe3a3abea72b13f8de5d88a9d791458b50dc31c9ba5335d7f1",
         "midway_dinov2_small/golden.safetensors": "9882968e0615a19f27140f20974a9f4bd2e3903c674c2020643589b785576f55",
@@ -90,6 +92,7 @@ def test_bundled_weights_and_their_golden_outputs_never_change_under_a_name() ->
         "midway_pico_fast/golden.safetensors": "874fe331a0af7ac9737d311aa55c54ec42f9c6886b0e17f9a3a18c08203a4a5a",
         "midway_pico_fast/model.safetensors": "9e187a98178d04fdc7f26454fe4ee686c8d77b74e2a28735ecea6fab5476cfd5",
         "midway_pico_flow/golden.safetensors": "b727b8cf3a70bc77182b8e2e763db4bc90e526756733390f0a7191c2ee262233",
+        "midway_pico_flow_v2/golden.safetensors": "c6da08bf179b15a8f9eea701a88ca2f275f9bbcd76a07f1b9bf56d7ed575db78",
         "midway_pico_synthetic/golden.safetensors": "ad7c22aceec07af893131224be582718a7a3033185b1268cdeba361e8a9f0be4",
         "midway_pico_synthetic/model.safetensors": "b130b6193767983cbfbf65f30dd12d87e1ac4037f97ef31400f5bfa580c1ad5c",
         "midway_pico_untrained/golden.safetensors": "09b2b9b41ae31eb255a467c1871860622a3d49fec6ee44886db26424925aed72",

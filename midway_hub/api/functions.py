@@ -86,8 +86,8 @@ def flow(
             (3, H, W), uint8 or float in [0, 1]. A clip is a video file or URL, a folder of frames, a list or iterator
             of images, an array (T, H, W, 3) or a tensor (T, 3, H, W).
         target: The second image, if `source` is an image.
-        model: A checkpoint's name or path, a loaded `MidwayNetwork`, or a baseline such as `"dis"`. Default: the fast
-            `midway_pico_flow`; `midway_dinov2` is more accurate. A model is loaded once and kept for later calls.
+        model: A checkpoint's name or path, a loaded `MidwayNetwork`, or a baseline such as `"dis"`. Default:
+            `midway_pico_flow_v2`. A model is loaded once and kept for later calls.
         device: Such as `"cpu"` or `"cuda:1"`; default: the fastest available.
         size: Short side of the network's input in pixels, or `"original"`; default: what suits the model. Results are
             always in pixels of the input.
@@ -246,7 +246,7 @@ def track(
             (H, W), a PIL image or an image file), in which about 64 points are placed; or the number of points per row
             of a grid. Default: a grid of 10 points per row.
         model: A checkpoint's name or path, or a loaded `MidwayNetwork`. Default: `midway_dinov2`; if its encoder cannot
-            be downloaded, `midway_pico_flow` with a warning.
+            be downloaded, `midway_pico_flow_v2` with a warning.
         device: As for `flow`.
         size: Short side in pixels that points are tracked at, or `"original"`, which is most accurate; default: 224.
         every: Use every k-th frame. The frames in `points` count all frames, and must be multiples of it.

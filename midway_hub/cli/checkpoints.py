@@ -255,7 +255,7 @@ def export(
     needs no torch for ONNX and OpenVINO.
 
     Examples:
-      midway-hub export midway_pico_flow --part flow --size 480x640
+      midway-hub export midway_pico_flow_v2 --part flow --size 480x640
       midway-hub export midway_vits_bdd100k -o encoder.onnx --size 480x640
     """
     from midway_hub.export.runtime import FORMATS, format_of

@@ -32,7 +32,7 @@ def flow(
     model: Annotated[
         str | None,
         opt.model_option(
-            f"{BEST_MODEL} is slower and more accurate than the default. Also a baseline: dis (OpenCV), raft_small "
+            "Also a baseline: dis (OpenCV), raft_small "
             "or raft_large (torchvision; raft_large was finetuned on Sintel, KITTI and HD1K), raft_small=FILE, or "
             "ptlflow:NAME (weights under their own licences). For a folder with such a name, write ./dis.",
             default=FLOW_MODEL,

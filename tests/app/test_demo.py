@@ -44,7 +44,7 @@ def test_the_page_opens_with_the_overview_and_shows_every_file_it_made(page):
 @pytest.mark.whole
 def test_the_page_says_that_the_fallback_ran_and_what_it_lacks(page):
     html = page[0].read_text()
-    assert re.search(r'class="warning"[^>]*>[^<]*midway_dinov2[^<]*midway_pico_flow', html)
+    assert re.search(r'class="warning"[^>]*>[^<]*midway_dinov2[^<]*midway_pico_flow_v2', html)
     assert "no segmentation head" in html
 
 
@@ -94,7 +94,7 @@ def test_by_default_midway_dinov2_finds_the_man_and_the_cars_of_the_sample_clip(
 @pytest.mark.whole
 def test_the_page_says_what_ran_on_what(page):
     html = page[0].read_text()
-    assert "midway_pico_flow (0.9 M parameters)" in html
+    assert "midway_pico_flow_v2 (1.1 M parameters)" in html
     assert "bikes.mp4, 640×272, 250 frames, 10.00 s" in html
     assert re.search(r"sha256 [0-9a-f]{64}", html)
 

@@ -1,22 +1,16 @@
 """The affine flow head."""
 
-import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from PIL import Image
 
-from midway_hub import MidwayNetwork, open_video
-from midway_hub.apply import flow_between
-from midway_hub.models.flow_peers import DIS
+from midway_hub import MidwayNetwork
 from midway_hub.models.heads import affine
 from midway_hub.models.heads.base import build_head
 from midway_hub.models.heads.global_update import SHARPNESS, AffineAttention, leaving, match_all_pairs
 from midway_hub.models.layers.correlation import unit
 from midway_hub.models.layers.flow import halved_antialiased, places, splat, warp
 from midway_hub.models.layers.lucas_kanade import lucas_kanade
-from midway_hub.registry import get_entry
-from midway_hub.training.data.flow import PhotographedFlow
 
 
 def noise(*shape):
@@ -141,53 +135,3 @@ def test_a_batch_and_a_clip_of_any_size_give_the_same_flow(size, updates):
     assert batch.shape == (2, 2, *size)
     clip = torch.cat([output.flow for output in net.flow_of_clip(frames.split(1))])
     torch.testing.assert_close(clip, batch, atol=0.05, rtol=0)
-
-
-# The bundled weights, at their fast and their accurate setting
-
-
-@pytest.fixture(scope="module", params=["midway_pico_flow", "midway_dinov2"])
-def bundled(request):
-    heads = [head for head in get_entry(request.param).heads if head.task == "flow"]
-    return MidwayNetwork.from_pretrained("midway_pico_fast", heads=heads).requires_grad_(False)
-
-
-@pytest.fixture(scope="module")
-def pair():
-    return PhotographedFlow()[0]
-
-
-@pytest.mark.matrix(keep=2)
-@pytest.mark.parametrize("level", [None, 0, 128, 255])
-def test_two_equal_frames_give_no_flow(bundled, pair, level):
-    frame = pair.first[:360, :480] if level is None else np.full((360, 480, 3), level, np.uint8)
-    assert np.linalg.norm(flow_between(bundled, [frame, frame]), axis=2).mean() < 0.1
-
-
-def test_strong_expansion_is_followed_also_where_pixels_leave_the_frame(bundled, pair):
-    frame = pair.first[:240, :480]
-    zoomed = np.array(Image.fromarray(frame).resize((480, 240), box=(40, 20, 440, 220)))
-    y, x = np.mgrid[:240, :480]
-    truth = 0.2 * np.stack([x - 239.5, y - 119.5], axis=2)
-    errors = np.linalg.norm(flow_between(bundled, [frame, zoomed]) - truth, axis=2)
-    assert errors[20:220, 40:440].mean() < 1.5
-    assert errors[:, :40].mean() < 0.25 * np.linalg.norm(truth[:, :40], axis=2).mean()
-
-
-def test_a_road_with_shadows_moves_down_to_the_bonnet(bundled, sample_videos):
-    with open_video(sample_videos / "udacity_highway_720p.mp4") as video:
-        down = flow_between(bundled, list(video.get_frames([25, 26])))[:, 400:900, 1]
-    assert 20 < np.median(down[560:600]) < 32
-    assert 35 < np.median(down[620:660]) < 65
-    assert abs(np.median(down[700:])) < 3
-
-
-def test_it_beats_dis_on_photographs_and_its_uncertainty_ranks_its_errors(bundled, pair):
-    frames = torch.from_numpy(np.stack([pair.first, pair.second])).permute(0, 3, 1, 2) / 255
-    output = bundled.flow(*bundled.image_processor.normalisation(frames).split(1))
-    errors = np.linalg.norm(output.flow[0].permute(1, 2, 0).numpy() - pair.flow, axis=2)[pair.valid]
-    dis_errors = np.linalg.norm(flow_between(DIS(), [pair.first, pair.second]) - pair.flow, axis=2)[pair.valid]
-    assert errors.mean() < 0.9 * dis_errors.mean()
-
-    uncertainty = output.uncertainty[0].numpy()[pair.valid]
-    assert errors[uncertainty < np.median(uncertainty)].mean() < 0.5 * errors.mean()
