@@ -1,6 +1,6 @@
 # Everything that makes midway_dinov2_v2 on frozen DINOv2-small, from random weights. The dynamics are pretrained on
-# videos and the flow head on pixels; then both are trained together. The stage `small` is that of midway_pico_flow_v2.
-# `prepare-data midway_dinov2_v2` gets the data of the bundled weights.
+# videos and the flow head on pixels; then both are trained together. The stages `small` and `large` are those of
+# midway_pico_flow_v2. `prepare-data midway_dinov2_v2` gets the data of the bundled weights.
 kind: chain
 description: dynamics, a flow head that reads them, and a segmentation head for frozen DINOv2-small
 license: apache-2.0
@@ -36,12 +36,12 @@ stages:
     kind: flow
     recipe: all_pairs_small
     inputs: &collages {photographs: data.collages.photographs, things: data.collages.things}
-  - name: features
+  - {name: large, kind: flow, recipe: all_pairs_large, start: small, inputs: *collages}
+  - name: flow
     kind: flow
     recipe: all_pairs_features
     start: dynamics
-    inputs: {<<: *collages, small: start.head}
-  - {name: flow, kind: flow, recipe: all_pairs_features_large, start: features, inputs: *collages}
+    inputs: {<<: *collages, large: start.head}
   - name: segmentation
     kind: segmentation
     recipe: segmentation_coco
