@@ -1,6 +1,7 @@
 """The Midway Network as a hub: recognition features and motion from one network.
 
-`flow`, `segment`, `track`, `embed` and `motion` each do one task in one call, on files, images or arrays.
+`flow`, `segment`, `track`, `propagate`, `segment_motion`, `embed` and `motion` each do one task in one call, on files,
+images or arrays.
 
 Names are loaded on first use: `import midway_hub` imports neither torch nor transformers nor timm. It registers
 `model_type: "midway"` with transformers' Auto classes.
@@ -15,10 +16,12 @@ from midway_hub import _moved, _transformers
 from midway_hub._version import __version__
 
 if TYPE_CHECKING:
-    from midway_hub.api import FlowResult, SegmentationResult, TrackResult, embed, flow, motion, segment, track
-    from midway_hub.apply import load_features, load_motion
-    from midway_hub.apply.streaming import MotionStream
     from midway_hub.config import MidwayConfig
+    from midway_hub.inference import load_features, load_motion
+    from midway_hub.inference.functions import embed, flow, motion, propagate, segment, segment_motion, track
+    from midway_hub.inference.results import ArrayResult, FlowResult, SegmentationResult, TrackResult
+    from midway_hub.inference.streaming import MotionStream
+    from midway_hub.media.clip import FrameOrigin
     from midway_hub.media.video import open_video
     from midway_hub.models.auto import load_encoder
     from midway_hub.models.backbone import MidwayBackbone
@@ -26,11 +29,14 @@ if TYPE_CHECKING:
     from midway_hub.outputs import ClipOutput, Features, FlowOutput, Motion, SegmentationOutput
     from midway_hub.processing import MidwayImageProcessor
     from midway_hub.registry import list_models
+    from midway_hub.samples import sample_clip
 
 _NAMES = {
-    "api": "FlowResult SegmentationResult TrackResult embed flow motion segment track",
-    "apply": "MotionStream load_features load_motion",
     "config": "MidwayConfig",
+    "inference": "MotionStream load_features load_motion",
+    "inference.functions": "embed flow motion propagate segment segment_motion track",
+    "inference.results": "ArrayResult FlowResult SegmentationResult TrackResult",
+    "media.clip": "FrameOrigin",
     "media.video": "open_video",
     "models.encoders": "load_encoder",
     "models.network": "MidwayNetwork",
@@ -38,14 +44,17 @@ _NAMES = {
     "outputs": "ClipOutput Features FlowOutput Motion SegmentationOutput",
     "processing": "MidwayImageProcessor",
     "registry": "list_models",
+    "samples": "sample_clip",
 }
 _HOME = {name: module for module, names in _NAMES.items() for name in names.split()}
 
 __all__ = [
+    "ArrayResult",
     "ClipOutput",
     "Features",
     "FlowOutput",
     "FlowResult",
+    "FrameOrigin",
     "MidwayBackbone",
     "MidwayConfig",
     "MidwayImageProcessor",
@@ -64,12 +73,17 @@ __all__ = [
     "load_motion",
     "motion",
     "open_video",
+    "propagate",
+    "sample_clip",
     "segment",
+    "segment_motion",
     "track",
 ]
 
 
 def __getattr__(name: str) -> Any:
+    if name in ("api", "apply"):  # earlier releases imported these packages with the first function
+        return import_module(f"{__name__}.{name}")
     if name not in _HOME:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(_import(f"{__name__}.{_HOME[name]}"), name)

@@ -37,7 +37,7 @@ from midway_hub._progress import speed, told, watched_downloads
 from midway_hub.plugins import explained, load_plugins
 
 if TYPE_CHECKING:
-    from midway_hub import apply
+    from midway_hub import inference
 
 OUT, ERR = Console(), Console(stderr=True)
 MAX_COLUMNS = 100_000
@@ -300,12 +300,12 @@ def step_bars(*, enabled: bool = True) -> Iterator[Callable[..., None]]:
 
 
 @contextmanager
-def extraction_bars(*, enabled: bool = True) -> Iterator[Callable[[apply.Progress], None]]:
+def extraction_bars(*, enabled: bool = True) -> Iterator[Callable[[inference.Progress], None]]:
     """Show how many files are done, and the progress of the current one, as `step_bars` does."""
     with _bars(enabled) as bars, step_bars(enabled=enabled and bars is None) as tell:
         tasks = [bars.add_task("files", total=None), bars.add_task("", total=None)] if bars else []
 
-        def update(event: apply.Progress) -> None:
+        def update(event: inference.Progress) -> None:
             name, files = Path(event.source.name).name, event.file - (event.state == "working")
             if bars:
                 bars.update(tasks[0], total=event.files, completed=files)

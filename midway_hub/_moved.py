@@ -30,28 +30,6 @@ WAS: dict[str, str] = {
     "app.pages": "training.report.tables",
     "app.session": "app.{networks,options,seat,work}",
     "app.tabs": "app.tabs.{camera,features,flow,heatmaps,segmentation,tracks}",
-    "apply": "dense extraction tracks",
-    "apply.extraction": "apply.runner extraction.plan",
-    "apply.feature_files": "extraction.{spool,table}",
-    "apply.features": "extraction.jobs",
-    "apply.flow": "apply.estimates dense.reach",
-    "apply.flow_colours": "apply.flow_files dense.colour_scale",
-    "apply.flow_folder": "apply.flow_files dense.flow_folder",
-    "apply.flow_outputs": "apply.flow_files",
-    "apply.frames": "dense.clips",
-    "apply.jobs": "apply.runner extraction.{processes,results}",
-    "apply.label_folder": "apply.label_files dense.label_folder",
-    "apply.label_outputs": "apply.label_files",
-    "apply.labels": "apply.estimates",
-    "apply.pictures": (
-        "analysis_pictures analysis_pictures.{feature_files,feature_look,perturb_files,touch,trajectory_files}"
-    ),
-    "apply.propagation": "apply.label_files dense.propagated_files",
-    "apply.provenance": "apply.runner extraction.provenance",
-    "apply.sources": "dense.flow_sources",
-    "apply.streaming": "apply.estimates streaming",
-    "apply.tracks": "tracks.{drawing,files}",
-    "apply.writing": "dense.folder_record",
     "cli.analysis": "cli.{analysing,auditing} cli_analysis",
     "cli.commands": "cli.{describing,page} cli_app",
     "cli.adaptation": "cli.{adapting,exploring,fitting}",
@@ -76,6 +54,50 @@ WAS: dict[str, str] = {
     "hub.resolution": "hub.{heads,local,named,preprocessor}",
     "hub.verify": "identity verify training.evaluation.weights",
     "hub.weight_files": "hub.checksums",
+    "_progress": "apply.writing dense.folder_record",
+    "inference": "apply dense extraction tracks",
+    "inference.collecting": "api.collecting",
+    "inference.comparison": "apply.comparison",
+    "inference.feature_files": "apply.feature_files extraction.{spool,table}",
+    "inference.features": "apply.embeddings",
+    "inference.flow": "apply.{estimates,flow} dense.reach",
+    "inference.functions": "api api.functions",
+    "inference.inputs": "api.inputs",
+    "inference.jobs.arrays": "apply.{extraction,runner} extraction.plan",
+    "inference.jobs.features": "apply.features extraction.jobs",
+    "inference.jobs.flow": "apply.{flow_files,flow_folder} dense.flow_folder",
+    "inference.jobs.lerobot": "apply.lerobot",
+    "inference.jobs.provenance": "apply.{provenance,runner} extraction.provenance",
+    "inference.jobs.records": "apply.{jobs,runner,writing} dense.folder_record extraction.{processes,results}",
+    "inference.jobs.runner": "apply.{jobs,runner} extraction.{processes,results}",
+    "inference.jobs.segmentation": "apply.{label_files,label_folder} dense.label_folder",
+    "inference.keyframes": "apply.keyframes",
+    "inference.labels": "apply.{estimates,labels}",
+    "inference.loading": "api.models",
+    "inference.motion_files": "apply.motion_files",
+    "inference.pictures": (
+        "analysis_pictures analysis_pictures.{feature_files,feature_look,perturb_files,touch,trajectory_files} "
+        "apply.pictures"
+    ),
+    "inference.queries": "api.queries",
+    "inference.reliability": "apply.reliability",
+    "inference.results": "api api.results",
+    "inference.streaming": "apply.{estimates,streaming} streaming",
+    "inference.writers": "apply.{flow_files,flow_outputs}",
+    "media.clip": "apply.frames dense.clips",
+    "media.outputs": "apply.writing dense.folder_record",
+    "media.sources": "apply.sources dense.flow_sources",
+    "media.video.images": "apply.frames dense.clips",
+    "visualization.flow": "apply.{flow_colours,flow_files} dense.colour_scale",
+    "visualization.labels": "apply.{label_files,label_outputs}",
+    "visualization.tracks": "apply.tracks tracks.{drawing,files}",
+    "inference.compat": (
+        "apply.{comparison,embeddings} "
+        "apply dense extraction tracks "
+        "apply.{estimates,flow,flow_files,flow_folder,flow_outputs,keyframes,label_files} "
+        "apply.{label_folder,label_outputs,labels,propagation,tracks} "
+        "dense.{flow_folder,label_folder,propagated_files,reach} tracks.{drawing,files}"
+    ),
     "live": "explore.live",
     "live.recording": "live.{files,pictures}",
     "live.sources": "live.sharing",
@@ -262,6 +284,7 @@ WAS: dict[str, str] = {
 MOVED_NAMES: dict[str, dict[str, str]] = {
     "hub.cards": {"hub.credits": "origin_of origin_of_repository", "hub.upload": "push_folder push_to_hub"},
     "hub.resolution": {"hub.checkpoints": "resolve resolve_part"},
+    "models.auto": {"inference.compat": "load_default"},
     "models.devices": {
         "models.compilation": "as_written blocks compile_blocks",
         "models.precision": "RUN_IN best_precision checked_precision explain_precision native_bfloat16",
@@ -280,6 +303,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "models.heads.segmentation": "SegmentationHeadConfig",
         "models.rules": "Rule SWITCH between check is_number one_of several",
     },
+    "motion_masks": {"inference.compat": "write_moving", "visualization.labels": "overlay_moving"},
     "models.layers": {"models.layers.rope": "RopeAttention RopeBlock grid_places rotated rotation"},
     "models.pretrained": {
         "hub.weight_files": "count_blocks",
@@ -344,10 +368,15 @@ class _Loader(Loader):
         warnings.warn(f"{module.__name__} has moved to {homes}", DeprecationWarning, stacklevel=2)
 
         def find(name: str) -> Any:
+            if name == "__all__" and all(hasattr(home, name) for home in map(import_module, self.homes)):
+                return [each for home in map(import_module, self.homes) for each in home.__all__]
+            is_old_module = f"{module.__name__}.{name}".removeprefix("midway_hub.") in HOMES
             if not name.startswith("__"):
                 for home in map(import_module, self.homes):
-                    if hasattr(home, name):
+                    if hasattr(home, name) and not (is_old_module and isinstance(getattr(home, name), ModuleType)):
                         return getattr(home, name)
+            if is_old_module:
+                return import_module(f"{module.__name__}.{name}")
             raise AttributeError(f"{module.__name__} has moved to {homes}, which has no {name!r}")
 
         module.__getattr__ = find  # type: ignore[method-assign]

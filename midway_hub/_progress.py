@@ -10,6 +10,13 @@ MB = 10**6
 FIRST, LONGEST = 2.0, 60.0
 """Seconds until the first line, and the longest interval; in between, the elapsed time doubles from line to line."""
 
+Progress = Callable[[str, int, int], None]
+"""Called with the name of a step, how much of it is done, and its total (0: unknown)."""
+
+
+def no_progress(what: str, done: int, total: int) -> None:
+    """Report nothing."""
+
 
 class Lines:
     """Reports the progress of a job to `tell`, a line at a time, at growing intervals."""

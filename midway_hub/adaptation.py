@@ -13,15 +13,16 @@ import torch
 from PIL import Image
 from torch import Tensor
 
-from midway_hub.apply.flow_colours import common_scale
-from midway_hub.apply.frames import as_pixels, open_frames
-from midway_hub.apply.writing import Progress, no_progress
+from midway_hub._progress import Progress, no_progress
+from midway_hub.media.clip import Reading, VideoClip, as_pixels
 from midway_hub.media.drawing import strip
 from midway_hub.media.files import need_empty, need_folder, write_json
 from midway_hub.media.flow import flow_picture
+from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.models.layers.flow import occluded, resize_flow
 from midway_hub.models.layers.flow_losses import census_distance, estimate_losses, photometric, smoothness
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.visualization.flow import common_scale
 
 RECORD = "adaptation.json"
 PICTURE = "adaptation.png"
@@ -141,20 +142,20 @@ def _read_pairs(
 ) -> list[_Pair]:
     """Read at most 50 evenly spaced pairs."""
     multiple = net.flow_head.multiple
-    with open_frames(video, reader=reader, stretch=stretch) as clip:
-        count = len(clip.names) - every
+    with VideoClip.open(video, Reading(reader=reader, stretch=stretch)) as clip:
+        count = len(clip.numbers) - every
         if count < MIN_PAIRS:
             raise ValueError(
                 f"{video} has only {max(count, 0)} frame pairs at a stride of {every}; at least {MIN_PAIRS} are "
                 "needed. Use a longer video or a smaller --every"
             )
-        wanted = sorted({int(index) for index in np.linspace(0, count - 1, min(MAX_PAIRS, count)).round()})
+        wanted = evenly_spaced(count, MAX_PAIRS)
         seen: dict[int, Tensor] = {}
-        for index, frame in enumerate(clip.frames(full_depth=True)):
+        for index, frame in enumerate(clip):
             if index in wanted or index - every in wanted:
-                side = min(SHORT_SIDE, *frame.shape[:2]) if size is None else size
+                side = min(SHORT_SIDE, *clip.size) if size is None else size
                 processor = net.image_processor.with_short_side(side, multiple=1)
-                pixels = processor([frame])["pixel_values"].to(net.device, net.dtype)
+                pixels = processor([frame.pixels])["pixel_values"].to(net.device, net.dtype)
                 height, width = (side // multiple * multiple for side in pixels.shape[-2:])
                 if min(height, width) < 2 * multiple:
                     shown = "×".join(map(str, pixels.shape[-2:]))
@@ -163,7 +164,7 @@ def _read_pairs(
                         f"{2 * multiple} pixels"
                     )
                 seen[index] = pixels[..., :height, :width]
-                progress("reading", index + 1, len(clip.names))
+                progress("reading", index + 1, len(clip.numbers))
     return [
         _Pair(torch.stack([seen[index], seen[index + every]]), (clip.times[index], clip.times[index + every]))
         for index in wanted

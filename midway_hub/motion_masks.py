@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import copy
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from importlib.resources import files
 from itertools import product
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import torch
@@ -18,19 +16,16 @@ import torch.nn.functional as F
 from PIL import Image
 from torch import Tensor
 
-from midway_hub.apply.flow import flow_between
-from midway_hub.apply.frames import Clip, open_frames
-from midway_hub.apply.writing import Progress, check_places, folder_of_one_run, no_progress, save_picture
+from midway_hub._moved import moved_names
 from midway_hub.media.drawing import plotted
-from midway_hub.media.files import no_empty_folder
-from midway_hub.models.flow_peers import FlowPeer
+from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.models.layers.pooling import adaptive_average_pool
 from midway_hub.models.motion_segmenter import MotionSegmenter, is_segmenter, masks_of
-from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.processing.validation import lengths
 
 logger = logging.getLogger("midway_hub")
+__getattr__ = moved_names(__name__)
 
 # -- how much of the flow masks explain, each by a quadratic motion model (section 3.1) -------------------------------
 RIDGE = 1e-10  # ridge term of the normal equations, per pixel, so that empty masks have a solution: zero motion
@@ -321,7 +316,7 @@ def sides_of(net: MotionSegmenter, moves: Moves) -> Sides:
 
 def chosen_frames(count: int) -> list[int]:
     """Return at most 24 evenly spaced frame numbers."""
-    return sorted({int(number) for number in np.linspace(0, count - 1, min(count, MAX_FRAMES)).round()})
+    return evenly_spaced(count, MAX_FRAMES)
 
 
 def adapted(
@@ -363,112 +358,8 @@ def adapted(
     return trained.requires_grad_(False).eval()
 
 
-# -- files -------------------------------------------------------------------------------------------------------------
-OVERLAY, MASKS, PLOT = "overlay.mp4", "masks", "explained.png"
-COLOUR, GREY, EDGE, OPACITY = (255, 64, 64), (130, 130, 135), (255, 255, 255), 0.45
-FLOW_SIDE = 160  # short side in pixels of the frames that flow is estimated on
-
-
-def overlay_moving(frame: np.ndarray, moving: np.ndarray) -> Image.Image:
-    """Colour the moving pixels (H, W) bool of a frame (H, W, 3) uint8, outline them, and darken the rest."""
-    pixels = frame.astype(np.float32)
-    tinted = np.where(moving[..., None], (1 - OPACITY) * pixels + OPACITY * np.array(COLOUR), 0.65 * pixels)
-    inner = moving.copy()
-    for _ in range(max(1, min(moving.shape) // 240)):
-        beyond = np.pad(inner, 1, mode="edge")
-        inner = inner & beyond[:-2, 1:-1] & beyond[2:, 1:-1] & beyond[1:-1, :-2] & beyond[1:-1, 2:]
-    tinted[moving & ~inner] = EDGE
-    return Image.fromarray(tinted.round().astype(np.uint8))
-
-
-def write_moving(
-    net: MotionSegmenter,
-    video: str | Path,
-    out: str | Path,
-    *,
-    estimator: MidwayNetwork | FlowPeer,
-    steps: int = STEPS,
-    lr: float = 1e-4,
-    short_side: int = SHORT_SIDE,
-    every: int = 1,
-    reader: str = "auto",
-    stretch: bool = False,
-    seed: int = 0,
-    progress: Progress = no_progress,
-) -> dict[str, Any]:
-    """Segment the moving objects of a video.
-
-    Args:
-        video: A video file, or a folder of numbered frames.
-        out: Folder for overlay.mp4, masks/ (a .png per frame, white where something moves) and explained.png.
-        estimator: Estimates flow: a network with a flow head, or another estimator.
-        steps: Steps of test-time adaptation; 0: none.
-        short_side: Short side in pixels of the segmenter's input.
-        stretch: Map the clip's value range to [0, 1], for 16-bit frames that use a narrow one.
-
-    Raises:
-        NothingMovesError: The video has one frame, nothing moves in it, or no flow is known.
-        ValueError: The folder holds masks of another run, or an option is out of range.
-    """
-    folder = Path(out)
-    check_places([video], [folder])
-    with no_empty_folder(folder / MASKS), open_frames(video, every=every, reader=reader, stretch=stretch) as clip:
-        size, frames = _frames_for_flow(clip, short_side, net.patch_size)
-        folder.mkdir(exist_ok=True)
-        folder_of_one_run(folder / MASKS, (f"{name}.png" for name in clip.names))
-
-        def flow(one: int, other: int) -> np.ndarray:
-            return np.moveaxis(flow_between(estimator, [frames[one], frames[other]]), -1, 0)
-
-        moves = Moves.gathered(net, frames, flow, size, progress=partial(progress, "flow"))
-        net = adapted(net, moves, steps=steps, lr=lr, seed=seed, progress=partial(progress, "learning"))
-        marked: list[Marked] = []
-        for frame in clip.frames(full_depth=True):
-            marked.append(mark(net, frame, size))
-            progress("masks", len(marked), len(frames))
-        sides, shares = moving_sides(marked, sides_of(net, moves)), list[float]()
-
-        def pictures() -> Iterator[np.ndarray]:
-            for name, frame, each, side in zip(clip.names, clip.frames(), marked, sides, strict=True):
-                moving = each.moving(side, (frame.shape[0], frame.shape[1]))
-                shares.append(float(moving.mean()))
-                save_picture(Image.fromarray(np.where(moving, 255, 0).astype(np.uint8)), folder / MASKS / f"{name}.png")
-                yield np.asarray(overlay_moving(frame, moving))
-
-        clip.write(folder / OVERLAY, pictures(), lambda done: progress("overlay", done, len(frames)))
-        explained = explained_shares(net, moves)
-        plot = plot_explained([number * every for number in chosen_frames(len(frames))], explained)
-        save_picture(plot, folder / PLOT)
-    return {
-        "overlay": str(folder / OVERLAY),
-        "masks": str(folder / MASKS),
-        "plot": str(folder / PLOT),
-        "frames": len(frames),
-        "moving_percent": round(100 * float(np.mean(shares)), 1),
-        "flow_explained_percent": round(100 * float(np.mean(explained["masks"])), 1),
-        "by_one_motion_percent": round(100 * float(np.mean(explained["one motion"])), 1),
-        **clip.notes,
-    }
-
-
-def _frames_for_flow(clip: Clip, short_side: int, patch_size: int) -> tuple[tuple[int, int], list[np.ndarray]]:
-    """Return the size of the segmenter's input, and small frames; those that no flow leads from or to are empty."""
-    needed = {number + gap for number in chosen_frames(len(clip.names)) for gap in (0, *GAPS)}
-    kept, size = list[np.ndarray](), (0, 0)
-    for number, frame in enumerate(clip.frames(full_depth=True)):
-        if not number:
-            size = seen_size((frame.shape[0], frame.shape[1]), short_side, patch_size)
-            small = (round(size[1] * FLOW_SIDE / min(size)), round(size[0] * FLOW_SIDE / min(size)))
-        kept.append(_resized(frame, small) if number in needed else np.empty(0))
-    return size, kept
-
-
-def _resized(frame: np.ndarray, size: tuple[int, int]) -> np.ndarray:
-    """Resize a frame (H, W, 3), uint8 or float32 in [0, 1], to a width and height."""
-    if frame.dtype == np.uint8:
-        return np.asarray(Image.fromarray(frame).resize(size, Image.Resampling.BICUBIC))
-    channels = [Image.fromarray(frame[..., channel]).resize(size, Image.Resampling.BICUBIC) for channel in range(3)]
-    return np.stack([np.asarray(channel) for channel in channels], axis=-1).clip(0, 1)
+# -- what the masks explain --------------------------------------------------------------------------------------------
+COLOUR, GREY = (255, 64, 64), (130, 130, 135)
 
 
 @torch.no_grad()

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import cycle
 from pathlib import Path
 
 import cv2
@@ -24,8 +25,8 @@ from rich.console import Console
 from rich.progress import track
 from rich.table import Table
 
+import midway_hub as mh
 from midway_hub import MidwayNetwork
-from midway_hub.apply import flow_between
 from midway_hub.media.drawing import strip
 from midway_hub.media.flow import flow_picture
 from midway_hub.models.flow_peers import DIS, RAFT
@@ -34,7 +35,7 @@ from midway_hub.training.evaluation.flow import LatentFlow
 from midway_hub.training.evaluation.point_flow import GAPS, PointPair, point_flow_strip, point_pairs
 from midway_hub.training.evaluation.tapvid_data import open_tracks
 
-MODELS = ("midway_pico_flow", "midway_dinov2", "midway_pico_flow_v2")
+MODELS = ("midway_pico_flow_v2", "midway_pico_flow_v2:2", "midway_dinov2_v2")
 TIMED_SIZE = (640, 480)  # width and height
 REMOVED = (0.0, 0.05, 0.1, 0.2, 0.5, 0.8)  # shares of the pixels, for the sparsification curve
 WORST = 10  # pairs that are drawn
@@ -117,11 +118,13 @@ def median_seconds(cases: Mapping[str, Callable[[], object]], rounds: int) -> di
 
 
 def time_models(models: Mapping[str, Model], pair: FlowSample, rounds: int) -> dict[str, float]:
-    """Time everything from two uint8 frames to flow in NumPy."""
+    """Time everything from uint8 frames to flow in NumPy: for a pair, and for the next frame of a video."""
     frames = [np.array(Image.fromarray(frame).resize(TIMED_SIZE)) for frame in (pair.first, pair.second)]
     cases: dict[str, Callable[[], object]] = {"DIS": partial(DIS(), *frames)}
     for name, model in models.items():
-        cases[name] = partial(flow_between, model.net, frames, size=min(TIMED_SIZE), updates=model.updates)
+        options = {"model": model.net, "size": "original", "iterations": model.updates, "progress": False}
+        cases[name] = partial(mh.flow, *frames, **options)
+        cases[f"{name}, video"] = partial(next, mh.flow(cycle(frames), stream=True, **options))
     cases["RAFT-small"] = partial(RAFT("small"), *frames)
     return median_seconds(cases, rounds)
 
@@ -129,7 +132,8 @@ def time_models(models: Mapping[str, Model], pair: FlowSample, rounds: int) -> d
 def error_table(errors: Mapping[str, Errors], pairs: Pairs, seconds: Mapping[str, float]) -> Table:
     datasets = sorted({dataset for dataset, _ in pairs})
     headings = [f"{dataset} ({sum(key[0] == dataset for key in pairs)})" for dataset in datasets]
-    table = Table("", *headings, "geometric mean over DIS", "wins", "time over DIS", title="End-point error in pixels")
+    times = ("time over DIS", "per frame of a video")
+    table = Table("", *headings, "geometric mean over DIS", "wins", *times, title="End-point error in pixels")
     for name, by_pair in errors.items():
         means = [statistics.mean(by_pair[key] for key in pairs if key[0] == dataset) for dataset in datasets]
         ratios = [by_pair[key] / errors["DIS"][key] for key in pairs]
@@ -138,7 +142,7 @@ def error_table(errors: Mapping[str, Errors], pairs: Pairs, seconds: Mapping[str
             *(f"{mean:.2f}" for mean in means),
             f"{statistics.geometric_mean(ratios):.3f}",
             f"{sum(ratio < 1 for ratio in ratios)} of {len(ratios)}",
-            f"{seconds[name] / seconds['DIS']:.1f}",
+            *(f"{seconds.get(case, seconds[name]) / seconds['DIS']:.1f}" for case in (name, f"{name}, video")),
         )
     return table
 

@@ -12,8 +12,8 @@ from pathlib import Path
 import numpy as np
 
 from midway_hub import MidwayNetwork, open_video
-from midway_hub.apply import clip_flow
 from midway_hub.cli.options import load_estimator
+from midway_hub.inference.flow import estimate_flow
 from midway_hub.media.flow import read_flow
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.registry import FLOW_MODEL
@@ -29,14 +29,14 @@ def notes_by_group(estimator: MidwayNetwork | FlowPeer, listings: list[Path]) ->
     notes = defaultdict(list)
     with open_video(sample_clip()) as video:
         frames = (frame for _, batch in video.iterate() for frame in batch)
-        for target, estimate in enumerate(clip_flow(estimator, frames), start=1):
+        for target, estimate in enumerate(estimate_flow(estimator, frames), start=1):
             notes["cuts" if target in CUTS else "pairs within a scene"].append(estimate.out_of_reach)
 
     for listing in listings:
         for line in listing.read_text(encoding="utf-8").splitlines():
             first, second, flow = (listing.parent / name for name in line.split())
             truth = read_flow(flow)
-            (estimate,) = clip_flow(estimator, [first, second])
+            (estimate,) = estimate_flow(estimator, [first, second])
             error = np.linalg.norm(estimate.flow - truth.flow, axis=-1)[truth.valid].mean()
             if error < GOOD_ERROR:
                 group = f"error below {GOOD_ERROR} px"

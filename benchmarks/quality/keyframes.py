@@ -15,9 +15,9 @@ from pathlib import Path
 
 import numpy as np
 
+import midway_hub as mh
 from midway_hub import MidwayNetwork
-from midway_hub.apply import clip_labels
-from midway_hub.apply.keyframes import DEFAULT_INTERVAL
+from midway_hub.inference.keyframes import DEFAULT_INTERVAL
 from midway_hub.media.finding import files_in
 from midway_hub.media.labels import read_label_map
 from midway_hub.registry import BEST_MODEL
@@ -52,8 +52,13 @@ def mean_iou(counts: np.ndarray) -> float:
 def compare(net: MidwayNetwork, video: Path, intervals: list[int], classes: int) -> None:
     """Print mIoU and speed of every interval."""
     images = files_in(video / "images")
-    streams = {interval: clip_labels(net, images, keyframes=interval) for interval in (1, *intervals)}
-    list(clip_labels(net, images[:2], keyframes=2))  # loads the flow head, and warms up
+    streams = {
+        interval: (
+            each.labels for each in mh.segment(images, model=net, keyframes=interval, stream=True, progress=False)
+        )
+        for interval in (1, *intervals)
+    }
+    mh.segment(images[:2], model=net, keyframes=2)  # loads the flow head, and warms up
 
     seconds = defaultdict(float)
     counts = defaultdict(int)

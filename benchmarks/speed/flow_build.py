@@ -28,13 +28,17 @@ from rich.console import Console
 from rich.table import Table
 
 from midway_hub import MidwayNetwork
-from midway_hub.apply import clip_flow, flow_between, write_video_flow
+from midway_hub.inference.flow import FlowOptions, estimate_flow, predict_ahead
+from midway_hub.inference.inputs import first_frames
+from midway_hub.inference.writers import write_flow_video
+from midway_hub.media.clip import VideoClip
 from midway_hub.media.video import open_video
 from midway_hub.models.flow_peers import FlowPeer, make_peer
 from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL
 from midway_hub.samples import sample_clip
 from midway_hub.training.data.flow import PhotographedFlow, build_flow_dataset
 from midway_hub.training.data.flow.files import FlowSample
+from midway_hub.visualization.flow import FlowLook
 
 PAIR, LARGE = (480, 640), (720, 1280)
 FIRST_FRAME = 137  # of a textured shot of the sample clip
@@ -50,7 +54,7 @@ def clip(size: tuple[int, int], frames: int) -> list[np.ndarray]:
 
 def run(net: MidwayNetwork | FlowPeer, frames: Sequence[np.ndarray], **options: Any) -> None:
     """Estimate the flow of a clip as `midway-hub flow` does."""
-    for _ in clip_flow(net, frames, **options):
+    for _ in estimate_flow(net, frames, FlowOptions(**options)):
         pass
 
 
@@ -77,7 +81,7 @@ def curve(net: MidwayNetwork, dis: FlowPeer, samples: Sequence[FlowSample], roun
         errors = []
         for each in samples:
             size = None if name == "DIS" else round(float(name) * min(each.valid.shape))
-            flow = flow_between(net if size else dis, [each.first, each.second], size=size)
+            flow = next(estimate_flow(net if size else dis, [each.first, each.second], FlowOptions(size))).flow
             errors.append(np.linalg.norm(flow - each.flow, axis=2)[each.valid].mean())
         found.add_row(name, *(f"{value:.2f}" for value in (*(t[name] / t["DIS"] for t in times), *errors)))
     return found
@@ -96,6 +100,11 @@ def _peak(model: str, threads: int) -> float:
     before = process_memory("VmRSS")
     run(net, frames)
     return (process_memory("VmHWM") - before) / 2**10
+
+
+def write_video(net: MidwayNetwork | FlowPeer, video: str, out: str) -> None:
+    with VideoClip.open(video) as frames:
+        write_flow_video(predict_ahead(net, frames), first_frames(frames, "flow"), out, FlowLook())
 
 
 def spin() -> None:
@@ -123,7 +132,7 @@ def main() -> None:
     tensors = net.image_processor(frames)["pixel_values"].split(1)
     cases[f"{arguments.model}, net.flow alone"] = partial(torch.inference_mode()(net.flow), *tensors)
     cases[arguments.model] = partial(run, net, frames)
-    cases[f"{arguments.model} --updates 2"] = partial(run, net, frames, updates=2)
+    cases[f"{arguments.model} --iterations 2"] = partial(run, net, frames, iterations=2)
     cases[f"{arguments.model} --size half"] = partial(run, net, frames, size="half")
     cases[arguments.before] = partial(run, MidwayNetwork.from_pretrained(arguments.before), frames)
     console.print(table(cases, arguments.rounds, f"a pair of 480×640, {arguments.threads} threads", 1))
@@ -132,7 +141,7 @@ def main() -> None:
         console.print(curve(net, both["OpenCV DIS"], samples, arguments.rounds))
     if arguments.video:
         with tempfile.TemporaryDirectory() as folder, open_video(arguments.video) as video:
-            write = partial(write_video_flow, video=arguments.video, out=f"{folder}/flow.mp4")
+            write = partial(write_video, video=arguments.video, out=f"{folder}/flow.mp4")
             cases = {name: partial(write, each) for name, each in both.items()}
             console.print(table(cases, 1, "decoding, flow, colours and encoding", len(video) - 1))
     grown = peak_of_720p(arguments.model, arguments.threads)

@@ -32,10 +32,15 @@ from rich.console import Console
 from rich.table import Table
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.apply import extract_features, write_video_labels
+from midway_hub.inference import extract_features
+from midway_hub.inference.labels import SegmentOptions
+from midway_hub.inference.segmentation import predict
+from midway_hub.inference.writers import write_label_video
+from midway_hub.media.clip import VideoClip
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
 from midway_hub.registry import BEST_MODEL
+from midway_hub.visualization.labels import LabelLook
 
 BATCH = 8
 
@@ -134,8 +139,9 @@ def memory_of_segmentation(video: Path, device: torch.device) -> None:
             print(f"{BEST_MODEL}, {done} frames: peak {process_memory('VmHWM') // 1024} MiB", flush=True)
 
     net = MidwayNetwork.from_pretrained(BEST_MODEL, device=device)
-    with tempfile.TemporaryDirectory() as folder:
-        write_video_labels(net, video, Path(folder) / "overlay.mp4", progress=note)
+    with tempfile.TemporaryDirectory() as folder, VideoClip.open(video) as clip:
+        results = predict(net, clip, SegmentOptions())
+        write_label_video(results, clip, Path(folder) / "overlay.mp4", LabelLook(), progress=note)
 
 
 def memory_over_videos(video: Path, times: int) -> str:

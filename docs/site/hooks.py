@@ -31,7 +31,7 @@ REFERENCE = {
         *("midway_hub.models.pretrained.MidwayPreTrainedModel", "midway_hub.models.pretrained.LoadReport"),
         *("midway_hub.list_models", "midway_hub.load_encoder", "midway_hub.registry"),
     ),
-    "Processing files": ("midway_hub.apply", "midway_hub.load_features", "midway_hub.load_motion"),
+    "Processing files": ("midway_hub.inference", "midway_hub.load_features", "midway_hub.load_motion"),
     "Analysis": (
         *("midway_hub.analysis.perturbation", "midway_hub.analysis.tracking"),
         "midway_hub.analysis.propagation",

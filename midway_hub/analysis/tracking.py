@@ -21,8 +21,8 @@ from torch import Tensor
 from midway_hub.analysis.flow_tracking import FlowTracker
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.analysis.tracks import TrackedFrame, checked_inside
+from midway_hub.media.clip import FrameSequence, VideoClip
 from midway_hub.media.files import shown
-from midway_hub.media.video import FrameReader, open_video
 from midway_hub.models.flow_inference import Encode
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import load_frame
@@ -34,7 +34,6 @@ WhenLost = Literal["search", "stop", "ignore"]
 
 MAX_POINTS = 250_000  # each takes about 10 kB
 MAX_SIZE = 8192  # pixels of the short side
-BLOCK_PIXELS = 2**24  # pixels that are decoded at a time when a video is read backward
 NO_FRAMES = "there are no frames to track points in"
 
 
@@ -527,28 +526,6 @@ class PatchTracker:
 # The entry point for all methods
 
 
-class VideoFrames(Sequence[np.ndarray]):
-    """Every k-th frame of an open video as a sequence, which can be read in either direction at constant memory."""
-
-    def __init__(self, video: FrameReader, every: int = 1) -> None:
-        self._video = video
-        self._numbers = range(0, len(video), every)
-        self._block_length = max(1, BLOCK_PIXELS // (video.height * video.width))
-        self._start = 0
-        self._block: Sequence[np.ndarray] | np.ndarray = ()
-
-    def __len__(self) -> int:
-        return len(self._numbers)
-
-    def __getitem__(self, index: Any) -> Any:
-        index = range(len(self))[index]
-        if not 0 <= index - self._start < len(self._block):
-            # Videos decode forwards only, so going backward reads a block that ends at the frame.
-            self._start = max(0, index + 1 - self._block_length) if index < self._start else index
-            self._block = self._video.get_frames(self._numbers[self._start : index + 1], full_depth=True)
-        return self._block[index - self._start]
-
-
 def track_points(
     net: MidwayNetwork,
     frames: str | os.PathLike[str] | Iterable[Any],
@@ -579,7 +556,7 @@ def track_points(
             is reported as lost, unless `backward` is set.
         backward: Also track each point from its frame back to the first. If `frames` is an iterator, the frames up to
             the last query are kept in memory for that.
-        size: Short side in pixels that points are tracked at; None: the original size, which is most accurate.
+        size: Short side in pixels that points are tracked at; None: the original size.
         encoder: A pretrained encoder whose features identify the points; default: the network's own, if it has one.
         **options: As for `TrackOptions`.
 
@@ -648,8 +625,8 @@ def _track(
 ) -> Iterator[TrackedFrame]:
     """Track backward if requested, then forward, and merge both passes."""
     if isinstance(frames, str | os.PathLike):
-        with open_video(frames) as video:
-            yield from _track(new_tracker, VideoFrames(video), queries, backward=backward)
+        with VideoClip.open(os.fspath(frames)) as clip:
+            yield from _track(new_tracker, FrameSequence(clip), queries, backward=backward)
         return
 
     # The backward pass needs random access to the frames up to the last query.

@@ -11,11 +11,12 @@ import av
 import numpy as np
 from PIL import Image
 
-from midway_hub.apply.writing import Progress
+from midway_hub._progress import Progress
 from midway_hub.media.finding import kind_of
 from midway_hub.media.picture_files import read_picture
 from midway_hub.media.tiff import is_tiff_stack
 from midway_hub.media.video import VideoError, open_images, open_video
+from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.media.video.writer import write_video
 from midway_hub.samples import sample_clip
 
@@ -96,7 +97,7 @@ class VideoClip(Clip):
 
     def liveliest(self, length: int) -> int:
         """Return the start of a part of `length` frames with much motion, though not the most, and no cut inside."""
-        starts = np.unique(np.linspace(0, max(0, len(self) - length), PROBES).round().astype(int)).tolist()
+        starts = evenly_spaced(max(1, len(self) - length + 1), PROBES)
         step, found = max(1, round(self.fps / 10)), []
         for start in starts:
             inside = min(length, len(self)) - 1

@@ -10,13 +10,13 @@ import numpy as np
 from markupsafe import Markup
 from PIL import Image
 
-from midway_hub import api
+import midway_hub as mh
+from midway_hub._progress import Progress, no_progress
 from midway_hub.app import figures, overview, pages
 from midway_hub.app.clips import VideoClip, open_sample
-from midway_hub.apply.writing import Progress, no_progress
+from midway_hub.inference.loading import get_model
 from midway_hub.media.drawing import scale_bar, strip
 from midway_hub.media.files import no_empty_folder
-from midway_hub.models.auto import load_default
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import FLOW_MODEL, get_entry, list_models
 from midway_hub.samples import sample_clip as sample_clip  # earlier releases documented it here
@@ -87,9 +87,7 @@ def run_demo(
         clip = open_sample() if video is None else VideoClip(video, video.name)
 
         warnings: list[str] = []
-        net, name = load_default(
-            model, fallback=FLOW_MODEL, warn=warnings.append, device=device, local_files_only=offline
-        )
+        net, name = get_model(model, device, offline=offline, fallback=FLOW_MODEL, warn=warnings.append, keep=False)
         for message in warnings:
             warn(message)
         loaded(name)
@@ -157,18 +155,18 @@ class _Sections:
         image.save(self.out / name)
         return name
 
-    def segmentation(self, result: api.SegmentationResult) -> Markup:
+    def segmentation(self, result: mh.SegmentationResult) -> Markup:
         name = self._save(result.plot(), "segmentation.png")
         return self._section("Segmentation", f"The class of every pixel of frame {self.numbers[0]}.", [name])
 
-    def flow(self, result: api.FlowResult, frames: list[Image.Image]) -> Markup:
+    def flow(self, result: mh.FlowResult, frames: list[Image.Image]) -> Markup:
         images, words = figures.draw_flow(frames, result.flow, result.reliable)
         figures.write_film(self.out / "flow.mp4", images, self.clip, self.numbers)
         between = "consecutive frames" if self.numbers.step == 1 else f"frames that are {self.numbers.step} apart"
         caption = f"The motion of every pixel between {between}, as arrows and as colours. {words}"
         return self._section("Optical flow", caption, ["flow.mp4"])
 
-    def tracks(self, result: api.TrackResult) -> Markup:
+    def tracks(self, result: mh.TrackResult) -> Markup:
         images = (np.asarray(result.plot(position)) for position in range(len(self.numbers)))
         figures.write_film(self.out / "tracks.mp4", images, self.clip, self.numbers)
         visible = result.visible[-1]

@@ -14,24 +14,24 @@ import torch.nn.functional as F
 from PIL import Image
 from torch import Tensor
 
-from midway_hub import api
+import midway_hub as mh
+from midway_hub._progress import Progress, no_progress
 from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.analysis.tracking import PatchPlaces, TrackOptions, track_points
 from midway_hub.analysis.tracks import TrackedFrame, Tracks
 from midway_hub.app.clips import Clip, VideoClip
-from midway_hub.apply.flow_colours import FlowLook, common_length, moving_length, step_above
-from midway_hub.apply.pictures import FeatureLook
-from midway_hub.apply.tracks import DEFAULT_LOOK
-from midway_hub.apply.writing import Progress, no_progress
+from midway_hub.inference.pictures import FeatureLook
 from midway_hub.media.drawing import mark_box, mark_ring, overlay_heat
 from midway_hub.media.flow import draw_arrows
 from midway_hub.media.labels import are_of_worlds
+from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.media.video.writer import write_video
-from midway_hub.models.layers.flow import occluded
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.outputs import Motion
 from midway_hub.registry import BEST_MODEL, offline_flow_models
+from midway_hub.visualization.flow import ColourScale, FlowLook, common_length
+from midway_hub.visualization.tracks import DEFAULT_LOOK
 
 Place = tuple[float, float]  # a point as fractions of a frame's width and height, from the top left
 Panels = list[tuple[str, Image.Image]]  # images with captions
@@ -72,7 +72,7 @@ def choose_moment(net: MidwayNetwork, clip: Clip) -> None:
     near, far = (min(max(1, round(seconds * clip.fps)), last) for seconds in (0.2, 0.4))
     if net.has_flow_head:
         frames = [reduced(frame, 240) for frame in clip.frames(range(clip.source, clip.source + 2))]
-        flow = api.flow(*frames, model=net, progress=no_progress).flow
+        flow = mh.flow(*frames, model=net, progress=no_progress).flow
         moved = max(common_length(flow) / min(frames[0].size), 1e-4)
         near, far = min(near, math.ceil(0.01 / moved)), min(far, math.ceil(0.2 / moved))
     clip.gap, clip.far = near, far
@@ -125,15 +125,6 @@ def film_numbers(clip: Clip, source: int, gap: int, length: int | None = None) -
     return range(source, min(source + length * gap + 1, len(clip)), gap)
 
 
-def occlusions(
-    model: MidwayNetwork | str, frames: Sequence[Image.Image], flows: np.ndarray, progress: Progress = no_progress
-) -> np.ndarray:
-    """Return the pixels (T-1, H, W) that are hidden in the next frame, by comparing `flows` with the backward flow."""
-    backward = api.flow(frames[::-1], model=model, progress=lambda _, *counts: progress("backward flow", *counts))
-    forward, back = (torch.from_numpy(each.copy()).movedim(-1, 1) for each in (flows, backward.flow[::-1]))
-    return occluded(forward, back).numpy()
-
-
 def draw_flow(
     frames: Sequence[Image.Image], flows: np.ndarray, reliable: np.ndarray, hidden: np.ndarray | None = None
 ) -> tuple[list[np.ndarray], str]:
@@ -161,9 +152,9 @@ def draw_flow(
 
 
 def colour_scale(flows: np.ndarray, reliable: np.ndarray) -> float:
-    """Return the displacement in pixels at which colours saturate: that of a typical pair, reliable if any is."""
-    typical = np.median([moving_length(flow) for flow in (flows[reliable] if reliable.any() else flows)])
-    return step_above(float(typical))
+    """Return one scale in pixels for a few pairs: that which the command's video of them ends with."""
+    scale = ColourScale()
+    return [scale.of(flow, reliable=bool(each)) for flow, each in zip(flows, reliable, strict=True)][-1]
 
 
 def unreliable_note(reliable: np.ndarray) -> str:
@@ -324,7 +315,7 @@ def features(
     tell the shots apart instead of the objects in them.
     """
     part = film_numbers(clip, source, gap, max(FILM_FRAMES, count - 1))
-    numbers = [part[position] for position in np.unique(np.linspace(0, len(part) - 1, count).round().astype(int))]
+    numbers = [part[position] for position in evenly_spaced(len(part), count)]
     look, frames, found = FeatureLook(net, size=INPUT_SIDE), [], []
     for done, frame in enumerate(clip.frames(numbers)):
         progress("features", done, len(numbers))

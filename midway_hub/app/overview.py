@@ -8,17 +8,17 @@ from pathlib import Path
 import numpy as np
 from PIL import Image, ImageDraw
 
-from midway_hub import api
+import midway_hub as mh
+from midway_hub._progress import Progress, no_progress
 from midway_hub.analysis.tracks import TrackedFrame
 from midway_hub.app import figures
 from midway_hub.app.clips import Clip
-from midway_hub.apply.tracks import TrackLook
-from midway_hub.apply.writing import Progress, no_progress
 from midway_hub.media.drawing import INK, PAPER, font_for, stacked, strip
 from midway_hub.media.flow import flow_picture
 from midway_hub.media.labels import overlay_labels
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.visualization.tracks import TrackLook
 
 VIDEO_NAME = "overview.mp4"
 GIF_NAME = "overview.gif"
@@ -53,9 +53,9 @@ class Predictions:
     clip: Clip
     numbers: range
     frames: list[Image.Image]
-    segmentation: api.SegmentationResult | None
-    flow: api.FlowResult | None
-    tracks: api.TrackResult | None
+    segmentation: mh.SegmentationResult | None
+    flow: mh.FlowResult | None
+    tracks: mh.TrackResult | None
 
 
 def has_overview(net: MidwayNetwork) -> bool:
@@ -68,20 +68,20 @@ def predict(net: MidwayNetwork, clip: Clip, numbers: range, progress: Progress =
     frames = [figures.reduced(frame, FRAME_SIDE) for frame in clip.frames(numbers)]
     segmentation = None
     if figures.has_real_classes(net):
-        segmentation = api.segment(frames, model=net, keyframes=KEYFRAMES, progress=progress)
+        segmentation = mh.segment(frames, model=net, keyframes=KEYFRAMES, progress=progress)
 
     flow = None
     tracks = None
     width, height = frames[0].size
     side = min(TRACKING_SIDE, width, height)
     if net.has_flow_head:
-        flow = api.flow(frames, model=net, progress=progress)
+        flow = mh.flow(frames, model=net, progress=progress)
         points_per_row = min(width, math.ceil(math.sqrt(GRID_POINTS * width / height)))
-        tracks = api.track(frames, points_per_row, model=net, size=side, progress=progress)
+        tracks = mh.track(frames, points_per_row, model=net, size=side, progress=progress)
     elif net.config.dynamics:
         # The dynamics take a pass per point, so only a few corners are tracked.
         corners = figures.to_pixels(figures.corners(*frames[:2]), frames[0].size)
-        tracks = api.track(frames, corners, model=net, size=side, progress=progress)
+        tracks = mh.track(frames, corners, model=net, size=side, progress=progress)
     return Predictions(clip, numbers, frames, segmentation, flow, tracks)
 
 
@@ -137,7 +137,7 @@ def describe(predictions: Predictions) -> str:
 
 # -- panels ------------------------------------------------------------------------------------------------------------
 def _segmentation_panels(
-    result: api.SegmentationResult, frames: Sequence[Image.Image], size: tuple[int, int], width: int
+    result: mh.SegmentationResult, frames: Sequence[Image.Image], size: tuple[int, int], width: int
 ) -> list[Image.Image]:
     labels = np.asarray(result.labels)
     shares = np.bincount(labels.ravel(), minlength=len(result.names))[: len(result.names)] / labels.size
@@ -149,7 +149,7 @@ def _segmentation_panels(
 
 
 def _flow_panels(
-    result: api.FlowResult, frames: Sequence[Image.Image], size: tuple[int, int], width: int
+    result: mh.FlowResult, frames: Sequence[Image.Image], size: tuple[int, int], width: int
 ) -> list[Image.Image]:
     scale = figures.colour_scale(result.flow, result.reliable)
     panels = []
@@ -174,7 +174,7 @@ def _flow_legend(lines: Sequence[str], width: int) -> Image.Image:
 
 
 def _track_panels(
-    result: api.TrackResult, frames: Sequence[Image.Image], size: tuple[int, int], width: int
+    result: mh.TrackResult, frames: Sequence[Image.Image], size: tuple[int, int], width: int
 ) -> list[Image.Image]:
     style = TrackLook(trail=TRAIL, numbers=False)
     points = (result.tracks + 0.5) * np.divide(size, frames[0].size) - 0.5

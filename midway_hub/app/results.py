@@ -5,11 +5,11 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
-from midway_hub import api
+import midway_hub as mh
+from midway_hub._progress import Progress
 from midway_hub.app import figures, html
 from midway_hub.app.overview import describe, has_overview, predict, write_overview
 from midway_hub.app.session import Session
-from midway_hub.apply.writing import Progress
 from midway_hub.media.drawing import stacked, strip
 from midway_hub.media.labels import class_legend, label_map, most_common, overlay_labels
 from midway_hub.registry import list_models
@@ -57,10 +57,9 @@ def flow(session: Session, progress: Progress, estimator: str, occlusion: bool) 
             images, words = figures.draw_flow(frames, flows, np.ones(1, bool))
         else:
             used = model.net if estimator == HEAD else "dis"
-            result = api.flow(frames, model=used, progress=progress)
-            occluded = figures.occlusions(used, frames, result.flow, progress) if occlusion else None
+            result = mh.flow(frames, model=used, bidirectional=occlusion, progress=progress)
             flows = result.flow
-            images, words = figures.draw_flow(frames, flows, result.reliable, occluded)
+            images, words = figures.draw_flow(frames, flows, result.reliable, result.occluded)
 
         if len(images) == 1:
             image = Image.fromarray(images[0])
@@ -128,7 +127,7 @@ def segmentation(session: Session, progress: Progress, opacity: float) -> str:
 
     with session.uploads.result_folder("segmentation") as folder:
         progress("segment", 0, 1)
-        result = api.segment(frame, model=model.net, size=min(SEGMENTATION_SIDE, *frame.size), progress=False)
+        result = mh.segment(frame, model=model.net, size=min(SEGMENTATION_SIDE, *frame.size), progress=False)
         labels = np.asarray(result.labels)
         shown = most_common(labels, MAX_CLASSES)
         overlay = overlay_labels(frame, labels, result.palette, opacity=opacity)

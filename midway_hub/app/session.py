@@ -20,17 +20,17 @@ import torch
 from torch import nn
 
 from midway_hub._device_lock import device_lock
+from midway_hub._progress import Progress
 from midway_hub.app.clips import Clip, Limits, Uploads, VideoClip
 from midway_hub.app.figures import Pair, Place, choose_moment, has_real_classes
 from midway_hub.app.html import escape, jpeg
-from midway_hub.apply.tracks import DEFAULT_LOOK
-from midway_hub.apply.writing import Progress
+from midway_hub.inference.loading import get_model
 from midway_hub.live import FrameSource, Live, PushedFrames, Recent, View, Watcher
 from midway_hub.live.recording import RecentScale, aligned, tinted
 from midway_hub.live.watching import SHORT_SIDE, LiveMethod
-from midway_hub.models.auto import load_default
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import FLOW_MODEL, RegisteredName, get_entry, list_models
+from midway_hub.visualization.tracks import DEFAULT_LOOK
 
 logger = logging.getLogger("midway_hub")
 
@@ -53,7 +53,7 @@ class LiveOptions:
 class PageOptions:
     """The web app."""
 
-    model: str | None = None  # the model that users start with, as for `load_default`
+    model: str | None = None  # the model that users start with, as for `get_model`
     device: Any = "cpu"  # where networks run
     offline: bool = False  # use cached weights only
     # whether users may load repositories, folders and files: only for those who may read all of the server's files
@@ -200,10 +200,9 @@ class Models:
         self._lock = threading.Lock()
 
     def load_default(self, name: str | None, warn: Callable[[str], None] = logger.warning) -> Model:
-        """Load the model that users start with; see `load_default` for None and the offline fallback."""
+        """Load the model that users start with; see `get_model` for None and the offline fallback."""
         notices: list[str] = []
-        options: dict[str, Any] = {"device": "cpu", "local_files_only": self._offline}
-        net, name = load_default(name, fallback=FLOW_MODEL, warn=notices.append, **options)
+        net, name = get_model(name, "cpu", offline=self._offline, fallback=FLOW_MODEL, warn=notices.append, keep=False)
         for notice in notices:
             warn(notice)
         self._default = Model(name, self._prepared(net), " ".join(notices) or None)
@@ -230,7 +229,7 @@ class Models:
 
     def _load(self, name: str) -> Model:
         source = RegisteredName(name) if name in list_models() else name
-        net = MidwayNetwork.from_pretrained(source, device="cpu", local_files_only=self._offline)
+        net, _ = get_model(source, "cpu", offline=self._offline, keep=False)
         return Model(name, self._prepared(net))
 
     def _prepared(self, net: MidwayNetwork) -> MidwayNetwork:

@@ -46,8 +46,8 @@ def perturb(
       midway-hub perturb a.jpg b.jpg --at 120,80
       midway-hub perturb clip.mp4 --pair 0,5 --at 120,80 --at 40,60
     """
-    from midway_hub.apply.pictures import read_pair, write_perturbation
-    from midway_hub.apply.writing import check_places
+    from midway_hub.inference.pictures import read_pair, write_perturbation
+    from midway_hub.media.outputs import check_places
 
     points = [_two_numbers(text, float, "--at must be X,Y in pixels, such as 120,80") for text in at]
     if len(inputs) == 2:
@@ -124,8 +124,8 @@ def pca(
       midway-hub pca dog.jpg cat.jpg
       midway-hub pca clip.mp4 --every 5 --attention
     """
-    from midway_hub.apply import find_sources
-    from midway_hub.apply.pictures import write_image_features, write_video_features
+    from midway_hub.inference import find_sources
+    from midway_hub.inference.pictures import write_image_features, write_video_features
     from midway_hub.media.finding import files_in
     from midway_hub.media.video.writer import VIDEO_ENDINGS
 
@@ -179,7 +179,7 @@ def trajectories(
     Examples:
       midway-hub trajectories clip.mp4
     """
-    from midway_hub.apply.pictures import write_trajectories
+    from midway_hub.inference.pictures import write_trajectories
 
     side = opt.short_side(size)
     net = runtime.load(model)

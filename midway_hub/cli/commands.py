@@ -29,8 +29,9 @@ from midway_hub.cli import (
 TRAINING_GROUP = "Training (same as python -m midway_hub.training)"
 GROUPS: dict[str, tuple[Callable[..., None], ...]] = {
     "Start here": (web.demo, web.app),
-    "Main tasks": (flow.flow, segmentation.segment, tracking.track, features.features, features.motion),
+    "Main tasks": (flow.flow, segmentation.segment, tracking.track, features.embed, features.motion),
     "More video tasks": (
+        features.features,
         segmentation.propagate,
         segmentation.segment_motion,
         live.live,

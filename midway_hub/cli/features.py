@@ -1,13 +1,13 @@
-"""The `features` and `motion` commands."""
+"""The `embed`, `features` and `motion` commands."""
 
 from pathlib import Path
 from typing import Annotated, Any
 
-from typer import Option
+from typer import Argument, Option
 
 from midway_hub import _console as console
 from midway_hub.cli import options as opt
-from midway_hub.cli.results import counted, exit_after_failures
+from midway_hub.cli.results import counted, exit_after_failures, show
 from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL
 
 LONG_RUN = 75  # seconds; a longer extraction is announced
@@ -16,6 +16,50 @@ MAX_MINUTES = 90  # a longer extraction is stated in hours
 Output = Annotated[Path, opt.out_option("Output folder. For a single input, also a .npy or .npz file.")]
 Encoder = Annotated[str | None, opt.model_option(opt.ANY_ENCODER, default=DEFAULT_MODEL)]
 Model = Annotated[str | None, opt.model_option(default=DEFAULT_MODEL)]
+
+
+def embed(
+    inputs: Annotated[
+        list[str], Argument(help="Images, or one video, folder of images, .txt list, pattern or http(s) URL.")
+    ],
+    out: Annotated[
+        Path, opt.out_option("An .npy file; or an .npz or .csv, with the file, frame and time of every row.")
+    ] = Path("embeddings.npy"),
+    model: opt.BestEncoder = None,
+    size: Annotated[str | None, opt.size_option(str(opt.INPUT_SIDE))] = None,
+    batch: Annotated[
+        int | None,
+        Option(max=opt.MAX_BATCH, help="Batch size in frames.", show_default="8", rich_help_panel=opt.MODEL_PANEL),
+    ] = None,
+    skip_broken: Annotated[
+        bool, Option("--skip-broken", help="Leave out images that cannot be decoded.", rich_help_panel=opt.INPUT_PANEL)
+    ] = False,
+    *,
+    frames: opt.FrameRange,
+    runtime: opt.FastRuntime,
+    as_json: opt.Json = False,
+) -> None:
+    """Compute one embedding per image or frame.
+
+    The embedding is the encoder's CLS token. For patch features, or for many videos in a job that resumes, use
+    `midway-hub features`.
+
+    Examples:
+      midway-hub embed clip.mp4
+      midway-hub embed photos/ -o photos.csv --skip-broken
+    """
+    from midway_hub.inference import functions
+    from midway_hub.inference.results import ArrayResult
+
+    opt.check_last_input(inputs)
+    ArrayResult.check_path(out)
+    files = opt.fetched(inputs)
+    name, net = runtime.load_or_default(model, fallback=DEFAULT_MODEL)
+    with console.step_bars() as bars:
+        options = {"size": opt.size_value(size), "batch": batch, "skip_broken": skip_broken, **vars(frames)}
+        embeddings = functions.embed(files[0] if len(files) == 1 else files, model=net, progress=bars, **options)
+    embeddings.save(out)
+    show({"model": name, "out": str(out), "shape": embeddings.shape}, as_json=as_json)
 
 
 def features(
@@ -49,7 +93,7 @@ def features(
     size: opt.Size = None,
     batch: opt.Batch = 8,
     *,
-    frames: opt.Frames,
+    frames: opt.FrameRange,
     runtime: opt.FastRuntime,
     as_json: opt.Json = False,
 ) -> None:
@@ -63,8 +107,8 @@ def features(
       midway-hub features clip.mp4 -m midway_dinov2
       midway-hub features photos/ -m midway_dinov2 --size 224 --table photos.csv
     """
-    from midway_hub.apply import extract_features, extract_lerobot
-    from midway_hub.apply.feature_files import save_table, table_path
+    from midway_hub.inference import extract_features, extract_lerobot
+    from midway_hub.inference.feature_files import save_table, table_path
 
     # Check the options before anything is loaded.
     plain = (layers, keep, output_format, network, table) == ("", "last,cls", "grid", "teacher", None)
@@ -73,8 +117,8 @@ def features(
             "--format lerobot takes one dataset and cannot be combined with --layers, --keep, --output-format, "
             "--network or --table"
         )
-    if format == "lerobot" and frames.stretch:
-        raise ValueError("--stretch does not apply to --format lerobot; remove it")
+    if format == "lerobot" and (frames.stretch or frames.start or frames.end):
+        raise ValueError("--stretch, --start and --end do not apply to --format lerobot; remove them")
     if table is not None and out.suffix == ".npy" and not out.is_dir():
         raise ValueError(f"--table needs timestamps, which {out} cannot store; use -o {out.stem}.npz")
     if table is not None and table_path(table).resolve().is_relative_to(out.resolve()):
@@ -89,7 +133,7 @@ def features(
     if format != "lerobot":
         inputs = opt.fetched(inputs)
         if size is None and not runtime.compiled:
-            _announce_long_run(net, inputs, out, every=frames.every, batch=batch, reader=frames.reader)
+            _announce_long_run(net, inputs, out, batch=batch, **vars(frames))
 
     processor = net.image_processor if size is None else net.image_processor.with_short_side(side)
     with console.extraction_bars() as progress:
@@ -125,7 +169,7 @@ def motion(
     size: opt.Size = None,
     batch: opt.Batch = 8,
     *,
-    frames: opt.Frames,
+    frames: opt.FrameRange,
     runtime: opt.FastRuntime,
     as_json: opt.Json = False,
 ) -> None:
@@ -138,7 +182,7 @@ def motion(
       midway-hub motion clip.mp4 -m midway_dinov2
       midway-hub motion a.png b.png -o motion.npz
     """
-    from midway_hub.apply import extract_motion
+    from midway_hub.inference import extract_motion
 
     side = opt.short_side(size)
     name, net = load_or_small(runtime, model)
@@ -167,7 +211,7 @@ def load_or_small(runtime: opt.Runtime, model: str | None) -> tuple[str, Any]:
 
 def _announce_long_run(net: Any, inputs: list[str], out: Path, **options: Any) -> None:
     """If a single video takes long at its original size, say how long, and which size takes about a minute."""
-    from midway_hub.apply.features import forecast_features
+    from midway_hub.inference.jobs.features import forecast_features
     from midway_hub.media.finding import kind_of
 
     video = Path(inputs[0])

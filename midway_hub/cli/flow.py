@@ -1,7 +1,7 @@
 """The `flow` command."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any
@@ -112,7 +112,7 @@ def flow(
         ),
     ] = None,
     *,
-    frames: opt.Frames,
+    frames: opt.FrameRange,
     runtime: opt.FastRuntime,
     as_json: opt.Json = False,
 ) -> None:
@@ -126,9 +126,14 @@ def flow(
       midway-hub flow a.png b.png -o flow.flo -m midway_dinov2
       midway-hub flow videos/ -o flow/ --format npy --bidirectional
     """
-    from midway_hub.apply import FlowLook, find_flow_sources, write_flow_folder, write_pair_flow, write_video_flow
-    from midway_hub.apply.comparison import compare_pair, compare_video, options_by_kind
-    from midway_hub.apply.flow_folder import recorded_request
+    from midway_hub.inference.comparison import Comparison
+    from midway_hub.inference.flow import FlowOptions, predict, predict_ahead
+    from midway_hub.inference.inputs import first_frames, open_source
+    from midway_hub.inference.jobs.flow import run_flow_job
+    from midway_hub.inference.jobs.records import recorded_request
+    from midway_hub.inference.writers import write_flow_pair, write_flow_video
+    from midway_hub.media.sources import RECORD, Source, find_flow_sources
+    from midway_hub.visualization.flow import FlowLook
 
     # Decide what is read and written.
     if out is None:
@@ -147,6 +152,8 @@ def flow(
         )
     if several and not to_folder:
         raise ValueError(f"-o {out} is one file, but there are several videos or pairs; use a folder: -o {out.stem}")
+    if bidirectional and clip and not to_folder and compare is None:
+        raise ValueError(f"backward flow and occlusions are separate files, but {out} is one video; name a folder")
     changes_layout = bidirectional or kitti or preview or arrows or side_by_side is not None or not legend
     if compare is not None and (to_folder or changes_layout):
         raise ValueError(
@@ -156,7 +163,7 @@ def flow(
     look = FlowLook(largest=max_flow, arrows=arrows, legend=legend, beside=side_by_side)
 
     # Decide how flow is estimated. Options that are not given keep the values that the output folder was started with.
-    recorded = recorded_request(out) if to_folder and not overwrite else {}
+    recorded = recorded_request(out, RECORD) if to_folder and not overwrite else {}
     name = model or FLOW_MODEL
     others = [] if compare is None else _compared_names(compare, name)
     _check_checkpoint_options([name, *others], runtime, fast=fast)
@@ -166,17 +173,16 @@ def flow(
         size = "half" if fast else "default"
     if fast:
         console.warning(f"--fast uses --size {size} --dtype {runtime.dtype}")
-    estimation: dict[str, Any] = {
-        "size": size if size in ("default", "half") else opt.short_side(size),
-        "tile": opt.tile_of(tile),
-        "overlap": overlap,
-    }
-    if iterations is not None:
-        if iterations < 1:
-            raise ValueError(f"--iterations must be at least 1, got {iterations}")
-        estimation["updates"] = iterations
-    if bidirectional:
-        estimation["both"] = True
+    if iterations is not None and iterations < 1:
+        raise ValueError(f"--iterations must be at least 1, got {iterations}")
+    options = FlowOptions(
+        size=None if size == "default" else "half" if size == "half" else opt.size_value(size),
+        iterations=iterations,
+        bidirectional=bidirectional,
+        tile=opt.tile_of(tile),
+        overlap=overlap,
+    )
+    reading = frames.reading()
 
     resumed = None
     if model is None and "network_sha256" in recorded:
@@ -185,27 +191,29 @@ def flow(
     name, net = resumed or (name, runtime.estimator(name))
     nets = {name: net, **{other: runtime.estimator(other) for other in others}}
 
+    source = Source(sources[0].paths, "", "video" if clip else "pair")
     with console.step_bars() as bars:
-        reading: dict[str, Any] = {**vars(frames), "progress": bars}
         if to_folder:
             formats = [each.strip() for each in format.split(",")]
-            written = write_flow_folder(
-                net, sources, out, formats=formats, overwrite=overwrite, look=look, **reading, **estimation
-            )
-            facts = written.facts()
-        elif compare is not None and clip is None:
-            estimators = options_by_kind(nets, estimation)
-            facts = compare_pair(estimators, sources[0].pairs[0], out, largest=max_flow, stretch=frames.stretch)
+            job: dict[str, Any] = {"formats": formats, "look": look, "overwrite": overwrite, "progress": bars}
+            facts = run_flow_job(net, sources, out, options, reading, **job).facts()
         elif clip is None:
-            pair = sources[0].pairs[0]
-            facts = write_pair_flow(
-                net, pair, out, kitti=kitti, picture=preview, look=look, stretch=frames.stretch, **estimation
-            )
-        elif compare is not None:
-            facts = compare_video(options_by_kind(nets, estimation), clip, out, largest=max_flow, **reading)
+            pair = open_source(source, reading)
+            if compare is None:
+                files: dict[str, Any] = {"bidirectional": bidirectional, "kitti": kitti, "preview": preview}
+                facts = write_flow_pair(predict(net, pair, options), pair.files, out, look, **files)
+            else:
+                facts = Comparison(nets, options).write_pair(pair, out, largest=max_flow)
+        elif compare is None:
+            with (
+                open_source(source, reading) as video,
+                _split_cpu(net) as workers,
+                closing(predict_ahead(net, video, options, workers=workers)) as results,
+            ):
+                facts = write_flow_video(results, first_frames(video, "flow"), out, look, bars)
         else:
-            with _split_cpu(net) as workers:
-                facts = write_video_flow(net, clip, out, look=look, workers=workers, **reading, **estimation)
+            with open_source(source, reading) as video:
+                facts = Comparison(nets, options).write_video(video, out, largest=max_flow, progress=bars)
 
     compared = None if as_json else facts.pop("compared", None)
     show({"model": name, **facts}, as_json=as_json)
@@ -222,7 +230,7 @@ def _split_cpu(net: Any) -> Iterator[int]:
     """
     import torch
 
-    from midway_hub.apply.flow import pairs_are_independent
+    from midway_hub.inference.flow import pairs_are_independent
 
     threads = torch.get_num_threads()
     if threads < 2 or not pairs_are_independent(net) or net.device.type != "cpu":

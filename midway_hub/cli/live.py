@@ -110,7 +110,7 @@ def live(
         return
 
     from midway_hub.app.session import LiveOptions, PageOptions
-    from midway_hub.apply import choose_device
+    from midway_hub.models.devices import choose_device
 
     headless_options = {"-o": out, "--tracks": tracks, "--points": points, "--seconds": seconds}
     if given := [name for name, value in headless_options.items() if value is not None]:

@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 from typer import Argument, BadParameter, CallbackParam, Context, Option
 
 from midway_hub import _console as console
-from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL, ENCODERS, RegisteredName, get_entry, list_models
+from midway_hub.registry import BEST_MODEL, ENCODERS, RegisteredName, get_entry, list_models
 
 if TYPE_CHECKING:
+    from midway_hub.media.clip import Reading
     from midway_hub.models.heads.flow import Tile
 
 # Upper limits of numeric options. Larger values are refused before anything is loaded. The limits catch typing errors;
@@ -109,6 +110,10 @@ Seed = Annotated[int, Option(help="Random seed.")]
 Inputs = Annotated[list[str], Argument(help="Images, videos, folders, .txt lists of paths, or http(s) URLs.")]
 Video = Annotated[str, Argument(help="A video, a folder of frames, a multi-page TIFF, or an http(s) URL.")]
 Every = Annotated[int, Option(max=MAX_COUNT, help="Use every N-th frame.", rich_help_panel=INPUT_PANEL)]
+Start = Annotated[int, Option(help="Number of the first frame, from 0.", rich_help_panel=INPUT_PANEL)]
+End = Annotated[
+    int | None, Option(help="Stop before this frame.", show_default="the video's end", rich_help_panel=INPUT_PANEL)
+]
 Size = Annotated[str | None, size_option(ORIGINAL)]
 Reader = Annotated[str, Option(help="Video reader: auto, decord, pyav or torchcodec.", rich_help_panel=INPUT_PANEL)]
 Stretch = Annotated[
@@ -161,7 +166,7 @@ class Runtime:
 
     def load_matching(self, digest: str, candidates: Iterable[str]) -> tuple[str, Any] | None:
         """Return the name and network of the first candidate whose weights have a digest, without any download."""
-        from midway_hub.apply.provenance import network_digest
+        from midway_hub.inference.jobs.provenance import network_digest
 
         for name in candidates:
             with suppress(OSError):  # not in the cache
@@ -188,6 +193,19 @@ class Frames:
     stretch: Stretch = False
 
 
+@dataclass(frozen=True)
+class FrameRange(Frames):
+    """`Frames` from a start to an end."""
+
+    start: Start = 0
+    end: End = None
+
+    def reading(self) -> Reading:
+        from midway_hub.media.clip import Reading
+
+        return Reading(**vars(self))
+
+
 # -- values ------------------------------------------------------------------------------------------------------------
 def short_side(text: str | None, *, default: int | None = None) -> int | None:
     """Parse the value of --size to pixels; None means the original size."""
@@ -198,6 +216,11 @@ def short_side(text: str | None, *, default: int | None = None) -> int | None:
     if not text.isdecimal() or not 1 <= int(text) <= MAX_SIDE:
         raise ValueError(f"--size must be the short side in pixels (1 to {MAX_SIDE}) or '{ORIGINAL}'; got {text!r}")
     return int(text)
+
+
+def size_value(text: str | None) -> int | Literal["original"] | None:
+    """Parse the value of --size to that of the functions' `size`."""
+    return None if text is None else short_side(text) or "original"
 
 
 def original_side(path: str | Path, reader: str) -> int:
@@ -264,29 +287,15 @@ def load_network(model: str, **options: Any) -> Any:
 
 
 def _load(
-    model: str | None,
-    *,
-    device: str | None,
-    offline: bool,
-    dtype: str = "float32",
-    compiled: bool = False,
-    fallback: str = DEFAULT_MODEL,
+    model: str | None, *, device: str | None, dtype: str = "float32", compiled: bool = False, **options: Any
 ) -> tuple[str, Any]:
-    """Return the name and the network that `load_default` chooses, and show the progress of downloads."""
-    from midway_hub.models.auto import load_default
-    from midway_hub.models.devices import choose_device
+    """Return the name and the network that `get_model` chooses, and show the progress of downloads."""
+    from midway_hub.inference.loading import get_model
     from midway_hub.models.precision import checked_precision
 
     precision = checked_precision(dtype, "--dtype")
     with console.download_lines():
-        net, name = load_default(
-            model,
-            fallback=fallback,
-            warn=console.warning,
-            dtype=precision,
-            device=choose_device(device),
-            local_files_only=offline,
-        )
+        net, name = get_model(model, device, dtype=precision, warn=console.warning, keep=False, **options)
     if compiled:
         net.compile()
     return name, net
@@ -294,11 +303,11 @@ def _load(
 
 def load_estimator(name: str, *, device: str | None, offline: bool, **precision: Any) -> Any:
     """Load a checkpoint, or another optical flow estimator such as `dis` or `raft_small`."""
-    from midway_hub.models.devices import choose_device
-    from midway_hub.models.flow_peers import is_peer, make_peer
+    from midway_hub.inference.loading import get_estimator
+    from midway_hub.models.flow_peers import is_peer
 
     if is_peer(name):
-        return make_peer(name, device=choose_device(device), download=not offline)
+        return get_estimator(name, device, offline=offline)[0]
     return load_network(name, device=device, offline=offline, **precision)
 
 

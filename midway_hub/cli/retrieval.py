@@ -115,7 +115,7 @@ def search(
       midway-hub search index --like clip.mp4@12.5
       midway-hub search index --like clip.mp4 --by appearance
     """
-    from midway_hub.apply.writing import check_places, checked_picture, save_picture
+    from midway_hub.media.outputs import check_places, checked_picture, save_picture
     from midway_hub.retrieval.search import MomentIndex, clip_and_time, moment_name, moment_rows
     from midway_hub.retrieval.search import search as find
 
@@ -183,7 +183,7 @@ def curate(
       midway-hub curate index --keep 0.2
       midway-hub train pretrain RECIPE data.source=videos data.path=curated.txt
     """
-    from midway_hub.apply.writing import check_places, checked_picture, save_picture
+    from midway_hub.media.outputs import check_places, checked_picture, save_picture
     from midway_hub.retrieval.curation import curate as select
     from midway_hub.retrieval.curation import cut_out, write_list
     from midway_hub.retrieval.search import MomentIndex, curated_sheet

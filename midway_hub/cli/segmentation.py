@@ -8,7 +8,7 @@ from typing import Annotated, Any
 from typer import Option
 
 from midway_hub import _console as console
-from midway_hub.analysis.propagation_protocols import DEFAULT_PROTOCOL, FrameSize, adjusted, find_protocol
+from midway_hub.analysis.propagation_protocols import DEFAULT_PROTOCOL, find_protocol
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
 from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL, MOTION_SEGMENTER, get_entry, list_models
@@ -76,7 +76,7 @@ def segment(
     overwrite: opt.Overwrite = False,
     size: Annotated[str | None, opt.size_option(f"{opt.ORIGINAL}; at most 432 for {BEST_MODEL} and --examples")] = None,
     *,
-    frames: opt.Frames,
+    frames: opt.FrameRange,
     runtime: opt.FastRuntime,
     as_json: opt.Json = False,
 ) -> None:
@@ -91,26 +91,18 @@ def segment(
       midway-hub segment clip.mp4 --examples labelled/ --save-head my_head
       midway-hub segment other.mp4 --head my_head
     """
-    from midway_hub.apply import (
-        LabelLook,
-        Source,
-        find_sources,
-        write_image_labels,
-        write_label_folder,
-        write_video_labels,
-    )
+    from midway_hub.inference.jobs.segmentation import run_segmentation_job
+    from midway_hub.inference.labels import SegmentOptions
+    from midway_hub.inference.loading import check_head_options, with_head
+    from midway_hub.inference.segmentation import write_segmentation
+    from midway_hub.media.sources import Source, find_sources
     from midway_hub.media.video.writer import VIDEO_ENDINGS
+    from midway_hub.visualization.labels import LabelLook
 
-    if examples is not None and head is not None:
-        raise ValueError(f"--examples fits a new head and --head loads one; remove either {examples} or {head}")
-    if save_head is not None and examples is None:
-        raise ValueError(f"--save-head {save_head} saves a head fitted to labelled images; add --examples FOLDER")
-    options: dict[str, Any] = {
-        "labels_out": labels,
-        "look": LabelLook(opacity=opacity, legend=legend, beside=side_by_side),
-        "size": None if size is None else opt.short_side(size) or opt.ORIGINAL,
-        "slide": opt.slide_of(slide),
-    }
+    check_head_options(head=head, examples=examples, save_head=save_head)
+    options = SegmentOptions(opt.size_value(size), opt.slide_of(slide), keyframes)
+    reading = frames.reading()
+    look = LabelLook(opacity=opacity, legend=legend, beside=side_by_side)
 
     # Decide what is read and written. A folder of images that is written to a video is a clip of frames.
     if out is None:
@@ -132,41 +124,30 @@ def segment(
     eager = replace(runtime, compiled=False)  # compiled below, together with the new head
     resumed = _load_recorded(eager, out) if resumes else None
     name, net = resumed or eager.load_or_default(model, fallback=DEFAULT_MODEL)
+    with console.download_lines(), console.step_bars(enabled=examples is not None) as bars:
+        fitting: dict[str, Any] = {"examples": examples, "save_head": save_head, "progress": partial(bars, "examples")}
+        net = with_head(net, head=head, offline=runtime.offline, **fitting)
     used = {"model": name}
-    if examples is not None:
-        net = _fit_head(net, examples, save=save_head)
-        used["head"] = f"fitted to {examples}" if save_head is None else str(save_head)
-    elif head is not None:
-        with console.download_lines():
-            net.attach_head(head, task="segmentation", local_files_only=runtime.offline)
-        used["head"] = head
+    if head or examples:
+        used["head"] = head or str(save_head or f"fitted to {examples}")
     if runtime.compiled:
         net.compile()
 
     with console.step_bars() as bars:
-        reading: dict[str, Any] = {**vars(frames), "keyframes": keyframes, "progress": bars}
+        output: dict[str, Any] = {"labels_out": labels, "look": look, "progress": bars}
         if to_folder:
-            facts = write_label_folder(net, sources, out, overwrite=overwrite, **reading, **options).facts()
-        elif sources[0].kind == "image":
-            facts = write_image_labels(net, sources[0].paths[0], out, stretch=frames.stretch, **options)
+            facts = run_segmentation_job(net, sources, out, options, reading, overwrite=overwrite, **output).facts()
         else:
-            facts = write_video_labels(net, sources[0].paths[0], out, **reading, **options)
+            facts = write_segmentation(net, sources[0], out, options, reading, **output)
     show({**used, **facts}, as_json=as_json)
-
-
-def _fit_head(net: Any, examples: Path, *, save: Path | None) -> Any:
-    """Return a copy of a network with a segmentation head fitted to labelled images."""
-    from midway_hub.segmentation import fit_examples
-
-    with console.step_bars() as bars:
-        return fit_examples(net, examples, save=save, progress=partial(bars, "examples"))
 
 
 def _load_recorded(runtime: opt.Runtime, folder: Path) -> tuple[str, Any] | None:
     """Return the name and network of the bundled checkpoint that a folder of overlays was started with, if any."""
-    from midway_hub.apply.label_folder import recorded_request
+    from midway_hub.inference.jobs.records import recorded_request
+    from midway_hub.inference.jobs.segmentation import RECORD
 
-    digest = recorded_request(folder).get("network_sha256")
+    digest = recorded_request(folder, RECORD).get("network_sha256")
     if digest is None:
         return None
     candidates = [name for name in list_models(task="segmentation") if get_entry(name).bundled]
@@ -175,18 +156,21 @@ def _load_recorded(runtime: opt.Runtime, folder: Path) -> tuple[str, Any] | None
 
 def propagate(
     source: opt.Video,
-    labels: Annotated[
+    mask: Annotated[
         Path,
-        Option(help="Masks of the first frame: a PNG of object ids, with 0 for the background and 255 to ignore."),
+        Option(
+            "--mask",
+            "--labels",
+            help="The objects in frame --start: a PNG of their ids, with 0 for the background and 255 to ignore.",
+        ),
     ],
     out: Annotated[Path, opt.out_option("An .mp4 file, or a folder for overlay.mp4 and label maps.")] = Path(
         "propagation.mp4"
     ),
     model: opt.BestEncoder = None,
     binary_masks: Annotated[
-        bool, Option("--binary-masks", help="Read --labels as a single mask, white on black.")
+        bool, Option("--binary-masks", help="Read --mask as one object, white on black, with soft edges.")
     ] = False,
-    start: Annotated[int, Option(help="Index of the labelled frame.")] = 0,
     protocol: Annotated[str, Option(help="Label propagation protocol: dino or cropmae.")] = DEFAULT_PROTOCOL,
     features: Annotated[
         str, Option(help="Features to match: teacher, student, or backward (refined by the dynamics).")
@@ -200,7 +184,7 @@ def propagate(
     legend: opt.Legend = True,
     size: Annotated[str | None, opt.size_option("480 for dino, 480×880 for cropmae")] = None,
     *,
-    frames: opt.Frames,
+    frames: opt.FrameRange,
     runtime: opt.FastRuntime,
     as_json: opt.Json = False,
 ) -> None:
@@ -210,39 +194,24 @@ def propagate(
     per frame; --size 224 is about three times faster, with coarser masks.
 
     Examples:
-      midway-hub propagate clip.mp4 --labels first.png
-      midway-hub propagate frames/ --labels dog.png --binary-masks -o dog/
+      midway-hub propagate clip.mp4 --mask first.png
+      midway-hub propagate frames/ --mask dog.png --binary-masks -o dog/
     """
-    from midway_hub.analysis.propagation import network_features
-    from midway_hub.apply.label_outputs import LabelLook
-    from midway_hub.apply.propagation import write_propagated
+    from midway_hub.inference.masks import PropagateOptions, predict_propagated
+    from midway_hub.inference.writers import write_objects
+    from midway_hub.media.clip import VideoClip
+    from midway_hub.media.outputs import check_places
+    from midway_hub.visualization.labels import LabelLook
 
-    rules = find_protocol(protocol)
-    (video,) = opt.fetched([source])
-    side = None if size is None else opt.short_side(size) or opt.original_side(video, frames.reader)
-    name, net = runtime.load_or_default(model, fallback=DEFAULT_MODEL)
-    if side is not None:
-        patch = net.config.patch_size
-        side = max(side // patch, 1) * patch
-        rules = replace(adjusted(rules, {"size": f"short:{side}"}), size=FrameSize("short", side, patch))
-
-    encode = network_features(net, features, layer=layer)  # type: ignore[arg-type]  # checked by network_features
-    with console.step_bars() as bars:
-        facts = write_propagated(
-            encode,
-            video,
-            labels,
-            out,
-            protocol=rules,
-            binary_masks=binary_masks,
-            start=start,
-            fps=fps,
-            look=LabelLook(opacity=opacity, legend=legend),
-            device=net.device,
-            progress=bars,
-            **vars(frames),
-        )
-    show({"model": name, **facts}, as_json=as_json)
+    find_protocol(protocol)  # refuses an unknown one before the model is loaded
+    check_places([mask], [out])
+    options = PropagateOptions(mask, binary_masks, protocol, features, layer, opt.size_value(size))  # type: ignore[arg-type]
+    look = LabelLook(opacity=opacity, legend=legend)
+    with VideoClip.open(opt.fetched([source])[0], frames.reading()) as clip:
+        name, net = runtime.load_or_default(model, fallback=DEFAULT_MODEL)
+        with console.step_bars() as bars:
+            facts = write_objects(predict_propagated(net, clip, options), clip, out, look, fps=fps, progress=bars)
+        show({"model": name, **facts, "protocol": options.resolve_protocol(net, clip).name}, as_json=as_json)
 
 
 def segment_motion(
@@ -265,7 +234,7 @@ def segment_motion(
     seed: opt.Seed = 0,
     size: Annotated[str, opt.size_option()] = "128",
     *,
-    frames: opt.Frames,
+    frames: opt.FrameRange,
     runtime: opt.Runtime,
     as_json: opt.Json = False,
 ) -> None:
@@ -277,24 +246,15 @@ def segment_motion(
     Examples:
       midway-hub segment-motion clip.mp4
     """
-    from midway_hub.apply import choose_device
-    from midway_hub.motion_masks import load_segmenter, write_moving
+    from midway_hub.inference.masks import MovingOptions, write_moving_objects
+    from midway_hub.media.clip import VideoClip
+    from midway_hub.models.devices import choose_device
+    from midway_hub.motion_masks import load_segmenter
 
-    (source,) = opt.fetched([video])
-    side = opt.short_side(size) or opt.original_side(source, frames.reader)
-    net = load_segmenter(model).to(choose_device(runtime.device))
-    estimator = runtime.estimator(flow)
-    with console.step_bars() as bars:
-        facts = write_moving(
-            net,
-            source,
-            out,
-            estimator=estimator,
-            steps=steps,
-            lr=lr,
-            short_side=side,
-            seed=seed,
-            progress=bars,
-            **vars(frames),
-        )
+    options = MovingOptions(steps, lr, seed, opt.size_value(size))
+    with VideoClip.open(opt.fetched([video])[0], frames.reading()) as clip:
+        net = load_segmenter(model).to(choose_device(runtime.device))
+        estimator = runtime.estimator(flow)
+        with console.step_bars() as bars:
+            facts = write_moving_objects(net, estimator, clip, out, options, bars)
     show({"model": model, "flow_model": flow, **facts}, as_json=as_json)

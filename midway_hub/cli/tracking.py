@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 from typer import Option
 
@@ -32,8 +32,9 @@ def track(
         Path | None, Option(help="Track a grid inside this mask image; about 64 points unless --grid is given.")
     ] = None,
     query_frame: Annotated[
-        int, Option(min=0, help="Index of the frame that the grid, the mask and points without @FRAME refer to.")
-    ] = 0,
+        int | None,
+        Option(min=0, help="The frame of the grid, the mask and points without @FRAME.", show_default="--start"),
+    ] = None,
     backward: Annotated[bool, Option("--backward", help="Also track backward from the query frames.")] = False,
     out: Annotated[
         Path | None, opt.out_option("Video of the tracks: .mp4.", default="tracks.mp4, unless --tracks is given")
@@ -99,7 +100,7 @@ def track(
     ] = 8,
     seed: Annotated[int, Option(help="For dynamics: seed of the perturbations.", rich_help_panel=METHOD_PANEL)] = 0,
     *,
-    frames: opt.Frames,
+    frames: opt.FrameRange,
     runtime: opt.FastRuntime,
     as_json: opt.Json = False,
 ) -> None:
@@ -113,76 +114,73 @@ def track(
       midway-hub track clip.mp4 --grid 20 --tracks tracks.csv
       midway-hub track clip.mp4 --mask dog.png --query-frame 30 --backward
     """
-    from midway_hub.apply import TrackLook, write_video_tracks
-    from midway_hub.apply.writing import check_places
+    from midway_hub.analysis.tracking import TrackOptions
+    from midway_hub.inference.tracking import TrackingOptions, predict
+    from midway_hub.inference.writers import write_tracks
+    from midway_hub.media.clip import VideoClip
+    from midway_hub.media.outputs import check_places
+    from midway_hub.visualization.tracks import TrackLook
 
     if out is None and tracks is None:
         out = Path("tracks.mp4")
     if out is not None and out.suffix.lower() in COORDINATE_SUFFIXES:
         raise ValueError(f"-o is the video of the tracks; to write coordinates, use --tracks {out}")
-    check_places([text for text in points or () if _is_file(text)], (out, tracks))
-    queries, query_frames = _queries(points, query_frame) if points else (None, [query_frame])
-    side = opt.short_side(size)
-    (clip,) = opt.fetched([video])
-    common: dict[str, Any] = {"points": queries, "grid": grid, "tracks_out": tracks, "look": TrackLook(trail=trail)}
+    check_places([*filter(_is_file, points or ()), *([mask] if mask else [])], (out, tracks))
+    query_frame = frames.start if query_frame is None else query_frame
+    queries = _queries(points, query_frame) if points else None
+    tracker = TrackOptions(
+        method=method,  # type: ignore[arg-type]  # checked by TrackOptions
+        level=level,
+        top=top_k,
+        draws=draws,
+        seed=seed,
+        refine=refine,
+        when_lost=when_lost,  # type: ignore[arg-type]
+        occluded_beyond=occlusion_threshold,
+    )
+    look = TrackLook(trail=trail)
+    (source,) = opt.fetched([video])
 
     if fitted is not None:
         from midway_hub.fitting import write_fitted_tracks
 
-        if mask is not None or any(query_frames):
-            raise ValueError("--from tracks points of the first fitted frame; remove --mask, --query-frame and @FRAME")
-        facts = write_fitted_tracks(fitted, clip, out, reader=frames.reader, **common)
+        if mask is not None or query_frame or frames.end or any(frame for _, _, frame in queries or ()):
+            raise ValueError(
+                "--from tracks points of the first fitted frame; remove --mask, --query-frame, @FRAME, --start, --end"
+            )
+        coordinates = None if queries is None else [(x, y) for x, y, _ in queries]
+        facts = write_fitted_tracks(
+            fitted, source, out, points=coordinates, grid=grid, tracks_out=tracks, reader=frames.reader, look=look
+        )
         show({"model": str(fitted), **facts}, as_json=as_json)
         return
 
     if runtime.dtype in opt.BEST:
         runtime = replace(runtime, dtype=opt.best_dtype(runtime.device, task="flow"))
     name, net = runtime.load_or_default(model, fallback=FLOW_MODEL)
-    if features is not None:
-        common["encoder"] = runtime.load(features)
-    with console.step_bars() as bars:
-        facts = write_video_tracks(
-            net,
-            clip,
-            out,
-            mask=mask,
-            query_frames=query_frames if points else query_frame,
-            backward=backward,
-            size=side,
-            method=method,
-            level=level,
-            top=top_k,
-            draws=draws,
-            seed=seed,
-            refine=refine,
-            when_lost=when_lost,
-            occluded_beyond=occlusion_threshold,
-            progress=bars,
-            **vars(frames),
-            **common,
-        )
+    encoder = None if features is None else runtime.load(features)
+    options = TrackingOptions(queries, grid, mask, query_frame, backward, opt.size_value(size), tracker, encoder)
+    with VideoClip.open(source, frames.reading()) as clip, console.step_bars() as bars:
+        facts = write_tracks(predict(net, clip, options), clip, out, look, tracks_out=tracks, progress=bars)
     show({"model": name, **facts}, as_json=as_json)
 
 
-def _queries(values: list[str], default_frame: int) -> tuple[list[tuple[float, float]], list[int]]:
-    """Parse all values of `--points` to points and their frames."""
+def _queries(values: list[str], default_frame: int) -> list[tuple[float, float, int]]:
+    """Parse all values of `--points` to x, y and frame."""
     from midway_hub.analysis.queries import read_queries
 
-    points: list[tuple[float, float]] = []
-    frames: list[int] = []
+    points: list[tuple[float, float, int]] = []
     for value in values:
         if _is_file(value):
             coordinates, numbers = read_queries(value, default_frame=default_frame)
-            points += [(x, y) for x, y in coordinates.tolist()]
-            frames += numbers.tolist()
+            points += [(x, y, number) for (x, y), number in zip(coordinates.tolist(), numbers.tolist(), strict=True)]
             continue
         for query in filter(str.strip, value.split(";")):
             point, at, frame = query.partition("@")
             if at and not (point.strip() and frame.strip().isdecimal()):
                 raise ValueError(f"--points must be X,Y@FRAME with a frame number, such as 120,80@30, got {query!r}")
-            points += opt.points_of(point)
-            frames.append(int(frame) if at else default_frame)
-    return points, frames
+            points += [(x, y, int(frame) if at else default_frame) for x, y in opt.points_of(point)]
+    return points
 
 
 def _is_file(value: str) -> bool:

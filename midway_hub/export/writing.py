@@ -13,7 +13,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.export import Dim, ExportedProgram
 
-from midway_hub.apply.writing import Progress, no_progress
+from midway_hub._progress import Progress, no_progress
 from midway_hub.export.runtime import KEY, About, format_of, load
 from midway_hub.media.files import publish, whole_file
 from midway_hub.models.network import MidwayNetwork

@@ -15,7 +15,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from midway_hub.apply.writing import Progress
+from midway_hub._progress import Progress
 from midway_hub.media.files import whole_file
 from midway_hub.models.layers.flow import places, warp
 from midway_hub.processing.validation import lengths

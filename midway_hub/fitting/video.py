@@ -16,19 +16,20 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub._console import stop_signals
+from midway_hub._progress import Progress, no_progress
 from midway_hub.analysis.tracking import checked_points, grid_points
 from midway_hub.analysis.tracks import TrackedFrame, Tracks, checked_inside, checked_tracks_file
-from midway_hub.apply.frames import as_pixels, open_frames
-from midway_hub.apply.tracks import DEFAULT_LOOK, TrackLook
-from midway_hub.apply.writing import Progress, check_places, no_progress
 from midway_hub.fitting import field as fields
 from midway_hub.fitting.field import DEPTH, FieldConfig, MotionField, Points, Ray, Sampler, to_pixels, to_unit
+from midway_hub.media.clip import Reading, VideoClip, as_pixels
 from midway_hub.media.files import changes, damaged, need_folder, read_json, whole_file, write_json
+from midway_hub.media.outputs import check_places
 from midway_hub.media.video import as_uint8
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.layers.flow import warp
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.visualization.tracks import DEFAULT_LOOK, TrackLook
 
 # Contents of a fit's folder
 RECORD = "fit.json"
@@ -402,10 +403,10 @@ def fit_video(
     Raises:
         ValueError: There are fewer than three frames or no reliable flow, or the folder contains another fit.
     """
-    with open_frames(video, start=start, every=every, reader=reader, stretch=stretch) as source:
-        images = list(islice(source.frames(full_depth=True), frames))
+    with VideoClip.open(video, Reading(every, start, reader=reader, stretch=stretch)) as source:
+        images = [frame.array for frame in islice(source, frames)]
         times = source.times[: frames + 1]
-    about = {"video": Path(video).name, "fps": source.fps, "frames": source.indices[:frames]}
+    about = {"video": Path(video).name, "fps": source.fps, "frames": list(source.numbers[:frames])}
     return fit_frames(flow, images, out, settings=settings, size=size, about=about, times=times, progress=progress)
 
 
@@ -608,13 +609,13 @@ def write_fitted_tracks(
     tracks = fitted.track(grid_points(size, DEFAULT_GRID if grid is None else grid) if points is None else points)
 
     # Read the fitted frames, and check that the video matches the fit.
-    with open_frames(video, start=numbers[0], every=numbers[1] - numbers[0], reader=reader) as source:
-        if len(source.names) < len(numbers):
+    with VideoClip.open(video, Reading(numbers[1] - numbers[0], numbers[0], reader=reader)) as source:
+        if len(source.numbers) < len(numbers):
             raise ValueError(
-                f"{folder} was fitted to {len(numbers)} frames, but {video} provides only {len(source.names)}; pass "
+                f"{folder} was fitted to {len(numbers)} frames, but {video} provides only {len(source.numbers)}; pass "
                 "the video that was fitted"
             )
-        frames = list(islice(source.frames(), len(numbers)))
+        frames = [frame.rgb for frame in islice(source, len(numbers))]
     if frames[0].shape[:2] != size:
         actual_size = "×".join(map(str, frames[0].shape[:2]))
         raise ValueError(
@@ -623,7 +624,7 @@ def write_fitted_tracks(
         )
 
     if out is not None:
-        source.write(out, _draw_tracks(frames, tracks, "fitted to the whole video", look))
+        source.write_video(out, _draw_tracks(frames, tracks, "fitted to the whole video", look))
     if tracks_path is not None:
         tracks.save(tracks_path)
     return {

@@ -19,8 +19,8 @@ from midway_hub.analysis.online_tracker import OnlineTracker
 from midway_hub.analysis.point_features import network_input, pretrained_encoder
 from midway_hub.analysis.tracking import EncodedFrame, Method, PatchPlaces, Tracker, TrackOptions
 from midway_hub.analysis.tracks import TrackedFrame, checked_inside
-from midway_hub.apply.frames import as_pixels
 from midway_hub.live.sources import FrameSource, TimedFrame
+from midway_hub.media.clip import as_pixels
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.frames import Network
 from midway_hub.models.network import MidwayNetwork

@@ -125,6 +125,33 @@ def foreground_mask(mask: str | os.PathLike[str] | Image.Image | np.ndarray) -> 
     return values > (largest / 2 if is_lossy or has_fractions or is_soft else 0)
 
 
+def object_ids(mask: str | os.PathLike[str] | Image.Image | np.ndarray, *, binary: bool = False) -> np.ndarray:
+    """Return the objects in a file, an image or an array as (H, W) uint8: 0 is the background and 255 is unknown.
+
+    Args:
+        mask: One id per object. Booleans, and black and white without greys, are one object.
+        binary: Read it as one object, white on black, whatever soft edges or compression it has.
+
+    Raises:
+        LabelMapError: The file cannot be read as ids.
+        ValueError: The image or array does not contain integers from 0 to 255.
+    """
+    if isinstance(mask, str | os.PathLike):
+        values = read_binary_mask(Path(mask)) if binary else read_label_map(Path(mask))
+    elif binary:
+        values = foreground_mask(mask)
+    else:
+        values = np.asarray(upright(mask, "the mask") if isinstance(mask, Image.Image) else mask)
+
+    if values.ndim != 2 or values.dtype.kind not in "biuf" or not np.isin(values, np.arange(IGNORE + 1)).all():
+        raise ValueError(
+            f"the mask must be (H, W) object ids from 0 to {IGNORE}, got {values.dtype} {values.shape}; for one object "
+            "in colour or as probabilities, pass binary_masks=True"
+        )
+    is_black_and_white = np.isin(values, (0, IGNORE)).all()
+    return (values > 0 if is_black_and_white else values).astype(np.uint8)
+
+
 def _mask_values(picture: Image.Image, name: str | Path) -> np.ndarray:
     """Return (H, W): the palette indices of an indexed image, or else the brightest channel; transparency is 0."""
     if picture.mode == "P":
@@ -148,8 +175,8 @@ def object_numbers(labels: np.ndarray, path: str | Path) -> list[int]:
     pixels = np.bincount(labels.ravel(), minlength=IGNORE + 1)
     ids = [int(label) for label in np.flatnonzero(pixels) if label not in (0, IGNORE)]
     advice = (
-        f"0 means background and {IGNORE} means ignore. Number the objects 1, 2, 3, ..., or use --binary-masks for "
-        "black-and-white masks"
+        f"0 means background and {IGNORE} means ignore. Number the objects 1, 2, 3, ..., or use --binary-masks "
+        "(binary_masks=True) for black-and-white masks"
     )
     if not ids:
         raise ValueError(

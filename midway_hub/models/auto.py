@@ -7,42 +7,17 @@ from typing import Any
 
 import torch
 
+from midway_hub._moved import moved_names
 from midway_hub.hub.connection import CorruptWeightsError, WeightsError
 from midway_hub.hub.weight_files import stored_type
 from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
 from midway_hub.models.global_state import TRANSFORMERS_LOCK
 from midway_hub.models.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL, is_name
+from midway_hub.registry import BEST_MODEL, is_name
 
 logger = logging.getLogger("midway_hub")
-
-
-def load_default(
-    model: str | Path | None = None,
-    *,
-    fallback: str = DEFAULT_MODEL,
-    warn: Callable[[str], None] = logger.warning,
-    **kwargs: Any,
-) -> tuple[MidwayNetwork, str]:
-    """Load the model that the user named, or else `midway_dinov2`, or a bundled one if that cannot be downloaded.
-
-    Args:
-        model: What the user named, as for `MidwayNetwork.from_pretrained`; it is never replaced. None: the default.
-        fallback: The checkpoint to load if the default's encoder cannot be downloaded.
-        warn: Called with a message if `fallback` is loaded.
-        **kwargs: Passed on to `from_pretrained`.
-
-    Returns:
-        The network, and the name that it was loaded by.
-
-    Raises:
-        ValueError: The name is unknown, or an option is invalid.
-        OSError: The files of a named model could not be found, downloaded or read.
-    """
-    if model is not None:
-        return MidwayNetwork.from_pretrained(model, **kwargs), str(model)
-    return best_or_fallback(lambda name: MidwayNetwork.from_pretrained(name, **kwargs), fallback, warn)
+__getattr__ = moved_names(__name__)
 
 
 def best_or_fallback(

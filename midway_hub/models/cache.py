@@ -38,7 +38,7 @@ class ModelCache:
     def get(self, name: str, device: torch.device, **options: Any) -> MidwayNetwork:
         """Return a network, which `MidwayNetwork.from_pretrained` loads with `options` unless it is kept."""
         source = get_entry(name).name if is_name(name) else self._version(Path(name)) or name
-        key = (source, device)
+        key = (source, device, options.get("dtype", torch.float32))
         with self._lock:
             if key not in self._networks:
                 self._networks[key] = MidwayNetwork.from_pretrained(name, device=device, **options)
@@ -47,23 +47,26 @@ class ModelCache:
                 self._networks.popitem(last=False)
             return self._networks[key]
 
-    def get_default(self, device: torch.device, fallback: str) -> tuple[MidwayNetwork, str]:
+    def get_default(
+        self, device: torch.device, fallback: str, warn: Callable[[str], None], **options: Any
+    ) -> tuple[MidwayNetwork, str]:
         """Return the default network and its name; as long as it cannot be downloaded, warn and return `fallback`."""
 
         def load(name: str) -> MidwayNetwork:
             started = time.monotonic()
+            offline = options.get("local_files_only") or (name == BEST_MODEL and started < self._retry_at)
             try:
-                return self.get(name, device, local_files_only=name == BEST_MODEL and started < self._retry_at)
+                return self.get(name, device, **{**options, "local_files_only": offline})
             except WeightsError:
                 if time.monotonic() - started > SLOW_FAILURE:
                     self._retry_at = time.monotonic() + RETRY_AFTER
                 raise
 
-        net, name = best_or_fallback(load, fallback, _warn_caller)
+        net, name = best_or_fallback(load, fallback, warn)
         return net, get_entry(name).name
 
 
-def _warn_caller(message: str) -> None:
+def warn_caller(message: str) -> None:
     """Issue a `FallbackWarning` from the line that called into this package."""
     level = 1
     frame = inspect.currentframe()

@@ -36,7 +36,7 @@ def load_frame(source: Any, *, name: str = "frame") -> Tensor:
 
 def decode_frame(source: Any, name: str) -> tuple[np.ndarray | Tensor, str]:
     """Return the pixels of an image in their own dtype, and its name for error messages; see `load_frame`."""
-    if isinstance(source, (str, os.PathLike)):
+    if isinstance(source, (str, os.PathLike, bytes)):
         with opened_picture(source, name) as (image, title):
             return upright_pixels(image, title), title
     if isinstance(source, Image.Image):

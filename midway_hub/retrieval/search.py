@@ -19,16 +19,18 @@ from PIL import Image, ImageOps
 from torch import Tensor
 
 from midway_hub._progress import duration
-from midway_hub.apply.extraction import Rows, Settings, output_of, run
-from midway_hub.apply.feature_files import read_metadata
-from midway_hub.apply.frames import Frames
-from midway_hub.apply.jobs import Extraction, Progress
-from midway_hub.apply.provenance import network_digest
-from midway_hub.apply.sources import LeftOut, Source, Sources, StrPath, find_motion_sources, find_sources
-from midway_hub.apply.streaming import FramePairs
-from midway_hub.apply.writing import claim_folder, output_folder
+from midway_hub.inference.feature_files import read_metadata
+from midway_hub.inference.features import Rows
+from midway_hub.inference.jobs.arrays import Frames, Settings, output_of, run
+from midway_hub.inference.jobs.provenance import network_digest
+from midway_hub.inference.jobs.records import claim_folder
+from midway_hub.inference.jobs.runner import Extraction, Progress
+from midway_hub.inference.streaming import FramePairs
+from midway_hub.media.clip import Reading
 from midway_hub.media.drawing import PAPER, captioned_sheet, stacked, strip
 from midway_hub.media.files import damaged, no_empty_folder, read_json, whole_file
+from midway_hub.media.outputs import output_folder
+from midway_hub.media.sources import LeftOut, Source, Sources, StrPath, find_motion_sources, find_sources
 from midway_hub.media.video import VideoError, open_video
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
@@ -346,7 +348,7 @@ def build_index(
     """
     windows, folder = windows or WindowSettings(), Path(output)
     processor = processor or usual_processor(net)
-    settings = Settings(net, 1, batch, processor, "safetensors", reader, apart=windows.apart, stretch=stretch)
+    settings = Settings(net, Reading(reader=reader, stretch=stretch), batch, processor, "safetensors", windows.apart)
     job, sources = WindowJob(settings, windows), _by_place(inputs)
     with no_empty_folder(folder):
         made_of = {source.name: str(source.paths[0]) for source in sources.items}

@@ -34,7 +34,7 @@ from midway_hub.analysis.propagation_protocols import (
     object_palette,
     overlay_objects,
 )
-from midway_hub.apply.frames import open_frames
+from midway_hub.media.clip import VideoClip
 from midway_hub.media.labels import read_label_map
 from midway_hub.media.video import open_video
 
@@ -615,9 +615,9 @@ def test_the_command_reads_a_folder_of_frames_from_the_frame_that_is_labelled(mo
 def test_frames_in_a_folder_are_in_the_order_of_their_numbers(tmp_path, form):
     for number in range(12):
         Image.fromarray(np.full((4, 6, 3), number, np.uint8)).save(tmp_path / form.format(number))
-    with open_frames(tmp_path, start=0, every=1, reader="auto") as found:
-        assert [int(frame[0, 0, 0]) for frame in found.frames()] == list(range(12))
-        assert list(found.names) == [Path(form.format(number)).stem for number in range(12)]
+    with VideoClip.open(tmp_path) as found:
+        assert [int(frame.rgb[0, 0, 0]) for frame in found] == list(range(12))
+        assert found.names() == [Path(form.format(number)).stem for number in range(12)]
 
 
 @pytest.mark.parametrize(
@@ -638,7 +638,7 @@ def test_a_folder_of_other_than_the_frames_of_one_video_is_refused(tmp_path, for
             Image.new("RGB", (6, 4)).save(tmp_path / form.format(number))
     with (
         pytest.raises(ValueError, match=f"are not the frames of one video: .*{message}"),
-        open_frames(tmp_path, start=0, every=1, reader="auto"),
+        VideoClip.open(tmp_path),
     ):
         pass
 

@@ -7,11 +7,11 @@ from PIL import Image
 from tiny_networks import make_tiny_net
 from video_clips import write_clip
 
-from midway_hub.analysis import tracking
 from midway_hub.analysis.queries import mask_points, read_queries
-from midway_hub.analysis.tracking import VideoFrames, track_points
+from midway_hub.analysis.tracking import track_points
 from midway_hub.analysis.tracks import Tracks
-from midway_hub.apply.tracks import write_video_tracks
+from midway_hub.inference.compat import write_video_tracks
+from midway_hub.media.clip import FrameSequence, Reading, VideoClip
 from midway_hub.media.video import open_video
 
 OPTIONS = {"method": "similarity", "size": None, "when_lost": "ignore"}
@@ -77,8 +77,9 @@ def test_a_path_is_read_in_both_directions(tmp_path, net, monkeypatch):
     path = write_clip(tmp_path / "clip.mp4", frames=9, rate=12)
     with open_video(path) as video:
         frames = video.get_frames(range(9))
-        monkeypatch.setattr(tracking, "BLOCK_PIXELS", 3 * video.height * video.width)
-        np.testing.assert_array_equal(list(reversed(VideoFrames(video, 2))), frames[::-2])
+        monkeypatch.setattr("midway_hub.media.clip.BLOCK_PIXELS", 3 * video.height * video.width)
+    with VideoClip.open(path, Reading(every=2)) as clip:
+        np.testing.assert_array_equal(list(reversed(FrameSequence(clip))), frames[::-2])
     options = {"query_frames": 7, "backward": True, "size": 32}
     of_path, of_frames = (tracked(net, source, [(30, 20)], **options) for source in (str(path), frames))
     np.testing.assert_allclose(of_path.positions, of_frames.positions)

@@ -8,9 +8,9 @@ import pytest
 from app_frames import SIZE, make_frames
 from PIL import Image
 
+from midway_hub._progress import no_progress
 from midway_hub.app.clips import FramePair, VideoClip
 from midway_hub.app.session import StoppedError
-from midway_hub.apply.writing import no_progress
 
 pytestmark = pytest.mark.usefixtures("small_inputs")
 

@@ -12,12 +12,12 @@ from app_frames import SIZE, make_frames, textures
 from PIL import Image
 from tiny_networks import make_deep_net, make_tiny_net
 
-from midway_hub import api
+import midway_hub as mh
+from midway_hub._progress import no_progress
 from midway_hub.analysis.tracks import Tracks
 from midway_hub.app import figures, results
 from midway_hub.app.clips import VideoClip
 from midway_hub.app.session import Model, Session, StoppedError, stoppable
-from midway_hub.apply.writing import no_progress
 from midway_hub.media.labels import read_label_map
 from midway_hub.registry import DEFAULT_MODEL
 
@@ -53,8 +53,8 @@ def test_flow_is_a_moving_picture_of_neighbouring_frames(with_heads, occlusion):
 
 def test_occlusions_are_marked_in_red(pico):
     frames = [Image.fromarray(frame) for frame in textures([0, 12])]
-    result = api.flow(frames, model=pico)
-    hidden = figures.occlusions(pico, frames, result.flow)
+    result = mh.flow(frames, model=pico, bidirectional=True)
+    hidden = result.occluded
     (plain,), _ = figures.draw_flow(frames, result.flow, result.reliable)
     (marked,), _ = figures.draw_flow(frames, result.flow, result.reliable, hidden)
     assert hidden[0, :, :8].mean() > 0.9  # what leaves the frame on the left

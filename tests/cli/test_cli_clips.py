@@ -9,7 +9,7 @@ from commands import run_cli
 from PIL import Image
 from tiny_networks import make_tiny_net
 
-from midway_hub.apply.pictures import read_pair
+from midway_hub.inference.pictures import read_pair
 from midway_hub.media.video import open_video
 from midway_hub.processing import load_frame
 

@@ -9,7 +9,7 @@ from tiny_networks import make_tiny_net
 from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
 from midway_hub import MidwayConfig
-from midway_hub.apply import flow_between, labels_of
+from midway_hub.inference.compat import flow_between, labels_of
 from midway_hub.media.flow import flow_picture, read_flow
 from midway_hub.media.labels import WORLD_CLASSES, class_legend, classes_note
 from midway_hub.media.video import open_video
@@ -285,7 +285,7 @@ def test_a_checkpoint_without_the_head_is_one_line_that_says_so(tmp_path, comman
         (("A", "B", "-o", "out.flo", "--overlap", "0.5"), "set tile as well"),
         (("A", "B", "-o", "out.png", "--scale", "0"), "must be a positive number of pixels"),
         (("A", "-o", "out.flo"), "exactly two images"),
-        (("A", "wide.png", "-o", "out.flo"), "the same size"),
+        (("A", "wide.png", "-o", "out.flo"), "one size"),
         (("A", "nothing.png", "-o", "out.flo"), "nothing.png"),
         (("wide.png", "A", "-o", "wide.png"), "overwrite the input wide.png"),
         (("A", "B", "-o", "out.png", "--picture", "out.png"), "two outputs would be written"),

@@ -1,6 +1,5 @@
 """`midway-hub flow` with a correlation head, with estimators by others, and with several side by side."""
 
-import contextlib
 import json
 import time
 
@@ -13,8 +12,8 @@ from small_heads import CORRELATION
 from tiny_networks import make_tiny_net
 from video_clips import write_clip
 
-from midway_hub.apply import clip_flow, flow_between
-from midway_hub.apply.comparison import compare_video, options_by_kind
+from midway_hub.inference.compat import clip_flow, compare_video, flow_between, options_by_kind
+from midway_hub.media.clip import VideoClip
 from midway_hub.media.flow import read_flow
 from midway_hub.media.video import open_video
 from midway_hub.models.flow_peers import DIS, is_peer, make_peer
@@ -79,27 +78,17 @@ def test_numbers_in_kitti_s_form_have_their_flow_back_in_it(folder, tmp_path):
 
 @pytest.mark.whole
 def test_reading_frames_is_not_the_first_estimator_s_time(folder, tmp_path, monkeypatch):
-    from midway_hub.apply import comparison
-
     write_clip(tmp_path / "clip.mp4", 12)
-    opened = comparison.open_frames
+    iterate = VideoClip.iterate
 
-    @contextlib.contextmanager
-    def slow(*arguments, **options):
-        with opened(*arguments, **options) as found:
-            frames = found.frames
+    def slowly(clip):
+        for frame in iterate(clip):
+            time.sleep(0.1)
+            yield frame
 
-            def slowly(**options):
-                for frame in frames(**options):
-                    time.sleep(0.1)
-                    yield frame
-
-            found.frames = slowly
-            yield found
-
-    monkeypatch.setattr(comparison, "open_frames", slow)
+    monkeypatch.setattr(VideoClip, "iterate", slowly)
     dis = make_peer("dis")
-    facts = comparison.compare_video({"a": (dis, {}), "b": (dis, {})}, tmp_path / "clip.mp4", tmp_path / "c.gif")
+    facts = compare_video({"a": (dis, {}), "b": (dis, {})}, tmp_path / "clip.mp4", tmp_path / "c.gif")
     assert facts["compared"]["a"]["seconds"] < 0.08
 
 

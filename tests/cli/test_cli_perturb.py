@@ -16,7 +16,7 @@ from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
 from midway_hub.analysis.pca import motion_path
 from midway_hub.analysis.perturbation import perturbation_heatmaps
-from midway_hub.apply.pictures import FeatureLook, perturbation_picture, read_pair, touch_points
+from midway_hub.inference.pictures import FeatureLook, perturbation_picture, read_pair, touch_points
 from midway_hub.media.drawing import captioned_sheet
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video

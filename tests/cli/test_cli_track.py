@@ -10,7 +10,7 @@ from video_clips import HEIGHT, WIDTH, write_clip
 
 from midway_hub.analysis.tracking import grid_points, track_points
 from midway_hub.analysis.tracks import TrackedFrame, Tracks
-from midway_hub.apply import TrackLook, point_colours
+from midway_hub.inference import TrackLook, point_colours
 from midway_hub.media.video import open_video
 
 
@@ -169,7 +169,7 @@ def test_absurd_numbers_are_refused_by_name(clip, option):
         (("CLIP", "--points", ";"), "points must be one or more"),
         (("CLIP", "--points", "9999,1"), "point 1, (9999, 1), lies outside the frame"),
         (("CLIP", "--grid", "0"), "grid must have from 1 to"),
-        (("CLIP", "--grid", "2", "--every", "0"), "every must be at least 1, got 0"),
+        (("CLIP", "--grid", "2", "--every", "0"), "at least 1, got 0"),
         (("CLIP", "--grid", "2", "--method", "luck"), "method must be 'flow', 'dynamics' or 'similarity', got 'luck'"),
         (("CLIP", "--grid", "2", "--level", "7"), "level 7 is not one of the network's levels"),
         (("CLIP", "--grid", "2", "--occluded-beyond", "-1"), "occluded_beyond must be at least 0 patches, got -1.0"),

@@ -11,8 +11,8 @@ from rich.console import Console
 
 from midway_hub import _console as console
 from midway_hub._progress import LONGEST, Lines, download_watcher, duration, speed, told, watched_downloads
-from midway_hub.apply import Progress
-from midway_hub.apply.sources import Source
+from midway_hub.inference import Progress
+from midway_hub.media.sources import Source
 from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.engine.run_log import ProgressReport
 

@@ -14,8 +14,8 @@ import pytest
 from huggingface_hub import constants
 from PIL import Image
 
-from midway_hub.apply import find_sources
 from midway_hub.cli.options import fetched
+from midway_hub.inference import find_sources
 from midway_hub.media.download import FetchError, UnreachableError, cached_download
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from midway_hub.analysis.tracks import Tracks
-from midway_hub.apply import find_sources
+from midway_hub.inference import find_sources
 from midway_hub.media.files import IrregularFileError, refuse_irregular
 from midway_hub.media.flow import read_flow
 from midway_hub.media.labels import read_label_map

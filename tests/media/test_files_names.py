@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from midway_hub.apply.writing import save_picture
 from midway_hub.media.files import (
     DiskFullError,
     changes,
@@ -21,6 +20,7 @@ from midway_hub.media.files import (
     write_json,
 )
 from midway_hub.media.flow import read_flow, write_flow
+from midway_hub.media.outputs import save_picture
 from midway_hub.training.evaluation.loop import picture_file
 
 LONG = [

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from PIL import Image, features
 
-from midway_hub.apply import find_flow_sources, find_motion_sources, find_sources
+from midway_hub.inference import find_flow_sources, find_motion_sources, find_sources
 from midway_hub.media.finding import find_splits, kind_of, read_list, split_folder
 from midway_hub.media.video import open_video
 from midway_hub.media.video.images import numbered_pictures

@@ -9,8 +9,8 @@ import torch
 from hub_client import small_network
 
 import midway_hub as mh
-from midway_hub.api import models
 from midway_hub.hub import FallbackWarning, WeightsUnavailableError
+from midway_hub.inference import loading
 from midway_hub.models import cache
 from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL, FLOW_MODEL
 
@@ -34,13 +34,13 @@ class Loader:
 @pytest.fixture
 def loader(monkeypatch):
     loader = Loader()
-    monkeypatch.setattr(models, "_networks", cache.ModelCache(2, models._version))
+    monkeypatch.setattr(loading, "_networks", cache.ModelCache(2, loading._version))
     monkeypatch.setattr(mh.MidwayNetwork, "from_pretrained", loader)
     return loader
 
 
 def network(name=None, **options):
-    return models.get_network(name, "cpu", **options)[0]
+    return loading.get_model(name, "cpu", **options)[0]
 
 
 def test_threads_share_one_load(loader):
@@ -71,7 +71,7 @@ def test_fallback_warns_until_download(loader):
     assert loader.calls.count((DEFAULT_MODEL, False)) == 1
 
     loader.online = True
-    _, name = models.get_network(None, "cpu")
+    _, name = loading.get_model(None, "cpu")
     assert (name, type(name)) == (BEST_MODEL, str)
 
 
@@ -88,4 +88,4 @@ def test_folder_is_not_the_default(loader, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     small_network().save_pretrained("midway_dinov2")
     assert network() is not network("midway_dinov2")
-    assert models._networks.get(BEST_MODEL, torch.device("cpu")) is network()
+    assert loading._networks.get(BEST_MODEL, torch.device("cpu")) is network()

@@ -16,7 +16,7 @@ from video_clips import numbered_frame, write_clip
 
 from midway_hub import MidwayNetwork
 from midway_hub.app.demo import sample_clip
-from midway_hub.apply import OutputExistsError, find_sources
+from midway_hub.inference import OutputExistsError, find_sources
 from midway_hub.media.drawing import strip
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video

@@ -114,7 +114,7 @@ def _estimators(
     models: list[str], peers: list[str], place: Place, *, tile: str, overlap: float | None
 ) -> list[FlowPeer]:
     """Return networks with a flow head, then baselines; `matching` and `latents` use the first network."""
-    from midway_hub.apply import choose_device
+    from midway_hub.models.devices import choose_device
     from midway_hub.training.evaluation.flow import NETWORK_BASELINES, NetworkFlow, build_baselines
 
     networks = {name: place.network(name) for name in models}
@@ -288,7 +288,7 @@ def propagation(
 
     evaluate propagation --dataset davis --root /data/DAVIS -m timm:vit_small_patch16_224.dino --protocol dino
     """
-    from midway_hub.apply import choose_device
+    from midway_hub.models.devices import choose_device
     from midway_hub.training.evaluation.labelled_videos import PROPAGATED, davis_sequences
     from midway_hub.training.evaluation.loop import stored_protocol
     from midway_hub.training.evaluation.propagation import evaluate_propagation, load_encoder, propagation_table
@@ -353,7 +353,7 @@ def segment_motion(
     evaluate segment-motion --dataset davis2016/val --root /data/DAVIS -m runs/davis/export --steps 100 --flow
     raft_large
     """
-    from midway_hub.apply import choose_device
+    from midway_hub.models.devices import choose_device
     from midway_hub.motion_masks import BUNDLED, load_segmenter
     from midway_hub.training.data.flow_provider import FlowProviderSettings, open_flow_provider
     from midway_hub.training.evaluation import motion

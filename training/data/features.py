@@ -28,8 +28,8 @@ import torch.nn.functional as F
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
-from midway_hub.apply.feature_files import Spool, StorageError, remove_leftovers
-from midway_hub.apply.writing import claim
+from midway_hub.inference.feature_files import Spool, StorageError, remove_leftovers
+from midway_hub.inference.jobs.records import claim
 from midway_hub.media.files import fitting, no_empty_folder, read_json
 from midway_hub.media.video import FrameReader, VideoError, open_video
 from midway_hub.processing.validation import need_finite

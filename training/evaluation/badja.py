@@ -13,7 +13,7 @@ import numpy as np
 from PIL import Image
 
 from midway_hub.analysis.tracks import TrackedFrame
-from midway_hub.apply import TrackLook
+from midway_hub.inference import TrackLook
 from midway_hub.media.labels import read_binary_mask
 from midway_hub.media.picture_files import read_picture
 from midway_hub.training.data.clip import SampleError

@@ -18,9 +18,9 @@ from midway_hub import MidwayNetwork
 from midway_hub.analysis.point_features import FeatureMap
 from midway_hub.analysis.tracking import EncodedFrame, PatchPlaces, Tracker, TrackOptions, track_points
 from midway_hub.analysis.tracks import Tracks
-from midway_hub.apply.flow import clip_flow
 from midway_hub.fitting import FitSettings, FittedVideo, fit_frames
 from midway_hub.hub.verify import describe_network
+from midway_hub.inference.flow import FlowOptions, estimate_flow
 from midway_hub.models.flow_peers import make_peer
 from midway_hub.models.layers.flow import occluded
 from midway_hub.plugins import how_to_install
@@ -252,7 +252,7 @@ class FlowTracker:
 
     def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> PredictedTracks:
         """Track the queries; see `PointTracker`."""
-        flows = _FlowCache(clip_flow(self.network, frames, both=True), keep=queries.both_ways)
+        flows = _FlowCache(estimate_flow(self.network, frames, FlowOptions(bidirectional=True)), keep=queries.both_ways)
 
         def move(source: int, target: int, points: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
             flow, occlusion = flows(source, target)

@@ -8,7 +8,7 @@ from typing import cast, get_args
 import torch
 from torch import Tensor
 
-from midway_hub.apply.jobs import this_process
+from midway_hub.inference.jobs.runner import this_process
 from midway_hub.media.video import available_readers
 from midway_hub.models.devices import checked_device, choose_device
 from midway_hub.models.encoders.config import FrozenEncoderConfig

@@ -34,9 +34,9 @@ def value_range(frames: Iterable[np.ndarray]) -> tuple[float, float]:
     return float(np.min(bounds)), float(np.max(bounds))
 
 
-def range_samples(length: int) -> list[int]:
-    """Return the numbers of the frames on which the range of a clip of `length` frames is measured."""
-    return np.unique(np.linspace(0, length - 1, RANGE_SAMPLES).round().astype(int)).tolist()
+def evenly_spaced(length: int, count: int) -> list[int]:
+    """Return at most `count` numbers of frames that are spread over a clip of `length` frames, from first to last."""
+    return np.unique(np.linspace(0, length - 1, count).round().astype(int)).tolist()
 
 
 def warn_if_narrow(name: object, low: float, high: float) -> None:

@@ -23,8 +23,9 @@ import numpy as np
 
 from midway_hub.media.video.depth import (
     NARROW_RANGE,
+    RANGE_SAMPLES,
     as_uint8,
-    range_samples,
+    evenly_spaced,
     to_unit_range,
     value_range,
     warn_if_narrow,
@@ -184,7 +185,7 @@ class FrameReader(ABC):
 
     def _measure_range(self) -> tuple[float, float]:
         if self._range is None:
-            self._range = value_range(self._decodable(range_samples(len(self))))
+            self._range = value_range(self._decodable(evenly_spaced(len(self), RANGE_SAMPLES)))
         return self._range
 
     def _decodable(self, numbers: Sequence[int]) -> Iterator[np.ndarray]:

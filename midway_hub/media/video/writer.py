@@ -42,7 +42,7 @@ def write_video(
 ) -> int:
     """Write frames (H, W, 3) uint8 of one size as they come, and return how many; the file appears when it is whole.
 
-    What is made of a video's frames is written by `midway_hub.apply.frames.Clip.write`, which knows their times.
+    What is made of a video's frames is written by `Clip.write_video`, which knows their times.
 
     H.264 and VP9 halve the colours' resolution, so odd sides are padded by one pixel, right and bottom, that repeats
     the edge. A .gif keeps sides and edges, and shows 256 colours, chosen again for every frame;

@@ -8,10 +8,14 @@ from video_clips import HEIGHT, WIDTH, write_clip
 
 from midway_hub.analysis.propagation import network_features
 from midway_hub.analysis.propagation_protocols import DINO, adjusted
-from midway_hub.apply import write_video_flow, write_video_labels, write_video_tracks
-from midway_hub.apply.comparison import compare_video
-from midway_hub.apply.pictures import write_video_features
-from midway_hub.apply.propagation import write_propagated
+from midway_hub.inference.compat import (
+    compare_video,
+    write_propagated,
+    write_video_flow,
+    write_video_labels,
+    write_video_tracks,
+)
+from midway_hub.inference.pictures import write_video_features
 from midway_hub.media.video import open_video
 from midway_hub.models.flow_peers import make_peer
 from midway_hub.motion_masks import load_segmenter, write_moving

@@ -6,8 +6,9 @@ import torch
 import torch.nn.functional as F
 
 from midway_hub import MidwayNetwork
-from midway_hub.apply import clip_flow, flow_between
-from midway_hub.apply.flow import flow_ahead
+from midway_hub.inference.compat import clip_flow, flow_between
+from midway_hub.inference.flow import predict_ahead
+from midway_hub.inference.inputs import ImageClip
 from midway_hub.models.flow_peers import DIS
 from midway_hub.models.heads.pyramid import SHARPNESS, soft_peak
 from midway_hub.models.layers.correlation import local_correlation
@@ -83,13 +84,20 @@ def test_encoder_and_dynamics_are_those_of_midway_pico(net):
 @pytest.mark.parametrize("count", [0, 1, 2, 5, 18])
 def test_pairs_that_are_computed_side_by_side_come_in_order_with_their_frames(net, pair, count):
     frames = [pair.first[200:264, left : left + 64] for left in 300 + np.cumsum(np.arange(count) % 5)]
-    for (shown, found), frame, wanted in zip(
-        flow_ahead(net, frames, workers=2), frames[:-1], [*clip_flow(net, frames)], strict=True
+    for found, frame, wanted in zip(
+        predict_ahead(net, ImageClip(dict(enumerate(frames))), workers=2),
+        frames[:-1],
+        [*clip_flow(net, frames)],
+        strict=True,
     ):
-        assert shown is frame
+        np.testing.assert_array_equal(found.frame, frame)
         np.testing.assert_allclose(found.flow, wanted.flow, atol=0.05)
 
 
 def test_among_them_a_frame_of_another_size_is_named_by_its_place_in_the_clip(net, pair):
     with pytest.raises(ValueError, match="frame 6 is 64×72, the first 64×64"):
-        list(flow_ahead(net, [pair.first[:64, :width] for width in [64] * 6 + [72]], workers=2))
+        list(
+            predict_ahead(
+                net, ImageClip(dict(enumerate([pair.first[:64, :width] for width in [64] * 6 + [72]]))), workers=2
+            )
+        )

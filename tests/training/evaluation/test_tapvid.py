@@ -14,7 +14,7 @@ from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayNetwork
 from midway_hub.analysis.tracking import TrackOptions, track_points
-from midway_hub.apply.flow import FlowEstimate, with_backward
+from midway_hub.inference.flow import FlowEstimate, with_backward
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.synthetic import CLEAR, TextureSettings, WorldSettings, render_clip
 from midway_hub.training.data.synthetic.scenes import render_tracks

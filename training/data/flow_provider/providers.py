@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 
 from midway_hub import MidwayNetwork
-from midway_hub.apply.writing import claim
 from midway_hub.hub.verify import describe_network
+from midway_hub.inference.jobs.records import claim
 from midway_hub.media.files import delete_oldest, remove_partials, whole_file
 from midway_hub.media.finding import kind_of
 from midway_hub.media.flow import FLOW_SUFFIXES, FlowField, FlowFileError, read_flow

@@ -22,9 +22,9 @@ import numpy as np
 from filelock import FileLock, Timeout
 
 from midway_hub._version import __version__
-from midway_hub.apply.sources import StrPath, find_sources
 from midway_hub.media.files import changes, no_empty_folder
 from midway_hub.media.finding import entries
+from midway_hub.media.sources import StrPath, find_sources
 from midway_hub.media.video import VideoError, open_video
 from midway_hub.training.data.packs.forecast import Forecast, check_room, forecast_files, free_bytes, usable_cores
 from midway_hub.training.data.packs.forms import WRITERS, ShardWriter, decode_resized
@@ -102,7 +102,7 @@ def pack(
     videos and the settings, not on the number of processes or on where an earlier run stopped.
 
     Args:
-        videos: Anything that `midway_hub.apply.find_sources` accepts.
+        videos: Anything that `midway_hub.inference.find_sources` accepts.
         out: The pack's folder.
         progress: Called after every frame and every video.
 

@@ -9,8 +9,8 @@ from typing import Any, Literal
 
 import numpy as np
 
-from midway_hub.apply.sources import Source, find_sources
 from midway_hub.media.finding import count_endings
+from midway_hub.media.sources import Source, find_sources
 from midway_hub.media.video import VideoError, available_readers, open_video
 from midway_hub.training.data.clip import Clip, SampleError, choose_frames, make_clips, too_short
 from midway_hub.training.data.needs import PAIR, Frames

@@ -18,10 +18,10 @@ from torch import Tensor
 
 from midway_hub import MidwayNetwork
 from midway_hub.analysis.perturbation import without_gates
-from midway_hub.apply.frames import FOLDER_FPS, numbered_pictures
-from midway_hub.apply.sources import find_flow_sources
 from midway_hub.media.picture_files import read_picture
+from midway_hub.media.sources import find_flow_sources
 from midway_hub.media.video import open_video
+from midway_hub.media.video.images import FOLDER_FPS, numbered_pictures
 from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.outputs import TensorRecord
 from midway_hub.processing.validation import need_finite

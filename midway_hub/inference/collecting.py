@@ -1,0 +1,81 @@
+"""Gathering per-frame results: with progress, and only if they fit in memory."""
+
+import os
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, TypeVar
+
+import numpy as np
+
+from midway_hub._progress import Lines, Progress, no_progress
+
+MEMORY_SHARE = 0.5  # of the machine's memory that one result may take
+CONTAINER_LIMITS = (Path("/sys/fs/cgroup/memory.max"), Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"))
+GB = 10**9
+
+T = TypeVar("T")
+
+
+@contextmanager
+def reporter(progress: bool | Progress) -> Iterator[Progress]:
+    """Yield the function that the option `progress` stands for; that of True writes to stderr now and then."""
+    lines = Lines(lambda text: print(text, file=sys.stderr, flush=True))  # noqa: T201
+    yield progress if callable(progress) else lines.update if progress else no_progress
+    lines.close()
+
+
+def with_progress(items: Iterable[T], task: str, total: int | None, progress: bool | Progress) -> Iterator[T]:
+    """Pass items on, and report each as `reporter` does."""
+    with reporter(progress if total != 1 or callable(progress) else False) as report:
+        report(task, 0, total or 0)
+        for done, item in enumerate(items, start=1):
+            report(task, done, total or 0)
+            yield item
+
+
+class Stack:
+    """Stacks arrays as they arrive; if their `count` is known, without holding them twice."""
+
+    def __init__(self, count: int | None) -> None:
+        self._count = count
+        self._memory = total_memory()
+        self._stacked: np.ndarray | None = None
+        self._rows: list[np.ndarray] = []
+
+    def append(self, array: np.ndarray) -> None:
+        """Add a row; a MemoryError refuses a result that is too large, with a `count` already at the first."""
+        position = len(self._rows)
+        needed = array.nbytes * (self._count or 2 * (position + 1))  # without a count, stacking copies the rows
+        if self._memory is not None and needed > MEMORY_SHARE * self._memory:
+            raise MemoryError(
+                f"the result needs {needed / GB:.3g} GB, too much for the {self._memory / GB:.3g} GB of memory here; "
+                "pass stream=True to get it frame by frame, or every=K for fewer frames"
+            )
+
+        if position == 0 and self._count is not None:
+            self._stacked = np.empty((self._count, *array.shape), array.dtype)
+        if self._stacked is not None and array.shape == self._stacked.shape[1:]:
+            self._stacked[position] = array
+            array = self._stacked[position]
+        self._rows.append(array)
+
+    def result(self) -> Any:
+        """Return the stacked array, or a list of the rows if their shapes differ; a ValueError if there are none."""
+        if not self._rows:
+            raise ValueError("the iterator has too few frames: it needs one for embeddings, and two for motion")
+        if len({row.shape for row in self._rows}) > 1:
+            return self._rows
+        return np.stack(self._rows) if self._stacked is None else self._stacked
+
+
+def total_memory() -> int | None:
+    """Return the bytes of main memory of the machine or of its container; None if they are unknown."""
+    limits = []
+    with suppress(AttributeError, ValueError, OSError):  # Windows has no sysconf
+        limits.append(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
+    for file in CONTAINER_LIMITS:
+        with suppress(OSError, ValueError):  # no container, or "max"
+            limits.append(int(file.read_text(encoding="ascii")))
+    return min(limits, default=None)

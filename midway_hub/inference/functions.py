@@ -1,0 +1,581 @@
+"""The top-level functions. Each opens a clip, gets a model, and delivers the results that its command writes."""
+
+import logging
+import os
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
+from itertools import chain
+from typing import Any, Literal, TypeVar, overload
+
+import numpy as np
+
+from midway_hub._progress import Progress
+from midway_hub.analysis.propagation import FeatureSource
+from midway_hub.analysis.propagation_protocols import DEFAULT_PROTOCOL
+from midway_hub.analysis.tracking import Method, TrackOptions, WhenLost
+from midway_hub.inference import features as feature_task
+from midway_hub.inference import flow as flow_task
+from midway_hub.inference import masks, segmentation, tracking
+from midway_hub.inference.collecting import Stack, reporter, with_progress
+from midway_hub.inference.inputs import SingleImage, is_one_pair, open_clip, open_pairs
+from midway_hub.inference.labels import SegmentOptions, Slide
+from midway_hub.inference.loading import Device, Dtype, Model, check_head_options, get_estimator, get_model, with_head
+from midway_hub.inference.results import ArrayResult, FlowResult, Result, SegmentationResult, TrackResult
+from midway_hub.inference.sizes import Size, of_one_clip
+from midway_hub.media.clip import Clip, Frame, FrameOrigin, Reading, check_integer
+from midway_hub.models.devices import choose_device
+from midway_hub.models.flow_peers import FlowPeer
+from midway_hub.models.heads.flow import Tile
+from midway_hub.motion_masks import STEPS, load_segmenter
+from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL, MOTION_SEGMENTER
+
+StrPath = str | os.PathLike[str]
+
+R = TypeVar("R", bound=Result)
+T = TypeVar("T")
+
+logger = logging.getLogger("midway_hub")
+
+
+# The overloads only tell type checkers what `stream` returns. They do not repeat the options, which mypy objects to.
+@overload
+def flow(source: Any, target: Any = None, *, stream: Literal[False] = False, **options: Any) -> FlowResult: ...
+@overload
+def flow(source: Any, target: Any = None, *, stream: Literal[True], **options: Any) -> Iterator[FlowResult]: ...
+def flow(  # type: ignore[misc]
+    source: Any,
+    target: Any = None,
+    *,
+    model: Model | FlowPeer = None,
+    size: flow_task.FlowSize = None,
+    iterations: int | None = None,
+    bidirectional: bool = False,
+    tile: Tile = "default",
+    overlap: float | None = None,
+    device: Device = None,
+    dtype: Dtype = None,
+    offline: bool = False,
+    every: int = 1,
+    start: int = 0,
+    end: int | None = None,
+    reader: str = "auto",
+    stretch: bool = False,
+    bgr: bool = False,
+    skip_broken: bool = False,
+    stream: bool = False,
+    progress: bool | Progress = True,
+) -> FlowResult | Iterator[FlowResult]:
+    """Estimate the optical flow between two images, or between consecutive frames of a video.
+
+    All top-level functions take their `source`, and the arguments from `device` on, as they are described here.
+
+    Args:
+        source: The first image, a batch of first images, or a clip. An image is a path, a URL, bytes, a file object, a
+            PIL image, an array (H, W, 3) or a tensor (3, H, W), uint8 or float in [0, 1]. A clip is a video (path, URL,
+            bytes, file object or open reader), a folder of frames, a pattern such as `"frames/*.png"`, a list or
+            iterator of images, an array (T, H, W, 3) or a tensor (T, 3, H, W).
+        target: The second image; for a batch, a list or stack of as many.
+        model: A checkpoint's name or path, a loaded `MidwayNetwork`, or a baseline such as `"dis"`. Default:
+            `midway_pico_flow_v2`. A model is loaded once and kept for later calls.
+        size: Short side of the network's input in pixels, `"half"` or `"original"`; default: what suits the model.
+            Results are always in pixels of the input.
+        iterations: Refinement iterations; more are slower and more precise. Default: the checkpoint's.
+        bidirectional: Also estimate the backward flow and the occlusions.
+        tile: Process frames in tiles of a (height, width), as for `MidwayNetwork.flow`.
+        overlap: Overlap of neighbouring tiles, as a fraction of their size.
+        device: Such as `"cpu"` or `"cuda:1"`; default: the fastest available.
+        dtype: `"float32"` (the default), `"bfloat16"`, `"float16"`, or `"best"` for the fastest on the device.
+        offline: Use cached models only.
+        every: Use every k-th frame of a clip.
+        start: Number of the first frame to use, from 0.
+        end: Number of the frame before which to stop.
+        reader: The video decoder, as for `open_video`.
+        stretch: Map the range of values that the frames use to the full scale, for thermal and microscopy footage.
+        bgr: Arrays and tensors have OpenCV's channel order.
+        skip_broken: Leave out the images of a folder or list that cannot be decoded, with a warning that names each.
+        stream: Return an iterator of one result per pair or frame, which needs constant memory.
+        progress: Report progress on stderr if the call takes more than a few seconds. Or a function to call after every
+            frame with the task's name, the frames that are done, and their total (0: unknown).
+
+    Returns:
+        A result whose `flow` is (H, W, 2) for two images, (B, H, W, 2) for a batch, and (T-1, H, W, 2) for a clip.
+
+    Raises:
+        MemoryError: The result is too large for memory; use `stream=True`.
+        OSError: A file or the model cannot be read or downloaded.
+        ValueError: There are fewer than two frames, their sizes differ, or an option is invalid.
+
+    Examples:
+        >>> mh.flow("a.png", "b.png").flow.shape
+        (480, 640, 2)
+    """
+    options = flow_task.FlowOptions(size, iterations, bidirectional, tile, overlap)
+    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
+    firsts, sequences = open_pairs(source, target, reading, task="flow", stream=stream)
+    net, name = get_estimator(model, device, dtype=dtype, offline=offline)
+    options.check(net)
+
+    pairs = chain.from_iterable(flow_task.predict(net, frames, options) for frames in sequences)
+    results = _named(_reported(pairs, firsts, "flow", progress), name)
+    if stream:
+        return results
+
+    result = _collected(results, firsts, single=is_one_pair(source, target))
+    if isinstance(result.flow, list):
+        raise ValueError("the pairs differ in size, so their flow is not one array; pass stream=True")
+    if not result.reliable.all() and not callable(progress):  # a caller that reports progress reports this too
+        which = "this pair" if len(result) == 1 else f"{(~result.reliable).sum()} of {len(result)} pairs"
+        logger.warning("The flow of %s is probably wrong (a cut, or very large motion); see result.reliable.", which)
+    return result
+
+
+@overload
+def segment(source: Any, *, stream: Literal[False] = False, **options: Any) -> SegmentationResult: ...
+@overload
+def segment(source: Any, *, stream: Literal[True], **options: Any) -> Iterator[SegmentationResult]: ...
+def segment(  # type: ignore[misc]
+    source: Any,
+    *,
+    model: Model = None,
+    size: Size = None,
+    examples: StrPath | None = None,
+    save_head: StrPath | None = None,
+    head: StrPath | None = None,
+    keyframes: int | None = None,
+    slide: Slide = "default",
+    confidence: bool = False,
+    device: Device = None,
+    dtype: Dtype = None,
+    offline: bool = False,
+    every: int = 1,
+    start: int = 0,
+    end: int | None = None,
+    reader: str = "auto",
+    stretch: bool = False,
+    bgr: bool = False,
+    skip_broken: bool = False,
+    stream: bool = False,
+    progress: bool | Progress = True,
+) -> SegmentationResult | Iterator[SegmentationResult]:
+    """Classify every pixel of an image, of several images or of a video. Further arguments are those of `flow`.
+
+    Args:
+        source: An image or a clip. The images of a list or a folder may differ in size; those of a folder are taken in
+            the natural order of their names.
+        model: A checkpoint's name or path, or a loaded `MidwayNetwork`. Default: `midway_dinov2`, with COCO-Stuff's
+            27 groups; if its encoder cannot be downloaded, `midway_pico` with a warning.
+        size: Short side of the network's input in pixels, or `"original"`; default: at most 432 for the default model.
+        examples: A folder of labelled images or an annotation tool's export, as for `fit_examples`. A head for its
+            classes is fitted on the model's encoder, and used instead of the model's own.
+        save_head: A folder to save that head to.
+        head: A saved head to use instead of the model's own: a folder, a registry name or a Hub repository.
+        keyframes: Run the encoder on every N-th frame and at cuts, and carry its scores to the other frames by optical
+            flow; 1 runs it on every frame. Default: automatic for a video, and 1 for separate images.
+        slide: Side and stride of a sliding window in pixels, as for `MidwayNetwork.segment`.
+        confidence: Also return the probability of each pixel's class.
+
+    Returns:
+        A result whose `labels` are (H, W) for an image and (T, H, W) for a clip, with `names` by class number.
+
+    Raises:
+        MissingHeadError: The model has no segmentation head, and there are no `examples`.
+        ValueError: The examples or an option are invalid; and as `flow`.
+
+    Examples:
+        >>> mh.segment("street.jpg").mask("vehicle").mean()
+        0.18
+    """
+    options = SegmentOptions(size, slide, keyframes, confidence)
+    check_head_options(head=head, examples=examples, save_head=save_head)
+    clip = open_clip(
+        source, Reading(every, start, end, reader, stretch, bgr, skip_broken), stream=stream, collection=True
+    )
+    net, name = get_model(model, device, dtype=dtype, offline=offline)
+    is_ours = net is not model  # the caller may change their own network between calls
+    net = with_head(
+        net, head=head, examples=examples, save_head=save_head, offline=offline, verbose=bool(progress), keep=is_ours
+    )
+
+    results = _named(_reported(segmentation.predict(net, clip, options), clip, "segment", progress), name)
+    return results if stream else _collected(results, clip, single=isinstance(clip, SingleImage))
+
+
+@overload
+def track(source: Any, points: Any = None, *, stream: Literal[False] = False, **options: Any) -> TrackResult: ...
+@overload
+def track(source: Any, points: Any = None, *, stream: Literal[True], **options: Any) -> Iterator[TrackResult]: ...
+def track(  # type: ignore[misc]
+    source: Any,
+    points: Any = None,
+    *,
+    model: Model = None,
+    size: Size = None,
+    grid: int | None = None,
+    mask: Any = None,
+    query_frame: int | None = None,
+    backward: bool = False,
+    method: Method | None = None,
+    features: Model = None,
+    when_lost: WhenLost = TrackOptions.when_lost,
+    occlusion_threshold: float | None = None,
+    refine: bool = False,
+    level: int | None = None,
+    top_k: int = TrackOptions.top,
+    draws: int = TrackOptions.draws,
+    seed: int = TrackOptions.seed,
+    device: Device = None,
+    dtype: Dtype = None,
+    offline: bool = False,
+    every: int = 1,
+    start: int = 0,
+    end: int | None = None,
+    reader: str = "auto",
+    stretch: bool = False,
+    bgr: bool = False,
+    skip_broken: bool = False,
+    stream: bool = False,
+    progress: bool | Progress = True,
+) -> TrackResult | Iterator[TrackResult]:
+    """Track points through a video. Further arguments are those of `flow`.
+
+    Args:
+        source: A clip.
+        points: (N, 2) or (N, 1, 2), x and y in pixels; (N, 3), with the frame that each point is given in; a CSV file
+            or a data frame with the columns x, y and optionally frame; or what `grid` or `mask` take. Frames are
+            numbered as in the whole video.
+        model: A checkpoint's name or path, or a loaded `MidwayNetwork`. Default: `midway_dinov2`; if its encoder
+            cannot be downloaded, `midway_pico_flow_v2` with a warning.
+        size: Short side in pixels that points are tracked at, or `"original"`; default: 224.
+        grid: Track a grid with this many points per row; default: 10, or about 64 points inside a mask.
+        mask: Track a grid inside this mask: an array (H, W), a PIL image or an image file.
+        query_frame: The frame of the grid, the mask and the points that name none; default: `start`.
+        backward: Also track from the query frames back to the first frame.
+        method: `"flow"`, `"dynamics"` (the paper's method) or `"similarity"`; default: flow, given a flow head.
+        features: A pretrained encoder that re-identifies points, such as `"dinov2_base"`; default: the model's own.
+        when_lost: What to do with a lost point: `"search"`, `"stop"` or `"ignore"`.
+        occlusion_threshold: Forward-backward error, in patches, above which a point is occluded.
+        refine: Refine patch matches to sub-patch accuracy.
+        level: For dynamics: level of the heatmaps; default: the finest.
+        top_k: For dynamics: heatmap peaks to compare by feature similarity.
+        draws: For dynamics: random perturbations per heatmap.
+        seed: For dynamics: seed of the perturbations.
+
+    Returns:
+        A result with `tracks` (T, N, 2) in pixels of the input, and `visible` (T, N).
+
+    Raises:
+        ValueError: A point is outside the video, or an option does not apply to the method; and as `flow`.
+
+    Examples:
+        >>> mh.track("clip.mp4", [(120, 80), (300, 95)]).tracks.shape
+        (250, 2, 2)
+    """
+    tracker = TrackOptions(
+        method=method,
+        level=level,
+        top=top_k,
+        draws=draws,
+        seed=seed,
+        refine=refine,
+        when_lost=when_lost,
+        occluded_beyond=occlusion_threshold,
+    )
+    clip = open_clip(source, Reading(every, start, end, reader, stretch, bgr, skip_broken), stream=stream)
+    if clip.count == 1:
+        raise ValueError("track needs a video or several frames, got one image")
+    loading: dict[str, Any] = {"device": device, "dtype": dtype, "offline": offline, "task": "flow"}
+    net, name = get_model(model, fallback=FLOW_MODEL, **loading)
+    encoder = None if features is None else get_model(features, **loading)[0]
+
+    options = tracking.TrackingOptions(points, grid, mask, query_frame, backward, size, tracker, encoder)
+    results = _named(_reported(tracking.predict(net, clip, options), clip, "track", progress), name)
+    return results if stream else _collected(results, clip)
+
+
+@overload
+def propagate(source: Any, mask: Any, *, stream: Literal[False] = False, **options: Any) -> SegmentationResult: ...
+@overload
+def propagate(source: Any, mask: Any, *, stream: Literal[True], **options: Any) -> Iterator[SegmentationResult]: ...
+def propagate(  # type: ignore[misc]
+    source: Any,
+    mask: Any,
+    *,
+    model: Model = None,
+    size: Size = None,
+    binary_masks: bool = False,
+    protocol: str = DEFAULT_PROTOCOL,
+    features: FeatureSource = "teacher",
+    layer: int = -1,
+    device: Device = None,
+    dtype: Dtype = None,
+    offline: bool = False,
+    every: int = 1,
+    start: int = 0,
+    end: int | None = None,
+    reader: str = "auto",
+    stretch: bool = False,
+    bgr: bool = False,
+    skip_broken: bool = False,
+    stream: bool = False,
+    progress: bool | Progress = True,
+) -> SegmentationResult | Iterator[SegmentationResult]:
+    """Propagate the masks of objects from the first frame through a video. Further arguments are those of `flow`.
+
+    Args:
+        source: A clip.
+        mask: The objects in frame `start`: a PNG file, a PIL image or an array (H, W) of their ids, with 0 for the
+            background and 255 to ignore. Booleans, or only black and white, are one object.
+        model: A checkpoint, an encoder such as `"dinov2_base"`, or a loaded `MidwayNetwork`; default: as for `segment`.
+        size: Short side of the network's input in pixels, or `"original"`; default: the protocol's, 480.
+        binary_masks: Read the mask as one object, white on black, even if it has soft edges.
+        protocol: The settings of label propagation: `"dino"` or `"cropmae"`.
+        features: What is matched: `"teacher"`, `"student"`, or `"backward"` (refined by the dynamics).
+        layer: Encoder block from 0, or level of backward features; -1 is the last.
+
+    Returns:
+        A result whose `labels` (T, H, W) are the ids.
+
+    Raises:
+        ValueError: The mask has no objects, or another size than the frames; and as `flow`.
+
+    Examples:
+        >>> mh.propagate("clip.mp4", "first.png").mask("object 1").shape
+        (250, 272, 640)
+    """
+    options = masks.PropagateOptions(mask, binary_masks, protocol, features, layer, size)
+    clip = open_clip(source, Reading(every, start, end, reader, stretch, bgr, skip_broken), stream=stream)
+    net, name = get_model(model, device, dtype=dtype, offline=offline)
+    results = _named(_reported(masks.predict_propagated(net, clip, options), clip, "propagate", progress), name)
+    return results if stream else _collected(results, clip)
+
+
+@overload
+def segment_motion(source: Any, *, stream: Literal[False] = False, **options: Any) -> SegmentationResult: ...
+@overload
+def segment_motion(source: Any, *, stream: Literal[True], **options: Any) -> Iterator[SegmentationResult]: ...
+def segment_motion(  # type: ignore[misc]
+    source: Any,
+    *,
+    model: StrPath = MOTION_SEGMENTER,
+    size: Size = None,
+    flow: Model | FlowPeer = DEFAULT_MODEL,
+    steps: int = STEPS,
+    lr: float = masks.ADAPTATION_LR,
+    seed: int = 0,
+    device: Device = None,
+    offline: bool = False,
+    every: int = 1,
+    start: int = 0,
+    end: int | None = None,
+    reader: str = "auto",
+    stretch: bool = False,
+    bgr: bool = False,
+    skip_broken: bool = False,
+    stream: bool = False,
+    progress: bool | Progress = True,
+) -> SegmentationResult | Iterator[SegmentationResult]:
+    """Segment the moving objects in a video, without labels. Further arguments are those of `flow`.
+
+    The model is first adapted to the video, which takes minutes on a CPU, also with `stream=True`.
+
+    Args:
+        source: A clip; an iterator is read to its end.
+        model: A motion segmenter, or any ViT checkpoint, which is then trained on this video alone.
+        size: Short side of the network's input in pixels, or `"original"`; default: 128.
+        flow: The flow estimator: a checkpoint, or a baseline such as `"dis"`.
+        steps: Steps of test-time adaptation; 0 turns it off.
+        lr: Its learning rate; use 1e-4 for large encoders.
+        seed: Its random seed.
+
+    Returns:
+        A result whose `labels` (T, H, W) are 1 for the class `moving`, and 0 for the background.
+
+    Raises:
+        NothingMovesError: The video has one frame, or nothing moves in it. It is a ValueError; and as `flow`.
+
+    Examples:
+        >>> mh.segment_motion("clip.mp4").mask("moving").shape
+        (250, 272, 640)
+    """
+    options = masks.MovingOptions(steps, lr, seed, size)
+    clip = open_clip(source, Reading(every, start, end, reader, stretch, bgr, skip_broken))
+    estimator, _ = get_estimator(flow, device, offline=offline)
+    net = load_segmenter(os.fspath(model)).to(choose_device(device))
+    with reporter(progress) as report:
+        adapted = masks.MotionSegmentation(net, estimator, clip, options, report)
+    results = _reported(adapted.predict(os.fspath(model)), clip, "segment_motion", progress)
+    return results if stream else _collected(results, clip)
+
+
+@overload
+def embed(source: Any, *, stream: Literal[False] = False, **options: Any) -> ArrayResult: ...
+@overload
+def embed(source: Any, *, stream: Literal[True], **options: Any) -> Iterator[ArrayResult]: ...
+def embed(  # type: ignore[misc]
+    source: Any,
+    *,
+    model: Model = None,
+    size: Size = None,
+    batch: int | None = None,
+    device: Device = None,
+    dtype: Dtype = None,
+    offline: bool = False,
+    every: int = 1,
+    start: int = 0,
+    end: int | None = None,
+    reader: str = "auto",
+    stretch: bool = False,
+    bgr: bool = False,
+    skip_broken: bool = False,
+    stream: bool = False,
+    progress: bool | Progress = True,
+) -> ArrayResult | Iterator[ArrayResult]:
+    """Compute one embedding per image or frame: the encoder's CLS token. Further arguments are those of `flow`.
+
+    Args:
+        source: An image, several images or a clip, as for `segment`.
+        model: A checkpoint, an encoder such as `"dinov2_base"`, or a loaded `MidwayNetwork`; default: as for `segment`.
+        size: Short side of the network's input in pixels, or `"original"`; default: 224.
+        batch: Frames per forward pass; default: 8, or fewer large ones.
+
+    Returns:
+        (T, D) float32, or (D,) for one image; not normalised to unit length. The array has `origins` and `save`.
+
+    Examples:
+        >>> mh.embed("clip.mp4").shape
+        (250, 384)
+    """
+    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
+    clip = open_clip(source, reading, stream=True, collection=True)  # no frame is kept
+    net, name = get_model(model, device, dtype=dtype, offline=offline)
+    batches = feature_task.Batches(feature_task.feature_processor(net, size), net.device)
+    batch = _batch_size(batch, clip, stream)
+
+    def compute(frames: Iterable[Frame]) -> Iterator[np.ndarray]:
+        features = feature_task.predict_features(net, batches.of(frames, batch), feature_task.FeatureOptions())
+        return feature_task.main_rows(features, "the embedding")
+
+    rows = _reported(_with_origins([clip], compute, name), clip, "embed", progress)
+    return rows if stream else _stacked(rows, clip, single=isinstance(clip, SingleImage))
+
+
+@overload
+def motion(source: Any, target: Any = None, *, stream: Literal[False] = False, **options: Any) -> ArrayResult: ...
+@overload
+def motion(source: Any, target: Any = None, *, stream: Literal[True], **options: Any) -> Iterator[ArrayResult]: ...
+def motion(  # type: ignore[misc]
+    source: Any,
+    target: Any = None,
+    *,
+    model: Model = None,
+    size: Size = None,
+    batch: int | None = None,
+    device: Device = None,
+    dtype: Dtype = None,
+    offline: bool = False,
+    every: int = 1,
+    start: int = 0,
+    end: int | None = None,
+    reader: str = "auto",
+    stretch: bool = False,
+    bgr: bool = False,
+    skip_broken: bool = False,
+    stream: bool = False,
+    progress: bool | Progress = True,
+) -> ArrayResult | Iterator[ArrayResult]:
+    """Infer the motion latents of the finest level between two images, or between consecutive frames of a video.
+
+    Further arguments are those of `flow`.
+
+    Args:
+        source: The first image, a batch of first images, or a clip.
+        target: The second image; for a batch, a list or stack of as many.
+        model: A checkpoint with dynamics, or a loaded `MidwayNetwork`; default: as for `segment`.
+        size: Short side of the network's input in pixels, or `"original"`; default: 224.
+        batch: Frames per forward pass; default: 8, or fewer large ones.
+
+    Returns:
+        (T-1, M, D) float32 for M motion tokens of width D, or (M, D) for two images. It has `origins` and `save`.
+
+    Raises:
+        ValueError: The model has no dynamics; and as `flow`.
+
+    Examples:
+        >>> mh.motion("clip.mp4").shape
+        (249, 256, 4)
+    """
+    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
+    firsts, sequences = open_pairs(source, target, reading, task="motion", stream=True)  # no frame is kept
+    net, name = get_model(model, device, dtype=dtype, offline=offline)
+    batches = feature_task.Batches(feature_task.feature_processor(net, size), net.device)
+    batch = _batch_size(batch, firsts, stream)
+
+    def compute(frames: Iterable[Frame]) -> Iterator[np.ndarray]:
+        latents = feature_task.predict_motion(net, batches.of(of_one_clip(frames), batch))
+        return feature_task.main_rows(latents, "the motion")
+
+    rows = _reported(_with_origins(sequences, compute, name), firsts, "motion", progress)
+    return rows if stream else _stacked(rows, firsts, single=is_one_pair(source, target))
+
+
+def _reported(results: Iterable[T], clip: Clip, task: str, progress: bool | Progress) -> Iterator[T]:
+    """Pass on the results of a clip with progress, and close it after the last."""
+    with clip:
+        yield from with_progress(results, task, clip.count, progress)
+
+
+def _named(results: Iterable[R], model: str) -> Iterator[R]:
+    return (replace(result, model=model) for result in results)
+
+
+def _collected(results: Iterable[R], clip: Clip, *, single: bool = False) -> R:
+    """Return one result for a whole clip; that of a `single` image or pair has no time axis."""
+    if single:
+        (result,) = results
+        return result
+    stacks: dict[str, Stack] = {}
+    for result in results:
+        for name, array in result._arrays().items():
+            if name not in stacks:
+                stacks[name] = Stack(clip.count)
+            stacks[name].append(array)
+    arrays = {name: stack.result() for name, stack in stacks.items()}
+    return replace(result, **arrays, _source=clip, _has_time_axis=True)
+
+
+def _batch_size(batch: int | None, clip: Clip, stream: bool) -> int | None:
+    """Check the option `batch`. The frames of a streamed iterator may be live, and do not wait for later ones."""
+    if batch is None:
+        return 1 if stream and clip.count is None else None
+    check_integer("batch", batch, minimum=1)
+    return batch
+
+
+def _with_origins(
+    sequences: Iterable[Iterable[Frame]], compute: Callable[[Iterable[Frame]], Iterable[np.ndarray]], model: str
+) -> Iterator[ArrayResult]:
+    """Yield the rows that are computed from every sequence of frames, the n-th with the origin of the n-th frame."""
+    origins: deque[FrameOrigin] = deque()
+
+    def record(frame: Frame) -> Frame:
+        origins.append(frame.origin)
+        return frame
+
+    for frames in sequences:
+        origins.clear()
+        for row in compute(map(record, frames)):
+            yield ArrayResult.of(row, [origins.popleft()], model)
+
+
+def _stacked(rows: Iterable[ArrayResult], clip: Clip, *, single: bool) -> ArrayResult:
+    """Do as `_collected` for arrays."""
+    if single:
+        (row,) = rows
+        return row
+    stack = Stack(clip.count)
+    origins: list[FrameOrigin] = []
+    for row in rows:
+        stack.append(np.asarray(row))
+        origins += row.origins
+    return ArrayResult.of(stack.result(), origins, row.model)

@@ -1,0 +1,404 @@
+"""Open whatever a user passes as a `Clip`: files, URLs, folders, patterns, bytes, readers, images, arrays and lists."""
+
+import glob
+import io
+import logging
+import os
+import sys
+import tempfile
+import weakref
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from itertools import chain, count, islice
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from PIL import Image
+from torch import Tensor
+
+from midway_hub.media.clip import (
+    ALL_FRAMES,
+    DECODED_TOGETHER,
+    Clip,
+    Frame,
+    FrameOrigin,
+    Pixels,
+    Reading,
+    VideoClip,
+    size_of,
+)
+from midway_hub.media.download import cached_download
+from midway_hub.media.finding import files_in, is_hidden, kind_of, natural_path_key
+from midway_hub.media.sources import Source, find_sources, missing_file
+from midway_hub.media.video import FrameReader, VideoError, open_images, open_video
+from midway_hub.media.video.depth import RANGE_SAMPLES, evenly_spaced, to_unit_range, value_range, warn_if_narrow
+from midway_hub.media.video.images import FOLDER_FPS, ImageFilesReader, numbered_pictures
+from midway_hub.processing.arrays import is_grey_stack, pixels_from_array
+from midway_hub.processing.frames import decode_frame
+
+URL_PREFIXES = ("http://", "https://")
+STACK_AXES = 4  # of an array of frames: (T, H, W, C) or (T, C, H, W)
+PAIR = 2  # frames
+
+logger = logging.getLogger("midway_hub")
+
+
+class ImageClip(Clip):
+    """Images in memory or in files, each anything that `load_frame` takes. Their sizes may differ.
+
+    Args:
+        images: The selected images, by their numbers.
+        reading: How they are read. With `stretch`, all share one range of values.
+    """
+
+    def __init__(self, images: Mapping[int, Any], reading: Reading = ALL_FRAMES) -> None:
+        self._images = {number: _local_image(image) for number, image in images.items()}
+        self._reading = reading
+        self._range: tuple[float, float] | None = None
+        self.files = tuple(image for image in self._images.values() if isinstance(image, Path))
+        self._has_stems = len({file.stem.casefold() for file in self.files}) == len(self._images)
+        self.numbers = [number for number in self._images if not reading.skip_broken or self._is_readable(number)]
+        if images and not self.numbers:
+            raise ValueError(f"none of the {len(images)} images can be read")
+        self.every = reading.every
+        self.fps = FOLDER_FPS / reading.every
+
+    def read(self, numbers: Sequence[int]) -> list[Pixels]:
+        return [self._load(self._images[number], number) for number in numbers]
+
+    def origin(self, number: int) -> FrameOrigin:
+        image = self._images.get(number)
+        return FrameOrigin(image if isinstance(image, Path) else None, number, round(number / FOLDER_FPS, 9))
+
+    def stem(self, number: int) -> str | None:
+        return self._images[number].stem if self._has_stems and self.files else None
+
+    def _is_readable(self, number: int) -> bool:
+        try:
+            decode_frame(self._images[number], f"frame {number}")
+        except ValueError as error:
+            logger.warning("skipped: %s", error)
+            return False
+        return True
+
+    def _load(self, image: Any, number: int) -> Pixels:
+        pixels, name = decode_frame(image, "the image" if self.count == 1 else f"frame {number}")
+        stretch = self._reading.stretch
+        if self._range is None and (stretch or pixels.dtype in (np.uint16, torch.uint16)):
+            self._range = value_range(map(_as_numpy, self._range_samples(pixels)))
+            if not stretch:
+                warn_if_narrow(self.files[0] if self.files else "the input", *self._range)
+
+        is_array = pixels is image
+        flip = is_array and self._reading.bgr
+        if not stretch and pixels.dtype == np.uint8 and pixels.shape[2:] == (3,) and 0 not in pixels.shape:
+            return np.array(pixels[..., ::-1] if flip else pixels, order="C")
+        if stretch or not is_array:
+            try:
+                values = to_unit_range(_as_numpy(pixels), self._range if stretch else None)
+            except ValueError as error:
+                raise ValueError(f"{name} cannot be read: {error}") from None
+            pixels = torch.from_numpy(values) if isinstance(pixels, Tensor) else values
+
+        frame = pixels_from_array(pixels, name).detach()
+        return frame.flip(0) if flip else frame
+
+    def _range_samples(self, current: np.ndarray | Tensor) -> Iterable[np.ndarray | Tensor]:
+        """Return the images on which the range of values is measured."""
+        numbers = (self.numbers[position] for position in evenly_spaced(len(self.numbers), RANGE_SAMPLES))
+        return (decode_frame(self._images[number], f"frame {number}")[0] for number in numbers)
+
+
+class SingleImage(ImageClip):
+    """One image, whose result has no time axis."""
+
+    def __init__(self, image: Any, reading: Reading = ALL_FRAMES) -> None:
+        reading.select(1, "the image")
+        super().__init__({0: image}, reading)
+
+
+class ImageStream(ImageClip):
+    """The images of an iterator, which may be endless and is read once. The range of values is that of the first."""
+
+    def __init__(self, images: Iterator[tuple[int, Any]], reading: Reading) -> None:
+        super().__init__({}, reading)
+        self._stream = images
+        self.numbers = range(reading.start, reading.end or sys.maxsize, reading.every)
+
+    @property
+    def count(self) -> None:
+        return None
+
+    @property
+    def size(self) -> tuple[int, int]:
+        first = next(self._stream, None)
+        if first is None:
+            raise ValueError("expected at least one frame, got an empty iterator")
+        self._stream = chain([first], self._stream)
+        return size_of(self._load(first[1], first[0]))
+
+    def iterate(self, batch: int = DECODED_TOGETHER) -> Iterator[Frame]:
+        for number, image in self._stream:
+            self._images = {number: _local_image(image)}  # only the current one is kept
+            if not self._reading.skip_broken or self._is_readable(number):
+                yield self._frame(number, self._read_one(number))
+
+    def _range_samples(self, current: np.ndarray | Tensor) -> Iterable[np.ndarray | Tensor]:
+        return [current]
+
+
+def open_clip(source: Any, reading: Reading = ALL_FRAMES, *, stream: bool = False, collection: bool = False) -> Clip:
+    """Open an image or a clip.
+
+    Args:
+        source: As for `midway_hub.flow`.
+        reading: Which frames are read, and how.
+        stream: Leave an iterator unread, instead of keeping its frames.
+        collection: The images of a folder need not be the numbered frames of one video.
+
+    Returns:
+        The frames; use them as a context manager.
+
+    Raises:
+        FileNotFoundError: There is no such file or folder.
+        TypeError: The source is of an unsupported type.
+        ValueError: It is empty, contains several videos, or ends before `reading.start`.
+    """
+    if hasattr(source, "grab"):  # OpenCV's VideoCapture
+        source = _captured_frames(source)
+        reading = replace(reading, bgr=True)
+    source = _file_content(source)
+
+    if isinstance(source, str | os.PathLike):
+        return _open_path(_local_path(source), reading, collection=collection)
+    if isinstance(source, bytes):
+        return _open_bytes(source, reading)
+    if isinstance(source, FrameReader):
+        return _borrow_reader(source, reading)
+    if isinstance(source, np.ndarray | Tensor) and source.ndim > STACK_AXES:
+        raise ValueError(f"expected an image or one clip, got shape {tuple(source.shape)}; pass clips one by one")
+    if isinstance(source, np.ndarray | Tensor | Image.Image) and not _is_several(source):
+        return SingleImage(source, reading)
+    if isinstance(source, Mapping | set) or not (isinstance(source, Iterable) or hasattr(source, "__getitem__")):
+        raise TypeError(
+            f"expected a path, a URL, a PIL image, an array, a tensor or a list of frames, got {type(source).__name__}"
+        )
+
+    selected = islice(source, reading.start, reading.end, reading.every)
+    numbered: Iterator[tuple[int, Any]] = zip(count(reading.start, reading.every), selected, strict=False)
+    if not _is_several(source):
+        numbered = ((number, _snapshot(image, reading)) for number, image in numbered)
+        if stream and not hasattr(source, "__len__"):
+            return ImageStream(numbered, reading)
+    images = dict(numbered)
+    if not images and reading.start:
+        raise ValueError(f"there is no frame {reading.start}: the {type(source).__name__} ends before it")
+    if not images:
+        raise ValueError(f"expected at least one frame, got an empty {type(source).__name__}")
+    return ImageClip(images, reading)
+
+
+def open_source(source: Source, reading: Reading) -> Clip:
+    """Open what `find_sources` found. Frames are selected only in a video."""
+    if source.kind == "video":
+        return VideoClip.open(source.paths[0], reading)
+    return ImageClip(dict(enumerate(source.paths)), Reading(stretch=reading.stretch))
+
+
+def open_pairs(
+    source: Any, target: Any, reading: Reading = ALL_FRAMES, *, task: str, stream: bool = False
+) -> tuple[Clip, Iterable[Iterable[Frame]]]:
+    """Open the input of a task on pairs of frames: a clip, two images, or two batches of images.
+
+    Args:
+        source: As for `midway_hub.flow`.
+        target: As for `midway_hub.flow`.
+        reading: Which frames are read, and how.
+        task: The name of the function, for error messages.
+        stream: As for `open_clip`.
+
+    Returns:
+        The first frames of all pairs; and the sequences whose consecutive frames are the pairs.
+
+    Raises:
+        ValueError: There is no pair, or the batches differ in length; and as `open_clip`.
+    """
+    if target is None:
+        clip = open_clip(source, reading, stream=stream)
+        if isinstance(clip, SingleImage):
+            advice = ", or give a stack of grey frames a channel axis" if getattr(source, "ndim", 0) == 3 else ""
+            raise ValueError(f"{task} needs two images or a video, got one image; call {task}(first, second){advice}")
+        return first_frames(clip, task), [clip]
+
+    for name in ("every", "start", "end", "skip_broken"):
+        if getattr(reading, name) != getattr(ALL_FRAMES, name):
+            raise ValueError(f"{name}={getattr(reading, name)!r} applies to clips, but pairs were given; leave it out")
+    sources, targets = (list(each) if _is_several(each) else [each] for each in (source, target))
+    if len(sources) != len(targets) or not sources:
+        raise ValueError(f"{task} needs one target per source image, got {len(targets)} for {len(sources)}")
+
+    # One clip, so that both sides are stretched alike
+    both = ImageClip(dict(enumerate([*sources, *targets])), reading)
+    firsts = both.part(slice(len(sources)))
+    return firsts, zip(firsts, both.part(slice(len(sources), None)), strict=True)
+
+
+def is_one_pair(source: Any, target: Any) -> bool:
+    """Return whether the arguments of `open_pairs` are two images, whose result has no time axis."""
+    return target is not None and not _is_several(source)
+
+
+def first_frames(clip: Clip, task: str) -> Clip:
+    """Return the first frames of all consecutive pairs; a ValueError refuses a clip that has no pair."""
+    if clip.count is None:
+        return clip
+    if clip.count < PAIR:
+        clip.close()
+        stride = f" with every={clip.every} (--every {clip.every}); use a smaller value" if clip.every > 1 else ""
+        name = clip.files[0] if clip.files else "the clip"
+        raise ValueError(f"{name} has too few frames: {task} needs two, got one{stride}")
+    return clip.part(slice(-1))
+
+
+def _is_several(source: Any) -> bool:
+    """Return whether a source is a list or a stack of images."""
+    if isinstance(source, np.ndarray | Tensor):
+        return source.ndim >= STACK_AXES or is_grey_stack(source)
+    return isinstance(source, list | tuple)
+
+
+def _open_path(path: Path, reading: Reading, *, collection: bool) -> Clip:
+    if path.is_dir():
+        images: Sequence[Path] = files_in(path)
+        if not images:
+            raise ValueError(f"folder {path} contains no images; pass a folder of frames, or videos one by one")
+        if not (collection or reading.skip_broken):
+            return VideoClip.open(path, reading)
+        try:
+            images = numbered_pictures(path)
+        except ValueError:
+            if not collection:
+                raise
+        return open_clip(images, reading)
+
+    if not path.exists() and (matches := _matching_files(path)):
+        return open_clip(matches[0] if len(matches) == 1 and kind_of(matches[0]) == "video" else matches, reading)
+    sources = find_sources(path).items
+    if len(sources) == 1 and sources[0].kind == "video":
+        return VideoClip.open(sources[0].paths[0], reading)
+    if kind_of(path) == "image":
+        return SingleImage(path, reading)
+    return open_clip([each.paths[0] for each in sources], reading)  # a .txt list
+
+
+def _matching_files(pattern: Path) -> list[Path]:
+    """Return the images and videos that match a pattern such as `frames/*.png`, in natural order."""
+    names = glob.glob(str(pattern), recursive=True)  # noqa: PTH207  # Path.glob refuses absolute patterns
+    paths = map(Path, sorted(names, key=natural_path_key))
+    return [path for path in paths if kind_of(path) and not is_hidden(path.name)]
+
+
+def _open_bytes(data: bytes, reading: Reading) -> Clip:
+    """Open the contents of an image or video file."""
+    suffix = ""
+    with suppress(Exception), Image.open(io.BytesIO(data)) as image:  # Pillow raises anything for other data
+        if image.format != "MPEG" and (image.format == "MPO" or not getattr(image, "is_animated", False)):
+            return SingleImage(data, reading)
+        suffix = f".{image.format}".lower()
+
+    reopen = partial(_open_video_bytes, data, suffix, reading)
+    clip = VideoClip(reopen(), reopen, reading)
+    clip.path = None
+    clip.files = ()
+    return clip
+
+
+def _open_video_bytes(data: bytes, suffix: str, reading: Reading) -> FrameReader:
+    """Open a video through a temporary file, which lasts as long as the reader."""
+    with tempfile.NamedTemporaryFile(suffix=suffix, delete=False) as file:
+        file.write(data)
+    path = Path(file.name)
+    try:
+        video = open_video(path, reader=reading.reader, stretch=reading.stretch)
+    except VideoError as error:
+        path.unlink()
+        raise ValueError(f"the {len(data)} bytes are neither an image nor a video ({error})") from None
+    except BaseException:
+        path.unlink()
+        raise
+    weakref.finalize(video, path.unlink, missing_ok=True)
+    return video
+
+
+def _borrow_reader(video: FrameReader, reading: Reading) -> Clip:
+    """Read from a reader of the caller's, which stays open and keeps its settings."""
+    if reading.stretch and not video.stretch:
+        raise ValueError("stretch=True cannot change a reader that is open; pass it to open_video")
+    if isinstance(video, ImageFilesReader):
+        reopen = partial(open_images, [file.absolute() for file in video.files], stretch=video.stretch)
+    else:
+        reopen = partial(open_video, video.path.absolute(), stream=video.index.stream, stretch=video.stretch)
+    return VideoClip(video, reopen, reading, borrowed=True)
+
+
+def _captured_frames(capture: Any) -> Iterator[np.ndarray]:
+    while (frame := capture.read()[1]) is not None:
+        yield frame
+
+
+def _file_content(source: Any) -> Any:
+    """Return the bytes of a file object or a buffer, or the path of a file on disk; other sources as they are."""
+    if isinstance(source, bytearray | memoryview):
+        return bytes(source)
+    if not hasattr(source, "read"):
+        return source
+    name = getattr(source, "name", None)
+    is_on_disk = isinstance(getattr(source, "raw", None), io.FileIO) and isinstance(name, str) and kind_of(name)
+    if is_on_disk and Path(source.name).is_file():
+        return Path(source.name)
+    if isinstance(source, io.TextIOBase):
+        raise TypeError(f"expected a file that is open for bytes, got a {type(source).__name__}; open it with 'rb'")
+    if getattr(source, "seekable", bool)():  # as Pillow does: a buffer that was just written is at its end
+        source.seek(0)
+    return bytes(source.read())
+
+
+def _local_path(source: str | os.PathLike[str]) -> Path:
+    if isinstance(source, str) and source.startswith(URL_PREFIXES):
+        return cached_download(source)
+    return Path(source).expanduser()
+
+
+def _local_image(image: Any) -> Any:
+    """Make a path absolute, so that a result finds it later, and refuse one that is not an image file."""
+    image = _file_content(image)
+    if not isinstance(image, str | os.PathLike) or str(image).startswith(URL_PREFIXES):
+        return image
+    path = _local_path(image)
+    if not path.exists():
+        raise missing_file(path)
+    if path.is_dir() or (kind_of(path) == "video" and path.suffix.lower() != ".gif"):  # a GIF may be a still image
+        raise ValueError(f"expected an image, got the clip {path}; pass videos and folders alone, one per call")
+    return path.absolute()
+
+
+def _snapshot(image: Any, reading: Reading) -> Any:
+    """Copy the pixels of an image in memory, so that the iterator that yielded it may overwrite them."""
+    if isinstance(image, Image.Image):
+        pixels = decode_frame(image, "frame")[0]
+        return Image.fromarray(pixels) if reading.bgr else pixels  # an array would count as BGR
+    if isinstance(image, Tensor):
+        return image.detach().clone()
+    if hasattr(image, "asnumpy"):  # decord's
+        return image.asnumpy()
+    return image.copy() if isinstance(image, np.ndarray) else _file_content(image)
+
+
+def _as_numpy(pixels: np.ndarray | Tensor) -> np.ndarray:
+    if isinstance(pixels, np.ndarray):
+        return pixels
+    return (pixels.float() if pixels.is_floating_point() else pixels).numpy(force=True)  # NumPy has no bfloat16

@@ -1,0 +1,273 @@
+"""The job that writes one file of arrays per source, as for features and motion latents."""
+
+import json
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Protocol, cast
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from midway_hub._version import __version__
+from midway_hub.inference.feature_files import FORMATS, FileFormat, Format, Spool, read_metadata, remove_leftovers
+from midway_hub.inference.features import Batches, Rows
+from midway_hub.inference.inputs import open_source
+from midway_hub.inference.jobs.provenance import as_metadata, network_request, reading_request
+from midway_hub.inference.jobs.records import OutputExistsError, fingerprint_files
+from midway_hub.inference.jobs.runner import Extraction, Progress, Report, Task, Written, run_job
+from midway_hub.inference.sizes import of_one_clip
+from midway_hub.media.clip import Reading, VideoClip, check_integer
+from midway_hub.media.files import changes, fitting
+from midway_hub.media.finding import files_in
+from midway_hub.media.sources import Source, Sources, StrPath
+from midway_hub.media.video import READERS
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.processing import MidwayImageProcessor
+from midway_hub.processing.validation import need_finite
+
+LAYOUT = 1  # goes up when the arrays of an output change their meaning
+SHOWN_CONFLICTS = 5
+FILE_FORMATS = (*FORMATS, "npy")  # of an output that is named as a file
+OTHER_FILE_SUFFIXES = (".csv", ".json", ".pt", ".pth", ".pkl", ".h5", ".hdf5", ".mat")  # not meant as a folder's name
+
+
+@dataclass(frozen=True)
+class Settings:
+    """How frames are read and results stored; `extract_features` describes each field."""
+
+    net: MidwayNetwork
+    reading: Reading
+    batch: int
+    processor: MidwayImageProcessor
+    format: Format
+    apart: float | None = None  # seconds between frames, in place of `reading.every`
+
+    def __post_init__(self) -> None:
+        check_integer("batch", self.batch, minimum=1)
+        if self.format not in FORMATS:
+            raise ValueError(f"format must be one of {', '.join(FORMATS)}, got {self.format!r}")
+        if self.reading.reader != "auto" and self.reading.reader not in READERS:
+            raise ValueError(f"reader must be one of auto, {', '.join(READERS)}, got {self.reading.reader!r}")
+        if self.net.training:
+            raise ValueError("the network is in training mode, where results are random; call net.eval() first")
+
+    @property
+    def request(self) -> dict[str, Any]:
+        """What the result depends on, as plain data; batch size and device change nothing."""
+        reading = reading_request(self.reading)
+        if self.apart is not None:
+            del reading["every"]
+            reading["apart"] = self.apart
+        return {
+            "layout": LAYOUT,
+            **network_request(self.net),
+            **reading,
+            "reader_asked": self.reading.reader,
+            "processor": self.processor.to_dict(),
+        }
+
+    @property
+    def stored_dtype(self) -> type[np.floating]:
+        return np.float32 if self.net.dtype == torch.float32 else np.float16
+
+
+class Frames(Batches):
+    """The frames of one source as model input.
+
+    Attributes:
+        clip: The open clip.
+        numbers: (T,) int64, of the frames in the video.
+        timestamps: (T,) float64, their times in seconds since frame 0; 0 for images.
+    """
+
+    def __init__(self, source: Source, settings: Settings) -> None:
+        super().__init__(settings.processor, settings.net.device)
+        self.clip = open_source(source, settings.reading)
+        if source.kind == "video" and settings.apart is not None:
+            self.clip = self.clip.part(slice(None, None, max(1, round(settings.apart * self.clip.fps))))
+        self.numbers = np.array(self.clip.numbers, dtype=np.int64)
+        self.timestamps = self.clip.timestamps if isinstance(self.clip, VideoClip) else np.zeros(len(self))
+
+    def __len__(self) -> int:
+        return len(self.numbers)
+
+    def batches(self, size: int) -> Iterator[Tensor]:
+        """Yield all frames in order, `size` at a time, (n, 3, H, W), normalised."""
+        return self.of(of_one_clip(self.clip.iterate(size)), size)
+
+
+class Extractor(Protocol):
+    """Computes the arrays of one source."""
+
+    @property
+    def request(self) -> dict[str, Any]:
+        """What the arrays depend on besides the `Settings`, as plain data."""
+
+    def count(self, frames: Frames) -> int:
+        """Return how many rows the frames give."""
+
+    def rows(self, frames: Frames) -> Iterator[Rows]:
+        """Yield the arrays, batch by batch."""
+
+
+@dataclass(frozen=True)
+class ArrayTask(Task):
+    """A source and its file of arrays."""
+
+    request: Mapping[str, Any]  # includes the size and time of the source's files
+    finished: bool  # whether the file exists and was made by the same request
+
+
+Make = Callable[[Any, Settings, ArrayTask, Path, Report], Written]
+"""Writes one output, given the extractor, the settings, the task, the output folder and a progress report."""
+
+
+def run(
+    job: Any,
+    settings: Settings,
+    sources: Sources,
+    output: StrPath,
+    *,
+    overwrite: bool = False,
+    rank: int | None = None,
+    world_size: int | None = None,
+    progress: Callable[[Progress], None] | None = None,
+    make: Make | None = None,
+) -> Extraction:
+    """Write one file of arrays per source; `extract_features` describes the other arguments and the errors.
+
+    Args:
+        job: An `Extractor`. With `make`, only its `request` is needed.
+        make: Writes an output in its own way, in place of storing the extractor's rows.
+
+    Returns:
+        What this process did.
+    """
+    array_job = ArrayJob(job, settings, sources, Path(output), overwrite=overwrite, make=make or _store_rows)
+    result = run_job(array_job, rank=rank, world_size=world_size, progress=progress)
+    result.left_out = sources.left_out
+    return result
+
+
+class ArrayJob:
+    """A `Job` whose outputs each record their own request, so that only those that differ are replaced."""
+
+    def __init__(
+        self, extractor: Extractor, settings: Settings, sources: Sources, output: Path, *, overwrite: bool, make: Make
+    ) -> None:
+        self._extractor = extractor
+        self._settings = settings
+        self._sources = sources.items
+        self._overwrite = overwrite
+        self._make = make
+        self._file = output if names_a_file(output) else None
+        self.folder = output.parent if self._file else output
+        if self._file and len(self._sources) != 1:
+            raise ValueError(
+                f"the output {output} is one file, but there are {len(self._sources)} inputs; name a folder: "
+                f"-o {output.with_suffix('')}"
+            )
+
+    def plan(self) -> list[ArrayTask]:
+        shared = {**self._settings.request, **self._extractor.request}
+        tasks, conflicts = [], []
+        for source in self._sources:
+            request = {**shared, "source": _describe_files(source)}
+            output = self._file or output_of(source.name, self.folder, self._settings.format)
+            # A file that the user names is replaced, as by every other command.
+            resumable = self._file is None and output.exists()
+            difference = _difference(output, request) if resumable else ""
+            tasks.append(ArrayTask(source, output, request, finished=resumable and not difference))
+            if difference:
+                conflicts.append(f"  {output}: {difference}")
+
+        if conflicts and not self._overwrite:
+            hidden = len(conflicts) - SHOWN_CONFLICTS
+            listed = "\n".join(conflicts[:SHOWN_CONFLICTS]) + (f"\n  ... and {hidden} more" if hidden > 0 else "")
+            raise OutputExistsError(
+                f"{len(conflicts)} of {len(tasks)} outputs exist and were created with other settings:\n{listed}\n"
+                "Use another folder, or replace them with --overwrite (overwrite=True)"
+            )
+        remove_leftovers(self.folder)
+        return tasks
+
+    def is_finished(self, task: ArrayTask) -> bool:
+        return task.finished
+
+    def process(self, task: ArrayTask, report: Report) -> Written:
+        return self._make(self._extractor, self._settings, task, self.folder, report)
+
+
+def names_a_file(output: Path) -> bool:
+    """Return whether an output path means one file of arrays, not a folder.
+
+    Raises:
+        ValueError: Its extension is that of a file format that is not supported.
+    """
+    if output.is_dir():
+        return False
+    suffix = output.suffix.lower()
+    if suffix in OTHER_FILE_SUFFIXES:
+        supported = " ".join(f".{name}" for name in FILE_FORMATS)
+        raise ValueError(f"unsupported extension {suffix} of {output}; use {supported}, or name a folder")
+    return suffix[1:] in FILE_FORMATS
+
+
+def output_of(name: str, folder: Path, format: Format) -> Path:
+    """Return the path of the output for a source of that name."""
+    below, _, last = name.rpartition("/")
+    return folder / below / fitting(last, f".{format}", folder)
+
+
+def _describe_files(source: Source) -> list[dict[str, int | str]]:
+    """Describe a source's files well enough to notice that they changed."""
+    described: list[dict[str, int | str]] = []
+    for path in source.paths:
+        if path.is_dir():
+            described.append({"frames": fingerprint_files(files_in(path))})
+        else:
+            stat = path.stat()
+            described.append({"bytes": stat.st_size, "modified_ns": stat.st_mtime_ns})
+    return described
+
+
+def _difference(output: Path, request: Mapping[str, Any]) -> str:
+    """Say how an existing output differs from a request; empty if it is intact and was made by the same."""
+    try:
+        return changes(json.loads(read_metadata(output)["request"]), request)
+    except (ValueError, KeyError) as error:
+        return f"it is damaged, or was not written by this command ({error})"
+
+
+@torch.inference_mode()
+def _store_rows(extractor: Extractor, settings: Settings, task: ArrayTask, folder: Path, report: Report) -> Written:
+    net = settings.net
+    frames = Frames(task.source, settings)
+    with frames.clip as clip, Spool(folder) as spool:
+        total = extractor.count(frames)
+        done = 0
+        report(total=total)
+        for rows in extractor.rows(frames):
+            for name, values in rows.items():
+                need_finite(values, name, where=f" in rows {done} to {done + len(values) - 1}")
+                spool.append(name, values)
+            done += len(next(iter(rows.values())))
+            report(done=done, total=total)
+
+        loaded = net.load_report
+        metadata = as_metadata(
+            task.request,
+            model="built in memory" if loaded is None else loaded.source,
+            weights_sha256={} if loaded is None else dict(loaded.sha256),
+            source_name=[path.resolve().name if path.is_dir() else path.name for path in task.source.paths],
+            reader=clip.reader,
+            frame_size=frames.frame_size,
+            input_size=frames.input_size,
+            start_time=clip.start_time,
+            note=clip.note,
+            package_version=__version__,
+        )
+        spool.save(task.output, metadata, cast(FileFormat, task.output.suffix[1:].lower()))
+    return Written(task.source, task.output, done, clip.note)

@@ -1,0 +1,322 @@
+"""The flow of many clips and pairs as numbered files in a folder that a later run can resume."""
+
+import logging
+from collections import Counter
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass, field, replace
+from itertools import groupby
+from pathlib import Path
+from typing import Any
+
+from PIL import Image
+
+from midway_hub._progress import Progress, no_progress
+from midway_hub.inference.flow import FlowOptions, predict, predict_ahead
+from midway_hub.inference.inputs import first_frames, open_source
+from midway_hub.inference.jobs.provenance import head_request, network_request, reading_request
+from midway_hub.inference.jobs.records import LOOK, claim_folder, fingerprint_files
+from midway_hub.inference.jobs.runner import Report, Task, Written, as_steps, run_job
+from midway_hub.inference.loading import Estimator
+from midway_hub.inference.results import FlowResult
+from midway_hub.inference.writers import Tally, backward_files, write_flow_files
+from midway_hub.media.clip import Clip, Reading
+from midway_hub.media.files import read_json, write_json
+from midway_hub.media.flow import FLOW_SUFFIXES, read_flow
+from midway_hub.media.outputs import PICTURE_SUFFIXES, folder_of_one_run
+from midway_hub.media.sources import RECORD, FlowSource, Source
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.visualization.flow import DEFAULT_LOOK, ColourScale, FlowLook, common_scale
+
+logger = logging.getLogger("midway_hub")
+
+COLOURS = "colours.json"  # the colour scale of a clip, by the frame from which it applies
+KITTI = "kitti"
+FORMATS = (
+    *dict.fromkeys(suffix[1:] for suffix in (*FLOW_SUFFIXES, *PICTURE_SUFFIXES) if suffix != ".jpeg"),
+    KITTI,
+)
+
+
+@dataclass
+class FlowFolder:
+    """What one process did in an output folder.
+
+    Attributes:
+        out: The folder.
+        done: Pairs estimated by this run.
+        skipped: Pairs whose files existed and were intact.
+        failed: Why the files of a source are incomplete, by its name.
+        beyond: Pairs of this run whose flow is probably wrong.
+        reach: The maximum displacement that the network finds, in pixels of the last frames.
+        notes: Remarks on single sources, such as where a video is cut off.
+        share: Which part of the sources this process worked on, such as "share 1 of 2"; empty: all.
+    """
+
+    out: Path
+    done: int = 0
+    skipped: int = 0
+    failed: dict[str, str] = field(default_factory=dict)
+    beyond: int = 0
+    reach: float | None = None
+    notes: list[str] = field(default_factory=list)
+    share: str = ""
+
+    def count(self, result: FlowResult) -> None:
+        """Count a pair that was written."""
+        self.done += 1
+        self.beyond += not result.reliable
+        self.reach = result.max_displacement
+
+    def facts(self) -> dict[str, Any]:
+        """Return what to tell the user, as plain data."""
+        return {
+            "out": str(self.out),
+            **({"share": self.share} if self.share else {}),
+            "pairs": self.done,
+            "finished_before": self.skipped,
+            "failed": self.failed,
+            "reach": None,
+            **Tally(self.done, self.beyond, self.reach).facts(*self.notes),
+        }
+
+
+def run_flow_job(
+    net: Estimator,
+    sources: Sequence[FlowSource],
+    out: str | Path,
+    options: FlowOptions,
+    reading: Reading,
+    *,
+    formats: Sequence[str] = ("flo",),
+    look: FlowLook = DEFAULT_LOOK,
+    overwrite: bool = False,
+    rank: int | None = None,
+    world_size: int | None = None,
+    progress: Progress = no_progress,
+) -> FlowFolder:
+    """Write the flow of every pair of frames to its own file: OUT/NAME/00000.flo, or for one source OUT/00000.flo.
+
+    Files are named after the first frame of the pair: its number in a video, or its name in a folder of frames. Pairs
+    of a list are numbered. With `bidirectional`, 00000_backward.flo contains the backward flow and 00000_occluded.png
+    is white where the frame is occluded in the next.
+
+    Intact files are kept, so the same call resumes an interrupted run; a warm start then begins from scratch. Several
+    processes (torchrun) share the clips and the pairs of lists. `flow.json` records how the files were made.
+
+    Args:
+        net: A network with a flow head, or another estimator.
+        sources: From `find_flow_sources`.
+        out: The output folder.
+        options: How flow is estimated.
+        reading: Which frames of each clip are read, and how.
+        formats: Any of flo, pfm, flo5, npy, npz (arrays), kitti (16-bit .png), and png, jpg, webp (colour-coded).
+        look: How colour-coded images are drawn.
+        overwrite: Replace all files, whatever exists.
+        rank: Number of this process, from 0; default: the environment's RANK.
+        world_size: Number of processes; default: the environment's WORLD_SIZE.
+        progress: Called with the name of a clip, its pairs that are done, and their total; and likewise with "files".
+
+    Returns:
+        What this process did. If a source fails, the others continue.
+
+    Raises:
+        ValueError: A format is unknown, two have one extension, an option does not apply to `net`, or files would be
+            written into an input folder.
+        OutputExistsError: The folder contains files that were made with other options or from other inputs.
+    """
+    options.check(net)
+    job = FlowJob(
+        net=net,
+        sources=sources,
+        folder=Path(out),
+        suffixes=_suffixes(formats),
+        reading=reading,
+        look=look,
+        overwrite=overwrite,
+        options=options,
+        result=FlowFolder(Path(out)),
+    )
+    ran = run_job(job, rank=rank, world_size=world_size, progress=as_steps(progress))
+    return replace(
+        job.result,
+        skipped=job.result.skipped + len(ran.skipped),
+        failed={failure.source.name: failure.reason for failure in ran.failed},
+        share=ran.share,
+    )
+
+
+def _suffixes(formats: Sequence[str]) -> dict[str, bool]:
+    """Return the extensions of the formats, and whether each is an array, not a colour-coded image."""
+    suffixes: dict[str, bool] = {}
+    for name in formats:
+        if name not in FORMATS:
+            raise ValueError(f"the format must be one of {', '.join(FORMATS)}, got {name!r}")
+        suffix = ".png" if name == KITTI else f".{name}"
+        if suffix in suffixes:
+            raise ValueError(f"formats {', '.join(formats)} would write two files NAME{suffix}; choose one of them")
+        suffixes[suffix] = name == KITTI or suffix not in PICTURE_SUFFIXES
+    if not suffixes:
+        raise ValueError(f"name at least one format of {', '.join(FORMATS)}")
+    return suffixes
+
+
+@dataclass(frozen=True)
+class FlowTask(Task):
+    """A clip, or one pair of a list; `output` is the folder of its files."""
+
+    pair_name: str | None = None  # the stem of a pair's files; None for a clip
+
+
+@dataclass(frozen=True)
+class FlowJob:
+    """The `Job` of `run_flow_job`, which describes the fields. A clip resumes at its first missing pair."""
+
+    net: Estimator
+    sources: Sequence[FlowSource]
+    folder: Path
+    suffixes: Mapping[str, bool]  # whether each extension is an array
+    reading: Reading
+    look: FlowLook
+    overwrite: bool
+    options: FlowOptions
+    result: FlowFolder  # counts pairs as they are written, also those of a clip that fails later
+
+    def plan(self) -> list[FlowTask]:
+        for source in self.sources:
+            output = self.folder / source.name
+            if output.resolve() in {parent.resolve() for parent in {file.parent for file in source.files}}:
+                raise ValueError(f"the output would overwrite the input folder {output}; choose another folder")
+        made_of = {source.name: fingerprint_files(source.files) for source in self.sources}
+        claim_folder(self.folder, RECORD, made_of, self._request(), overwrite=self.overwrite)
+
+        tasks = []
+        for source in self.sources:
+            output = self.folder / source.name
+            if source.clip is not None:
+                name = source.name or source.clip.resolve().name
+                tasks.append(FlowTask(Source((source.clip,), name, "video"), output))
+                continue
+            names = [f"{number:05d}" for number in range(len(source.pairs))]
+            self._prepare_folder(output, names)
+            for name, pair in zip(names, source.pairs, strict=True):
+                tasks.append(FlowTask(Source(pair, f"{pair[0]} and {pair[1]}", "pair"), output, pair_name=name))
+        return tasks
+
+    def is_finished(self, task: FlowTask) -> bool:
+        return task.pair_name is not None and self._is_written(task.output, task.pair_name)
+
+    def process(self, task: FlowTask, report: Report) -> Written:
+        if task.pair_name is None:
+            return self._process_clip(task, report)
+        (result,) = predict(self.net, open_source(task.source, self.reading), self.options)
+        self._write(task.output, task.pair_name, result, self.look.largest or common_scale([result.flow]))
+        return Written(task.source, task.output, count=1)
+
+    def _request(self) -> dict[str, Any]:
+        """Return what the files depend on besides their frames. Formats are left out, so that more can be added."""
+        options = self.options
+        size = "default" if options.size is None else None if options.size == "original" else options.size
+        request = {**reading_request(self.reading), "size": size, "tile": options.tile, "overlap": options.overlap}
+        optional = {"updates": options.iterations, "both": options.bidirectional}  # earlier releases lack these
+        request |= {name: value for name, value in optional.items() if value}
+        if self._draws:
+            request[LOOK] = [self.look.largest, self.look.arrows, self.look.legend, bool(self.look.beside)]
+        if isinstance(self.net, MidwayNetwork):
+            head = {} if self.net.flow_head.config_in_digest else head_request(self.net, "flow")
+            return {**network_request(self.net), **head, **request}
+        return {"estimator": dict(self.net.settings), **request}
+
+    @property
+    def _draws(self) -> bool:
+        return not all(self.suffixes.values())
+
+    def _process_clip(self, task: FlowTask, report: Report) -> Written:
+        with open_source(task.source, self.reading) as clip:
+            if clip.note:
+                self.result.notes.append(f"{task.source}: {clip.note}")
+            names = first_frames(clip, "flow").names()
+            self._prepare_folder(task.output, names)
+
+            missing = [position for position, name in enumerate(names) if not self._is_written(task.output, name)]
+            done = len(names) - len(missing)
+            self.result.skipped += done
+            report(done=done, total=len(names))
+
+            for positions in _consecutive(missing):
+                with closing(self._estimate(clip, names, positions, task.output / COLOURS)) as results:
+                    for name, result, largest in results:
+                        self._write(task.output, name, result, largest)
+                        done += 1
+                        report(done=done, total=len(names))
+        return Written(task.source, task.output, len(missing), clip.note)
+
+    def _estimate(
+        self, clip: Clip, names: Sequence[str], positions: range, colours: Path
+    ) -> Generator[tuple[str, FlowResult, float]]:
+        """Yield name, flow and colour scale of consecutive pairs. The scale continues from the pairs before."""
+        steps: dict[str, float] = {}
+        with suppress(OSError, ValueError):  # none yet, or damaged: the scale starts from scratch
+            steps = {} if self.overwrite else read_json(colours)
+        recorded = max((steps[name] for name in names[: positions.start] if name in steps), default=0.0)
+        scale = ColourScale(self.look.largest, start=recorded)
+        if self._draws:
+            write_json(colours, steps)  # drops the scale of files that are being replaced
+
+        frames = clip.part(slice(positions.start, positions.stop + 1))
+        with closing(predict_ahead(self.net, frames, self.options)) as results:
+            for name, result in zip(names[positions.start :], results, strict=False):
+                largest = scale.of(result.flow, reliable=bool(result.reliable)) if self._draws else 0.0
+                if self._draws and scale.largest > recorded:
+                    recorded = scale.largest
+                    steps[name] = recorded
+                    write_json(colours, {each: steps[each] for each in names if each in steps})
+                yield name, result, largest
+
+    def _write(self, folder: Path, name: str, result: FlowResult, largest: float) -> None:
+        forward, backward = self._files(folder, name)
+        look = replace(self.look, legend=self.look.legend and "corner")  # so that images keep the frames' size
+        write_flow_files(result, forward, list(backward), look=look, largest=largest)
+        self.result.count(result)
+
+    def _prepare_folder(self, folder: Path, names: Sequence[str]) -> None:
+        """Create the folder for pairs of these names; a ValueError refuses clashes among them or with other files."""
+        counts = Counter(path.name for name in names for files in self._files(folder, name) for path in files)
+        if doubled := [name for name, count in counts.items() if count > 1]:
+            raise ValueError(f"two frames would write {doubled[0]}; rename them, or leave out --bidirectional")
+        folder.parent.mkdir(parents=True, exist_ok=True)
+        folder_of_one_run(folder, counts, self.suffixes)
+
+    def _files(self, folder: Path, name: str) -> tuple[dict[Path, bool], dict[Path, bool]]:
+        """Return the files of a pair's forward flow and its `backward_files`, and whether each is an array."""
+        forward = {folder / f"{name}{suffix}": is_array for suffix, is_array in self.suffixes.items()}
+        if not self.options.bidirectional:
+            return forward, {}
+        backward, occluded = backward_files(max(forward, key=lambda path: forward[path]))
+        return forward, {backward: any(forward.values()), occluded: False}
+
+    def _is_written(self, folder: Path, name: str) -> bool:
+        forward, backward = self._files(folder, name)
+        return not self.overwrite and all(_is_intact(*file) for file in (forward | backward).items())
+
+
+def _consecutive(numbers: Sequence[int]) -> Iterator[range]:
+    """Split ascending numbers into ranges without gaps."""
+    for _, group in groupby(enumerate(numbers), key=lambda entry: entry[1] - entry[0]):
+        members = [number for _, number in group]
+        yield range(members[0], members[-1] + 1)
+
+
+def _is_intact(path: Path, is_array: bool) -> bool:
+    if not path.exists():
+        return False
+    try:
+        if is_array:
+            read_flow(path)
+        else:
+            with Image.open(path) as picture:
+                picture.load()
+    except (OSError, ValueError, SyntaxError) as error:
+        logger.info("%s is damaged and will be written again: %s", path, error)
+        return False
+    return True

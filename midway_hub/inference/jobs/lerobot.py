@@ -1,0 +1,290 @@
+"""Features and latent actions as columns beside the episodes of a LeRobot dataset, format v3.0.
+
+In that format a parquet file holds the rows of several episodes, an .mp4 one camera's frames of several, and
+`meta/episodes` says where each begins (https://huggingface.co/docs/lerobot/lerobot-dataset-v3).
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from midway_hub.inference.jobs.arrays import ArrayTask, Settings, output_of, run
+from midway_hub.inference.jobs.provenance import as_metadata
+from midway_hub.inference.jobs.runner import Extraction, Progress, Report, Written
+from midway_hub.inference.streaming import FramePairs
+from midway_hub.media.clip import Reading
+from midway_hub.media.files import read_json, whole_file, write_json
+from midway_hub.media.finding import files_below
+from midway_hub.media.sources import Source, Sources, StrPath
+from midway_hub.media.video import FrameReader, open_video
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.processing import MidwayImageProcessor
+from midway_hub.processing.validation import need_finite
+
+INFO, STATS, EPISODES = Path("meta/info.json"), Path("meta/stats.json"), Path("meta/episodes")
+REMEDY = "download the dataset again"
+ACTION, FEATURES = "latent_action", "features"
+HUGGING_FACE = b"huggingface"  # what its library calls the features that it writes into a file's schema
+
+
+@dataclass(frozen=True)
+class Episodes:
+    """A LeRobot dataset on disk."""
+
+    root: Path  # its folder
+    info: Mapping[str, Any]  # `meta/info.json`
+    rows: Mapping[int, Mapping[str, Any]]  # `meta/episodes` by episode, without statistics
+    # keys of the cameras that are stored as videos, by the ending of the columns made of them
+    cameras: Mapping[str, str]
+
+    @classmethod
+    def open(cls, root: Path) -> Episodes:
+        """Read a dataset's metadata.
+
+        Raises:
+            ValueError: It is not a v3.0 dataset, is damaged, has no videos, or already has the new columns.
+        """
+        from pyarrow import parquet
+
+        if not (root / INFO).is_file():
+            raise ValueError(f"{root} is not a LeRobot dataset: it has no {INFO}")
+        info = read_json(root / INFO, REMEDY, keys=("codebase_version", "features", "data_path", "video_path"))
+        if not str(info["codebase_version"]).startswith("v3."):
+            raise ValueError(f"{root} has format {info['codebase_version']}, expected v3.0; convert it with lerobot")
+        keys = [key for key, feature in info["features"].items() if feature["dtype"] == "video"]
+        if not keys:
+            raise ValueError(f"{root} has no camera that is stored as a video")
+        if taken := [name for name in info["features"] if name.split(".")[0] in (ACTION, FEATURES)]:
+            raise ValueError(f"{root} already has a column {taken[0]}; pass the original dataset")
+        wanted = ("episode_index", "data/", "videos/")
+        rows: dict[int, Mapping[str, Any]] = {}
+        for path in sorted(path for path in files_below(root / EPISODES) if path.suffix == ".parquet"):
+            columns = [name for name in parquet.read_schema(path).names if name.startswith(wanted)]
+            rows |= {row["episode_index"]: row for row in parquet.read_table(path, columns=columns).to_pylist()}
+        short = {key: key.rpartition(".")[2] for key in keys}
+        endings = short if len(set(short.values())) == len(keys) else {key: key for key in keys}
+        return cls(root, info, rows, {f".{endings[key]}" if len(keys) > 1 else "": key for key in keys})
+
+    def files(self) -> Sources:
+        """Return the parquet files that hold the episodes' rows."""
+        places = {(row["data/chunk_index"], row["data/file_index"]) for row in self.rows.values()}
+        named = [self.info["data_path"].format(chunk_index=chunk, file_index=file) for chunk, file in sorted(places)]
+        return Sources(tuple(Source((self.root / name,), name.removesuffix(".parquet"), "video") for name in named))
+
+    def video(self, episode: int, camera: str) -> tuple[Path, float]:
+        """Return the video of an episode, and the second at which the episode begins in it."""
+        row = self.rows[episode]
+        chunk, file = (row[f"videos/{camera}/{what}_index"] for what in ("chunk", "file"))
+        name = self.info["video_path"].format(video_key=camera, chunk_index=chunk, file_index=file)
+        return self.root / name, row[f"videos/{camera}/from_timestamp"]
+
+
+@dataclass(frozen=True)
+class _Columns:
+    """What is asked for, and of which dataset."""
+
+    episodes: Episodes
+    gap: int
+
+    @property
+    def request(self) -> dict[str, Any]:
+        return {"kind": "lerobot", "gap": self.gap, "cameras": dict(self.episodes.cameras)}
+
+
+def extract_lerobot(
+    net: MidwayNetwork,
+    dataset: StrPath,
+    output: StrPath,
+    *,
+    gap: int = 1,
+    batch: int = 8,
+    processor: MidwayImageProcessor | None = None,
+    reader: str = "auto",
+    overwrite: bool = False,
+    progress: Callable[[Progress], None] | None = None,
+) -> Extraction:
+    """Write a copy of a LeRobot dataset (v3.0) with the features and latent actions of every frame.
+
+    New columns per camera: `latent_action`, the motion latents of the finest level from a frame to the one `gap`
+    frames later, (M·Dm,); near an episode's end to its last frame. `features`, the frame's CLS token, (D,). Where there
+    are several cameras, their names follow: `latent_action.top`. Videos are linked, not copied, where possible.
+
+    Args:
+        net: A network with dynamics, in eval mode.
+        dataset: The dataset's folder, which is not changed.
+        output: The folder for the new dataset. The same call resumes an interrupted run.
+        gap: Frames from the first of a pair to its second.
+        batch: Frames per forward pass.
+        processor: Turns frames into model input; default: the checkpoint's.
+        reader: The video reader, as for `open_video`.
+        overwrite: Replace files that were made with other settings, instead of raising an error.
+        progress: Called as the work proceeds.
+
+    Returns:
+        What was done, by parquet file. The new dataset can be loaded once none has failed.
+
+    Raises:
+        ValueError: No such dataset, an option out of range, or a network without dynamics.
+        OutputExistsError: Files exist that were made with other settings.
+    """
+    net._require_dynamics()
+    if isinstance(gap, bool) or not isinstance(gap, int) or gap < 1:
+        raise ValueError(f"the gap must be a positive number of frames, got {gap!r}")
+    root, out = Path(dataset), Path(output)
+    if out.resolve().is_relative_to(root.resolve()):
+        raise ValueError(f"{out} is inside the input dataset; choose a folder outside it")
+    job = _Columns(Episodes.open(root), gap)
+    settings = Settings(net, Reading(reader=reader), batch, processor or net.image_processor, "parquet")
+    files = job.episodes.files()
+    result = run(job, settings, files, out, overwrite=overwrite, progress=progress, make=_add_columns)
+    made = [output_of(source.name, out, "parquet") for source in files.items]
+    if not result.failed and all(path.exists() for path in made):
+        _finish(job.episodes, out, made)
+    return result
+
+
+def _add_columns(job: _Columns, settings: Settings, task: ArrayTask, folder: Path, report: Report) -> Written:
+    """Write one parquet file again, with more columns."""
+    import pyarrow as pa
+    from pyarrow import parquet
+
+    held = parquet.ParquetFile(task.source.paths[0])
+    table, done = held.read(), 0
+    episode, seconds = (table[name].to_numpy() for name in ("episode_index", "timestamp"))
+    starts = [0, *(np.flatnonzero(np.diff(episode)) + 1).tolist(), len(episode)]
+    total = len(table) * len(job.episodes.cameras)
+    added: dict[str, np.ndarray] = {}
+    for ending, camera in job.episodes.cameras.items():
+        parts: list[tuple[np.ndarray, np.ndarray]] = []
+        video: FrameReader | None = None
+        with ExitStack() as opened:
+            for start, stop in pairwise(starts):
+                path, begin = job.episodes.video(int(episode[start]), camera)
+                if video is None or video.path != path:  # an episode's video is mostly that of the one before
+                    video = opened.enter_context(open_video(path, reader=settings.reading.reader))
+                numbers = _frames_at(video, begin + seconds[start:stop].astype(np.float64))
+                parts.append(_described(settings, job.gap, video, numbers))
+                done += stop - start
+                report(done=done, total=total)
+        latents, features = (np.concatenate(each) for each in zip(*parts, strict=True))
+        added |= {f"{ACTION}{ending}": latents, f"{FEATURES}{ending}": features}
+    for name, rows in added.items():
+        need_finite(rows, name)
+        table = table.append_column(name, pa.FixedSizeListArray.from_arrays(pa.array(rows.reshape(-1)), rows.shape[1]))
+    metadata = {**(table.schema.metadata or {}), **as_metadata(task.request)}
+    if HUGGING_FACE in metadata:
+        metadata[HUGGING_FACE] = _declared(metadata[HUGGING_FACE], added)
+    task.output.parent.mkdir(parents=True, exist_ok=True)
+    with whole_file(task.output) as partial:
+        _write_like(held, table.replace_schema_metadata(metadata), partial)
+    return Written(task.source, task.output, len(table))
+
+
+def _write_like(held: Any, table: Any, path: Path) -> None:
+    """Write a table in the row groups of the file that it came from: datasets may have one per episode."""
+    from pyarrow import parquet
+
+    first = 0
+    with parquet.ParquetWriter(path, table.schema) as writer:
+        for rows in (held.metadata.row_group(group).num_rows for group in range(held.num_row_groups)):
+            writer.write_table(table.slice(first, rows), row_group_size=max(1, rows))
+            first += rows
+
+
+def _frames_at(video: FrameReader, seconds: np.ndarray) -> np.ndarray:
+    """Find the frames of a video at some times, or refuse a time that no frame is near to."""
+    times = video.timestamps
+    found = np.searchsorted((times[1:] + times[:-1]) / 2, seconds)
+    off = np.abs(times[found] - seconds)
+    if off.max() > 0.5 / video.fps:
+        worst = int(off.argmax())
+        raise ValueError(
+            f"{video.path} has no frame at {seconds[worst]:.3f} s, the nearest is {off[worst]:.3f} s away: the rows of "
+            "the dataset and this video do not belong together"
+        )
+    return found
+
+
+@torch.inference_mode()
+def _described(settings: Settings, gap: int, video: FrameReader, numbers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return latents (T, M·Dm) and features (T, D) of an episode's frames, as float32."""
+    latents, features = [], []
+    pairs, wanted = FramePairs(settings.net, gap), np.append(numbers, np.repeat(numbers[-1], gap))
+    for start in range(0, len(wanted), settings.batch):
+        frames = torch.from_numpy(video.get_frames(wanted[start : start + settings.batch]))
+        seen, motion = pairs.push(settings.processor(frames.to(settings.net.device).movedim(-1, 1))["pixel_values"])
+        features.append(seen.cls.float().cpu())
+        if motion is not None:
+            latents.append(motion.latents[-1].flatten(1).float().cpu())
+    return torch.cat(latents).numpy(), torch.cat(features)[: len(numbers)].numpy()
+
+
+def _declared(written: bytes, added: Mapping[str, np.ndarray]) -> bytes:
+    """Add columns to the features that the `datasets` library wrote down in a file."""
+    known = json.loads(written)
+    for name, rows in added.items():
+        value = {"dtype": "float32", "_type": "Value"}
+        known["info"]["features"][name] = {"feature": value, "length": rows.shape[1], "_type": "Sequence"}
+    return json.dumps(known).encode()
+
+
+def _finish(episodes: Episodes, out: Path, made: list[Path]) -> None:
+    """Bring all else over, then say what the dataset holds: from then on it loads."""
+    own = {INFO, STATS, *(path.relative_to(out) for path in made)}
+    for path in sorted(files_below(episodes.root)):
+        if (below := path.relative_to(episodes.root)) not in own:
+            _bring(path, out / below, link=below.parts[0] == "videos")
+    columns = _measured(made)
+    (out / INFO).parent.mkdir(parents=True, exist_ok=True)
+    if (episodes.root / STATS).exists():
+        known = read_json(episodes.root / STATS, REMEDY)
+        write_json(out / STATS, {**known, **columns})
+    declared = {
+        name: {"dtype": "float32", "shape": [len(stats["mean"])], "names": None} for name, stats in columns.items()
+    }
+    write_json(out / INFO, {**episodes.info, "features": {**episodes.info["features"], **declared}})
+
+
+def _measured(made: list[Path]) -> dict[str, dict[str, list[float]]]:
+    """Return least, largest, mean and standard deviation of the new columns, as `meta/stats.json` has them."""
+    from pyarrow import parquet
+
+    names = [name for name in parquet.read_schema(made[0]).names if name.split(".")[0] in (ACTION, FEATURES)]
+    found = {}
+    for name in names:
+        count, total, squares, low, high = 0, 0.0, 0.0, np.inf, -np.inf
+        for path in made:
+            column = parquet.read_table(path, columns=[name])[name].combine_chunks()
+            rows = column.flatten().to_numpy().reshape(len(column), -1).astype(np.float64)
+            count, total, squares = count + len(rows), total + rows.sum(axis=0), squares + (rows**2).sum(axis=0)
+            low, high = np.minimum(low, rows.min(axis=0)), np.maximum(high, rows.max(axis=0))
+        mean = total / count
+        spread = np.sqrt(np.maximum(squares / count - mean**2, 0))
+        numbers = {"min": low, "max": high, "mean": mean, "std": spread, "count": np.array([count])}
+        found[name] = {what: np.asarray(values).tolist() for what, values in numbers.items()}
+    return found
+
+
+def _bring(path: Path, place: Path, *, link: bool) -> None:
+    """Copy a file, or link to its content where the file system can; what is there already stays."""
+    if place.exists() and place.stat().st_size == path.stat().st_size:
+        return
+    place.parent.mkdir(parents=True, exist_ok=True)
+    with whole_file(place) as partial:
+        try:
+            if not link:
+                raise OSError("to be copied")
+            os.link(path, partial)
+        except OSError:
+            shutil.copyfile(path, partial)

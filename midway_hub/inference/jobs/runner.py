@@ -1,0 +1,235 @@
+"""The runner of jobs over many sources: it skips what is finished, reports failures and shares work between processes.
+
+Features, motion, flow and labels are each a `Job`; `run_job` runs all of them.
+"""
+
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Literal, Protocol, TypeVar
+
+from midway_hub import _progress
+from midway_hub._memory import is_out_of_memory
+from midway_hub.inference.feature_files import StorageError
+from midway_hub.media.files import DiskFullError, no_empty_folder
+from midway_hub.media.outputs import output_folder
+from midway_hub.media.sources import LeftOut, Source
+from midway_hub.media.video import VideoError
+from midway_hub.models.devices import whole_number
+
+logger = logging.getLogger("midway_hub")
+
+State = Literal["working", "done", "skipped", "failed"]
+
+# -- results -----------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Progress:
+    """How far a job is; passed to `progress` when a source is opened, while it is processed, and when it ends."""
+
+    source: Source  # the current source
+    file: int  # its number among this process's sources, from 1
+    files: int  # how many sources this process works on
+    done: int  # frames (for motion and flow: pairs) of this source that are done
+    total: int  # frames (pairs) of this source; 0 while unknown
+    state: State  # "working", or how the source ended
+
+
+@dataclass(frozen=True)
+class Written:
+    """A source whose output is complete."""
+
+    source: Source
+    output: Path  # the file, or the folder of numbered files
+    count: int  # frames (for motion and flow: pairs) that this run wrote; 0 if the output existed
+    note: str = ""  # what the user should know, such as where a video is cut off; usually empty
+
+
+@dataclass(frozen=True)
+class Failure:
+    """A source that has no complete output, and why."""
+
+    source: Source
+    reason: str
+
+
+@dataclass
+class Extraction:
+    """What one process did."""
+
+    done: list[Written] = field(default_factory=list)  # sources processed by this run
+    skipped: list[Written] = field(default_factory=list)  # sources whose outputs were finished before
+    failed: list[Failure] = field(default_factory=list)  # sources that could not be processed
+    left_out: LeftOut = field(default_factory=LeftOut)  # what the inputs contain and was not taken
+    share: str = ""  # which part of the sources this process worked on, such as "share 1 of 2"; empty: all
+
+    @property
+    def ignored(self) -> int:
+        """Files in folders that were skipped because of their extension."""
+        return sum(self.left_out.files.values())
+
+
+# -- jobs --------------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Task:
+    """One source and its output: the unit that is skipped, fails, or goes to one process."""
+
+    source: Source
+    output: Path
+
+
+class Report(Protocol):
+    """Reports how many frames or pairs of the current source are done."""
+
+    def __call__(self, *, done: int = 0, total: int = 0) -> None: ...
+
+
+TaskT = TypeVar("TaskT", bound=Task)
+
+
+class Job(Protocol[TaskT]):
+    """Work on many sources that `run_job` can run."""
+
+    @property
+    def folder(self) -> Path:
+        """The folder that contains the outputs; it exists when `plan` is called."""
+
+    def plan(self) -> Sequence[TaskT]:
+        """Return all tasks, in the same order in every process.
+
+        Raises:
+            OutputExistsError: Existing outputs were made with other options or from other files.
+        """
+
+    def is_finished(self, task: TaskT) -> bool:
+        """Return whether a task's output is complete, so that it is skipped."""
+
+    def process(self, task: TaskT, report: Report) -> Written:
+        """Write a task's output. Every file must appear atomically, since the process may be killed."""
+
+
+def run_job(
+    job: Job[TaskT],
+    *,
+    rank: int | None = None,
+    world_size: int | None = None,
+    progress: Callable[[Progress], None] | None = None,
+) -> Extraction:
+    """Run this process's share of a job: every `world_size`-th task. Processes do not communicate.
+
+    Args:
+        job: What to do.
+        rank: Number of this process, from 0; default: the environment's RANK.
+        world_size: Number of processes; default: the environment's WORLD_SIZE.
+        progress: Called as the work proceeds.
+
+    Returns:
+        What this process did. A source that cannot be processed is in `failed`, and the others continue.
+
+    Raises:
+        OutputExistsError: From `Job.plan`, before any work.
+        StorageError, DiskFullError: Outputs cannot be stored, which ends the run.
+    """
+    rank, world_size = this_process(rank, world_size)
+    result = Extraction(share=f"share {rank + 1} of {world_size}" if world_size > 1 else "")
+
+    # With several processes, an empty folder may be one that another is about to write to.
+    with no_empty_folder(job.folder) if world_size == 1 else nullcontext():
+        output_folder(job.folder)
+        tasks = job.plan()[rank::world_size]
+
+        for number, task in enumerate(tasks, start=1):
+            start = Progress(task.source, file=number, files=len(tasks), done=0, total=0, state="working")
+            report = partial(_report, progress, start)
+            if job.is_finished(task):
+                result.skipped.append(Written(task.source, task.output, count=0))
+                report(state="skipped")
+                continue
+
+            try:
+                written = job.process(task, report)
+            except Exception as error:
+                reason = _failure_reason(error)
+                if reason is None:
+                    raise
+                logger.debug("%s failed", task.source, exc_info=True)
+                result.failed.append(Failure(task.source, reason))
+                report(state="failed")
+            else:
+                result.done.append(written)
+                report(state="done", done=written.count, total=written.count)
+    return result
+
+
+def _report(
+    progress: Callable[[Progress], None] | None,
+    start: Progress,
+    *,
+    done: int = 0,
+    total: int = 0,
+    state: State = "working",
+) -> None:
+    if progress is not None:
+        progress(replace(start, done=done, total=total, state=state))
+
+
+def _failure_reason(error: Exception) -> str | None:
+    """Describe an error that concerns one source; None for one that ends the run."""
+    if isinstance(error, StorageError | DiskFullError):
+        return None
+    if is_out_of_memory(error):
+        return "out of memory; use a smaller size or batch"
+    if isinstance(error, VideoError | OSError | ValueError):
+        return str(error) or type(error).__name__
+    return None
+
+
+def as_steps(progress: _progress.Progress) -> Callable[[Progress], None]:
+    """Adapt a callback of (step, done, total) to a job: every clip is a step, and so are the files as a whole."""
+
+    def update(event: Progress) -> None:
+        if event.state == "working":
+            progress(event.source.name, event.done, event.total)
+        elif event.files > 1 or event.source.kind != "video":
+            progress("files", event.file, event.files)
+
+    return update
+
+
+# -- processes ---------------------------------------------------------------------------------------------------------
+
+
+def this_process(rank: int | None = None, world_size: int | None = None) -> tuple[int, int]:
+    """Return this process's number and the number of processes.
+
+    A warning says when the environment splits the work, because clusters set these variables for single processes too.
+
+    Args:
+        rank: Default: the environment's RANK, which torchrun sets, or 0.
+        world_size: Default: the environment's WORLD_SIZE, or 1.
+
+    Raises:
+        ValueError: The rank is not one of the processes.
+    """
+    rank = whole_number("RANK", 0) if rank is None else rank
+    processes = whole_number("WORLD_SIZE", 1) if world_size is None else world_size
+    if processes < 1 or not 0 <= rank < processes:
+        raise ValueError(
+            f"rank must be between 0 and world_size - 1, got rank {rank} of world_size {processes} (by default "
+            "from the environment variables RANK and WORLD_SIZE)"
+        )
+    if world_size is None and processes > 1:
+        logger.warning(
+            "share %d of %d: the environment variable WORLD_SIZE=%d splits the work, and this process leaves the rest "
+            "to others; set WORLD_SIZE=1 and RANK=0 to do all of it here",
+            rank + 1,
+            processes,
+            processes,
+        )
+    return rank, processes

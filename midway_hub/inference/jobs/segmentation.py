@@ -1,0 +1,201 @@
+"""The segmentation of many images and videos, one file each, in a folder that a later run can resume."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+from midway_hub._progress import Progress, no_progress
+from midway_hub.inference.jobs.provenance import head_request, network_request, reading_request
+from midway_hub.inference.jobs.records import LOOK, claim_folder, fingerprint_files, recorded_request
+from midway_hub.inference.jobs.runner import Report, Task, Written, as_steps, run_job
+from midway_hub.inference.keyframes import keyframe_interval
+from midway_hub.inference.labels import SegmentOptions, caps_size
+from midway_hub.inference.segmentation import write_segmentation
+from midway_hub.media.clip import Reading
+from midway_hub.media.outputs import output_folder
+from midway_hub.media.sources import Source
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.visualization.labels import DEFAULT_LOOK, LabelLook
+
+RECORD = "classes.json"
+SUFFIXES = {"image": ".png", "video": ".mp4"}
+
+
+@dataclass
+class LabelFolder:
+    """What one process did in an output folder.
+
+    Attributes:
+        out: The folder of overlays.
+        labels: The folder of label maps, if any.
+        done: Names of the sources that this run wrote.
+        skipped: Names of the sources that were finished before.
+        failed: Why a source has no output, by its name.
+        notes: Remarks on single sources, such as where a video is cut off.
+        share: Which part of the sources this process worked on, such as "share 1 of 2"; empty: all.
+    """
+
+    out: Path
+    labels: Path | None
+    done: list[str] = field(default_factory=list)
+    skipped: list[str] = field(default_factory=list)
+    failed: dict[str, str] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+    share: str = ""
+
+    def facts(self) -> dict[str, Any]:
+        """Return what to tell the user, as plain data."""
+        return {
+            "out": str(self.out),
+            **({"share": self.share} if self.share else {}),
+            "labels": None if self.labels is None else str(self.labels),
+            "files": len(self.done),
+            "finished_before": len(self.skipped),
+            "failed": self.failed,
+            **({"note": "; ".join(self.notes)} if self.notes else {}),
+        }
+
+
+def run_segmentation_job(
+    net: MidwayNetwork,
+    sources: Sequence[Source],
+    out: str | Path,
+    options: SegmentOptions,
+    reading: Reading,
+    *,
+    labels_out: str | Path | None = None,
+    look: LabelLook = DEFAULT_LOOK,
+    overwrite: bool = False,
+    rank: int | None = None,
+    world_size: int | None = None,
+    progress: Progress = no_progress,
+) -> LabelFolder:
+    """Write the classes of every image as OUT/NAME.png and of every video as OUT/NAME.mp4.
+
+    Existing files are kept, so the same call resumes an interrupted run. Several processes (torchrun) share the
+    sources. `classes.json` records how the files were made.
+
+    Args:
+        net: A network with a segmentation head.
+        sources: The `items` of `find_sources`.
+        out: The output folder.
+        options: How frames are segmented. By default, `keyframes` is as the folder was created.
+        reading: Which frames of each video are read, and how.
+        labels_out: A folder for label maps: NAME.png for an image, NAME/000000.png for a video.
+        look: How the classes are drawn.
+        overwrite: Replace all files, whatever exists.
+        rank: Number of this process, from 0; default: the environment's RANK.
+        world_size: Number of processes; default: the environment's WORLD_SIZE.
+        progress: Called with the name of a video, its frames that are done, and their total; and likewise with "files".
+
+    Returns:
+        What this process did. If a source fails, the others continue.
+
+    Raises:
+        ValueError: Two sources have one name, or an output would overwrite an input.
+        OutputExistsError: The folder contains files that were made with other options or from other inputs.
+        MissingHeadError: The network has no segmentation head.
+    """
+    net.require_segmentation_head()
+    keyframes = options.keyframes
+    if keyframes is None and not overwrite and (begun := recorded_request(Path(out), RECORD)):
+        keyframes = begun.get("keyframes", 1)
+    job = LabelJob(
+        net=net,
+        sources=sources,
+        folder=Path(out),
+        maps=None if labels_out is None else Path(labels_out),
+        options=replace(options, keyframes=keyframe_interval(net, keyframes, every=reading.every)),
+        reading=reading,
+        look=look,
+        overwrite=overwrite,
+    )
+    ran = run_job(job, rank=rank, world_size=world_size, progress=as_steps(progress))
+    return LabelFolder(
+        out=job.folder,
+        labels=job.maps,
+        done=[written.source.name for written in ran.done],
+        skipped=[written.source.name for written in ran.skipped],
+        failed={failure.source.name: failure.reason for failure in ran.failed},
+        notes=[f"{written.source}: {written.note}" for written in ran.done if written.note],
+        share=ran.share,
+    )
+
+
+@dataclass(frozen=True)
+class LabelTask(Task):
+    """An image or a video; `output` is its overlay."""
+
+    labels: Path | None  # an image's label map, or the folder of a video's
+
+
+@dataclass(frozen=True)
+class LabelJob:
+    """The `Job` of `run_segmentation_job`, which describes the fields."""
+
+    net: MidwayNetwork
+    sources: Sequence[Source]
+    folder: Path
+    maps: Path | None
+    options: SegmentOptions
+    reading: Reading
+    look: LabelLook
+    overwrite: bool
+
+    def plan(self) -> list[LabelTask]:
+        tasks = self._tasks()
+        size = self.options.size
+        request = {
+            **network_request(self.net),
+            **head_request(self.net, "segmentation"),
+            **reading_request(self.reading),
+            LOOK: [self.look.opacity, self.look.legend, self.look.beside],
+            "size": None if size == "original" and not caps_size(self.net) else size,
+            "slide": self.options.slide,
+        }
+        if self.options.keyframes != 1:  # earlier releases have no such key
+            request["keyframes"] = self.options.keyframes
+        made_of = {source.name: fingerprint_files(source.paths) for source in self.sources}
+        claim_folder(self.folder, RECORD, made_of, request, overwrite=self.overwrite)
+        if self.maps is not None:
+            output_folder(self.maps)
+        return tasks
+
+    def is_finished(self, task: LabelTask) -> bool:
+        return not self.overwrite and all(path.exists() for path in (task.output, task.labels) if path)
+
+    def process(self, task: LabelTask, report: Report) -> Written:
+        for path in filter(None, (task.output, task.labels)):
+            path.parent.mkdir(parents=True, exist_ok=True)
+        facts = write_segmentation(
+            self.net,
+            task.source,
+            task.output,
+            self.options,
+            self.reading,
+            labels_out=task.labels,
+            look=self.look,
+            progress=lambda step, done, total: report(done=done, total=total),
+        )
+        return Written(task.source, task.output, facts.get("frames", 1), facts.get("note", ""))
+
+    def _tasks(self) -> list[LabelTask]:
+        """Name the outputs; a ValueError refuses two of one name, or one that is an input."""
+        if self.maps is not None and self.maps.resolve() == self.folder.resolve():
+            raise ValueError(f"overlays and label maps have the same names; use different folders, got {self.maps}")
+        inputs = {path.resolve() for source in self.sources for path in source.paths}
+        taken: dict[str, Source] = {}
+        tasks = []
+        for source in self.sources:
+            stem = PurePosixPath(source.name).with_suffix("").as_posix()
+            file = f"{stem}{SUFFIXES[source.kind]}"
+            first = taken.setdefault(file, source)
+            if first is not source:
+                raise ValueError(f"{first} and {source} would both be written to {file}; rename one of them")
+            for folder in filter(None, (self.folder, self.maps)):
+                if (folder / file).resolve() in inputs:
+                    raise ValueError(f"the output would overwrite the input {folder / file}; choose another folder")
+            labels = self.maps and self.maps / (file if source.kind == "image" else stem)
+            tasks.append(LabelTask(source, self.folder / file, labels))
+        return tasks

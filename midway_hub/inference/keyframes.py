@@ -1,0 +1,218 @@
+"""Video segmentation with the encoder on keyframes: optical flow carries their class scores to the frames between.
+
+A frame between two keyframes blends the scores of both, weighted by how near they are and how well their pixels match.
+The flow of consecutive frames is chained first, so scores are resampled only once and stay sharp. Where the flow does
+not explain a pair, as at a cut, both of its frames become keyframes. `benchmarks/quality/keyframes.py` measures it.
+"""
+
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import cache
+from numbers import Integral
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from midway_hub._memory import release_free_memory
+from midway_hub.inference.labels import Labelling, SegmentOptions, restore_labelling, segment_frame
+from midway_hub.inference.reliability import is_unreliable
+from midway_hub.inference.sizes import of_one_size
+from midway_hub.models.layers.flow import resize_flow, resized, warp
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.processing import Geometry, load_frame
+from midway_hub.registry import FLOW_MODEL
+
+DEFAULT_INTERVAL = 5  # frames from one keyframe to the next
+MIN_ENCODER_WIDTH = 384  # ViT-S; a smaller encoder costs no more than the flow
+FLOW_SIDE = 128  # short side in pixels at which flow is estimated
+SCORE_SIDE = 192  # short side in pixels at which scores are carried, at most; about twice that of the heads
+INVERSION_STEPS = 2  # fixed-point iterations that turn forward flow into backward flow
+MATCH_TOLERANCE = 0.2  # difference of normalised pixels at which a keyframe's weight falls by a factor of e
+
+
+def keyframe_interval(net: MidwayNetwork, keyframes: int | None = None, *, every: int = 1) -> int:
+    """Choose how many frames lie from one keyframe to the next.
+
+    Args:
+        net: The network that segments.
+        keyframes: The user's choice; None: `DEFAULT_INTERVAL` frames of the video, or 1 for a tiny encoder.
+        every: The stride at which the video is read.
+
+    Returns:
+        The interval in frames that are read; 1 runs the encoder on every frame.
+
+    Raises:
+        ValueError: `keyframes` is not a positive integer.
+    """
+    if keyframes is None:
+        return max(1, DEFAULT_INTERVAL // max(every, 1)) if net.config.embed_dim >= MIN_ENCODER_WIDTH else 1
+    if not isinstance(keyframes, Integral) or isinstance(keyframes, bool) or keyframes < 1:
+        raise ValueError(f"keyframes must be a positive integer (1 segments every frame), got {keyframes!r}")
+    return int(keyframes)
+
+
+def segment_frames(net: MidwayNetwork, frames: Iterable[Any], options: SegmentOptions) -> Iterator[Labelling]:
+    """Segment consecutive frames at constant memory. Labels are yielded when the next keyframe has been read.
+
+    Args:
+        net: A network with a segmentation head. The flow comes from the bundled fast head, whatever the network.
+        frames: Each anything that `load_frame` takes; of one size, unless every frame is a keyframe.
+        options: The encoder runs on every `keyframes`-th frame, on the last one, and on both sides of a cut or of
+            unreliable flow. Default: `keyframe_interval`'s choice.
+
+    Raises:
+        ValueError: At once, `keyframes` is invalid. While iterating, frames differ in size.
+        MissingHeadError: The network has no segmentation head.
+    """
+    net.require_segmentation_head()
+    interval = keyframe_interval(net, options.keyframes)
+    if interval == 1:
+        return (segment_frame(net, load_frame(frame), options)[0] for frame in frames)
+    return _keyframe_labels(_Segmenter(net, options), _steps(frames, net.device), interval)
+
+
+@dataclass(frozen=True)
+class _Step:
+    """A frame at the size of the flow, and how it was reached."""
+
+    pixels: Tensor  # (1, 3, h, w), normalised
+    flow: Tensor | None  # (1, 2, h, w) from the previous frame; None if there is none, or if it is unreliable
+
+
+@dataclass(frozen=True)
+class _Keyframe:
+    """What the network says about a frame."""
+
+    labelling: Labelling
+    scores: Tensor  # (1, K, h, w) probabilities
+    present: Tensor  # (K,) bool, the classes that win anywhere
+    geometry: Geometry
+
+
+class _Segmenter:
+    """Runs the network on keyframes, and turns carried scores into labels of the same kind."""
+
+    def __init__(self, net: MidwayNetwork, options: SegmentOptions) -> None:
+        self._net = net
+        self._options = options
+
+    @torch.inference_mode()
+    def keyframe(self, frame: Tensor) -> _Keyframe:
+        release_free_memory()  # memory peaks in the encoder
+        labelling, output, geometry = segment_frame(self._net, frame, self._options)
+        size = _reduced(geometry.model_size, SCORE_SIDE)
+        return _Keyframe(
+            labelling=labelling,
+            scores=F.interpolate(output.logits, size, mode="bilinear").softmax(1),  # smooth, so no antialiasing
+            present=output.labels.flatten().bincount(minlength=len(output.classes)) > 0,
+            geometry=geometry,
+        )
+
+    @torch.inference_mode()
+    def between(self, start: _Keyframe, end: _Keyframe, steps: Sequence[_Step], position: int) -> Labelling:
+        """Return the labels of `steps[position]`; the first and the last of `steps` are the keyframes."""
+        classes = (start.present | end.present).nonzero()[:, 0]
+        scores = _blend(start.scores[:, classes], end.scores[:, classes], steps, position)
+        scores = F.interpolate(scores, start.geometry.model_size, mode="bilinear", align_corners=False)
+        probabilities = scores if self._options.confidence else None
+        return restore_labelling(classes[scores.max(1).indices], probabilities, self._net, start.geometry)
+
+
+def _keyframe_labels(
+    segmenter: _Segmenter, steps: Iterable[tuple[Tensor, _Step]], interval: int
+) -> Iterator[Labelling]:
+    """Split frames into spans from one keyframe to the next, and yield the labels of each span when it ends."""
+    start: _Keyframe | None = None
+    span: list[_Step] = []  # begins with the step of `start`
+    latest = torch.empty(0)  # the frame of the span's last step
+
+    def end_span() -> Iterator[Labelling]:
+        nonlocal start, span
+        if start is None or len(span) == 1:
+            return
+        end = segmenter.keyframe(latest)
+        for position in range(1, len(span) - 1):
+            yield segmenter.between(start, end, span, position)
+        yield end.labelling
+        start = end
+        span = span[-1:]
+
+    for frame, step in steps:
+        if step.flow is None:
+            yield from end_span()
+            start = segmenter.keyframe(frame)
+            span = [step]
+            yield start.labelling
+            continue
+        span.append(step)
+        latest = frame.clone()  # the caller may reuse its buffer
+        if len(span) > interval:
+            yield from end_span()
+    yield from end_span()
+
+
+# -- flow --------------------------------------------------------------------------------------------------------------
+
+
+@cache
+def _flow_network(device: torch.device) -> MidwayNetwork:
+    return MidwayNetwork.from_pretrained(FLOW_MODEL, device=device)
+
+
+def _steps(frames: Iterable[Any], device: torch.device) -> Iterator[tuple[Tensor, _Step]]:
+    """Yield every frame (3, H, W) with the flow that leads to it."""
+    net = _flow_network(device)
+    normalise = net.image_processor.normalisation
+    stream = net.flow_stream()
+    previous = torch.empty(0)
+    for frame in of_one_size(map(load_frame, frames)):
+        with torch.inference_mode():
+            pixels = normalise(resized(frame[None].to(device), _reduced(frame.shape[-2:], FLOW_SIDE)))
+            output = stream.push(pixels)
+            flow = None if output is None or is_unreliable(previous, pixels, output.flow) else output.flow
+        previous = pixels
+        yield frame, _Step(pixels, flow)
+
+
+def _blend(start: Tensor, end: Tensor, steps: Sequence[_Step], position: int) -> Tensor:
+    """Carry the scores (1, K, h, w) of the first and the last step to the one at `position`, and blend them."""
+    flows = [step.flow for step in steps[1:] if step.flow is not None]
+    to_start = _chained([_inverted(flow) for flow in reversed(flows[:position])])
+    to_end = _chained(flows[position:])
+
+    # The nearer keyframe counts more, unless its pixels differ, as where they are occluded.
+    pixels = steps[position].pixels
+    start_error = (warp(steps[0].pixels, to_start, outside="border") - pixels).abs().mean(1, keepdim=True)
+    end_error = (warp(steps[-1].pixels, to_end, outside="border") - pixels).abs().mean(1, keepdim=True)
+    nearness = math.log(position / (len(flows) - position))
+    end_weight = (nearness + (start_error - end_error) / MATCH_TOLERANCE).sigmoid()
+
+    size = (start.shape[-2], start.shape[-1])
+    from_start = warp(start, resize_flow(to_start, size), outside="border")
+    from_end = warp(end, resize_flow(to_end, size), outside="border")
+    return from_start.lerp(from_end, resized(end_weight, size))
+
+
+def _chained(flows: Sequence[Tensor]) -> Tensor:
+    """Follow flows (1, 2, h, w) one after the other; return the flow from the first frame to the last."""
+    total = flows[0]
+    for flow in flows[1:]:
+        total = total + warp(flow, total, outside="border")
+    return total
+
+
+def _inverted(flow: Tensor) -> Tensor:
+    """Approximate the backward flow, which is far cheaper than estimating it."""
+    backward = -flow
+    for _ in range(INVERSION_STEPS):
+        backward = -warp(flow, backward, outside="border")
+    return backward
+
+
+def _reduced(size: Sequence[int], short_side: int) -> tuple[int, int]:
+    """Return a height and width whose shorter one is at most `short_side`."""
+    scale = min(1.0, short_side / min(size))
+    return round(size[0] * scale), round(size[1] * scale)

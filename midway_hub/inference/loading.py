@@ -1,0 +1,180 @@
+"""Getting the model of a call, a command or the web app."""
+
+import copy
+import os
+from collections.abc import Callable
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, TypeAlias, cast
+
+import torch
+
+from midway_hub.inference.jobs.records import fingerprint_files
+from midway_hub.media.finding import files_below
+from midway_hub.models.cache import ModelCache, warn_caller
+from midway_hub.models.devices import choose_device
+from midway_hub.models.flow_peers import FlowPeer, is_peer, make_peer
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.precision import best_precision, checked_precision
+from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL, get_entry, is_name
+
+CACHED_MODELS = 4
+
+Model = str | os.PathLike[str] | MidwayNetwork | None
+Estimator = MidwayNetwork | FlowPeer
+Device: TypeAlias = str | torch.device | None
+Dtype: TypeAlias = str | torch.dtype | None
+
+
+def get_model(
+    model: Model,
+    device: Device = None,
+    *,
+    dtype: Dtype = None,
+    offline: bool = False,
+    task: str | None = None,
+    fallback: str = DEFAULT_MODEL,
+    warn: Callable[[str], None] = warn_caller,
+    keep: bool = True,
+) -> tuple[MidwayNetwork, str]:
+    """Return a network and its name.
+
+    Args:
+        model: A name or path as for `from_pretrained`, a loaded network, or None for the default.
+        device: Where to run; default: the fastest available, or where a loaded network is.
+        dtype: The precision, or `"best"`; default: float32, or that of a loaded network.
+        offline: Use cached files only.
+        task: As for `best_precision`.
+        fallback: The checkpoint to use while the default cannot be downloaded.
+        warn: Called with a message if `fallback` is used; default: issues a `FallbackWarning`.
+        keep: Share the network with later calls. Otherwise it is loaded anew, and the caller may change it.
+
+    Raises:
+        TypeError: `model` is of another type.
+        ValueError: A loaded network is in training mode, on another device or in another precision; and as
+            `from_pretrained`.
+    """
+    if isinstance(model, MidwayNetwork):
+        _check_loaded(model, device, _precision(dtype, model.device, task) if dtype else model.dtype)
+        return model, model_name(model)
+    if model is not None and not isinstance(model, str | os.PathLike):
+        raise TypeError(f"model must be a name, a path or a MidwayNetwork, got {type(model).__name__}")
+
+    networks = _networks if keep else ModelCache(1, _version)
+    device = choose_device(device)
+    options: dict[str, Any] = {"dtype": _precision(dtype, device, task), "local_files_only": offline}
+    if model is None:
+        return networks.get_default(device, fallback, warn, **options)
+    if isinstance(model, str) and is_name(model):
+        return networks.get(model, device, **options), get_entry(model).name
+    name = os.path.expanduser(model)  # noqa: PTH111  # a Path would drop the ./ of ./name
+    return networks.get(name, device, **options), name
+
+
+def get_estimator(
+    model: Model | FlowPeer, device: Device = None, *, dtype: Dtype = None, offline: bool = False
+) -> tuple[Estimator, str]:
+    """Do as `get_model` for flow, whose default is the fast head, and where baselines such as DIS count too."""
+    is_baseline = is_peer(model) if isinstance(model, str) else hasattr(model, "settings")
+    if not is_baseline:
+        named = cast(Model, FLOW_MODEL if model is None else model)
+        return get_model(named, device, dtype=dtype, offline=offline, task="flow")
+    if dtype not in (None, "float32", torch.float32):
+        raise ValueError(f"dtype={dtype!r} applies only to Midway checkpoints, not to baselines; leave it out")
+    if isinstance(model, str):
+        return _load_peer(model, choose_device(device), offline), model
+    return cast(FlowPeer, model), cast(FlowPeer, model).name
+
+
+def with_head(
+    net: MidwayNetwork,
+    *,
+    head: str | os.PathLike[str] | None,
+    examples: str | os.PathLike[str] | None,
+    save_head: str | os.PathLike[str] | None = None,
+    offline: bool = False,
+    verbose: bool = True,
+    progress: Callable[[int, int], None] | None = None,
+    keep: bool = False,
+) -> MidwayNetwork:
+    """Return a network with a user's segmentation head; `midway_hub.segment` describes most arguments.
+
+    Args:
+        net: The network, which is not changed.
+        verbose: As for `fit_examples`.
+        progress: As for `fit_examples`.
+        keep: Reuse the result while the head's files stay the same; only for a network that nobody changes.
+    """
+    check_head_options(head=head, examples=examples, save_head=save_head)
+    source = head if examples is None else examples
+    if source is None:
+        return net
+    path = os.path.expanduser(source)  # noqa: PTH111  # a Path would drop the ./ of ./name
+    save = None if save_head is None else os.fspath(save_head)
+    add = _add_head if keep and save is None else _add_head.__wrapped__
+    return add(net, path, _version(Path(path)), examples is not None, save, offline, verbose, progress)
+
+
+def check_head_options(*, head: object, examples: object, save_head: object) -> None:
+    """Raise a ValueError if the options of `with_head` contradict each other."""
+    if examples is not None and head is not None:
+        raise ValueError(f"--examples (examples=) fits a head and --head loads one; remove {examples} or {head}")
+    if save_head is not None and examples is None:
+        raise ValueError(f"saving a head to {save_head} needs labelled images; add --examples FOLDER (examples=FOLDER)")
+
+
+def model_name(net: Estimator) -> str:
+    """Return what to call a model that is already loaded."""
+    if not isinstance(net, MidwayNetwork):
+        return net.name
+    return "built in memory" if net.load_report is None else net.load_report.source
+
+
+@lru_cache(maxsize=1)
+def _add_head(
+    net: MidwayNetwork,
+    source: str,
+    version: str,
+    fit: bool,
+    save: str | None,
+    offline: bool,
+    verbose: bool,
+    progress: Callable[[int, int], None] | None,
+) -> MidwayNetwork:
+    if not fit:
+        return copy.deepcopy(net).attach_head(source, task="segmentation", local_files_only=offline)
+    from midway_hub.segmentation import fit_examples
+
+    return fit_examples(net, source, save=save, verbose=verbose, progress=progress)
+
+
+@lru_cache(maxsize=1)
+def _load_peer(name: str, device: torch.device, offline: bool) -> FlowPeer:
+    return make_peer(name, device=device, download=not offline)
+
+
+def _precision(dtype: Dtype, device: torch.device, task: str | None) -> torch.dtype:
+    name = checked_precision(str(dtype or "float32").removeprefix("torch."))
+    return best_precision(device, task) if name == "best" else getattr(torch, name)
+
+
+def _version(path: Path) -> str:
+    """Return a cache key that changes when a file or folder does; empty if there is none."""
+    if not path.exists():
+        return ""
+    return f"{path.resolve()} {fingerprint_files(files_below(path) if path.is_dir() else [path])}"
+
+
+_networks = ModelCache(CACHED_MODELS, _version)
+
+
+def _check_loaded(net: MidwayNetwork, device: Device, dtype: torch.dtype) -> None:
+    if net.training:
+        raise ValueError("the network is in training mode, where results are random; call net.eval() first")
+    if dtype != net.dtype:
+        raise ValueError(f"dtype is {dtype}, but the network is in {net.dtype}; call net.to({dtype})")
+    if device is None:
+        return
+    wanted = choose_device(device)
+    if wanted.type != net.device.type or wanted.index not in (None, net.device.index):
+        raise ValueError(f"device is {str(wanted)!r}, but the network is on {net.device}; call net.to({str(wanted)!r})")

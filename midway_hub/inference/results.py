@@ -1,0 +1,437 @@
+"""What the tasks return: NumPy arrays that know their frames, and that can be drawn and saved."""
+
+import io
+import operator
+import os
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from numbers import Integral
+from pathlib import Path
+from typing import Any, ClassVar, Self
+
+import numpy as np
+from PIL import Image
+
+from midway_hub.analysis.tracks import Tracks
+from midway_hub.inference import writers
+from midway_hub.inference.feature_files import TABLES, FeatureTable
+from midway_hub.media.clip import Clip, Frame, FrameOrigin
+from midway_hub.media.files import need_folder, whole_file
+from midway_hub.media.flow import FLOW_SUFFIXES
+from midway_hub.media.labels import Palette
+from midway_hub.media.outputs import PICTURE_SUFFIXES, check_places, save_picture
+from midway_hub.media.video.writer import VIDEO_ENDINGS
+from midway_hub.visualization.flow import FlowLook, common_scale
+from midway_hub.visualization.labels import Classes, LabelLook, LabelPainter
+from midway_hub.visualization.tracks import TrackLook
+
+NOTEBOOK_SIDE = 1280  # pixels that the image in a notebook is reduced to
+
+
+@dataclass(frozen=True, eq=False, repr=False, kw_only=True)
+class Result(ABC):
+    """The result of one frame, or of a clip, whose arrays then have a leading time axis.
+
+    `len(result)` is the number of frames. `result[i]` and iteration give the results of single frames, and
+    `result[a:b]` that of a part. The result of a clip reads its frames again to draw on them.
+
+    Attributes:
+        model: The name of the model that ran.
+    """
+
+    model: str
+    _source: Clip | Frame
+    _has_time_axis: bool
+
+    _ARRAYS: ClassVar[tuple[str, ...]]  # names of the per-frame arrays, the main one first; others may be None
+    _FORMATS: ClassVar[tuple[str, ...]]  # extensions that `_save_arrays` takes; the empty one stands for a folder
+    _DEFAULT_FRAME: ClassVar[int] = 0
+
+    @property
+    def origins(self) -> list[FrameOrigin]:
+        """The `file`, `frame` number and `time` of every frame; for flow, of the first frame of every pair."""
+        return [each.origin for each in self]
+
+    @property
+    def origin(self) -> FrameOrigin:
+        """The `file`, `frame` number and `time` of the frame; of a clip, those of its first frame."""
+        return self._frame(0).origin
+
+    @property
+    def frame(self) -> np.ndarray:
+        """The frame itself, (H, W, 3) uint8 RGB; of a clip, the first."""
+        return self._frame(0).rgb
+
+    def __len__(self) -> int:
+        return len(getattr(self, self._ARRAYS[0])) if self._has_time_axis else 1
+
+    def __iter__(self) -> Iterator[Self]:
+        return (self[position] for position in range(len(self)))
+
+    def __getitem__(self, index: int | slice) -> Self:
+        if not isinstance(index, slice):
+            position = self._position(index)
+            return self._row(position, self._frame(position))
+        if isinstance(self._source, Frame) or (index.step or 1) < 0 or not range(len(self))[index]:
+            raise IndexError(f"a slice must select frames of a clip, in their order; got {index} of {len(self)}")
+        arrays: dict[str, Any] = {name: array[index] for name, array in self._arrays().items()}
+        return replace(self, **arrays, _source=self._source.part(index))
+
+    def plot(self, frame: int | None = None, **style: Any) -> Image.Image:
+        """Draw the result of one frame.
+
+        Args:
+            frame: Index along the time axis; negatives count from the end. Default: the first, for tracks the last.
+            **style: The drawing options that the result's class lists.
+
+        Returns:
+            An RGB image.
+
+        Raises:
+            IndexError: There is no such frame.
+        """
+        return self._draw(self._position(self._DEFAULT_FRAME if frame is None else frame), self._look(**style))
+
+    def save(self, path: str | os.PathLike[str], **style: Any) -> Path:
+        """Write the result as the command does; the extension selects the format.
+
+        Images (.png .jpg .webp) contain `plot()`, and videos (.mp4 .webm .gif) show every frame. The result's class
+        lists the formats for its arrays. Files in a folder are named after their images, or else by frame number.
+
+        Args:
+            path: The file, or without an extension the folder.
+            **style: The drawing options that the result's class lists.
+
+        Returns:
+            The path.
+
+        Raises:
+            FileNotFoundError: Its folder does not exist.
+            ValueError: The extension is unsupported, or the path is that of an input.
+        """
+        out = Path(path).expanduser()
+        check_places(self._source.files, [out])
+        look = self._look(**style)
+        suffix = "" if out.is_dir() else out.suffix.lower()
+        if suffix in self._formats():
+            self._save_arrays(out, suffix, look)
+        elif suffix in PICTURE_SUFFIXES:
+            save_picture(self.plot(**style), out)
+        elif suffix in VIDEO_ENDINGS and isinstance(self._source, Clip):
+            self._write_video(map(self._row, range(len(self)), self._source), self._source, out, look)
+        elif suffix == ".npy":
+            _save_npy(out, self._stacked()[self._ARRAYS[0]])
+        else:
+            videos = VIDEO_ENDINGS if self._has_time_axis else ()
+            formats = [each or "or a folder" for each in (*PICTURE_SUFFIXES, *videos, ".npy", *self._formats())]
+            raise ValueError(f"cannot save this result as {out}; use {' '.join(dict.fromkeys(formats))}")
+        return out
+
+    def __repr__(self) -> str:
+        arrays = ", ".join(f"{name}={_describe(array)}" for name, array in self._arrays().items())
+        return f"{type(self).__name__}({arrays}, model={self.model!r})"
+
+    def _repr_png_(self) -> bytes:
+        """Return the image that notebooks show."""
+        image = self.plot()
+        image.thumbnail((NOTEBOOK_SIDE, NOTEBOOK_SIDE))
+        file = io.BytesIO()
+        image.save(file, "PNG")
+        return file.getvalue()
+
+    @staticmethod
+    @abstractmethod
+    def _look() -> Any:
+        """Turn the drawing options of `plot` and `save` into a look."""
+
+    @abstractmethod
+    def _draw(self, position: int, look: Any) -> Image.Image:
+        """Draw the result at a position."""
+
+    @abstractmethod
+    def _write_video(self, rows: Iterable[Self], clip: Clip, out: Path, look: Any) -> None:
+        """Write the results of a clip's frames as a video."""
+
+    @abstractmethod
+    def _save_arrays(self, out: Path, suffix: str, look: Any) -> None:
+        """Write the arrays in one of `_formats`."""
+
+    def _formats(self) -> Sequence[str]:
+        return self._FORMATS
+
+    def _arrays(self) -> dict[str, Any]:
+        return {name: getattr(self, name) for name in self._ARRAYS if getattr(self, name) is not None}
+
+    def _stacked(self) -> dict[str, np.ndarray]:
+        arrays = self._arrays()
+        if isinstance(arrays[self._ARRAYS[0]], list):
+            raise ValueError("the images differ in size, so their results are not one array; save them to a folder")
+        return arrays
+
+    def _position(self, index: Any) -> int:
+        if not isinstance(index, Integral) or not -len(self) <= operator.index(index) < len(self):
+            raise IndexError(f"frame must be an integer from 0 to {len(self) - 1}, got {index!r}")
+        return operator.index(index) % len(self)
+
+    def _frame(self, position: int) -> Frame:
+        return self._source if isinstance(self._source, Frame) else self._source.frame(position)
+
+    def _row(self, position: int, frame: Frame) -> Self:
+        """Return the result at a position, with its frame."""
+        if not self._has_time_axis:
+            return self
+        rows: dict[str, Any] = {name: np.asarray(array[position]) for name, array in self._arrays().items()}
+        return replace(self, **rows, _source=frame, _has_time_axis=False)
+
+    def _files(self, folder: Path, suffix: str, digits: int, companions: Sequence[str] = ()) -> list[Path]:
+        """Create a folder, and return a path in it for every frame. A single frame may join the files of others.
+
+        `companions` are the endings of the stems of further files that every frame has.
+        """
+        if isinstance(self._source, Clip):
+            names = [name + ending for ending in ("", *companions) for name in self._source.names(digits)]
+            return writers.numbered_files(folder, names, suffix, self._source.files)[: len(self)]
+        need_folder(folder)
+        folder.mkdir(exist_ok=True)
+        file = folder / f"{self._source.name(digits)}{suffix}"
+        check_places(self._source.files, [file])
+        return [file]
+
+
+@dataclass(frozen=True, eq=False, repr=False, kw_only=True)
+class FlowResult(Result):
+    """Optical flow of a pair of images, of a batch of pairs, or of a video.
+
+    `save` writes the flow as .npy or .npz; that of a pair also as .flo, .pfm or .flo5; to a folder, one .flo per pair.
+    Backward flow and occlusions go into an .npz, or beside a pair's file as NAME_backward and NAME_occluded.png.
+
+    The drawing options are `max_flow` (pixels at which the colours saturate; default: follows the motion), `arrows`,
+    `legend`, and `side_by_side` (show the frame too; default: in videos).
+
+    Attributes:
+        flow: (H, W, 2) or (T-1, H, W, 2) float32 in pixels of the input; x to the right, then y downwards.
+        reliable: () or (T-1,) bool; False where the flow is probably wrong, as at a cut or for very large motion.
+        backward: With `bidirectional=True`, the flow from the second frame of each pair to the first.
+        occluded: With `bidirectional=True`, (H, W) or (T-1, H, W) bool, the pixels that the second frame hides.
+        max_displacement: The largest motion in pixels that the model finds at this size; None for a baseline.
+        model: The name of the model that ran.
+    """
+
+    flow: np.ndarray
+    reliable: np.ndarray
+    backward: np.ndarray | None = None
+    occluded: np.ndarray | None = None
+    max_displacement: float | None = None
+
+    _ARRAYS = ("flow", "reliable", "backward", "occluded")
+    _FORMATS = (".npz", "")
+
+    @staticmethod
+    def _look(
+        *, max_flow: float | None = None, arrows: bool = False, legend: bool = True, side_by_side: bool | None = None
+    ) -> FlowLook:
+        return FlowLook(largest=max_flow, arrows=arrows, legend=legend, beside=side_by_side)
+
+    def _draw(self, position: int, look: FlowLook) -> Image.Image:
+        pair = self[position]
+        return look.picture(pair.flow, look.largest or common_scale([pair.flow]), pair.frame)
+
+    def _write_video(self, rows: Iterable[Self], clip: Clip, out: Path, look: FlowLook) -> None:
+        writers.write_flow_video(rows, clip, out, look)
+
+    def _formats(self) -> Sequence[str]:
+        return self._FORMATS if self._has_time_axis else (*FLOW_SUFFIXES, *PICTURE_SUFFIXES, "")
+
+    def _save_arrays(self, out: Path, suffix: str, look: FlowLook) -> None:
+        bidirectional = self.backward is not None
+        if suffix == ".npz":
+            _save_npz(out, **self._stacked())
+        elif suffix:
+            writers.write_flow_pair([self], self._source.files, out, look, bidirectional=bidirectional)
+        else:
+            files = self._files(out, ".flo", digits=5, companions=["_backward"] * bidirectional)
+            for pair, file in zip(self, files, strict=True):
+                writers.write_flow_files(pair, {file: True}, writers.backward_files(file), look=look, largest=0)
+
+
+@dataclass(frozen=True, eq=False, repr=False, kw_only=True)
+class SegmentationResult(Result):
+    """The classes or objects in an image, in several images or in a video.
+
+    `save` writes the labels as .npy, with the names as .npz, or to a folder as one PNG per frame.
+    The drawing options are `opacity` (0 to 1), `legend`, and `side_by_side` (show the plain frame too).
+
+    Attributes:
+        labels: (H, W) or (T, H, W) uint8, the class of every pixel; a list of (H, W) if the images differ in size.
+        confidence: With `confidence=True`, the probability of each pixel's class, float32 and shaped like `labels`.
+        model: The name of the model that ran.
+    """
+
+    labels: np.ndarray | list[np.ndarray]
+    confidence: np.ndarray | list[np.ndarray] | None = None
+    _head: Classes
+
+    _ARRAYS = ("labels", "confidence")
+    _FORMATS = (".npz", "")
+
+    @property
+    def names(self) -> dict[int, str]:
+        """The name of every class, by its number."""
+        return dict(enumerate(self._head.classes))
+
+    @property
+    def palette(self) -> Palette:
+        """Red, green and blue of every class, from 0 to 255."""
+        return self._head.palette
+
+    def mask(self, name: str | int) -> np.ndarray | list[np.ndarray]:
+        """Return where the pixels are of a class, given by name or number: bool, shaped like `labels`.
+
+        Raises:
+            ValueError: There is no such class.
+        """
+        numbers = [number for number, each in self.names.items() if name in (each, number)]
+        if not numbers:
+            raise ValueError(f"there is no class {name!r}; choose from: {', '.join(self._head.classes)}")
+        if isinstance(self.labels, list):
+            return [np.isin(labels, numbers) for labels in self.labels]
+        return np.isin(self.labels, numbers)
+
+    @staticmethod
+    def _look(*, opacity: float = LabelLook.opacity, legend: bool = True, side_by_side: bool = False) -> LabelLook:
+        return LabelLook(opacity=opacity, legend=legend, beside=side_by_side)
+
+    def _draw(self, position: int, look: LabelLook) -> Image.Image:
+        row = self[position]
+        return LabelPainter(look).draw(row.frame, np.asarray(row.labels), self._head)
+
+    def _write_video(self, rows: Iterable[Self], clip: Clip, out: Path, look: LabelLook) -> None:
+        self._stacked()
+        writers.write_label_video(rows, clip, out, look)
+
+    def _save_arrays(self, out: Path, suffix: str, look: LabelLook) -> None:
+        if suffix:
+            _save_npz(out, **self._stacked(), names=np.array(self._head.classes))
+        else:
+            deque(writers.with_label_maps(self, self._files(out, ".png", self._head.digits)), maxlen=0)
+
+
+@dataclass(frozen=True, eq=False, repr=False, kw_only=True)
+class TrackResult(Result):
+    """Positions of N points in T frames, or in one frame.
+
+    `save` writes `tracks` as .npy, or everything as .csv, .npz or .json.
+    The drawing option is `trail`, the length of the points' trails in frames.
+
+    Attributes:
+        tracks: (T, N, 2) or (N, 2) float32, x and y in pixels of the input; (0, 0) is the centre of the top left pixel.
+        visible: (T, N) or (N,) bool; False where a point is occluded, lost or outside, and before its query frame.
+        confidence: (T, N) or (N,) float32 from 0 to 1.
+        model: The name of the model that ran.
+    """
+
+    tracks: np.ndarray
+    visible: np.ndarray
+    confidence: np.ndarray
+    _about: Mapping[str, Any] = field(default_factory=dict)  # how the points were tracked, which files record
+
+    _ARRAYS = ("tracks", "visible", "confidence")
+    _FORMATS = (".csv", ".npz", ".json")
+    _DEFAULT_FRAME = -1  # where the trails show
+
+    @staticmethod
+    def _look(*, trail: int = TrackLook.trail) -> TrackLook:
+        return TrackLook(trail=trail)
+
+    def _draw(self, position: int, look: TrackLook) -> Image.Image:
+        trail = [writers.tracked_frame(self[each]) for each in range(max(0, position - look.trail), position + 1)]
+        return writers.draw_tracks(self[position], trail, look)
+
+    def _write_video(self, rows: Iterable[Self], clip: Clip, out: Path, look: TrackLook) -> None:
+        writers.write_tracks(rows, clip, out, look)
+
+    def _save_arrays(self, out: Path, suffix: str, look: TrackLook) -> None:
+        about = {**self._about, "seconds": [origin.time for origin in self.origins]}
+        Tracks.collect(map(writers.tracked_frame, self), about=about).save(out)
+
+
+class ArrayResult(np.ndarray):
+    """Embeddings or motion latents: a NumPy array that knows its frames. Arrays that are derived from it are plain.
+
+    Attributes:
+        origins: The `file`, `frame` number and `time` of every row; for motion, of the first frame of every pair.
+        model: The name of the model that ran.
+    """
+
+    origins: Sequence[FrameOrigin] = ()
+    model = ""
+
+    @classmethod
+    def of(cls, array: np.ndarray, origins: Sequence[FrameOrigin], model: str) -> Self:
+        """Attach origins and a model's name to an array, without copying it."""
+        result = array.view(cls)
+        result.origins = origins
+        result.model = model
+        return result
+
+    def save(self, path: str | os.PathLike[str]) -> Path:
+        """Write the array as .npy; or embeddings as .npz or .csv, with the file, frame and time of every row.
+
+        Raises:
+            FileNotFoundError: Its folder does not exist.
+            ValueError: The extension is unsupported.
+        """
+        out = Path(path).expanduser()
+        is_table = self.ndim in (1, 2) and len(np.atleast_2d(self)) == len(self.origins)
+        self.check_path(out, table=is_table)
+        if out.suffix == ".npy":
+            _save_npy(out, np.asarray(self))
+            return out
+
+        files = [origin.file for origin in self.origins if origin.file]
+        root = os.path.commonpath([file.parent for file in files]) if files else ""
+        return FeatureTable(
+            sources=tuple(each.file.relative_to(root).as_posix() if each.file else "" for each in self.origins),
+            frames=np.array([origin.frame for origin in self.origins], dtype=np.int64),
+            timestamps=np.array([origin.time for origin in self.origins]),
+            features=np.atleast_2d(np.asarray(self)),
+        ).save(out)
+
+    @staticmethod
+    def check_path(path: Path, *, table: bool = True) -> None:
+        """Raise the errors of `save`; `table` says whether the rows are embeddings."""
+        formats = (".npy", *(TABLES if table else ()))
+        if path.suffix not in formats:
+            raise ValueError(f"cannot save this result as {path}; use {' '.join(formats)}")
+        need_folder(path)
+
+    def __getitem__(self, index: Any) -> Any:
+        return np.asarray(self)[index]
+
+    def __array_wrap__(self, array: Any, context: Any = None, return_scalar: bool = False) -> Any:
+        plain = np.asarray(array)
+        return plain[()] if plain.ndim == 0 else plain
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return np.asarray(self).__reduce_ex__(protocol)
+
+    def __repr__(self) -> str:
+        return repr(np.asarray(self))
+
+
+def _save_npy(out: Path, array: np.ndarray) -> None:
+    with whole_file(out) as partial, partial.open("wb") as file:
+        np.save(file, array, allow_pickle=False)
+
+
+def _save_npz(out: Path, **arrays: Any) -> None:
+    with whole_file(out) as partial, partial.open("wb") as file:
+        np.savez_compressed(file, **arrays)
+
+
+def _describe(array: np.ndarray | list[np.ndarray]) -> str:
+    if isinstance(array, list):
+        return f"<{len(array)} arrays>"
+    return f"<{array.dtype} {array.shape}>" if array.ndim else str(array)

@@ -1,0 +1,65 @@
+"""Semantic segmentation of images and clips."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+from midway_hub._progress import Progress
+from midway_hub.inference.inputs import open_source
+from midway_hub.inference.keyframes import keyframe_interval, segment_frames
+from midway_hub.inference.labels import SegmentOptions
+from midway_hub.inference.loading import model_name
+from midway_hub.inference.results import SegmentationResult
+from midway_hub.inference.writers import Facts, write_label_image, write_label_video
+from midway_hub.media.clip import Clip, Reading, VideoClip, with_frames
+from midway_hub.media.sources import Source
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.visualization.labels import Classes, LabelLook
+
+
+def clip_keyframes(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> int:
+    """Return the interval between keyframes. Separate images may be unrelated, so by default each is a keyframe."""
+    if options.keyframes is None and not isinstance(clip, VideoClip):
+        return 1
+    return keyframe_interval(net, options.keyframes, every=clip.every)
+
+
+def predict(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Iterator[SegmentationResult]:
+    """Yield the segmentation of every frame; the errors are those of `segment_frames`."""
+    net.require_segmentation_head()
+    head = net.segmentation_head.config
+    classes = Classes(head.classes, head.palette)
+    options = replace(options, keyframes=clip_keyframes(net, clip, options))
+    return (
+        SegmentationResult(
+            labels=labels,
+            confidence=confidence,
+            model=model_name(net),
+            _head=classes,
+            _source=frame,
+            _has_time_axis=False,
+        )
+        for frame, (labels, confidence) in with_frames(clip, lambda pixels: segment_frames(net, pixels, options))
+    )
+
+
+def write_segmentation(
+    net: MidwayNetwork,
+    source: Source,
+    out: str | Path,
+    options: SegmentOptions,
+    reading: Reading,
+    *,
+    labels_out: str | Path | None,
+    look: LabelLook,
+    progress: Progress,
+) -> Facts:
+    """Segment an image or a video, and write it as `write_label_image` or `write_label_video` does."""
+    with open_source(source, reading) as clip:
+        if source.kind == "image":
+            results = predict(net, clip, replace(options, keyframes=1))
+            return write_label_image(results, clip.files, out, look, labels_out=labels_out)
+        facts = write_label_video(
+            predict(net, clip, options), clip, out, look, labels_out=labels_out, progress=progress
+        )
+        return {**facts, "keyframes": clip_keyframes(net, clip, options)}

@@ -1,0 +1,116 @@
+"""Point tracks of a clip."""
+
+import logging
+from collections.abc import Iterable, Iterator
+from dataclasses import asdict, dataclass, field
+from typing import Any
+
+import numpy as np
+
+from midway_hub.analysis.tracking import TrackOptions, checked_query_frames, track_points
+from midway_hub.analysis.tracks import TrackedFrame
+from midway_hub.inference.loading import model_name
+from midway_hub.inference.queries import query_points, spread_points
+from midway_hub.inference.results import TrackResult
+from midway_hub.inference.sizes import Size, short_side
+from midway_hub.media.clip import Clip, Frame, FrameSequence, with_frames
+from midway_hub.models.network import MidwayNetwork
+
+logger = logging.getLogger("midway_hub")
+
+
+@dataclass(frozen=True)
+class TrackingOptions:
+    """Which points are tracked, and how.
+
+    Attributes:
+        tracker: The method and its hyperparameters.
+        encoder: A pretrained encoder that re-identifies points; default: the network's own.
+
+    `midway_hub.track` describes the other fields.
+    """
+
+    points: Any = None
+    grid: int | None = None
+    mask: Any = None
+    query_frame: int | None = None
+    backward: bool = False
+    size: Size = None
+    tracker: TrackOptions = field(default_factory=TrackOptions)
+    encoder: MidwayNetwork | None = None
+
+
+def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterator[TrackResult]:
+    """Yield the positions of the points in every frame.
+
+    Raises:
+        ValueError: A query frame is not among the clip's frames; and as `query_points` and `track_points`.
+    """
+    if clip.count == 1:
+        logger.warning("the clip has only one frame, so no point moves; pass a video or a folder of frames")
+    height, width = clip.size
+    default_frame = clip.numbers[0] if options.query_frame is None else options.query_frame
+    if options.mask is None:
+        points, query_frames = query_points(options.points, (height, width), frame=default_frame, grid=options.grid)
+    elif options.points is None:
+        points = spread_points((height, width), options.grid, options.mask)
+        query_frames = checked_query_frames(default_frame, len(points))
+    else:
+        raise ValueError("pass either points or a mask, got both")
+    tracker = options.tracker.for_network(net)
+    side = short_side(options.size)
+    positions = _positions(query_frames, clip)
+
+    def track(frames: Iterable[Any]) -> Iterator[TrackedFrame]:
+        queries: dict[str, Any] = {"query_frames": positions, "backward": options.backward}
+        return track_points(net, frames, points, size=side, encoder=options.encoder, **queries, **asdict(tracker))
+
+    steps: Iterator[tuple[Frame, TrackedFrame]]
+    if options.backward and clip.count is not None:  # read in either direction, instead of keeping the frames
+        pixels = FrameSequence(clip)
+        steps = ((clip.frame(step.number, pixels[step.number]), step) for step in track(pixels))
+    else:
+        steps = with_frames(clip, track)
+
+    about = {
+        "video": clip.files[0].name if clip.files else None,
+        "height": height,
+        "width": width,
+        "fps": clip.fps,
+        "size": side,
+        "options": asdict(tracker),
+        "query_frames": query_frames.tolist(),
+        "backward": options.backward,
+        "model": model_name(net),
+    }
+    return (
+        TrackResult(
+            tracks=step.positions,
+            visible=~step.lost,
+            confidence=step.confidence,
+            model=model_name(net),
+            _about=about,
+            _source=frame,
+            _has_time_axis=False,
+        )
+        for frame, step in steps
+    )
+
+
+def _positions(query_frames: np.ndarray, clip: Clip) -> list[int]:
+    """Return the positions in a clip of frames of the original video; a ValueError refuses one that is not read."""
+    first, last = clip.numbers[0], clip.numbers[-1]
+    positions = {}
+    for frame in np.unique(query_frames).tolist():
+        if frame in clip.numbers:
+            positions[frame] = clip.numbers.index(frame)
+        elif frame < first:
+            raise ValueError(f"query frame {frame} is before the start: the clip begins at frame {first}")
+        elif frame >= last + clip.every:
+            raise ValueError(f"query frame {frame} is past the end: the clip has frames {first} to {last}")
+        else:
+            raise ValueError(
+                f"query frame {frame} is skipped with a frame stride of {clip.every}; use one of the frames "
+                f"{first}, {first + clip.every}, ..."
+            )
+    return [positions[frame] for frame in query_frames.tolist()]

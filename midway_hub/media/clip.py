@@ -1,0 +1,377 @@
+"""A `Clip` is the frames that a task works on, each with its file, number and time, wherever they come from."""
+
+from __future__ import annotations
+
+import copy
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from numbers import Integral
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar
+
+import numpy as np
+
+from midway_hub.media.video import FrameReader, as_uint8, open_video
+from midway_hub.media.video.images import FOLDER_FPS, ImageFilesReader, ImageReader
+from midway_hub.media.video.writer import write_video
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+DECODED_TOGETHER = 4  # frames
+BLOCK_PIXELS = 2**24  # pixels that are decoded at a time when a clip is read backward
+
+Pixels: TypeAlias = "np.ndarray | Tensor"
+"""RGB values: an array (H, W, 3), uint8 or float32 in [0, 1], or a float32 tensor (3, H, W) in [0, 1] on any device."""
+
+T = TypeVar("T")
+
+
+def check_integer(name: str, value: Any, *, minimum: int) -> None:
+    """Raise a ValueError unless an option is an integer of at least `minimum`."""
+    if not isinstance(value, Integral) or isinstance(value, bool) or int(value) < minimum:
+        raise ValueError(f"{name} must be an integer of at least {minimum}, got {value!r}")
+
+
+@dataclass(frozen=True)
+class Reading:
+    """Which frames of a clip are read, and how.
+
+    Attributes:
+        every: Keep every k-th frame.
+        start: Number of the first frame, from 0.
+        end: Number of the frame before which to stop; default: read to the end.
+        reader: The video reader, as for `open_video`.
+        stretch: Map the range of values that the frames use to the full scale.
+        bgr: Arrays and tensors have OpenCV's channel order.
+        skip_broken: Leave out image files that cannot be decoded, with a warning that names them.
+
+    Raises:
+        ValueError: A number is not an integer, or is out of range.
+    """
+
+    every: int = 1
+    start: int = 0
+    end: int | None = None
+    reader: str = "auto"
+    stretch: bool = False
+    bgr: bool = False
+    skip_broken: bool = False
+
+    def __post_init__(self) -> None:
+        check_integer("every", self.every, minimum=1)
+        check_integer("start", self.start, minimum=0)
+        if self.end is not None:
+            check_integer("end", self.end, minimum=self.start + 1)
+
+    def select(self, length: int, name: object) -> range:
+        """Return the numbers of the frames to keep; a ValueError refuses a clip that ends before `start`."""
+        if self.start >= length:
+            raise ValueError(f"there is no frame {self.start}: {name} has {length} readable frames, numbered from 0")
+        return range(length)[self.start : self.end : self.every]
+
+
+ALL_FRAMES = Reading()
+
+
+@dataclass(frozen=True)
+class FrameOrigin:
+    """Where a frame comes from.
+
+    Attributes:
+        file: The image or the video; None for frames in memory.
+        frame: Its number in the video, folder or list, from 0.
+        time: Seconds since frame 0. Images count as 24 frames per second.
+    """
+
+    file: Path | None
+    frame: int
+    time: float
+
+
+@dataclass(frozen=True)
+class Frame:
+    """One frame of a clip.
+
+    Attributes:
+        origin: Where it comes from.
+        content: Its pixels, or a function that reads them.
+        stem: The name of its image file without the extension, if that is unique in the clip.
+        files: The files of the whole clip, which no output may replace.
+    """
+
+    origin: FrameOrigin
+    content: Pixels | Callable[[], Pixels]
+    stem: str | None = None
+    files: Sequence[Path] = ()
+
+    @property
+    def pixels(self) -> Pixels:
+        """The pixels at full precision, for a network."""
+        return self.content() if callable(self.content) else self.content
+
+    @property
+    def array(self) -> np.ndarray:
+        """The pixels at full precision as an array (H, W, 3)."""
+        pixels = self.pixels
+        return pixels if isinstance(pixels, np.ndarray) else pixels.movedim(0, -1).numpy(force=True)
+
+    @property
+    def rgb(self) -> np.ndarray:
+        """The pixels as (H, W, 3) uint8, for drawing."""
+        return np.ascontiguousarray(as_uint8(self.array))
+
+    def name(self, digits: int = 5) -> str:
+        """Return the stem of its output files: that of its image, or else its number."""
+        return self.stem or f"{self.origin.frame:0{digits}d}"
+
+
+class Clip(ABC):
+    """Selected frames of a video, a folder, a list, an array or an iterator, which are read when they are needed.
+
+    A *number* counts all frames of the source, and a *position* the selected ones. Closing a clip releases its decoder.
+    It can still be read and pickled afterwards, which lets results draw on their frames later.
+
+    Attributes:
+        numbers: Numbers of the selected frames.
+        every: The stride between them.
+        fps: Selected frames per second, on average.
+        files: The files and the folder that are read.
+        note: Where a damaged video ends; usually empty.
+        reader: Name of the decoder.
+        start_time: Seconds by which frame 0 follows the start of the file.
+    """
+
+    numbers: Sequence[int]
+    every: int
+    fps: float
+    files: Sequence[Path] = ()
+    note = ""
+    reader = ImageReader.name
+    start_time = 0.0
+
+    @abstractmethod
+    def read(self, numbers: Sequence[int]) -> Sequence[Pixels] | np.ndarray:
+        """Decode the frames of some numbers."""
+
+    @abstractmethod
+    def origin(self, number: int) -> FrameOrigin:
+        """Return where the frame of a number comes from."""
+
+    @abstractmethod
+    def stem(self, number: int) -> str | None:
+        """Return `Frame.stem` for the frame of a number."""
+
+    @property
+    def count(self) -> int | None:
+        """The number of selected frames; None for an iterator, which can be read only once."""
+        return len(self.numbers)
+
+    @property
+    def times(self) -> np.ndarray:
+        """(count + 1,) seconds since the first selected frame at which each is shown, and at which the last ends."""
+        return (np.append(self.numbers, self.numbers[-1] + self.every) - self.numbers[0]) / FOLDER_FPS
+
+    @property
+    def size(self) -> tuple[int, int]:
+        """Height and width of the first selected frame in pixels."""
+        return size_of(self.frame(0).pixels)
+
+    def __iter__(self) -> Iterator[Frame]:
+        return self.iterate()
+
+    def iterate(self, batch: int = DECODED_TOGETHER) -> Iterator[Frame]:
+        """Yield the frames in order; of a video, the next `batch` frames are decoded in the background."""
+        return (self._frame(number, self._read_one(number)) for number in self.numbers)
+
+    def frame(self, position: int, pixels: Pixels | None = None) -> Frame:
+        """Return the frame at a position. Unless its `pixels` are given, they are read when they are asked for."""
+        number = self.numbers[position]
+        return self._frame(number, partial(self._read_one, number) if pixels is None else pixels)
+
+    def names(self, digits: int = 5) -> list[str]:
+        """Return `Frame.name` of every frame."""
+        return [self.frame(position).name(digits) for position in range(len(self.numbers))]
+
+    def part(self, positions: slice) -> Self:
+        """Return some of the frames as a clip that shares this one's decoder."""
+        part = copy.copy(self)
+        part.numbers = self.numbers[positions]
+        part.every = self.every * (positions.step or 1)
+        part.fps = self.fps / (positions.step or 1)
+        return part
+
+    def write_video(
+        self, out: str | Path, images: Iterable[np.ndarray], progress: Callable[[int], None] = lambda done: None
+    ) -> int:
+        """Write one image (H, W, 3) uint8 per frame as a video with the clip's timing, and return their number."""
+        return write_video(out, images, fps=self.fps, shown_at=self.times, progress=progress)
+
+    def close(self) -> None:  # noqa: B027  # only videos have a decoder
+        """Release the decoder."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def _read_one(self, number: int) -> Pixels:
+        return self.read([number])[0]
+
+    def _frame(self, number: int, content: Pixels | Callable[[], Pixels]) -> Frame:
+        return Frame(self.origin(number), content, self.stem(number), self.files)
+
+
+class _Decoder:
+    """An open reader that the parts of a clip share. Once it is released, every use opens the video again."""
+
+    def __init__(self, reopen: Callable[[], FrameReader], video: FrameReader | None = None) -> None:
+        self._reopen = reopen
+        self._video = video
+
+    @contextmanager
+    def opened(self) -> Iterator[FrameReader]:
+        if self._video is not None:
+            yield self._video
+        else:
+            with self._reopen() as video:
+                yield video
+
+    def release(self, *, close: bool) -> None:
+        if self._video is not None and close:
+            self._video.close()
+        self._video = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _Decoder, (self._reopen,)
+
+
+class VideoClip(Clip):
+    """The frames of a `FrameReader`: a video, a folder of frames, a multi-page TIFF or an animation.
+
+    Args:
+        video: The open reader.
+        reopen: Opens it again; must be picklable.
+        reading: Which frames to keep.
+        borrowed: The reader belongs to the caller, and stays open when the clip is closed.
+
+    Attributes:
+        path: The file or folder; None for a video in memory.
+    """
+
+    def __init__(
+        self, video: FrameReader, reopen: Callable[[], FrameReader], reading: Reading, *, borrowed: bool = False
+    ) -> None:
+        self._decoder = _Decoder(reopen, video)
+        self._borrowed = borrowed
+        try:
+            self.numbers = reading.select(len(video), video.path)
+        except ValueError:
+            self.close()
+            raise
+        self.every = reading.every
+        self.fps = video.fps / reading.every
+        self.path: Path | None = video.path.absolute()
+        self.reader = video.name
+        self.start_time = video.start_time
+        if video.index.cut:
+            self.note = f"only the first {len(video)} frames can be read: {video.index.cut}"
+
+        is_folder = isinstance(video, ImageFilesReader) and not video.index.still
+        self._images = tuple(file.absolute() for file in video.files) if is_folder else ()  # type: ignore[attr-defined]
+        self.files = (self.path, *self._images)
+        self._size = (video.height, video.width)
+        self._timestamps = np.append(video.timestamps, video.duration)
+
+    @classmethod
+    def open(cls, path: str | Path, reading: Reading = ALL_FRAMES) -> Self:
+        """Open anything that `open_video` takes; the errors are its own, and those of `Reading.select`."""
+        opener = partial(open_video, reader=reading.reader, stretch=reading.stretch)
+        return cls(opener(path), partial(opener, Path(path).absolute()), reading)
+
+    def read(self, numbers: Sequence[int]) -> np.ndarray:
+        with self._decoder.opened() as video:
+            return video.get_frames(numbers, full_depth=True)
+
+    def origin(self, number: int) -> FrameOrigin:
+        file = self._images[number] if self._images else self.path
+        return FrameOrigin(file, number, round(float(self._timestamps[number]), 9))
+
+    def stem(self, number: int) -> str | None:
+        return self._images[number].stem if self._images else None
+
+    @property
+    def timestamps(self) -> np.ndarray:
+        """(count,) float64 seconds since frame 0."""
+        return self._timestamps[np.array(self.numbers)]
+
+    @property
+    def times(self) -> np.ndarray:
+        end = min(self.numbers[-1] + self.every, len(self._timestamps) - 1)
+        return self._timestamps[[*self.numbers, end]] - self._timestamps[self.numbers[0]]
+
+    @property
+    def size(self) -> tuple[int, int]:
+        return self._size
+
+    def iterate(self, batch: int = DECODED_TOGETHER) -> Iterator[Frame]:
+        with self._decoder.opened() as video:
+            batch = 1 if isinstance(video, ImageReader) else batch  # so that a bad image loses no frame before it
+            batches = video.iterate(self.numbers[0], self.numbers[-1] + 1, self.every, batch, full_depth=True)
+            for numbers, frames in batches:
+                yield from map(self._frame, numbers.tolist(), frames)
+
+    def close(self) -> None:
+        self._decoder.release(close=not self._borrowed)
+
+
+class FrameSequence(Sequence[Any]):
+    """The pixels of a clip as a sequence, which can be read in either direction at constant memory."""
+
+    def __init__(self, clip: Clip) -> None:
+        self._clip = clip
+        height, width = clip.size
+        self._block_length = max(1, BLOCK_PIXELS // (height * width))
+        self._start = 0
+        self._block: Sequence[Pixels] | np.ndarray = ()
+
+    def __len__(self) -> int:
+        return len(self._clip.numbers)
+
+    def __getitem__(self, position: Any) -> Any:
+        position = range(len(self))[position]
+        if not 0 <= position - self._start < len(self._block):
+            # Videos decode forwards only, so going backward reads a block that ends at the frame.
+            self._start = max(0, position + 1 - self._block_length) if position < self._start else position
+            self._block = self._clip.read(self._clip.numbers[self._start : position + 1])
+        return self._block[position - self._start]
+
+
+def with_frames(
+    frames: Iterable[Frame], compute: Callable[[Iterator[Pixels]], Iterable[T]]
+) -> Iterator[tuple[Frame, T]]:
+    """Pair every output of `compute` with its frame: the n-th with the n-th, however far `compute` reads ahead."""
+    waiting: deque[Frame] = deque()
+
+    def pixels() -> Iterator[Pixels]:
+        for frame in frames:
+            waiting.append(frame)
+            yield frame.pixels
+
+    return ((waiting.popleft(), output) for output in compute(pixels()))
+
+
+def size_of(pixels: Pixels) -> tuple[int, int]:
+    """Return the height and width of a frame."""
+    height, width = pixels.shape[:2] if isinstance(pixels, np.ndarray) else pixels.shape[-2:]
+    return height, width
+
+
+def as_pixels(frame: Tensor) -> np.ndarray:
+    """Turn a frame (3, H, W) in [0, 1] into (H, W, 3) uint8."""
+    return (frame.movedim(0, -1).numpy() * 255).round().astype(np.uint8, order="C")

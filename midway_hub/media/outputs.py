@@ -1,0 +1,76 @@
+"""Output files and folders: the checks that come before any work, and writing images."""
+
+import os
+from collections.abc import Iterable
+from pathlib import Path
+
+from PIL import Image
+
+from midway_hub.media.files import need_folder, some_of, whole_file
+
+PICTURE_SUFFIXES = (".png", ".jpg", ".jpeg", ".webp")
+
+
+def check_places(inputs: Iterable[str | Path], outputs: Iterable[str | Path | None]) -> None:
+    """Refuse to write over what is read, to one place twice, or into a folder that does not exist.
+
+    Raises:
+        ValueError: An output is an input, or another output.
+        FileNotFoundError: An output's folder does not exist.
+    """
+    paths = [Path(path) for path in outputs if path]
+    read = {Path(path).resolve() for path in inputs} if any(map(Path.exists, paths)) else set()
+    written = set()
+    for path in paths:
+        need_folder(path)
+        if path.resolve() in read:
+            raise ValueError(f"the output would overwrite the input {path}; choose another name")
+        if path.resolve() in written:
+            raise ValueError(f"two outputs would be written to {path}; choose another name for one of them")
+        written.add(path.resolve())
+
+
+def output_folder(path: str | os.PathLike[str]) -> Path:
+    """Make the output folder if need be; NotADirectoryError or PermissionError say why it cannot be one."""
+    folder = Path(path)
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+    except (FileExistsError, NotADirectoryError):
+        raise NotADirectoryError(f"output {folder} must be a folder, but it is a file") from None
+    if not os.access(folder, os.W_OK | os.X_OK):
+        raise PermissionError(f"output folder {folder} cannot be written to; choose another or change its permissions")
+    return folder
+
+
+def folder_of_one_run(folder: Path, names: Iterable[str], endings: Iterable[str] = ()) -> Path:
+    """Make a folder for the numbered files of one run, which replaces files of these names and deletes nothing.
+
+    A ValueError refuses one that holds other files of these endings, from an earlier run or of the user's own.
+    `endings` are those that only this run's files may have; default: those of the names.
+    """
+    need_folder(folder)
+    names = set(names)
+    endings = {*endings} or {Path(name).suffix.lower() for name in names}
+    there = [path.name for path in folder.iterdir()] if folder.is_dir() else []
+    others = sorted(n for n in there if n not in names and n[0] != "." and Path(n).suffix.lower() in endings)
+    if others:
+        shown = some_of(others, 3)
+        raise ValueError(
+            f"folder {folder} contains {len(others)} other files ({shown}) that could be mistaken for results of this "
+            "run; delete them, or choose another folder"
+        )
+    folder.mkdir(exist_ok=True)
+    return folder
+
+
+def checked_picture(path: str | Path) -> Path:
+    """Return the path of an output image; an unsupported extension is a ValueError."""
+    if Path(path).suffix.lower() not in PICTURE_SUFFIXES:
+        raise ValueError(f"unsupported extension of {path}; images are written as {' '.join(PICTURE_SUFFIXES)}")
+    return Path(path)
+
+
+def save_picture(picture: Image.Image, path: Path) -> None:
+    """Write an image atomically."""
+    with whole_file(path) as partial:
+        picture.save(partial)

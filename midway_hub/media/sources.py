@@ -1,0 +1,366 @@
+"""Find the images, videos, frames and pairs among the inputs, and name the output of each."""
+
+import os
+import sys
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Literal, TypeVar
+
+from midway_hub.media import finding
+from midway_hub.media.files import refuse_irregular
+from midway_hub.media.video.images import numbered_pictures
+
+RECORD = "flow.json"  # marks folders that flow was written into: a search for clips skips them
+SHOWN_SUFFIXES = 7  # extensions per kind of file that an error lists
+
+Kind = Literal["image", "video", "pair"]
+StrPath = str | os.PathLike[str]
+
+
+@dataclass(frozen=True)
+class Source:
+    """What one output file is made from.
+
+    Attributes:
+        paths: The image or the clip; for a pair, the two images.
+        name: Path of the output below the output folder, without the output's own extension: `day/clip.mp4`.
+        kind: `"image"`, `"pair"`, or `"video"` for every kind of clip.
+    """
+
+    paths: tuple[Path, ...]
+    name: str
+    kind: Kind
+
+    def __str__(self) -> str:
+        return " and ".join(map(str, self.paths))
+
+
+@dataclass(frozen=True)
+class FlowSource:
+    """A clip, or pairs of images.
+
+    Attributes:
+        name: Path below the output folder, `day/clip.mp4`; empty for the folder itself.
+        clip: A video, a folder of frames or a multi-page TIFF.
+        pairs: Pairs of images, if there is no clip.
+    """
+
+    name: str
+    clip: Path | None = None
+    pairs: tuple[tuple[Path, Path], ...] = ()
+
+    @property
+    def paths(self) -> tuple[Path, ...]:
+        """The clip, or the images of all pairs."""
+        return tuple(path for pair in self.pairs for path in pair) if self.clip is None else (self.clip,)
+
+    @property
+    def files(self) -> list[Path]:
+        return sorted(finding.files_in(self.clip)) if self.clip and self.clip.is_dir() else [*self.paths]
+
+    def __str__(self) -> str:
+        return str(self.clip) if self.clip else f"{len(self.pairs)} pairs of images"
+
+
+@dataclass(frozen=True)
+class LeftOut:
+    """What was skipped among the inputs."""
+
+    # files in folders that are of no kind that was looked for: how many of each extension
+    files: Mapping[str, int] = field(default_factory=dict)
+    comments: int = 0  # lines of lists that were skipped as comments
+
+    def __str__(self) -> str:
+        files = f"left out {sum(self.files.values())} files ({finding.count_endings(self.files)})" if self.files else ""
+        lines = f"skipped {self.comments} comment lines in lists" if self.comments else ""
+        return "; ".join(filter(None, (files, lines)))
+
+
+@dataclass(frozen=True)
+class Sources:
+    """Sources in a fixed order, that of the inputs, folders in natural order; and what was skipped."""
+
+    items: tuple[Source, ...]
+    left_out: LeftOut = LeftOut()
+
+    @property
+    def ignored(self) -> int:
+        """Files in folders that were skipped because of their extension."""
+        return sum(self.left_out.files.values())
+
+
+Found = TypeVar("Found", bound=Source | FlowSource)
+
+
+def find_sources(inputs: StrPath | Sequence[StrPath], *, kinds: Sequence[Kind] = ("image", "video")) -> Sources:
+    """Find images and videos; a multi-page TIFF counts as a video.
+
+    Each source is named after its path relative to the folder or list through which it was found. Files that a list
+    names elsewhere keep their own name, preceded by their folders where names repeat.
+
+    Args:
+        inputs: Files, folders (searched recursively) and `.txt` lists with one path per line.
+        kinds: What to look for.
+
+    Returns:
+        The sources in the order of the inputs, and what was skipped.
+
+    Raises:
+        FileNotFoundError: An input or an entry of a list does not exist.
+        ValueError: There are no inputs, a folder or list is empty, a file has an unknown extension, or two outputs
+            would have one name.
+    """
+    return _find(_paths(inputs), kinds, frame_folders=False)
+
+
+def find_motion_sources(inputs: StrPath | Sequence[StrPath]) -> Sources:
+    """Find clips, or one pair of images.
+
+    Numbered images in a folder are one clip, unless there are videos beside them.
+
+    Args:
+        inputs: Exactly two images; or videos, multi-page TIFFs, folders of frames, and folders or `.txt` lists of them.
+
+    Returns:
+        The sources in the order of the inputs, and what was skipped.
+
+    Raises:
+        FileNotFoundError: An input or an entry of a list does not exist.
+        ValueError: Images are given, but not exactly two; and as `find_sources`.
+    """
+    paths = _paths(inputs)
+    pair = _pair(paths, "motion")
+    if pair is None:
+        return _find(paths, ("video",), frame_folders=True)
+    return Sources((Source(pair, f"{pair[0].name}--{pair[1].name}", "pair"),))
+
+
+def _find(paths: Sequence[Path], kinds: Sequence[Kind], *, frame_folders: bool) -> Sources:
+    """Find sources of some kinds; with `frame_folders`, a folder of frames is one video."""
+    if not paths:
+        raise ValueError(f"no inputs; pass {_wanted(kinds)}, folders of them, or a {finding.LIST_SUFFIX} list")
+    items: list[Source] = []
+    left_out = Counter[str]()
+    comments = 0
+    for path in paths:
+        if path.is_dir():
+            found, others = _in_folder(path, kinds, frame_folders=frame_folders)
+            left_out += others
+        elif _is_list(path):
+            found, skipped = _in_list(path, kinds, frame_folders=frame_folders)
+            comments += skipped
+        else:
+            found = [_file(path, path.name, kinds)]
+        items += found
+    return Sources(_without_collisions(items), LeftOut(left_out, comments))
+
+
+def _in_folder(folder: Path, kinds: Sequence[Kind], *, frame_folders: bool) -> tuple[list[Source], Counter[str]]:
+    """Find the sources below a folder, and count the other files by extension."""
+    files = [(name, path, finding.kind_of(path)) for name, path in _files(folder)]
+    clips: list[Path] = []
+    if frame_folders:
+        with_videos = {path.parent for _, path, kind in files if kind == "video" or path.name == RECORD}
+        with_images = dict.fromkeys(path.parent for _, path, kind in files if kind == "image")
+        clips = [place for place in with_images if place not in with_videos and _has_numbered_frames(place)]
+    found = [Source((path,), name, kind) for name, path, kind in files if kind and kind in kinds]
+    found += [Source((clip,), _clip_name(clip, folder), "video") for clip in clips]
+
+    in_clips = set(clips)
+    others = Counter(
+        path.suffix.lower()
+        for _, path, kind in files
+        if kind not in kinds and not (kind == "image" and path.parent in in_clips)
+    )
+    if not found:
+        wanted = _wanted(kinds) + (" and no numbered frames of one clip" if frame_folders else "")
+        held = f"; it contains {finding.count_endings(others)}" if others else f"; expected {_usual_suffixes(kinds)}"
+        raise ValueError(f"folder {folder} contains no {wanted} ({len(files)} other files){held}")
+    return found, others
+
+
+def _has_numbered_frames(folder: Path) -> bool:
+    try:
+        return len(numbered_pictures(folder)) > 1
+    except ValueError:
+        return False
+
+
+def _clip_name(clip: Path, folder: Path) -> str:
+    """Name a folder of frames by its path below the input folder, or by its own name if it is that folder."""
+    return folder.resolve().name if clip == folder else clip.relative_to(folder).as_posix()
+
+
+def find_flow_sources(inputs: StrPath | Sequence[StrPath]) -> list[FlowSource]:
+    """Find the clips and pairs of images to estimate flow for.
+
+    Two images are a pair. A folder with several images is a clip, and so is every video or multi-page TIFF below a
+    folder. A line of a `.txt` list names two images, or one clip.
+
+    Args:
+        inputs: Exactly two images; or clips, folders of clips and `.txt` lists.
+
+    Returns:
+        The sources in the order of the inputs. A single source has no name.
+
+    Raises:
+        FileNotFoundError: An input or an entry of a list does not exist.
+        ValueError: An input is of another kind, a folder or list is empty, or two sources have one name.
+    """
+    paths = _paths(inputs)
+    if pair := _pair(paths, "flow"):
+        return [FlowSource("", pairs=(pair,))]
+    found: list[FlowSource] = []
+    for path in paths:
+        if path.is_dir():
+            found += _clips_below(path)
+        elif _is_list(path):
+            found += _flow_in_list(path)
+        else:
+            found.append(FlowSource(path.name, _file(path, path.name, ("video",)).paths[0]))
+    if not found:
+        raise ValueError(f"no inputs; flow needs two images, videos, folders of frames or a {finding.LIST_SUFFIX} list")
+    found = [*_without_collisions(found)]
+    return found if len(found) > 1 else [replace(found[0], name="")]
+
+
+def _paths(inputs: StrPath | Sequence[StrPath]) -> list[Path]:
+    return [Path(inputs)] if isinstance(inputs, str | os.PathLike) else [Path(path) for path in inputs]
+
+
+def _is_list(path: Path) -> bool:
+    return path.suffix.lower() == finding.LIST_SUFFIX and path.exists()
+
+
+def _files(folder: Path, *, links_last: bool = False) -> list[tuple[str, Path]]:
+    """Return name and path of all files below a folder, in natural order."""
+    found = ((path.relative_to(folder).as_posix(), path) for path in finding.files_below(folder, links_last=links_last))
+    return sorted(found, key=lambda item: finding.natural_path_key(item[0]))
+
+
+def missing_file(path: Path, *, where: str = "") -> FileNotFoundError:
+    """Return the error for an input that does not exist; `where` is put in front of the message."""
+    advice = "check the pattern, or pass the folder or the files" if "*" in path.name else "check the path"
+    return FileNotFoundError(f"{where}there is no file {path}; {advice}")
+
+
+def _file(path: Path, name: str, kinds: Sequence[Kind], *, where: str = "") -> Source:
+    if not path.exists():
+        raise missing_file(path, where=where)
+    refuse_irregular(path)
+    kind = "video" if finding.is_animation(path) else finding.kind_of(path)
+    if path.is_dir() or kind is None or kind not in kinds:
+        seen = "is a folder" if path.is_dir() else f"has the extension {path.suffix!r}"
+        advice = "; run `pip install pillow-heif` to read it" if path.suffix.lower() in finding.HEIF_SUFFIXES else ""
+        raise ValueError(f"{where}{path} {seen}; expected {_wanted(kinds)} ({_usual_suffixes(kinds)}){advice}")
+    return Source((path,), name, kind)
+
+
+def _pair(paths: Sequence[Path], command: str) -> tuple[Path, Path] | None:
+    """Return the two images that are given; None where there is no image among the inputs."""
+    images = [path for path in paths if finding.kind_of(path) == "image" and not finding.is_clip(path)]
+    if not images:
+        return None
+    if len(images) != 2 or len(paths) != 2:
+        got = "one image" if len(images) == 1 else f"{len(images)} images"
+        others = " among other inputs" if len(paths) > len(images) else ""
+        raise ValueError(f"{command} needs exactly two images or a video; got {got}{others}")
+    first, second = (_file(path, path.name, ("image",)).paths[0] for path in images)
+    return first, second
+
+
+def _clips_below(folder: Path) -> list[FlowSource]:
+    """Find folders of frames and videos, but no folders that flow was written into."""
+    files = _files(folder, links_last=True)  # so that links, which were not always followed, rename nothing
+    written = {path.parent for _, path in files if path.name == RECORD} - {folder}
+    files = [(name, path) for name, path in files if written.isdisjoint(path.parents)]
+    frames = Counter(path.parent for _, path in files if finding.kind_of(path) == "image")
+    clips = [(_clip_name(place, folder), place) for place, count in frames.items() if count > 1]
+    clips += [(name, path) for name, path in files if finding.kind_of(path) == "video"]
+    if not clips:
+        raise ValueError(f"folder {folder} contains no videos and no folder with at least two images")
+    return [FlowSource(name, path) for name, path in clips]
+
+
+def _in_list(listing: Path, kinds: Sequence[Kind], *, frame_folders: bool) -> tuple[list[Source], int]:
+    """Find the files in a list, and how many of its lines are comments."""
+    lines, comments = finding.read_list(listing, until_missing=True)
+    found = []
+    for number, (text,) in lines:
+        written, path = Path(text), listing.parent / text
+        below = not written.is_absolute() and ".." not in written.parts and path == listing.parent / written
+        name = written.as_posix() if below else path.name
+        if frame_folders and path.is_dir():
+            found.append(Source((path,), name, "video"))
+        else:
+            found.append(_file(path, name, kinds, where=f"{listing}, line {number}: "))
+    if not found:
+        passed = f" ({comments} lines are comments)" if comments else ""
+        raise ValueError(f"list {listing} is empty: expected one path per line, relative to its folder{passed}")
+    return _told_apart(found), comments
+
+
+def _flow_in_list(listing: Path) -> list[FlowSource]:
+    """Find the pairs of images in a list, which are one source, and its clips."""
+    pairs, clips = [], []
+    for number, written in finding.read_list(listing, columns=2, until_missing=True)[0]:
+        paths = [listing.parent / text for text in written]
+        if missing := [path for path in paths if not path.exists()]:
+            raise FileNotFoundError(f"{listing}, line {number}: there is no file {missing[0]}")
+        kinds = ["folder" if path.is_dir() else finding.kind_of(path) for path in paths]
+        if kinds == ["image", "image"]:
+            pairs.append((paths[0], paths[1]))
+        elif kinds in (["video"], ["folder"]):
+            clips.append(FlowSource(paths[0].name, paths[0]))
+        else:
+            raise ValueError(
+                f"{listing}, line {number}: {' and '.join(written)} are neither two images, separated by a tab or "
+                "spaces, nor one video or folder of frames"
+            )
+    if not pairs and not clips:
+        raise ValueError(f"list {listing} is empty: expected two images or one video per line")
+    return [*([FlowSource(listing.stem, pairs=tuple(pairs))] if pairs else []), *_told_apart(clips)]
+
+
+def _told_apart(found: Sequence[Found]) -> list[Found]:
+    """Rename files of one name in several folders to their path below the folder above all of them."""
+    places: dict[str, set[Path]] = {}
+    for item in found:
+        places.setdefault(item.name, set()).add(item.paths[0].absolute())
+    alike = [place.parent for same in places.values() if len(same) > 1 for place in same]
+    above = os.path.commonpath(alike) if alike else ""
+    return [
+        item
+        if len(places[item.name]) == 1
+        else replace(item, name=item.paths[0].absolute().relative_to(above).as_posix())
+        for item in found
+    ]
+
+
+def _without_collisions(items: Iterable[Found]) -> tuple[Found, ...]:
+    """Drop files that were found twice, refuse different files whose outputs would have one name."""
+    kept: dict[str, Found] = {}
+    for item in items:
+        # The usual file systems of these platforms take clip.mp4 and Clip.MP4 for one file.
+        key = item.name.casefold() if sys.platform in ("darwin", "win32") else item.name
+        first = kept.setdefault(key, item)
+        if first is not item and [*map(Path.resolve, first.paths)] != [*map(Path.resolve, item.paths)]:
+            raise ValueError(
+                f"{first} and {item} would both be written to {item.name}.*; run them with different output folders, "
+                f"or pass their common parent folder"
+            )
+    return tuple(kept.values())
+
+
+def _usual_suffixes(kinds: Sequence[Kind]) -> str:
+    usual = [
+        *(finding.IMAGE_SUFFIXES[:SHOWN_SUFFIXES] if "image" in kinds else ()),
+        *(finding.VIDEO_SUFFIXES[:SHOWN_SUFFIXES] if "video" in kinds else ()),
+    ]
+    return f"{' '.join(usual)}, ..."
+
+
+def _wanted(kinds: Sequence[Kind]) -> str:
+    return " or ".join(f"{kind}s" for kind in kinds)

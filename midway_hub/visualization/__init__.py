@@ -1,0 +1,1 @@
+"""How flow, segmentations and tracks are drawn, in Python, in the commands and in the web app."""

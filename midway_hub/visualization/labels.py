@@ -1,0 +1,147 @@
+"""How segmentations are drawn: semantic classes, propagated objects and moving objects."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import ClassVar, Self
+
+import numpy as np
+from PIL import Image
+
+from midway_hub.analysis.propagation_protocols import object_legend_names, object_palette, overlay_objects
+from midway_hub.media.drawing import inset
+from midway_hub.media.labels import LINE, Palette, are_of_worlds, class_legend, label_map, overlay_labels
+
+LISTED = 16  # classes that a legend or a result lists at most
+MIN_FONT_SIZE = 10  # pixels
+LINES_PER_FRAME = 36  # the short side of a frame divided by the font size
+AREA_DECAY = 0.9  # per frame, of the areas by which a video's legend chooses its classes
+MOVING_COLOUR = (255, 64, 64)
+MOVING_OPACITY = 0.45
+OUTLINE_COLOUR = (255, 255, 255)
+
+
+@dataclass(frozen=True)
+class Classes:
+    """The names and colours of a segmentation's labels. Subclasses draw and store other kinds of labels."""
+
+    classes: Sequence[str]
+    palette: Palette
+
+    first_listed: ClassVar[int] = 0  # lower labels are left out of the legend
+    digits: ClassVar[int] = 6  # of the frame number in the name of a label map
+
+    def overlay(self, frame: np.ndarray, labels: np.ndarray, opacity: float) -> Image.Image:
+        """Draw labels (H, W) over a frame (H, W, 3) uint8."""
+        return overlay_labels(Image.fromarray(frame), labels, self.palette, opacity=opacity)
+
+    def label_map(self, labels: np.ndarray) -> Image.Image:
+        """Return the image that stores labels (H, W)."""
+        return label_map(labels, self.palette)
+
+
+class Objects(Classes):
+    """Numbered objects on a background, which is label 0. Label maps are named as in DAVIS."""
+
+    first_listed = 1
+    digits = 5
+
+    @classmethod
+    def of(cls, ids: Sequence[int]) -> Self:
+        """Name and colour the labels up to the largest of some ids."""
+        return cls(object_legend_names(ids), object_palette())
+
+    def overlay(self, frame: np.ndarray, labels: np.ndarray, opacity: float) -> Image.Image:
+        return overlay_objects(frame, labels, opacity=opacity)
+
+
+class MovingObjects(Objects):
+    """What moves, which is label 1. It needs no legend, and is stored as white on black."""
+
+    first_listed = 2
+
+    def overlay(self, frame: np.ndarray, labels: np.ndarray, opacity: float) -> Image.Image:
+        return overlay_moving(frame, labels == 1, MOVING_OPACITY * opacity / DEFAULT_LOOK.opacity)
+
+    def label_map(self, labels: np.ndarray) -> Image.Image:
+        return Image.fromarray(labels * np.uint8(255))
+
+
+MOVING = MovingObjects(("background", "moving"), ((0, 0, 0), MOVING_COLOUR))
+
+
+@dataclass(frozen=True)
+class LabelLook:
+    """How classes are drawn.
+
+    Attributes:
+        opacity: Opacity of the class colours over the frame, 0 to 1.
+        legend: List the largest classes in a corner.
+        beside: Show the frame to the left of the overlay.
+    """
+
+    opacity: float = 0.6
+    legend: bool = True
+    beside: bool = False
+
+    def picture(self, frame: np.ndarray, labels: np.ndarray, palette: Palette, legend: Image.Image) -> Image.Image:
+        """Draw labels over a frame.
+
+        Args:
+            frame: (H, W, 3) uint8.
+            labels: (H, W) class numbers.
+            palette: The colour of each class.
+            legend: The list of classes for the corner.
+
+        Returns:
+            An image of the frame's size, or with `beside` of twice its width.
+        """
+        return self.compose(
+            frame, overlay_labels(Image.fromarray(frame), labels, palette, opacity=self.opacity), legend
+        )
+
+    def compose(self, frame: np.ndarray, overlay: Image.Image, legend: Image.Image | None) -> Image.Image:
+        """Add the legend and the frame to an overlay."""
+        drawn = inset(overlay, legend) if self.legend and legend else overlay
+        return Image.fromarray(np.concatenate([frame, np.asarray(drawn)], axis=1)) if self.beside else drawn
+
+
+DEFAULT_LOOK = LabelLook()
+
+
+class LabelPainter:
+    """Draws consecutive frames. The legend lists the largest classes of recent ones, so that it does not flicker."""
+
+    def __init__(self, look: LabelLook) -> None:
+        self._look = look
+        self._areas = np.zeros(256)
+
+    def draw(self, frame: np.ndarray, labels: np.ndarray, classes: Classes) -> Image.Image:
+        """Draw the labels (H, W) uint8 of the next frame (H, W, 3) uint8."""
+        self._areas = AREA_DECAY * self._areas + np.bincount(labels.ravel(), minlength=len(self._areas))
+        present = [label for label in range(classes.first_listed, len(classes.classes)) if self._areas[label] >= 1]
+
+        font_size, lines = legend_layout(labels.shape)
+        room = max(1, lines - are_of_worlds(classes.classes))  # such a legend has a heading
+        listed = sorted(sorted(present, key=lambda label: -self._areas[label])[:room])
+        legend = class_legend(classes.classes, classes.palette, listed, font_size=font_size) if listed else None
+        return self._look.compose(frame, classes.overlay(frame, labels, self._look.opacity), legend)
+
+
+def legend_layout(shape: Sequence[int]) -> tuple[int, int]:
+    """Return the font size of a legend for frames of (height, width), and the lines that fit in half their height."""
+    font_size = max(MIN_FONT_SIZE, min(shape) // LINES_PER_FRAME)
+    return font_size, min(LISTED, int(0.5 * shape[0] / (LINE * font_size)))
+
+
+def overlay_moving(frame: np.ndarray, moving: np.ndarray, opacity: float = MOVING_OPACITY) -> Image.Image:
+    """Colour the moving pixels (H, W) bool of a frame (H, W, 3) uint8, outline them, and darken the rest."""
+    pixels = frame.astype(np.float32)
+    tinted = np.where(moving[..., None], (1 - opacity) * pixels + opacity * np.array(MOVING_COLOUR), 0.65 * pixels)
+    inner = moving.copy()
+    for _ in range(max(1, min(moving.shape) // 240)):
+        beyond = np.pad(inner, 1, mode="edge")
+        inner = inner & beyond[:-2, 1:-1] & beyond[2:, 1:-1] & beyond[1:-1, :-2] & beyond[1:-1, 2:]
+    tinted[moving & ~inner] = OUTLINE_COLOUR
+    return Image.fromarray(tinted.round().astype(np.uint8))

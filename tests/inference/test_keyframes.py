@@ -1,0 +1,121 @@
+"""Segmentation with the encoder on keyframes."""
+
+import json
+
+import numpy as np
+import pytest
+from PIL import Image
+from tiny_networks import make_tiny_net
+
+from midway_hub import MidwayConfig, SegmentationOutput
+from midway_hub.inference import OutputExistsError, find_sources, keyframes
+from midway_hub.inference.compat import clip_labels, write_label_folder
+from midway_hub.media.video.writer import write_video
+
+HEAD = {"classes": ("red", "green", "blue"), "palette": ((255, 0, 0), (0, 255, 0), (0, 0, 255))}
+SHIFT = 3  # pixels per frame
+
+
+def pan(count, seed=0):
+    """Frames of a camera that pans over blobs of colour."""
+    cells = np.random.default_rng(seed).integers(0, 256, (6, 12, 3), dtype=np.uint8)
+    scene = np.asarray(Image.fromarray(cells).resize((128, 64), Image.Resampling.BICUBIC))
+    return [scene[:, SHIFT * number :][:, :64].copy() for number in range(count)]
+
+
+@pytest.fixture
+def net():
+    """A network that labels every pixel with its strongest colour, and counts its calls."""
+    net = make_tiny_net(target_network="shared", segmentation_head=HEAD)
+    net.calls = 0
+
+    def segment(pixels, slide):
+        net.calls += 1
+        logits = 10 * net.image_processor.normalisation.undo(pixels)
+        return SegmentationOutput(logits=logits, labels=logits.argmax(1), **HEAD)
+
+    net.segment = segment
+    return net
+
+
+def test_labels_follow_the_motion_between_keyframes(net):
+    frames = pan(7)
+    labels = np.stack(list(clip_labels(net, frames, keyframes=4)))
+    truth = np.stack(frames).argmax(-1)
+    assert net.calls == 3  # frames 0 and 4, and the last
+    assert labels.dtype == np.uint8
+    assert (labels == truth).mean((1, 2)).min() > 0.95
+    assert (truth[0] == truth[2]).mean() < 0.7  # what holding the keyframe would give
+
+
+def test_nothing_is_carried_across_a_cut(net):
+    frames = [*pan(3), *pan(3, seed=1)]
+    labels = np.stack(list(clip_labels(net, frames, keyframes=10)))
+    assert net.calls == 4
+    assert (labels == np.stack(frames).argmax(-1)).mean((1, 2)).min() > 0.95
+
+
+def test_frames_are_read_only_up_to_the_next_keyframe_and_may_share_a_buffer(net):
+    frames = [*pan(4), *pan(1, seed=1)]
+    read = []
+
+    def camera():
+        buffer = np.empty((64, 64, 3), np.float32)
+        for frame in frames:
+            read.append(frame)
+            buffer[:] = frame / 255
+            yield buffer
+
+    ahead = []
+    for frame, labels in zip(frames, clip_labels(net, camera(), keyframes=2, size=48), strict=True):
+        ahead.append(len(read))
+        assert (labels == frame.argmax(-1)).mean() > 0.9
+    assert ahead == [1, 3, 3, 5, 5]
+
+
+@pytest.mark.parametrize("value", [0, -1, 2.5, True])
+def test_an_invalid_interval_is_refused_at_once(net, value):
+    with pytest.raises(ValueError, match=f"keyframes.*{value}"):
+        clip_labels(net, [], keyframes=value)
+
+
+def test_keyframes_are_the_default_only_for_large_encoders_and_nearby_frames(net):
+    assert keyframes.keyframe_interval(net) == 1
+    net.config = MidwayConfig()
+    assert keyframes.keyframe_interval(net) == keyframes.DEFAULT_INTERVAL
+    assert keyframes.keyframe_interval(net, every=30) == 1
+
+
+def test_a_folder_resumes_with_its_interval_and_gives_the_same_labels(net, tmp_path):
+    write_video(tmp_path / "clip.mp4", pan(4), fps=12)
+    sources = find_sources(tmp_path / "clip.mp4").items
+
+    def run(**options):
+        write_label_folder(net, sources, tmp_path / "out", labels_out=tmp_path / "maps", **options)
+        return [file.read_bytes() for file in sorted((tmp_path / "maps" / "clip").iterdir())]
+
+    def interrupt(name, done, total):
+        if done == total == 4 and any((tmp_path / "maps").rglob("*.png")):
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        run(keyframes=3, progress=interrupt)
+    assert not (tmp_path / "out" / "clip.mp4").exists()
+    resumed = run()
+    with pytest.raises(OutputExistsError, match="--keyframes 3"):
+        run(keyframes=1)
+    assert resumed == run(keyframes=3, overwrite=True)
+    assert resumed != run(overwrite=True)
+
+
+def test_a_folder_of_an_earlier_release_stays_per_frame(net, tmp_path, monkeypatch):
+    write_video(tmp_path / "clip.mp4", pan(3), fps=12)
+    sources = find_sources(tmp_path / "clip.mp4").items
+    write_label_folder(net, sources, tmp_path / "out")
+    assert "keyframes" not in json.loads((tmp_path / "out" / "classes.json").read_text())["request"]
+
+    (tmp_path / "out" / "clip.mp4").unlink()
+    monkeypatch.setattr(keyframes, "MIN_ENCODER_WIDTH", 1)
+    net.calls = 0
+    assert write_label_folder(net, sources, tmp_path / "out").done == ["clip.mp4"]
+    assert net.calls == 3

@@ -1,0 +1,103 @@
+"""Results know their frames, and can be indexed."""
+
+import pickle
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+from tiny_networks import make_tiny_net
+
+import midway_hub as mh
+from midway_hub.media.video.writer import write_video
+
+FRAMES = np.random.default_rng(0).integers(0, 256, (6, 32, 48, 3), dtype=np.uint8)
+HEAD = {"classes": ("road", "sky", "tree"), "palette": ((90, 90, 90), (0, 0, 255), (0, 255, 0))}
+
+
+@pytest.fixture(scope="module")
+def net():
+    return make_tiny_net(target_network="shared", segmentation_head=HEAD)
+
+
+@pytest.fixture(scope="module")
+def video(tmp_path_factory):
+    path = tmp_path_factory.mktemp("video") / "clip.mp4"
+    write_video(path, FRAMES, fps=10)
+    return path
+
+
+def test_indexing_keeps_origins(net, video, tmp_path):
+    result = mh.segment(video, model=net, start=1, every=2)
+    assert len(result) == 3
+    assert result.origins == [mh.FrameOrigin(video, frame, frame / 10) for frame in (1, 3, 5)]
+    assert np.array_equal([each.labels for each in result], result.labels)
+    assert np.array_equal(result[-1].plot(), result.plot(2))
+
+    part = pickle.loads(pickle.dumps(result[1:]))
+    assert sorted(file.name for file in part.save(tmp_path / "maps").iterdir()) == ["000003.png", "000005.png"]
+    with mh.open_video(part.save(tmp_path / "part.mp4")) as written:
+        assert (len(written), written.fps) == (2, pytest.approx(5))
+    for index in (3, slice(None, None, -1), slice(5, 9)):
+        with pytest.raises(IndexError):
+            result[index]
+
+
+def test_files_of_one_name_are_numbered(net, tmp_path):
+    files = [tmp_path / folder / "frame.png" for folder in ("left", "right")]
+    for file in files:
+        file.parent.mkdir()
+        Image.fromarray(FRAMES[0]).save(file)
+    result = mh.segment(files, model=net)
+    assert sorted(file.name for file in result.save(tmp_path / "maps").iterdir()) == ["000000.png", "000001.png"]
+    with pytest.raises(ValueError, match="overwrite the input"):
+        mh.segment(files[0], model=net).save(tmp_path / "left")
+
+    table = np.load(mh.embed(iter(files), model=net, size=32).save(tmp_path / "rows.npz"))
+    assert table["sources"].tolist() == ["left/frame.png", "right/frame.png"]
+
+
+def test_mask_and_confidence(net):
+    result = mh.segment(FRAMES[0], model=net, confidence=True)
+    with torch.no_grad():
+        probabilities = net.segment(net.image_processor(FRAMES[0])["pixel_values"]).logits.softmax(1)
+    np.testing.assert_allclose(result.confidence, probabilities[0].amax(0), atol=1e-5)
+    assert np.array_equal(result.mask("sky"), result.labels == 1)
+    assert mh.segment(FRAMES[0], model=net).confidence is None
+    with pytest.raises(ValueError, match=r"'sea'.*road, sky, tree"):
+        result.mask("sea")
+
+
+def test_confidence_between_keyframes(net):
+    still = mh.segment([FRAMES[0]] * 3, model=net, keyframes=2, confidence=True).confidence
+    np.testing.assert_allclose(still[1], still[0], atol=0.02)
+
+
+def test_a_saved_head_leaves_the_network_unchanged(net, tmp_path):
+    other = make_tiny_net(target_network="shared", segmentation_head={**HEAD, "classes": ("a", "b", "c")})
+    other.load_state_dict(net.state_dict())
+    other.save_head("segmentation", tmp_path)
+    assert mh.segment(FRAMES[0], model=net, head=tmp_path).names == {0: "a", 1: "b", 2: "c"}
+    assert net.segmentation_head.config.classes == HEAD["classes"]
+
+
+def test_derived_arrays_are_plain(net, video):
+    embeddings = mh.embed(video, model=net, size=32, end=2)
+    assert [origin.time for origin in embeddings.origins] == [0, 0.1]
+    for derived in (embeddings[1:], 2 * embeddings, embeddings @ embeddings.T, pickle.loads(pickle.dumps(embeddings))):
+        assert type(derived) is np.ndarray
+    assert type(embeddings.mean()) is np.float32
+
+
+@pytest.mark.parametrize(
+    "form", [np.asarray, Image.fromarray, lambda ids: ids > 0, lambda ids: 255 * ids, torch.tensor]
+)
+def test_propagate_takes_masks_in_memory(net, form):
+    ids = np.zeros((32, 48), np.uint8)
+    ids[8:24, 8:24] = 1
+    assert np.array_equal(mh.propagate(FRAMES[:2], form(ids), model=net, size=32).labels[0], ids)
+
+
+def test_propagate_refuses_probabilities(net):
+    with pytest.raises(ValueError, match="binary_masks"):
+        mh.propagate(FRAMES, np.full((32, 48), 0.7), model=net)
