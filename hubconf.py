@@ -56,8 +56,9 @@ midway_pico_flow_v2 = _entry("midway_pico_flow_v2", "Fast optical flow for real 
 midway_pico_synthetic = _entry("midway_pico_synthetic", "The predecessor of `midway_pico`; loads offline.")
 midway_pico_untrained = _entry("midway_pico_untrained", "Random weights, for testing code.")
 midway_dinov2_small = _entry("midway_dinov2_small", "Correspondence on real footage; downloads DINOv2-small.")
-midway_dinov2 = _entry(
-    "midway_dinov2", "Features, motion, flow and segmentation of real footage; downloads DINOv2-small."
+midway_dinov2 = _entry("midway_dinov2", "The predecessor of `midway_dinov2_v2`; downloads DINOv2-small.")
+midway_dinov2_v2 = _entry(
+    "midway_dinov2_v2", "Features, motion, flow and segmentation of real footage; downloads DINOv2-small."
 )
 midway_vits_flow = _entry(
     "midway_vits_flow",
@@ -66,7 +67,7 @@ midway_vits_flow = _entry(
     This is not the paper's DPT head, whose weights are not published. `net.flow(frame, next_frame)` uses only the
     pixels, so the paper's flow results do not apply, and its accuracy does not reflect the encoder or the dynamics.""",
 )
-midway_vits_seg = _entry("midway_vits_seg", "Not published; use `midway_dinov2` instead.", head="segmentation")
+midway_vits_seg = _entry("midway_vits_seg", "Not published; use `midway_dinov2_v2` instead.", head="segmentation")
 
 
 def midway_processor(checkpoint=None, **kwargs):

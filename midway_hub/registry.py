@@ -23,10 +23,10 @@ class RegisteredName(str):
 
 
 DEFAULT_MODEL: str = RegisteredName("midway_pico")
-BEST_MODEL: str = RegisteredName("midway_dinov2")  # does every task on real footage; downloads its encoder
+BEST_MODEL: str = RegisteredName("midway_dinov2_v2")  # does every task on real footage; downloads its encoder
 FLOW_MODEL: str = RegisteredName("midway_pico_flow_v2")  # the default where people wait for flow
-MOTION_MODEL = "midway_dinov2_small"  # the encoder and the dynamics of BEST_MODEL
-FLOW_HEAD = "affine_flow_head"  # of BEST_MODEL; it reads pixels only
+MOTION_MODEL = "midway_dinov2_small"  # the encoder and the dynamics of midway_dinov2
+FLOW_HEAD = "affine_flow_head"  # of midway_dinov2; it reads pixels only
 ALL_PAIRS_HEAD = "all_pairs_flow_head"  # of FLOW_MODEL; it reads pixels only
 SEGMENTATION_HEAD = "coco_segmentation_head"  # 27 classes of real scenes; it reads DINOv2-small
 MOTION_SEGMENTER = "motion_segmenter_pico"  # bundled, but no `MidwayNetwork`, and so without an entry
@@ -305,6 +305,17 @@ _STORED = (
         sha256="122578ca0b7de2e686e92377290eabe443b72103c92ce5eba5ff828ae3e65400",
         parameters={"dynamics": 544_260},
         torch_hub=MOTION_MODEL,
+        **_OURS,
+    ),
+    RegistryEntry(
+        name="midway_dinov2_v2",
+        summary="Features, motion latents, flow that reads both, and segmentation of real video; fetches DINOv2-small.",
+        task=TASKS,
+        architecture={"encoder": "dinov2_small", "embed_dim": 384, "patch_size": 14, "predictor": "subpatch_warp"}
+        | {"num_motion_tokens": 256, "motion_dim": 4, "midway_heads": 1, "backward": False, "gating": False},
+        sha256="e2b329e3d610d6d3ed72cf53b7ee0f5ae3942944eea44142e857deeef8e48f87",
+        parameters={"dynamics": 675_792, "flow head": 703_461, "segmentation head": 224_539},
+        torch_hub="midway_dinov2_v2",
         **_OURS,
     ),
     _head(
@@ -614,7 +625,7 @@ _COMPOSED = (
     ),
     compose(
         "midway_dinov2",
-        "Features, motion latents, accurate optical flow and segmentation for real footage; fetches DINOv2-small.",
+        "The predecessor of `midway_dinov2_v2`, whose flow reads pixels only; fetches DINOv2-small.",
         base=MOTION_MODEL,
         heads=[_ACCURATE_FLOW, SEGMENTATION_HEAD],
     ),

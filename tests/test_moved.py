@@ -41,6 +41,15 @@ def test_an_old_module_gives_what_it_gave_and_refuses_what_it_never_had():
         from midway_hub.video import nonsense  # noqa: F401
 
 
+def test_the_packages_of_inference_are_served():
+    import midway_hub
+    from midway_hub.inference import compat
+
+    assert {"clip_flow", "extract_features"} <= set(midway_hub.apply.__all__)
+    assert midway_hub.apply.flow.clip_flow is compat.clip_flow
+    assert midway_hub.api.flow is midway_hub.flow
+
+
 @pytest.mark.parametrize(
     ("module", "names"),
     [

@@ -20,6 +20,7 @@ NAMES = [
     "midway_pico_synthetic",
     "midway_pico_untrained",
     "midway_dinov2_small",
+    "midway_dinov2_v2",
     "midway_pico_flow",
     "midway_pico_flow_v2",
     "midway_dinov2",
@@ -38,7 +39,12 @@ def test_a_pattern_selects_names() -> None:
 
 def test_a_task_selects_names_that_can_do_it() -> None:
     assert list_models(task="motion") == NAMES
-    assert list_models(task="segmentation") == ["midway_pico", "midway_pico_synthetic", "midway_dinov2"]
+    assert list_models(task="segmentation") == [
+        "midway_pico",
+        "midway_pico_synthetic",
+        "midway_dinov2_v2",
+        "midway_dinov2",
+    ]
     assert list_models("*vit*", task="flow") == ["midway_vits_flow"]
 
 
@@ -87,6 +93,8 @@ def test_bundled_weights_and_their_golden_outputs_never_change_under_a_name() ->
         "midway_dinov2/golden.safetensors": "0705929ea2cce9fe3a3abea72b13f8de5d88a9d791458b50dc31c9ba5335d7f1",
         "midway_dinov2_small/golden.safetensors": "9882968e0615a19f27140f20974a9f4bd2e3903c674c2020643589b785576f55",
         "midway_dinov2_small/model.safetensors": "122578ca0b7de2e686e92377290eabe443b72103c92ce5eba5ff828ae3e65400",
+        "midway_dinov2_v2/golden.safetensors": "363a630d7ab9541d43e21680dbce3c4b3e22aafbfb9577b3ad0abc81ffee8b98",
+        "midway_dinov2_v2/model.safetensors": "e2b329e3d610d6d3ed72cf53b7ee0f5ae3942944eea44142e857deeef8e48f87",
         "midway_pico/golden.safetensors": "9d9d0bc2a303d030236a0e6052aefe89f3713046d8054e72a8698b7a90652345",
         "midway_pico/model.safetensors": "5cda3da58a8a616a09184df3ecc167ee843b334e9b1fe741273e31ee735614fa",
         "midway_pico_fast/golden.safetensors": "874fe331a0af7ac9737d311aa55c54ec42f9c6886b0e17f9a3a18c08203a4a5a",

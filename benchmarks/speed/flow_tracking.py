@@ -1,7 +1,7 @@
 """Speed of `track`, as ratios in one run: against another build, against the encoder alone, and by number of points.
 
     python benchmarks/speed/flow_tracking.py --model midway_pico_flow --before CHECKOUT
-    python benchmarks/speed/flow_tracking.py --model midway_dinov2
+    python benchmarks/speed/flow_tracking.py --model midway_dinov2_v2
 
 All cases start from the same decoded frames and run in turn; the figure is the median. `--before` is a checkout of
 another build, which tracks 25 points with `--before-model` in a process of its own.

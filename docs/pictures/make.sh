@@ -73,7 +73,7 @@ draw_pca() {
 
 draw_trajectories() {
   excerpt 187 242 walk
-  midway-hub trajectories walk.mp4 -m midway_dinov2 --size 168 --every 2 -o trajectories.png
+  midway-hub trajectories walk.mp4 -m midway_dinov2_v2 --size 168 --every 2 -o trajectories.png
   keep trajectories.png
 }
 

@@ -16,8 +16,13 @@ PAGES = (
     *("model_cards/*.md", "benchmarks/results/machines/*.md"),
 )
 REFERENCE = {
-    "Tasks": tuple(f"midway_hub.{name}" for name in ("flow", "segment", "track", "embed", "motion")),
-    "Results": tuple(f"midway_hub.{name}" for name in ("FlowResult", "SegmentationResult", "TrackResult")),
+    "Tasks": tuple(
+        f"midway_hub.{name}" for name in ("flow", "segment", "track", "propagate", "segment_motion", "embed", "motion")
+    ),
+    "Results": tuple(
+        f"midway_hub.{name}"
+        for name in ("FlowResult", "SegmentationResult", "TrackResult", "ArrayResult", "FrameOrigin")
+    ),
     "Fitting a segmentation head": ("midway_hub.segmentation",),
     "The network": ("midway_hub.MidwayNetwork", "midway_hub.MidwayConfig", "midway_hub.MidwayBackbone"),
     "Network outputs": tuple(

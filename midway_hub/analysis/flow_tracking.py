@@ -86,7 +86,7 @@ class FlowTracker:
 
     Args:
         net: A network with a flow head.
-        size: Short side in pixels that frames are tracked at; None: the original size, which is most accurate. Unless
+        size: Short side in pixels that frames are tracked at; None: the original size. Unless
             it is None, flow is estimated at half of it.
         encoder: Its features identify the points; default: the network's own, see `pretrained_encoder`.
         when_lost: As for `TrackOptions`.

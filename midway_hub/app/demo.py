@@ -61,7 +61,7 @@ def run_demo(
     Args:
         video: A video, a folder of frames or a multi-page TIFF; default: the sample clip.
         out: Folder for the page, its videos and its images.
-        model: The checkpoint. Default: `midway_dinov2`, or `midway_pico_flow_v2` if its encoder cannot be downloaded.
+        model: The checkpoint. Default: `midway_dinov2_v2`; without its encoder, `midway_pico_flow_v2`.
         device: Where it runs.
         offline: Use cached weights only.
         frames: Number of frames whose features are shown, from 2 to 100.

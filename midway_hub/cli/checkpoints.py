@@ -60,7 +60,7 @@ def info(
     The weights are not loaded.
 
     Examples:
-      midway-hub info midway_dinov2
+      midway-hub info midway_dinov2_v2
       midway-hub info path/to/checkpoint
     """
     from midway_hub.hub.cards import card_of, describe
@@ -157,7 +157,7 @@ def download(name: Name, revision: Revision = None, cache_dir: CacheDir = None, 
     Accepts every name that --model accepts, and verifies the checksums.
 
     Examples:
-      midway-hub download midway_dinov2
+      midway-hub download midway_dinov2_v2
     """
     from midway_hub.hub.prefetch import prefetch
 

@@ -104,8 +104,8 @@ def features(
     the processes.
 
     Examples:
-      midway-hub features clip.mp4 -m midway_dinov2
-      midway-hub features photos/ -m midway_dinov2 --size 224 --table photos.csv
+      midway-hub features clip.mp4 -m midway_dinov2_v2
+      midway-hub features photos/ -m midway_dinov2_v2 --size 224 --table photos.csv
     """
     from midway_hub.inference import extract_features, extract_lerobot
     from midway_hub.inference.feature_files import save_table, table_path
@@ -179,7 +179,7 @@ def motion(
     them as one table. Run the command again to resume: finished files are skipped.
 
     Examples:
-      midway-hub motion clip.mp4 -m midway_dinov2
+      midway-hub motion clip.mp4 -m midway_dinov2_v2
       midway-hub motion a.png b.png -o motion.npz
     """
     from midway_hub.inference import extract_motion

@@ -123,7 +123,7 @@ def flow(
 
     Examples:
       midway-hub flow clip.mp4
-      midway-hub flow a.png b.png -o flow.flo -m midway_dinov2
+      midway-hub flow a.png b.png -o flow.flo -m midway_dinov2_v2
       midway-hub flow videos/ -o flow/ --format npy --bidirectional
     """
     from midway_hub.inference.comparison import Comparison
@@ -186,7 +186,7 @@ def flow(
 
     resumed = None
     if model is None and "network_sha256" in recorded:
-        candidates = dict.fromkeys([FLOW_MODEL, *offline_flow_models(), BEST_MODEL])
+        candidates = dict.fromkeys([FLOW_MODEL, *offline_flow_models(), BEST_MODEL, "midway_dinov2"])
         resumed = runtime.load_matching(recorded["network_sha256"], candidates)
     name, net = resumed or (name, runtime.estimator(name))
     nets = {name: net, **{other: runtime.estimator(other) for other in others}}

@@ -48,7 +48,7 @@ def index(
     --model, it continues with the model that the index was built with.
 
     Examples:
-      midway-hub index videos/ -m midway_dinov2
+      midway-hub index videos/ -m midway_dinov2_v2
     """
     from midway_hub.retrieval.search import MomentIndex, WindowSettings, build_index
 

@@ -163,7 +163,7 @@ def segment(  # type: ignore[misc]
     Args:
         source: An image or a clip. The images of a list or a folder may differ in size; those of a folder are taken in
             the natural order of their names.
-        model: A checkpoint's name or path, or a loaded `MidwayNetwork`. Default: `midway_dinov2`, with COCO-Stuff's
+        model: A checkpoint's name or path, or a loaded `MidwayNetwork`. Default: `midway_dinov2_v2`, with COCO-Stuff's
             27 groups; if its encoder cannot be downloaded, `midway_pico` with a warning.
         size: Short side of the network's input in pixels, or `"original"`; default: at most 432 for the default model.
         examples: A folder of labelled images or an annotation tool's export, as for `fit_examples`. A head for its
@@ -244,7 +244,7 @@ def track(  # type: ignore[misc]
         points: (N, 2) or (N, 1, 2), x and y in pixels; (N, 3), with the frame that each point is given in; a CSV file
             or a data frame with the columns x, y and optionally frame; or what `grid` or `mask` take. Frames are
             numbered as in the whole video.
-        model: A checkpoint's name or path, or a loaded `MidwayNetwork`. Default: `midway_dinov2`; if its encoder
+        model: A checkpoint's name or path, or a loaded `MidwayNetwork`. Default: `midway_dinov2_v2`; if its encoder
             cannot be downloaded, `midway_pico_flow_v2` with a warning.
         size: Short side in pixels that points are tracked at, or `"original"`; default: 224.
         grid: Track a grid with this many points per row; default: 10, or about 64 points inside a mask.

@@ -358,7 +358,7 @@ class TrackResult(Result):
 
 
 class ArrayResult(np.ndarray):
-    """Embeddings or motion latents: a NumPy array that knows its frames. Arrays that are derived from it are plain.
+    """Embeddings or motion latents: a NumPy array that knows its frames. Arrays that are derived from it have none.
 
     Attributes:
         origins: The `file`, `frame` number and `time` of every row; for motion, of the first frame of every pair.

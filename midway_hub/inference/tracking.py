@@ -47,7 +47,8 @@ def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterato
         ValueError: A query frame is not among the clip's frames; and as `query_points` and `track_points`.
     """
     if clip.count == 1:
-        logger.warning("the clip has only one frame, so no point moves; pass a video or a folder of frames")
+        name = clip.files[0] if clip.files else "the clip"
+        logger.warning("%s has only one frame, so no point moves; pass a video or a folder of frames", name)
     height, width = clip.size
     default_frame = clip.numbers[0] if options.query_frame is None else options.query_frame
     if options.mask is None:

@@ -24,6 +24,7 @@ HEAT = np.array(
 
 CAPTION_HEIGHT = 26
 INK, PAPER = (32, 33, 36), (255, 255, 255)
+BACKGROUND = 128  # grey level behind transparent pixels, against which both black and white drawings are visible
 
 
 def font_for(texts: Iterable[str], size: float) -> ImageFont.ImageFont | ImageFont.FreeTypeFont:

@@ -11,6 +11,7 @@ from typing import IO
 import numpy as np
 from PIL import Image, ImageOps, UnidentifiedImageError
 
+from midway_hub.media.drawing import BACKGROUND
 from midway_hub.media.files import refuse_irregular
 from midway_hub.media.finding import kind_of
 
@@ -22,7 +23,6 @@ with suppress(ImportError):  # what iPhones photograph in
 _ORIENTATION, _TURNED = 0x0112, (5, 6, 7, 8)  # EXIF, 4.6.5: those whose width is the height of what is stored
 _BITS, _PHOTOMETRIC, _WHITE_IS_ZERO = 258, 262, 0  # TIFF 6.0, section 8
 _DEEP, _FULL = ("PNG", "PPM"), 65535
-BACKGROUND = 128  # grey level behind transparent pixels, against which both black and white drawings are visible
 
 
 def read_picture(source: str | os.PathLike[str] | bytes, name: str = "picture") -> np.ndarray:

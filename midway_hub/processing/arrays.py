@@ -6,7 +6,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub.media.picture_files import BACKGROUND
+from midway_hub.media.drawing import BACKGROUND
 from midway_hub.processing.validation import FLOATS, bounds
 
 _CHANNELS = (1, 3, 4)

@@ -665,11 +665,18 @@ def test_the_command_says_what_is_wrong_on_one_line(model, first, clip, tmp_path
     assert wanted in " ".join(ran.stderr.split())
 
 
-def test_a_mask_of_black_and_white_is_refused_with_what_to_do(model, clip, tmp_path):
+def test_a_mask_of_black_and_white_is_one_object(model, clip, tmp_path):
     Image.fromarray(half_and_half(96, 128) * 255).save(tmp_path / "mask.png")
+    ran = run(clip, "--mask", tmp_path / "mask.png", "-o", tmp_path / "out", "--size", 64, "--end", 1)
+    assert ran.exit_code == 0, ran.stderr
+    assert np.array_equal(Image.open(tmp_path / "out/labels/00000.png"), half_and_half(96, 128))
+
+
+def test_an_empty_mask_is_refused(model, clip, tmp_path):
+    Image.new("L", (128, 96)).save(tmp_path / "mask.png")
     ran = run(clip, "--labels", tmp_path / "mask.png", "-o", tmp_path / "out")
     assert ran.exit_code == 1
-    assert "no objects, only the values 0, 255" in " ".join(ran.stderr.split())
+    assert "only the values 0" in " ".join(ran.stderr.split())
 
 
 @pytest.mark.parametrize("depth", [2, 4])

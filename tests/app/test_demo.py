@@ -44,7 +44,7 @@ def test_the_page_opens_with_the_overview_and_shows_every_file_it_made(page):
 @pytest.mark.whole
 def test_the_page_says_that_the_fallback_ran_and_what_it_lacks(page):
     html = page[0].read_text()
-    assert re.search(r'class="warning"[^>]*>[^<]*midway_dinov2[^<]*midway_pico_flow_v2', html)
+    assert re.search(r'class="warning"[^>]*>[^<]*midway_dinov2_v2[^<]*midway_pico_flow_v2', html)
     assert "no segmentation head" in html
 
 
@@ -79,10 +79,10 @@ def test_by_default_midway_dinov2_finds_the_man_and_the_cars_of_the_sample_clip(
     write = overview.write_overview
     monkeypatch.setattr(overview, "write_overview", lambda *args, **kw: drawn.append(args[0]) or write(*args, **kw))
     html = run_demo(out=tmp_path, frames=2, draws=1, loaded=names.append).read_text()
-    if names != ["midway_dinov2"]:
+    if names != ["midway_dinov2_v2"]:
         pytest.skip("facebook/dinov2-small could not be downloaded")
 
-    assert "Model: midway_dinov2" in html
+    assert "Model: midway_dinov2_v2" in html
     assert re.findall(r"<h2>([^<]*)</h2>", html)[:4] == ["Overview", "Segmentation", "Optical flow", "Point tracks"]
     (predictions,) = drawn
     classes = {predictions.segmentation.names[label] for label in np.unique(predictions.segmentation.labels)}

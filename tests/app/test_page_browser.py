@@ -103,7 +103,7 @@ def test_the_page_opens_with_the_upload_box_and_the_overview_on_its_first_screen
 
 def test_by_default_every_tab_opens_with_a_result_of_midway_dinov2_that_can_be_downloaded(browser, tmp_path):
     try:
-        MidwayNetwork.from_pretrained("midway_dinov2")  # the server is offline, and reads the cache
+        MidwayNetwork.from_pretrained("midway_dinov2_v2")  # the server is offline, and reads the cache
     except OSError:
         pytest.skip("facebook/dinov2-small could not be downloaded")
     expected = {
@@ -122,7 +122,7 @@ def test_by_default_every_tab_opens_with_a_result_of_midway_dinov2_that_can_be_d
             open_tab(page, kind.capitalize())
             page.wait_for_selector(f"#mw-{kind} a[download], #mw-{kind} [role=alert]")
             text = page.inner_text(f"#mw-{kind}")
-            assert "Model: midway_dinov2." in text
+            assert "Model: midway_dinov2_v2." in text
             assert "probably wrong" not in text
             assert download_all(page, kind, tmp_path / "downloads") == names
             page.screenshot(path=tmp_path / f"{kind}.png", full_page=True)

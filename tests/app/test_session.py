@@ -136,9 +136,9 @@ def test_without_its_encoder_the_default_model_gives_way_to_a_bundled_one_and_sa
     model = networks.load_default(None, warnings.append)
     assert model.name == FLOW_MODEL
     assert warnings == [model.warning]
-    assert "midway_dinov2" in model.warning
+    assert "midway_dinov2_v2" in model.warning
     with pytest.raises(OSError, match="dinov2"):
-        networks.load_default("midway_dinov2")
+        networks.load_default("midway_dinov2_v2")
 
 
 def test_the_newer_work_of_a_kind_ends_the_older_and_leaves_other_kinds_alone():

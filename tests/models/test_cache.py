@@ -49,7 +49,7 @@ def test_threads_share_one_load(loader):
 
 
 def test_spellings_share_one_network(loader, tmp_path, monkeypatch):
-    assert network() is network(fallback=FLOW_MODEL) is network("midway_dinov2")
+    assert network() is network(fallback=FLOW_MODEL) is network("midway_dinov2_v2")
     assert network("midway_vits") is network("midway_vits_bdd100k")
     monkeypatch.chdir(tmp_path)
     Path("net").mkdir()
@@ -86,6 +86,6 @@ def test_timeout_is_not_repeated(loader, monkeypatch):
 
 def test_folder_is_not_the_default(loader, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    small_network().save_pretrained("midway_dinov2")
-    assert network() is not network("midway_dinov2")
+    small_network().save_pretrained("midway_dinov2_v2")
+    assert network() is not network("midway_dinov2_v2")
     assert loading._networks.get(BEST_MODEL, torch.device("cpu")) is network()

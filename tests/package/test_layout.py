@@ -2,7 +2,7 @@
 
 from locations import ROOT, TESTS
 
-OTHER_FOLDERS = ("package", "api", "apply", "cli")  # the project as a whole; and three whose tests go by task
+OTHER_FOLDERS = ("package", "cli")  # the project as a whole; and the commands, whose tests go by task
 
 
 def mirrors_a_module(test_file):

@@ -84,7 +84,7 @@ def flow(
 
     evaluate flow --dataset motorcycle -m midway_pico --baselines zero,dis
 
-    evaluate flow --dataset tracks --root tapvid_davis.pkl -m midway_dinov2 --baselines latents,dis,zero
+    evaluate flow --dataset tracks --root tapvid_davis.pkl -m midway_dinov2_v2 --baselines latents,dis,zero
 
     evaluate flow --dataset sintel/subval/clean --root /data/sintel -m runs/flow/export --tile 320x384 --overlap 0.9
     --baselines zero,dis,raft_large=raft_large_C_T_SKHT_V2.pth -o results/sintel

@@ -199,7 +199,7 @@ def reproduce(
 
     Examples: reproduce midway_pico --scale cpu
 
-    reproduce midway_dinov2 --scale cpu videos=clips images=coco/images/train2017 labels=coco/annotations/train2017
+    reproduce midway_dinov2_v2 --scale cpu videos=clips images=coco/images/train2017 labels=coco/annotations/train2017
     """
     from midway_hub.training.engine.processes import EXIT_CODE
     from midway_hub.training.runs import chain as chains

@@ -12,7 +12,7 @@ from typing import Any
 from PIL import Image
 
 from midway_hub._progress import Progress, no_progress
-from midway_hub.inference.flow import FlowOptions, predict, predict_ahead
+from midway_hub.inference.flow import FlowEstimate, FlowOptions, predict, predict_ahead
 from midway_hub.inference.inputs import first_frames, open_source
 from midway_hub.inference.jobs.provenance import head_request, network_request, reading_request
 from midway_hub.inference.jobs.records import LOOK, claim_folder, fingerprint_files
@@ -62,11 +62,11 @@ class FlowFolder:
     notes: list[str] = field(default_factory=list)
     share: str = ""
 
-    def count(self, result: FlowResult) -> None:
+    def count(self, estimate: FlowEstimate) -> None:
         """Count a pair that was written."""
         self.done += 1
-        self.beyond += not result.reliable
-        self.reach = result.max_displacement
+        self.beyond += estimate.out_of_reach
+        self.reach = estimate.reach
 
     def facts(self) -> dict[str, Any]:
         """Return what to tell the user, as plain data."""
@@ -277,7 +277,7 @@ class FlowJob:
         forward, backward = self._files(folder, name)
         look = replace(self.look, legend=self.look.legend and "corner")  # so that images keep the frames' size
         write_flow_files(result, forward, list(backward), look=look, largest=largest)
-        self.result.count(result)
+        self.result.count(FlowEstimate(result.flow, result.max_displacement, out_of_reach=not result.reliable))
 
     def _prepare_folder(self, folder: Path, names: Sequence[str]) -> None:
         """Create the folder for pairs of these names; a ValueError refuses clashes among them or with other files."""

@@ -9,7 +9,7 @@ import midway_hub as mh
 from midway_hub import MidwayNetwork, open_video
 from midway_hub.inference.compat import flow_between
 from midway_hub.models.flow_peers import DIS
-from midway_hub.registry import get_entry
+from midway_hub.registry import BEST_MODEL, get_entry
 from midway_hub.training.data.flow import PhotographedFlow
 
 
@@ -71,3 +71,12 @@ def test_default_keeps_a_small_subject(pair, subject_step, pan):
     flow = mh.flow(first, second, progress=False).flow
     assert np.linalg.norm(flow[44:60, 204:232] - [subject_step, 0], axis=2).mean() < 1
     assert np.linalg.norm(flow[100:, 20:-20] - [pan, 0], axis=2).mean() < 0.2
+
+
+@pytest.mark.whole
+def test_latents_resolve_steps_below_a_patch(pair):
+    net = MidwayNetwork.from_pretrained(BEST_MODEL)
+    for step in (2, 4):
+        first, second = (pair.first[100:324, left : left + 224] for left in (200, 200 - step))
+        latents = mh.motion(first, second, model=net)
+        assert net.config.patch_size * np.median(latents[:, 0]) == pytest.approx(step, rel=0.3)
