@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 import torch
 from commands import invoke
-from doc_pages import DOCS, FRAMES, PAGES, Block, blocks_of, commands_of, write_example_datasets, write_example_files
+from doc_pages import DOCS, PAGES, Block, blocks_of, commands_of, write_example_datasets, write_example_files
 from locations import ROOT
 
 import midway_hub
@@ -108,9 +108,9 @@ def test_a_snippet_runs(blocks, folder):
 def test_the_five_calls_return_the_shapes_that_the_readme_states(folder):
     calls = re.findall(r"(?m)^(mh\..+?) +# (\(.+?\))", (ROOT / "README.md").read_text(encoding="utf-8"))
     assert len(calls) == 5
-    sizes = {"H": 96, "W": 160, "T": FRAMES, "N": 60}  # a grid of 10 by 6 points
+    sizes = {"H": 96, "W": 160, "N": 60}  # a grid of 10 by 6 points
     for call, shape in calls:
-        assert eval(call, {"mh": midway_hub}).shape == eval(shape, sizes), call
+        assert eval(call, {"mh": midway_hub, "clip": "clip.mp4"}).shape == eval(shape, sizes), call
 
 
 def test_every_snippet_of_the_guide_is_run():

@@ -166,7 +166,7 @@ def test_a_clip_that_fails_is_named_and_the_others_are_written(tmp_path, run, cl
     assert facts["pairs"] == 2  # of the frames, and of those before the one of another size
     assert "flow needs two" in facts["failed"]["one.mp4"]
     assert "cannot be opened as a video" in facts["failed"]["bad.mp4"]
-    assert "one size" in facts["failed"]["odd"]
+    assert "96×128" in facts["failed"]["odd"]
 
 
 # -- continuing ------------------------------------------------------------------------------------------------------

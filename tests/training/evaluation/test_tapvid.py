@@ -409,7 +409,7 @@ def exact_flows(clip):
 @pytest.mark.parametrize("both_ways", [False, True])
 def test_chained_exact_flow_matches_true_tracks(monkeypatch, both_ways):
     clip, truth = render_clip(SMALL, 4, 6), render_tracks(SMALL, 4, 6, points=40)
-    monkeypatch.setattr(trackers, "clip_flow", lambda net, frames, both: exact_flows(clip))
+    monkeypatch.setattr(trackers, "estimate_flow", lambda net, frames, options: exact_flows(clip))
     monkeypatch.setattr(trackers, "describe_network", lambda network: {})
     seen = np.flatnonzero(~truth.occluded[:, 2])
     queries = Queries(np.full(len(seen), 2), truth.points[seen, 2], both_ways)

@@ -119,8 +119,8 @@ def test_flow_head_starts_from_random_weights(name, tmp_path):
 def test_a_stage_reads_the_output_of_another(tmp_path):
     chain = read_chain("midway_dinov2_v2")
     folders = _stage_folders(chain, tmp_path, None, dict.fromkeys(chain.inputs, tmp_path), ())
-    start = folders["features"].training.config.start
-    assert (start.weights, start.head) == (str(tmp_path / "dynamics/export"), str(tmp_path / "small/export"))
+    start = folders["flow"].training.config.start
+    assert (start.weights, start.head) == (str(tmp_path / "dynamics/export"), str(tmp_path / "large/export"))
 
 
 def test_earlier_release_reads_videos_directly():
