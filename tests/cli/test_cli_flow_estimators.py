@@ -302,7 +302,7 @@ def test_heads_of_both_kinds_are_compared_each_with_the_options_of_its_own(folde
     code, out, err = run(*command)
     assert code == 0, err
     assert len(json.loads(out)["compared"]) == 3
-    with pytest.raises(ValueError, match="none of dpt takes updates; leave it out"):
+    with pytest.raises(ValueError, match=r"dpt.*iterations"):
         options_by_kind({"dpt": nets["dpt"]}, {"size": None, "updates": 3})
 
 
