@@ -77,6 +77,50 @@ def _register_pipelines(pipelines: ModuleType) -> None:
     if hasattr(segmentation, key):
         setattr(segmentation, key, {**getattr(segmentation, key), "midway": "MidwayForSemanticSegmentation"})
 
+    _batch_any_sizes(pipelines.ImageSegmentationPipeline)
+    _batch_any_sizes(pipelines.ImageFeatureExtractionPipeline)
+
+
+def _batch_any_sizes(pipeline_class: Any) -> None:
+    """Let a pipeline with our network batch images of different sizes, which it then runs one by one.
+
+    Padding them to one size would make an image's result depend on the others in its batch.
+    """
+    import torch
+    from transformers.utils import ModelOutput
+
+    preprocess = pipeline_class.preprocess
+    forward = pipeline_class._forward
+    if hasattr(forward, "batches_any_sizes"):
+        return
+
+    @functools.wraps(preprocess)
+    def preprocess_to_list(self: Any, *args: Any, **kwargs: Any) -> Any:
+        inputs = preprocess(self, *args, **kwargs)
+        if self.model.config.model_type == "midway":
+            inputs["pixel_values"] = [inputs["pixel_values"]]  # batching concatenates tensors, and only gathers lists
+        return inputs
+
+    @functools.wraps(forward)
+    def forward_list(self: Any, inputs: Any, **kwargs: Any) -> Any:
+        images = inputs.get("pixel_values")
+        if not isinstance(images, list):
+            return forward(self, inputs, **kwargs)
+        if isinstance(images[0], list):
+            images = [image for (image,) in images]
+        if len({image.shape for image in images}) == 1:
+            return forward(self, {**inputs, "pixel_values": torch.cat(images)}, **kwargs)
+
+        outputs = []
+        for index, image in enumerate(images):
+            single = {key: values[index : index + 1] for key, values in inputs.items()}
+            outputs.append(forward(self, {**single, "pixel_values": image}, **kwargs))
+        return ModelOutput({key: [output[key][0] for output in outputs] for key in outputs[0]})
+
+    forward_list.batches_any_sizes = True  # type: ignore[attr-defined]  # so that it is wrapped once
+    pipeline_class.preprocess = preprocess_to_list
+    pipeline_class._forward = forward_list
+
 
 def _skipping_names(lookup: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a function of a repository's name, so that it finds nothing for registry names."""

@@ -1,12 +1,11 @@
 import logging
-import subprocess
-import sys
 import textwrap
 
 import numpy as np
 import pytest
 import torch
 from PIL import Image
+from processes import run_python
 from tiny_networks import make_deep_net
 from transformers import (
     AutoBackbone,
@@ -49,8 +48,8 @@ def test_the_order_of_imports_does_not_matter(saved, first):
         print(type(AutoModel.from_pretrained({str(folder)!r})).__name__)
         print(type(AutoImageProcessor.from_pretrained({str(folder)!r})).__name__)
     """
-    ran = subprocess.run([sys.executable, "-c", textwrap.dedent(code)], capture_output=True, text=True, check=True)
-    assert ran.stdout.split() == ["MidwayNetwork", "MidwayImageProcessor"]
+    ran = run_python("-c", textwrap.dedent(code), bare=True)
+    assert (ran.returncode, ran.stdout.split()) == (0, ["MidwayNetwork", "MidwayImageProcessor"]), ran.stderr
 
 
 def test_all_doors_give_equal_features(saved, tmp_path):
@@ -200,3 +199,16 @@ def test_the_segmentation_pipeline_gives_the_masks_of_the_head(monkeypatch, tmp_
     assert len(masks) == len(np.unique(labels)) > 1
     for name, mask in masks.items():
         assert np.array_equal(mask, labels == expected.classes.index(name))
+
+
+@pytest.mark.parametrize("task", ["image-segmentation", "image-feature-extraction"])
+def test_pipelines_batch_images_of_any_sizes(task):
+    run = pipeline(task, model="midway_pico", device="cpu")
+    pixels = np.random.default_rng(0).integers(0, 256, (48, 64, 3), dtype=np.uint8)
+    images = [Image.fromarray(pixels[:height]) for height in (48, 32, 40, 40, 24)]
+    for batched, image in zip(run(images, batch_size=2), images, strict=True):
+        if task == "image-segmentation":
+            assert batched == run(image)
+            assert batched[0]["mask"].size == image.size
+        else:
+            np.testing.assert_allclose(batched, run(image), atol=1e-4)

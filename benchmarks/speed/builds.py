@@ -4,7 +4,7 @@
     python benchmarks/speed/builds.py --against v0.1.0 --cases encode track --rounds 5
 
 Both run in this environment; the earlier build's files are extracted from the repository into a temporary folder.
-Weights are random, except for flow and segmentation, which use bundled checkpoints. What a build cannot do is left
+Weights are random, except where a case names a checkpoint. What a build cannot do is left
 out. Figures are medians.
 """
 
@@ -29,6 +29,14 @@ from rich.table import Table
 
 ROOT = Path(__file__).resolve().parents[2]
 VIDEO = "BENCHMARK_VIDEO"  # environment variable: both builds read the same file, whatever their sample clips are
+EVERY = 25  # stride of the tasks in that video
+TASKS = {
+    "flow": ("midway_pico_flow", "flow.mp4"),
+    "segment": ("midway_dinov2", "classes.mp4"),
+    "track": ("midway_dinov2", "tracks.mp4"),
+    "motion": ("midway_dinov2", "motion"),
+}
+"""A checkpoint that earlier builds have too, and the output of the command."""
 
 
 def _images(*shape: int) -> torch.Tensor:
@@ -84,6 +92,20 @@ def features() -> Callable[[], object]:
     return lambda: extract_features(net, os.environ[VIDEO], tempfile.mkdtemp(dir=out.name), every=60, processor=small)
 
 
+def function(task: str, model: str) -> Callable[[], object]:
+    import midway_hub
+
+    return lambda: getattr(midway_hub, task)(os.environ[VIDEO], model=model, every=EVERY, progress=False)
+
+
+def command(task: str, model: str, out: str) -> Callable[[], object]:
+    from midway_hub.cli import app
+
+    folder = tempfile.TemporaryDirectory()
+    words = [task, os.environ[VIDEO], f"--model={model}", f"--every={EVERY}"]
+    return lambda: app([*words, "-o", f"{tempfile.mkdtemp(dir=folder.name)}/{out}"], standalone_mode=False)
+
+
 def pretraining() -> Callable[[], object]:
     from pretrain_step import Step
 
@@ -107,7 +129,11 @@ CASES = {
     "features": ("features of a video, ViT-S, short side 224", features),
     "pretraining": ("pretraining step of a small network", pretraining),
     "start": ("a fresh process loads the bundled checkpoint", start),
+    "mh.embed": ("mh.embed, midway_dinov2", partial(function, "embed", "midway_dinov2")),
 }
+for _task, (_model, _out) in TASKS.items():
+    CASES[f"mh.{_task}"] = (f"mh.{_task}, {_model}", partial(function, _task, _model))
+    CASES[f"cli.{_task}"] = (f"midway-hub {_task}, {_model}", partial(command, _task, _model, _out))
 
 
 def build(name: str) -> Callable[[], object]:
@@ -120,9 +146,9 @@ def compare(earlier: Path, names: Sequence[str], rounds: int) -> Iterator[tuple[
     """Yield a row of the table per case: median seconds of this build and the earlier one, and their ratio."""
     from midway_hub.samples import sample_clip
 
-    command = [sys.executable, __file__, "--serve"]
+    serving = [sys.executable, __file__, "--serve"]
     builds = {
-        when: OtherProcess(command, PYTHONPATH=str(folder), **{VIDEO: str(sample_clip())})
+        when: OtherProcess(serving, PYTHONPATH=str(folder), **{VIDEO: str(sample_clip())})
         for when, folder in (("now", ROOT), ("before", earlier))
     }
     try:

@@ -3,14 +3,14 @@
     python benchmarks/speed/long_video.py                          # a made clip of 720p, 600 frames
     python benchmarks/speed/long_video.py --frames 36000 --every 30 --rounds 1      # twenty minutes
     python benchmarks/speed/long_video.py --frames 20400 --memory 500
-    python benchmarks/speed/long_video.py --segment                # peak memory of segmentation
+    python benchmarks/speed/long_video.py --tasks flow segment     # peak memory
     python benchmarks/speed/long_video.py --video holiday.mp4 --device cuda
 
 `features` decodes the next frames while a batch is computed, so that it comes near the slower of the two wherever
 these do not want the same cores. All see frames at 224 pixels. The plain loops read by PyAV and, where it is installed,
 by torchcodec. `--memory N` watches what the process holds while every frame goes through the bundled network, and while
-the video is opened, read and closed N times. `--segment` reports the peak memory of what `midway-hub segment` runs
-with its defaults, after a tenth of the frames and after all.
+the video is opened, read and closed N times. `--tasks` reports the peak memory of top-level functions with their
+defaults, after a tenth of the frames and after all.
 """
 
 from __future__ import annotations
@@ -31,18 +31,14 @@ from moving_blocks import moving_blocks
 from rich.console import Console
 from rich.table import Table
 
+import midway_hub
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.inference import extract_features
-from midway_hub.inference.labels import SegmentOptions
-from midway_hub.inference.segmentation import predict
-from midway_hub.inference.writers import write_label_video
-from midway_hub.media.clip import VideoClip
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
-from midway_hub.registry import BEST_MODEL
-from midway_hub.visualization.labels import LabelLook
 
 BATCH = 8
+TASKS = ("flow", "segment", "track", "embed", "motion")
 
 
 def made_clip(folder: Path, frames: int) -> Path:
@@ -131,17 +127,18 @@ def memory_over_frames(video: Path) -> str:
     return f"every frame through the bundled network: {early} MiB after a twentieth of them, {late} MiB after all"
 
 
-def memory_of_segmentation(video: Path, device: torch.device) -> None:
-    """Segment every frame into an overlay video, and print the peak memory early and at the end."""
+def memory_of_task(task: str, video: Path, device: str) -> str:
+    """Stream a top-level function's results and draw them; return the peak memory early and at the end."""
+    peaks = {}
 
     def note(step: str, done: int, total: int) -> None:
-        if step != "legend" and done in (total // 10, total):
-            print(f"{BEST_MODEL}, {done} frames: peak {process_memory('VmHWM') // 1024} MiB", flush=True)
+        if done in (total // 10, total):
+            peaks[done] = process_memory("VmHWM") // 1024
 
-    net = MidwayNetwork.from_pretrained(BEST_MODEL, device=device)
-    with tempfile.TemporaryDirectory() as folder, VideoClip.open(video) as clip:
-        results = predict(net, clip, SegmentOptions())
-        write_label_video(results, clip, Path(folder) / "overlay.mp4", LabelLook(), progress=note)
+    for result in getattr(midway_hub, task)(video, device=device, stream=True, progress=note):
+        if hasattr(result, "plot"):
+            result.plot()
+    return f"{task}: peak " + ", ".join(f"{peak} MiB after {done} frames" for done, peak in peaks.items())
 
 
 def memory_over_videos(video: Path, times: int) -> str:
@@ -194,14 +191,16 @@ def main() -> None:
     parser.add_argument("--device", default="cpu")
     parser.add_argument("--rounds", type=int, default=3, help="timed runs of every case; one is without a warm-up")
     parser.add_argument("--memory", type=int, metavar="N", help="watch memory instead, and open the video N times")
-    parser.add_argument("--segment", action="store_true", help="report the peak memory of segmentation instead")
+    parser.add_argument("--tasks", nargs="+", choices=TASKS, help="report the peak memory of these instead")
     wanted = parser.parse_args()
     torch.manual_seed(0)
     with tempfile.TemporaryDirectory() as folder:
         with ProcessPoolExecutor(1, get_context("spawn")) as pool:  # so that making the clip does not count as memory
             video = wanted.video or pool.submit(made_clip, Path(folder), wanted.frames).result()
-        if wanted.segment:
-            memory_of_segmentation(video, torch.device(wanted.device))
+        if wanted.tasks:
+            for task in wanted.tasks:
+                with ProcessPoolExecutor(1, get_context("spawn")) as pool:  # a peak is that of a whole process
+                    print(pool.submit(memory_of_task, task, video, wanted.device).result(), flush=True)
         elif wanted.memory:
             print(memory_over_frames(video), memory_over_videos(video, wanted.memory), sep="\n")
         else:

@@ -50,10 +50,12 @@ def embed(
     """
     from midway_hub.inference import functions
     from midway_hub.inference.results import ArrayResult
+    from midway_hub.media.outputs import check_places
 
     opt.check_last_input(inputs)
     ArrayResult.check_path(out)
     files = opt.fetched(inputs)
+    check_places(files, [out])
     name, net = runtime.load_or_default(model, fallback=DEFAULT_MODEL)
     with console.step_bars() as bars:
         options = {"size": opt.size_value(size), "batch": batch, "skip_broken": skip_broken, **vars(frames)}

@@ -11,7 +11,7 @@ from typer import Argument, Option
 from midway_hub import _console as console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
-from midway_hub.registry import BEST_MODEL, FLOW_MODEL, offline_flow_models
+from midway_hub.registry import FLOW_MODEL, list_models, offline_flow_models
 
 COMPARISON_HEADER = ("estimator", "seconds per pair", "mean flow (px)", "distance to the first (px)")
 
@@ -173,8 +173,6 @@ def flow(
         size = "half" if fast else "default"
     if fast:
         console.warning(f"--fast uses --size {size} --dtype {runtime.dtype}")
-    if iterations is not None and iterations < 1:
-        raise ValueError(f"--iterations must be at least 1, got {iterations}")
     options = FlowOptions(
         size=None if size == "default" else "half" if size == "half" else opt.size_value(size),
         iterations=iterations,
@@ -186,7 +184,7 @@ def flow(
 
     resumed = None
     if model is None and "network_sha256" in recorded:
-        candidates = dict.fromkeys([FLOW_MODEL, *offline_flow_models(), BEST_MODEL, "midway_dinov2"])
+        candidates = dict.fromkeys([FLOW_MODEL, *offline_flow_models(), *list_models(task="flow")])
         resumed = runtime.load_matching(recorded["network_sha256"], candidates)
     name, net = resumed or (name, runtime.estimator(name))
     nets = {name: net, **{other: runtime.estimator(other) for other in others}}

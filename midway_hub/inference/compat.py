@@ -301,7 +301,11 @@ def write_video_labels(
     source = Source((Path(video),), "", "video")
     options = SegmentOptions(keyframes=keyframes, **estimation)
     reading = Reading(every, reader=reader, stretch=stretch)
-    return write_segmentation(net, source, out, options, reading, labels_out=labels_out, look=look, progress=progress)
+
+    def report(step: str, done: int, total: int) -> None:
+        progress("classes", done, total)  # the step's name in earlier releases
+
+    return write_segmentation(net, source, out, options, reading, labels_out=labels_out, look=look, progress=report)
 
 
 def write_label_folder(

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from itertools import chain
-from typing import Any, Literal, TypeVar, overload
+from typing import Any, Literal, TypeVar, Unpack, overload
 
 import numpy as np
 
@@ -16,9 +16,10 @@ from midway_hub.analysis.propagation_protocols import DEFAULT_PROTOCOL
 from midway_hub.analysis.tracking import Method, TrackOptions, WhenLost
 from midway_hub.inference import features as feature_task
 from midway_hub.inference import flow as flow_task
-from midway_hub.inference import masks, segmentation, tracking
+from midway_hub.inference import keywords, masks, segmentation, tracking
 from midway_hub.inference.collecting import Stack, reporter, with_progress
 from midway_hub.inference.inputs import SingleImage, is_one_pair, open_clip, open_pairs
+from midway_hub.inference.keywords import StrPath
 from midway_hub.inference.labels import SegmentOptions, Slide
 from midway_hub.inference.loading import Device, Dtype, Model, check_head_options, get_estimator, get_model, with_head
 from midway_hub.inference.results import ArrayResult, FlowResult, Result, SegmentationResult, TrackResult
@@ -30,20 +31,21 @@ from midway_hub.models.heads.flow import Tile
 from midway_hub.motion_masks import STEPS, load_segmenter
 from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL, MOTION_SEGMENTER
 
-StrPath = str | os.PathLike[str]
-
 R = TypeVar("R", bound=Result)
 T = TypeVar("T")
 
 logger = logging.getLogger("midway_hub")
 
 
-# The overloads only tell type checkers what `stream` returns. They do not repeat the options, which mypy objects to.
 @overload
-def flow(source: Any, target: Any = None, *, stream: Literal[False] = False, **options: Any) -> FlowResult: ...
+def flow(
+    source: Any, target: Any = None, *, stream: Literal[False] = False, **options: Unpack[keywords.Flow]
+) -> FlowResult: ...
 @overload
-def flow(source: Any, target: Any = None, *, stream: Literal[True], **options: Any) -> Iterator[FlowResult]: ...
-def flow(  # type: ignore[misc]
+def flow(
+    source: Any, target: Any = None, *, stream: Literal[True], **options: Unpack[keywords.Flow]
+) -> Iterator[FlowResult]: ...
+def flow(
     source: Any,
     target: Any = None,
     *,
@@ -131,10 +133,14 @@ def flow(  # type: ignore[misc]
 
 
 @overload
-def segment(source: Any, *, stream: Literal[False] = False, **options: Any) -> SegmentationResult: ...
+def segment(
+    source: Any, *, stream: Literal[False] = False, **options: Unpack[keywords.Segment]
+) -> SegmentationResult: ...
 @overload
-def segment(source: Any, *, stream: Literal[True], **options: Any) -> Iterator[SegmentationResult]: ...
-def segment(  # type: ignore[misc]
+def segment(
+    source: Any, *, stream: Literal[True], **options: Unpack[keywords.Segment]
+) -> Iterator[SegmentationResult]: ...
+def segment(
     source: Any,
     *,
     model: Model = None,
@@ -202,10 +208,14 @@ def segment(  # type: ignore[misc]
 
 
 @overload
-def track(source: Any, points: Any = None, *, stream: Literal[False] = False, **options: Any) -> TrackResult: ...
+def track(
+    source: Any, points: Any = None, *, stream: Literal[False] = False, **options: Unpack[keywords.Track]
+) -> TrackResult: ...
 @overload
-def track(source: Any, points: Any = None, *, stream: Literal[True], **options: Any) -> Iterator[TrackResult]: ...
-def track(  # type: ignore[misc]
+def track(
+    source: Any, points: Any = None, *, stream: Literal[True], **options: Unpack[keywords.Track]
+) -> Iterator[TrackResult]: ...
+def track(
     source: Any,
     points: Any = None,
     *,
@@ -294,10 +304,14 @@ def track(  # type: ignore[misc]
 
 
 @overload
-def propagate(source: Any, mask: Any, *, stream: Literal[False] = False, **options: Any) -> SegmentationResult: ...
+def propagate(
+    source: Any, mask: Any, *, stream: Literal[False] = False, **options: Unpack[keywords.Propagate]
+) -> SegmentationResult: ...
 @overload
-def propagate(source: Any, mask: Any, *, stream: Literal[True], **options: Any) -> Iterator[SegmentationResult]: ...
-def propagate(  # type: ignore[misc]
+def propagate(
+    source: Any, mask: Any, *, stream: Literal[True], **options: Unpack[keywords.Propagate]
+) -> Iterator[SegmentationResult]: ...
+def propagate(
     source: Any,
     mask: Any,
     *,
@@ -351,10 +365,14 @@ def propagate(  # type: ignore[misc]
 
 
 @overload
-def segment_motion(source: Any, *, stream: Literal[False] = False, **options: Any) -> SegmentationResult: ...
+def segment_motion(
+    source: Any, *, stream: Literal[False] = False, **options: Unpack[keywords.SegmentMotion]
+) -> SegmentationResult: ...
 @overload
-def segment_motion(source: Any, *, stream: Literal[True], **options: Any) -> Iterator[SegmentationResult]: ...
-def segment_motion(  # type: ignore[misc]
+def segment_motion(
+    source: Any, *, stream: Literal[True], **options: Unpack[keywords.SegmentMotion]
+) -> Iterator[SegmentationResult]: ...
+def segment_motion(
     source: Any,
     *,
     model: StrPath = MOTION_SEGMENTER,
@@ -409,10 +427,10 @@ def segment_motion(  # type: ignore[misc]
 
 
 @overload
-def embed(source: Any, *, stream: Literal[False] = False, **options: Any) -> ArrayResult: ...
+def embed(source: Any, *, stream: Literal[False] = False, **options: Unpack[keywords.Batched]) -> ArrayResult: ...
 @overload
-def embed(source: Any, *, stream: Literal[True], **options: Any) -> Iterator[ArrayResult]: ...
-def embed(  # type: ignore[misc]
+def embed(source: Any, *, stream: Literal[True], **options: Unpack[keywords.Batched]) -> Iterator[ArrayResult]: ...
+def embed(
     source: Any,
     *,
     model: Model = None,
@@ -461,10 +479,14 @@ def embed(  # type: ignore[misc]
 
 
 @overload
-def motion(source: Any, target: Any = None, *, stream: Literal[False] = False, **options: Any) -> ArrayResult: ...
+def motion(
+    source: Any, target: Any = None, *, stream: Literal[False] = False, **options: Unpack[keywords.Batched]
+) -> ArrayResult: ...
 @overload
-def motion(source: Any, target: Any = None, *, stream: Literal[True], **options: Any) -> Iterator[ArrayResult]: ...
-def motion(  # type: ignore[misc]
+def motion(
+    source: Any, target: Any = None, *, stream: Literal[True], **options: Unpack[keywords.Batched]
+) -> Iterator[ArrayResult]: ...
+def motion(
     source: Any,
     target: Any = None,
     *,

@@ -9,7 +9,6 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
-from numbers import Integral
 from typing import Any
 
 import torch
@@ -20,6 +19,7 @@ from midway_hub._memory import release_free_memory
 from midway_hub.inference.labels import Labelling, SegmentOptions, restore_labelling, segment_frame
 from midway_hub.inference.reliability import is_unreliable
 from midway_hub.inference.sizes import of_one_size
+from midway_hub.media.clip import check_integer
 from midway_hub.models.layers.flow import resize_flow, resized, warp
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import Geometry, load_frame
@@ -49,8 +49,7 @@ def keyframe_interval(net: MidwayNetwork, keyframes: int | None = None, *, every
     """
     if keyframes is None:
         return max(1, DEFAULT_INTERVAL // max(every, 1)) if net.config.embed_dim >= MIN_ENCODER_WIDTH else 1
-    if not isinstance(keyframes, Integral) or isinstance(keyframes, bool) or keyframes < 1:
-        raise ValueError(f"keyframes must be a positive integer (1 segments every frame), got {keyframes!r}")
+    check_integer("keyframes", keyframes, minimum=1)
     return int(keyframes)
 
 

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 from PIL import Image
@@ -310,10 +310,10 @@ def write_objects(
         video = video / OVERLAY
     check_places(clip.files, [out])
 
-    first_and_last: list[np.ndarray] = []
+    latest: deque[SegmentationResult] = deque(maxlen=1)
 
     def remember(result: SegmentationResult) -> SegmentationResult:
-        first_and_last[1:] = [np.asarray(result.labels)]
+        latest.append(result)
         return result
 
     with no_empty_folder(maps or video.parent):
@@ -322,8 +322,9 @@ def write_objects(
         facts = write_label_video(
             map(remember, results), clip, video, look, labels_out=maps, names=names, fps=fps, progress=progress
         )
-    ids = [label for label in most_common(first_and_last[0], 255) if label]
-    return {**facts, "share_of_last_frame": {f"object {label}": _share(first_and_last[-1], label) for label in ids}}
+    (last,) = latest
+    shares = {f"object {label}": _share(np.asarray(last.labels), label) for label in cast(Objects, last._head).ids}
+    return {**facts, "share_of_last_frame": shares}
 
 
 def _share(labels: np.ndarray, label: int) -> float:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar
 
 import numpy as np
 
-from midway_hub.media.video import FrameReader, as_uint8, open_video
+from midway_hub.media.video import FrameReader, VideoError, as_uint8, open_video
 from midway_hub.media.video.images import FOLDER_FPS, ImageFilesReader, ImageReader
 from midway_hub.media.video.writer import write_video
 
@@ -323,8 +323,12 @@ class VideoClip(Clip):
         with self._decoder.opened() as video:
             batch = 1 if isinstance(video, ImageReader) else batch  # so that a bad image loses no frame before it
             batches = video.iterate(self.numbers[0], self.numbers[-1] + 1, self.every, batch, full_depth=True)
+            done = 0
             for numbers, frames in batches:
+                done += len(frames)
                 yield from map(self._frame, numbers.tolist(), frames)
+        if done != len(self.numbers):
+            raise VideoError(f"expected {len(self.numbers)} frames of {video.path}, but only {done} could be read")
 
     def close(self) -> None:
         self._decoder.release(close=not self._borrowed)

@@ -41,8 +41,11 @@ class Classes:
         return label_map(labels, self.palette)
 
 
+@dataclass(frozen=True)
 class Objects(Classes):
     """Numbered objects on a background, which is label 0. Label maps are named as in DAVIS."""
+
+    ids: Sequence[int] = ()  # of the objects that were given
 
     first_listed = 1
     digits = 5
@@ -50,7 +53,7 @@ class Objects(Classes):
     @classmethod
     def of(cls, ids: Sequence[int]) -> Self:
         """Name and colour the labels up to the largest of some ids."""
-        return cls(object_legend_names(ids), object_palette())
+        return cls(object_legend_names(ids), object_palette(), ids)
 
     def overlay(self, frame: np.ndarray, labels: np.ndarray, opacity: float) -> Image.Image:
         return overlay_objects(frame, labels, opacity=opacity)

@@ -1,0 +1,93 @@
+"""The keyword arguments of the top-level functions, for type checkers and editors; `functions` describes them.
+
+Overloads tell what `stream` returns. They would otherwise have to repeat every option, or hide them all.
+"""
+
+import os
+from typing import Any, TypedDict
+
+from midway_hub._progress import Progress
+from midway_hub.analysis.propagation import FeatureSource
+from midway_hub.analysis.tracking import Method, WhenLost
+from midway_hub.inference.flow import FlowSize
+from midway_hub.inference.labels import Slide
+from midway_hub.inference.loading import Device, Dtype, Model
+from midway_hub.inference.sizes import Size
+from midway_hub.models.flow_peers import FlowPeer
+from midway_hub.models.heads.flow import Tile
+
+StrPath = str | os.PathLike[str]
+
+
+class Common(TypedDict, total=False):
+    device: Device
+    offline: bool
+    every: int
+    start: int
+    end: int | None
+    reader: str
+    stretch: bool
+    bgr: bool
+    skip_broken: bool
+    progress: bool | Progress
+
+
+class Network(Common, total=False):
+    model: Model
+    size: Size
+    dtype: Dtype
+
+
+class Flow(Common, total=False):
+    model: Model | FlowPeer
+    size: FlowSize
+    dtype: Dtype
+    iterations: int | None
+    bidirectional: bool
+    tile: Tile
+    overlap: float | None
+
+
+class Segment(Network, total=False):
+    examples: StrPath | None
+    save_head: StrPath | None
+    head: StrPath | None
+    keyframes: int | None
+    slide: Slide
+    confidence: bool
+
+
+class Track(Network, total=False):
+    grid: int | None
+    mask: Any
+    query_frame: int | None
+    backward: bool
+    method: Method | None
+    features: Model
+    when_lost: WhenLost
+    occlusion_threshold: float | None
+    refine: bool
+    level: int | None
+    top_k: int
+    draws: int
+    seed: int
+
+
+class Propagate(Network, total=False):
+    binary_masks: bool
+    protocol: str
+    features: FeatureSource
+    layer: int
+
+
+class SegmentMotion(Common, total=False):
+    model: StrPath
+    size: Size
+    flow: Model | FlowPeer
+    steps: int
+    lr: float
+    seed: int
+
+
+class Batched(Network, total=False):
+    batch: int | None
