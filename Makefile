@@ -1,7 +1,8 @@
 # Every target makes what it needs from Python 3.11+ and make alone.
 PYTHON ?= python3
-# Two processes with a thread each: what two cores carry best.
-PYTEST_ARGS ?= -q -n 2 --dist loadfile
+# Two processes with a thread each: what two cores carry best. Reordering by the number of tests would put the
+# longest files last, where one process waits for the other.
+PYTEST_ARGS ?= -q -n 2 --dist loadfile --no-loadscope-reorder
 # Marks of tests that `make test` does without; pyproject.toml says what they mean.
 LEAVE_OUT ?= slow or whole
 # Each leans on another dependency: timm, transformers, onnx, typer, submitit, datasets, huggingface_hub, fabric.

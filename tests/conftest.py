@@ -1,10 +1,12 @@
 """Fixtures shared by all tests."""
 
+import contextlib
 import functools
 import gc
 import os
 import re
 import signal
+import sys
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,6 +17,7 @@ import torch
 import typer.testing
 from locations import SHARED
 from tiny_networks import make_deep_net, make_tiny_net
+from training_runs import without_plots
 
 pytest_plugins = ["hub_fixtures"]
 
@@ -87,6 +90,14 @@ def _isolated() -> Iterator[None]:
     yield
     while processes.RUNNING:
         processes.RUNNING.pop().kill()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _reports_without_plots(request) -> Iterator[None]:
+    """Draw the plots of runs only in the tests of `report/`."""
+    needs_plots = request.path.parent.name == "report" or "midway_hub.training" not in sys.modules
+    with contextlib.nullcontext() if needs_plots else without_plots():
+        yield
 
 
 @pytest.fixture

@@ -2,7 +2,6 @@
 
 import ast
 import re
-import subprocess
 import sys
 import tomllib
 from pathlib import Path
@@ -11,6 +10,7 @@ import pytest
 import typer
 from commands import invoke
 from locations import ROOT
+from processes import run_python
 
 from midway_hub import _console as console
 from midway_hub.plugins import EXTRAS, SOURCE, explained, how_to_install
@@ -117,7 +117,7 @@ def test_a_command_that_lacks_a_package_names_the_extra(monkeypatch, package):
 def test_training_without_its_extra_says_what_to_type(tmp_path, missing, arguments):
     code = f"import runpy, sys; sys.modules[{missing!r}] = None; sys.argv[1:] = {arguments!r}\n"
     code += "runpy.run_module('midway_hub.training', run_name='__main__')"
-    ran = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, check=False)
+    ran = run_python("-c", code, cwd=tmp_path, bare=True)
     assert ran.returncode == 1
     assert "pip install '.[train]'" in ran.stderr
     assert "Traceback" not in ran.stderr

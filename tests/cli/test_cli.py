@@ -111,11 +111,10 @@ def test_features_of_an_image_and_a_video(tmp_path, picture):
     assert len(again["skipped"]) == 2
 
 
-@pytest.mark.whole
 def test_a_bad_video_fails_by_name_and_the_rest_is_done(tmp_path, picture):
     bad = tmp_path / "bad.mp4"
     bad.write_bytes(b"not a video")
-    ran = installed("features", picture, bad, "-o", tmp_path / "out", "--size", 32)
+    ran = cli("features", picture, bad, "-o", tmp_path / "out", "--size", 32)
     assert ran.returncode == 1
     assert "bad.mp4" in ran.stderr
     assert "1 done" in ran.stdout

@@ -8,8 +8,6 @@ import os
 import resource
 import shutil
 import signal
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -18,6 +16,7 @@ import numpy as np
 import pytest
 import torch
 from authors_checkpoint import PARTS, build_authors_checkpoint, named_tensor
+from processes import run_python
 from safetensors import safe_open
 from safetensors.torch import load_file
 
@@ -220,7 +219,7 @@ def test_omegaconf_recipe_is_read_without_omegaconf(tmp_path: Path) -> None:
         "c = report.config; print(c.num_heads, c.midway_heads, c.backward_heads, c.predictor_heads)\n"
         "print([name for name in sys.modules if name.startswith('omegaconf.')])\n"
     )
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
+    done = run_python("-c", script, bare=True)
     assert done.stdout.splitlines() == ["12 2 4 6", "[]"], done.stderr
 
 

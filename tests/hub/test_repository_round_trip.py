@@ -1,9 +1,7 @@
 """A network is pushed to a Hub on loopback and loaded through every entry point, in a separate process."""
 
 import json
-import os
 import subprocess
-import sys
 import textwrap
 from pathlib import Path
 
@@ -11,16 +9,15 @@ import pytest
 import torch
 from hub_client import QUIET
 from hub_server import Hub
-from locations import MODULES
+from processes import run_python
 from transformers import Dinov2Config, Dinov2Model
 
 pytestmark = pytest.mark.whole  # every test runs whole commands or processes
 
 
 def run(hub: Hub, home: Path, code: str, **environment: str) -> subprocess.CompletedProcess:
-    variables = {**os.environ, **QUIET, "HF_ENDPOINT": hub.url, "HF_HOME": str(home), "PYTHONPATH": MODULES}
-    command = [sys.executable, "-c", textwrap.dedent(code)]
-    return subprocess.run(command, capture_output=True, text=True, env={**variables, **environment})
+    variables = {**QUIET, "HF_ENDPOINT": hub.url, "HF_HOME": str(home), **environment}
+    return run_python("-c", textwrap.dedent(code), env=variables, bare=True)
 
 
 @pytest.fixture(scope="module")

@@ -2,11 +2,10 @@
 
 import json
 import shutil
-import subprocess
-import sys
 
 import pytest
 import torch
+from processes import run_python
 from safetensors.torch import load_file, save_file
 from tiny_networks import make_deep_net, make_tiny_net
 
@@ -67,7 +66,7 @@ def test_changed_weight_fails_golden_outputs(saved):
 @pytest.mark.skipif(torch.version.cuda is None, reason="the simulated GPU needs a CUDA build of torch")
 def test_checks_run_on_the_chosen_device(shared):
     command = ["-m", "midway_hub.cli", "verify", "midway_pico", "--device", "cuda", "--json"]
-    ran = subprocess.run([sys.executable, shared / "tools/pretend_gpu.py", *command], capture_output=True, text=True)
+    ran = run_python(shared / "tools/pretend_gpu.py", *command)
     assert ran.returncode == 0, ran.stderr
     checks, _ = json.JSONDecoder().raw_decode(ran.stdout)
     assert checks[-1]["passed"]

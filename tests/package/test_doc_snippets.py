@@ -13,7 +13,6 @@ from commands import invoke
 from doc_pages import DOCS, PAGES, Block, blocks_of, commands_of, write_example_datasets, write_example_files
 from locations import ROOT
 
-import midway_hub
 from midway_hub import registry
 from midway_hub.cli import app
 from midway_hub.models.heads import base as heads
@@ -26,12 +25,18 @@ WALKTHROUGHS = {"extending.md", "training.md", "finetuning.md", "data.md"}
 """Pages whose blocks build on each other. On all others, each block must run by itself."""
 SLOW = {"checkpoints.md", "training.md", "finetuning.md", "data.md", "evaluation.md"}
 
+FIRST_SNIPPET = next(block for block in blocks_of(ROOT / "README.md") if block.runs)
+
 TWO_STEPS = ["steps=2", "data.workers=0"]
 SHORTENED = {
     "midway-hub adapt-flow": ["--steps", "2", "--size", "64"],
     "midway-hub fit-video": ["--frames", "3", "--size", "48", "--steps", "4"],
     "midway-hub segment-motion": ["--steps", "2", "--size", "64"],
     "midway-hub propagate": ["--size", "112"],
+    "midway-hub track": ["--size", "96"],
+    "midway-hub segment": ["--size", "96"],
+    "midway-hub embed": ["--size", "56"],
+    "midway-hub features": ["--size", "56"],
     "midway-hub index": ["--size", "112"],
     "midway-hub motion": ["--size", "112"],
     "midway-hub trajectories": ["--size", "112"],
@@ -51,7 +56,7 @@ def cases():
             yield pytest.param(blocks, marks=mark, id=page.stem)
             continue
         for block in blocks:
-            if block.runs:
+            if block.runs and block != FIRST_SNIPPET:
                 yield pytest.param([block], marks=mark, id=f"{page.stem}: {block.heading} ({block.language})")
 
 
@@ -105,12 +110,11 @@ def test_a_snippet_runs(blocks, folder):
 
 
 @pytest.mark.whole
-def test_the_five_calls_return_the_shapes_that_the_readme_states(folder):
-    calls = re.findall(r"(?m)^(mh\..+?) +# (\(.+?\))", (ROOT / "README.md").read_text(encoding="utf-8"))
-    assert len(calls) == 5
-    sizes = {"H": 96, "W": 160, "N": 60}  # a grid of 10 by 6 points
-    for call, shape in calls:
-        assert eval(call, {"mh": midway_hub, "clip": "clip.mp4"}).shape == eval(shape, sizes), call
+def test_first_snippet_returns_the_stated_shapes(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    code, calls = re.subn(r"(?m)^(mh\..+?) +# (\(.+?\)).*", r"assert \1.shape == \2", FIRST_SNIPPET.code)
+    assert calls == 5
+    exec(code, {"H": 272, "W": 640, "N": 40})  # a grid of 10 by 4 points
 
 
 def test_every_snippet_of_the_guide_is_run():

@@ -25,6 +25,10 @@ def test_listing_and_fetching_models_needs_neither_torch_nor_transformers(call):
     assert run(code) == "[]"
 
 
+def test_packing_workers_need_no_torch():
+    assert run("import sys, midway_hub.training.data.packs.packing; print('torch' in sys.modules)") == "False"
+
+
 @pytest.mark.parametrize("name", [name for name in midway_hub.__all__ if name != "__version__"])
 def test_every_public_name_loads_and_is_documented(name):
     assert getattr(midway_hub, name).__doc__

@@ -1,14 +1,11 @@
 """Inference, commands and training on a simulated CUDA device, which also notes what MPS refuses."""
 
 import json
-import os
-import subprocess
-import sys
 
 import gpu_scenarios
 import pytest
 import torch
-from locations import ROOT
+from processes import run_python
 
 pytestmark = pytest.mark.whole
 
@@ -28,9 +25,7 @@ def results(shared, tmp_path_factory):
     if torch.version.cuda is None or torch.cuda.is_available() or not torch.__version__.startswith("2.14."):
         pytest.skip("the simulated device needs a CUDA build of torch 2.14 and no real GPU")
     work = tmp_path_factory.mktemp("simulated")
-    command = [sys.executable, gpu_scenarios.__file__, shared / "tools", work]
-    environment = {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
-    process = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    process = run_python(gpu_scenarios.__file__, shared / "tools", work)
     assert process.returncode == 0, process.stderr[-3000:]
     return json.loads((work / "results.json").read_text())
 

@@ -19,6 +19,8 @@ import torch
 from commands import invoke
 from PIL import Image
 from safetensors.torch import load_file
+from tiny_networks import make_tiny_net
+from training_runs import without_plots
 
 from midway_hub import MidwayNetwork, open_video
 from midway_hub.analysis.coarse_flow import coarse_flow, flow_scores
@@ -152,7 +154,7 @@ COMMANDS = {
     "track": "track frames/clip --grid 2 -o out/track.mp4 -m midway_pico_flow",
     "pca": "pca frames/clip/0.png -o out/pca.png --size 32 -m midway_pico",
     "perturb": f"perturb {PAIR} --at 20,20 --size 32 --draws 2 -o out/perturb.png -m midway_pico",
-    "audit": "audit midway_pico --quick --scenes 40 --size 32 -o out/audit",
+    "audit": "audit ./tiny --quick --scenes 40 --size 32 -o out/audit",
 }
 EVALUATIONS = {
     "flow": "flow -m midway_pico_fast",
@@ -182,7 +184,7 @@ SCENARIOS = {
 SEEN = None  # what the simulated device has recorded
 
 
-def write_frames():
+def write_inputs():
     for folder in ("frames/clip", "out"):
         Path(folder).mkdir(parents=True)
     with open_video(sample_clip()) as video:
@@ -190,6 +192,7 @@ def write_frames():
     for number, image in enumerate(images):
         image.save(f"frames/clip/{number}.png")
     write_video("clip.mp4", map(np.asarray, images), fps=25)
+    make_tiny_net(depth=2, levels=(0,)).save_pretrained("tiny")
 
 
 def main(tools, work, *names):
@@ -198,8 +201,8 @@ def main(tools, work, *names):
     from pretend_gpu import pretend_gpu
 
     results = {}
-    with contextlib.chdir(work), pretend_gpu(like_mps=True, strict=False) as SEEN:
-        write_frames()
+    with contextlib.chdir(work), without_plots(), pretend_gpu(like_mps=True, strict=False) as SEEN:
+        write_inputs()
         for name in names or SCENARIOS:
             SEEN.faults.clear()
             SEEN.ops.clear()

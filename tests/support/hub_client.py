@@ -1,18 +1,18 @@
-"""The hub as a user's process sees it: huggingface_hub reads its environment when it is imported, so tests start one.
-
-Run as a script it answers requests, one line of JSON each, until its input ends.
-"""
+"""The hub as a user's process sees it: huggingface_hub reads its environment on import, so tests start one."""
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 import logging
+import multiprocessing
 import os
-import subprocess
-import sys
+from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
+
+from processes import start_process
 
 QUIET = {"HF_HUB_DISABLE_TELEMETRY": "1", "HF_HUB_DISABLE_PROGRESS_BARS": "1", "HF_HUB_DISABLE_XET": "1"}
 _FROM_OUTSIDE = (
@@ -46,32 +46,18 @@ class Client:
 
     def __init__(self, url: str, home: Path, **environment: str) -> None:
         kept = {key: value for key, value in os.environ.items() if not key.startswith(_FROM_OUTSIDE)}
-        self.process = subprocess.Popen(
-            [sys.executable, str(Path(__file__))],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-            # What this process can import, that one can: the package need not be installed.
-            env={
-                **kept,
-                **QUIET,
-                "PYTHONPATH": os.pathsep.join(filter(None, sys.path)),
-                "HF_ENDPOINT": url,
-                "HF_HOME": str(home),
-                **environment,
-            },
-        )
+        variables = {**kept, **QUIET, "HF_ENDPOINT": url, "HF_HOME": str(home), **environment}
+        self._connection, other_end = multiprocessing.Pipe()
+        with other_end:
+            self._process = start_process(_serve, other_end, variables, bare=True)
 
     def send(self, function: str, *args: Any, **kwargs: Any) -> None:
         """Start `function` of the hub module, or of this one."""
-        assert self.process.stdin is not None
-        self.process.stdin.write(json.dumps({"function": function, "args": args, "kwargs": kwargs}) + "\n")
-        self.process.stdin.flush()
+        self._connection.send({"function": function, "args": args, "kwargs": kwargs})
 
     def receive(self) -> dict[str, Any]:
         """Wait for its result: `value`, `log` and the number of files that were `hashed`."""
-        assert self.process.stdout is not None
-        answer = json.loads(self.process.stdout.readline())
+        answer = json.loads(self._connection.recv())
         if "error" in answer:
             raise RemoteError(answer["error"], answer["message"])
         return answer
@@ -88,11 +74,8 @@ class Client:
 
     def close(self) -> None:
         """End the process."""
-        assert self.process.stdin is not None
-        assert self.process.stdout is not None
-        self.process.stdin.close()
-        self.process.stdout.close()
-        self.process.wait(timeout=120)
+        self._connection.close()
+        self._process.join(timeout=120)
 
 
 class Cache:
@@ -248,7 +231,10 @@ def _answer(request: dict[str, Any], lines: list[str], hashed: list[str]) -> dic
     return {"value": value, "log": lines, "hashed": len(hashed)}
 
 
-def _serve() -> None:
+def _serve(connection: Connection, environment: dict[str, str]) -> None:
+    """Answer requests until the other end is closed."""
+    os.environ.clear()
+    os.environ.update(environment)
     from midway_hub.hub import weight_files
 
     lines: list[str] = []
@@ -264,10 +250,6 @@ def _serve() -> None:
         return really_hash(path, **options)
 
     weight_files.hash_file = counted
-    for line in sys.stdin:
-        sys.stdout.write(json.dumps(_answer(json.loads(line), lines, hashed), default=str) + "\n")
-        sys.stdout.flush()
-
-
-if __name__ == "__main__":
-    _serve()
+    with contextlib.suppress(EOFError):
+        while True:
+            connection.send(json.dumps(_answer(connection.recv(), lines, hashed), default=str))

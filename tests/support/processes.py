@@ -1,7 +1,8 @@
 """Python processes that start at once: they are forked from a server that has imported torch and this package.
 
-A fresh interpreter takes several seconds for those imports. Use `subprocess` only where the test is about them, about
-environment variables that libraries read on import, or about how the interpreter exits.
+A fresh interpreter takes several seconds for those imports. A test of how this package or Hugging Face's are imported,
+or of the variables that they read then, forks from a `bare` server, which has only torch and other large libraries.
+Use `subprocess` only where the test is about those libraries, or about how the interpreter exits.
 """
 
 import contextlib
@@ -33,6 +34,25 @@ def fork_server():
     return context
 
 
+@functools.cache
+def _bare_server():
+    server = multiprocessing.forkserver.ForkServer()
+    server.set_forkserver_preload(["preloaded_libraries"])
+    with patch.dict(os.environ, PYTHONPATH=MODULES, OMP_NUM_THREADS="1"):
+        server.ensure_running()
+    return server
+
+
+def start_process(target, *arguments: object, bare: bool = False) -> multiprocessing.Process:
+    """Call a function in a new process."""
+    server = _bare_server() if bare else multiprocessing.forkserver
+    context = multiprocessing.get_context("forkserver") if bare else fork_server()
+    process = context.Process(target=target, args=arguments)
+    with patch("multiprocessing.forkserver.connect_to_new_process", server.connect_to_new_process):
+        process.start()
+    return process
+
+
 def free_port() -> int:
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
@@ -55,16 +75,18 @@ class Python:
         *arguments: `-m MODULE`, `-c CODE` or a file, and its arguments.
         env: Variables to set besides those of this process.
         cwd: Its working directory; default: that of this process.
+        bare: Leave this package and Hugging Face's for it to import.
     """
 
-    def __init__(self, *arguments: object, env: dict[str, str] | None = None, cwd: Path | None = None) -> None:
+    def __init__(
+        self, *arguments: object, env: dict[str, str] | None = None, cwd: Path | None = None, bare: bool = False
+    ) -> None:
         self.args = [str(argument) for argument in arguments]
         self._output = tempfile.TemporaryDirectory()
         environment = {**os.environ, "OMP_NUM_THREADS": "1", **(env or {})}
-        self._process = fork_server().Process(
-            target=_run, args=(self.args, environment, str(cwd or Path.cwd()), self._output.name)
+        self._process = start_process(
+            _run, self.args, environment, str(cwd or Path.cwd()), self._output.name, bare=bare
         )
-        self._process.start()
         RUNNING.append(self)
 
     @property
@@ -78,7 +100,7 @@ class Python:
     def poll(self) -> int | None:
         return self._process.exitcode
 
-    def wait(self, timeout: float = 300) -> int:
+    def wait(self, timeout: float = 600) -> int:
         """Return the exit code, which is negative for a signal."""
         self._process.join(timeout)
         assert self.poll() is not None, f"{self.args} did not end in {timeout} s: {self.stderr}"

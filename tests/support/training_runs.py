@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import signal
 from pathlib import Path
+from unittest.mock import patch
 
 from commands import run_training
+from markupsafe import Markup
 from processes import Python, torchrun_environments
 
 SMALL = (
@@ -20,6 +22,11 @@ SMALL = (
     "evaluation.limit=2",
 )
 """Overrides that make a finetuning run on synthetic scenes take a moment."""
+
+
+def without_plots():
+    """Return a context in which reports have no plots, which take as long as the rest of a tiny run."""
+    return patch("midway_hub.training.report.page.draw", lambda plot, events=None: Markup())
 
 
 def command(*arguments: object) -> tuple[int, str, str]:

@@ -1,7 +1,6 @@
 """Lists of frames that are kept in a folder: taken where they hold, remade where anything has changed."""
 
 import dataclasses
-import multiprocessing
 import os
 import shutil
 import subprocess
@@ -10,6 +9,7 @@ import threading
 
 import numpy as np
 import pytest
+from processes import fork_server
 from video_clips import numbers_of, write_clip
 
 from midway_hub.media.video import READERS, VideoError, available_readers, index_cache, open_video
@@ -321,7 +321,7 @@ def test_a_source_of_videos_walks_through_each_once_and_draws_the_same_pairs(tmp
 @pytest.mark.whole
 def test_a_worker_process_finds_what_another_kept(clip, kept):
     source = VideoSource(clip, GapSettings(frames=(5, 9)), index_cache=kept)
-    with multiprocessing.get_context("spawn").Pool(1) as pool:
+    with fork_server().Pool(1) as pool:
         (pair,) = pool.apply(source.clips, (0, 1, np.random.default_rng(0)))
     assert numbers_of([pair.first, pair.second]) == list(pair.frames)
     assert only_list(kept)

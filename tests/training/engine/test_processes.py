@@ -1,10 +1,7 @@
 """Tests of Slurm and torchrun launches, torch's precision flags, skipped steps, and signals during evaluation."""
 
 import json
-import os
 import signal
-import subprocess
-import sys
 from dataclasses import replace
 
 import engine_job
@@ -12,7 +9,8 @@ import pytest
 import safetensors.torch
 import torch
 from engine_job import Job, run
-from locations import MODULES, ROOT
+from locations import MODULES
+from processes import run_python
 from torch import nn
 
 from midway_hub.training.engine.checkpoint import BEST
@@ -58,8 +56,8 @@ def test_single_slurm_task_uses_all_gpus(monkeypatch):
 @pytest.mark.parametrize("tasks", [{"SLURM_NTASKS": "1"}, {"SLURM_NTASKS": "2", "SLURM_NTASKS_PER_NODE": "2"}])
 def test_batch_script_without_srun_starts_ranks(job, tasks):
     job = replace(job, engine={"devices": 2, "process_timeout_minutes": 3})
-    environment = {**os.environ, **BATCH_SCRIPT, **tasks, "PYTHONPATH": os.pathsep.join([str(ROOT), MODULES])}
-    subprocess.run([sys.executable, *engine_job.command(job)], env=environment, check=True, timeout=400)
+    ran = run_python(*engine_job.command(job), env={**BATCH_SCRIPT, **tasks, "PYTHONPATH": MODULES})
+    assert ran.returncode == 0, ran.stderr
     assert (job.record()["state"], job.record()["world_size"]) == ("finished", 2)
 
 

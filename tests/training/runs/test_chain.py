@@ -2,10 +2,8 @@
 
 import contextlib
 import json
-import os
 import shlex
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 
@@ -14,6 +12,7 @@ import torch
 import yaml
 from locations import ROOT
 from PIL import Image
+from processes import run_python
 from training_runs import command
 from video_clips import write_clip
 
@@ -135,9 +134,7 @@ def test_two_processes_go_through_a_chain_together(tmp_path):
     path, out = tmp_path / "two.yaml", tmp_path / "out"
     path.write_text(yaml.safe_dump({**CHAIN, "stages": CHAIN["stages"][:2]}))
     arguments = ["reproduce", path, "engine.devices=2", "--scale", "tiny", "--out", out]
-    environment = {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
-    line = [sys.executable, "-m", "midway_hub.training", *arguments]
-    process = subprocess.run(line, env=environment, capture_output=True, text=True, timeout=600, check=False)
+    process = run_python("-m", "midway_hub.training", *arguments, env={"PYTHONPATH": str(ROOT)})
     assert process.returncode == 0, process.stderr[-3000:]
     assert "Traceback" not in process.stderr
     assert process.stdout.count("flow: finished") == process.stdout.count("load it with") == 1
