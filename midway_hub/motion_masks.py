@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from importlib.resources import files
 from itertools import product
@@ -21,8 +21,10 @@ from midway_hub.media.drawing import plotted
 from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.models.layers.pooling import adaptive_average_pool
 from midway_hub.models.motion_segmenter import MotionSegmenter, is_segmenter, masks_of
+from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.processing.validation import lengths
+from midway_hub.visualization.labels import MOVING_COLOUR
 
 logger = logging.getLogger("midway_hub")
 __getattr__ = moved_names(__name__)
@@ -208,7 +210,7 @@ def seen_size(frame: tuple[int, int], short_side: int, patch_size: int) -> tuple
     return height, width
 
 
-def seen_frames(net: MotionSegmenter, frames: Sequence[np.ndarray], size: tuple[int, int]) -> Tensor:
+def seen_frames(net: MotionSegmenter | MidwayNetwork, frames: Sequence[np.ndarray], size: tuple[int, int]) -> Tensor:
     """Convert frames (H, W, 3) uint8 to model input (T, 3, *size) on its device."""
     own = net.image_processor
     fitted = MidwayImageProcessor(
@@ -260,6 +262,24 @@ class NothingMovesError(ValueError):
     """A video has no motion to learn from; the message says why."""
 
 
+def check_length(count: int) -> None:
+    """Raise a NothingMovesError if a video of so many frames has no pair."""
+    if count < 2:
+        raise NothingMovesError(f"motion segmentation needs at least 2 frames; the video has {count}")
+
+
+def check_motion(flows: Tensor) -> None:
+    """Raise a NothingMovesError if the flows (P, 2, h, w) of a video are unknown, or about zero."""
+    if not flows.isfinite().all(dim=1).any():
+        raise NothingMovesError("the estimated flow is NaN everywhere; choose another flow estimator with --flow")
+    longest = float(lengths(flows).nan_to_num(posinf=0).amax())
+    if longest < STILL:
+        raise NothingMovesError(
+            f"nothing moves in the video (at most {longest:.2g} pixels at {flows.shape[2]}×{flows.shape[3]}), so it "
+            "cannot be segmented by motion. Use frames that are further apart (--every)"
+        )
+
+
 @dataclass(frozen=True)
 class Moves:
     """Frames of a video as model input, and flow out of them."""
@@ -283,8 +303,7 @@ class Moves:
         `size` is the height and width of the model input.
         """
         count = len(frames)
-        if count < 2:
-            raise NothingMovesError(f"motion segmentation needs at least 2 frames; the video has {count}")
+        check_length(count)
         chosen, found, sources = chosen_frames(count), [], []
         scale = torch.tensor(size[::-1]).view(2, 1, 1)
         for done, number in enumerate(chosen):
@@ -295,14 +314,7 @@ class Moves:
                 sources.append(done)
             progress(done + 1, len(chosen))
         flows = torch.stack(found)
-        if not flows.isfinite().all(dim=1).any():
-            raise NothingMovesError("the estimated flow is NaN everywhere; choose another flow estimator with --flow")
-        longest = float(lengths(flows).nan_to_num(posinf=0).amax())
-        if longest < STILL:
-            raise NothingMovesError(
-                f"nothing moves in the video (at most {longest:.2g} pixels at {size[0]}×{size[1]}), so it cannot be "
-                "segmented by motion. Use frames that are further apart (--every)"
-            )
+        check_motion(flows)
         images = seen_frames(net, [frames[number] for number in chosen], size)
         return cls(images, torch.tensor(sources), flows.to(images.device))
 
@@ -359,16 +371,22 @@ def adapted(
 
 
 # -- what the masks explain --------------------------------------------------------------------------------------------
-COLOUR, GREY = (255, 64, 64), (130, 130, 135)
+GREY = (130, 130, 135)
 
 
 @torch.no_grad()
 def explained_shares(net: MotionSegmenter, moves: Moves) -> dict[str, np.ndarray]:
     """Return the share of the squared flow out of each frame (T,) that is explained by its masks, and by one motion."""
+    return shares_explained_by(
+        (moves.flow[moves.frames == number], net.masks(image[None])[0]) for number, image in enumerate(moves.images)
+    )
+
+
+def shares_explained_by(frames: Iterable[tuple[Tensor, Tensor]]) -> dict[str, np.ndarray]:
+    """Do as `explained_shares`, given the flows (P, 2, h, w) and the masks (K, h, w) of each frame."""
     shares: dict[str, list[float]] = {"masks": [], "one motion": []}
-    for number, image in enumerate(moves.images):
-        flow = moves.flow[moves.frames == number]
-        masks = net.masks(image[None]).expand(len(flow), -1, -1, -1)
+    for flow, frame_masks in frames:
+        masks = frame_masks.expand(len(flow), -1, -1, -1)
         whole = torch.ones_like(masks[:, :1])
         length = unexplained(flow, torch.zeros_like(whole)).sum().clamp(min=1e-9)
         for name, each in (("masks", masks), ("one motion", whole)):
@@ -382,7 +400,7 @@ def plot_explained(frames: Sequence[int], shares: Mapping[str, np.ndarray]) -> I
 
     figure = Figure(figsize=(6.4, 3.4), layout="constrained")
     axes = figure.subplots()
-    for name, colour in (("one motion", GREY), ("masks", COLOUR)):
+    for name, colour in (("one motion", GREY), ("masks", MOVING_COLOUR)):
         axes.plot(frames, 100 * shares[name], color=np.divide(colour, 255), label=f"by {name}")
     axes.set(xlabel="frame", ylabel="flow explained (% of squared magnitude)", ylim=(None, 100))
     axes.grid(alpha=0.3)

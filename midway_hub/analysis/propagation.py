@@ -211,13 +211,53 @@ def propagate_labels(
         protocol: Input size, context frames, neighbourhood and other settings.
         device: Where to compute; `encode` gets its frames there.
 
-    Yields:
+    Returns:
         (H, W) uint8 labels of each frame, at its original size; the numbers are among those of the first frame.
 
     Raises:
         ValueError: Labels that are invalid or of another size than the frames, frames of changing size, features of
             the wrong shape or that are not finite.
     """
+    return (soft.labels() for soft in propagate_soft_labels(encode, frames, first_labels, protocol, device=device))
+
+
+@dataclass(frozen=True)
+class SoftLabels:
+    """The propagated labels of one frame; `read_labels` describes the fields."""
+
+    maps: Tensor  # (C, h, w)
+    ids: Sequence[int]
+    size: tuple[int, int]
+    own_size: tuple[int, int]
+    normalise: bool
+    given: Tensor | None = None  # (H, W) uint8, the exact labels of the first frame
+
+    def labels(self) -> np.ndarray:
+        """Return the label map (H, W) uint8 at the frame's original size."""
+        if self.given is not None:
+            return self.given.numpy()
+        return read_labels(self.maps, self.ids, self.size, self.own_size, normalise=self.normalise)
+
+    def scores(self, size: tuple[int, int]) -> Tensor:
+        """Return the maps (1, C, *size) whose largest is the label."""
+        if self.given is not None:
+            return label_seeds(self.given, self.ids, self.size, size, how="bilinear")[None].to(self.maps)
+        maps = F.interpolate(self.maps[None], size, mode="bilinear")
+        if not self.normalise:
+            return maps
+        maps = maps - maps.amin((2, 3), keepdim=True)
+        return maps / maps.amax((2, 3), keepdim=True).clamp_min(torch.finfo(maps.dtype).tiny)
+
+
+def propagate_soft_labels(
+    encode: Encoder,
+    frames: Iterable[Any],
+    first_labels: np.ndarray,
+    protocol: PropagationProtocol,
+    *,
+    device: torch.device | str = "cpu",
+) -> Iterator[SoftLabels]:
+    """Do as `propagate_labels`, but yield the soft labels that it reads its label maps from."""
     labels, ids = _checked_labels(first_labels)
     encoded = encoded_frames(encode, frames, protocol, device=device, size=tuple(labels.shape))  # type: ignore[arg-type]
     first = next(encoded, None)
@@ -226,10 +266,8 @@ def propagate_labels(
     seeds = label_seeds(labels, ids, first.size, first.features.shape[-2:], how=protocol.seeds)
     features = (frame.features for frame in chain([first], encoded))
     for number, soft in enumerate(propagate_maps(features, seeds, protocol)):
-        if number == 0 and protocol.first_frame == "given":
-            yield labels.numpy()
-        else:
-            yield read_labels(soft, ids, first.size, tuple(labels.shape), normalise=protocol.normalise)
+        given = labels if number == 0 and protocol.first_frame == "given" else None
+        yield SoftLabels(soft, ids, first.size, first.own_size, protocol.normalise, given)
 
 
 def propagate_maps(

@@ -11,7 +11,7 @@ from midway_hub import _console as console
 from midway_hub.analysis.propagation_protocols import DEFAULT_PROTOCOL, find_protocol
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
-from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL, MOTION_SEGMENTER, get_entry, list_models
+from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL, FLOW_MODEL, MOTION_SEGMENTER, get_entry, list_models
 
 CLASSES_PANEL = "Your own classes"
 
@@ -171,7 +171,18 @@ def propagate(
     binary_masks: Annotated[
         bool, Option("--binary-masks", help="Read --mask as one object, white on black, with soft edges.")
     ] = False,
-    protocol: Annotated[str, Option(help="Label propagation protocol: dino or cropmae.")] = DEFAULT_PROTOCOL,
+    keyframes: Annotated[
+        int | None,
+        Option(
+            max=opt.MAX_COUNT,
+            help="Run the encoder on every N-th frame, and carry the masks to the others by optical flow.",
+            show_default="3; with --protocol, 1",
+        ),
+    ] = None,
+    protocol: Annotated[
+        str | None,
+        Option(help="Published settings of label propagation: dino or cropmae.", show_default="dino, on keyframes"),
+    ] = None,
     features: Annotated[
         str, Option(help="Features to match: teacher, student, or backward (refined by the dynamics).")
     ] = "teacher",
@@ -190,8 +201,8 @@ def propagate(
 ) -> None:
     """Propagate object masks from one frame through a video.
 
-    This is semi-supervised video object segmentation by nearest neighbours in feature space. On a CPU it takes seconds
-    per frame; --size 224 is about three times faster, with coarser masks.
+    This is semi-supervised video object segmentation by nearest neighbours in feature space. On a CPU it takes a
+    second or two per frame; --size 224 is about three times faster, with coarser masks.
 
     Examples:
       midway-hub propagate clip.mp4 --mask first.png
@@ -203,36 +214,48 @@ def propagate(
     from midway_hub.media.outputs import check_places
     from midway_hub.visualization.labels import LabelLook
 
-    find_protocol(protocol)  # refuses an unknown one before the model is loaded
+    find_protocol(protocol or DEFAULT_PROTOCOL)  # refuses an unknown one before the model is loaded
     check_places([mask], [out])
-    options = PropagateOptions(mask, binary_masks, protocol, features, layer, opt.size_value(size))  # type: ignore[arg-type]
+    options = PropagateOptions(mask, binary_masks, protocol, features, layer, opt.size_value(size), keyframes)  # type: ignore[arg-type]
     look = LabelLook(opacity=opacity, legend=legend)
     with VideoClip.open(opt.fetched([source])[0], frames.reading()) as clip:
         name, net = runtime.load_or_default(model, fallback=DEFAULT_MODEL)
         with console.step_bars() as bars:
             facts = write_objects(predict_propagated(net, clip, options), clip, out, look, fps=fps, progress=bars)
-        show({"model": name, **facts, "protocol": options.resolve_protocol(net, clip).name}, as_json=as_json)
+        facts |= {
+            "protocol": options.resolve_protocol(net, clip).name,
+            "keyframes": options.resolve_keyframes(net, clip),
+        }
+    show({"model": name, **facts}, as_json=as_json)
 
 
 def segment_motion(
     video: opt.Video,
     out: Annotated[Path, opt.out_option("Folder for overlay.mp4, masks/ and explained.png.")] = Path("moving"),
     model: Annotated[
-        str,
-        Option(
-            "--model",
-            "-m",
-            help="A motion segmenter from `midway-hub train segment_motion`, or any ViT checkpoint or timm:NAME, which "
-            "is then trained on this video.",
-            metavar="NAME",
-            rich_help_panel=opt.MODEL_PANEL,
+        str | None,
+        opt.model_option(
+            f"Also a motion segmenter, which is adapted to the video: {MOTION_SEGMENTER}, or one from `midway-hub "
+            "train segment_motion`.",
+            default=BEST_MODEL,
         ),
-    ] = MOTION_SEGMENTER,
-    flow: opt.FlowEstimator = DEFAULT_MODEL,
-    steps: Annotated[int, Option(max=opt.MAX_COUNT, help="Steps of test-time adaptation; 0 turns it off.")] = 100,
-    lr: Annotated[float, Option(help="Learning rate of the adaptation; use 1e-4 for large encoders.")] = 2e-3,
+    ] = None,
+    flow: opt.FlowEstimator = FLOW_MODEL,
+    steps: Annotated[
+        int | None,
+        Option(
+            max=opt.MAX_COUNT,
+            help=f"Steps of a segmenter's adaptation. It makes {MOTION_SEGMENTER} the default model, and any other "
+            "checkpoint a segmenter that is trained on this video.",
+            show_default="100",
+        ),
+    ] = None,
+    lr: Annotated[
+        float | None,
+        Option(help="Its learning rate, with the same effect; use 1e-4 for large encoders.", show_default="0.002"),
+    ] = None,
     seed: opt.Seed = 0,
-    size: Annotated[str, opt.size_option()] = "128",
+    size: Annotated[str | None, opt.size_option("280; 128 for a segmenter")] = None,
     *,
     frames: opt.FrameRange,
     runtime: opt.Runtime,
@@ -240,21 +263,20 @@ def segment_motion(
 ) -> None:
     """Segment the moving objects in a video, without labels.
 
-    Follows Guess What Moves: masks are predicted from single frames and trained to explain the optical flow.
-    explained.png shows how much of the flow they explain.
+    Optical flow shows roughly what moves in a few frames, and the model's features find it in all of them.
+    explained.png shows how much of the flow the masks explain.
 
     Examples:
       midway-hub segment-motion clip.mp4
     """
-    from midway_hub.inference.masks import MovingOptions, write_moving_objects
+    from midway_hub.inference.moving import MovingOptions, get_motion_model, write_moving_objects
     from midway_hub.media.clip import VideoClip
-    from midway_hub.models.devices import choose_device
-    from midway_hub.motion_masks import load_segmenter
 
     options = MovingOptions(steps, lr, seed, opt.size_value(size))
     with VideoClip.open(opt.fetched([video])[0], frames.reading()) as clip:
-        net = load_segmenter(model).to(choose_device(runtime.device))
+        with console.download_lines():
+            net, name = get_motion_model(model, options, runtime.device, offline=runtime.offline, warn=console.warning)
         estimator = runtime.estimator(flow)
         with console.step_bars() as bars:
             facts = write_moving_objects(net, estimator, clip, out, options, bars)
-    show({"model": model, "flow_model": flow, **facts}, as_json=as_json)
+    show({"model": name, "flow_model": flow, **facts}, as_json=as_json)

@@ -17,7 +17,7 @@ from midway_hub._progress import Progress, no_progress
 from midway_hub.analysis.propagation import Encoder
 from midway_hub.analysis.propagation_protocols import PropagationProtocol
 from midway_hub.analysis.tracking import TrackOptions, checked_points
-from midway_hub.inference import flow, masks, tracking, writers
+from midway_hub.inference import flow, masks, moving, tracking, writers
 from midway_hub.inference.comparison import Comparison, supported_options
 from midway_hub.inference.features import Batches, FeatureOptions, main_rows, predict_features, predict_motion
 from midway_hub.inference.flow import FlowEstimate, FlowOptions
@@ -353,7 +353,7 @@ def write_propagated(
     check_places([labels], [out])
     options = masks.PropagateOptions(labels, binary_masks)
     with VideoClip.open(source, Reading(every, start, reader=reader, stretch=stretch)) as clip:
-        results = masks.propagate_mask(encode, clip, options, protocol, device=device, model="")
+        results = masks.propagate_mask(encode, clip, options, protocol, interval=1, device=device, model="")
         return {
             **writers.write_objects(results, clip, out, look, fps=fps, progress=progress),
             "protocol": protocol.name,
@@ -376,9 +376,9 @@ def write_moving(
     progress: Progress = no_progress,
 ) -> Facts:
     """Write the moving objects of a video to a folder; see `midway_hub.segment_motion`."""
-    options = masks.MovingOptions(steps, lr, seed, short_side)
+    options = moving.MovingOptions(steps, lr, seed, short_side)
     with VideoClip.open(video, Reading(every, reader=reader, stretch=stretch)) as clip:
-        return masks.write_moving_objects(net, estimator, clip, out, options, progress)
+        return moving.write_moving_objects(net, estimator, clip, out, options, progress)
 
 
 # Tracks

@@ -1,7 +1,6 @@
 """The top-level functions. Each opens a clip, gets a model, and delivers the results that its command writes."""
 
 import logging
-import os
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
@@ -12,11 +11,10 @@ import numpy as np
 
 from midway_hub._progress import Progress
 from midway_hub.analysis.propagation import FeatureSource
-from midway_hub.analysis.propagation_protocols import DEFAULT_PROTOCOL
 from midway_hub.analysis.tracking import Method, TrackOptions, WhenLost
 from midway_hub.inference import features as feature_task
 from midway_hub.inference import flow as flow_task
-from midway_hub.inference import keywords, masks, segmentation, tracking
+from midway_hub.inference import keywords, masks, moving, segmentation, tracking
 from midway_hub.inference.collecting import Stack, reporter, with_progress
 from midway_hub.inference.inputs import SingleImage, is_one_pair, open_clip, open_pairs
 from midway_hub.inference.keywords import StrPath
@@ -25,11 +23,9 @@ from midway_hub.inference.loading import Device, Dtype, Model, check_head_option
 from midway_hub.inference.results import ArrayResult, FlowResult, Result, SegmentationResult, TrackResult
 from midway_hub.inference.sizes import Size, of_one_clip
 from midway_hub.media.clip import Clip, Frame, FrameOrigin, Reading, check_integer
-from midway_hub.models.devices import choose_device
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.heads.flow import Tile
-from midway_hub.motion_masks import STEPS, load_segmenter
-from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL, MOTION_SEGMENTER
+from midway_hub.registry import FLOW_MODEL
 
 R = TypeVar("R", bound=Result)
 T = TypeVar("T")
@@ -318,7 +314,8 @@ def propagate(
     model: Model = None,
     size: Size = None,
     binary_masks: bool = False,
-    protocol: str = DEFAULT_PROTOCOL,
+    keyframes: int | None = None,
+    protocol: str | None = None,
     features: FeatureSource = "teacher",
     layer: int = -1,
     device: Device = None,
@@ -343,7 +340,9 @@ def propagate(
         model: A checkpoint, an encoder such as `"dinov2_base"`, or a loaded `MidwayNetwork`; default: as for `segment`.
         size: Short side of the network's input in pixels, or `"original"`; default: the protocol's, 480.
         binary_masks: Read the mask as one object, white on black, even if it has soft edges.
-        protocol: The settings of label propagation: `"dino"` or `"cropmae"`.
+        keyframes: Run the encoder on every N-th frame and at cuts, and carry the masks to the other frames by optical
+            flow. Default: 3; with a `protocol`, 1.
+        protocol: Published settings of label propagation: `"dino"` or `"cropmae"`. Default: DINO's, on keyframes.
         features: What is matched: `"teacher"`, `"student"`, or `"backward"` (refined by the dynamics).
         layer: Encoder block from 0, or level of backward features; -1 is the last.
 
@@ -357,7 +356,7 @@ def propagate(
         >>> mh.propagate("clip.mp4", "first.png").mask("object 1").shape
         (250, 272, 640)
     """
-    options = masks.PropagateOptions(mask, binary_masks, protocol, features, layer, size)
+    options = masks.PropagateOptions(mask, binary_masks, protocol, features, layer, size, keyframes)
     clip = open_clip(source, Reading(every, start, end, reader, stretch, bgr, skip_broken), stream=stream)
     net, name = get_model(model, device, dtype=dtype, offline=offline)
     results = _named(_reported(masks.predict_propagated(net, clip, options), clip, "propagate", progress), name)
@@ -375,11 +374,11 @@ def segment_motion(
 def segment_motion(
     source: Any,
     *,
-    model: StrPath = MOTION_SEGMENTER,
+    model: Model = None,
     size: Size = None,
-    flow: Model | FlowPeer = DEFAULT_MODEL,
-    steps: int = STEPS,
-    lr: float = masks.ADAPTATION_LR,
+    flow: Model | FlowPeer = None,
+    steps: int | None = None,
+    lr: float | None = None,
     seed: int = 0,
     device: Device = None,
     offline: bool = False,
@@ -395,15 +394,17 @@ def segment_motion(
 ) -> SegmentationResult | Iterator[SegmentationResult]:
     """Segment the moving objects in a video, without labels. Further arguments are those of `flow`.
 
-    The model is first adapted to the video, which takes minutes on a CPU, also with `stream=True`.
+    It first learns from the flow of up to 24 frames what the moving objects look like, also with `stream=True`.
 
     Args:
         source: A clip; an iterator is read to its end.
-        model: A motion segmenter, or any ViT checkpoint, which is then trained on this video alone.
-        size: Short side of the network's input in pixels, or `"original"`; default: 128.
-        flow: The flow estimator: a checkpoint, or a baseline such as `"dis"`.
-        steps: Steps of test-time adaptation; 0 turns it off.
-        lr: Its learning rate; use 1e-4 for large encoders.
+        model: A checkpoint, an encoder or a loaded `MidwayNetwork`; default: as for `segment`. Or a motion segmenter,
+            such as `"motion_segmenter_pico"`, which is adapted to the video as in Guess What Moves.
+        size: Short side of the network's input in pixels, or `"original"`; default: 280, and 128 for a segmenter.
+        flow: The flow estimator, as `model` of `flow`.
+        steps: Steps of a segmenter's adaptation; default: 100. With `steps` or `lr`, the default model is the bundled
+            segmenter, and any other checkpoint becomes a segmenter that is trained on this video alone.
+        lr: Its learning rate; default: 2e-3. Use 1e-4 for large encoders.
         seed: Its random seed.
 
     Returns:
@@ -416,13 +417,13 @@ def segment_motion(
         >>> mh.segment_motion("clip.mp4").mask("moving").shape
         (250, 272, 640)
     """
-    options = masks.MovingOptions(steps, lr, seed, size)
+    options = moving.MovingOptions(steps, lr, seed, size)
     clip = open_clip(source, Reading(every, start, end, reader, stretch, bgr, skip_broken))
     estimator, _ = get_estimator(flow, device, offline=offline)
-    net = load_segmenter(os.fspath(model)).to(choose_device(device))
+    net, name = moving.get_motion_model(model, options, device, offline=offline)
     with reporter(progress) as report:
-        adapted = masks.MotionSegmentation(net, estimator, clip, options, report)
-    results = _reported(adapted.predict(os.fspath(model)), clip, "segment_motion", progress)
+        fitted = moving.fit_segmentation(net, estimator, clip, options, report)
+    results = _reported(fitted.predict(name), clip, "segment_motion", progress)
     return results if stream else _collected(results, clip)
 
 

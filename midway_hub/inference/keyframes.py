@@ -1,4 +1,4 @@
-"""Video segmentation with the encoder on keyframes: optical flow carries their class scores to the frames between.
+"""Segmentation and propagation with the encoder on keyframes: optical flow carries their scores to the other frames.
 
 A frame between two keyframes blends the scores of both, weighted by how near they are and how well their pixels match.
 The flow of consecutive frames is chained first, so scores are resampled only once and stay sharp. Where the flow does
@@ -6,16 +6,20 @@ not explain a pair, as at a cut, both of its frames become keyframes. `benchmark
 """
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
-from functools import cache
-from typing import Any
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import cache, partial
+from typing import Any, TypeVar
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub._memory import release_free_memory
+from midway_hub.analysis.propagation import Encoder, SoftLabels, propagate_soft_labels
+from midway_hub.analysis.propagation_protocols import PropagationProtocol
 from midway_hub.inference.labels import Labelling, SegmentOptions, restore_labelling, segment_frame
 from midway_hub.inference.reliability import is_unreliable
 from midway_hub.inference.sizes import of_one_size
@@ -32,14 +36,23 @@ SCORE_SIDE = 192  # short side in pixels at which scores are carried, at most; a
 INVERSION_STEPS = 2  # fixed-point iterations that turn forward flow into backward flow
 MATCH_TOLERANCE = 0.2  # difference of normalised pixels at which a keyframe's weight falls by a factor of e
 
+Blend = Callable[[Tensor, Tensor], Tensor]
+"""Maps the scores (1, K, h, w) of two keyframes to those of a frame between them."""
 
-def keyframe_interval(net: MidwayNetwork, keyframes: int | None = None, *, every: int = 1) -> int:
+K = TypeVar("K")
+T = TypeVar("T")
+
+
+def keyframe_interval(
+    net: MidwayNetwork, keyframes: int | None = None, *, every: int = 1, default: int = DEFAULT_INTERVAL
+) -> int:
     """Choose how many frames lie from one keyframe to the next.
 
     Args:
         net: The network that segments.
-        keyframes: The user's choice; None: `DEFAULT_INTERVAL` frames of the video, or 1 for a tiny encoder.
+        keyframes: The user's choice; None: `default`, or 1 for a tiny encoder.
         every: The stride at which the video is read.
+        default: In frames of the video.
 
     Returns:
         The interval in frames that are read; 1 runs the encoder on every frame.
@@ -48,7 +61,7 @@ def keyframe_interval(net: MidwayNetwork, keyframes: int | None = None, *, every
         ValueError: `keyframes` is not a positive integer.
     """
     if keyframes is None:
-        return max(1, DEFAULT_INTERVAL // max(every, 1)) if net.config.embed_dim >= MIN_ENCODER_WIDTH else 1
+        return max(1, default // max(every, 1)) if net.config.embed_dim >= MIN_ENCODER_WIDTH else 1
     check_integer("keyframes", keyframes, minimum=1)
     return int(keyframes)
 
@@ -70,7 +83,9 @@ def segment_frames(net: MidwayNetwork, frames: Iterable[Any], options: SegmentOp
     interval = keyframe_interval(net, options.keyframes)
     if interval == 1:
         return (segment_frame(net, load_frame(frame), options)[0] for frame in frames)
-    return _keyframe_labels(_Segmenter(net, options), _steps(frames, net.device), interval)
+    segmenter = _Segmenter(net, options)
+    results = _interpolated(frames, interval, net.device, partial(map, segmenter.keyframe), segmenter.between)
+    return (result.labelling if isinstance(result, _Keyframe) else result for result in results)
 
 
 @dataclass(frozen=True)
@@ -111,46 +126,76 @@ class _Segmenter:
         )
 
     @torch.inference_mode()
-    def between(self, start: _Keyframe, end: _Keyframe, steps: Sequence[_Step], position: int) -> Labelling:
-        """Return the labels of `steps[position]`; the first and the last of `steps` are the keyframes."""
+    def between(self, start: _Keyframe, end: _Keyframe, blend: Blend) -> Labelling:
+        """Return the labels of a frame between two keyframes."""
         classes = (start.present | end.present).nonzero()[:, 0]
-        scores = _blend(start.scores[:, classes], end.scores[:, classes], steps, position)
+        scores = blend(start.scores[:, classes], end.scores[:, classes])
         scores = F.interpolate(scores, start.geometry.model_size, mode="bilinear", align_corners=False)
         probabilities = scores if self._options.confidence else None
         return restore_labelling(classes[scores.max(1).indices], probabilities, self._net, start.geometry)
 
 
-def _keyframe_labels(
-    segmenter: _Segmenter, steps: Iterable[tuple[Tensor, _Step]], interval: int
-) -> Iterator[Labelling]:
-    """Split frames into spans from one keyframe to the next, and yield the labels of each span when it ends."""
-    start: _Keyframe | None = None
-    span: list[_Step] = []  # begins with the step of `start`
-    latest = torch.empty(0)  # the frame of the span's last step
+def propagate_by_keyframes(
+    encode: Encoder,
+    frames: Iterable[Any],
+    first_labels: np.ndarray,
+    protocol: PropagationProtocol,
+    *,
+    interval: int,
+    device: torch.device | str = "cpu",
+) -> Iterator[np.ndarray]:
+    """Do as `propagate_labels`, on every `interval`-th frame and at cuts; an interval of 1 is the protocol itself."""
+    propagate = partial(propagate_soft_labels, encode, first_labels=first_labels, protocol=protocol, device=device)
+    if interval == 1:
+        return (soft.labels() for soft in propagate(frames))
 
-    def end_span() -> Iterator[Labelling]:
-        nonlocal start, span
-        if start is None or len(span) == 1:
-            return
-        end = segmenter.keyframe(latest)
+    def between(start: SoftLabels, end: SoftLabels, blend: Blend) -> SoftLabels:
+        size = _reduced(start.size, SCORE_SIDE)
+        return replace(end, maps=blend(start.scores(size), end.scores(size))[0], normalise=False)
+
+    return (soft.labels() for soft in _interpolated(frames, interval, torch.device(device), propagate, between))
+
+
+def _interpolated(
+    frames: Iterable[Any],
+    interval: int,
+    device: torch.device,
+    compute: Callable[[Iterator[Tensor]], Iterable[K]],
+    between: Callable[[K, K, Blend], T],
+) -> Iterator[K | T]:
+    """Yield a result per frame: `compute` maps the keyframes to theirs, and `between` makes the others from two."""
+    spans: deque[list[_Step]] = deque()
+
+    def keyframes() -> Iterator[Tensor]:
+        for frame, span in _spans(_steps(frames, device), interval):
+            spans.append(span)
+            yield frame
+
+    start: Any = None
+    for end in compute(keyframes()):
+        span = spans.popleft()
         for position in range(1, len(span) - 1):
-            yield segmenter.between(start, end, span, position)
-        yield end.labelling
+            yield between(start, end, partial(_blend, steps=span, position=position))
+        yield end
         start = end
-        span = span[-1:]
 
+
+def _spans(steps: Iterable[tuple[Tensor, _Step]], interval: int) -> Iterator[tuple[Tensor, list[_Step]]]:
+    """Yield every keyframe with the steps from the previous keyframe to it; after a cut, with its own step alone."""
+    span: list[_Step] = []
+    latest = torch.empty(0)  # the frame of the span's last step
     for frame, step in steps:
         if step.flow is None:
-            yield from end_span()
-            start = segmenter.keyframe(frame)
-            span = [step]
-            yield start.labelling
-            continue
-        span.append(step)
+            if len(span) > 1:
+                yield latest, span
+            span = []
+        span = [*span, step]
         latest = frame.clone()  # the caller may reuse its buffer
-        if len(span) > interval:
-            yield from end_span()
-    yield from end_span()
+        if step.flow is None or len(span) > interval:
+            yield latest, span
+            span = [step]
+    if len(span) > 1:
+        yield latest, span
 
 
 # -- flow --------------------------------------------------------------------------------------------------------------

@@ -75,17 +75,18 @@ class Track(Network, total=False):
 
 class Propagate(Network, total=False):
     binary_masks: bool
-    protocol: str
+    keyframes: int | None
+    protocol: str | None
     features: FeatureSource
     layer: int
 
 
 class SegmentMotion(Common, total=False):
-    model: StrPath
+    model: Model
     size: Size
     flow: Model | FlowPeer
-    steps: int
-    lr: float
+    steps: int | None
+    lr: float | None
     seed: int
 
 

@@ -110,16 +110,16 @@ def test_track(call, tmp_path):
 
 
 def test_propagate(call, inputs, tmp_path):
-    result = call(
-        "propagate", "clip.mp4", flags="-o a", mask=inputs / "mask.png", model=inputs / "net", size=48, **PART
-    )
+    options = {"mask": inputs / "mask.png", "model": inputs / "net", "size": 48, "keyframes": 2}
+    result = call("propagate", "clip.mp4", flags="-o a", **options, **PART)
     assert result.mask("object 2")[0].sum() == 24 * 24
     assert same(result.save("b.mp4"), tmp_path / "a" / "overlay.mp4")
     assert same(result.save("b"), tmp_path / "a" / "labels")
 
 
-def test_segment_motion(call, tmp_path):
-    result = call("segment_motion", "clip.mp4", flags="-o a", flow="dis", steps=1, size=32, **PART)
+@pytest.mark.parametrize("method", [{"model": "midway_pico_untrained"}, {"steps": 1}])
+def test_segment_motion(call, tmp_path, method):
+    result = call("segment_motion", "clip.mp4", flags="-o a", flow="dis", size=32, **method, **PART)
     assert result.mask("moving").shape == (3, HEIGHT, WIDTH)
     assert same(result.save("b.mp4"), tmp_path / "a" / "overlay.mp4")
     assert same(result.save("b"), tmp_path / "a" / "masks")

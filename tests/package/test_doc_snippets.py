@@ -31,7 +31,7 @@ TWO_STEPS = ["steps=2", "data.workers=0"]
 SHORTENED = {
     "midway-hub adapt-flow": ["--steps", "2", "--size", "64"],
     "midway-hub fit-video": ["--frames", "3", "--size", "48", "--steps", "4"],
-    "midway-hub segment-motion": ["--steps", "2", "--size", "64"],
+    "midway-hub segment-motion": ["--size", "56"],
     "midway-hub propagate": ["--size", "112"],
     "midway-hub track": ["--size", "96"],
     "midway-hub segment": ["--size", "96"],

@@ -244,7 +244,11 @@ def _readers(models: list[str], gates: str, place: Place, *, draws: int) -> list
 @command(app)
 def propagation(
     dataset: Annotated[
-        str, typer.Option(help="davis (2017 val), vip or jhmdb. In masks, 0 is the background and 255 is ignored.")
+        str,
+        typer.Option(
+            help="davis (2017 val), vip, jhmdb, or folder (all videos in the layout of DAVIS). In masks,"
+            "  0 is the background and 255 is ignored."
+        ),
     ],
     root: Annotated[Path, typer.Option(help="Folder of the unpacked dataset.")],
     model: Annotated[
@@ -275,6 +279,9 @@ def propagation(
         list[str] | None,
         typer.Option("--set", "-s", help="Override protocol parameters: -s top_k=10 -s size=short:240."),
     ] = None,
+    keyframes: Annotated[
+        int, typer.Option(help="Encode every N-th frame, as `midway-hub propagate` does. The protocols use 1.")
+    ] = 1,
     *,
     place: Place,
     results: Results,
@@ -297,13 +304,15 @@ def propagation(
         raise ValueError(f"--dataset must be one of {', '.join(PROPAGATED)}, got {dataset!r}")
     if binary_masks and dataset != "davis":
         raise ValueError(f"--binary-masks applies only to --dataset davis, got {dataset!r}")
+    if keyframes != 1 and dataset == "jhmdb":
+        raise ValueError(f"--keyframes {keyframes} applies to masks, but jhmdb has keypoints; remove it")
     if protocol is None:  # earlier releases had another default: a folder keeps its protocol
         found = {} if results.out is None else stored_protocol(results.out).get("propagation", {})
         protocol = str(found.get("name", DEFAULT_PROTOCOL)).partition(",")[0]
     rules = adjusted(find_protocol(protocol, dataset=dataset), parsed_options(options))
     data = davis_sequences(root, binary=True) if binary_masks else PROPAGATED[dataset](root)
     how: Any = {"features": features, "layer": layer, "dtype": place.dtype}
-    encoder = load_encoder(model, device=choose_device(place.device), **how)
+    encoder = load_encoder(model, device=choose_device(place.device), **how).on_keyframes(keyframes)
     with results.measuring() as measuring:
         result = evaluate_propagation(encoder, data, rules, **measuring)
     results.show(result, [propagation_table(result)], "per-video results, predictions, previews")
@@ -315,11 +324,16 @@ def propagation(
 @app.command("segment_motion", hidden=True)
 @command(app)
 def segment_motion(
-    dataset: Annotated[str, typer.Option(help="davis2016/val, stv2, fbms, " + WORLDS_HELP)],
+    dataset: Annotated[
+        str, typer.Option(help=f"davis2016/val, stv2, fbms, folder (the layout of DAVIS), {WORLDS_HELP}")
+    ],
     model: Annotated[
         list[str] | None,
         typer.Option(
-            "--model", "-m", help="An exported motion segmenter. Repeat to compare several. Default: the bundled one."
+            "--model",
+            "-m",
+            help="A motion segmenter; or a checkpoint, which runs as in `midway-hub segment-motion`, with its flow. "
+            "Repeat to compare several. Default: the bundled segmenter.",
         ),
     ] = None,
     merge: Annotated[
@@ -338,7 +352,9 @@ def segment_motion(
         ),
     ] = WORLD,
     threshold: Annotated[bool, typer.Option(help="Also evaluate thresholded flow.")] = True,
-    size: Annotated[int, typer.Option(help="Resize frames to this short side in pixels.")] = 128,
+    size: Annotated[
+        int | None, typer.Option(help="Resize frames to this short side in pixels; default: the command's.")
+    ] = None,
     device: Device = None,
     *,
     data: Clips,
@@ -353,8 +369,12 @@ def segment_motion(
     evaluate segment-motion --dataset davis2016/val --root /data/DAVIS -m runs/davis/export --steps 100 --flow
     raft_large
     """
+    from midway_hub.inference.loading import get_model
+    from midway_hub.inference.moving import MovingOptions, get_motion_model
     from midway_hub.models.devices import choose_device
-    from midway_hub.motion_masks import BUNDLED, load_segmenter
+    from midway_hub.models.motion_segmenter import MotionSegmenter
+    from midway_hub.motion_masks import BUNDLED, SHORT_SIDE
+    from midway_hub.registry import FLOW_MODEL
     from midway_hub.training.data.flow_provider import FlowProviderSettings, open_flow_provider
     from midway_hub.training.evaluation import motion
 
@@ -365,10 +385,14 @@ def segment_motion(
         videos = motion.WorldVideos(*data.scenes(dataset))
     else:
         videos = motion.open_moving_videos(dataset, data.needed_root(dataset, takes_options=False))
-    how: Any = {"short_side": size, "merge": "looks" if merge == "appearance" else merge, "steps": steps, "lr": lr}
-    makers: list[motion.MaskMaker] = [
-        motion.SegmenterMasks(load_segmenter(name).to(place), name=name, **how) for name in model or [BUNDLED]
-    ]
+    how: Any = {"merge": "looks" if merge == "appearance" else merge, "steps": steps, "lr": lr}
+    makers: list[motion.MaskMaker] = []
+    for name in model or [BUNDLED]:
+        net, _ = get_motion_model(name, MovingOptions(steps=steps or None), place)
+        if isinstance(net, MotionSegmenter):
+            makers.append(motion.SegmenterMasks(net, name=name, short_side=size or SHORT_SIDE, **how))
+        else:
+            makers.append(motion.RegressedMasks(net, get_model(FLOW_MODEL, place)[0], name=name, short_side=size))
     if threshold and (provider is not None or is_world(dataset)):
         makers += [motion.ThresholdedFlow(), motion.ThresholdedFlow(relative=True)]
     with results.measuring() as options:
@@ -427,7 +451,10 @@ def classification(
 TRACKERS = ("track", "dynamics", "features", "flow", "lk", "still")  # the defaults
 BADJA_TRACKERS = ("track", "flow", "matching", "dis", "lk")
 ALL_TRACKERS = (*TRACKERS, "matching", "dis", "fit")
-TRACKED = "davis, kinetics, robotap, rgb_stacking, pickle (any file in TAP-Vid's format), badja, " + WORLDS_HELP
+TRACKED = (
+    "davis, kinetics, robotap, rgb_stacking, pickle (any file in TAP-Vid's format), tracks (a folder with "
+    f"tracks.json), badja, {WORLDS_HELP}"
+)
 TRACKERS_HELP = (
     "track (as `midway-hub track`), dynamics, features (frame to frame), matching (the query's features), flow "
     "(chained), dis and lk (OpenCV), still, fit (as `midway-hub fit-video`; minutes per clip). Default: "
@@ -494,7 +521,7 @@ def tapvid(
     from midway_hub.analysis.tracking import TrackOptions
     from midway_hub.training.evaluation.badja import BadjaVideos, badja_table, evaluate_badja
     from midway_hub.training.evaluation.tapvid import PointVideos, evaluate_tapvid, tapvid_table
-    from midway_hub.training.evaluation.tapvid_data import PickledVideos, find_layout
+    from midway_hub.training.evaluation.tapvid_data import FolderVideos, PickledVideos, find_layout, open_tracks
 
     rule = TrackOptions(draws=draws, refine=refine, occluded_beyond=occluded_beyond)
     if dataset == BadjaVideos.name:
@@ -511,6 +538,8 @@ def tapvid(
     videos: PointVideos
     if is_world(dataset):
         videos = data.clips(dataset)
+    elif dataset == FolderVideos.name:
+        videos = open_tracks(data.needed_root(dataset, takes_options=False))
     else:
         find_layout(dataset)  # reports a wrong name before a missing folder
         videos = PickledVideos(dataset, data.needed_root(dataset, takes_options=False))

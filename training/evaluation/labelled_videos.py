@@ -1,7 +1,7 @@
 """Video datasets with labelled frames, in their published layouts: DAVIS, VIP, JHMDB, SegTrack v2 and FBMS-59."""
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +9,7 @@ import numpy as np
 
 from midway_hub.media.files import refuse_irregular
 from midway_hub.media.finding import files_in, folders, read_lines
+from midway_hub.media.picture_files import opened_picture
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.segmentation.datasets import read_image, read_label_map, read_mask
 from midway_hub.training.data.sources.videos import hash_files
@@ -140,6 +141,33 @@ def davis_sequences(root: Path, *, split: str = "val", binary: bool = False) -> 
     videos = [(name, root / "JPEGImages/480p" / name, root / "Annotations/480p" / name) for name in names]
     expected = DAVIS_VIDEOS[year].get(split, len(names))
     return _make_mask_dataset("davis", f"davis{year}/{split}", videos, expected, all_labelled=True, binary=binary)
+
+
+def folder_sequences(root: Path, *, binary_only: bool = False) -> SequenceSet:
+    """List all videos in the layout of DAVIS. Indexed PNGs contain object ids, and other masks are white on black.
+
+    Args:
+        root: Contains JPEGImages/480p/SEQUENCE/00000.jpg and Annotations/480p/SEQUENCE/00000.png.
+        binary_only: Leave out the videos with indexed masks. In DAVIS, their objects need not move.
+
+    Raises:
+        FileNotFoundError: There are no such videos.
+    """
+    frame_dirs = _list_video_folders(root / "JPEGImages/480p", "DAVIS")
+    videos = [(folder.name, folder, root / "Annotations/480p" / folder.name) for folder in frame_dirs]
+    dataset = _make_mask_dataset("davis", "folder", videos, len(videos), all_labelled=True)
+    sequences = [replace(video, binary=not _is_indexed(video.labels.get(0))) for video in dataset.sequences]
+    sequences = [video for video in sequences if video.binary or not binary_only]
+    if not sequences:
+        raise FileNotFoundError(f"no video in {root} has black-and-white masks; save them as 0 and 255")
+    return replace(dataset, sequences=tuple(sequences), expected=len(sequences))
+
+
+def _is_indexed(path: Path | None) -> bool:
+    if path is None or not path.is_file():  # `SequenceSet.missing` reports it
+        return False
+    with opened_picture(path, "mask") as (image, _):
+        return image.mode == "P"
 
 
 def vip_sequences(root: Path) -> SequenceSet:
@@ -386,6 +414,7 @@ PROPAGATED: dict[str, Callable[[Path], SequenceSet]] = {
     "davis": davis_sequences,
     "vip": vip_sequences,
     "jhmdb": jhmdb_sequences,
+    "folder": folder_sequences,
 }
 """Loaders of the label propagation datasets, by name."""
 
@@ -394,5 +423,6 @@ MOVING: dict[str, Callable[[Path], SequenceSet]] = {
     "davis2016/train": lambda root: davis_sequences(root, split="train", binary=True),
     "stv2": stv2_sequences,
     "fbms": fbms_sequences,
+    "folder": lambda root: folder_sequences(root, binary_only=True),
 }
 """Loaders of the motion segmentation datasets, by name."""

@@ -11,10 +11,14 @@ import torch
 from PIL import Image
 
 from midway_hub import motion_masks
-from midway_hub.hub.verify import weights_digest
+from midway_hub.analysis.moving_objects import otsu_threshold
+from midway_hub.hub.verify import describe_network, weights_digest
+from midway_hub.inference.inputs import open_clip
+from midway_hub.inference.moving import MovingOptions, RegressedSegmentation
 from midway_hub.media.drawing import strip
 from midway_hub.models.heads import IGNORE
 from midway_hub.models.motion_segmenter import MotionSegmenter
+from midway_hub.models.network import MidwayNetwork
 from midway_hub.training.data.flow_provider import FlowProvider
 from midway_hub.training.data.synthetic import WorldSettings
 from midway_hub.training.data.synthetic.scenes import Worlds, correspondence
@@ -24,7 +28,6 @@ from midway_hub.training.evaluation.loop import Dataset, Lines, Options, Rows, b
 from midway_hub.training.evaluation.propagation_scores import region_similarity
 
 FRAME_RATE = 2  # frames per unit of time of a synthetic scene, as in training
-OTSU_BINS = 256
 
 Panel = tuple[str, Image.Image]  # caption and image
 
@@ -231,6 +234,34 @@ class SegmenterMasks:
             yield index, prediction.moving(selected, frame_size)
 
 
+class RegressedMasks:
+    """Masks as `midway-hub segment-motion` makes them by default, from a network's features and its own flow estimator.
+
+    Args:
+        short_side: Short side of the network's input in pixels; default: the command's.
+    """
+
+    def __init__(
+        self, net: MidwayNetwork, estimator: MidwayNetwork, *, name: str, short_side: int | None = None
+    ) -> None:
+        self.net = net
+        self.name = name
+        self._estimator = estimator
+        self._options = MovingOptions(size=short_side)
+        self.settings = {
+            "kind": "regression from features to motion saliency",
+            "short_side": short_side,
+            "flow": describe_network(estimator),
+            **describe_network(net),
+        }
+
+    def __call__(self, video: MovingVideo, flow: motion_masks.FlowBetween) -> Iterator[tuple[int, np.ndarray]]:
+        clip = open_clip([video.frame(index) for index in range(len(video))])
+        segmentation = RegressedSegmentation(self.net, self._estimator, clip, self._options)
+        for index in video.numbers:
+            yield index, segmentation.mask(index, clip.frame(index))
+
+
 class ThresholdedFlow:
     """Baseline that thresholds the flow magnitude of each frame with Otsu's method.
 
@@ -251,23 +282,6 @@ class ThresholdedFlow:
                 vectors = vectors - np.nanmedian(vectors, axis=(1, 2), keepdims=True)
             magnitude = np.hypot(*np.nan_to_num(vectors))
             yield index, magnitude > otsu_threshold(magnitude)
-
-
-def otsu_threshold(values: np.ndarray) -> float:
-    """Return the threshold that maximises the between-class variance of the values (Otsu, 1979)."""
-    counts, edges = np.histogram(values, OTSU_BINS)
-    centres = (edges[1:] + edges[:-1]) / 2
-    total_count = counts.sum()
-    total_sum = (counts * centres).sum()
-
-    # The candidates are the inner bin edges, so that there are bins on both sides.
-    count_below = np.cumsum(counts)[:-1]
-    sum_below = np.cumsum(counts * centres)[:-1]
-
-    # Between-class variance of every candidate, up to a constant factor
-    deviation = total_sum * count_below / total_count - sum_below
-    variance = deviation**2 / np.maximum(count_below * (total_count - count_below), 1)
-    return float(edges[1:-1][variance.argmax()])
 
 
 # -- evaluation --------------------------------------------------------------------------------------------------------

@@ -2,10 +2,10 @@
 
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from itertools import chain
 from pathlib import Path
-from typing import Any, Unpack
+from typing import Any, Self, Unpack
 
 import numpy as np
 import torch
@@ -20,7 +20,6 @@ from midway_hub.analysis.propagation import (
     fitted_protocol,
     network_features,
     propagate_keypoints,
-    propagate_labels,
 )
 from midway_hub.analysis.propagation_protocols import (
     PropagationProtocol,
@@ -29,6 +28,8 @@ from midway_hub.analysis.propagation_protocols import (
     overlay_objects,
 )
 from midway_hub.hub.verify import describe_network, weights_digest
+from midway_hub.inference.keyframes import propagate_by_keyframes
+from midway_hub.media.clip import check_integer
 from midway_hub.media.drawing import strip
 from midway_hub.media.files import whole_file
 from midway_hub.media.labels import label_map, object_numbers
@@ -69,6 +70,15 @@ class MeasuredEncoder:
     encode: Encoder
     settings: Mapping[str, Any]  # weights, features, layer, input size, precision and device; JSON-serialisable
     device: torch.device
+    keyframes: int = 1  # see `propagate_by_keyframes`
+
+    def on_keyframes(self, interval: int) -> Self:
+        """Return the encoder that runs on keyframes only, as in `midway-hub propagate`."""
+        check_integer("keyframes", interval, minimum=1)
+        if interval == 1:
+            return self
+        name = f"{self.name}, keyframes {interval}"
+        return replace(self, name=name, settings={**self.settings, "keyframes": interval}, keyframes=interval)
 
 
 def load_encoder(
@@ -225,7 +235,10 @@ class VideoPropagation:
     def predict_labels(self, first: np.ndarray) -> Iterator[tuple[int, np.ndarray]]:
         """Propagate the label map `first` (H, W), and yield the number and predicted label map of every frame."""
         frames = self.item.frames
-        predictions = propagate_labels(self.encoder.encode, frames, first, self.protocol, device=self.encoder.device)
+        encoder = self.encoder
+        predictions = propagate_by_keyframes(
+            encoder.encode, frames, first, self.protocol, interval=encoder.keyframes, device=encoder.device
+        )
         for number, labels in enumerate(predictions):
             if self.folder is not None:
                 label_map(labels, object_palette()).save(self.folder / f"{frames[number].stem}.png")

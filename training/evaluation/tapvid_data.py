@@ -53,7 +53,7 @@ def find_layout(name: str) -> Layout:
         ValueError: The name is unknown.
     """
     if name not in LAYOUTS:
-        raise ValueError(f"unknown dataset {name!r}; choose from {', '.join(LAYOUTS)}, badja or world")
+        raise ValueError(f"unknown dataset {name!r}; choose from {', '.join(LAYOUTS)}, tracks, badja or world")
     return LAYOUTS[name]
 
 

@@ -1,0 +1,43 @@
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch.nn.functional as F
+from PIL import Image
+
+from midway_hub import MidwayConfig
+from midway_hub.analysis.propagation_protocols import PROTOCOLS, FrameSize
+from midway_hub.inference.inputs import open_clip
+from midway_hub.inference.masks import PropagateOptions, propagate_mask
+
+NOISE = np.random.default_rng(0).integers(0, 90, (16, 32, 3), np.uint8)
+SCENE = np.array(Image.fromarray(NOISE).resize((128, 64), Image.Resampling.BICUBIC)) + np.uint8([0, 0, 150])
+SCENE[20:44, 56:80] = SCENE[20:44, 56:80, ::-1]
+FRAMES = np.stack([SCENE[:, 4 * number :][:, :96] for number in range(8)])
+TRUTH = FRAMES[..., 0] > FRAMES[..., 2]
+
+
+@pytest.mark.parametrize("name", ["dino", "cropmae"])
+def test_flow_carries_masks_between_keyframes(name):
+    encoded = []
+
+    def encode(frames):
+        encoded.append(frames)
+        return F.avg_pool2d(frames, 4)
+
+    protocol = replace(PROTOCOLS[name], size=FrameSize("exact", (64, 96)))
+    options = PropagateOptions(TRUTH[0].astype(np.uint8) * 7)
+    results = propagate_mask(encode, open_clip(FRAMES), options, protocol, interval=3, device="cpu", model="")
+    masks = np.stack([result.mask("object 7") for result in results])
+    assert len(encoded) == 4  # frames 0, 3, 6 and the last
+    assert ((masks & TRUTH).sum((1, 2)) / (masks | TRUTH).sum((1, 2))).min() > 0.9
+
+
+@pytest.mark.parametrize(
+    ("options", "interval"), [({}, 3), ({"protocol": "dino"}, 1), ({"protocol": "dino", "keyframes": 2}, 2)]
+)
+def test_named_protocol_runs_as_published(options, interval):
+    class Network:
+        config = MidwayConfig()
+
+    assert PropagateOptions(TRUTH[0], **options).resolve_keyframes(Network(), open_clip(FRAMES)) == interval

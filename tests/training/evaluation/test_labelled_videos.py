@@ -1,0 +1,58 @@
+import json
+
+import numpy as np
+import pytest
+from commands import run_training
+from PIL import Image
+
+from midway_hub.training.evaluation.labelled_videos import folder_sequences
+
+
+@pytest.fixture
+def root(tmp_path):
+    """Two videos of a pan, one with binary masks and one with indexed ones, and a track in each."""
+    scene = Image.fromarray(np.random.default_rng(0).integers(0, 256, (8, 16, 3), np.uint8)).resize((96, 48))
+    mask = Image.new("P", scene.size)
+    mask.putpalette([0, 0, 0, 9, 9, 9, 255, 255, 255])
+    mask.paste(2, (30, 10, 50, 30))
+    for name, mode in {"binary": "L", "indexed": "P"}.items():
+        for folder, image, suffix in (("JPEGImages", scene, "jpg"), ("Annotations", mask.convert(mode), "png")):
+            (tmp_path / folder / "480p" / name).mkdir(parents=True)
+            for number in range(4):
+                image.crop((2 * number, 0, 2 * number + 64, 48)).save(
+                    tmp_path / folder / "480p" / name / f"{number:05}.{suffix}"
+                )
+    track = {"width": 64, "height": 48, "points": [[[30 - 2 * t, 20] for t in range(4)]], "occluded": [[False] * 4]}
+    (tmp_path / "tracks.json").write_text(json.dumps({"binary": track, "indexed": track}))
+    return tmp_path
+
+
+def evaluate(task, root, options):
+    ran = run_training("evaluate", task, "--root", root, "--json", *options.split())
+    assert ran.exit_code == 0, ran.output
+    return json.loads(ran.stdout)
+
+
+def test_folder_reads_both_kinds_of_masks(root):
+    assert [video.label_map(1).max() for video in folder_sequences(root).sequences] == [1, 2]
+    assert [video.name for video in folder_sequences(root, binary_only=True).sequences] == ["binary"]
+
+    (root / "Annotations/480p/binary/00000.png").write_bytes((root / "Annotations/480p/indexed/00000.png").read_bytes())
+    with pytest.raises(FileNotFoundError, match=root.name):
+        folder_sequences(root, binary_only=True)
+
+
+def test_propagation_records_keyframes(root):
+    result = evaluate("propagation", root, "--dataset folder -m midway_pico -s size=48x64 --keyframes 3")
+    assert (result["sequences"], result["settings"]["keyframes"]) == (2, 3)
+    assert result["numbers"]["j"]["mean"] > 70
+
+
+def test_motion_takes_a_checkpoint(root):
+    result = evaluate("segment-motion", root, "--dataset folder -m midway_pico_untrained --size 32")
+    assert (result["videos"], result["settings"]["midway_pico_untrained"]["short_side"]) == (1, 32)
+
+
+def test_tracks_come_from_a_folder(root):
+    result = evaluate("tapvid", root, "--dataset tracks --trackers lk")
+    assert result["results"][0]["scores"]["delta_avg"] > 90
