@@ -7,7 +7,7 @@ PYTEST_ARGS ?= -q -n 2 --dist loadfile --no-loadscope-reorder
 LEAVE_OUT ?= slow or whole
 # Each leans on another dependency: timm, transformers, onnx, typer, submitit, datasets, huggingface_hub, fabric.
 LOWEST_TESTS ?= tests/models/encoders/test_frozen.py tests/test_transformers.py tests/models/test_network_tracing.py \
-  tests/cli/test_command_line.py tests/training/runs/test_submit.py \
+  tests/cli/test_commands_spelling.py tests/training/runs/test_submit.py \
   tests/training/data/shards/test_source_hugging_face.py tests/hub/test_repository.py tests/training/engine/test_step.py
 VENV := .venv
 LOWEST := .venv-lowest

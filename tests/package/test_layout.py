@@ -2,7 +2,7 @@
 
 from locations import ROOT, TESTS
 
-OTHER_FOLDERS = ("package", "cli")  # the project as a whole; and the commands, whose tests go by task
+PROJECT = "package"  # the folder of the tests of the project as a whole
 
 
 def mirrors_a_module(test_file):
@@ -13,6 +13,6 @@ def mirrors_a_module(test_file):
 
 
 def test_files_are_named_after_modules():
-    files = [path for path in TESTS.rglob("test_*.py") if path.relative_to(TESTS).parts[0] not in OTHER_FOLDERS]
+    files = [path for path in TESTS.rglob("test_*.py") if path.relative_to(TESTS).parts[0] != PROJECT]
     assert len(files) > 100
     assert [str(path.relative_to(ROOT)) for path in files if not mirrors_a_module(path)] == []

@@ -1,6 +1,6 @@
 """Both command lines, word by word: an option that changes or goes breaks somebody's script.
 
-Where that is meant, say so in CHANGELOG.md and write the list again: `python tests/cli/test_command_line.py`.
+Where that is meant, say so in CHANGELOG.md and write the list again: `python tests/cli/test_commands_spelling.py`.
 """
 
 import sys
