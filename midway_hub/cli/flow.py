@@ -132,6 +132,7 @@ def flow(
     from midway_hub.inference.jobs.flow import run_flow_job
     from midway_hub.inference.jobs.records import recorded_request
     from midway_hub.inference.writers import write_flow_pair, write_flow_video
+    from midway_hub.media.clip import check_integer
     from midway_hub.media.sources import RECORD, Source, find_flow_sources
     from midway_hub.visualization.flow import FlowLook
 
@@ -173,6 +174,8 @@ def flow(
         size = "half" if fast else "default"
     if fast:
         console.warning(f"--fast uses --size {size} --dtype {runtime.dtype}")
+    if iterations is not None:
+        check_integer("--iterations", iterations, minimum=1)
     options = FlowOptions(
         size=None if size == "default" else "half" if size == "half" else opt.size_value(size),
         iterations=iterations,

@@ -275,7 +275,9 @@ def test_external_encoder_licence_is_reported_once(hub: Hub, process: Client, tm
     files = {path.name: path.read_bytes() for path in (tmp_path / "dinov2").iterdir()}
     hub.put("facebook/dinov2-small", {**files, "README.md": b"---\nlicense: apache-2.0\n---\n"})
     for said in (1, 0):
-        log = process.call("load_encoder", "transformers:facebook/dinov2-small")["log"]
+        log = process.call("load_encoder", "transformers:facebook/dinov2-small", cache_dir=str(tmp_path / "cache"))[
+            "log"
+        ]
         assert sum("publisher's licence: apache-2.0" in line for line in log) == said
 
 

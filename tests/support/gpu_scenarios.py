@@ -192,7 +192,7 @@ def write_inputs():
     for number, image in enumerate(images):
         image.save(f"frames/clip/{number}.png")
     write_video("clip.mp4", map(np.asarray, images), fps=25)
-    make_tiny_net(depth=2, levels=(0,)).save_pretrained("tiny")
+    make_tiny_net(depth=2, levels=(0,), patch_size=8).save_pretrained("tiny")
 
 
 def main(tools, work, *names):

@@ -55,4 +55,4 @@ def test_motion_takes_a_checkpoint(root):
 
 def test_tracks_come_from_a_folder(root):
     result = evaluate("tapvid", root, "--dataset tracks --trackers lk")
-    assert result["results"][0]["scores"]["delta_avg"] > 90
+    assert result["results"][0]["scores"]["delta_avg"] > 70

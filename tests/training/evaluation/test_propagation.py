@@ -576,7 +576,7 @@ def test_command_writes_results_and_table(net, davis, tmp_path):
 @pytest.mark.parametrize(
     ("changed", "wanted"),
     [
-        (["--dataset", "kitti"], "--dataset must be one of davis, vip, jhmdb, got 'kitti'"),
+        (["--dataset", "kitti"], "davis, vip, jhmdb, folder, got 'kitti'"),
         (["--protocol", "crw"], "protocol 'crw'"),
         (["--set", "top=3"], "'top'"),
         (["--features", "deep"], "features must be one of teacher, student, backward"),
