@@ -172,17 +172,14 @@ def propagate(
         bool, Option("--binary-masks", help="Read --mask as one object, white on black, with soft edges.")
     ] = False,
     keyframes: Annotated[
-        int | None,
+        int,
         Option(
             max=opt.MAX_COUNT,
-            help="Run the encoder on every N-th frame, and carry the masks to the others by optical flow.",
-            show_default="3; with --protocol, 1",
+            help="Run the encoder on every N-th frame, and carry the masks to the others by optical flow. That is "
+            "faster, but misses parts that move quickly.",
         ),
-    ] = None,
-    protocol: Annotated[
-        str | None,
-        Option(help="Published settings of label propagation: dino or cropmae.", show_default="dino, on keyframes"),
-    ] = None,
+    ] = 1,
+    protocol: Annotated[str, Option(help="Label propagation protocol: dino or cropmae.")] = DEFAULT_PROTOCOL,
     features: Annotated[
         str, Option(help="Features to match: teacher, student, or backward (refined by the dynamics).")
     ] = "teacher",
@@ -201,8 +198,8 @@ def propagate(
 ) -> None:
     """Propagate object masks from one frame through a video.
 
-    This is semi-supervised video object segmentation by nearest neighbours in feature space. On a CPU it takes a
-    second or two per frame; --size 224 is about three times faster, with coarser masks.
+    This is semi-supervised video object segmentation by nearest neighbours in feature space. On a CPU it takes seconds
+    per frame; --size 224 is about three times faster, with coarser masks.
 
     Examples:
       midway-hub propagate clip.mp4 --mask first.png
@@ -214,7 +211,7 @@ def propagate(
     from midway_hub.media.outputs import check_places
     from midway_hub.visualization.labels import LabelLook
 
-    find_protocol(protocol or DEFAULT_PROTOCOL)  # refuses an unknown one before the model is loaded
+    find_protocol(protocol)  # refuses an unknown one before the model is loaded
     check_places([mask], [out])
     options = PropagateOptions(mask, binary_masks, protocol, features, layer, opt.size_value(size), keyframes)  # type: ignore[arg-type]
     look = LabelLook(opacity=opacity, legend=legend)
@@ -222,10 +219,7 @@ def propagate(
         name, net = runtime.load_or_default(model, fallback=DEFAULT_MODEL)
         with console.step_bars() as bars:
             facts = write_objects(predict_propagated(net, clip, options), clip, out, look, fps=fps, progress=bars)
-        facts |= {
-            "protocol": options.resolve_protocol(net, clip).name,
-            "keyframes": options.resolve_keyframes(net, clip),
-        }
+        facts |= {"protocol": options.resolve_protocol(net, clip).name, "keyframes": keyframes}
     show({"model": name, **facts}, as_json=as_json)
 
 

@@ -353,7 +353,7 @@ def write_propagated(
     check_places([labels], [out])
     options = masks.PropagateOptions(labels, binary_masks)
     with VideoClip.open(source, Reading(every, start, reader=reader, stretch=stretch)) as clip:
-        results = masks.propagate_mask(encode, clip, options, protocol, interval=1, device=device, model="")
+        results = masks.propagate_mask(encode, clip, options, protocol, device=device, model="")
         return {
             **writers.write_objects(results, clip, out, look, fps=fps, progress=progress),
             "protocol": protocol.name,

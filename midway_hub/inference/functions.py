@@ -11,6 +11,7 @@ import numpy as np
 
 from midway_hub._progress import Progress
 from midway_hub.analysis.propagation import FeatureSource
+from midway_hub.analysis.propagation_protocols import DEFAULT_PROTOCOL
 from midway_hub.analysis.tracking import Method, TrackOptions, WhenLost
 from midway_hub.inference import features as feature_task
 from midway_hub.inference import flow as flow_task
@@ -314,8 +315,8 @@ def propagate(
     model: Model = None,
     size: Size = None,
     binary_masks: bool = False,
-    keyframes: int | None = None,
-    protocol: str | None = None,
+    keyframes: int = 1,
+    protocol: str = DEFAULT_PROTOCOL,
     features: FeatureSource = "teacher",
     layer: int = -1,
     device: Device = None,
@@ -341,8 +342,8 @@ def propagate(
         size: Short side of the network's input in pixels, or `"original"`; default: the protocol's, 480.
         binary_masks: Read the mask as one object, white on black, even if it has soft edges.
         keyframes: Run the encoder on every N-th frame and at cuts, and carry the masks to the other frames by optical
-            flow. Default: 3; with a `protocol`, 1.
-        protocol: Published settings of label propagation: `"dino"` or `"cropmae"`. Default: DINO's, on keyframes.
+            flow. That is faster, but misses parts that move quickly.
+        protocol: The settings of label propagation: `"dino"` or `"cropmae"`.
         features: What is matched: `"teacher"`, `"student"`, or `"backward"` (refined by the dynamics).
         layer: Encoder block from 0, or level of backward features; -1 is the last.
 

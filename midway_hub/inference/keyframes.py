@@ -43,16 +43,13 @@ K = TypeVar("K")
 T = TypeVar("T")
 
 
-def keyframe_interval(
-    net: MidwayNetwork, keyframes: int | None = None, *, every: int = 1, default: int = DEFAULT_INTERVAL
-) -> int:
+def keyframe_interval(net: MidwayNetwork, keyframes: int | None = None, *, every: int = 1) -> int:
     """Choose how many frames lie from one keyframe to the next.
 
     Args:
         net: The network that segments.
-        keyframes: The user's choice; None: `default`, or 1 for a tiny encoder.
+        keyframes: The user's choice; None: `DEFAULT_INTERVAL` frames of the video, or 1 for a tiny encoder.
         every: The stride at which the video is read.
-        default: In frames of the video.
 
     Returns:
         The interval in frames that are read; 1 runs the encoder on every frame.
@@ -61,7 +58,7 @@ def keyframe_interval(
         ValueError: `keyframes` is not a positive integer.
     """
     if keyframes is None:
-        return max(1, default // max(every, 1)) if net.config.embed_dim >= MIN_ENCODER_WIDTH else 1
+        return max(1, DEFAULT_INTERVAL // max(every, 1)) if net.config.embed_dim >= MIN_ENCODER_WIDTH else 1
     check_integer("keyframes", keyframes, minimum=1)
     return int(keyframes)
 

@@ -75,8 +75,8 @@ class Track(Network, total=False):
 
 class Propagate(Network, total=False):
     binary_masks: bool
-    keyframes: int | None
-    protocol: str | None
+    keyframes: int
+    protocol: str
     features: FeatureSource
     layer: int
 

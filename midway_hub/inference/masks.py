@@ -16,16 +16,14 @@ from midway_hub.analysis.propagation_protocols import (
     adjusted,
     find_protocol,
 )
-from midway_hub.inference.keyframes import keyframe_interval, propagate_by_keyframes
+from midway_hub.inference.keyframes import propagate_by_keyframes
 from midway_hub.inference.loading import model_name
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.sizes import Size, short_side
-from midway_hub.media.clip import Clip, with_frames
+from midway_hub.media.clip import Clip, check_integer, with_frames
 from midway_hub.media.labels import object_ids, object_numbers
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.visualization.labels import Objects
-
-KEYFRAME_INTERVAL = 3  # frames
 
 
 @dataclass(frozen=True)
@@ -34,33 +32,30 @@ class PropagateOptions:
 
     mask: Any
     binary_masks: bool = False
-    protocol: str | None = None
+    protocol: str = DEFAULT_PROTOCOL
     features: FeatureSource = "teacher"
     layer: int = -1
     size: Size = None
-    keyframes: int | None = None
+    keyframes: int = 1
+
+    def __post_init__(self) -> None:
+        check_integer("keyframes", self.keyframes, minimum=1)
 
     def resolve_protocol(self, net: MidwayNetwork, clip: Clip) -> PropagationProtocol:
         """Return the protocol, with `size` rounded down to whole patches in place of its own."""
-        protocol = find_protocol(DEFAULT_PROTOCOL if self.protocol is None else self.protocol)
+        protocol = find_protocol(self.protocol)
         if self.size is None:
             return protocol
         patch = net.config.patch_size
         side = max((short_side(self.size) or min(clip.size)) // patch, 1) * patch
         return replace(adjusted(protocol, {"size": f"short:{side}"}), size=FrameSize("short", side, patch))
 
-    def resolve_keyframes(self, net: MidwayNetwork, clip: Clip) -> int:
-        """Return the interval between keyframes. By default, a protocol that was named runs as it was published."""
-        default = KEYFRAME_INTERVAL if self.protocol is None else 1
-        return keyframe_interval(net, self.keyframes, every=clip.every, default=default)
-
 
 def predict_propagated(net: MidwayNetwork, clip: Clip, options: PropagateOptions) -> Iterator[SegmentationResult]:
     """Yield the objects of the first frame's mask in every frame; the errors are those of `propagate_mask`."""
     encode = network_features(net, options.features, layer=options.layer)
     protocol = options.resolve_protocol(net, clip)
-    interval = options.resolve_keyframes(net, clip)
-    return propagate_mask(encode, clip, options, protocol, interval=interval, device=net.device, model=model_name(net))
+    return propagate_mask(encode, clip, options, protocol, device=net.device, model=model_name(net))
 
 
 def propagate_mask(
@@ -69,11 +64,10 @@ def propagate_mask(
     options: PropagateOptions,
     protocol: PropagationProtocol,
     *,
-    interval: int,
     device: torch.device | str,
     model: str,
 ) -> Iterator[SegmentationResult]:
-    """Do as `predict_propagated` with any encoder function, protocol and interval of keyframes.
+    """Do as `predict_propagated` with any encoder function and protocol.
 
     Raises:
         ValueError: The mask has no objects, or another size than the frames; and as `object_ids`.
@@ -83,7 +77,9 @@ def propagate_mask(
     objects = Objects.of(object_numbers(first_labels, str(mask) if isinstance(mask, str | os.PathLike) else "the mask"))
     propagated = with_frames(
         clip,
-        lambda pixels: propagate_by_keyframes(encode, pixels, first_labels, protocol, interval=interval, device=device),
+        lambda pixels: propagate_by_keyframes(
+            encode, pixels, first_labels, protocol, interval=options.keyframes, device=device
+        ),
     )
     return (
         SegmentationResult(labels=labels, model=model, _head=objects, _source=frame, _has_time_axis=False)

@@ -5,7 +5,6 @@ import pytest
 import torch.nn.functional as F
 from PIL import Image
 
-from midway_hub import MidwayConfig
 from midway_hub.analysis.propagation_protocols import PROTOCOLS, FrameSize
 from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.masks import PropagateOptions, propagate_mask
@@ -26,18 +25,13 @@ def test_flow_carries_masks_between_keyframes(name):
         return F.avg_pool2d(frames, 4)
 
     protocol = replace(PROTOCOLS[name], size=FrameSize("exact", (64, 96)))
-    options = PropagateOptions(TRUTH[0].astype(np.uint8) * 7)
-    results = propagate_mask(encode, open_clip(FRAMES), options, protocol, interval=3, device="cpu", model="")
+    options = PropagateOptions(TRUTH[0].astype(np.uint8) * 7, keyframes=3)
+    results = propagate_mask(encode, open_clip(FRAMES), options, protocol, device="cpu", model="")
     masks = np.stack([result.mask("object 7") for result in results])
     assert len(encoded) == 4  # frames 0, 3, 6 and the last
     assert ((masks & TRUTH).sum((1, 2)) / (masks | TRUTH).sum((1, 2))).min() > 0.9
 
 
-@pytest.mark.parametrize(
-    ("options", "interval"), [({}, 3), ({"protocol": "dino"}, 1), ({"protocol": "dino", "keyframes": 2}, 2)]
-)
-def test_named_protocol_runs_as_published(options, interval):
-    class Network:
-        config = MidwayConfig()
-
-    assert PropagateOptions(TRUTH[0], **options).resolve_keyframes(Network(), open_clip(FRAMES)) == interval
+def test_keyframes_are_a_positive_number():
+    with pytest.raises(ValueError, match=r"keyframes.*got 0"):
+        PropagateOptions(TRUTH[0], keyframes=0)

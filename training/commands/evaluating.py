@@ -280,7 +280,7 @@ def propagation(
         typer.Option("--set", "-s", help="Override protocol parameters: -s top_k=10 -s size=short:240."),
     ] = None,
     keyframes: Annotated[
-        int, typer.Option(help="Encode every N-th frame, as `midway-hub propagate` does. The protocols use 1.")
+        int, typer.Option(help="Encode every N-th frame, as for `midway-hub propagate`. The protocols use 1.")
     ] = 1,
     *,
     place: Place,
