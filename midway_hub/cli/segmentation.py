@@ -172,13 +172,14 @@ def propagate(
         bool, Option("--binary-masks", help="Read --mask as one object, white on black, with soft edges.")
     ] = False,
     keyframes: Annotated[
-        int,
+        int | None,
         Option(
             max=opt.MAX_COUNT,
-            help="Run the encoder on every N-th frame, and carry the masks to the others by optical flow. That is "
-            "faster, but misses parts that move quickly.",
+            help="Run the encoder on at least every N-th frame, and carry the masks to the others by optical flow. "
+            "1 is the published protocol.",
+            show_default="4",
         ),
-    ] = 1,
+    ] = None,
     protocol: Annotated[str, Option(help="Label propagation protocol: dino or cropmae.")] = DEFAULT_PROTOCOL,
     features: Annotated[
         str, Option(help="Features to match: teacher, student, or backward (refined by the dynamics).")
@@ -198,8 +199,8 @@ def propagate(
 ) -> None:
     """Propagate object masks from one frame through a video.
 
-    This is semi-supervised video object segmentation by nearest neighbours in feature space. On a CPU it takes seconds
-    per frame; --size 224 is about three times faster, with coarser masks.
+    This is semi-supervised video object segmentation by nearest neighbours in feature space. On a CPU it takes about a
+    second per frame; --size 224 is about three times faster, with coarser masks.
 
     Examples:
       midway-hub propagate clip.mp4 --mask first.png
@@ -219,7 +220,8 @@ def propagate(
         name, net = runtime.load_or_default(model, fallback=DEFAULT_MODEL)
         with console.step_bars() as bars:
             facts = write_objects(predict_propagated(net, clip, options), clip, out, look, fps=fps, progress=bars)
-        facts |= {"protocol": options.resolve_protocol(net, clip).name, "keyframes": keyframes}
+        facts["protocol"] = options.resolve_protocol(net, clip).name
+        facts["keyframes"] = options.resolve_keyframes(net, clip)
     show({"model": name, **facts}, as_json=as_json)
 
 

@@ -315,7 +315,7 @@ def propagate(
     model: Model = None,
     size: Size = None,
     binary_masks: bool = False,
-    keyframes: int = 1,
+    keyframes: int | None = None,
     protocol: str = DEFAULT_PROTOCOL,
     features: FeatureSource = "teacher",
     layer: int = -1,
@@ -341,8 +341,9 @@ def propagate(
         model: A checkpoint, an encoder such as `"dinov2_base"`, or a loaded `MidwayNetwork`; default: as for `segment`.
         size: Short side of the network's input in pixels, or `"original"`; default: the protocol's, 480.
         binary_masks: Read the mask as one object, white on black, even if it has soft edges.
-        keyframes: Run the encoder on every N-th frame and at cuts, and carry the masks to the other frames by optical
-            flow. That is faster, but misses parts that move quickly.
+        keyframes: Run the encoder on every N-th frame, at cuts and while an object changes quickly, and carry the masks
+            to the other frames by optical flow. 1 is the published protocol. Default: 4 for a video, but 1 for separate
+            images and for a tiny encoder.
         protocol: The settings of label propagation: `"dino"` or `"cropmae"`.
         features: What is matched: `"teacher"`, `"student"`, or `"backward"` (refined by the dynamics).
         layer: Encoder block from 0, or level of backward features; -1 is the last.

@@ -18,23 +18,25 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub._memory import release_free_memory
-from midway_hub.analysis.propagation import Encoder, SoftLabels, propagate_soft_labels
+from midway_hub.analysis.propagation import Encoder, SoftLabels, propagate_labels, propagate_soft_labels
 from midway_hub.analysis.propagation_protocols import PropagationProtocol
 from midway_hub.inference.labels import Labelling, SegmentOptions, restore_labelling, segment_frame
 from midway_hub.inference.reliability import is_unreliable
 from midway_hub.inference.sizes import of_one_size
-from midway_hub.media.clip import check_integer
+from midway_hub.media.clip import Clip, VideoClip, check_integer
 from midway_hub.models.layers.flow import resize_flow, resized, warp
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import Geometry, load_frame
 from midway_hub.registry import FLOW_MODEL
 
 DEFAULT_INTERVAL = 5  # frames from one keyframe to the next
+PROPAGATION_INTERVAL = 4  # the same for propagation, at most
 MIN_ENCODER_WIDTH = 384  # ViT-S; a smaller encoder costs no more than the flow
 FLOW_SIDE = 128  # short side in pixels at which flow is estimated
 SCORE_SIDE = 192  # short side in pixels at which scores are carried, at most; about twice that of the heads
 INVERSION_STEPS = 2  # fixed-point iterations that turn forward flow into backward flow
 MATCH_TOLERANCE = 0.2  # difference of normalised pixels at which a keyframe's weight falls by a factor of e
+MAX_OBJECT_ERROR = 0.45  # mean difference of normalised pixels along the flow from which it has lost an object
 
 Blend = Callable[[Tensor, Tensor], Tensor]
 """Maps the scores (1, K, h, w) of two keyframes to those of a frame between them."""
@@ -43,12 +45,14 @@ K = TypeVar("K")
 T = TypeVar("T")
 
 
-def keyframe_interval(net: MidwayNetwork, keyframes: int | None = None, *, every: int = 1) -> int:
+def keyframe_interval(
+    net: MidwayNetwork, keyframes: int | None = None, *, every: int = 1, default: int = DEFAULT_INTERVAL
+) -> int:
     """Choose how many frames lie from one keyframe to the next.
 
     Args:
-        net: The network that segments.
-        keyframes: The user's choice; None: `DEFAULT_INTERVAL` frames of the video, or 1 for a tiny encoder.
+        net: The network whose encoder runs on the keyframes.
+        keyframes: The user's choice; None: `default` frames of the video, or 1 for a tiny encoder.
         every: The stride at which the video is read.
 
     Returns:
@@ -58,9 +62,16 @@ def keyframe_interval(net: MidwayNetwork, keyframes: int | None = None, *, every
         ValueError: `keyframes` is not a positive integer.
     """
     if keyframes is None:
-        return max(1, DEFAULT_INTERVAL // max(every, 1)) if net.config.embed_dim >= MIN_ENCODER_WIDTH else 1
+        return max(1, default // max(every, 1)) if net.config.embed_dim >= MIN_ENCODER_WIDTH else 1
     check_integer("keyframes", keyframes, minimum=1)
     return int(keyframes)
+
+
+def clip_keyframes(net: MidwayNetwork, clip: Clip, keyframes: int | None, default: int = DEFAULT_INTERVAL) -> int:
+    """Do as `keyframe_interval` for a clip. Separate images may be unrelated, so by default each is a keyframe."""
+    if keyframes is None and not isinstance(clip, VideoClip):
+        return 1
+    return keyframe_interval(net, keyframes, every=clip.every, default=default)
 
 
 def segment_frames(net: MidwayNetwork, frames: Iterable[Any], options: SegmentOptions) -> Iterator[Labelling]:
@@ -141,16 +152,29 @@ def propagate_by_keyframes(
     interval: int,
     device: torch.device | str = "cpu",
 ) -> Iterator[np.ndarray]:
-    """Do as `propagate_labels`, on every `interval`-th frame and at cuts; an interval of 1 is the protocol itself."""
-    propagate = partial(propagate_soft_labels, encode, first_labels=first_labels, protocol=protocol, device=device)
+    """Do as `propagate_labels` on keyframes, at most `interval` apart; an interval of 1 is the protocol itself.
+
+    Keyframes are closer together at cuts, and while the flow loses an object, as when a body turns quickly.
+    """
     if interval == 1:
-        return (soft.labels() for soft in propagate(frames))
+        return propagate_labels(encode, frames, first_labels, protocol, device=device)
 
     def between(start: SoftLabels, end: SoftLabels, blend: Blend) -> SoftLabels:
         size = _reduced(start.size, SCORE_SIDE)
         return replace(end, maps=blend(start.scores(size), end.scores(size))[0], normalise=False)
 
-    return (soft.labels() for soft in _interpolated(frames, interval, torch.device(device), propagate, between))
+    propagate = partial(propagate_soft_labels, encode, first_labels=first_labels, protocol=protocol, device=device)
+    results = _interpolated(frames, interval, torch.device(device), propagate, between, _follows_objects)
+    return (soft.labels() for soft in results)
+
+
+def _follows_objects(start: SoftLabels, span: Sequence[_Step]) -> bool:
+    """Return whether the flow leads every object of a keyframe to pixels like its own at the end of a span."""
+    source = span[0].pixels
+    flow = _chained([step.flow for step in span[1:] if step.flow is not None])
+    errors = (warp(span[-1].pixels, flow, outside="border") - source).abs().mean(1).flatten()
+    objects = start.scores((source.shape[-2], source.shape[-1])).argmax(1).flatten()
+    return bool((objects.bincount(errors) <= MAX_OBJECT_ERROR * objects.bincount()).all())
 
 
 def _interpolated(
@@ -159,16 +183,23 @@ def _interpolated(
     device: torch.device,
     compute: Callable[[Iterator[Tensor]], Iterable[K]],
     between: Callable[[K, K, Blend], T],
+    can_bridge: Callable[[K, Sequence[_Step]], bool] = lambda start, span: True,
 ) -> Iterator[K | T]:
-    """Yield a result per frame: `compute` maps the keyframes to theirs, and `between` makes the others from two."""
+    """Yield a result per frame.
+
+    Args:
+        compute: Maps the keyframes to their results, and yields each before it reads the next keyframe.
+        between: Makes the result of another frame from those of the keyframes around it.
+        can_bridge: Given a keyframe's result and steps from it, whether the frames inside that span can be made so.
+    """
     spans: deque[list[_Step]] = deque()
+    start: Any = None
 
     def keyframes() -> Iterator[Tensor]:
-        for frame, span in _spans(_steps(frames, device), interval):
+        for frame, span in _spans(_steps(frames, device), interval, lambda span: can_bridge(start, span)):
             spans.append(span)
             yield frame
 
-    start: Any = None
     for end in compute(keyframes()):
         span = spans.popleft()
         for position in range(1, len(span) - 1):
@@ -177,16 +208,17 @@ def _interpolated(
         start = end
 
 
-def _spans(steps: Iterable[tuple[Tensor, _Step]], interval: int) -> Iterator[tuple[Tensor, list[_Step]]]:
+def _spans(
+    steps: Iterable[tuple[Tensor, _Step]], interval: int, can_bridge: Callable[[Sequence[_Step]], bool]
+) -> Iterator[tuple[Tensor, list[_Step]]]:
     """Yield every keyframe with the steps from the previous keyframe to it; after a cut, with its own step alone."""
     span: list[_Step] = []
     latest = torch.empty(0)  # the frame of the span's last step
     for frame, step in steps:
-        if step.flow is None:
-            if len(span) > 1:
-                yield latest, span
-            span = []
-        span = [*span, step]
+        if len(span) > 1 and (step.flow is None or not can_bridge([*span, step])):
+            yield latest, span
+            span = span[-1:]
+        span = [step] if step.flow is None else [*span, step]
         latest = frame.clone()  # the caller may reuse its buffer
         if step.flow is None or len(span) > interval:
             yield latest, span

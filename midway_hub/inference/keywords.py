@@ -75,7 +75,7 @@ class Track(Network, total=False):
 
 class Propagate(Network, total=False):
     binary_masks: bool
-    keyframes: int
+    keyframes: int | None
     protocol: str
     features: FeatureSource
     layer: int

@@ -16,7 +16,7 @@ from midway_hub.analysis.propagation_protocols import (
     adjusted,
     find_protocol,
 )
-from midway_hub.inference.keyframes import propagate_by_keyframes
+from midway_hub.inference.keyframes import PROPAGATION_INTERVAL, clip_keyframes, propagate_by_keyframes
 from midway_hub.inference.loading import model_name
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.sizes import Size, short_side
@@ -36,10 +36,15 @@ class PropagateOptions:
     features: FeatureSource = "teacher"
     layer: int = -1
     size: Size = None
-    keyframes: int = 1
+    keyframes: int | None = None
 
     def __post_init__(self) -> None:
-        check_integer("keyframes", self.keyframes, minimum=1)
+        if self.keyframes is not None:
+            check_integer("keyframes", self.keyframes, minimum=1)
+
+    def resolve_keyframes(self, net: MidwayNetwork, clip: Clip) -> int:
+        """Return the largest interval between keyframes."""
+        return clip_keyframes(net, clip, self.keyframes, PROPAGATION_INTERVAL)
 
     def resolve_protocol(self, net: MidwayNetwork, clip: Clip) -> PropagationProtocol:
         """Return the protocol, with `size` rounded down to whole patches in place of its own."""
@@ -55,6 +60,7 @@ def predict_propagated(net: MidwayNetwork, clip: Clip, options: PropagateOptions
     """Yield the objects of the first frame's mask in every frame; the errors are those of `propagate_mask`."""
     encode = network_features(net, options.features, layer=options.layer)
     protocol = options.resolve_protocol(net, clip)
+    options = replace(options, keyframes=options.resolve_keyframes(net, clip))
     return propagate_mask(encode, clip, options, protocol, device=net.device, model=model_name(net))
 
 
@@ -67,7 +73,7 @@ def propagate_mask(
     device: torch.device | str,
     model: str,
 ) -> Iterator[SegmentationResult]:
-    """Do as `predict_propagated` with any encoder function and protocol.
+    """Do as `predict_propagated` with any encoder function and protocol; by default, on every frame.
 
     Raises:
         ValueError: The mask has no objects, or another size than the frames; and as `object_ids`.
@@ -78,7 +84,7 @@ def propagate_mask(
     propagated = with_frames(
         clip,
         lambda pixels: propagate_by_keyframes(
-            encode, pixels, first_labels, protocol, interval=options.keyframes, device=device
+            encode, pixels, first_labels, protocol, interval=options.keyframes or 1, device=device
         ),
     )
     return (

@@ -6,22 +6,15 @@ from pathlib import Path
 
 from midway_hub._progress import Progress
 from midway_hub.inference.inputs import open_source
-from midway_hub.inference.keyframes import keyframe_interval, segment_frames
+from midway_hub.inference.keyframes import clip_keyframes, segment_frames
 from midway_hub.inference.labels import SegmentOptions
 from midway_hub.inference.loading import model_name
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.writers import Facts, write_label_image, write_label_video
-from midway_hub.media.clip import Clip, Reading, VideoClip, with_frames
+from midway_hub.media.clip import Clip, Reading, with_frames
 from midway_hub.media.sources import Source
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.visualization.labels import Classes, LabelLook
-
-
-def clip_keyframes(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> int:
-    """Return the interval between keyframes. Separate images may be unrelated, so by default each is a keyframe."""
-    if options.keyframes is None and not isinstance(clip, VideoClip):
-        return 1
-    return keyframe_interval(net, options.keyframes, every=clip.every)
 
 
 def predict(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Iterator[SegmentationResult]:
@@ -29,7 +22,7 @@ def predict(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Iterator
     net.require_segmentation_head()
     head = net.segmentation_head.config
     classes = Classes(head.classes, head.palette)
-    options = replace(options, keyframes=clip_keyframes(net, clip, options))
+    options = replace(options, keyframes=clip_keyframes(net, clip, options.keyframes))
     return (
         SegmentationResult(
             labels=labels,
@@ -62,4 +55,4 @@ def write_segmentation(
         facts = write_label_video(
             predict(net, clip, options), clip, out, look, labels_out=labels_out, progress=progress
         )
-        return {**facts, "keyframes": clip_keyframes(net, clip, options)}
+        return {**facts, "keyframes": clip_keyframes(net, clip, options.keyframes)}
