@@ -8,13 +8,13 @@ from typer import Option
 from midway_hub import _console as console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
-from midway_hub.registry import DEFAULT_MODEL
+from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL, RegisteredName
 
 
 def adapt_flow(
     video: opt.Video,
     out: Annotated[Path, opt.out_option("New or empty folder for the checkpoint.")] = Path("adapted"),
-    model: opt.Model = DEFAULT_MODEL,
+    model: opt.Model = FLOW_MODEL,
     minutes: Annotated[float, Option(help="Training time. Ctrl+C stops early and keeps the best weights.")] = 3.0,
     steps: Annotated[int | None, Option(max=opt.MAX_COUNT, help="Train for this many steps instead.")] = None,
     lr: Annotated[float, Option(help="Learning rate.")] = 5e-5,
@@ -33,7 +33,7 @@ def adapt_flow(
     """Finetune a flow head on your video, without ground truth.
 
     Trains with a photometric loss. A fifth of the frame pairs is held out, and the weights are saved only if the error
-    on these pairs falls.
+    on these pairs falls. On ordinary footage this does not lower the true error.
 
     Examples:
       midway-hub adapt-flow clip.mp4 -o adapted
@@ -79,7 +79,7 @@ def adapt_flow(
 def fit_video(
     video: opt.Video,
     out: Annotated[Path, opt.out_option("Folder for the motion field.")] = Path("fitted"),
-    flow: opt.FlowEstimator = DEFAULT_MODEL,
+    flow: opt.FlowEstimator = FLOW_MODEL,
     steps: Annotated[int, Option(max=opt.MAX_COUNT, help="Optimisation steps.")] = 4000,
     seed: opt.Seed = 0,
     frames: Annotated[
@@ -97,19 +97,26 @@ def fit_video(
     runtime: opt.Runtime,
     as_json: opt.Json = False,
 ) -> None:
-    """Fit a motion field to a short video, to track through occlusions.
+    """Fit a motion field to a short video, and track points with it.
 
-    Follows OmniMotion. preview.mp4 in the output folder shows the current state. Run the command again to resume.
+    A reduced form of OmniMotion; on real videos, `midway-hub track` is faster and more accurate. preview.mp4 in the
+    output folder shows the current state. Run the command again to resume.
 
     Examples:
       midway-hub fit-video clip.mp4 -o fitted
       midway-hub track clip.mp4 --from fitted
     """
     from midway_hub import fitting
+    from midway_hub.fitting.video import is_fitted_with
 
     (source,) = opt.fetched([video])
     side = opt.short_side(size) or opt.original_side(source, reading.reader)
     net = runtime.estimator(flow)
+    if isinstance(flow, RegisteredName) and out.is_dir():
+        former = runtime.estimator(DEFAULT_MODEL)  # the default of earlier releases, whose fits must resume
+        if is_fitted_with(out, former):
+            flow = DEFAULT_MODEL
+            net = former
     settings = fitting.FitSettings(steps=steps, seed=seed)
     with console.step_bars() as bars:
         facts = fitting.fit_video(

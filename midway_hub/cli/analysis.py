@@ -7,6 +7,7 @@ from typer import Argument, Option
 
 from midway_hub import _console as console
 from midway_hub.cli import options as opt
+from midway_hub.cli.features import SmallModel, load_or_small
 from midway_hub.cli.results import show
 from midway_hub.registry import DEFAULT_MODEL
 
@@ -165,7 +166,7 @@ def pca(
 def trajectories(
     video: opt.Video,
     out: OutputImage = Path("trajectories.png"),
-    model: opt.Model = DEFAULT_MODEL,
+    model: SmallModel = None,
     size: opt.Size = None,
     *,
     frames: opt.Frames,
@@ -177,12 +178,12 @@ def trajectories(
     For each level, shows the first two principal components and the distances between all time steps.
 
     Examples:
-      midway-hub trajectories clip.mp4
+      midway-hub trajectories clip.mp4 -m midway_dinov2_v2
     """
     from midway_hub.inference.pictures import write_trajectories
 
     side = opt.short_side(size)
-    net = runtime.load(model)
+    model, net = load_or_small(runtime, model)
     with console.step_bars() as bars:
         facts = write_trajectories(net, opt.fetched([video])[0], out, size=side, progress=bars, **vars(frames))
     if as_json:

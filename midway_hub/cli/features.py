@@ -15,7 +15,7 @@ MAX_MINUTES = 90  # a longer extraction is stated in hours
 
 Output = Annotated[Path, opt.out_option("Output folder. For a single input, also a .npy or .npz file.")]
 Encoder = Annotated[str | None, opt.model_option(opt.ANY_ENCODER, default=DEFAULT_MODEL)]
-Model = Annotated[str | None, opt.model_option(default=DEFAULT_MODEL)]
+SmallModel = Annotated[str | None, opt.model_option(default=DEFAULT_MODEL)]
 
 
 def embed(
@@ -163,7 +163,7 @@ def features(
 def motion(
     inputs: opt.Inputs,
     out: Output = Path("motion"),
-    model: Model = None,
+    model: SmallModel = None,
     format: Annotated[
         str, Option(help="File format: safetensors, npz or parquet.", rich_help_panel=opt.OUTPUT_PANEL)
     ] = "safetensors",

@@ -11,8 +11,8 @@ from typer import Argument, Option
 
 from midway_hub import _console as console
 from midway_hub.cli import options as opt
-from midway_hub.cli.features import Encoder, load_or_small
 from midway_hub.cli.results import counted
+from midway_hub.registry import DEFAULT_MODEL
 
 MAX_RESULTS = 300  # rows of the image of search results; a JPEG is at most 65,535 pixels high
 MAX_ROWS = 12  # of the table of removed videos
@@ -26,7 +26,7 @@ def index(
     out: Annotated[Path, opt.out_option("Folder of the index. New videos are added to an existing one.")] = Path(
         "index"
     ),
-    model: Encoder = None,
+    model: opt.BestEncoder = None,
     length: Annotated[float, Option(help="Length of a moment in seconds.")] = 2.0,
     step: Annotated[float, Option(help="Seconds between the starts of consecutive moments.")] = 1.0,
     frame_interval: Annotated[
@@ -48,17 +48,15 @@ def index(
     --model, it continues with the model that the index was built with.
 
     Examples:
-      midway-hub index videos/ -m midway_dinov2_v2
+      midway-hub index videos/
     """
     from midway_hub.retrieval.search import MomentIndex, WindowSettings, build_index
 
     windows = WindowSettings(length, step, frame_interval)
     side = opt.short_side(size)
     files = opt.fetched(inputs)
-    if model is None and not overwrite:
-        with suppress(OSError, ValueError):  # a new index, or a damaged one, which is rebuilt
-            model = MomentIndex.open(out).about["model"]
-    name, net = load_or_small(runtime, model)
+    resumed = _load_recorded(runtime, out) if model is None and not overwrite else None
+    name, net = resumed or runtime.load_or_default(model, fallback=DEFAULT_MODEL)
 
     with console.extraction_bars() as progress:
         result = build_index(
@@ -91,6 +89,20 @@ def index(
             console.error(f"{item['video']}: {item['reason']}")
     if failed:
         raise typer.Exit(1)
+
+
+def _load_recorded(runtime: opt.Runtime, folder: Path) -> tuple[str, Any] | None:
+    """Return the name and network that an index was started with, if they are known."""
+    from midway_hub.inference.jobs.records import recorded_request
+    from midway_hub.retrieval.search import RECORD, MomentIndex
+
+    name = None
+    with suppress(OSError, ValueError):  # a new or unfinished index, or a damaged one, which is rebuilt
+        name = MomentIndex.open(folder).about["model"]
+    if name is not None:
+        return name, runtime.load(name)
+    digest = recorded_request(folder, RECORD).get("network_sha256")
+    return None if digest is None else runtime.load_matching(digest, [DEFAULT_MODEL])
 
 
 def search(

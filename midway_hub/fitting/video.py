@@ -41,6 +41,7 @@ PREVIEW = "preview.mp4"
 REFIT_ADVICE = "delete the folder and fit the video again"
 MIN_FRAMES = 3
 MAX_FRAMES = 200
+DEFAULT_SIZE = 96  # short side in pixels of the fitted frames
 
 
 # Optimisation (OmniMotion, section 4.2 and appendix)
@@ -383,7 +384,7 @@ def fit_video(
     start: int = 0,
     every: int = 1,
     frames: int = 48,
-    size: int = 96,
+    size: int = DEFAULT_SIZE,
     reader: str = "auto",
     stretch: bool = False,
     progress: Progress = no_progress,
@@ -416,7 +417,7 @@ def fit_frames(
     out: str | Path,
     *,
     settings: FitSettings = DEFAULT_SETTINGS,
-    size: int = 96,
+    size: int = DEFAULT_SIZE,
     about: dict[str, Any] | None = None,
     times: np.ndarray | None = None,
     progress: Progress = no_progress,
@@ -524,6 +525,12 @@ def _write_or_check_record(folder: Path, settings: FitSettings, about: dict[str,
             f"{folder} was fitted with different settings: {differences}. Use another folder, or the original options "
             "to resume"
         )
+
+
+def is_fitted_with(folder: Path, flow: MidwayNetwork | FlowPeer) -> bool:
+    """Return whether a folder contains a fit, finished or not, to the flow of an estimator."""
+    record = folder / RECORD
+    return record.is_file() and read_json(record, REFIT_ADVICE).get("flow") == _describe_estimator(flow)
 
 
 def _describe_estimator(flow: MidwayNetwork | FlowPeer) -> Any:

@@ -79,7 +79,7 @@ def test_a_named_model_is_never_replaced(requested):
     assert requested == [BEST_MODEL]
 
 
-@pytest.mark.parametrize("line", ["features a.png", "motion a.png b.png"])
+@pytest.mark.parametrize("line", ["features a.png", "motion a.png b.png", "trajectories frames --size 32"])
 def test_extraction_keeps_its_model_and_names_the_better_one(requested, line):
     facts, notes = run(line)
     assert (facts["model"], requested) == (DEFAULT_MODEL, [DEFAULT_MODEL])
@@ -94,7 +94,25 @@ def test_other_folders_continue_with_their_model_too(requested, line):
     assert BEST_MODEL not in requested
 
 
-@pytest.mark.parametrize("command", ["export", "live", "adapt-flow", "trajectories", "segment-motion"])
+def test_an_unfinished_index_continues_with_the_former_default(requested):
+    line = "index frames --length 0.04 --frame-interval 0.04 --size 32"
+    assert run(line)[0]["model"] == DEFAULT_MODEL
+    assert requested == [BEST_MODEL, DEFAULT_MODEL]
+    Path("index/windows.safetensors").unlink()
+    requested.clear()
+    assert run(line)[0]["new"] == 0
+    assert requested == [DEFAULT_MODEL]
+
+
+def test_a_fit_continues_with_the_former_default(requested):
+    line = "fit-video clip.mp4 --frames 3 --steps 1 --size 32"
+    assert run(f"{line} -o new")[0]["model"] == FLOW_MODEL
+    run(f"{line} --flow {DEFAULT_MODEL}")
+    assert run(line)[0]["model"] == DEFAULT_MODEL
+    assert run_cli(*line.split(), "--flow", FLOW_MODEL).exit_code == 1
+
+
+@pytest.mark.parametrize("command", ["export", "live", "adapt-flow", "segment-motion"])
 def test_default_option_is_registered(command):
     parser = typer.main.get_command(app).commands[command]
 

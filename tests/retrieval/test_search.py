@@ -72,7 +72,7 @@ def world(tmp_path_factory) -> Path:
 @pytest.fixture(scope="module")
 def indexed(world, tmp_path_factory) -> Path:
     folder = tmp_path_factory.mktemp("indexed") / "index"
-    facts = told("index", world, "-o", folder, "--device", "cpu")
+    facts = told("index", world, "-o", folder, "-m", "midway_pico", "--device", "cpu")
     assert (facts["videos"], facts["moments"], facts["new"], facts["failed"]) == (18, 18, 18, [])
     return folder
 
@@ -349,7 +349,7 @@ def test_bad_input_is_a_sentence(world, indexed, tmp_path):
     (damaged / TABLE).write_bytes((indexed / TABLE).read_bytes()[:-9])
     clip, out = world / "tilt up-0.mp4", tmp_path / "out.png"
     for arguments, sentence in (
-        (("index", tmp_path / "empty", "-o", tmp_path / "i"), "contains no videos"),
+        (("index", tmp_path / "empty", "-o", tmp_path / "i", "-m", "midway_pico"), "contains no videos"),
         (("index", clip, "-o", indexed, "--step", 0.5), "step was 1.0, now 0.5"),
         (("index", clip, "-o", tmp_path / "i", "--apart", 3), "is too long for windows of 2 s"),
         (("search", indexed, "--like", f"{clip}@9", "-o", out), "there is no frame at 9.0 s; the video is 2.000 s"),

@@ -280,7 +280,7 @@ def propagation(
         typer.Option("--set", "-s", help="Override protocol parameters: -s top_k=10 -s size=short:240."),
     ] = None,
     keyframes: Annotated[
-        int, typer.Option(help="Encode every N-th frame, as for `midway-hub propagate`. The protocols use 1.")
+        int, typer.Option(help="As for `midway-hub propagate`, whose default is 4. The protocols use 1.")
     ] = 1,
     *,
     place: Place,
@@ -488,7 +488,8 @@ def tapvid(
         typer.Option(
             "--size",
             "--short-side",
-            help="Short side in pixels for track, dynamics and features. Default: original size (badja: 224).",
+            help="Short side in pixels for track, dynamics, features and fit. Default: original size (badja: 224; "
+            "fit: 96).",
         ),
     ] = None,
     draws: Annotated[int, typer.Option(help="Random directions per heatmap.")] = 8,
@@ -569,7 +570,8 @@ def _trackers(
     features: str | None,
 ) -> list[PointTracker]:
     """Return the trackers that each network supports, then baselines."""
-    from midway_hub.fitting import FitSettings
+    from midway_hub.fitting.video import DEFAULT_SIZE as FIT_SIZE
+    from midway_hub.fitting.video import FitSettings
     from midway_hub.training.evaluation import trackers
 
     if not kinds or set(kinds) - set(ALL_TRACKERS):
@@ -596,7 +598,9 @@ def _trackers(
                 found.append(trackers.FlowTracker(network, name=f"{prefix}flow"))
             elif kind == "fit":
                 fits, progress = None if out is None else out / "fits", measuring["progress"]
-                fit = trackers.FitTracker(network, FitSettings(), name=f"{prefix}fit", folder=fits, progress=progress)
+                size = short_side or FIT_SIZE
+                name = f"{prefix}fit"
+                fit = trackers.FitTracker(network, FitSettings(), name=name, size=size, folder=fits, progress=progress)
                 found.append(fit)
             elif kind in ("dynamics", "features"):
                 options = replace(rule, method="dynamics" if kind == "dynamics" else "similarity")
