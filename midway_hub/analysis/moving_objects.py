@@ -76,7 +76,8 @@ class Appearance:
     @torch.no_grad()
     def of(cls, net: MidwayNetwork, pixels: Tensor) -> Self:
         """Encode a normalised frame (1, 3, H, W), whose sides are multiples of the patch size."""
-        frame = net.encode_frame(pixels, heads=("features", "segmentation")[: 1 + net.has_segmentation_head])
+        heads = ("features", "segmentation") if net.has_segmentation_head else ("features",)
+        frame = net.encode_frame(pixels, heads=heads)
         features = net.encode(frame).last[0].float().cpu()
         features = F.normalize(features - features.mean((1, 2), keepdim=True), dim=0)
 

@@ -251,7 +251,7 @@ def segment_motion(
         Option(help="Its learning rate, with the same effect; use 1e-4 for large encoders.", show_default="0.002"),
     ] = None,
     seed: opt.Seed = 0,
-    size: Annotated[str | None, opt.size_option("280; 128 for a segmenter")] = None,
+    size: Annotated[str | None, opt.size_option("238; 128 for a segmenter")] = None,
     *,
     frames: opt.FrameRange,
     runtime: opt.Runtime,

@@ -402,7 +402,7 @@ def segment_motion(
         source: A clip; an iterator is read to its end.
         model: A checkpoint, an encoder or a loaded `MidwayNetwork`; default: as for `segment`. Or a motion segmenter,
             such as `"motion_segmenter_pico"`, which is adapted to the video as in Guess What Moves.
-        size: Short side of the network's input in pixels, or `"original"`; default: 280, and 128 for a segmenter.
+        size: Short side of the network's input in pixels, or `"original"`; default: 238, and 128 for a segmenter.
         flow: The flow estimator, as `model` of `flow`.
         steps: Steps of a segmenter's adaptation; default: 100. With `steps` or `lr`, the default model is the bundled
             segmenter, and any other checkpoint becomes a segmenter that is trained on this video alone.

@@ -28,7 +28,7 @@ from midway_hub.models.motion_segmenter import MotionSegmenter, is_segmenter
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.visualization.labels import MOVING, LabelLook
 
-ENCODER_SIDE = 280  # default short side in pixels of a network's input
+ENCODER_SIDE = 238  # default short side in pixels of a network's input
 FLOW_SIDE = 240  # short side in pixels at which the flow for the regression is estimated
 SEGMENTER_FLOW_SIDE = 160  # the same for a segmenter, whose masks are coarser
 NEIGHBOURS = (-1, 1)  # frames to which the flow for the regression leads
