@@ -29,7 +29,7 @@ FIRST_SNIPPET = next(block for block in blocks_of(ROOT / "README.md") if block.r
 
 TWO_STEPS = ["steps=2", "data.workers=0"]
 SHORTENED = {
-    "midway-hub adapt-flow": ["--steps", "2", "--size", "64"],
+    "midway-hub adapt-flow": ["--steps", "8", "--size", "64"],  # in fewer steps the error does not fall
     "midway-hub fit-video": ["--frames", "3", "--size", "48", "--steps", "4"],
     "midway-hub segment-motion": ["--size", "56"],
     "midway-hub propagate": ["--size", "112"],
