@@ -106,6 +106,7 @@ def test_bundled_weights_and_their_golden_outputs_never_change_under_a_name() ->
         "midway_pico_untrained/golden.safetensors": "09b2b9b41ae31eb255a467c1871860622a3d49fec6ee44886db26424925aed72",
         "midway_pico_untrained/model.safetensors": "894ad64de092de5bb1cbd87ae2581bec624b244e1ff218c36cad358082fb4485",
         "motion_segmenter_pico/model.safetensors": "c311f26c57343a3a730c0ef76b0d7bf9cc0492ef605f2dcaa1a1c8ff5757df98",
+        "point_tracker/model.safetensors": "85ba103d1509e1b33dbf7116929facc5603d3ee3db84df229a08b13c8c6dc9bc",
     }
     weights = ROOT / "midway_hub" / "weights"
     found = {path.relative_to(weights).as_posix(): path for path in weights.glob("*/*.safetensors")}

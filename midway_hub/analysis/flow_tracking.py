@@ -1,6 +1,6 @@
 """Point tracking with a network: optical flow proposes, pixels refine, and pretrained features keep the identity.
 
-This module runs the flow head. `online_tracker` handles cuts, and `point_filter` weighs the evidence for each point.
+This module runs the flow head. `online_tracker` handles cuts, and `point_filter` updates each point.
 """
 
 from typing import Any

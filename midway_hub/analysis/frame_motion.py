@@ -12,6 +12,8 @@ PROBES = 256  # about as many patches per frame test the flow
 MIN_PROBES = 16  # that a change of exposure is estimated from
 VERIFIED = 0.7  # similarity of a probe's two ends that confirms its flow
 CONTINUOUS = 0.4  # mean correlation of the textured probes below which there is a cut or a blank frame
+NOISE_MARGIN = 1.5  # variance of a probe, relative to that of the flattest quarter, up to which it may be noise
+MIN_SIGNAL = 0.01  # weight of such a probe, for frames with the same texture everywhere
 REACH = 24.0  # pixels of distance to a probe that count like one pixel of difference in motion
 
 
@@ -68,8 +70,10 @@ class FrameMotion:
         before, after = patches(source, probes, RADIUS), patches(target, ends, RADIUS)
         similarity = compare(before, after)
 
-        # Flat patches match anything, so they have no say. Correlation ignores a change of exposure.
-        weights = similarity.texture * inside(ends, (height, width))
+        # Flat patches match anything and noise matches nothing, so they have no say. Correlation ignores exposure.
+        noise = NOISE_MARGIN * similarity.variance.quantile(0.25)
+        signal = (1 - noise / similarity.variance.clamp_min(1e-6)).clamp_min(MIN_SIGNAL)
+        weights = signal * similarity.texture * inside(ends, (height, width))
         continuity = (weights * similarity.correlation).sum() / weights.sum().clamp_min(1e-6)
 
         # Everything else compares brightness too, so bring the source to the exposure of the target.

@@ -8,12 +8,16 @@ import torch
 from torch import Tensor
 
 from midway_hub.analysis.frame_motion import FrameMotion
+from midway_hub.analysis.point_candidates import Points
 from midway_hub.analysis.point_features import FeatureMap
-from midway_hub.analysis.point_filter import SEARCH_PERIOD, Points, advance, find_queries
+from midway_hub.analysis.point_filter import advance
+from midway_hub.analysis.point_network import MEMORY_DIM, bundled_network
 from midway_hub.analysis.tracks import TrackedFrame, checked_inside
 from midway_hub.models.network import MidwayNetwork
 
-CHUNK = 2048  # points that are updated at a time; bounds memory
+CHUNK = 512  # points that are updated at a time; bounds memory
+SURE = 0.9  # confidence from which a point that was found after a cut no longer waits for its shot
+RESUME_PERIOD = 4  # frames between attempts to resume from the shot before a cut
 
 
 @dataclass(frozen=True)
@@ -82,9 +86,7 @@ class OnlineTracker:
         checked_inside(points, self.size)
         positions = torch.from_numpy((points + 0.5) * self._scale() - 0.5).float().to(self._frame.device)
         with torch.autocast(positions.device.type, enabled=False):
-            features = self._feature_map()
-            descriptor = features.at(positions) if self._encoder is None else features.fit_filters(positions)
-            new = Points.start(self._frame, positions, descriptor)
+            new = Points.start(self._frame, positions, self._feature_map().describe(positions), MEMORY_DIM)
         self._points = new if self._points is None else Points.concatenate([self._points, new])
 
     def keep(self, kept: Tensor) -> None:
@@ -123,12 +125,14 @@ class OnlineTracker:
         return points
 
     def _advance(self, points: Points, motion: FrameMotion) -> Points:
-        # An encoder describes a blank frame by its position embedding, in which it would recognise points.
-        features = None if self._encoder is None or motion.is_blank else self._feature_map()
-        chunks = [advance(points[start : start + CHUNK], motion, features) for start in range(0, len(points), CHUNK)]
-        if self._when_lost != "stop":
-            for chunk in chunks:
-                find_queries(chunk, self._frame, self._feature_map)
+        if motion.is_blank and motion.is_cut:
+            return Points.concatenate([points])  # an encoder would recognise points in its position embedding
+        network = bundled_network(self._frame.device)
+        features = self._feature_map()
+        chunks = [
+            advance(network, points[start : start + CHUNK], motion, features)[0]
+            for start in range(0, len(points), CHUNK)
+        ]
         return chunks[0] if len(chunks) == 1 else Points.concatenate(chunks)
 
     def _remember_shot(self, points: Points, frame: Tensor) -> None:
@@ -141,8 +145,8 @@ class OnlineTracker:
 
     def _resume_shot(self, points: Points, shot: _Shot) -> None:
         """Carry points over a gap, in place, if flow links the frame before the cut with the current one."""
-        # Points that only features have found since still gain precision from it.
-        unsure = (points.adrift | (points.variance > 0))[: len(shot.points)]
+        # Points that were found again without it may be on a look-alike, or lack precision.
+        unsure = (points.adrift | (points.confidence < SURE))[: len(shot.points)]
         waiting = (unsure & ~shot.points.adrift).nonzero()[:, 0]
         if not len(waiting):
             self._shot = None
@@ -150,7 +154,7 @@ class OnlineTracker:
 
         # A scene mostly returns at another cut; one that fades in is noticed a few frames later.
         gap = self.number - shot.number
-        if gap < 2 or not (self.at_cut or (gap - 2) % SEARCH_PERIOD == 0):
+        if gap < 2 or not (self.at_cut or (gap - 2) % RESUME_PERIOD == 0):
             return
         motion = FrameMotion.measure(shot.frame, self._frame, self._estimate_flow(shot.frame, self._frame))
         if not motion.is_cut:

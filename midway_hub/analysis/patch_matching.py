@@ -23,7 +23,6 @@ MIN_LOGIT = -30.0
 NOISE = 0.003  # variance of normalised pixels that is attributed to the sensor and to compression
 BRIGHTNESS_WEIGHT = 0.1  # how much a difference in mean colour counts, relative to one in texture
 ROUNDING = 1e-5  # variance of normalised pixels that is lost in float32
-CORNERNESS = 0.1  # determinant of the structure tensor over its squared trace, which is at most 0.25
 ALIGN_STEPS = 2
 POSITION_PRIOR = 0.0005  # keeps a patch without texture at its prediction; squared gradient of normalised pixels
 WARP_PRIOR = 0.1  # the same for the warp
@@ -39,6 +38,7 @@ class Similarity:
     distinctive: Tensor  # like `whole`, but 0 for patches without texture, which match in many positions
     correlation: Tensor  # Pearson's coefficient, which ignores brightness and contrast
     texture: Tensor  # from 0 if both patches are flat to 1
+    variance: Tensor  # the sum of both patches' variances
 
 
 @dataclass(frozen=True)
@@ -92,31 +92,37 @@ def crop(patch: Tensor, radius: int) -> Tensor:
 
 
 def compare(first: Tensor, second: Tensor) -> Similarity:
-    """Compare patches (P, C, n, n) by their structure, contrast and mean colour, as SSIM does (Wang et al. 2004)."""
+    """Compare patches (..., C, n, n) by their structure, contrast and mean colour, as SSIM does (Wang et al. 2004).
+
+    The leading dimensions are broadcast, and are those of the result.
+    """
     windows = _window(first.shape[-1] // 2, first.device).halves
-    first, second = first.flatten(2), second.flatten(2)
+    first, second = first.flatten(-2), second.flatten(-2)
     first_mean, second_mean = first @ windows, second @ windows
     first_variance = (_product(first, first) @ windows - _product(first_mean, first_mean)).clamp_min(0)
     second_variance = (_product(second, second) @ windows - _product(second_mean, second_mean)).clamp_min(0)
     covariance = _product(first, second) @ windows - _product(first_mean, second_mean)
     variance = first_variance + second_variance
-    spread = variance + BRIGHTNESS_WEIGHT * (first_mean - second_mean).square().mean(1)
+    difference = first_mean - second_mean
+    spread = variance + BRIGHTNESS_WEIGHT * _product(difference, difference)
 
     scores = 2 * (covariance + NOISE) / (spread + 2 * NOISE)
     return Similarity(
-        whole=scores[:, 0],
-        half=scores.amax(1),
-        distinctive=(2 * covariance / (spread + NOISE / 4))[:, 0],
-        correlation=(covariance / ((first_variance * second_variance).sqrt() + ROUNDING))[:, 0],
-        texture=(variance / (variance + 2 * NOISE))[:, 0],
+        whole=scores[..., 0],
+        half=scores.amax(-1),
+        distinctive=(2 * covariance / (spread + NOISE / 4))[..., 0],
+        correlation=(covariance / ((first_variance * second_variance).sqrt() + ROUNDING))[..., 0],
+        texture=(variance / (variance + 2 * NOISE))[..., 0],
+        variance=variance[..., 0],
     )
 
 
-def is_corner(template: Tensor) -> Tensor:
-    """Return which templates (P,) have gradients in two directions (Harris and Stephens 1988)."""
+def gradient_energies(template: Tensor) -> Tensor:
+    """Return the eigenvalues (P, 2) of the templates' structure tensors: both are large at a corner, one at an edge."""
     dx, dy = _gradients(template)
     xx, xy, yy = ((a * b).mean((1, 2)) for a, b in ((dx, dx), (dx, dy), (dy, dy)))
-    return xx * yy - xy * xy > CORNERNESS * (xx + yy).square()
+    mean, deviation = (xx + yy) / 2, torch.hypot((xx - yy) / 2, xy)
+    return torch.stack([mean + deviation, (mean - deviation).clamp_min(0)], 1)
 
 
 def search(frame: Tensor, template: Tensor, positions: Tensor, warp: Tensor | None = None) -> Tensor:
@@ -129,7 +135,7 @@ def search(frame: Tensor, template: Tensor, positions: Tensor, warp: Tensor | No
     weights = _window(radius, frame.device).weights.view(1, 1, *template.shape[-2:])
 
     # The weighted squared difference, expanded into one depthwise convolution.
-    planes = torch.cat([region, region.shape[1] * _product(region, region)[:, None]], 1)
+    planes = torch.cat([region, region.square().sum(1, keepdim=True)], 1)
     kernels = torch.cat([-2 * template * weights, weights.expand(count, -1, -1, -1)], 1)
     sums = F.conv2d(planes.flatten(0, 1)[None], kernels.flatten(0, 1)[:, None], groups=count * planes.shape[1])
     difference = sums.reshape(count, planes.shape[1], -1).sum(1) + (template.square() * weights).sum((1, 2, 3))[:, None]
@@ -200,11 +206,11 @@ def _gradients(template: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _product(first: Tensor, second: Tensor) -> Tensor:
-    """Multiply (P, C, ...) and average over the channels; on a CPU this is much faster than `mean(1)`."""
-    total = first[:, 0] * second[:, 0]
-    for channel in range(1, first.shape[1]):
-        total.addcmul_(first[:, channel], second[:, channel])
-    return total.div_(first.shape[1])
+    """Multiply (..., C, N) and average over the channels; on a CPU this is much faster than `mean`."""
+    total = first[..., 0, :] * second[..., 0, :]
+    for channel in range(1, first.shape[-2]):
+        total.addcmul_(first[..., channel, :], second[..., channel, :])
+    return total.div_(first.shape[-2])
 
 
 @dataclass(frozen=True)

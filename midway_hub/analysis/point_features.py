@@ -8,6 +8,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub.analysis.patch_matching import MIN_LOGIT, NOISE, cell_centres, sample
+from midway_hub.models.layers.flow import sample as sample_grid
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import IMAGENET
 
@@ -30,6 +31,7 @@ class FeatureMap:
 
     features: Tensor  # (1, D, h, w)
     size: tuple[int, int]  # height and width of the frame in pixels
+    is_pretrained: bool = True  # whether they are an encoder's, not pixels
 
     @classmethod
     def of_encoder(cls, encoder: MidwayNetwork, frame: Tensor) -> Self:
@@ -54,7 +56,7 @@ class FeatureMap:
         cells = F.unfold(padded, COARSE_SIDE).unflatten(1, (frame.shape[1], -1))
         cells = cells.sub_(MEAN_DAMPING * cells.mean(2, keepdim=True)).flatten(1, 2)
         cells *= (cells.square().sum(1, keepdim=True) + NOISE).rsqrt()
-        return cls(cells.unflatten(2, coarse.shape[-2:]), (frame.shape[-2], frame.shape[-1]))
+        return cls(cells.unflatten(2, coarse.shape[-2:]), (frame.shape[-2], frame.shape[-1]), is_pretrained=False)
 
     @property
     def cell_size(self) -> float:
@@ -64,6 +66,10 @@ class FeatureMap:
     def at(self, positions: Tensor) -> Tensor:
         """Return the features (P, D) at positions (P, 2) in pixels."""
         return F.normalize(sample(self.features, positions, self.size), dim=1)
+
+    def describe(self, positions: Tensor) -> Tensor:
+        """Return filters (P, D) that respond to the points at positions (P, 2) in other frames."""
+        return self.fit_filters(positions) if self.is_pretrained else self.at(positions)
 
     def fit_filters(self, positions: Tensor) -> Tensor:
         """Fit linear filters (P, D) that respond with 1 at their point and with about 0 in the rest of the frame.
@@ -83,8 +89,18 @@ class FeatureMap:
         """Return the centre (P, 2) of the cell in which each filter (P, D) responds most."""
         return self._centres(1)[(filters @ self.features[0].flatten(1)).argmax(1)]
 
-    def locate(self, filters: Tensor, predicted: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the most likely positions (P, 2), given filters (P, D) and predictions, and the responses (P,)."""
+    def peaks(self, filters: Tensor) -> Tensor:
+        """Return the largest response (P,) of each filter (P, D) in the frame."""
+        return (filters @ self.features[0].flatten(1)).amax(1)
+
+    def responses(self, filters: Tensor, positions: Tensor) -> Tensor:
+        """Return the responses (P, K) of filters (P, D), each at its own positions (P, K, 2)."""
+        maps = (filters @ self.features[0].flatten(1)).unflatten(1, self.features.shape[-2:])
+        grid = (positions + 0.5) * positions.new_tensor([2 / self.size[1], 2 / self.size[0]]) - 1
+        return sample_grid(maps[:, None], grid[:, None], outside="border")[:, 0, 0]
+
+    def locate(self, filters: Tensor, predicted: Tensor) -> Tensor:
+        """Return the most likely positions (P, 2), given filters (P, D) and predictions."""
         maps = (self.features[0].flatten(1).T @ filters.T).T.unflatten(1, self.features.shape[-2:])
         responses = F.interpolate(maps[None], scale_factor=2, mode="bilinear")[0].flatten(1).contiguous()
         centres = self._centres(2)
@@ -92,7 +108,7 @@ class FeatureMap:
         highest, peak = logits.max(1)
         logits = logits - highest[:, None] - (self._distances(centres[peak], centres) / WINDOW).square().square()
         weights = logits.clamp_min(MIN_LOGIT).softmax(1)
-        return weights @ centres, responses.gather(1, peak[:, None])[:, 0]
+        return weights @ centres
 
     def _centres(self, density: int) -> Tensor:
         """Return positions (N, 2) in pixels, row by row, `density` per cell along each axis."""

@@ -541,7 +541,8 @@ def track_points(
 
     Tracking is online: frames are read one by one, and memory does not grow with the length of the video.
 
-    With the method `"flow"`, the confidence measures how much a point resembles its query.
+    With the method `"flow"`, the confidence is the probability that a point is visible and within 2 pixels of its
+    true position, at the size that it is tracked at.
 
     The patch-level methods move a point with its patch, so they miss motion of less than half a patch per frame; skip
     frames or pass `refine=True` in that case. Their confidence is s · exp(-e), where s is the cosine similarity of the

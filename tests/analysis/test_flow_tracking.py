@@ -193,7 +193,7 @@ def test_a_filter_tells_a_point_from_a_similar_one():
     filters = described.fit_filters(point)
     assert (filters * described.at(point)).sum().item() == pytest.approx(1)
     assert (filters * described.at(twin)).sum() < (described.at(point) * described.at(twin)).sum() - 0.05
-    torch.testing.assert_close(described.locate(filters, point + 10)[0], point, atol=1, rtol=0)
+    torch.testing.assert_close(described.locate(filters, point + 10), point, atol=1, rtol=0)
 
 
 def test_flat_patches_match_without_being_distinctive():
@@ -283,6 +283,45 @@ def test_a_plain_post_hides_points_without_carrying_them_away(net):
     assert errors[~tracks.lost].max() < 3  # the post moves 14 pixels per frame; its edge disturbs the alignment
     assert np.quantile(errors[~tracks.lost], 0.9) < 0.3
     assert tracks.lost[behind > 20].mean() < 0.1
+
+
+def spots(positions, generator):
+    """Look-alike bright spots at positions (P, 2) on a dark, noisy ground."""
+    rows, columns = np.mgrid[: SIZE[0], : SIZE[1]]
+    brightness = sum(np.exp(-((columns - x) ** 2 + (rows - y) ** 2) / 18) for x, y in positions)
+    return (20 + 180 * brightness + generator.normal(0, 4, SIZE)).clip(0, 255).astype(np.uint8)
+
+
+def test_noise_is_no_cut_so_points_stay_on_their_own_spots(net):
+    generator = np.random.default_rng(0)
+    steps = np.concatenate([np.zeros((1, 6, 2)), generator.normal(0, 0.5, (11, 6, 2))])
+    truth = np.array([(x, y) for x in (35, 80, 125) for y in (35, 90)]) + steps.cumsum(0)
+    frames = [spots(positions, generator) for positions in truth]
+    tracks = Tracks.collect(track_points(net, frames, truth[0], size=None))
+    np.testing.assert_allclose(tracks.positions, truth, atol=0.5)
+    assert not tracks.lost.any()
+    assert tracks.confidence.min() > 0.7
+
+
+def test_still_points_stay_despite_noise():
+    class Noisy(Scene):
+        def frame(self, number):
+            faint = 100 + super().frame(number) / 8
+            return (faint + np.random.default_rng(number).normal(0, 4, faint.shape)).astype(np.uint8)
+
+    positions, lost, _ = track(Noisy([(0, 0)] * 40), GRID, error=0.2)
+    assert np.abs(positions[-1] - GRID).max() < 1.5  # the errors of the flow add up to 8 pixels
+    assert not lost.any()
+
+
+def test_confidence_is_lower_where_the_error_is_larger():
+    points = grid_points((64, 80), 6) + 36
+    clean, boiling = (
+        Tracks.collect(track_points(Knowing(scene, 2), map(scene.frame, range(8)), points, size=None, method="flow"))
+        for scene in (Scene([(0, 0)] * 8), Boiling([(0, 0)] * 8))
+    )
+    assert np.abs(clean.positions - points).max() < 0.5 < np.abs(boiling.positions - points).mean()
+    assert boiling.confidence[1:].mean() < 0.5 < 0.9 < clean.confidence[1:].mean()
 
 
 def test_autocast_and_chunks_change_nothing(net, monkeypatch):

@@ -89,7 +89,7 @@ def test_points_are_lost_and_recovered(pico):
     for frame in frames:
         seen = watcher.look(frame, {0: (100, 50), 1: (30, 50)})
     assert seen.points.lost.tolist() == [True, False]
-    assert watcher.look(frames[-1], {1: (0, 0)}, follows=False).points.lost.tolist() == [True]
+    assert watcher.look(255 - frames[-1], {1: (0, 0)}, follows=False).points.lost.tolist() == [True]
     found = watcher.look(frames[-1], {1: (0, 0)})
     assert found.points.lost.tolist() == [False]
     assert np.abs(found.points.positions[0] - seen.points.positions[1]).max() < 8

@@ -218,6 +218,30 @@ def reproduce(
 
 
 @command(more, panel="More")
+def reproduce_tracker(
+    photographs: Annotated[Path, typer.Option(help="Folder of photographs.")] = Path("data/photographs"),
+    things: Annotated[
+        Path, typer.Option(help="Folder with images/ and labels/, from which objects are cut out.")
+    ] = Path("data/coco_things"),
+    out: Annotated[Path, typer.Option("--out", "-o", help="Output folder.")] = Path("runs/point_tracker"),
+) -> None:
+    """Train the small network that the point tracker decides with, on synthetic clips.
+
+    Takes about 40 minutes on one CPU core, and 2.3 GB of disk. If interrupted, run the same command to resume.
+    `prepare-data midway_pico_flow_v2` gets the images of the bundled weights.
+
+    Example: reproduce-tracker --photographs data/photographs --things data/coco_things
+    """
+    from midway_hub.analysis.point_network import WEIGHTS
+    from midway_hub.training.data.collages.materials import Materials
+    from midway_hub.training.tracker.training import TrackerSettings, train_tracker
+
+    with console.step_bars() as bars:
+        weights = train_tracker(Materials(photographs, things), out, TrackerSettings(), progress=bars)
+    console.say(f"{weights}: to track with it, copy it to midway_hub/{WEIGHTS}")
+
+
+@command(more, panel="More")
 def trace(recipe: Recipe, overrides: Overrides = None) -> None:
     """Run one pretraining step on the CPU and print its shapes, losses and parameter groups."""
     from midway_hub.training.runs.preparation import trace_run

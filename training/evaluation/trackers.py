@@ -233,7 +233,7 @@ class FeatureMatching:
         tracks = []
         for number in range(len(frames)):
             features = encode(number)
-            tracks.append(features.locate(query_features, features.best_match(query_features))[0])
+            tracks.append(features.locate(query_features, features.best_match(query_features)))
         return torch.stack(tracks, 1).numpy(), np.zeros((len(points), len(frames)), dtype=bool)
 
 

@@ -1,10 +1,12 @@
 """Operations on the arrays of collages, which are (C, H, W) float32. Points have two channels, x then y."""
 
+import io
 import math
 
 import numpy as np
 import torch
 import torch.nn.functional as F
+from PIL import Image
 
 MOST_BLUR_TAPS = 7  # to each side
 
@@ -25,7 +27,7 @@ def per_channel(values: np.ndarray) -> np.ndarray:
 
 
 def transform(matrix: np.ndarray, points: np.ndarray) -> np.ndarray:
-    """Multiply points (2, H, W) by a matrix (2, 2)."""
+    """Multiply points (2, H, W) by a matrix (K, 2)."""
     return per_channel(matrix[:, 0]) * points[0] + per_channel(matrix[:, 1]) * points[1]
 
 
@@ -69,3 +71,10 @@ def motion_blur(image: np.ndarray, path: np.ndarray) -> np.ndarray:
     for x, y in offsets + margin:
         total += padded[:, y : y + height, x : x + width]
     return total / len(offsets)
+
+
+def compressed(frame: np.ndarray, quality: int) -> np.ndarray:
+    """Return a frame (3, H, W) uint8 with the artefacts of JPEG."""
+    file = io.BytesIO()
+    Image.fromarray(np.moveaxis(frame, 0, 2)).save(file, "JPEG", quality=quality)
+    return np.moveaxis(np.array(Image.open(file)), 2, 0)

@@ -4,7 +4,6 @@ Every layer is defined by where the target frame shows it. The source frame samp
 flow leads to. So the flow is exact whatever the deformation, and no mapping has to be inverted.
 """
 
-import io
 import math
 from dataclasses import dataclass
 
@@ -13,6 +12,7 @@ from PIL import Image
 
 from midway_hub.training.data.collages.fields import (
     channels_first,
+    compressed,
     log_uniform,
     motion_blur,
     per_channel,
@@ -252,7 +252,7 @@ class _Canvas:
             frames = frames[:, self.generator.permutation(3)]
         if self.chance(COMPRESSION):
             quality = int(self.generator.integers(*JPEG_QUALITY))
-            frames = np.stack([_compressed(frame, quality) for frame in frames])
+            frames = np.stack([compressed(frame, quality) for frame in frames])
 
         # A pixel is occluded where its flow leads out of the frame, or onto another layer
         x, y = np.floor(self.points + self.flow + per_channel(self.extent / 2)).astype(int)
@@ -265,9 +265,3 @@ class _Canvas:
             occluded=outside | hidden,
             layers=self.layers[SOURCE],
         )
-
-
-def _compressed(frame: np.ndarray, quality: int) -> np.ndarray:
-    file = io.BytesIO()
-    Image.fromarray(np.moveaxis(frame, 0, 2)).save(file, "JPEG", quality=quality)
-    return np.moveaxis(np.array(Image.open(file)), 2, 0)

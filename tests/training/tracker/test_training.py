@@ -1,0 +1,78 @@
+"""Training the tracker's network: it learns, resumes exactly, and refuses a folder with other settings."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+from collage_files import write_materials
+from commands import run_training
+from safetensors.torch import load_file
+
+from midway_hub.analysis.point_network import PointNetwork, bundled_network
+from midway_hub.training.data.collages.materials import Materials
+from midway_hub.training.engine.settings import ConfigurationChangedError
+from midway_hub.training.tracker import clips, rollouts
+from midway_hub.training.tracker.training import TrackerSettings, train_tracker
+
+SETTINGS = TrackerSettings(clips=4, rounds=3, rollouts=2, points=16, steps=12, batch_size=16, encoder="midway_pico")
+
+
+@pytest.fixture(scope="module")
+def trained(tmp_path_factory):
+    """A finished training on tiny clips: its materials and its folder."""
+    folder = tmp_path_factory.mktemp("tracker")
+    materials = Materials(**write_materials(folder))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(clips, "SIZE", (64, 96))
+        patch.setattr(clips, "FRAMES", 4)
+        train_tracker(materials, folder / "out", SETTINGS)
+        yield materials, folder / "out"
+
+
+def roll_out(network, out, seed=0):
+    clip, other = (clips.StoredClip.load(out / f"clips/{number}.safetensors") for number in (0, 2))
+    return rollouts.roll_out(network, clip, other, 64, np.random.default_rng(seed))
+
+
+def test_training_lowers_the_loss(trained):
+    _, out = trained
+    torch.manual_seed(0)
+    untrained, network = PointNetwork(), PointNetwork()
+    network.load_state_dict(load_file(out / "model.safetensors"))
+    rollout = roll_out(network, out)
+    before, after = (sum(rollouts.losses(each, rollout).values()).item() for each in (untrained, network))
+    assert after < 0.95 * before
+
+
+def test_an_interrupted_training_resumes_exactly(trained, tmp_path):
+    def interrupt(what, done, total):
+        if (what, done) == ("training", 2):
+            raise KeyboardInterrupt
+
+    materials, out = trained
+    with pytest.raises(KeyboardInterrupt):
+        train_tracker(materials, tmp_path, SETTINGS, progress=interrupt)
+    assert train_tracker(materials, tmp_path, SETTINGS).read_bytes() == (out / "model.safetensors").read_bytes()
+
+
+def test_other_settings_are_refused(trained):
+    with pytest.raises(ConfigurationChangedError, match="steps"):
+        train_tracker(*trained, replace(SETTINGS, steps=13))
+
+
+def test_points_are_neither_visible_nor_located_after_a_cut(trained, monkeypatch):
+    monkeypatch.setattr(rollouts, "CUT", 1.0)
+    recorded = [roll_out(bundled_network(torch.device("cpu")), trained[1], seed) for seed in range(3)]
+    rollout = rollouts.Rollout.concatenate(recorded)
+    elsewhere = rollout.weights == 0
+    assert elsewhere.any()
+    assert not elsewhere[:, 0].any()
+    assert not rollout.visible[elsewhere].any()
+
+
+def test_the_command_names_a_missing_folder(tmp_path):
+    ran = run_training("reproduce-tracker", "--things", tmp_path / "nowhere", "-o", tmp_path / "out")
+    assert ran.exit_code == 1
+    assert "nowhere" in ran.stderr
+    assert not (tmp_path / "out").exists()
