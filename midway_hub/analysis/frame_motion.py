@@ -71,7 +71,7 @@ class FrameMotion:
         similarity = compare(before, after)
 
         # Flat patches match anything and noise matches nothing, so they have no say. Correlation ignores exposure.
-        noise = NOISE_MARGIN * similarity.variance.quantile(0.25)
+        noise = NOISE_MARGIN * similarity.variance.sort().values[len(probes) // 4]  # `quantile` needs float64
         signal = (1 - noise / similarity.variance.clamp_min(1e-6)).clamp_min(MIN_SIGNAL)
         weights = signal * similarity.texture * inside(ends, (height, width))
         continuity = (weights * similarity.correlation).sum() / weights.sum().clamp_min(1e-6)

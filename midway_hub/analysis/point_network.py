@@ -5,6 +5,7 @@ from functools import cache
 from importlib.resources import files
 
 import torch
+import torch.nn.functional as F
 from safetensors.torch import load
 from torch import Tensor, nn
 
@@ -29,6 +30,18 @@ class Decision:
     memory: Tensor  # (P, MEMORY_DIM)
 
 
+class UnfusedGRUCell(nn.GRUCell):
+    """A GRU cell that runs the same operations on every device; torch's has a CUDA kernel that no CPU can check."""
+
+    def forward(self, inputs: Tensor, memory: Tensor) -> Tensor:
+        input_reset, input_update, input_new = F.linear(inputs, self.weight_ih, self.bias_ih).chunk(3, 1)
+        memory_reset, memory_update, memory_new = F.linear(memory, self.weight_hh, self.bias_hh).chunk(3, 1)
+        reset = (input_reset + memory_reset).sigmoid()
+        update = (input_update + memory_update).sigmoid()
+        new = (input_new + reset * memory_new).tanh()
+        return new + update * (memory - new)
+
+
 class PointNetwork(nn.Module):
     """Weighs the candidates of points. It reads cues, never pixels, so synthetic clips suffice to train it."""
 
@@ -41,7 +54,7 @@ class PointNetwork(nn.Module):
         self.point = nn.Linear(POINT_CUES, WIDTH)
         self.embed = nn.Sequential(nn.SiLU(), nn.Linear(WIDTH, WIDTH), nn.SiLU())
         self.summarise = nn.Sequential(nn.Linear(2 * WIDTH + POINT_CUES, MEMORY_DIM), nn.SiLU())
-        self.recurrence = nn.GRUCell(MEMORY_DIM, MEMORY_DIM)
+        self.recurrence = UnfusedGRUCell(MEMORY_DIM, MEMORY_DIM)
         self.context = nn.Linear(2 * MEMORY_DIM, WIDTH)
         self.compare = nn.Linear(WIDTH, WIDTH)
         self.score = nn.Sequential(nn.SiLU(), nn.Linear(WIDTH, 1))
