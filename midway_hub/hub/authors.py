@@ -17,6 +17,7 @@ from midway_hub.hub.weight_files import count_blocks
 from midway_hub.media.files import shown
 from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.models.encoders.vit import MidwayEncoder
+from midway_hub.models.layers.initialisation import SkipMetaInitialisation
 
 logger = logging.getLogger("midway_hub")
 
@@ -111,7 +112,7 @@ def head_name(entry: str, key: str) -> str | None:
 
 def expected_shapes(config: MidwayConfig) -> dict[str, Shape]:
     """Return the shape of every tensor of a Midway Network without heads, by its name."""
-    with torch.device("meta"):  # allocates no memory
+    with torch.device("meta"), SkipMetaInitialisation():  # allocates no memory
         parts: dict[str, nn.Module] = {"student": MidwayEncoder(config)}
         if config.target_network == "ema":
             parts["teacher"] = parts["student"]

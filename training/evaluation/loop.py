@@ -164,7 +164,7 @@ def evaluate(
             item = dataset[index] if item is None else item
             metrics, preview = measure(method, item, index in preview_indices)
             if preview is not None:
-                preview.save(layout.preview_file(folder, index, method=method, item=item.name))
+                preview.save(layout.preview_file(folder, index, method=method, item=item.name), compress_level=1)
             if not is_recorded:
                 record.add(method, index, name=item.name, **metrics)
     progress(layout.items, len(indices), len(indices))

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 
@@ -16,6 +16,8 @@ class SkipMetaInitialisation(TorchFunctionMode):
         kwargs = kwargs or {}
         if getattr(func, "__module__", None) == "torch.nn.init" and "tensor" in kwargs and kwargs["tensor"].is_meta:
             return kwargs["tensor"]
+        if func is Tensor.normal_ and args[0].is_meta:  # all that a mode sees of `kaiming_normal_`
+            return args[0]
         return func(*args, **kwargs)
 
 
