@@ -54,7 +54,7 @@ docs: $(READY)  ## the site, in site/: open site/index.html
 lint: $(READY)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	MYPY_NUM_WORKERS=2 $(BIN)/mypy
+	$(BIN)/mypy
 
 wheel: $(READY)  ## dist/midway_hub-*.whl
 	$(BIN)/python -m build --wheel

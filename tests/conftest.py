@@ -1,12 +1,6 @@
 """Fixtures shared by all tests."""
 
-import contextlib
-import functools
-import gc
-import os
-import re
 import signal
-import sys
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,23 +8,14 @@ from pathlib import Path
 import processes
 import pytest
 import torch
-import typer.testing
 from locations import SHARED
 from tiny_networks import make_deep_net, make_tiny_net
-from training_runs import without_plots
 
-pytest_plugins = ["hub_fixtures"]
+pytest_plugins = ["hub_fixtures", "speedups"]
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # So shells start what runs in the background, and the processes that tests interrupt would inherit it.
     signal.signal(signal.SIGINT, signal.default_int_handler)
-
-
-def pytest_configure() -> None:
-    re._MAXCACHE = 8192  # transformers compiles a pattern per weight on loading, and tiny networks have more than 512
-    os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"  # its threads cost a quarter of a tiny network's loading time
-    typer.testing._get_command = functools.cache(typer.main.get_command)  # else all commands are built for every call
-    gc.disable()  # imports and collection make millions of objects that stay; searching them took a tenth of the time
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects by marks
@@ -46,12 +31,6 @@ def pytest_collection_modifyitems(items) -> None:
         for index, case in enumerate(cases):
             if index not in kept:
                 case.add_marker("slow" if case.get_closest_marker("whole") else "whole")
-
-
-def pytest_collection_finish() -> None:
-    gc.freeze()
-    gc.set_threshold(100_000, 20, 20)
-    gc.enable()
 
 
 def pytest_runtest_setup(item) -> None:
@@ -90,14 +69,6 @@ def _isolated() -> Iterator[None]:
     yield
     while processes.RUNNING:
         processes.RUNNING.pop().kill()
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _reports_without_plots(request) -> Iterator[None]:
-    """Draw the plots of runs only in the tests of `report/`."""
-    needs_plots = request.path.parent.name == "report" or "midway_hub.training" not in sys.modules
-    with contextlib.nullcontext() if needs_plots else without_plots():
-        yield
 
 
 @pytest.fixture

@@ -1,4 +1,5 @@
 import logging
+import shutil
 import textwrap
 
 import numpy as np
@@ -19,13 +20,22 @@ from transformers import (
 
 from midway_hub import MidwayBackbone, MidwayConfig, MidwayImageProcessor, MidwayNetwork
 
+pytestmark = pytest.mark.loading
+
+SMALL_DYNAMICS = {"levels": (8,), "predictor_depth": 1}
+
+
+@pytest.fixture(scope="module")
+def checkpoint(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("checkpoint")
+    make_deep_net(**SMALL_DYNAMICS).save_pretrained(folder)
+    MidwayImageProcessor().save_pretrained(folder)
+    return folder
+
 
 @pytest.fixture
-def saved(tmp_path):
-    net = make_deep_net()
-    net.save_pretrained(tmp_path)
-    MidwayImageProcessor().save_pretrained(tmp_path)
-    return net, tmp_path
+def saved(checkpoint, tmp_path):
+    return make_deep_net(**SMALL_DYNAMICS), shutil.copytree(checkpoint, tmp_path, dirs_exist_ok=True)
 
 
 def test_auto_classes_know_the_model_type(saved):

@@ -378,7 +378,7 @@ def test_too_short_a_video_has_no_trajectory(tmp_path, model, clip):
 
 
 def test_a_video_without_motion_has_a_trajectory_too(tmp_path, model):
-    model(make_deep_net(**NARROW))
+    model(make_deep_net(**NARROW, levels=(2,)))
     write_video(tmp_path / "still.gif", [numbered_frame(0)] * 4, fps=5)
     facts = facts_of("trajectories", tmp_path / "still.gif", "--size", 32, "-o", tmp_path / "out.png")
     assert np.ptp([level["points"] for level in facts["levels"]]) < 1e-3

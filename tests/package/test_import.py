@@ -5,6 +5,7 @@ from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
+from source_trees import imports_in, tree_of
 
 import midway_hub
 
@@ -49,20 +50,11 @@ def test_the_sample_clip_is_found_without_importing_its_package():
     assert run(f"{code}; print(sample_clip().is_file(), 'skvideo' in sys.modules)") == "True False"
 
 
-def imports_that_run(node):
-    """Yield the imports below a node, also those in functions, but not those for type checkers."""
-    for child in ast.iter_child_nodes(node):
-        if isinstance(child, ast.ImportFrom):
-            yield child
-        elif not (isinstance(child, ast.If) and getattr(child.test, "id", "") == "TYPE_CHECKING"):
-            yield from imports_that_run(child)
-
-
 def test_modules_do_not_import_each_other_in_circles():
     root, graph = Path(midway_hub.__file__).parents[1], {}
     for path in (*root.glob("midway_hub/**/*.py"), *root.glob("midway_hub/training/**/*.py")):
         name = ".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__")
-        imports = imports_that_run(ast.parse(path.read_bytes()))
+        imports = [node for node in imports_in(tree_of(path), type_checking=False) if isinstance(node, ast.ImportFrom)]
         graph[name] = [(node.module, f"{node.module}.{alias.name}") for node in imports for alias in node.names]
     assert {"midway_hub.cli.commands", "midway_hub.training.engine.loop"} <= graph.keys()
     needs = {name: {inner if inner in graph else outer for outer, inner in found} for name, found in graph.items()}

@@ -2,6 +2,7 @@
 
 import ast
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -30,6 +31,8 @@ for module, runs in ast.literal_eval(sys.argv[1]).items():
 
 def without_encoding(source: str) -> list[int]:
     """Return the lines of calls that read or write text by the locale's encoding."""
+    if not re.search(r"(read_text|write_text|open|run|check_output)\(", source):  # most files; parsing takes longer
+        return []
     return [call.lineno for call in ast.walk(ast.parse(source)) if isinstance(call, ast.Call) and _by_locale(call)]
 
 

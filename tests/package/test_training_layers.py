@@ -4,6 +4,8 @@ import ast
 from graphlib import TopologicalSorter
 from pathlib import Path
 
+from source_trees import imports_in, tree_of
+
 import midway_hub.training
 
 ROOT = Path(midway_hub.training.__file__).parent
@@ -13,7 +15,7 @@ PACKAGE = "midway_hub.training."
 def imported(file: Path) -> set[str]:
     """Modules of the training package that a file imports, wherever in it."""
     found = set()
-    for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
+    for node in imports_in(tree_of(file)):
         if isinstance(node, ast.ImportFrom) and node.module:
             names = [node.module, *(f"{node.module}.{alias.name}" for alias in node.names)]
         elif isinstance(node, ast.Import):

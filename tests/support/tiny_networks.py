@@ -1,10 +1,10 @@
 """Random networks that are small enough for any test."""
 
 import functools
-import io
 import pickle
 
 import torch
+from network_copies import copy_network
 
 TINY = {
     "embed_dim": 48,
@@ -19,6 +19,8 @@ TINY = {
     "predictor_heads": 4,
     "image_size": 64,
 }
+MINIMAL = {"depth": 2, "levels": (0,), "predictor_depth": 1}
+"""The fewest blocks with all parts, for tests that save and load often."""
 DEEP = {"depth": 12, "levels": (8, 5, 2)}
 """The paper's blocks, for tests of layers and levels. Making, saving and loading take longer with them."""
 
@@ -48,13 +50,13 @@ def make_deep_net(**changes):
 
 def make_tiny_net(**changes):
     """Build a tiny network whose every weight is random, zero-initialised ones and EMA copies included."""
-    net, generator = pickle.loads(_pickled_tiny_net(pickle.dumps(changes)))
+    net, generator = _tiny_net(pickle.dumps(changes))
     torch.set_rng_state(generator)
-    return net
+    return copy_network(net)
 
 
 @functools.cache
-def _pickled_tiny_net(changes: bytes) -> bytes:
+def _tiny_net(changes: bytes):
     from midway_hub import MidwayConfig, MidwayNetwork
 
     torch.manual_seed(0)
@@ -62,13 +64,4 @@ def _pickled_tiny_net(changes: bytes) -> bytes:
     with torch.no_grad():
         for parameter in net.parameters():
             parameter.add_(0.05 * torch.randn_like(parameter))
-    file = io.BytesIO()
-    _TensorsAsArrays(file).dump((net.eval(), torch.get_rng_state()))
-    return file.getvalue()
-
-
-class _TensorsAsArrays(pickle.Pickler):
-    """Torch's own pickles of many small tensors load as slowly as the network is built."""
-
-    def reducer_override(self, value):
-        return (torch.tensor, (value.numpy(),)) if type(value) is torch.Tensor else NotImplemented
+    return net.eval(), torch.get_rng_state()

@@ -24,7 +24,8 @@ def numbered_frame(number: int) -> np.ndarray:
 
 def number_of(frame: np.ndarray) -> int:
     """The number that a frame spells."""
-    return sum(1 << bit for bit in range(BITS) if frame[_block(bit)].mean() > 128)
+    blocks = (frame[_block(bit)] for bit in range(BITS))
+    return sum(1 << bit for bit, block in enumerate(blocks) if block.sum() > 128 * block.size)
 
 
 def numbers_of(frames: Iterable[np.ndarray]) -> list[int]:

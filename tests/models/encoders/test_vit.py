@@ -51,8 +51,9 @@ def test_a_grid_of_as_many_patches_but_another_form_is_resized():
 
 def test_at_224_the_encoder_is_timms_vit_small():
     timm_model = vit_small_patch16_224(num_classes=0).eval()
-    encoder = MidwayEncoder(MidwayConfig()).eval()
-    encoder.load_state_dict(timm_model.state_dict())
+    with torch.device("meta"):
+        encoder = MidwayEncoder(MidwayConfig()).eval()
+    encoder.load_state_dict(timm_model.state_dict(), assign=True)
     images = torch.randn(1, 3, 224, 224)
     with torch.no_grad():
         torch.testing.assert_close(encoder.tokens(images, [11])[0], timm_model.forward_features(images))

@@ -41,7 +41,8 @@ def test_the_classifier_drops_whole_channels_in_training_only():
 
 @pytest.mark.parametrize(("channels", "millions"), [(384, 17.0), (512, 29.1), (768, 63.1)])
 def test_upernet_has_mmsegs_number_of_parameters(channels, millions):
-    head = build_upernet(384, 19, channels=channels, pool_scales=(1, 2, 3, 6), dropout=0.1)
+    with torch.device("meta"):
+        head = build_upernet(384, 19, channels=channels, pool_scales=(1, 2, 3, 6), dropout=0.1)
     assert round(sum(p.numel() for p in head.parameters()) / 1e6, 1) == millions
 
 

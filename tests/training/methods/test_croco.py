@@ -85,7 +85,7 @@ def test_patch_embedding_uses_xavier_init():
 
 def test_default_decoder_matches_reported_size():
     config = load_config("paper/croco_bdd_vits", ["data.path=videos"])
-    decoder = make_method("croco", config.method, {"embed_dim": 384}, LINE).network.model.pair_decoder
+    decoder = make_method("croco", config.method, {"embed_dim": 384, "depth": 1}, LINE).network.model.pair_decoder
     count = sum(p.numel() for p in decoder.parameters())
     assert 7.2e6 < count < 7.5e6
 

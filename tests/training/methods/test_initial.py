@@ -127,7 +127,7 @@ def test_default_and_custom_dynamics_init():
 def test_patch_embedding_uses_torch_conv_init(patch, channels):
     model = {"image_size": 2 * patch, "patch_size": patch, "num_channels": channels, "embed_dim": 256, "depth": 1,
              "num_heads": 2, "levels": [0], "motion_dim": 16, "midway_heads": 2, "backward_heads": 2,
-             "predictor_heads": 2}  # fmt: skip
+             "predictor_heads": 2, "midway_depth": 1, "predictor_depth": 1, "mlp_ratio": 1}  # fmt: skip
     torch.manual_seed(0)
     released = Midway(SMALL_HEAD, model, LINE).network.model
     bound = (channels * patch**2) ** -0.5

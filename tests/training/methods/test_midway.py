@@ -18,7 +18,7 @@ from midway_hub.training.methods import METHODS, make_method
 from midway_hub.training.methods.optimization import clip_per_tensor
 
 MODEL = {"embed_dim": 32, "depth": 4, "num_heads": 2, "image_size": 48, "levels": [2, 1, 0], "motion_dim": 16}
-HEADS = {"midway_heads": 2, "backward_heads": 2, "predictor_heads": 2, "midway_depth": 2, "predictor_depth": 3}
+HEADS = {"midway_heads": 2, "backward_heads": 2, "predictor_heads": 2, "midway_depth": 1, "predictor_depth": 2}
 SETTINGS = {
     "head": {"hidden": 24, "bottleneck": 16, "prototypes": 48},
     "drop_path": 0.0,

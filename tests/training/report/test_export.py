@@ -8,7 +8,7 @@ import safetensors.torch
 import torch
 from markdown_it import MarkdownIt
 from run_folders import CONFIG, write_run
-from tiny_networks import TINY
+from tiny_networks import MINIMAL, TINY
 
 from midway_hub import MidwayNetwork
 from midway_hub.hub import origin_of
@@ -25,7 +25,7 @@ from midway_hub.training.report.record import read_run
 from midway_hub.training.runs.run import write_origin
 from midway_hub.training.tasks.base import ContinuedSettings
 
-SMALL = {**TINY, "depth": 3, "levels": [1, 0]}
+SMALL = {**TINY, **MINIMAL}
 
 
 def build(config):

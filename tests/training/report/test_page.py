@@ -51,21 +51,27 @@ def read(page):
     return parser
 
 
-def test_report_is_self_contained(tmp_path):
-    run = write_run(tmp_path / "run")
+@pytest.fixture(scope="module")
+def report(tmp_path_factory):
+    """The page of a finished run with one sample image."""
+    run = write_run(tmp_path_factory.mktemp("runs") / "run")
     (run / "samples").mkdir()
     Image.new("RGB", (8, 8)).save(run / "samples" / "pairs.png")
     page = write_report(run)
-    parser = read(page)
     assert page == run / "report.html"
+    return page
+
+
+def test_report_is_self_contained(report):
+    parser = read(report)
     assert "script" not in parser.tags
     assert "link" not in parser.tags
     assert all(link.startswith(("#", "data:image/jpeg;base64,")) for link in parser.links)
-    assert not re.search(r"url\((?!#)|https?://", re.sub(r"xmlns(:\w+)?=\S+", "", page.read_text()))
+    assert not re.search(r"url\((?!#)|https?://", re.sub(r"xmlns(:\w+)?=\S+", "", report.read_text()))
 
 
-def test_report_shows_the_run_details(tmp_path):
-    text = " ".join(read(write_report(write_run(tmp_path / "run"))).text)
+def test_report_shows_the_run_details(report):
+    text = " ".join(read(report).text)
     for said in (
         "finished",
         "step 100 of 100",
@@ -172,8 +178,8 @@ def test_probe_variants_share_a_plot(tmp_path):
     assert [curve.label for curve in plot.curves] == ["level_8", "zero"]
 
 
-def test_events_are_marked_in_every_plot(tmp_path):
-    page = write_report(write_run(tmp_path / "run")).read_text()
+def test_events_are_marked_in_every_plot(report):
+    page = report.read_text()
     plots = page.count("<svg")
     assert plots > 5
     assert page.count("<title>resumed: step 40<") == page.count("<title>not finite: step 60<") == plots

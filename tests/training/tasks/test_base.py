@@ -1,12 +1,16 @@
 """Flow and segmentation tasks: initial weights, freezing, losses, optimization and recipes."""
 
+import functools
 import math
+import tempfile
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
+from network_copies import copy_network
 from tiny_networks import make_tiny_net as make_net
 
 from midway_hub.models.heads import IGNORE
@@ -37,7 +41,7 @@ PICTURES = {"image": torch.randn(2, 3, 32, 48), "labels": torch.randint(0, 3, (2
 
 def make_tiny_net(**changes):
     """Build a tiny network of two levels, which is soon saved and loaded."""
-    return make_net(**{"levels": (2, 1), "predictor_depth": 1, **changes})
+    return make_net(**{"depth": 3, "levels": (1, 0), "predictor_depth": 1, **changes})
 
 
 def saved(tmp_path, **changes):
@@ -45,7 +49,15 @@ def saved(tmp_path, **changes):
     return str(tmp_path / "net")
 
 
+@functools.cache
+def _default_flow_network():
+    with tempfile.TemporaryDirectory() as folder:
+        return starting_network(StartSettings(weights=saved(Path(folder))), FLOW_HEAD, which="flow_head", seed=0)
+
+
 def flow_network(tmp_path, *, net=None, **start):
+    if net is None and not start:
+        return copy_network(_default_flow_network())
     settings = StartSettings(weights=net or saved(tmp_path), **start)
     return starting_network(settings, FLOW_HEAD, which="flow_head", seed=0)
 

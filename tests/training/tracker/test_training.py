@@ -45,6 +45,7 @@ def test_training_lowers_the_loss(trained):
     assert after < 0.95 * before
 
 
+@pytest.mark.whole
 def test_an_interrupted_training_resumes_exactly(trained, tmp_path):
     def interrupt(what, done, total):
         if (what, done) == ("training", 2):

@@ -1,0 +1,59 @@
+"""A pytest plugin that saves work which no test is about."""
+
+import contextlib
+import ctypes
+import functools
+import gc
+import os
+import platform
+import re
+import sys
+from collections.abc import Iterator
+
+import pytest
+import torch
+import typer.testing
+from network_copies import loading_once
+from training_runs import without_plots
+
+M_TRIM_THRESHOLD = -1  # parameters of glibc's mallopt
+M_MMAP_THRESHOLD = -3
+
+
+def pytest_configure() -> None:
+    re._MAXCACHE = 8192  # transformers compiles a pattern per weight on loading, and tiny networks have more than 512
+    typer.testing._get_command = functools.cache(typer.main.get_command)  # else all commands are built for every call
+    gc.disable()  # imports and collection make millions of objects that stay; searching them took a tenth of the time
+
+    if torch.cuda.device_count() == 0:
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""  # else torch searches for the driver whenever it is asked for a GPU
+    if platform.libc_ver()[0] == "glibc":  # reuse freed memory, instead of faulting new pages in for each large array
+        ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 2**25)
+        ctypes.CDLL(None).mallopt(M_TRIM_THRESHOLD, 2**29)
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()
+    gc.set_threshold(100_000, 20, 20)
+    gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item):
+    """Let the quick tests share loaded networks and not wait for the disk. The later tiers do both as users do."""
+    if item.get_closest_marker("whole") or item.get_closest_marker("slow"):
+        return (yield)
+
+    shares = "midway_hub.models.network" in sys.modules and not item.get_closest_marker("loading")
+    with pytest.MonkeyPatch.context() as patch, loading_once() if shares else contextlib.nullcontext():
+        patch.setenv("HF_DEACTIVATE_ASYNC_LOAD", "1")  # its threads cost a quarter of a tiny network's loading time
+        patch.setattr(os, "fsync", os.fstat)  # which still refuses a closed file
+        return (yield)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _reports_without_plots(request) -> Iterator[None]:
+    """Draw the plots of runs only in the tests of `report/`."""
+    needs_plots = request.path.parent.name == "report" or "midway_hub.training" not in sys.modules
+    with contextlib.nullcontext() if needs_plots else without_plots():
+        yield
