@@ -199,6 +199,8 @@ class TrackScores:
     # Mean fraction of a track's frames that pass before its error first exceeds 50 pixels (PointOdyssey, Zheng et al.
     # 2023)
     survival: float
+    within_1: float = np.nan  # fraction of visible points within 1 pixel
+    within_16: float = np.nan  # and within 16 pixels
 
 
 def score_video(video: PointVideo, found: np.ndarray, hidden: np.ndarray, queries: Mode = "first") -> TrackScores:
@@ -280,6 +282,8 @@ def track_scores(
         delta_avg=float(np.mean(accuracy)),
         oa=_percent(correct_occlusion.sum(), scored.sum()),
         survival=_survival_rate(error > FAILURE_DISTANCE, offsets, scored),
+        within_1=accuracy[THRESHOLDS.index(1)],
+        within_16=accuracy[THRESHOLDS.index(16)],
     )
 
 
@@ -442,11 +446,13 @@ def _average_videos(records: Sequence[Mapping[str, Any]], tracker: PointTracker,
             f"no video is long enough for steps of {gap.step} frames with a point to track; use a shorter gap"
         )
 
+    # Records of earlier releases lack some metrics, and a mean over the other videos would mislead
+    names = set.intersection(*(set(record["scores"]) for record in scored))
     video_scores = []
     for record in scored:
         # The records are JSON, in which NaN is stored as None
         metrics = {name: np.nan if value is None else value for name, value in record["scores"].items()}
-        video_scores.append(TrackScores(**metrics))
+        video_scores.append(TrackScores(**{name: metrics[name] for name in names}))
     return TrackerResult(
         tracker=tracker.name,
         gap=gap,
@@ -503,10 +509,12 @@ def tapvid_table(result: TapVidEvaluation) -> Rows:
     for entry in result.results:
         scores = entry.scores
         gap = "1 frame" if entry.gap.seconds is None else f"{entry.gap.seconds:.2f} s"
-        metrics = map(shown, (scores.aj, scores.delta_avg, scores.oa, scores.survival))
+        metrics = map(
+            shown, (scores.aj, scores.delta_avg, scores.oa, scores.within_1, scores.within_16, scores.survival)
+        )
         rows.append([gap, entry.tracker, *metrics, str(entry.videos), str(entry.queries), f"{entry.seconds:.2g}"])
 
     size = "original size" if result.size is None else f"{result.size[0]}x{result.size[1]}"
     title = f"{result.dataset}, {part(result.videos, result.of, 'videos')}, queries {result.queries}, {size}"
-    header = ["gap", "tracker", "AJ", "<delta_avg", "OA", "survival", "videos", "tracks", "s/frame"]
+    header = ["gap", "tracker", "AJ", "<delta_avg", "OA", "<1 px", "<16 px", "survival", "videos", "tracks", "s/frame"]
     return Rows(title, header, rows)

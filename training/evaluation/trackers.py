@@ -185,7 +185,7 @@ class PointTracks:
         self._short_side = short_side
         self._encoder = encoder
         self.settings: dict[str, Any] = {
-            "kind": "flow, alignment and features, weighted by their reliability",
+            "kind": "flow, alignment and features, weighted by a network",
             "short_side": short_side,
             "features": None if encoder is None else describe_network(encoder),
             **describe_network(network),

@@ -90,6 +90,7 @@ def test_scores_match_a_worked_example():
     assert scores.aj == pytest.approx(100 * (0 / 5 + 0 / 5 + 3 * 1 / 4) / 5)
     assert scores.oa == pytest.approx(100 * 3 / 4)
     assert scores.survival == pytest.approx(100 * 2 / 4)  # until the 60 px
+    assert (scores.within_1, scores.within_16) == pytest.approx((100 / 3, 200 / 3))
 
 
 def test_distance_threshold_is_exclusive():
@@ -455,6 +456,18 @@ def test_video_without_strided_queries_is_skipped(tmp_path):
     result = evaluate_tapvid(Videos(still_video(), between), [trackers.StandStill()], queries="strided", out=tmp_path)
     assert (result.results[0].videos, result.results[0].queries) == (1, 4)
     assert evaluate_tapvid(Videos(between), [trackers.StandStill()]).results[0].scores.oa == pytest.approx(100 * 2 / 10)
+
+
+def test_records_without_a_metric_resume_and_leave_it_unknown(tmp_path):
+    data = Videos(still_video(name="a"), still_video(name="b"))
+    assert evaluate_tapvid(data, [trackers.StandStill()], out=tmp_path).results[0].scores.within_1 == 100
+    first = json.loads((tmp_path / "per_video.jsonl").read_text().splitlines()[0])
+    del first["scores"]["within_1"]
+    (tmp_path / "per_video.jsonl").write_text(json.dumps(first) + "\n")
+
+    (result,) = evaluate_tapvid(data, [trackers.StandStill()], out=tmp_path).results
+    assert (result.videos, result.scores.delta_avg) == (2, 100)
+    assert np.isnan(result.scores.within_1)
 
 
 def test_interrupted_evaluation_resumes(tmp_path):
