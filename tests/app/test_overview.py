@@ -5,7 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from PIL import Image
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 
 from midway_hub.app import overview
 from midway_hub.app.clips import Clip
@@ -25,7 +25,7 @@ class GreyClip(Clip):
 
 
 def predict(length=3, size=(64, 32), **heads):
-    return overview.predict(make_tiny_net(**heads), GreyClip(length, size), range(length))
+    return overview.predict(make_minimal_net(**heads), GreyClip(length, size), range(length))
 
 
 @pytest.fixture(scope="module")

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from commands import run_cli
 from PIL import Image
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 from typer.main import get_group
 
 import midway_hub as mh
@@ -37,7 +37,7 @@ def inputs(tmp_path_factory):
     mask = np.zeros((HEIGHT, WIDTH), np.uint8)
     mask[8:32, 16:40] = 2
     Image.fromarray(mask).save(folder / "mask.png")
-    make_tiny_net(target_network="shared", segmentation_head=HEAD).save_pretrained(folder / "net")
+    make_minimal_net(target_network="shared", segmentation_head=HEAD).save_pretrained(folder / "net")
     return folder
 
 

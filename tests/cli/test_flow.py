@@ -5,7 +5,7 @@ import pytest
 import torch
 from commands import run_cli
 from PIL import Image
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
 from midway_hub import MidwayConfig
@@ -23,7 +23,7 @@ PALETTE = ((128, 64, 128), (244, 35, 232), (70, 70, 70), (70, 130, 180))
 @pytest.fixture(scope="module")
 def net():
     """A random network with both heads, whose flow is some pixels long."""
-    network = make_tiny_net(
+    network = make_minimal_net(
         target_network="shared",
         flow_head={"layer_dims": [8, 8, 8, 8], "feature_dim": 8, "last_dim": 4, "tile": [64, 96]},
         segmentation_head={"classes": CLASSES, "palette": PALETTE},

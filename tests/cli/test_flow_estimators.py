@@ -9,7 +9,7 @@ import torch
 from commands import run_cli
 from PIL import Image
 from small_heads import CORRELATION
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 from video_clips import write_clip
 
 from midway_hub.inference.compat import clip_flow, compare_video, flow_between, options_by_kind
@@ -30,8 +30,8 @@ DPT = {"layer_dims": (8, 8, 8, 8), "feature_dim": 8, "last_dim": 4, "tile": (32,
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
     folder = tmp_path_factory.mktemp("correlation")
-    make_tiny_net(target_network="shared", flow_head=CORRELATION).save_pretrained(folder / "net")
-    make_tiny_net(flow_head=DPT).save_pretrained(folder / "dpt")
+    make_minimal_net(target_network="shared", flow_head=CORRELATION).save_pretrained(folder / "net")
+    make_minimal_net(flow_head=DPT).save_pretrained(folder / "dpt")
     noise = np.random.default_rng(0).integers(0, 255, (20, 30, 3), dtype=np.uint8)
     picture = Image.fromarray(noise).resize((130, 90), Image.Resampling.BICUBIC)
     for number in range(3):

@@ -8,7 +8,7 @@ import torch
 from commands import run_cli
 from processes import Python
 from small_heads import CORRELATION
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 
 from midway_hub.fitting import FitSettings, FittedVideo, fit_frames
 from midway_hub.fitting.field import FieldConfig, MotionField, Sampler, contract, pairwise_flows
@@ -223,7 +223,7 @@ def test_nan_flow_is_unreliable(tmp_path):
 
 @pytest.mark.whole
 def test_fit_tracker_handles_several_query_frames(tmp_path):
-    net = make_tiny_net(flow_head=CORRELATION)
+    net = make_minimal_net(flow_head=CORRELATION)
     tracker = FitTracker(net, SMALL, name="fit", size=48, folder=tmp_path)
     queries = Queries(np.array([2, 0, 2]), np.array([(40.0, 20.0), (50.0, 30.0), (-0.4, 3.0)]), both_ways=True)
     places, hidden = tracker(moving(), queries)

@@ -25,6 +25,7 @@ from midway_hub.hub.convert import ConversionError, ConversionReport, UnsafePick
 from midway_hub.models.network import MidwayNetwork
 
 TINY: dict[str, Any] = {"embed_dim": 24, "motion_dim": 12, "depth": 9}
+SHALLOW = {"dynamics_depth": 2}  # for tests that do not look at the blocks
 FILES = ["config.json", "conversion.json", "model.safetensors", "preprocessor_config.json"]
 
 
@@ -176,7 +177,7 @@ def test_architecture_is_read_from_the_tensors(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float64])
 def test_tensors_keep_their_dtype(dtype: torch.dtype, tmp_path: Path) -> None:
-    report = convert(tmp_path, tensor=lambda name, shape: named_tensor(name, shape).to(dtype))
+    report = convert(tmp_path, **SHALLOW, tensor=lambda name, shape: named_tensor(name, shape).to(dtype))
     tensors = load_file(tmp_path / "out" / "model.safetensors")
     assert {value.dtype for value in tensors.values()} == {dtype}
     assert report.config.dtype == dtype
@@ -186,7 +187,7 @@ def test_mixed_dtypes_are_kept(tmp_path: Path) -> None:
     def tensor(name: str, shape: tuple[int, ...]) -> torch.Tensor:
         return named_tensor(name, shape).to(torch.float32 if "norm" in name else torch.bfloat16)
 
-    report = convert(tmp_path, tensor=tensor)
+    report = convert(tmp_path, **SHALLOW, tensor=tensor)
     tensors = load_file(tmp_path / "out" / "model.safetensors")
     assert tensors["student.norm.weight"].dtype == torch.float32
     assert torch.equal(tensors["student.cls_token"], named_tensor("student.backbone.cls_token", (1, 1, 24)).bfloat16())
@@ -199,7 +200,7 @@ def test_mixed_dtypes_are_kept(tmp_path: Path) -> None:
 @pytest.mark.parametrize("args", ["omegaconf-like", "object", "namespace", "dict"])
 def test_head_counts_from_any_recipe_class(args: str, tmp_path: Path) -> None:
     heads = {"num_motion_heads": 2, "num_feature_heads": 4, "num_pred_heads": 8}
-    report = convert(tmp_path, args=args, recipe={"arch": "vit_base", "midway_model_configs": heads})
+    report = convert(tmp_path, **SHALLOW, args=args, recipe={"arch": "vit_base", "midway_model_configs": heads})
     config = report.config
     assert (config.num_heads, config.midway_heads, config.backward_heads, config.predictor_heads) == (12, 2, 4, 8)
     assert report.heads["num_heads"] == "args.arch = 'vit_base'"
@@ -224,7 +225,9 @@ def test_omegaconf_recipe_is_read_without_omegaconf(tmp_path: Path) -> None:
 
 
 def test_head_counts_default_to_released_values(tmp_path: Path) -> None:
-    report = convert(tmp_path, recipe={"arch": "vit_small", "midway_model_configs": {"num_motion_heads": "${heads}"}})
+    report = convert(
+        tmp_path, **SHALLOW, recipe={"arch": "vit_small", "midway_model_configs": {"num_motion_heads": "${heads}"}}
+    )
     config = report.config
     assert (config.midway_heads, config.backward_heads, config.predictor_heads) == (3, 6, 6)
     assert report.heads["midway_heads"].endswith("args.midway_model_configs.num_motion_heads is '${heads}'")
@@ -255,7 +258,7 @@ def test_head_counts_default_to_released_values(tmp_path: Path) -> None:
 )
 def test_invalid_head_counts_are_refused(recipe: dict[str, Any], message: str, tmp_path: Path) -> None:
     with pytest.raises(ConversionError) as caught:
-        convert(tmp_path, recipe=recipe)
+        convert(tmp_path, **SHALLOW, recipe=recipe)
     assert message in str(caught.value)
 
 
@@ -494,7 +497,7 @@ def test_record_includes_training_settings(args: str, tmp_path: Path) -> None:
         "gpu": "${oc.env:GPU}",
         "seed": 3,
     }
-    report = convert(tmp_path, args=args, recipe=recipe)
+    report = convert(tmp_path, **SHALLOW, args=args, recipe=recipe)
     record = json.loads((tmp_path / "out" / "conversion.json").read_text())
     assert (
         record["training"]
@@ -524,7 +527,9 @@ def test_non_scalar_and_cyclic_settings_are_skipped(tmp_path: Path) -> None:
     inner: dict[str, Any] = {"lr": float("inf"), "batch": [1, 2], "epochs": "x" * 500, "warmup": torch.ones(2)}
     for _ in range(9):
         inner = {f"part{i}": inner for i in range(9)}  # 9**9 ways to the innermost
-    training = convert(tmp_path, args="dict", recipe={"arch": "vit_small", "gpus": 8, "more": inner}).training
+    training = convert(
+        tmp_path, **SHALLOW, args="dict", recipe={"arch": "vit_small", "gpus": 8, "more": inner}
+    ).training
     assert training["args"] == {"gpus": 8}
 
 

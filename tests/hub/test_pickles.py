@@ -313,6 +313,7 @@ def other_archive() -> bytes:
         (script, "is a TorchScript program"),
     ],
 )
+@pytest.mark.filterwarnings("ignore:`torch.jit:FutureWarning")
 def test_other_file_types_are_identified(make: Callable[[], bytes], refusal: str, tmp_path: Path) -> None:
     (tmp_path / "a.pth").write_bytes(make())
     with pytest.raises(ConversionError, match=refusal) as caught:

@@ -8,7 +8,7 @@ import pytest
 import torch
 from commands import run_cli
 from PIL import Image
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
 import midway_hub as mh
@@ -26,7 +26,7 @@ HEAD = {"layer_dims": [8, 8, 8, 8], "feature_dim": 8, "last_dim": 4}
 
 @pytest.fixture(scope="module")
 def net():
-    return make_tiny_net(target_network="shared", flow_head=HEAD)
+    return make_minimal_net(target_network="shared", flow_head=HEAD)
 
 
 @pytest.fixture(scope="module")
@@ -50,7 +50,7 @@ def numbered(count):
 @pytest.mark.parametrize("target_network", ["shared", "ema"])
 @pytest.mark.parametrize("options", [{}, {"size": 48}, {"size": None}, {"tile": (32, 32), "size": 64}])
 def test_flow_of_a_clip_is_the_flow_of_its_pairs(target_network, options):
-    net, frames = make_tiny_net(target_network=target_network, flow_head=HEAD), numbered(4)
+    net, frames = make_minimal_net(target_network=target_network, flow_head=HEAD), numbered(4)
     found = list(clip_flow(net, iter(frames), **options))
     assert len(found) == 3
     for estimate, pair in zip(found, pairwise(frames), strict=True):
@@ -248,7 +248,7 @@ def test_pictures_that_no_player_shows_are_reduced():
     ],
 )
 def test_frames_are_seen_at_the_size_that_suits_the_head(head, frame, options, size):
-    assert flow_size(make_tiny_net(flow_head=HEAD | head), frame, **options) == size
+    assert flow_size(make_minimal_net(flow_head=HEAD | head), frame, **options) == size
 
 
 @pytest.mark.whole
@@ -278,7 +278,7 @@ def shifted(pixels, short_side=320):
 @pytest.fixture(scope="module")
 def lost():
     """A head of windows of 64 pixels that says of everything that it moves by 10 pixels to the right."""
-    net = make_tiny_net(target_network="shared", flow_head={**HEAD, "tile": [64, 64], "tiled": True})
+    net = make_minimal_net(target_network="shared", flow_head={**HEAD, "tile": [64, 64], "tiled": True})
     project = net.flow_head.dpt.output.project
     with torch.no_grad():
         project.weight.zero_()

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from locations import ROOT
 from small_heads import CORRELATION
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 from video_clips import numbered_frame
 
 from midway_hub import MidwayNetwork, MotionStream
@@ -36,7 +36,7 @@ def count_passes(net):
 @pytest.mark.parametrize("target_network", ["shared", "ema"])
 @pytest.mark.parametrize("flow_head", [DPT, CORRELATION], ids=["dpt", "correlation"])
 def test_features_motion_flow_and_classes_share_one_pass_per_frame(target_network, flow_head):
-    net = make_tiny_net(target_network=target_network, flow_head=flow_head, segmentation_head=CLASSES)
+    net = make_minimal_net(target_network=target_network, flow_head=flow_head, segmentation_head=CLASSES)
     flows = list(clip_flow(net, FRAMES))
     labels = [labels_of(net, frame) for frame in FRAMES]
 
@@ -64,7 +64,7 @@ def test_a_flow_head_that_reads_pixels_keeps_its_size_and_adds_no_pass():
 
 def test_segmentation_needs_its_head():
     with pytest.raises(MissingHeadError, match="segmentation"):
-        MotionStream(make_tiny_net(), segmentation=True)
+        MotionStream(make_minimal_net(), segmentation=True)
 
 
 def camera(dtype):

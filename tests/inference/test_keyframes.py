@@ -5,7 +5,7 @@ import json
 import numpy as np
 import pytest
 from PIL import Image
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 
 from midway_hub import MidwayConfig, SegmentationOutput
 from midway_hub.inference import OutputExistsError, find_sources, keyframes
@@ -26,7 +26,7 @@ def pan(count, seed=0):
 @pytest.fixture
 def net():
     """A network that labels every pixel with its strongest colour, and counts its calls."""
-    net = make_tiny_net(target_network="shared", segmentation_head=HEAD)
+    net = make_minimal_net(target_network="shared", segmentation_head=HEAD)
     net.calls = 0
 
     def segment(pixels, slide):

@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 from PIL import Image
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 
 import midway_hub as mh
 from midway_hub import motion_masks
@@ -30,7 +30,7 @@ def test_square_is_found_in_frames_without_flow(monkeypatch):
 @pytest.mark.parametrize(("count", "step"), [(1, 3), (3, 0)])
 def test_clip_without_motion_is_refused(count, step):
     with pytest.raises(motion_masks.NothingMovesError):
-        mh.segment_motion(moving_square(count, step), model=make_tiny_net(), progress=False)
+        mh.segment_motion(moving_square(count, step), model=make_minimal_net(), progress=False)
 
 
 @pytest.mark.parametrize(
@@ -49,7 +49,7 @@ def test_training_options_select_a_segmenter(model, options, is_segmenter):
 
 def test_loaded_network_is_not_trained():
     with pytest.raises(ValueError, match="steps"):
-        get_motion_model(make_tiny_net(), MovingOptions(steps=5))
+        get_motion_model(make_minimal_net(), MovingOptions(steps=5))
 
 
 @pytest.mark.whole

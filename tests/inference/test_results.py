@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 
 import midway_hub as mh
 from midway_hub.media.video.writer import write_video
@@ -17,7 +17,7 @@ HEAD = {"classes": ("road", "sky", "tree"), "palette": ((90, 90, 90), (0, 0, 255
 
 @pytest.fixture(scope="module")
 def net():
-    return make_tiny_net(target_network="shared", segmentation_head=HEAD)
+    return make_minimal_net(target_network="shared", segmentation_head=HEAD)
 
 
 @pytest.fixture(scope="module")
@@ -74,7 +74,7 @@ def test_confidence_between_keyframes(net):
 
 
 def test_a_saved_head_leaves_the_network_unchanged(net, tmp_path):
-    other = make_tiny_net(target_network="shared", segmentation_head={**HEAD, "classes": ("a", "b", "c")})
+    other = make_minimal_net(target_network="shared", segmentation_head={**HEAD, "classes": ("a", "b", "c")})
     other.load_state_dict(net.state_dict())
     other.save_head("segmentation", tmp_path)
     assert mh.segment(FRAMES[0], model=net, head=tmp_path).names == {0: "a", 1: "b", 2: "c"}

@@ -7,7 +7,7 @@ import time
 import numpy as np
 import pytest
 import torch
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 
 from midway_hub import MidwayNetwork, open_video
 from midway_hub.analysis.tracks import TrackedFrame, Tracks
@@ -97,7 +97,7 @@ def test_points_are_lost_and_recovered(pico):
 
 @pytest.mark.parametrize("method", ["similarity", "dynamics"])
 def test_tracking_without_a_flow_head(method):
-    watcher = Watcher(make_tiny_net(), "tiny", method=method, size=64)
+    watcher = Watcher(make_minimal_net(), "tiny", method=method, size=64)
     for frame in moving(3):
         seen = watcher.look(frame, {5: (40, 40)})
     assert (seen.ids, seen.flow, seen.points.positions.shape) == ((5,), None, (1, 2))
@@ -113,7 +113,7 @@ def test_tracking_without_a_flow_head(method):
 )
 def test_invalid_watcher_options_are_refused(method, size, says):
     with pytest.raises(ValueError, match=says):
-        Watcher(make_tiny_net(), "tiny", method=method, size=size)
+        Watcher(make_minimal_net(), "tiny", method=method, size=size)
 
 
 # -- while it runs -------------------------------------------------------------------------------------------------

@@ -62,7 +62,8 @@ def test_real_pictures_and_videos_are_what_their_endings_say(shared):
         kinds = {"image": IMAGE_SUFFIXES, "video": VIDEO_SUFFIXES}
         wanted = next((kind for kind, suffixes in kinds.items() if path.suffix.lower() in suffixes), None)
         if wanted is not None and path.is_file():
-            found = signature_of(path.read_bytes()[:HEAD_BYTES])
+            with path.open("rb") as file:
+                found = signature_of(file.read(HEAD_BYTES))
             assert found is not None, path
             assert found.kind.startswith(wanted), path
             seen += 1

@@ -286,21 +286,20 @@ def test_colour_profiles_and_exif_end_no_process(tmp_path):
     assert read_elsewhere(tmp_path / "moving.png") == [(2, *SIZE, 0)]
 
 
-@pytest.mark.parametrize(
-    ("matrix", "rotation"), [((1, 0, 0, 1), 0), ((0, 1, -1, 0), 90), ((-1, 0, 0, -1), 180), ((0, -1, 1, 0), 270)]
-)
-def test_videos_of_pictures_with_profiles_or_exif_are_turned_as_their_container_says(tmp_path, matrix, rotation):
+def test_videos_of_pictures_with_profiles_or_exif_are_turned_as_their_container_says(tmp_path):
     exif = Image.Exif()
     exif[0x010F] = "Camera"
-    files = [
-        write_pictures(tmp_path / "png.mov", "png", icc_profile=profile()),
-        write_pictures(tmp_path / "jpg.mov", "mjpeg", exif=exif),
-        write_pictures(tmp_path / "both.mov", "png", icc_profile=profile(), exif=exif),
-    ]
-    for file in files:
-        turned_by_header(file, matrix)
-    size = (96, 64) if rotation in (90, 270) else (64, 96)
-    assert read_elsewhere(*files) == [(3, *size, rotation)] * 3
+    expected = {}
+    for rotation, matrix in {0: (1, 0, 0, 1), 90: (0, 1, -1, 0), 180: (-1, 0, 0, -1), 270: (0, -1, 1, 0)}.items():
+        size = (96, 64) if rotation in (90, 270) else (64, 96)
+        for file in (
+            write_pictures(tmp_path / f"png {rotation}.mov", "png", icc_profile=profile()),
+            write_pictures(tmp_path / f"jpg {rotation}.mov", "mjpeg", exif=exif),
+            write_pictures(tmp_path / f"both {rotation}.mov", "png", icc_profile=profile(), exif=exif),
+        ):
+            turned_by_header(file, matrix)
+            expected[file] = (3, *size, rotation)
+    assert dict(zip(expected, read_elsewhere(*expected), strict=True)) == expected
 
 
 @pytest.mark.parametrize("suffix", ["png", "webp", "jpg"])
@@ -308,6 +307,7 @@ def test_videos_of_pictures_with_profiles_or_exif_are_turned_as_their_container_
     "exif",
     [b"JUNKJUNKJUNK", b"II*\0", b"II*\0\xff\xff\0\0", b"II*\0\x08\0\0\0\xff\xff" + bytes(20), b"MM\0+" + bytes(9)],
 )
+@pytest.mark.filterwarnings("ignore::UserWarning:PIL.TiffImagePlugin")
 def test_damaged_exif_turns_nothing(tmp_path, suffix, exif):
     path = tmp_path / f"picture.{suffix}"
     Image.fromarray(pixels()).save(path, exif=b"Exif\0\0" + exif)
@@ -318,6 +318,7 @@ def test_damaged_exif_turns_nothing(tmp_path, suffix, exif):
 
 @pytest.mark.parametrize("share", [0.1, 0.3, 0.5])
 @pytest.mark.parametrize("suffix", ["png", "jpg", "webp", "tif"])
+@pytest.mark.filterwarnings("ignore::UserWarning:PIL.TiffImagePlugin")
 def test_a_picture_that_ends_in_its_header_is_named(tmp_path, suffix, share):
     path = tmp_path / f"picture.{suffix}"
     Image.fromarray(pixels()).save(path, icc_profile=profile(), exif=Image.Exif())

@@ -7,7 +7,7 @@ import pytest
 import torch
 from locations import ROOT
 from safetensors.torch import load_file, save_file
-from tiny_networks import MINIMAL, TINY, make_deep_net, make_tiny_net
+from tiny_networks import MINIMAL, TINY, make_deep_net, make_minimal_net
 from transformers import AutoModel
 from transformers.utils import logging as hf_logging
 
@@ -21,12 +21,12 @@ pytestmark = pytest.mark.loading
 
 @pytest.fixture
 def tiny_net():
-    return make_tiny_net(**MINIMAL)
+    return make_minimal_net()
 
 
 @pytest.mark.parametrize("target_network", ["ema", "shared"])
 def test_saved_weights_come_back_equal(tmp_path, target_network):
-    net = make_tiny_net(**MINIMAL, target_network=target_network)
+    net = make_minimal_net(target_network=target_network)
     net.save_pretrained(tmp_path)
     loaded = MidwayNetwork.from_pretrained(tmp_path)
     assert not loaded.training

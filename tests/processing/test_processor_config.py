@@ -13,7 +13,7 @@ from commands import run_cli
 from evaluation_sets import InMemory, flow_sample
 from PIL import Image
 from safetensors.torch import save_file
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 
 from midway_hub import MidwayBackbone, MidwayImageProcessor, MidwayNetwork, registry
 from midway_hub.analysis.perturbation import without_gates
@@ -63,7 +63,7 @@ def net(folder):
 @pytest.fixture
 def tiny_folder(tmp_path):
     """A tiny network's folder without any processor."""
-    make_tiny_net().save_pretrained(tmp_path / "tiny")
+    make_minimal_net().save_pretrained(tmp_path / "tiny")
     (tmp_path / "tiny" / FILE).unlink()
     return tmp_path / "tiny"
 
@@ -169,7 +169,7 @@ def test_saving_a_network_keeps_how_its_frames_are_made(net, tmp_path):
 
 
 def test_a_network_made_in_memory_can_be_told_and_says_the_default_elsewhere(tmp_path):
-    net = make_tiny_net(patch_size=8)
+    net = make_minimal_net(patch_size=8)
     assert (net.image_processor.multiple, net.image_processor.image_mean) == (8, IMAGENET_MEAN)
     net.image_processor = own(multiple=8, fit="contain", size=64)
     net.save_pretrained(tmp_path)
@@ -178,13 +178,13 @@ def test_a_network_made_in_memory_can_be_told_and_says_the_default_elsewhere(tmp
 
 def test_a_processor_saved_before_a_network_that_knows_of_none_is_left_alone(tmp_path):
     own().save_pretrained(tmp_path)
-    make_tiny_net().save_pretrained(tmp_path)
+    make_minimal_net().save_pretrained(tmp_path)
     assert MidwayNetwork.from_pretrained(tmp_path).image_processor.image_mean == MEAN
 
 
 @pytest.mark.parametrize("made_of", [lambda net: net.with_shared_encoder(), without_gates, copy.deepcopy])
 def test_networks_made_of_a_network_take_it_over(made_of):
-    net = make_tiny_net()
+    net = make_minimal_net()
     net.image_processor = own()
     assert made_of(net).image_processor.image_std == STD
 

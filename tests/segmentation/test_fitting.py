@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 
 from midway_hub.inference.compat import labels_of
 from midway_hub.segmentation import fit_examples, fitting
@@ -50,7 +50,7 @@ def few_steps(monkeypatch):
 
 @pytest.mark.parametrize("convert", [lambda labels: labels, scribbles], ids=["dense", "scribbles"])
 def test_a_fitted_head_labels_another_image_and_can_be_attached_again(tmp_path, convert):
-    net = make_tiny_net()
+    net = make_minimal_net()
     counts = []
     folder = write(tmp_path / "examples", convert, b"left\nright\n")
     fitted = fit_examples(net, folder, save=tmp_path / "head", progress=lambda *count: counts.append(count))
@@ -65,7 +65,7 @@ def test_a_fitted_head_labels_another_image_and_can_be_attached_again(tmp_path, 
 
 
 def test_fitting_repeats_exactly_in_any_gradient_mode_and_keeps_the_random_state(tmp_path):
-    net = make_tiny_net()
+    net = make_minimal_net()
     first = fit_examples(net, write(tmp_path))
     state = torch.get_rng_state()
     with torch.inference_mode():
@@ -75,7 +75,7 @@ def test_fitting_repeats_exactly_in_any_gradient_mode_and_keeps_the_random_state
 
 
 def test_a_folder_with_another_model_is_refused_before_fitting(tmp_path):
-    net = make_tiny_net()
+    net = make_minimal_net()
     net.save_pretrained(tmp_path / "model")
     with pytest.raises(FileExistsError, match=r"config\.json"):
         fit_examples(net, tmp_path / "nothing", save=tmp_path / "model")

@@ -57,6 +57,7 @@ def build_authors_checkpoint(
     motion_dim: int = 192,
     embed_dim: int | None = None,
     depth: int = 12,
+    dynamics_depth: int = 4,
     prefixes: tuple[str, str, str] = ("module.", "", "module."),
     parts: tuple[str, ...] = PARTS,
     args: str | None = "omegaconf-like",
@@ -72,6 +73,7 @@ def build_authors_checkpoint(
         motion_dim: Width of the motion latents: 192, or 384 for some ViT-B.
         embed_dim: Another width of the encoder, for small files.
         depth: Encoder blocks; at least 9, as the levels are blocks 2, 5 and 8.
+        dynamics_depth: Blocks of each level's midway path and predictor.
         prefixes: What the keys of student, teacher and motion_loss start with: `module.` or nothing.
         parts: Which of these three are in the file.
         args: How the recipe is stored: `omegaconf-like` (classes called as OmegaConf's that exist only here),
@@ -88,7 +90,7 @@ def build_authors_checkpoint(
     shapes = {
         "student": {**encoder_shapes(width, depth), **head_shapes(width)},
         "teacher": {**encoder_shapes(width, depth), **head_shapes(width)},
-        "motion_loss": motion_shapes(width, motion_dim),
+        "motion_loss": motion_shapes(width, motion_dim, dynamics_depth),
     }
     entries: dict[str, Any] = {}
     for part, prefix in zip(PARTS, prefixes, strict=True):
@@ -137,7 +139,7 @@ def head_shapes(width: int, prototypes: int = 32) -> dict[str, Shape]:
     }
 
 
-def motion_shapes(width: int, motion: int) -> dict[str, Shape]:
+def motion_shapes(width: int, motion: int, depth: int = 4) -> dict[str, Shape]:
     """Keys and shapes of `motion_loss`."""
     shapes: dict[str, Shape] = {"pos_embed": (1, 394, motion), "motion_tokens": (1, 10, motion)}
     for name in ("student_embed", "teacher_embed"):
@@ -146,10 +148,10 @@ def motion_shapes(width: int, motion: int) -> dict[str, Shape]:
     for level in range(3):
         for name in ("student_feature_blocks", "teacher_feature_blocks"):
             shapes |= dict(cross_attention_block(f"{name}_{level}.0", width))
-        for index in range(4):
+        for index in range(depth):
             shapes |= dict(self_attention_block(f"motion_blocks_{level}.{index}", motion))
             shapes |= dict(self_attention_block(f"forward_predictor_{level}.{index}", width))
-        for index in range(3):
+        for index in range(depth - 1):
             gate = f"gating_mlps_{level}.{index}"
             shapes |= dict(norm(f"{gate}.norm_layer", width))
             for layer in ("fc1", "fc2"):

@@ -20,7 +20,7 @@ TINY = {
     "image_size": 64,
 }
 MINIMAL = {"depth": 2, "levels": (0,), "predictor_depth": 1}
-"""The fewest blocks with all parts, for tests that save and load often."""
+"""The fewest blocks with all parts, for tests of files, commands and other code around the network."""
 DEEP = {"depth": 12, "levels": (8, 5, 2)}
 """The paper's blocks, for tests of layers and levels. Making, saving and loading take longer with them."""
 
@@ -42,6 +42,10 @@ WARPING = {
     "target_network": "shared",
 }
 """Warping dynamics on a bundled toy encoder."""
+
+
+def make_minimal_net(**changes):
+    return make_tiny_net(**MINIMAL | changes)
 
 
 def make_deep_net(**changes):

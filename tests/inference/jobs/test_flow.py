@@ -9,7 +9,7 @@ import pytest
 import torch
 from network_commands import command_on
 from PIL import Image
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 from video_clips import numbered_frame, write_clip
 
 from midway_hub.inference import find_flow_sources
@@ -22,7 +22,7 @@ from midway_hub.visualization.flow import FlowLook
 
 @pytest.fixture(scope="module")
 def net():
-    network = make_tiny_net(
+    network = make_minimal_net(
         target_network="shared", flow_head={"layer_dims": [8, 8, 8, 8], "feature_dim": 8, "last_dim": 4}
     )
     with torch.no_grad():
@@ -354,5 +354,5 @@ def test_what_cannot_be_done_is_said_and_nothing_is_written(tmp_path, monkeypatc
 
 def test_a_network_without_the_head_says_so_before_a_folder_is_made(tmp_path, clip):
     with pytest.raises(MissingHeadError, match="this checkpoint has no flow head"):
-        write_flow_folder(make_tiny_net(), find_flow_sources([clip]), tmp_path / "out")
+        write_flow_folder(make_minimal_net(), find_flow_sources([clip]), tmp_path / "out")
     assert not (tmp_path / "out").exists()

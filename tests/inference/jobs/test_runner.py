@@ -14,12 +14,17 @@ from locations import MODULES
 from PIL import Image
 from processes import Python, run_python
 from safetensors.numpy import load_file
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 
 from midway_hub.inference import OutputExistsError, StorageError, extract_features, extract_motion, read_metadata
 from midway_hub.models.devices import choose_device
 
 NAMES = ["a.mp4", "b.mp4", "day/c.mp4"]
+
+
+@pytest.fixture
+def tiny_net():
+    return make_minimal_net()
 
 
 @pytest.fixture
@@ -68,8 +73,8 @@ def test_only_what_is_missing_is_made(tiny_net, videos, tmp_path):
 
 
 def test_the_same_weights_loaded_again_ask_for_the_same(videos, tmp_path):
-    extract_features(make_tiny_net(), videos, tmp_path / "out")
-    assert len(extract_features(make_tiny_net(), videos, tmp_path / "out").skipped) == 3
+    extract_features(make_minimal_net(), videos, tmp_path / "out")
+    assert len(extract_features(make_minimal_net(), videos, tmp_path / "out").skipped) == 3
 
 
 def test_an_output_made_otherwise_is_an_error_that_lists_what_differs_before_any_work(deep_net, videos, tmp_path):
@@ -91,8 +96,8 @@ def test_motion_does_not_pass_for_features(tiny_net, videos, tmp_path):
 
 
 def test_other_weights_are_another_request(videos, tmp_path):
-    extract_features(make_tiny_net(), videos / "a.mp4", tmp_path / "out")
-    changed = make_tiny_net()
+    extract_features(make_minimal_net(), videos / "a.mp4", tmp_path / "out")
+    changed = make_minimal_net()
     with torch.no_grad():
         changed.teacher.norm.bias[0] += 1
     with pytest.raises(OutputExistsError, match=r"network_sha256 was '[0-9a-f]{64}', now '[0-9a-f]{64}'"):
@@ -271,10 +276,10 @@ def test_with_cuda_a_process_takes_the_gpu_of_its_local_rank(monkeypatch):
 WORKER = """
 import sys
 import torch
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 from midway_hub.inference import extract_features
 torch.set_num_threads(1)
-result = extract_features(make_tiny_net(), sys.argv[1], sys.argv[2], batch=1)
+result = extract_features(make_minimal_net(), sys.argv[1], sys.argv[2], batch=1)
 print(len(result.done), "done", len(result.skipped), "skipped", len(result.failed), "failed")
 """
 

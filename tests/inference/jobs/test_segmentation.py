@@ -5,7 +5,7 @@ import pytest
 import torch
 from network_commands import command_on
 from PIL import Image
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
 from midway_hub import MidwayNetwork
@@ -20,7 +20,7 @@ PALETTE = ((128, 64, 128), (244, 35, 232), (70, 70, 70), (70, 130, 180))
 
 @pytest.fixture(scope="module")
 def net():
-    return make_tiny_net(target_network="shared", segmentation_head={"classes": CLASSES, "palette": PALETTE})
+    return make_minimal_net(target_network="shared", segmentation_head={"classes": CLASSES, "palette": PALETTE})
 
 
 @pytest.fixture
@@ -129,7 +129,7 @@ def test_several_inputs_need_a_folder(tmp_path, run, tree):
 
 def test_a_network_without_the_head_says_so_before_a_folder_is_made(tmp_path, tree):
     with pytest.raises(MissingHeadError, match="this checkpoint has no segmentation head"):
-        write_label_folder(make_tiny_net(), find_sources(tree).items, tmp_path / "out")
+        write_label_folder(make_minimal_net(), find_sources(tree).items, tmp_path / "out")
     assert not (tmp_path / "out").exists()
 
 

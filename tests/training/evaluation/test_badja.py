@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from commands import run_training
 from PIL import Image
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.evaluation.badja import BadjaVideos
@@ -69,7 +69,7 @@ def test_pck_counts_visible_later_joints(root):
 def test_feature_matching_on_identical_frames():
     frame = np.random.default_rng(0).integers(0, 256, (64, 96, 3), np.uint8)
     points = np.array([[23.5, 39.5], [71.5, 23.5]])
-    tracker = FeatureMatching(make_tiny_net(), name="matching")
+    tracker = FeatureMatching(make_minimal_net(), name="matching")
     tracks, hidden = tracker([frame, frame], Queries(np.array([0, 1]), points, both_ways=True))
     np.testing.assert_allclose(tracks, points[:, None].repeat(2, 1), atol=8)
     assert not hidden.any()

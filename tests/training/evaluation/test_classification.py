@@ -8,7 +8,7 @@ import pytest
 import torch
 from commands import run_training
 from PIL import Image
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 
 from midway_hub import MidwayImageProcessor, MidwayNetwork
 from midway_hub.training.evaluation.classification import (
@@ -113,7 +113,7 @@ def test_unknown_test_classes_raise(tmp_path):
 
 @pytest.mark.parametrize("kind", ["cls", "mean", "both"])
 def test_features_match_network_encode(flat, kind):
-    net = make_tiny_net()
+    net = make_minimal_net()
     files = [path for path, _ in read_pictures(flat).test]
     found = extract_features(network_encoder(net, PROCESSOR, name="net", kind=kind), files, batch=4)
     with torch.no_grad():
@@ -210,7 +210,7 @@ def test_tables_list_the_classes(flat):
 
 
 def test_command_writes_results_and_cache(flat, tmp_path, monkeypatch):
-    net = make_tiny_net()
+    net = make_minimal_net()
     monkeypatch.setattr(MidwayNetwork, "from_pretrained", lambda name, **options: net)
     arguments = ["evaluate", "classification", "--root", str(flat), "-m", "in memory", "--size", "32", "--json"]
     ran = run_training(*arguments, "-o", tmp_path / "out")

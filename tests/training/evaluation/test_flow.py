@@ -10,7 +10,7 @@ from commands import run_training
 from evaluation_sets import InMemory, flow_sample, shifted_pairs
 from flow_trees import make_tree
 from PIL import Image
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 
 from midway_hub.models.flow_peers import DIS
 from midway_hub.training.data.flow import build_flow_dataset
@@ -61,7 +61,7 @@ def test_every_estimator_sees_every_pair():
 
 @pytest.mark.whole
 def test_results_contain_metrics_and_settings(tmp_path):
-    net = make_tiny_net(flow_head=FLOW_HEAD)
+    net = make_minimal_net(flow_head=FLOW_HEAD)
     evaluate_flow(pairs(2), [NetworkFlow(net, tile=(32, 32), overlap=0.7), ZeroMotion()], out=tmp_path)
     written = stored(tmp_path)
     settings = written["estimators"]["network"]["settings"]
@@ -272,7 +272,7 @@ def test_dis_beats_zero_flow_on_chairs(shared, tmp_path):
 
 @pytest.mark.whole
 def test_probe_matches_evaluation():
-    net, data = make_tiny_net(flow_head=FLOW_HEAD), pairs(3)
+    net, data = make_minimal_net(flow_head=FLOW_HEAD), pairs(3)
     found = flow_probe(data, limit=2)(net)
     numbers = evaluate_flow(InMemory(data.samples[:2]), [NetworkFlow(net)]).estimators["network"].numbers.pooled
     assert found["flow/epe"] == pytest.approx(numbers["epe"])
@@ -299,7 +299,7 @@ def command(*arguments):
 @pytest.fixture(scope="module")
 def checkpoint(tmp_path_factory):
     folder = tmp_path_factory.mktemp("checkpoints") / "flow"
-    make_tiny_net(flow_head=FLOW_HEAD).save_pretrained(folder)
+    make_minimal_net(flow_head=FLOW_HEAD).save_pretrained(folder)
     return folder
 
 

@@ -9,7 +9,7 @@ import torch
 import torch.nn.functional as F
 from commands import run_training
 from evaluation_sets import InMemory, labelled_pictures
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 
 from midway_hub import MidwayNetwork
 from midway_hub.models.network import MissingHeadError
@@ -35,7 +35,7 @@ PALETTE = ((10, 20, 200), (20, 200, 30), (200, 30, 30))
 
 
 def make_net(classes=CLASSES, palette=PALETTE, **head):
-    return make_tiny_net(segmentation_head={"classes": classes, "palette": palette, **head})
+    return make_minimal_net(segmentation_head={"classes": classes, "palette": palette, **head})
 
 
 @pytest.fixture(scope="module")
