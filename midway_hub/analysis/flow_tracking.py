@@ -3,6 +3,7 @@
 This module runs the flow head. `online_tracker` handles cuts, and `point_filter` updates each point.
 """
 
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -11,10 +12,11 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub.analysis.online_tracker import OnlineTracker
-from midway_hub.analysis.point_features import network_input, pretrained_encoder
+from midway_hub.analysis.point_features import encoder_input, feature_blocks, network_input, pretrained_encoder
 from midway_hub.analysis.tracks import TrackedFrame
 from midway_hub.models.flow_inference import FlowStream
-from midway_hub.models.frames import Encode
+from midway_hub.models.frames import Encode, EncodedFrame, Frames, Network, Tokens
+from midway_hub.models.heads.all_pairs.head import AllPairsHead
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.processing.geometry import place
@@ -57,13 +59,19 @@ class StreamingFlow:
         elif "updates" in head.options and max_updates is not None:
             self._options["updates"] = min(max_updates, head.config.updates)
 
-    def advance(self, previous: Tensor, frame: Tensor) -> Tensor:
-        """Return the flow (1, 2, h, w) to the next frame; the head prepares each frame once."""
+    def advance(
+        self, previous: Tensor, frame: Tensor, encoded: tuple[EncodedFrame | None, EncodedFrame | None] = (None, None)
+    ) -> Tensor:
+        """Return the flow (1, 2, h, w) to the next frame; the head prepares each frame once.
+
+        Args:
+            encoded: Encoder passes over both frames, of any size, which the head reads instead of running its own.
+        """
         with torch.autocast(self._net.device.type, enabled=False):
             if self._stream is None:
                 self._stream = self._net.flow_stream(encode=self._encode, **self._options)
-                self._stream.push(self._input(previous))
-            output = self._stream.push(self._input(frame), polished=self._polished)
+                self._stream.push(self._input(previous, encoded[0]))
+            output = self._stream.push(self._input(frame, encoded[1]), polished=self._polished)
         assert output is not None
         return output.flow.float()
 
@@ -75,10 +83,23 @@ class StreamingFlow:
         """Forget the previous frame and its flow, as after a cut."""
         self._stream = None
 
-    def _input(self, frame: Tensor) -> Tensor:
+    def _input(self, frame: Tensor, encoded: EncodedFrame | None = None) -> Frames:
         height, width = frame.shape[-2:]
         scale = min(1.0, max(self._scale, MIN_FLOW_SIDE / min(height, width)))
-        return network_input(self._net, frame, (round(height * scale), round(width * scale)))
+        pixels = network_input(self._net, frame, (round(height * scale), round(width * scale)))
+        if encoded is None:
+            return pixels
+        return EncodedFrame(self._net, pixels.to(self._net.dtype), encode=partial(_resized_tokens, encoded))
+
+
+def _resized_tokens(encoded: EncodedFrame, pixels: Tensor, network: Network) -> Tokens:
+    """Interpolate the tokens of a frame to the patches of `pixels`, which show it at another size."""
+    grid = [side // encoded.net.config.patch_size for side in pixels.shape[-2:]]
+    resized = {}
+    for block, tokens in encoded.tokens(network, encoded.layers).items():
+        maps = F.interpolate(tokens[:, 1:].mT.unflatten(2, encoded.grid), grid, mode="bilinear")
+        resized[block] = torch.cat([tokens[:, :1], maps.flatten(2).mT], 1)
+    return resized
 
 
 class FlowTracker:
@@ -111,6 +132,7 @@ class FlowTracker:
         self._size = size
         self._tracker: OnlineTracker | None = None
         self._previous = torch.empty(0)
+        self._previous_encoded: EncodedFrame | None = None
         self._has_points = False
 
     @torch.inference_mode()
@@ -130,8 +152,13 @@ class FlowTracker:
                 "must have the same size"
             )
 
-        self._tracker.step(pixels, self._flow.advance(self._previous, pixels) if self._has_points else None)
+        encoded = self._shared_pass(pixels)
+        flow = None
+        if self._has_points:
+            flow = self._flow.advance(self._previous, pixels, (self._previous_encoded, encoded))
+        self._tracker.step(pixels, flow, encoded)
         self._previous = pixels
+        self._previous_encoded = encoded
         if self._tracker.at_cut:
             self._flow.restart()
 
@@ -145,6 +172,14 @@ class FlowTracker:
         """Return where the points are in the current frame."""
         assert self._tracker is not None
         return self._tracker.report()
+
+    def _shared_pass(self, pixels: Tensor) -> EncodedFrame | None:
+        """Return one encoder pass for both the flow and the points, if the flow head can use resized tokens."""
+        net = self.net
+        head = net.flow_head
+        if not (self.encoder is net and isinstance(head, AllPairsHead) and head.layers and net.config.has_one_encoder):
+            return None
+        return EncodedFrame(net, encoder_input(net, pixels).to(net.dtype), sorted({*head.layers, *feature_blocks(net)}))
 
     def _load(self, frame: Any) -> tuple[Tensor, tuple[int, int]]:
         """Return a frame (1, 3, h, w) as it is tracked, and its original height and width."""

@@ -13,6 +13,7 @@ from midway_hub.analysis.point_features import FeatureMap
 from midway_hub.analysis.point_filter import advance
 from midway_hub.analysis.point_network import MEMORY_DIM, bundled_network
 from midway_hub.analysis.tracks import TrackedFrame, checked_inside
+from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.network import MidwayNetwork
 
 CHUNK = 512  # points that are updated at a time; bounds memory
@@ -61,13 +62,20 @@ class OnlineTracker:
         self._encoder = encoder
         self._when_lost = when_lost
         self._frame = torch.empty(0)
+        self._encoded: EncodedFrame | None = None
         self._features: FeatureMap | None = None
         self._points: Points | None = None
         self._shot: _Shot | None = None
 
     @torch.inference_mode()
-    def step(self, frame: Tensor, flow: Tensor | None) -> None:
-        """Advance to the next frame, given the flow to it; without flow, it does not continue the previous one."""
+    def step(self, frame: Tensor, flow: Tensor | None, encoded: EncodedFrame | None = None) -> None:
+        """Advance to the next frame.
+
+        Args:
+            flow: From the previous frame; None: this one does not continue it.
+            encoded: As for `FeatureMap.of_encoder`.
+        """
+        self._encoded = encoded
         previous, self._frame, self._features = self._frame, frame.contiguous(), None
         self.number += 1
         self.at_cut = False
@@ -167,7 +175,7 @@ class OnlineTracker:
     def _feature_map(self) -> FeatureMap:
         """Describe the current frame, at most once."""
         if self._features is None and self._encoder is not None:
-            self._features = FeatureMap.of_encoder(self._encoder, self._frame)
+            self._features = FeatureMap.of_encoder(self._encoder, self._frame, self._encoded)
         elif self._features is None:
             self._features = FeatureMap.of_pixels(self._frame)
         return self._features

@@ -8,6 +8,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub.analysis.patch_matching import MIN_LOGIT, NOISE, cell_centres, sample
+from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.layers.flow import sample as sample_grid
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import IMAGENET
@@ -34,16 +35,16 @@ class FeatureMap:
     is_pretrained: bool = True  # whether they are an encoder's, not pixels
 
     @classmethod
-    def of_encoder(cls, encoder: MidwayNetwork, frame: Tensor) -> Self:
-        """Describe a frame (1, 3, H, W) with ImageNet's normalisation by two blocks of a pretrained encoder."""
-        height, width = frame.shape[-2:]
-        patch, depth = encoder.config.patch_size, encoder.config.depth
-        scale = min(1 / patch, MAX_ROWS / min(height, width))
-        size = (max(2, round(height * scale)) * patch, max(2, round(width * scale)) * patch)
+    def of_encoder(cls, encoder: MidwayNetwork, frame: Tensor, encoded: EncodedFrame | None = None) -> Self:
+        """Describe a frame by two blocks of a pretrained encoder.
 
-        # The last block tells what a part is, and the one at three quarters of the depth where exactly.
-        blocks = sorted({max(0, 3 * depth // 4 - 1), depth - 1})
-        layers = torch.cat(encoder.encode(network_input(encoder, frame, size), layers=blocks).layers)
+        Args:
+            frame: (1, 3, H, W) with ImageNet's normalisation.
+            encoded: The encoder's pass over its `encoder_input`, if that is shared with another reader.
+        """
+        height, width = frame.shape[-2:]
+        inputs = encoder_input(encoder, frame) if encoded is None else encoded
+        layers = torch.cat(encoder.encode(inputs, layers=feature_blocks(encoder)).layers)
         layers = layers.float().to(frame.device)
         layers = F.normalize(layers - layers.mean((2, 3), keepdim=True), dim=1)
         return cls(F.normalize(layers.flatten(0, 1), dim=0)[None], (height, width))
@@ -123,6 +124,20 @@ class FeatureMap:
 def pretrained_encoder(net: MidwayNetwork) -> MidwayNetwork | None:
     """Return the network if its own features can identify points: those of another library, or of at least a ViT-S."""
     return net if net.config.encoder is not None or net.config.embed_dim >= MIN_WIDTH else None
+
+
+def feature_blocks(encoder: MidwayNetwork) -> list[int]:
+    """Return the last block, which tells what a part is, and that at three quarters of the depth, which tells where."""
+    depth = encoder.config.depth
+    return sorted({max(0, 3 * depth // 4 - 1), depth - 1})
+
+
+def encoder_input(encoder: MidwayNetwork, frame: Tensor) -> Tensor:
+    """Do as `network_input`, to whole patches and at most `MAX_ROWS` of them along the short side."""
+    patch = encoder.config.patch_size
+    scale = min(1 / patch, MAX_ROWS / min(frame.shape[-2:]))
+    height, width = (max(2, round(side * scale)) * patch for side in frame.shape[-2:])
+    return network_input(encoder, frame, (height, width))
 
 
 def network_input(net: MidwayNetwork, frame: Tensor, size: tuple[int, int]) -> Tensor:

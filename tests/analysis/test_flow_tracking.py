@@ -1,15 +1,18 @@
 """Point tracks by flow, on scenes whose motion is known."""
 
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from tiny_networks import make_tiny_net
+from small_heads import ALL_PAIRS
+from tiny_networks import WARPING, make_tiny_net
 
-from midway_hub import MidwayNetwork
+from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.analysis import online_tracker
+from midway_hub.analysis.flow_tracking import StreamingFlow
 from midway_hub.analysis.frame_motion import ExposureChange
 from midway_hub.analysis.patch_matching import RADIUS, align, compare, crop, patches, sample, search
 from midway_hub.analysis.point_features import FeatureMap
@@ -322,6 +325,27 @@ def test_confidence_is_lower_where_the_error_is_larger():
     )
     assert np.abs(clean.positions - points).max() < 0.5 < np.abs(boiling.positions - points).mean()
     assert boiling.confidence[1:].mean() < 0.5 < 0.9 < clean.confidence[1:].mean()
+
+
+@pytest.mark.parametrize("size", [None, 128])
+def test_flow_and_points_share_one_encoder_pass(size):
+    net = MidwayNetwork(MidwayConfig(**WARPING, flow_head=ALL_PAIRS | {"dynamics": True})).eval()
+    frames = [Scene([(0, 0), (2, 1), (4, 2)]).frame(number) for number in range(3)]
+    with (
+        patch.object(net.student, "tokens", wraps=net.student.tokens) as encode,
+        patch.object(StreamingFlow, "between", return_value=None),  # an untrained head's flow looks like a cut
+    ):
+        Tracks.collect(track_points(net, frames, GRID, size=size, method="flow"))
+    assert [call.args[0].shape[-2:] for call in encode.call_args_list] == [SIZE] * 3
+
+
+def test_shared_passes_of_the_same_size_give_the_same_flow():
+    net = MidwayNetwork(MidwayConfig(**WARPING, flow_head=ALL_PAIRS | {"dynamics": True})).eval()
+    frames = torch.randn(2, 1, 3, 64, 96)
+    passes = tuple(map(net.encode_frame, frames))
+    expected = StreamingFlow(net).advance(*frames)
+    torch.testing.assert_close(StreamingFlow(net).advance(*frames, passes), expected)
+    assert not torch.allclose(StreamingFlow(net).advance(*frames, passes[::-1]), expected)
 
 
 def test_autocast_and_chunks_change_nothing(net, monkeypatch):
