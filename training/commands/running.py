@@ -227,7 +227,7 @@ def reproduce_tracker(
 ) -> None:
     """Train the small network that the point tracker decides with, on synthetic clips.
 
-    Takes about 40 minutes on one CPU core, and 2.3 GB of disk. If interrupted, run the same command to resume.
+    Takes about 45 minutes on one CPU core, and 2.3 GB of disk. If interrupted, run the same command to resume.
     `prepare-data midway_pico_flow_v2` gets the images of the bundled weights.
 
     Example: reproduce-tracker --photographs data/photographs --things data/coco_things
