@@ -16,7 +16,6 @@ from midway_hub.analysis.point_features import encoder_input, feature_blocks, ne
 from midway_hub.analysis.tracks import TrackedFrame
 from midway_hub.models.flow_inference import FlowStream
 from midway_hub.models.frames import Encode, EncodedFrame, Frames, Network, Tokens
-from midway_hub.models.heads.all_pairs.head import AllPairsHead
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.processing.geometry import place
@@ -177,7 +176,7 @@ class FlowTracker:
         """Return one encoder pass for both the flow and the points, if the flow head can use resized tokens."""
         net = self.net
         head = net.flow_head
-        if not (self.encoder is net and isinstance(head, AllPairsHead) and head.layers and net.config.has_one_encoder):
+        if not (self.encoder is net and head.takes_resized_tokens and head.layers and net.config.has_one_encoder):
             return None
         return EncodedFrame(net, encoder_input(net, pixels).to(net.dtype), sorted({*head.layers, *feature_blocks(net)}))
 

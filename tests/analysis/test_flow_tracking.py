@@ -71,7 +71,7 @@ class Knowing:
 
     device, has_flow_head, load_report = torch.device("cpu"), True, None
     image_processor = MidwayImageProcessor()
-    flow_head = SimpleNamespace(options=frozenset())
+    flow_head = SimpleNamespace(options=frozenset(), takes_resized_tokens=False)
 
     def __init__(self, scene: Scene, error: float = 0, shrunk: int = 1, width: int = 64) -> None:
         self.scene, self.error, self.shrunk, self.pairs, self.encoded = scene, error, shrunk, -1, 0

@@ -132,6 +132,7 @@ class FlowHead(Head):
     options: ClassVar[frozenset[str]] = frozenset()
     loss: ClassVar[str] = "sequence_l1"
     warm_starts: ClassVar[bool] = False
+    takes_resized_tokens: ClassVar[bool] = False  # whether tokens of the same frame at another size serve it
     reads_pixels: ClassVar[bool] = True
     config_in_digest: ClassVar[bool] = True
     multiple: int = STRIDE

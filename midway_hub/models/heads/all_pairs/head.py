@@ -104,6 +104,7 @@ class AllPairsHead(RecurrentHead):
     config_class = AllPairsHeadConfig
     loss = "multiscale_robust"
     warm_starts = False
+    takes_resized_tokens = True
     multiple = 1  # every level pads itself
 
     def __init__(self, config: AllPairsHeadConfig, network: FeatureInfo) -> None:
