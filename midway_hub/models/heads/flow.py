@@ -122,6 +122,7 @@ class FlowHead(Head):
         options: See above.
         loss: The supervised loss that trains it: `sequence_l1`, `multiscale_robust` or `laplacian`.
         warm_starts: Whether a clip's previous flow is passed as `initial`. If not, pairs are independent.
+        takes_resized_tokens: Whether it accepts the tokens of the same frame encoded at another size.
         reads_pixels: Whether `prepare` reads the pixels, and not the tokens alone.
         config_in_digest: Whether results depend on more of the configuration than the weights show.
         multiple: Frames are padded to multiples of this many pixels.
@@ -132,7 +133,7 @@ class FlowHead(Head):
     options: ClassVar[frozenset[str]] = frozenset()
     loss: ClassVar[str] = "sequence_l1"
     warm_starts: ClassVar[bool] = False
-    takes_resized_tokens: ClassVar[bool] = False  # whether tokens of the same frame at another size serve it
+    takes_resized_tokens: ClassVar[bool] = False
     reads_pixels: ClassVar[bool] = True
     config_in_digest: ClassVar[bool] = True
     multiple: int = STRIDE
