@@ -9,7 +9,7 @@ import processes
 import pytest
 import torch
 from locations import SHARED
-from tiny_networks import make_deep_net, make_tiny_net
+from tiny_networks import make_deep_net, make_minimal_net, make_tiny_net
 
 pytest_plugins = ["hub_fixtures", "speedups"]
 
@@ -75,6 +75,11 @@ def _isolated() -> Iterator[None]:
 def tiny_net():
     """A random network small enough for any test, with a student and a teacher that differ."""
     return make_tiny_net()
+
+
+@pytest.fixture
+def minimal_net():
+    return make_minimal_net()
 
 
 @pytest.fixture

@@ -11,6 +11,7 @@ import typer
 from commands import invoke
 from locations import ROOT
 from processes import run_python
+from source_trees import tree_of
 
 from midway_hub import _console as console
 from midway_hub.plugins import EXTRAS, SOURCE, explained, how_to_install
@@ -62,7 +63,7 @@ def test_what_an_extra_brings_is_imported_somewhere_or_in_the_docs(project):
 
 
 def imports_of(path):
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in ast.walk(tree_of(path)):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom) and not node.level:

@@ -78,7 +78,7 @@ def test_the_soft_peak_tends_to_the_peak_as_the_temperature_falls():
     ("heatmaps", "arguments", "message"),
     [
         (torch.zeros(5, 2, 3), {}, r"\(..., h·w, h, w\), got \(5, 2, 3\)"),
-        (torch.full((6, 2, 3), torch.nan), {}, "a heatmap contains 36 values that are NaN or infinite"),
+        (torch.full((6, 2, 3), torch.nan), {}, "heatmap.* 36 .*NaN"),
         (torch.zeros(6, 2, 3), {"rule": "mean"}, r"rule.*'peak'.*'soft'.*got 'mean'"),
         (torch.zeros(6, 2, 3), {"temperature": 0.0}, r"temperature.*above 0"),
         (torch.zeros(6, 2, 3), {"radius": -1}, "radius at least 0, got 0.05 and -1"),

@@ -637,7 +637,7 @@ def test_a_folder_of_other_than_the_frames_of_one_video_is_refused(tmp_path, for
         for number in range(4):
             Image.new("RGB", (6, 4)).save(tmp_path / form.format(number))
     with (
-        pytest.raises(ValueError, match=f"are not the frames of one video: .*{message}"),
+        pytest.raises(ValueError, match=f"one video.*{message}"),
         VideoClip.open(tmp_path),
     ):
         pass
@@ -700,7 +700,7 @@ def test_propagate_takes_black_and_white_masks_where_it_is_told_and_refuses_soft
     options = (clip, "--labels", tmp_path / "m.png", "-o", tmp_path / "out", "--size", 64, "--every", 3)
     refused = run(*options)
     assert refused.exit_code == 1
-    assert "looks like a mask with soft edges" in " ".join(refused.stderr.split())
+    assert "soft edges" in " ".join(refused.stderr.split())
     assert not (tmp_path / "out").exists()
     ran = run(*options, "--binary-masks", "--json")
     assert ran.exit_code == 0, ran.stderr

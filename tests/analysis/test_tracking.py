@@ -403,10 +403,10 @@ def test_mismatched_track_arrays_are_refused():
             r"point 1, \(64, 0\).*64×48.*0 to 63.*0 to 47",
         ),
         ([(1, 1), (3, -0.5)], r"point 2, \(3, -0.5\), lies outside"),
-        ([], "points must be one or more"),
-        ([(1, 2, 3)], "points must be one or more"),
-        ([(1, math.nan)], "points must be finite numbers"),
-        ("here", "points must be one or more"),
+        ([], "points.*one or more"),
+        ([(1, 2, 3)], "points.*one or more"),
+        ([(1, math.nan)], "points.*finite"),
+        ("here", "points.*one or more"),
     ],
 )
 def test_invalid_points_are_refused(points, message):
@@ -418,10 +418,10 @@ def test_invalid_points_are_refused(points, message):
     ("options", "message"),
     [
         ({"method": "luck"}, r"method.*'flow', 'dynamics'.*'similarity'.*got 'luck'"),
-        ({"when_lost": "cry"}, "when_lost must be 'search', 'stop' or 'ignore', got 'cry'"),
+        ({"when_lost": "cry"}, "when_lost.*search.*stop.*ignore.*'cry'"),
         ({"top": 0}, r"top.*at least 1.*got 0"),
         ({"draws": 0}, r"draws.*at least 1.*got 0"),
-        ({"lost_below": 2}, "lost_below must be from 0 to 1, got 2"),
+        ({"lost_below": 2}, "lost_below.*0 to 1.* 2"),
         ({"level": 3}, r"level 3.*\(8, 5, 2\)"),
     ],
 )

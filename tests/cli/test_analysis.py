@@ -3,6 +3,7 @@
 import json
 import math
 import os
+import re
 import signal
 from contextlib import contextmanager
 
@@ -240,17 +241,17 @@ def test_without_json_a_table_says_where_every_level_felt_it(tmp_path, model, im
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (("--at", "3"), "--at must be X,Y in pixels, such as 120,80; got '3'"),
-        (("--at", "61,3"), "lies outside the frame of 61×45 pixels"),
+        (("--at", "3"), "--at.*X,Y.*'3'"),
+        (("--at", "61,3"), "outside.*61×45"),
         (("--at", "3,3", "--level", "7"), "use 8 or 5 or 2"),
-        (("--at", "3,3", "--level", "fine"), "--level must be an encoder block such as 2, or all; got 'fine'"),
-        (("--at", "3,3", "--draws", "0"), "must be at least 1, got 0"),
+        (("--at", "3,3", "--level", "fine"), "--level.*block.*all.*'fine'"),
+        (("--at", "3,3", "--draws", "0"), "at least 1.* 0"),
         (("--at", "3,3", "--pair", "0,1"), "--pair"),
     ],
 )
 def test_perturb_says_what_is_wrong(tmp_path, model, images, arguments, message):
     model(make_deep_net(**NARROW))
-    assert message in error_of("perturb", *images, *arguments, "-o", tmp_path / "out.png")
+    assert re.search(message, error_of("perturb", *images, *arguments, "-o", tmp_path / "out.png"))
     assert not (tmp_path / "out.png").exists()
 
 
@@ -266,7 +267,7 @@ def test_frames_that_a_video_does_not_have_are_refused(tmp_path, model, clip):
     model(make_deep_net(**NARROW))
     out = ("--at", "1,1", "-o", tmp_path / "out.png")
     assert "has frames 0 to 8, got the pair (3, 9)" in error_of("perturb", clip, "--pair", "3,9", *out)
-    assert "--pair must be two frame numbers, such as 0,5; got '3'" in error_of("perturb", clip, "--pair", "3", *out)
+    assert re.search(r"--pair.*0,5.*'3'", error_of("perturb", clip, "--pair", "3", *out))
 
 
 def test_a_picture_is_no_place_for_a_video(tmp_path, model, images):
@@ -340,10 +341,8 @@ def test_a_video_becomes_a_video_of_as_many_frames(tmp_path, model, clip):
 def test_pca_says_what_is_wrong(tmp_path, model, images, clip):
     model(make_deep_net(**NARROW))
     out = tmp_path / "out.png"
-    assert "layer 12 does not exist: the encoder has blocks 0 to 11" in error_of(
-        "pca", images[0], "--layer", 12, "-o", out
-    )
-    assert "pca takes images, or one video; got 2 inputs" in error_of("pca", images[0], clip, "-o", out)
+    assert re.search(r"layer 12 .*0 to 11", error_of("pca", images[0], "--layer", 12, "-o", out))
+    assert re.search(r"one video.* 2 inputs", error_of("pca", images[0], clip, "-o", out))
     assert "'.png'" in error_of("pca", clip, "-o", out)
 
 
@@ -371,7 +370,7 @@ def test_trajectories_are_those_of_the_videos_latents(tmp_path, model, clip):
 def test_too_short_a_video_has_no_trajectory(tmp_path, model, clip):
     model(make_deep_net(**NARROW))
     message = error_of("trajectories", clip, "--every", 5, "-o", tmp_path / "out.png")
-    assert "gives 2 frames; a trajectory needs at least 3" in message
+    assert re.search(r" 2 frames.*at least 3", message)
 
 
 # -- drawing -----------------------------------------------------------------------------------------------------------

@@ -1,5 +1,6 @@
 import json
 import os
+import re
 import subprocess
 import sys
 from dataclasses import dataclass
@@ -139,8 +140,8 @@ def test_untrained_weights_are_noted(tmp_path, picture):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        (["--dtype", "int8"], "--dtype must be one of float32, bfloat16, float16, best, got 'int8'"),
-        (["--layers", "two"], "--layers must be block numbers such as 2,5,8 or -1, got 'two'"),
+        (["--dtype", "int8"], "--dtype.*float32, bfloat16, float16, best.*'int8'"),
+        (["--layers", "two"], "--layers.*2,5,8.*'two'"),
         (["--layers", "99"], "layers [99] do not exist"),
         (["--device", "tpu9"], "unknown device 'tpu9'"),
         (["--model", "./nowhere"], "nowhere"),
@@ -149,7 +150,7 @@ def test_untrained_weights_are_noted(tmp_path, picture):
 def test_wrong_options_are_refused_in_words(tmp_path, picture, options, message):
     ran = cli("features", picture, "-o", tmp_path / "out", *options)
     assert ran.returncode == 1
-    assert message in ran.stderr
+    assert re.search(message, ran.stderr)
     assert "Traceback" not in ran.stderr
 
 

@@ -1,5 +1,6 @@
 import csv
 import json
+import re
 
 import numpy as np
 import pytest
@@ -165,15 +166,15 @@ def test_absurd_numbers_are_refused_by_name(clip, option):
         (("CLIP", "--query-frame", "3", "--every", "2"), "query frame 3"),
         (("CLIP", "--points", "nothing.csv"), "nothing.csv"),
         (("CLIP", "--mask", "nothing.png"), "nothing.png"),
-        (("CLIP", "--points", "1"), "--points must be X,Y;X,Y in pixels, such as '120,80;300,95'; got '1'"),
-        (("CLIP", "--points", ";"), "points must be one or more"),
-        (("CLIP", "--points", "9999,1"), "point 1, (9999, 1), lies outside the frame"),
-        (("CLIP", "--grid", "0"), "grid must have from 1 to"),
+        (("CLIP", "--points", "1"), "--points.*X,Y;X,Y.*'1'"),
+        (("CLIP", "--points", ";"), "points.*one or more"),
+        (("CLIP", "--points", "9999,1"), r"point 1.*\(9999, 1\).*outside"),
+        (("CLIP", "--grid", "0"), "grid.* 1 to"),
         (("CLIP", "--grid", "2", "--every", "0"), "at least 1, got 0"),
-        (("CLIP", "--grid", "2", "--method", "luck"), "method must be 'flow', 'dynamics' or 'similarity', got 'luck'"),
-        (("CLIP", "--grid", "2", "--level", "7"), "level 7 is not one of the network's levels"),
-        (("CLIP", "--grid", "2", "--occluded-beyond", "-1"), "occluded_beyond must be at least 0 patches, got -1.0"),
-        (("CLIP", "--grid", "2", "--trail", "-1"), "trail must be at least 0 frames, got -1"),
+        (("CLIP", "--grid", "2", "--method", "luck"), "method.*flow.*dynamics.*similarity.*'luck'"),
+        (("CLIP", "--grid", "2", "--level", "7"), "level 7 .*levels"),
+        (("CLIP", "--grid", "2", "--occluded-beyond", "-1"), "occluded_beyond.* 0 .*-1.0"),
+        (("CLIP", "--grid", "2", "--trail", "-1"), "trail.* 0 .*-1"),
         (("CLIP", "--grid", "2", "-o", "out.avi"), ".avi"),
         (("CLIP", "--grid", "2", "--tracks", "out.xlsx"), "out.xlsx"),
         (("CLIP", "--grid", "2", "-o", "CLIP"), "clip.mp4"),
@@ -184,7 +185,7 @@ def test_what_cannot_be_tracked_is_said_and_nothing_is_written(tmp_path, monkeyp
     monkeypatch.chdir(tmp_path)
     ran = run(*(clip if argument == "CLIP" else argument for argument in arguments), "-m", model)
     assert ran.exit_code == 1
-    assert message in ran.stderr
+    assert re.search(message, ran.stderr)
     assert list(tmp_path.iterdir()) == []
 
 

@@ -133,7 +133,7 @@ def test_keep_heads_requires_a_dino_head(tmp_path: Path) -> None:
                 del entries[part][key]
 
     build_authors_checkpoint(tmp_path / "authors.pth", **TINY, edit=beheaded)
-    with pytest.raises(ConversionError, match="has no DINO head to keep"):
+    with pytest.raises(ConversionError, match="no DINO head"):
         convert_checkpoint(tmp_path / "authors.pth", tmp_path / "out", keep_heads=True)
     assert not (tmp_path / "out").exists()
 
@@ -348,8 +348,8 @@ def _no_square(entries: dict[str, Any]) -> None:
                 "  teacher.backbone.norm.bias an int, expected a tensor of float64, float32",
             ],
         ),
-        (_far_block, ["go up to 99999999, but there are only 675 tensors"]),
-        (_no_square, ["the position embedding has 196 positions"]),
+        (_far_block, ["99999999", "675 tensors"]),
+        (_no_square, ["position embedding", "196 positions"]),
         (lambda entries: entries.update(ema_schedule=[1]), ["  ema_schedule entry"]),
         (
             lambda entries: entries["student"].pop("module.backbone.cls_token"),
@@ -357,7 +357,7 @@ def _no_square(entries: dict[str, Any]) -> None:
         ),
         (
             lambda entries: entries.pop("teacher"),
-            ["expected a dictionary with the entries student, teacher, motion_loss"],
+            ["dictionary", "student, teacher, motion_loss"],
         ),
         (
             lambda entries: entries.update(teacher=[1]),

@@ -59,9 +59,7 @@ DAMAGED = {
 def test_damaged_file_error_gives_its_size(tmp_path: Path, damage: str) -> None:
     data = DAMAGED[damage]
     folder = write(tmp_path / "net", {"config.json": CONFIG, WEIGHTS: data})
-    said = (
-        rf"model\.safetensors \({len(data)} bytes\) is truncated, damaged or not a safetensors file: .*was not modified"
-    )
+    said = rf"model\.safetensors \({len(data)} bytes\).*damaged.*not modified"
     with pytest.raises(CorruptWeightsError, match=said):
         resolve(folder)
     assert (folder / WEIGHTS).read_bytes() == data

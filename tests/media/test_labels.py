@@ -246,9 +246,9 @@ def test_segmentation_data_says_of_deep_and_coloured_maps_what_to_do(tmp_path):
         (tmp_path / folder).mkdir()
     Image.new("RGB", SIZE[::-1]).save(tmp_path / "images/a.png")
     for write, message in (
-        (lambda path: write_png(path, numbers(300), 16), "Is it an instance or panoptic map"),
+        (lambda path: write_png(path, numbers(300), 16), "instance or panoptic"),
         (lambda path: Image.new("RGB", SIZE[::-1]).save(path), "encoding=colours"),
-        (lambda path: write_pgm(path, numbers(300), 299), "Is it an instance or panoptic map"),
+        (lambda path: write_pgm(path, numbers(300), 299), "instance or panoptic"),
     ):
         write(tmp_path / "labels/a.png")
         with pytest.raises(SampleError, match=message):

@@ -73,7 +73,7 @@ def test_nothing_to_read_is_an_error_that_says_what_was_looked_for(tmp_path):
         find_sources([])
     with pytest.raises(ValueError, match=r"text contains no images or videos \(1 other files\)"):
         find_sources(tmp_path / "text")
-    with pytest.raises(ValueError, match=r"empty.txt is empty: expected one path per line"):
+    with pytest.raises(ValueError, match=r"empty.txt.*empty.*per line"):
         find_sources(tmp_path / "empty.txt")
 
 

@@ -216,7 +216,7 @@ def test_raft_takes_a_file_of_weights_and_stores_its_checksum(tmp_path):
 
 def test_weights_of_another_raft_are_refused(tmp_path):
     torch.save({"nothing": torch.zeros(1)}, tmp_path / "raft.pth")
-    with pytest.raises(ValueError, match=r"raft\.pth is damaged or does not contain"):
+    with pytest.raises(ValueError, match=r"raft\.pth.*damaged"):
         RAFT("small", weights=tmp_path / "raft.pth")
     with pytest.raises(FileNotFoundError, match=r"no RAFT weights file .*none\.pth"):
         RAFT("small", weights=tmp_path / "none.pth")

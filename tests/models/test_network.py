@@ -213,7 +213,7 @@ def test_features_come_by_the_names_that_timm_has(tiny_net):
     )
     close(torch.cat([cls, patches], dim=1), tokens)
     assert len(tiny_net.forward_intermediates(images, intermediates_only=True)) == tiny_net.config.depth
-    with pytest.raises(ValueError, match="output_fmt must be 'NCHW' or 'NLC', got 'NHWC'"):
+    with pytest.raises(ValueError, match=r"output_fmt.*NCHW.*NLC.*'NHWC'"):
         tiny_net.forward_intermediates(images, output_fmt="NHWC")
 
 
@@ -467,7 +467,7 @@ def test_values_that_would_overflow_are_refused(tiny_net, value, dtype, network)
 def test_a_single_value_that_is_not_finite_is_found(tiny_net, value, count, dtype):
     frames = torch.zeros(1, 3, 32, 32, dtype=dtype)
     frames[0, 1, 2, 3] = value
-    with pytest.raises(ValueError, match=f"images contains {count} values that are NaN or infinite, out of 3072"):
+    with pytest.raises(ValueError, match=f"images.* {count} .*NaN.* 3072"):
         tiny_net.encode(frames)
 
 

@@ -19,11 +19,6 @@ from midway_hub.models.pretrained import contradictions
 pytestmark = pytest.mark.loading
 
 
-@pytest.fixture
-def tiny_net():
-    return make_minimal_net()
-
-
 @pytest.mark.parametrize("target_network", ["ema", "shared"])
 def test_saved_weights_come_back_equal(tmp_path, target_network):
     net = make_minimal_net(target_network=target_network)
@@ -37,8 +32,8 @@ def test_saved_weights_come_back_equal(tmp_path, target_network):
     }
 
 
-def test_the_load_report_says_what_was_loaded(tmp_path, tiny_net):
-    tiny_net.save_pretrained(tmp_path)
+def test_the_load_report_says_what_was_loaded(tmp_path, minimal_net):
+    minimal_net.save_pretrained(tmp_path)
     report = MidwayNetwork.from_pretrained(tmp_path).load_report
     assert str(tmp_path) in report.source
     assert report.directory == tmp_path
@@ -48,8 +43,8 @@ def test_the_load_report_says_what_was_loaded(tmp_path, tiny_net):
     assert report.seconds > 0
 
 
-def test_float32_is_the_default_and_what_is_stored_can_be_kept(tmp_path, tiny_net):
-    tiny_net.half().save_pretrained(tmp_path)
+def test_float32_is_the_default_and_what_is_stored_can_be_kept(tmp_path, minimal_net):
+    minimal_net.half().save_pretrained(tmp_path)
     assert MidwayNetwork.from_pretrained(tmp_path).dtype == torch.float32
     for word in ("auto", "stored"):
         assert MidwayNetwork.from_pretrained(tmp_path, dtype=word).dtype == torch.float16
@@ -65,10 +60,10 @@ def test_float32_is_the_default_and_what_is_stored_can_be_kept(tmp_path, tiny_ne
         ("fpu sse2 avx2", torch.float32, "float32: cpu has no bfloat16"),
     ],
 )
-def test_best_is_the_precision_that_the_device_is_fastest_in(tmp_path, tiny_net, monkeypatch, flags, dtype, said):
+def test_best_is_the_precision_that_the_device_is_fastest_in(tmp_path, minimal_net, monkeypatch, flags, dtype, said):
     (tmp_path / "cpuinfo").write_text(f"flags\t\t: {flags}\n")
     monkeypatch.setattr(precision, "CPU_FACTS", tmp_path / "cpuinfo")
-    tiny_net.half().save_pretrained(tmp_path)
+    minimal_net.half().save_pretrained(tmp_path)
     for asked in ({"dtype": "best"}, {"torch_dtype": "best"}, {"dtype": "best", "device": "cpu"}):
         net = MidwayNetwork.from_pretrained(tmp_path, **asked)
         assert net.dtype == net.load_report.dtype == dtype
@@ -135,10 +130,10 @@ def test_a_configuration_that_contradicts_its_weights_is_refused_before_it_takes
     assert "Correct config.json" in str(error.value)
 
 
-def test_a_configuration_is_compared_with_shapes_alone(tiny_net):
-    shapes = {name: tuple(value.shape) for name, value in tiny_net.state_dict().items()}
-    assert contradictions(tiny_net.config, shapes) == []
-    assert contradictions(tiny_net.config, shapes, encoder_alone=True) == []
+def test_a_configuration_is_compared_with_shapes_alone(minimal_net):
+    shapes = {name: tuple(value.shape) for name, value in minimal_net.state_dict().items()}
+    assert contradictions(minimal_net.config, shapes) == []
+    assert contradictions(minimal_net.config, shapes, encoder_alone=True) == []
     other = MidwayConfig(**{**TINY, **MINIMAL, "motion_dim": 48})
     assert "dynamics.motion_tokens: file (1, 10, 24), network (1, 10, 48)" in "\n".join(contradictions(other, shapes))
 
@@ -167,8 +162,8 @@ def test_an_error_in_a_configuration_names_its_place(tmp_path, deep_folder):
         assert f"the configuration in {tmp_path} is invalid" in str(error.value)
 
 
-def test_numbers_passed_to_loading_are_compared_too(tmp_path, tiny_net):
-    tiny_net.save_pretrained(tmp_path)
+def test_numbers_passed_to_loading_are_compared_too(tmp_path, minimal_net):
+    minimal_net.save_pretrained(tmp_path)
     with pytest.raises(ValueError, match=r"depth.*1 to 1024"):
         MidwayNetwork.from_pretrained(tmp_path, depth=10**6)
     with pytest.raises(ValueError, match=r"dynamics\.motion_tokens: file"):
@@ -183,8 +178,8 @@ def starts_well(net):
 
 
 @pytest.mark.parametrize("padding", [4, *(pytest.param(more, marks=pytest.mark.whole) for more in (0, 20, 36))])
-def test_loaded_weights_start_on_64_bytes_wherever_they_lie_in_the_file(tmp_path, tiny_net, padding):
-    tiny_net.save_pretrained(tmp_path)
+def test_loaded_weights_start_on_64_bytes_wherever_they_lie_in_the_file(tmp_path, minimal_net, padding):
+    minimal_net.save_pretrained(tmp_path)
     weights = load_file(tmp_path / "model.safetensors")
     save_file(weights, tmp_path / "model.safetensors", metadata={"format": "pt", "padding": "x" * padding})
     for door in (MidwayNetwork, AutoModel, MidwayBackbone):
@@ -195,12 +190,12 @@ def test_loaded_weights_start_on_64_bytes_wherever_they_lie_in_the_file(tmp_path
         assert starts_well(MidwayNetwork.from_pretrained(tmp_path, **changes))
 
 
-def test_weights_of_a_single_file_and_of_several_start_on_64_bytes(tmp_path, tiny_net):
-    tiny_net.save_pretrained(tmp_path / "several", max_shard_size="500KB")
+def test_weights_of_a_single_file_and_of_several_start_on_64_bytes(tmp_path, minimal_net):
+    minimal_net.save_pretrained(tmp_path / "several", max_shard_size="500KB")
     assert len(list((tmp_path / "several").glob("model-*.safetensors"))) > 1
     assert starts_well(MidwayNetwork.from_pretrained(tmp_path / "several"))
-    config = {"config": tiny_net.config.to_json_string(), "format": "pt"}
-    save_file(tiny_net.state_dict(), tmp_path / "alone.safetensors", metadata=config)
+    config = {"config": minimal_net.config.to_json_string(), "format": "pt"}
+    save_file(minimal_net.state_dict(), tmp_path / "alone.safetensors", metadata=config)
     assert starts_well(MidwayNetwork.from_pretrained(tmp_path / "alone.safetensors", cache_dir=tmp_path / "cache"))
 
 
@@ -208,8 +203,8 @@ def test_torch_hub_gives_weights_that_start_on_64_bytes():
     assert starts_well(torch.hub.load(str(ROOT), "midway_pico_untrained", source="local", trust_repo=True))
 
 
-def test_the_older_name_of_the_precision_is_honoured(tmp_path, tiny_net):
-    tiny_net.save_pretrained(tmp_path)
+def test_the_older_name_of_the_precision_is_honoured(tmp_path, minimal_net):
+    minimal_net.save_pretrained(tmp_path)
     for asked in ({"torch_dtype": torch.bfloat16}, {"torch_dtype": "bfloat16"}, {"dtype": "bfloat16"}):
         assert MidwayNetwork.from_pretrained(tmp_path, **asked).dtype == torch.bfloat16
         assert AutoModel.from_pretrained(tmp_path, **asked).dtype == torch.bfloat16
@@ -229,8 +224,8 @@ def test_the_older_name_of_the_precision_is_honoured(tmp_path, tiny_net):
     ],
     ids=str,
 )
-def test_precisions_that_cannot_be_are_refused(tmp_path, tiny_net, asked, message):
-    tiny_net.save_pretrained(tmp_path)
+def test_precisions_that_cannot_be_are_refused(tmp_path, minimal_net, asked, message):
+    minimal_net.save_pretrained(tmp_path)
     with pytest.raises(ValueError, match=message):
         MidwayNetwork.from_pretrained(tmp_path, **asked)
 
@@ -248,11 +243,11 @@ def test_cuda_without_a_gpu_is_refused_before_anything_is_fetched():
             MidwayNetwork.from_pretrained("org/never-asked-for", device=device)
 
 
-def test_saving_draws_no_bar_and_leaves_the_users_bars_as_they_were(tmp_path, tiny_net, capfd):
+def test_saving_draws_no_bar_and_leaves_the_users_bars_as_they_were(tmp_path, minimal_net, capfd):
     for wanted in (True, False):
         (hf_logging.enable_progress_bar if wanted else hf_logging.disable_progress_bar)()
         try:
-            tiny_net.save_pretrained(tmp_path)
+            minimal_net.save_pretrained(tmp_path)
             assert hf_logging.is_progress_bar_enabled() is wanted
         finally:
             hf_logging.enable_progress_bar()
@@ -260,8 +255,8 @@ def test_saving_draws_no_bar_and_leaves_the_users_bars_as_they_were(tmp_path, ti
     assert said.out + said.err == ""
 
 
-def test_unexpected_keys_are_refused_unless_asked_for(tmp_path, tiny_net):
-    tiny_net.save_pretrained(tmp_path)
+def test_unexpected_keys_are_refused_unless_asked_for(tmp_path, minimal_net):
+    minimal_net.save_pretrained(tmp_path)
     config = json.loads((tmp_path / "config.json").read_text())
     (tmp_path / "config.json").write_text(json.dumps({**config, "target_network": "shared"}))
     with pytest.raises(ValueError, match="unexpected in the file"):

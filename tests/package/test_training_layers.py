@@ -18,10 +18,8 @@ def imported(file: Path) -> set[str]:
     for node in imports_in(tree_of(file)):
         if isinstance(node, ast.ImportFrom) and node.module:
             names = [node.module, *(f"{node.module}.{alias.name}" for alias in node.names)]
-        elif isinstance(node, ast.Import):
-            names = [alias.name for alias in node.names]
         else:
-            continue
+            names = [alias.name for alias in node.names]
         found |= {name.removeprefix(PACKAGE) for name in names if name.startswith(PACKAGE)}
     return found
 

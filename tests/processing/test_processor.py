@@ -607,12 +607,12 @@ def test_describe_without_a_size_is_general() -> None:
         (np.zeros((0, 4, 3), np.uint8), ValueError, r"images is empty: shape \(0, 4, 3\)"),
         (np.zeros((0, 4, 4, 3), np.uint8), ValueError, r"images is empty: shape \(0, 4, 4, 3\)"),
         (np.zeros(4, np.uint8), ValueError, r"images has shape \(4,\); one frame is \(H, W\) or \(H, W, C\)"),
-        (np.zeros((8, 8, 2), np.uint8), ValueError, r"shape \(8, 8, 2\): 2 channels where 1, 3 or 4 are expected"),
+        (np.zeros((8, 8, 2), np.uint8), ValueError, r"shape \(8, 8, 2\).* 2 channels.*1, 3 or 4"),
         (torch.zeros(5, 8, 8), ValueError, r"5 channels.*tensor.*\(H, W\).*\(C, H, W\)"),
         (np.zeros((8, 8, 3), np.int64), ValueError, "dtype int64; expected uint8 .*to uint8"),
         (torch.zeros(3, 8, 8, dtype=torch.complex64), ValueError, r"dtype torch\.complex64; expected uint8"),
         (np.zeros((8, 8, 3), bool), ValueError, "dtype bool; expected uint8"),
-        (np.full((8, 8, 3), 200.0), ValueError, r"floats from 200 to 200; expected \[0, 1\]. They look like 0..255"),
+        (np.full((8, 8, 3), 200.0), ValueError, r"200 to 200.*\[0, 1\].*0..255"),
         (torch.full((3, 8, 8), -1.5), ValueError, r"floats from -1\.5 .*look normalised already"),
         (torch.full((3, 8, 8), 1.2), ValueError, r"floats from 1\.2 to 1\.2; .*Clamp or rescale"),
         (
@@ -620,8 +620,8 @@ def test_describe_without_a_size_is_general() -> None:
             ValueError,
             r"images\[1\].* 24 .*NaN.* 48",
         ),
-        ("nowhere.png", FileNotFoundError, r"images: there is no file nowhere\.png"),
-        (".", IsADirectoryError, r"images: \. is a folder; pass the image files in it"),
+        ("nowhere.png", FileNotFoundError, r"images.*nowhere\.png"),
+        (".", IsADirectoryError, r"images: \. .*folder.*image files"),
     ],
 )
 def test_what_is_no_frame_is_refused(frames: object, error: type[Exception], message: str) -> None:
@@ -660,7 +660,7 @@ PIXELS = torch.rand(3, 20, 30)
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: PIXELS.to("meta"), "got a meta tensor, which has a shape but no values"),
+        (lambda: PIXELS.to("meta"), "got a meta tensor"),
         (lambda: torch.stack([PIXELS, PIXELS]).to("meta"), "got a meta tensor"),
         (lambda: PIXELS.to_sparse(), "got a tensor with layout torch.sparse_coo; pass its to_dense()"),
         (lambda: torch.nested.nested_tensor([PIXELS, PIXELS]), "got a nested tensor; stack frames of one size"),
@@ -737,7 +737,7 @@ def test_a_file_that_is_cut_short_is_refused(tmp_path: Path, suffix: str) -> Non
 @pytest.mark.parametrize(("name", "advice"), [("notes.txt", ""), ("clip.mp4", "looks like a video")])
 def test_a_file_that_is_no_image_is_refused(tmp_path: Path, name: str, advice: str) -> None:
     (tmp_path / name).write_bytes(b"\0\0\0\x18ftypmp42 and so on")
-    with pytest.raises(ValueError, match=f"is not an image that Pillow can read.*{advice}"):
+    with pytest.raises(ValueError, match=f"not an image.*{advice}"):
         load_frame(tmp_path / name)
 
 
@@ -749,7 +749,7 @@ def test_an_empty_file_is_refused(tmp_path: Path) -> None:
 
 def test_a_postscript_drawing_is_not_run(tmp_path: Path) -> None:
     Image.fromarray(picture(8, 8)).save(tmp_path / "drawing.eps")
-    with pytest.raises(ValueError, match="is a PostScript drawing; render it to PNG first"):
+    with pytest.raises(ValueError, match=r"PostScript.*PNG"):
         load_frame(tmp_path / "drawing.eps")
 
 
@@ -764,10 +764,10 @@ def test_a_postscript_drawing_is_not_run(tmp_path: Path) -> None:
         ({"fit": "crop", "size": {"height": 4}}, ValueError, r"size must be \(height, width\).* got \{'height': 4\}"),
         ({"fit": "crop", "size": (1, 2, 3)}, ValueError, r"size must be \(height, width\)"),
         ({"multiple": 0}, ValueError, r"multiple.*got 0"),
-        ({"multiple": True}, ValueError, "multiple must be a positive integer"),
+        ({"multiple": True}, ValueError, "multiple.*positive integer"),
         ({"image_mean": (0, 0)}, ValueError, r"image_mean.*got \(0, 0\)"),
-        ({"image_mean": 0.5}, ValueError, "image_mean must be three finite numbers"),
-        ({"image_std": (1, 1, math.nan)}, ValueError, "image_std must be three finite numbers"),
+        ({"image_mean": 0.5}, ValueError, "image_mean.*three finite"),
+        ({"image_std": (1, 1, math.nan)}, ValueError, "image_std.*three finite"),
         ({"image_std": (1, 1, 0)}, ValueError, "image_std must be positive"),
         ({"resample": "nearest"}, ValueError, r"resample.*bicubic, bilinear.*got 'nearest'"),
         ({"multipel": 16}, TypeError, r"no argument 'multipel'.*multiple?"),

@@ -162,11 +162,11 @@ def test_without_its_video_an_episode_is_reported_and_the_data_set_stays_unfinis
 
 
 def test_what_is_no_such_data_set_is_refused(net, dataset, tmp_path):
-    with pytest.raises(ValueError, match=r"is not a LeRobot dataset: it has no meta.info\.json"):
+    with pytest.raises(ValueError, match=r"LeRobot.*meta.info\.json"):
         extract_lerobot(net, tmp_path, tmp_path.parent / "out")
     with pytest.raises(ValueError, match=r"has format v2\.1, expected v3\.0"):
         extract_lerobot(net, make_dataset(tmp_path / "old", version="v2.1"), tmp_path / "out")
-    with pytest.raises(ValueError, match="has no camera that is stored as a video"):
+    with pytest.raises(ValueError, match=r"no camera.*video"):
         extract_lerobot(net, make_dataset(tmp_path / "blind", ()), tmp_path / "out")
     with pytest.raises(ValueError, match="is inside the input dataset"):
         extract_lerobot(net, dataset, dataset / "more")

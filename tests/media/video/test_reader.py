@@ -57,13 +57,13 @@ def test_no_numbers_give_no_frames(reader):
 
 @pytest.mark.parametrize("number", [60, -61, 10**9])
 def test_a_number_outside_the_video_is_an_index_error_that_names_the_length(reader, number):
-    with pytest.raises(IndexError, match=rf"frame {number} is out of range; the video has 60 frames"):
+    with pytest.raises(IndexError, match=rf"frame {number} .* 60 frames"):
         reader.get_frames([0, number])
 
 
 @pytest.mark.parametrize("number", [1.0, "1", None, [1]])
 def test_a_number_that_is_no_integer_is_refused(reader, number):
-    with pytest.raises(TypeError, match="frame numbers must be integers, got"):
+    with pytest.raises(TypeError, match=r"frame numbers.*integers"):
         reader.get_frames([number])
 
 

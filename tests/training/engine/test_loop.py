@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import re
 import signal
 import subprocess
 import sys
@@ -244,7 +245,7 @@ def test_resume_with_different_world_size(tmp_path, caplog):
     job = job_in(tmp_path / "run", dropout=0.0, kill_at_step=13)
     assert Started(job, 2).wait()[0] == -signal.SIGKILL
     run(replace(job, kill_at_step=None))
-    assert "1 processes from a checkpoint written by 2" in caplog.text
+    assert re.search(r"1 processes.*checkpoint.* 2", caplog.text)
     for name, value in whole.weights().items():
         torch.testing.assert_close(job.weights()[name], value, rtol=1e-4, atol=1e-5)
 

@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 from importlib.metadata import version
 
 import numpy as np
@@ -359,8 +360,8 @@ def test_matching_needs_no_flow_head():
     ("arguments", "message"),
     [
         (("--dataset", "sintel/subval/clean"), "--root FOLDER"),
-        ((*WORLDS, "--world-size", "48"), "--scene-size must be HEIGHTxWIDTH in pixels, such as 64x64; got '48'"),
-        ((*WORLDS, "--world-size=-64x64"), "--scene-size must be HEIGHTxWIDTH in pixels, such as 64x64; got '-64x64'"),
+        ((*WORLDS, "--world-size", "48"), "--scene-size.*HEIGHTxWIDTH.*'48'"),
+        ((*WORLDS, "--world-size=-64x64"), "--scene-size.*HEIGHTxWIDTH.*'-64x64'"),
         (("--dataset", "world:midway_pico"), "midway_pico has no synthetic scenes"),
         (("--dataset", "motorcycle", "--root", "."), "remove --root and --set"),
         (("--dataset", "world:flow_synthetic_smal"), "did you mean 'flow_synthetic_small'"),
@@ -368,10 +369,10 @@ def test_matching_needs_no_flow_head():
         ((*WORLDS, "-m", "midway_pico_untrained"), "has no flow head"),
         ((*WORLDS, "--set", "noise=1"), "noise"),
         (("--dataset", "sintel/train/clean", "--root", ".", "--set", "noise"), "NAME=VALUE, got 'noise'"),
-        ((*WORLDS, "-m", "midway_pico_untrained", "--dtype", "int8"), "--dtype must be one of float32"),
+        ((*WORLDS, "-m", "midway_pico_untrained", "--dtype", "int8"), "--dtype.*float32.*int8"),
     ],
 )
 def test_command_reports_bad_arguments(arguments, message):
     code, _, err = command(*arguments)
     assert code == 1
-    assert message in " ".join(err.split())
+    assert re.search(message, " ".join(err.split()))

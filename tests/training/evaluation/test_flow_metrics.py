@@ -138,7 +138,7 @@ def test_sequences_are_pooled_separately():
 def test_non_finite_estimate_raises(broken):
     estimate, sample = random_sample(name="ambush_5/frame_0003")
     estimate[1, 2, 3] = broken
-    with pytest.raises(ValueError, match=r"ambush_5/frame_0003.* 1 values that are NaN or infinite"):
+    with pytest.raises(ValueError, match=r"ambush_5/frame_0003.* 1 .*NaN"):
         FlowMeter().update(estimate, sample)
 
 

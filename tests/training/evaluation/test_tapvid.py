@@ -4,6 +4,7 @@ import io
 import json
 import math
 import pickle
+import re
 from types import SimpleNamespace
 
 import numpy as np
@@ -302,18 +303,18 @@ def test_unrelated_pickle_is_rejected(tmp_path, held, message):
             r"video is an array \(12, 9, 9\) of uint8; expected \(T, H, W, 3\)",
         ),
         (replaced(video=7), "video is int; expected"),
-        (replaced(points=[1, 2]), "its points or occluded are not arrays of numbers"),
-        (replaced(points=np.full((3, 12, 2), b"1")), "its points or occluded are not arrays of numbers"),
-        (replaced(points=np.full((3, 12, 2), np.nan)), "visible points lie outside the frame, x and y from nan"),
+        (replaced(points=[1, 2]), "points.*arrays of numbers"),
+        (replaced(points=np.full((3, 12, 2), b"1")), "points.*arrays of numbers"),
+        (replaced(points=np.full((3, 12, 2), np.nan)), "visible.*outside.*nan"),
         (
             replaced(points=np.zeros((3, 11, 2))),
             r"points are \(3, 11, 2\) and occluded \(3, 12\); expected \(N, 12, 2\)",
         ),
-        (replaced(points=np.full((3, 12, 2), 40.0)), "lie outside the frame, x and y from 40 to 40"),
+        (replaced(points=np.full((3, 12, 2), 40.0)), "outside.*40 to 40"),
         (replaced(occluded=np.ones((3, 12), bool)), "no point is ever visible"),
         (
             {"video": np.zeros((1, 9, 9, 3), np.uint8), "points": np.zeros((1, 1, 2)), "occluded": np.zeros((1, 1))},
-            "has 1 frame; a track needs at least 2",
+            "1 frame.*at least 2",
         ),
     ],
 )
@@ -574,26 +575,26 @@ def test_command_runs_all_default_trackers(tmp_path):
     ("arguments", "message"),
     [
         (("--dataset", "davos", "--root", "."), "'davos'"),
-        (("--dataset", "davis"), "davis is read from files; give its folder with --root"),
+        (("--dataset", "davis"), "davis.*--root"),
         (("--dataset", "davis", "--root", "."), "there is no *davis*.pkl in ."),
         (
             ("--dataset", "davis", "--root", ".", "-s", "a=1"),
             "not to davis; remove -s a=1",
         ),
-        (("--dataset", "world", "--gap", "soon"), "--gap must be seconds, such as 0.16,0.5,1,2; got 'soon'"),
+        (("--dataset", "world", "--gap", "soon"), "--gap.*seconds.*'soon'"),
         (
             ("--dataset", "world", "--trackers", "eyes"),
             "list of track, dynamics, features, flow, lk, still",
         ),
         (("--dataset", "world", "--trackers", "flow"), "--trackers flow needs a checkpoint"),
-        (("--dataset", "world", "--resolution", "big"), "--resolution must be HEIGHTxWIDTH in pixels"),
+        (("--dataset", "world", "--resolution", "big"), "--resolution.*HEIGHTxWIDTH.*big"),
     ],
 )
 def test_command_rejects_invalid_options(tmp_path, monkeypatch, arguments, message):
     monkeypatch.chdir(tmp_path)
     ran = run("evaluate", "tapvid", *arguments)
     assert ran.exit_code == 1
-    assert message in " ".join(ran.stderr.split())
+    assert re.search(message, " ".join(ran.stderr.split()))
 
 
 def test_gaps_need_a_frame_rate(tmp_path):

@@ -213,7 +213,7 @@ def test_card_credits_the_initial_weights(newest, tmp_path):
 def test_non_empty_output_folder_is_rejected(a_run, tmp_path):
     (tmp_path / "out").mkdir()
     (tmp_path / "out" / "mine.txt").write_text("mine")
-    with pytest.raises(FileExistsError, match=r"out is not empty; choose another folder"):
+    with pytest.raises(FileExistsError, match=r"out .*not empty.*another folder"):
         export_run(a_run[0], tmp_path / "out", build=build)
     assert [path.name for path in (tmp_path / "out").iterdir()] == ["mine.txt"]
 

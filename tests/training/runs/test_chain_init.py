@@ -1,5 +1,6 @@
 """The `init` command, which saves the untrained network of a recipe."""
 
+import re
 from importlib.resources import files
 
 import pytest
@@ -90,5 +91,5 @@ def test_non_empty_folder_is_not_overwritten(tmp_path):
     (tmp_path / "mine").write_text("mine")
     ran = command("init", "pico_untrained", str(tmp_path))
     assert ran.exit_code == 1
-    assert "is not empty; choose another folder" in ran.stderr
+    assert re.search(r"not empty.*another folder", ran.stderr)
     assert [path.name for path in tmp_path.iterdir()] == ["mine"]

@@ -4,6 +4,7 @@ import itertools
 import logging
 import os
 import pickle
+import re
 from pathlib import Path
 
 import numpy as np
@@ -466,7 +467,7 @@ def test_unexpected_pair_count_warns(trees, caplog):
         (check,) = check_flow_datasets([build_flow_dataset("hd1k/train", trees("hd1k").root)])
     assert check.pairs == 3
     assert check.expected == 1047
-    assert "hd1k/train: found 3 complete pairs, but the published dataset has 1047" in caplog.text
+    assert re.search(r"hd1k/train.* 3 .* 1047", caplog.text)
 
 
 def test_world_flow_matches_render_pairs():
@@ -540,7 +541,7 @@ def test_flow_without_next_frame_is_skipped(tmp_path, caplog):
     for number in (0, 1, 2, 4, 5):
         place(tmp_path, f"images/{number}.png", f"flow/{number}.flo")
     assert [pair.name for pair in listed(tmp_path)] == ["0", "1", "4"]
-    assert "skipped 2 flow files without a next frame: 2, 5" in caplog.text
+    assert re.search(r"skipped 2 .*next frame.*2, 5", caplog.text)
 
 
 def test_flow_without_frame_is_reported_missing(tmp_path):

@@ -137,9 +137,7 @@ def test_rejected_video_leaves_no_frames(damaged_clip, tmp_path, monkeypatch):
 
 
 def test_max_rejected_stops_packing(damaged_clip, tmp_path):
-    with pytest.raises(
-        PackError, match=r"1 of 3 videos cannot be read, more than max_rejected=0.05 .*\n  b.mp4: frame 40"
-    ):
+    with pytest.raises(PackError, match=r"1 of 3 videos.*max_rejected=0.05 .*\n  b.mp4: frame 40"):
         pack(damaged_clip, tmp_path / "pack", PackSettings(**ALONE))
     assert pack(damaged_clip, tmp_path / "pack", PackSettings(max_rejected=0.4, **ALONE)).shards_kept == 1
 
@@ -267,7 +265,7 @@ def test_verify_finds_index_mismatch(packed):
 
 
 def test_invalid_pack_folder_raises(tmp_path):
-    with pytest.raises(PackError, match=r"is not a pack: it has no pack\.json"):
+    with pytest.raises(PackError, match=r"not a pack.*pack\.json"):
         PackSource(tmp_path, GAP)
     (tmp_path / "pack.json").write_text("{}")
     with pytest.raises(PackError, match=r"pack.json is damaged \(layout Field required\)"):

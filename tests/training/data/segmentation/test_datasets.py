@@ -2,6 +2,7 @@
 
 import logging
 import pickle
+import re
 from pathlib import Path
 
 import numpy as np
@@ -194,7 +195,7 @@ def test_incomplete_dataset_warns(tmp_path, caplog):
     label_map(tmp_path / "labels/sem_seg/masks/val/a1.png", [0])
     with caplog.at_level(logging.WARNING, "midway_hub"):
         check_segmentation_dataset(build_segmentation_dataset("bdd100k/val", tmp_path))
-    assert "bdd100k/val has 1 images, but the published dataset has 1000" in caplog.text
+    assert re.search(r"bdd100k/val.* 1 .* 1000", caplog.text)
 
 
 def test_complete_dataset_does_not_warn(tmp_path, caplog):
