@@ -10,7 +10,7 @@ import pytest
 import torch
 from app_frames import SIZE, make_frames, textures
 from PIL import Image
-from tiny_networks import make_deep_net, make_tiny_net
+from tiny_networks import make_deep_net, make_minimal_net
 
 import midway_hub as mh
 from midway_hub._progress import no_progress
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.usefixtures("small_inputs")
 def with_heads(session):
     flow = {"layer_dims": (8, 8, 8, 8), "feature_dim": 8, "last_dim": 8}
     classes = {"classes": ("road", "<sky>"), "palette": ((128, 64, 128), (70, 130, 180))}
-    session.use(Model("/some/folder", make_tiny_net(flow_head=flow, segmentation_head=classes)))
+    session.use(Model("/some/folder", make_minimal_net(flow_head=flow, segmentation_head=classes)))
     return session
 
 

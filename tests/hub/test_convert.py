@@ -41,7 +41,7 @@ def names_in(folder: Path) -> list[str]:
 
 @pytest.fixture(scope="module")
 def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    build_authors_checkpoint(path := tmp_path_factory.mktemp("built") / "authors.pth", **TINY)
+    build_authors_checkpoint(path := tmp_path_factory.mktemp("built") / "authors.pth", **TINY, **SHALLOW)
     return path
 
 
@@ -113,7 +113,7 @@ def test_every_key_is_mapped_or_dropped(tmp_path: Path) -> None:
 
 
 def test_keep_heads_writes_the_dino_head(tmp_path: Path) -> None:
-    plain = convert(tmp_path)
+    plain = convert(tmp_path, **SHALLOW)
     assert names_in(tmp_path / "out") == FILES
     kept = convert_checkpoint(tmp_path / "authors.pth", tmp_path / "kept", keep_heads=True)
     heads = load_file(tmp_path / "kept" / "heads.safetensors")
@@ -388,7 +388,7 @@ def test_long_listings_are_shortened(tmp_path: Path) -> None:
                 entries["teacher"][f"{first}{second}"] = torch.ones(1)
 
     with pytest.raises(ConversionError) as caught:
-        convert(tmp_path, edit=edit)
+        convert(tmp_path, **SHALLOW, edit=edit)
     assert "unknown keys (64):" in str(caught.value)
     assert "... and 24 more lines" in str(caught.value)
 
@@ -399,12 +399,12 @@ def test_non_finite_tensors_are_named(value: float, tmp_path: Path) -> None:
         entries["motion_loss"]["module.motion_tokens"][0, 3, 1] = value
 
     with pytest.raises(ConversionError, match=r"1 tensors contain NaN or infinity: dynamics\.motion_tokens"):
-        convert(tmp_path, edit=edit)
+        convert(tmp_path, **SHALLOW, edit=edit)
     assert names_in(tmp_path) == ["authors.pth"]
 
 
 def test_dropped_non_finite_tensors_are_ignored(tmp_path: Path) -> None:
-    convert(tmp_path, edit=lambda entries: entries["dino_loss"]["center"].fill_(float("nan")))
+    convert(tmp_path, **SHALLOW, edit=lambda entries: entries["dino_loss"]["center"].fill_(float("nan")))
     assert names_in(tmp_path / "out") == FILES
 
 
@@ -440,7 +440,7 @@ class Trap:
 def test_code_is_refused_anywhere_in_checkpoint(entry: str, tmp_path: Path) -> None:
     trap = Trap(f"touch {tmp_path / 'ran'}")
     with pytest.raises(UnsafePickleError, match=r"tries to run (posix|nt)\.system\. Nothing was run"):
-        convert(tmp_path, args=None, edit=lambda entries: entries.update({entry: {"deep": [trap]}}))
+        convert(tmp_path, **SHALLOW, args=None, edit=lambda entries: entries.update({entry: {"deep": [trap]}}))
     assert names_in(tmp_path) == ["authors.pth"]
     torch.load(tmp_path / "authors.pth", weights_only=False)
     assert (tmp_path / "ran").exists()  # the trap was a real one
@@ -546,7 +546,7 @@ def test_negated_view_keeps_its_sign(tmp_path: Path) -> None:
         weights = entries["teacher"]["backbone.norm.weight"]
         entries["teacher"]["backbone.norm.weight"] = torch._neg_view(weights.neg())
 
-    convert(tmp_path, edit=lazily_negated)
+    convert(tmp_path, **SHALLOW, edit=lazily_negated)
     tensors = load_file(tmp_path / "out" / "model.safetensors")
     assert torch.equal(tensors["teacher.norm.weight"], named_tensor("teacher.backbone.norm.weight", (24,)))
 

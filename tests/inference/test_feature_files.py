@@ -2,8 +2,10 @@
 
 import json
 import os
+import resource
 import subprocess
 import sys
+from contextlib import contextmanager
 from pathlib import Path
 
 import numpy as np
@@ -131,32 +133,24 @@ def test_saving_nothing_is_refused(tmp_path):
         spool.save(tmp_path / "out.npz", {}, "npz")
 
 
-FULL_DISK = """
-import resource, sys
-from pathlib import Path
-import numpy as np
-from midway_hub.inference import StorageError
-from midway_hub.inference.feature_files import Spool
-folder, format, limit = Path(sys.argv[1]), sys.argv[2], int(sys.argv[3])
-resource.setrlimit(resource.RLIMIT_FSIZE, (limit, limit))
-try:
-    with Spool(folder) as spool:
-        for name in ("a", "b", "c"):
-            spool.append(name, np.random.default_rng(0).normal(size=(100, 1000)))
-        spool.save(folder / f"out.{format}", {}, format)
-except StorageError as error:
-    print(error)
-"""
+@contextmanager
+def file_size_limit(limit: int):
+    soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (limit, hard))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
 
 
 @pytest.mark.parametrize("format", FORMATS)
 @pytest.mark.parametrize("limit", [500_000, 1_000_000])
-def test_where_no_more_can_be_written_the_error_says_what_to_do_and_nothing_half_is_left(tmp_path, format, limit):
+def test_full_disk_leaves_no_partial_file(tmp_path, format, limit):
     # A limit on the size of files stands for a full disk: the first stops the spool, the second the assembled file.
-    command = [sys.executable, "-c", FULL_DISK, str(tmp_path), format, str(limit)]
-    said = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    assert f"could not write to {tmp_path}: File too large" in said
-    assert "Finished files are intact; free some space" in said
+    values = dict.fromkeys(("half", "b", "c"), np.random.default_rng(0).normal(size=(100, 1000)))
+    with pytest.raises(StorageError, match=r"intact.*free some space") as caught, file_size_limit(limit):
+        write(tmp_path / f"out.{format}", format, values, step=100)
+    assert f"{tmp_path}: File too large" in str(caught.value)
     assert list(tmp_path.iterdir()) == []
 
 

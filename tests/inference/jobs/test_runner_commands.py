@@ -16,7 +16,7 @@ from commands import run_cli
 from network_commands import command_on
 from PIL import Image
 from processes import Python
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 from video_clips import numbered_frame, write_clip
 
 from midway_hub import MidwayNetwork, open_video
@@ -39,7 +39,7 @@ CLASSES = {"classes": ["road", "sky"], "palette": [[128, 64, 128], [70, 130, 180
 
 @pytest.fixture(scope="module")
 def net():
-    return make_tiny_net(target_network="shared", flow_head=FLOW_HEAD, segmentation_head=CLASSES)
+    return make_minimal_net(target_network="shared", flow_head=FLOW_HEAD, segmentation_head=CLASSES)
 
 
 @pytest.fixture

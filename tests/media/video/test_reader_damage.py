@@ -150,6 +150,7 @@ def test_streaming_stops_with_an_error_at_damage(tmp_path):
             next(batches)
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("name", ["clip.mp4", "clip.mkv"])
 @pytest.mark.parametrize("options", [X264, NO_B_FRAMES], ids=["B-frames", "no B-frames"])
 def test_frames_before_a_cut_are_right_wherever_it_falls(tmp_path, name, options, caplog):

@@ -12,8 +12,10 @@ from midway_hub.models.flow_peers import DIS
 from midway_hub.registry import BEST_MODEL, get_entry
 from midway_hub.training.data.flow import PhotographedFlow
 
+OLDER = [pytest.param(name, marks=pytest.mark.whole) for name in ("midway_pico_flow", "midway_dinov2")]
 
-@pytest.fixture(scope="module", params=["midway_pico_flow_v2", "midway_pico_flow", "midway_dinov2"])
+
+@pytest.fixture(scope="module", params=["midway_pico_flow_v2", *OLDER])
 def bundled(request):
     heads = [head for head in get_entry(request.param).heads if head.task == "flow"]
     return MidwayNetwork.from_pretrained("midway_pico_fast", heads=heads).requires_grad_(False)
@@ -24,8 +26,7 @@ def pair():
     return PhotographedFlow()[0]
 
 
-@pytest.mark.matrix(keep=2)
-@pytest.mark.parametrize("level", [None, 0, 128, 255])
+@pytest.mark.parametrize("level", [None, *(pytest.param(level, marks=pytest.mark.whole) for level in (0, 128, 255))])
 def test_two_equal_frames_give_no_flow(bundled, pair, level):
     frame = pair.first[:360, :480] if level is None else np.full((360, 480, 3), level, np.uint8)
     assert np.linalg.norm(flow_between(bundled, [frame, frame]), axis=2).mean() < 0.1

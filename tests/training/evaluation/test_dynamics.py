@@ -90,10 +90,14 @@ def scores_of(dataset, *readers, **options):
 # -- a predictor that is a known permutation ---------------------------------------------------------------------------
 
 
+@pytest.fixture(scope="module")
+def permutation_scores():
+    return scores_of(InMemory([permuted_pair()]), Perturbation(permuting_net(), draws=2))["network: gates on"]
+
+
 @pytest.mark.parametrize("way", ["level 8, peak", "level 5, peak", "level 2, peak", "level 2, soft"])
-def test_exact_permutation_has_zero_error(way):
-    reader = Perturbation(permuting_net(), draws=2)
-    found = scores_of(InMemory([permuted_pair()]), reader)["network: gates on"].ways[way]
+def test_exact_permutation_has_zero_error(permutation_scores, way):
+    found = permutation_scores.ways[way]
     for region in ("all", "confident", "moving"):
         assert found[region].epe == pytest.approx(0, abs=1e-5)
         assert found[region].hits == {"hit_0.5": 100, "hit_1": 100, "hit_2": 100}

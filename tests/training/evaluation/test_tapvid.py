@@ -576,7 +576,7 @@ def test_command_runs_all_default_trackers(tmp_path):
     [
         (("--dataset", "davos", "--root", "."), "'davos'"),
         (("--dataset", "davis"), "davis.*--root"),
-        (("--dataset", "davis", "--root", "."), "there is no *davis*.pkl in ."),
+        (("--dataset", "davis", "--root", "."), r"\*davis\*\.pkl in \..*--root"),
         (
             ("--dataset", "davis", "--root", ".", "-s", "a=1"),
             "not to davis; remove -s a=1",
