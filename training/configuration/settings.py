@@ -322,7 +322,8 @@ class KeywordsOf:
             for name, parameter in inspect.signature(target).parameters.items():
                 if parameter.kind is not inspect.Parameter.VAR_KEYWORD and name not in self._excluded:
                     fields[name] = (hints[name], parameter.default)
-        return create_model(first.__name__, __base__=Settings, **fields)
+        config = {"use_attribute_docstrings": False}  # or pydantic searches all modules for this class's source
+        return create_model(first.__name__, __base__=Settings, __cls_kwargs__=config, **fields)
 
     def __get_pydantic_core_schema__(self, source: Any, handler: GetCoreSchemaHandler) -> core_schema.CoreSchema:
         # Reject excluded keys, validate the rest as `section`, and convert the result back to a dict.
