@@ -210,7 +210,7 @@ def test_a_file_where_the_output_folder_should_be_is_named(minimal_net, videos, 
         ({"keep": "cls"}, "keep.*last, cls.*'cls'"),
         ({"keep": []}, "keep.*empty.*layers"),
         ({"reader": "vlc"}, r"reader.*auto, .*pyav.*'vlc'"),
-        ({"rank": 2, "world_size": 2}, "rank 2 .*world_size 2"),
+        ({"rank": 2, "world_size": 2}, "0 and world_size - 1.*rank 2 .*world_size 2"),
     ],
 )
 def test_an_option_out_of_range_is_refused_before_anything_is_made(deep_net, videos, tmp_path, options, message):
