@@ -100,7 +100,8 @@ def test_jpeg_shards_are_standard_tar_files(packs, tmp_path):
     numbers = []
     for shard in sorted((packs["jpeg"] / "shards").glob("*.tar")):
         with tarfile.open(shard) as tar:
-            tar.extractall(tmp_path, filter="data")
+            tar.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
+            tar.extractall(tmp_path)
             numbers += [member.name for member in tar]
     assert numbers[:2] == ["day/plain.mp4/000000.jpg", "day/plain.mp4/000001.jpg"]
     with Image.open(tmp_path / "day" / "plain.mp4" / "000069.jpg") as image:
