@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-import resource
 import shutil
 import signal
 from collections.abc import Callable, Iterator
@@ -16,6 +15,7 @@ import numpy as np
 import pytest
 import torch
 from authors_checkpoint import PARTS, build_authors_checkpoint, named_tensor
+from full_disk import file_size_limit
 from processes import run_python
 from safetensors import safe_open
 from safetensors.torch import load_file
@@ -613,11 +613,9 @@ def test_linked_destination_and_missing_parents(tiny: Path) -> None:
 @pytest.fixture
 def full_disk() -> Iterator[None]:
     """No file may grow beyond 64 KiB."""
-    before = resource.getrlimit(resource.RLIMIT_FSIZE)
     handler = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 16, before[1]))
-    yield
-    resource.setrlimit(resource.RLIMIT_FSIZE, before)
+    with file_size_limit(1 << 16):
+        yield
     signal.signal(signal.SIGXFSZ, handler)
 
 

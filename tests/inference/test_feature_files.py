@@ -2,14 +2,13 @@
 
 import json
 import os
-import resource
 import subprocess
 import sys
-from contextlib import contextmanager
 from pathlib import Path
 
 import numpy as np
 import pytest
+from full_disk import file_size_limit
 from pyarrow import parquet
 from safetensors import safe_open
 
@@ -131,16 +130,6 @@ def test_rows_of_another_shape_or_type_are_refused(tmp_path):
 def test_saving_nothing_is_refused(tmp_path):
     with Spool(tmp_path) as spool, pytest.raises(ValueError, match="nothing to save"):
         spool.save(tmp_path / "out.npz", {}, "npz")
-
-
-@contextmanager
-def file_size_limit(limit: int):
-    soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (limit, hard))
-    try:
-        yield
-    finally:
-        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
 
 
 @pytest.mark.parametrize("format", FORMATS)

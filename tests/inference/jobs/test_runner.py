@@ -1,7 +1,6 @@
 """Extraction over many sources: resuming, conflicts, failures, sharing among processes, being killed."""
 
 import os
-import resource
 import shutil
 import subprocess
 import sys
@@ -10,6 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 from extraction import SMALL, assert_same, make_video
+from full_disk import file_size_limit
 from locations import MODULES
 from PIL import Image
 from processes import Python, run_python
@@ -178,13 +178,11 @@ def test_features_that_are_not_finite_are_never_stored(minimal_net, videos, tmp_
 def test_a_disk_that_is_full_stops_the_run_and_keeps_what_is_finished(minimal_net, videos, tmp_path):
     extract_features(minimal_net, videos / "a.mp4", tmp_path / "out")
     before = content(tmp_path / "out")
-    soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (10_000, hard))
-    try:
-        with pytest.raises(StorageError, match=r"could not write to .*out: .*Finished files are intact"):
-            extract_features(minimal_net, videos, tmp_path / "out")
-    finally:
-        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
+    with (
+        pytest.raises(StorageError, match=r"could not write to .*out: .*Finished files are intact"),
+        file_size_limit(10_000),
+    ):
+        extract_features(minimal_net, videos, tmp_path / "out")
     assert content(tmp_path / "out") == before
     assert len(extract_features(minimal_net, videos, tmp_path / "out").done) == 2
 
