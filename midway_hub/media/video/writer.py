@@ -21,6 +21,12 @@ logger = logging.getLogger("midway_hub")
 CODEC = "libx264"
 CODECS = {".mp4": CODEC, ".webm": "libvpx-vp9", ".gif": "gif"}
 VIDEO_ENDINGS = tuple(CODECS)
+X264_OPTIONS = {
+    "preset": "veryfast",  # at its default speed, x264 takes about as long over a frame as its flow does
+    # Its AVX-512 macroblock tree reads uninitialised memory, so the same frames would give different files.
+    "x264-params": "cpu-independent=1",
+}
+VP9_OPTIONS = {"b": "0", "cpu-used": "4", "row-mt": "1"}
 GIF_CLOCK, GIF_FPS = 100, 50  # a .gif counts hundredths of a second, and players slow down what is faster than two
 UNEVEN_CLOCK = 1000  # ticks per second, at least, for unevenly spaced frames
 TICKS_PER_FRAME = 10  # and at least that many per average frame
@@ -160,9 +166,7 @@ def _span(number: int, rate: Fraction, shown_at: ShownAt | None) -> Sequence[flo
 
 def _stream(container: Any, rate: Fraction, crf: int, shape: tuple[int, ...], *, even: bool) -> Any:
     codec = CODECS[".webm"] if container.format.name == "webm" else CODEC
-    # At its default speed x264 takes about as long over a frame as its flow does.
-    options = {"preset": "veryfast"} if codec == CODEC else {"b": "0", "cpu-used": "4", "row-mt": "1"}
-    options["crf"] = str(crf)
+    options = (X264_OPTIONS if codec == CODEC else VP9_OPTIONS) | {"crf": str(crf)}
     if codec == CODEC and not even:
         options["bf"] = "0"  # frames stored out of order make FFmpeg write a duration that is too short
     stream = _added(container, codec, rate, options)
