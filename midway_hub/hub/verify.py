@@ -24,6 +24,8 @@ SIZES = ((224, 224), (96, 160))  # heights and widths in pixels, rounded up to w
 
 POOLED = 4  # side of the grid that flow and logits are pooled to; on the CPU, as MPS needs divisible sizes
 
+# RTOL is relative to a tensor's largest magnitude, because entries near zero are rounded as much as the others.
+# Rounding in float32 moves midway_dinov2_v2's latents by about 2e-4 of it, and weights in float16 by 4e-2.
 RTOL = 1e-3
 ATOL = 1e-4
 
@@ -163,9 +165,14 @@ def _check_golden(net: MidwayNetwork, path: Path) -> Check:
     computed = golden_outputs(net)
     if stored.keys() != computed.keys():
         return Check("golden outputs", False, f"{path} belongs to a different network")
-    worst = max(float((computed[name] - stored[name]).abs().max()) for name in stored)
-    passed = all(torch.allclose(computed[name], stored[name], rtol=RTOL, atol=ATOL) for name in stored)
-    return Check("golden outputs", passed, f"{len(stored)} tensors, largest difference {worst:.1e} on {net.device}")
+
+    differences = {name: float((computed[name] - stored[name]).abs().max()) for name in stored}
+    matching = {name for name in stored if differences[name] <= ATOL + RTOL * stored[name].abs().max()}
+    failed = sorted(stored.keys() - matching)
+    detail = f"{len(stored)} tensors, largest difference {max(differences.values()):.1e} on {net.device}"
+    if failed:
+        detail += f"; {len(failed)} out of tolerance, such as {failed[0]}"
+    return Check("golden outputs", not failed, detail)
 
 
 def describe_network(network: MidwayNetwork) -> dict[str, Any]:

@@ -40,7 +40,26 @@ def test_valid_checkpoint_passes_every_check(saved):
     ],
 )
 def test_bundled_checkpoints_pass(name):
-    assert all(check.passed for check in verify(name))
+    assert [check for check in verify(name) if not check.passed] == []
+
+
+@pytest.mark.whole
+@pytest.mark.parametrize(("dtype", "passes"), [(torch.float32, True), (torch.float16, False)])
+def test_tolerance_admits_exact_arithmetic_but_not_rounded_weights(monkeypatch, dtype, passes):
+    net = MidwayNetwork.from_pretrained("midway_dinov2_v2").to(dtype).double()
+    monkeypatch.setattr(MidwayNetwork, "from_pretrained", lambda name: net)
+    assert outcome(verify("midway_dinov2_v2"))["golden outputs"] is passes
+
+
+@pytest.mark.parametrize(("share", "passes"), [(5e-4, True), (2e-3, False), (float("nan"), False)])
+def test_tolerance_is_relative_to_the_largest_entry(saved, share, passes):
+    stored = load_file(saved / GOLDEN)
+    cls = stored["96x160.cls"][0]
+    cls[cls.abs().argmin()] += share * cls.abs().max()
+    save_file(stored, saved / GOLDEN)
+    check = verify(saved)[-1]
+    assert check.passed is passes
+    assert ("96x160.cls" in check.detail) is not passes
 
 
 @pytest.mark.whole
