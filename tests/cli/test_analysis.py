@@ -241,10 +241,10 @@ def test_without_json_a_table_says_where_every_level_felt_it(tmp_path, model, im
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (("--at", "3"), "--at.*X,Y.*'3'"),
+        (("--at", "3"), "--at.*X,Y.*120,80.*'3'"),
         (("--at", "61,3"), "outside.*61×45"),
         (("--at", "3,3", "--level", "7"), "use 8 or 5 or 2"),
-        (("--at", "3,3", "--level", "fine"), "--level.*block.*all.*'fine'"),
+        (("--at", "3,3", "--level", "fine"), "--level.*block.* 2.*all.*'fine'"),
         (("--at", "3,3", "--draws", "0"), "at least 1.* 0"),
         (("--at", "3,3", "--pair", "0,1"), "--pair"),
     ],

@@ -32,7 +32,7 @@ def test_matched_level(size, level):
 @pytest.mark.matrix(keep=3)
 @pytest.mark.parametrize("dynamics", [False, True])
 @pytest.mark.parametrize("updates", [1, 3])
-@pytest.mark.parametrize("size", [(1, 1), (403, 419), (9, 530), (37, 61)])
+@pytest.mark.parametrize("size", [(1, 1), (403, 419), (9, 530), (37, 61)])  # the kept cases omit the second
 def test_batch_and_clip_agree_at_any_size(size, updates, dynamics):
     net = network(updates=updates, dynamics=dynamics)
     frames = smooth_frames(3, size)

@@ -360,8 +360,8 @@ def test_matching_needs_no_flow_head():
     ("arguments", "message"),
     [
         (("--dataset", "sintel/subval/clean"), "--root FOLDER"),
-        ((*WORLDS, "--world-size", "48"), "--scene-size.*HEIGHTxWIDTH.*'48'"),
-        ((*WORLDS, "--world-size=-64x64"), "--scene-size.*HEIGHTxWIDTH.*'-64x64'"),
+        ((*WORLDS, "--world-size", "48"), "--scene-size.*HEIGHTxWIDTH.* 64x64.*'48'"),
+        ((*WORLDS, "--world-size=-64x64"), "--scene-size.*HEIGHTxWIDTH.* 64x64.*'-64x64'"),
         (("--dataset", "world:midway_pico"), "midway_pico has no synthetic scenes"),
         (("--dataset", "motorcycle", "--root", "."), "remove --root and --set"),
         (("--dataset", "world:flow_synthetic_smal"), "did you mean 'flow_synthetic_small'"),

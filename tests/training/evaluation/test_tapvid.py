@@ -581,7 +581,7 @@ def test_command_runs_all_default_trackers(tmp_path):
             ("--dataset", "davis", "--root", ".", "-s", "a=1"),
             "not to davis; remove -s a=1",
         ),
-        (("--dataset", "world", "--gap", "soon"), "--gap.*seconds.*'soon'"),
+        (("--dataset", "world", "--gap", "soon"), r"--gap.*seconds.*0\.16,0\.5,1,2.*'soon'"),
         (
             ("--dataset", "world", "--trackers", "eyes"),
             "list of track, dynamics, features, flow, lk, still",

@@ -335,7 +335,7 @@ def test_remote_pack_matches_local_pack(tmp_path, opened):
         ("labels.tar", r"shard.*labels.tar.*no videos.*no frames.*.cls, .txt"),
         ("texts.txt", "no shards found"),
         ("empty.tar", r"shard.*empty.tar.*no videos.*no frames.*empty"),
-        ("zipped.tar", r"compressed.*unpack"),
+        ("zipped.tar", r"compressed.*unpack.*\.tar"),
         ("zipped.tar.gz", "zipped.tar.gz is compressed"),
         (
             "http://CLOSED/{0..3}.tar",
