@@ -9,6 +9,7 @@ import multiprocessing.connection
 import os
 import signal
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
@@ -95,7 +96,7 @@ def read_micro_batches(
         gc.collect()
 
     try:
-        for number, batch in enumerate(loader, first):
+        for number, batch in enumerate(_receive_batches(loader), first):
             quarantine.add(batch["rejected"], number * sampler.visits_per_micro_batch / sampler.items)
             if any(value is None for value in batch.values()):
                 files = quarantine.format_files()
@@ -110,6 +111,19 @@ def read_micro_batches(
             f"a data loader worker died ({error}), probably out of memory; lower data.workers ({workers}) or "
             f"data.prefetch ({prefetch}), or enlarge /dev/shm"
         ) from error
+
+
+def _receive_batches(loader: DataLoader[Any]) -> Iterator[dict[str, Any]]:
+    """Yield a loader's batches, and raise torch's error for a dead worker also if it dies while sending one."""
+    try:
+        yield from loader
+    except (ConnectionError, EOFError) as error:
+        raised_by_dataset = not loader.num_workers or "in DataLoader worker process" in str(error)
+        if raised_by_dataset:
+            raise
+        # Its socket closes before it has exited. Let torch's SIGCHLD handler raise here, not in the caller's cleanup.
+        time.sleep(1)
+        raise RuntimeError("DataLoader worker (pid unknown) closed its connection") from error
 
 
 def start_worker(worker: int) -> None:

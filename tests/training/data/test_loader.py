@@ -7,9 +7,11 @@ import signal
 import subprocess
 import sys
 import textwrap
+import threading
 import time
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -23,11 +25,12 @@ from pair_sources import (
     ProcessSource,
     TerminatedSource,
 )
+from processes import fork_server
 from video_clips import write_clip
 
 from midway_hub.training.configuration.settings import Compat
 from midway_hub.training.data.clip import Clip
-from midway_hub.training.data.dataset import TooManyRejectedError
+from midway_hub.training.data.dataset import TooManyRejectedError, VisitDataset
 from midway_hub.training.data.loader import ClipBatches, ReadingProcessDiedError
 from midway_hub.training.data.settings import DataSettings
 from midway_hub.training.data.sources import build_source
@@ -396,6 +399,31 @@ def test_killed_worker_raises_with_advice():
     batches = make_batches(KilledSource(), workers=1)
     with pytest.raises(ReadingProcessDiedError, match=r"died .* lower data.workers \(1\) or data.prefetch \(2\)"):
         finished(batches, 0, 5)
+
+
+@pytest.mark.whole
+@pytest.mark.skipif(sys.platform != "linux", reason="tensors are not sent as file descriptors here")
+@pytest.mark.parametrize("error", [ConnectionResetError, EOFError])
+@pytest.mark.parametrize("start_method", ["fork", "forkserver"])
+def test_worker_killed_while_sending_raises_with_advice(monkeypatch, error, start_method):
+    fork_server()
+    before = set(multiprocessing.active_children())
+
+    def disconnect_before_dying(_):
+        (worker,) = set(multiprocessing.active_children()) - before
+        threading.Timer(0.05, worker.kill).start()
+        raise error
+
+    monkeypatch.setattr("multiprocessing.resource_sharer.DupFd.detach", disconnect_before_dying)
+    with pytest.raises(ReadingProcessDiedError, match=r"data\.workers \(1\)"):
+        finished(make_batches(workers=1, data={"start_method": start_method}), 0, 5)
+
+
+@pytest.mark.parametrize("workers", [0, pytest.param(1, marks=pytest.mark.whole)])
+def test_connection_error_of_the_dataset_is_not_a_dead_worker(monkeypatch, workers):
+    monkeypatch.setattr(VisitDataset, "__getitem__", Mock(side_effect=ConnectionResetError("bucket")))
+    with pytest.raises(ConnectionResetError, match="bucket"):
+        finished(make_batches(workers=workers, data={"start_method": "fork"}), 0, 1)
 
 
 @pytest.mark.whole
