@@ -1,0 +1,68 @@
+"""The page's layout and the handlers of its controls, without a browser."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from midway_hub.app.clips import VideoClip
+from midway_hub.app.session import Models, PageOptions
+from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL
+
+pytestmark = pytest.mark.whole
+
+
+@pytest.fixture
+def app(tmp_path, video, monkeypatch):
+    monkeypatch.setenv("GRADIO_ANALYTICS_ENABLED", "False")
+    monkeypatch.setenv("GRADIO_TEMP_DIR", str(tmp_path / "transfers"))
+    gr = pytest.importorskip("gradio")
+    from midway_hub.app import page
+
+    monkeypatch.setattr(page, "sample_clip", lambda: video("sample.mp4"))
+    monkeypatch.setattr(page, "open_sample", lambda path: VideoClip(path, "sample"))
+    (tmp_path / "kept").mkdir()
+    models = Models("cpu", offline=True)
+    blocks, sessions = page.build_page(PageOptions(), models, models.load_default(FLOW_MODEL), tmp_path / "kept")
+
+    def trigger(element, *values):
+        """Call the handler of an element as the user "first", and return its outputs by element."""
+        (event,) = (
+            event
+            for event in blocks.fns.values()
+            if any(getattr(blocks.blocks.get(target), "elem_id", None) == element for target, _ in event.targets)
+        )
+        outputs = event.fn(*values, gr.Request(session_hash="first"))
+        return {component.elem_id: output for component, output in zip(event.outputs, outputs, strict=True)}
+
+    tabs = [block.id for block in blocks.blocks.values() if isinstance(block, gr.Tab)]
+    yield SimpleNamespace(tabs=tabs, sessions=sessions, trigger=trigger)
+    sessions.close_all()
+
+
+def test_page_has_every_tab_and_a_ready_overview(app):
+    assert app.tabs == ["overview", "segmentation", "flow", "tracks", "correspondence", "features", "live"]
+    assert "<video" in app.sessions.ready["overview",]
+
+
+def test_upload_replaces_only_its_users_clip(app, video):
+    shown = app.trigger("mw-upload", [video("mine.mp4", count=6)])
+    assert "mine.mp4" in shown["mw-film"]
+    assert [len(app.sessions.of(user).clip) for user in ("first", "second")] == [6, 10]
+
+    app.trigger("mw-bundled")
+    assert app.sessions.of("first").clip is app.sessions.bundled
+
+
+def test_broken_upload_is_named_and_keeps_the_clip(app, tmp_path):
+    (tmp_path / "broken.mp4").write_bytes(b"not a video")
+    assert "broken.mp4" in app.trigger("mw-upload", [tmp_path / "broken.mp4"])["mw-trouble"]
+    assert app.sessions.of("first").clip is app.sessions.bundled
+
+
+def test_only_listed_models_are_loaded(app, minimal_net, tmp_path):
+    minimal_net.save_pretrained(tmp_path / "unlisted")
+    assert "unlisted" in app.trigger("mw-load", str(tmp_path / "unlisted"))["mw-about"]
+    assert app.sessions.of("first").model.name == FLOW_MODEL
+
+    app.trigger("mw-model", DEFAULT_MODEL)
+    assert app.sessions.of("first").model.name == DEFAULT_MODEL
