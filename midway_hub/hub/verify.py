@@ -167,7 +167,7 @@ def _check_golden(net: MidwayNetwork, path: Path) -> Check:
         return Check("golden outputs", False, f"{path} belongs to a different network")
 
     differences = {name: float((computed[name] - stored[name]).abs().max()) for name in stored}
-    matching = {name for name in stored if differences[name] <= ATOL + RTOL * stored[name].abs().max()}
+    matching = {name for name in stored if differences[name] < ATOL + RTOL * stored[name].abs().max()}
     failed = sorted(stored.keys() - matching)
     detail = f"{len(stored)} tensors, largest difference {max(differences.values()):.1e} on {net.device}"
     if failed:

@@ -51,7 +51,7 @@ def test_tolerance_admits_exact_arithmetic_but_not_rounded_weights(monkeypatch, 
     assert outcome(verify("midway_dinov2_v2"))["golden outputs"] is passes
 
 
-@pytest.mark.parametrize(("share", "passes"), [(5e-4, True), (2e-3, False), (float("nan"), False)])
+@pytest.mark.parametrize(("share", "passes"), [(5e-4, True), (2e-3, False), (torch.nan, False), (torch.inf, False)])
 def test_tolerance_is_relative_to_the_largest_entry(saved, share, passes):
     stored = load_file(saved / GOLDEN)
     cls = stored["96x160.cls"][0]
