@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import numpy as np
+import onnx
 import pytest
 import torch
 import torch.nn.functional as F
@@ -12,6 +13,7 @@ from commands import run_cli
 from small_heads import CORRELATION
 from tiny_networks import make_tiny_net
 
+from midway_hub import MidwayNetwork
 from midway_hub.export import writing as export
 from midway_hub.export.runtime import load
 from midway_hub.export.writing import export_part
@@ -144,3 +146,11 @@ def test_the_command_names_its_file_and_refuses_what_contradicts(net, tmp_path, 
     assert load("tiny-segmentation.pt2").about.classes == ("road", "sky")
     assert "--format is onnx" in run_cli("export", "./tiny", "-o", "a.pt2", "--format", "onnx").output
     assert "part must be one of" in run_cli("export", "./tiny", "--part", "depth").output
+
+
+def test_external_encoder_is_stored_once(tmp_path):
+    dynamics = {"levels": (0,), "motion_dim": 12, "midway_depth": 1, "predictor_depth": 1, "backward": False}
+    net = MidwayNetwork.from_pretrained("timm:test_vit@untrained", dynamics=True, **dynamics)
+    export_part(net, tmp_path / "motion.onnx", part="motion", size=(80, 80))
+    weights = [tensor.raw_data for tensor in onnx.load(tmp_path / "motion.onnx").graph.initializer]
+    assert sum(map(len, weights)) < 1.1 * sum(map(len, set(weights)))
