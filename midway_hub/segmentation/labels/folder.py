@@ -65,6 +65,9 @@ def open_label_folder(root: Path) -> LabelFolder:
     images, masks = split_masks(root, files)
     formats = {MASKS: _Annotations(masks), YOLO: _Annotations(_yolo_files(root, files, images)), **_read_json(files)}
     formats = {kind: annotations for kind, annotations in formats.items() if annotations.files}
+    if not formats and (exports := list(filter(labelme.is_labelme_export, files))):
+        formats = {"labelme's export": _Annotations(exports, list(map(labelme.read_labelme_export, exports)))}
+        images = ImageIndex(root, [path for path in images.paths if path.name == labelme.EXPORTED_IMAGE])
     if not formats:
         raise FileNotFoundError(_explain_missing_labels(root, files))
     if len(formats) > 1:

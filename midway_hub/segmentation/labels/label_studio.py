@@ -59,9 +59,11 @@ def read_label_studio(path: Path, document: list[dict[str, Any]]) -> list[Drawin
 
 def _image_path(data: dict[str, Any]) -> str:
     """Return the path in a task's image URL, such as `/data/upload/1/a.jpg` or `/data/local-files/?d=a.jpg`."""
-    urls = [urlsplit(value) for value in data.values() if isinstance(value, str)]
-    paths = [parse_qs(url.query).get("d", [unquote(url.path)])[0] for url in urls]
-    images = [path for path in paths if path.lower().endswith(IMAGE_SUFFIXES)]
+    urls = {key: urlsplit(value) for key, value in data.items() if isinstance(value, str)}
+    paths = {key: parse_qs(url.query).get("d", [unquote(url.path)])[0] for key, url in urls.items()}
+    images = [path for path in paths.values() if path.lower().endswith(IMAGE_SUFFIXES)]
+    if not images:  # an address need not have an extension
+        images = [paths["image"]] if "image" in paths else [path for path in paths.values() if "/" in path]
     if len(images) != 1:
         raise ValueError(f"expected one image per task, got {some_of(images) or 'none'}")
     return images[0]

@@ -1,4 +1,4 @@
-"""labelme's JSON: one file per image."""
+"""labelme's JSON, with one file per image, and its export of single images, with one folder per image."""
 
 import json
 from base64 import b64decode
@@ -8,12 +8,18 @@ from typing import Any
 
 import numpy as np
 
-from midway_hub.media.picture_files import read_picture
+from midway_hub.media.picture_files import opened_picture, read_picture
+from midway_hub.segmentation.labels.class_files import read_class_file
 from midway_hub.segmentation.labels.samples import Size
 from midway_hub.segmentation.labels.shapes import Bitmap, Drawing, Polygon, Shape, Stroke, as_points, ellipse, rectangle
 
 LINE_WIDTH = 10  # pixels, as in labelme's own export
 POINT_RADIUS = 5  # pixels, likewise
+
+# The files of `labelme_export_json`
+EXPORTED_IMAGE = "img.png"
+EXPORTED_LABELS = "label.png"
+EXPORTED_NAMES = "label_names.txt"
 
 
 def is_labelme(document: Any) -> bool:
@@ -32,6 +38,24 @@ def read_labelme(path: Path, document: dict[str, Any]) -> list[Drawing]:
         embedded_image=partial(_read_embedded_image, path) if document.get("imageData") else None,
     )
     return [drawing]
+
+
+def is_labelme_export(path: Path) -> bool:
+    """Return whether a file is the label map of an exported image."""
+    return path.name == EXPORTED_LABELS and path.with_name(EXPORTED_NAMES).is_file()
+
+
+def read_labelme_export(path: Path) -> Drawing:
+    """Return an exported label map as one shape per class, since every export numbers its classes anew."""
+    classes = read_class_file(path.with_name(EXPORTED_NAMES))
+    shapes = [Bitmap(each.name, partial(_exported_mask, path, each.value)) for each in classes]
+    with opened_picture(path, "label map") as (image, _):
+        return Drawing(annotation=path, reference=EXPORTED_IMAGE, shapes=shapes, size=image.size)
+
+
+def _exported_mask(path: Path, value: int, size: Size) -> np.ndarray:
+    with opened_picture(path, "label map") as (image, _):
+        return np.asarray(image) == value
 
 
 def _shape(shape: dict[str, Any]) -> Shape:

@@ -27,7 +27,9 @@ class ImageIndex:
         self.root = root
         self.paths = list(paths)
         self._by_name: dict[str, list[Path]] = defaultdict(list)
+        self._by_upload_name: dict[str, list[Path]] = defaultdict(list)
         for path in self.paths:
+            self._by_upload_name[_upload_name(path.stem)].append(path)
             self._by_name[_normalise(path.stem)].append(path)
 
     def find(self, annotation: Path, reference: str | None = None) -> Path | None:
@@ -55,8 +57,11 @@ class ImageIndex:
             same_name = reference is not None and path.name == target.name
             return len(words & context), -len(words - context), same_name, path.stem in names
 
-        for name in names:
-            paths = self._by_name.get(_normalise(name), [])
+        candidates = [self._by_name.get(_normalise(name), []) for name in names]
+        candidates.append(self._by_name.get(_normalise(target.name), []))  # the reference may lack its extension
+        if _UPLOAD_PREFIX.match(stem):
+            candidates.append(self._by_upload_name.get(_upload_name(_UPLOAD_PREFIX.sub("", stem)), []))
+        for paths in candidates:
             paths = [
                 path for path in paths if path != annotation and _same_split(self._folder_words(path), _words(folders))
             ]
@@ -128,6 +133,11 @@ def splits_of(root: Path, paths: Iterable[Path]) -> list[str]:
 
 def _normalise(stem: str) -> str:
     return unicodedata.normalize("NFC", stem).replace(" ", "_").removesuffix("_leftImg8bit")
+
+
+def _upload_name(stem: str) -> str:
+    """Return what is left of a name in Label Studio's storage, which drops punctuation and combining accents."""
+    return re.sub(r"[^-\w.]", "", unicodedata.normalize("NFD", _normalise(stem)))
 
 
 def _words(names: Iterable[str]) -> set[str]:

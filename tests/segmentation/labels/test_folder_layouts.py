@@ -1,5 +1,7 @@
 """Images and their labels are found in the usual layouts, and ambiguous ones are refused."""
 
+import json
+
 import numpy as np
 import pytest
 from PIL import Image
@@ -73,4 +75,33 @@ def test_cityscapes(tmp_path, caplog):
     folder = open_label_folder(tmp_path)
     assert folder.read(0)[1][0].tolist() == [255, 255, 0, 0, 10, 10, 13, 255]
     assert folder.classes[13] == "car"
+    assert not caplog.records
+
+
+@pytest.mark.parametrize(
+    ("name", "address"),
+    [
+        ("photo (1).jpg", "/data/upload/1/1a2b3c4d-photo_1.jpg"),
+        ("Zoé's dog, left.jpg", "/data/upload/1/1a2b3c4d-Zoés_dog_left.jpg"),
+        ("17.jpg", "https://example.org/images/17?width=8"),
+        ("v1.2.jpg", "https://example.org/images/v1.2"),
+    ],
+)
+def test_label_studio_names(tmp_path, name, address):
+    (write(tmp_path, "a.jpg photo.jpg") / "a.jpg").rename(tmp_path / name)
+    outline = {"points": [[0, 0], [90, 0], [90, 90]], "polygonlabels": ["sky"]}
+    region = {"type": "polygonlabels", "original_width": 8, "original_height": 8, "value": outline}
+    task = {"data": {"image": address, "note": "a/b"}, "annotations": [{"result": [region]}]}
+    (tmp_path / "project.json").write_text(json.dumps([task]))
+    assert [sample.image.name for sample in open_label_folder(tmp_path).samples] == [name]
+
+
+def test_labelme_single_image_exports(tmp_path, caplog):
+    for name in ("cat", "dog"):
+        write(tmp_path / name, "img.png label.png label_viz.png")
+        (tmp_path / name / "label_names.txt").write_text(f"_background_\n{name}\n")
+    assert open_label_folder(tmp_path / "dog").classes == ("_background_", "dog")
+    folder = open_label_folder(tmp_path)
+    assert folder.classes == ("_background_", "cat", "dog")
+    assert np.array_equal(folder.read(1)[1], 2 * np.eye(8))
     assert not caplog.records
