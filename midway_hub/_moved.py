@@ -56,6 +56,7 @@ WAS: dict[str, str] = {
     "hub.weight_files": "hub.checksums",
     "_progress": "apply.writing dense.folder_record",
     "inference": "apply dense extraction tracks",
+    "inference._unpickling": "api.inputs",
     "inference.collecting": "api.collecting",
     "inference.comparison": "apply.comparison",
     "inference.feature_files": "apply.feature_files extraction.{spool,table}",

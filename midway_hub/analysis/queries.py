@@ -1,7 +1,9 @@
-"""Query points for tracking, from a CSV file or inside a mask."""
+"""Query points for tracking, from text, from a CSV file or inside a mask."""
 
 import math
 import re
+from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -13,6 +15,43 @@ FRAME_COLUMNS = ("frame", "frames", "t", "frame_index", "frame_idx", "frame_numb
 TIME_COLUMNS = ("time", "seconds", "timestamp", "time_(s)", "time_s")
 FRAME_IN_NAME = re.compile(r"(\d+)(?:\.[a-z]+)?$", re.IGNORECASE)  # as in DeepLabCut's `img004.png`
 MASK_POINTS = 64  # about as many points are spread over a mask by default
+
+
+def parse_queries(values: Iterable[str], *, default_frame: int = 0) -> list[tuple[float, float, int]]:
+    """Parse query points, as `midway-hub track --points` takes them.
+
+    Args:
+        values: Each is `X,Y` or `X,Y@FRAME`, several of these separated by semicolons, or the path of a CSV file.
+        default_frame: The frame of points that name none.
+
+    Returns:
+        x and y in pixels, and the frame, of every point.
+
+    Raises:
+        ValueError: A point is malformed; and as `read_queries`.
+    """
+    points: list[tuple[float, float, int]] = []
+    for value in values:
+        if is_points_file(value):
+            coordinates, frames = read_queries(Path(value).expanduser(), default_frame=default_frame)
+            points += [(x, y, frame) for (x, y), frame in zip(coordinates.tolist(), frames.tolist(), strict=True)]
+        else:
+            points += [_parse_query(query, default_frame) for query in value.split(";") if query.strip()]
+    return points
+
+
+def is_points_file(value: str) -> bool:
+    """Return whether a value of `parse_queries` names a file, rather than listing points."""
+    return value.lower().endswith((".csv", ".tsv", ".txt")) or ("," not in value and Path(value).is_file())
+
+
+def _parse_query(query: str, default_frame: int) -> tuple[float, float, int]:
+    point, at, frame = query.partition("@")
+    with suppress(ValueError):
+        x, y = map(float, point.split(","))
+        if not at or frame.strip().isdecimal():
+            return x, y, int(frame) if at else default_frame
+    raise ValueError(f"points must be X,Y;X,Y or X,Y@FRAME, in pixels, such as '120,80;300,95@30'; got {query!r}")
 
 
 def read_queries(path: str | Path, *, default_frame: int = 0) -> tuple[np.ndarray, np.ndarray]:

@@ -133,6 +133,7 @@ def flow(
     from midway_hub.inference.jobs.records import recorded_request
     from midway_hub.inference.writers import write_flow_pair, write_flow_video
     from midway_hub.media.clip import check_integer
+    from midway_hub.media.outputs import output_suffix
     from midway_hub.media.sources import RECORD, Source, find_flow_sources
     from midway_hub.visualization.flow import FlowLook
 
@@ -145,7 +146,7 @@ def flow(
     if out is None:
         needs_folder = several or format != "flo" or (bidirectional and clip is not None)
         out = Path("flow" if needs_folder else "flow.mp4" if clip else "flow.png")
-    to_folder = out.is_dir() or not out.suffix
+    to_folder = not output_suffix(out)
     if (kitti or preview) and (to_folder or clip):
         raise ValueError(
             "--kitti and --preview apply only to two images written to a file; otherwise use -o FOLDER with "

@@ -95,6 +95,7 @@ def segment(
     from midway_hub.inference.labels import SegmentOptions
     from midway_hub.inference.loading import check_head_options, with_head
     from midway_hub.inference.segmentation import write_segmentation
+    from midway_hub.media.outputs import output_suffix
     from midway_hub.media.sources import Source, find_sources
     from midway_hub.media.video.writer import VIDEO_ENDINGS
     from midway_hub.visualization.labels import LabelLook
@@ -112,7 +113,7 @@ def segment(
     if out is None:
         suffix = "" if len(sources) != 1 else ".png" if sources[0].kind == "image" else ".mp4"
         out = Path(f"segmentation{suffix}")
-    to_folder = out.is_dir() or not out.suffix
+    to_folder = not output_suffix(out)
     frame_folder = len(inputs) == 1 and Path(inputs[0]).is_dir() and all(source.kind == "image" for source in sources)
     if frame_folder and not to_folder and out.suffix.lower() in VIDEO_ENDINGS:
         sources = (Source((Path(inputs[0]),), inputs[0], "video"),)

@@ -114,6 +114,7 @@ def track(
       midway-hub track clip.mp4 --grid 20 --tracks tracks.csv
       midway-hub track clip.mp4 --mask dog.png --query-frame 30 --backward
     """
+    from midway_hub.analysis.queries import is_points_file, parse_queries
     from midway_hub.analysis.tracking import TrackOptions
     from midway_hub.inference.tracking import TrackingOptions, predict
     from midway_hub.inference.writers import write_tracks
@@ -125,9 +126,9 @@ def track(
         out = Path("tracks.mp4")
     if out is not None and out.suffix.lower() in COORDINATE_SUFFIXES:
         raise ValueError(f"-o is the video of the tracks; to write coordinates, use --tracks {out}")
-    check_places([*filter(_is_file, points or ()), *([mask] if mask else [])], (out, tracks))
+    check_places([*filter(is_points_file, points or ()), *([mask] if mask else [])], (out, tracks))
     query_frame = frames.start if query_frame is None else query_frame
-    queries = _queries(points, query_frame) if points else None
+    queries = parse_queries(points, default_frame=query_frame) if points else None
     tracker = TrackOptions(
         method=method,  # type: ignore[arg-type]  # checked by TrackOptions
         level=level,
@@ -163,26 +164,3 @@ def track(
     with VideoClip.open(source, frames.reading()) as clip, console.step_bars() as bars:
         facts = write_tracks(predict(net, clip, options), clip, out, look, tracks_out=tracks, progress=bars)
     show({"model": name, **facts}, as_json=as_json)
-
-
-def _queries(values: list[str], default_frame: int) -> list[tuple[float, float, int]]:
-    """Parse all values of `--points` to x, y and frame."""
-    from midway_hub.analysis.queries import read_queries
-
-    points: list[tuple[float, float, int]] = []
-    for value in values:
-        if _is_file(value):
-            coordinates, numbers = read_queries(value, default_frame=default_frame)
-            points += [(x, y, number) for (x, y), number in zip(coordinates.tolist(), numbers.tolist(), strict=True)]
-            continue
-        for query in filter(str.strip, value.split(";")):
-            point, at, frame = query.partition("@")
-            if at and not (point.strip() and frame.strip().isdecimal()):
-                raise ValueError(f"--points must be X,Y@FRAME with a frame number, such as 120,80@30, got {query!r}")
-            points += [(x, y, int(frame) if at else default_frame) for x, y in opt.points_of(point)]
-    return points
-
-
-def _is_file(value: str) -> bool:
-    """Whether a value of `--points` names a file, rather than listing points."""
-    return value.lower().endswith((".csv", ".tsv", ".txt")) or ("," not in value and Path(value).is_file())

@@ -249,8 +249,8 @@ def track(
     Args:
         source: A clip.
         points: (N, 2) or (N, 1, 2), x and y in pixels; (N, 3), with the frame that each point is given in; a CSV file
-            or a data frame with the columns x, y and optionally frame; or what `grid` or `mask` take. Frames are
-            numbered as in the whole video.
+            or a data frame with the columns x, y and optionally frame; text such as `"120,80;300,95@30"`; a list of
+            files and texts; or what `grid` or `mask` take. Frames are numbered as in the whole video.
         model: A checkpoint's name or path, or a loaded `MidwayNetwork`. Default: `midway_dinov2_v2`; if its encoder
             cannot be downloaded, `midway_pico_flow_v2` with a warning.
         size: Short side in pixels that points are tracked at, or `"original"`; default: 224.

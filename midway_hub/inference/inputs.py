@@ -32,17 +32,21 @@ from midway_hub.media.clip import (
     size_of,
 )
 from midway_hub.media.download import cached_download
+from midway_hub.media.files import some_of
 from midway_hub.media.finding import files_in, is_hidden, kind_of, natural_path_key
 from midway_hub.media.sources import Source, find_sources, missing_file
 from midway_hub.media.video import FrameReader, VideoError, open_images, open_video
 from midway_hub.media.video.depth import RANGE_SAMPLES, evenly_spaced, to_unit_range, value_range, warn_if_narrow
-from midway_hub.media.video.images import FOLDER_FPS, ImageFilesReader, numbered_pictures
+from midway_hub.media.video.images import ImageFilesReader, numbered_pictures
+from midway_hub.media.video.timing import IMAGE_TIMING, Timing, decord_timing, read_opencv_capture
 from midway_hub.processing.arrays import is_grey_stack, pixels_from_array
 from midway_hub.processing.frames import decode_frame
 
 URL_PREFIXES = ("http://", "https://")
 STACK_AXES = 4  # of an array of frames: (T, H, W, C) or (T, C, H, W)
 PAIR = 2  # frames
+SIDECAR_SUFFIXES = (".aae", ".csv", ".json", ".txt", ".xml", ".xmp")  # metadata, of which every image may have a file
+LISTED_SIDECARS = 5
 
 logger = logging.getLogger("midway_hub")
 
@@ -53,9 +57,13 @@ class ImageClip(Clip):
     Args:
         images: The selected images, by their numbers.
         reading: How they are read. With `stretch`, all share one range of values.
+        timing: When they are shown.
     """
 
-    def __init__(self, images: Mapping[int, Any], reading: Reading = ALL_FRAMES) -> None:
+    _timing = IMAGE_TIMING  # for pickles that have none
+
+    def __init__(self, images: Mapping[int, Any], reading: Reading = ALL_FRAMES, timing: Timing = IMAGE_TIMING) -> None:
+        self._timing = timing
         self._images = {number: _local_image(image) for number, image in images.items()}
         self._reading = reading
         self._range: tuple[float, float] | None = None
@@ -65,14 +73,17 @@ class ImageClip(Clip):
         if images and not self.numbers:
             raise ValueError(f"none of the {len(images)} images can be read")
         self.every = reading.every
-        self.fps = FOLDER_FPS / reading.every
+        self.fps = timing.fps / reading.every
 
     def read(self, numbers: Sequence[int]) -> list[Pixels]:
         return [self._load(self._images[number], number) for number in numbers]
 
     def origin(self, number: int) -> FrameOrigin:
         image = self._images.get(number)
-        return FrameOrigin(image if isinstance(image, Path) else None, number, round(number / FOLDER_FPS, 9))
+        return FrameOrigin(image if isinstance(image, Path) else None, number, round(self.time(number), 9))
+
+    def time(self, number: int) -> float:
+        return self._timing.time(number)
 
     def stem(self, number: int) -> str | None:
         return self._images[number].stem if self._has_stems and self.files else None
@@ -124,8 +135,8 @@ class SingleImage(ImageClip):
 class ImageStream(ImageClip):
     """The images of an iterator, which may be endless and is read once. The range of values is that of the first."""
 
-    def __init__(self, images: Iterator[tuple[int, Any]], reading: Reading) -> None:
-        super().__init__({}, reading)
+    def __init__(self, images: Iterator[tuple[int, Any]], reading: Reading, timing: Timing = IMAGE_TIMING) -> None:
+        super().__init__({}, reading, timing)
         self._stream = images
         self.numbers = range(reading.start, reading.end or sys.maxsize, reading.every)
 
@@ -168,9 +179,12 @@ def open_clip(source: Any, reading: Reading = ALL_FRAMES, *, stream: bool = Fals
         TypeError: The source is of an unsupported type.
         ValueError: It is empty, contains several videos, or ends before `reading.start`.
     """
-    if hasattr(source, "grab"):  # OpenCV's VideoCapture
-        source = _captured_frames(source)
+    timing = IMAGE_TIMING
+    if hasattr(source, "grab"):
+        source, timing = read_opencv_capture(source)
         reading = replace(reading, bgr=True)
+    elif hasattr(source, "get_avg_fps"):
+        timing = decord_timing(source)
     source = _file_content(source)
 
     if isinstance(source, str | os.PathLike):
@@ -193,13 +207,13 @@ def open_clip(source: Any, reading: Reading = ALL_FRAMES, *, stream: bool = Fals
     if not _is_several(source):
         numbered = ((number, _snapshot(image, reading)) for number, image in numbered)
         if stream and not hasattr(source, "__len__"):
-            return ImageStream(numbered, reading)
+            return ImageStream(numbered, reading, timing)
     images = dict(numbered)
     if not images and reading.start:
         raise ValueError(f"there is no frame {reading.start}: the {type(source).__name__} ends before it")
     if not images:
         raise ValueError(f"expected at least one frame, got an empty {type(source).__name__}")
-    return ImageClip(images, reading)
+    return ImageClip(images, reading, timing)
 
 
 def open_source(source: Source, reading: Reading) -> Clip:
@@ -283,6 +297,7 @@ def _open_path(path: Path, reading: Reading, *, collection: bool) -> Clip:
         except ValueError:
             if not collection:
                 raise
+        _warn_of_unused(path, set(path.iterdir()) - set(images))
         return open_clip(images, reading)
 
     if not path.exists() and (matches := _matching_files(path)):
@@ -298,8 +313,23 @@ def _open_path(path: Path, reading: Reading, *, collection: bool) -> Clip:
 def _matching_files(pattern: Path) -> list[Path]:
     """Return the images and videos that match a pattern such as `frames/*.png`, in natural order."""
     names = glob.glob(str(pattern), recursive=True)  # noqa: PTH207  # Path.glob refuses absolute patterns
-    paths = map(Path, sorted(names, key=natural_path_key))
-    return [path for path in paths if kind_of(path) and not is_hidden(path.name)]
+    paths = [Path(name) for name in sorted(names, key=natural_path_key)]
+    matches = [path for path in paths if kind_of(path) and not is_hidden(path.name)]
+    _warn_of_unused(pattern, filter(Path.is_file, set(paths) - set(matches)))
+    return matches
+
+
+def _warn_of_unused(source: Path, paths: Iterable[Path]) -> None:
+    """Name the files and subfolders of an input that are not read, except for what operating systems leave behind."""
+    names = [
+        path.name + "/" * path.is_dir()
+        for path in sorted(paths, key=lambda path: (path.suffix.lower() in SIDECAR_SUFFIXES, path.name))
+        if not is_hidden(path.name) or (kind_of(path) and not path.name.startswith("._"))
+    ]
+    if names:
+        num_sidecars = sum(name.lower().endswith(SIDECAR_SUFFIXES) for name in names)
+        listed = some_of(names, len(names) - num_sidecars + LISTED_SIDECARS)
+        logger.warning("%s: skipped what is hidden or has no supported image extension: %s", source, listed)
 
 
 def _open_bytes(data: bytes, reading: Reading) -> Clip:
@@ -343,11 +373,6 @@ def _borrow_reader(video: FrameReader, reading: Reading) -> Clip:
     else:
         reopen = partial(open_video, video.path.absolute(), stream=video.index.stream, stretch=video.stretch)
     return VideoClip(video, reopen, reading, borrowed=True)
-
-
-def _captured_frames(capture: Any) -> Iterator[np.ndarray]:
-    while (frame := capture.read()[1]) is not None:
-        yield frame
 
 
 def _file_content(source: Any) -> Any:

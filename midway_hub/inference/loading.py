@@ -127,7 +127,7 @@ def model_name(net: Estimator) -> str:
     """Return what to call a model that is already loaded."""
     if not isinstance(net, MidwayNetwork):
         return net.name
-    return "built in memory" if net.load_report is None else net.load_report.source
+    return "built in memory" if net.load_report is None else net.load_report.name
 
 
 @lru_cache(maxsize=1)

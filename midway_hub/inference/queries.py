@@ -1,7 +1,7 @@
 """The points that `track` is given, in any of their forms, as coordinates and frames."""
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from numbers import Integral
 from pathlib import Path
 from typing import Any
@@ -10,7 +10,7 @@ import numpy as np
 from PIL import Image
 from torch import Tensor
 
-from midway_hub.analysis.queries import mask_points, queries_from_table
+from midway_hub.analysis.queries import mask_points, parse_queries, queries_from_table
 from midway_hub.analysis.tracking import checked_points, checked_query_frames, grid_points
 from midway_hub.media.csv_numbers import Table, column_name, read_table
 from midway_hub.media.files import shown
@@ -41,6 +41,10 @@ def query_points(
     """
     if isinstance(points, Integral) and not isinstance(points, bool) and grid is None:
         points, grid = None, int(points)
+    if isinstance(points, str) and "," in points and not os.access(points, os.F_OK) and not kind_of(points):
+        points = [points]
+    if isinstance(points, list | tuple):
+        points = _expand_list(points, frame)
     if isinstance(points, str | os.PathLike):
         points = Path(points).expanduser()
         if not points.exists():
@@ -83,6 +87,16 @@ def spread_points(
             f"the mask is {shape} pixels (height×width), but the frames are {size[0]}×{size[1]}; resize it to match"
         )
     return mask_points(pixels, grid)
+
+
+def _expand_list(points: Sequence[Any], frame: int) -> Sequence[Any]:
+    """Parse the text and the files in a list of points. If only some points name a frame, the others get `frame`."""
+    rows: list[Any] = []
+    for item in points:
+        rows += parse_queries([os.fspath(item)], default_frame=frame) if isinstance(item, str | os.PathLike) else [item]
+    if {len(row) if isinstance(row, list | tuple) else 0 for row in rows} == {2, WITH_FRAME}:
+        return [(*row, frame)[:WITH_FRAME] for row in rows]
+    return rows
 
 
 def _as_table(points: Any) -> Table | None:

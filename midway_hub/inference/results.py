@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from numbers import Integral
 from pathlib import Path
+from types import EllipsisType
 from typing import Any, ClassVar, Self
 
 import numpy as np
@@ -21,7 +22,7 @@ from midway_hub.media.clip import Clip, Frame, FrameOrigin
 from midway_hub.media.files import need_folder, whole_file
 from midway_hub.media.flow import FLOW_SUFFIXES
 from midway_hub.media.labels import Palette
-from midway_hub.media.outputs import PICTURE_SUFFIXES, check_places, save_picture
+from midway_hub.media.outputs import PICTURE_SUFFIXES, check_places, folder_of_one_run, output_suffix, save_picture
 from midway_hub.media.video.writer import VIDEO_ENDINGS
 from midway_hub.visualization.flow import FlowLook, common_scale
 from midway_hub.visualization.labels import Classes, LabelLook, LabelPainter
@@ -44,6 +45,7 @@ class Result(ABC):
     model: str
     _source: Clip | Frame
     _has_time_axis: bool
+    _sliced_from: Clip | None = None  # the frames of the whole result, if this is a slice
 
     _ARRAYS: ClassVar[tuple[str, ...]]  # names of the per-frame arrays, the main one first; others may be None
     _FORMATS: ClassVar[tuple[str, ...]]  # extensions that `_save_arrays` takes; the empty one stands for a folder
@@ -77,7 +79,23 @@ class Result(ABC):
         if isinstance(self._source, Frame) or (index.step or 1) < 0 or not range(len(self))[index]:
             raise IndexError(f"a slice must select frames of a clip, in their order; got {index} of {len(self)}")
         arrays: dict[str, Any] = {name: array[index] for name, array in self._arrays().items()}
-        return replace(self, **arrays, _source=self._source.part(index))
+        return replace(self, **arrays, _source=self._source.part(index), _sliced_from=self._sliced_from or self._source)
+
+    def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
+        """Let NumPy store a result as one object. As a sequence, that of a single frame would contain itself."""
+        if dtype is not None and np.dtype(dtype) != object:
+            raise TypeError(f"a {type(self).__name__} is not an array of {dtype}; use its .{self._ARRAYS[0]}")
+        array = np.empty(1, dtype=object)
+        array[0] = self
+        return array.reshape(())
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+
+        # Results of `midway_hub.api` refer to all frames of their input, the last frame of flow included
+        if isinstance(self._source, Clip):
+            source = self._source.part(slice(len(self))) if self._has_time_axis else self._source.frame(0)
+            vars(self)["_source"] = source
 
     def plot(self, frame: int | None = None, **style: Any) -> Image.Image:
         """Draw the result of one frame.
@@ -101,7 +119,7 @@ class Result(ABC):
         lists the formats for its arrays. Files in a folder are named after their images, or else by frame number.
 
         Args:
-            path: The file, or without an extension the folder.
+            path: The file, or a folder: a path that has no extension or ends with a slash.
             **style: The drawing options that the result's class lists.
 
         Returns:
@@ -114,7 +132,7 @@ class Result(ABC):
         out = Path(path).expanduser()
         check_places(self._source.files, [out])
         look = self._look(**style)
-        suffix = "" if out.is_dir() else out.suffix.lower()
+        suffix = output_suffix(path)
         if suffix in self._formats():
             self._save_arrays(out, suffix, look)
         elif suffix in PICTURE_SUFFIXES:
@@ -186,13 +204,17 @@ class Result(ABC):
         return replace(self, **rows, _source=frame, _has_time_axis=False)
 
     def _files(self, folder: Path, suffix: str, digits: int, companions: Sequence[str] = ()) -> list[Path]:
-        """Create a folder, and return a path in it for every frame. A single frame may join the files of others.
+        """Create a folder, and return a path in it for every frame.
 
-        `companions` are the endings of the stems of further files that every frame has.
+        The slices of a result may share a folder, and a single frame may join any files. `companions` are the endings
+        of the stems of further files that every frame has.
         """
         if isinstance(self._source, Clip):
-            names = [name + ending for ending in ("", *companions) for name in self._source.names(digits)]
-            return writers.numbered_files(folder, names, suffix, self._source.files)[: len(self)]
+            stems = (self._sliced_from or self._source).names(digits)
+            names = [stem + ending + suffix for ending in ("", *companions) for stem in stems]
+            folder_of_one_run(folder, names)
+            check_places(self._source.files, [folder / name for name in names])
+            return [folder / f"{stem}{suffix}" for stem in self._source.names(digits)]
         need_folder(folder)
         folder.mkdir(exist_ok=True)
         file = folder / f"{self._source.name(digits)}{suffix}"
@@ -276,6 +298,12 @@ class SegmentationResult(Result):
     _ARRAYS = ("labels", "confidence")
     _FORMATS = (".npz", "")
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        head = state["_head"]
+        if not isinstance(head, Classes):  # results of `midway_hub.api` have the head's configuration
+            head = Classes(head.classes, head.palette)
+        super().__setstate__({**state, "_head": head})
+
     @property
     def names(self) -> dict[int, str]:
         """The name of every class, by its number."""
@@ -341,6 +369,9 @@ class TrackResult(Result):
     _FORMATS = (".csv", ".npz", ".json")
     _DEFAULT_FRAME = -1  # where the trails show
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__({"_about": {}, **state})  # results of `midway_hub.api` lack it
+
     @staticmethod
     def _look(*, trail: int = TrackLook.trail) -> TrackLook:
         return TrackLook(trail=trail)
@@ -353,17 +384,21 @@ class TrackResult(Result):
         writers.write_tracks(rows, clip, out, look)
 
     def _save_arrays(self, out: Path, suffix: str, look: TrackLook) -> None:
-        about = {**self._about, "seconds": [origin.time for origin in self.origins]}
+        about = {**self._about, "model": self.model, "seconds": [origin.time for origin in self.origins]}
         Tracks.collect(map(writers.tracked_frame, self), about=about).save(out)
 
 
 class ArrayResult(np.ndarray):
-    """Embeddings or motion latents: a NumPy array that knows its frames. Arrays that are derived from it have none.
+    """Embeddings or motion latents: a NumPy array that knows its frames.
+
+    Copies, pickles and selections of frames keep the attributes. Arithmetic returns plain arrays.
 
     Attributes:
         origins: The `file`, `frame` number and `time` of every row; for motion, of the first frame of every pair.
         model: The name of the model that ran.
     """
+
+    __module__ = "numpy"  # torch's `default_convert` recognises arrays by this alone
 
     origins: Sequence[FrameOrigin] = ()
     model = ""
@@ -408,17 +443,38 @@ class ArrayResult(np.ndarray):
         need_folder(path)
 
     def __getitem__(self, index: Any) -> Any:
-        return np.asarray(self)[index]
+        selected = np.asarray(self)[index]
+        rows, *others = index if isinstance(index, tuple) and index else (index,)
+        has_time_axis = self.ndim > 1 and len(self) == len(self.origins)
+        keeps_other_axes = all(isinstance(each, slice | EllipsisType) for each in others)
+        if not (has_time_axis and keeps_other_axes) or isinstance(rows, bool | np.bool_ | None) or np.ndim(rows) > 1:
+            return selected
+        positions = [rows] if isinstance(rows, int) else np.atleast_1d(np.arange(len(self))[rows]).tolist()
+        return self.of(selected, [self.origins[position] for position in positions], self.model)
+
+    def copy(self, order: Any = "C") -> Self:
+        return self.of(np.asarray(self).copy(order), self.origins, self.model)
+
+    def __copy__(self) -> Self:
+        return self.copy("K")
+
+    def __deepcopy__(self, memo: Any) -> Self:
+        return self.copy("K")
 
     def __array_wrap__(self, array: Any, context: Any = None, return_scalar: bool = False) -> Any:
         plain = np.asarray(array)
         return plain[()] if plain.ndim == 0 else plain
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        return np.asarray(self).__reduce_ex__(protocol)
+        return _restore_array, (np.asarray(self), self.origins, self.model)
 
     def __repr__(self) -> str:
         return repr(np.asarray(self))
+
+
+def _restore_array(array: np.ndarray, origins: Sequence[FrameOrigin], model: str) -> ArrayResult:
+    """Unpickle an `ArrayResult`. Stored pickles refer to this function by name."""
+    return ArrayResult.of(array, origins, model)
 
 
 def _save_npy(out: Path, array: np.ndarray) -> None:

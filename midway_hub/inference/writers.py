@@ -21,7 +21,14 @@ from midway_hub.media.files import no_empty_folder
 from midway_hub.media.flow import FLOW_SUFFIXES, write_flow
 from midway_hub.media.flow.pictures import vector_lengths
 from midway_hub.media.labels import classes_note, most_common
-from midway_hub.media.outputs import PICTURE_SUFFIXES, check_places, checked_picture, folder_of_one_run, save_picture
+from midway_hub.media.outputs import (
+    PICTURE_SUFFIXES,
+    check_places,
+    checked_picture,
+    folder_of_one_run,
+    output_suffix,
+    save_picture,
+)
 from midway_hub.media.video.writer import check_video_ending, write_video
 from midway_hub.visualization.flow import ColourScale, FlowLook, common_scale
 from midway_hub.visualization.labels import LISTED, Classes, LabelLook, LabelPainter, Objects
@@ -304,7 +311,7 @@ def write_objects(
     video = Path(out)
     maps = None
     if video.suffix.lower() != ".mp4":
-        if video.suffix and not video.is_dir():
+        if output_suffix(out):
             raise ValueError(f"-o must be an .mp4, or a folder for {OVERLAY} and {OBJECT_MAPS}/, got {out}")
         maps = video / OBJECT_MAPS
         video = video / OVERLAY

@@ -166,6 +166,10 @@ class Clip(ABC):
     def stem(self, number: int) -> str | None:
         """Return `Frame.stem` for the frame of a number."""
 
+    def time(self, number: int) -> float:
+        """Return the seconds from frame 0 to the frame of a number, which may be past the last one."""
+        return number / FOLDER_FPS
+
     @property
     def count(self) -> int | None:
         """The number of selected frames; None for an iterator, which can be read only once."""
@@ -174,7 +178,8 @@ class Clip(ABC):
     @property
     def times(self) -> np.ndarray:
         """(count + 1,) seconds since the first selected frame at which each is shown, and at which the last ends."""
-        return (np.append(self.numbers, self.numbers[-1] + self.every) - self.numbers[0]) / FOLDER_FPS
+        times = np.array([self.time(number) for number in (*self.numbers, self.numbers[-1] + self.every)])
+        return times - times[0]
 
     @property
     def size(self) -> tuple[int, int]:
@@ -285,7 +290,7 @@ class VideoClip(Clip):
         is_folder = isinstance(video, ImageFilesReader) and not video.index.still
         self._images = tuple(file.absolute() for file in video.files) if is_folder else ()  # type: ignore[attr-defined]
         self.files = (self.path, *self._images)
-        self._size = (video.height, video.width)
+        self._size: tuple[int, int] | None = (video.height, video.width)
         self._timestamps = np.append(video.timestamps, video.duration)
 
     @classmethod
@@ -300,7 +305,7 @@ class VideoClip(Clip):
 
     def origin(self, number: int) -> FrameOrigin:
         file = self._images[number] if self._images else self.path
-        return FrameOrigin(file, number, round(float(self._timestamps[number]), 9))
+        return FrameOrigin(file, number, round(self.time(number), 9))
 
     def stem(self, number: int) -> str | None:
         return self._images[number].stem if self._images else None
@@ -310,14 +315,12 @@ class VideoClip(Clip):
         """(count,) float64 seconds since frame 0."""
         return self._timestamps[np.array(self.numbers)]
 
-    @property
-    def times(self) -> np.ndarray:
-        end = min(self.numbers[-1] + self.every, len(self._timestamps) - 1)
-        return self._timestamps[[*self.numbers, end]] - self._timestamps[self.numbers[0]]
+    def time(self, number: int) -> float:
+        return float(self._timestamps[min(number, len(self._timestamps) - 1)])
 
     @property
     def size(self) -> tuple[int, int]:
-        return self._size
+        return self._size or super().size
 
     def iterate(self, batch: int = DECODED_TOGETHER) -> Iterator[Frame]:
         with self._decoder.opened() as video:

@@ -7,6 +7,7 @@ from pathlib import Path
 from PIL import Image
 
 from midway_hub.media.files import need_folder, some_of, whole_file
+from midway_hub.media.finding import kind_of
 
 PICTURE_SUFFIXES = (".png", ".jpg", ".jpeg", ".webp")
 
@@ -28,6 +29,13 @@ def check_places(inputs: Iterable[str | Path], outputs: Iterable[str | Path | No
         if path.resolve() in written:
             raise ValueError(f"two outputs would be written to {path}; choose another name for one of them")
         written.add(path.resolve())
+
+
+def output_suffix(path: str | os.PathLike[str]) -> str:
+    """Return the extension of an output in lower case; it is empty for a folder, such as `run_0.5` or `run.old/`."""
+    out = Path(path).expanduser()
+    is_decimal = out.suffix[1:2].isdigit() and kind_of(out) is None
+    return "" if out.is_dir() or is_decimal or os.fspath(path).endswith(("/", os.sep)) else out.suffix.lower()
 
 
 def output_folder(path: str | os.PathLike[str]) -> Path:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
@@ -81,6 +82,11 @@ class LoadReport:
     unexpected: tuple[str, ...]
     seconds: float
     heads: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+
+    @property
+    def name(self) -> str:
+        """The name or path in `source`, as `from_pretrained` takes it."""
+        return re.sub(r"^(registry name|Hub repo|directory|file|encoder) ", "", self.source)
 
 
 class MidwayPreTrainedModel(PreTrainedModel):

@@ -241,7 +241,7 @@ def test_only_the_default_model_falls_back_when_it_cannot_be_downloaded(net, mon
         ("embed", [FRAMES], {"model": 3}, TypeError, "model.*int"),
         ("segment", [FRAMES], {"size": (4, 4)}, ValueError, r"\(4, 4\)"),
         ("track", [FRAMES[0]], {}, ValueError, "one image"),
-        ("track", [FRAMES, "10,20"], {}, FileNotFoundError, "10,20"),
+        ("track", [FRAMES, "10,20@x"], {}, ValueError, "10,20@x"),
         ("track", [FRAMES, np.ones((2, 5))], {}, ValueError, r"\(2, 5\)"),
         ("track", [FRAMES, [(1, 2, 7)]], {"stream": True}, ValueError, "frame 7"),
     ],

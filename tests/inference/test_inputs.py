@@ -287,3 +287,30 @@ def test_batches_of_pairs(net):
 def test_an_empty_range_is_refused(options, text):
     with pytest.raises(ValueError, match=text):
         read(FRAMES, **options)
+
+
+@pytest.mark.parametrize(("library", "reader"), [("cv2", "VideoCapture"), ("decord", "VideoReader")])
+@pytest.mark.parametrize("stream", [False, True])
+def test_open_readers_keep_times(tmp_path, library, reader, stream):
+    path = tmp_path / "clip.mp4"
+    write_video(path, FRAMES, fps=10, shown_at=np.array([0, 0.1, 0.2, 0.5, 0.6, 0.7]))
+    source = getattr(pytest.importorskip(library), reader)(str(path))
+    with open_clip(source, Reading(start=1, every=2), stream=stream) as clip:
+        assert [frame.origin.time for frame in clip] == pytest.approx([0.1, 0.5], abs=1e-3)
+
+
+def test_unused_files_are_named(tmp_path, caplog):
+    (tmp_path / "more").mkdir()
+    unused = [".b.png", "no_extension", "c.gif", *(f"{number}.dng" for number in range(12))]
+    for name in ("a.png", "more/a.png", "._a.png", ".DS_Store", *unused):
+        Image.fromarray(FRAMES[0]).save(tmp_path / name, "PNG")
+    assert open_clip(tmp_path, collection=True).count == 1
+    assert set(caplog.messages[0].rpartition(": ")[2].split(", ")) == {*unused, "more/"}
+
+
+@pytest.mark.parametrize("points", ["1,2; 3,4@2", ["1,2", "3,4@2"], [(1, 2), (3, 4, 2)], ["points.csv", (3, 4, 2)]])
+def test_points_as_in_the_command(tmp_path, monkeypatch, points):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "points.csv").write_text("x,y\n1,2\n")
+    coordinates, frames = query_points(points, SIZE, frame=1)
+    assert (coordinates.tolist(), frames.tolist()) == ([[1, 2], [3, 4]], [1, 2])

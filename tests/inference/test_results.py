@@ -1,5 +1,7 @@
 """Results know their frames, and can be indexed."""
 
+import copy
+import json
 import pickle
 
 import numpy as np
@@ -84,7 +86,7 @@ def test_a_saved_head_leaves_the_network_unchanged(net, tmp_path):
 def test_derived_arrays_are_plain(net, video):
     embeddings = mh.embed(video, model=net, size=32, end=2)
     assert [origin.time for origin in embeddings.origins] == [0, 0.1]
-    for derived in (embeddings[1:], 2 * embeddings, embeddings @ embeddings.T, pickle.loads(pickle.dumps(embeddings))):
+    for derived in (embeddings[:, 0], embeddings[None], 2 * embeddings, embeddings @ embeddings.T):
         assert type(derived) is np.ndarray
     assert type(embeddings.mean()) is np.float32
 
@@ -101,3 +103,52 @@ def test_propagate_takes_masks_in_memory(net, form):
 def test_propagate_refuses_probabilities(net):
     with pytest.raises(ValueError, match="binary_masks"):
         mh.propagate(FRAMES, np.full((32, 48), 0.7), model=net)
+
+
+def test_embeddings_keep_origins(net, video):
+    embeddings = mh.embed(video, model=net, size=32, end=3)
+    for duplicate in (
+        copy.copy,
+        copy.deepcopy,
+        lambda each: each.copy(),
+        lambda each: pickle.loads(pickle.dumps(each)),
+    ):
+        copied = duplicate(embeddings)
+        assert (copied.origins, copied.model) == (embeddings.origins, embeddings.model)
+        assert np.array_equal(copied, embeddings)
+        assert not np.shares_memory(copied, embeddings)
+    selections = [(-1, [2]), (np.s_[1:, :4], [1, 2]), ([2, 0], [2, 0]), (np.array([True, False, True]), [0, 2])]
+    for index, frames in selections:
+        assert [origin.frame for origin in embeddings[index].origins] == frames
+
+
+def test_embeddings_become_tensors(net):
+    embeddings = mh.embed(FRAMES[:2], model=net, size=32)
+    assert torch.equal(torch.utils.data.default_convert(embeddings), torch.utils.data.default_collate([*embeddings]))
+
+
+@pytest.mark.parametrize("source", [FRAMES[0], FRAMES[:3]], ids=["image", "clip"])
+def test_numpy_stores_results_as_objects(net, source, tmp_path):
+    result = mh.segment(source, model=net)
+    assert np.array([result, result]).tolist() == np.array([result, result], dtype=object).tolist() == [result, result]
+    np.save(tmp_path / "result.npy", result)
+    assert np.array_equal(np.load(tmp_path / "result.npy", allow_pickle=True).item().labels, result.labels)
+    with pytest.raises(TypeError, match=r"\.labels"):
+        np.asarray(result, dtype=np.uint8)
+
+
+@pytest.mark.parametrize("name", ["run_0.5", "run.old/"])
+def test_slices_share_a_folder(net, tmp_path, name):
+    result = mh.segment(FRAMES, model=net)
+    result[:2].save(f"{tmp_path}/{name}")
+    folder = result[2:][2:].save(f"{tmp_path}/{name}")
+    assert sorted(int(file.stem) for file in folder.iterdir()) == [0, 1, 4, 5]
+    with pytest.raises(ValueError, match="000004"):
+        mh.segment(FRAMES[:3], model=net)[1:].save(folder)
+
+
+def test_tracks_file_names_the_model(tmp_path):
+    name = "midway_pico_flow_v2"
+    for model in (name, mh.MidwayNetwork.from_pretrained(name)):
+        file = mh.track(FRAMES[:2], [(9, 9)], model=model, size=32).save(tmp_path / "tracks.json")
+        assert json.loads(file.read_text())["about"]["model"] == name

@@ -2,12 +2,14 @@
 
 import json
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 import torch
 from commands import run_training
-from locations import TESTS
+from locations import SHARED, TESTS
 from safetensors.torch import load_file
 
 from midway_hub import MidwayNetwork
@@ -69,3 +71,15 @@ def test_an_evaluation_is_taken_up_by_the_same_command(stored):
     assert ran.exit_code == 0, ran.output
     assert lines.read_text().startswith(measured)
     assert len(lines.read_text().splitlines()) == 1 + len(rest)
+
+
+@pytest.mark.whole
+@pytest.mark.skipif(not (SHARED / "stored").is_dir(), reason="needs the records of earlier releases")
+@pytest.mark.parametrize(
+    "command", ["public.py check", "behaviour.py check", pytest.param("check.py", marks=pytest.mark.slow)]
+)
+def test_recorded_releases(command, tmp_path):
+    script, *arguments = command.split()
+    line = [sys.executable, SHARED / "stored" / script, *arguments]
+    ran = subprocess.run(line, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert ran.returncode == 0, ran.stdout + ran.stderr
