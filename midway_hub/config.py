@@ -46,6 +46,8 @@ RULES: dict[str, Rule] = {
         lambda value: value is None or (is_number(value) and 0 < value <= 1),
     ),
     "num_registers": between(0, 1024),
+    "projection_dim": ("a positive integer, or None", lambda value: value is None or WIDTH[1](value)),
+    "position_dim": between(0, 1024),
     "positions": one_of("learned", "rope"),
     "predictor": one_of("attention", *WARP_PREDICTORS),
     "target_network": one_of(*TARGET_NETWORKS),
@@ -105,6 +107,9 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
             independently, from the initial motion tokens and both frames' tokens of the last encoder block. (This is
             our reading of the paper's Table 3, row 9.)
         gating: Whether gating units scale the residuals of the forward predictor (paper Table 3).
+        projection_dim: For narrow dynamics on an external encoder: the number C of channels that its features are
+            projected to, and that are predicted. None: the dynamics have the encoder's width, as in the paper.
+        position_dim: With `projection_dim`: width of the position embedding that is appended to these channels.
         encoder: An external encoder that replaces the built-in one for both frames, as a name or as
             `FrozenEncoderConfig` arguments. It is frozen, and its weights are not saved with the network. `embed_dim`,
             `depth` and `patch_size` must match it.
@@ -157,6 +162,8 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         backward: bool = True,
         refinement: bool = True,
         gating: bool = True,
+        projection_dim: int | None = None,
+        position_dim: int = 0,
         encoder: Mapping[str, Any] | str | None = None,
         target_network: str = "ema",
         pair_decoder: PairDecoderConfig | Mapping[str, Any] | None = None,
@@ -216,6 +223,11 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
     def grid_size(self) -> int:
         """Number of patches along one side of the position embedding grid."""
         return self.image_size // self.patch_size
+
+    @property
+    def dynamics_dim(self) -> int:
+        """Width of the backward layers and the forward predictors."""
+        return self.embed_dim if self.projection_dim is None else self.projection_dim + self.position_dim
 
     @property
     def has_one_encoder(self) -> bool:
@@ -279,8 +291,16 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         check(self, RULES)
         if self.image_size % self.patch_size:
             raise ValueError(f"image_size {self.image_size} is not a multiple of patch_size {self.patch_size}")
-        for heads in ("num_heads", "backward_heads", "predictor_heads", "midway_heads"):
-            width = "motion_dim" if heads == "midway_heads" else "embed_dim"
+        if self.projection_dim is not None or self.position_dim:
+            self._check_projection()
+        dynamics_width = "embed_dim" if self.projection_dim is None else "dynamics_dim"
+        widths = {
+            "num_heads": "embed_dim",
+            "backward_heads": dynamics_width,
+            "predictor_heads": dynamics_width,
+            "midway_heads": "motion_dim",
+        }
+        for heads, width in widths.items():
             if getattr(self, width) % getattr(self, heads):
                 raise ValueError(f"{width} {getattr(self, width)} is not a multiple of {heads} {getattr(self, heads)}")
             if getattr(self, width) * self.mlp_ratio < 1:
@@ -304,6 +324,21 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
             self._check_warp()
         if self.flow_head is not None:
             head_config("flow", self.flow_head).check_network(self.feature_info)
+
+    def _check_projection(self) -> None:
+        if not (self.projection_dim and self.position_dim and self.projection_dim <= self.embed_dim):
+            raise ValueError(
+                f"set both projection_dim (at most {self.embed_dim}) and position_dim, or neither; got "
+                f"{self.projection_dim} and {self.position_dim}"
+            )
+        if not self.encoder or self.predictor != "attention":
+            raise ValueError(f"projection_dim {self.projection_dim} needs a frozen encoder and predictor 'attention'")
+        for task, head in self.head_configs.items():
+            if "dynamics" in head.requires:
+                raise ValueError(
+                    f"this {task} head reads dynamics of the encoder's width, but projection_dim is "
+                    f"{self.projection_dim}; choose a head that uses only the encoder or pixels"
+                )
 
     def _check_warp(self) -> None:
         is_lattice = (self.num_motion_tokens**0.5).is_integer()

@@ -14,6 +14,7 @@ from midway_hub.outputs import Motion
 from midway_hub.processing.validation import need_finite
 
 Measure = Literal["alignment", "gain"]
+Score = Literal["cosine", "share"]
 Progress = Callable[[int, int], None]
 TINY = 1e-30  # what lengths are divided by at least
 HALF = (torch.float16, torch.bfloat16)
@@ -28,6 +29,7 @@ def perturbation_heatmaps(
     level: int | None = None,
     draws: int = 16,
     seed: int = 0,
+    score: Score | None = None,
     chunk: int | None = None,
     progress: Progress | None = None,
 ) -> Tensor:
@@ -38,7 +40,8 @@ def perturbation_heatmaps(
     that token's tangent, averaged over draws. All patches share the draws. They are orthogonal, which lowers the
     variance, especially in narrow networks.
 
-    A warping predictor preserves directions, so its score is the share of r that reaches the target token.
+    Warping and projected predictors preserve directions, so the cosine is high wherever any trace of r arrives. Their
+    score is the share of r that reaches the target token: the dot product of r and the tangent.
 
     Args:
         net: A network with dynamics.
@@ -47,24 +50,30 @@ def perturbation_heatmaps(
         level: Encoder block whose prediction is used; default: the finest.
         draws: Random directions per patch.
         seed: Of the directions.
+        score: `"cosine"` or `"share"`; default: as described above. Warping predictors have only the latter.
         chunk: Directions pushed through at once, which bounds memory; default: chosen for speed.
         progress: Called before the first chunk and after each, with the directions done and their total. It may raise
             to cancel.
 
     Returns:
-        (len(tokens), h, w), between -1 and 1.
+        (len(tokens), h, w); cosines are between -1 and 1.
 
     Raises:
         ValueError: A level, token or number is out of range, the motion is not of one pair, or heatmaps are not finite.
     """
     tokens, index = _checked(motion, tokens, level, draws=draws, chunk=chunk)
+    scores = ("share",) if net.config.has_warp_dynamics else ("cosine", "share")
+    if score not in (None, *scores):
+        raise ValueError(f"score must be {' or '.join(scores)} for this network, got {score!r}")
     if net.config.has_warp_dynamics:
         return _carried(net, motion, index, tokens)
-    directions = random_directions(draws, motion.source[index].shape[-1], seed=seed)
-    cosines = _summed(
-        net, motion, index, tokens, directions, lambda along, length: along / length.clamp_min(TINY), chunk, progress
-    )
-    return _finished(cosines / draws, motion)
+    is_cosine = score == "cosine" if score else net.config.projection_dim is None
+
+    def measure(along: Tensor, length: Tensor) -> Tensor:
+        return along / length.clamp_min(TINY) if is_cosine else along
+
+    directions = random_directions(draws, motion.predicted[index].shape[-1], seed=seed)
+    return _finished(_summed(net, motion, index, tokens, directions, measure, chunk, progress) / draws, motion)
 
 
 def random_directions(draws: int, dim: int, *, seed: int) -> Tensor:
@@ -123,7 +132,7 @@ def jacobian_heatmaps(
     tokens, index = _checked(motion, tokens, level, draws=1, chunk=chunk)
     if net.config.has_warp_dynamics:
         return _carried(net, motion, index, tokens)
-    dim = motion.source[index].shape[-1]
+    dim = motion.predicted[index].shape[-1]
     trace, square = _summed(
         net,
         motion,
@@ -180,19 +189,21 @@ def _summed(
         latents = _widened(net.dynamics.motion_proj(motion.latents[index].to(net.dtype)))
         push = make_push(predictor, latents, source, directions=total)
         chunk, directions = chunk or push.chunk, directions.to(source.dtype).to(source.device)
-        found, done = [], 0
+        dim = directions.shape[-1]  # projected dynamics have further channels, for positions
+        heatmaps = []
+        done = 0
         for some in torch.tensor(list(tokens), device=source.device).split(max(1, chunk // len(directions))):
             sums = torch.zeros((), device=source.device, dtype=source.dtype)
             for few in directions.split(chunk):
-                moved = push(some + 1, few)[:, 1:]
+                moved = push(some + 1, F.pad(few, (0, source.shape[-1] - dim)))[:, 1:, :dim]
                 done += len(moved)
                 if progress is not None:
                     progress(done, total)
                 along = torch.bmm(moved, few.repeat(len(some), 1)[..., None]).squeeze(-1)
                 scores = score(along, torch.linalg.vector_norm(moved, dim=-1))
                 sums = sums + scores.unflatten(0, (len(some), len(few))).sum(dim=1)
-            found.append(sums)
-    return torch.cat(found)
+            heatmaps.append(sums)
+    return torch.cat(heatmaps)
 
 
 def _carried(net: MidwayNetwork, motion: Motion, index: int, tokens: Sequence[int]) -> Tensor:

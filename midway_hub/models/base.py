@@ -14,6 +14,7 @@ from midway_hub import registry
 from midway_hub.config import MidwayConfig, PairDecoderConfig
 from midway_hub.models.compilation import compile_blocks
 from midway_hub.models.dynamics.attention import Dynamics
+from midway_hub.models.dynamics.projected import ProjectedDynamics
 from midway_hub.models.dynamics.warp import WarpDynamics
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.external import ExternalEncoder
@@ -52,8 +53,10 @@ class MidwayBase(MidwayPreTrainedModel):
             self.student = FrozenEncoder(config)
         if not config.has_one_encoder:
             self.teacher = MidwayEncoder(config)
-        if config.dynamics:
-            self.dynamics = WarpDynamics(config) if config.has_warp_dynamics else Dynamics(config)
+        if config.has_warp_dynamics:
+            self.dynamics = WarpDynamics(config)
+        elif config.dynamics:
+            self.dynamics = Dynamics(config) if config.projection_dim is None else ProjectedDynamics(config)
         if config.pair_decoder is not None:
             self.pair_decoder = PairDecoder(PairDecoderConfig.of(config.pair_decoder), config)
         for task, head in config.head_configs.items():

@@ -49,6 +49,7 @@ SHARD_BYTES = 2**28  # approximate size of a shard, and so the most work that a 
 PREVIEW_PATCH_SIZE = 4  # pixels per patch side in the previews
 MAX_OPEN_SHARDS = 256  # per process
 MIN_VIDEOS_PER_PROCESS = 16  # with fewer videos, the work is distributed by shard instead of by video
+RUN_LENGTH = 8  # consecutive cached frames, where a video has more than `Writer.max_frames`
 REMEDY = "delete it and run the same cache-features command again to recompute it"
 
 Dtype = Literal["float16", "float32"]
@@ -176,14 +177,18 @@ class FeatureSource:
     """A `ClipSource` that reads a complete feature cache.
 
     Gaps are measured in the frame numbers and times of the original videos. If every frame was cached, the same
-    generator selects the same clips as with a `VideoSource`.
+    generator selects the same clips as with a `VideoSource`. `span` is the part of every video to sample from, as
+    fractions of its cached frames.
 
     Raises:
         FileNotFoundError: The folder does not exist.
         FeaturesError: The cache is incomplete, empty or damaged.
     """
 
-    def __init__(self, path: Path, gap: GapSettings, *, frames: Frames = PAIR) -> None:
+    def __init__(
+        self, path: Path, gap: GapSettings, *, frames: Frames = PAIR, span: tuple[float, float] = (0, 1)
+    ) -> None:
+        self.span = span
         self.path = path
         self.gap = gap
         self.frames = frames
@@ -221,9 +226,13 @@ class FeatureSource:
             frame_indices = self._read_column(index, "frame_indices")
             timestamps = self._read_column(index, "timestamps")
             times = frame_indices if self.gap.unit == "frames" else timestamps
-            clip_rows = choose_frames(times, self.frames, self.gap.range, count, generator)
+            start, end = (round(fraction * len(times)) for fraction in self.span)
+            clip_rows = None
+            if start < end:
+                clip_rows = choose_frames(times[start:end], self.frames, self.gap.range, count, generator)
             if clip_rows is None:
-                raise too_short(name, f"features of {len(frame_indices)} frames", self.frames, self.gap)
+                raise too_short(name, f"features of {end - start} frames", self.frames, self.gap)
+            clip_rows = [tuple(start + row for row in rows) for rows in clip_rows]
 
             # Read their previews and tokens
             all_rows = sorted({row for rows in clip_rows for row in rows})
@@ -307,6 +316,7 @@ class Writer:
         encode: Runs the encoder.
         batch: Frames per call of the encoder.
         reader: Name of the video reader.
+        max_frames: Frames to cache at most of one video, in evenly spaced runs.
     """
 
     facts: FeatureFacts
@@ -314,11 +324,12 @@ class Writer:
     encode: Encode
     batch: int = 32
     reader: str = "auto"
+    max_frames: int | None = None
 
     @property
     def choice(self) -> PackSettings:
         """The temporal subsampling, in the form that `frames_to_keep` takes."""
-        return PackSettings(every=self.facts.every, fps=self.facts.fps)
+        return PackSettings(every=self.facts.every, fps=self.facts.fps, max_frames=self.max_frames, run=RUN_LENGTH)
 
     def numbers(self, video: FrameReader) -> np.ndarray:
         """Return the indices (n,) of the frames to cache."""
@@ -428,9 +439,10 @@ def forecast_features(
     )
 
 
-def need_room(forecast: Forecast, folder: Path) -> None:
+def need_room(
+    forecast: Forecast, folder: Path, advice: str = "keep fewer frames (--fps, --every) or blocks (model.levels)"
+) -> None:
     """Raise a FeaturesError if the features do not fit on the disk. Files already in the folder count as free space."""
-    advice = "keep fewer frames (--fps, --every) or blocks (model.levels)"
     check_room(folder, forecast.bytes, forecast.free, FeaturesError, advice)
 
 

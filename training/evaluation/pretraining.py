@@ -309,17 +309,17 @@ class PredictionProbe:
         levels = network.config.levels
         motion = network.infer_motion(pairs.source, pairs.target)
         source, target = (
-            network.encode(frames, layers=levels, output_format="tokens").layers
+            network.dynamics.project(network.dynamics_tokens(frames, "teacher"), motion.grid)
             for frames in (pairs.source, pairs.target)
         )
         predictions = {
             "error": motion.predicted,
-            "trivial": source,
+            "trivial": tuple(source[level] for level in levels),
             "other_motion": network.predict(pairs.source, network.infer_motion(others.source, others.target)),
             "other_source": network.predict(others.source, motion),
         }
         return {
-            f"prediction/level_{level}/{name}": prediction_error(prediction[index], target[index])
+            f"prediction/level_{level}/{name}": prediction_error(prediction[index], target[level])
             for index, level in enumerate(levels)
             for name, prediction in predictions.items()
         }

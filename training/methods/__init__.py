@@ -15,6 +15,7 @@ from midway_hub.training.methods.latent_dynamics import LatentDynamics
 from midway_hub.training.methods.midway import Midway, MidwaySettings
 from midway_hub.training.methods.optimization import MethodSettings
 from midway_hub.training.methods.poodle import Poodle
+from midway_hub.training.methods.projected_dynamics import ProjectedDynamicsMethod
 from midway_hub.training.methods.tcore import Tcore
 from midway_hub.training.methods.tdv import Tdv
 
@@ -36,6 +37,7 @@ __all__ = [
     "Midway",
     "MidwaySettings",
     "Poodle",
+    "ProjectedDynamicsMethod",
     "Tcore",
     "Tdv",
     "make_method",

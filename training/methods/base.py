@@ -2,7 +2,7 @@
 
 import difflib
 from abc import abstractmethod
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, ClassVar, TypeVar
 
 from torch import Tensor, nn
@@ -130,6 +130,13 @@ class Method(Trainable):
             f"data.path contains cached features, but method {self.name} trains on frames; use videos, or the method "
             "latent_dynamics"
         )
+
+    def fit_statistics(self, batches: Iterable[Mapping[str, Tensor]]) -> None:
+        """Compute what new dynamics need to know of the data before the first step; by default nothing.
+
+        Args:
+            batches: A sample of the training data on the CPU, which is read only if it is iterated.
+        """
 
     @abstractmethod
     def make_network(self, model: Architecture) -> nn.Module:

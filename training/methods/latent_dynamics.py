@@ -78,24 +78,12 @@ class LatentDynamicsSettings(DecaySchedule, TeacherSettings):
     """
 
 
-class LatentDynamicsNetwork(nn.Module):
-    """Trainable dynamics on top of a frozen encoder.
-
-    Args:
-        config: Architecture of the dynamics, with a reference to the encoder.
-        encoder: The loaded encoder. Its weights are not part of the state dict.
-        settings: The method's hyperparameters.
-        size: Height and width of the input frames, in pixels.
-
-    Raises:
-        ValueError: `size` is not a multiple of the patch size, or a warp predictor is combined with `window` below 1.
-    """
+class FrozenEncoderNetwork(nn.Module):
+    """Base class of dynamics that are trained on a frozen encoder; see `LatentDynamicsNetwork` for the arguments."""
 
     of_the_run = ("_extra_state",)  # the encoder's hash is not carried over to a new run that starts from these weights
 
-    def __init__(
-        self, config: MidwayConfig, encoder: ExternalEncoder, settings: LatentDynamicsSettings, size: tuple[int, int]
-    ) -> None:
+    def __init__(self, config: MidwayConfig, encoder: ExternalEncoder, size: tuple[int, int]) -> None:
         super().__init__()
         patch_size = config.patch_size
         check_size(*size, name="views.size", multiple=patch_size)
@@ -105,23 +93,6 @@ class LatentDynamicsNetwork(nn.Module):
 
         self.blocks = (*config.levels, config.depth - 1)
         self.grid = (size[0] // patch_size, size[1] // patch_size)
-        self.window = _window_size(self.grid, settings.window)
-        self.position_rate = settings.position_rate
-        self.smoothness = settings.smoothness
-
-        if config.predictor == "attention":
-            nn.init.normal_(self.model.dynamics.motion_tokens, std=settings.motion_token_std)
-            initialise_dynamics(self.model, settings.initial)
-        elif settings.window < 1:
-            raise ValueError("model.predictor=warp needs whole frames; set method.window=1")
-
-    def owner(self, name: str) -> str:
-        """Return a parameter's optimizer group; the warp predictor's position embeddings have their own."""
-        return "positions" if ".positions." in name else "dynamics"
-
-    def lr_scale(self, name: str) -> float:
-        """Return a parameter's learning rate multiplier."""
-        return self.position_rate if self.owner(name) == "positions" else 1.0
 
     def follows(self) -> dict[nn.Module, nn.Module]:
         """Map each EMA module of the dynamics to the trained module that it averages."""
@@ -142,6 +113,67 @@ class LatentDynamicsNetwork(nn.Module):
             frames = normalisation(IMAGENET.undo(frames))
         return dict(zip(self.blocks, self.model.student.tokens(frames, self.blocks), strict=True))
 
+    def tokens(self, batch: Mapping[str, Tensor]) -> dict[int, Tensor]:
+        """Return the tokens (2B, 1+N, D) by block of a batch of frames or cached tokens; a pair's are adjacent."""
+        if FRAMES in batch:
+            return self.see(batch[FRAMES].flatten(0, 1))
+        return {block: batch[f"{FRAMES}/{block}"].flatten(0, 1).to(self.model.dtype) for block in self.blocks}
+
+    def get_extra_state(self) -> Tensor:
+        """Return the SHA-256 of the encoder's weights, which checkpoints store instead of the weights."""
+        assert self.model.config.encoder is not None
+        return torch.tensor(list(bytes.fromhex(self.model.config.encoder["sha256"])), dtype=torch.uint8)
+
+    def set_extra_state(self, state: Tensor) -> None:
+        """Check the encoder hash of a checkpoint that is being loaded.
+
+        Raises:
+            ValueError: The checkpoint was trained on an encoder with different weights.
+        """
+        if not torch.equal(state.cpu(), self.get_extra_state()):
+            assert self.model.config.encoder is not None
+            encoder = FrozenEncoderConfig.of(self.model.config.encoder)
+            raise ValueError(
+                f"the weights of {encoder} have changed since this checkpoint was trained (sha256 "
+                f"{bytes(state.tolist()).hex()}, now {encoder.sha256}); use the revision that the run started with"
+            )
+
+
+class LatentDynamicsNetwork(FrozenEncoderNetwork):
+    """Trainable dynamics on top of a frozen encoder.
+
+    Args:
+        config: Architecture of the dynamics, with a reference to the encoder.
+        encoder: The loaded encoder. Its weights are not part of the state dict.
+        settings: The method's hyperparameters.
+        size: Height and width of the input frames, in pixels.
+
+    Raises:
+        ValueError: `size` is not a multiple of the patch size, or a warp predictor is combined with `window` below 1.
+    """
+
+    def __init__(
+        self, config: MidwayConfig, encoder: ExternalEncoder, settings: LatentDynamicsSettings, size: tuple[int, int]
+    ) -> None:
+        super().__init__(config, encoder, size)
+        self.window = _window_size(self.grid, settings.window)
+        self.position_rate = settings.position_rate
+        self.smoothness = settings.smoothness
+
+        if config.predictor == "attention":
+            nn.init.normal_(self.model.dynamics.motion_tokens, std=settings.motion_token_std)
+            initialise_dynamics(self.model, settings.initial)
+        elif settings.window < 1:
+            raise ValueError("model.predictor=warp needs whole frames; set method.window=1")
+
+    def owner(self, name: str) -> str:
+        """Return a parameter's optimizer group; the warp predictor's position embeddings have their own."""
+        return "positions" if ".positions." in name else "dynamics"
+
+    def lr_scale(self, name: str) -> float:
+        """Return a parameter's learning rate multiplier."""
+        return self.position_rate if self.owner(name) == "positions" else 1.0
+
     def forward(self, batch: Mapping[str, Tensor]) -> StepOutput:
         """Predict each frame's features from the other frame of its pair.
 
@@ -153,12 +185,7 @@ class LatentDynamicsNetwork(nn.Module):
             The loss `dynamics_<level>` and the diagnostic `copy_error_<level>` for every level, as in
             `predict_other_frames`. A warp predictor adds the losses `positions` and `smoothness_<level>`.
         """
-        # Tokens (2B, 1+N, D) by block, the two frames of a pair adjacent
-        if FRAMES in batch:
-            tokens = self.see(batch[FRAMES].flatten(0, 1))
-        else:
-            tokens = {block: batch[f"{FRAMES}/{block}"].flatten(0, 1).to(self.model.dtype) for block in self.blocks}
-
+        tokens = self.tokens(batch)
         if self.model.config.has_warp_dynamics:
             return self._warp_losses(tokens)
 
@@ -206,25 +233,6 @@ class LatentDynamicsNetwork(nn.Module):
         patches = tokens[:, 1:].unflatten(1, self.grid)[:, top : top + height, left : left + width]
         return torch.cat([tokens[:, :1], patches.flatten(1, 2)], dim=1)
 
-    def get_extra_state(self) -> Tensor:
-        """Return the SHA-256 of the encoder's weights, which checkpoints store instead of the weights."""
-        assert self.model.config.encoder is not None
-        return torch.tensor(list(bytes.fromhex(self.model.config.encoder["sha256"])), dtype=torch.uint8)
-
-    def set_extra_state(self, state: Tensor) -> None:
-        """Check the encoder hash of a checkpoint that is being loaded.
-
-        Raises:
-            ValueError: The checkpoint was trained on an encoder with different weights.
-        """
-        if not torch.equal(state.cpu(), self.get_extra_state()):
-            assert self.model.config.encoder is not None
-            encoder = FrozenEncoderConfig.of(self.model.config.encoder)
-            raise ValueError(
-                f"the weights of {encoder} have changed since this checkpoint was trained (sha256 "
-                f"{bytes(state.tolist()).hex()}, now {encoder.sha256}); use the revision that the run started with"
-            )
-
 
 def _window_size(grid: tuple[int, int], area: float) -> tuple[int, int]:
     """Return the size in patches of a window that covers the fraction `area` of a grid and has its aspect ratio."""
@@ -232,17 +240,13 @@ def _window_size(grid: tuple[int, int], area: float) -> tuple[int, int]:
     return max(1, round(grid[0] * scale)), max(1, round(grid[1] * scale))
 
 
-@register
-class LatentDynamics(HubMethod):
-    """Midway's dynamics on any frozen encoder: `model.encoder` is timm:NAME, transformers:ID or midway:NAME."""
+class FrozenEncoderMethod(HubMethod):
+    """Base class of the methods that train dynamics on a frozen encoder."""
 
-    name = "latent_dynamics"
-    settings = LatentDynamicsSettings
     views = WholeFrameViews
     dynamics = True
     formulas: ClassVar = {"dynamics": prediction_loss}
-    numbers: LatentDynamicsSettings
-    network: LatentDynamicsNetwork
+    network: FrozenEncoderNetwork
     chosen_views: WholeFrameViews
 
     @classmethod
@@ -259,20 +263,16 @@ class LatentDynamics(HubMethod):
         """Use the checkpoint's external encoder if it has one; otherwise freeze the checkpoint's own encoder."""
         return {**model, "encoder": model.get("encoder") or f"midway:{name}"}
 
-    def make_network(self, model: Architecture) -> LatentDynamicsNetwork:
+    def _load_encoder(self, model: Architecture, window: float = 1.0) -> tuple[MidwayConfig, ExternalEncoder]:
+        """Return the architecture and its encoder, for training on the fraction `window` of a frame's area."""
         keywords = model.to_dict() if isinstance(model, MidwayConfig) else dict(model)
         self.check_architecture(keywords)
         encoder = load_external(FrozenEncoderConfig.of(keywords["encoder"]))
 
         # The position embeddings are sized for a square input with the area of the training window.
         size = self.chosen_views.height_and_width
-        side = (self.numbers.window * size[0] * size[1]) ** 0.5
-        config = config_for_encoder(encoder, keywords, side=round(side))
-        return LatentDynamicsNetwork(config, encoder, self.numbers, size)
-
-    def group_decay(self, group: str, scheduled: float) -> float:
-        # The position embeddings estimate mean tokens, and weight decay would bias them towards zero.
-        return 0.0 if group.startswith("positions") else scheduled
+        side = (window * size[0] * size[1]) ** 0.5
+        return config_for_encoder(encoder, keywords, side=round(side)), encoder
 
     def check_features(self, said: Mapping[str, Any]) -> None:
         """Check that cached features match this run's encoder weights, blocks and input size."""
@@ -295,3 +295,27 @@ class LatentDynamics(HubMethod):
                 f"pixels (height×width), but this run needs blocks {sorted(network.blocks)} at {height}×{width}; set "
                 "model.levels and views.size to match, or run cache-features again"
             )
+
+
+@register
+class LatentDynamics(FrozenEncoderMethod):
+    """Midway's dynamics on any frozen encoder: `model.encoder` is timm:NAME, transformers:ID or midway:NAME."""
+
+    name = "latent_dynamics"
+    settings = LatentDynamicsSettings
+    numbers: LatentDynamicsSettings
+    network: LatentDynamicsNetwork
+
+    @classmethod
+    def check_architecture(cls, model: Mapping[str, Any]) -> None:
+        super().check_architecture(model)
+        if model.get("projection_dim") is not None:
+            raise ValueError(f"model.projection_dim={model['projection_dim']} needs the method projected_dynamics")
+
+    def make_network(self, model: Architecture) -> LatentDynamicsNetwork:
+        config, encoder = self._load_encoder(model, self.numbers.window)
+        return LatentDynamicsNetwork(config, encoder, self.numbers, self.chosen_views.height_and_width)
+
+    def group_decay(self, group: str, scheduled: float) -> float:
+        # The position embeddings estimate mean tokens, and weight decay would bias them towards zero.
+        return 0.0 if group.startswith("positions") else scheduled

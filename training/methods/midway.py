@@ -18,7 +18,7 @@ predictor are in `midway_hub/models/dynamics/attention.py`.
 Shapes: B frame pairs, N patches per crop (1+N tokens with CLS), and D channels per token.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import ClassVar
 
 import torch
@@ -26,7 +26,7 @@ from pydantic import Field
 from torch import Tensor, nn
 
 from midway_hub import MidwayConfig
-from midway_hub.models.dynamics.attention import Dynamics
+from midway_hub.outputs import Motion
 from midway_hub.training.data.views.draw import ViewSettings
 from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, register
@@ -101,7 +101,7 @@ class MidwayPretrainingNetwork(DinoNetwork):
 
 
 def predict_other_frames(
-    dynamics: Dynamics,
+    dynamics: Callable[..., Motion],
     student_tokens: Mapping[int, Tensor],
     teacher_tokens: Mapping[int, Tensor],
     grid: tuple[int, int],

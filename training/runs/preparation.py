@@ -3,26 +3,23 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import cast, get_args
+from typing import get_args
 
 import torch
-from torch import Tensor
 
 from midway_hub.inference.jobs.runner import this_process
 from midway_hub.media.video import available_readers
 from midway_hub.models.devices import checked_device, choose_device
-from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data import features
 from midway_hub.training.data.clip import ClipSource
 from midway_hub.training.data.flow_provider import FlowAsked
 from midway_hub.training.data.loader import ReplaySettings
 from midway_hub.training.data.sources.videos import find_videos
-from midway_hub.training.data.views import normalise_views
 from midway_hub.training.engine.processes import choose_accelerator, choose_precision, processes_wanted
-from midway_hub.training.methods.latent_dynamics import FRAMES, LatentDynamicsNetwork
 from midway_hub.training.report.doctor import Diagnosis, Examination, RunPlan, diagnose, examine, summarise
 from midway_hub.training.report.trace import trace_step
+from midway_hub.training.runs.cached_videos import feature_writer
 from midway_hub.training.runs.pretraining import build_parts, make_trainable, open_source
 from midway_hub.training.runs.pretraining_config import RunConfig, make_plan
 
@@ -135,39 +132,12 @@ class FeatureCache:
 
         # Build the method's network, for its frozen encoder
         method, _ = make_trainable(config, make_plan(config, items=1, world_size=1))
-        network = method.network
-        if not isinstance(network, LatentDynamicsNetwork):
-            raise ConfigError(
-                f"method {config.method.name} trains its encoder, so its features cannot be cached; use a "
-                "latent_dynamics recipe"
-            )
-
-        encoder_device = choose_device(device)
+        self.writer = feature_writer(
+            config, method, choose_device(device), batch=batch, dtype=dtype, every=every, fps=fps
+        )
         self.folder = folder
         self.videos = find_videos(Path(config.data.path), config.data.pattern)
         self.rank, self.processes = this_process(world_size=processes)
-        network = cast(LatentDynamicsNetwork, network.to(encoder_device))
-        model_config = network.model.config
-        size = config.needs.crops[FRAMES].size
-
-        def encode(views: Tensor) -> dict[int, Tensor]:
-            return network.see(normalise_views({FRAMES: views.to(encoder_device)})[FRAMES])
-
-        # The metadata identify the encoder and the sampling that the features were made with
-        assert model_config.encoder is not None
-        encoder = FrozenEncoderConfig.of(model_config.encoder)
-        metadata = features.FeatureFacts(
-            encoder=str(encoder),
-            encoder_sha256=str(encoder.sha256),
-            blocks=tuple(sorted(network.blocks)),
-            size=size,
-            grid=network.grid,
-            width=model_config.embed_dim,
-            dtype=dtype,
-            every=every,
-            fps=fps,
-        )
-        self.writer = features.Writer(metadata, config.needs, encode, batch, config.data.reader)
 
     def forecast(self) -> features.Forecast:
         """Estimate the cost of writing the features; see `forecast_features`."""

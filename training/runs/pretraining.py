@@ -1,5 +1,6 @@
 """Pretraining runs: building the data, the method and the probes from a configuration."""
 
+import contextlib
 import dataclasses
 import logging
 from collections.abc import Mapping, Sequence
@@ -11,21 +12,24 @@ import torch
 
 from midway_hub.hub import WeightsNotFoundError
 from midway_hub.hub.resolution import as_path
+from midway_hub.media.files import read_json, write_json
 from midway_hub.processing import IMAGENET
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data.clip import ClipSource, SampleError
+from midway_hub.training.data.examples import example_batches
 from midway_hub.training.data.loader import ClipBatches, ReplayedBatches, part_of, replay_seed
 from midway_hub.training.data.settings import DataSettings
 from midway_hub.training.data.sources import build_source
 from midway_hub.training.data.synthetic import held_out_seeds, render_pairs
 from midway_hub.training.data.views import contact_sheet, draw_views
 from midway_hub.training.engine.loop import Outcome, run_probes
-from midway_hub.training.engine.processes import processes_wanted
+from midway_hub.training.engine.processes import Collectives, processes_wanted
 from midway_hub.training.engine.protocol import Derived, Plan, Trainable
 from midway_hub.training.evaluation.pretraining import Probe, ProbeSettings, held_out_pairs, make_probes
 from midway_hub.training.evaluation.pretraining import run_probes as measure
 from midway_hub.training.methods import Method, make_method
 from midway_hub.training.methods.backbone import synchronise_batch_norm
+from midway_hub.training.runs.cached_videos import CachedVideos, cache_videos, held_out_error
 from midway_hub.training.runs.pretraining_config import RunConfig, make_plan, parse_config
 from midway_hub.training.runs.run import CLIP_LOADING_KEYS, SHARDS, VIDEO_INDEX, TrainingRun, last_values
 from midway_hub.training.runs.warm_start import START, WarmStart, warm_start
@@ -33,6 +37,8 @@ from midway_hub.training.runs.warm_start import START, WarmStart, warm_start
 _log = logging.getLogger("midway_hub")
 
 NUM_PREVIEWS = 3  # samples that a run saves as images
+STATISTICS_PAIRS = 512  # the most that `Method.fit_statistics` gets
+HELD_OUT = "held_out.json"  # file with the error on the held-out footage before training
 MISSES = "misses.jsonl"  # file in the `SHARDS` folder that records what was unreachable
 REPLAY = "replay"  # subfolder of the `SHARDS` folder for the replayed data
 
@@ -48,6 +54,7 @@ class Pretraining(TrainingRun[RunConfig]):
     settings = RunConfig
     changeable = (*CLIP_LOADING_KEYS, "probes")
     begun: WarmStart | None
+    _initial_error: float | None = None
 
     def open(self) -> None:
         config = self.config
@@ -55,6 +62,9 @@ class Pretraining(TrainingRun[RunConfig]):
 
         # A resumed run reads the record of its warm start instead of loading the initial weights again
         begun = WarmStart.read(self.directory) if config.start.weights is not None and self.resumes else None
+        if config.feature_cache is not None:
+            with contextlib.closing(Collectives(fabric, self.engine)) as collectives:
+                collectives.on_rank_zero(lambda: self._cache_features(begun), slow=True)
         parts = build_parts(
             config,
             rank=fabric.global_rank,
@@ -68,6 +78,13 @@ class Pretraining(TrainingRun[RunConfig]):
         self.batches = parts.batches
         self.begun = parts.begun
 
+        if not self.resumes:
+            if self.begun is None or self.begun.new:
+                source = cast(ClipBatches, self.batches).source
+                count = min(STATISTICS_PAIRS, self.plan.run_length.steps * self.plan.run_length.batch_size)
+                parts.method.fit_statistics(example_batches(source, config.needs, count))
+            self._initial_error = self._held_out_error()
+
         if self.begun is not None:
             self.start = self.begun.identity
             if fabric.is_global_zero:
@@ -78,6 +95,17 @@ class Pretraining(TrainingRun[RunConfig]):
             synchronise_batch_norm(parts.method.network, fabric.device)
         self.alike = config.compat.same_seed_on_every_rank
         self.probes = [PretrainingProbe(config)] if config.probes.every_steps else []
+
+    def _cache_features(self, begun: WarmStart | None) -> None:
+        plan = make_plan(self.config, items=len(open_source(self.config)), world_size=self.fabric.world_size)
+        method, _ = make_trainable(self.config, plan, begun=begun)
+        cache_videos(self.config, method, self.directory, self.fabric.device)
+
+    def _held_out_error(self) -> float | None:
+        cache = self.config.feature_cache
+        if cache is None or not cache.held_out:
+            return None
+        return held_out_error(self.config, self.trainable.network, self.directory)
 
     def inspect_data(self) -> dict[str, Any]:
         config = self.config
@@ -91,6 +119,8 @@ class Pretraining(TrainingRun[RunConfig]):
         super().on_open()
         if self.begun is not None:
             self.begun.write(self.directory)
+        if self._initial_error is not None:
+            write_json(self.directory / HELD_OUT, {"before": self._initial_error})
 
     def derived(self) -> Sequence[Derived]:
         return (*self.plan.derived, *(self.begun.told if self.begun is not None else ()))
@@ -108,7 +138,11 @@ class Pretraining(TrainingRun[RunConfig]):
             contact_sheet(clip, draw).save(folder / f"{index}.jpg", quality=85)
 
     def learned(self) -> str | None:
-        """Summarise the prediction error and the linear probe's accuracy on held-out scenes, against baselines."""
+        """Summarise the prediction error on held-out footage, or else the probes on held-out synthetic scenes."""
+        if (after := self._held_out_error()) is not None:
+            before = read_json(self.directory / HELD_OUT, keys=("before",))["before"]
+            return f"prediction error on held-out footage: {before:.3f} before, {after:.3f} after (copying a frame: 1)"
+
         metrics = last_values(self.directory, "probe/")
 
         # If the run did not probe its dynamics, do that now on a few scenes
@@ -236,7 +270,7 @@ def build_parts(
         rank: Index of this process.
         world_size: Number of processes.
         device: The training device.
-        directory: The run directory, which stores the frame indexes, the list of shards and what was unreachable.
+        directory: The run directory, which stores the frame indexes, the state of shards, and cached features.
         begun: For a resumed run, the record of its warm start; `start.weights` is then not loaded.
 
     Raises:
@@ -246,6 +280,8 @@ def build_parts(
     source = open_source(config, directory=directory)
     plan = make_plan(config, items=len(source), world_size=world_size)
     method, begun = make_trainable(config, plan, begun=begun)
+    if config.feature_cache is not None and directory is not None:
+        source = CachedVideos(config, directory, source.fingerprint())
     if config.data.source == "features":
         if plan.replayed_visits:
             raise ConfigError("replay needs frames, which data.source=features does not provide; set replay.share=0")

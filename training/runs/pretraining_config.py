@@ -3,9 +3,9 @@
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Self
 
-from pydantic import Field, SerializeAsAny, ValidationInfo, field_validator
+from pydantic import Field, SerializeAsAny, ValidationInfo, field_validator, model_validator
 
 from midway_hub.config import MidwayConfig
 from midway_hub.models.encoders.conv import ConvConfig
@@ -29,6 +29,21 @@ MethodArchitecture = Annotated[
 """Keyword arguments of `MidwayConfig` or `ConvConfig` that no other setting determines; the method checks them."""
 
 
+class FeatureCacheSettings(Settings):
+    """Which frames of the videos are encoded before training, and which of them are held out."""
+
+    fps: float | None = Field(None, gt=0, allow_inf_nan=False)
+    """Frames to cache per second of video; null: all."""
+
+    max_frames: int | None = Field(None, ge=32)
+    """Frames to cache at most, shared equally between the videos. One takes about 0.6 MB for a ViT-S."""
+
+    held_out: float = Field(0.0, ge=0, le=0.5)
+    """Fraction at the end of every video that is not trained on. The run reports the prediction error there, before
+    and after training.
+    """
+
+
 class RunConfig(Configuration):
     """Configuration of a pretraining run. An epoch is one pass over the pairs."""
 
@@ -45,6 +60,9 @@ class RunConfig(Configuration):
 
     data: DataSettings = DataSettings()
     """Source and sampling of frame pairs."""
+
+    feature_cache: FeatureCacheSettings | None = None
+    """For a frozen encoder and `data.source=videos`: cache the features in the run directory, and train on them."""
 
     replay: ReplaySettings = ReplaySettings()
     """Earlier data to mix into each batch, to reduce forgetting."""
@@ -88,6 +106,15 @@ class RunConfig(Configuration):
         method_type = METHODS[method.name]
         section = method_type.views if info.field_name == "views" else method_type.oddities
         return section.model_validate(value, context=info.context)
+
+    @model_validator(mode="after")
+    def _check_feature_cache(self) -> Self:
+        if self.feature_cache is not None and (self.data.source != "videos" or self.replay.share):
+            raise ValueError(
+                f"feature_cache needs data.source=videos and no replay, got data.source={self.data.source} and "
+                f"replay.share={self.replay.share:g}; set feature_cache=null"
+            )
+        return self
 
     @property
     def method_class(self) -> type[Method]:

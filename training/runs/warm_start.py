@@ -58,6 +58,8 @@ DYNAMICS = (
     "backward",
     "refinement",
     "gating",
+    "projection_dim",
+    "position_dim",
 )
 
 OVERRIDABLE_KEYS: tuple[str, ...] = ("image_size", "initializer_range", "output_stride")
@@ -354,7 +356,7 @@ def _adapt_state(source: MidwayNetwork | ConvNetwork, target: nn.Module) -> dict
     old_grid = source.config.grid_size
     new_grid = target.config.grid_size
     for name in list(state):
-        if name.endswith(("pos_embed", "dynamics.position_embedding")):
+        if name.endswith(("pos_embed", "dynamics.position_embedding", "token_positions", "position_mean")):
             per_frame = state[name][0].unflatten(0, (-1, 1 + old_grid**2))
             state[name] = resize_position_embedding(per_frame, old_grid, (new_grid, new_grid)).flatten(0, 1)[None]
 

@@ -1,4 +1,4 @@
-"""Dynamics between two frames: the paper's (`attention`), and warping ones for a frozen encoder (`warp`)."""
+"""Dynamics between two frames: the paper's (`attention`), their narrow form (`projected`), and warping (`warp`)."""
 
 from midway_hub._moved import moved_names
 

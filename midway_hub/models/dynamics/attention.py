@@ -17,7 +17,7 @@ class DynamicsLevel(nn.Module):
 
     def __init__(self, config: MidwayConfig) -> None:
         super().__init__()
-        dim = config.embed_dim
+        dim = config.dynamics_dim
         ratio = config.mlp_ratio
         self.midway = nn.ModuleList(
             SelfAttentionBlock(config.motion_dim, config.midway_heads, ratio) for _ in range(config.midway_depth)
@@ -89,11 +89,11 @@ class Dynamics(nn.Module):
         self.target_gradient = config.target_network == "shared"
         self.refinement = config.refinement
         half = 1 + config.grid_size**2
-        self.source_embed = nn.Linear(config.embed_dim, config.motion_dim)
-        self.target_embed = nn.Linear(config.embed_dim, config.motion_dim)
+        self.source_embed = nn.Linear(config.dynamics_dim, config.motion_dim)
+        self.target_embed = nn.Linear(config.dynamics_dim, config.motion_dim)
         self.position_embedding = nn.Parameter(torch.zeros(1, 2 * half, config.motion_dim))
         self.motion_tokens = nn.Parameter(torch.zeros(1, config.num_motion_tokens, config.motion_dim))
-        self.motion_proj = nn.Linear(config.motion_dim, config.embed_dim)
+        self.motion_proj = nn.Linear(config.motion_dim, config.dynamics_dim)
         self.levels = nn.ModuleDict({str(level): DynamicsLevel(config) for level in config.levels})
         self.top = config.depth - 1
 
@@ -122,6 +122,16 @@ class Dynamics(nn.Module):
         Returns:
             The motion of every level, coarse to fine.
         """
+        return self._infer(source, target, grid)
+
+    def _infer(
+        self,
+        source: Mapping[int, Tensor],
+        target: Mapping[int, Tensor],
+        grid: tuple[int, int],
+        signs: Tensor | None = None,
+    ) -> Motion:
+        """Do as `forward`; `signs` (B, 1, D) multiply both frames' tokens where they enter the midway path."""
         source_position, target_position = self._positions(grid)
         stream = backward_source = source[self.top]
         context = backward_target = target[self.top]
@@ -129,14 +139,15 @@ class Dynamics(nn.Module):
         latents, sources, targets, predictions = [], [], [], []
         target_context = None
         for name, level in self.levels.items():
+            embedded_source = self.source_embed(stream if signs is None else stream * signs)
             with self._target_context():
-                embedded_target = self.target_embed(context)
+                embedded_target = self.target_embed(context if signs is None else context * signs)
             entering = initial if above is None else above
             mixed = level.exchange(
-                torch.cat([entering, self.source_embed(stream) + source_position, embedded_target + target_position], 1)
+                torch.cat([entering, embedded_source + source_position, embedded_target + target_position], 1)
             )
-            found = mixed[:, : initial.shape[1]]
-            motion = found if above is None else found + above
+            update = mixed[:, : initial.shape[1]]
+            motion = update if above is None else update + above
             if target_context is None:
                 target_context = mixed[:, initial.shape[1] + stream.shape[1] :]
             backward_source = level.refine_source(source[int(name)], backward_source)
@@ -159,17 +170,21 @@ class Dynamics(nn.Module):
             target_context=target_context,
         )
 
+    def project(self, tokens: Mapping[int, Tensor], grid: tuple[int, int]) -> Mapping[int, Tensor]:
+        """Map encoder tokens by block to the features that predictions are compared with; by default, themselves."""
+        return tokens
+
     def backward_features(self, target: Mapping[int, Tensor]) -> dict[int, Tensor]:
         """Refine a frame's tokens top down, as the target's side does; returns (B, 1+N, D) by level."""
         higher = target[self.top]
-        found = {}
+        features = {}
         for name, level in self.levels.items():
             with self._target_context():
-                higher = found[int(name)] = level.refine_target(target[int(name)], higher)
-        return found
+                higher = features[int(name)] = level.refine_target(target[int(name)], higher)
+        return features
 
     def predict(
-        self, source: Mapping[int, Tensor], latents: Sequence[Tensor], grid: object = None
+        self, source: Mapping[int, Tensor], latents: Sequence[Tensor], grid: tuple[int, int] | None = None
     ) -> tuple[Tensor, ...]:
         """Apply motion latents (one (B, M, Dm) per level) to a source frame; returns one (B, 1+N, D) per level."""
         backward_source = source[self.top]

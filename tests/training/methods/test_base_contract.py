@@ -39,9 +39,9 @@ TINY = (
     "engine.progress=false",
 )
 ENCODER = ("model.embed_dim=48", "model.depth=3", "model.num_heads=4")
-FROZEN = ("latent_dynamics",)
+FROZEN = ("latent_dynamics", "projected_dynamics")
 """Methods that train no encoder."""
-OWN = {"densecl": ["method.queue=64"]}
+OWN = {"densecl": ["method.queue=64"], "projected_dynamics": ["model.projection_dim=6"]}
 CPU = torch.device("cpu")
 
 

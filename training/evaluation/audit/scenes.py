@@ -340,6 +340,9 @@ class DynamicsRunner:
         control_prediction = dynamics.predict(source, control_latents, grid)
 
         # Predictions are indexed by the level's position, and tokens by its encoder block.
+        target, static_target, donor_target = (
+            dynamics.project(tokens, grid) for tokens in (target, static_target, donor_target)
+        )
         for index, level in enumerate(self.levels):
             pairs = {
                 "own": (own_prediction[index], target[level]),
