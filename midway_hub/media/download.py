@@ -140,6 +140,19 @@ def cached_download(url: str, *, max_bytes: int = MAX_CACHED_BYTES) -> Path:
     return folder / copy.name
 
 
+def download_file(url: str, path: Path, *, max_bytes: int, timeout: float, accept: Sequence[str]) -> None:
+    """Download a large file that never changes. After an interruption, the next call continues from `NAME.part`.
+
+    The other arguments and the errors are those of `fetch`.
+    """
+    partial = path.with_name(f"{path.name}.part")
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with partial.open("ab") as file:
+        file.seek(file.truncate(max(0, file.tell() - 1)))  # a range that starts at the end of a file is an error
+        _transfer(url, file, max_bytes=max_bytes, timeout=timeout, accept=accept, watch=download_watcher(path.name))
+    partial.replace(path)
+
+
 def without_secrets(url: str) -> str:
     """Return a URL without user, password and query, for messages."""
     parts = urlsplit(url)
@@ -157,7 +170,11 @@ def _transfer(
     conditions: Mapping[str, str] | None = None,
     watch: Callable[[int, int], None] | None = None,
 ) -> tuple[dict[str, str], bool]:
-    """Download to a file; returns headers by lower-case name, and False if `conditions` hold and nothing changed."""
+    """Download to a file, from its current position if the server supports ranges.
+
+    Returns:
+        The headers by lower-case name, and False if `conditions` hold and nothing changed.
+    """
     if not isinstance(url, str):
         raise TypeError(f"url must be a string, got {type(url).__name__}")
     if max_bytes <= 0 or timeout <= 0:
@@ -177,6 +194,7 @@ def _transfer(
         "Accept": ", ".join([*(f"{kind}*" if kind.endswith("/") else kind for kind in accept), "*/*;q=0.5"]),
         "Accept-Encoding": "identity",
         **(conditions or {}),
+        **({"Range": f"bytes={file.tell()}-"} if file.tell() else {}),
     }
     try:
         with requests.Session() as session:
@@ -188,7 +206,9 @@ def _transfer(
                         headers = {name.lower(): value for name, value in response.headers.items()}
                         if conditions and response.status_code == requests.codes.not_modified:
                             return headers, False
-                        _check_headers(response, shown, max_bytes)
+                        if not (file.tell() and headers.get("content-range", "").startswith(f"bytes {file.tell()}-")):
+                            _check_headers(response, shown, max_bytes)
+                            file.seek(file.truncate(0))
                         _copy_body(response, file, shown, max_bytes, accept, check_time, watch)
                         return headers, True
                 time.sleep(max(wait or 0.0, 0.1))
@@ -262,13 +282,14 @@ def _copy_body(
 ) -> None:
     """Write what each read of the socket brings: waiting for full chunks would let a trickle outlast the timeout."""
     kind = response.headers.get("Content-Type", "").partition(";")[0].strip().lower()
-    total, head = 0, b""
+    start = total = file.tell()
+    head = b""
     while chunk := response.raw.read1(_CHUNK_BYTES, decode_content=True):
         total += len(chunk)
         if total > max_bytes:
             raise FetchError(f"{shown} exceeds the limit of {max_bytes:,} bytes; download the file and pass its path")
         check_time()
-        if len(head) < HEAD_BYTES:
+        if not start and len(head) < HEAD_BYTES:
             head += chunk
             if len(head) >= HEAD_BYTES:
                 _check_type(head, kind, shown, accept)
@@ -277,7 +298,7 @@ def _copy_body(
             watch(total, 0)
     if total == 0:
         raise FetchError(f"{shown} is empty; check the URL")
-    if total < HEAD_BYTES:
+    if not start and total < HEAD_BYTES:
         _check_type(head, kind, shown, accept)
 
 

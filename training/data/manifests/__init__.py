@@ -37,8 +37,8 @@ def read_manifest(name: str) -> list[Row]:
         name: One of `list_manifests()`.
 
     Returns:
-        One row per file, with its `name`, `source` and `licence`. A clip also has its `path` at the source, the
-        `start` and length of the excerpt in `seconds`, and its `width` and `height` in pixels.
+        One row per file, with its `name`, `source`, `licence` and `fingerprint`. A clip also has its `path` at the
+        source, the `start` and length of the excerpt in `seconds`, and its `width` and `height` in pixels.
 
     Raises:
         ValueError: There is no such manifest.

@@ -3,7 +3,9 @@
 import io
 import logging
 import zipfile
+import zlib
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
 from typing import TypeVar
@@ -11,12 +13,13 @@ from typing import TypeVar
 import numpy as np
 from PIL import Image
 
-from midway_hub.media.download import FetchError, UnreachableError, cached_download, fetch
+from midway_hub.media.download import FetchError, UnreachableError, cached_download, download_file, fetch
 from midway_hub.media.files import whole_file
 from midway_hub.media.picture_files import read_picture
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
 from midway_hub.training.data.manifests import Row, read_manifest, urls_of
+from midway_hub.training.data.manifests.fingerprints import check_fingerprint
 
 logger = logging.getLogger("midway_hub")
 
@@ -110,7 +113,8 @@ class CocoFiles:
         for split in SPLITS:
             member = zipfile.Path(self._archive, f"{split}/{file_name}")
             if member.exists():
-                return member.read_bytes()
+                with _reporting_damage(str(self._archive.filename)):
+                    return member.read_bytes()  # checks its CRC
         raise ValueError(f"{self._archive.filename} does not contain {file_name}")
 
     def _local(self, folders: tuple[str, ...], file_name: str) -> Iterator[Path]:
@@ -126,14 +130,23 @@ class CocoFiles:
             path = self._root / file_name
         if not path.is_file():
             logger.info("downloading COCO-Stuff's label maps (about 660 MB) to %s", path)
-            content = fetch(
-                LABEL_MAPS_URL, max_bytes=LABEL_MAPS_MAX_BYTES, timeout=LABEL_MAPS_TIMEOUT, accept=("application/",)
+            download_file(
+                LABEL_MAPS_URL,
+                path,
+                max_bytes=LABEL_MAPS_MAX_BYTES,
+                timeout=LABEL_MAPS_TIMEOUT,
+                accept=("application/",),
             )
-            _write_file(path, content)
-        try:
+        with _reporting_damage(path):
             return zipfile.ZipFile(path)
-        except zipfile.BadZipFile as error:
-            raise OSError(f"{path} is damaged: {error}; delete it to download it again") from error
+
+
+@contextmanager
+def _reporting_damage(archive: Path | str) -> Iterator[None]:
+    try:
+        yield
+    except (zipfile.BadZipFile, zlib.error) as error:
+        raise OSError(f"{archive} is damaged: {error}; delete it to download it again") from error
 
 
 def _write_labelled_image(row: Row, folder: Path, dataset: CocoFiles, *, things_only: bool) -> None:
@@ -143,8 +156,12 @@ def _write_labelled_image(row: Row, folder: Path, dataset: CocoFiles, *, things_
         return
 
     image = dataset.image(row)
-    read_picture(image, row["name"])  # refuses a damaged file
+    pixels = read_picture(image, row["name"])
+    check_fingerprint([pixels], row.get("fingerprint"))
     label_map = dataset.label_map(row)
+    label_size = read_picture(label_map, "its label map").shape[:2]
+    if label_size != pixels.shape[:2]:
+        raise ValueError(f"its label map has the size {label_size}, expected {pixels.shape[:2]}")
     if things_only:
         label_map = _without_stuff(label_map)
     _write_file(labels_path, label_map)
@@ -163,7 +180,7 @@ def _write_photograph(row: Row, folder: Path) -> None:
     path = folder / (row["name"] + Path(urls_of(row)[0]).suffix)
     if not path.is_file():
         image = _download(row, fetch)
-        read_picture(image, row["name"])  # refuses a damaged file
+        check_fingerprint([read_picture(image, row["name"])], row.get("fingerprint"))
         _write_file(path, image)
 
 
@@ -178,7 +195,9 @@ def _write_clip(row: Row, folder: Path) -> None:
         indices = range(first, min(first + round(float(row["seconds"]) * video.fps), len(video)))
         if not indices:
             raise ValueError(f"{row['path']} ends before second {row['start']}")
-        frames = (Image.fromarray(frame).resize(size, Image.Resampling.LANCZOS) for frame in video.get_frames(indices))
+        excerpt = video.get_frames(indices)
+        check_fingerprint(excerpt, row.get("fingerprint"))
+        frames = (Image.fromarray(frame).resize(size, Image.Resampling.LANCZOS) for frame in excerpt)
         folder.mkdir(parents=True, exist_ok=True)
         write_video(path, map(np.asarray, frames), fps=video.fps)
 

@@ -15,11 +15,13 @@ from PIL import Image
 from training_runs import command
 from video_clips import numbers_of, write_clip
 
-from midway_hub import open_video
+from midway_hub import open_video, sample_clip
 from midway_hub.hub.cards import card_of
-from midway_hub.media.download import UnreachableError
+from midway_hub.media.download import FetchError, UnreachableError
 from midway_hub.training.data import manifests
 from midway_hub.training.data.manifests import list_manifests, prepare, read_manifest, urls_of
+from midway_hub.training.data.manifests.fingerprints import check_fingerprint
+from midway_hub.training.data.manifests.fingerprints import fingerprint as fingerprint_of
 from midway_hub.training.data.manifests.prepare import prepare_manifest
 from midway_hub.training.runs.chain import _split_inputs, _stage_folders, read_chain
 
@@ -34,6 +36,20 @@ MANIFESTS = {
 
 
 class Handler(SimpleHTTPRequestHandler):
+    def do_GET(self):
+        if not (self.server.serves_ranges and self.headers["Range"]):
+            return super().do_GET()
+        content = Path(self.translate_path(self.path)).read_bytes()
+        start = int(self.headers["Range"].removeprefix("bytes=").removesuffix("-"))
+        self.send_response(206)
+        self.send_header("Content-Range", f"bytes {start}-{len(content) - 1}/{len(content)}")
+        self.end_headers()
+        self.server.requests.append(start)
+        return self.wfile.write(content[start:])
+
+    def copyfile(self, source, outputfile):
+        outputfile.write(source.read(self.server.cuts.pop(self.path, -1)))
+
     def log_message(self, *arguments):
         self.server.requests.append(self.path)
 
@@ -54,6 +70,8 @@ def server(tmp_path, monkeypatch):
 
     with ThreadingHTTPServer(("127.0.0.1", 0), functools.partial(Handler, directory=folder)) as server:
         server.folder, server.requests = folder, []
+        server.serves_ranges = True
+        server.cuts = {}  # bytes after which the next response ends, by path
         url = f"http://127.0.0.1:{server.server_port}"
         images = (f"{url}/train2017/{{name}}.jpg", f"{url}/val2017/{{name}}.jpg")
         monkeypatch.setattr(
@@ -76,6 +94,7 @@ def test_prepared_data_suit_the_printed_command(server):
     chain = read_chain("midway_dinov2")
     inputs, _ = _split_inputs(chain, shlex.split(out.partition("reproduce")[2]))
     assert set(inputs) == set(chain.inputs)
+    assert _split_inputs(chain, ())[0] == inputs  # found without being named
     folders = _stage_folders(chain, Path("out"), "cpu", inputs, ())
     fingerprint = folders["segmentation"].training.inspect_data()
     assert (fingerprint["pictures"], fingerprint["partial"]["pictures"]) == (2, 1)
@@ -136,8 +155,8 @@ def test_unreachable_source_stops_at_once(server):
 def test_manifests_match_the_cards():
     rows = {name: read_manifest(name) for name in list_manifests()}
     counts = {name: len({row["name"] for row in each}) for name, each in rows.items()}
-    assert counts == {"clips": 33, "coco_stuff": 154, "coco_things": 300, "photographs": 700}
-    assert all(urls_of(row) for each in rows.values() for row in each)
+    assert counts == {"clips": 33, "coco_stuff": 154, "coco_things": 300, "coco_held_out": 45, "photographs": 700}
+    assert all(urls_of(row) and row["fingerprint"] for each in rows.values() for row in each)
 
     licences = Counter(row["licence"] for row in rows["coco_stuff"] + rows["coco_things"])
     order = ("BY", "BY-SA", "BY-ND", "BY-NC", "BY-NC-SA", "BY-NC-ND")
@@ -147,3 +166,33 @@ def test_manifests_match_the_cards():
 def test_unknown_manifest_is_refused():
     with pytest.raises(ValueError, match="imagenet"):
         read_manifest("imagenet")
+
+
+@pytest.mark.parametrize("serves_ranges", [True, False])
+def test_interrupted_download_resumes(server, serves_ranges):
+    server.serves_ranges = serves_ranges
+    server.cuts["/maps.zip"] = 300
+    with pytest.raises(FetchError, match=r"maps\.zip"):
+        prepare_manifest("coco_stuff", Path("data"))
+    assert prepare_manifest("coco_stuff", Path("data")) == {}
+    assert Path("data/maps.zip").read_bytes() == (server.folder / "maps.zip").read_bytes()
+    assert (299 in server.requests) == serves_ranges
+
+
+@pytest.mark.parametrize("name", ["clips", "coco_stuff", "photographs"])
+def test_replaced_files_are_refused(server, name):
+    header, row, _ = MANIFESTS[name].splitlines()
+    (server.folder / f"{name}.tsv").write_text(f"{header}\tfingerprint\n{row}\t{'ff' * 16}\n")
+    (reason,) = prepare_manifest(name, Path("data")).values()
+    assert "ff" * 16 in reason
+    assert not list(Path("data", name).rglob("*.*"))
+
+
+def test_fingerprint_survives_rescaling(tmp_path):
+    with open_video(sample_clip()) as video:
+        frame, other = video.get_frames([150, 200])
+    Image.fromarray(frame).resize((301, 128)).save(tmp_path / "small.jpg", quality=60)
+    expected = fingerprint_of([np.array(Image.open(tmp_path / "small.jpg"))])
+    check_fingerprint([frame], expected)
+    with pytest.raises(ValueError, match=expected):
+        check_fingerprint([other], expected)
