@@ -23,21 +23,41 @@ _DOC = """{summary}
     """
 
 
-def _entry(name, summary, checkpoint=None, *, head=None):
-    """Make the entry of a registered checkpoint, or of the first ViT-S that has a head."""
+def _entry(name, summary, checkpoint=None):
+    """Make the entry of a registered checkpoint."""
 
     def entry(pretrained=True, **kwargs):
-        from midway_hub import MidwayConfig, MidwayNetwork, list_models
-        from midway_hub.models.network import MissingHeadError
-        from midway_hub.registry import NO_VITS_SEGMENTATION, RegisteredName, get_entry, head_configs
+        from midway_hub import MidwayConfig, MidwayNetwork
+        from midway_hub.registry import RegisteredName, get_entry, head_configs
 
-        names = list_models("*vits*", task=head) if head else [checkpoint or name]
-        if not names:
-            raise MissingHeadError(NO_VITS_SEGMENTATION)
         if pretrained:
-            return MidwayNetwork.from_pretrained(RegisteredName(names[0]), **kwargs)
-        registered = get_entry(names[0])
+            return MidwayNetwork.from_pretrained(RegisteredName(checkpoint or name), **kwargs)
+        registered = get_entry(checkpoint or name)
         return MidwayNetwork(MidwayConfig(**{**registered.architecture, **head_configs(registered), **kwargs}))
+
+    entry.__name__ = entry.__qualname__ = name
+    entry.__doc__ = _DOC.format(name=name, summary=summary)
+    return entry
+
+
+def _completed_entry(base, *, plugins=""):
+    """Make the entry of a completed checkpoint; a plugin's checkpoint whose name matches `plugins` takes its place."""
+    name = f"{base}_seg"
+    summary = f"`{base}` with heads for segmentation and flow, which `midway-hub train complete {base}` makes."
+
+    def entry(pretrained=True, **kwargs):
+        from midway_hub import MidwayConfig, MidwayNetwork, hub, list_models
+        from midway_hub.models.network import MissingHeadError
+        from midway_hub.registry import RegisteredName
+
+        if registered := list_models(plugins, task="segmentation"):
+            return _entry(name, summary, registered[0])(pretrained, **kwargs)
+        try:
+            if pretrained:
+                return MidwayNetwork.from_pretrained(RegisteredName(name), **kwargs)
+            return MidwayNetwork(MidwayConfig.from_pretrained(hub.resolve(RegisteredName(name)).directory, **kwargs))
+        except hub.UnknownModelError as error:
+            raise MissingHeadError(str(error)) from error
 
     entry.__name__ = entry.__qualname__ = name
     entry.__doc__ = _DOC.format(name=name, summary=summary)
@@ -67,7 +87,12 @@ midway_vits_flow = _entry(
     This is not the paper's DPT head, whose weights are not published. `net.flow(frame, next_frame)` uses only the
     pixels, so the paper's flow results do not apply, and its accuracy does not reflect the encoder or the dynamics.""",
 )
-midway_vits_seg = _entry("midway_vits_seg", "Not published; use `midway_dinov2_v2` instead.", head="segmentation")
+midway_vits_flow_v2 = _entry(
+    "midway_vits_flow_v2", "The authors' ViT-S/16 (CC-BY-4.0) with the pixel-only flow head of `midway_pico_flow_v2`."
+)
+midway_vits_seg = _completed_entry("midway_vits", plugins="*vits*")
+midway_vitb_seg = _completed_entry("midway_vitb")
+midway_vits_wt_seg = _completed_entry("midway_vits_wt")
 
 
 def midway_processor(checkpoint=None, **kwargs):

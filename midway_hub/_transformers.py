@@ -122,12 +122,16 @@ def _batch_any_sizes(pipeline_class: Any) -> None:
     pipeline_class._forward = forward_list
 
 
+def _is_our_name(name: object) -> bool:
+    return registry.is_name(name) or registry.is_completed_name(name)
+
+
 def _skipping_names(lookup: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a function of a repository's name, so that it finds nothing for registry names."""
 
     @functools.wraps(lookup)
     def skipping(name: Any, *args: Any, **kwargs: Any) -> Any:
-        return None if registry.is_name(name) else lookup(name, *args, **kwargs)
+        return None if _is_our_name(name) else lookup(name, *args, **kwargs)
 
     return skipping
 
@@ -140,7 +144,7 @@ def _open_by_name(auto_class: Any, midway_class: Any, **more: Any) -> None:
 
     @functools.wraps(original)
     def from_pretrained(cls: Any, pretrained_model_name_or_path: Any, *args: Any, **kwargs: Any) -> Any:
-        if not registry.is_name(pretrained_model_name_or_path):
+        if not _is_our_name(pretrained_model_name_or_path):
             return original(cls, pretrained_model_name_or_path, *args, **kwargs)
         for option in _OF_AUTO_CLASSES:
             kwargs.pop(option, None)

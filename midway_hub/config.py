@@ -212,6 +212,12 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         Returns:
             The configuration's values, and the keywords that were not used.
         """
+        if registry.is_completed_name(pretrained_model_name_or_path):
+            from midway_hub.hub.completed import completed_folder, completed_repository
+
+            name = str(pretrained_model_name_or_path)
+            folder = completed_folder(name, kwargs.get("cache_dir"))
+            return super().get_config_dict(folder if folder.is_dir() else completed_repository(name), **kwargs)
         if not registry.is_name(pretrained_model_name_or_path):
             return super().get_config_dict(pretrained_model_name_or_path, **kwargs)
         entry = registry.get_entry(str(pretrained_model_name_or_path))

@@ -35,11 +35,18 @@ TASKS = ("features", "motion", "flow", "segmentation")
 HEAD_TASKS = ("flow", "segmentation")  # the tasks that a head does
 FLOW_BASELINES = ("dis", "raft_large", "raft_small")  # flow estimators of other libraries, beside `ptlflow:NAME`
 
-NO_VITS_SEGMENTATION = (
-    f"No ViT-S checkpoint with a segmentation head is published. Use {BEST_MODEL}, or fit a head on the authors' "
-    "encoder from a few labelled images: midway-hub segment VIDEO -m midway_vits_bdd100k --examples FOLDER "
-    "--save-head HEAD (in Python, midway_hub.segment(..., examples=FOLDER))."
-)
+RECOMMENDED = (BEST_MODEL, FLOW_MODEL, "midway_dino_s16", "midway_vits_bdd100k")
+PREDECESSORS = ("midway_dinov2", MOTION_MODEL, "midway_vits_flow", "midway_pico_flow")
+TOYS = (DEFAULT_MODEL, "midway_pico_fast", "midway_pico_synthetic", "midway_pico_untrained")
+
+COMPLETED = {
+    "midway_vits_seg": "midway_vits_bdd100k",
+    "midway_vitb_seg": "midway_vitb_bdd100k",
+    "midway_vits_wt_seg": "midway_vits_wtvenice",
+}
+"""The names of the authors' checkpoints with the heads that `COMPLETE_COMMAND` adds, and the checkpoint of each."""
+
+COMPLETE_COMMAND = "midway-hub train complete"
 
 PAPER = "Hoang & Ren, arXiv 2510.05558"
 _AUTHORS_REPO = "agentic-learning-ai-lab/Midway-Network"
@@ -491,6 +498,11 @@ def is_name(text: object) -> bool:
     return isinstance(text, str) and _find(text) is not None and not _is_hidden(text)
 
 
+def is_completed_name(text: object) -> bool:
+    """Return whether this means one of `COMPLETED`, rather than a plugin's checkpoint or a folder of that name."""
+    return isinstance(text, str) and text in COMPLETED and _find(text) is None and not _is_hidden(text)
+
+
 def is_encoder(text: object) -> bool:
     """Return whether this means an external encoder: `dinov2_small`, `timm:NAME` or `transformers:ID`."""
     if not isinstance(text, str):
@@ -564,8 +576,12 @@ def suggest(name: str) -> str:
         return "It is a flow baseline; use it with `midway-hub flow` (--model, --compare) or with --flow."
     if name == MOTION_SEGMENTER:
         return "It is a motion segmenter; use it with `midway-hub segment-motion`."
-    if name == "midway_vits_seg":
-        return NO_VITS_SEGMENTATION
+    if name in COMPLETED:
+        return (
+            f"Make it with `{COMPLETE_COMMAND} {COMPLETED[name]}`, which needs the extra `train` and no GPU. Or use "
+            f"{BEST_MODEL}, or fit a head for your own classes: midway-hub segment VIDEO -m {COMPLETED[name]} "
+            "--examples FOLDER."
+        )
 
     # Compare without case and punctuation; a short name of an encoder also goes by its repository's name.
     known = {_letters(each): each for each in (*_ENTRIES, *ENCODERS, *FLOW_BASELINES)}
@@ -630,6 +646,12 @@ _COMPOSED = (
         heads=[_ACCURATE_FLOW, SEGMENTATION_HEAD],
     ),
     compose(
+        "midway_vits_flow_v2",
+        "The authors' ViT-S/16 (BDD100K) with the pixel-only flow head of `midway_pico_flow_v2`.",
+        base="midway_vits_bdd100k",
+        heads=[ALL_PAIRS_HEAD],
+    ),
+    compose(
         "midway_vits_flow",
         "The authors' ViT-S/16 (BDD100K) with our pixel-only flow head, which is not the paper's DPT head.",
         base="midway_vits_bdd100k",
@@ -638,6 +660,8 @@ _COMPOSED = (
 )
 _ENTRIES |= {entry.name: entry for entry in _COMPOSED}
 _ALL = (*_STORED, *_COMPOSED)
+
+NO_VITS_SEGMENTATION = suggest("midway_vits_seg")  # a name of earlier releases
 
 __all__ = [
     "TASKS",

@@ -19,7 +19,7 @@ from midway_hub import MidwayImageProcessor, MidwayNetwork
 from midway_hub.hub import UnknownModelError
 from midway_hub.hub.verify import weights_digest
 from midway_hub.models.network import MissingHeadError
-from midway_hub.registry import get_entry, list_models
+from midway_hub.registry import COMPLETED, get_entry, list_models
 
 
 def load(entry, **options):
@@ -49,7 +49,7 @@ def test_every_entry_of_the_contract_is_there_and_documented():
     entries = {name: entry for name, entry in vars(hubconf).items() if callable(entry) and not name.startswith("_")}
     names = "dinov2_small pico pico_fast pico_synthetic pico_untrained processor vitb vits vits_flow vits_seg vits_wt"
     registered = {get_entry(name).torch_hub for name in list_models()}
-    assert set(entries) == registered | {f"midway_{name}" for name in names.split()}
+    assert set(entries) == registered | set(COMPLETED) | {f"midway_{name}" for name in names.split()}
     assert "not the paper's DPT head" in entries["midway_vits_flow"].__doc__
     for entry in entries.values():
         assert all(part in entry.__doc__ for part in ("Args:", "Returns:", "Examples:"))
@@ -108,11 +108,14 @@ def test_without_pretrained_numbers_of_the_config_can_be_chosen():
     assert (net.dynamics.motion_tokens.shape[1], net.load_report) == (3, None)
 
 
-def test_an_entry_whose_head_is_not_published_says_so():
-    with pytest.raises(MissingHeadError, match="--examples"):
-        load("midway_vits_seg")
-    with pytest.raises(UnknownModelError, match="--examples"):
-        MidwayNetwork.from_pretrained("midway_vits_seg")
+def test_incomplete_checkpoint_names_the_command(tmp_path):
+    offline = {"cache_dir": tmp_path, "local_files_only": True}
+    with pytest.raises(MissingHeadError, match="train complete midway_vits"):
+        load("midway_vits_seg", **offline)
+    with pytest.raises(UnknownModelError, match="train complete midway_vits"):
+        MidwayNetwork.from_pretrained("midway_vits_seg", **offline)
+    with pytest.raises(MissingHeadError, match="train complete midway_pico_fast"):
+        load("midway_pico_fast").require_segmentation_head()
 
 
 def test_missing_dependencies_are_named(monkeypatch):

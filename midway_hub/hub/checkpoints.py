@@ -7,9 +7,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from midway_hub.hub.composition import Composition, record_head
+from midway_hub.hub.connection import WeightsAccessError, WeightsNotFoundError, WeightsUnavailableError
 from midway_hub.hub.repository import commit_of
 from midway_hub.hub.resolution import Composed, Registered, Resolved, locate, open_local
 from midway_hub.hub.weight_files import CARD, HEAD_TYPE, own_cache, shapes_of, stored_type
+from midway_hub.registry import UnknownModelError, is_completed_name, suggest
 
 
 def resolve(
@@ -95,7 +97,15 @@ def resolve_part(
     if isinstance(location, Path):
         return open_local(location, root, variant).hashed(root)
 
-    folder = location.fetch_checkpoint(extras=(CARD,))  # the card states the licence
+    try:
+        folder = location.fetch_checkpoint(extras=(CARD,))  # the card states the licence
+    except (WeightsNotFoundError, WeightsAccessError, WeightsUnavailableError) as error:
+        if not is_completed_name(name_or_path):
+            raise
+        raise UnknownModelError(
+            f"{name_or_path} has not been made on this machine, and could not be loaded from {location.repo_id}. "
+            + suggest(str(name_or_path))
+        ) from error
     resolved = Resolved(
         directory=folder,
         source=f"Hub repo {location.repo_id}",

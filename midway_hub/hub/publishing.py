@@ -11,10 +11,11 @@ from huggingface_hub import HfApi, RepoFile, constants
 from midway_hub._version import __version__
 from midway_hub.hub.cards import card_of
 from midway_hub.hub.checkpoints import resolve
+from midway_hub.hub.completed import completed_folder
 from midway_hub.hub.credits import origins_of, write_credits
 from midway_hub.hub.upload import checkpoint_files, commit_operations, hub_client
 from midway_hub.hub.weight_files import CARD, CREDITS, hash_file
-from midway_hub.registry import RegisteredName, own_models
+from midway_hub.registry import COMPLETED, RegisteredName, own_models
 
 
 @dataclass(frozen=True)
@@ -36,7 +37,7 @@ def publish(organisation: str, *, private: bool | None = None) -> Iterator[Publi
     """Upload every checkpoint that this project made, with the stored token. Repeating it makes no new commits.
 
     The weight files are uploaded as they are in the package; those of a composition become the shards of one
-    checkpoint. The authors' checkpoints are not uploaded.
+    checkpoint. The authors' checkpoints are uploaded only as `complete` has completed them on this machine.
 
     Args:
         organisation: The organisation or user on the Hub that owns the repositories.
@@ -64,6 +65,15 @@ def publish(organisation: str, *, private: bool | None = None) -> Iterator[Publi
             api.create_repo(repo_id, private=private, exist_ok=True)
             changed = _synchronise(api, repo_id, files)
         yield Publication(name=name, repo_id=repo_id, changed=changed)
+
+    for name in COMPLETED:
+        if completed_folder(name).is_dir():
+            repo_id = f"{organisation}/{name}"
+            folder = resolve(completed_folder(name)).directory  # refuses damaged files
+            with hub_client(repo_id, None) as api:
+                api.create_repo(repo_id, private=private, exist_ok=True)
+                changed = _synchronise(api, repo_id, {**checkpoint_files(folder), CARD: folder / CARD})
+            yield Publication(name=name, repo_id=repo_id, changed=changed)
 
 
 def hub_card(name: str, organisation: str) -> str:

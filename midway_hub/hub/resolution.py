@@ -17,6 +17,7 @@ from huggingface_hub import HfFileMetadata, get_hf_file_metadata, hf_hub_url
 from huggingface_hub.utils import WeakFileLock
 
 from midway_hub._moved import moved_names
+from midway_hub.hub.completed import completed_folder, completed_repository
 from midway_hub.hub.connection import (
     CorruptWeightsError,
     WeightsError,
@@ -58,12 +59,14 @@ from midway_hub.media.files import (
 from midway_hub.models.encoders.config import FOLDER_OF_TIMMS, FrozenEncoderConfig
 from midway_hub.plugins import REINSTALL
 from midway_hub.registry import (
+    COMPLETED,
     IMAGENET_MEAN,
     IMAGENET_STD,
     RegistryEntry,
     bundled_folder,
     encoder_of_repository,
     get_entry,
+    is_completed_name,
     is_name,
     list_models,
     of_file,
@@ -163,6 +166,12 @@ def locate(
         )
     revision = inline_revision or revision
 
+    if name in COMPLETED and not is_name(name):
+        folder = completed_folder(name, cache_dir)
+        if folder.is_dir() and revision in (None, MAIN):
+            return folder
+        name = completed_repository(name)
+
     if short := encoder_of_repository(name):
         raise ValueError(
             f"{name!r} is a transformers encoder, not a Midway Network. Use {short!r} or 'transformers:{name}'."
@@ -219,7 +228,7 @@ def as_path(name_or_path: str | os.PathLike[str], subfolder: str | os.PathLike[s
     path = Path(text).expanduser()
     if subfolder and (path / subfolder).is_dir():
         return path / subfolder
-    if is_name(name_or_path):
+    if is_name(name_or_path) or is_completed_name(name_or_path):
         return None
     if path.exists():
         if subfolder:

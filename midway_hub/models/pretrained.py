@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import re
+import shlex
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
@@ -535,15 +536,20 @@ class MidwayPreTrainedModel(PreTrainedModel):
         source = None if self.load_report is None else self.load_report.source
         composed = [name for name in names if source == f"registry name {registry.get_entry(name).base}"]
         if task == "flow":
-            line = f'Add one with net.attach_head("{registry.FLOW_MODEL}")'
+            line = f'You can also add one with net.attach_head("{registry.FLOW_MODEL}")'
             suggestion = composed[0] if composed else registry.FLOW_MODEL
         else:
             line = (
-                'Add one that was trained on this encoder with net.attach_head("FOLDER"), fit one to a few labelled '
-                "images with `midway-hub segment VIDEO --examples DIR` or midway_hub.segment(..., examples=DIR)"
+                'You can also add one that was trained on this encoder with net.attach_head("FOLDER"), fit one to a '
+                "few labelled images with `midway-hub segment VIDEO --examples DIR` or "
+                "midway_hub.segment(..., examples=DIR)"
             )
             suggestion = composed[0] if composed else registry.BEST_MODEL
+        checkpoint = "CHECKPOINT"
+        if self.load_report is not None and not registry.is_encoder(self.load_report.name):
+            checkpoint = shlex.quote(self.load_report.name)
         return (
+            f"`{registry.COMPLETE_COMMAND} {checkpoint}` makes a checkpoint with both heads. "
             f'{line}, or load another checkpoint: MidwayNetwork.from_pretrained("{suggestion}") or --model '
             f"{suggestion}. Checkpoints with a {task} head: {', '.join(names)}"
         )

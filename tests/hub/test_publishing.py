@@ -1,13 +1,16 @@
 """`midway-hub publish`, against a Hub on loopback."""
 
 import re
+import shutil
+from contextlib import closing
 from pathlib import Path
 
 import pytest
-from hub_client import RemoteError
+from hub_client import Client, RemoteError
 from hub_server import Repo
 from huggingface_hub import ModelCard, hf_hub_download
 
+from midway_hub.hub.completed import completed_folder
 from midway_hub.hub.publishing import hub_card, publish
 from midway_hub.registry import config_of, get_entry, list_models, own_models
 
@@ -65,3 +68,20 @@ def test_publish(hub, process):
         checks = process.call("command", "verify", f"org/{name}")["value"]
         assert {check["name"]: check["passed"] for check in checks}["golden outputs"], name
         assert process.call("auto_model_is_same", f"org/{name}", name)["value"], name
+
+
+@pytest.mark.whole
+def test_completed_checkpoint_is_published(hub, tmp_path):
+    name = "midway_vits_seg"
+    folder = completed_folder(name, tmp_path / "assets")
+    with closing(Client(hub.url, tmp_path, MIDWAY_HUB_ORGANISATION="lab")) as client:
+        with pytest.raises(RemoteError, match=f"lab/{name}.*train complete"):
+            client.resolve(name)
+        client.call("save_network", str(folder))
+        (folder / "README.md").write_text("# Completed")
+        checksums = client.resolve(name)["sha256"]
+        client.call("command", "publish", "lab")
+
+        shutil.rmtree(folder)
+        assert client.resolve(name)["sha256"] == checksums
+    assert hub.repos[f"lab/{name}"].files()["README.md"] == b"# Completed"

@@ -19,6 +19,7 @@ from typing import Any
 from unittest import mock
 
 import numpy as np
+import timm
 import torch
 
 Shape = tuple[int, ...]
@@ -110,6 +111,19 @@ def build_authors_checkpoint(
     edit(entries)
     save(path, entries, args, settings)
     return entries
+
+
+def build_dino_stand_in(path: Path, **options: Any) -> torch.nn.Module:
+    """Write a checkpoint with DINO ViT-S/16 as both encoders, and random dynamics; returns timm's model."""
+    dino = timm.create_model("vit_small_patch16_224.dino", pretrained=True).eval()
+    weights = dino.state_dict()
+
+    def tensor(name: str, shape: Shape) -> torch.Tensor:
+        key = name.partition(".backbone.")[2]
+        return weights[key].clone() if key else named_tensor(name, shape)
+
+    build_authors_checkpoint(path, tensor=tensor, **options)
+    return dino
 
 
 def encoder_shapes(width: int, depth: int) -> dict[str, Shape]:

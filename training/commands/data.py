@@ -1,8 +1,6 @@
 """Commands about data: pack, check-pack, cache-features, prepare-data, walking-tours, bdd100k, doctor."""
 
 import dataclasses
-from collections import Counter
-from functools import partial
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -10,6 +8,7 @@ import typer
 
 from midway_hub import _console as console
 from midway_hub.training.commands._common import Json, Options, Overrides, Recipe, command, parsed_options
+from midway_hub.training.commands._preparing import Coco, prepare_manifests
 
 app = typer.Typer()
 
@@ -137,10 +136,7 @@ def prepare_data(
     out: Annotated[Path, typer.Option("--out", "-o", help="Output folder. Finished files in it are kept.")] = Path(
         "data"
     ),
-    coco: Annotated[
-        Path | None,
-        typer.Option(help="A local copy of COCO 2017, with or without COCO-Stuff's label maps. Default: download."),
-    ] = None,
+    coco: Coco = None,
 ) -> None:
     """Get the public images and clips that a released checkpoint was trained on, for `reproduce`.
 
@@ -149,8 +145,6 @@ def prepare_data(
 
     Example: prepare-data midway_dinov2_v2 --coco /datasets/coco
     """
-    from midway_hub.training.data.manifests import read_manifest
-    from midway_hub.training.data.manifests.prepare import prepare_manifest
     from midway_hub.training.runs.chain import command_line, read_chain
 
     chain = read_chain(name)
@@ -158,16 +152,7 @@ def prepare_data(
     if not inputs:
         console.say(f"{name} lists no data to prepare.")
 
-    failed = 0
-    for manifest in dict.fromkeys(path.parts[0] for path in inputs.values()):
-        with console.step_bars() as bars:
-            failures = prepare_manifest(manifest, out, coco=coco, progress=partial(bars, manifest))
-        licences = Counter(row["licence"] for row in read_manifest(manifest) if row["name"] not in failures)
-        counts = ", ".join(f"{count} {licence}" for licence, count in licences.most_common())
-        console.say(f"{out / manifest}: {counts or 'no files'}")
-        for file, reason in failures.items():
-            console.warning(f"{manifest}/{file} is missing: {reason}")
-        failed += len(failures)
+    failed = prepare_manifests([path.parts[0] for path in inputs.values()], out, coco)
 
     scale = "cpu" if "cpu" in chain.scales() else None
     console.say(f"To train: {command_line(chain, scale, [f'{key}={out / path}' for key, path in inputs.items()])}")

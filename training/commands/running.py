@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -9,19 +10,24 @@ import typer
 
 from midway_hub import _console as console
 from midway_hub.training.commands._common import Json, Overrides, PositionalOut, Recipe, RunDir, command
+from midway_hub.training.commands._preparing import Coco, prepare_manifests
 
 if TYPE_CHECKING:
     from midway_hub.training.engine.protocol import Plan
+    from midway_hub.training.runs.chain import Stage
     from midway_hub.training.runs.run import TrainingRun
 
 app = typer.Typer()
 more = typer.Typer()  # the commands that --help lists last
 
+MAX_MISSING_IMAGES = 10  # of about 500; `complete` trains without a few that are no longer at their source
+
 START_HERE = (
     ("Check the installation (CPU, minutes)", "pretrain smoke"),
-    ("Continue pretraining on your videos (CPU)", "pretrain continue_pico data.path=VIDEOS"),
+    ("Continue pretraining on your videos (CPU)", "pretrain continue_dino data.path=VIDEOS"),
     ("Continue from the paper's ViT-S (GPU)", "pretrain continue data.path=VIDEOS"),
     ("Pretrain a small network from scratch (CPU)", "pretrain small/midway data.source=videos data.path=VIDEOS"),
+    ("Add flow and segmentation to a checkpoint (CPU)", "complete midway_vits"),
     ("Learn optical flow from your videos (GPU)", "flow flow_unsupervised_videos data.path=VIDEOS"),
     ("Reproduce the paper's pretraining (GPUs)", "pretrain paper/bdd_vits data.path=BDD100K/videos/train"),
 )
@@ -127,7 +133,7 @@ _trains(
 
     Examples: pretrain smoke
 
-    pretrain continue_pico data.path=VIDEOS steps=100
+    pretrain continue_dino data.path=VIDEOS steps=100
 
     pretrain paper/bdd_vits data.path=/data/bdd100k/videos/train --dry-run
     """,
@@ -201,20 +207,72 @@ def reproduce(
 
     reproduce midway_dinov2_v2 --scale cpu videos=clips images=coco/images/train2017 labels=coco/annotations/train2017
     """
-    from midway_hub.training.engine.processes import EXIT_CODE
     from midway_hub.training.runs import chain as chains
 
     chain = chains.read_chain(name)
     folder = out or Path("runs") / Path(name).stem
 
-    def tell(stage: chains.Stage, state: str) -> None:
-        console.say(f"{stage.name}: {state} ({stage.kind} {stage.recipe}, {folder / stage.name})")
-        if state == "interrupted":  # only the first process is told; an error code of another would end it unsaved
-            raise typer.Exit(EXIT_CODE)
-
-    made = chains.reproduce(chain, folder, scale=scale, overrides=overrides or (), progress=tell)
+    made = chains.reproduce(
+        chain, folder, scale=scale, overrides=overrides or (), progress=partial(_report_stage, folder)
+    )
     if made is not None:
         console.say(f"{made}: load it with MidwayNetwork.from_pretrained({str(made)!r})")
+
+
+@command(app, panel="Train")
+def complete(
+    checkpoint: Annotated[
+        str, typer.Argument(help="A name such as midway_vits, a run's export, a Hub repo, or the authors' .pth file.")
+    ],
+    overrides: Overrides = None,
+    out: Annotated[
+        Path | None, typer.Option("--out", "-o", help="Output folder. Default: runs/CHECKPOINT-complete.")
+    ] = None,
+    data: Annotated[Path, typer.Option(help="Folder for the images and labels; files in it are kept.")] = Path("data"),
+    coco: Coco = None,
+) -> None:
+    """Add heads for segmentation and optical flow to a checkpoint, on a CPU.
+
+    Downloads about 750 MB of COCO, trains a head for COCO-Stuff's 27 groups on the frozen encoder, and adds the flow
+    head of midway_pico_flow_v2 unless the checkpoint has one. The result is one checkpoint with a model card. If
+    interrupted, run the same command to resume. Most of the images allow only non-commercial use.
+
+    Examples: complete midway_vits
+
+    complete runs/continue_dino/export -o mine
+    """
+    from midway_hub.hub.completed import install_completed
+    from midway_hub.training.runs.completion import Completion
+    from midway_hub.training.runs.run import last_values
+
+    path = Path(checkpoint).absolute()
+    folder = out or Path("runs") / f"{path.parent.name if path.name == 'export' else path.stem}-complete"
+    with console.download_lines():
+        completion = Completion(checkpoint, folder)
+
+    if not completion.started:
+        given = {override.partition("=")[0] for override in overrides or ()}
+        manifests = [str(entry.prepared) for key, entry in completion.chain.inputs.items() if key not in given]
+        if (missing := prepare_manifests(manifests, data, coco)) > MAX_MISSING_IMAGES:
+            raise OSError(f"{missing} images could not be prepared; run the command again, or pass --coco FOLDER")
+
+    made = completion.run(data, overrides or (), partial(_report_stage, folder))
+    if made is None:  # not the first process
+        return
+    scores = last_values(folder / "segmentation", "evaluation/segmentation/")
+    if scores:
+        console.say(f"held-out images: {scores['miou']:.1f} mIoU, {scores['accuracy']:.1f} % of the pixels correct")
+    if completion.name is not None:
+        console.say(f"{completion.name} now loads a copy in {install_completed(completion.name, made)}")
+    console.say(f"{made}: load it with MidwayNetwork.from_pretrained({completion.name or str(made)!r})")
+
+
+def _report_stage(folder: Path, stage: Stage, state: str) -> None:
+    from midway_hub.training.engine.processes import EXIT_CODE
+
+    console.say(f"{stage.name}: {state} ({stage.kind} {stage.recipe}, {folder / stage.name})")
+    if state == "interrupted":  # only the first process is told; an error code of another would end it unsaved
+        raise typer.Exit(EXIT_CODE)
 
 
 @command(more, panel="More")

@@ -5,11 +5,12 @@ import json
 import math
 import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
 from midway_hub.hub.cards import CARD, card_header, encoder_note, made_from
+from midway_hub.hub.credits import read_credits
 from midway_hub.hub.markdown import markdown_block, markdown_code, markdown_table, markdown_text
 from midway_hub.media.files import differences
 from midway_hub.training.recipes.configuration import Configuration
@@ -77,6 +78,7 @@ class ChainFacts:
     description: str
     stages: Sequence[StageFacts]
     inputs: Sequence[tuple[str, str, str]]  # name, path and description of each data folder
+    notes: str = ""  # Markdown
 
 
 def write_card(
@@ -109,6 +111,10 @@ def write_card(
     # Credit the weights from which the run, or any stage of the chain, started
     records = [record] if chain is None else [stage.record for stage in chain.stages if stage.record]
     origins = [run.origin for run in records if run.origin.get("licence")]
+    credited = {(origin["licence"], origin.get("citation")) for origin in origins}
+    for part in read_credits(folder):  # such as attached heads
+        if part.licence and (part.licence, part.citation) not in credited:
+            origins.append(asdict(part))
     base_model = next(filter(None, (run.origin.get("repo_id") for run in records)), None)
 
     omitted = _BUILTIN_ENCODER_KEYS if config.get("encoder") else ()
@@ -147,7 +153,8 @@ def _run_sections(record: RunRecord, step: int, heading: str) -> list[str]:
 
 def _chain_summary(chain: ChainFacts) -> str:
     description = f": {markdown_text(chain.description)}" if chain.description else ""
-    return f"A network made by the stages of the recipe {markdown_code(chain.recipe)}{description}."
+    summary = f"A network made by the stages of the recipe {markdown_code(chain.recipe)}{description}."
+    return f"{summary}\n\n{chain.notes}".strip()
 
 
 def _chain_sections(chain: ChainFacts) -> Iterator[str]:

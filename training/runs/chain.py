@@ -18,7 +18,7 @@ from midway_hub.config import MidwayConfig
 from midway_hub.hub.verify import save_golden
 from midway_hub.media.files import differences, need_empty, read_json, write_json
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.registry import get_entry
+from midway_hub.registry import HEAD_TASKS, get_entry
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.configuration.text import ConfigError, overridden
 from midway_hub.training.data.manifests import list_manifests
@@ -36,6 +36,7 @@ from midway_hub.training.runs.stages import ClipsStage, StageFolder, TrainingSta
 
 FINAL = "export"
 EXPORT_RECORD = "export.json"  # the settings that `export` was made with
+PREPARED_DATA = Path("data")  # the default output of `prepare-data`
 CLIPS = "clips"  # the kind of a stage that makes data
 
 
@@ -101,7 +102,7 @@ class Input(Settings):
     """What the folder contains."""
 
     default: Path | None = None
-    """Where it is expected; null: the chain can do without it."""
+    """Where it is expected, unless `prepare-data` has written it; null: the chain can do without it."""
 
     prepared: Path | None = None
     """The data of the bundled weights, as a path in the output of `prepare-data`: the name of a manifest, and
@@ -113,6 +114,11 @@ class Input(Settings):
         if value is not None and not set(value.parts[:1]) & set(list_manifests()):
             raise ValueError(f"prepared must start with one of {', '.join(list_manifests())}")
         return value
+
+    def default_path(self) -> Path | None:
+        """Return `default` if it exists, and otherwise what `prepare-data` has written, if anything."""
+        prepared = self.prepared and PREPARED_DATA / self.prepared
+        return next((path for path in (self.default, prepared) if path and path.exists()), self.default)
 
 
 class Stage(Settings):
@@ -167,6 +173,16 @@ class Chain(Settings):
     join_settings: dict[str, dict[str, Any]] = Field(default_factory=dict)
     """Values of the joined heads' configurations to override, by task."""
 
+    heads: tuple[str, ...] = ()
+    """Registered heads to attach, unless the checkpoint has one for their task."""
+
+    attach_to_start: bool = False
+    """Export the weights that the last stage starts from, with its head. Unlike the stage's own network, they keep
+    both the student and the teacher."""
+
+    notes: str = ""
+    """Markdown for the model card."""
+
     dtype: str = "float16"
     """Precision of the checkpoint."""
 
@@ -192,6 +208,8 @@ class Chain(Settings):
 
         if self.stages[-1].kind == CLIPS:
             raise ValueError(f"the last stage, {self.stages[-1].name}, must train the checkpoint")
+        if self.attach_to_start and self.stages[-1].kind not in HEAD_TASKS:
+            raise ValueError(f"attach_to_start needs a last stage that trains a head, got {self.stages[-1].kind}")
         unknown = [name for name in self.join if name not in trained[:-1]]
         if unknown:
             raise ValueError(f"join names {', '.join(unknown)}; it takes only stages before the last one")
@@ -239,6 +257,8 @@ def reproduce(
     scale: str | None = None,
     overrides: Sequence[str] = (),
     progress: Callable[[Stage, str], None] = lambda stage, state: None,
+    name: str | None = None,
+    command: str | None = None,
 ) -> Path | None:
     """Run a chain: what is finished is kept, what was interrupted resumes.
 
@@ -252,6 +272,8 @@ def reproduce(
         overrides: `section.key=value` for every stage that trains, such as `engine.devices=2`. `NAME=PATH` names an
             input.
         progress: Called with a stage and `kept`, `started`, `finished` or `interrupted`, in the first process.
+        name: Title of the model card; default: the chain's name.
+        command: The command on the model card; default: `reproduce` with these arguments.
 
     Returns:
         The checkpoint's folder; None where a stage was interrupted, or in every process but the first.
@@ -301,8 +323,15 @@ def reproduce(
 
     # Export the last stage's network, with the heads of other stages
     def with_joined_heads(network: MidwayNetwork) -> MidwayNetwork:
-        for name in chain.join:
-            network = join_heads(network, folders[name].output, chain.join_settings)
+        if chain.attach_to_start:
+            start = last.training.config.start
+            network = MidwayNetwork.from_pretrained(start.weights, revision=start.revision)
+            network.attach_head(last.output, task=last.training.kind)
+        for joined in chain.join:
+            network = join_heads(network, folders[joined].output, chain.join_settings)
+        for head in chain.heads:
+            if network.heads.keys().isdisjoint(get_entry(head).task):
+                network.attach_head(head)
         return network
 
     write_json(out / EXPORT_RECORD, _export_settings(chain))
@@ -311,8 +340,8 @@ def reproduce(
         out / FINAL,
         dtype=chain.dtype,
         licence=chain.license,
-        name=Path(chain.recipe).stem,
-        command=command_line(chain, scale, overrides),
+        name=name or Path(chain.recipe).stem,
+        command=command or command_line(chain, scale, overrides),
         finish=with_joined_heads,
         chain=_card_facts(chain, folders, paths),
     )
@@ -320,7 +349,7 @@ def reproduce(
 
 def _split_inputs(chain: Chain, arguments: Sequence[str]) -> tuple[dict[str, Path], list[str]]:
     """Return the paths of the chain's inputs, given or default, and the arguments that are overrides."""
-    paths = {name: entry.default for name, entry in chain.inputs.items() if entry.default is not None}
+    paths = {name: path for name, entry in chain.inputs.items() if (path := entry.default_path()) is not None}
     overrides = []
     for argument in arguments:
         name, equals, path = argument.partition("=")
@@ -411,6 +440,7 @@ def _check_export(chain: Chain, out: Path, remaining: Sequence[Stage]) -> None:
 
 def _export_settings(chain: Chain) -> dict[str, Any]:
     settings = chain.model_dump(mode="json", include={"join", "join_settings", "dtype", "license"})
+    settings |= chain.model_dump(mode="json", include={"heads", "attach_to_start"}, exclude_defaults=True)
     return {"last_stage": chain.stages[-1].name, **settings}
 
 
@@ -426,4 +456,4 @@ def _card_facts(chain: Chain, folders: Mapping[str, StageFolder], paths: Mapping
             start = f"stage {stage.start}" if stage.start else config.start.weights or "random weights"
             stages.append(StageFacts(stage.name, stage.recipe, config.description, start, read_run(folder.folder)))
     inputs = [(name, str(path), chain.inputs[name].description) for name, path in paths.items()]
-    return ChainFacts(chain.recipe, chain.description, stages, inputs)
+    return ChainFacts(chain.recipe, chain.description, stages, inputs, chain.notes)

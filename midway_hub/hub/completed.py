@@ -1,0 +1,30 @@
+"""Where the authors' checkpoints are kept once the command `complete` has given them heads."""
+
+import os
+import shutil
+from pathlib import Path
+
+from midway_hub.hub.weight_files import own_cache
+from midway_hub.media.files import whole_folder
+
+ORGANISATION = "org"  # this project's on the Hub; the variable MIDWAY_HUB_ORGANISATION replaces it
+
+
+def completed_folder(name: str, cache_dir: str | os.PathLike[str] | None = None) -> Path:
+    """Return the local folder for a name in `registry.COMPLETED`. It need not exist."""
+    return own_cache(cache_dir) / "completed" / name
+
+
+def completed_repository(name: str) -> str:
+    """Return the Hub repository that such a name is loaded from if there is no local folder."""
+    return f"{os.environ.get('MIDWAY_HUB_ORGANISATION') or ORGANISATION}/{name}"
+
+
+def install_completed(name: str, checkpoint: Path) -> Path:
+    """Copy a completed checkpoint into the cache, in place of an earlier one, and return its folder."""
+    folder = completed_folder(name)
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    with whole_folder(folder) as partial:
+        shutil.copytree(checkpoint, partial, dirs_exist_ok=True)
+        shutil.rmtree(folder, ignore_errors=True)
+    return folder

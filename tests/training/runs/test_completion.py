@@ -1,0 +1,94 @@
+"""`complete` adds both heads to a checkpoint, and leaves its own weights as they are."""
+
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from authors_checkpoint import build_authors_checkpoint, build_dino_stand_in
+from huggingface_hub import ModelCard, constants
+from locations import ROOT
+from PIL import Image
+from tiny_networks import make_tiny_net
+from training_runs import command
+from transformers import AutoConfig, AutoImageProcessor, AutoModel
+
+import midway_hub as mh
+from midway_hub.hub.completed import completed_folder
+from midway_hub.hub.convert import convert_checkpoint
+from midway_hub.registry import get_entry
+from midway_hub.training.data import manifests
+
+pytestmark = pytest.mark.whole
+
+FRAMES = np.random.default_rng(0).integers(0, 256, (3, 50, 70, 3), dtype=np.uint8)
+SHORT = ("steps=2", "evaluation.every_steps=2", "data.cache.short_sides=[96]", "data.cache.partial_short_side=96")
+
+
+@pytest.fixture(autouse=True)
+def _coco(tmp_path, monkeypatch):
+    """A local copy of COCO with one image for each manifest, and an empty cache."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(constants, "HF_ASSETS_CACHE", tmp_path / "cache")
+    monkeypatch.setattr(manifests, "FOLDER", tmp_path)
+    for folder in ("images", "annotations"):
+        Path(f"coco/{folder}/train2017").mkdir(parents=True)
+    for name, frame in zip(("coco_stuff", "coco_things", "coco_held_out"), FRAMES, strict=True):
+        Path(f"{name}.tsv").write_text(f"name\tsource\tlicence\n{name}\tcoco\tCC-BY-2.0\n")
+        Image.fromarray(frame).save(f"coco/images/train2017/{name}.jpg")
+        Image.fromarray(156 * np.tri(50, 70, dtype=np.uint8)).save(f"coco/annotations/train2017/{name}.png")
+
+
+def complete(checkpoint):
+    return command("complete", checkpoint, "--coco", "coco", "-o", "out", *SHORT)
+
+
+def test_authors_checkpoint():
+    file = Path(get_entry("midway_vits").filename)
+    build_authors_checkpoint(file, embed_dim=48, motion_dim=24, dynamics_depth=2)
+    code, out, err = complete(file)
+    assert code == 0, err
+    assert "mIoU" in out
+    assert "kept" in complete(file)[1]
+
+    card = ModelCard.load("out/export/README.md")
+    assert card.data.license == "cc-by-4.0"
+    assert all(text in card.text for text in ("Hoang", "Apache-2.0", "non-commercial", "segmentation/miou |"))
+
+    original = mh.MidwayNetwork.from_pretrained("out/converted").state_dict()
+    shutil.rmtree("out")
+    name = "midway_vits_seg"
+    for net in (torch.hub.load(str(ROOT), name, source="local"), AutoModel.from_pretrained(name)):
+        weights = net.state_dict()
+        assert all(torch.equal(weights[key], value) for key, value in original.items())
+    assert AutoConfig.from_pretrained(name).num_labels == 27
+    assert AutoImageProcessor.from_pretrained(name).multiple == 16
+
+    np.testing.assert_allclose(mh.flow(FRAMES, model=name).flow, mh.flow(FRAMES).flow, atol=1e-4)
+    assert mh.segment(FRAMES, model=name).labels.shape == (3, 50, 70)
+    assert mh.track(FRAMES, [(9, 9)], model=name, size=48).tracks.shape == (3, 1, 2)
+    assert mh.propagate(FRAMES, np.tri(50, 70) > 0, model=name, size=48).labels.shape == (3, 50, 70)
+
+
+def test_own_checkpoint():
+    make_tiny_net().attach_head("affine_flow_head").save_pretrained("mine")
+    code, _, err = complete("mine")
+    assert code == 0, err
+    net = mh.MidwayNetwork.from_pretrained("out/export")
+    assert (net.flow_head.config.kind, net.has_segmentation_head) == ("affine", True)
+    assert not completed_folder("midway_vits_seg").exists()
+
+    make_tiny_net().save_pretrained("mine")
+    code, _, err = complete("mine")
+    assert code == 1
+    assert "sha256" in err
+
+
+def test_stand_in_has_timms_features():
+    dino = build_dino_stand_in(Path("dino.pth"), parts=("teacher",))
+    convert_checkpoint(Path("dino.pth"), Path("dino"))
+    pixels = torch.randn(1, 3, 224, 224)
+    with torch.no_grad():
+        tokens = mh.MidwayNetwork.from_pretrained("./dino").encode(pixels, output_format="tokens").last
+        torch.testing.assert_close(tokens, dino.forward_features(pixels), atol=1e-4, rtol=0)

@@ -1,0 +1,35 @@
+"""Getting public training data, for the commands `prepare-data` and `complete`."""
+
+from collections import Counter
+from collections.abc import Iterable
+from functools import partial
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from midway_hub import _console as console
+from midway_hub._progress import watched_downloads
+
+Coco = Annotated[
+    Path | None,
+    typer.Option(help="A local copy of COCO 2017, with or without COCO-Stuff's label maps. Default: download."),
+]
+
+
+def prepare_manifests(names: Iterable[str], out: Path, coco: Path | None) -> int:
+    """Prepare manifests with progress, print their licences and what is missing, and count the missing files."""
+    from midway_hub.training.data.manifests import read_manifest
+    from midway_hub.training.data.manifests.prepare import prepare_manifest
+
+    missing = 0
+    for name in dict.fromkeys(names):
+        with console.step_bars() as bars, watched_downloads(bars):
+            failures = prepare_manifest(name, out, coco=coco, progress=partial(bars, name))
+        licences = Counter(row["licence"] for row in read_manifest(name) if row["name"] not in failures)
+        counts = ", ".join(f"{count} {licence}" for licence, count in licences.most_common())
+        console.say(f"{out / name}: {counts or 'no files'}")
+        for file, reason in failures.items():
+            console.warning(f"{name}/{file} is missing: {reason}")
+        missing += len(failures)
+    return missing

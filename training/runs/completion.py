@@ -1,0 +1,86 @@
+"""Completing a checkpoint with heads for segmentation and flow: the chain `complete`, set up for one network."""
+
+import os
+import shlex
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from midway_hub import MidwayConfig, hub
+from midway_hub.hub.convert import convert_checkpoint
+from midway_hub.hub.weight_files import CONVERSION, hash_file, is_pickle, read_note
+from midway_hub.media.files import differences, read_json, write_json
+from midway_hub.registry import COMPLETED, get_entry, is_name, of_file
+from midway_hub.training.engine.settings import refuse_changes
+from midway_hub.training.runs.chain import Stage, read_chain, reproduce
+
+CONVERTED = "converted"  # subfolder for the conversion of a .pth file
+SOURCE = "source.json"  # checksums of the weights that the folder was started with
+MIDDLE_LAYER = 0.75  # the head reads the block at this fraction of the encoder's depth, and the last
+
+
+class Completion:
+    """Adds heads to a checkpoint, whose own weights stay as they are.
+
+    Args:
+        checkpoint: As for `from_pretrained`, or one of the authors' .pth files. It is fetched or converted at once.
+        out: Folder for the run; `export` in it is the result.
+
+    Attributes:
+        chain: The chain, for this checkpoint.
+        name: For one of the authors' checkpoints, the name that its completion goes by; otherwise None.
+
+    Raises:
+        ConfigurationChangedError: `out` was started with other weights.
+        OSError, ValueError: The checkpoint could not be loaded.
+    """
+
+    def __init__(self, checkpoint: str, out: Path) -> None:
+        self._checkpoint = checkpoint
+        self._out = out
+        weights = get_entry(checkpoint).name if is_name(checkpoint) else checkpoint
+        if is_pickle(weights):
+            file = Path(weights).expanduser()
+            self._claim_folder([hash_file(file)])
+            if not (out / CONVERTED / CONVERSION).is_file():
+                convert_checkpoint(file, out / CONVERTED, overwrite=True)
+            weights = os.path.join(os.curdir, out, CONVERTED)  # noqa: PTH118  # without ./, it could be a repository
+            resolved = hub.resolve(weights)
+        else:
+            resolved = hub.resolve(weights)
+            self._claim_folder(sorted(resolved.sha256.values()))
+
+        converted_from = read_note(resolved.directory / CONVERSION).get("source", {}).get("file")
+        released = weights if is_name(weights) else of_file(str(converted_from))
+        self.name = next((name for name, base in COMPLETED.items() if base == released), None)
+
+        depth = MidwayConfig.from_pretrained(resolved.directory).depth
+        layers = sorted({round(MIDDLE_LAYER * depth) - 1, depth - 1})
+        self._overrides = [f"start.weights={weights}", f"task.head.layers={layers}"]
+        licence = hub.origin_of(weights).licence
+        self.chain = read_chain("complete").model_copy(update={"license": licence and licence.lower()})
+
+    @property
+    def started(self) -> bool:
+        """Whether training has begun, after which its data must not change."""
+        return (self._out / self.chain.stages[0].name / "data.json").is_file()
+
+    def run(self, data: Path, overrides: Sequence[str], progress: Callable[[Stage, str], None]) -> Path | None:
+        """Train and export, or resume; `data` is the output of `prepare-data`. See `reproduce` for the rest."""
+        inputs = [f"{key}={data / str(entry.prepared)}" for key, entry in self.chain.inputs.items()]
+        return reproduce(
+            self.chain,
+            self._out,
+            overrides=[*inputs, *self._overrides, *overrides],
+            progress=progress,
+            name=self.name or self._out.absolute().name,
+            command=shlex.join(["python", "-m", "midway_hub.training", "complete", self._checkpoint, *overrides]),
+        )
+
+    def _claim_folder(self, checksums: list[str]) -> None:
+        record = {"sha256": checksums}
+        has_results = any(path.is_dir() for path in self._out.glob("*"))
+        if has_results and (self._out / SOURCE).is_file():
+            changes = differences(read_json(self._out / SOURCE), record)
+            refuse_changes(changes, what="checkpoint", where=self._out, remedy="Choose another --out")
+        self._out.mkdir(parents=True, exist_ok=True)
+        write_json(self._out / SOURCE, record)
