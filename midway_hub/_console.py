@@ -41,6 +41,13 @@ if TYPE_CHECKING:
 
 OUT, ERR = Console(), Console(stderr=True)
 MAX_COLUMNS = 100_000
+
+# Panels that the help of a command shows last
+PAPER_PANEL = "The paper's tracker (--method dynamics)"
+PROTOCOL_PANEL = "Published protocols"
+SEGMENTER_PANEL = "Adapting a segmenter (experimental)"
+ADVANCED_PANELS = (PAPER_PANEL, PROTOCOL_PANEL, SEGMENTER_PANEL)
+
 OUT_OF_MEMORY = "out of memory; use a smaller input size, a smaller batch or fewer points"
 
 
@@ -54,6 +61,7 @@ class Command(TyperCommand):
         for parameter in shown.params:
             aliases = [name for name in parameter.opts if name.startswith("--")][1:]
             parameter.opts = [name for name in parameter.opts if name not in aliases]
+        shown.params.sort(key=lambda parameter: getattr(parameter, "rich_help_panel", None) in ADVANCED_PANELS)
         shown.help = re.sub(r"(?<=\S)\n(?=\S)", " ", self.help or "")  # let the terminal wrap what is not indented
         TyperCommand.format_help(shown, ctx, formatter)
 

@@ -30,10 +30,10 @@ def adapt_flow(
     runtime: opt.Runtime,
     as_json: opt.Json = False,
 ) -> None:
-    """Finetune a flow head on your video, without ground truth.
+    """Experimental: finetune a flow head on your video.
 
-    Trains with a photometric loss. A fifth of the frame pairs is held out, and the weights are saved only if the error
-    on these pairs falls. On ordinary footage this does not lower the true error.
+    Trains with a photometric loss, without ground truth. A fifth of the frame pairs is held out, and the weights are
+    saved only if the error on these pairs falls. On ordinary footage this does not lower the true error.
 
     Examples:
       midway-hub adapt-flow clip.mp4 -o adapted
@@ -97,7 +97,7 @@ def fit_video(
     runtime: opt.Runtime,
     as_json: opt.Json = False,
 ) -> None:
-    """Fit a motion field to a short video, and track points with it.
+    """Experimental: track points by fitting a motion field.
 
     A reduced form of OmniMotion; on real videos, `midway-hub track` is faster and more accurate. preview.mp4 in the
     output folder shows the current state. Run the command again to resume.

@@ -14,7 +14,7 @@ from midway_hub import _console as console
 from midway_hub.cli import options as opt
 from midway_hub.cli.options import CacheDir, Json, Name, Offline, Revision
 from midway_hub.cli.results import show
-from midway_hub.registry import DEFAULT_MODEL, HEAD_TASKS
+from midway_hub.registry import DEFAULT_MODEL, HEAD_TASKS, PREDECESSORS, RECOMMENDED, TOYS
 
 if TYPE_CHECKING:
     from midway_hub.config import MidwayConfig
@@ -45,8 +45,19 @@ def list_(
         keys = ("name", "summary", "task", "licence", "bundled", "trained")
         console.print_json([{key: getattr(entry, key) for key in keys} for entry in entries])
         return
-    rows = [(entry.name, ", ".join(entry.task), entry.licence, entry.summary) for entry in entries]
-    console.table("Checkpoints", ("name", "tasks", "licence", "summary"), rows)
+
+    rows = {entry.name: (entry.name, ", ".join(entry.task), entry.licence, entry.summary) for entry in entries}
+    groups = {
+        "Recommended": RECOMMENDED,
+        "More checkpoints": [name for name in rows if name not in (*RECOMMENDED, *PREDECESSORS, *TOYS)],
+        "Predecessors, for existing programs": PREDECESSORS,
+        "Toys, for tests; not for real footage": TOYS,
+    }
+    for title, names in groups.items():
+        if group := [rows[name] for name in names if name in rows]:
+            console.table(title, ("name", "tasks", "licence", "summary"), group)
+    if not rows:
+        console.say(f"No checkpoint matches {pattern!r}.")
     if heads := list_heads(pattern, task=task):
         console.say(f"Heads (for attach_head): {', '.join(heads)}")
     console.say(f"External encoders (features only): {', '.join(ENCODERS)}, timm:NAME, transformers:ID")
@@ -281,8 +292,9 @@ def publish(
 ) -> None:
     """Upload this project's checkpoints to the Hub (for maintainers).
 
-    Each goes to ORGANISATION/NAME with its card. Repositories that are up to date get no commit. Log in first with `hf
-    auth login`, or set HF_TOKEN.
+    Each goes to ORGANISATION/NAME with its card, and so do the authors' checkpoints that `midway-hub train complete`
+    has completed here. Repositories that are up to date get no commit. Log in first with `hf auth login`, or set
+    HF_TOKEN.
 
     Examples:
       midway-hub publish my-org

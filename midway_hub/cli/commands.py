@@ -1,13 +1,15 @@
-"""The `midway-hub` command line: its commands, in the groups and the order of `--help`."""
+"""The `midway-hub` command line: its commands, in the groups and the order of `--help-all`."""
 
 import atexit
 import gc
 import os
 from collections.abc import Callable
-from typing import Annotated
+from copy import copy
+from typing import Annotated, Any, cast
 
 import typer
 from typer import Option
+from typer.core import TyperGroup
 
 from midway_hub import _console as console
 from midway_hub._version import __version__
@@ -30,14 +32,7 @@ TRAINING_GROUP = "Training (same as python -m midway_hub.training)"
 GROUPS: dict[str, tuple[Callable[..., None], ...]] = {
     "Start here": (web.demo, web.app),
     "Main tasks": (flow.flow, segmentation.segment, tracking.track, features.embed, features.motion),
-    "More video tasks": (
-        features.features,
-        segmentation.propagate,
-        segmentation.segment_motion,
-        live.live,
-        adaptation.adapt_flow,
-        adaptation.fit_video,
-    ),
+    "More video tasks": (features.features, segmentation.propagate, segmentation.segment_motion, live.live),
     "Video search": (retrieval.index, retrieval.search, retrieval.curate),
     "Model analysis": (analysis.pca, analysis.perturb, analysis.trajectories, analysis.audit),
     "Checkpoints and setup": (
@@ -51,19 +46,53 @@ GROUPS: dict[str, tuple[Callable[..., None], ...]] = {
         doctor.doctor,
     ),
     TRAINING_GROUP: (training.train, training.evaluate, training.pack),
+    "Experimental": (adaptation.adapt_flow, adaptation.fit_video),
 }
+EVERYDAY = {
+    "Tasks": ("demo", "app", "flow", "segment", "track", "propagate", "segment-motion", "embed", "motion"),
+    "Checkpoints": ("list", "info", "download", "train"),
+}
+"""The commands that `--help` lists, by panel."""
+
+
+class ShortHelpGroup(TyperGroup):
+    """A group whose `--help` fits one screen: the everyday commands, without their examples."""
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        short = copy(self)
+        short.params = []
+        short.add_help_option = False
+        short.epilog = "`midway-hub COMMAND --help` has examples; `midway-hub --help-all` lists more."
+        short.commands = {}
+        for panel, names in EVERYDAY.items():
+            for name in names:
+                command: Any = copy(self.commands[name])
+                command.short_help = command.get_short_help_str()
+                command.rich_help_panel = panel
+                short.commands[name] = command
+        TyperGroup.format_help(short, ctx, formatter)
+
 
 app = typer.Typer(
     name="midway-hub",
+    cls=ShortHelpGroup,
     no_args_is_help=True,
-    help="Optical flow, segmentation, point tracks and features of videos, with the Midway Network.",
+    help="Optical flow, segmentation, point tracks and features of videos.",
     epilog="Run `midway-hub COMMAND --help` for a command's options and more examples.",
 )
 
 
-def _print_version(wanted: bool) -> None:
-    if wanted:
+def _print_version(requested: bool) -> None:
+    if requested:
         typer.echo(__version__)
+        raise typer.Exit
+
+
+def _print_full_help(context: typer.Context, requested: bool) -> None:
+    if requested:
+        formatter = context.make_formatter()
+        TyperGroup.format_help(cast(TyperGroup, context.command), context, formatter)
+        typer.echo(formatter.getvalue())
         raise typer.Exit
 
 
@@ -71,6 +100,9 @@ def _print_version(wanted: bool) -> None:
 def _options(
     version: Annotated[
         bool, Option("--version", help="Print the version and exit.", is_eager=True, callback=_print_version)
+    ] = False,
+    help_all: Annotated[
+        bool, Option("--help-all", help="List all commands and exit.", is_eager=True, callback=_print_full_help)
     ] = False,
 ) -> None:
     """Declare the options that come before a command."""

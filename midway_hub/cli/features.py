@@ -175,7 +175,7 @@ def motion(
     runtime: opt.FastRuntime,
     as_json: opt.Json = False,
 ) -> None:
-    """Extract motion latents from videos or a pair of images.
+    """Extract motion latents from videos or image pairs.
 
     Writes one file per input, with the latents of each pair of consecutive frames; midway_hub.load_motion(FOLDER) reads
     them as one table. Run the command again to resume: finished files are skipped.

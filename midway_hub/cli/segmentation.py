@@ -8,6 +8,7 @@ from typing import Annotated, Any
 from typer import Option
 
 from midway_hub import _console as console
+from midway_hub._console import PROTOCOL_PANEL, SEGMENTER_PANEL
 from midway_hub.analysis.propagation_protocols import DEFAULT_PROTOCOL, find_protocol
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
@@ -181,11 +182,22 @@ def propagate(
             show_default="4",
         ),
     ] = None,
-    protocol: Annotated[str, Option(help="Label propagation protocol: dino or cropmae.")] = DEFAULT_PROTOCOL,
+    protocol: Annotated[
+        str, Option(help="Label propagation protocol: dino or cropmae.", rich_help_panel=PROTOCOL_PANEL)
+    ] = DEFAULT_PROTOCOL,
     features: Annotated[
-        str, Option(help="Features to match: teacher, student, or backward (refined by the dynamics).")
+        str,
+        Option(
+            help="Features to match: teacher, student, or backward (refined by the dynamics).",
+            rich_help_panel=PROTOCOL_PANEL,
+        ),
     ] = "teacher",
-    layer: Annotated[int, Option(help="Encoder block from 0, or level of backward features; -1 is the last.")] = -1,
+    layer: Annotated[
+        int,
+        Option(
+            help="Encoder block from 0, or level of backward features; -1 is the last.", rich_help_panel=PROTOCOL_PANEL
+        ),
+    ] = -1,
     fps: Annotated[
         float | None,
         Option(help="Frame rate of the output.", show_default="the video's, or 24", rich_help_panel=opt.OUTPUT_PANEL),
@@ -232,8 +244,8 @@ def segment_motion(
     model: Annotated[
         str | None,
         opt.model_option(
-            f"Also a motion segmenter, which is adapted to the video: {MOTION_SEGMENTER}, or one from `midway-hub "
-            "train segment_motion`.",
+            f"Experimental: a motion segmenter, which is adapted to the video: the toy {MOTION_SEGMENTER}, or one from "
+            "`midway-hub train segment_motion`.",
             default=BEST_MODEL,
         ),
     ] = None,
@@ -245,13 +257,18 @@ def segment_motion(
             help=f"Steps of a segmenter's adaptation. It makes {MOTION_SEGMENTER} the default model, and any other "
             "checkpoint a segmenter that is trained on this video.",
             show_default="100",
+            rich_help_panel=SEGMENTER_PANEL,
         ),
     ] = None,
     lr: Annotated[
         float | None,
-        Option(help="Its learning rate, with the same effect; use 1e-4 for large encoders.", show_default="0.002"),
+        Option(
+            help="Its learning rate, with the same effect; use 1e-4 for large encoders.",
+            show_default="0.002",
+            rich_help_panel=SEGMENTER_PANEL,
+        ),
     ] = None,
-    seed: opt.Seed = 0,
+    seed: Annotated[int, Option(help="Its random seed.", rich_help_panel=SEGMENTER_PANEL)] = 0,
     size: Annotated[str | None, opt.size_option("238; 128 for a segmenter")] = None,
     *,
     frames: opt.FrameRange,

@@ -7,6 +7,7 @@ from typing import Annotated
 from typer import Option
 
 from midway_hub import _console as console
+from midway_hub._console import PAPER_PANEL
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
 from midway_hub.registry import FLOW_MODEL
@@ -63,7 +64,7 @@ def track(
     ] = None,
     fitted: Annotated[
         Path | None,
-        Option("--from", help="Use the motion field that `fit-video` wrote here.", rich_help_panel=METHOD_PANEL),
+        Option("--from", help="Experimental: use this motion field of `fit-video`.", rich_help_panel=METHOD_PANEL),
     ] = None,
     when_lost: Annotated[
         str, Option(help="What to do with a lost point: search, stop or ignore.", rich_help_panel=METHOD_PANEL)
@@ -78,11 +79,11 @@ def track(
         ),
     ] = None,
     refine: Annotated[
-        bool, Option("--refine", help="Refine patch matches to sub-patch accuracy.", rich_help_panel=METHOD_PANEL)
+        bool, Option("--refine", help="Refine patch matches to sub-patch accuracy.", rich_help_panel=PAPER_PANEL)
     ] = False,
     level: Annotated[
         int | None,
-        Option(help="For dynamics: level of the heatmaps.", show_default="the finest", rich_help_panel=METHOD_PANEL),
+        Option(help="Level of the heatmaps.", show_default="the finest", rich_help_panel=PAPER_PANEL),
     ] = None,
     top_k: Annotated[
         int,
@@ -90,15 +91,15 @@ def track(
             "--top-k",
             "--top",
             max=opt.MAX_COUNT,
-            help="For dynamics: heatmap peaks to compare by feature similarity.",
-            rich_help_panel=METHOD_PANEL,
+            help="Heatmap peaks to compare by feature similarity.",
+            rich_help_panel=PAPER_PANEL,
         ),
     ] = 5,
     draws: Annotated[
         int,
-        Option(max=opt.MAX_DRAWS, help="For dynamics: random perturbations per heatmap.", rich_help_panel=METHOD_PANEL),
+        Option(max=opt.MAX_DRAWS, help="Random perturbations per heatmap.", rich_help_panel=PAPER_PANEL),
     ] = 8,
-    seed: Annotated[int, Option(help="For dynamics: seed of the perturbations.", rich_help_panel=METHOD_PANEL)] = 0,
+    seed: Annotated[int, Option(help="Seed of the perturbations.", rich_help_panel=PAPER_PANEL)] = 0,
     *,
     frames: opt.FrameRange,
     runtime: opt.FastRuntime,

@@ -30,7 +30,7 @@ def demo(
     runtime: opt.Runtime,
     as_json: opt.Json = False,
 ) -> None:
-    """Write a web page with segmentation, flow and tracks of a video.
+    """Show segmentation, flow and tracks of a video on a web page.
 
     Open index.html in the output folder; it needs no server.
 

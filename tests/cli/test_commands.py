@@ -46,8 +46,27 @@ def picture(tmp_path):
     return path
 
 
-def test_help_names_every_command():
-    ran = cli("--help")
+def test_help_fits_one_screen():
+    text = cli("--help", COLUMNS="80").stdout
+    assert len(text.strip().splitlines()) <= 24
+    assert all(word in text for word in ("propagate", "train", "--help-all"))
+    assert "fit-video" not in text
+
+
+@pytest.mark.parametrize(("command", "option"), [("track", "--draws"), ("propagate", "--protocol")])
+def test_everyday_options_come_first(command, option):
+    text = cli(command, "--help").stdout
+    assert text.index(option) > max(map(text.index, ("--out", "--device", "--every")))
+
+
+def test_recommended_checkpoints_come_first():
+    names = re.findall(r"(?m)^\W+(midway_\w+)", cli("list").stdout)
+    assert (names[0], names[-1]) == ("midway_dinov2_v2", "midway_pico_untrained")
+    assert sorted(names) == sorted(list_models())
+
+
+def test_help_all_names_every_command():
+    ran = cli("--help-all")
     assert ran.returncode == 0
     for command in ("list", "info", "download", "convert", "verify", "features", "motion", "doctor", "demo"):
         assert command in ran.stdout
