@@ -13,7 +13,7 @@ app = typer.Typer(
     help="Train Midway Networks: pretrain on videos, finetune for flow and segmentation, evaluate and export.",
     epilog=(
         "Check the installation: python -m midway_hub.training pretrain smoke\n\n"
-        "Train on your videos: python -m midway_hub.training pretrain continue_pico data.path=FOLDER"
+        "Train on your videos: python -m midway_hub.training pretrain continue_dino data.path=FOLDER"
     ),
 )
 # --help lists the commands, and their panels, in this order.

@@ -41,7 +41,8 @@ def perturbation_heatmaps(
     variance, especially in narrow networks.
 
     Warping and projected predictors preserve directions, so the cosine is high wherever any trace of r arrives. Their
-    score is the share of r that reaches the target token: the dot product of r and the tangent.
+    score is the share of r that reaches the target token: the dot product of r and the tangent, for an r that leaves
+    the token's position channels alone.
 
     Args:
         net: A network with dynamics.
@@ -72,7 +73,8 @@ def perturbation_heatmaps(
     def measure(along: Tensor, length: Tensor) -> Tensor:
         return along / length.clamp_min(TINY) if is_cosine else along
 
-    directions = random_directions(draws, motion.predicted[index].shape[-1], seed=seed)
+    dim = (motion.source if is_cosine else motion.predicted)[index].shape[-1]
+    directions = random_directions(draws, dim, seed=seed)
     return _finished(_summed(net, motion, index, tokens, directions, measure, chunk, progress) / draws, motion)
 
 
@@ -132,7 +134,7 @@ def jacobian_heatmaps(
     tokens, index = _checked(motion, tokens, level, draws=1, chunk=chunk)
     if net.config.has_warp_dynamics:
         return _carried(net, motion, index, tokens)
-    dim = motion.predicted[index].shape[-1]
+    dim = motion.source[index].shape[-1]
     trace, square = _summed(
         net,
         motion,

@@ -69,3 +69,23 @@ def _tiny_net(changes: bytes):
         for parameter in net.parameters():
             parameter.add_(0.05 * torch.randn_like(parameter))
     return net.eval(), torch.get_rng_state()
+
+
+PROJECTED = {
+    "encoder": "midway:midway_pico",
+    **{"embed_dim": 64, "depth": 3, "patch_size": 8, "image_size": 32, "levels": [1, 0], "mlp_ratio": 2},
+    **{"projection_dim": 10, "position_dim": 6, "motion_dim": 16, "num_motion_tokens": 4},
+    **dict.fromkeys(("midway_depth", "predictor_depth"), 2),
+    **dict.fromkeys(("num_heads", "midway_heads", "backward_heads", "predictor_heads"), 1),
+}
+
+
+def make_projected_net():
+    """Random projected dynamics on the bundled toy encoder."""
+    from midway_hub import MidwayConfig, MidwayNetwork
+
+    torch.manual_seed(0)
+    net = MidwayNetwork(MidwayConfig(**PROJECTED)).eval()
+    for tensor in net.dynamics.state_dict().values():
+        tensor.add_(0.1 * torch.randn_like(tensor))
+    return net

@@ -213,6 +213,38 @@ def dynamics(
     results.show(result, dynamics_tables(result))
 
 
+@command(app)
+def perturbation(
+    root: Annotated[Path, typer.Option(help="A TAP-Vid pickle, or a folder with tracks.json and JPEGImages/480p.")],
+    model: Annotated[
+        list[str],
+        typer.Option("--model", "-m", help="Checkpoint: name, Hub repo, folder or file. Repeat to compare several."),
+    ],
+    *,
+    place: Place,
+    results: Results,
+) -> None:
+    """Evaluate perturbation peaks and forward predictions on real videos with tracked points.
+
+    Frames have 224×224 pixels and are 8 apart. The baselines are no motion and nearest features, and for projected
+    dynamics their untrained network. With Annotations/480p in --root, points on and off the masks are scored apart.
+
+    Example: evaluate perturbation --root tapvid_davis.pkl -m midway_dino_s16 -m midway_dinov2_v2 -o results/peaks
+    """
+    from midway_hub.training.evaluation import perturbation as evaluation
+    from midway_hub.training.evaluation.tapvid_data import open_tracks
+
+    pairs = evaluation.PerturbationPairs(open_tracks(root), root)
+    networks = {}
+    for name in model:
+        networks[name] = place.network(name)
+        if networks[name].config.projection_dim is not None:
+            networks[f"{name}, untrained"] = evaluation.untrained_copy(networks[name])
+    with results.measuring() as options:
+        result = evaluation.evaluate_perturbation(pairs, networks, **options)
+    results.show(result, evaluation.perturbation_tables(result))
+
+
 def _readers(models: list[str], gates: str, place: Place, *, draws: int) -> list[Reader]:
     """Return, per network, its dynamics with and without gates and its features; finally the zero-motion baseline."""
     from midway_hub.training.evaluation.dynamics import Matching, Perturbation, StandStill

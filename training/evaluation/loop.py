@@ -99,6 +99,7 @@ class FolderLayout:
 LAYOUTS = {
     "flow": FolderLayout(items="pairs", file="per_pair.jsonl", named=("method",), redrawn=True),
     "point_flow": FolderLayout(items="videos", file="per_video.jsonl", named=("item", "method")),
+    "perturbation": FolderLayout(items="videos", file="per_video.jsonl", named=("item", "method")),
     "dynamics": FolderLayout(items="pairs", file="per_pair.jsonl", named=("method",), redrawn=True),
     "segmentation": FolderLayout(items="pictures", file="per_picture.jsonl", redrawn=True),
     "motion": FolderLayout(items="videos", file="per_video.jsonl", named=("item",)),

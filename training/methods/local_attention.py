@@ -26,7 +26,7 @@ from midway_hub.models.layers.blocks import GatingUnit, SelfAttentionBlock
 # Approximate attention logits between two tokens that are equal in the channels that are compared
 MATCHING_LOGIT = 16.0  # features, in the midway path's first block
 PROXIMITY_LOGIT = 3.0  # positions, in the same block
-LOCAL_LOGIT = 12.0  # positions, in the other blocks
+LOCAL_LOGIT = 20.0  # positions, in the other blocks
 
 NUM_MARKERS = 2  # the last channels of a token, which say what kind it is
 FRAME = -2  # the channel that is positive in the source and negative in the target

@@ -88,7 +88,7 @@ def _suggest(name: str) -> str:
     if path.suffix in (".yaml", ".yml"):
         return f"the file {path.absolute()} does not exist"
     if path.is_dir():
-        return f"it is a folder. Name a recipe first, e.g. `pretrain continue_pico data.path={name}`"
+        return f"it is a folder. Name a recipe first, e.g. `pretrain continue_dino data.path={name}`"
     close = difflib.get_close_matches(name, _recipe_files(), n=2)
     guess = f"did you mean {' or '.join(map(repr, close))}? " if close else ""
     return f"{guess}`python -m midway_hub.training recipes` lists them all"

@@ -117,11 +117,10 @@ def cache_videos(config: RunConfig, method: Method, run_dir: Path, device: torch
 
 
 @torch.no_grad()
-def held_out_error(config: RunConfig, network: FrozenEncoderNetwork, run_dir: Path) -> float:
+def held_out_error(config: RunConfig, network: FrozenEncoderNetwork, run_dir: Path) -> float | None:
     """Return the prediction error on the held-out footage over that of copying the source, across all levels.
 
-    Raises:
-        ConfigError: The held-out part of every video is too short for a pair.
+    It is None, with a warning, if the held-out part of every video is too short for a pair.
     """
     assert config.feature_cache is not None
     share = config.feature_cache.held_out
@@ -138,8 +137,7 @@ def held_out_error(config: RunConfig, network: FrozenEncoderNetwork, run_dir: Pa
                 target = swap_frames(copies[level])
                 errors.append([prediction_error(each, target).mean().item() for each in (predicted, copies[level])])
     except SampleError as error:
-        raise ConfigError(
-            f"feature_cache.held_out={share:g} leaves no pair of frames ({error}); use longer videos, or set it to 0"
-        ) from None
+        logger.warning("nothing to measure on: feature_cache.held_out=%g leaves no pair of frames (%s)", share, error)
+        return None
     prediction, copying = np.mean(errors, axis=0)
     return float(prediction / max(copying, 1e-12))
