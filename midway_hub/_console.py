@@ -12,6 +12,7 @@ import re
 import signal
 import sys
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from copy import copy
@@ -54,6 +55,14 @@ OUT_OF_MEMORY = "out of memory; use a smaller input size, a smaller batch or few
 # -- commands ----------------------------------------------------------------------------------------------------------
 class Command(TyperCommand):
     """A command whose help shows one long name per option; further long names are aliases from earlier releases."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse the arguments, with a note if an option that takes one value is repeated."""
+        _, _, occurrences = self.make_parser(ctx).parse_args(list(args))
+        for option, count in Counter(occurrences).items():
+            if count > 1 and not (option.multiple or getattr(option, "is_flag", False) or ctx.resilient_parsing):
+                warning(f"{option.opts[0]} was given {count} times; only its last value is used")
+        return super().parse_args(ctx, args)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         shown = copy(self)
@@ -108,7 +117,7 @@ def command(
         def guarded(**values: Any) -> None:
             before()
             # Shells leave `~` alone behind `=` and in quotes.
-            values = {key: value.expanduser() if isinstance(value, Path) else value for key, value in values.items()}
+            values = {key: _expand_home(value) for key, value in values.items()}
             for key, group in groups.items():
                 values[key] = group(**{field.name: values.pop(field.name) for field in fields(group)})
             try:
@@ -133,6 +142,12 @@ def command(
         )
 
     return register
+
+
+def _expand_home(value: Any) -> Any:
+    if isinstance(value, list):
+        return [_expand_home(item) for item in value]
+    return value.expanduser() if isinstance(value, Path) else value
 
 
 def _with_fields(function: Callable[..., None]) -> tuple[inspect.Signature, dict[str, Any]]:

@@ -285,6 +285,7 @@ WAS: dict[str, str] = {
 MOVED_NAMES: dict[str, dict[str, str]] = {
     "hub.cards": {"hub.credits": "origin_of origin_of_repository", "hub.upload": "push_folder push_to_hub"},
     "hub.resolution": {"hub.checkpoints": "resolve resolve_part"},
+    "media.labels": {"segmentation.labels.prompts": "foreground_mask object_ids"},
     "models.auto": {"inference.compat": "load_default"},
     "models.devices": {
         "models.compilation": "as_written blocks compile_blocks",

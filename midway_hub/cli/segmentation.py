@@ -159,11 +159,12 @@ def _load_recorded(runtime: opt.Runtime, folder: Path) -> tuple[str, Any] | None
 def propagate(
     source: opt.Video,
     mask: Annotated[
-        Path,
+        list[Path],
         Option(
             "--mask",
             "--labels",
-            help="The objects in frame --start: a PNG of their ids, with 0 for the background and 255 to ignore.",
+            help="The objects in frame --start: an image of their ids or colours on black, a .npy file or labelme's "
+            "JSON. Repeat it for one file per object.",
         ),
     ],
     out: Annotated[Path, opt.out_option("An .mp4 file, or a folder for overlay.mp4 and label maps.")] = Path(
@@ -223,16 +224,19 @@ def propagate(
     from midway_hub.inference.writers import write_objects
     from midway_hub.media.clip import VideoClip
     from midway_hub.media.outputs import check_places
+    from midway_hub.segmentation.labels.prompts import read_objects
     from midway_hub.visualization.labels import LabelLook
 
     find_protocol(protocol)  # refuses an unknown one before the model is loaded
-    check_places([mask], [out])
-    options = PropagateOptions(mask, binary_masks, protocol, features, layer, opt.size_value(size), keyframes)  # type: ignore[arg-type]
+    check_places(mask, [out])
+    objects = read_objects(mask, binary=binary_masks)
+    options = PropagateOptions(objects, binary_masks, protocol, features, layer, opt.size_value(size), keyframes)  # type: ignore[arg-type]
     look = LabelLook(opacity=opacity, legend=legend)
     with VideoClip.open(opt.fetched([source])[0], frames.reading()) as clip:
         name, net = runtime.load_or_default(model, fallback=DEFAULT_MODEL)
         with console.step_bars() as bars:
             facts = write_objects(predict_propagated(net, clip, options), clip, out, look, fps=fps, progress=bars)
+        facts["mask"] = objects.description
         facts["protocol"] = options.resolve_protocol(net, clip).name
         facts["keyframes"] = options.resolve_keyframes(net, clip)
     show({"model": name, **facts}, as_json=as_json)

@@ -30,7 +30,8 @@ def track(
         int | None, Option(max=opt.MAX_GRID, help="Track a grid with this many points per row.", show_default="10")
     ] = None,
     mask: Annotated[
-        Path | None, Option(help="Track a grid inside this mask image; about 64 points unless --grid is given.")
+        list[Path] | None,
+        Option(help="Track a grid inside this mask; about 64 points unless --grid is given. Can be repeated."),
     ] = None,
     query_frame: Annotated[
         int | None,
@@ -127,7 +128,7 @@ def track(
         out = Path("tracks.mp4")
     if out is not None and out.suffix.lower() in COORDINATE_SUFFIXES:
         raise ValueError(f"-o is the video of the tracks; to write coordinates, use --tracks {out}")
-    check_places([*filter(is_points_file, points or ()), *([mask] if mask else [])], (out, tracks))
+    check_places([*filter(is_points_file, points or ()), *(mask or ())], (out, tracks))
     query_frame = frames.start if query_frame is None else query_frame
     queries = parse_queries(points, default_frame=query_frame) if points else None
     tracker = TrackOptions(

@@ -255,7 +255,7 @@ def track(
             cannot be downloaded, `midway_pico_flow_v2` with a warning.
         size: Short side in pixels that points are tracked at, or `"original"`; default: 224.
         grid: Track a grid with this many points per row; default: 10, or about 64 points inside a mask.
-        mask: Track a grid inside this mask: an array (H, W), a PIL image or an image file.
+        mask: Track a grid inside this mask: any that `propagate` takes.
         query_frame: The frame of the grid, the mask and the points that name none; default: `start`.
         backward: Also track from the query frames back to the first frame.
         method: `"flow"`, `"dynamics"` (the paper's method) or `"similarity"`; default: flow, given a flow head.
@@ -336,14 +336,14 @@ def propagate(
 
     Args:
         source: A clip.
-        mask: The objects in frame `start`: a PNG file, a PIL image or an array (H, W) of their ids, with 0 for the
-            background and 255 to ignore. Booleans, or only black and white, are one object.
+        mask: The objects in frame `start`, as ids, greys or colours on black: a file, a PIL image, an array, the result
+            of one frame, or a list with one mask per object. Beside small ids, 255 marks pixels to ignore.
         model: A checkpoint, an encoder such as `"dinov2_base"`, or a loaded `MidwayNetwork`; default: as for `segment`.
         size: Short side of the network's input in pixels, or `"original"`; default: the protocol's, 480.
         binary_masks: Read the mask as one object, white on black, even if it has soft edges.
         keyframes: Run the encoder on every N-th frame, at cuts and while an object changes quickly, and carry the masks
-            to the other frames by optical flow. 1 is the published protocol. Default: 4 for a video, but 1 for separate
-            images and for a tiny encoder.
+            to the other frames by optical flow. 1 is the published protocol. Default: 4 for a video or a folder of
+            frames, but 1 for a list, an array and for a tiny encoder.
         protocol: The settings of label propagation: `"dino"` or `"cropmae"`.
         features: What is matched: `"teacher"`, `"student"`, or `"backward"` (refined by the dynamics).
         layer: Encoder block from 0, or level of backward features; -1 is the last.

@@ -1,12 +1,10 @@
 """Masks of objects in a clip, propagated from its first frame."""
 
-import os
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
-from torch import Tensor
 
 from midway_hub.analysis.propagation import Encoder, FeatureSource, network_features
 from midway_hub.analysis.propagation_protocols import (
@@ -21,8 +19,8 @@ from midway_hub.inference.loading import model_name
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.sizes import Size, short_side
 from midway_hub.media.clip import Clip, check_integer, with_frames
-from midway_hub.media.labels import object_ids, object_numbers
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.segmentation.labels.prompts import read_objects
 from midway_hub.visualization.labels import Objects
 
 
@@ -76,15 +74,16 @@ def propagate_mask(
     """Do as `predict_propagated` with any encoder function and protocol; by default, on every frame.
 
     Raises:
-        ValueError: The mask has no objects, or another size than the frames; and as `object_ids`.
+        ValueError: The mask has no objects, or another size than the frames; and as `read_objects`.
     """
-    mask = options.mask.numpy(force=True) if isinstance(options.mask, Tensor) else options.mask
-    first_labels = object_ids(mask, binary=options.binary_masks)
-    objects = Objects.of(object_numbers(first_labels, str(mask) if isinstance(mask, str | os.PathLike) else "the mask"))
+    mask = read_objects(options.mask, binary=options.binary_masks)
+    if not mask.ids:
+        raise ValueError(f"the mask, read as {mask.description}, has no objects; 0 is the background")
+    objects = Objects.of(mask.ids, mask.names, mask.colours)
     propagated = with_frames(
         clip,
         lambda pixels: propagate_by_keyframes(
-            encode, pixels, first_labels, protocol, interval=options.keyframes or 1, device=device
+            encode, pixels, mask.labels, protocol, interval=options.keyframes or 1, device=device
         ),
     )
     return (

@@ -188,6 +188,8 @@ def write_perturbation(
     score = f"cosine alignment, {how}"
     if net.config.has_warp_dynamics:
         how = score = "share of the patch warped there"
+    elif net.config.projection_dim is not None and not exact:
+        score = f"share of the perturbation that arrives, {how}"
     shown = [Image.fromarray(as_pixels(load_frame(frame))) for frame in frames]
     save_picture(perturbation_picture(shown, queries, names=names, how=score), place)
     found = [

@@ -15,7 +15,7 @@ from midway_hub.analysis.tracking import checked_points, checked_query_frames, g
 from midway_hub.media.csv_numbers import Table, column_name, read_table
 from midway_hub.media.files import shown
 from midway_hub.media.finding import kind_of
-from midway_hub.media.labels import foreground_mask
+from midway_hub.segmentation.labels.prompts import foreground_mask
 
 DEFAULT_GRID = 10  # points per row when none are given
 WITH_FRAME = 3  # columns of points that name their frame
@@ -74,9 +74,7 @@ def query_points(
     return checked_points(points[:, :2]), checked_query_frames(frames, len(points))
 
 
-def spread_points(
-    size: tuple[int, int], grid: int | None, mask: str | Path | Image.Image | np.ndarray | None
-) -> np.ndarray:
+def spread_points(size: tuple[int, int], grid: int | None, mask: Any) -> np.ndarray:
     """Return a grid of points over frames of a height and width, or over a mask."""
     if mask is None:
         return grid_points(size, min(DEFAULT_GRID, size[1]) if grid is None else grid)

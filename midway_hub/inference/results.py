@@ -307,7 +307,7 @@ class SegmentationResult(Result):
     @property
     def names(self) -> dict[int, str]:
         """The name of every class, by its number."""
-        return dict(enumerate(self._head.classes))
+        return self._head.names
 
     @property
     def palette(self) -> Palette:
@@ -322,7 +322,7 @@ class SegmentationResult(Result):
         """
         numbers = [number for number, each in self.names.items() if name in (each, number)]
         if not numbers:
-            raise ValueError(f"there is no class {name!r}; choose from: {', '.join(self._head.classes)}")
+            raise ValueError(f"there is no class {name!r}; choose from: {', '.join(self.names.values())}")
         if isinstance(self.labels, list):
             return [np.isin(labels, numbers) for labels in self.labels]
         return np.isin(self.labels, numbers)

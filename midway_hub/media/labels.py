@@ -1,14 +1,13 @@
 """Label maps: read as the numbers that were stored, written as indexed PNGs, and laid over frames with a legend."""
 
-import logging
-import os
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import numpy as np
 from PIL import Image, ImageDraw
 
+from midway_hub._moved import moved_names
 from midway_hub.media.drawing import INK, PAPER, font_for
 from midway_hub.media.files import IrregularFileError
 from midway_hub.media.picture_files import opened_picture, upright, upright_pixels
@@ -16,12 +15,11 @@ from midway_hub.models.heads import IGNORE
 
 _LOSSLESS = ("BMP", "PNG", "PPM", "TIFF")  # no GIF: writers sort its colours, which changes the numbers
 _MANY = 64
-_MAX_GREY_LEVELS = 16  # in a mask that has one grey level per object; soft edges have more
 _WHITE_OF = {"L;2": 85, "L;4": 17}  # by how much Pillow stretches grey of 2 and 4 bits, whose white it makes 255
 _AS_STORED = ("1", "L", "LA", "P", "P;1", "P;2", "P;4", "I;16", "I;16B", "I;16L", "I;16N", "I;32N", "I;32", "I;32B")
 _TIFF_COMPRESSION, _TIFF_JPEG = 259, (6, 7)
 
-logger = logging.getLogger("midway_hub")
+__getattr__ = moved_names(__name__)
 
 
 class LabelMapError(ValueError):
@@ -35,6 +33,10 @@ class LabelMapError(ValueError):
     def __init__(self, path: str | Path, reason: str, seen: str = "") -> None:
         super().__init__(f"{path} {reason}")
         self.reason, self.seen = reason, seen
+
+
+class LossyFormatError(LabelMapError):
+    """The file's format may not have kept the exact values."""
 
 
 def read_label_map(path: str | Path, *, deep: bool = False) -> np.ndarray:
@@ -96,62 +98,6 @@ def read_binary_mask(path: str | Path) -> np.ndarray:
     return (values > (0 if are_ids else np.iinfo(values.dtype).max // 2)).astype(np.uint8)
 
 
-def foreground_mask(mask: str | os.PathLike[str] | Image.Image | np.ndarray) -> np.ndarray:
-    """Return the pixels (H, W) bool of all objects in a mask, which is read alike from a file, an image or an array.
-
-    Object ids, grey levels and colours are foreground where they are not 0, except that 255 beside small ids marks
-    pixels to ignore. Probabilities, soft edges and JPEGs are foreground above half of their largest value.
-
-    Raises:
-        LabelMapError: The file cannot be read.
-    """
-    is_lossy = False
-    if isinstance(mask, str | os.PathLike | Image.Image):
-        with nullcontext(mask) if isinstance(mask, Image.Image) else _opened(Path(mask)) as picture:
-            values = _mask_values(picture, "the mask" if picture is mask else str(mask))
-            is_lossy = picture.format in ("JPEG", "MPO")
-    else:
-        values = np.asarray(mask)
-
-    levels = np.unique(values[values > 0])
-    if len(levels) < 2 and not is_lossy:
-        return values > 0
-    largest = levels.max(initial=0)
-    has_fractions = values.dtype.kind == "f" and (levels != levels.round()).any()
-    if largest == IGNORE and not (is_lossy or has_fractions) and levels[-2] <= _MANY:
-        logger.warning("the mask has object ids and the value %d; pixels of that value are ignored", IGNORE)
-        return (values > 0) & (values != IGNORE)
-    is_soft = len(levels) > _MAX_GREY_LEVELS and (largest in (255, 65535) or values.all())
-    return values > (largest / 2 if is_lossy or has_fractions or is_soft else 0)
-
-
-def object_ids(mask: str | os.PathLike[str] | Image.Image | np.ndarray, *, binary: bool = False) -> np.ndarray:
-    """Return the objects in a file, an image or an array as (H, W) uint8: 0 is the background and 255 is unknown.
-
-    Args:
-        mask: One id per object. Booleans, and black and white without greys, are one object.
-        binary: Read it as one object, white on black, whatever soft edges or compression it has.
-
-    Raises:
-        LabelMapError: The file cannot be read as ids.
-        ValueError: The image or array does not contain integers from 0 to 255.
-    """
-    if isinstance(mask, str | os.PathLike):
-        values = read_binary_mask(Path(mask)) if binary else read_label_map(Path(mask))
-    elif binary:
-        values = foreground_mask(mask)
-    else:
-        values = np.asarray(upright(mask, "the mask") if isinstance(mask, Image.Image) else mask)
-
-    if values.ndim != 2 or values.dtype.kind not in "biuf" or not np.isin(values, np.arange(IGNORE + 1)).all():
-        raise ValueError(
-            f"the mask must be (H, W) object ids from 0 to {IGNORE}, got {values.dtype} {values.shape}; for one object "
-            "in colour or as probabilities, pass binary_masks=True"
-        )
-    is_black_and_white = np.isin(values, (0, IGNORE)).all()
-    return (values > 0 if is_black_and_white else values).astype(np.uint8)
-
-
 def _mask_values(picture: Image.Image, name: str | Path) -> np.ndarray:
     """Return (H, W): the palette indices of an indexed image, or else the brightest channel; transparency is 0."""
     if picture.mode == "P":
@@ -196,9 +142,9 @@ def check_lossless(picture: Image.Image, path: str | Path, also: tuple[str, ...]
     """Refuse formats that do not keep every number: JPEG, and others that may lose, with a LabelMapError."""
     inside = picture.format == "TIFF" and picture.tag_v2.get(_TIFF_COMPRESSION) in _TIFF_JPEG  # type: ignore[attr-defined]
     if picture.format in ("JPEG", "MPO") or inside:
-        raise LabelMapError(path, "is a JPEG, whose compression corrupts labels; save label maps as PNG")
+        raise LossyFormatError(path, "is a JPEG, whose compression corrupts labels; save label maps as PNG")
     if picture.format not in (*_LOSSLESS, *also):
-        raise LabelMapError(path, f"is a {picture.format} file; save label maps as PNG")
+        raise LossyFormatError(path, f"is a {picture.format} file; save label maps as PNG")
 
 
 @contextmanager

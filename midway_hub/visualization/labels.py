@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Self
 
 import numpy as np
 from PIL import Image
 
-from midway_hub.analysis.propagation_protocols import object_legend_names, object_palette, overlay_objects
+from midway_hub.analysis.propagation_protocols import object_legend_names, object_palette
 from midway_hub.media.drawing import inset
 from midway_hub.media.labels import LINE, Palette, are_of_worlds, class_legend, label_map, overlay_labels
+from midway_hub.models.heads import IGNORE
 
 LISTED = 16  # classes that a legend or a result lists at most
 MIN_FONT_SIZE = 10  # pixels
@@ -32,6 +33,11 @@ class Classes:
     first_listed: ClassVar[int] = 0  # lower labels are left out of the legend
     digits: ClassVar[int] = 6  # of the frame number in the name of a label map
 
+    @property
+    def names(self) -> dict[int, str]:
+        """The name of every label that can occur."""
+        return dict(enumerate(self.classes))
+
     def overlay(self, frame: np.ndarray, labels: np.ndarray, opacity: float) -> Image.Image:
         """Draw labels (H, W) over a frame (H, W, 3) uint8."""
         return overlay_labels(Image.fromarray(frame), labels, self.palette, opacity=opacity)
@@ -51,12 +57,26 @@ class Objects(Classes):
     digits = 5
 
     @classmethod
-    def of(cls, ids: Sequence[int]) -> Self:
-        """Name and colour the labels up to the largest of some ids."""
-        return cls(object_legend_names(ids), object_palette(), ids)
+    def of(
+        cls,
+        ids: Sequence[int],
+        names: Mapping[int, str] | None = None,
+        colours: Mapping[int, tuple[int, int, int]] | None = None,
+    ) -> Self:
+        """Name and colour some ids; `names` and `colours` replace the defaults."""
+        classes = list(object_legend_names(ids))
+        palette = list(object_palette())
+        for label in ids:
+            classes[label] = (names or {}).get(label, classes[label])
+            palette[label] = (colours or {}).get(label, palette[label])
+        return cls(tuple(classes), tuple(palette), ids)
+
+    @property
+    def names(self) -> dict[int, str]:
+        return {label: self.classes[label] for label in (0, *self.ids)} if self.ids else super().names
 
     def overlay(self, frame: np.ndarray, labels: np.ndarray, opacity: float) -> Image.Image:
-        return overlay_objects(frame, labels, opacity=opacity)
+        return super().overlay(frame, np.where(labels == 0, IGNORE, labels), opacity)
 
 
 class MovingObjects(Objects):

@@ -676,7 +676,7 @@ def test_an_empty_mask_is_refused(model, clip, tmp_path):
     Image.new("L", (128, 96)).save(tmp_path / "mask.png")
     ran = run(clip, "--labels", tmp_path / "mask.png", "-o", tmp_path / "out")
     assert ran.exit_code == 1
-    assert "only the values 0" in " ".join(ran.stderr.split())
+    assert "no objects" in " ".join(ran.stderr.split())
 
 
 @pytest.mark.parametrize("depth", [2, 4])
@@ -689,7 +689,7 @@ def test_propagate_follows_the_objects_that_the_file_holds(model, clip, tmp_path
     assert sorted(json.loads(ran.stdout)["share_of_last_frame"]) == ["object 1", "object 2", "object 3"]
 
 
-def test_propagate_takes_black_and_white_masks_where_it_is_told_and_refuses_soft_ones_else(
+def test_soft_masks_are_one_object_each(
     model,
     clip,
     tmp_path,
@@ -698,10 +698,9 @@ def test_propagate_takes_black_and_white_masks_where_it_is_told_and_refuses_soft
     light = (np.clip(0.5 - away / 5, 0, 1) * 255).round().astype(np.uint8)
     Image.fromarray(light).save(tmp_path / "m.png")
     options = (clip, "--labels", tmp_path / "m.png", "-o", tmp_path / "out", "--size", 64, "--every", 3)
-    refused = run(*options)
-    assert refused.exit_code == 1
-    assert "soft edges" in " ".join(refused.stderr.split())
-    assert not (tmp_path / "out").exists()
+    Image.fromarray(light[::-1, ::-1]).save(tmp_path / "n.png")
+    both = run(*options, "--mask", tmp_path / "n.png", "--json")
+    assert list(json.loads(both.stdout)["share_of_last_frame"]) == ["object 1", "object 2"]
     ran = run(*options, "--binary-masks", "--json")
     assert ran.exit_code == 0, ran.stderr
     assert list(json.loads(ran.stdout)["share_of_last_frame"]) == ["object 1"]

@@ -204,3 +204,9 @@ def test_features_of_a_folder_become_one_table(picture, tmp_path):
     refused = cli("features", picture, "-o", tmp_path / "out", "--table", tmp_path / "out/all.npz")
     assert refused.returncode == 1
     assert "all.npz" in refused.stderr
+
+
+def test_repeated_option_is_noted():
+    ran = cli("list", "--task", "motion", "--task", "flow", "--json")
+    assert [entry["name"] for entry in json.loads(ran.stdout)] == list_models(task="flow")
+    assert "--task" in ran.stderr

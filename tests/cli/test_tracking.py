@@ -166,7 +166,7 @@ def test_absurd_numbers_are_refused_by_name(clip, option):
         (("CLIP", "--query-frame", "3", "--every", "2"), "query frame 3"),
         (("CLIP", "--points", "nothing.csv"), r"nothing\.csv"),
         (("CLIP", "--mask", "nothing.png"), r"nothing\.png"),
-        (("CLIP", "--points", "1"), "--points.*X,Y;X,Y.*120,80;300,95.*'1'"),
+        (("CLIP", "--points", "1"), "points.*X,Y;X,Y.*120,80;300,95.*'1'"),
         (("CLIP", "--points", ";"), "points.*one or more"),
         (("CLIP", "--points", "9999,1"), r"point 1.*\(9999, 1\).*outside"),
         (("CLIP", "--grid", "0"), "grid.* 1 to"),

@@ -14,11 +14,12 @@ import midway_hub as mh
 from midway_hub.inference.inputs import open_clip, open_pairs
 from midway_hub.inference.queries import query_points
 from midway_hub.media.clip import Reading
-from midway_hub.media.labels import class_legend, foreground_mask
+from midway_hub.media.labels import class_legend
 from midway_hub.media.video.writer import write_video
 from midway_hub.outputs import FlowOutput
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.registry import FLOW_MODEL
+from midway_hub.segmentation.labels.prompts import foreground_mask
 
 SIZE = (32, 48)
 FRAMES = np.random.default_rng(0).integers(0, 256, (5, *SIZE, 3), dtype=np.uint8)

@@ -100,9 +100,15 @@ def test_propagate_takes_masks_in_memory(net, form):
     assert np.array_equal(mh.propagate(FRAMES[:2], form(ids), model=net, size=32).labels[0], ids)
 
 
-def test_propagate_refuses_probabilities(net):
-    with pytest.raises(ValueError, match="binary_masks"):
-        mh.propagate(FRAMES, np.full((32, 48), 0.7), model=net)
+def test_objects_keep_ids_and_colours(net):
+    mask = Image.fromarray(np.repeat(np.uint8([[0, 3, 17]] * 32), 16, axis=1))
+    mask.putpalette([value for index in range(18) for value in (10 * index, 0, 0)])
+    first = mh.propagate(FRAMES[:2], mask, model=net, size=32)
+    for result in (first, mh.propagate(FRAMES[:2], first[0], model=net, size=32)):
+        assert result.names == {0: "background", 3: "object 3", 17: "object 17"}
+        assert result.plot(opacity=1, legend=False).getpixel((40, 0)) == (170, 0, 0)
+    with pytest.raises(ValueError, match=r"result\[0\]"):
+        mh.propagate(FRAMES, first, model=net)
 
 
 def test_embeddings_keep_origins(net, video):

@@ -349,7 +349,7 @@ def reproduce(
 
 def _split_inputs(chain: Chain, arguments: Sequence[str]) -> tuple[dict[str, Path], list[str]]:
     """Return the paths of the chain's inputs, given or default, and the arguments that are overrides."""
-    paths = {name: path for name, entry in chain.inputs.items() if (path := entry.default_path()) is not None}
+    paths = {name: folder for name, entry in chain.inputs.items() if (folder := entry.default_path()) is not None}
     overrides = []
     for argument in arguments:
         name, equals, path = argument.partition("=")

@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from importlib.util import find_spec
 from itertools import combinations_with_replacement
@@ -109,23 +109,26 @@ def read_mask(path: Path) -> Mask:
         ValueError: The file is damaged, lossy, or contains values that are neither whole numbers nor grey levels.
     """
     if path.suffix.lower() == ".npy":
-        return _from_array(_decode(partial(np.load, allow_pickle=False), path), path)
+        return mask_of_array(read_array(path), path)
     if path.suffix.lower() in TIFF_SUFFIXES and not _pillow_opens(path):
         if find_spec("tifffile") is None:
             raise ValueError(f"Pillow cannot read {path}. If it has 64 bits per pixel, run `pip install tifffile`.")
         import tifffile
 
-        return _from_array(_decode(tifffile.imread, path), path)  # such as napari's int64 labels
+        return mask_of_array(_decode(tifffile.imread, path), path)  # such as napari's int64 labels
     return _from_image(path)
+
+
+def read_array(path: Path) -> np.ndarray:
+    """Read a `.npy` file without unpickling anything; raises a ValueError if that fails."""
+    return _decode(partial(np.load, allow_pickle=False), path)
 
 
 def summarise_mask(path: Path) -> MaskSummary:
     """Read a mask as `read_mask` does, and count its values."""
     mask = read_mask(path)
     values = mask.values
-    corner = values[:-1, :-1]
-    uniform = (corner == values[1:, :-1]) & (corner == values[:-1, 1:]) & (corner == values[1:, 1:])
-    histogram = Histogram(pixels=_count(values), interior=_count(corner[uniform]))
+    histogram = histogram_of(values)
     return MaskSummary(
         path=path,
         size=(values.shape[1], values.shape[0]),
@@ -133,6 +136,13 @@ def summarise_mask(path: Path) -> MaskSummary:
         palette=None if mask.palette is None else {index: mask.palette[index] for index in histogram.pixels},
         histogram=histogram,
     )
+
+
+def histogram_of(values: np.ndarray) -> Histogram:
+    """Count the values (H, W) of a mask."""
+    corner = values[:-1, :-1]
+    uniform = (corner == values[1:, :-1]) & (corner == values[:-1, 1:]) & (corner == values[1:, 1:])
+    return Histogram(pixels=_count(values), interior=_count(corner[uniform]))
 
 
 def merge_histograms(masks: list[MaskSummary], key: Callable[[MaskSummary, int], int]) -> Histogram:
@@ -161,15 +171,26 @@ def _from_image(path: Path) -> Mask:
         if image.mode == "1":
             return Mask(read_label_map(path), palette=(0, WHITE * GREY_TO_COLOUR))
         if image.mode == "P":
-            swatches = upright(image, title).crop((0, 0, 256, 1))
-            swatches.putdata(range(256))
-            return Mask(read_label_map(path), palette=tuple(_colours(swatches)[0].tolist()))
-        if image.mode[0] in "IF" and image.format == "TIFF":
-            return _from_array(np.array(upright(image, title)), path)
-        if image.mode == "L" or image.mode[0] == "I":
-            return _from_array(read_label_map(path, deep=True), path)
-        colours = _colours(upright(image, title))
+            return replace(mask_of_image(image, title), values=read_label_map(path))
+        if image.mode == "L" or (image.mode[0] == "I" and image.format != "TIFF"):  # Pillow rescales some bit depths
+            return mask_of_array(read_label_map(path, deep=True), path)
+        return mask_of_image(image, title)
 
+
+def mask_of_image(image: Image.Image, name: str) -> Mask:
+    """Return the mask of an open image, turned upright; `name` is for errors."""
+    image = upright(image, name)
+    if image.mode == "P":
+        swatches = image.crop((0, 0, 256, 1))
+        swatches.putdata(range(256))
+        return Mask(np.array(image), palette=tuple(_colours(swatches)[0].tolist()))
+    if image.mode in ("1", "L", "F") or image.mode[0] == "I":
+        return mask_of_array(np.array(image), name)
+    return mask_of_colours(_colours(image))
+
+
+def mask_of_colours(colours: np.ndarray) -> Mask:
+    """Return the mask of colours (H, W) as 0xrrggbb or `TRANSPARENT`; if all are grey, it contains numbers."""
     grey = np.where(colours == TRANSPARENT, TRANSPARENT, colours & 255)
     if ((colours == grey * GREY_TO_COLOUR) | (colours == TRANSPARENT)).all():
         return Mask(grey)
@@ -187,7 +208,8 @@ def _colours(image: Image.Image) -> np.ndarray:
     return colours
 
 
-def _from_array(values: np.ndarray, path: Path) -> Mask:
+def mask_of_array(values: np.ndarray, path: Path | str) -> Mask:
+    """Return the mask of ids or grey levels (H, W); `path` names it in errors."""
     if values.ndim != 2 or not values.size or values.dtype.kind not in "biuf":
         raise ValueError(f"{path} contains {values.dtype} of shape {values.shape}; expected one number per pixel.")
     if values.dtype == np.uint8:
