@@ -78,7 +78,10 @@ def propagate_mask(
     """
     mask = read_objects(options.mask, binary=options.binary_masks)
     if not mask.ids:
-        raise ValueError(f"the mask, read as {mask.description}, has no objects; 0 is the background")
+        raise ValueError(
+            f"{mask.source} has no objects when read as {mask.description}; paint them on black, or pass an indexed "
+            "PNG in which 0 is the background"
+        )
     objects = Objects.of(mask.ids, mask.names, mask.colours)
     propagated = with_frames(
         clip,

@@ -59,6 +59,7 @@ class ObjectMask:
         colours: By id, where the mask has them.
         names: By id, where they are not `object ID`.
         doubt: If the mask could mean something else, what to do about it.
+        source: Its file, for messages.
     """
 
     labels: np.ndarray
@@ -66,6 +67,7 @@ class ObjectMask:
     colours: Mapping[int, Colour] = field(default_factory=dict)
     names: Mapping[int, str] = field(default_factory=dict)
     doubt: str = ""
+    source: str = "the mask"
 
     @property
     def foreground(self) -> np.ndarray:
@@ -95,7 +97,7 @@ def read_objects(mask: Any, *, binary: bool = False) -> ObjectMask:
     if isinstance(mask, list | tuple) and mask and not any(map(_is_row, mask)):
         return read_objects(mask[0], binary=binary) if len(mask) == 1 else _join(mask)
 
-    name = os.fspath(mask) if isinstance(mask, str | os.PathLike) else "the mask"
+    name = os.fspath(mask) if isinstance(mask, str | os.PathLike) else ObjectMask.source
     objects = _read(mask, name, binary=binary)
     if binary:
         doubt = f"Pixels of the value {IGNORE} are left out." if IGNORE in objects.labels else ""
@@ -104,7 +106,7 @@ def read_objects(mask: Any, *, binary: bool = False) -> ObjectMask:
         logger.warning("Reading %s as %s. %s", name, objects.description, objects.doubt)
     else:
         logger.info("Reading %s as %s.", name, objects.description)
-    return objects
+    return replace(objects, source=name)
 
 
 def foreground_mask(mask: Any) -> np.ndarray:
