@@ -94,7 +94,7 @@ class Motion(NetworkOutput):
     From a clip of T frames, all tensors have shape (B, T-1, ...): one entry per pair of consecutive frames.
 
     With `config.projection_dim`, predictions have that many channels, and backward features `config.dynamics_dim`.
-    `net.dynamics.project` maps the encoder's tokens to the predicted features.
+    `net.prediction_targets` maps the encoder's tokens to the predicted features.
 
     Attributes:
         levels: Encoder blocks whose features are predicted, e.g. (8, 5, 2).

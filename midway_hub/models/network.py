@@ -138,6 +138,18 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
         layers = self._dynamics_layers()
         return self._frame(frames, "frames").pair_tokens(network, layers)
 
+    def prediction_targets(self, tokens: dict[int, Tensor], grid: tuple[int, int]) -> dict[int, Tensor]:
+        """Return the features that predictions are compared with.
+
+        Args:
+            tokens: The result of `dynamics_tokens`.
+            grid: The frames' (h, w) in patches.
+
+        Returns:
+            By encoder block, the tokens themselves, or their projection if the config has a `projection_dim`.
+        """
+        return tokens if self.config.projection_dim is None else self.dynamics.project(tokens, grid)
+
     def predict(self, source: Frames, motion: Motion) -> tuple[Tensor, ...]:
         """Apply motion that was inferred elsewhere to other source frames.
 

@@ -216,7 +216,7 @@ def _prediction_errors(
 ) -> dict[str, float]:
     net = source.net
     copied, truth = (
-        net.dynamics.project(net.dynamics_tokens(frame, "teacher"), motion.grid)[motion.levels[-1]]
+        net.prediction_targets(net.dynamics_tokens(frame, "teacher"), motion.grid)[motion.levels[-1]]
         for frame in (source, target)
     )
     blurred = F.avg_pool2d(copied[:, 1:].mT.unflatten(2, motion.grid), 3, stride=1, padding=1).flatten(2).mT

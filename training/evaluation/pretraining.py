@@ -309,7 +309,7 @@ class PredictionProbe:
         levels = network.config.levels
         motion = network.infer_motion(pairs.source, pairs.target)
         source, target = (
-            network.dynamics.project(network.dynamics_tokens(frames, "teacher"), motion.grid)
+            network.prediction_targets(network.dynamics_tokens(frames, "teacher"), motion.grid)
             for frames in (pairs.source, pairs.target)
         )
         predictions = {

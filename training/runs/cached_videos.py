@@ -132,7 +132,7 @@ def held_out_error(config: RunConfig, network: FrozenEncoderNetwork, run_dir: Pa
         for batch in example_batches(source, config.needs, HELD_OUT_PAIRS):
             tokens = network.tokens({name: values.to(network.model.device) for name, values in batch.items()})
             motion = dynamics(tokens, {block: swap_frames(values) for block, values in tokens.items()}, network.grid)
-            copies = dynamics.project(tokens, network.grid)
+            copies = network.model.prediction_targets(tokens, network.grid)
             for level, predicted in zip(motion.levels, motion.predicted, strict=True):
                 target = swap_frames(copies[level])
                 errors.append([prediction_error(each, target).mean().item() for each in (predicted, copies[level])])

@@ -170,10 +170,6 @@ class Dynamics(nn.Module):
             target_context=target_context,
         )
 
-    def project(self, tokens: Mapping[int, Tensor], grid: tuple[int, int]) -> Mapping[int, Tensor]:
-        """Map encoder tokens by block to the features that predictions are compared with; by default, themselves."""
-        return tokens
-
     def backward_features(self, target: Mapping[int, Tensor]) -> dict[int, Tensor]:
         """Refine a frame's tokens top down, as the target's side does; returns (B, 1+N, D) by level."""
         higher = target[self.top]

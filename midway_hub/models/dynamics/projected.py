@@ -64,6 +64,7 @@ class ProjectedDynamics(Dynamics):
         self.token_positions = nn.Parameter(torch.zeros(1, 1 + config.grid_size**2, config.position_dim))
 
     def project(self, tokens: Tokens, grid: Grid) -> dict[int, Tensor]:
+        """Map encoder tokens (B, 1+N, D) to features (B, 1+N, C), by block."""
         return {int(block): projection(tokens[int(block)], grid) for block, projection in self.projections.items()}
 
     def forward(self, source: Tokens, target: Tokens, grid: Grid) -> Motion:

@@ -168,9 +168,6 @@ class WarpDynamics(SelfInitialising):
             for level, motion in zip(map(int, self.levels), latents, strict=True)
         )
 
-    def project(self, tokens: Tokens, grid: Grid) -> Tokens:
-        return tokens
-
     def backward_features(self, target: Tokens) -> dict[int, Tensor]:
         return {int(name): target[int(name)] for name in self.levels}
 

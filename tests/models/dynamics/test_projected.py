@@ -19,7 +19,7 @@ def net():
 def test_predictions_at_any_size(net, grid):
     source, target = torch.randn(2, 2, 3, 8 * grid[0], 8 * grid[1])
     motion = net.infer_motion(source, target)
-    features = net.dynamics.project(net.dynamics_tokens(target, "teacher"), grid)[0]
+    features = net.prediction_targets(net.dynamics_tokens(target, "teacher"), grid)[0]
     assert motion.predicted[-1].shape == features.shape == (2, 1 + grid[0] * grid[1], 10)
     torch.testing.assert_close(net.predict(source, motion), motion.predicted)
 

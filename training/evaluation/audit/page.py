@@ -244,7 +244,7 @@ def _draw_transfer(
     # Encode the patches to retrieve from.
     bank = torch.stack([source, target, donor[2], control[2]])
     _, bank_tokens = runner.encode(bank)
-    bank_tokens = runner.net.dynamics.project(bank_tokens, runner.grid(bank))
+    bank_tokens = runner.net.prediction_targets(bank_tokens, runner.grid(bank))
     bank_features = bank_tokens[runner.levels[level_index]][:, 1:].flatten(0, 1).float()
 
     # Infer the latents of subject, donor and control, and apply all three to the subject's source frame.

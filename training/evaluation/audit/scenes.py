@@ -341,7 +341,7 @@ class DynamicsRunner:
 
         # Predictions are indexed by the level's position, and tokens by its encoder block.
         target, static_target, donor_target = (
-            dynamics.project(tokens, grid) for tokens in (target, static_target, donor_target)
+            self.net.prediction_targets(tokens, grid) for tokens in (target, static_target, donor_target)
         )
         for index, level in enumerate(self.levels):
             pairs = {
