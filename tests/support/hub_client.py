@@ -74,6 +74,9 @@ class Client:
 
     def close(self) -> None:
         """End the process."""
+        # Closing the pipe is not enough: a loader worker that was forked meanwhile keeps it open.
+        with contextlib.suppress(OSError):
+            self._connection.send(None)
         self._connection.close()
         self._process.join(timeout=120)
 
@@ -232,7 +235,7 @@ def _answer(request: dict[str, Any], lines: list[str], hashed: list[str]) -> dic
 
 
 def _serve(connection: Connection, environment: dict[str, str]) -> None:
-    """Answer requests until the other end is closed."""
+    """Answer requests until the other end sends None or is closed."""
     os.environ.clear()
     os.environ.update(environment)
     from midway_hub.hub import weight_files
@@ -251,5 +254,5 @@ def _serve(connection: Connection, environment: dict[str, str]) -> None:
 
     weight_files.hash_file = counted
     with contextlib.suppress(EOFError):
-        while True:
-            connection.send(json.dumps(_answer(connection.recv(), lines, hashed), default=str))
+        while request := connection.recv():
+            connection.send(json.dumps(_answer(request, lines, hashed), default=str))
