@@ -325,6 +325,18 @@ _STORED = (
         torch_hub="midway_dinov2_v2",
         **_OURS,
     ),
+    RegistryEntry(
+        name="midway_dino_s16",
+        summary="The paper's dynamics, which learned motion from prediction alone, and both heads; fetches DINO.",
+        task=TASKS,
+        architecture={"encoder": "timm:vit_small_patch16_224.dino", "embed_dim": 384, "levels": (8, 6, 4)}
+        | {"projection_dim": 70, "position_dim": 26, "num_motion_tokens": 100, "motion_dim": 96, "mlp_ratio": 1.0}
+        | {"midway_depth": 2, "predictor_depth": 3, "midway_heads": 1, "backward_heads": 1, "predictor_heads": 1},
+        sha256="ef949c797a9c1b722bd4097d3a78c214c8029fd8b801b95cf30766b0f58bd4a3",
+        parameters={"dynamics": 1_303_522, "flow head": 531_428, "segmentation head": 224_539},
+        torch_hub="midway_dino_s16",
+        **_OURS,
+    ),
     _head(
         name=FLOW_HEAD,
         summary="A flow head for small and large motion that reads pixels only; inside the package.",
@@ -646,16 +658,16 @@ _COMPOSED = (
         heads=[_ACCURATE_FLOW, SEGMENTATION_HEAD],
     ),
     compose(
-        "midway_vits_flow_v2",
-        "The authors' ViT-S/16 (BDD100K) with the pixel-only flow head of `midway_pico_flow_v2`.",
-        base="midway_vits_bdd100k",
-        heads=[ALL_PAIRS_HEAD],
-    ),
-    compose(
         "midway_vits_flow",
         "The authors' ViT-S/16 (BDD100K) with our pixel-only flow head, which is not the paper's DPT head.",
         base="midway_vits_bdd100k",
         heads=[_ACCURATE_FLOW],
+    ),
+    compose(
+        "midway_vits_flow_v2",
+        "The authors' ViT-S/16 (BDD100K) with the pixel-only flow head of `midway_pico_flow_v2`.",
+        base="midway_vits_bdd100k",
+        heads=[ALL_PAIRS_HEAD],
     ),
 )
 _ENTRIES |= {entry.name: entry for entry in _COMPOSED}

@@ -21,10 +21,12 @@ NAMES = [
     "midway_pico_untrained",
     "midway_dinov2_small",
     "midway_dinov2_v2",
+    "midway_dino_s16",
     "midway_pico_flow",
     "midway_pico_flow_v2",
     "midway_dinov2",
     "midway_vits_flow",
+    "midway_vits_flow_v2",
 ]
 
 
@@ -33,7 +35,12 @@ def test_the_released_and_the_bundled_checkpoints_are_listed() -> None:
 
 
 def test_a_pattern_selects_names() -> None:
-    assert list_models("*vits*") == ["midway_vits_bdd100k", "midway_vits_wtvenice", "midway_vits_flow"]
+    assert list_models("*vits*") == [
+        "midway_vits_bdd100k",
+        "midway_vits_wtvenice",
+        "midway_vits_flow",
+        "midway_vits_flow_v2",
+    ]
     assert list_models("nothing*") == []
 
 
@@ -43,9 +50,10 @@ def test_a_task_selects_names_that_can_do_it() -> None:
         "midway_pico",
         "midway_pico_synthetic",
         "midway_dinov2_v2",
+        "midway_dino_s16",
         "midway_dinov2",
     ]
-    assert list_models("*vit*", task="flow") == ["midway_vits_flow"]
+    assert list_models("*vit*", task="flow") == ["midway_vits_flow", "midway_vits_flow_v2"]
 
 
 def test_an_unknown_task_names_the_known_ones() -> None:
@@ -90,6 +98,8 @@ def test_bundled_weights_and_their_golden_outputs_never_change_under_a_name() ->
         "affine_flow_head/model.safetensors": "22ec8dc395ce8a2e2310122aa56afdce62a142c9002482f55efa973bf7f17ec8",
         "all_pairs_flow_head/model.safetensors": "581328fa98d13b1258241860e096bb5410fa7d7867b8f729183ebfa30f0fd1d4",
         "coco_segmentation_head/model.safetensors": "ce106295d4af65e19748dfe79372597ab0c2db180a5c62f2c85f19c8fa6978d0",
+        "midway_dino_s16/golden.safetensors": "e94356f7314684c9f764111147a5b9eb5f6d0cd7a75806075ab004726a7cceec",
+        "midway_dino_s16/model.safetensors": "ef949c797a9c1b722bd4097d3a78c214c8029fd8b801b95cf30766b0f58bd4a3",
         "midway_dinov2/golden.safetensors": "0705929ea2cce9fe3a3abea72b13f8de5d88a9d791458b50dc31c9ba5335d7f1",
         "midway_dinov2_small/golden.safetensors": "9882968e0615a19f27140f20974a9f4bd2e3903c674c2020643589b785576f55",
         "midway_dinov2_small/model.safetensors": "122578ca0b7de2e686e92377290eabe443b72103c92ce5eba5ff828ae3e65400",

@@ -27,6 +27,7 @@ from torch import Tensor, nn
 from midway_hub import MidwayNetwork
 from midway_hub.media.labels import class_legend, most_common, overlay_labels
 from midway_hub.models.heads import IGNORE
+from midway_hub.models.windows import round_up
 from midway_hub.registry import BEST_MODEL
 from midway_hub.segmentation import fit_examples
 from midway_hub.training.data.segmentation import LabelledImage, build_segmentation_dataset
@@ -203,7 +204,7 @@ def main() -> None:
         table.add_row(name, *(f"{values[row]:.1f}" for values in results.values()))
     console = Console(width=160, markup=False)
     console.print(table)
-    for size in TIMED_SIZES:
+    for size in (round_up(size, net.patch_size) for size in TIMED_SIZES):
         console.print(f"CPU time of segment over encode at {size[0]}x{size[1]}: {time_over_encoder(net, size):.2f}")
     if options.pictures:
         draw(net, photographs[:PICTURES], options.pictures)

@@ -50,7 +50,7 @@ MISTAKES = [
     (lambda: mh.segment(None, model=SMALL), "NoneType", "a path"),
     (lambda: mh.track("a.png", model=SMALL), "one image", "a video"),
     (lambda: mh.track("clip.mp4", [(500, 20)], model=SMALL), "(500, 20)", "0 to 127"),
-    (lambda: mh.track("clip.mp4", "10,20", model=SMALL), "10,20", "[(10, 20)]"),
+    (lambda: mh.track("clip.mp4", "10;20;30", model=SMALL), "10;20;30", "[(10, 20)]"),
     (lambda: mh.embed("empty", model=SMALL), "empty", "pass a folder of frames"),
     (lambda: mh.motion("a.png", model=SMALL), "one image", "motion(first, second)"),
     (lambda: mh.MidwayNetwork.from_pretrained(SMALL).flow("a.png", "b.png"), "got str", "midway_hub.flow"),

@@ -60,7 +60,7 @@ def test_a_command_needs_no_output_and_has_examples_that_parse(name):
 
 
 def test_the_list_of_commands_starts_with_the_main_ones_and_shows_an_example_of_each():
-    shown = run_cli("--help", env={"COLUMNS": "200"}).stdout
+    shown = run_cli("--help-all", env={"COLUMNS": "200"}).stdout
     examples = [line.split("$ midway-hub ")[1].split()[0] for line in shown.splitlines() if "$ midway-hub " in line]
     assert examples[:5] == ["demo", "app", "flow", "segment", "track"]
     assert sorted(examples) == sorted(COMMANDS)

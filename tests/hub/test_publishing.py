@@ -15,8 +15,11 @@ from midway_hub.hub.publishing import hub_card, publish
 from midway_hub.registry import config_of, get_entry, list_models, own_models
 
 
-def serve_dinov2(hub):
-    """Put DINOv2-small on the Hub, at the commit that our checkpoints name."""
+def serve_encoders(hub):
+    """Put the encoders of our checkpoints on the Hub, DINOv2-small at the commit that they name."""
+    dino = "timm/vit_small_patch16_224.dino"
+    hub.put(dino, {"model.safetensors": Path(hf_hub_download(dino, "model.safetensors")).read_bytes()})
+
     commit = config_of(get_entry("midway_dinov2"))["encoder"]["revision"]
     names = ("config.json", "preprocessor_config.json", "model.safetensors")
     files = {name: Path(hf_hub_download("facebook/dinov2-small", name, revision=commit)).read_bytes() for name in names}
@@ -63,7 +66,7 @@ def test_publish(hub, process):
     assert changed() == ["midway_pico_flow"]
     assert hub.repos["org/midway_pico_flow"].files() == files
 
-    serve_dinov2(hub)
+    serve_encoders(hub)
     for name in own_models():
         checks = process.call("command", "verify", f"org/{name}")["value"]
         assert {check["name"]: check["passed"] for check in checks}["golden outputs"], name

@@ -50,7 +50,11 @@ FINETUNING = (
     f"{SCENES} data.batch_size=2 start.model.depth=2 start.model.levels=[0] start.model.midway_depth=1 "
     "start.model.predictor_depth=1"
 )
-OWN_SETTINGS = {"densecl": f"{NETWORK} method.queue=64", "latent_dynamics": "model.levels=[1]"}
+OWN_SETTINGS = {
+    "densecl": f"{NETWORK} method.queue=64",
+    "latent_dynamics": "model.levels=[1]",
+    "projected_dynamics": "",
+}
 TEXTURED_FRAMES = (140, 141, 142)  # of the sample clip
 
 

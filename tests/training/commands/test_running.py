@@ -273,4 +273,5 @@ def test_every_recipe_is_listed_and_the_ones_to_start_with_load():
     for _, line in START_HERE:
         assert line in listed
         name, recipe, *overrides = line.split()
-        kind(name).load(recipe, overrides)
+        if name != "complete":  # which takes a checkpoint
+            kind(name).load(recipe, overrides)

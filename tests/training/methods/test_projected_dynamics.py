@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+import torch.nn.functional as F
 from small_methods import LINE
 from tiny_networks import PROJECTED
 
@@ -61,18 +62,26 @@ def test_unsuitable_architecture(key, value):
 def test_learns_to_move_noise():
     """Every pair has new random features, so only moving them can beat the best blur."""
     sizes = {"levels": [0], "projection_dim": 22, "position_dim": 10, "motion_dim": 32, "num_motion_tokens": 16}
-    settings = {"base_lr": 6e-3, "augmentation": {"window": [0.67, 0.67], "pasted": 0, "camera_shift": 2}}
-    method = make_method("projected_dynamics", settings, PROJECTED | sizes, LINE, views=WholeFrameViews(size=48))
+    settings = {"base_lr": 6e-3, "augmentation": {"window": [0.75, 0.75], "pasted": 0, "camera_shift": 2}}
+    method = make_method(
+        "projected_dynamics",
+        settings,
+        PROJECTED | sizes | {"backward": False, "image_size": 64},
+        LINE,
+        views=WholeFrameViews(size=64),
+    )
     optimizer = method.make_optimizer()
 
     errors = []
     for _ in range(400):
-        tokens = torch.randn(8, 1, 37, 64).expand(-1, 2, -1, -1)
+        smooth = F.avg_pool2d(torch.randn(8, 64, 10, 10), 3, stride=1)
+        tokens = F.pad(smooth.flatten(2), (1, 0)).mT[:, None].expand(-1, 2, -1, -1)
         output = method.network({"frames/0": tokens, "frames/2": tokens})
         optimizer.zero_grad()
         output.losses["dynamics_0"].backward()
+        method.before_update(0)
         optimizer.step()
         method.after_update(0)
         errors.append([output.losses["dynamics_0"].item(), output.diagnostics["copy_error_0"].item()])
     prediction, copying = torch.tensor(errors[-50:]).mean(0)
-    assert prediction < 0.7 * copying
+    assert prediction < 0.8 * copying

@@ -57,7 +57,7 @@ def told(config):
 
 
 @pytest.mark.whole
-@pytest.mark.parametrize("name", sorted(METHODS))
+@pytest.mark.parametrize("name", sorted(set(METHODS) - {"projected_dynamics"}))  # see test_cached_videos.py
 def test_every_method_continues_from_released_weights(name):
     parts = build_parts(small(name, PICO))
     method, released = parts.method, MidwayNetwork.from_pretrained("midway_pico")
