@@ -53,6 +53,7 @@ nav:
       - Guide: docs/guide.md
       - Inputs and outputs: docs/files.md
       - Checkpoints: docs/checkpoints.md
+      - Experimental features: docs/experimental.md
       - Troubleshooting: docs/troubleshooting.md
   - Model:
       - The model: docs/model.md

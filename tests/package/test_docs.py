@@ -13,7 +13,7 @@ from locations import ROOT
 from midway_hub.cli import app
 from midway_hub.training.__main__ import app as training_app
 
-TEXTS = [*PAGES, *sorted(ROOT.glob("model_cards/*.md")), *sorted(ROOT.glob("examples/*.ipynb"))]
+TEXTS = [*PAGES, *sorted(ROOT.glob("model_cards/**/*.md")), *sorted(ROOT.glob("examples/*.ipynb"))]
 PROGRAMS = {"midway-hub": app, "python -m midway_hub.cli": app, "python -m midway_hub.training": training_app}
 
 every_text = pytest.mark.parametrize("page", TEXTS, ids=lambda page: page.relative_to(ROOT).as_posix())
