@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal
 
 from torch import Tensor
@@ -138,7 +138,7 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
         layers = self._dynamics_layers()
         return self._frame(frames, "frames").pair_tokens(network, layers)
 
-    def prediction_targets(self, tokens: dict[int, Tensor], grid: tuple[int, int]) -> dict[int, Tensor]:
+    def prediction_targets(self, tokens: Mapping[int, Tensor], grid: tuple[int, int]) -> Mapping[int, Tensor]:
         """Return the features that predictions are compared with.
 
         Args:
