@@ -1,7 +1,7 @@
 """The Midway Network as a hub: recognition features and motion from one network.
 
 `flow`, `segment`, `track`, `propagate`, `segment_motion`, `embed` and `motion` each do one task in one call, on files,
-images or arrays.
+images or arrays. `ObjectTracker` and `PointTracker` take frames one by one.
 
 Names are loaded on first use: `import midway_hub` imports neither torch nor transformers nor timm. It registers
 `model_type: "midway"` with transformers' Auto classes.
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from midway_hub.inference.functions import embed, flow, motion, propagate, segment, segment_motion, track
     from midway_hub.inference.results import ArrayResult, FlowResult, SegmentationResult, TrackResult
     from midway_hub.inference.streaming import MotionStream
+    from midway_hub.inference.trackers import ObjectTracker, PointTracker
     from midway_hub.media.clip import FrameOrigin
     from midway_hub.media.video import open_video
     from midway_hub.models.auto import load_encoder
@@ -30,12 +31,14 @@ if TYPE_CHECKING:
     from midway_hub.processing import MidwayImageProcessor
     from midway_hub.registry import list_models
     from midway_hub.samples import sample_clip
+    from midway_hub.tracking.object_prompts import Prompt
 
 _NAMES = {
     "config": "MidwayConfig",
     "inference": "MotionStream load_features load_motion",
     "inference.functions": "embed flow motion propagate segment segment_motion track",
     "inference.results": "ArrayResult FlowResult SegmentationResult TrackResult",
+    "inference.trackers": "ObjectTracker PointTracker",
     "media.clip": "FrameOrigin",
     "media.video": "open_video",
     "models.encoders": "load_encoder",
@@ -45,6 +48,7 @@ _NAMES = {
     "processing": "MidwayImageProcessor",
     "registry": "list_models",
     "samples": "sample_clip",
+    "tracking.object_prompts": "Prompt",
 }
 _HOME = {name: module for module, names in _NAMES.items() for name in names.split()}
 
@@ -61,6 +65,9 @@ __all__ = [
     "MidwayNetwork",
     "Motion",
     "MotionStream",
+    "ObjectTracker",
+    "PointTracker",
+    "Prompt",
     "SegmentationOutput",
     "SegmentationResult",
     "TrackResult",

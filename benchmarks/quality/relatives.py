@@ -41,9 +41,9 @@ from seeded_runs import FIRST, ONE_THREAD, train_all, train_once
 from torch.utils.flop_counter import FlopCounterMode
 
 from midway_hub import MidwayNetwork, load_encoder
-from midway_hub.analysis.propagation import propagate_maps
-from midway_hub.analysis.propagation_protocols import adjusted, find_protocol
 from midway_hub.media.files import write_text
+from midway_hub.tracking.propagation import propagate_maps
+from midway_hub.tracking.propagation_protocols import adjusted, find_protocol
 from midway_hub.training.data.synthetic import held_out_seeds, render_clip, render_pairs
 from midway_hub.training.data.views.transforms import normalise
 from midway_hub.training.evaluation.pretraining import (

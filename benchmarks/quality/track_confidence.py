@@ -15,8 +15,8 @@ from rich.progress import track
 from rich.table import Table
 
 import midway_hub as mh
-from midway_hub.analysis.point_network import PointNetwork
 from midway_hub.registry import BEST_MODEL
+from midway_hub.tracking.point_network import PointNetwork
 from midway_hub.training.evaluation.tapvid import PointVideo, sample_queries, to_pixels
 from midway_hub.training.evaluation.tapvid_data import open_tracks
 

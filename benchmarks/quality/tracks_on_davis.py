@@ -19,8 +19,8 @@ from rich.table import Table
 from scipy.ndimage import binary_dilation
 
 from midway_hub import MidwayNetwork, open_video
-from midway_hub.analysis.queries import mask_points
 from midway_hub.media.labels import read_binary_mask
+from midway_hub.tracking.queries import mask_points
 from midway_hub.training.evaluation import trackers
 from midway_hub.training.evaluation.tapvid import PointTracker, Queries
 

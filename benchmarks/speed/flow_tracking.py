@@ -23,7 +23,7 @@ from rich.console import Console
 from rich.table import Table
 
 from midway_hub import MidwayNetwork, open_video
-from midway_hub.analysis.tracking import track_points
+from midway_hub.tracking.points import track_points
 
 SIZE = 224  # the default of `track`
 FEW = 25
@@ -51,8 +51,8 @@ def measure(arguments: argparse.Namespace) -> Table:
     # The other build runs this file too, and does not have these modules.
     from encode import medians
 
-    from midway_hub.analysis.point_features import pretrained_encoder
     from midway_hub.samples import sample_clip
+    from midway_hub.tracking.point_features import pretrained_encoder
 
     start = 0 if arguments.video else SAMPLE_START
     with open_video(arguments.video or sample_clip()) as video:

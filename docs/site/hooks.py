@@ -23,6 +23,7 @@ REFERENCE = {
         f"midway_hub.{name}"
         for name in ("FlowResult", "SegmentationResult", "TrackResult", "ArrayResult", "FrameOrigin")
     ),
+    "Trackers": ("midway_hub.ObjectTracker", "midway_hub.PointTracker", "midway_hub.Prompt"),
     "Fitting a segmentation head": ("midway_hub.segmentation",),
     "The network": ("midway_hub.MidwayNetwork", "midway_hub.MidwayConfig", "midway_hub.MidwayBackbone"),
     "Network outputs": tuple(
@@ -38,8 +39,8 @@ REFERENCE = {
     ),
     "Processing files": ("midway_hub.inference", "midway_hub.load_features", "midway_hub.load_motion"),
     "Analysis": (
-        *("midway_hub.analysis.perturbation", "midway_hub.analysis.tracking"),
-        "midway_hub.analysis.propagation",
+        *("midway_hub.analysis.perturbation", "midway_hub.tracking.points", "midway_hub.tracking.point_options"),
+        "midway_hub.tracking.propagation",
     ),
     "Heads": ("midway_hub.models.heads.base", "midway_hub.models.heads.flow", "midway_hub.models.frames"),
     "Export": ("midway_hub.export.runtime", "midway_hub.export.writing"),

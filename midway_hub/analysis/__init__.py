@@ -1,1 +1,1 @@
-"""Analyses built on a `MidwayNetwork`: point tracking, label propagation, motion heatmaps and PCA."""
+"""What a network has learned: perturbation heatmaps, coarse flow and PCA."""

@@ -18,8 +18,6 @@ import midway_hub as mh
 from midway_hub._progress import Progress, no_progress
 from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.analysis.perturbation import perturbation_heatmaps
-from midway_hub.analysis.tracking import PatchPlaces, TrackOptions, track_points
-from midway_hub.analysis.tracks import TrackedFrame, Tracks
 from midway_hub.app.clips import Clip, VideoClip
 from midway_hub.inference.pictures import FeatureLook
 from midway_hub.media.drawing import mark_box, mark_ring, overlay_heat
@@ -30,6 +28,10 @@ from midway_hub.media.video.writer import write_video
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.outputs import Motion
 from midway_hub.registry import BEST_MODEL, offline_flow_models
+from midway_hub.tracking.patch_tracker import PatchPlaces
+from midway_hub.tracking.point_options import TrackOptions
+from midway_hub.tracking.points import track_points
+from midway_hub.tracking.tracks import TrackedFrame, Tracks
 from midway_hub.visualization.flow import ColourScale, FlowLook, common_length
 from midway_hub.visualization.tracks import DEFAULT_LOOK
 

@@ -10,7 +10,6 @@ from PIL import Image, ImageDraw
 
 import midway_hub as mh
 from midway_hub._progress import Progress, no_progress
-from midway_hub.analysis.tracks import TrackedFrame
 from midway_hub.app import figures
 from midway_hub.app.clips import Clip
 from midway_hub.media.drawing import INK, PAPER, font_for, stacked, strip
@@ -18,6 +17,7 @@ from midway_hub.media.flow import flow_picture
 from midway_hub.media.labels import overlay_labels
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.tracking.tracks import TrackedFrame
 from midway_hub.visualization.tracks import TrackLook
 
 VIDEO_NAME = "overview.mp4"

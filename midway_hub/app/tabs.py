@@ -12,7 +12,6 @@ import gradio as gr
 import numpy as np
 
 from midway_hub._progress import Progress
-from midway_hub.analysis.tracks import TrackedFrame
 from midway_hub.app import figures, html, results
 from midway_hub.app.clips import VideoClip
 from midway_hub.app.results import COARSE, DIS, HEAD, METHODS
@@ -21,6 +20,7 @@ from midway_hub.live import FrameSource, PushedFrames, Watcher, play_video
 from midway_hub.live.recording import KEPT_SECONDS
 from midway_hub.models.flow_peers import is_peer, make_peer
 from midway_hub.registry import offline_flow_models
+from midway_hub.tracking.tracks import TrackedFrame
 from midway_hub.visualization.tracks import DEFAULT_LOOK
 
 OVERVIEW = "overview"

@@ -9,7 +9,6 @@ from typer import Option
 
 from midway_hub import _console as console
 from midway_hub._console import PROTOCOL_PANEL, SEGMENTER_PANEL
-from midway_hub.analysis.propagation_protocols import DEFAULT_PROTOCOL, find_protocol
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
 from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL, FLOW_MODEL, MOTION_SEGMENTER, get_entry, list_models
@@ -158,15 +157,33 @@ def _load_recorded(runtime: opt.Runtime, folder: Path) -> tuple[str, Any] | None
 
 def propagate(
     source: opt.Video,
+    box: Annotated[
+        list[str] | None, Option(help="A box around one object, in pixels. Can be repeated.", metavar="X0,Y0,X1,Y1")
+    ] = None,
+    points: Annotated[
+        list[str] | None,
+        Option(help="Clicks on one object; 'not X,Y' excludes a part. Can be repeated.", metavar="X,Y;X,Y"),
+    ] = None,
     mask: Annotated[
-        list[Path],
+        list[Path] | None,
         Option(
             "--mask",
             "--labels",
-            help="The objects in frame --start: an image of their ids or colours on black, a .npy file or labelme's "
-            "JSON. Repeat it for one file per object.",
+            help="An image of the objects' ids or colours on black, a .npy file or labelme's JSON. Repeat it for one "
+            "file per object.",
         ),
-    ],
+    ] = None,
+    query_frame: Annotated[
+        int | None, Option(min=0, help="The frame of the prompts without @FRAME.", show_default="--start")
+    ] = None,
+    backward: Annotated[bool, Option("--backward", help="Also follow objects back from their first prompts.")] = False,
+    tracks: Annotated[
+        list[Path] | None,
+        Option(
+            help="Also write boxes as .csv or .txt (MOT), or masks as .json (COCO). Can be repeated.",
+            rich_help_panel=opt.OUTPUT_PANEL,
+        ),
+    ] = None,
     out: Annotated[Path, opt.out_option("An .mp4 file, or a folder for overlay.mp4 and label maps.")] = Path(
         "propagation.mp4"
     ),
@@ -181,11 +198,16 @@ def propagate(
             help="Run the encoder on at least every N-th frame, and carry the masks to the others by optical flow. "
             "1 is the published protocol.",
             show_default="4",
+            rich_help_panel=PROTOCOL_PANEL,
         ),
     ] = None,
     protocol: Annotated[
-        str, Option(help="Label propagation protocol: dino or cropmae.", rich_help_panel=PROTOCOL_PANEL)
-    ] = DEFAULT_PROTOCOL,
+        str | None,
+        Option(
+            help="Match features everywhere instead of tracking: dino or cropmae. The other options here imply dino.",
+            rich_help_panel=PROTOCOL_PANEL,
+        ),
+    ] = None,
     features: Annotated[
         str,
         Option(
@@ -205,40 +227,56 @@ def propagate(
     ] = None,
     opacity: Opacity = 0.6,
     legend: opt.Legend = True,
-    size: Annotated[str | None, opt.size_option("480 for dino, 480×880 for cropmae")] = None,
+    size: Annotated[str | None, opt.size_option("about 290; 480 for dino, 480×880 for cropmae")] = None,
     *,
     frames: opt.FrameRange,
     runtime: opt.FastRuntime,
     as_json: opt.Json = False,
 ) -> None:
-    """Propagate object masks from one frame through a video.
+    """Follow objects through a video, from a box, a click or a mask.
 
-    This is semi-supervised video object segmentation by nearest neighbours in feature space. On a CPU it takes about a
-    second per frame; --size 224 is about three times faster, with coarser masks.
+    Any prompt can start with ID= and end with @FRAME. Objects are numbered from 1, and a later prompt with the same id
+    corrects one. SAM 2.1 (156 MB) turns boxes and clicks into masks, on their frames only.
 
     Examples:
-      midway-hub propagate clip.mp4 --mask first.png
-      midway-hub propagate frames/ --mask dog.png --binary-masks -o dog/
+      midway-hub propagate clip.mp4 --box 40,30,180,160 --tracks boxes.csv
+      midway-hub propagate clip.mp4 --points 120,80@30 --backward
+      midway-hub propagate clip.mp4 --mask first.png --box 1=60,30,200,160@90 -o dog/
     """
     from midway_hub.inference.masks import PropagateOptions, predict_propagated
+    from midway_hub.inference.prompts import split_mask_path
     from midway_hub.inference.writers import write_objects
     from midway_hub.media.clip import VideoClip
     from midway_hub.media.outputs import check_places
-    from midway_hub.segmentation.labels.prompts import read_objects
     from midway_hub.visualization.labels import LabelLook
 
-    find_protocol(protocol)  # refuses an unknown one before the model is loaded
-    check_places(mask, [out])
-    objects = read_objects(mask, binary=binary_masks)
-    options = PropagateOptions(objects, binary_masks, protocol, features, layer, opt.size_value(size), keyframes)  # type: ignore[arg-type]
+    options = PropagateOptions(
+        mask=mask,
+        binary_masks=binary_masks,
+        protocol=protocol,
+        features=features,  # type: ignore[arg-type]
+        layer=layer,
+        size=opt.size_value(size),
+        keyframes=keyframes,
+        box=box,
+        points=points,
+        query_frame=query_frame,
+        backward=backward,
+        offline=runtime.offline,
+    )
+    check_places([Path(split_mask_path(each)[0]) for each in mask or ()], [out, *(tracks or ())])
+    descriptions = [prompt.mask.description for prompt in options.all_prompts if prompt.mask is not None]
     look = LabelLook(opacity=opacity, legend=legend)
     with VideoClip.open(opt.fetched([source])[0], frames.reading()) as clip:
+        is_tracked = options.protocol_mask(clip) is None
         name, net = runtime.load_or_default(model, fallback=DEFAULT_MODEL)
-        with console.step_bars() as bars:
-            facts = write_objects(predict_propagated(net, clip, options), clip, out, look, fps=fps, progress=bars)
-        facts["mask"] = objects.description
-        facts["protocol"] = options.resolve_protocol(net, clip).name
-        facts["keyframes"] = options.resolve_keyframes(net, clip)
+        with console.download_lines(), console.step_bars() as bars:
+            results = predict_propagated(net, clip, options, bars)
+            facts = write_objects(results, clip, out, look, tracks_out=tracks or (), fps=fps, progress=bars)
+        if descriptions:
+            facts["mask"] = "; ".join(descriptions)
+        facts["protocol"] = "object tracker" if is_tracked else options.resolve_protocol(net, clip).name
+        facts["keyframes"] = 1 if is_tracked else options.resolve_keyframes(net, clip)
     show({"model": name, **facts}, as_json=as_json)
 
 

@@ -17,8 +17,6 @@ from torch import Tensor
 
 from midway_hub._console import stop_signals
 from midway_hub._progress import Progress, no_progress
-from midway_hub.analysis.tracking import checked_points, grid_points
-from midway_hub.analysis.tracks import TrackedFrame, Tracks, checked_inside, checked_tracks_file
 from midway_hub.fitting import field as fields
 from midway_hub.fitting.field import DEPTH, FieldConfig, MotionField, Points, Ray, Sampler, to_pixels, to_unit
 from midway_hub.media.clip import Reading, VideoClip, as_pixels
@@ -29,6 +27,8 @@ from midway_hub.media.video.writer import write_video
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.layers.flow import warp
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.tracking.points import checked_points, grid_points
+from midway_hub.tracking.tracks import TrackedFrame, Tracks, checked_inside, checked_tracks_file
 from midway_hub.visualization.tracks import DEFAULT_LOOK, TrackLook
 
 # Contents of a fit's folder

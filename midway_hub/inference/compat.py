@@ -14,9 +14,6 @@ import numpy as np
 import torch
 
 from midway_hub._progress import Progress, no_progress
-from midway_hub.analysis.propagation import Encoder
-from midway_hub.analysis.propagation_protocols import PropagationProtocol
-from midway_hub.analysis.tracking import TrackOptions, checked_points
 from midway_hub.inference import flow, masks, moving, tracking, writers
 from midway_hub.inference.comparison import Comparison, supported_options
 from midway_hub.inference.features import Batches, FeatureOptions, main_rows, predict_features, predict_motion
@@ -40,6 +37,10 @@ from midway_hub.models.network import MidwayNetwork
 from midway_hub.motion_masks import SHORT_SIDE, STEPS
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.registry import DEFAULT_MODEL
+from midway_hub.tracking.point_options import TrackOptions
+from midway_hub.tracking.points import checked_points
+from midway_hub.tracking.propagation import Encoder
+from midway_hub.tracking.propagation_protocols import PropagationProtocol
 from midway_hub.visualization.flow import DEFAULT_LOOK as FLOW_LOOK
 from midway_hub.visualization.flow import FlowLook
 from midway_hub.visualization.labels import DEFAULT_LOOK as LABEL_LOOK

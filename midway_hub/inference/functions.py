@@ -2,7 +2,7 @@
 
 import logging
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import chain
 from typing import Any, Literal, TypeVar, Unpack, overload
@@ -10,9 +10,6 @@ from typing import Any, Literal, TypeVar, Unpack, overload
 import numpy as np
 
 from midway_hub._progress import Progress
-from midway_hub.analysis.propagation import FeatureSource
-from midway_hub.analysis.propagation_protocols import DEFAULT_PROTOCOL
-from midway_hub.analysis.tracking import Method, TrackOptions, WhenLost
 from midway_hub.inference import features as feature_task
 from midway_hub.inference import flow as flow_task
 from midway_hub.inference import keywords, masks, moving, segmentation, tracking
@@ -27,6 +24,9 @@ from midway_hub.media.clip import Clip, Frame, FrameOrigin, Reading, check_integ
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.heads.flow import Tile
 from midway_hub.registry import FLOW_MODEL
+from midway_hub.tracking.object_prompts import Prompt
+from midway_hub.tracking.point_options import Method, TrackOptions, WhenLost
+from midway_hub.tracking.propagation import FeatureSource
 
 R = TypeVar("R", bound=Result)
 T = TypeVar("T")
@@ -302,21 +302,26 @@ def track(
 
 @overload
 def propagate(
-    source: Any, mask: Any, *, stream: Literal[False] = False, **options: Unpack[keywords.Propagate]
+    source: Any, mask: Any = None, *, stream: Literal[False] = False, **options: Unpack[keywords.Propagate]
 ) -> SegmentationResult: ...
 @overload
 def propagate(
-    source: Any, mask: Any, *, stream: Literal[True], **options: Unpack[keywords.Propagate]
+    source: Any, mask: Any = None, *, stream: Literal[True], **options: Unpack[keywords.Propagate]
 ) -> Iterator[SegmentationResult]: ...
 def propagate(
     source: Any,
-    mask: Any,
+    mask: Any = None,
     *,
+    box: Any = None,
+    points: Any = None,
+    prompts: Sequence[Prompt] | None = None,
+    query_frame: int | None = None,
+    backward: bool = False,
     model: Model = None,
     size: Size = None,
     binary_masks: bool = False,
     keyframes: int | None = None,
-    protocol: str = DEFAULT_PROTOCOL,
+    protocol: str | None = None,
     features: FeatureSource = "teacher",
     layer: int = -1,
     device: Device = None,
@@ -332,36 +337,64 @@ def propagate(
     stream: bool = False,
     progress: bool | Progress = True,
 ) -> SegmentationResult | Iterator[SegmentationResult]:
-    """Propagate the masks of objects from the first frame through a video. Further arguments are those of `flow`.
+    """Follow objects through a video, from boxes, clicks or masks. Further arguments are those of `flow`.
+
+    An `ObjectTracker` follows them. SAM 2.1 turns boxes and clicks into masks, on their frames only. The options from
+    `keyframes` on select label propagation instead, which matches features everywhere. That also takes a first mask
+    that is a map of classes: one with more than 8 ids, without background, or in which every id is scattered.
 
     Args:
         source: A clip.
-        mask: The objects in frame `start`, as ids, greys or colours on black: a file, a PIL image, an array, the result
-            of one frame, or a list with one mask per object. Beside small ids, 255 marks pixels to ignore.
+        mask: Objects as ids, greys or colours on black: a file, a PIL image, an array, the result of one frame, or a
+            list with one mask per object. Beside small ids, 255 marks pixels to ignore.
+        box: x0, y0, x1, y1 in pixels around an object, or (N, 4) around several.
+        points: x and y of a click on a further object, or (K, 2) of several clicks on it. Like `box` and `mask`, it
+            also takes the command's text, such as `"2=120,80@30"`, or a list of such texts.
+        prompts: Further prompts, each with its own frame and id. A later one for the same id corrects that object.
+        query_frame: The frame of the prompts that name none, numbered as in the whole video; default: `start`.
+        backward: Also follow every object from its first prompt back to the first frame.
         model: A checkpoint, an encoder such as `"dinov2_base"`, or a loaded `MidwayNetwork`; default: as for `segment`.
-        size: Short side of the network's input in pixels, or `"original"`; default: the protocol's, 480.
+        size: Short side of the frames for the encoder in pixels, or `"original"`; the tracker magnifies small objects
+            further. Default: about 290, and 480 for a protocol.
         binary_masks: Read the mask as one object, white on black, even if it has soft edges.
         keyframes: Run the encoder on every N-th frame, at cuts and while an object changes quickly, and carry the masks
             to the other frames by optical flow. 1 is the published protocol. Default: 4 for a video or a folder of
             frames, but 1 for a list, an array and for a tiny encoder.
-        protocol: The settings of label propagation: `"dino"` or `"cropmae"`.
+        protocol: The settings of label propagation: `"dino"`, which the other options imply, or `"cropmae"`.
         features: What is matched: `"teacher"`, `"student"`, or `"backward"` (refined by the dynamics).
         layer: Encoder block from 0, or level of backward features; -1 is the last.
 
     Returns:
-        A result whose `labels` (T, H, W) are the ids.
+        A result whose `labels` (T, H, W) are the ids, with `boxes`, `areas` and `visible` of every object.
 
     Raises:
-        ValueError: The mask has no objects, or another size than the frames; and as `flow`.
+        OSError: SAM 2.1 is needed, and cannot be downloaded.
+        ValueError: There is no prompt, or one is malformed or does not fit the clip; and as `flow`.
 
     Examples:
-        >>> mh.propagate("clip.mp4", "first.png").mask("object 1").shape
+        >>> mh.propagate("clip.mp4", box=(40, 30, 180, 160)).mask("object 1").shape
         (250, 272, 640)
     """
-    options = masks.PropagateOptions(mask, binary_masks, protocol, features, layer, size, keyframes)
+    options = masks.PropagateOptions(
+        mask=mask,
+        binary_masks=binary_masks,
+        protocol=protocol,
+        features=features,
+        layer=layer,
+        size=size,
+        keyframes=keyframes,
+        box=box,
+        points=points,
+        prompts=prompts,
+        query_frame=query_frame,
+        backward=backward,
+        offline=offline,
+    )
     clip = open_clip(source, Reading(every, start, end, reader, stretch, bgr, skip_broken), stream=stream)
     net, name = get_model(model, device, dtype=dtype, offline=offline)
-    results = _named(_reported(masks.predict_propagated(net, clip, options), clip, "propagate", progress), name)
+    with reporter(progress) as report:
+        objects = masks.predict_propagated(net, clip, options, report)
+    results = _named(_reported(objects, clip, "propagate", progress), name)
     return results if stream else _collected(results, clip)
 
 

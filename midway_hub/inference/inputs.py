@@ -216,6 +216,13 @@ def open_clip(source: Any, reading: Reading = ALL_FRAMES, *, stream: bool = Fals
     return ImageClip(images, reading, timing)
 
 
+def read_frame(image: Any, number: int, *, bgr: bool = False) -> Frame:
+    """Read one image as a frame of a stream. The caller may reuse its buffer afterwards."""
+    reading = Reading(bgr=bgr)
+    (frame,) = ImageClip({number: _snapshot(image, reading)}, reading)
+    return frame
+
+
 def open_source(source: Source, reading: Reading) -> Clip:
     """Open what `find_sources` found. Frames are selected only in a video."""
     if source.kind == "video":

@@ -18,8 +18,6 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub._memory import release_free_memory
-from midway_hub.analysis.propagation import Encoder, SoftLabels, propagate_labels, propagate_soft_labels
-from midway_hub.analysis.propagation_protocols import PropagationProtocol
 from midway_hub.inference.labels import Labelling, SegmentOptions, restore_labelling, segment_frame
 from midway_hub.inference.reliability import is_unreliable
 from midway_hub.inference.sizes import of_one_size
@@ -28,6 +26,8 @@ from midway_hub.models.layers.flow import resize_flow, resized, warp
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import Geometry, load_frame
 from midway_hub.registry import FLOW_MODEL
+from midway_hub.tracking.propagation import Encoder, SoftLabels, propagate_labels, propagate_soft_labels
+from midway_hub.tracking.propagation_protocols import PropagationProtocol
 
 DEFAULT_INTERVAL = 5  # frames from one keyframe to the next
 PROPAGATION_INTERVAL = 4  # the same for propagation, at most

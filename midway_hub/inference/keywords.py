@@ -4,17 +4,19 @@ Overloads tell what `stream` returns. They would otherwise have to repeat every 
 """
 
 import os
+from collections.abc import Sequence
 from typing import Any, TypedDict
 
 from midway_hub._progress import Progress
-from midway_hub.analysis.propagation import FeatureSource
-from midway_hub.analysis.tracking import Method, WhenLost
 from midway_hub.inference.flow import FlowSize
 from midway_hub.inference.labels import Slide
 from midway_hub.inference.loading import Device, Dtype, Model
 from midway_hub.inference.sizes import Size
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.heads.flow import Tile
+from midway_hub.tracking.object_prompts import Prompt
+from midway_hub.tracking.point_options import Method, WhenLost
+from midway_hub.tracking.propagation import FeatureSource
 
 StrPath = str | os.PathLike[str]
 
@@ -74,9 +76,14 @@ class Track(Network, total=False):
 
 
 class Propagate(Network, total=False):
+    box: Any
+    points: Any
+    prompts: Sequence[Prompt] | None
+    query_frame: int | None
+    backward: bool
     binary_masks: bool
     keyframes: int | None
-    protocol: str
+    protocol: str | None
     features: FeatureSource
     layer: int
 

@@ -1,44 +1,88 @@
-"""Masks of objects in a clip, propagated from its first frame."""
+"""Masks of objects in a clip, from prompts: by the object tracker, or by a published protocol of label propagation."""
 
-from collections.abc import Iterator
+import zlib
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from itertools import chain, islice
 from typing import Any
 
+import numpy as np
 import torch
 
-from midway_hub.analysis.propagation import Encoder, FeatureSource, network_features
-from midway_hub.analysis.propagation_protocols import (
+from midway_hub._progress import Progress, no_progress
+from midway_hub.inference.keyframes import PROPAGATION_INTERVAL, clip_keyframes, propagate_by_keyframes
+from midway_hub.inference.loading import model_name
+from midway_hub.inference.prompts import Schedule, read_prompts, schedule_prompts
+from midway_hub.inference.results import SegmentationResult
+from midway_hub.inference.sizes import Size, of_one_clip, short_side
+from midway_hub.inference.trackers import ObjectTracker
+from midway_hub.inference.tracking import query_positions
+from midway_hub.media.clip import Clip, Frame, FrameSequence, check_integer, with_frames
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.segmentation.labels.prompts import ObjectMask
+from midway_hub.tracking.object_prompts import Prompt, checked_mask, load_sam
+from midway_hub.tracking.object_track import is_scattered
+from midway_hub.tracking.propagation import Encoder, FeatureSource, network_features
+from midway_hub.tracking.propagation_protocols import (
     DEFAULT_PROTOCOL,
     FrameSize,
     PropagationProtocol,
     adjusted,
     find_protocol,
 )
-from midway_hub.inference.keyframes import PROPAGATION_INTERVAL, clip_keyframes, propagate_by_keyframes
-from midway_hub.inference.loading import model_name
-from midway_hub.inference.results import SegmentationResult
-from midway_hub.inference.sizes import Size, short_side
-from midway_hub.media.clip import Clip, check_integer, with_frames
-from midway_hub.models.network import MidwayNetwork
-from midway_hub.segmentation.labels.prompts import read_objects
 from midway_hub.visualization.labels import Objects
+
+PROTOCOL_OPTIONS = ("protocol", "keyframes", "features", "layer")
+MAX_TRACKED = 8  # objects in one mask; the tracker's time grows with their number, and a protocol's does not
 
 
 @dataclass(frozen=True)
 class PropagateOptions:
-    """How a mask is propagated; `midway_hub.propagate` describes the fields."""
+    """What is followed, and how; `midway_hub.propagate` describes the fields."""
 
-    mask: Any
+    mask: Any = None
     binary_masks: bool = False
-    protocol: str = DEFAULT_PROTOCOL
+    protocol: str | None = None
     features: FeatureSource = "teacher"
     layer: int = -1
     size: Size = None
     keyframes: int | None = None
+    box: Any = None
+    points: Any = None
+    prompts: Any = None
+    query_frame: int | None = None
+    backward: bool = False
+    offline: bool = False
 
     def __post_init__(self) -> None:
         if self.keyframes is not None:
             check_integer("keyframes", self.keyframes, minimum=1)
+        if self.protocol is not None:
+            find_protocol(self.protocol)
+
+    @cached_property
+    def all_prompts(self) -> list[Prompt]:
+        """The prompts of all fields; the errors are those of `read_prompts`."""
+        return read_prompts(self.mask, self.box, self.points, self.prompts, binary=self.binary_masks)
+
+    def protocol_mask(self, clip: Clip) -> ObjectMask | None:
+        """Return the mask of the first frame if a protocol propagates it, and None if the tracker runs.
+
+        Raises:
+            ValueError: An option of the protocols is set, but there are other prompts.
+        """
+        requested = [name for name in PROTOCOL_OPTIONS if getattr(self, name) != getattr(PropagateOptions, name)]
+        first, *others = self.all_prompts
+        frame = self.query_frame if first.frame is None else first.frame
+        if first.mask is not None and first.id is None and frame in (None, clip.numbers[0]) and not others:
+            return first.mask if requested or _is_class_map(first.mask) else None
+        if requested:
+            raise ValueError(
+                f"{requested[0]}={getattr(self, requested[0])!r} applies to the published protocols, which take only "
+                "the mask of the first frame; leave it out to use other prompts"
+            )
+        return None
 
     def resolve_keyframes(self, net: MidwayNetwork, clip: Clip) -> int:
         """Return the largest interval between keyframes."""
@@ -46,7 +90,7 @@ class PropagateOptions:
 
     def resolve_protocol(self, net: MidwayNetwork, clip: Clip) -> PropagationProtocol:
         """Return the protocol, with `size` rounded down to whole patches in place of its own."""
-        protocol = find_protocol(self.protocol)
+        protocol = find_protocol(self.protocol or DEFAULT_PROTOCOL)
         if self.size is None:
             return protocol
         patch = net.config.patch_size
@@ -54,12 +98,86 @@ class PropagateOptions:
         return replace(adjusted(protocol, {"size": f"short:{side}"}), size=FrameSize("short", side, patch))
 
 
-def predict_propagated(net: MidwayNetwork, clip: Clip, options: PropagateOptions) -> Iterator[SegmentationResult]:
-    """Yield the objects of the first frame's mask in every frame; the errors are those of `propagate_mask`."""
-    encode = network_features(net, options.features, layer=options.layer)
-    protocol = options.resolve_protocol(net, clip)
-    options = replace(options, keyframes=options.resolve_keyframes(net, clip))
-    return propagate_mask(encode, clip, options, protocol, device=net.device, model=model_name(net))
+def _is_class_map(mask: ObjectMask) -> bool:
+    """Return whether a mask is a segmentation of the scene, rather than a few things on a background."""
+    ids = mask.ids
+    return len(ids) > MAX_TRACKED or 0 not in mask.labels or all(is_scattered(mask.labels == each) for each in ids)
+
+
+def predict_propagated(
+    net: MidwayNetwork, clip: Clip, options: PropagateOptions, progress: Progress = no_progress
+) -> Iterator[SegmentationResult]:
+    """Yield the objects of the prompts in every frame; `progress` is called for the step `backward`.
+
+    Raises:
+        OSError: SAM 2.1 is needed, and could not be loaded.
+        ValueError: A prompt is malformed, or does not fit the clip.
+    """
+    if (mask := options.protocol_mask(clip)) is not None:
+        encode = network_features(net, options.features, layer=options.layer)
+        protocol = options.resolve_protocol(net, clip)
+        options = replace(options, mask=mask, keyframes=options.resolve_keyframes(net, clip))
+        return propagate_mask(encode, clip, options, protocol, device=net.device, model=model_name(net))
+
+    # Check the prompts of late frames now
+    default_frame = clip.numbers[0] if options.query_frame is None else options.query_frame
+    schedule, objects = schedule_prompts(options.all_prompts, default_frame)
+    query_positions(np.array([*schedule]), clip)
+    for prompt in options.all_prompts:
+        prompt.check_inside(clip.size)
+    if any(prompt.mask is None for prompt in options.all_prompts):
+        load_sam(net.device, options.offline)
+    return (
+        SegmentationResult(labels=labels, model=model_name(net), _head=objects, _source=frame, _has_time_axis=False)
+        for frame, labels in _track_objects(net, clip, schedule, options, progress)
+    )
+
+
+def _track_objects(
+    net: MidwayNetwork, clip: Clip, schedule: Schedule, options: PropagateOptions, progress: Progress
+) -> Iterator[tuple[Frame, np.ndarray]]:
+    """Track backward if requested, then forward, and merge the label maps of both passes."""
+    new_tracker = partial(ObjectTracker, net, size=options.size, offline=options.offline)
+    starts = {object_id: number for number in sorted(schedule, reverse=True) for object_id in schedule[number]}
+    last_start = clip.numbers.index(max(starts.values()))
+    frames = of_one_clip(clip)
+
+    # Going backward, an object starts at its first prompt. Label maps compress to a few kB.
+    backward_maps: list[bytes] = []
+    if options.backward and last_start:
+        if clip.count is None:
+            leading = list(islice(frames, last_start + 1))
+            frames = chain(leading, frames)
+            earlier: Iterable[Frame] = reversed(leading)
+        else:
+            pixels = FrameSequence(clip)
+            earlier = (clip.frame(position, pixels[position]) for position in range(last_start, -1, -1))
+        firsts = {
+            number: {key: prompt for key, prompt in prompts.items() if starts[key] == number > clip.numbers[0]}
+            for number, prompts in schedule.items()
+        }
+        for _, labels in _track_one_direction(new_tracker(), earlier, firsts):
+            backward_maps.append(zlib.compress(labels.tobytes()))
+            progress("backward", len(backward_maps), last_start + 1)
+
+    last_number = -1
+    for frame, labels in _track_one_direction(new_tracker(), frames, schedule):
+        if backward_maps:
+            before = np.frombuffer(zlib.decompress(backward_maps.pop()), np.uint8).reshape(labels.shape)
+            np.copyto(labels, before, where=labels == 0)
+        last_number = frame.origin.frame
+        yield frame, labels
+    if max(schedule) > last_number:  # the length of an iterator is known only now
+        raise ValueError(f"query frame {max(schedule)} is past the end: the clip ends with frame {last_number}")
+
+
+def _track_one_direction(
+    tracker: ObjectTracker, frames: Iterable[Frame], schedule: Schedule
+) -> Iterator[tuple[Frame, np.ndarray]]:
+    for frame in frames:
+        for object_id, prompt in schedule.get(frame.origin.frame, {}).items():
+            tracker.add(box=prompt.box, points=prompt.points, exclude=prompt.exclude, mask=prompt.mask, id=object_id)
+        yield frame, np.asarray(tracker.step(frame.pixels).labels)
 
 
 def propagate_mask(
@@ -71,17 +189,12 @@ def propagate_mask(
     device: torch.device | str,
     model: str,
 ) -> Iterator[SegmentationResult]:
-    """Do as `predict_propagated` with any encoder function and protocol; by default, on every frame.
+    """Propagate the mask of the first frame with any encoder function and protocol; by default, on every frame.
 
     Raises:
         ValueError: The mask has no objects, or another size than the frames; and as `read_objects`.
     """
-    mask = read_objects(options.mask, binary=options.binary_masks)
-    if not mask.ids:
-        raise ValueError(
-            f"{mask.source} has no objects when read as {mask.description}; paint them on black, or pass an indexed "
-            "PNG in which 0 is the background"
-        )
+    mask = checked_mask(options.mask, binary=options.binary_masks)
     objects = Objects.of(mask.ids, mask.names, mask.colours)
     propagated = with_frames(
         clip,

@@ -13,7 +13,6 @@ from PIL import Image
 
 from midway_hub import motion_masks
 from midway_hub._progress import Progress, no_progress
-from midway_hub.analysis.moving_objects import Appearance, MovingObjectModel, motion_saliency
 from midway_hub.inference.flow import estimate_flow
 from midway_hub.inference.loading import Device, Estimator, Model, get_model
 from midway_hub.inference.results import SegmentationResult
@@ -26,6 +25,7 @@ from midway_hub.models.cache import warn_caller
 from midway_hub.models.devices import choose_device
 from midway_hub.models.motion_segmenter import MotionSegmenter, is_segmenter
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.tracking.moving_objects import Appearance, MovingObjectModel, motion_saliency
 from midway_hub.visualization.labels import MOVING, LabelLook
 
 ENCODER_SIDE = 238  # default short side in pixels of a network's input

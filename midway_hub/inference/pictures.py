@@ -16,7 +16,6 @@ from torch import Tensor
 from midway_hub._progress import Progress, no_progress
 from midway_hub.analysis.pca import MotionPath, PcaBasis, cls_attention, motion_path, nearest_moments
 from midway_hub.analysis.perturbation import jacobian_heatmaps, perturbation_heatmaps
-from midway_hub.analysis.tracking import PatchPlaces, checked_points
 from midway_hub.inference.inputs import SingleImage
 from midway_hub.inference.streaming import FramePairs
 from midway_hub.inference.writers import joined_notes
@@ -28,6 +27,8 @@ from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import load_frame
 from midway_hub.processing.geometry import Geometry
+from midway_hub.tracking.patch_tracker import PatchPlaces
+from midway_hub.tracking.points import checked_points
 
 PANEL_WIDTH, PANELS_IN_A_ROW = 360, 3
 

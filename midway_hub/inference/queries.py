@@ -10,12 +10,12 @@ import numpy as np
 from PIL import Image
 from torch import Tensor
 
-from midway_hub.analysis.queries import mask_points, parse_queries, queries_from_table
-from midway_hub.analysis.tracking import checked_points, checked_query_frames, grid_points
 from midway_hub.media.csv_numbers import Table, column_name, read_table
 from midway_hub.media.files import shown
 from midway_hub.media.finding import kind_of
 from midway_hub.segmentation.labels.prompts import foreground_mask
+from midway_hub.tracking.points import checked_points, checked_query_frames, grid_points
+from midway_hub.tracking.queries import mask_points, parse_queries, queries_from_table
 
 DEFAULT_GRID = 10  # points per row when none are given
 WITH_FRAME = 3  # columns of points that name their frame

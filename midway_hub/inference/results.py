@@ -5,7 +5,7 @@ import operator
 import os
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from numbers import Integral
 from pathlib import Path
@@ -15,17 +15,19 @@ from typing import Any, ClassVar, Self
 import numpy as np
 from PIL import Image
 
-from midway_hub.analysis.tracks import Tracks
 from midway_hub.inference import writers
 from midway_hub.inference.feature_files import TABLES, FeatureTable
+from midway_hub.inference.object_files import OBJECT_SUFFIXES, ObjectFile
 from midway_hub.media.clip import Clip, Frame, FrameOrigin
 from midway_hub.media.files import need_folder, whole_file
 from midway_hub.media.flow import FLOW_SUFFIXES
 from midway_hub.media.labels import Palette
 from midway_hub.media.outputs import PICTURE_SUFFIXES, check_places, folder_of_one_run, output_suffix, save_picture
 from midway_hub.media.video.writer import VIDEO_ENDINGS
+from midway_hub.tracking.regions import box_of
+from midway_hub.tracking.tracks import Tracks
 from midway_hub.visualization.flow import FlowLook, common_scale
-from midway_hub.visualization.labels import Classes, LabelLook, LabelPainter
+from midway_hub.visualization.labels import Classes, LabelLook, LabelPainter, Objects
 from midway_hub.visualization.tracks import TrackLook
 
 NOTEBOOK_SIDE = 1280  # pixels that the image in a notebook is reduced to
@@ -282,7 +284,8 @@ class FlowResult(Result):
 class SegmentationResult(Result):
     """The classes or objects in an image, in several images or in a video.
 
-    `save` writes the labels as .npy, with the names as .npz, or to a folder as one PNG per frame.
+    `save` writes the labels as .npy, with the names as .npz, or to a folder as one PNG per frame. It writes boxes
+    as .csv or in the MOT format as .txt, and masks in COCO's format as .json.
     The drawing options are `opacity` (0 to 1), `legend`, and `side_by_side` (show the plain frame too).
 
     Attributes:
@@ -296,7 +299,7 @@ class SegmentationResult(Result):
     _head: Classes
 
     _ARRAYS = ("labels", "confidence")
-    _FORMATS = (".npz", "")
+    _FORMATS = (".npz", *OBJECT_SUFFIXES, "")
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         head = state["_head"]
@@ -313,6 +316,32 @@ class SegmentationResult(Result):
     def palette(self) -> Palette:
         """Red, green and blue of every class, from 0 to 255."""
         return self._head.palette
+
+    @property
+    def ids(self) -> list[int]:
+        """The numbers of the N objects or classes, in the order of `boxes`, `areas` and `visible`."""
+        return [number for number in self.names if number or not isinstance(self._head, Objects)]
+
+    @property
+    def boxes(self) -> np.ndarray:
+        """(N, 4) or (T, N, 4) float32: x0, y0, x1, y1 along the outer edges of the pixels; NaN where there are none."""
+        return self._measured(lambda mask: box_of(mask) if mask.any() else [np.nan] * 4, np.float32, 4)
+
+    @property
+    def areas(self) -> np.ndarray:
+        """(N,) or (T, N) int64, the number of pixels."""
+        return self._measured(np.count_nonzero, np.int64)
+
+    @property
+    def visible(self) -> np.ndarray:
+        """(N,) or (T, N) bool; False where an object is hidden, lost or outside, and before its first prompt."""
+        return self.areas > 0
+
+    def _measured(self, measure: Callable[[np.ndarray], Any], dtype: type, *shape: int) -> np.ndarray:
+        """Apply a function with results of a shape to the mask of every object in every frame."""
+        values = [measure(np.equal(row.labels, number)) for row in self for number in self.ids]
+        array: np.ndarray = np.array(values, dtype).reshape(len(self), len(self.ids), *shape)
+        return array if self._has_time_axis else array[0]
 
     def mask(self, name: str | int) -> np.ndarray | list[np.ndarray]:
         """Return where the pixels are of a class, given by name or number: bool, shaped like `labels`.
@@ -340,7 +369,9 @@ class SegmentationResult(Result):
         writers.write_label_video(rows, clip, out, look)
 
     def _save_arrays(self, out: Path, suffix: str, look: LabelLook) -> None:
-        if suffix:
+        if suffix in OBJECT_SUFFIXES:
+            deque(writers.with_object_files(self, [ObjectFile(out)]), maxlen=0)
+        elif suffix:
             _save_npz(out, **self._stacked(), names=np.array(self._head.classes))
         else:
             deque(writers.with_label_maps(self, self._files(out, ".png", self._head.digits)), maxlen=0)

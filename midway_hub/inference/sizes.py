@@ -6,8 +6,8 @@ from typing import Literal
 
 from torch import Tensor
 
-from midway_hub.analysis.tracking import MAX_SIZE
 from midway_hub.media.clip import Frame, size_of
+from midway_hub.tracking.point_options import MAX_SIZE
 
 DEFAULT_SIDE = 224  # pixels, for tracks, embeddings and motion latents
 

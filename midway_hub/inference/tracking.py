@@ -7,14 +7,15 @@ from typing import Any
 
 import numpy as np
 
-from midway_hub.analysis.tracking import TrackOptions, checked_query_frames, track_points
-from midway_hub.analysis.tracks import TrackedFrame
 from midway_hub.inference.loading import model_name
 from midway_hub.inference.queries import query_points, spread_points
 from midway_hub.inference.results import TrackResult
 from midway_hub.inference.sizes import Size, short_side
 from midway_hub.media.clip import Clip, Frame, FrameSequence, with_frames
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.tracking.point_options import TrackOptions
+from midway_hub.tracking.points import checked_query_frames, track_points
+from midway_hub.tracking.tracks import TrackedFrame
 
 logger = logging.getLogger("midway_hub")
 
@@ -60,7 +61,7 @@ def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterato
         raise ValueError("pass either points or a mask, got both")
     tracker = options.tracker.for_network(net)
     side = short_side(options.size)
-    positions = _positions(query_frames, clip)
+    positions = query_positions(query_frames, clip)
 
     def track(frames: Iterable[Any]) -> Iterator[TrackedFrame]:
         queries: dict[str, Any] = {"query_frames": positions, "backward": options.backward}
@@ -98,7 +99,7 @@ def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterato
     )
 
 
-def _positions(query_frames: np.ndarray, clip: Clip) -> list[int]:
+def query_positions(query_frames: np.ndarray, clip: Clip) -> list[int]:
     """Return the positions in a clip of frames of the original video; a ValueError refuses one that is not read."""
     first, last = clip.numbers[0], clip.numbers[-1]
     positions = {}

@@ -15,7 +15,7 @@ import numpy as np
 from PIL import Image
 
 from midway_hub._progress import Progress, no_progress
-from midway_hub.analysis.tracks import TrackedFrame, Tracks, checked_tracks_file
+from midway_hub.inference.object_files import ObjectFile
 from midway_hub.media.clip import Clip
 from midway_hub.media.files import no_empty_folder
 from midway_hub.media.flow import FLOW_SUFFIXES, write_flow
@@ -30,6 +30,7 @@ from midway_hub.media.outputs import (
     save_picture,
 )
 from midway_hub.media.video.writer import check_video_ending, write_video
+from midway_hub.tracking.tracks import TrackedFrame, Tracks, checked_tracks_file
 from midway_hub.visualization.flow import ColourScale, FlowLook, common_scale
 from midway_hub.visualization.labels import LISTED, Classes, LabelLook, LabelPainter, Objects
 from midway_hub.visualization.tracks import TrackLook
@@ -290,6 +291,18 @@ def with_label_maps(results: Iterable[SegmentationResult], files: Sequence[Path]
         yield result
 
 
+def with_object_files(
+    results: Iterable[SegmentationResult], files: Sequence[ObjectFile]
+) -> Iterator[SegmentationResult]:
+    """Pass results on, and write their objects to some files after the last."""
+    for result in results:
+        for file in files:
+            file.add(result._frame(0), np.asarray(result.labels), result.ids, result.names)
+        yield result
+    for file in files:
+        file.write()
+
+
 def numbered_files(folder: Path, names: Sequence[str], suffix: str, inputs: Sequence[Path]) -> list[Path]:
     """Create the folder for one file per frame, and return their paths; the errors are those of `folder_of_one_run`."""
     files = [folder / f"{name}{suffix}" for name in names]
@@ -304,10 +317,14 @@ def write_objects(
     out: StrPath,
     look: LabelLook,
     *,
+    tracks_out: Sequence[StrPath] = (),
     fps: float | None = None,
     progress: Progress = no_progress,
 ) -> Facts:
-    """Write propagated objects as an .mp4, or to a folder as overlay.mp4 and labels/; see `write_label_video`."""
+    """Write propagated objects as an .mp4, or to a folder as overlay.mp4 and labels/; see `write_label_video`.
+
+    Each of `tracks_out` is an `ObjectFile`.
+    """
     video = Path(out)
     maps = None
     if video.suffix.lower() != ".mp4":
@@ -315,7 +332,7 @@ def write_objects(
             raise ValueError(f"-o must be an .mp4, or a folder for {OVERLAY} and {OBJECT_MAPS}/, got {out}")
         maps = video / OBJECT_MAPS
         video = video / OVERLAY
-    check_places(clip.files, [out])
+    check_places(clip.files, [out, *tracks_out])
 
     latest: deque[SegmentationResult] = deque(maxlen=1)
 
@@ -326,12 +343,13 @@ def write_objects(
     with no_empty_folder(maps or video.parent):
         video.parent.mkdir(exist_ok=True)
         names = clip.names(Objects.digits)
+        results = with_object_files(results, [*map(ObjectFile, tracks_out)])
         facts = write_label_video(
             map(remember, results), clip, video, look, labels_out=maps, names=names, fps=fps, progress=progress
         )
     (last,) = latest
     shares = {f"object {label}": _share(np.asarray(last.labels), label) for label in cast(Objects, last._head).ids}
-    return {**facts, "share_of_last_frame": shares}
+    return {**facts, **({"tracks": [*map(str, tracks_out)]} if tracks_out else {}), "share_of_last_frame": shares}
 
 
 def _share(labels: np.ndarray, label: int) -> float:

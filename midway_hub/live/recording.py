@@ -13,11 +13,11 @@ import numpy as np
 from PIL import Image, ImageChops
 
 from midway_hub._progress import Progress, no_progress
-from midway_hub.analysis.tracks import TrackedFrame, Tracks, checked_tracks_file
 from midway_hub.live.watching import Live, View, Watched
 from midway_hub.media.flow import flow_picture
 from midway_hub.media.outputs import check_places
 from midway_hub.media.video.writer import check_video_ending, write_video
+from midway_hub.tracking.tracks import TrackedFrame, Tracks, checked_tracks_file
 from midway_hub.visualization.flow import common_length, step_above
 from midway_hub.visualization.tracks import DEFAULT_LOOK, TrackLook
 

@@ -14,11 +14,6 @@ from PIL import Image
 from torch import Tensor
 
 from midway_hub._device_lock import device_lock
-from midway_hub.analysis.flow_tracking import StreamingFlow
-from midway_hub.analysis.online_tracker import OnlineTracker
-from midway_hub.analysis.point_features import network_input, pretrained_encoder
-from midway_hub.analysis.tracking import EncodedFrame, Method, PatchPlaces, Tracker, TrackOptions
-from midway_hub.analysis.tracks import TrackedFrame, checked_inside
 from midway_hub.live.sources import FrameSource, TimedFrame
 from midway_hub.media.clip import as_pixels
 from midway_hub.models.flow_peers import FlowPeer
@@ -26,19 +21,15 @@ from midway_hub.models.frames import Network
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import IMAGENET, MidwayImageProcessor
 from midway_hub.processing.geometry import Placement
+from midway_hub.tracking.flow_tracking import StreamingFlow
+from midway_hub.tracking.online_tracker import OnlineTracker
+from midway_hub.tracking.patch_tracker import EncodedFrame, PatchPlaces, Tracker
+from midway_hub.tracking.point_features import network_input, pretrained_encoder
+from midway_hub.tracking.point_options import Method, TrackOptions
+from midway_hub.tracking.points import BasePointTracker, PointBackend
+from midway_hub.tracking.tracks import TrackedFrame, checked_inside
 
 Point = tuple[float, float]  # x and y in pixels of the frame
-
-
-class RemovablePatchTracker(Tracker):
-    """A patch-level tracker whose points can be removed."""
-
-    def keep(self, kept: Tensor) -> None:
-        """Keep only the points where the mask `kept` (P,) is True."""
-        self.positions = self.positions[kept]
-        self.confidence = self.confidence[kept]
-        self.lost = self.lost[kept]
-        self.last_seen = self.last_seen[kept]
 
 
 LiveMethod = Literal["flow", "similarity", "dynamics"]
@@ -116,8 +107,7 @@ class Watcher:
 
     def reset(self) -> None:
         """Forget all frames and points."""
-        self._tracker: OnlineTracker | RemovablePatchTracker | None = None
-        self._ids: list[int] = []
+        self._tracker: BasePointTracker | None = None
         self._previous = torch.empty(0)
         if self._flow is not None:
             self._flow.restart()
@@ -141,8 +131,8 @@ class Watcher:
             pixels = self._preprocess(frame)
             input_flow = None
             if self._tracker is None:
-                self._tracker = self._create_tracker(pixels, size)
-                self._set_points(self._tracker, points)
+                self._tracker = BasePointTracker(self._create_backend(pixels, size))
+                tracked = self._set_points(self._tracker, points)
             else:
                 self._set_points(self._tracker, points)
 
@@ -153,10 +143,8 @@ class Watcher:
                     self._flow.restart()
 
                 # Move the points.
-                if isinstance(self._tracker, OnlineTracker):
-                    self._tracker.step(pixels, input_flow)
-                else:
-                    self._tracker.step(*self._encode_frame(pixels, size))
+                inputs = (pixels, input_flow) if self.method == "flow" else self._encode_frame(pixels, size)
+                tracked = self._tracker.advance(*inputs)
             self._previous = pixels
 
             # Convert the flow from pixels of the input to pixels of the frame.
@@ -166,13 +154,13 @@ class Watcher:
                 frame_flow = input_flow[0].movedim(0, -1).cpu().numpy() * scale
             return Watched(
                 name=self.name,
-                ids=tuple(self._ids),
-                points=self._tracker.report(),
+                ids=tuple(self._tracker.ids),
+                points=tracked,
                 flow=frame_flow,
                 seconds=time.perf_counter() - started,
             )
 
-    def _create_tracker(self, pixels: Tensor, size: tuple[int, int]) -> OnlineTracker | RemovablePatchTracker:
+    def _create_backend(self, pixels: Tensor, size: tuple[int, int]) -> PointBackend:
         """Create a tracker on the first frame, without points."""
         if self.method == "flow":
             assert self._flow is not None
@@ -182,14 +170,16 @@ class Watcher:
             return tracker
         assert self.net is not None
         options = TrackOptions(method=self.method, draws=DRAWS)
-        return RemovablePatchTracker(self.net, *self._encode_frame(pixels, size), np.empty((0, 2)), options)
+        return Tracker(self.net, *self._encode_frame(pixels, size), np.empty((0, 2)), options)
 
-    def _set_points(self, tracker: OnlineTracker | RemovablePatchTracker, points: Mapping[int, Point]) -> None:
-        """Remove the tracked points that are not in `points`, and add the new ones."""
-        tracker.keep(torch.tensor([point_id in points for point_id in self._ids], dtype=torch.bool))
-        added = {point_id: point for point_id, point in points.items() if point_id not in self._ids}
-        tracker.join(np.array(list(added.values()), dtype=np.float64).reshape(-1, 2))
-        self._ids = [point_id for point_id in self._ids if point_id in points] + list(added)
+    @staticmethod
+    def _set_points(tracker: BasePointTracker, points: Mapping[int, Point]) -> TrackedFrame:
+        """Remove the tracked points that are not in `points`, and start the new ones in the tracker's last frame."""
+        for point_id in set(tracker.ids) - points.keys():
+            tracker.remove(point_id)
+        for point_id in sorted(points.keys() - set(tracker.ids)):
+            tracker.add(points[point_id], id=point_id)
+        return tracker.report()
 
     def _preprocess(self, frame: np.ndarray) -> Tensor:
         """Resize a frame to the input size, (1, 3, h, w), and apply ImageNet normalisation."""

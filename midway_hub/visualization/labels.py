@@ -9,10 +9,10 @@ from typing import ClassVar, Self
 import numpy as np
 from PIL import Image
 
-from midway_hub.analysis.propagation_protocols import object_legend_names, object_palette
 from midway_hub.media.drawing import inset
 from midway_hub.media.labels import LINE, Palette, are_of_worlds, class_legend, label_map, overlay_labels
 from midway_hub.models.heads import IGNORE
+from midway_hub.tracking.propagation_protocols import object_legend_names, object_palette
 
 LISTED = 16  # classes that a legend or a result lists at most
 MIN_FONT_SIZE = 10  # pixels

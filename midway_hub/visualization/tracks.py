@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 from PIL import Image, ImageDraw, ImageFont
 
-from midway_hub.analysis.tracks import TrackedFrame
 from midway_hub.media.drawing import INK, PAPER
+from midway_hub.tracking.tracks import TrackedFrame
 
 # Okabe and Ito's colour-blind-safe palette; more points get hues in between.
 COLOURS = (

@@ -14,12 +14,12 @@ from tiny_networks import make_deep_net, make_minimal_net
 
 import midway_hub as mh
 from midway_hub._progress import no_progress
-from midway_hub.analysis.tracks import Tracks
 from midway_hub.app import figures, results
 from midway_hub.app.clips import VideoClip
 from midway_hub.app.session import Model, Session, StoppedError, stoppable
 from midway_hub.media.labels import read_label_map
 from midway_hub.registry import DEFAULT_MODEL
+from midway_hub.tracking.tracks import Tracks
 
 pytestmark = pytest.mark.usefixtures("small_inputs")
 

@@ -12,9 +12,9 @@ import pytest
 from PIL import Image
 from served_page import CHROMIUM, FLAGS, serving
 
-from midway_hub.analysis.tracks import Tracks
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
+from midway_hub.tracking.tracks import Tracks
 
 playwright = pytest.importorskip("playwright.sync_api", reason="driving a browser needs playwright")
 

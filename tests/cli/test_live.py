@@ -10,9 +10,9 @@ import pytest
 from commands import run_cli
 from processes import Python
 
-from midway_hub.analysis.tracks import Tracks
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
+from midway_hub.tracking.tracks import Tracks
 
 
 @pytest.fixture

@@ -6,10 +6,10 @@ import pytest
 import torch.nn.functional as F
 from PIL import Image
 
-from midway_hub.analysis.propagation_protocols import PROTOCOLS, FrameSize
 from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.masks import PropagateOptions, propagate_mask
 from midway_hub.media.video.writer import write_video
+from midway_hub.tracking.propagation_protocols import PROTOCOLS, FrameSize
 
 NOISE = np.random.default_rng(0).integers(0, 90, (16, 32, 3), np.uint8)
 SCENE = np.array(Image.fromarray(NOISE).resize((128, 64), Image.Resampling.BICUBIC)) + np.uint8([0, 0, 150])

@@ -10,12 +10,12 @@ import torch
 from tiny_networks import make_minimal_net
 
 from midway_hub import MidwayNetwork, open_video
-from midway_hub.analysis.tracks import TrackedFrame, Tracks
 from midway_hub.live import Live, Recent, Watched, Watcher, write_live
 from midway_hub.live.recording import RecentScale, aligned, tinted
 from midway_hub.live.sources import TimedFrame
 from midway_hub.models.flow_peers import make_peer
 from midway_hub.registry import DEFAULT_MODEL
+from midway_hub.tracking.tracks import TrackedFrame, Tracks
 
 SHIFT = (3, 2)
 SIZE = (96, 128)

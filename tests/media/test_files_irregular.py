@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from midway_hub.analysis.tracks import Tracks
 from midway_hub.inference import find_sources
 from midway_hub.media.files import IrregularFileError, refuse_irregular
 from midway_hub.media.flow import read_flow
 from midway_hub.media.labels import read_label_map
 from midway_hub.media.video import VideoError, open_video
 from midway_hub.processing import load_frame
+from midway_hub.tracking.tracks import Tracks
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.flow.files import read_frame, read_mask
 from midway_hub.training.evaluation.labelled_videos import read_mat_array

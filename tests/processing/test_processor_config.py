@@ -17,9 +17,6 @@ from tiny_networks import make_minimal_net
 
 from midway_hub import MidwayBackbone, MidwayImageProcessor, MidwayNetwork, registry
 from midway_hub.analysis.perturbation import without_gates
-from midway_hub.analysis.propagation import propagate_labels
-from midway_hub.analysis.propagation_protocols import DINO, FrameSize
-from midway_hub.analysis.tracking import track_points
 from midway_hub.app.clips import VideoClip
 from midway_hub.app.demo import run_demo
 from midway_hub.app.figures import Pair, features
@@ -30,6 +27,9 @@ from midway_hub.inference import extract_features
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD, bundled_folder, get_entry
+from midway_hub.tracking.points import track_points
+from midway_hub.tracking.propagation import propagate_labels
+from midway_hub.tracking.propagation_protocols import DINO, FrameSize
 from midway_hub.training.evaluation.dynamics import Matching, Perturbation, StandStill, evaluate_dynamics
 from midway_hub.training.evaluation.flow import FeatureMatching, NetworkFlow, flow_probe
 from midway_hub.training.evaluation.propagation import network_encoder

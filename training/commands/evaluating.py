@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from midway_hub import _console as console
-from midway_hub.analysis.propagation_protocols import DEFAULT_PROTOCOL, adjusted, find_protocol
 from midway_hub.cli.options import INPUT_SIDE, Device, Overlap, SlideText, TileText, size_of, slide_of, tile_of
+from midway_hub.tracking.propagation_protocols import DEFAULT_PROTOCOL, adjusted, find_protocol
 from midway_hub.training.commands._common import Json, PositionalOut, command, parsed_options
 from midway_hub.training.commands._evaluating import (
     WORLD,
@@ -28,8 +28,8 @@ from midway_hub.training.commands._evaluating import (
 )
 
 if TYPE_CHECKING:
-    from midway_hub.analysis.tracking import TrackOptions
     from midway_hub.models.flow_peers import FlowPeer
+    from midway_hub.tracking.point_options import TrackOptions
     from midway_hub.training.evaluation.dynamics import Reader
     from midway_hub.training.evaluation.loop import Options
     from midway_hub.training.evaluation.tapvid import PointTracker
@@ -551,7 +551,7 @@ def tapvid(
 
     evaluate tapvid --dataset badja --root /data/BADJA -m midway_pico_fast --features dinov2_small
     """
-    from midway_hub.analysis.tracking import TrackOptions
+    from midway_hub.tracking.point_options import TrackOptions
     from midway_hub.training.evaluation.badja import BadjaVideos, badja_table, evaluate_badja
     from midway_hub.training.evaluation.tapvid import PointVideos, evaluate_tapvid, tapvid_table
     from midway_hub.training.evaluation.tapvid_data import FolderVideos, PickledVideos, find_layout, open_tracks

@@ -290,7 +290,7 @@ def reproduce_tracker(
 
     Example: reproduce-tracker --photographs data/photographs --things data/coco_things
     """
-    from midway_hub.analysis.point_network import WEIGHTS
+    from midway_hub.tracking.point_network import WEIGHTS
     from midway_hub.training.data.collages.materials import Materials
     from midway_hub.training.tracker.training import TrackerSettings, train_tracker
 

@@ -12,10 +12,10 @@ from typing import Any, Unpack
 import numpy as np
 from PIL import Image
 
-from midway_hub.analysis.tracks import TrackedFrame
 from midway_hub.inference import TrackLook
 from midway_hub.media.labels import read_binary_mask
 from midway_hub.media.picture_files import read_picture
+from midway_hub.tracking.tracks import TrackedFrame
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.sources.videos import hash_files
 from midway_hub.training.evaluation.loop import Lines, Options, Rows, by_name, evaluate, part, shown

@@ -11,7 +11,6 @@ import torch
 from PIL import Image
 
 from midway_hub import motion_masks
-from midway_hub.analysis.moving_objects import otsu_threshold
 from midway_hub.hub.verify import describe_network, weights_digest
 from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.moving import MovingOptions, RegressedSegmentation
@@ -19,6 +18,7 @@ from midway_hub.media.drawing import strip
 from midway_hub.models.heads import IGNORE
 from midway_hub.models.motion_segmenter import MotionSegmenter
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.tracking.moving_objects import otsu_threshold
 from midway_hub.training.data.flow_provider import FlowProvider
 from midway_hub.training.data.synthetic import WorldSettings
 from midway_hub.training.data.synthetic.scenes import Worlds, correspondence

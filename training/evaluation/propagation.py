@@ -13,20 +13,6 @@ from PIL import Image
 from torch import Tensor, nn
 
 from midway_hub import MidwayNetwork
-from midway_hub.analysis.propagation import (
-    Encoder,
-    FeatureSource,
-    FrameEncoder,
-    fitted_protocol,
-    network_features,
-    propagate_keypoints,
-)
-from midway_hub.analysis.propagation_protocols import (
-    PropagationProtocol,
-    draw_keypoints,
-    object_palette,
-    overlay_objects,
-)
 from midway_hub.hub.verify import describe_network, weights_digest
 from midway_hub.inference.keyframes import propagate_by_keyframes
 from midway_hub.media.clip import check_integer
@@ -39,6 +25,20 @@ from midway_hub.models.encoders.conv import ConvNetwork
 from midway_hub.models.encoders.libraries import ANY_SIZE, load_timm
 from midway_hub.models.precision import best_precision, checked_precision
 from midway_hub.processing.processor import normalisation
+from midway_hub.tracking.propagation import (
+    Encoder,
+    FeatureSource,
+    FrameEncoder,
+    fitted_protocol,
+    network_features,
+    propagate_keypoints,
+)
+from midway_hub.tracking.propagation_protocols import (
+    PropagationProtocol,
+    draw_keypoints,
+    object_palette,
+    overlay_objects,
+)
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.evaluation.labelled_videos import VIP_CLASSES, LabelledSequence, SequenceSet, joint_positions
 from midway_hub.training.evaluation.loop import Lines, Options, Rows, evaluate, part, shown

@@ -11,9 +11,9 @@ from typing import Any, Literal, Protocol, Unpack, get_args
 import numpy as np
 from PIL import Image
 
-from midway_hub.analysis.tracks import TrackedFrame
 from midway_hub.inference import TrackLook
 from midway_hub.media.drawing import strip
+from midway_hub.tracking.tracks import TrackedFrame
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.evaluation.loop import Dataset, Lines, Options, Rows, by_name, evaluate, part, shown
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import asdict
-from functools import cache, lru_cache
+from dataclasses import asdict, replace
+from functools import lru_cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -15,9 +15,6 @@ import numpy as np
 import torch
 
 from midway_hub import MidwayNetwork
-from midway_hub.analysis.point_features import FeatureMap
-from midway_hub.analysis.tracking import EncodedFrame, PatchPlaces, Tracker, TrackOptions, track_points
-from midway_hub.analysis.tracks import Tracks
 from midway_hub.fitting import FitSettings, FittedVideo, fit_frames
 from midway_hub.hub.verify import describe_network
 from midway_hub.inference.flow import FlowOptions, estimate_flow
@@ -25,6 +22,10 @@ from midway_hub.models.flow_peers import make_peer
 from midway_hub.models.layers.flow import occluded
 from midway_hub.plugins import how_to_install
 from midway_hub.processing import MidwayImageProcessor
+from midway_hub.tracking.point_features import FeatureMap
+from midway_hub.tracking.point_options import TrackOptions
+from midway_hub.tracking.points import PointQueries, track_points, track_queries
+from midway_hub.tracking.tracks import TrackedFrame, Tracks
 from midway_hub.training.evaluation.tapvid import PredictedTracks, Queries
 
 MovePoints = Callable[[int, int, np.ndarray], tuple[np.ndarray, np.ndarray]]
@@ -34,98 +35,61 @@ It returns the new positions (P, 2), and whether each point passed the forward-b
 """
 
 
-def track_queries(start: Callable[[int], PatchPass | ChainedPass], frames: int, queries: Queries) -> PredictedTracks:
-    """Track each query from its own frame in a forward pass and, if `queries.both_ways`, in a backward pass.
-
-    Args:
-        start: Creates a pass that starts at the given frame and has no points yet.
-        frames: Number of frames in the video.
-
-    Returns:
-        The tracks. In frames that no pass reaches, a point is occluded and stays at its query position.
-    """
-    positions = np.repeat(queries.points[:, None], frames, axis=1)
-    hidden = np.ones((len(queries.frames), frames), dtype=bool)
-
-    frame_orders = [range(frames)]
-    if queries.both_ways:
-        frame_orders.append(range(frames - 1, -1, -1))
-
-    for numbers in frame_orders:
-        current_pass = start(numbers[0])
-        active = np.zeros(0, dtype=int)  # indices of the queries, in the order in which they were added
-        for number in numbers:
-            if number != numbers[0]:
-                current_pass.advance(number)
-
-            # Add the queries of this frame, then record all active points
-            new = np.flatnonzero(queries.frames == number)
-            current_pass.add_points(queries.points[new])
-            active = np.concatenate([active, new])
-            positions[active, number], hidden[active, number] = current_pass.state()
-    return positions, hidden
-
-
-class PatchPass:
-    """One pass of a patch-based `Tracker` through a video, forward or backward.
-
-    Args:
-        step: Advances the tracker to the frame with the given number.
-        size: Shape of the frames, starting with height and width.
-    """
-
-    def __init__(self, tracker: Tracker, step: Callable[[int], None], size: tuple[int, ...]) -> None:
-        self._tracker = tracker
-        self.advance = step
-        self._max_xy = np.array([size[1], size[0]]) - 1
-
-    def add_points(self, points: np.ndarray) -> None:
-        """Start tracking points (P, 2) of the current frame; those outside it are moved to its edge."""
-        if len(points):
-            self._tracker.join(points.clip(0, self._max_xy))
-
-    def state(self) -> tuple[np.ndarray, np.ndarray]:
-        """Return the positions (P, 2) and occlusion flags (P,) of all points, in the order in which they were added."""
-        tracked = self._tracker.report()
-        return tracked.positions, tracked.lost
-
-
-class ChainedPass:
-    """One pass through a video that chains frame-to-frame motion. It has the same interface as `PatchPass`.
+class ChainedMotion:
+    """A `PointBackend` that chains frame-to-frame motion; its `step` takes frame numbers.
 
     A point that fails the forward-backward check or leaves the frame stays occluded for the rest of the pass.
 
     Args:
         size: Height and width of the frames.
-        number: The frame at which the pass starts.
     """
 
-    def __init__(self, move: MovePoints, size: tuple[int, ...], number: int) -> None:
+    def __init__(self, move: MovePoints, size: tuple[int, ...]) -> None:
         self._move = move
         self._max_xy = np.array([size[1], size[0]]) - 0.5
-        self._number = number
+        self._number = 0
         self._positions = np.empty((0, 2))
         self._occluded = np.zeros(0, dtype=bool)
 
-    def advance(self, number: int) -> None:
+    def step(self, number: int) -> None:
         if len(self._positions):
             self._positions, consistent = self._move(self._number, number, self._positions)
             inside = ((self._positions >= -0.5) & (self._positions <= self._max_xy)).all(axis=1)
             self._occluded = self._occluded | ~consistent | ~inside
         self._number = number
 
-    def add_points(self, points: np.ndarray) -> None:
+    def join(self, points: np.ndarray) -> None:
         self._positions = np.concatenate([self._positions, points])
         self._occluded = np.concatenate([self._occluded, np.zeros(len(points), dtype=bool)])
 
-    def state(self) -> tuple[np.ndarray, np.ndarray]:
-        return self._positions, self._occluded
+    def keep(self, kept: torch.Tensor) -> None:
+        self._positions = self._positions[kept.numpy()]
+        self._occluded = self._occluded[kept.numpy()]
+
+    def report(self) -> TrackedFrame:
+        return TrackedFrame(self._number, self._positions, (~self._occluded).astype(np.float32), self._occluded)
+
+
+def _track_chained(move: MovePoints, frames: Sequence[np.ndarray], queries: Queries) -> PredictedTracks:
+    """Track the queries by `ChainedMotion`."""
+    backend = partial(ChainedMotion, move, frames[0].shape[:2])
+    starts = PointQueries(queries.points, queries.frames)
+    tracks = Tracks.collect(track_queries(backend, range(len(frames)), starts, backward=queries.both_ways, check=False))
+    return tracks.positions.swapaxes(0, 1), tracks.lost.T
+
+
+def _track_by_network(
+    network: MidwayNetwork, frames: Sequence[np.ndarray], queries: Queries, **options: Any
+) -> PredictedTracks:
+    """Track the queries by `track_points`; those outside the frame are moved to its edge."""
+    points = queries.points.clip(0, np.array(frames[0].shape[1::-1]) - 1)
+    steps = track_points(network, frames, points, query_frames=queries.frames, backward=queries.both_ways, **options)
+    tracks = Tracks.collect(steps)
+    return tracks.positions.swapaxes(0, 1), tracks.lost.T
 
 
 class NetworkTracker:
     """Tracks points on the patch grid with a network's dynamics or features, as `track_points` does.
-
-    Every frame is encoded once. For bidirectional queries, all encoded frames of a video are kept in memory.
 
     Args:
         short_side: Size in pixels to which frames are resized. Default: the original size.
@@ -136,10 +100,9 @@ class NetworkTracker:
         self, network: MidwayNetwork, options: TrackOptions, *, short_side: int | None = None, name: str
     ) -> None:
         self.network = network
-        self.options = options
+        self.options = replace(options, method=options.method or "dynamics")
         self.name = name
-        patch_size = network.config.patch_size
-        self._processor = network.image_processor.with_short_side(short_side, multiple=patch_size)
+        self._short_side = short_side
         self.settings: dict[str, Any] = {
             "kind": "tracks by " + ("features" if options.method == "similarity" else "dynamics"),
             "short_side": short_side,
@@ -149,21 +112,7 @@ class NetworkTracker:
 
     def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> PredictedTracks:
         """Track the queries; see `PointTracker`."""
-
-        def encode(number: int) -> tuple[EncodedFrame, PatchPlaces]:
-            inputs = self._processor([frames[number]])
-            pixels = inputs["pixel_values"].to(self.network.device)
-            coordinates = PatchPlaces.of(inputs.geometry, self.network.config.patch_size)
-            return EncodedFrame(self.network, pixels, self.options.method), coordinates
-
-        get_frame = cache(encode) if queries.both_ways else encode
-
-        def start(number: int) -> PatchPass:
-            first, coordinates = get_frame(number)
-            tracker = Tracker(self.network, first, coordinates, np.empty((0, 2)), self.options)
-            return PatchPass(tracker, lambda number: tracker.step(*get_frame(number)), frames[0].shape)
-
-        return track_queries(start, len(frames), queries)
+        return _track_by_network(self.network, frames, queries, size=self._short_side, **asdict(self.options))
 
 
 class PointTracks:
@@ -193,19 +142,9 @@ class PointTracks:
 
     def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> PredictedTracks:
         """Track the queries; see `PointTracker`."""
-        points = queries.points.clip(0, np.array(frames[0].shape[1::-1]) - 1)
-        steps = track_points(
-            self.network,
-            frames,
-            points,
-            query_frames=queries.frames,
-            backward=queries.both_ways,
-            size=self._short_side,
-            encoder=self._encoder,
-            method="flow",
+        return _track_by_network(
+            self.network, frames, queries, size=self._short_side, encoder=self._encoder, method="flow"
         )
-        tracks = Tracks.collect(steps)
-        return tracks.positions.swapaxes(0, 1), tracks.lost.T
 
 
 class FeatureMatching:
@@ -259,7 +198,7 @@ class FlowTracker:
             nearest = points.round().astype(int).clip(0, np.array(occlusion.shape)[::-1] - 1)
             return points + _sample_flow(flow, points), ~occlusion[nearest[:, 1], nearest[:, 0]]
 
-        return track_queries(lambda number: ChainedPass(move, frames[0].shape[:2], number), len(frames), queries)
+        return _track_chained(move, frames, queries)
 
 
 class _FlowCache:
@@ -390,7 +329,7 @@ class ChainedDIS:
             returned = moved + _sample_flow(backward, moved)
             return moved, np.linalg.norm(returned - points, axis=1) < self.settings["back_within"]
 
-        return track_queries(lambda number: ChainedPass(move, frames[0].shape[:2], number), len(frames), queries)
+        return _track_chained(move, frames, queries)
 
 
 class LucasKanade:
@@ -423,7 +362,7 @@ class LucasKanade:
             # A point that OpenCV loses keeps its last position
             return np.where(forward_ok[:, None], moved, points), forward_ok & backward_ok & consistent
 
-        return track_queries(lambda number: ChainedPass(move, frames[0].shape[:2], number), len(frames), queries)
+        return _track_chained(move, frames, queries)
 
     def _track_pair(self, source: np.ndarray, target: np.ndarray, points: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Return the positions (P, 2) of points in the target frame, and whether OpenCV tracked each, (P,) bool."""

@@ -99,14 +99,18 @@ def refine(logits: Tensor, frames: Tensor, dilations: Sequence[int]) -> Tensor:
 
     # Resizing to twice the size and pooling approximates area interpolation, which cannot be exported.
     colours = F.avg_pool2d(F.interpolate(frames, (2 * size[0], 2 * size[1]), mode="bilinear"), 2)
-    affinities = {dilation: _affinities(colours, dilation) for dilation in sorted(set(dilations))}
+    return smooth_along_edges(probabilities, colours, dilations).clamp(min=LEAST_PROBABILITY).log()
 
+
+def smooth_along_edges(probabilities: Tensor, colours: Tensor, dilations: Sequence[int]) -> Tensor:
+    """Run the rounds of `refine` on probabilities (B, K, h, w), given normalised colours (B, 3, h, w)."""
+    affinities = {dilation: _affinities(colours, dilation) for dilation in sorted(set(dilations))}
     for dilation in dilations:
         total = torch.zeros_like(probabilities)
         for neighbour, affinity in zip(_neighbours(probabilities, dilation), affinities[dilation], strict=True):
             total.addcmul_(neighbour, affinity)
         probabilities = total
-    return probabilities.clamp(min=LEAST_PROBABILITY).log()
+    return probabilities
 
 
 def _affinities(colours: Tensor, dilation: int) -> tuple[Tensor, ...]:

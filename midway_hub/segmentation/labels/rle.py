@@ -1,4 +1,4 @@
-"""Decoding the run-length encoded masks of COCO and of Label Studio's brush."""
+"""The run-length encoded masks of COCO and of Label Studio's brush."""
 
 from collections.abc import Sequence
 
@@ -35,6 +35,20 @@ def coco_runs(counts: str | Sequence[int]) -> list[int]:
             number = 0
             bits = 0
     return runs
+
+
+def encode_coco(mask: np.ndarray) -> str:
+    """Return the run lengths of a mask (H, W) bool in the compressed form that `coco_runs` describes."""
+    changes = np.flatnonzero(np.diff(mask.T.ravel(), prepend=False))
+    runs = np.diff([0, *changes, mask.size]).tolist()
+    characters = []
+    for index, run in enumerate(runs):
+        number = run - runs[index - 2] if index > 2 else run
+        while not -16 <= number < 16:
+            number, digit = divmod(number, 32)
+            characters.append(chr(48 + 32 + digit))
+        characters.append(chr(48 + number % 32))
+    return "".join(characters)
 
 
 def decode_coco(runs: Sequence[int], size: Size) -> np.ndarray:

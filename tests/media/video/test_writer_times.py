@@ -6,8 +6,6 @@ from PIL import Image
 from tiny_networks import make_tiny_net
 from video_clips import HEIGHT, WIDTH, write_clip
 
-from midway_hub.analysis.propagation import network_features
-from midway_hub.analysis.propagation_protocols import DINO, adjusted
 from midway_hub.inference.compat import (
     compare_video,
     write_propagated,
@@ -20,6 +18,8 @@ from midway_hub.media.video import open_video
 from midway_hub.models.flow_peers import make_peer
 from midway_hub.motion_masks import load_segmenter, write_moving
 from midway_hub.retrieval.curation import Judged, cut_out
+from midway_hub.tracking.propagation import network_features
+from midway_hub.tracking.propagation_protocols import DINO, adjusted
 
 TICKS = [0, 1, 2, 15, 60, 75, 90]
 """When frames are shown, in thirtieths of a second."""

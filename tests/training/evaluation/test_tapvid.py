@@ -14,8 +14,9 @@ from PIL import Image
 from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayNetwork
-from midway_hub.analysis.tracking import TrackOptions, track_points
 from midway_hub.inference.flow import FlowEstimate, with_backward
+from midway_hub.tracking.point_options import TrackOptions
+from midway_hub.tracking.points import track_points
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.synthetic import CLEAR, TextureSettings, WorldSettings, render_clip
 from midway_hub.training.data.synthetic.scenes import render_tracks
@@ -364,14 +365,14 @@ def test_mid_video_query_is_tracked_bidirectionally():
 
 
 @pytest.mark.parametrize("both_ways", [False, True])
-def test_each_frame_is_encoded_once(both_ways):
+def test_each_frame_is_encoded_once_per_direction(both_ways):
     net, counted = make_tiny_net(), []
     teacher = net.encoder("teacher")
     tokens = teacher.tokens
     teacher.tokens = lambda images, layers: counted.append(len(images)) or tokens(images, layers)
     tracker = trackers.NetworkTracker(net, TrackOptions(method="similarity"), name="x")
     tracker([noise(seed) for seed in range(5)], queries_at((0, (9, 9)), (3, (40, 20)), both_ways=both_ways))
-    assert sum(counted) == 5
+    assert sum(counted) == 5 + 4 * both_ways
 
 
 def smooth_clip(shift, count=6):

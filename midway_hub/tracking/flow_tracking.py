@@ -11,14 +11,14 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub.analysis.online_tracker import OnlineTracker
-from midway_hub.analysis.point_features import encoder_input, feature_blocks, network_input, pretrained_encoder
-from midway_hub.analysis.tracks import TrackedFrame
 from midway_hub.models.flow_inference import FlowStream
 from midway_hub.models.frames import Encode, EncodedFrame, Frames, Network, Tokens
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.processing.geometry import place
+from midway_hub.tracking.online_tracker import OnlineTracker
+from midway_hub.tracking.point_features import encoder_input, feature_blocks, network_input, pretrained_encoder
+from midway_hub.tracking.tracks import TrackedFrame
 
 FLOW_SCALE = 0.5  # of the size that frames are tracked at; flow only proposes, and alignment gives the precision
 MIN_FLOW_SIDE = 64  # pixels; frames are not reduced below this for flow
@@ -166,6 +166,14 @@ class FlowTracker:
         assert self._tracker is not None
         self._tracker.join(points)
         self._has_points |= len(points) > 0
+
+    def keep(self, kept: Tensor) -> None:
+        """Drop all points but some, (P,) bool."""
+        assert self._tracker is not None
+        self._tracker.keep(kept)
+        if not kept.any():
+            self._has_points = False
+            self._flow.restart()
 
     def report(self) -> TrackedFrame:
         """Return where the points are in the current frame."""

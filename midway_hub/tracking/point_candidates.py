@@ -11,8 +11,8 @@ from typing import Self
 import torch
 from torch import Tensor
 
-from midway_hub.analysis.frame_motion import FrameMotion
-from midway_hub.analysis.patch_matching import (
+from midway_hub.tracking.frame_motion import FrameMotion
+from midway_hub.tracking.patch_matching import (
     CORE_RADIUS,
     NOISE,
     RADIUS,
@@ -24,7 +24,7 @@ from midway_hub.analysis.patch_matching import (
     patches,
     search,
 )
-from midway_hub.analysis.point_features import FeatureMap
+from midway_hub.tracking.point_features import FeatureMap
 
 CANDIDATES = (
     "flow",  # where the flow leads

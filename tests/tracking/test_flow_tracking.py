@@ -11,15 +11,15 @@ from small_heads import ALL_PAIRS
 from tiny_networks import WARPING, make_tiny_net
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.analysis import online_tracker
-from midway_hub.analysis.flow_tracking import StreamingFlow
-from midway_hub.analysis.frame_motion import ExposureChange
-from midway_hub.analysis.patch_matching import RADIUS, align, compare, crop, patches, sample, search
-from midway_hub.analysis.point_features import FeatureMap
-from midway_hub.analysis.tracking import grid_points, track_points
-from midway_hub.analysis.tracks import Tracks
 from midway_hub.models.network import MissingHeadError
 from midway_hub.processing import MidwayImageProcessor
+from midway_hub.tracking import online_tracker
+from midway_hub.tracking.flow_tracking import StreamingFlow
+from midway_hub.tracking.frame_motion import ExposureChange
+from midway_hub.tracking.patch_matching import RADIUS, align, compare, crop, patches, sample, search
+from midway_hub.tracking.point_features import FeatureMap
+from midway_hub.tracking.points import grid_points, track_points
+from midway_hub.tracking.tracks import Tracks
 
 SIZE = (128, 160)
 WIDE = 400

@@ -9,8 +9,8 @@ import torch.nn.functional as F
 from safetensors.torch import load
 from torch import Tensor, nn
 
-from midway_hub.analysis.patch_matching import MIN_LOGIT
-from midway_hub.analysis.point_candidates import CANDIDATE_CUES, CANDIDATES, POINT_CUES
+from midway_hub.tracking.patch_matching import MIN_LOGIT
+from midway_hub.tracking.point_candidates import CANDIDATE_CUES, CANDIDATES, POINT_CUES
 
 WIDTH = 48
 MEMORY_DIM = 64

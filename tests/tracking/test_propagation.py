@@ -14,7 +14,10 @@ from PIL import Image
 from tiny_networks import make_deep_net
 from video_clips import write_clip
 
-from midway_hub.analysis.propagation import (
+from midway_hub.media.clip import VideoClip
+from midway_hub.media.labels import read_label_map
+from midway_hub.media.video import open_video
+from midway_hub.tracking.propagation import (
     keypoint_seeds,
     label_seeds,
     network_features,
@@ -24,7 +27,7 @@ from midway_hub.analysis.propagation import (
     read_keypoints,
     read_labels,
 )
-from midway_hub.analysis.propagation_protocols import (
+from midway_hub.tracking.propagation_protocols import (
     CROPMAE,
     DINO,
     FrameSize,
@@ -34,9 +37,6 @@ from midway_hub.analysis.propagation_protocols import (
     object_palette,
     overlay_objects,
 )
-from midway_hub.media.clip import VideoClip
-from midway_hub.media.labels import read_label_map
-from midway_hub.media.video import open_video
 
 SMALL = replace(DINO, size=FrameSize("exact", (64, 96)))
 EVERYWHERE = replace(DINO, radius=None, context=1, top_k=2)
@@ -586,12 +586,13 @@ def run(*arguments):
     return run_cli("propagate", "-m", "midway_pico", *arguments, "--device", "cpu")
 
 
-def test_the_command_writes_an_overlay_and_a_label_map_per_frame(model, first, clip, tmp_path):
+@pytest.mark.parametrize(("flags", "method"), [([], "object tracker"), (["--protocol", "dino"], "dino, size=short:64")])
+def test_the_command_writes_an_overlay_and_a_label_map_per_frame(model, first, clip, tmp_path, flags, method):
     out = tmp_path / "out"
-    ran = run(clip, "--labels", first, "-o", out, "--size", 64, "--every", 2, "--json")
+    ran = run(clip, "--labels", first, "-o", out, "--size", 64, "--every", 2, "--json", *flags)
     assert ran.exit_code == 0, ran.stderr
     facts = json.loads(ran.stdout)
-    assert (facts["frames"], facts["fps"], facts["protocol"]) == (4, 6.0, "dino, size=short:64")
+    assert (facts["frames"], facts["fps"], facts["protocol"]) == (4, 6.0, method)
     assert set(facts["share_of_last_frame"]) == {"object 1", "object 4"}
     assert sorted(path.name for path in (out / "labels").iterdir()) == [f"{n:05d}.png" for n in (0, 2, 4, 6)]
     with Image.open(out / "labels" / "00000.png") as written:

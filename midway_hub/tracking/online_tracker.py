@@ -7,14 +7,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub.analysis.frame_motion import FrameMotion
-from midway_hub.analysis.point_candidates import Points
-from midway_hub.analysis.point_features import FeatureMap
-from midway_hub.analysis.point_filter import advance
-from midway_hub.analysis.point_network import MEMORY_DIM, bundled_network
-from midway_hub.analysis.tracks import TrackedFrame, checked_inside
 from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.tracking.frame_motion import FrameMotion
+from midway_hub.tracking.point_candidates import Points
+from midway_hub.tracking.point_features import FeatureMap
+from midway_hub.tracking.point_filter import advance
+from midway_hub.tracking.point_network import MEMORY_DIM, bundled_network
+from midway_hub.tracking.tracks import TrackedFrame, checked_inside
 
 CHUNK = 512  # points that are updated at a time; bounds memory
 SURE = 0.9  # confidence from which a point that was found after a cut no longer waits for its shot

@@ -5,11 +5,11 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from midway_hub.analysis.frame_motion import FrameMotion
-from midway_hub.analysis.patch_matching import RADIUS, inside, patches
-from midway_hub.analysis.point_candidates import CANDIDATES, EARLIER, LATEST, Candidates, Points, propose
-from midway_hub.analysis.point_features import FeatureMap
-from midway_hub.analysis.point_network import PointNetwork
+from midway_hub.tracking.frame_motion import FrameMotion
+from midway_hub.tracking.patch_matching import RADIUS, inside, patches
+from midway_hub.tracking.point_candidates import CANDIDATES, EARLIER, LATEST, Candidates, Points, propose
+from midway_hub.tracking.point_features import FeatureMap
+from midway_hub.tracking.point_network import PointNetwork
 
 TEMPLATE_PERIOD = 6  # frames between renewals of the earlier template
 MAX_SCALE = 2.0  # by which a warp enlarges or reduces the templates

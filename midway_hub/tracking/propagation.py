@@ -11,11 +11,11 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub.analysis.propagation_protocols import PropagationProtocol
 from midway_hub.models.heads import IGNORE
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import IMAGENET, Normalisation, load_frame
 from midway_hub.processing.validation import need_finite
+from midway_hub.tracking.propagation_protocols import PropagationProtocol
 
 # Label maps of pixels to soft labels on the patch grid, and back.
 

@@ -6,7 +6,7 @@ from typing import Self
 import torch
 from torch import Tensor
 
-from midway_hub.analysis.patch_matching import NOISE, RADIUS, cell_centres, compare, inside, patches, sample
+from midway_hub.tracking.patch_matching import NOISE, RADIUS, cell_centres, compare, inside, patches, sample
 
 PROBES = 256  # about as many patches per frame test the flow
 MIN_PROBES = 16  # that a change of exposure is estimated from

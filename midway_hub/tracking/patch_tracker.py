@@ -1,120 +1,24 @@
-"""Point tracking: `track_points`, and the patch-level methods (the paper's rule of section 4.4, and feature matching).
-
-The default method, which uses optical flow, is in `flow_tracking`.
-"""
+"""Point tracking from patch to patch: the paper's rule (section 4.4), and feature matching."""
 
 from __future__ import annotations
 
-import copy
-import os
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, fields, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from functools import cached_property
-from itertools import chain, islice
-from typing import Any, Literal, get_args
+from typing import Any
 
 import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub.analysis.flow_tracking import FlowTracker
 from midway_hub.analysis.perturbation import perturbation_heatmaps
-from midway_hub.analysis.tracks import TrackedFrame, checked_inside
-from midway_hub.media.clip import FrameSequence, VideoClip
-from midway_hub.media.files import shown
 from midway_hub.models.flow_inference import Encode
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.processing import load_frame
 from midway_hub.processing.geometry import Geometry, Placement
 from midway_hub.processing.validation import need_finite
-
-Method = Literal["flow", "dynamics", "similarity"]
-WhenLost = Literal["search", "stop", "ignore"]
-
-MAX_POINTS = 250_000  # each takes about 10 kB
-MAX_SIZE = 8192  # pixels of the short side
-NO_FRAMES = "there are no frames to track points in"
-
-
-@dataclass(frozen=True)
-class TrackOptions:
-    """How points are tracked. Only `method` and `when_lost` apply to flow; the rest are for the patch-level methods.
-
-    Attributes:
-        method: `"flow"`: optical flow, see `flow_tracking`. `"dynamics"`, the paper's rule: of the `top` target patches
-            of highest heatmap score, the one whose feature is most similar. `"similarity"`: of all target patches, the
-            one whose feature is most similar. Default: flow if the network has a flow head and no patch-level option
-            is set, otherwise dynamics.
-        when_lost: `"search"`: look for a lost point in the following frames, and resume its track once it is found.
-            `"stop"`: it stays lost. `"ignore"`: always report points as visible.
-        level: Encoder block whose prediction the heatmaps use; default: the finest.
-        top: Number of candidate patches.
-        draws: Random directions per heatmap.
-        seed: Seed of the directions; each pair of frames has its own.
-        refine: Estimate sub-patch motion from the similarities around both ends. Otherwise points move by whole
-            patches, as in the paper.
-        lost_below: Confidence below which a point is lost and stays at its last position.
-        found_above: Confidence at which a lost point counts as found.
-        occluded_beyond: Forward-backward error in patches above which a point is occluded. It replaces `lost_below`,
-            and doubles the time of `"dynamics"`. Default: off.
-        chunk: Directions pushed through the predictor at once; bounds memory. Default: chosen for speed.
-    """
-
-    method: Method | None = None
-    level: int | None = None
-    top: int = 5
-    draws: int = 8
-    seed: int = 0
-    refine: bool = False
-    lost_below: float = 0.3
-    when_lost: WhenLost = "search"
-    found_above: float = 0.6
-    occluded_beyond: float | None = None
-    chunk: int | None = None
-
-    def __post_init__(self) -> None:
-        if self.method not in (None, *get_args(Method)):
-            raise ValueError(f"method must be 'flow', 'dynamics' or 'similarity', got {self.method!r}")
-        if self.when_lost not in get_args(WhenLost):
-            raise ValueError(f"when_lost must be 'search', 'stop' or 'ignore', got {self.when_lost!r}")
-        for name in ("top", "draws"):
-            if getattr(self, name) < 1:
-                raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")
-        for name in ("lost_below", "found_above"):
-            if not 0 <= getattr(self, name) <= 1:
-                raise ValueError(f"{name} must be from 0 to 1, got {getattr(self, name)}")
-        if self.occluded_beyond is not None and not self.occluded_beyond >= 0:
-            raise ValueError(f"occluded_beyond must be at least 0 patches, got {self.occluded_beyond}")
-
-    def for_network(self, net: MidwayNetwork) -> TrackOptions:
-        """Return the options with `method` resolved for a network.
-
-        Raises:
-            MissingHeadError: The method is flow, and the network has no flow head.
-            ValueError: An option does not apply to the method, or the network has no dynamics or no such level.
-        """
-        general = ("method", "when_lost")
-        patch_options = [
-            field.name
-            for field in fields(self)
-            if field.name not in general and getattr(self, field.name) != field.default
-        ]
-        method = self.method or ("flow" if net.has_flow_head and not patch_options else "dynamics")
-
-        if method == "flow":
-            net.require_flow_head()
-            if patch_options:
-                raise ValueError(
-                    f"{patch_options[0]} applies only to the methods 'dynamics' and 'similarity', not to 'flow'"
-                )
-        if method == "dynamics" and not net.config.dynamics:
-            raise ValueError(
-                "this checkpoint has only an encoder and no dynamics; track points with method='similarity'"
-            )
-        if method == "dynamics" and self.level is not None and self.level not in net.config.levels:
-            raise ValueError(f"level {self.level} is not one of the network's levels {tuple(net.config.levels)}")
-        return replace(self, method=method)
+from midway_hub.tracking.point_options import Method, TrackOptions
+from midway_hub.tracking.tracks import TrackedFrame, checked_inside
 
 
 @dataclass(frozen=True)
@@ -184,45 +88,6 @@ class PatchPlaces:
         height, width = self.placement.source
         resized_height, resized_width = self.placement.resized
         return torch.tensor([resized_width / width, resized_height / height], dtype=torch.float64) / self.patch_size
-
-
-def checked_points(points: Sequence[Sequence[float]] | np.ndarray | Tensor) -> np.ndarray:
-    """Return points as an array (P, 2) float64.
-
-    Raises:
-        ValueError: They are not one or more pairs of finite numbers.
-    """
-    try:
-        array = np.array(points.detach().cpu().double().numpy() if isinstance(points, Tensor) else points, np.float64)
-    except (TypeError, ValueError):
-        array = np.empty(0)
-    if array.ndim != 2 or array.shape[1] != 2 or not len(array):
-        raise ValueError(f"points must be one or more (x, y) pairs in pixels of the video, got {shown(points)}")
-    if not np.isfinite(array).all():
-        raise ValueError(f"points must be finite numbers, got {array.tolist()}")
-    return array
-
-
-def grid_points(size: tuple[int, int], across: int) -> np.ndarray:
-    """Spread a regular grid of points over a frame.
-
-    Args:
-        size: Height and width of the frame.
-        across: Points per row; rows have about the same spacing.
-
-    Returns:
-        (P, 2) float64, x and y in pixels, row by row.
-
-    Raises:
-        ValueError: `across` is not between 1 and the frame's width.
-    """
-    height, width = size
-    if not 1 <= across <= width:
-        raise ValueError(f"the grid must have from 1 to {width} points per row (the frame's width), got {across}")
-    down = max(1, round(across * height / width))
-    x = (np.arange(across) + 0.5) * width / across - 0.5
-    y = (np.arange(down) + 0.5) * height / down - 0.5
-    return np.stack(np.meshgrid(x, y), axis=-1).reshape(-1, 2)
 
 
 # Matching patches
@@ -378,6 +243,13 @@ class Tracker:
         self.lost = torch.cat([self.lost, torch.zeros(count, dtype=torch.bool)])
         self.last_seen = torch.cat([self.last_seen, torch.full((count,), self.number)])
 
+    def keep(self, kept: Tensor) -> None:
+        """Keep only the points where the mask `kept` (P,) is True."""
+        self.positions = self.positions[kept]
+        self.confidence = self.confidence[kept]
+        self.lost = self.lost[kept]
+        self.last_seen = self.last_seen[kept]
+
     def report(self) -> TrackedFrame:
         """Return where the points are in the current frame."""
         return TrackedFrame(
@@ -517,172 +389,12 @@ class PatchTracker:
         assert self._tracker is not None
         self._tracker.join(points)
 
+    def keep(self, kept: Tensor) -> None:
+        """Drop all points but some, (P,) bool."""
+        assert self._tracker is not None
+        self._tracker.keep(kept)
+
     def report(self) -> TrackedFrame:
         """Return where the points are."""
         assert self._tracker is not None
         return self._tracker.report()
-
-
-# The entry point for all methods
-
-
-def track_points(
-    net: MidwayNetwork,
-    frames: str | os.PathLike[str] | Iterable[Any],
-    points: Sequence[Sequence[float]] | np.ndarray | Tensor,
-    *,
-    query_frames: int | Sequence[int] | np.ndarray | Tensor = 0,
-    backward: bool = False,
-    size: int | None = 224,
-    encoder: MidwayNetwork | None = None,
-    **options: Any,
-) -> Iterator[TrackedFrame]:
-    """Track points through a video; yields one `TrackedFrame` per frame, in order.
-
-    Tracking is online: frames are read one by one, and memory does not grow with the length of the video.
-
-    With the method `"flow"`, the confidence is the probability that a point is visible and within 2 pixels of its
-    true position, at the size that it is tracked at.
-
-    The patch-level methods move a point with its patch, so they miss motion of less than half a patch per frame; skip
-    frames or pass `refine=True` in that case. Their confidence is s · exp(-e), where s is the cosine similarity of the
-    matched features (teacher, last block), at least 0, and e is the forward-backward error in patches.
-
-    Args:
-        net: The network.
-        frames: The path of a clip (video, folder of frames, multi-page TIFF), or frames of one size in order, each as
-            for `MidwayImageProcessor`; may be endless.
-        points: (P, 2) x and y in pixels.
-        query_frames: The frame, from 0, in which the points are given: one for all, or (P,). Before its frame a point
-            is reported as lost, unless `backward` is set.
-        backward: Also track each point from its frame back to the first. If `frames` is an iterator, the frames up to
-            the last query are kept in memory for that.
-        size: Short side in pixels that points are tracked at; None: the original size.
-        encoder: A pretrained encoder whose features identify the points; default: the network's own, if it has one.
-        **options: As for `TrackOptions`.
-
-    Returns:
-        An iterator over the frames' results; `Tracks.collect` stacks them.
-
-    Raises:
-        ValueError: An option is invalid, a point is outside the frame, a query frame is past the end of the video,
-            there are no frames, or their size changes.
-    """
-    resolved = TrackOptions(**options).for_network(net)
-    if encoder is not None and resolved.method != "flow":
-        raise ValueError(f"a separate encoder applies only to the method 'flow', got {resolved.method!r}")
-    if size is not None and not 1 <= size <= MAX_SIZE:
-        raise ValueError(f"size must be from 1 to {MAX_SIZE} pixels, got {size}")
-    query_points = checked_points(points)
-    if len(query_points) > MAX_POINTS:
-        raise ValueError(
-            f"at most {MAX_POINTS} points can be tracked at once, got {len(query_points)}; use a coarser grid"
-        )
-    queries = _Queries(query_points, checked_query_frames(query_frames, len(query_points)))
-
-    def new_tracker() -> FlowTracker | PatchTracker:
-        if resolved.method == "flow":
-            return FlowTracker(net, size=size, encoder=encoder, when_lost=resolved.when_lost)
-        return PatchTracker(net, resolved, size)
-
-    return _track(new_tracker, frames, queries, backward=backward)
-
-
-def checked_query_frames(frames: int | Sequence[int] | np.ndarray | Tensor, count: int) -> np.ndarray:
-    """Return the query frame of each of `count` points, (P,) int64.
-
-    Raises:
-        ValueError: `frames` is neither one non-negative integer nor one per point.
-    """
-    array = np.asarray(frames.cpu() if isinstance(frames, Tensor) else frames)
-    is_numeric = array.dtype.kind in "iuf" and array.shape in ((), (count,))
-    if not (is_numeric and ((array >= 0) & (array < 2**53) & (array == array.round())).all()):
-        raise ValueError(
-            f"query frames must be a frame number, from 0, or one per point ({count}), got {shown(frames)}"
-        )
-    return np.broadcast_to(array.astype(np.int64), (count,))
-
-
-@dataclass(frozen=True)
-class _Queries:
-    """The points to track, and the frame in which each is given."""
-
-    points: np.ndarray  # (P, 2) float64 in pixels
-    frames: np.ndarray  # (P,) int64
-
-    def check_length(self, length: int) -> None:
-        if not length:
-            raise ValueError(NO_FRAMES)
-        if self.frames.max() >= length:
-            raise ValueError(f"query frame {self.frames.max()} is past the end: the clip has frames 0 to {length - 1}")
-
-
-def _track(
-    new_tracker: Callable[[], FlowTracker | PatchTracker],
-    frames: str | os.PathLike[str] | Iterable[Any],
-    queries: _Queries,
-    *,
-    backward: bool,
-) -> Iterator[TrackedFrame]:
-    """Track backward if requested, then forward, and merge both passes."""
-    if isinstance(frames, str | os.PathLike):
-        with VideoClip.open(os.fspath(frames)) as clip:
-            yield from _track(new_tracker, FrameSequence(clip), queries, backward=backward)
-        return
-
-    # The backward pass needs random access to the frames up to the last query.
-    last_query = int(queries.frames.max())
-    leading_frames: Any = frames
-    if isinstance(frames, Sequence | np.ndarray | Tensor):
-        queries.check_length(len(frames))
-    elif backward and last_query:
-        frames = iter(frames)
-        # Copy the frames, since a camera may reuse its buffer.
-        leading_frames = [copy.deepcopy(frame) for frame in islice(frames, last_query + 1)]
-        queries.check_length(len(leading_frames))
-        frames = chain(leading_frames, frames)
-
-    backward_steps: list[TrackedFrame] = []
-    if backward and last_query:
-        reversed_frames = ((number, leading_frames[number]) for number in range(last_query, -1, -1))
-        backward_steps = list(_track_one_direction(new_tracker(), reversed_frames, queries))
-
-    # Track forward. Before its query frame, a point takes its result from the backward pass.
-    length = 0
-    for step in _track_one_direction(new_tracker(), enumerate(frames), queries):
-        if backward_steps:
-            backward_step = backward_steps.pop()
-            before_query = step.number < queries.frames
-            step.positions[before_query] = backward_step.positions[before_query]
-            step.confidence[before_query] = backward_step.confidence[before_query]
-            step.lost[before_query] = backward_step.lost[before_query]
-        length += 1
-        yield step
-    queries.check_length(length)
-
-
-def _track_one_direction(
-    tracker: FlowTracker | PatchTracker, frames: Iterable[tuple[int, Any]], queries: _Queries
-) -> Iterator[TrackedFrame]:
-    """Track through numbered frames in one direction; each point joins at its frame and is lost until then."""
-    joined = np.empty(0, dtype=np.int64)
-    for index, (number, frame) in enumerate(frames):
-        if index == 0:
-            height, width = load_frame(frame).shape[-2:]
-            checked_inside(queries.points, (height, width))
-
-        positions = queries.points.astype(np.float32)
-        confidence = np.zeros(len(positions), dtype=np.float32)
-        lost = np.ones(len(positions), dtype=bool)
-
-        new = np.flatnonzero(queries.frames == number)
-        joined = np.concatenate([joined, new])
-        if len(joined):
-            tracker.step(frame)
-            if len(new):
-                tracker.join(queries.points[new])
-            current = tracker.report()
-            positions[joined] = current.positions
-            confidence[joined] = current.confidence
-            lost[joined] = current.lost
-        yield TrackedFrame(number, positions, confidence, lost)

@@ -2,7 +2,7 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 
-from midway_hub.analysis.moving_objects import Appearance, MovingObjectModel, barrier_distance, motion_saliency
+from midway_hub.tracking.moving_objects import Appearance, MovingObjectModel, barrier_distance, motion_saliency
 
 
 def box(top, left, side=16, size=(64, 96)):

@@ -7,12 +7,12 @@ from PIL import Image
 from tiny_networks import make_tiny_net
 from video_clips import write_clip
 
-from midway_hub.analysis.queries import mask_points, read_queries
-from midway_hub.analysis.tracking import track_points
-from midway_hub.analysis.tracks import Tracks
 from midway_hub.inference.compat import write_video_tracks
 from midway_hub.media.clip import FrameSequence, Reading, VideoClip
 from midway_hub.media.video import open_video
+from midway_hub.tracking.points import track_points
+from midway_hub.tracking.queries import mask_points, read_queries
+from midway_hub.tracking.tracks import Tracks
 
 OPTIONS = {"method": "similarity", "size": None, "when_lost": "ignore"}
 FRAMES = list(np.random.default_rng(0).integers(0, 256, (5, 32, 48, 3), np.uint8))

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import numpy as np
 
-from midway_hub.analysis.tracking import grid_points
 from midway_hub.media.csv_numbers import Table, read_table
+from midway_hub.tracking.points import grid_points
 
 FRAME_COLUMNS = ("frame", "frames", "t", "frame_index", "frame_idx", "frame_number", "frame_id", "query_frame")
 TIME_COLUMNS = ("time", "seconds", "timestamp", "time_(s)", "time_s")

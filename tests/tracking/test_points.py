@@ -9,13 +9,12 @@ import pytest
 import torch
 from tiny_networks import make_deep_net
 
-from midway_hub.analysis import tracking
-from midway_hub.analysis import tracking as rules
 from midway_hub.analysis.perturbation import perturbation_heatmaps
-from midway_hub.analysis.tracking import grid_points, track_points
-from midway_hub.analysis.tracks import Tracks
 from midway_hub.models.dynamics import DynamicsLevel
 from midway_hub.processing import MidwayImageProcessor
+from midway_hub.tracking import patch_tracker
+from midway_hub.tracking.points import grid_points, track_points
+from midway_hub.tracking.tracks import Tracks
 
 GRID = (3, 4)
 SIZE = (48, 64)
@@ -177,12 +176,12 @@ def test_frames_are_read_lazily():
 def test_memory_does_not_grow_with_length(monkeypatch):
     alive, tensors = weakref.WeakSet(), {}
 
-    class Watched(tracking.EncodedFrame):
+    class Watched(patch_tracker.EncodedFrame):
         def __init__(self, *arguments):
             super().__init__(*arguments)
             alive.add(self)
 
-    monkeypatch.setattr(tracking, "EncodedFrame", Watched)
+    monkeypatch.setattr(patch_tracker, "EncodedFrame", Watched)
     frames = (noise(seed) for seed in range(40))
     for step in track_points(make_deep_net(), frames, [(8, 8), (40, 40)], method="similarity", size=None):
         assert len(alive) <= 2
@@ -215,7 +214,7 @@ def scripted(monkeypatch):
             made.append(None)
 
     scenes, made = [], []
-    monkeypatch.setattr(tracking, "EncodedFrame", Scripted)
+    monkeypatch.setattr(patch_tracker, "EncodedFrame", Scripted)
 
     def track(texts, points, **options):
         made.clear()
@@ -294,9 +293,9 @@ def test_lost_below_is_the_threshold(scripted):
 def test_choose_takes_most_similar_candidate():
     heatmaps = torch.tensor([[0.9, 0.8, 0.1, 0.7]])
     similarity = torch.tensor([[0.2, 0.3, 0.9, 0.4]])
-    chosen = {top: rules.choose(similarity, heatmaps, top=top).item() for top in (1, 2, 3, 4, 99)}
+    chosen = {top: patch_tracker.choose(similarity, heatmaps, top=top).item() for top in (1, 2, 3, 4, 99)}
     assert chosen == {1: 0, 2: 1, 3: 3, 4: 2, 99: 2}
-    assert rules.choose(similarity).item() == 2
+    assert patch_tracker.choose(similarity).item() == 2
 
 
 def test_sub_patch_shift_finds_the_peak():
@@ -305,22 +304,22 @@ def test_sub_patch_shift_finds_the_peak():
         return (1 - 0.1 * (columns - x) ** 2 - 0.2 * (rows - y) ** 2).flatten()[None]
 
     origin, chosen = torch.tensor([2 * 6 + 1]), torch.tensor([2 * 6 + 3])
-    moved = rules.sub_patch_shift(around(1, 2), around(3.3, 1.8), origin, chosen, (5, 6))
+    moved = patch_tracker.sub_patch_shift(around(1, 2), around(3.3, 1.8), origin, chosen, (5, 6))
     torch.testing.assert_close(moved, torch.tensor([[0.3, -0.2]]))
-    askew = rules.sub_patch_shift(around(1.1, 1.9), around(3.1, 1.9), origin, chosen, (5, 6))
+    askew = patch_tracker.sub_patch_shift(around(1.1, 1.9), around(3.1, 1.9), origin, chosen, (5, 6))
     torch.testing.assert_close(askew, torch.zeros(1, 2))
 
 
 def test_no_refinement_at_the_edge():
     scores, inside = torch.rand(1, 30), torch.tensor([14])
     for edge in (0, 5, 24, 29):
-        assert rules.sub_patch_shift(scores, scores, torch.tensor([edge]), inside, (5, 6)).tolist() == [[0, 0]]
-        assert rules.sub_patch_shift(scores, scores, inside, torch.tensor([edge]), (5, 6)).tolist() == [[0, 0]]
+        assert patch_tracker.sub_patch_shift(scores, scores, torch.tensor([edge]), inside, (5, 6)).tolist() == [[0, 0]]
+        assert patch_tracker.sub_patch_shift(scores, scores, inside, torch.tensor([edge]), (5, 6)).tolist() == [[0, 0]]
 
 
 def test_no_refinement_without_a_peak():
     flat = torch.full((1, 30), 0.5)
-    assert rules.sub_patch_shift(flat, flat, torch.tensor([8]), torch.tensor([14]), (5, 6)).tolist() == [[0, 0]]
+    assert patch_tracker.sub_patch_shift(flat, flat, torch.tensor([8]), torch.tensor([14]), (5, 6)).tolist() == [[0, 0]]
 
 
 @pytest.mark.parametrize("speed", [0.3, 0.45])
@@ -337,7 +336,7 @@ def test_refine_follows_sub_patch_motion(monkeypatch, speed):
             self.features = torch.cat([phase.cos(), phase.sin()], dim=1) / 8
             made.append(None)
 
-    monkeypatch.setattr(tracking, "EncodedFrame", Passing)
+    monkeypatch.setattr(patch_tracker, "EncodedFrame", Passing)
     start, errors = [(40, 40), (24, 56)], {}
     for refine in (False, True):
         made.clear()

@@ -7,11 +7,11 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub.analysis.patch_matching import MIN_LOGIT, NOISE, cell_centres, sample
 from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.layers.flow import sample as sample_grid
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import IMAGENET
+from midway_hub.tracking.patch_matching import MIN_LOGIT, NOISE, cell_centres, sample
 
 MIN_WIDTH = 384  # that of ViT-S; the narrower bundled encoders do not identify points in real footage
 MAX_ROWS = 16  # patches along the short side of the encoder's input

@@ -2,8 +2,8 @@
 
 import torch
 
-from midway_hub.analysis.point_candidates import CANDIDATE_CUES, CANDIDATES, POINT_CUES
-from midway_hub.analysis.point_network import MEMORY_DIM, UnfusedGRUCell, bundled_network
+from midway_hub.tracking.point_candidates import CANDIDATE_CUES, CANDIDATES, POINT_CUES
+from midway_hub.tracking.point_network import MEMORY_DIM, UnfusedGRUCell, bundled_network
 
 
 def test_unfused_cell_matches_torch():

@@ -1,0 +1,83 @@
+"""Objects in the formats of other tools: CSV, MOTChallenge's text files, and COCO's JSON."""
+
+import json
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from midway_hub.media.clip import Frame
+from midway_hub.media.files import need_folder, write_text
+from midway_hub.media.tables import write_csv
+from midway_hub.segmentation.labels.rle import encode_coco
+from midway_hub.tracking.regions import box_extent, box_of
+
+OBJECT_SUFFIXES = (".csv", ".txt", ".json")
+CSV_COLUMNS = ("frame", "seconds", "id", "name", "visible", "x0", "y0", "x1", "y1", "area")
+
+
+class ObjectFile:
+    """Gathers objects frame by frame, and writes them in the format that the extension selects.
+
+    Raises:
+        FileNotFoundError: The file's folder does not exist.
+        ValueError: The extension is unsupported.
+    """
+
+    def __init__(self, path: str | Path) -> None:
+        self._path = Path(path)
+        self._suffix = self._path.suffix.lower()
+        if self._suffix not in OBJECT_SUFFIXES:
+            raise ValueError(f"unsupported extension of {path}; use .csv, .txt (MOT) or .json (COCO)")
+        need_folder(self._path)
+        self._records: list[Any] = []
+        self._images: list[dict[str, Any]] = []
+        self._names: dict[int, str] = {}
+
+    def add(self, frame: Frame, labels: np.ndarray, ids: Sequence[int], names: Mapping[int, str]) -> None:
+        """Add the objects of a label map (H, W)."""
+        origin = frame.origin
+        name = origin.file.name if frame.stem and origin.file else f"{frame.name()}.jpg"
+        height, width = labels.shape
+        self._images.append({"id": origin.frame + 1, "file_name": name, "height": height, "width": width})
+
+        for object_id in ids:
+            self._names[object_id] = names[object_id]
+            mask = labels == object_id
+            area = int(mask.sum())
+            box = box_of(mask)
+            if self._suffix == ".csv":
+                corners = [""] * 4 if box is None else map(int, box)
+                row = [origin.frame, origin.time, object_id, names[object_id], int(area > 0), *corners, area]
+                self._records.append(row)
+            elif box is not None and self._suffix == ".txt":  # frames and pixels count from 1
+                values = [origin.frame + 1, object_id, *(box[:2] + 1), *box_extent(box), 1, -1, -1, -1]
+                self._records.append(",".join(str(int(value)) for value in values) + "\n")
+            elif box is not None:
+                annotation = {
+                    "id": len(self._records) + 1,
+                    "image_id": origin.frame + 1,
+                    "category_id": object_id,
+                    "track_id": object_id,
+                    "segmentation": {"size": [height, width], "counts": encode_coco(mask)},
+                    "bbox": [int(value) for value in (*box[:2], *box_extent(box))],
+                    "area": area,
+                    "iscrowd": 0,
+                }
+                self._records.append(annotation)
+
+    def write(self) -> None:
+        """Write the file atomically."""
+        if self._suffix == ".csv":
+            write_csv(self._path, CSV_COLUMNS, self._records)
+        elif self._suffix == ".txt":
+            write_text(self._path, "".join(self._records))
+        else:
+            document = {
+                "info": {"description": "Model-labelled by midway_hub"},
+                "images": self._images,
+                "categories": [{"id": key, "name": name} for key, name in self._names.items()],
+                "annotations": self._records,
+            }
+            write_text(self._path, json.dumps(document))

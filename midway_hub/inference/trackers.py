@@ -1,0 +1,209 @@
+"""The trackers that a program drives frame by frame. Their algorithms are in `midway_hub.tracking`."""
+
+from dataclasses import asdict
+from typing import Any
+
+import numpy as np
+import torch
+
+from midway_hub.inference.inputs import read_frame
+from midway_hub.inference.loading import Device, Dtype, Model, get_model
+from midway_hub.inference.results import SegmentationResult, TrackResult
+from midway_hub.inference.sizes import Size, check_size, short_side
+from midway_hub.media.clip import size_of
+from midway_hub.models.heads import IGNORE
+from midway_hub.registry import FLOW_MODEL
+from midway_hub.segmentation.labels.prompts import MAX_OBJECTS
+from midway_hub.tracking.object_prompts import Prompt, PromptSegmenter, load_sam
+from midway_hub.tracking.object_scene import Scene
+from midway_hub.tracking.object_track import ObjectTrack, resolve_overlaps, without_others
+from midway_hub.tracking.point_options import Method, TrackOptions, WhenLost
+from midway_hub.tracking.points import BasePointTracker, make_backend
+from midway_hub.tracking.regions import as_image
+from midway_hub.visualization.labels import Objects
+
+
+class PointTracker(BasePointTracker):
+    """Tracks points through frames that arrive one by one, at constant memory. The arguments are those of `track`.
+
+    Examples:
+        >>> tracker = mh.PointTracker()
+        >>> nose = tracker.add((120, 80))
+        >>> for frame in camera:
+        ...     print(tracker.step(frame).tracks)
+    """
+
+    def __init__(
+        self,
+        model: Model = None,
+        *,
+        size: Size = None,
+        method: Method | None = None,
+        when_lost: WhenLost = TrackOptions.when_lost,
+        device: Device = None,
+        dtype: Dtype = None,
+        offline: bool = False,
+        bgr: bool = False,
+    ) -> None:
+        net, self._model = get_model(model, device, dtype=dtype, offline=offline, task="flow", fallback=FLOW_MODEL)
+        self._options = TrackOptions(method=method, when_lost=when_lost).for_network(net)
+        super().__init__(make_backend(net, self._options, short_side(size)))
+        self._bgr = bgr
+        self._number = 0
+
+    def step(self, frame: Any) -> TrackResult:
+        """Advance to the next frame: any image that `midway_hub.flow` takes.
+
+        Returns:
+            The result of this frame, with the points in the order of `ids`.
+
+        Raises:
+            ValueError: The frame's size has changed, or a new point is outside it. The tracker stays as it was.
+        """
+        loaded = read_frame(frame, self._number, bgr=self._bgr)
+        size = size_of(loaded.pixels)
+        check_size(self._number, size, self._frame_size or size)
+        self._set_frame_size(size)
+        tracked = self.advance(loaded.pixels)
+        self._number += 1
+        return TrackResult(
+            tracks=tracked.positions,
+            visible=~tracked.lost,
+            confidence=tracked.confidence,
+            model=self._model,
+            _about={"height": size[0], "width": size[1], "options": asdict(self._options)},
+            _source=loaded,
+            _has_time_axis=False,
+        )
+
+
+class ObjectTracker:
+    """Follows objects through frames that arrive one by one, at constant memory.
+
+    The arguments are those of `propagate`. The time per frame grows with the number of objects.
+
+    Examples:
+        >>> tracker = mh.ObjectTracker()
+        >>> dog = tracker.add(box=(40, 30, 180, 160))
+        >>> for frame in camera:
+        ...     print(tracker.step(frame).mask(dog).sum())
+    """
+
+    def __init__(
+        self,
+        model: Model = None,
+        *,
+        size: Size = None,
+        device: Device = None,
+        dtype: Dtype = None,
+        offline: bool = False,
+        bgr: bool = False,
+    ) -> None:
+        short_side(size)
+        self._net, self._model = get_model(model, device, dtype=dtype, offline=offline)
+        self._flow_net, _ = get_model(FLOW_MODEL, self._net.device)
+        self._size = size
+        self._offline = offline
+        self._bgr = bgr
+        self._tracks: dict[int, ObjectTrack] = {}
+        self._pending: dict[int, Prompt] = {}
+        self._last_id = 0
+        self._number = 0
+        self._frame_size: tuple[int, int] | None = None
+
+    @property
+    def ids(self) -> list[int]:
+        """The ids of all objects, in ascending order."""
+        return sorted({*self._tracks, *self._pending})
+
+    def add(
+        self, *, box: Any = None, points: Any = None, exclude: Any = None, mask: Any = None, id: int | None = None
+    ) -> int:
+        """Add or correct one object, as it appears in the frame of the next `step`.
+
+        Args:
+            box: x0, y0, x1, y1 in pixels.
+            points: x and y of a click on the object, or (K, 2) of several.
+            exclude: The same for clicks on what does not belong to it.
+            mask: Instead of these, any mask that `propagate` takes; all that it marks is one object.
+            id: From 1 to 254; that of an existing object corrects it. Default: the next free one.
+
+        Returns:
+            The id, which is the object's value in the results' `labels`.
+
+        Raises:
+            OSError: SAM 2.1, which turns boxes and clicks into masks, could not be loaded.
+            ValueError: The prompt is malformed or outside the frames, or there are 254 objects already.
+        """
+        prompt = Prompt(box=box, points=points, exclude=exclude, mask=mask, id=id)
+        if self._frame_size is not None:
+            prompt.check_inside(self._frame_size)
+        if mask is None:
+            load_sam(self._net.device, self._offline)
+        object_id = self._next_id() if id is None else int(id)
+        self._pending[object_id] = prompt
+        return object_id
+
+    def remove(self, id: int) -> None:
+        """Stop following an object.
+
+        Args:
+            id: As `add` returned it.
+
+        Raises:
+            ValueError: There is no such object.
+        """
+        if id not in self.ids:
+            raise ValueError(f"there is no object {id!r}; the ids are {self.ids}")
+        self._tracks.pop(id, None)
+        self._pending.pop(id, None)
+
+    def step(self, frame: Any) -> SegmentationResult:
+        """Advance to the next frame: any image that `midway_hub.flow` takes.
+
+        Returns:
+            The result of this frame. A hidden object has no pixels in it.
+
+        Raises:
+            ValueError: The frame's size has changed, or a new prompt does not fit it. The tracker stays as it was.
+        """
+        loaded = read_frame(frame, self._number, bgr=self._bgr)
+        size = size_of(loaded.pixels)
+        check_size(self._number, size, self._frame_size or size)
+        side = None if self._size is None else short_side(self._size) or min(size)
+        with torch.autocast(self._net.device.type, enabled=False), torch.autocast("cpu", enabled=False):
+            labels = self._label(Scene(as_image(loaded.pixels), self._net, self._flow_net, side))
+        self._frame_size = size
+        self._number += 1
+        objects = Objects.of(self.ids)
+        return SegmentationResult(labels=labels, model=self._model, _head=objects, _source=loaded, _has_time_axis=False)
+
+    @torch.inference_mode()
+    def _label(self, scene: Scene) -> np.ndarray:
+        """Return the label map of a frame, and learn from it."""
+        segment = PromptSegmenter(scene.frame, self._net.device, offline=self._offline)
+        prompted = {object_id: segment(prompt) for object_id, prompt in self._pending.items()}
+        detections = {key: track.detect(scene) for key, track in self._tracks.items() if key not in prompted}
+
+        # A pixel belongs to one object. Prompts come first, and small ones before those that may contain them.
+        labels = resolve_overlaps({key: each for key, each in detections.items() if each is not None}, scene.size)
+        for object_id in sorted(prompted, key=lambda key: -prompted[key].sum()):
+            labels[prompted[object_id]] = object_id
+
+        for object_id, detection in detections.items():
+            self._tracks[object_id].update(scene, detection and without_others(detection, labels, object_id))
+        for object_id, prompt in self._pending.items():
+            mask = labels == object_id if object_id in labels else prompted[object_id]
+            unknown = None if prompt.mask is None else prompt.mask.labels == IGNORE
+            track = self._tracks.setdefault(object_id, ObjectTrack())
+            track.prompt(scene, mask, unknown, is_one_thing=prompt.mask is None)
+        self._pending.clear()
+        return labels
+
+    def _next_id(self) -> int:
+        """Return a free id. That of a removed object is reused as late as possible."""
+        free = set(range(1, MAX_OBJECTS + 1)) - set(self.ids)
+        if not free:
+            raise ValueError(f"a tracker follows at most {MAX_OBJECTS} objects; remove one first")
+        self._last_id = min(free, key=lambda object_id: (object_id <= self._last_id, object_id))
+        return self._last_id

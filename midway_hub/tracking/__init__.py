@@ -1,0 +1,1 @@
+"""Following points and objects through a video."""
