@@ -429,10 +429,11 @@ def segment_motion(
 ) -> SegmentationResult | Iterator[SegmentationResult]:
     """Segment the moving objects in a video, without labels. Further arguments are those of `flow`.
 
-    It first learns from the flow of up to 24 frames what the moving objects look like, also with `stream=True`.
+    With a fixed camera, it subtracts the background. Otherwise it learns from optical flow what the moving objects look
+    like. It reads up to 300 frames ahead, also with `stream=True`; 100 of an iterator.
 
     Args:
-        source: A clip; an iterator is read to its end.
+        source: A clip; a segmenter reads an iterator to its end.
         model: A checkpoint, an encoder or a loaded `MidwayNetwork`; default: as for `segment`. Or a motion segmenter,
             such as `"motion_segmenter_pico"`, which is adapted to the video as in Guess What Moves.
         size: Short side of the network's input in pixels, or `"original"`; default: 238, and 128 for a segmenter.
@@ -446,14 +447,15 @@ def segment_motion(
         A result whose `labels` (T, H, W) are 1 for the class `moving`, and 0 for the background.
 
     Raises:
-        NothingMovesError: The video has one frame, or nothing moves in it. It is a ValueError; and as `flow`.
+        NothingMovesError: The video has one frame, or a few identical ones. It is a ValueError; and as `flow`.
 
     Examples:
         >>> mh.segment_motion("clip.mp4").mask("moving").shape
         (250, 272, 640)
     """
     options = moving.MovingOptions(steps, lr, seed, size)
-    clip = open_clip(source, Reading(every, start, end, reader, stretch, bgr, skip_broken))
+    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
+    clip = open_clip(source, reading, stream=stream and not moving.uses_segmenter(model, options))
     estimator, _ = get_estimator(flow, device, offline=offline)
     net, name = moving.get_motion_model(model, options, device, offline=offline)
     with reporter(progress) as report:

@@ -1,22 +1,27 @@
-"""Masks of the moving objects in a clip: by regression from a network's features, or by a trained segmenter."""
+"""Masks of the moving objects in a clip: section by section, or by a trained segmenter."""
 
+import math
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice, pairwise
 from pathlib import Path
 
 import numpy as np
 import torch
+import torch.nn.functional as F
 from PIL import Image
+from torch import Tensor
 
 from midway_hub import motion_masks
 from midway_hub._progress import Progress, no_progress
 from midway_hub.inference.flow import estimate_flow
 from midway_hub.inference.loading import Device, Estimator, Model, get_model
 from midway_hub.inference.results import SegmentationResult
-from midway_hub.inference.sizes import Size, of_one_clip, short_side
+from midway_hub.inference.sizes import Size, check_size, of_one_clip, short_side
 from midway_hub.inference.writers import OVERLAY, Facts, joined_notes, numbered_files, write_label_video
 from midway_hub.media.clip import Clip, Frame, size_of
 from midway_hub.media.files import no_empty_folder
@@ -25,13 +30,16 @@ from midway_hub.models.cache import warn_caller
 from midway_hub.models.devices import choose_device
 from midway_hub.models.motion_segmenter import MotionSegmenter, is_segmenter
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.tracking.moving_objects import Appearance, MovingObjectModel, motion_saliency
+from midway_hub.tracking.moving_section import FLOW_SIDE, MovingSection
+from midway_hub.tracking.regions import as_image
 from midway_hub.visualization.labels import MOVING, LabelLook
 
 ENCODER_SIDE = 238  # default short side in pixels of a network's input
-FLOW_SIDE = 240  # short side in pixels at which the flow for the regression is estimated
-SEGMENTER_FLOW_SIDE = 160  # the same for a segmenter, whose masks are coarser
-NEIGHBOURS = (-1, 1)  # frames to which the flow for the regression leads
+SEGMENTER_FLOW_SIDE = 160  # short side in pixels at which the flow for a segmenter is estimated
+MAX_SECTION = 300  # frames
+STREAM_SECTION = 100  # the same for an iterator, whose results are late by so many
+MIN_SECTION = 24
+SECTION_PIXELS = 10**8  # that the frames of a longer section may have together
 ADAPTATION_LR = 2e-3  # suits the bundled motion segmenter
 MOVING_MASKS = "masks"
 EXPLAINED_PLOT = "explained.png"
@@ -47,6 +55,13 @@ class MovingOptions:
     size: Size = None
 
 
+def uses_segmenter(model: Model, options: MovingOptions) -> bool:
+    """Return whether `model` is a motion segmenter, or the options ask to train one."""
+    if options.steps is not None or options.lr is not None:
+        return True
+    return isinstance(model, str | os.PathLike) and is_segmenter(motion_masks.segmenter_folder(os.fspath(model)))
+
+
 def get_motion_model(
     model: Model,
     options: MovingOptions,
@@ -60,33 +75,29 @@ def get_motion_model(
     Raises:
         ValueError: They ask to train a loaded network.
     """
-    trains = options.steps is not None or options.lr is not None
-    if trains and isinstance(model, MidwayNetwork):
-        raise ValueError("steps and lr train a segmenter on a checkpoint; pass its name or path, not a loaded network")
-    name = os.fspath(model) if isinstance(model, str | os.PathLike) else None
-    if not trains and (name is None or not is_segmenter(motion_masks.segmenter_folder(name))):
+    if not uses_segmenter(model, options):
         return get_model(model, device, offline=offline, warn=warn)
-    name = name or motion_masks.BUNDLED
+    if isinstance(model, MidwayNetwork):
+        raise ValueError("steps and lr train a segmenter on a checkpoint; pass its name or path, not a loaded network")
+    name = os.fspath(model or motion_masks.BUNDLED)
     return motion_masks.load_segmenter(name).to(choose_device(device)), name
 
 
 class MotionSegmentation(ABC):
     """A model of what moves in one clip."""
 
-    _clip: Clip
+    @abstractmethod
+    def masks(self) -> Iterator[tuple[Frame, np.ndarray]]:
+        """Yield every frame with its moving pixels (H, W) bool; call it once."""
 
     @abstractmethod
-    def mask(self, position: int, frame: Frame) -> np.ndarray:
-        """Return the moving pixels (H, W) bool of the frame at a position."""
-
-    @abstractmethod
-    def explained(self) -> dict[str, np.ndarray]:
-        """Return `explained_shares` of the `chosen_frames`."""
+    def explained(self) -> tuple[list[int], dict[str, np.ndarray]]:
+        """After `masks`, return the numbers of some frames and their `explained_shares`."""
 
     def predict(self, model: str = "") -> Iterator[SegmentationResult]:
         """Yield the moving pixels of every frame; `model` is the name that the results get."""
-        for position, frame in enumerate(self._clip):
-            labels = self.mask(position, frame).astype(np.uint8)
+        for frame, mask in self.masks():
+            labels = mask.astype(np.uint8)
             yield SegmentationResult(labels=labels, model=model, _head=MOVING, _source=frame, _has_time_axis=False)
 
 
@@ -97,25 +108,25 @@ def fit_segmentation(
     options: MovingOptions,
     progress: Progress = no_progress,
 ) -> MotionSegmentation:
-    """Learn what moves in a clip from the flow of up to 24 of its frames.
+    """Start segmenting what moves in a clip.
 
     Args:
         net: A network or a segmenter, which is not changed.
         estimator: Estimates the flow.
-        clip: Frames that can be read several times.
+        clip: The frames; for a segmenter, not an iterator.
         options: The input size, and how a segmenter is adapted.
         progress: Called for the steps `flow` and `learning`; with a segmenter also for `masks`.
 
     Raises:
-        NothingMovesError: The clip has one frame, nothing moves in it, or no flow is known.
+        NothingMovesError: The clip has one frame, or is short and all its frames are the same.
     """
     if isinstance(net, MotionSegmenter):
         return AdaptedSegmentation(net, estimator, clip, options, progress)
-    return RegressedSegmentation(net, estimator, clip, options, progress)
+    return SectionSegmentation(net, estimator, clip, options, progress)
 
 
-class RegressedSegmentation(MotionSegmentation):
-    """A `MovingObjectModel` of a clip, at constant memory; see `fit_segmentation`."""
+class SectionSegmentation(MotionSegmentation):
+    """A clip as one `MovingSection` after the other, at constant memory; see `fit_segmentation`."""
 
     def __init__(
         self,
@@ -125,41 +136,73 @@ class RegressedSegmentation(MotionSegmentation):
         options: MovingOptions,
         progress: Progress = no_progress,
     ) -> None:
-        self._net = net
+        self._estimator = estimator
         self._clip = clip
-        count = len(clip.numbers)
-        motion_masks.check_length(count)
-        side = short_side(options.size, default=ENCODER_SIDE) or min(clip.size)
-        self._size = motion_masks.seen_size(clip.size, side, net.config.patch_size)
-        chosen = motion_masks.chosen_frames(count)
+        self._size = clip.size
+        side = short_side(options.size, default=ENCODER_SIDE) or min(self._size)
+        self._reduced_size = motion_masks.seen_size(self._size, min(max(side, FLOW_SIDE), *self._size), 1)
+        input_size = motion_masks.seen_size(self._size, side, net.config.patch_size)
+        self._new_section = partial(
+            MovingSection, net=net, input_size=input_size, estimate_flow=self._flow, progress=progress
+        )
+        self._explained: dict[int, dict[str, np.ndarray]] = {}
 
-        # Estimate the flow from a few frames to their neighbours
-        flow = _SampledFlow(estimator, clip, clip.size, min(FLOW_SIDE, *clip.size), NEIGHBOURS)
-        self._flows = []
-        for position in chosen:
-            targets = [position + gap for gap in NEIGHBOURS if 0 <= position + gap < count]
-            self._flows.append(torch.from_numpy(np.stack([flow(position, target) for target in targets])))
-            progress("flow", len(self._flows), len(chosen))
-        motion_masks.check_motion(torch.cat(self._flows))
+        self._sections = self._read_sections()
+        self._current = next(self._sections, None)  # now, so that a clip without motion is refused at once
 
-        # Fit the model to them
-        self._appearances: dict[int, Appearance] = {}
-        for position in chosen:
-            self._appearances[position] = self._encode(clip.frame(position))
-            progress("learning", len(self._appearances), len(chosen))
-        self._model = MovingObjectModel.fit([*self._appearances.values()], [*map(motion_saliency, self._flows)])
+    def masks(self) -> Iterator[tuple[Frame, np.ndarray]]:
+        while self._current is not None:
+            frames, section, context = self._current
+            for frame, (position, soft) in zip(frames, islice(enumerate(section.masks()), context, None), strict=True):
+                if position in section.cues and self._clip.count is not None:
+                    flows = section.cues[position].flows
+                    moving = F.interpolate(soft, flows.shape[2:], mode="bilinear")[0] > 0.5
+                    sides = torch.cat([moving, ~moving]).float()
+                    self._explained[frame.origin.frame] = motion_masks.shares_explained_by([(flows, sides)])
+                yield frame, (F.interpolate(soft, self._size, mode="bilinear")[0, 0] > 0.5).numpy()
+            del frames, section, self._current  # before the next one is read
+            self._current = next(self._sections, None)
 
-    def mask(self, position: int, frame: Frame) -> np.ndarray:
-        return self._model.mask(self._appearances.get(position) or self._encode(frame), self._clip.size).numpy()
+    def explained(self) -> tuple[list[int], dict[str, np.ndarray]]:
+        by_frame = self._explained or {self._clip.numbers[0]: {"masks": np.ones(1), "one motion": np.ones(1)}}
+        shares = [*by_frame.values()]
+        return [*by_frame], {name: np.concatenate([each[name] for each in shares]) for name in shares[0]}
 
-    def explained(self) -> dict[str, np.ndarray]:
-        size = (self._flows[0].shape[2], self._flows[0].shape[3])
-        moving = (self._model.mask(frame, size) for frame in self._appearances.values())
-        masks = (torch.stack([mask, ~mask]).float() for mask in moving)
-        return motion_masks.shares_explained_by(zip(self._flows, masks, strict=True))
+    def _read_sections(self) -> Iterator[tuple[Iterable[Frame], MovingSection, int]]:
+        """Yield some frames, their section, and the number of earlier frames with which that begins."""
+        count = self._clip.count
+        kept_pixels = math.prod(self._size if count is None else self._reduced_size)
+        length = max(MIN_SECTION, min(STREAM_SECTION if count is None else MAX_SECTION, SECTION_PIXELS // kept_pixels))
 
-    def _encode(self, frame: Frame) -> Appearance:
-        return Appearance.of(self._net, motion_masks.seen_frames(self._net, [frame.array], self._size))
+        # A clip is read twice, in sections of one length
+        if count is not None:
+            motion_masks.check_length(count)
+            for start, end in pairwise(np.linspace(0, count, math.ceil(count / length) + 1, dtype=int).tolist()):
+                part = self._clip.part(slice(start, end))
+                images = [*map(self._reduce, part)]
+                if len(images) == count and all(torch.equal(images[0], image) for image in images):
+                    raise motion_masks.NothingMovesError(f"nothing moves in the video: its {count} frames are the same")
+                yield part, self._new_section(images), 0
+                del images
+            return
+
+        # An iterator's frames wait for their masks. Its last section is filled up with earlier frames.
+        stream = iter(self._clip)
+        recent: deque[Tensor] = deque(maxlen=length)
+        while frames := list(islice(stream, length)):
+            recent.extend(map(self._reduce, frames))
+            motion_masks.check_length(len(recent))
+            yield frames, self._new_section([*recent]), len(recent) - len(frames)
+            del frames
+
+    def _reduce(self, frame: Frame) -> Tensor:
+        image = as_image(frame.pixels)
+        check_size(frame.origin.frame, image.shape[1:], self._size)
+        return F.interpolate(image[None], self._reduced_size, mode="bilinear", antialias=True)[0]
+
+    def _flow(self, source: Tensor, target: Tensor) -> Tensor:
+        (estimate,) = estimate_flow(self._estimator, [source, target])
+        return torch.from_numpy(estimate.flow).movedim(-1, 0)
 
 
 class AdaptedSegmentation(MotionSegmentation):
@@ -191,11 +234,13 @@ class AdaptedSegmentation(MotionSegmentation):
             progress("masks", len(self._masks), len(clip.numbers))
         self._moving = motion_masks.moving_sides(self._masks, motion_masks.sides_of(self._net, self._moves))
 
-    def mask(self, position: int, frame: Frame) -> np.ndarray:
-        return self._masks[position].moving(self._moving[position], size_of(frame.pixels))
+    def masks(self) -> Iterator[tuple[Frame, np.ndarray]]:
+        for frame, masks, moving in zip(self._clip, self._masks, self._moving, strict=True):
+            yield frame, masks.moving(moving, size_of(frame.pixels))
 
-    def explained(self) -> dict[str, np.ndarray]:
-        return motion_masks.explained_shares(self._net, self._moves)
+    def explained(self) -> tuple[list[int], dict[str, np.ndarray]]:
+        numbers = [self._clip.numbers[position] for position in motion_masks.chosen_frames(len(self._masks))]
+        return numbers, motion_masks.explained_shares(self._net, self._moves)
 
 
 def write_moving_objects(
@@ -230,8 +275,7 @@ def write_moving_objects(
             names=names,
             progress=progress,
         )
-    explained = segmentation.explained()
-    numbers = [clip.numbers[position] for position in motion_masks.chosen_frames(len(shares))]
+    numbers, explained = segmentation.explained()
     save_picture(motion_masks.plot_explained(numbers, explained), folder / EXPLAINED_PLOT)
     return {
         "overlay": str(folder / OVERLAY),

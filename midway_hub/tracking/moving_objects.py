@@ -1,9 +1,10 @@
 """Moving objects from frozen features: flow says roughly what moves in a few frames, and features say where exactly.
 
 Flow alone misses the parts of an object that rest, and spills over its outline. So it only supplies the targets of two
-linear models, which are fitted to one video: a regression from patch features, and a weight per semantic class.
+linear models, which are fitted to a few seconds: a regression from patch features, and a weight per semantic class.
 """
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Self
@@ -11,32 +12,76 @@ from typing import Self
 import numpy as np
 import torch
 import torch.nn.functional as F
+from scipy import ndimage
 from torch import Tensor
 
-from midway_hub.models.layers.flow import resized
+from midway_hub.models.heads.guided import smooth_along_edges
+from midway_hub.models.layers.flow import places, resized, warp
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.tracking.background import match_exposure, reweighted_fit
 
-CELL = 4  # pixels per cell of saliency and scores
+CELL = 4  # pixels per cell of saliency
 BARRIER_ROUNDS = 2  # of four raster scans each
-FULL_SALIENCY = 0.995  # quantile of a frame's barrier distances that counts as fully salient
-FLOW_NOISE = 0.5  # pixels; added to that quantile, so that a frame in which nothing moves has little saliency
-RIDGE = 1e-3  # per patch; features have unit length
+FLOW_NOISE = 0.3  # pixels
+PARALLAX = 2.0  # times the frame's median deviation from the camera's motion are added to that
+FULL_SALIENCY = 2.5  # times that noise, from which motion is fully salient, however fast other things are
+CAMERA_STEPS = 6  # of the robust fit of the camera's motion
+MIN_ERROR_RATIO = 1.5  # of the photometric errors along the camera's motion and along flow that they confirm
+MIN_ERROR_GAIN = 0.005  # added to that, of 1
+MIN_CONFIRMED_CELLS = 4  # of a moving region
+MIN_CONFIRMED_SHARE = 0.1
+TARGET_CELLS = 4  # per side of a patch, at which saliency is regressed
+RIDGE = 2e-3  # per patch; features have unit length
 CLASS_PRIOR = 2e-3  # share of the pixels that every class is assumed to cover without moving
+MIN_SALIENCY = 0.15  # mean over the masks of the fitted frames; with less, they show something that does not move
+DILATIONS = (4, 2, 1)  # see `smooth_along_edges`
 OTSU_BINS = 256
 
 
-def motion_saliency(flows: Tensor) -> Tensor:
-    """Rate how differently each part of a frame moves from its surroundings.
+@dataclass(frozen=True)
+class MotionCues:
+    """What moves in a frame according to its flow, on cells of `CELL` pixels."""
 
-    Args:
-        flows: (P, 2, H, W) in pixels, from one frame to its neighbours; NaN counts as no motion.
+    flows: Tensor  # (P, 2, h, w) in pixels
+    confirmed: Tensor  # (h, w) bool, where the flow explains the pixels much better than the camera's motion does
+    saliency: Tensor  # (h, w) from 0 to 1, how clearly a cell moves against its surroundings
 
-    Returns:
-        (H / CELL, W / CELL) from 0 to 1. It is the least over the flows, since each is wrong where it is occluded.
-    """
-    cells = F.avg_pool2d(flows.nan_to_num(0, 0, 0), CELL, ceil_mode=True)
-    distance = torch.from_numpy(barrier_distance(cells.numpy(force=True))).amin(0)
-    return (distance / (distance.quantile(FULL_SALIENCY) + FLOW_NOISE)).clamp(max=1)
+    @classmethod
+    def of(cls, frame: Tensor, neighbours: Tensor, flows: Tensor) -> Self:
+        """Rate the flows (P, 2, H, W) from a frame (3, H, W) to others (P, 3, H, W) in [0, 1]; NaN is no motion."""
+        flows = flows.nan_to_num(0, 0, 0)
+        cells = F.avg_pool2d(flows, CELL, ceil_mode=True)
+        camera = torch.stack([*map(_camera_motion, cells)])
+
+        # Flow is arbitrary on plain surfaces and in noise, so the pixels have to confirm it
+        def error(flow: Tensor) -> Tensor:
+            warped = warp(neighbours, flow, outside="border")
+            differences = torch.cat([match_exposure(each, frame[None]) for each in warped.split(1)]) - frame
+            return F.avg_pool2d(F.avg_pool2d(differences.abs().mean(1), CELL, ceil_mode=True), 3, stride=1, padding=1)
+
+        gain = error(F.interpolate(camera, flows.shape[2:], mode="bilinear")) - MIN_ERROR_RATIO * error(flows)
+        confirmed = gain.amax(0) > MIN_ERROR_GAIN
+
+        # Take the least over the flows, since each is wrong where it is occluded.
+        distance = torch.from_numpy(barrier_distance(cells.numpy())).amin(0)
+        noise = FLOW_NOISE + PARALLAX * float((cells - camera).norm(dim=1).amin(0).median())
+        regions, count = ndimage.label(distance > noise)
+        saliency = torch.zeros_like(distance)
+        for number in range(1, count + 1):
+            region = torch.from_numpy(regions == number)
+            if confirmed[region].sum() >= max(MIN_CONFIRMED_CELLS, MIN_CONFIRMED_SHARE * int(region.sum())):
+                saliency[region] = (distance[region] / (FULL_SALIENCY * noise)).clamp(max=1)
+        return cls(cells, confirmed, saliency)
+
+
+def _camera_motion(flow: Tensor) -> Tensor:
+    """Return the affine flow that fits most of a flow (2, h, w)."""
+    terms = F.pad(places(flow[None])[0].flatten(1).T / max(flow.shape[1:]) - 0.5, (0, 1), value=1.0)
+    vectors = flow.flatten(1).T
+    fitted = vectors.median(0).values
+    for _ in range(CAMERA_STEPS):
+        fitted = terms @ reweighted_fit(terms, vectors, (vectors - fitted).norm(dim=1))
+    return fitted.T.reshape(flow.shape)
 
 
 def barrier_distance(values: np.ndarray) -> np.ndarray:
@@ -70,61 +115,67 @@ class Appearance:
     """What a network sees in a frame, on the CPU."""
 
     features: Tensor  # (D + 1, h, w): centred patch features of unit length, and a constant 1
-    classes: Tensor  # (K, H / CELL, W / CELL) probabilities; one class if the network has no segmentation head
+    classes: Tensor  # (K, 4h, 4w) probabilities; one class if the network has no segmentation head
+    pixels: Tensor  # (1, 3, 8h, 8w), normalised
 
     @classmethod
     @torch.no_grad()
     def of(cls, net: MidwayNetwork, pixels: Tensor) -> Self:
         """Encode a normalised frame (1, 3, H, W), whose sides are multiples of the patch size."""
         heads = ("features", "segmentation") if net.has_segmentation_head else ("features",)
-        frame = net.encode_frame(pixels, heads=heads)
-        features = net.encode(frame).last[0].float().cpu()
-        features = F.normalize(features - features.mean((1, 2), keepdim=True), dim=0)
+        blocks = sorted({max(0, net.config.depth // 4 - 1), net.config.depth - 1})
+        frame = net.encode_frame(pixels, heads=heads, layers=blocks)
+        layers = torch.cat(net.encode(frame, layers=blocks).layers).float().cpu()
+        features = F.normalize(F.normalize(layers - layers.mean((2, 3), keepdim=True), dim=1).flatten(0, 1), dim=0)
 
-        size = (max(1, pixels.shape[-2] // CELL), max(1, pixels.shape[-1] // CELL))
+        size = (TARGET_CELLS * features.shape[1], TARGET_CELLS * features.shape[2])
         classes = torch.ones(1, *size)
         if net.has_segmentation_head:
             classes = resized(net.segment(frame).logits, size)[0].softmax(0).cpu()
-        return cls(torch.cat([features, torch.ones_like(features[:1])]), classes)
+        colours = resized(pixels.float().cpu(), (2 * size[0], 2 * size[1]))
+        return cls(torch.cat([features, torch.ones_like(features[:1])]), classes, colours)
 
 
 @dataclass(frozen=True)
 class MovingObjectModel:
     """Tells the moving objects of one video by their appearance."""
 
-    feature_weights: Tensor  # (D + 1,)
+    feature_weights: Tensor  # (D + 1, TARGET_CELLS²)
     class_weights: Tensor  # (K,), the mean saliency of each class
     threshold: float = 0.0  # of the scores
 
     @classmethod
     def fit(cls, frames: Sequence[Appearance], saliencies: Sequence[Tensor]) -> Self:
-        """Fit to some frames of a video and their `motion_saliency`."""
-        saliency = torch.stack(list(saliencies))[:, None]
+        """Fit to some frames of a video and their `MotionCues.saliency`."""
+        saliency = F.interpolate(torch.stack(list(saliencies))[:, None], frames[0].classes.shape[1:], mode="bilinear")
 
-        # Ridge regression from features to saliency
+        # Ridge regression from the features of a patch to the saliency inside it
         features = torch.cat([frame.features.flatten(1) for frame in frames], dim=1)
-        targets = F.adaptive_avg_pool2d(saliency, frames[0].features.shape[1:]).flatten()
+        targets = F.pixel_unshuffle(saliency, TARGET_CELLS).permute(0, 2, 3, 1).flatten(0, 2)
         gram = features @ features.T + RIDGE * len(targets) * torch.eye(len(features))
         feature_weights = torch.linalg.solve(gram, features @ targets)
 
         # The classes have sharper outlines than patches, but do not tell a moving car from a parked one.
         classes = torch.stack([frame.classes for frame in frames])
         area = classes.sum((0, 2, 3))
-        salient_area = (classes * resized(saliency, (classes.shape[2], classes.shape[3]))).sum((0, 2, 3))
+        salient_area = (classes * saliency).sum((0, 2, 3))
         class_weights = salient_area / (area + CLASS_PRIOR * area.sum())
 
         scores = torch.stack([cls(feature_weights, class_weights).scores(frame) for frame in frames])
-        return cls(feature_weights, class_weights, otsu_threshold(scores.numpy()))
+        threshold = otsu_threshold(scores.numpy())
+        is_moving = threshold > 0 and saliency[:, 0][scores > threshold].mean() > MIN_SALIENCY
+        return cls(feature_weights, class_weights, threshold if is_moving else math.inf)
 
     def scores(self, frame: Appearance) -> Tensor:
-        """Return the product (H / CELL, W / CELL) of both models' predictions."""
+        """Return the product (4h, 4w) of both models' predictions."""
         by_class = torch.tensordot(self.class_weights, frame.classes, dims=1)
-        by_features = torch.tensordot(self.feature_weights, frame.features, dims=1)
-        return by_class * F.interpolate(by_features[None, None], by_class.shape, mode="bilinear")[0, 0].clamp(min=0)
+        by_features = torch.tensordot(self.feature_weights.T, frame.features, dims=1)
+        return by_class * F.pixel_shuffle(by_features, TARGET_CELLS)[0].clamp(min=0)
 
-    def mask(self, frame: Appearance, size: tuple[int, int]) -> Tensor:
-        """Return the moving pixels (H, W) bool at a height and width."""
-        return F.interpolate(self.scores(frame)[None, None], size, mode="bilinear")[0, 0] > self.threshold
+    def soft_mask(self, frame: Appearance) -> Tensor:
+        """Return a map (1, 1, 8h, 8w) that is above one half on the moving objects."""
+        mask = (self.scores(frame) / (2 * self.threshold)).clamp(max=1)[None, None]
+        return smooth_along_edges(F.interpolate(mask, scale_factor=2, mode="bilinear"), frame.pixels, DILATIONS)
 
 
 def otsu_threshold(values: np.ndarray) -> float:

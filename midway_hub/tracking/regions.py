@@ -22,6 +22,12 @@ def as_image(pixels: Pixels) -> Tensor:
     return pixels.to("cpu", copy=True)
 
 
+def resize_image(image: Tensor, size: tuple[int, int]) -> Tensor:
+    """Return an image (C, H, W), uint8 or in [0, 1], as (1, C, *size) float32 in [0, 1]."""
+    resized = F.interpolate(image[None], size, mode="bilinear", antialias=True).contiguous()
+    return resized / 255 if resized.dtype == torch.uint8 else resized
+
+
 def box_of(mask: np.ndarray) -> np.ndarray | None:
     """Return the box around a mask (H, W) bool; None if it is empty."""
     rows = np.flatnonzero(mask.any(1))
@@ -75,9 +81,8 @@ class Window(NamedTuple):
         return rows * multiple, columns * multiple
 
     def crop(self, image: Tensor, size: tuple[int, int]) -> Tensor:
-        """Cut it from an image (C, H, W), uint8 or in [0, 1], as (1, C, *size) float32 in [0, 1]."""
-        cropped = F.interpolate(image[None, :, *self.slices], size, mode="bilinear", antialias=True)
-        return (cropped / 255 if cropped.dtype == torch.uint8 else cropped).contiguous()
+        """Cut it from an image, and do as `resize_image`."""
+        return resize_image(image[:, *self.slices], size)
 
 
 @dataclass(frozen=True)

@@ -1,12 +1,17 @@
+import itertools
+
 import numpy as np
 import pytest
+from disc_clips import disc_frames, overlap
 from PIL import Image
 from tiny_networks import make_minimal_net
 
 import midway_hub as mh
 from midway_hub import motion_masks
+from midway_hub.inference import moving as moving_task
 from midway_hub.inference.moving import MovingOptions, get_motion_model
 from midway_hub.models.motion_segmenter import MotionSegmenter
+from midway_hub.tracking import moving_section
 
 
 def moving_square(count, step=3):
@@ -20,11 +25,61 @@ def moving_square(count, step=3):
 
 
 def test_square_is_found_in_frames_without_flow(monkeypatch):
-    monkeypatch.setattr(motion_masks, "MAX_FRAMES", 3)
+    monkeypatch.setattr(moving_section, "FITTED_FRAMES", 3)
     frames = moving_square(7)
     moving = mh.segment_motion(frames, model="midway_pico", size=64, progress=False).mask("moving")
     truth = frames[..., 0] > 120
     assert ((moving & truth).sum((1, 2)) / (moving | truth).sum((1, 2))).min() > 0.6
+
+
+def moving_masks(frames):
+    return mh.segment_motion(frames, model="midway_pico", size=64, progress=False).mask("moving")
+
+
+def noisy(frames):
+    return (frames + np.random.default_rng(0).normal(0, 2, frames.shape)).clip(0, 255).astype(np.uint8)
+
+
+def test_repeated_frames_get_the_same_masks():
+    frames = moving_square(4)
+    masks = moving_masks(frames)
+    assert masks.any()
+    np.testing.assert_array_equal(moving_masks(frames.repeat(2, 0)), masks.repeat(2, 0))
+
+
+@pytest.mark.parametrize("change", ["noise", "light", "lamp", "pan"])
+def test_nothing_moves_under(change):
+    frames, _ = disc_frames([{}] * 5)
+    frames[:, :30] = (130, 170, 220)
+    gains = np.linspace(0, 0.5, 5)[:, None, None, None]
+    changed = {
+        "noise": frames,
+        "light": frames * (1 - gains),
+        "lamp": frames * (1 - gains * np.exp(-(np.linspace(-2, 3, 160)[:, None] ** 2))),
+        "pan": np.stack([frame[:, 9 * number :][:, :120] for number, frame in enumerate(frames)]),
+    }
+    assert not moving_masks(noisy(changed[change])).any()
+
+
+def test_brief_event_under_a_shaking_camera():
+    frames, labels = disc_frames([{1: (20 * n - 180, 50)} if 11 <= n < 14 else {} for n in range(30)])
+    corners = np.random.default_rng(0).integers(0, 7, (30, 2))
+    frames, labels = (
+        np.stack([clip[n, y : y + 88, x : x + 150] for n, (x, y) in enumerate(corners)]) for clip in (frames, labels)
+    )
+    assert overlap(moving_masks(noisy(frames)), labels > 0) > 0.85
+
+
+@pytest.mark.parametrize("length", [25, None])
+def test_iterator_is_read_in_sections(monkeypatch, length):
+    monkeypatch.setattr(moving_task, "STREAM_SECTION", 24)
+    monkeypatch.setattr(moving_section, "PROBES", 2)
+    frames, labels = disc_frames([{1: (20 + 10 * n, 50)} for n in range(12)])
+    numbers = itertools.count()
+    source = (frames[number % 12] for number in itertools.islice(numbers, length))
+    *_, last = itertools.islice(mh.segment_motion(source, model="midway_pico", stream=True, progress=False), 25)
+    assert (last.origin.frame, next(numbers)) == (24, length or 48)
+    assert overlap(last.mask("moving"), labels[0] > 0) > 0.85
 
 
 @pytest.mark.parametrize(("count", "step"), [(1, 3), (3, 0)])

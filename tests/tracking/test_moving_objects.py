@@ -2,7 +2,8 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 
-from midway_hub.tracking.moving_objects import Appearance, MovingObjectModel, barrier_distance, motion_saliency
+from midway_hub.models.layers.flow import warp
+from midway_hub.tracking.moving_objects import Appearance, MotionCues, MovingObjectModel, barrier_distance
 
 
 def box(top, left, side=16, size=(64, 96)):
@@ -20,24 +21,46 @@ def test_barrier_follows_paths_around_corners():
     assert np.count_nonzero(distance) == 1
 
 
+def cues_of(flows, contrast=1.0):
+    """The cues of a frame that is its neighbour, warped by the first flow."""
+    neighbour = contrast * F.interpolate(
+        torch.rand(1, 3, 16, 24, generator=torch.manual_seed(0)), (64, 96), mode="bicubic"
+    )
+    frame = warp(neighbour, flows[:1].nan_to_num(), outside="border")[0]
+    return MotionCues.of(frame, neighbour.expand(len(flows), -1, -1, -1), flows)
+
+
+def cells(mask):
+    return F.avg_pool2d(mask[None], 4)[0] > 0
+
+
 def test_parallax_and_occlusions_are_not_salient():
     subject = box(16, 40)
     foreground = box(48, 0, side=96)
     flow = torch.stack([2 + 6 * foreground - 5 * subject, 0 * subject])
     occluded = flow + 9 * box(16, 56)
-    saliency = motion_saliency(torch.stack([occluded, -flow]))
-    assert torch.equal(saliency > 0.5, F.avg_pool2d(subject[None], 4)[0] > 0)
-    assert motion_saliency(torch.full((1, 2, 8, 8), torch.nan)).max() == 0
+    assert torch.equal(cues_of(torch.stack([occluded, -flow])).saliency > 0.5, cells(subject))
+    assert cues_of(torch.full((1, 2, 64, 96), torch.nan)).saliency.max() == 0
+
+
+def test_slow_objects_are_as_salient_as_fast_ones():
+    speed = box(16, 8) + 20 * box(16, 48)
+    assert torch.equal(cues_of(speed.expand(1, 2, -1, -1)).saliency == 1, cells(speed))
+
+
+def test_flow_on_a_plain_surface_is_ignored():
+    assert cues_of(5 * box(16, 40).expand(1, 2, -1, -1), contrast=0.005).saliency.max() == 0
 
 
 def test_resting_parts_count_and_parked_twins_do_not():
     def frame(left):
-        moving, parked = (F.avg_pool2d(box(16, each)[None], 4)[0] for each in (left, 72))
-        features = torch.stack([moving, parked, 1 - moving - parked, torch.ones_like(moving)])
-        return Appearance(features, classes=torch.stack([moving + parked, 1 - moving - parked])), moving
+        moving, parked = box(16, left), box(16, 72)
+        features = F.avg_pool2d(torch.stack([moving, parked, 1 - moving - parked, torch.ones_like(moving)]), 4)
+        pixels = F.interpolate((moving + parked).expand(1, 3, -1, -1), scale_factor=2)
+        return Appearance(features, torch.stack([moving + parked, 1 - moving - parked]), pixels), moving
 
     frames, masks = zip(*map(frame, (8, 16, 24)), strict=True)
-    upper_half = torch.arange(16)[:, None] < 6
+    upper_half = torch.arange(64)[:, None] < 24
     model = MovingObjectModel.fit(frames, [mask * upper_half for mask in masks])
     unseen, expected = frame(40)
-    assert torch.equal(model.mask(unseen, (16, 24)), expected > 0)
+    assert torch.equal(F.avg_pool2d(model.soft_mask(unseen), 2)[0, 0] > 0.5, expected > 0)

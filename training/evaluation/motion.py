@@ -13,7 +13,7 @@ from PIL import Image
 from midway_hub import motion_masks
 from midway_hub.hub.verify import describe_network, weights_digest
 from midway_hub.inference.inputs import open_clip
-from midway_hub.inference.moving import MovingOptions, RegressedSegmentation
+from midway_hub.inference.moving import MovingOptions, SectionSegmentation
 from midway_hub.media.drawing import strip
 from midway_hub.models.heads import IGNORE
 from midway_hub.models.motion_segmenter import MotionSegmenter
@@ -249,7 +249,7 @@ class RegressedMasks:
         self._estimator = estimator
         self._options = MovingOptions(size=short_side)
         self.settings = {
-            "kind": "regression from features to motion saliency",
+            "kind": "background subtraction, or regression from features to motion saliency",
             "short_side": short_side,
             "flow": describe_network(estimator),
             **describe_network(net),
@@ -257,9 +257,8 @@ class RegressedMasks:
 
     def __call__(self, video: MovingVideo, flow: motion_masks.FlowBetween) -> Iterator[tuple[int, np.ndarray]]:
         clip = open_clip([video.frame(index) for index in range(len(video))])
-        segmentation = RegressedSegmentation(self.net, self._estimator, clip, self._options)
-        for index in video.numbers:
-            yield index, segmentation.mask(index, clip.frame(index))
+        segmentation = SectionSegmentation(self.net, self._estimator, clip, self._options)
+        return ((index, mask) for index, (_, mask) in enumerate(segmentation.masks()) if index in video.numbers)
 
 
 class ThresholdedFlow:

@@ -1,0 +1,202 @@
+"""Moving objects in front of a fixed or shaking camera: what differs from the median of the aligned frames.
+
+Frames are (3, H, W), uint8 or in [0, 1]. An alignment is an affine map (2, 3) from the coordinates of the background to
+those of a frame, as for `F.affine_grid`.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Self
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from scipy import ndimage
+from torch import Tensor
+
+from midway_hub.media.video.depth import evenly_spaced
+from midway_hub.tracking.regions import resize_image
+
+SAMPLES = 33  # frames that the median is taken of
+
+# Alignment, on grey frames of unit variance
+ALIGNMENT_SIDE = 96  # pixels
+ALIGNMENT_STEPS = 4
+OUTLIER = 0.25  # difference from which a pixel shows something else
+MIN_IMPROVEMENT = 0.95  # factor by which moving a frame must lower its mean difference
+MAX_SHAKE = 0.15  # of the frame's sides
+MAX_OUTLIERS = 0.7  # share of a frame that still shows the same scene
+MAX_TYPICAL_OUTLIERS = 0.3  # the same for the median frame
+
+# Differences are in units of each pixel's tolerance
+OPPONENT_COLOURS = ((1 / 3, 1 / 3, 1 / 3), (0.5, 0.0, -0.5), (-0.25, 0.5, -0.25))
+MIN_TOLERANCE = (0.02, 0.01, 0.01)  # of these channels
+DEVIATIONS = 1.5  # median absolute deviations that are added to it, as on water and leaves
+WEAK = 2.75  # difference of all pixels of an object
+STRONG = 4.5  # difference of some of them
+MIN_STRONG_PIXELS = 8
+MIN_STRONG_SHARE = 0.15
+BLUR_SHARE = 0.5  # of the largest difference nearby, below which a pixel is in the blur of an outline
+MIN_OUTLINE = 0.9  # contrast of an object's outline in the frame, relative to that in the background
+MAX_CORRELATION = 0.8  # of its texture with the background's; more is a change of light
+MAX_HOLE = 0.01  # share of the frame up to which holes are filled
+
+
+@dataclass(frozen=True)
+class Background:
+    """The empty scene, and how much each of its pixels varies."""
+
+    colours: Tensor  # (1, 3, H, W), opponent colours
+    tolerance: Tensor  # (1, 3, H, W)
+    alignments: Sequence[Tensor]  # of the frames that it was fitted to
+
+    @classmethod
+    def fit(cls, frames: Sequence[Tensor]) -> Self | None:
+        """Estimate the background of consecutive frames; None if the camera moves away, or there is a cut."""
+        chosen = evenly_spaced(len(frames), SAMPLES)
+        greys = [_grey(frames[position]) for position in chosen]
+        shifts = torch.stack([_shift(greys[len(greys) // 2], grey) for grey in greys])
+        shifts[:, :, 2] -= shifts[:, :, 2].median(0).values
+        reference = torch.stack([*map(_warp, greys, shifts)]).median(0).values
+
+        alignments = []
+        outliers = []
+        for grey in map(_grey, frames):
+            alignments.append(_align(reference, grey))
+            outliers.append(float((_differences(reference, grey, alignments[-1]).abs() > OUTLIER).float().mean()))
+            if outliers[-1] > MAX_OUTLIERS or (alignments[-1] - torch.eye(2, 3)).abs().max() > 2 * MAX_SHAKE:
+                return None
+        if np.median(outliers) > MAX_TYPICAL_OUTLIERS:
+            return None
+
+        samples = [_warp(_colours(frames[position]), alignments[position]) for position in chosen]
+        rough = torch.stack(samples).median(0).values
+        exposed = torch.stack([match_exposure(sample, rough) for sample in samples])
+        colours = exposed.median(0).values
+        deviation = _blur((exposed - colours).abs_().median(0).values, 5)
+        return cls(colours, DEVIATIONS * deviation + torch.tensor(MIN_TOLERANCE)[:, None, None], alignments)
+
+    def subtract(self, frame: Tensor, position: int) -> np.ndarray:
+        """Return the objects (H, W) bool in the frame that `fit` got at a position."""
+        colours = _colours(frame)
+        inverse = torch.linalg.inv(torch.cat([self.alignments[position], torch.eye(3)[2:]]))[:2]
+        expected = match_exposure(_warp(self.colours, inverse), colours)
+        is_known = _warp(torch.ones_like(colours[:, :1]), inverse, outside="zeros") > 0.5
+        scaled = (colours - expected) / _warp(self.tolerance, inverse) * is_known
+        difference = np.linalg.norm(scaled[0].numpy(), axis=0)
+
+        # Hysteresis: keep the regions of weak differences that have enough strong ones
+        is_weak = difference > np.maximum(WEAK, BLUR_SHARE * ndimage.maximum_filter(difference, 3))
+        regions, count = ndimage.label(ndimage.uniform_filter(is_weak.astype(np.float32), 3) > 0.5)
+        strong = np.bincount(regions[difference > STRONG], minlength=count + 1)
+        is_kept = strong > np.maximum(MIN_STRONG_PIXELS, MIN_STRONG_SHARE * np.bincount(regions.ravel()))
+        mask = is_kept[regions] & (regions > 0)
+        if not mask.any():
+            return mask
+
+        holes, _ = ndimage.label(~ndimage.grey_closing(mask, 5))
+        mask = (holes == 0) | (np.bincount(holes.ravel()) < MAX_HOLE * mask.size)[holes]
+        return _without_ghosts(mask, colours, expected)
+
+
+def _without_ghosts(mask: np.ndarray, colours: Tensor, background: Tensor) -> np.ndarray:
+    """Remove the regions that are a change of light, or the gap that a part of the background has left."""
+    regions, count = ndimage.label(mask)
+
+    def total(values: np.ndarray, where: np.ndarray) -> np.ndarray:
+        return np.bincount(regions[where], values[where], count + 1)
+
+    now, before = (torch.cat(torch.gradient(image[0], dim=(1, 2))).numpy() for image in (colours, background))
+    energy_now = np.square(now).sum(0)
+    energy_before = np.square(before).sum(0)
+    outline = mask & ~ndimage.minimum_filter(mask, 5)
+    has_outline = total(np.sqrt(energy_now), outline) > MIN_OUTLINE * total(np.sqrt(energy_before), outline)
+
+    inside = ndimage.minimum_filter(mask, 7)
+    norms = np.sqrt(total(energy_now, inside) * total(energy_before, inside))
+    has_own_texture = total((now * before).sum(0), inside) <= MAX_CORRELATION * norms
+    return (has_outline & has_own_texture)[regions]
+
+
+def _blur(image: Tensor, side: int) -> Tensor:
+    return torch.from_numpy(ndimage.uniform_filter(image.numpy(), (1, 1, side, side)))
+
+
+def _colours(frame: Tensor) -> Tensor:
+    image = resize_image(frame, (frame.shape[1], frame.shape[2]))
+    return _blur(torch.einsum("kc,bchw->bkhw", torch.tensor(OPPONENT_COLOURS), image), 3)
+
+
+def match_exposure(source: Tensor, target: Tensor) -> Tensor:
+    """Map the colours (1, C, H, W) of an image to those of the same scene under other light, by a robust fit."""
+    terms = torch.cat([source, source[:, :1].square(), torch.ones_like(source[:, :1])], 1)
+    inputs = terms[0, :, ::4, ::4].flatten(1).T
+    changes = (target - source)[0, :, ::4, ::4].flatten(1).T
+    residuals = changes - changes.median(0).values
+    for _ in range(ALIGNMENT_STEPS):
+        weights = reweighted_fit(inputs, changes, residuals.norm(dim=1))
+        residuals = changes - inputs @ weights
+    return source + torch.einsum("ck,bchw->bkhw", weights, terms)
+
+
+def reweighted_fit(inputs: Tensor, targets: Tensor, errors: Tensor) -> Tensor:
+    """Do one step of iteratively reweighted least squares: rows with errors far above the median hardly count."""
+    weighted = inputs.T / (1 + (errors / (3 * errors.median() + 1e-3)).square()).square()
+    ridge = 1e-5 * len(inputs) * torch.eye(inputs.shape[1])
+    return torch.linalg.solve(weighted @ inputs + ridge, weighted @ targets)
+
+
+# Alignment
+
+
+def _grey(frame: Tensor) -> Tensor:
+    height, width = (round(side * ALIGNMENT_SIDE / min(frame.shape[1:])) for side in frame.shape[1:])
+    grey = resize_image(frame, (height, width)).mean(1, keepdim=True)
+    return (grey - grey.median()) / (grey.std() + MIN_TOLERANCE[0])
+
+
+def _warp(image: Tensor, alignment: Tensor, outside: str = "border") -> Tensor:
+    if torch.equal(alignment, torch.eye(2, 3)):
+        return image
+    grid = F.affine_grid(alignment[None], list(image.shape), align_corners=False)
+    return F.grid_sample(image, grid, padding_mode=outside, align_corners=False)
+
+
+def _differences(reference: Tensor, grey: Tensor, alignment: Tensor) -> Tensor:
+    aligned = _warp(grey, alignment)
+    return (match_exposure(reference, aligned) - aligned).flatten()
+
+
+def _better(reference: Tensor, grey: Tensor, plain: Tensor, moved: Tensor) -> Tensor:
+    """Return the alignment `moved` only if it clearly helps: on a plain background, it may follow an object."""
+    if torch.equal(plain, moved):
+        return plain
+    before, after = (_differences(reference, grey, each).abs().clamp(max=OUTLIER).mean() for each in (plain, moved))
+    return moved if after < MIN_IMPROVEMENT * before else plain
+
+
+def _shift(reference: Tensor, grey: Tensor) -> Tensor:
+    """Align a frame to whole pixels, by phase correlation."""
+    height, width = grey.shape[2:]
+    window = (torch.hann_window(height)[:, None] * torch.hann_window(width)).sqrt()
+    spectrum = torch.fft.rfft2(grey * window) * torch.fft.rfft2(reference * window).conj()
+    correlation = torch.fft.irfft2(spectrum / (spectrum.abs() + 1e-6), (height, width))
+    row, column = divmod(int(correlation.argmax()), width)
+    shifted = torch.eye(2, 3)
+    shifted[:, 2] = (torch.tensor([2 * column / width, 2 * row / height]) + 1) % 2 - 1
+    return _better(reference, grey, torch.eye(2, 3), shifted)
+
+
+def _align(reference: Tensor, grey: Tensor) -> Tensor:
+    """Refine `_shift` by Gauss-Newton steps."""
+    height, width = grey.shape[2:]
+    coordinates = F.affine_grid(torch.eye(2, 3)[None], list(grey.shape), align_corners=False).view(-1, 2)
+    down, across = torch.gradient(reference[0, 0], spacing=(2 / height, 2 / width))
+    terms = F.pad(coordinates, (0, 1), value=1.0)
+    jacobian = torch.cat([across.reshape(-1, 1) * terms, down.reshape(-1, 1) * terms], 1)
+
+    refined = shifted = _shift(reference, grey)
+    for _ in range(ALIGNMENT_STEPS):
+        differences = _differences(reference, grey, refined)
+        refined = refined + reweighted_fit(jacobian, differences, differences.abs()).view(2, 3)
+    return _better(reference, grey, shifted, refined)

@@ -1,0 +1,147 @@
+"""The moving objects in a section of a video, by background subtraction where that explains the flow, else by features.
+
+Subtraction is exact to the pixel and needs no encoder. But it needs a fixed camera, and subjects that move on.
+"""
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from midway_hub._progress import Progress
+from midway_hub.media.video.depth import evenly_spaced
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.tracking.background import Background
+from midway_hub.tracking.moving_objects import CELL, Appearance, MotionCues, MovingObjectModel
+from midway_hub.tracking.regions import resize_image
+
+FLOW_SIDE = 240  # short side in pixels at which flow is estimated
+REPEATED = 0.015  # largest difference of two frames' cells, of 1, below which they are the same frame
+CLEAR_CHANGE = 0.06  # the same, from which flow is worth estimating
+MAX_GAP = 4  # frames that flow spans to reach such a change
+PROBES = 7  # frames in which subtraction is compared with the flow
+MIN_EXPLAINED = 0.5  # share of the moving cells that it must find
+WELL_EXPLAINED = 0.85  # the same, unless the features show that the subjects move on
+MAX_LINGERING = 0.25  # share of their area that is then covered in most frames
+MODEL_FRAMES = 48  # that one `MovingObjectModel` serves
+FITTED_FRAMES = 13  # of these, with flow
+
+
+class MovingSection:
+    """Consecutive frames (3, H, W), uint8 or in [0, 1], and what moves in them.
+
+    Args:
+        input_size: Height and width at which the network encodes them.
+        estimate_flow: Maps two frames (3, h, w) in [0, 1] to their flow (2, h, w).
+        progress: Called for the steps `flow` and `learning`.
+
+    Attributes:
+        distinct: The positions of the frames that do not repeat the one before.
+        cues: By position, for the frames whose flow has been estimated.
+    """
+
+    def __init__(
+        self,
+        frames: Sequence[Tensor],
+        net: MidwayNetwork,
+        input_size: tuple[int, int],
+        estimate_flow: Callable[[Tensor, Tensor], Tensor],
+        progress: Progress,
+    ) -> None:
+        self._frames = frames
+        self._net = net
+        self._input_size = input_size
+        self._estimate_flow = estimate_flow
+        self._progress = progress
+        scale = min(1.0, FLOW_SIDE / min(frames[0].shape[1:]))
+        self._flow_size = (round(frames[0].shape[1] * scale), round(frames[0].shape[2] * scale))
+        self._thumbnails = [F.avg_pool2d(resize_image(each, self._flow_size), CELL, ceil_mode=True) for each in frames]
+
+        self.cues: dict[int, MotionCues] = {}
+        self.distinct = [0]
+        for position in range(1, len(frames)):
+            if self._change(self.distinct[-1], position) > REPEATED:
+                self.distinct.append(position)
+
+    def masks(self) -> Iterator[Tensor]:
+        """Yield a soft mask (1, 1, h, w) of any resolution for every frame."""
+        masks = self._by_subtraction() or self._by_features()
+        for mask, repeats in zip(masks, np.diff([*self.distinct, len(self._frames)]), strict=True):
+            yield from [mask] * repeats
+
+    def _by_subtraction(self) -> Iterator[Tensor] | None:
+        """Return the masks of the distinct frames; None if they miss what the flow shows."""
+        if len(self.distinct) == 1:
+            return iter([torch.zeros(1, 1, 1, 1)])
+        background = Background.fit(self._frames)
+        if background is None:
+            return None
+
+        def subtract(position: int) -> Tensor:
+            return torch.from_numpy(background.subtract(self._frames[position], position))[None, None].float()
+
+        moving = explained = 0
+        for position, cues in self._cues_of(self.distinct, PROBES).items():
+            cells = cues.confirmed & (cues.saliency > 0.5)
+            moving += int(cells.sum())
+            explained += int(F.adaptive_max_pool2d(subtract(position), cells.shape)[0, 0, cells].sum())
+        if explained < MIN_EXPLAINED * moving or (explained < WELL_EXPLAINED * moving and self._subjects_linger()):
+            return None
+        return map(subtract, self.distinct)
+
+    def _subjects_linger(self) -> bool:
+        """Return whether what moves stays in one place, so that it is part of the median frame."""
+        model, appearances = self._fit(self._cues_of(self.distinct, PROBES))
+        masks = torch.cat([*map(model.soft_mask, appearances.values())]) > 0.5
+        is_covered = masks.float().mean(0) > 0.5
+        return bool((masks & is_covered).sum() > MAX_LINGERING * masks.sum())
+
+    def _by_features(self) -> Iterator[Tensor]:
+        """Yield the masks of the distinct frames. A model serves few of them, so that it sees brief events."""
+        for positions in np.array_split(self.distinct, math.ceil(len(self.distinct) / MODEL_FRAMES)):
+            cues = self._cues_of(positions.tolist(), FITTED_FRAMES)
+            if not any(each.saliency.any() for each in cues.values()):
+                yield from [torch.zeros(1, 1, 1, 1)] * len(positions)
+                continue
+            model, appearances = self._fit(cues)
+            for position in positions.tolist():
+                yield model.soft_mask(appearances.get(position) or self._encode(position))
+
+    def _fit(self, cues: dict[int, MotionCues]) -> tuple[MovingObjectModel, dict[int, Appearance]]:
+        """Encode the frames at some positions, and fit a model to their cues."""
+        appearances = {}
+        for position in cues:
+            appearances[position] = self._encode(position)
+            self._progress("learning", len(appearances), len(cues))
+        return MovingObjectModel.fit([*appearances.values()], [each.saliency for each in cues.values()]), appearances
+
+    def _encode(self, position: int) -> Appearance:
+        pixels = self._net.image_processor.normalisation(resize_image(self._frames[position], self._input_size))
+        return Appearance.of(self._net, pixels.to(self._net.device, self._net.dtype))
+
+    def _cues_of(self, positions: Sequence[int], count: int) -> dict[int, MotionCues]:
+        """Estimate the flow of up to `count` evenly spaced frames among some."""
+        chosen = [positions[index] for index in evenly_spaced(len(positions), count)]
+        for done, position in enumerate(chosen, start=1):
+            if position not in self.cues:
+                frame, *neighbours = (
+                    resize_image(self._frames[each], self._flow_size)[0].clamp(0, 1)
+                    for each in (position, *self._neighbours(position))
+                )
+                flows = torch.stack([self._estimate_flow(frame, neighbour) for neighbour in neighbours])
+                self.cues[position] = MotionCues.of(frame, torch.stack(neighbours), flows)
+            self._progress("flow", done, len(chosen))
+        return {position: self.cues[position] for position in chosen}
+
+    def _neighbours(self, position: int) -> Iterator[int]:
+        """Yield the nearest frame that clearly differs on either side, as compressed repeats and slow motion do not."""
+        index = self.distinct.index(position)
+        for side in (self.distinct[:index][::-1][:MAX_GAP], self.distinct[index + 1 :][:MAX_GAP]):
+            if side:
+                yield next((other for other in side if self._change(position, other) > CLEAR_CHANGE), side[-1])
+
+    def _change(self, first: int, second: int) -> float:
+        return float((self._thumbnails[first] - self._thumbnails[second]).abs().max())
