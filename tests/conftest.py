@@ -85,3 +85,14 @@ def minimal_net():
 @pytest.fixture
 def deep_net():
     return make_deep_net()
+
+
+@pytest.fixture
+def cached_sam():
+    """Skip the test unless SAM 2.1 has been downloaded."""
+    from midway_hub.tracking.object_prompts import sam_folder
+
+    try:
+        sam_folder(offline=True)
+    except OSError:
+        pytest.skip("SAM 2.1 is not cached; run `midway-hub propagate` with --box once")

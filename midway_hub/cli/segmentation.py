@@ -264,7 +264,7 @@ def propagate(
         backward=backward,
         offline=runtime.offline,
     )
-    check_places([Path(split_mask_path(each)[0]) for each in mask or ()], [out, *(tracks or ())])
+    check_places([Path(split_mask_path(each)[0]) for each in mask or ()], [out, *filter(Path.exists, tracks or ())])
     descriptions = [prompt.mask.description for prompt in options.all_prompts if prompt.mask is not None]
     look = LabelLook(opacity=opacity, legend=legend)
     with VideoClip.open(opt.fetched([source])[0], frames.reading()) as clip:

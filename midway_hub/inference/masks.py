@@ -21,8 +21,8 @@ from midway_hub.inference.tracking import query_positions
 from midway_hub.media.clip import Clip, Frame, FrameSequence, check_integer, with_frames
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.segmentation.labels.prompts import ObjectMask
+from midway_hub.tracking.object_detection import is_scattered
 from midway_hub.tracking.object_prompts import Prompt, checked_mask, load_sam
-from midway_hub.tracking.object_track import is_scattered
 from midway_hub.tracking.propagation import Encoder, FeatureSource, network_features
 from midway_hub.tracking.propagation_protocols import (
     DEFAULT_PROTOCOL,

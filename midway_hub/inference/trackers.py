@@ -183,15 +183,15 @@ class ObjectTracker:
         """Return the label map of a frame, and learn from it."""
         segment = PromptSegmenter(scene.frame, self._net.device, offline=self._offline)
         prompted = {object_id: segment(prompt) for object_id, prompt in self._pending.items()}
-        detections = {key: track.detect(scene) for key, track in self._tracks.items() if key not in prompted}
+        claims = {key: track.detect(scene) for key, track in self._tracks.items() if key not in prompted}
 
         # A pixel belongs to one object. Prompts come first, and small ones before those that may contain them.
-        labels = resolve_overlaps({key: each for key, each in detections.items() if each is not None}, scene.size)
+        labels = resolve_overlaps({key: each for key, each in claims.items() if each is not None}, scene.size)
         for object_id in sorted(prompted, key=lambda key: -prompted[key].sum()):
             labels[prompted[object_id]] = object_id
 
-        for object_id, detection in detections.items():
-            self._tracks[object_id].update(scene, detection and without_others(detection, labels, object_id))
+        for object_id, claim in claims.items():
+            self._tracks[object_id].update(scene, claim and without_others(claim, labels, object_id))
         for object_id, prompt in self._pending.items():
             mask = labels == object_id if object_id in labels else prompted[object_id]
             unknown = None if prompt.mask is None else prompt.mask.labels == IGNORE

@@ -332,7 +332,7 @@ def write_objects(
             raise ValueError(f"-o must be an .mp4, or a folder for {OVERLAY} and {OBJECT_MAPS}/, got {out}")
         maps = video / OBJECT_MAPS
         video = video / OVERLAY
-    check_places(clip.files, [out, *tracks_out])
+    check_places(clip.files, [out])
 
     latest: deque[SegmentationResult] = deque(maxlen=1)
 
@@ -343,6 +343,7 @@ def write_objects(
     with no_empty_folder(maps or video.parent):
         video.parent.mkdir(exist_ok=True)
         names = clip.names(Objects.digits)
+        check_places(clip.files, tracks_out)
         results = with_object_files(results, [*map(ObjectFile, tracks_out)])
         facts = write_label_video(
             map(remember, results), clip, video, look, labels_out=maps, names=names, fps=fps, progress=progress

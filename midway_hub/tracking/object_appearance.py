@@ -116,11 +116,33 @@ class Sample:
 
 
 @dataclass(frozen=True)
+class Template:
+    """An object as a whole. Unlike the scores of the regression, comparing these shows that parts are missing."""
+
+    features: Tensor  # (N, blocks, D) of its patches
+    colours: Tensor  # the square root of its normalised histogram
+
+    @classmethod
+    def of(cls, view: View, mask: Tensor) -> Self:
+        histogram = view.colour_bins.bincount(mask.flatten(), COLOUR_BINS**3).view(1, *[COLOUR_BINS] * 3)
+        coarse = F.avg_pool3d(histogram, 2, stride=1, padding=1)  # tolerates a change of light
+        return cls(view.features_in(mask), F.normalize(coarse.flatten().sqrt(), dim=0))
+
+    def similarities(self, features: Tensor) -> Tensor:
+        """Return the cosines (M, N) between other patches and its own."""
+        return features.flatten(1) @ self.features.flatten(1).T / features.shape[1]
+
+    def likeness(self, view: View, mask: Tensor) -> float:
+        """Return how much of its patches and colours a mask shows, from 0 to 1."""
+        other = self.of(view, mask)
+        return float(self.similarities(other.features).amax(0).mean() * (self.colours @ other.colours))
+
+
+@dataclass(frozen=True)
 class Response:
     """How much the cells of a view look like an object: maps (1, 1, *view.size), from about 0 to 1."""
 
     scores: Tensor  # of the regression; low if the object is absent
-    prompt_scores: Tensor  # the same, from the prompts alone
     mask: Tensor  # from the features, if the object is present
     colour: Tensor  # the probability that a cell of its colour is on the object
 
@@ -161,7 +183,6 @@ class AppearanceModel:
         votes = F.interpolate(votes.view(1, 1, *view.grid), view.size, mode="bilinear")
         return Response(
             scores=scores[:1],
-            prompt_scores=scores[1:],
             mask=scaled[:1].lerp(scaled[1:], PROMPT_WEIGHT).lerp(votes, NEIGHBOUR_WEIGHT),
             colour=self._colour_shares[view.colour_bins].view(1, 1, *view.size),
         )

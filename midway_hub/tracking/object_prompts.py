@@ -17,6 +17,7 @@ from midway_hub.media.files import shown
 from midway_hub.models.global_state import quiet_loading
 from midway_hub.processing import IMAGENET
 from midway_hub.segmentation.labels.prompts import MAX_OBJECTS, ObjectMask, read_objects
+from midway_hub.tracking.object_detection import nearby_parts
 from midway_hub.tracking.points import checked_points
 from midway_hub.tracking.regions import Window, box_extent
 from midway_hub.tracking.tracks import checked_inside
@@ -164,6 +165,10 @@ class PromptSegmenter:
         if prompt.box is not None:
             mask &= self._filled(prompt.box, BOX_SLACK)
             mask = mask if mask.any() else self._filled(prompt.box, 0)
+        else:  # a click on a face would also select the hands
+            groups = nearby_parts(mask)
+            clicked = groups[*prompt.points.round().astype(int).T[::-1]]
+            mask = mask & np.isin(groups, clicked) if clicked.any() else mask
         if not mask.any():
             raise ValueError(f"there is no object at {prompt.points.tolist()}; click nearer its middle, or pass a box")
 

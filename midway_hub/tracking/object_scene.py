@@ -15,7 +15,7 @@ MAX_ROWS = 26
 FRAME_ROWS = 1.6  # patches along a frame's short side, relative to those
 LARGE_WINDOW = 2.3  # its patches, relative to those of a small one
 WHOLE_FRAME = 5.0  # the same for a mask that is scattered over the frame
-FLOW_CELLS = 100  # of 16×16 pixels in the input of the flow
+FLOW_CELLS = 64  # of 16×16 pixels in the input of the flow
 MATCH_TOLERANCE = 0.3  # difference of normalised pixels at which trust in the flow falls by a factor of e
 
 

@@ -4,8 +4,10 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch.nn.functional as F
+from disc_clips import disc_frames, overlap
 from PIL import Image
 
+import midway_hub as mh
 from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.masks import PropagateOptions, propagate_mask
 from midway_hub.media.video.writer import write_video
@@ -61,3 +63,52 @@ def test_only_videos_have_keyframes_by_default(tmp_path):
 def test_keyframes_are_a_positive_number():
     with pytest.raises(ValueError, match=r"keyframes.*got 0"):
         PropagateOptions(TRUTH[0], keyframes=0)
+
+
+DISCS, LABELS = disc_frames([{1: (30 + 4 * n, 30), 2: (120 - 3 * n, 65)} for n in range(5)])
+QUICK = {"model": "midway_pico", "progress": False}
+
+
+@pytest.mark.parametrize(("source", "backward"), [(list, False), (list, True), (iter, True)])
+def test_objects_start_in_their_own_frames(source, backward):
+    late = mh.Prompt(mask=LABELS[3] == 2, frame=3, id=2)
+    results = mh.propagate(
+        source(DISCS), LABELS[1] == 1, prompts=[late], start=1, backward=backward, stream=True, **QUICK
+    )
+    labels = np.stack([result.labels for result in results])
+    assert (labels == 2).any((1, 2)).tolist() == [backward, backward, True, True]
+    assert overlap(labels == 1, LABELS[1:] == 1) > 0.8
+    assert overlap(labels[0] == 2, LABELS[1] == 2) >= 0.8 * backward
+
+
+@pytest.mark.parametrize(
+    ("options", "value"),
+    [
+        ({}, "--box"),
+        ({"box": (1, 2, 30, 40), "query_frame": 9}, "9"),
+        ({"box": "1,2,30,40@3", "every": 2}, "3"),
+        ({"box": "200,2,300,40@4"}, "200"),
+        ({"points": (170, 5)}, "170"),
+        ({"box": (1, 2, 30, 40), "protocol": "dino"}, "protocol"),
+        ({"mask": LABELS[0, :50]}, "50×160"),
+    ],
+)
+def test_bad_prompts_are_refused_before_the_first_frame(options, value):
+    with pytest.raises(ValueError, match=value):
+        mh.propagate(DISCS, stream=True, **options, **QUICK)
+
+
+def test_prompt_after_the_end_of_an_iterator():
+    with pytest.raises(ValueError, match="9"):
+        list(mh.propagate(iter(DISCS), LABELS[0], query_frame=9, stream=True, **QUICK))
+
+
+def test_class_maps_and_protocol_options_select_label_propagation():
+    def uses_protocol(mask, **options):
+        return PropagateOptions(mask, **options).protocol_mask(open_clip(DISCS)) is not None
+
+    assert not uses_protocol(LABELS[0])
+    assert uses_protocol(LABELS[0], keyframes=1)
+    assert uses_protocol(LABELS[0] > 0)
+    assert uses_protocol(LABELS[0] + 1)
+    assert uses_protocol(np.indices((96, 160))[1] // 16)

@@ -1,0 +1,152 @@
+import gc
+
+import numpy as np
+import pytest
+import torch
+from disc_clips import disc_frames, overlap
+
+import midway_hub as mh
+from midway_hub.registry import FLOW_MODEL
+from midway_hub.tracking import object_track
+
+FRAMES, LABELS = disc_frames([{1: (30 + 4 * n, 30), 2: (120 - 3 * n, 65)} for n in range(4)])
+MODELS = ["midway_pico", pytest.param(None, marks=pytest.mark.whole)]
+
+
+def follow(frames, mask, model):
+    tracker = mh.ObjectTracker(model)
+    tracker.add(mask=mask)
+    return np.stack([tracker.step(frame).mask(1) for frame in frames])
+
+
+@pytest.mark.parametrize("method", ["flow", "similarity"])
+def test_point_tracker_equals_track(method):
+    expected = mh.track(FRAMES, [(30, 30, 0), (117, 65, 1)], model=FLOW_MODEL, method=method, size=64, progress=False)
+    tracker = mh.PointTracker(FLOW_MODEL, method=method, size=64)
+    assert tracker.add((30, 30)) == 0
+    tracker.step(FRAMES[0])
+    assert tracker.add([(117, 65)]) == [1]
+    np.testing.assert_array_equal([tracker.step(frame).tracks for frame in FRAMES[1:]], expected.tracks[1:])
+
+
+def test_points_are_corrected_and_removed():
+    tracker = mh.PointTracker(FLOW_MODEL, size=96)
+    assert tracker.step(FRAMES[0]).plot().width >= 160
+    wrong, still = tracker.add([(80, 10), (10, 80)])
+    tracker.step(FRAMES[0])
+    tracker.add((34, 30), id=wrong)
+    np.testing.assert_allclose(tracker.step(FRAMES[1]).tracks, [(34, 30), (10, 80)], atol=0.5)
+    tracker.remove(still)
+    np.testing.assert_allclose(tracker.step(FRAMES[2]).tracks, [(38, 30)], atol=1)
+    tracker.remove(wrong)
+    assert tracker.step(FRAMES[3]).tracks.shape == (0, 2)
+
+
+def test_object_tracker_equals_propagate_with_a_reused_bgr_buffer():
+    tracker = mh.ObjectTracker("midway_pico", bgr=True)
+    assert [tracker.add(mask=LABELS[0] == label) for label in (1, 2)] == [1, 2]
+    buffer = np.empty_like(FRAMES[0])
+    for frame, expected in zip(
+        FRAMES, mh.propagate(FRAMES, LABELS[0], model="midway_pico", progress=False), strict=True
+    ):
+        buffer[:] = frame[..., ::-1]
+        np.testing.assert_array_equal(tracker.step(buffer).labels, expected.labels)
+
+
+def test_objects_are_corrected_and_removed():
+    tracker = mh.ObjectTracker("midway_pico")
+    disc = tracker.add(mask=LABELS[0] == 1)
+    tracker.step(FRAMES[0])
+    tracker.add(mask=LABELS[1] == 2, id=disc)
+    tracker.step(FRAMES[1])
+    assert overlap(tracker.step(FRAMES[2]).mask(disc), LABELS[2] == 2) > 0.8
+    tracker.remove(disc)
+    result = tracker.step(FRAMES[3])
+    assert (result.labels.any(), result.boxes.shape) == (False, (0, 4))
+    assert tracker.add(mask=LABELS[3]) == 2
+
+
+@pytest.mark.parametrize(
+    ("kind", "good", "bad"),
+    [
+        ("PointTracker", {"points": (30, 30)}, {"points": (-50, 5)}),
+        ("ObjectTracker", {"mask": LABELS[0] == 1}, {"mask": LABELS[0, :50]}),
+    ],
+)
+def test_bad_input_loses_nothing(kind, good, bad):
+    tracker = getattr(mh, kind)(FLOW_MODEL, size=96)
+    tracker.add(**good)
+    outside = tracker.add(**bad)
+    with pytest.raises(ValueError, match="50"):
+        tracker.step(FRAMES[0])
+    tracker.remove(outside)
+    tracker.step(FRAMES[0])
+    for call in (lambda: tracker.add(**bad), lambda: tracker.remove(50), lambda: tracker.step(FRAMES[1, :50])):
+        with pytest.raises(ValueError, match="50"):
+            call()
+    result = tracker.step(FRAMES[1])
+    assert (result.origin.frame, result.visible.tolist()) == (1, [True])
+
+
+@pytest.mark.parametrize("model", MODELS)
+def test_mask_does_not_spread_to_a_twin(model):
+    frames, labels = disc_frames([{1: (50 + 6 * n, 30), 3: (170 - 16 * n, 62)} for n in range(9)])
+    masks = follow(frames, labels[0] == 1, model)
+    assert overlap(masks, labels == 1) > 0.8
+    assert masks[labels == 3].mean() < 0.02
+
+
+@pytest.mark.parametrize("model", MODELS)
+def test_hidden_object_is_absent_and_found_again(model):
+    frames, labels = disc_frames([{1: (20 + 10 * n, 30), 3: (40, 75)} for n in range(12)])
+    frames[:, :, 56:106] = 200
+    labels[:, :, 56:106] = 0
+    masks = follow(frames, labels[0] == 1, model)
+    assert not masks[5:8].any()
+    assert overlap(masks[-1], labels[-1] == 1) > 0.8
+
+
+@pytest.mark.parametrize("model", MODELS)
+def test_object_leaves_and_returns(model):
+    frames, labels = disc_frames([{1: (x, 30), 2: (60, 70)} for x in (25, 12, 0, -20, -20, -20, 0, 12, 25)])
+    masks = follow(frames, labels[0] == 1, model)
+    assert not masks[3:6].any()
+    assert overlap(masks[-1], labels[-1] == 1) > 0.8
+
+
+@pytest.mark.parametrize("distance", [31, 90])
+def test_separate_things_in_one_mask_stay(distance):
+    frames, labels = disc_frames([{1: (30, 30 + 4 * n), 3: (30 + distance + 4 * n, 30)} for n in range(4)])
+    assert overlap(follow(frames, labels[0] > 0, "midway_pico")[-1], labels[-1] > 0) > 0.8
+
+
+@pytest.mark.parametrize("region", [np.s_[0, 0], np.s_[:], np.s_[50]])
+def test_degenerate_masks(region):
+    mask = np.zeros_like(LABELS[0], bool)
+    mask[region] = True
+    masks = follow([FRAMES[0], 0 * FRAMES[0], FRAMES[0] / 255], mask, "midway_pico")
+    np.testing.assert_array_equal(masks[0], mask)
+
+
+@pytest.mark.whole
+def test_memory_is_bounded(monkeypatch):
+    monkeypatch.setattr(object_track, "MEMORY_INTERVAL", 2)
+    tracker = mh.ObjectTracker("midway_pico", size=64)
+    tracker.add(mask=LABELS[0] == 1)
+    counts = []
+    for _ in range(2):
+        for number in [0, 1, 2, 3, 2, 1] * 4:
+            tracker.step(FRAMES[number])
+        gc.collect()
+        counts.append(sum(type(each) is torch.Tensor for each in gc.get_objects()))
+    assert counts[1] - counts[0] < 12
+
+
+@pytest.mark.whole
+def test_box_and_click_select_runners(shared, cached_sam):
+    folder = shared / "data/real/long/objects/jogging"
+    truth = np.loadtxt(folder / "boxes.csv", delimiter=",", skiprows=1)
+    result = mh.propagate(folder / "clip.mp4", box=truth[0], points=(122, 160), end=4, offline=True, progress=False)
+    np.testing.assert_allclose(result.boxes[:, 0], truth[:4], atol=12)
+    assert result.labels[0, 160, 122] == 2
+    assert (result.boxes[:, 1, 2] < truth[:4, 0]).all()
