@@ -1,5 +1,6 @@
 """The results that the web app's tabs show: each is HTML that names its model and links to its files."""
 
+from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
@@ -10,6 +11,8 @@ from midway_hub._progress import Progress
 from midway_hub.app import figures, html
 from midway_hub.app.overview import describe, has_overview, predict, write_overview
 from midway_hub.app.session import Session
+from midway_hub.inference.object_files import ObjectFile
+from midway_hub.media.clip import Frame, FrameOrigin
 from midway_hub.media.drawing import stacked, strip
 from midway_hub.media.labels import class_legend, label_map, most_common, overlay_labels
 from midway_hub.registry import list_models
@@ -25,6 +28,7 @@ METHODS = {BY_FLOW: "flow", BY_FEATURES: "similarity", BY_DYNAMICS: "dynamics"}
 
 SEGMENTATION_SIDE = 384  # maximum short side in pixels of the network's input
 MAX_CLASSES = 20  # in the legend
+OBJECT_FILES = {"Boxes": "boxes.csv", "Boxes (MOT)": "mot.txt", "Masks (COCO)": "coco.json"}
 
 
 def overview(session: Session, progress: Progress) -> str:
@@ -91,6 +95,41 @@ def tracks(session: Session, progress: Progress, method: str | None, length: flo
         tracked, words = figures.track_film(model.net, clip, numbers, points, video, method=chosen, progress=progress)
         tracked.save(table)
     return _result(model.name, words, html.video(video, words, plays=True), {"Video": video, "Coordinates": table})
+
+
+def objects(session: Session, progress: Progress, length: float) -> str:
+    """Follow the objects that the user selected. The files are in pixels and frame numbers of the original clip."""
+    with session.lock:
+        clip = session.clip
+        model = session.model
+        masks = list(session.selection.masks) if session.selection else []
+        numbers = figures.film_numbers(clip, *session.frames, int(length) - 1)
+    if not masks:
+        return html.note("Click an object in the start frame.")
+    tracker = mh.ObjectTracker(model.net)
+    for mask in masks:
+        tracker.add(mask=mask)
+
+    with session.uploads.result_folder("objects") as folder:
+        files = {title: folder / name for title, name in OBJECT_FILES.items()}
+        writers = [*map(ObjectFile, files.values())]
+
+        def images() -> Iterator[np.ndarray]:
+            for done, (number, frame) in enumerate(zip(numbers, clip.frames(numbers), strict=True)):
+                progress("objects", done, len(numbers))
+                result = tracker.step(frame)
+                labels = Image.fromarray(np.asarray(result.labels)).resize(clip.own_size, Image.Resampling.NEAREST)
+                original = Frame(FrameOrigin(None, number, round(clip.times[number], 6)), result.frame)
+                for writer in writers:
+                    writer.add(original, np.asarray(labels), result.ids, result.names)
+                yield np.asarray(figures.reduced(result.plot()))
+
+        video = folder / "objects.mp4"
+        figures.write_film(video, images(), clip, numbers)
+        for writer in writers:
+            writer.write()
+    words = f"Objects followed over {len(numbers)} frames: {len(masks)}. {figures.synthetic_note(model.name)}"
+    return _result(model.name, words, html.video(video, words, plays=True), {"Video": video, **files})
 
 
 def correspondence(session: Session, progress: Progress) -> str:

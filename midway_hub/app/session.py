@@ -24,6 +24,7 @@ from midway_hub._progress import Progress
 from midway_hub.app.clips import Clip, Limits, Uploads, VideoClip
 from midway_hub.app.figures import Pair, Place, choose_moment, has_real_classes
 from midway_hub.app.html import escape, jpeg
+from midway_hub.app.selection import Selection
 from midway_hub.inference.loading import get_model
 from midway_hub.live import FrameSource, Live, PushedFrames, Recent, View, Watcher
 from midway_hub.live.recording import RecentScale, aligned, tinted
@@ -194,7 +195,7 @@ class Models:
 
     def __init__(self, device: torch.device | str, *, offline: bool = False) -> None:
         self.device = device
-        self._offline = offline
+        self.offline = offline
         self._default: Model | None = None
         self._kept: OrderedDict[str, Future[Model]] = OrderedDict()
         self._lock = threading.Lock()
@@ -202,7 +203,7 @@ class Models:
     def load_default(self, name: str | None, warn: Callable[[str], None] = logger.warning) -> Model:
         """Load the model that users start with; see `get_model` for None and the offline fallback."""
         notices: list[str] = []
-        net, name = get_model(name, "cpu", offline=self._offline, fallback=FLOW_MODEL, warn=notices.append, keep=False)
+        net, name = get_model(name, "cpu", offline=self.offline, fallback=FLOW_MODEL, warn=notices.append, keep=False)
         for notice in notices:
             warn(notice)
         self._default = Model(name, self._prepared(net), " ".join(notices) or None)
@@ -229,7 +230,7 @@ class Models:
 
     def _load(self, name: str) -> Model:
         source = RegisteredName(name) if name in list_models() else name
-        net, _ = get_model(source, "cpu", offline=self._offline, keep=False)
+        net, _ = get_model(source, "cpu", offline=self.offline, keep=False)
         return Model(name, self._prepared(net))
 
     def _prepared(self, net: MidwayNetwork) -> MidwayNetwork:
@@ -250,8 +251,12 @@ class Session:
         works: Running computations on the current clip, frames and model; changing these cancels them.
         place: Query point of the correspondence, as shares of the frame's width and height.
         points: Query points of the tracks.
+        selection: The objects that were clicked in the source frame, if any.
         shown: By kind, what the shown result was computed from.
     """
+
+    source: int
+    selection: Selection | None
 
     def __init__(self, clip: VideoClip, model: Model, uploads: Uploads) -> None:
         self.lock, self.works, self.model, self.uploads = threading.RLock(), Works(), model, uploads
@@ -300,7 +305,10 @@ class Session:
         """Choose the source frame and the gap to the next one, within the clip."""
         with self.lock:
             self.works.stop(but=UPLOAD)
-            self.source = min(max(0, int(source)), len(self.clip) - 2)
+            source = min(max(0, int(source)), len(self.clip) - 2)
+            if source != self.source:
+                self.selection = None
+            self.source = source
             self.gap = self.far = min(max(1, int(gap)), len(self.clip) - 1)
 
     @property
@@ -328,6 +336,7 @@ class Session:
         self.source, self.gap, self.far = clip.source, clip.gap, clip.far
         self.place = clip.queries[0] if clip.queries else (0.5, 0.5)
         self.points = list[Place]()
+        self.selection = None
         self.shown.clear()  # the files of earlier results are deleted with their clip
 
 

@@ -1,4 +1,4 @@
-"""The tabs of the web app: overview, segmentation, flow, tracks, correspondence, features and the live view."""
+"""The tabs of the web app."""
 
 import base64
 import importlib.util
@@ -15,6 +15,7 @@ from midway_hub._progress import Progress
 from midway_hub.app import figures, html, results
 from midway_hub.app.clips import VideoClip
 from midway_hub.app.results import COARSE, DIS, HEAD, METHODS
+from midway_hub.app.selection import ADD_PART, NEW_OBJECT, REMOVE_PART, Selection
 from midway_hub.app.session import LiveOptions, Model, Models, Session, Sessions, StoppedError, live_place
 from midway_hub.live import FrameSource, PushedFrames, Watcher, play_video
 from midway_hub.live.recording import KEPT_SECONDS
@@ -25,6 +26,7 @@ from midway_hub.visualization.tracks import DEFAULT_LOOK
 
 OVERVIEW = "overview"
 LIVE = "live"
+OBJECTS = "objects"
 AUTOMATIC = "automatic"
 MAX_POINTS = 12
 PICKER, SCRIPT = (Path(__file__).with_name(name).read_text(encoding="utf-8") for name in ("picker.js", "live.js"))
@@ -156,6 +158,8 @@ def build(context: Context, page: gr.Blocks, models: Models, start: Session, liv
                 length = gr.Slider(2, 240, figures.FILM_FRAMES, step=1, buttons=[], label="Number of frames")
             with gr.Column():
                 context.result(tab, "tracks", results.tracks, [method, length], after=[clicked, cleared])
+    with gr.Tab("Objects", id=OBJECTS) as tab:
+        _objects(context, tab, start, offline=models.offline)
     with gr.Tab("Correspondence", id="correspondence") as tab:
         gr.Markdown(
             "**Click a patch of the start frame** to find it in a later frame. The heatmap shows how much the "
@@ -213,6 +217,59 @@ def _query_points(session: Session) -> str:
 def _add_point(session: Session, place: figures.Place) -> None:
     if len(session.points) < MAX_POINTS:
         session.points.append(place)
+
+
+# -- objects -----------------------------------------------------------------------------------------------------------
+
+
+def _objects(context: Context, tab: gr.Tab, start: Session, *, offline: bool) -> None:
+    def draw(session: Session) -> str:
+        selection = session.selection
+        if selection is None:
+            return _source_frame(session)
+        return html.picker(
+            figures.reduced(selection.draw()), f"Frame {session.source}: {len(selection.masks)} selected"
+        )
+
+    def show(request: gr.Request) -> str:
+        return draw(context.session(request))
+
+    def select(action: str, request: gr.Request, event: gr.EventData) -> str:
+        session = context.session(request)
+        session.works.stop(OBJECTS)
+        with session.lock:
+            if session.selection is None:
+                frame = next(session.clip.frames([session.source]))
+                session.selection = Selection(frame, session.model.net.device, offline=offline)
+            selection = session.selection
+        try:
+            selection.click((float(event._data["x"]), float(event._data["y"])), action)
+        except html.FAILURES as error:
+            return draw(session) + html.error(error)
+        session.shown.pop(OBJECTS, None)
+        return draw(session)
+
+    def clear(request: gr.Request) -> str:
+        session = context.session(request)
+        session.selection = None
+        session.shown.pop(OBJECTS, None)
+        return draw(session)
+
+    gr.Markdown(
+        "**Click an object** in the start frame to see its mask, which is then followed through the video. "
+        "SAM 2.1 makes that first mask; it is downloaded on first use."
+    )
+    with gr.Row():
+        with gr.Column():
+            picker = gr.HTML(draw(start), elem_id="mw-objects-source", js_on_load=PICKER)
+            action = gr.Radio([NEW_OBJECT, ADD_PART, REMOVE_PART], value=NEW_OBJECT, label="A click")
+            button = gr.Button("Clear objects", size="sm", elem_id="mw-objects-clear")
+            length = gr.Slider(2, 240, figures.FILM_FRAMES, step=1, buttons=[], label="Frames to follow")
+        context.changed.change(show, None, picker, show_progress="hidden")
+        clicked = picker.select(select, action, picker, trigger_mode="multiple", concurrency_limit=2)
+        cleared = button.click(clear, None, picker, show_progress="hidden")
+        with gr.Column():
+            context.result(tab, OBJECTS, results.objects, [length], after=[clicked, cleared])
 
 
 # -- live view ---------------------------------------------------------------------------------------------------------

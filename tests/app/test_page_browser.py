@@ -263,6 +263,26 @@ def test_tracks_play_as_a_video_and_clicked_points_replace_those_chosen(page):
     says(page, "#mw-tracks-source", "chosen automatically")
 
 
+def test_a_click_shows_the_mask_before_the_video_follows_it(cached_sam, page, slow):
+    open_tab(page, "Objects")
+    says(page, "#mw-objects", "Click an object")
+    slow(0.05)
+    click_at(page, "objects", 0.445, 0.14)
+    says(page, "#mw-objects-source", "1 selected")
+    assert not page.locator("#mw-objects video").count()
+    slow(0)
+    plays(page, "#mw-objects")
+
+    with page.expect_download() as download:
+        page.click("#mw-objects a[download='mot.txt']")
+    frame, _, left, top, width, height = np.loadtxt(download.value.path(), delimiter=",", ndmin=2)[0, :6]
+    assert frame == 31
+    assert left < 0.445 * WIDTH < left + width < left + WIDTH / 2
+    assert top < 0.14 * HEIGHT < top + height
+    page.click("#mw-objects-clear")
+    says(page, "#mw-objects", "Click an object")
+
+
 def shorten(page, frames):
     length = page.get_by_label("number input for Number of frames").first
     length.fill(str(frames))

@@ -14,7 +14,7 @@ from tiny_networks import make_deep_net, make_minimal_net
 
 import midway_hub as mh
 from midway_hub._progress import no_progress
-from midway_hub.app import figures, results
+from midway_hub.app import figures, results, selection
 from midway_hub.app.clips import VideoClip
 from midway_hub.app.session import Model, Session, StoppedError, stoppable
 from midway_hub.media.labels import read_label_map
@@ -218,3 +218,28 @@ def test_two_users_responses_at_once_are_what_each_would_see_alone(pico, uploads
         for seen in many:
             for level, heat in one.items():
                 torch.testing.assert_close(seen[level], heat, rtol=0, atol=1e-5)
+
+
+def test_objects_follow_the_clicks_of_the_start_frame(with_heads, monkeypatch):
+    def squares_at_clicks(self, prompt):
+        mask = np.zeros(frame.size[::-1], bool)
+        for clicks, value in ((prompt.points, True), (prompt.exclude, False)):
+            for x, y in () if clicks is None else clicks.astype(int):
+                mask[y : y + 8, x : x + 8] = value
+        return mask
+
+    monkeypatch.setattr(selection.PromptSegmenter, "_predict", squares_at_clicks)
+    session = with_heads
+    assert not downloads(results.objects(session, no_progress, 2))
+    frame = next(session.clip.frames([session.source]))
+    session.selection = selection.Selection(frame, torch.device("cpu"), offline=True)
+    new, add, remove = selection.NEW_OBJECT, selection.ADD_PART, selection.REMOVE_PART
+    for position, action in ((0.1, new), (0.3, add), (0.5, new), (0.7, add), (0.5, remove)):
+        session.selection.click((position, position), action)
+    assert (np.asarray(session.selection.draw()) != np.asarray(frame)).any(2).sum() == 192
+
+    rows = downloads(results.objects(session, no_progress, 2))["boxes.csv"].read_text(encoding="utf-8").splitlines()
+    assert [row.split(",")[-1] for row in rows[:3]] == ["area", "128", "64"]
+    assert films(session) == {"objects.mp4": 2}
+    session.choose_frames(session.source + 1, 1)
+    assert session.selection is None
