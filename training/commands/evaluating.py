@@ -10,6 +10,7 @@ import typer
 
 from midway_hub import _console as console
 from midway_hub.cli.options import INPUT_SIDE, Device, Overlap, SlideText, TileText, size_of, slide_of, tile_of
+from midway_hub.registry import BEST_MODEL
 from midway_hub.tracking.propagation_protocols import DEFAULT_PROTOCOL, adjusted, find_protocol
 from midway_hub.training.commands._common import Json, PositionalOut, command, parsed_options
 from midway_hub.training.commands._evaluating import (
@@ -314,6 +315,9 @@ def propagation(
     keyframes: Annotated[
         int, typer.Option(help="As for `midway-hub propagate`, whose default is 4. The protocols use 1.")
     ] = 1,
+    tracker: Annotated[
+        bool, typer.Option("--tracker", help="Run `midway-hub propagate` with its defaults instead of a protocol.")
+    ] = False,
     *,
     place: Place,
     results: Results,
@@ -330,7 +334,12 @@ def propagation(
     from midway_hub.models.devices import choose_device
     from midway_hub.training.evaluation.labelled_videos import PROPAGATED, davis_sequences
     from midway_hub.training.evaluation.loop import stored_protocol
-    from midway_hub.training.evaluation.propagation import evaluate_propagation, load_encoder, propagation_table
+    from midway_hub.training.evaluation.propagation import (
+        evaluate_propagation,
+        load_encoder,
+        propagation_table,
+        tracking_encoder,
+    )
 
     if dataset not in PROPAGATED:
         raise ValueError(f"--dataset must be one of {', '.join(PROPAGATED)}, got {dataset!r}")
@@ -338,16 +347,54 @@ def propagation(
         raise ValueError(f"--binary-masks applies only to --dataset davis, got {dataset!r}")
     if keyframes != 1 and dataset == "jhmdb":
         raise ValueError(f"--keyframes {keyframes} applies to masks, but jhmdb has keypoints; remove it")
+    if tracker and (dataset == "jhmdb" or protocol or options or (features, layer, keyframes) != ("teacher", -1, 1)):
+        raise ValueError("--tracker follows masks without a protocol; remove it, or the protocols' options and jhmdb")
     if protocol is None:  # earlier releases had another default: a folder keeps its protocol
         found = {} if results.out is None else stored_protocol(results.out).get("propagation", {})
         protocol = str(found.get("name", DEFAULT_PROTOCOL)).partition(",")[0]
     rules = adjusted(find_protocol(protocol, dataset=dataset), parsed_options(options))
     data = davis_sequences(root, binary=True) if binary_masks else PROPAGATED[dataset](root)
     how: Any = {"features": features, "layer": layer, "dtype": place.dtype}
-    encoder = load_encoder(model, device=choose_device(place.device), **how).on_keyframes(keyframes)
+    if tracker:
+        encoder = tracking_encoder(place.network(model), name=model)
+    else:
+        encoder = load_encoder(model, device=choose_device(place.device), **how).on_keyframes(keyframes)
     with results.measuring() as measuring:
         result = evaluate_propagation(encoder, data, rules, **measuring)
     results.show(result, [propagation_table(result)], "per-video results, predictions, previews")
+
+
+@command(app)
+def objects(
+    root: Annotated[
+        Path, typer.Option(help="A folder per video, with clip.mp4 and boxes.csv (x0,y0,x1,y1 per frame).")
+    ],
+    model: Annotated[
+        str, typer.Option("--model", "-m", help="Checkpoint: name, Hub repo, folder or file.")
+    ] = BEST_MODEL,
+    trackers: Annotated[
+        str,
+        typer.Option(
+            help="Comma-separated: tracker (as `midway-hub propagate --box`), dino (label propagation from the same "
+            "first mask), csrt (OpenCV), sam2 (SAM 2.1-tiny's video tracker; seconds per frame on a CPU)."
+        ),
+    ] = "tracker",
+    *,
+    place: Place,
+    results: Results,
+) -> None:
+    """Evaluate object tracking from the first box: overlap of boxes, and time.
+
+    Examples: evaluate objects --root /data/objects --trackers tracker,csrt -o results/objects
+    """
+    from midway_hub.training.evaluation.objects import BoxVideos, evaluate_objects, make_tracker, objects_table
+
+    videos = BoxVideos(root)
+    net = place.network(model)
+    methods = [make_tracker(name, net) for name in words_of(trackers)]
+    with results.measuring() as options:
+        result = evaluate_objects(videos, methods, **options)
+    results.show(result, [objects_table(result)])
 
 
 # -- motion segmentation -----------------------------------------------------------------------------------------------

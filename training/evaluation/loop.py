@@ -103,6 +103,7 @@ LAYOUTS = {
     "dynamics": FolderLayout(items="pairs", file="per_pair.jsonl", named=("method",), redrawn=True),
     "segmentation": FolderLayout(items="pictures", file="per_picture.jsonl", redrawn=True),
     "motion": FolderLayout(items="videos", file="per_video.jsonl", named=("item",)),
+    "objects": FolderLayout(items="videos", file="per_video.jsonl", named=("item", "method")),
     "tapvid": FolderLayout(items="videos", file="per_video.jsonl", named=("item", "method")),
     "propagation": FolderLayout(items="videos", file="per_sequence.jsonl", named=("item",)),
 }

@@ -12,7 +12,7 @@ import torch
 from PIL import Image
 from torch import Tensor, nn
 
-from midway_hub import MidwayNetwork
+from midway_hub import MidwayNetwork, propagate
 from midway_hub.hub.verify import describe_network, weights_digest
 from midway_hub.inference.keyframes import propagate_by_keyframes
 from midway_hub.media.clip import check_integer
@@ -25,6 +25,7 @@ from midway_hub.models.encoders.conv import ConvNetwork
 from midway_hub.models.encoders.libraries import ANY_SIZE, load_timm
 from midway_hub.models.precision import best_precision, checked_precision
 from midway_hub.processing.processor import normalisation
+from midway_hub.segmentation.labels.prompts import ObjectMask
 from midway_hub.tracking.propagation import (
     Encoder,
     FeatureSource,
@@ -71,6 +72,7 @@ class MeasuredEncoder:
     settings: Mapping[str, Any]  # weights, features, layer, input size, precision and device; JSON-serialisable
     device: torch.device
     keyframes: int = 1  # see `propagate_by_keyframes`
+    tracker: MidwayNetwork | None = None  # if set, `propagate` runs with it instead of the protocol
 
     def on_keyframes(self, interval: int) -> Self:
         """Return the encoder that runs on keyframes only, as in `midway-hub propagate`."""
@@ -113,6 +115,12 @@ def network_encoder(
     encode = network_features(network, features, layer=layer)
     settings = {"features": features, "layer": layer, "frames": encode.described(), **describe_network(network)}
     return MeasuredEncoder(name=f"{name} {features} {layer}", encode=encode, settings=settings, device=network.device)
+
+
+def tracking_encoder(network: MidwayNetwork, *, name: str) -> MeasuredEncoder:
+    """Wrap a network for evaluation as `midway_hub.propagate` uses it by default."""
+    encoder = network_encoder(network, name=name)
+    return replace(encoder, name=name, settings={**encoder.settings, "tracker": True}, tracker=network)
 
 
 def conv_encoder(network: ConvNetwork, *, name: str, layer: int = -1) -> MeasuredEncoder:
@@ -236,9 +244,13 @@ class VideoPropagation:
         """Propagate the label map `first` (H, W), and yield the number and predicted label map of every frame."""
         frames = self.item.frames
         encoder = self.encoder
-        predictions = propagate_by_keyframes(
-            encoder.encode, frames, first, self.protocol, interval=encoder.keyframes, device=encoder.device
-        )
+        if encoder.tracker is None:
+            predictions = propagate_by_keyframes(
+                encoder.encode, frames, first, self.protocol, interval=encoder.keyframes, device=encoder.device
+            )
+        else:
+            results = propagate(frames, ObjectMask(first, "ids"), model=encoder.tracker, stream=True, progress=False)
+            predictions = (np.asarray(result.labels) for result in results)
         for number, labels in enumerate(predictions):
             if self.folder is not None:
                 label_map(labels, object_palette()).save(self.folder / f"{frames[number].stem}.png")
@@ -405,7 +417,8 @@ def propagation_table(result: PropagationEvaluation) -> Rows:
         header = ["mIoU", "pixel accuracy"]
         values = [shown(scores.miou), shown(scores.accuracy)]
 
-    title = f"{result.dataset}, {part(result.sequences, result.of, 'videos')}, protocol {result.propagation['name']}"
+    method = "object tracker" if result.settings.get("tracker") else f"protocol {result.propagation['name']}"
+    title = f"{result.dataset}, {part(result.sequences, result.of, 'videos')}, {method}"
     return Rows(title, ["features", *header, "frames"], [[result.encoder, *values, _format_preprocessing(result)]])
 
 
