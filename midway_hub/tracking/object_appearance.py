@@ -132,9 +132,8 @@ class Template:
         """Return the cosines (M, N) between other patches and its own."""
         return features.flatten(1) @ self.features.flatten(1).T / features.shape[1]
 
-    def likeness(self, view: View, mask: Tensor) -> float:
-        """Return how much of its patches and colours a mask shows, from 0 to 1."""
-        other = self.of(view, mask)
+    def likeness(self, other: Self) -> float:
+        """Return how much of its patches and colours another one shows, from 0 to 1."""
         return float(self.similarities(other.features).amax(0).mean() * (self.colours @ other.colours))
 
 

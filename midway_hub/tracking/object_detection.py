@@ -28,7 +28,7 @@ MAX_PROMPT_GAP = 0.25  # the same in a prompt, relative to the root of its area
 MIN_NEAR = 0.96  # share of a prompt that must be within such gaps for it to count as one thing
 MIN_CONNECTED = 0.75  # the same without gaps
 MIN_CARRIED = 0.3  # share of a further part that the flow must bring from the object
-COVERAGE_UNIT = 0.05  # of mean similarity to the prompt, which counts as much as e times the area
+LIKENESS_UNIT = 0.05  # of likeness, which counts as much as e times the area
 MIN_NOVELTY = 0.08  # similarity by which a further part must match its patches of the prompt better than the main one
 MIN_LOOK_ALIKE = 0.25  # area relative to the main part
 MAX_SPLIT_AREA = 0.85  # of two parts with an occluder between them, relative to the usual area
@@ -85,8 +85,8 @@ class Detection:
         touches = np.array([bool(side.any()) for side in (mask[:, 0], mask[0], mask[:, -1], mask[-1])])
         return bool((touches & np.not_equal(self.view.window, frame)).any())
 
-    def one_object(self, expected: Shape, template: Template, carried: Region | None) -> Self:
-        """Keep the parts that belong to the object, whose prompt is `template`."""
+    def one_object(self, expected: Shape, templates: Sequence[Template], carried: Region | None) -> Self:
+        """Keep the parts that belong to the object, given templates of its prompt and of later frames."""
         view = self.view
         parts, count = ndimage.label(self.mask[0, 0].numpy() > 0.5, np.ones((3, 3)))
         if not count:
@@ -100,14 +100,15 @@ class Detection:
         if carried is not None:
             shares = ndimage.mean(carried.resampled(view.window, view.size)[0, 0].numpy(), parts, numbers)
 
-        # The main part is large, shows most of the prompt, and is where the object is expected
-        features = [view.features_in(torch.from_numpy(parts == number)[None, None]) for number in numbers]
-        similarities = [*map(template.similarities, features)]
-        coverage = np.array([float(each.amax(0).mean()) for each in similarities])
+        # The main part is large, looks most like the object, and is where the object is expected
+        pieces = [Template.of(view, torch.from_numpy(parts == number)[None, None].float()) for number in numbers]
+        likenesses = np.mean([[template.likeness(piece) for piece in pieces] for template in templates], axis=0)
         nearness = shares + 1 / (1 + 4 * np.square(offsets).sum(1))
-        main = (masses * nearness * np.exp(coverage / COVERAGE_UNIT)).argmax()
+        main = (masses * nearness * np.exp(likenesses / LIKENESS_UNIT)).argmax()
 
         # A part that an occluder splits off shows something else of the prompt; a look-alike shows the same again
+        features = [piece.features for piece in pieces]
+        similarities = [*map(templates[0].similarities, features)]
         matches = [each.max(1) for each in similarities]
         novelty = np.array([float((best - similarities[main].amax(0)[patches]).mean()) for best, patches in matches])
         is_surplus = (areas > MIN_LOOK_ALIKE * areas[main]) & (areas + areas[main] > MAX_SPLIT_AREA * expected.area)

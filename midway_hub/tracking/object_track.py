@@ -48,6 +48,7 @@ LIKENESS_DECAY = 0.02  # per frame, at which the usual likeness follows a lower 
 # Memory
 MAX_PROMPT_SAMPLES = 6  # a prompt gives two
 MAX_LOOK_ALIKES = 4
+MAX_TEMPLATES = 4  # besides that of the prompt
 MEMORY_INTERVAL = 12  # samples between those that are kept for longer
 
 
@@ -58,6 +59,7 @@ class ObjectTrack:
         self._prompts: deque[Sample] = deque(maxlen=MAX_PROMPT_SAMPLES)
         self._look_alikes: deque[Sample] = deque(maxlen=MAX_LOOK_ALIKES)
         self._rejected: deque[Region] = deque(maxlen=MAX_LOOK_ALIKES)  # by the current search
+        self._templates: deque[Template] = deque(maxlen=MAX_TEMPLATES)
         self._recent: list[Sample] = []
         self._earlier: list[Sample] = []
         self._detection: Detection | None = None  # None if the current frame was not encoded
@@ -80,7 +82,7 @@ class ObjectTrack:
         self._is_scattered = not is_one_thing and is_scattered(mask)
 
         # The frames before a correction may show another object
-        for tracked in (self._recent, self._earlier, self._look_alikes, self._rejected):
+        for tracked in (self._recent, self._earlier, self._templates, self._look_alikes, self._rejected):
             tracked.clear()
 
         view = scene.view(scene.whole, WHOLE_FRAME) if self._is_scattered else scene.view(self._window(scene))
@@ -140,7 +142,8 @@ class ObjectTrack:
         self._usual_likeness = max(likeness, self._usual_likeness + LIKENESS_DECAY * (likeness - self._usual_likeness))
         self._num_samples += 1
         if self._num_samples % MEMORY_INTERVAL == 0:
-            self._earlier = [*self._recent, *self._surroundings(scene)]
+            self._templates.append(Template.of(detection.view, mask.maps))
+            self._earlier = [*self._recent, *self._earlier[:1], *self._surroundings(scene)]
         self._recent = [Sample.of(detection.view, mask.maps)]
         self._look_alikes.extend(detection.look_alikes)
 
@@ -191,12 +194,12 @@ class ObjectTrack:
         view = scene.view(self._window(scene, centre, margins=margins))
         response = model(view, self._shape.area)
         expected = replace(self._shape, centre=centre)
-        return Detection.of(view, response, carried).one_object(expected, self._template, carried)
+        return Detection.of(view, response, carried).one_object(expected, [self._template, *self._templates], carried)
 
     # Searching
 
     def _likeness(self, detection: Detection) -> float:
-        return self._template.likeness(detection.view, detection.mask)
+        return self._template.likeness(Template.of(detection.view, detection.mask))
 
     def _has_left(self, scene: Scene) -> bool:
         """Return whether the object was partly outside the frame when it was last seen."""
