@@ -28,6 +28,9 @@ WIDE_MARGINS = 1.5  # times that for the flow, and after a jump
 ADAPTATION = 0.1  # per frame, of what is usual
 MIN_TRUST = 0.75  # in the flow, from which it alone carries the mask to every other frame
 MAX_CARRIED_CHANGE = 0.05  # of the area in that case
+MAX_GROWTH = 1.1  # of the area, beyond which the colours of the background count against the mask
+FOREIGN_WEIGHT = 0.5  # by so much, beside 1 for the features
+COLOUR_ADAPTATION = 0.04  # per frame, of those colours
 MIN_AREA = 0.08
 MIN_SCORE = 0.25
 MIN_PART_SCORE = 0.4  # of less than half of the object, or after it was hidden
@@ -92,6 +95,7 @@ class ObjectTrack:
         self._template = Template.of(view, self._mask.maps)
         ignored = None if unknown is None else view.window.crop(torch.from_numpy(unknown)[None].float(), view.size)
         self._prompts.append(Sample.of(view, self._mask.maps, is_prompt=True, unknown=ignored))
+        self._histograms = self._prompts[-1].histograms
         self._prompts.extend(self._surroundings(scene))
 
     def detect(self, scene: Scene) -> Region | None:
@@ -145,6 +149,7 @@ class ObjectTrack:
             self._templates.append(Template.of(detection.view, mask.maps))
             self._earlier = [*self._recent, *self._earlier[:1], *self._surroundings(scene)]
         self._recent = [Sample.of(detection.view, mask.maps)]
+        self._histograms = self._histograms.lerp(self._recent[0].histograms, COLOUR_ADAPTATION)
         self._look_alikes.extend(detection.look_alikes)
 
     def _window(self, scene: Scene, centre: np.ndarray | None = None, *, margins: float = 1, zoom: float = 1) -> Window:
@@ -194,7 +199,16 @@ class ObjectTrack:
         view = scene.view(self._window(scene, centre, margins=margins))
         response = model(view, self._shape.area)
         expected = replace(self._shape, centre=centre)
-        return Detection.of(view, response, carried).one_object(expected, [self._template, *self._templates], carried)
+        templates = [self._template, *self._templates]
+        detection = Detection.of(view, response, carried).one_object(expected, templates, carried)
+        if carried is None or detection.region.area < MAX_GROWTH * expected.area:
+            return detection
+
+        # A mask that grows quickly may be spreading to a neighbour, whose colours have long been background
+        counts = self._histograms + 1
+        foreign = (1 - 2 * counts[0] / counts.sum(0)).clamp(min=0)[view.colour_bins].view(response.mask.shape)
+        strict = replace(response, mask=response.mask - FOREIGN_WEIGHT * foreign)
+        return Detection.of(view, strict, carried).one_object(expected, templates, carried)
 
     # Searching
 
