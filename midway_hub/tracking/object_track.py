@@ -207,8 +207,12 @@ class ObjectTrack:
         # A mask that grows quickly may be spreading to a neighbour, whose colours have long been background
         counts = self._histograms + 1
         foreign = (1 - 2 * counts[0] / counts.sum(0)).clamp(min=0)[view.colour_bins].view(response.mask.shape)
-        strict = replace(response, mask=response.mask - FOREIGN_WEIGHT * foreign)
-        return Detection.of(view, strict, carried).one_object(expected, templates, carried)
+        response = replace(response, mask=response.mask - FOREIGN_WEIGHT * foreign)
+        strict = Detection.of(view, response, carried).one_object(expected, templates, carried)
+
+        # If the object only comes closer, that removes its own colours
+        colours = torch.stack([template.colours for template in templates]).mean(0)
+        return max(detection, strict, key=lambda each: float(colours @ Template.of(view, each.mask).colours))
 
     # Searching
 
