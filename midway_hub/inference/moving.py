@@ -202,6 +202,8 @@ class SectionSegmentation(MotionSegmentation):
 
     def _flow(self, source: Tensor, target: Tensor) -> Tensor:
         (estimate,) = estimate_flow(self._estimator, [source, target])
+        if not np.isfinite(estimate.flow).any():
+            raise motion_masks.NothingMovesError("the estimated flow is NaN everywhere; choose another one with --flow")
         return torch.from_numpy(estimate.flow).movedim(-1, 0)
 
 

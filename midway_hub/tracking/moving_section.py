@@ -68,8 +68,12 @@ class MovingSection:
 
     def masks(self) -> Iterator[Tensor]:
         """Yield a soft mask (1, 1, h, w) of any resolution for every frame."""
-        masks = self._by_subtraction() or self._by_features()
-        for mask, repeats in zip(masks, np.diff([*self.distinct, len(self._frames)]), strict=True):
+        # The fits need float32, and a context must not span a `yield`
+        with torch.autocast("cpu", enabled=False):
+            masks = self._by_subtraction() or self._by_features()
+        for repeats in np.diff([*self.distinct, len(self._frames)]):
+            with torch.autocast("cpu", enabled=False):
+                mask = next(masks)
             yield from [mask] * repeats
 
     def _by_subtraction(self) -> Iterator[Tensor] | None:

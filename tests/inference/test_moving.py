@@ -2,6 +2,7 @@ import itertools
 
 import numpy as np
 import pytest
+import torch
 from disc_clips import disc_frames, overlap
 from PIL import Image
 from tiny_networks import make_minimal_net
@@ -45,6 +46,12 @@ def test_repeated_frames_get_the_same_masks():
     masks = moving_masks(frames)
     assert masks.any()
     np.testing.assert_array_equal(moving_masks(frames.repeat(2, 0)), masks.repeat(2, 0))
+
+
+def test_autocast_changes_nothing():
+    with torch.autocast("cpu"):
+        masks = moving_masks(moving_square(2))
+    np.testing.assert_array_equal(masks, moving_masks(moving_square(2)))
 
 
 @pytest.mark.parametrize("change", ["noise", "light", "lamp", "pan"])

@@ -156,6 +156,8 @@ COMMANDS = {
     "flow": f"flow {PAIR} -o out/flow.flo",
     "segment": "segment frames/clip/0.png -o out/segment.png -m midway_pico",
     "track": "track frames/clip --grid 2 -o out/track.mp4 -m midway_pico_flow",
+    "propagate": "propagate frames/clip --mask mask.png --end 2 --size 32 -o out/objects.mp4 -m midway_pico",
+    "segment-motion": "segment-motion frames/clip --end 2 --size 32 -o out/moving -m midway_pico",
     "pca": "pca frames/clip/0.png -o out/pca.png --size 32 -m midway_pico",
     "perturb": f"perturb {PAIR} --at 20,20 --size 32 --draws 2 -o out/perturb.png -m midway_pico",
     "audit": "audit ./tiny --quick --scenes 40 --size 32 -o out/audit",
@@ -195,6 +197,7 @@ def write_inputs():
         images = [Image.fromarray(frame).resize((112, 64)) for frame in video.get_frames(TEXTURED_FRAMES)]
     for number, image in enumerate(images):
         image.save(f"frames/clip/{number}.png")
+    Image.fromarray(np.pad(np.ones((24, 72), np.uint8), 20)).save("mask.png")
     write_video("clip.mp4", map(np.asarray, images), fps=25)
     make_tiny_net(depth=2, levels=(0,), patch_size=8).save_pretrained("tiny")
 
