@@ -319,8 +319,8 @@ def segment_motion(
 ) -> None:
     """Segment the moving objects in a video, without labels.
 
-    Optical flow shows roughly what moves in a few frames, and the model's features find it in all of them.
-    explained.png shows how much of the flow the masks explain.
+    With a fixed camera, it subtracts the background. Otherwise optical flow shows roughly what moves in a few frames,
+    and the model's features find it in all of them. explained.png shows how much of the flow the masks explain.
 
     Examples:
       midway-hub segment-motion clip.mp4
