@@ -241,7 +241,7 @@ def propagate(
     Examples:
       midway-hub propagate clip.mp4 --box 40,30,180,160 --tracks boxes.csv
       midway-hub propagate clip.mp4 --points 120,80@30 --backward
-      midway-hub propagate clip.mp4 --mask first.png --box 1=60,30,200,160@90 -o dog/
+      midway-hub propagate clip.mp4 --mask first.png --box 1=60,30,200,160@90
     """
     from midway_hub.inference.masks import PropagateOptions, predict_propagated
     from midway_hub.inference.prompts import split_mask_path

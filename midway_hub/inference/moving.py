@@ -164,7 +164,8 @@ class SectionSegmentation(MotionSegmentation):
             self._current = next(self._sections, None)
 
     def explained(self) -> tuple[list[int], dict[str, np.ndarray]]:
-        by_frame = self._explained or {self._clip.numbers[0]: {"masks": np.ones(1), "one motion": np.ones(1)}}
+        without_flow = {self._clip.numbers[0]: {"masks": np.zeros(1), "one motion": np.zeros(1)}}
+        by_frame = self._explained or without_flow
         shares = [*by_frame.values()]
         return [*by_frame], {name: np.concatenate([each[name] for each in shares]) for name in shares[0]}
 

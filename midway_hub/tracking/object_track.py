@@ -73,7 +73,7 @@ class ObjectTrack:
         Args:
             mask: (H, W) bool, not empty.
             unknown: (H, W) bool, the pixels that may or may not belong to it.
-            is_one_thing: Otherwise a mask of several separate things is followed like a class: by appearance, everywhere.
+            is_one_thing: Otherwise a mask of several separate things is followed like a class, everywhere.
         """
         box = box_of(mask)
         assert box is not None
@@ -114,11 +114,9 @@ class ObjectTrack:
             detection = (carried and self._follow(scene, model, carried)) or self._search(scene, model)
 
         self._detection = detection
-        return (
-            None
-            if detection is None
-            else _claim(detection.view.window, detection.mask, detection.response.mask, carried)
-        )
+        if detection is None:
+            return None
+        return _claim(detection.view.window, detection.mask, detection.response.mask, carried)
 
     def update(self, scene: Scene, mask: Region | None) -> None:
         """Learn from the mask of `detect`, less the pixels that went to other objects."""
