@@ -40,7 +40,7 @@ def app(tmp_path, video, monkeypatch):
 
 
 def test_page_has_every_tab_and_a_ready_overview(app):
-    assert app.tabs == ["overview", "segmentation", "flow", "tracks", "correspondence", "features", "live"]
+    assert app.tabs == ["overview", "segmentation", "flow", "tracks", "objects", "correspondence", "features", "live"]
     assert "<video" in app.sessions.ready["overview",]
 
 
