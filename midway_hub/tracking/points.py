@@ -260,6 +260,7 @@ class PointQueries:
     frames: np.ndarray  # (P,) int64
 
     def check_length(self, length: int) -> None:
+        """Raise a ValueError unless a clip of so many frames contains every query frame."""
         if not length:
             raise ValueError(NO_FRAMES)
         if self.frames.max() >= length:
