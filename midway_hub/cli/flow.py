@@ -1,7 +1,6 @@
 """The `flow` command."""
 
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any
@@ -129,8 +128,8 @@ def flow(
     from midway_hub.inference.comparison import Comparison
     from midway_hub.inference.flow import FlowOptions, predict, predict_ahead
     from midway_hub.inference.inputs import first_frames, open_source
-    from midway_hub.inference.jobs.flow import run_flow_job
     from midway_hub.inference.jobs.records import recorded_request
+    from midway_hub.inference.loading import get_estimator
     from midway_hub.inference.writers import write_flow_pair, write_flow_video
     from midway_hub.media.clip import check_integer
     from midway_hub.media.outputs import output_suffix
@@ -186,16 +185,20 @@ def flow(
     )
     reading = frames.reading()
 
-    resumed = None
+    default = None
     if model is None and "network_sha256" in recorded:
         candidates = dict.fromkeys([FLOW_MODEL, *offline_flow_models(), *list_models(task="flow")])
-        resumed = runtime.load_matching(recorded["network_sha256"], candidates)
-    name, net = resumed or (name, runtime.estimator(name))
+        default = runtime.load_matching(recorded["network_sha256"], candidates)
+    elif model is None and not (to_folder or runtime.compiled) and runtime.dtype == "float32":
+        default = name, get_estimator(None, runtime.device)[0]  # the head alone; a folder records the whole checkpoint
+    name, net = default or (name, runtime.estimator(name))
     nets = {name: net, **{other: runtime.estimator(other) for other in others}}
 
     source = Source(sources[0].paths, "", "video" if clip else "pair")
     with console.step_bars() as bars:
         if to_folder:
+            from midway_hub.inference.jobs.flow import run_flow_job
+
             formats = [each.strip() for each in format.split(",")]
             job: dict[str, Any] = {"formats": formats, "look": look, "overwrite": overwrite, "progress": bars}
             facts = run_flow_job(net, sources, out, options, reading, **job).facts()
@@ -209,8 +212,7 @@ def flow(
         elif compare is None:
             with (
                 open_source(source, reading) as video,
-                _split_cpu(net) as workers,
-                closing(predict_ahead(net, video, options, workers=workers)) as results,
+                closing(predict_ahead(net, video, options)) as results,
             ):
                 facts = write_flow_video(results, first_frames(video, "flow"), out, look, bars)
         else:
@@ -222,27 +224,6 @@ def flow(
     if compared:
         rows = [[estimator, *map(str, figures.values())] for estimator, figures in compared.items()]
         console.table("Comparison", COMPARISON_HEADER, rows)
-
-
-@contextmanager
-def _split_cpu(net: Any) -> Iterator[int]:
-    """Yield how many pairs to estimate at a time: on a CPU two with half of the threads each, where that is possible.
-
-    Small feature maps do not keep many threads busy. The thread count is the process's, so only a command changes it.
-    """
-    import torch
-
-    from midway_hub.inference.flow import pairs_are_independent
-
-    threads = torch.get_num_threads()
-    if threads < 2 or not pairs_are_independent(net) or net.device.type != "cpu":
-        yield 1
-        return
-    torch.set_num_threads(threads // 2)
-    try:
-        yield 2
-    finally:
-        torch.set_num_threads(threads)
 
 
 def _compared_names(text: str, model: str) -> list[str]:

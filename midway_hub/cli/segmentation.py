@@ -292,6 +292,16 @@ def segment_motion(
         ),
     ] = None,
     flow: opt.FlowEstimator = FLOW_MODEL,
+    keyframes: Annotated[
+        int | None,
+        Option(
+            min=1,
+            max=opt.MAX_COUNT,
+            help="With a moving camera: run the encoder on at least every N-th frame, and carry the masks to the "
+            "others by optical flow. 1 is slowest.",
+            show_default="about 4",
+        ),
+    ] = None,
     steps: Annotated[
         int | None,
         Option(
@@ -328,7 +338,7 @@ def segment_motion(
     from midway_hub.inference.moving import MovingOptions, get_motion_model, write_moving_objects
     from midway_hub.media.clip import VideoClip
 
-    options = MovingOptions(steps, lr, seed, opt.size_value(size))
+    options = MovingOptions(steps, lr, seed, opt.size_value(size), keyframes)
     with VideoClip.open(opt.fetched([video])[0], frames.reading()) as clip:
         with console.download_lines():
             net, name = get_motion_model(model, options, runtime.device, offline=runtime.offline, warn=console.warning)

@@ -17,7 +17,15 @@ from huggingface_hub import constants
 from safetensors import SafetensorError, safe_open
 
 from midway_hub.hub.connection import CorruptWeightsError, WeightsNotFoundError
-from midway_hub.media.files import DamagedFileError, read_json, refuse_irregular, shown, whole_file, write_json
+from midway_hub.media.files import (
+    DamagedFileError,
+    hash_file,
+    read_json,
+    refuse_irregular,
+    shown,
+    whole_file,
+    write_json,
+)
 
 CONFIG = "config.json"
 PREPROCESSOR = "preprocessor_config.json"
@@ -300,15 +308,6 @@ def forget_digest(path: Path, root: Path) -> None:
     """Remove a file's cached digest."""
     with contextlib.suppress(OSError):
         _digest_note(path, root).unlink()
-
-
-def hash_file(path: Path, *, git: bool = False) -> str:
-    """Compute a file's sha256 or git blob id, without the cache."""
-    with path.open("rb") as file:
-        if not git:
-            return hashlib.file_digest(file, "sha256").hexdigest()
-        content = file.read()
-    return hashlib.sha1(f"blob {len(content)}\0".encode() + content, usedforsecurity=False).hexdigest()
 
 
 def read_note(path: Path) -> dict[str, Any]:

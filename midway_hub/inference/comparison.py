@@ -21,13 +21,13 @@ from midway_hub.media.flow import flow_picture
 from midway_hub.media.flow.pictures import vector_lengths
 from midway_hub.media.outputs import check_places, checked_picture, save_picture
 from midway_hub.media.video.writer import check_video_ending
-from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.visualization.flow import ColourScale, common_scale
 
 
 def supported_options(net: Estimator) -> Sequence[str]:
     """Return the options that an estimator has, by their names in the flow heads."""
-    if not isinstance(net, MidwayNetwork):
+    if isinstance(net, FlowPeer):
         return ()
     net.require_flow_head()
     return ("size", *net.flow_head.options)

@@ -156,13 +156,13 @@ def write_video_flow(
     progress: Progress = no_progress,
     **estimation: Any,
 ) -> Facts:
-    """Write the flow of a clip as a video; see `FlowResult.save`."""
+    """Write the flow of a clip as a video; see `FlowResult.save`. `workers` is ignored: torch's threads decide."""
     options = _flow_options(**estimation)
     if options.bidirectional:
         raise ValueError(f"backward flow and occlusions are separate files, but {out} is one video; name a folder")
     with (
         VideoClip.open(video, Reading(every, reader=reader, stretch=stretch)) as clip,
-        closing(flow.predict_ahead(net, clip, options, workers=workers)) as results,
+        closing(flow.predict_ahead(net, clip, options)) as results,
     ):
         return writers.write_flow_video(results, first_frames(clip, "flow"), out, look, progress)
 

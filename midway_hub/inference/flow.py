@@ -1,33 +1,33 @@
 """Optical flow by a Midway checkpoint or another estimator."""
 
-from collections import deque
+import math
 from collections.abc import Generator, Iterable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
-from itertools import islice, pairwise
-from typing import Any, Literal, TypeVar
+from itertools import chain, pairwise
+from typing import Any, Literal
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub.inference.loading import Estimator, model_name
+from midway_hub._parallel import ahead, parallel_map, with_workers
+from midway_hub.inference.loading import Estimator, FlowNetwork, model_name
 from midway_hub.inference.reliability import is_unreliable
 from midway_hub.inference.results import FlowResult
 from midway_hub.inference.sizes import Size, of_one_clip, of_one_size, short_side
-from midway_hub.media.clip import Frame, as_pixels, check_integer, size_of, with_frames
+from midway_hub.media.clip import Clip, Frame, as_pixels, check_integer, size_of, with_frames
+from midway_hub.models.flow_inference import FlowEstimator, FlowStream, check_options
 from midway_hub.models.flow_peers import FlowPeer
+from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.heads.flow import Tile
 from midway_hub.models.layers.flow import occluded
-from midway_hub.models.network import MidwayNetwork
-from midway_hub.processing import Geometry, MidwayImageProcessor, load_frame
+from midway_hub.models.pixel_flow import PixelFlow
+from midway_hub.processing import IMAGENET, load_frame
+from midway_hub.processing.geometry import Placement, from_model, place, to_model
 
 MIN_HALF_SIDE = 64  # pixels
-CHUNK_PAIRS = 4  # consecutive pairs that a worker takes at a time
 
 FlowSize = Size | Literal["half"]
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -53,8 +53,9 @@ class FlowOptions:
 
     def check(self, net: Estimator) -> None:
         """Raise a ValueError if an option does not apply to an estimator, and a MissingHeadError without a head."""
-        if isinstance(net, MidwayNetwork):
-            net.check_flow_options(tile=self.tile, overlap=self.overlap, updates=self.iterations)
+        if not isinstance(net, FlowPeer):
+            net.require_flow_head()
+            check_options(net.flow_head, tile=self.tile, overlap=self.overlap, updates=self.iterations)
         elif self.given:
             names = " or ".join(self.given)
             raise ValueError(f"{net.name} does not support {names}: it uses whole frames of the original size")
@@ -85,9 +86,9 @@ class FlowEstimate:
     occluded: np.ndarray | None = None
 
 
-def predict(net: Estimator, frames: Iterable[Frame], options: FlowOptions = DEFAULT_OPTIONS) -> Iterator[FlowResult]:
+def predict(net: Estimator, frames: Iterable[Frame], options: FlowOptions = DEFAULT_OPTIONS) -> Generator[FlowResult]:
     """Yield the flow of every pair of consecutive frames; the errors are those of `estimate_flow`."""
-    return (
+    results = (
         FlowResult(
             flow=estimate.flow,
             reliable=np.array(not estimate.out_of_reach),
@@ -99,6 +100,21 @@ def predict(net: Estimator, frames: Iterable[Frame], options: FlowOptions = DEFA
             _has_time_axis=False,
         )
         for frame, estimate in with_frames(of_one_clip(frames), lambda pixels: estimate_flow(net, pixels, options))
+    )
+    if isinstance(frames, Clip) and _suits_workers(net, options):
+        return with_workers(results, frames, torch.device("cpu"))
+    return results
+
+
+def predict_ahead(net: Estimator, clip: Clip, options: FlowOptions = DEFAULT_OPTIONS) -> Generator[FlowResult]:
+    """Do as `predict`, and compute the next pairs while the caller writes one, with any estimator on any device."""
+    results = predict(net, clip, options)
+    return results if _suits_workers(net, options) else ahead(results)
+
+
+def _suits_workers(net: Estimator, options: FlowOptions) -> bool:
+    return (
+        not isinstance(net, FlowPeer) and net.device.type == "cpu" and net.flow_head.pairs_are_independent(options.tile)
     )
 
 
@@ -122,43 +138,53 @@ def estimate_flow(
         MissingHeadError: The network has no flow head.
     """
     options.check(net)
-    if isinstance(net, MidwayNetwork):
-        return _network_flow(net, frames, options)
-    return _peer_flow(net, frames, options.bidirectional)
+    if isinstance(net, FlowPeer):
+        return _peer_flow(net, frames, options.bidirectional)
+    return _network_flow(net, frames, options)
 
 
-def _network_flow(net: MidwayNetwork, frames: Iterable[Any], options: FlowOptions) -> Iterator[FlowEstimate]:
-    tile = options.tile
-    stream = net.flow_stream(tile=tile, overlap=options.overlap, updates=options.iterations, both=options.bidirectional)
-    processor: MidwayImageProcessor | None = None
-    source: Tensor | None = None
-    for frame in of_one_size(map(load_frame, frames)):
-        processor = processor or flow_processor(net, size_of(frame), options.size, tile)
+def _network_flow(net: FlowNetwork, frames: Iterable[Any], options: FlowOptions) -> Iterator[FlowEstimate]:
+    images = of_one_size(map(load_frame, frames))
+    first = next(images, None)
+    if first is None:
+        return
+    model_input = FlowInput(net, size_of(first), options.size, options.tile)
+    estimator = FlowEstimator(
+        net, tile=options.tile, overlap=options.overlap, updates=options.iterations, both=options.bidirectional
+    )
 
-        # Inference mode must not span a `yield`, or a suspended generator raises when the interpreter exits.
-        with torch.inference_mode():
-            inputs = processor([frame])
-            target = inputs["pixel_values"].to(net.device)
-            output = stream.push(target)
-            estimate = None
-            if source is not None and output is not None:
-                placement = inputs.geometry.placements[0]
-                side = min(placement.resized)
-                estimate = FlowEstimate(
-                    flow=restore_flow(output.flow, processor, inputs.geometry),
-                    reach=max_displacement(net, tile, side) * min(placement.source) / side,
-                    out_of_reach=is_unreliable(source, target, output.flow),
-                )
-                if output.backward is not None:
-                    estimate = with_backward(estimate, restore_flow(output.backward, processor, inputs.geometry))
+    # Inference mode must not span a `yield`, or a suspended generator raises when the interpreter exits.
+    @torch.inference_mode()
+    def prepare(image: Tensor) -> EncodedFrame:
+        return estimator.frame(model_input(image))
+
+    def finish(source: EncodedFrame, target: EncodedFrame, flow: Tensor, backward: Tensor | None) -> FlowEstimate:
+        estimate = FlowEstimate(
+            restore_flow(flow, model_input.placement),
+            model_input.reach,
+            is_unreliable(source.pixels, target.pixels, flow),
+        )
+        return estimate if backward is None else with_backward(estimate, restore_flow(backward, model_input.placement))
+
+    @torch.inference_mode()
+    def estimate_pair(pair: tuple[EncodedFrame, EncodedFrame]) -> FlowEstimate:
+        source, target = pair
+        backward = estimator.flow(target, source) if options.bidirectional else None
+        return finish(source, target, estimator.flow(source, target), backward)
+
+    prepared = parallel_map(prepare, chain([first], images), ahead=1)
+    if net.flow_head.pairs_are_independent(options.tile):
+        yield from parallel_map(estimate_pair, pairwise(prepared))
+        return
+
+    push = torch.inference_mode()(FlowStream(estimator, warm_start=True).push)
+    source = next(prepared)
+    push(source)
+    for target in prepared:
+        output = push(target)
+        assert output is not None
+        yield finish(source, target, output.flow, output.backward)
         source = target
-        if estimate is not None:
-            yield estimate
-
-
-def restore_flow(flow: Tensor, processor: MidwayImageProcessor, geometry: Geometry) -> np.ndarray:
-    """Bring the flow (1, 2, h, w) of a model input back to the frame's original size, (H, W, 2) float32."""
-    return processor.undo_flow(flow, geometry)[0].movedim(0, -1).float().cpu().numpy()
 
 
 def _peer_flow(peer: FlowPeer, frames: Iterable[Any], both: bool) -> Iterator[FlowEstimate]:
@@ -180,15 +206,34 @@ def with_backward(estimate: FlowEstimate, backward: np.ndarray) -> FlowEstimate:
 # Sizes
 
 
-def flow_processor(
-    net: MidwayNetwork, frame: tuple[int, int], size: FlowSize = None, tile: Tile = "default"
-) -> MidwayImageProcessor:
-    """Return the processor for the flow of frames of a (height, width); it leaves padding to the network."""
-    side = flow_size(net, frame, size, tile)
-    return net.image_processor.with_short_side(None if side == min(frame) else side, multiple=1)
+class FlowInput:
+    """Resizes frames of a (height, width) for a flow head. Padding is left to the network.
+
+    Attributes:
+        placement: Of a frame in the model input.
+        reach: The maximum displacement in pixels of the frames.
+    """
+
+    def __init__(self, net: FlowNetwork, frame: tuple[int, int], size: FlowSize = None, tile: Tile = "default") -> None:
+        side = flow_size(net, frame, size, tile)
+        self.placement, self._model_size = place(frame, "shortest", (side, side), multiple=1)
+        self._normalise = IMAGENET if isinstance(net, PixelFlow) else net.image_processor.normalisation
+        self._resample = "bicubic" if isinstance(net, PixelFlow) else net.image_processor.resample
+        self.reach = max_displacement(net, tile, side) * min(frame) / side
+
+    def __call__(self, image: Tensor) -> Tensor:
+        """Map a frame (3, H, W) in [0, 1] to (1, 3, h, w), normalised."""
+        return self._normalise(to_model(image, self.placement, self._model_size, self._resample)[None])
 
 
-def flow_size(net: MidwayNetwork, frame: tuple[int, int], size: FlowSize = None, tile: Tile = "default") -> int:
+def restore_flow(flow: Tensor, placement: Placement) -> np.ndarray:
+    """Bring the flow (1, 2, h, w) of a model input back to the frame's original size, (H, W, 2) float32."""
+    down, across = np.divide(placement.source, placement.resized).tolist()
+    x, y = from_model(flow[0], placement, size_of(flow), "bilinear", math.nan)
+    return torch.stack([across * x, down * y], -1).cpu().numpy()
+
+
+def flow_size(net: FlowNetwork, frame: tuple[int, int], size: FlowSize = None, tile: Tile = "default") -> int:
     """Return the short side in pixels of the network's input for the flow of frames of a (height, width)."""
     if size is None:
         return net.flow_head.default_short_side(frame, tile)
@@ -197,60 +242,6 @@ def flow_size(net: MidwayNetwork, frame: tuple[int, int], size: FlowSize = None,
     return short_side(size) or min(frame)
 
 
-def max_displacement(net: MidwayNetwork, tile: Tile = "default", side: int | None = None) -> float:
+def max_displacement(net: FlowNetwork, tile: Tile = "default", side: int | None = None) -> float:
     """Return the maximum displacement that the flow head finds, in pixels of an input of this short `side`."""
     return net.flow_head.max_displacement(side, tile)
-
-
-# In background threads
-
-
-def pairs_are_independent(net: Estimator) -> bool:
-    """Return whether several threads may estimate different pairs of one clip."""
-    return isinstance(net, MidwayNetwork) and net.has_flow_head and not net.flow_head.warm_starts
-
-
-def predict_ahead(
-    net: Estimator, frames: Iterable[Frame], options: FlowOptions = DEFAULT_OPTIONS, *, workers: int = 1
-) -> Generator[FlowResult]:
-    """Do as `predict` in background threads, which compute the next pairs while the caller writes one.
-
-    More than one of `workers` is used only if `pairs_are_independent`. The threads end when the generator is closed.
-    """
-    if workers == 1 or not pairs_are_independent(net):
-        yield from ahead(predict(net, frames, options))
-        return
-
-    pool = ThreadPoolExecutor(workers, thread_name_prefix="flow")
-    pending: deque[Future[list[FlowResult]]] = deque()
-    try:
-        for chunk in _overlapping_chunks(of_one_clip(frames)):
-            pending.append(pool.submit(list, predict(net, chunk, options)))
-            if len(pending) > workers:
-                yield from pending.popleft().result()
-        while pending:
-            yield from pending.popleft().result()
-    finally:
-        pool.shutdown(cancel_futures=True)
-
-
-def _overlapping_chunks(frames: Iterator[Frame]) -> Iterator[list[Frame]]:
-    """Split frames into chunks of `CHUNK_PAIRS` pairs; each begins with the last frame of the one before."""
-    chunk = list(islice(frames, 1))
-    while following := list(islice(frames, CHUNK_PAIRS)):
-        chunk = [chunk[-1], *following]
-        yield chunk
-
-
-def ahead(items: Iterable[T], count: int = 2) -> Generator[T]:
-    """Produce items in a background thread, up to `count` ahead; the thread ends when the generator is closed."""
-    coming = iter(items)
-    end = object()
-    thread = ThreadPoolExecutor(1, thread_name_prefix="ahead")
-    try:
-        waiting = deque(thread.submit(next, coming, end) for _ in range(count))
-        while (item := waiting.popleft().result()) is not end:
-            waiting.append(thread.submit(next, coming, end))
-            yield item  # type: ignore[misc]  # `end` is none of them
-    finally:
-        thread.shutdown(cancel_futures=True)

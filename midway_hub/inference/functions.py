@@ -1,4 +1,7 @@
-"""The top-level functions. Each opens a clip, gets a model, and delivers the results that its command writes."""
+"""The top-level functions. Each opens a clip, gets a model, and delivers the results that its command writes.
+
+Each imports its own task, so that `flow` starts without transformers and timm.
+"""
 
 import logging
 from collections import deque
@@ -9,10 +12,10 @@ from typing import Any, Literal, TypeVar, Unpack, overload
 
 import numpy as np
 
+import midway_hub
 from midway_hub._progress import Progress
-from midway_hub.inference import features as feature_task
 from midway_hub.inference import flow as flow_task
-from midway_hub.inference import keywords, masks, moving, segmentation, tracking
+from midway_hub.inference import keywords
 from midway_hub.inference.collecting import Stack, reporter, with_progress
 from midway_hub.inference.inputs import SingleImage, is_one_pair, open_clip, open_pairs
 from midway_hub.inference.keywords import StrPath
@@ -24,9 +27,8 @@ from midway_hub.media.clip import Clip, Frame, FrameOrigin, Reading, check_integ
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.heads.flow import Tile
 from midway_hub.registry import FLOW_MODEL
-from midway_hub.tracking.object_prompts import Prompt
 from midway_hub.tracking.point_options import Method, TrackOptions, WhenLost
-from midway_hub.tracking.propagation import FeatureSource
+from midway_hub.tracking.propagation_protocols import FeatureSource
 
 R = TypeVar("R", bound=Result)
 T = TypeVar("T")
@@ -189,6 +191,8 @@ def segment(
         >>> mh.segment("street.jpg").mask("vehicle").mean()
         0.18
     """
+    from midway_hub.inference import segmentation
+
     options = SegmentOptions(size, slide, keyframes, confidence)
     check_head_options(head=head, examples=examples, save_head=save_head)
     clip = open_clip(
@@ -224,6 +228,7 @@ def track(
     backward: bool = False,
     method: Method | None = None,
     features: Model = None,
+    keyframes: int | None = None,
     when_lost: WhenLost = TrackOptions.when_lost,
     occlusion_threshold: float | None = None,
     refine: bool = False,
@@ -260,6 +265,9 @@ def track(
         backward: Also track from the query frames back to the first frame.
         method: `"flow"`, `"dynamics"` (the paper's method) or `"similarity"`; default: flow, given a flow head.
         features: A pretrained encoder that re-identifies points, such as `"dinov2_base"`; default: the model's own.
+        keyframes: Run the encoder on every N-th frame, at cuts and at queries, and carry its features to the other
+            frames by optical flow. Above 1, the default flow head replaces one that reads the encoder. Default: 8, but
+            1 if that would replace a head of your own.
         when_lost: What to do with a lost point: `"search"`, `"stop"` or `"ignore"`.
         occlusion_threshold: Forward-backward error, in patches, above which a point is occluded.
         refine: Refine patch matches to sub-patch accuracy.
@@ -278,6 +286,8 @@ def track(
         >>> mh.track("clip.mp4", [(120, 80), (300, 95)]).tracks.shape
         (250, 2, 2)
     """
+    from midway_hub.inference import tracking
+
     tracker = TrackOptions(
         method=method,
         level=level,
@@ -287,6 +297,7 @@ def track(
         refine=refine,
         when_lost=when_lost,
         occluded_beyond=occlusion_threshold,
+        keyframes=keyframes,
     )
     clip = open_clip(source, Reading(every, start, end, reader, stretch, bgr, skip_broken), stream=stream)
     if clip.count == 1:
@@ -314,7 +325,7 @@ def propagate(
     *,
     box: Any = None,
     points: Any = None,
-    prompts: Sequence[Prompt] | None = None,
+    prompts: Sequence["midway_hub.Prompt"] | None = None,
     query_frame: int | None = None,
     backward: bool = False,
     model: Model = None,
@@ -375,6 +386,8 @@ def propagate(
         >>> mh.propagate("clip.mp4", box=(40, 30, 180, 160)).mask("object 1").shape
         (250, 272, 640)
     """
+    from midway_hub.inference import masks
+
     options = masks.PropagateOptions(
         mask=mask,
         binary_masks=binary_masks,
@@ -411,6 +424,7 @@ def segment_motion(
     *,
     model: Model = None,
     size: Size = None,
+    keyframes: int | None = None,
     flow: Model | FlowPeer = None,
     steps: int | None = None,
     lr: float | None = None,
@@ -437,6 +451,8 @@ def segment_motion(
         model: A checkpoint, an encoder or a loaded `MidwayNetwork`; default: as for `segment`. Or a motion segmenter,
             such as `"motion_segmenter_pico"`, which is adapted to the video as in Guess What Moves.
         size: Short side of the network's input in pixels, or `"original"`; default: 238, and 128 for a segmenter.
+        keyframes: With a moving camera, run the encoder on at least every N-th frame, and carry the masks to the others
+            by optical flow; 1 runs it on every frame. Default: about every fourth frame of the video.
         flow: The flow estimator, as `model` of `flow`.
         steps: Steps of a segmenter's adaptation; default: 100. With `steps` or `lr`, the default model is the bundled
             segmenter, and any other checkpoint becomes a segmenter that is trained on this video alone.
@@ -453,7 +469,9 @@ def segment_motion(
         >>> mh.segment_motion("clip.mp4").mask("moving").shape
         (250, 272, 640)
     """
-    options = moving.MovingOptions(steps, lr, seed, size)
+    from midway_hub.inference import moving
+
+    options = moving.MovingOptions(steps, lr, seed, size, keyframes)
     reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
     clip = open_clip(source, reading, stream=stream and not moving.uses_segmenter(model, options))
     estimator, _ = get_estimator(flow, device, offline=offline)
@@ -502,6 +520,8 @@ def embed(
         >>> mh.embed("clip.mp4").shape
         (250, 384)
     """
+    from midway_hub.inference import features as feature_task
+
     reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
     clip = open_clip(source, reading, stream=True, collection=True)  # no frame is kept
     net, name = get_model(model, device, dtype=dtype, offline=offline)
@@ -565,6 +585,8 @@ def motion(
         >>> mh.motion("clip.mp4").shape
         (249, 256, 4)
     """
+    from midway_hub.inference import features as feature_task
+
     reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
     firsts, sequences = open_pairs(source, target, reading, task="motion", stream=True)  # no frame is kept
     net, name = get_model(model, device, dtype=dtype, offline=offline)

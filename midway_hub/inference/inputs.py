@@ -31,7 +31,6 @@ from midway_hub.media.clip import (
     VideoClip,
     size_of,
 )
-from midway_hub.media.download import cached_download
 from midway_hub.media.files import some_of
 from midway_hub.media.finding import files_in, is_hidden, kind_of, natural_path_key
 from midway_hub.media.sources import Source, find_sources, missing_file
@@ -401,6 +400,8 @@ def _file_content(source: Any) -> Any:
 
 def _local_path(source: str | os.PathLike[str]) -> Path:
     if isinstance(source, str) and source.startswith(URL_PREFIXES):
+        from midway_hub.media.download import cached_download
+
         return cached_download(source)
     return Path(source).expanduser()
 

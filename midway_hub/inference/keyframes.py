@@ -9,7 +9,8 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import cache, partial
+from functools import partial
+from itertools import chain, pairwise
 from typing import Any, TypeVar
 
 import numpy as np
@@ -18,14 +19,18 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub._memory import release_free_memory
+from midway_hub._parallel import parallel_map
 from midway_hub.inference.labels import Labelling, SegmentOptions, restore_labelling, segment_frame
 from midway_hub.inference.reliability import is_unreliable
 from midway_hub.inference.sizes import of_one_size
 from midway_hub.media.clip import Clip, VideoClip, check_integer
-from midway_hub.models.layers.flow import resize_flow, resized, warp
+from midway_hub.models.flow_inference import FlowEstimator
+from midway_hub.models.frames import EncodedFrame
+from midway_hub.models.layers.conv import channels_last
+from midway_hub.models.layers.flow import inverted, resize_flow, resized, warp
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.processing import Geometry, load_frame
-from midway_hub.registry import FLOW_MODEL
+from midway_hub.models.pixel_flow import pixel_flow
+from midway_hub.processing import IMAGENET, Geometry, load_frame
 from midway_hub.tracking.propagation import Encoder, SoftLabels, propagate_labels, propagate_soft_labels
 from midway_hub.tracking.propagation_protocols import PropagationProtocol
 
@@ -34,7 +39,6 @@ PROPAGATION_INTERVAL = 4  # the same for propagation, at most
 MIN_ENCODER_WIDTH = 384  # ViT-S; a smaller encoder costs no more than the flow
 FLOW_SIDE = 128  # short side in pixels at which flow is estimated
 SCORE_SIDE = 192  # short side in pixels at which scores are carried, at most; about twice that of the heads
-INVERSION_STEPS = 2  # fixed-point iterations that turn forward flow into backward flow
 MATCH_TOLERANCE = 0.2  # difference of normalised pixels at which a keyframe's weight falls by a factor of e
 MAX_OBJECT_ERROR = 0.45  # mean difference of normalised pixels along the flow from which it has lost an object
 
@@ -90,9 +94,9 @@ def segment_frames(net: MidwayNetwork, frames: Iterable[Any], options: SegmentOp
     net.require_segmentation_head()
     interval = keyframe_interval(net, options.keyframes)
     if interval == 1:
-        return (segment_frame(net, load_frame(frame), options)[0] for frame in frames)
+        return parallel_map(lambda frame: segment_frame(net, frame, options)[0], map(load_frame, frames))
     segmenter = _Segmenter(net, options)
-    results = _interpolated(frames, interval, net.device, partial(map, segmenter.keyframe), segmenter.between)
+    results = _interpolated(frames, interval, net.device, partial(parallel_map, segmenter.keyframe), segmenter.between)
     return (result.labelling if isinstance(result, _Keyframe) else result for result in results)
 
 
@@ -138,7 +142,7 @@ class _Segmenter:
         """Return the labels of a frame between two keyframes."""
         classes = (start.present | end.present).nonzero()[:, 0]
         scores = blend(start.scores[:, classes], end.scores[:, classes])
-        scores = F.interpolate(scores, start.geometry.model_size, mode="bilinear", align_corners=False)
+        scores = F.interpolate(channels_last(scores), start.geometry.model_size, mode="bilinear")
         probabilities = scores if self._options.confidence else None
         return restore_labelling(classes[scores.max(1).indices], probabilities, self._net, start.geometry)
 
@@ -188,15 +192,22 @@ def _interpolated(
     """Yield a result per frame.
 
     Args:
-        compute: Maps the keyframes to their results, and yields each before it reads the next keyframe.
+        compute: Maps the keyframes to their results. With `can_bridge`, it must not read ahead.
         between: Makes the result of another frame from those of the keyframes around it.
         can_bridge: Given a keyframe's result and steps from it, whether the frames inside that span can be made so.
     """
     spans: deque[list[_Step]] = deque()
+    waiting: deque[Tensor] = deque()
     start: Any = None
 
+    def images() -> Iterator[Tensor]:
+        for image in of_one_size(map(load_frame, frames)):
+            waiting.append(image)
+            yield image
+
     def keyframes() -> Iterator[Tensor]:
-        for frame, span in _spans(_steps(frames, device), interval, lambda span: can_bridge(start, span)):
+        steps = ((waiting.popleft(), step) for step in _steps(images(), device))
+        for frame, span in _spans(steps, interval, lambda span: can_bridge(start, span)):
             spans.append(span)
             yield frame
 
@@ -230,30 +241,41 @@ def _spans(
 # -- flow --------------------------------------------------------------------------------------------------------------
 
 
-@cache
-def _flow_network(device: torch.device) -> MidwayNetwork:
-    return MidwayNetwork.from_pretrained(FLOW_MODEL, device=device)
+def _steps(frames: Iterable[Tensor], device: torch.device) -> Iterator[_Step]:
+    """Yield the step that leads to every frame (3, H, W)."""
+    estimator = FlowEstimator(pixel_flow(device))
+
+    @torch.inference_mode()
+    def prepare(frame: Tensor) -> EncodedFrame:
+        return estimator.frame(IMAGENET(resized(frame[None].to(device), _reduced(frame.shape[-2:], FLOW_SIDE))))
+
+    @torch.inference_mode()
+    def step(pair: tuple[Any, Any]) -> _Step:
+        source, target = pair
+        flow = None if source is None else estimator.flow(source, target)
+        is_linked = flow is not None and not is_unreliable(source.pixels, target.pixels, flow)
+        return _Step(target.pixels, flow if is_linked else None)
+
+    return parallel_map(step, pairwise(chain([None], map(prepare, frames))), ahead=1)
 
 
-def _steps(frames: Iterable[Any], device: torch.device) -> Iterator[tuple[Tensor, _Step]]:
-    """Yield every frame (3, H, W) with the flow that leads to it."""
-    net = _flow_network(device)
-    normalise = net.image_processor.normalisation
-    stream = net.flow_stream()
-    previous = torch.empty(0)
-    for frame in of_one_size(map(load_frame, frames)):
-        with torch.inference_mode():
-            pixels = normalise(resized(frame[None].to(device), _reduced(frame.shape[-2:], FLOW_SIDE)))
-            output = stream.push(pixels)
-            flow = None if output is None or is_unreliable(previous, pixels, output.flow) else output.flow
-        previous = pixels
-        yield frame, _Step(pixels, flow)
+def carry_between(frames: Iterable[Tensor], start: Tensor, end: Tensor, device: torch.device) -> list[Tensor] | None:
+    """Carry maps (1, K, h, w) from the first and the last of some frames (3, H, W) to those between them.
+
+    Returns:
+        One map per inner frame; None if the flow does not link all frames.
+    """
+    steps = list(_steps(frames, device))
+    if any(step.flow is None for step in steps[1:]):
+        return None
+    inner = range(1, len(steps) - 1)
+    return [_blend(start.to(device), end.to(device), steps, position).to(start.device) for position in inner]
 
 
 def _blend(start: Tensor, end: Tensor, steps: Sequence[_Step], position: int) -> Tensor:
     """Carry the scores (1, K, h, w) of the first and the last step to the one at `position`, and blend them."""
     flows = [step.flow for step in steps[1:] if step.flow is not None]
-    to_start = _chained([_inverted(flow) for flow in reversed(flows[:position])])
+    to_start = _chained([inverted(flow) for flow in reversed(flows[:position])])
     to_end = _chained(flows[position:])
 
     # The nearer keyframe counts more, unless its pixels differ, as where they are occluded.
@@ -275,14 +297,6 @@ def _chained(flows: Sequence[Tensor]) -> Tensor:
     for flow in flows[1:]:
         total = total + warp(flow, total, outside="border")
     return total
-
-
-def _inverted(flow: Tensor) -> Tensor:
-    """Approximate the backward flow, which is far cheaper than estimating it."""
-    backward = -flow
-    for _ in range(INVERSION_STEPS):
-        backward = -warp(flow, backward, outside="border")
-    return backward
 
 
 def _reduced(size: Sequence[int], short_side: int) -> tuple[int, int]:

@@ -7,6 +7,7 @@ import os
 from collections.abc import Sequence
 from typing import Any, TypedDict
 
+import midway_hub
 from midway_hub._progress import Progress
 from midway_hub.inference.flow import FlowSize
 from midway_hub.inference.labels import Slide
@@ -14,9 +15,8 @@ from midway_hub.inference.loading import Device, Dtype, Model
 from midway_hub.inference.sizes import Size
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.heads.flow import Tile
-from midway_hub.tracking.object_prompts import Prompt
 from midway_hub.tracking.point_options import Method, WhenLost
-from midway_hub.tracking.propagation import FeatureSource
+from midway_hub.tracking.propagation_protocols import FeatureSource
 
 StrPath = str | os.PathLike[str]
 
@@ -66,6 +66,7 @@ class Track(Network, total=False):
     backward: bool
     method: Method | None
     features: Model
+    keyframes: int | None
     when_lost: WhenLost
     occlusion_threshold: float | None
     refine: bool
@@ -78,7 +79,7 @@ class Track(Network, total=False):
 class Propagate(Network, total=False):
     box: Any
     points: Any
-    prompts: Sequence[Prompt] | None
+    prompts: Sequence["midway_hub.Prompt"] | None
     query_frame: int | None
     backward: bool
     binary_masks: bool
@@ -92,6 +93,7 @@ class SegmentMotion(Common, total=False):
     model: Model
     size: Size
     flow: Model | FlowPeer
+    keyframes: int | None
     steps: int | None
     lr: float | None
     seed: int

@@ -1,17 +1,22 @@
 """Segmentation of single frames."""
 
+from __future__ import annotations
+
 from dataclasses import dataclass
-from typing import Literal, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from midway_hub._parallel import interruptible
 from midway_hub.inference.sizes import Size, short_side
 from midway_hub.media.clip import size_of
-from midway_hub.models.network import MidwayNetwork
-from midway_hub.outputs import SegmentationOutput
-from midway_hub.processing import Geometry, MidwayImageProcessor
+
+if TYPE_CHECKING:
+    from midway_hub.models.network import MidwayNetwork
+    from midway_hub.outputs import SegmentationOutput
+    from midway_hub.processing import Geometry, MidwayImageProcessor
 
 UNLABELLED = 255  # the label of pixels that the processor cropped away
 MAX_DEFAULT_SIDE = 432  # pixels; logits have the size of the input, and take 1.3 GB for a photo of 12 megapixels
@@ -52,7 +57,8 @@ def segment_frame(
     if options.size is None and caps_size(net) and min(size_of(frame)) > MAX_DEFAULT_SIDE:
         side = MAX_DEFAULT_SIDE
     inputs = net.image_processor.with_short_side(side, multiple=1)([frame])  # the network pads
-    output = net.segment(inputs["pixel_values"].to(net.device), slide=options.slide)
+    with interruptible():
+        output = net.segment(inputs["pixel_values"].to(net.device), slide=options.slide)
 
     probabilities = output.logits.float().softmax(1) if options.confidence else None
     return restore_labelling(output.labels, probabilities, net, inputs.geometry), output, inputs.geometry

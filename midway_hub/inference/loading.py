@@ -1,27 +1,37 @@
-"""Getting the model of a call, a command or the web app."""
+"""Getting the model of a call, a command or the web app.
+
+`MidwayNetwork` is imported on first use: that takes seconds, and the default flow does not need it.
+"""
+
+from __future__ import annotations
 
 import copy
 import os
 from collections.abc import Callable
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, TypeAlias, Union, cast
 
 import torch
 
+import midway_hub
 from midway_hub.inference.jobs.records import fingerprint_files
 from midway_hub.media.finding import files_below
 from midway_hub.models.cache import ModelCache, warn_caller
 from midway_hub.models.devices import choose_device
 from midway_hub.models.flow_peers import FlowPeer, is_peer, make_peer
-from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.pixel_flow import PixelFlow, pixel_flow
 from midway_hub.models.precision import best_precision, checked_precision
 from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL, get_entry, is_name
 
+if TYPE_CHECKING:
+    from midway_hub.models.network import MidwayNetwork
+
 CACHED_MODELS = 4
 
-Model = str | os.PathLike[str] | MidwayNetwork | None
-Estimator = MidwayNetwork | FlowPeer
+Model = Union[str, os.PathLike[str], "midway_hub.MidwayNetwork", None]
+FlowNetwork = Union["midway_hub.MidwayNetwork", PixelFlow]
+Estimator = FlowNetwork | FlowPeer
 Device: TypeAlias = str | torch.device | None
 Dtype: TypeAlias = str | torch.dtype | None
 
@@ -54,7 +64,7 @@ def get_model(
         ValueError: A loaded network is in training mode, on another device or in another precision; and as
             `from_pretrained`.
     """
-    if isinstance(model, MidwayNetwork):
+    if isinstance(model, midway_hub.MidwayNetwork):
         _check_loaded(model, device, _precision(dtype, model.device, task) if dtype else model.dtype)
         return model, model_name(model)
     if model is not None and not isinstance(model, str | os.PathLike):
@@ -75,6 +85,8 @@ def get_estimator(
     model: Model | FlowPeer, device: Device = None, *, dtype: Dtype = None, offline: bool = False
 ) -> tuple[Estimator, str]:
     """Do as `get_model` for flow, whose default is the fast head, and where baselines such as DIS count too."""
+    if model is None and _precision(dtype, choose_device(device), "flow") == PixelFlow.dtype:
+        return pixel_flow(choose_device(device)), PixelFlow.name
     is_baseline = is_peer(model) if isinstance(model, str) else hasattr(model, "settings")
     if not is_baseline:
         named = cast(Model, FLOW_MODEL if model is None else model)
@@ -125,7 +137,7 @@ def check_head_options(*, head: object, examples: object, save_head: object) -> 
 
 def model_name(net: Estimator) -> str:
     """Return what to call a model that is already loaded."""
-    if not isinstance(net, MidwayNetwork):
+    if isinstance(net, PixelFlow | FlowPeer):
         return net.name
     return "built in memory" if net.load_report is None else net.load_report.name
 

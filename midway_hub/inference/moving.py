@@ -4,11 +4,12 @@ import math
 import os
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice, pairwise
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -17,8 +18,10 @@ from PIL import Image
 from torch import Tensor
 
 from midway_hub import motion_masks
+from midway_hub._parallel import with_workers
 from midway_hub._progress import Progress, no_progress
 from midway_hub.inference.flow import estimate_flow
+from midway_hub.inference.keyframes import carry_between, keyframe_interval
 from midway_hub.inference.loading import Device, Estimator, Model, get_model
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.sizes import Size, check_size, of_one_clip, short_side
@@ -28,6 +31,7 @@ from midway_hub.media.files import no_empty_folder
 from midway_hub.media.outputs import check_places, save_picture
 from midway_hub.models.cache import warn_caller
 from midway_hub.models.devices import choose_device
+from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.motion_segmenter import MotionSegmenter, is_segmenter
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.moving_section import FLOW_SIDE, MovingSection
@@ -53,6 +57,7 @@ class MovingOptions:
     lr: float | None = None
     seed: int = 0
     size: Size = None
+    keyframes: int | None = None
 
 
 def uses_segmenter(model: Model, options: MovingOptions) -> bool:
@@ -121,8 +126,20 @@ def fit_segmentation(
         NothingMovesError: The clip has one frame, or is short and all its frames are the same.
     """
     if isinstance(net, MotionSegmenter):
+        if options.keyframes not in (None, 1):
+            raise ValueError(f"keyframes={options.keyframes} does not apply to a segmenter, which sees every frame")
         return AdaptedSegmentation(net, estimator, clip, options, progress)
     return SectionSegmentation(net, estimator, clip, options, progress)
+
+
+class _ReadSection(NamedTuple):
+    frames: Iterable[Frame]
+    section: MovingSection
+    context: int  # earlier frames with which the section begins
+
+
+def _section_length(frame_size: tuple[int, int], longest: int) -> int:
+    return max(MIN_SECTION, min(longest, SECTION_PIXELS // math.prod(frame_size)))
 
 
 class SectionSegmentation(MotionSegmentation):
@@ -139,18 +156,30 @@ class SectionSegmentation(MotionSegmentation):
         self._estimator = estimator
         self._clip = clip
         self._size = clip.size
+        self._device = net.device
         side = short_side(options.size, default=ENCODER_SIDE) or min(self._size)
         self._reduced_size = motion_masks.seen_size(self._size, min(max(side, FLOW_SIDE), *self._size), 1)
         input_size = motion_masks.seen_size(self._size, side, net.config.patch_size)
         self._new_section = partial(
-            MovingSection, net=net, input_size=input_size, estimate_flow=self._flow, progress=progress
+            MovingSection,
+            net=net,
+            input_size=input_size,
+            estimate_flow=self._flow,
+            interval=keyframe_interval(net, options.keyframes, every=clip.every),
+            carry=partial(carry_between, device=net.device),
+            progress=progress,
         )
         self._explained: dict[int, dict[str, np.ndarray]] = {}
 
-        self._sections = self._read_sections()
+        self._sections = self._stream_sections() if clip.count is None else self._clip_sections(clip.count)
         self._current = next(self._sections, None)  # now, so that a clip without motion is refused at once
 
     def masks(self) -> Iterator[tuple[Frame, np.ndarray]]:
+        if isinstance(self._estimator, FlowPeer):  # a baseline may not be safe to call from several threads
+            return self._masks()
+        return with_workers(self._masks(), self._clip, self._device)
+
+    def _masks(self) -> Iterator[tuple[Frame, np.ndarray]]:
         while self._current is not None:
             frames, section, context = self._current
             for frame, (position, soft) in zip(frames, islice(enumerate(section.masks()), context, None), strict=True):
@@ -169,31 +198,27 @@ class SectionSegmentation(MotionSegmentation):
         shares = [*by_frame.values()]
         return [*by_frame], {name: np.concatenate([each[name] for each in shares]) for name in shares[0]}
 
-    def _read_sections(self) -> Iterator[tuple[Iterable[Frame], MovingSection, int]]:
-        """Yield some frames, their section, and the number of earlier frames with which that begins."""
-        count = self._clip.count
-        kept_pixels = math.prod(self._size if count is None else self._reduced_size)
-        length = max(MIN_SECTION, min(STREAM_SECTION if count is None else MAX_SECTION, SECTION_PIXELS // kept_pixels))
+    def _clip_sections(self, count: int) -> Iterator[_ReadSection]:
+        """Divide a clip into sections of one length. Its frames are read again for their masks."""
+        motion_masks.check_length(count)
+        length = _section_length(self._reduced_size, MAX_SECTION)
+        for start, end in pairwise(np.linspace(0, count, math.ceil(count / length) + 1, dtype=int).tolist()):
+            part = self._clip.part(slice(start, end))
+            images = [*map(self._reduce, part)]
+            if len(images) == count and all(torch.equal(images[0], image) for image in images):
+                raise motion_masks.NothingMovesError(f"nothing moves in the video: its {count} frames are the same")
+            yield _ReadSection(part, self._new_section(images), context=0)
+            del images
 
-        # A clip is read twice, in sections of one length
-        if count is not None:
-            motion_masks.check_length(count)
-            for start, end in pairwise(np.linspace(0, count, math.ceil(count / length) + 1, dtype=int).tolist()):
-                part = self._clip.part(slice(start, end))
-                images = [*map(self._reduce, part)]
-                if len(images) == count and all(torch.equal(images[0], image) for image in images):
-                    raise motion_masks.NothingMovesError(f"nothing moves in the video: its {count} frames are the same")
-                yield part, self._new_section(images), 0
-                del images
-            return
-
-        # An iterator's frames wait for their masks. Its last section is filled up with earlier frames.
+    def _stream_sections(self) -> Iterator[_ReadSection]:
+        """Divide an iterator, whose frames wait for their masks. Its last section is filled up with earlier frames."""
+        length = _section_length(self._size, STREAM_SECTION)
         stream = iter(self._clip)
         recent: deque[Tensor] = deque(maxlen=length)
         while frames := list(islice(stream, length)):
             recent.extend(map(self._reduce, frames))
             motion_masks.check_length(len(recent))
-            yield frames, self._new_section([*recent]), len(recent) - len(frames)
+            yield _ReadSection(frames, self._new_section([*recent]), context=len(recent) - len(frames))
             del frames
 
     def _reduce(self, frame: Frame) -> Tensor:
@@ -219,7 +244,7 @@ class AdaptedSegmentation(MotionSegmentation):
         size = motion_masks.seen_size(clip.size, side, net.patch_size)
 
         # Adapt the segmenter to the flow of a few frames
-        flow = _SampledFlow(estimator, clip, size, SEGMENTER_FLOW_SIDE, motion_masks.GAPS)
+        flow = _SampledFlow(estimator, clip, size)
         self._moves = motion_masks.Moves.gathered(net, flow.frames, flow, size, progress=partial(progress, "flow"))
         self._net = motion_masks.adapted(
             net,
@@ -293,16 +318,17 @@ def write_moving_objects(
 
 
 class _SampledFlow:
-    """A `FlowBetween` the `chosen_frames` of a clip and those at some `gaps` from them.
+    """A `FlowBetween` the `chosen_frames` of a clip and those at the `GAPS` from them.
 
     Attributes:
-        frames: Resized to a short `side` and the aspect ratio of `size`; those that are not needed are empty.
+        frames: Resized to `SEGMENTER_FLOW_SIDE` and the aspect ratio of `size`; those that are not needed are empty.
     """
 
-    def __init__(self, estimator: Estimator, clip: Clip, size: tuple[int, int], side: int, gaps: Sequence[int]) -> None:
+    def __init__(self, estimator: Estimator, clip: Clip, size: tuple[int, int]) -> None:
         self._estimator = estimator
-        needed = {position + gap for position in motion_masks.chosen_frames(len(clip.numbers)) for gap in (0, *gaps)}
-        small = (round(size[1] * side / min(size)), round(size[0] * side / min(size)))
+        gaps = (0, *motion_masks.GAPS)
+        needed = {position + gap for position in motion_masks.chosen_frames(len(clip.numbers)) for gap in gaps}
+        small = (round(size[1] * SEGMENTER_FLOW_SIDE / min(size)), round(size[0] * SEGMENTER_FLOW_SIDE / min(size)))
         self.frames = [
             _resized(frame.array, small) if position in needed else np.empty(0)
             for position, frame in enumerate(of_one_clip(clip))

@@ -10,7 +10,6 @@ import numpy as np
 from midway_hub.media.clip import Frame
 from midway_hub.media.files import need_folder, write_text
 from midway_hub.media.tables import write_csv
-from midway_hub.segmentation.labels.rle import encode_coco
 from midway_hub.tracking.regions import box_extent, box_of
 
 OBJECT_SUFFIXES = (".csv", ".txt", ".json")
@@ -55,6 +54,8 @@ class ObjectFile:
                 values = [origin.frame + 1, object_id, *(box[:2] + 1), *box_extent(box), 1, -1, -1, -1]
                 self._records.append(",".join(str(int(value)) for value in values) + "\n")
             elif box is not None:
+                from midway_hub.segmentation.labels.rle import encode_coco  # its package imports the network
+
                 annotation = {
                     "id": len(self._records) + 1,
                     "image_id": origin.frame + 1,

@@ -9,6 +9,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub.models.layers.flow import places, warp
+from midway_hub.models.layers.neighbours import cell_means
 
 SHORT_SIDE = 64  # pixels that frames are reduced to, which averages out noise and small errors
 BLOCK = 8  # side, in reduced pixels, of the blocks that are compared
@@ -36,9 +37,13 @@ def unexplained_share(source: Tensor, target: Tensor, flow: Tensor) -> Tensor:
     """
     # Reduce the frames to grey and the flow with them.
     factor = max(1, round(min(flow.shape[-2:]) / SHORT_SIDE))
-    source, target = (F.avg_pool2d(frame.float().mean(1, keepdim=True), factor) for frame in (source, target))
-    flow = F.avg_pool2d(flow.float(), factor) / factor
-    height, width = flow.shape[-2:]
+    height, width = (side // factor for side in flow.shape[-2:])
+
+    def reduced(maps: Tensor) -> Tensor:
+        return cell_means(maps[..., : height * factor, : width * factor].float(), factor)
+
+    source, target = (reduced(frame).mean(1, keepdim=True) for frame in (source, target))
+    flow = reduced(flow) / factor
     block = (min(BLOCK, height), min(BLOCK, width))
 
     def variance(values: Tensor) -> Tensor:

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
+from midway_hub._parallel import with_workers
 from midway_hub._progress import Progress
 from midway_hub.inference.inputs import open_source
 from midway_hub.inference.keyframes import clip_keyframes, segment_frames
@@ -23,6 +24,7 @@ def predict(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Iterator
     head = net.segmentation_head.config
     classes = Classes(head.classes, head.palette)
     options = replace(options, keyframes=clip_keyframes(net, clip, options.keyframes))
+    labellings = with_frames(clip, lambda pixels: segment_frames(net, pixels, options))
     return (
         SegmentationResult(
             labels=labels,
@@ -32,7 +34,7 @@ def predict(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Iterator
             _source=frame,
             _has_time_axis=False,
         )
-        for frame, (labels, confidence) in with_frames(clip, lambda pixels: segment_frames(net, pixels, options))
+        for frame, (labels, confidence) in with_workers(labellings, clip, net.device)
     )
 
 

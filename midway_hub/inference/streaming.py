@@ -7,7 +7,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub.inference.flow import flow_processor, restore_flow
+from midway_hub.inference.flow import FlowInput, restore_flow
 from midway_hub.inference.labels import restore_labels
 from midway_hub.inference.sizes import check_size
 from midway_hub.models.frames import EncodedFrame
@@ -176,11 +176,10 @@ class MotionStream:
         if self._flows is None:
             return None
         if self.net.flow_head.config.requires:
-            processor = self.processor
+            placement = geometry.placements[0]
             output = self._flows.push(encoded)
         else:
-            processor = flow_processor(self.net, geometry.sizes[0])
-            inputs = processor([image])
-            geometry = inputs.geometry
-            output = self._flows.push(inputs["pixel_values"].to(self.net.device))
-        return None if output is None else restore_flow(output.flow, processor, geometry)
+            model_input = FlowInput(self.net, geometry.sizes[0])
+            placement = model_input.placement
+            output = self._flows.push(model_input(image).to(self.net.device))
+        return None if output is None else restore_flow(output.flow, placement)

@@ -318,3 +318,12 @@ def shown(value: object, limit: int = 60) -> str:
     except ValueError:  # Python refuses to write whole numbers of thousands of digits
         text = f"an {type(value).__name__} that is too long to print"
     return text if len(text) <= limit else f"{text[:limit]}..."
+
+
+def hash_file(path: Path, *, git: bool = False) -> str:
+    """Compute a file's sha256 or git blob id."""
+    with path.open("rb") as file:
+        if not git:
+            return hashlib.file_digest(file, "sha256").hexdigest()
+        content = file.read()
+    return hashlib.sha1(f"blob {len(content)}\0".encode() + content, usedforsecurity=False).hexdigest()

@@ -1,5 +1,7 @@
 """Networks that are loaded on first use, once for all threads, and kept for later calls."""
 
+from __future__ import annotations
+
 import inspect
 import threading
 import time
@@ -7,14 +9,15 @@ import warnings
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
-from midway_hub.hub.connection import FallbackWarning, WeightsError
-from midway_hub.models.auto import best_or_fallback
-from midway_hub.models.network import MidwayNetwork
+import midway_hub
 from midway_hub.registry import BEST_MODEL, get_entry, is_name
+
+if TYPE_CHECKING:
+    from midway_hub.models.network import MidwayNetwork
 
 SLOW_FAILURE = 5.0  # seconds; a download that takes longer to fail has run into a timeout
 RETRY_AFTER = 300.0  # seconds after a slow failure in which the default model is looked for only in the local cache
@@ -41,7 +44,7 @@ class ModelCache:
         key = (source, device, options.get("dtype", torch.float32))
         with self._lock:
             if key not in self._networks:
-                self._networks[key] = MidwayNetwork.from_pretrained(name, device=device, **options)
+                self._networks[key] = midway_hub.MidwayNetwork.from_pretrained(name, device=device, **options)
             self._networks.move_to_end(key)
             while len(self._networks) > self._size:
                 self._networks.popitem(last=False)
@@ -51,6 +54,8 @@ class ModelCache:
         self, device: torch.device, fallback: str, warn: Callable[[str], None], **options: Any
     ) -> tuple[MidwayNetwork, str]:
         """Return the default network and its name; as long as it cannot be downloaded, warn and return `fallback`."""
+        from midway_hub.hub.connection import WeightsError
+        from midway_hub.models.auto import best_or_fallback
 
         def load(name: str) -> MidwayNetwork:
             started = time.monotonic()
@@ -68,6 +73,8 @@ class ModelCache:
 
 def warn_caller(message: str) -> None:
     """Issue a `FallbackWarning` from the line that called into this package."""
+    from midway_hub.hub.connection import FallbackWarning
+
     level = 1
     frame = inspect.currentframe()
     while frame is not None and frame.f_globals.get("__name__", "").startswith("midway_hub."):

@@ -6,20 +6,23 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cache
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import Tensor
 
-from midway_hub.models.base import MidwayBase
 from midway_hub.models.frames import Encode, EncodedFrame, Frames, MotionCache, Network
 from midway_hub.models.heads.base import HeadInput
 from midway_hub.models.heads.flow import UPDATES, FlowHead, FlowSequence, Tile, bounded_scale, confidence
 from midway_hub.models.layers.flow import best_explained, carried_on, occluded, resize_flow, resized
 from midway_hub.models.layers.lucas_kanade import polish
 from midway_hub.models.windows import Size, overlapping_windows, pad_to, predict_in_windows
-from midway_hub.outputs import FlowOutput, Motion
 from midway_hub.processing.validation import check_pair, need_finite
+
+if TYPE_CHECKING:
+    from midway_hub.models.base import MidwayBase
+    from midway_hub.models.pixel_flow import PixelFlow
+    from midway_hub.outputs import FlowOutput, Motion
 
 DEFAULT_OVERLAP = 0.5  # share of a window that the next one covers again
 PIXELS_AT_ONCE = 2**17  # of the windows in one batch: one of 320x384, or 32 of 64x64
@@ -83,7 +86,8 @@ def prepare_frame(frame: EncodedFrame, network: Network, octaves: int = 0) -> Pr
 
     if head.layers and head.reads_pixels:
         frame = frame.with_pixels(resized(pixels, head.encoder_size((pixels.shape[-2], pixels.shape[-1]))))
-    inputs = HeadInput(pixels=pixels, tokens=frame.pair_tokens(network, head.layers), grid=frame.grid)
+    tokens = frame.pair_tokens(network, head.layers) if head.layers else {}
+    inputs = HeadInput(pixels=pixels, tokens=tokens, grid=frame.grid)
     return PreparedFrame(size, inputs, head.prepare(inputs), tuple(details), frame.motion)
 
 
@@ -137,10 +141,18 @@ def estimate_pair(
 class FlowEstimator:
     """Estimates flow between frames of any size. The options are those of `MidwayNetwork.flow`."""
 
-    def __init__(self, net: MidwayBase, *, tile: Tile, overlap: float | None, updates: int | None, both: bool) -> None:
+    def __init__(
+        self,
+        net: MidwayBase | PixelFlow,
+        *,
+        tile: Tile = "default",
+        overlap: float | None = None,
+        updates: int | None = None,
+        both: bool = False,
+    ) -> None:
         net.require_flow_head()
         check_options(net.flow_head, tile=tile, overlap=overlap, updates=updates)
-        self.net = net
+        self.net = cast("MidwayBase", net)  # a head that reads only pixels asks for nothing that `PixelFlow` lacks
         self.head = net.flow_head
         self.window = self.head.window(tile)
         self.overlap = DEFAULT_OVERLAP if overlap is None else overlap
@@ -155,6 +167,17 @@ class FlowEstimator:
             _check_initial(initial, (len(source.pixels), 2, *source.size))
             initial = pad_to(initial.to(self.net.device), self.prepared(source, "student").size)
         return self.output(source, target, self.estimate(source, target, initial))
+
+    def frame(self, pixels: Tensor, encode: Encode | None = None) -> EncodedFrame:
+        """Wrap normalised frames (B, 3, H, W), and do now what all of their pairs share."""
+        frame = EncodedFrame(self.net, pixels.to(self.net.device, self.net.dtype), encode=encode)
+        if self.window is None and shares_frames(self.net):
+            self.prepared(frame, "student")
+        return frame
+
+    def flow(self, source: EncodedFrame, target: EncodedFrame, *, polished: bool = True) -> Tensor:
+        """Return only the forward flow (B, 2, H, W)."""
+        return self._finished(source, target, self.estimate(source, target), polished)[0]
 
     def prepared(self, frame: EncodedFrame, network: Network) -> PreparedFrame:
         """Pad and prepare a frame, once for all pairs that it is in."""
@@ -186,6 +209,8 @@ class FlowEstimator:
 
     def output(self, source: EncodedFrame, target: EncodedFrame, estimate: Tensor, polished: bool = True) -> FlowOutput:
         """Finish an estimate, and add the backward flow and occlusions if both directions are wanted."""
+        from midway_hub.outputs import FlowOutput  # it imports transformers, which `flow` does not need
+
         flow, scale = self._finished(source, target, estimate, polished)
         uncertainty = torch.log(bounded_scale(scale, self.head.config.scale_bounds))
         if not self.both:
@@ -298,7 +323,7 @@ class FlowStream:
 
 def shares_frames(net: MidwayBase) -> bool:
     """Return whether a frame prepared as a target also serves as a source."""
-    return net.config.has_one_encoder or not net.flow_head.layers
+    return not net.flow_head.layers or net.config.has_one_encoder
 
 
 @cache

@@ -4,15 +4,14 @@ import copy
 import threading
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 import torch
 from safetensors.torch import load_file
 from torch import Tensor
 
-from midway_hub.hub.weight_files import hash_file
-from midway_hub.media.files import refuse_irregular
+from midway_hub.media.files import hash_file, refuse_irregular
 from midway_hub.models.devices import checked_device
 from midway_hub.models.windows import pad_to, round_up
 from midway_hub.plugins import how_to_install
@@ -30,6 +29,7 @@ PEERS = (*FLOW_BASELINES, f"{PTLFLOW}NAME")
 """What `make_peer` takes; RAFT and ptlflow's models also as NAME=FILE, with weights of one's own."""
 
 
+@runtime_checkable
 class FlowPeer(Protocol):
     """Something that estimates optical flow between two frames; `name` is for tables, `settings` for records
     (JSON-able)."""

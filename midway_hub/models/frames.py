@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from torch import Tensor
 
 from midway_hub.models.windows import Size, pad_to
-from midway_hub.outputs import Motion
+
+if TYPE_CHECKING:
+    from midway_hub.outputs import Motion
 
 Network = Literal["student", "teacher"]
 Tokens = Mapping[int, Tensor]
@@ -20,8 +22,7 @@ class MotionCache:
     """Caches the motion between a target frame and the source frame most recently paired with it."""
 
     def __init__(self) -> None:
-        self._source: Tensor | None = None
-        self._motion: Motion | None = None
+        self._cached: tuple[Tensor, Motion] | None = None  # one attribute, since threads share frames
 
     def infer(self, dynamics: Callable[..., Motion], source: Tokens, target: Tokens, grid: Size) -> Motion:
         """Run the dynamics, or return the cached result for this source.
@@ -36,10 +37,10 @@ class MotionCache:
             The motion from source to target.
         """
         last = source[max(source)]
-        if self._motion is None or self._source is not last:
-            self._motion = dynamics(source, target, grid)
-            self._source = last
-        return self._motion
+        cached = self._cached
+        if cached is None or cached[0] is not last:
+            cached = self._cached = (last, dynamics(source, target, grid))
+        return cached[1]
 
 
 class EncodedFrame:

@@ -12,11 +12,21 @@ Values: uint8 is 0..255, uint16 is 0..65535, floats are in [0, 1] already. Grey 
 is composited over mid-grey, unless its alpha is the same everywhere.
 """
 
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
 from midway_hub.processing.frames import load_clips, load_frame, load_frames
 from midway_hub.processing.geometry import Geometry, Placement
 from midway_hub.processing.normalisation import IMAGENET, Normalisation
-from midway_hub.processing.processor import MidwayImageProcessor, MidwayInputs, read_processor, register_image_processor
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
+
+if TYPE_CHECKING:
+    from midway_hub.processing.processor import (
+        MidwayImageProcessor,
+        MidwayInputs,
+        read_processor,
+        register_image_processor,
+    )
 
 __all__ = [
     "IMAGENET",
@@ -33,3 +43,10 @@ __all__ = [
     "read_processor",
     "register_image_processor",
 ]
+
+
+def __getattr__(name: str) -> Any:
+    """Import the processor, and with it transformers, on first use."""
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module(f"{__name__}.processor"), name)

@@ -14,6 +14,7 @@ import torch.nn.functional as F
 from scipy import ndimage
 from torch import Tensor
 
+from midway_hub._parallel import parallel_map
 from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.tracking.regions import resize_image
 
@@ -59,21 +60,26 @@ class Background:
         shifts[:, :, 2] -= shifts[:, :, 2].median(0).values
         reference = torch.stack([*map(_warp, greys, shifts)]).median(0).values
 
+        def align(frame: Tensor) -> tuple[Tensor, float]:
+            grey = _grey(frame)
+            alignment = _align(reference, grey)
+            return alignment, float((_differences(reference, grey, alignment).abs() > OUTLIER).float().mean())
+
         alignments = []
         outliers = []
-        for grey in map(_grey, frames):
-            alignments.append(_align(reference, grey))
-            outliers.append(float((_differences(reference, grey, alignments[-1]).abs() > OUTLIER).float().mean()))
-            if outliers[-1] > MAX_OUTLIERS or (alignments[-1] - torch.eye(2, 3)).abs().max() > 2 * MAX_SHAKE:
+        for alignment, outlier_share in parallel_map(align, frames):
+            if outlier_share > MAX_OUTLIERS or (alignment - torch.eye(2, 3)).abs().max() > 2 * MAX_SHAKE:
                 return None
+            alignments.append(alignment)
+            outliers.append(outlier_share)
         if np.median(outliers) > MAX_TYPICAL_OUTLIERS:
             return None
 
         samples = [_warp(_colours(frames[position]), alignments[position]) for position in chosen]
-        rough = torch.stack(samples).median(0).values
-        exposed = torch.stack([match_exposure(sample, rough) for sample in samples])
-        colours = exposed.median(0).values
-        deviation = _blur((exposed - colours).abs_().median(0).values, 5)
+        rough = _median(torch.stack(samples))
+        exposed = torch.stack([*parallel_map(lambda sample: match_exposure(sample, rough), samples)])
+        colours = _median(exposed)
+        deviation = _blur(_median((exposed - colours).abs_()), 5)
         return cls(colours, DEVIATIONS * deviation + torch.tensor(MIN_TOLERANCE)[:, None, None], alignments)
 
     def subtract(self, frame: Tensor, position: int) -> np.ndarray:
@@ -116,6 +122,11 @@ def _without_ghosts(mask: np.ndarray, colours: Tensor, background: Tensor) -> np
     norms = np.sqrt(total(energy_now, inside) * total(energy_before, inside))
     has_own_texture = total((now * before).sum(0), inside) <= MAX_CORRELATION * norms
     return (has_outline & has_own_texture)[regions]
+
+
+def _median(images: Tensor) -> Tensor:
+    """Return `images.median(0).values`, for which NumPy's vectorised sort is several times faster."""
+    return torch.from_numpy(np.sort(images.numpy(), axis=0)[(len(images) - 1) // 2].copy())
 
 
 def _blur(image: Tensor, side: int) -> Tensor:

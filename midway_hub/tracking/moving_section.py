@@ -4,13 +4,15 @@ Subtraction is exact to the pixel and needs no encoder. But it needs a fixed cam
 """
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import pairwise
 
 import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from midway_hub._parallel import interruptible, parallel_map
 from midway_hub._progress import Progress
 from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.models.network import MidwayNetwork
@@ -36,6 +38,8 @@ class MovingSection:
     Args:
         input_size: Height and width at which the network encodes them.
         estimate_flow: Maps two frames (3, h, w) in [0, 1] to their flow (2, h, w).
+        interval: The most frames from one encoded frame to the next.
+        carry: Maps some frames and the masks of the first and the last to the masks between them; None if it fails.
         progress: Called for the steps `flow` and `learning`.
 
     Attributes:
@@ -49,12 +53,16 @@ class MovingSection:
         net: MidwayNetwork,
         input_size: tuple[int, int],
         estimate_flow: Callable[[Tensor, Tensor], Tensor],
+        interval: int,
+        carry: Callable[[Iterable[Tensor], Tensor, Tensor], list[Tensor] | None],
         progress: Progress,
     ) -> None:
         self._frames = frames
         self._net = net
         self._input_size = input_size
         self._estimate_flow = estimate_flow
+        self._interval = interval
+        self._carry = carry
         self._progress = progress
         scale = min(1.0, FLOW_SIDE / min(frames[0].shape[1:]))
         self._flow_size = (round(frames[0].shape[1] * scale), round(frames[0].shape[2] * scale))
@@ -94,7 +102,7 @@ class MovingSection:
             explained += int(F.adaptive_max_pool2d(subtract(position), cells.shape)[0, 0, cells].sum())
         if explained < MIN_EXPLAINED * moving or (explained < WELL_EXPLAINED * moving and self._subjects_linger()):
             return None
-        return map(subtract, self.distinct)
+        return parallel_map(subtract, self.distinct)
 
     def _subjects_linger(self) -> bool:
         """Return whether what moves stays in one place, so that it is part of the median frame."""
@@ -110,35 +118,59 @@ class MovingSection:
             if not any(each.saliency.any() for each in cues.values()):
                 yield from [torch.zeros(1, 1, 1, 1)] * len(positions)
                 continue
-            model, appearances = self._fit(cues)
-            for position in positions.tolist():
-                yield model.soft_mask(appearances.get(position) or self._encode(position))
+            yield from self._by_keyframes(positions.tolist(), *self._fit(cues))
+
+    def _by_keyframes(
+        self, positions: list[int], model: MovingObjectModel, appearances: dict[int, Appearance]
+    ) -> Iterator[Tensor]:
+        """Yield a model's masks. The frames that it was fitted to are keyframes, and include the first and the last."""
+
+        def mask_at(index: int) -> tuple[int, Tensor]:
+            return index, model.soft_mask(appearances.get(positions[index]) or self._encode(positions[index]))
+
+        def masks_after(span: tuple[tuple[int, Tensor], tuple[int, Tensor]]) -> list[Tensor]:
+            (start, first), (end, last) = span
+            frames = (resize_image(self._frames[each], self._flow_size)[0] for each in positions[start : end + 1])
+            inner = self._carry(frames, first, last) if end - start > 1 else None
+            return [*(inner or (mask_at(index)[1] for index in range(start + 1, end))), last]
+
+        fitted = [*map(positions.index, appearances), len(positions)]
+        indices = [index for start, end in pairwise(fitted) for index in range(start, end, self._interval)]
+        keyframes = list(parallel_map(mask_at, indices))
+        yield keyframes[0][1]
+        for masks in parallel_map(masks_after, pairwise(keyframes)):
+            yield from masks
 
     def _fit(self, cues: dict[int, MotionCues]) -> tuple[MovingObjectModel, dict[int, Appearance]]:
         """Encode the frames at some positions, and fit a model to their cues."""
         appearances = {}
-        for position in cues:
-            appearances[position] = self._encode(position)
+        for position, appearance in zip(cues, parallel_map(self._encode, cues), strict=True):
+            appearances[position] = appearance
             self._progress("learning", len(appearances), len(cues))
         return MovingObjectModel.fit([*appearances.values()], [each.saliency for each in cues.values()]), appearances
 
     def _encode(self, position: int) -> Appearance:
         pixels = self._net.image_processor.normalisation(resize_image(self._frames[position], self._input_size))
-        return Appearance.of(self._net, pixels.to(self._net.device, self._net.dtype))
+        with interruptible():
+            return Appearance.of(self._net, pixels.to(self._net.device, self._net.dtype))
 
     def _cues_of(self, positions: Sequence[int], count: int) -> dict[int, MotionCues]:
         """Estimate the flow of up to `count` evenly spaced frames among some."""
         chosen = [positions[index] for index in evenly_spaced(len(positions), count)]
-        for done, position in enumerate(chosen, start=1):
-            if position not in self.cues:
-                frame, *neighbours = (
-                    resize_image(self._frames[each], self._flow_size)[0].clamp(0, 1)
-                    for each in (position, *self._neighbours(position))
-                )
-                flows = torch.stack([self._estimate_flow(frame, neighbour) for neighbour in neighbours])
-                self.cues[position] = MotionCues.of(frame, torch.stack(neighbours), flows)
-            self._progress("flow", done, len(chosen))
+        for index, cues in enumerate(parallel_map(self._cues_at, chosen)):
+            self.cues[chosen[index]] = cues
+            self._progress("flow", index + 1, len(chosen))
         return {position: self.cues[position] for position in chosen}
+
+    def _cues_at(self, position: int) -> MotionCues:
+        if position in self.cues:
+            return self.cues[position]
+        frame, *neighbours = (
+            resize_image(self._frames[each], self._flow_size)[0].clamp(0, 1)
+            for each in (position, *self._neighbours(position))
+        )
+        flows = torch.stack([self._estimate_flow(frame, neighbour) for neighbour in neighbours])
+        return MotionCues.of(frame, torch.stack(neighbours), flows)
 
     def _neighbours(self, position: int) -> Iterator[int]:
         """Yield the nearest frame that clearly differs on either side, as compressed repeats and slow motion do not."""

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, fields, replace
-from typing import Literal, get_args
+from typing import TYPE_CHECKING, Literal, get_args
 
-from midway_hub.models.network import MidwayNetwork
+from midway_hub.media.clip import check_integer
+
+if TYPE_CHECKING:
+    from midway_hub.models.network import MidwayNetwork
+
 
 Method = Literal["flow", "dynamics", "similarity"]
 WhenLost = Literal["search", "stop", "ignore"]
@@ -17,7 +21,7 @@ NO_FRAMES = "there are no frames to track points in"
 
 @dataclass(frozen=True)
 class TrackOptions:
-    """How points are tracked. Only `method` and `when_lost` apply to flow; the rest are for the patch-level methods.
+    """How points are tracked. The options from `level` to `chunk` are for the patch-level methods.
 
     Attributes:
         method: `"flow"`: optical flow, see `flow_tracking`. `"dynamics"`, the paper's rule: of the `top` target patches
@@ -37,6 +41,7 @@ class TrackOptions:
         occluded_beyond: Forward-backward error in patches above which a point is occluded. It replaces `lost_below`,
             and doubles the time of `"dynamics"`. Default: off.
         chunk: Directions pushed through the predictor at once; bounds memory. Default: chosen for speed.
+        keyframes: For flow, as for `midway_hub.track`.
     """
 
     method: Method | None = None
@@ -50,12 +55,15 @@ class TrackOptions:
     found_above: float = 0.6
     occluded_beyond: float | None = None
     chunk: int | None = None
+    keyframes: int | None = None
 
     def __post_init__(self) -> None:
         if self.method not in (None, *get_args(Method)):
             raise ValueError(f"method must be 'flow', 'dynamics' or 'similarity', got {self.method!r}")
         if self.when_lost not in get_args(WhenLost):
             raise ValueError(f"when_lost must be 'search', 'stop' or 'ignore', got {self.when_lost!r}")
+        if self.keyframes is not None:
+            check_integer("keyframes", self.keyframes, minimum=1)
         for name in ("top", "draws"):
             if getattr(self, name) < 1:
                 raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")
@@ -72,7 +80,7 @@ class TrackOptions:
             MissingHeadError: The method is flow, and the network has no flow head.
             ValueError: An option does not apply to the method, or the network has no dynamics or no such level.
         """
-        general = ("method", "when_lost")
+        general = ("method", "when_lost", "keyframes")
         patch_options = [
             field.name
             for field in fields(self)
@@ -86,6 +94,8 @@ class TrackOptions:
                 raise ValueError(
                     f"{patch_options[0]} applies only to the methods 'dynamics' and 'similarity', not to 'flow'"
                 )
+        elif self.keyframes not in (None, 1):
+            raise ValueError(f"keyframes={self.keyframes} applies only to the method 'flow', not to {method!r}")
         if method == "dynamics" and not net.config.dynamics:
             raise ValueError(
                 "this checkpoint has only an encoder and no dynamics; track points with method='similarity'"

@@ -15,7 +15,7 @@ from midway_hub.models.heads import IGNORE
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import IMAGENET, Normalisation, load_frame
 from midway_hub.processing.validation import need_finite
-from midway_hub.tracking.propagation_protocols import PropagationProtocol
+from midway_hub.tracking.propagation_protocols import FeatureSource, PropagationProtocol
 
 # Label maps of pixels to soft labels on the patch grid, and back.
 
@@ -447,7 +447,7 @@ def read_keypoints(soft: Tensor, *, patches: int) -> Tensor:
 
 # Features of a network, as label propagation takes them.
 
-FeatureSource = Literal["teacher", "student", "backward"]
+
 SOURCES = ("teacher", "student", "backward")
 
 

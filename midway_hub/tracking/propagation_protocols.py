@@ -16,6 +16,8 @@ from midway_hub.media.labels import overlay_labels
 from midway_hub.models.heads import IGNORE
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
 
+FeatureSource = Literal["teacher", "student", "backward"]
+
 SizeRule = Literal["short", "long", "exact"]
 
 DEFAULT_PROTOCOL = "dino"

@@ -1,4 +1,5 @@
 import itertools
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -31,6 +32,19 @@ def test_square_is_found_in_frames_without_flow(monkeypatch):
     moving = mh.segment_motion(frames, model="midway_pico", size=64, progress=False).mask("moving")
     truth = frames[..., 0] > 120
     assert ((moving & truth).sum((1, 2)) / (moving | truth).sum((1, 2))).min() > 0.6
+
+
+@pytest.mark.parametrize(("keyframes", "reliable", "passes"), [(1, True, 7), (4, True, 3), (4, False, 7)])
+def test_flow_carries_masks_between_keyframes(monkeypatch, keyframes, reliable, passes):
+    monkeypatch.setattr(moving_section, "FITTED_FRAMES", 3)
+    monkeypatch.setattr(moving_section.Background, "fit", lambda frames: None)
+    monkeypatch.setattr("midway_hub.inference.keyframes.is_unreliable", lambda *pair: not reliable)
+    frames = moving_square(7)
+    with patch.object(moving_section.Appearance, "of", wraps=moving_section.Appearance.of) as encode:
+        moving = mh.segment_motion(frames, model="midway_pico", size=64, keyframes=keyframes).mask("moving")
+    truth = frames[..., 0] > 120
+    assert ((moving & truth).sum((1, 2)) / (moving | truth).sum((1, 2))).min() > 0.6
+    assert encode.call_count == passes
 
 
 def moving_masks(frames):

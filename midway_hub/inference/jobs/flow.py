@@ -17,7 +17,6 @@ from midway_hub.inference.inputs import first_frames, open_source
 from midway_hub.inference.jobs.provenance import head_request, network_request, reading_request
 from midway_hub.inference.jobs.records import LOOK, claim_folder, fingerprint_files
 from midway_hub.inference.jobs.runner import Report, Task, Written, as_steps, run_job
-from midway_hub.inference.loading import Estimator
 from midway_hub.inference.results import FlowResult
 from midway_hub.inference.writers import Tally, backward_files, write_flow_files
 from midway_hub.media.clip import Clip, Reading
@@ -25,6 +24,7 @@ from midway_hub.media.files import read_json, write_json
 from midway_hub.media.flow import FLOW_SUFFIXES, read_flow
 from midway_hub.media.outputs import PICTURE_SUFFIXES, folder_of_one_run
 from midway_hub.media.sources import RECORD, FlowSource, Source
+from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.visualization.flow import DEFAULT_LOOK, ColourScale, FlowLook, common_scale
 
@@ -82,7 +82,7 @@ class FlowFolder:
 
 
 def run_flow_job(
-    net: Estimator,
+    net: MidwayNetwork | FlowPeer,
     sources: Sequence[FlowSource],
     out: str | Path,
     options: FlowOptions,
@@ -172,7 +172,7 @@ class FlowTask(Task):
 class FlowJob:
     """The `Job` of `run_flow_job`, which describes the fields. A clip resumes at its first missing pair."""
 
-    net: Estimator
+    net: MidwayNetwork | FlowPeer
     sources: Sequence[FlowSource]
     folder: Path
     suffixes: Mapping[str, bool]  # whether each extension is an array

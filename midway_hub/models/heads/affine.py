@@ -15,6 +15,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from midway_hub._records import TensorRecord
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.heads.base import HeadInput, register_head
 from midway_hub.models.heads.flow import FlowSequence, FrameFeatures, Matching, RecurrentHead, Tile
@@ -39,7 +40,6 @@ from midway_hub.models.layers.conv import channels_last
 from midway_hub.models.layers.flow import doubled, halved, halved_antialiased, splat, upsample_convex, warp
 from midway_hub.models.layers.lucas_kanade import lucas_kanade
 from midway_hub.models.rules import LARGEST, Rule, between, one_of
-from midway_hub.outputs import TensorRecord
 
 DISPLACEMENT_SHARE = 0.4  # of the frames' short side, up to which motion is found
 ITERATIONS = 2  # of the coarse network per level

@@ -9,11 +9,11 @@ from typing import Any, ClassVar, Literal, TypeAlias
 import torch
 from torch import Tensor, nn
 
+from midway_hub._records import TensorRecord
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.heads.base import Head, HeadConfig, HeadInput
 from midway_hub.models.rules import BOUNDS, WIDTH, Rule, between, check, one_of, several
 from midway_hub.models.windows import Size, round_up
-from midway_hub.outputs import TensorRecord
 
 STRIDE = 8  # pixels per cell of a recurrent head's correlations; its frames are multiples of it
 MOST_UPDATES = 256
@@ -177,6 +177,10 @@ class FlowHead(Head):
                 "tiling; omit tile"
             )
         return None
+
+    def pairs_are_independent(self, tile: Tile = "default") -> bool:
+        """Return whether a pair of a clip uses neither the flow nor the windows of the pair before."""
+        return not self.warm_starts and self.window(tile) is None
 
     # For heads with the option `octaves`, which match halved frames and refine the flow at every larger size
 

@@ -8,6 +8,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+INVERSION_STEPS = 2  # fixed-point iterations that turn forward flow into backward flow
 SLOPE = 0.01  # of the forward-backward test: tolerated squared error per squared length of the flow
 OFFSET = 0.5  # squared pixels that the test always tolerates
 
@@ -173,6 +174,14 @@ def resized(frames: Tensor, size: tuple[int, int]) -> Tensor:
         return frames
     small = F.interpolate(frames.float(), size=size, mode="bilinear", align_corners=False, antialias=True)
     return small.to(frames.dtype)
+
+
+def inverted(flow: Tensor) -> Tensor:
+    """Approximate the backward flow (B, 2, h, w), which is far cheaper than estimating it."""
+    backward = -flow
+    for _ in range(INVERSION_STEPS):
+        backward = -warp(flow, backward, outside="border")
+    return backward
 
 
 def carried_on(flow: Tensor) -> Tensor:

@@ -16,7 +16,7 @@ class SkipMetaInitialisation(TorchFunctionMode):
         kwargs = kwargs or {}
         if getattr(func, "__module__", None) == "torch.nn.init" and "tensor" in kwargs and kwargs["tensor"].is_meta:
             return kwargs["tensor"]
-        if func is Tensor.normal_ and args[0].is_meta:  # all that a mode sees of `kaiming_normal_`
+        if func in (Tensor.normal_, Tensor.mul_) and args[0].is_meta:  # a mode sees `kaiming_normal_` as `normal_`
             return args[0]
         return func(*args, **kwargs)
 

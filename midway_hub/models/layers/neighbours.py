@@ -29,3 +29,9 @@ def box_mean(maps: Tensor) -> Tensor:
     padded = F.pad(maps, (1,) * 4, mode="replicate")
     rows = padded[..., :-2, :] + padded[..., 1:-1, :] + padded[..., 2:, :]
     return (rows[..., :-2] + rows[..., 1:-1] + rows[..., 2:]) / 9
+
+
+def cell_means(maps: Tensor, cell: int) -> Tensor:
+    """Return the means over squares whose side divides the maps' sides; torch's pooling is much slower on a CPU."""
+    first, *others = maps.unflatten(2, (-1, cell)).sum(3).unflatten(3, (-1, cell)).unbind(4)
+    return sum(others, first) / cell**2

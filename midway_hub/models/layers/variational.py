@@ -14,7 +14,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub.models.layers.flow import warp
-from midway_hub.models.layers.neighbours import ADJACENT, box_mean, shifted
+from midway_hub.models.layers.neighbours import ADJACENT, box_mean, cell_means, shifted
 
 JACOBI_ITERATIONS = 8
 
@@ -39,8 +39,8 @@ def brightness_moments(source: Tensor, target: Tensor, flow: Tensor, cell: int) 
     x = right - left
     y = down - up
 
-    means = torch.cat([_cell_means(each, cell) for each in (x, y, e)], 1)
-    products = torch.cat([_cell_means(each, cell) for each in _products(x, y, e)], 1)
+    means = torch.cat([cell_means(each, cell) for each in (x, y, e)], 1)
+    products = torch.cat([cell_means(each, cell) for each in _products(x, y, e)], 1)
     wide_means = box_mean(means)
     centred = torch.cat(_products(*(means - wide_means).split(1, 1)), 1) - torch.cat(_products(*means.split(1, 1)), 1)
     return products + centred, wide_means[:, 2:]
@@ -48,11 +48,6 @@ def brightness_moments(source: Tensor, target: Tensor, flow: Tensor, cell: int) 
 
 def _products(x: Tensor, y: Tensor, e: Tensor) -> list[Tensor]:
     return [x * x, x * y, y * y, x * e, y * e, e * e]
-
-
-def _cell_means(maps: Tensor, cell: int) -> Tensor:
-    """Average over cells. Rows are summed first, as torch's pooling is slow on a CPU."""
-    return F.avg_pool2d(maps.unflatten(2, (-1, cell)).sum(3), (1, cell)) / cell
 
 
 def solve_flow(flow: Tensor, data: Tensor, proposal: Tensor, prior: Tensor, edges: Tensor) -> Tensor:

@@ -158,7 +158,6 @@ def test_flow_leaves_no_thread_and_changes_no_setting(tmp_path, monkeypatch, wor
 
     net = MidwayNetwork.from_pretrained("midway_pico_fast")
     clip = write_clip(tmp_path / "clip.mp4", frames=8)
-    monkeypatch.setattr(torch, "get_num_threads", lambda: 8)
     monkeypatch.setattr(torch, "set_num_threads", lambda count: pytest.fail(f"set to {count} threads"))
     before = set(threading.enumerate())
     for write in (
@@ -168,7 +167,7 @@ def test_flow_leaves_no_thread_and_changes_no_setting(tmp_path, monkeypatch, wor
         with pytest.raises(KeyboardInterrupt) if interrupted else nullcontext():
             write()
         assert [
-            thread for thread in set(threading.enumerate()) - before if thread.name.startswith(("flow", "ahead"))
+            thread for thread in set(threading.enumerate()) - before if thread.name.startswith(("worker", "ahead"))
         ] == []
 
 

@@ -1,5 +1,6 @@
 """Convolutional blocks of the all-pairs head. They map (B, C, h, w) in the channels-last layout."""
 
+import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
@@ -63,7 +64,10 @@ class CueReader(nn.Conv2d):
         super().__init__(planes, dim, 1)
 
     def forward(self, cues: Tensor) -> Tensor:
-        return super().forward(channels_last(cues).to(self.weight.dtype))
+        # A matrix product changes the layout for free
+        weight = self.weight.flatten(1).T.expand(len(cues), -1, -1)
+        cells = torch.baddbmm(self.bias, cues.flatten(2).mT.to(weight.dtype), weight)
+        return cells.unflatten(1, cues.shape[2:]).permute(0, 3, 1, 2)
 
 
 def doubled_to(maps: Tensor, finer: Tensor) -> Tensor:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from midway_hub._records import TensorRecord
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.heads.all_pairs.matching import Evidence, MatchEncoder, MatchingNetwork
 from midway_hub.models.heads.all_pairs.refinement import CELL, LevelFeatures, RefinementNetwork, grey
@@ -22,7 +23,9 @@ from midway_hub.models.layers.cost_volume import SHARPNESS
 from midway_hub.models.layers.flow import doubled, halved, halved_antialiased, latent_flow, resize_flow
 from midway_hub.models.rules import LARGEST, SWITCH, Rule, between
 from midway_hub.models.windows import Size, pad_to, round_up
-from midway_hub.outputs import Motion, TensorRecord
+
+if TYPE_CHECKING:
+    from midway_hub.outputs import Motion
 
 MATCH_CELL = 8  # pixels, at the level that is matched
 MOST_CELLS = 2600  # that are matched; larger frames are halved until they have no more, as the cost is quadratic

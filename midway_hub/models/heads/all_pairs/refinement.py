@@ -11,6 +11,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from midway_hub._records import TensorRecord
 from midway_hub.models.heads.all_pairs.blocks import CueReader, LightBlock, Stem, WideBlock, doubled_to
 from midway_hub.models.heads.pyramid import NEIGHBOURS, FlowState, Readout, matching_cost, normed, soft_peak
 from midway_hub.models.layers.correlation import local_correlation, unit
@@ -18,7 +19,6 @@ from midway_hub.models.layers.flow import doubled, upsample_convex, warp
 from midway_hub.models.layers.modes import without_gradients
 from midway_hub.models.layers.neighbours import ADJACENT, box_mean, shifted, stacked
 from midway_hub.models.layers.variational import brightness_moments, solve_flow
-from midway_hub.outputs import TensorRecord
 
 CELL = 4  # pixels
 MATCH_DIM = 16

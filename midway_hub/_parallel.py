@@ -1,0 +1,218 @@
+"""Working on several frames at once on a CPU.
+
+The small feature maps of flow heads and trackers do not keep several threads busy, but separate frames do. Code marks
+its independent steps with `parallel_map`, which is a plain `map` unless `with_workers` is consuming the results.
+"""
+
+import atexit
+import ctypes
+import math
+import threading
+from collections import deque
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import cache, partial
+from typing import Any, TypeVar
+
+import torch
+from torch.overrides import TorchFunctionMode
+
+from midway_hub.media.clip import Clip
+
+MAX_WORKERS = 4  # more would mostly wait for Python's global interpreter lock
+MIN_FRAMES = 8  # of a clip; fewer do not keep the workers busy
+MAX_PIXELS = 2**21  # of a frame, as in 1080p; with larger ones, each worker would need gigabytes
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+_current = threading.local()  # `pool`: the one that this thread works for; `in_task`: whether it is running a task
+
+
+def with_workers(results: Iterable[T], clip: Clip, device: torch.device) -> Generator[T]:
+    """Pass on lazily computed results, with torch's threads divided among workers for every `parallel_map` in them.
+
+    The calling thread is one of the workers, and its settings are its own again whenever it receives a result. The
+    others end when the generator is closed. There are none for an iterator, which may be live and is not read ahead.
+    """
+    threads = math.ceil(torch.get_num_threads() / MAX_WORKERS)
+    workers = torch.get_num_threads() // threads
+    can_divide = workers > 1 and device.type == "cpu" and not torch.is_autocast_enabled("cpu") and _openmp() is not None
+    if not can_divide or (clip.count or 0) < MIN_FRAMES or math.prod(clip.size) > MAX_PIXELS:
+        yield from results
+        return
+
+    pool = _Pool(workers, threads)
+    iterator = iter(results)
+    try:
+        while True:
+            with pool.working():
+                try:
+                    result = next(iterator)
+                except StopIteration:
+                    return
+            yield result
+    finally:
+        pool.close()
+
+
+def parallel_map(function: Callable[[T], R], items: Iterable[T], *, ahead: int = 2) -> Iterator[R]:
+    """Do as `map`; inside `with_workers`, on up to `ahead` items per worker at once.
+
+    Results and errors come in the order of `map`. Items are read in the calling thread. The function has to choose its
+    own gradient mode, which belongs to a thread.
+    """
+    pool: _Pool | None = getattr(_current, "pool", None)
+    if pool is None or getattr(_current, "in_task", False):  # tasks that wait for each other could deadlock
+        yield from map(function, items)
+        return
+
+    def submit_all() -> Iterator[Future[R]]:
+        try:
+            for item in items:
+                yield pool.submit(partial(function, item))
+        except Exception as error:  # such as a damaged frame, which must not lose the results before it
+            failed: Future[R] = Future()
+            failed.set_exception(error)
+            yield failed
+
+    pending: deque[Future[R]] = deque()
+    for future in submit_all():
+        pending.append(future)
+        if len(pending) > ahead * pool.workers:
+            yield pool.result(pending.popleft())
+    while pending:
+        yield pool.result(pending.popleft())
+
+
+def interruptible() -> AbstractContextManager[object]:
+    """Let a worker give up a step of seconds at torch's next operation, once nobody waits for it, as after Ctrl+C."""
+    pool: _Pool | None = getattr(_current, "pool", None)
+    return nullcontext() if pool is None else _StopWhenClosed(pool)
+
+
+def ahead(items: Iterable[T], count: int = 2) -> Generator[T]:
+    """Produce items in a background thread, up to `count` ahead; the thread ends when the generator is closed."""
+    coming = iter(items)
+    end = object()
+    thread = ThreadPoolExecutor(1, thread_name_prefix="ahead")
+    try:
+        waiting = deque(thread.submit(next, coming, end) for _ in range(count))
+        while (item := waiting.popleft().result()) is not end:
+            waiting.append(thread.submit(next, coming, end))
+            yield item  # type: ignore[misc]  # `end` is none of them
+    finally:
+        thread.shutdown(cancel_futures=True)
+
+
+class _Pool:
+    """Workers with some of torch's threads each. Unlike with an executor, whoever waits for a result works too."""
+
+    def __init__(self, workers: int, threads: int) -> None:
+        self.workers = workers
+        self.is_closed = False
+        self._threads = threads
+        self._queue: dict[Future[Any], Callable[[], Any]] = {}
+        self._changed = threading.Condition()
+        self._others = [threading.Thread(target=self._serve, name="worker", daemon=True) for _ in range(workers - 1)]
+        for thread in self._others:
+            thread.start()
+        atexit.register(self.close)  # a thread that is inside torch when the interpreter ends aborts the process
+
+    @contextmanager
+    def working(self) -> Iterator[None]:
+        """Make the calling thread a worker."""
+        outer = getattr(_current, "pool", None)
+        try:
+            _current.pool = self
+            with _own_threads(self._threads):
+                yield
+        finally:
+            _current.pool = outer
+
+    def submit(self, task: Callable[[], R]) -> Future[R]:
+        future: Future[R] = Future()
+        with self._changed:
+            self._queue[future] = task
+            self._changed.notify()
+        return future
+
+    def result(self, future: Future[R]) -> R:
+        """Return a task's result. Run it here unless it has been started, and otherwise run others until it is done."""
+        while not future.done() and self._run_one(preferred=future):
+            pass
+        return future.result()
+
+    def close(self) -> None:
+        """Wait for the tasks that have been started, and end the other workers."""
+        if self.is_closed:
+            return
+        with self._changed:
+            self.is_closed = True
+            self._changed.notify_all()
+        for thread in self._others:
+            if thread is not threading.current_thread():  # the garbage collector closes generators in any thread
+                thread.join()
+        atexit.unregister(self.close)
+
+    def _serve(self) -> None:
+        with self.working():
+            while not self.is_closed:
+                self._run_one()
+                with self._changed:
+                    self._changed.wait_for(lambda: self._queue or self.is_closed)
+
+    def _run_one(self, preferred: Future[Any] | None = None) -> bool:
+        """Run a waiting task, by default the oldest; return whether there was one."""
+        with self._changed:
+            future = preferred if preferred in self._queue else next(iter(self._queue), None)
+            if future is None:
+                return False
+            task = self._queue.pop(future)
+        try:
+            _current.in_task = True
+            future.set_result(task())
+        except BaseException as error:
+            future.set_exception(error)
+            if preferred is not None and not isinstance(error, Exception):  # Ctrl+C does not wait for its turn
+                raise
+        finally:
+            _current.in_task = False
+        return True
+
+
+class _StopWhenClosed(TorchFunctionMode):
+    def __init__(self, pool: _Pool) -> None:
+        self._pool = pool
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        if not torch.compiler.is_compiling() and self._pool.is_closed:
+            raise CancelledError
+        return func(*args, **kwargs or {})
+
+
+@contextmanager
+def _own_threads(count: int) -> Iterator[None]:
+    """Limit torch's threads for the calling thread. `torch.set_num_threads` would also affect the program's others."""
+    library = _openmp()
+    assert library is not None
+    set_mkl = getattr(library, "MKL_Set_Num_Threads_Local", lambda count: 0)  # returns the previous number
+    previous = torch.get_num_threads()  # the first call in a thread initialises it, which would undo the limit
+    previous_mkl = set_mkl(count)
+    try:
+        library.omp_set_num_threads(count)
+        yield
+    finally:
+        library.omp_set_num_threads(previous)
+        set_mkl(previous_mkl)
+
+
+@cache
+def _openmp() -> ctypes.CDLL | None:
+    """Return a handle to torch's OpenMP runtime; None for a build without one, and on Windows."""
+    library = ctypes.CDLL(torch._C.__file__)
+    is_used = "parallel backend: OpenMP" in torch.__config__.parallel_info()
+    return library if is_used and hasattr(library, "omp_set_num_threads") else None
