@@ -63,6 +63,17 @@ def track(
             help="Pretrained encoder that re-identifies points, such as dinov2_small.", rich_help_panel=METHOD_PANEL
         ),
     ] = None,
+    keyframes: Annotated[
+        int | None,
+        Option(
+            min=1,
+            max=opt.MAX_COUNT,
+            help="Run the encoder on every N-th frame, and carry its features to the others by optical flow. 1 is "
+            "slowest.",
+            show_default="8",
+            rich_help_panel=METHOD_PANEL,
+        ),
+    ] = None,
     fitted: Annotated[
         Path | None,
         Option("--from", help="Experimental: use this motion field of `fit-video`.", rich_help_panel=METHOD_PANEL),
@@ -140,6 +151,7 @@ def track(
         refine=refine,
         when_lost=when_lost,  # type: ignore[arg-type]
         occluded_beyond=occlusion_threshold,
+        keyframes=keyframes,
     )
     look = TrackLook(trail=trail)
     (source,) = opt.fetched([video])

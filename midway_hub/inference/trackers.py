@@ -39,6 +39,7 @@ class PointTracker(BasePointTracker):
         *,
         size: Size = None,
         method: Method | None = None,
+        keyframes: int | None = None,
         when_lost: WhenLost = TrackOptions.when_lost,
         device: Device = None,
         dtype: Dtype = None,
@@ -46,7 +47,7 @@ class PointTracker(BasePointTracker):
         bgr: bool = False,
     ) -> None:
         net, self._model = get_model(model, device, dtype=dtype, offline=offline, task="flow", fallback=FLOW_MODEL)
-        self._options = TrackOptions(method=method, when_lost=when_lost).for_network(net)
+        self._options = TrackOptions(method=method, when_lost=when_lost, keyframes=keyframes).for_network(net)
         super().__init__(make_backend(net, self._options, short_side(size)))
         self._bgr = bgr
         self._number = 0

@@ -7,12 +7,14 @@ from typing import Any
 
 import numpy as np
 
+from midway_hub._parallel import with_workers
 from midway_hub.inference.loading import model_name
 from midway_hub.inference.queries import query_points, spread_points
 from midway_hub.inference.results import TrackResult
 from midway_hub.inference.sizes import Size, short_side
 from midway_hub.media.clip import Clip, Frame, FrameSequence, with_frames
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.tracking.flow_tracking import flow_network
 from midway_hub.tracking.point_options import TrackOptions
 from midway_hub.tracking.points import checked_query_frames, track_points
 from midway_hub.tracking.tracks import TrackedFrame
@@ -65,14 +67,13 @@ def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterato
 
     def track(frames: Iterable[Any]) -> Iterator[TrackedFrame]:
         queries: dict[str, Any] = {"query_frames": positions, "backward": options.backward}
+        if options.backward and clip.count is not None:  # read in either direction, instead of keeping the frames
+            frames = FrameSequence(clip, forward=frames)
         return track_points(net, frames, points, size=side, encoder=options.encoder, **queries, **asdict(tracker))
 
-    steps: Iterator[tuple[Frame, TrackedFrame]]
-    if options.backward and clip.count is not None:  # read in either direction, instead of keeping the frames
-        pixels = FrameSequence(clip)
-        steps = ((clip.frame(step.number, pixels[step.number]), step) for step in track(pixels))
-    else:
-        steps = with_frames(clip, track)
+    steps: Iterator[tuple[Frame, TrackedFrame]] = with_frames(clip, track)
+    if tracker.method == "flow" and flow_network(net, tracker.keyframes).flow_head.pairs_are_independent():
+        steps = with_workers(steps, clip, net.device)
 
     about = {
         "video": clip.files[0].name if clip.files else None,

@@ -338,9 +338,14 @@ class VideoClip(Clip):
 
 
 class FrameSequence(Sequence[Any]):
-    """The pixels of a clip as a sequence, which can be read in either direction at constant memory."""
+    """The pixels of a clip as a sequence, which can be read in either direction at constant memory.
 
-    def __init__(self, clip: Clip) -> None:
+    Args:
+        forward: The same pixels in order, which iteration then takes.
+    """
+
+    def __init__(self, clip: Clip, forward: Iterable[Pixels] | None = None) -> None:
+        self._forward = forward
         self._clip = clip
         height, width = clip.size
         self._block_length = max(1, BLOCK_PIXELS // (height * width))
@@ -349,6 +354,9 @@ class FrameSequence(Sequence[Any]):
 
     def __len__(self) -> int:
         return len(self._clip.numbers)
+
+    def __iter__(self) -> Iterator[Any]:
+        return super().__iter__() if self._forward is None else iter(self._forward)
 
     def __getitem__(self, position: Any) -> Any:
         position = range(len(self))[position]

@@ -3,7 +3,10 @@
 This module runs the flow head. `online_tracker` handles cuts, and `point_filter` updates each point.
 """
 
-from functools import partial
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+from functools import cache, partial
+from itertools import chain, pairwise
 from typing import Any
 
 import numpy as np
@@ -11,16 +14,21 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub.models.flow_inference import FlowStream
+from midway_hub._parallel import interruptible, parallel_map
+from midway_hub.models.flow_inference import FlowEstimator, FlowStream
 from midway_hub.models.frames import Encode, EncodedFrame, Frames, Network, Tokens
+from midway_hub.models.layers.modes import full_precision
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.processing.geometry import place
+from midway_hub.registry import FLOW_MODEL, is_name
 from midway_hub.tracking.online_tracker import OnlineTracker
 from midway_hub.tracking.point_features import encoder_input, feature_blocks, network_input, pretrained_encoder
 from midway_hub.tracking.tracks import TrackedFrame
 
 FLOW_SCALE = 0.5  # of the size that frames are tracked at; flow only proposes, and alignment gives the precision
+SUBSTITUTE_SCALE = 0.72  # the same for the default head in place of one that reads the encoder
+KEYFRAME_INTERVAL = 8  # frames
 MIN_FLOW_SIDE = 64  # pixels; frames are not reduced below this for flow
 
 
@@ -49,14 +57,15 @@ class StreamingFlow:
         self._scale = scale
         self._encode = encode
         self._polished = polished
-        self._options: dict[str, Any] = {}
         self._stream: FlowStream | None = None
 
         head = net.flow_head
+        updates = None
         if "updates" in head.options and not head.warm_starts:
-            self._options["updates"] = 1  # such a head is complete after one pass, and alignment gives the precision
+            updates = 1  # such a head is complete after one pass, and alignment gives the precision
         elif "updates" in head.options and max_updates is not None:
-            self._options["updates"] = min(max_updates, head.config.updates)
+            updates = min(max_updates, head.config.updates)
+        self._estimator = FlowEstimator(net, updates=updates)
 
     def advance(
         self, previous: Tensor, frame: Tensor, encoded: tuple[EncodedFrame | None, EncodedFrame | None] = (None, None)
@@ -68,7 +77,7 @@ class StreamingFlow:
         """
         with torch.autocast(self._net.device.type, enabled=False):
             if self._stream is None:
-                self._stream = self._net.flow_stream(encode=self._encode, **self._options)
+                self._stream = FlowStream(self._estimator, warm_start=True, encode=self._encode)
                 self._stream.push(self._input(previous, encoded[0]))
             output = self._stream.push(self._input(frame, encoded[1]), polished=self._polished)
         assert output is not None
@@ -76,19 +85,28 @@ class StreamingFlow:
 
     def between(self, source: Tensor, target: Tensor) -> Tensor:
         """Return the flow (1, 2, h, w) between any two frames."""
-        return self._net.flow(self._input(source), self._input(target), **self._options).flow.float()
+        return self._estimator.flow(self.prepare(source), self.prepare(target))
+
+    def prepare(self, frame: Tensor, encoded: EncodedFrame | None = None) -> EncodedFrame:
+        """Run the per-frame part of the head, for `of_pair`."""
+        encode = None if encoded is None else partial(_resized_tokens, encoded)
+        return self._estimator.frame(self._pixels(frame), encode)
+
+    def of_pair(self, source: EncodedFrame, target: EncodedFrame) -> Tensor:
+        """Do as `advance` in any order and in any thread, if the head's pairs are independent."""
+        return self._estimator.flow(source, target, polished=self._polished)
 
     def restart(self) -> None:
         """Forget the previous frame and its flow, as after a cut."""
         self._stream = None
 
     def _input(self, frame: Tensor, encoded: EncodedFrame | None = None) -> Frames:
+        return self._pixels(frame) if encoded is None else self.prepare(frame, encoded)
+
+    def _pixels(self, frame: Tensor) -> Tensor:
         height, width = frame.shape[-2:]
         scale = min(1.0, max(self._scale, MIN_FLOW_SIDE / min(height, width)))
-        pixels = network_input(self._net, frame, (round(height * scale), round(width * scale)))
-        if encoded is None:
-            return pixels
-        return EncodedFrame(self._net, pixels.to(self._net.dtype), encode=partial(_resized_tokens, encoded))
+        return network_input(self._net, frame, (round(height * scale), round(width * scale)))
 
 
 def _resized_tokens(encoded: EncodedFrame, pixels: Tensor, network: Network) -> Tokens:
@@ -101,15 +119,39 @@ def _resized_tokens(encoded: EncodedFrame, pixels: Tensor, network: Network) -> 
     return resized
 
 
+def flow_network(net: MidwayNetwork, keyframes: int | None) -> MidwayNetwork:
+    """Return the network whose head estimates a tracker's flow; one that reads the encoder needs it on every frame."""
+    report = net.load_report
+    is_published = report is not None and is_name(report.name) and "flow" not in report.heads
+    wants_keyframes = is_published and net.flow_head.takes_resized_tokens if keyframes is None else keyframes > 1
+    return _default_flow_network(net.device) if net.flow_head.layers and wants_keyframes else net
+
+
+@cache
+def _default_flow_network(device: torch.device) -> MidwayNetwork:
+    return MidwayNetwork.from_pretrained(FLOW_MODEL, device=device)
+
+
+@dataclass(frozen=True)
+class LoadedFrame:
+    """What a `FlowTracker` computes of a frame without knowing the points."""
+
+    pixels: Tensor  # (1, 3, h, w), as it is tracked
+    size: tuple[int, int]  # the original height and width
+    encoded: EncodedFrame | None  # the encoder's pass, which runs when it is first read
+    flow: Tensor | None = None  # from the previous frame, if it has been estimated ahead
+
+
 class FlowTracker:
     """Tracks points through frames that arrive one by one, at constant memory.
 
     Args:
         net: A network with a flow head.
-        size: Short side in pixels that frames are tracked at; None: the original size. Unless
-            it is None, flow is estimated at half of it.
+        size: Short side in pixels that frames are tracked at; None: the original size. Unless it is None, flow
+            is estimated on smaller frames.
         encoder: Its features identify the points; default: the network's own, see `pretrained_encoder`.
         when_lost: As for `TrackOptions`.
+        keyframes: As for `midway_hub.track`.
     """
 
     def __init__(
@@ -119,13 +161,22 @@ class FlowTracker:
         size: int | None = 224,
         encoder: MidwayNetwork | None = None,
         when_lost: str = "search",
+        keyframes: int | None = None,
     ) -> None:
         net.require_flow_head()
         self.net = net
         self.encoder = pretrained_encoder(net) if encoder is None else encoder
         self.when_lost = when_lost
+
+        flow_net = flow_network(net, keyframes)
+        head = self._head = flow_net.flow_head
+        self._interval = 1 if self.encoder is None or head.layers else keyframes or KEYFRAME_INTERVAL
+        reads_any_tokens = bool(head.layers) and head.takes_resized_tokens
+        self._shares_pass = reads_any_tokens and self.encoder is net and net.config.has_one_encoder
+        scale = FLOW_SCALE if flow_net is net else SUBSTITUTE_SCALE
         # Points are aligned one by one, so polishing the flow costs time and gains nothing.
-        self._flow = StreamingFlow(net, scale=1.0 if size is None else FLOW_SCALE, polished=False)
+        self._flow = StreamingFlow(flow_net, scale=1.0 if size is None else scale, polished=False)
+
         self._processor = MidwayImageProcessor().with_short_side(size, multiple=1)
         self._normaliser = MidwayImageProcessor(multiple=1)
         self._size = size
@@ -133,15 +184,43 @@ class FlowTracker:
         self._previous = torch.empty(0)
         self._previous_encoded: EncodedFrame | None = None
         self._has_points = False
+        self._age = 0  # frames since the first point joined
+
+    def load_ahead(self, frames: Iterable[Any]) -> Iterator[Any]:
+        """Pass on the frames for `step`, from that of the first query, with what workers can compute in advance."""
+        if not self._head.pairs_are_independent():
+            return iter(frames)
+
+        @torch.inference_mode()
+        def load(numbered: tuple[int, Any]) -> tuple[LoadedFrame, EncodedFrame]:
+            age, frame = numbered
+            loaded = self._load(frame)
+            with full_precision(self.net.device):
+                if loaded.encoded is not None and age % self._interval == 0:
+                    with interruptible():
+                        loaded.encoded.tokens("teacher", loaded.encoded.layers)
+                return loaded, self._flow.prepare(loaded.pixels, loaded.encoded if self._shares_pass else None)
+
+        @torch.inference_mode()
+        def add_flow(pair: tuple[Any, Any]) -> LoadedFrame:
+            (previous, source), (loaded, target) = pair
+            if previous is None or previous.size != loaded.size:
+                return loaded
+            with full_precision(self.net.device):
+                return replace(loaded, flow=self._flow.of_pair(source, target))
+
+        loaded = parallel_map(load, enumerate(frames), ahead=KEYFRAME_INTERVAL // 2)
+        return parallel_map(add_flow, pairwise(chain([(None, None)], loaded)))
 
     @torch.inference_mode()
     def step(self, frame: Any) -> None:
-        """Advance to the next frame, given as for `MidwayImageProcessor`.
+        """Advance to the next frame, given as for `MidwayImageProcessor` or by `load_ahead`.
 
         Raises:
             ValueError: Its size differs from that of the frames before.
         """
-        pixels, size = self._load(frame)
+        loaded = frame if isinstance(frame, LoadedFrame) else self._load(frame)
+        size = loaded.size
         if self._tracker is None:
             self._tracker = OnlineTracker(size, self._flow.between, encoder=self.encoder, when_lost=self.when_lost)
         if size != self._tracker.size:
@@ -151,13 +230,14 @@ class FlowTracker:
                 "must have the same size"
             )
 
-        encoded = self._shared_pass(pixels)
-        flow = None
-        if self._has_points:
-            flow = self._flow.advance(self._previous, pixels, (self._previous_encoded, encoded))
-        self._tracker.step(pixels, flow, encoded)
-        self._previous = pixels
-        self._previous_encoded = encoded
+        shared = loaded.encoded if self._shares_pass else None
+        flow = loaded.flow
+        if self._has_points and flow is None:
+            flow = self._flow.advance(self._previous, loaded.pixels, (self._previous_encoded, shared))
+        self._age = self._age + 1 if self._has_points else 0
+        self._tracker.step(loaded.pixels, flow, loaded.encoded, is_keyframe=self._age % self._interval == 0)
+        self._previous = loaded.pixels
+        self._previous_encoded = shared
         if self._tracker.at_cut:
             self._flow.restart()
 
@@ -180,15 +260,16 @@ class FlowTracker:
         assert self._tracker is not None
         return self._tracker.report()
 
-    def _shared_pass(self, pixels: Tensor) -> EncodedFrame | None:
-        """Return one encoder pass for both the flow and the points, if the flow head can use resized tokens."""
-        net = self.net
-        head = net.flow_head
-        if not (self.encoder is net and head.takes_resized_tokens and head.layers and net.config.has_one_encoder):
-            return None
-        return EncodedFrame(net, encoder_input(net, pixels).to(net.dtype), sorted({*head.layers, *feature_blocks(net)}))
+    def _load(self, frame: Any) -> LoadedFrame:
+        pixels, size = self._resize(frame)
+        encoder = self.encoder
+        if encoder is None:
+            return LoadedFrame(pixels, size, encoded=None)
+        blocks = sorted({*feature_blocks(encoder), *(self._head.layers if self._shares_pass else ())})
+        encoded = EncodedFrame(encoder, encoder_input(encoder, pixels).to(encoder.dtype), blocks)
+        return LoadedFrame(pixels, size, encoded)
 
-    def _load(self, frame: Any) -> tuple[Tensor, tuple[int, int]]:
+    def _resize(self, frame: Any) -> tuple[Tensor, tuple[int, int]]:
         """Return a frame (1, 3, h, w) as it is tracked, and its original height and width."""
         is_decoded = isinstance(frame, np.ndarray) and frame.dtype == np.uint8 and frame.shape[2:] == (3,)
         if is_decoded and self._size is not None and min(frame.shape[:2]) > self._size:

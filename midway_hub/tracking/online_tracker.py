@@ -7,11 +7,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from midway_hub._parallel import parallel_map
 from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.frame_motion import FrameMotion
 from midway_hub.tracking.point_candidates import Points
-from midway_hub.tracking.point_features import FeatureMap
+from midway_hub.tracking.point_features import CarriedFeatures, FeatureMap
 from midway_hub.tracking.point_filter import advance
 from midway_hub.tracking.point_network import MEMORY_DIM, bundled_network
 from midway_hub.tracking.tracks import TrackedFrame, checked_inside
@@ -63,20 +64,26 @@ class OnlineTracker:
         self._when_lost = when_lost
         self._frame = torch.empty(0)
         self._encoded: EncodedFrame | None = None
-        self._features: FeatureMap | None = None
+        self._features: CarriedFeatures | None = None
         self._points: Points | None = None
         self._shot: _Shot | None = None
 
     @torch.inference_mode()
-    def step(self, frame: Tensor, flow: Tensor | None, encoded: EncodedFrame | None = None) -> None:
+    def step(
+        self, frame: Tensor, flow: Tensor | None, encoded: EncodedFrame | None = None, *, is_keyframe: bool = True
+    ) -> None:
         """Advance to the next frame.
 
         Args:
             flow: From the previous frame; None: this one does not continue it.
             encoded: As for `FeatureMap.of_encoder`.
+            is_keyframe: Otherwise the flow carries the previous features here, except across a cut.
         """
         self._encoded = encoded
-        previous, self._frame, self._features = self._frame, frame.contiguous(), None
+        previous = self._frame
+        previous_features = self._features
+        self._frame = frame.contiguous()
+        self._features = None
         self.number += 1
         self.at_cut = False
         if self._points is None:
@@ -84,6 +91,8 @@ class OnlineTracker:
         with torch.autocast(frame.device.type, enabled=False):
             motion = FrameMotion.measure(previous, self._frame, flow)
             self.at_cut = motion.is_cut
+            if previous_features is not None and flow is not None and not (is_keyframe or self.at_cut):
+                self._features = previous_features.advanced(flow)
             self._points = self._update(self._points, motion)
 
     @torch.inference_mode()
@@ -93,6 +102,8 @@ class OnlineTracker:
             return
         checked_inside(points, self.size)
         positions = torch.from_numpy((points + 0.5) * self._scale() - 0.5).float().to(self._frame.device)
+        if self._features is not None and self._features.backward is not None:
+            self._features = None  # a point keeps its descriptor for good, so carried features are not enough
         with torch.autocast(positions.device.type, enabled=False):
             new = Points.start(self._frame, positions, self._feature_map().describe(positions), MEMORY_DIM)
         self._points = new if self._points is None else Points.concatenate([self._points, new])
@@ -137,11 +148,14 @@ class OnlineTracker:
             return Points.concatenate([points])  # an encoder would recognise points in its position embedding
         network = bundled_network(self._frame.device)
         features = self._feature_map()
-        chunks = [
-            advance(network, points[start : start + CHUNK], motion, features)[0]
-            for start in range(0, len(points), CHUNK)
-        ]
-        return chunks[0] if len(chunks) == 1 else Points.concatenate(chunks)
+
+        @torch.inference_mode()
+        def advance_chunk(start: int) -> Points:
+            return advance(network, points[start : start + CHUNK], motion, features)[0]
+
+        if len(points) <= CHUNK:
+            return advance_chunk(0)
+        return Points.concatenate([*parallel_map(advance_chunk, range(0, len(points), CHUNK))])
 
     def _remember_shot(self, points: Points, frame: Tensor) -> None:
         """Keep the frame before a cut, unless more points are waiting for an earlier one."""
@@ -175,10 +189,10 @@ class OnlineTracker:
     def _feature_map(self) -> FeatureMap:
         """Describe the current frame, at most once."""
         if self._features is None and self._encoder is not None:
-            self._features = FeatureMap.of_encoder(self._encoder, self._frame, self._encoded)
+            self._features = CarriedFeatures(FeatureMap.of_encoder(self._encoder, self._frame, self._encoded))
         elif self._features is None:
-            self._features = FeatureMap.of_pixels(self._frame)
-        return self._features
+            self._features = CarriedFeatures(FeatureMap.of_pixels(self._frame))
+        return self._features.current
 
     def _scale(self) -> np.ndarray:
         """Pixels of the frames per pixel of the video, across and down."""

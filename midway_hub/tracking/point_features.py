@@ -1,6 +1,7 @@
 """Descriptors that recognise a tracked point anywhere in a frame, long after its query."""
 
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Self
 
 import torch
@@ -8,6 +9,8 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub.models.frames import EncodedFrame
+from midway_hub.models.layers.correlation import unit
+from midway_hub.models.layers.flow import inverted, resize_flow, warp
 from midway_hub.models.layers.flow import sample as sample_grid
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import IMAGENET
@@ -119,6 +122,29 @@ class FeatureMap:
     def _distances(self, positions: Tensor, centres: Tensor) -> Tensor:
         """Return the distances (P, N) in cells."""
         return torch.cdist(positions / self.cell_size, centres / self.cell_size)
+
+
+@dataclass(frozen=True)
+class CarriedFeatures:
+    """The features of a keyframe, moved to a later frame. The flow is chained, so that they are resampled only once."""
+
+    keyframe: FeatureMap
+    backward: Tensor | None = None  # (1, 2, h, w) from that frame to the keyframe
+
+    def advanced(self, flow: Tensor) -> Self:
+        """Follow the flow (1, 2, h, w) to the next frame."""
+        backward = inverted(flow)
+        if self.backward is not None:
+            backward = backward + warp(self.backward, backward, outside="border")
+        return type(self)(self.keyframe, backward)
+
+    @cached_property
+    def current(self) -> FeatureMap:
+        if self.backward is None:
+            return self.keyframe
+        features = self.keyframe.features
+        moved = warp(features, resize_flow(self.backward, (features.shape[2], features.shape[3])), outside="border")
+        return FeatureMap(unit(moved), self.keyframe.size)
 
 
 def pretrained_encoder(net: MidwayNetwork) -> MidwayNetwork | None:

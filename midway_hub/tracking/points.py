@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import os
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -88,7 +89,7 @@ def make_backend(
 ) -> PointBackend:
     """Return the method of resolved options, whose `step` takes a frame; see `track_points`."""
     if options.method == "flow":
-        return FlowTracker(net, size=size, encoder=encoder, when_lost=options.when_lost)
+        return FlowTracker(net, size=size, encoder=encoder, when_lost=options.when_lost, keyframes=options.keyframes)
     return PatchTracker(net, options, size)
 
 
@@ -329,11 +330,11 @@ def _track_one_direction(
     """Track through numbered frames in one direction; each point joins at its frame and is lost until then."""
     tracker = BasePointTracker(backend)
     joined = np.empty(0, dtype=np.int64)
-    for index, (number, frame) in enumerate(frames):
-        if index == 0 and check:
-            height, width = load_frame(frame).shape[-2:]
-            checked_inside(queries.points, (height, width))
-
+    if check:
+        frames = _checked_frames(frames, queries)
+    if isinstance(backend, FlowTracker):
+        frames = _loaded_ahead(backend, iter(frames), queries)
+    for number, frame in frames:
         positions = queries.points.astype(np.float32)
         confidence = np.zeros(len(positions), dtype=np.float32)
         lost = np.ones(len(positions), dtype=bool)
@@ -348,3 +349,30 @@ def _track_one_direction(
             confidence[joined] = current.confidence
             lost[joined] = current.lost
         yield TrackedFrame(number, positions, confidence, lost)
+
+
+def _checked_frames(frames: Iterable[tuple[int, Any]], queries: PointQueries) -> Iterator[tuple[int, Any]]:
+    """Pass on numbered frames; a ValueError refuses points outside the first."""
+    for index, (number, frame) in enumerate(frames):
+        if index == 0:
+            height, width = load_frame(frame).shape[-2:]
+            checked_inside(queries.points, (height, width))
+        yield number, frame
+
+
+def _loaded_ahead(
+    tracker: FlowTracker, frames: Iterator[tuple[int, Any]], queries: PointQueries
+) -> Iterator[tuple[int, Any]]:
+    """Pass on numbered frames, from the first query on through `load_ahead`."""
+    numbers: deque[int] = deque()
+
+    def images(first: tuple[int, Any]) -> Iterator[Any]:
+        for number, frame in chain([first], frames):
+            numbers.append(number)
+            yield frame
+
+    for number, frame in frames:
+        if number in queries.frames:
+            yield from ((numbers.popleft(), loaded) for loaded in tracker.load_ahead(images((number, frame))))
+            return
+        yield number, frame

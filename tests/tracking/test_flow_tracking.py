@@ -11,13 +11,16 @@ from small_heads import ALL_PAIRS
 from tiny_networks import WARPING, make_tiny_net
 
 from midway_hub import MidwayConfig, MidwayNetwork
+from midway_hub.models.heads.flow import FlowHead, FlowSequence
+from midway_hub.models.heads.pyramid import PyramidHeadConfig
 from midway_hub.models.network import MissingHeadError
+from midway_hub.models.pixel_flow import NO_ENCODER, PixelFlow
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.tracking import online_tracker
 from midway_hub.tracking.flow_tracking import StreamingFlow
 from midway_hub.tracking.frame_motion import ExposureChange
 from midway_hub.tracking.patch_matching import RADIUS, align, compare, crop, patches, sample, search
-from midway_hub.tracking.point_features import FeatureMap
+from midway_hub.tracking.point_features import CarriedFeatures, FeatureMap
 from midway_hub.tracking.points import grid_points, track_points
 from midway_hub.tracking.tracks import Tracks
 
@@ -66,32 +69,43 @@ class Scene:
         return torch.from_numpy(moved[::shrunk, ::shrunk] / shrunk + error).float().movedim(-1, 0)[None]
 
 
-class Knowing:
-    """A network that knows a scene's flow, and whose features are coarse patches of pixels."""
+class KnownFlow(FlowHead):
+    """A head that knows a scene's flow."""
+
+    def __init__(self, scene, error, shrunk):
+        super().__init__(PyramidHeadConfig(), NO_ENCODER)
+        self.scene, self.error, self.shrunk, self.pairs = scene, error, shrunk, 0
+
+    def prepare(self, frame):
+        return frame.pixels
+
+    def forward(self, source, target):
+        assert SIZE[0] // target.shape[-2] == self.shrunk
+        self.pairs += 1
+        return FlowSequence.of(self.scene.flow(self.pairs - 1, self.pairs, self.error, self.shrunk))
+
+
+class Knowing(PixelFlow):
+    """A network with that head, whose features are coarse patches of pixels."""
 
     device, has_flow_head, load_report = torch.device("cpu"), True, None
     image_processor = MidwayImageProcessor()
-    flow_head = SimpleNamespace(options=frozenset(), takes_resized_tokens=False)
 
     def __init__(self, scene: Scene, error: float = 0, shrunk: int = 1, width: int = 64) -> None:
-        self.scene, self.error, self.shrunk, self.pairs, self.encoded = scene, error, shrunk, -1, 0
-        self.config = SimpleNamespace(encoder=None, embed_dim=width, patch_size=8, depth=1)
+        self.flow_head = KnownFlow(scene, error, shrunk)
+        self.config = SimpleNamespace(encoder=None, embed_dim=width, patch_size=8, depth=1, has_one_encoder=True)
+        self.encoded = 0
 
-    def require_flow_head(self) -> None:
-        """It has one."""
-
-    def flow_stream(self, encode):
+    def encoder(self, network):
         return self
 
-    def push(self, frame, polished=True):
-        assert SIZE[0] // frame.shape[-2] == self.shrunk
-        self.pairs += 1
-        return SimpleNamespace(flow=self.scene.flow(self.pairs - 1, self.pairs, self.error, self.shrunk))
-
-    def encode(self, images, layers):
+    def tokens(self, images, layers):
         self.encoded += len(images)
         cells = F.avg_pool2d(images, 8)
-        return SimpleNamespace(layers=[F.unfold(cells, 3, padding=1).unflatten(2, cells.shape[2:])])
+        return [F.unfold(cells, 3, padding=1).unflatten(2, cells.shape[2:])]
+
+    def encode(self, frame, layers):
+        return SimpleNamespace(layers=[*frame.tokens("teacher", layers).values()])
 
 
 def track(scene: Scene, points, *, error: float = 0, size: int | None = None, width: int = 64, **options):
@@ -109,7 +123,7 @@ def test_a_known_translation_is_followed_and_errors_of_the_flow_do_not_add_up(er
     places, lost, net = track(scene, points, error=error, size=size)
     np.testing.assert_allclose(places, points + scene.ground[:, None], atol=0.15)
     assert not lost.any()
-    assert (net.pairs, net.encoded) == (11, 0)  # every pair once; a toy encoder is not used
+    assert (net.flow_head.pairs, net.encoded) == (11, 0)  # every pair once; a toy encoder is not used
 
 
 def test_a_point_is_lost_while_something_passes_in_front_and_then_found_where_it_is():
@@ -143,13 +157,24 @@ def test_lost_points_stay_lost_or_are_never_lost_if_that_is_wanted():
     assert not track(scene, [(64, 50)], when_lost="ignore")[1].any()
 
 
-def test_a_pretrained_encoder_sees_each_frame_once_and_costs_no_precision():
-    scene = Scene([(2 * t, t) for t in range(6)])
+@pytest.mark.parametrize(("keyframes", "passes"), [(1, 9), (3, 3), (None, 2)])
+def test_encoder_sees_keyframes_once(keyframes, passes):
+    scene = Scene([(2 * t, t) for t in range(9)])
     other = Knowing(scene)
-    positions, _, net = track(scene, [(64, 50)], encoder=other, width=384)
-    assert (net.encoded, other.encoded) == (0, 6)
+    positions, _, net = track(scene, [(64, 50)], encoder=other, width=384, keyframes=keyframes)
+    assert (net.encoded, other.encoded) == (0, passes)
     np.testing.assert_allclose(positions[:, 0], scene.ground + np.array([64, 50]), atol=0.05)
-    assert track(scene, [(64, 50)], width=384)[2].encoded == 6
+
+
+def test_query_frames_are_encoded():
+    assert track(Scene([(0, 0)] * 4), [(64, 50), (30, 30)], width=384, query_frames=[0, 2])[2].encoded == 2
+
+
+def test_carried_features_stay_sharp():
+    features = F.normalize(torch.randn(1, 16, 8, 8), dim=1)
+    half_a_cell = torch.tensor([2.0, 0.0]).view(1, 2, 1, 1).expand(-1, -1, 32, 32)
+    carried = CarriedFeatures(FeatureMap(features, (64, 64))).advanced(half_a_cell).advanced(half_a_cell)
+    torch.testing.assert_close(carried.current.features[..., 1:], features[..., :-1])
 
 
 class Boiling(Scene):
@@ -163,7 +188,7 @@ class Boiling(Scene):
 
 def test_features_remove_the_drift_that_pixels_cannot():
     scene, points = Boiling([(0, 0)] * 20), grid_points((64, 80), 4) + 36
-    alone, with_features = (track(scene, points, error=2, width=width)[0][-1] for width in (64, 384))
+    alone, with_features = (track(scene, points, error=2, width=width, keyframes=1)[0][-1] for width in (64, 384))
     assert np.linalg.norm(with_features - points, axis=1).mean() < np.linalg.norm(alone - points, axis=1).mean() / 2
 
 
@@ -174,7 +199,7 @@ def test_features_are_not_consulted_in_a_blank_frame():
 
     _, lost, net = track(Blinking([(0, 0)] * 3), [(64, 50)], width=384, when_lost="stop")
     assert lost[:, 0].tolist() == [False, False, True]
-    assert net.encoded == 2
+    assert net.encoded == 1
 
 
 def test_a_change_of_exposure_is_estimated_despite_outliers_and_noise_is_not_taken_for_one():
@@ -325,6 +350,21 @@ def test_confidence_is_lower_where_the_error_is_larger():
     )
     assert np.abs(clean.positions - points).max() < 0.5 < np.abs(boiling.positions - points).mean()
     assert boiling.confidence[1:].mean() < 0.5 < 0.9 < clean.confidence[1:].mean()
+
+
+def test_keyframes_replace_a_head_that_reads_the_encoder():
+    net = MidwayNetwork(MidwayConfig(**WARPING, flow_head=ALL_PAIRS | {"dynamics": True})).eval()
+    scene = Scene([(2 * t, t) for t in range(4)])
+    with patch.object(net.student, "tokens", wraps=net.student.tokens) as encode:
+        tracks = Tracks.collect(track_points(net, map(scene.frame, range(4)), [(64, 50)], size=128, keyframes=3))
+    assert encode.call_count == 2
+    np.testing.assert_allclose(tracks.positions[-1], [(70, 53)], atol=0.3)
+
+
+@pytest.mark.parametrize("options", [{"keyframes": 0}, {"keyframes": 2.5}, {"keyframes": 4, "method": "similarity"}])
+def test_invalid_keyframes(tiny_net, options):
+    with pytest.raises(ValueError, match=f"keyframes.*{options['keyframes']}"):
+        track_points(tiny_net, [], [(1, 1)], **options)
 
 
 @pytest.mark.parametrize("size", [None, 128])
