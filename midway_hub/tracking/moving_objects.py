@@ -19,6 +19,7 @@ from midway_hub.models.heads.guided import smooth_along_edges
 from midway_hub.models.layers.flow import places, resized, warp
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.background import match_exposure, reweighted_fit
+from midway_hub.tracking.point_features import outline_block
 
 CELL = 4  # pixels per cell of saliency
 BARRIER_ROUNDS = 2  # of four raster scans each
@@ -123,7 +124,7 @@ class Appearance:
     def of(cls, net: MidwayNetwork, pixels: Tensor) -> Self:
         """Encode a normalised frame (1, 3, H, W), whose sides are multiples of the patch size."""
         heads = ("features", "segmentation") if net.has_segmentation_head else ("features",)
-        blocks = sorted({max(0, net.config.depth // 4 - 1), net.config.depth - 1})
+        blocks = sorted({outline_block(net), net.config.depth - 1})
         frame = net.encode_frame(pixels, heads=heads, layers=blocks)
         layers = torch.cat(net.encode(frame, layers=blocks).layers).float().cpu()
         features = F.normalize(F.normalize(layers - layers.mean((2, 3), keepdim=True), dim=1).flatten(0, 1), dim=0)

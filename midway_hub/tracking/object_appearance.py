@@ -16,7 +16,7 @@ from torch import Tensor
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import IMAGENET
 from midway_hub.processing.validation import need_finite
-from midway_hub.tracking.point_features import feature_blocks
+from midway_hub.tracking.point_features import feature_blocks, outline_block
 from midway_hub.tracking.regions import Window
 
 CELLS = 8  # per side of a patch, at which masks are kept
@@ -47,7 +47,7 @@ class View:
     def encode(cls, net: MidwayNetwork, frame: Tensor, window: Window, num_patches: float) -> Self:
         """Encode a window of a frame (3, H, W). An early block gives outlines, and later ones tell things apart."""
         image = window.crop(frame, window.grid(num_patches, net.config.patch_size))
-        blocks = sorted({max(0, net.config.depth // 4 - 1), *feature_blocks(net)})
+        blocks = sorted({outline_block(net), *feature_blocks(net)})
         layers = net.encode(net.image_processor.normalisation(image).to(net.device), layers=blocks).layers
         features = F.normalize(torch.cat(layers).float().cpu(), dim=1).flatten(2).permute(2, 0, 1)
         need_finite(features, "a frame's feature map")

@@ -158,6 +158,11 @@ def feature_blocks(encoder: MidwayNetwork) -> list[int]:
     return sorted({max(0, 3 * depth // 4 - 1), depth - 1})
 
 
+def outline_block(encoder: MidwayNetwork) -> int:
+    """Return the block at a quarter of the depth, whose features still follow outlines."""
+    return max(0, encoder.config.depth // 4 - 1)
+
+
 def encoder_input(encoder: MidwayNetwork, frame: Tensor) -> Tensor:
     """Do as `network_input`, to whole patches and at most `MAX_ROWS` of them along the short side."""
     patch = encoder.config.patch_size
