@@ -123,7 +123,7 @@ def flow_network(net: MidwayNetwork, keyframes: int | None) -> MidwayNetwork:
     """Return the network whose head estimates a tracker's flow; one that reads the encoder needs it on every frame."""
     report = net.load_report
     is_published = report is not None and is_name(report.name) and "flow" not in report.heads
-    wants_keyframes = is_published and net.flow_head.takes_resized_tokens if keyframes is None else keyframes > 1
+    wants_keyframes = (is_published and net.flow_head.takes_resized_tokens) if keyframes is None else keyframes > 1
     return _default_flow_network(net.device) if net.flow_head.layers and wants_keyframes else net
 
 
@@ -152,6 +152,9 @@ class FlowTracker:
         encoder: Its features identify the points; default: the network's own, see `pretrained_encoder`.
         when_lost: As for `TrackOptions`.
         keyframes: As for `midway_hub.track`.
+
+    Attributes:
+        interval: Frames from one keyframe to the next.
     """
 
     def __init__(
@@ -170,7 +173,7 @@ class FlowTracker:
 
         flow_net = flow_network(net, keyframes)
         head = self._head = flow_net.flow_head
-        self._interval = 1 if self.encoder is None or head.layers else keyframes or KEYFRAME_INTERVAL
+        self.interval = 1 if self.encoder is None or head.layers else keyframes or KEYFRAME_INTERVAL
         reads_any_tokens = bool(head.layers) and head.takes_resized_tokens
         self._shares_pass = reads_any_tokens and self.encoder is net and net.config.has_one_encoder
         scale = FLOW_SCALE if flow_net is net else SUBSTITUTE_SCALE
@@ -196,7 +199,7 @@ class FlowTracker:
             age, frame = numbered
             loaded = self._load(frame)
             with full_precision(self.net.device):
-                if loaded.encoded is not None and age % self._interval == 0:
+                if loaded.encoded is not None and age % self.interval == 0:
                     with interruptible():
                         loaded.encoded.tokens("teacher", loaded.encoded.layers)
                 return loaded, self._flow.prepare(loaded.pixels, loaded.encoded if self._shares_pass else None)
@@ -235,7 +238,7 @@ class FlowTracker:
         if self._has_points and flow is None:
             flow = self._flow.advance(self._previous, loaded.pixels, (self._previous_encoded, shared))
         self._age = self._age + 1 if self._has_points else 0
-        self._tracker.step(loaded.pixels, flow, loaded.encoded, is_keyframe=self._age % self._interval == 0)
+        self._tracker.step(loaded.pixels, flow, loaded.encoded, is_keyframe=self._age % self.interval == 0)
         self._previous = loaded.pixels
         self._previous_encoded = shared
         if self._tracker.at_cut:

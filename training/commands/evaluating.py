@@ -549,6 +549,7 @@ def tapvid(
     features: Annotated[
         str | None, typer.Option(help="Encoder for track and matching, such as dinov2_small; default: the model's.")
     ] = None,
+    keyframes: Annotated[int | None, typer.Option(min=1, help="For track, as in `midway-hub track`.")] = None,
     queries: Annotated[
         str,
         typer.Option(
@@ -610,7 +611,7 @@ def tapvid(
         sequences = BadjaVideos(data.needed_root(dataset, takes_options=False))
         kinds = list(BADJA_TRACKERS) if trackers is None else words_of(trackers)
         with results.measuring() as options:
-            chosen = _trackers(model or [], kinds, rule, place, options, short_side or INPUT_SIDE, features)
+            chosen = _trackers(model or [], kinds, rule, place, options, short_side or INPUT_SIDE, features, keyframes)
             scores = evaluate_badja(sequences, chosen, **options)
         results.show(scores, [badja_table(scores)])
         return
@@ -634,7 +635,7 @@ def tapvid(
     kinds = list(TRACKERS) if trackers is None else words_of(trackers)
     how: Any = {"queries": queries, "size": size, "gaps": gaps, "fps": fps}
     with results.measuring() as options:
-        chosen = _trackers(model or [], kinds, rule, place, options, short_side, features)
+        chosen = _trackers(model or [], kinds, rule, place, options, short_side, features, keyframes)
         result = evaluate_tapvid(videos, chosen, **how, **options)
     results.show(result, [tapvid_table(result)])
 
@@ -647,6 +648,7 @@ def _trackers(
     measuring: Options,
     short_side: int | None,
     features: str | None,
+    keyframes: int | None,
 ) -> list[PointTracker]:
     """Return the trackers that each network supports, then baselines."""
     from midway_hub.fitting.video import DEFAULT_SIZE as FIT_SIZE
@@ -659,7 +661,7 @@ def _trackers(
         )
     out = measuring.get("out")
     encoder = None if features is None else place.network(features)
-    found: list[PointTracker] = []
+    chosen: list[PointTracker] = []
     for model in models:
         network = place.network(model)
         prefix = f"{model}: " if len(models) > 1 else ""
@@ -670,30 +672,34 @@ def _trackers(
                 console.warning(f"skipping the {kind} tracker: {model} has no flow head")
             elif kind == "track":
                 name = f"{prefix}track"
-                found.append(trackers.PointTracks(network, short_side=short_side, encoder=encoder, name=name))
+                chosen.append(
+                    trackers.PointTracks(
+                        network, short_side=short_side, encoder=encoder, keyframes=keyframes, name=name
+                    )
+                )
             elif kind == "matching" and encoder is None:
-                found.append(trackers.FeatureMatching(network, name=f"{prefix}matching"))
+                chosen.append(trackers.FeatureMatching(network, name=f"{prefix}matching"))
             elif kind == "flow":
-                found.append(trackers.FlowTracker(network, name=f"{prefix}flow"))
+                chosen.append(trackers.FlowTracker(network, name=f"{prefix}flow"))
             elif kind == "fit":
                 fits, progress = None if out is None else out / "fits", measuring["progress"]
                 size = short_side or FIT_SIZE
                 name = f"{prefix}fit"
                 fit = trackers.FitTracker(network, FitSettings(), name=name, size=size, folder=fits, progress=progress)
-                found.append(fit)
+                chosen.append(fit)
             elif kind in ("dynamics", "features"):
                 options = replace(rule, method="dynamics" if kind == "dynamics" else "similarity")
-                found.append(trackers.NetworkTracker(network, options, short_side=short_side, name=f"{prefix}{kind}"))
+                chosen.append(trackers.NetworkTracker(network, options, short_side=short_side, name=f"{prefix}{kind}"))
     if encoder is not None and "matching" in kinds:
-        found.append(trackers.FeatureMatching(encoder, name="matching"))
+        chosen.append(trackers.FeatureMatching(encoder, name="matching"))
     peers: dict[str, type[PointTracker]] = {
         "dis": trackers.ChainedDIS,
         "lk": trackers.LucasKanade,
         "still": trackers.StandStill,
     }
-    if not models and not found and not set(kinds) & set(peers):
+    if not models and not chosen and not set(kinds) & set(peers):
         raise ValueError(f"--trackers {','.join(kinds)} needs a checkpoint; choose one with --model")
-    return [*found, *(peers[kind]() for kind in kinds if kind in peers)]
+    return [*chosen, *(peers[kind]() for kind in kinds if kind in peers)]
 
 
 @command(writing, panel="Data")

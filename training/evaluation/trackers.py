@@ -22,6 +22,7 @@ from midway_hub.models.flow_peers import make_peer
 from midway_hub.models.layers.flow import occluded
 from midway_hub.plugins import how_to_install
 from midway_hub.processing import MidwayImageProcessor
+from midway_hub.tracking import flow_tracking
 from midway_hub.tracking.point_features import FeatureMap
 from midway_hub.tracking.point_options import TrackOptions
 from midway_hub.tracking.points import PointQueries, track_points, track_queries
@@ -106,7 +107,7 @@ class NetworkTracker:
         self.settings: dict[str, Any] = {
             "kind": "tracks by " + ("features" if options.method == "similarity" else "dynamics"),
             "short_side": short_side,
-            **asdict(options),
+            **{key: value for key, value in asdict(options).items() if key != "keyframes"},  # only flow has them
             **describe_network(network),
         }
 
@@ -122,28 +123,44 @@ class PointTracks:
         network: A network with a flow head.
         short_side: Size in pixels at which frames are tracked. Default: the original size.
         encoder: See `track_points`.
+        keyframes: See `midway_hub.track`.
         name: Shown in tables.
     """
 
     def __init__(
-        self, network: MidwayNetwork, *, short_side: int | None = None, encoder: MidwayNetwork | None = None, name: str
+        self,
+        network: MidwayNetwork,
+        *,
+        short_side: int | None = None,
+        encoder: MidwayNetwork | None = None,
+        keyframes: int | None = None,
+        name: str,
     ) -> None:
         network.require_flow_head()
         self.network = network
         self.name = name
         self._short_side = short_side
         self._encoder = encoder
+        self._keyframes = keyframes
+        interval = flow_tracking.FlowTracker(network, encoder=encoder, keyframes=keyframes).interval
         self.settings: dict[str, Any] = {
             "kind": "flow, alignment and features, weighted by a network",
             "short_side": short_side,
             "features": None if encoder is None else describe_network(encoder),
+            **({"keyframes": interval} if interval > 1 else {}),
             **describe_network(network),
         }
 
     def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> PredictedTracks:
         """Track the queries; see `PointTracker`."""
         return _track_by_network(
-            self.network, frames, queries, size=self._short_side, encoder=self._encoder, method="flow"
+            self.network,
+            frames,
+            queries,
+            size=self._short_side,
+            encoder=self._encoder,
+            method="flow",
+            keyframes=self._keyframes,
         )
 
 
