@@ -273,10 +273,8 @@ def overlay_labels(frame: Image.Image, labels: np.ndarray, palette: Palette, *, 
     labels = _checked(labels, palette)
     if labels.shape != (frame.height, frame.width):
         raise ValueError(f"labels have shape {labels.shape}, but the frame is {frame.height}×{frame.width} pixels")
-    colours = np.asarray([*palette, *[(0, 0, 0)] * (IGNORE + 1 - len(palette))], dtype=np.float32)[labels]
-    share = np.where(labels == IGNORE, 0.0, opacity)[..., None]
-    pixels = np.asarray(frame.convert("RGB"), dtype=np.float32)
-    return Image.fromarray((pixels * (1 - share) + colours * share).round().astype(np.uint8))
+    shares = Image.fromarray((labels != IGNORE) * np.uint8(round(255 * opacity)))
+    return Image.composite(label_map(labels, palette).convert("RGB"), frame.convert("RGB"), shares)
 
 
 def label_map(labels: np.ndarray, palette: Palette) -> Image.Image:
