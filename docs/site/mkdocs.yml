@@ -68,14 +68,9 @@ nav:
       - examples/README.md
       - Optical flow: examples/flow.ipynb
       - Segmentation: examples/segment.ipynb
-      - Tracks and motion: examples/motion.ipynb
+      - Points and objects: examples/tracking.ipynb
       - Embeddings: examples/features.ipynb
-      - Classification: examples/classify.ipynb
-      - Finetuning flow: examples/finetune_flow.ipynb
-      - Pretraining: examples/pretrain.ipynb
-      - transformers: examples/transformers.ipynb
-      - Evaluation: examples/evaluate.ipynb
-      - From correlation to motion latents: examples/lesson.ipynb
+      - The paper's network: examples/midway.ipynb
   - Develop:
       - Architecture: docs/architecture.md
       - Extending: docs/extending.md

@@ -1,35 +1,48 @@
 """The notebooks in `examples/`: they run from top to bottom, and what is stored in them is what they show."""
 
+import base64
+import io
 import json
+import re
 import runpy
 
+import numpy as np
 import pytest
 from locations import ROOT
+from PIL import Image
 
 EXAMPLES = ROOT / "examples"
 NOTEBOOKS = sorted(path.stem for path in EXAMPLES.glob("*.ipynb"))
-SOON_DONE = "features"
+IN_CI = "midway"
+NUMBER = r"\d+(?:\.\d+)?"
 
 
-def kinds(notebook) -> list[list[str]]:
-    """What every cell shows: text, a picture, or nothing."""
-    cells = [cell for cell in notebook["cells"] if cell["cell_type"] == "code"]
-    return [[output["output_type"], *output.get("data", {})] for cell in cells for output in cell["outputs"]]
+def outputs_of(notebook):
+    """Return all text that a notebook shows, and its images."""
+    text, images = "", []
+    for output in (output for cell in notebook["cells"] for output in cell.get("outputs", [])):
+        data = output.get("data", {})
+        if "image/jpeg" in data:
+            images.append(np.asarray(Image.open(io.BytesIO(base64.b64decode("".join(data["image/jpeg"])))), float))
+        elif output.get("name") != "stderr":  # a first download reports there
+            text += "".join(output.get("text") or data.get("text/plain", ""))
+    return text, images
 
 
 @pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=pytest.mark.whole if name == SOON_DONE else pytest.mark.slow)
-        for name in NOTEBOOKS
-        if name != "lesson"  # which has tests of its own
-    ],
+    "name", [pytest.param(name, marks=pytest.mark.whole if name == IN_CI else pytest.mark.slow) for name in NOTEBOOKS]
 )
-def test_a_notebook_runs_and_shows_what_is_stored(name):
+def test_stored_outputs_are_current(name):
     path = EXAMPLES / f"{name}.ipynb"
-    stored = json.loads(path.read_text(encoding="utf-8"))
-    assert any("image/jpeg" in shown for shown in kinds(stored)) or name == "pretrain"
-    assert kinds(runpy.run_path(str(EXAMPLES / "run.py"))["run"](path)) == kinds(stored)
+    stored_text, stored_images = outputs_of(json.loads(path.read_text(encoding="utf-8")))
+    text, images = outputs_of(runpy.run_path(str(EXAMPLES / "run.py"))["run"](path))
+
+    assert re.split(NUMBER, text) == re.split(NUMBER, stored_text)
+    numbers, stored_numbers = (np.array(re.findall(NUMBER, each), float) for each in (text, stored_text))
+    np.testing.assert_allclose(numbers, stored_numbers, rtol=0.02, atol=0.02)
+    assert images
+    for image, stored in zip(images, stored_images, strict=True):
+        assert np.abs(image - stored).mean() < 3
 
 
 def test_every_notebook_is_on_the_examples_page_and_on_the_site():
