@@ -14,7 +14,7 @@ from midway_hub.registry import get_entry, register_checkpoint
 from midway_hub.training.data.flow import FLOW_DATASETS, FlowSet, register_flow_dataset
 from midway_hub.training.data.flow import registry as datasets
 
-*_, METHOD, _, DATA_SET, _, CHECKPOINT = python_blocks(ROOT / "docs" / "extending.md")
+*_, METHOD, _, DATA_SET, CHECKPOINT = python_blocks(ROOT / "docs" / "extending.md")
 
 
 def training(folder, *arguments, plugins):

@@ -32,7 +32,7 @@ from midway_hub.tracking.patch_tracker import PatchPlaces
 from midway_hub.tracking.point_options import TrackOptions
 from midway_hub.tracking.points import track_points
 from midway_hub.tracking.tracks import TrackedFrame, Tracks
-from midway_hub.visualization.flow import ColourScale, FlowLook, common_length
+from midway_hub.visualization.flow import ColourScale, FlowStyle, common_length
 from midway_hub.visualization.tracks import DEFAULT_LOOK
 
 Place = tuple[float, float]  # a point as fractions of a frame's width and height, from the top left
@@ -106,7 +106,7 @@ def corners(frame: Image.Image, later: Image.Image, *, grid: tuple[int, int] = (
     score = ((xx + yy) / 2 - (((xx - yy) / 2) ** 2 + xy**2).sqrt()) * (moving + 0.05 * moving.max() + 1e-3)
     edge = max(2, round(0.04 * min(score.shape)))
     inner = F.pad(score[edge:-edge, edge:-edge], (edge,) * 4)
-    found, (height, width), weakest = [], score.shape, 0.005 * float(inner.max())
+    chosen, (height, width), weakest = [], score.shape, 0.005 * float(inner.max())
     for row in range(grid[1]):
         for column in range(grid[0]):
             top, left = row * height // grid[1], column * width // grid[0]
@@ -114,9 +114,9 @@ def corners(frame: Image.Image, later: Image.Image, *, grid: tuple[int, int] = (
             y, x = np.unravel_index(int(cell.argmax()), cell.shape)
             if cell[y, x] > weakest:
                 x, y = left + int(x), top + int(y)
-                found.append(((x + 0.5) / width, (y + 0.5) / height))
+                chosen.append(((x + 0.5) / width, (y + 0.5) / height))
                 inner[max(0, y - 2 * edge) : y + 2 * edge, max(0, x - 2 * edge) : x + 2 * edge] = 0
-    return found or [(0.5, 0.5)]
+    return chosen or [(0.5, 0.5)]
 
 
 # -- flow and tracks, as videos ----------------------------------------------------------------------------------------
@@ -142,7 +142,7 @@ def draw_flow(
         The images, and sentences on their colour scale and on unreliable flow.
     """
     scale = colour_scale(flows, reliable)
-    style = FlowLook(scale, beside=True)
+    style = FlowStyle(scale, beside=True)
     images = []
     for position, flow in enumerate(flows):
         arrows = np.array(draw_arrows(frames[position], flow, largest=scale))
@@ -257,15 +257,15 @@ class Pair:
             By level, coarse to fine, the responses of all target patches, (points, rows, columns).
         """
         progress("heatmaps", 0, 1)  # the encoder runs first
-        tokens, levels, found = self.patches_at(places), self.motion.levels, dict[int, Tensor]()
+        tokens, levels, by_level = self.patches_at(places), self.motion.levels, dict[int, Tensor]()
 
         def told(done: int, total: int) -> None:
-            progress("heatmaps", len(found) * total + done, len(levels) * total)
+            progress("heatmaps", len(by_level) * total + done, len(levels) * total)
 
         for level in levels:
             maps = perturbation_heatmaps(self.net, self.motion, tokens, level=level, draws=self.draws, progress=told)
-            found[level] = maps.cpu()
-        return found
+            by_level[level] = maps.cpu()
+        return by_level
 
     def in_pixels(self, heatmaps: Tensor) -> np.ndarray:
         """Resize heatmaps (..., h, w) to the frame, (..., height, width)."""
@@ -288,7 +288,7 @@ def correspondence(pair: Pair, places: Sequence[Place], progress: Progress = no_
     responses = pair.responses(places, progress)
     top = max(0.01, *(float(maps.max()) for maps in responses.values()))
     large = {level: pair.in_pixels(maps) for level, maps in responses.items()}
-    found = []
+    results = []
     for number, box in enumerate(pair.patches.boxes(pair.patches_at(places))):
         panels = [("Query patch", mark_box(pair.frames[0], box))]
         for order, (level, maps) in enumerate(responses.items()):
@@ -297,8 +297,8 @@ def correspondence(pair: Pair, places: Sequence[Place], progress: Progress = no_
             caption = f"Response at level {level}{end}: peak at {x:.0f}, {y:.0f}"
             heat = overlay_heat(pair.frames[1], large[level][number], top=top)
             panels.append((caption, mark_ring(heat, (x, y), (box[2] - box[0]) * 2 / 3)))
-        found.append(panels)
-    return found, top
+        results.append(panels)
+    return results, top
 
 
 # -- features ----------------------------------------------------------------------------------------------------------
@@ -318,15 +318,15 @@ def features(
     """
     part = film_numbers(clip, source, gap, max(FILM_FRAMES, count - 1))
     numbers = [part[position] for position in evenly_spaced(len(part), count)]
-    look, frames, found = FeatureLook(net, size=INPUT_SIDE), [], []
+    look, frames, feature_maps = FeatureLook(net, size=INPUT_SIDE), [], []
     for done, frame in enumerate(clip.frames(numbers)):
         progress("features", done, len(numbers))
         frames.append(reduced(frame))
-        found.append(look.read(frame))
+        feature_maps.append(look.read(frame))
     progress("features", len(numbers), len(numbers))
-    look.settle(found)
+    look.settle(feature_maps)
     rows = []
-    for number, frame, each in zip(numbers, frames, found, strict=True):
+    for number, frame, each in zip(numbers, frames, feature_maps, strict=True):
         name, colours = f"{clip.times[number]:.2f} s", look.colours(each).resize(frame.size, Image.Resampling.NEAREST)
         rows.append([(name, frame), (f"{name}, features", colours)])
     return rows

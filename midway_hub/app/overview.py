@@ -18,7 +18,7 @@ from midway_hub.media.labels import overlay_labels
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.tracks import TrackedFrame
-from midway_hub.visualization.tracks import TrackLook
+from midway_hub.visualization.tracks import TrackStyle
 
 VIDEO_NAME = "overview.mp4"
 GIF_NAME = "overview.gif"
@@ -176,7 +176,7 @@ def _flow_legend(lines: Sequence[str], width: int) -> Image.Image:
 def _track_panels(
     result: mh.TrackResult, frames: Sequence[Image.Image], size: tuple[int, int], width: int
 ) -> list[Image.Image]:
-    style = TrackLook(trail=TRAIL, numbers=False)
+    style = TrackStyle(trail=TRAIL, numbers=False)
     points = (result.tracks + 0.5) * np.divide(size, frames[0].size) - 0.5
     steps: list[TrackedFrame] = []
     panels = []

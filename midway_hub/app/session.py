@@ -131,10 +131,10 @@ class Works:
     def stop(self, kind: str | None = None, *, but: str | None = None) -> bool:
         """Cancel the computation of a kind, or all except one kind; returns whether there were any."""
         with self._lock:
-            found = [work for name, work in self._running.items() if name != but and kind in (None, name)]
-        for work in found:
+            stopping = [work for name, work in self._running.items() if name != but and kind in (None, name)]
+        for work in stopping:
             work.stop()
-        return bool(found)
+        return bool(stopping)
 
     def close(self) -> None:
         """Cancel all computations, also later ones."""
@@ -214,12 +214,12 @@ class Models:
         if self._default is not None and name == self._default.name:
             return self._default
         with self._lock:
-            found = self._kept.get(name)
+            cached = self._kept.get(name)
             loading = self._kept.setdefault(name, Future())
             self._kept.move_to_end(name)
             for other in list(self._kept)[:-2]:
                 del self._kept[other]
-        if found is None:
+        if cached is None:
             try:
                 loading.set_result(self._load(name))
             except BaseException as error:

@@ -84,15 +84,15 @@ def info(
         else:
             console.markdown(card_of(location.entry.name))
         return
-    found = describe(location, cache_dir)
+    description = describe(location, cache_dir)
     if as_json:
-        config = found.config if isinstance(found.config, dict) else found.config.to_dict()
-        console.print_json({**asdict(found), "config": config})
+        config = description.config if isinstance(description.config, dict) else description.config.to_dict()
+        console.print_json({**asdict(description), "config": config})
         return
-    console.facts(_described(found), title=found.source)
-    if found.card:
+    console.facts(_described(description), title=description.source)
+    if description.card:
         console.say("")
-        console.markdown(excerpt(found.card))
+        console.markdown(excerpt(description.card))
 
 
 def _described(found: Description) -> dict[str, Any]:

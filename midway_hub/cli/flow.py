@@ -134,7 +134,7 @@ def flow(
     from midway_hub.media.clip import check_integer
     from midway_hub.media.outputs import output_suffix
     from midway_hub.media.sources import RECORD, Source, find_flow_sources
-    from midway_hub.visualization.flow import FlowLook
+    from midway_hub.visualization.flow import FlowStyle
 
     # Decide what is read and written.
     if out is None:
@@ -161,7 +161,7 @@ def flow(
             "--compare writes one image or video; use -o FILE.png or -o FILE.mp4, without --bidirectional, --kitti, "
             "--preview, --arrows, --side-by-side or --no-legend"
         )
-    look = FlowLook(largest=max_flow, arrows=arrows, legend=legend, beside=side_by_side)
+    look = FlowStyle(largest=max_flow, arrows=arrows, legend=legend, beside=side_by_side)
 
     # Decide how flow is estimated. Options that are not given keep the values that the output folder was started with.
     recorded = recorded_request(out, RECORD) if to_folder and not overwrite else {}

@@ -98,12 +98,12 @@ def segment(
     from midway_hub.media.outputs import output_suffix
     from midway_hub.media.sources import Source, find_sources
     from midway_hub.media.video.writer import VIDEO_ENDINGS
-    from midway_hub.visualization.labels import LabelLook
+    from midway_hub.visualization.labels import LabelStyle
 
     check_head_options(head=head, examples=examples, save_head=save_head)
     options = SegmentOptions(opt.size_value(size), opt.slide_of(slide), keyframes)
     reading = frames.reading()
-    look = LabelLook(opacity=opacity, legend=legend, beside=side_by_side)
+    look = LabelStyle(opacity=opacity, legend=legend, beside=side_by_side)
 
     # Decide what is read and written. A folder of images that is written to a video is a clip of frames.
     if out is None:
@@ -248,7 +248,7 @@ def propagate(
     from midway_hub.inference.writers import write_objects
     from midway_hub.media.clip import VideoClip
     from midway_hub.media.outputs import check_places
-    from midway_hub.visualization.labels import LabelLook
+    from midway_hub.visualization.labels import LabelStyle
 
     options = PropagateOptions(
         mask=mask,
@@ -266,7 +266,7 @@ def propagate(
     )
     check_places([Path(split_mask_path(each)[0]) for each in mask or ()], [out, *filter(Path.exists, tracks or ())])
     descriptions = [prompt.mask.description for prompt in options.all_prompts if prompt.mask is not None]
-    look = LabelLook(opacity=opacity, legend=legend)
+    look = LabelStyle(opacity=opacity, legend=legend)
     with VideoClip.open(opt.fetched([source])[0], frames.reading()) as clip:
         is_tracked = options.protocol_mask(clip) is None
         name, net = runtime.load_or_default(model, fallback=DEFAULT_MODEL)

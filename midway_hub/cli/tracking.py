@@ -133,7 +133,7 @@ def track(
     from midway_hub.media.outputs import check_places
     from midway_hub.tracking.point_options import TrackOptions
     from midway_hub.tracking.queries import is_points_file, parse_queries
-    from midway_hub.visualization.tracks import TrackLook
+    from midway_hub.visualization.tracks import TrackStyle
 
     if out is None and tracks is None:
         out = Path("tracks.mp4")
@@ -153,7 +153,7 @@ def track(
         occluded_beyond=occlusion_threshold,
         keyframes=keyframes,
     )
-    look = TrackLook(trail=trail)
+    look = TrackStyle(trail=trail)
     (source,) = opt.fetched([video])
 
     if fitted is not None:

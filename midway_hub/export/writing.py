@@ -277,9 +277,9 @@ def _difference(module: PartOfNetwork, path: Path, patch: int, size: tuple[int, 
     """Return the largest difference of a file's outputs from PyTorch's, relative to the largest value."""
     sizes = [(patch * rows, patch * columns) for rows, columns in COMPARED] if size is None else [size]
     run = load(path).run
-    found = []
+    differences = []
     for number, each in enumerate(sizes, start=1):
         frames = module.example(each, number if size is None else 1)
-        for ours, theirs in zip(run([frame.numpy() for frame in frames]), module(*frames), strict=True):
-            found.append(np.abs(ours - theirs.numpy()).max() / max(float(theirs.abs().max()), 1e-6))
-    return float(np.max(found))
+        for exported, expected in zip(run([frame.numpy() for frame in frames]), module(*frames), strict=True):
+            differences.append(np.abs(exported - expected.numpy()).max() / max(float(expected.abs().max()), 1e-6))
+    return float(np.max(differences))

@@ -29,7 +29,7 @@ from midway_hub.models.layers.flow import warp
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.points import checked_points, grid_points
 from midway_hub.tracking.tracks import TrackedFrame, Tracks, checked_inside, checked_tracks_file
-from midway_hub.visualization.tracks import DEFAULT_LOOK, TrackLook
+from midway_hub.visualization.tracks import DEFAULT_LOOK, TrackStyle
 
 # Contents of a fit's folder
 RECORD = "fit.json"
@@ -363,7 +363,7 @@ class FittedVideo:
         return to_pixels(mapped[:, :2], size).cpu(), (1 - occlusion).cpu()
 
 
-def _draw_tracks(frames: Sequence[np.ndarray], tracks: Tracks, caption: str, look: TrackLook) -> Iterator[np.ndarray]:
+def _draw_tracks(frames: Sequence[np.ndarray], tracks: Tracks, caption: str, look: TrackStyle) -> Iterator[np.ndarray]:
     """Yield every frame as (H, W, 3) uint8 with the tracks drawn on it."""
     per_frame = zip(tracks.positions, tracks.confidence, tracks.lost, strict=True)
     steps = [TrackedFrame(number, *values) for number, values in enumerate(per_frame)]
@@ -594,7 +594,7 @@ def write_fitted_tracks(
     grid: int | None = None,
     tracks_out: str | Path | None = None,
     reader: str = "auto",
-    look: TrackLook = DEFAULT_LOOK,
+    look: TrackStyle = DEFAULT_LOOK,
 ) -> dict[str, Any]:
     """Write the tracks of points of the first fitted frame.
 

@@ -30,9 +30,9 @@ if TYPE_CHECKING:
         find_sources,
     )
     from midway_hub.models.devices import choose_device
-    from midway_hub.visualization.flow import FlowLook
-    from midway_hub.visualization.labels import LabelLook
-    from midway_hub.visualization.tracks import TrackLook, point_colours
+    from midway_hub.visualization.flow import FlowLook, FlowStyle
+    from midway_hub.visualization.labels import LabelLook, LabelStyle
+    from midway_hub.visualization.tracks import TrackLook, TrackStyle, point_colours
 
 _NAMES = {
     "inference.feature_files": "FeatureTable StorageError load_features read_metadata",
@@ -49,9 +49,9 @@ _NAMES = {
     "media.clip": "Reading",
     "media.sources": "FlowSource Source Sources find_flow_sources find_motion_sources find_sources",
     "models.devices": "choose_device",
-    "visualization.flow": "FlowLook",
-    "visualization.labels": "LabelLook",
-    "visualization.tracks": "TrackLook point_colours",
+    "visualization.flow": "FlowLook FlowStyle",
+    "visualization.labels": "LabelLook LabelStyle",
+    "visualization.tracks": "TrackLook TrackStyle point_colours",
 }
 _HOME = {name: module for module, names in _NAMES.items() for name in names.split()}
 __all__: list[str] = sorted(_HOME)

@@ -42,11 +42,11 @@ from midway_hub.tracking.points import checked_points
 from midway_hub.tracking.propagation import Encoder
 from midway_hub.tracking.propagation_protocols import PropagationProtocol
 from midway_hub.visualization.flow import DEFAULT_LOOK as FLOW_LOOK
-from midway_hub.visualization.flow import FlowLook
+from midway_hub.visualization.flow import FlowStyle
 from midway_hub.visualization.labels import DEFAULT_LOOK as LABEL_LOOK
-from midway_hub.visualization.labels import LabelLook
+from midway_hub.visualization.labels import LabelStyle
 from midway_hub.visualization.tracks import DEFAULT_LOOK as TRACK_LOOK
-from midway_hub.visualization.tracks import TrackLook
+from midway_hub.visualization.tracks import TrackStyle
 
 __all__ = [
     "clip_flow",
@@ -130,7 +130,7 @@ def write_pair_flow(
     *,
     kitti: bool = False,
     picture: StrPath | None = None,
-    look: FlowLook = FLOW_LOOK,
+    look: FlowStyle = FLOW_LOOK,
     stretch: bool = False,
     **estimation: Any,
 ) -> Facts:
@@ -151,7 +151,7 @@ def write_video_flow(
     every: int = 1,
     reader: str = "auto",
     stretch: bool = False,
-    look: FlowLook = FLOW_LOOK,
+    look: FlowStyle = FLOW_LOOK,
     workers: int = 1,
     progress: Progress = no_progress,
     **estimation: Any,
@@ -176,7 +176,7 @@ def write_flow_folder(
     every: int = 1,
     reader: str = "auto",
     stretch: bool = False,
-    look: FlowLook = FLOW_LOOK,
+    look: FlowStyle = FLOW_LOOK,
     overwrite: bool = False,
     rank: int | None = None,
     world_size: int | None = None,
@@ -275,7 +275,7 @@ def write_image_labels(
     *,
     labels_out: StrPath | None = None,
     stretch: bool = False,
-    look: LabelLook = LABEL_LOOK,
+    look: LabelStyle = LABEL_LOOK,
     **estimation: Any,
 ) -> Facts:
     """Write the classes of an image file; see `SegmentationResult.save`."""
@@ -294,7 +294,7 @@ def write_video_labels(
     keyframes: int | None = None,
     reader: str = "auto",
     stretch: bool = False,
-    look: LabelLook = LABEL_LOOK,
+    look: LabelStyle = LABEL_LOOK,
     progress: Progress = no_progress,
     **estimation: Any,
 ) -> Facts:
@@ -319,7 +319,7 @@ def write_label_folder(
     keyframes: int | None = None,
     reader: str = "auto",
     stretch: bool = False,
-    look: LabelLook = LABEL_LOOK,
+    look: LabelStyle = LABEL_LOOK,
     overwrite: bool = False,
     rank: int | None = None,
     world_size: int | None = None,
@@ -346,7 +346,7 @@ def write_propagated(
     fps: float | None = None,
     reader: str = "auto",
     stretch: bool = False,
-    look: LabelLook = LABEL_LOOK,
+    look: LabelStyle = LABEL_LOOK,
     device: torch.device | str = "cpu",
     progress: Progress = no_progress,
 ) -> Facts:
@@ -400,7 +400,7 @@ def write_video_tracks(
     size: int | None = 224,
     reader: str = "auto",
     stretch: bool = False,
-    look: TrackLook = TRACK_LOOK,
+    look: TrackStyle = TRACK_LOOK,
     progress: Progress = no_progress,
     encoder: Any = None,
     **options: Any,

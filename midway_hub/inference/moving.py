@@ -36,7 +36,7 @@ from midway_hub.models.motion_segmenter import MotionSegmenter, is_segmenter
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.moving_section import FLOW_SIDE, MovingSection
 from midway_hub.tracking.regions import as_image
-from midway_hub.visualization.labels import MOVING, LabelLook
+from midway_hub.visualization.labels import MOVING, LabelStyle
 
 ENCODER_SIDE = 238  # default short side in pixels of a network's input
 SEGMENTER_FLOW_SIDE = 160  # short side in pixels at which the flow for a segmenter is estimated
@@ -298,7 +298,7 @@ def write_moving_objects(
             results,
             clip,
             folder / OVERLAY,
-            LabelLook(),
+            LabelStyle(),
             labels_out=folder / MOVING_MASKS,
             names=names,
             progress=progress,

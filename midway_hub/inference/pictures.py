@@ -102,14 +102,14 @@ def query_points(
     def told(call: int) -> Callable[[int, int], None]:
         return lambda done, total: progress("directions", call * total + done, calls * total)
 
-    found: list[list[Response]] = [[] for _ in points]
+    by_point: list[list[Response]] = [[] for _ in points]
     for number, asked in enumerate(levels):
         heat = heatmaps(there, tokens, level=asked, progress=told(2 * number)).float()
         peaks = heat.flatten(1).argmax(dim=1).tolist()
         again = heatmaps(back, peaks, level=asked, progress=told(2 * number + 1))
         returned = again.flatten(1).argmax(dim=1).tolist()
         large = processor.undo(heat.cpu()[None].expand(2, -1, -1, -1), inputs.geometry)[0]
-        for answers, token, peak, end, grid, pixels in zip(found, tokens, peaks, returned, heat, large, strict=True):
+        for answers, token, peak, end, grid, pixels in zip(by_point, tokens, peaks, returned, heat, large, strict=True):
             (x, y), (peak_x, peak_y) = places.to_points(places.centres(torch.tensor([token, peak]))).tolist()
             start, stop = places.centres(torch.tensor([token, end]))
             confidence = math.exp(-float(torch.linalg.vector_norm(stop - start)))  # the distance is in patches
@@ -117,7 +117,7 @@ def query_points(
             answers.append(Response(asked, pixels.numpy(), float(grid.max()), (peak_x, peak_y), shift, confidence))
     return [
         Query((float(point[0]), float(point[1])), box, tuple(answers))
-        for point, box, answers in zip(points, places.boxes(tokens), found, strict=True)
+        for point, box, answers in zip(points, places.boxes(tokens), by_point, strict=True)
     ]
 
 
@@ -182,7 +182,7 @@ def write_perturbation(
     Returns:
         What was written, and per point and level the peak, the displacement in pixels, score and confidence.
     """
-    place = checked_picture(out)
+    destination = checked_picture(out)
     check_places([], [out])
     queries = query_points(net, frames, points, level=level, draws=draws, exact=exact, size=size, progress=progress)
     how = "full Jacobian" if exact else f"{draws} random directions"
@@ -192,8 +192,8 @@ def write_perturbation(
     elif net.config.projection_dim is not None and not exact:
         score = f"share of the perturbation that arrives, {how}"
     shown = [Image.fromarray(as_pixels(load_frame(frame))) for frame in frames]
-    save_picture(perturbation_picture(shown, queries, names=names, how=score), place)
-    found = [
+    save_picture(perturbation_picture(shown, queries, names=names, how=score), destination)
+    summaries = [
         {
             "at": list(query.at),
             "patch": [round(side, 2) for side in query.box],
@@ -211,7 +211,7 @@ def write_perturbation(
         for query in queries
     ]
     width, height = frames[0].size
-    return {"out": str(out), "width": width, "height": height, "measured_by": how, "points": found}
+    return {"out": str(out), "width": width, "height": height, "measured_by": how, "points": summaries}
 
 
 def perturbation_picture(
@@ -340,18 +340,18 @@ def write_image_features(
     """
     if not images:
         raise ValueError("no images were given; pass at least one")
-    place, shown = checked_picture(out), FeatureLook(net, **look)
+    destination, shown = checked_picture(out), FeatureLook(net, **look)
     check_places(images, [out])
-    pictures, found = [], []
+    pictures, feature_maps = [], []
     for done, path in enumerate(images):
         progress("features", done, len(images))
         frame = load_frame(SingleImage(path, Reading(stretch=stretch)).frame(0).pixels)
         pictures.append(Image.fromarray(as_pixels(frame)))
-        found.append(shown.read(frame))
+        feature_maps.append(shown.read(frame))
     progress("features", len(images), len(images))
-    facts = shown.settle(found)
-    named = zip(pictures, found, (Path(path).name for path in images), strict=True)
-    save_picture(shown.explained(drawing.stacked([shown.panels(*each) for each in named])), place)
+    facts = shown.settle(feature_maps)
+    named = zip(pictures, feature_maps, (Path(path).name for path in images), strict=True)
+    save_picture(shown.explained(drawing.stacked([shown.panels(*each) for each in named])), destination)
     return {"out": str(out), "images": len(images), **facts}
 
 
@@ -416,7 +416,7 @@ def write_trajectories(
     Raises:
         ValueError: An unknown extension, fewer than three frames, too many of them, or no dynamics.
     """
-    place = checked_picture(out)
+    destination = checked_picture(out)
     check_places([video], [out])
     processor = net.image_processor.with_short_side(size, multiple=net.config.patch_size)
     with VideoClip.open(video, Reading(every, reader=reader, stretch=stretch)) as clip:
@@ -437,7 +437,7 @@ def write_trajectories(
         for level, latents in zip(net.config.levels, zip(*parts, strict=True), strict=True)
     }
     nearest = {level: nearest_moments(path.distances, apart=apart)[:, 0] for level, path in paths.items()}
-    save_picture(_trajectory_plots(paths, nearest, seconds), place)
+    save_picture(_trajectory_plots(paths, nearest, seconds), destination)
     moments = [
         {"frames": list(pair), "seconds": [round(seconds[number], 9), round(seconds[number + 1], 9)]}
         for number, pair in enumerate(pairwise(clip.numbers))

@@ -26,9 +26,9 @@ from midway_hub.media.outputs import PICTURE_SUFFIXES, check_places, folder_of_o
 from midway_hub.media.video.writer import VIDEO_ENDINGS
 from midway_hub.tracking.regions import box_of
 from midway_hub.tracking.tracks import Tracks
-from midway_hub.visualization.flow import FlowLook, common_scale
-from midway_hub.visualization.labels import Classes, LabelLook, LabelPainter, Objects
-from midway_hub.visualization.tracks import TrackLook
+from midway_hub.visualization.flow import FlowStyle, common_scale
+from midway_hub.visualization.labels import Classes, LabelPainter, LabelStyle, Objects
+from midway_hub.visualization.tracks import TrackStyle
 
 NOTEBOOK_SIDE = 1280  # pixels that the image in a notebook is reduced to
 
@@ -255,20 +255,20 @@ class FlowResult(Result):
     @staticmethod
     def _look(
         *, max_flow: float | None = None, arrows: bool = False, legend: bool = True, side_by_side: bool | None = None
-    ) -> FlowLook:
-        return FlowLook(largest=max_flow, arrows=arrows, legend=legend, beside=side_by_side)
+    ) -> FlowStyle:
+        return FlowStyle(largest=max_flow, arrows=arrows, legend=legend, beside=side_by_side)
 
-    def _draw(self, position: int, look: FlowLook) -> Image.Image:
+    def _draw(self, position: int, look: FlowStyle) -> Image.Image:
         pair = self[position]
         return look.picture(pair.flow, look.largest or common_scale([pair.flow]), pair.frame)
 
-    def _write_video(self, rows: Iterable[Self], clip: Clip, out: Path, look: FlowLook) -> None:
+    def _write_video(self, rows: Iterable[Self], clip: Clip, out: Path, look: FlowStyle) -> None:
         writers.write_flow_video(rows, clip, out, look)
 
     def _formats(self) -> Sequence[str]:
         return self._FORMATS if self._has_time_axis else (*FLOW_SUFFIXES, *PICTURE_SUFFIXES, "")
 
-    def _save_arrays(self, out: Path, suffix: str, look: FlowLook) -> None:
+    def _save_arrays(self, out: Path, suffix: str, look: FlowStyle) -> None:
         bidirectional = self.backward is not None
         if suffix == ".npz":
             _save_npz(out, **self._stacked())
@@ -357,18 +357,18 @@ class SegmentationResult(Result):
         return np.isin(self.labels, numbers)
 
     @staticmethod
-    def _look(*, opacity: float = LabelLook.opacity, legend: bool = True, side_by_side: bool = False) -> LabelLook:
-        return LabelLook(opacity=opacity, legend=legend, beside=side_by_side)
+    def _look(*, opacity: float = LabelStyle.opacity, legend: bool = True, side_by_side: bool = False) -> LabelStyle:
+        return LabelStyle(opacity=opacity, legend=legend, beside=side_by_side)
 
-    def _draw(self, position: int, look: LabelLook) -> Image.Image:
+    def _draw(self, position: int, look: LabelStyle) -> Image.Image:
         row = self[position]
         return LabelPainter(look).draw(row.frame, np.asarray(row.labels), self._head)
 
-    def _write_video(self, rows: Iterable[Self], clip: Clip, out: Path, look: LabelLook) -> None:
+    def _write_video(self, rows: Iterable[Self], clip: Clip, out: Path, look: LabelStyle) -> None:
         self._stacked()
         writers.write_label_video(rows, clip, out, look)
 
-    def _save_arrays(self, out: Path, suffix: str, look: LabelLook) -> None:
+    def _save_arrays(self, out: Path, suffix: str, look: LabelStyle) -> None:
         if suffix in OBJECT_SUFFIXES:
             deque(writers.with_object_files(self, [ObjectFile(out)]), maxlen=0)
         elif suffix:
@@ -404,17 +404,17 @@ class TrackResult(Result):
         super().__setstate__({"_about": {}, **state})  # results of `midway_hub.api` lack it
 
     @staticmethod
-    def _look(*, trail: int = TrackLook.trail) -> TrackLook:
-        return TrackLook(trail=trail)
+    def _look(*, trail: int = TrackStyle.trail) -> TrackStyle:
+        return TrackStyle(trail=trail)
 
-    def _draw(self, position: int, look: TrackLook) -> Image.Image:
+    def _draw(self, position: int, look: TrackStyle) -> Image.Image:
         trail = [writers.tracked_frame(self[each]) for each in range(max(0, position - look.trail), position + 1)]
         return writers.draw_tracks(self[position], trail, look)
 
-    def _write_video(self, rows: Iterable[Self], clip: Clip, out: Path, look: TrackLook) -> None:
+    def _write_video(self, rows: Iterable[Self], clip: Clip, out: Path, look: TrackStyle) -> None:
         writers.write_tracks(rows, clip, out, look)
 
-    def _save_arrays(self, out: Path, suffix: str, look: TrackLook) -> None:
+    def _save_arrays(self, out: Path, suffix: str, look: TrackStyle) -> None:
         about = {**self._about, "model": self.model, "seconds": [origin.time for origin in self.origins]}
         Tracks.collect(map(writers.tracked_frame, self), about=about).save(out)
 

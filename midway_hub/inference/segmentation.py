@@ -15,7 +15,7 @@ from midway_hub.inference.writers import Facts, write_label_image, write_label_v
 from midway_hub.media.clip import Clip, Reading, with_frames
 from midway_hub.media.sources import Source
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.visualization.labels import Classes, LabelLook
+from midway_hub.visualization.labels import Classes, LabelStyle
 
 
 def predict(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Iterator[SegmentationResult]:
@@ -46,7 +46,7 @@ def write_segmentation(
     reading: Reading,
     *,
     labels_out: str | Path | None,
-    look: LabelLook,
+    look: LabelStyle,
     progress: Progress,
 ) -> Facts:
     """Segment an image or a video, and write it as `write_label_image` or `write_label_video` does."""

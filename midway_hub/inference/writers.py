@@ -31,9 +31,9 @@ from midway_hub.media.outputs import (
 )
 from midway_hub.media.video.writer import check_video_ending, write_video
 from midway_hub.tracking.tracks import TrackedFrame, Tracks, checked_tracks_file
-from midway_hub.visualization.flow import ColourScale, FlowLook, common_scale
-from midway_hub.visualization.labels import LISTED, Classes, LabelLook, LabelPainter, Objects
-from midway_hub.visualization.tracks import TrackLook
+from midway_hub.visualization.flow import ColourScale, FlowStyle, common_scale
+from midway_hub.visualization.labels import LISTED, Classes, LabelPainter, LabelStyle, Objects
+from midway_hub.visualization.tracks import TrackStyle
 
 if TYPE_CHECKING:
     from midway_hub.inference.results import FlowResult, SegmentationResult, TrackResult
@@ -92,7 +92,7 @@ def write_flow_pair(
     results: Iterable[FlowResult],
     inputs: Sequence[Path],
     out: StrPath,
-    look: FlowLook,
+    look: FlowStyle,
     *,
     bidirectional: bool,
     kitti: bool = False,
@@ -137,7 +137,7 @@ def write_flow_pair(
 
 
 def write_flow_video(
-    results: Iterable[FlowResult], firsts: Clip, out: StrPath, look: FlowLook, progress: Progress = no_progress
+    results: Iterable[FlowResult], firsts: Clip, out: StrPath, look: FlowStyle, progress: Progress = no_progress
 ) -> Facts:
     """Write flow as a colour-coded video (.mp4 .webm .gif); `firsts` are the first frames of the pairs."""
     suffix = Path(out).suffix.lower()
@@ -160,7 +160,7 @@ def write_flow_video(
 
 
 def write_flow_files(
-    result: FlowResult, files: Mapping[Path, bool], backward: Sequence[Path], *, look: FlowLook, largest: float
+    result: FlowResult, files: Mapping[Path, bool], backward: Sequence[Path], *, look: FlowStyle, largest: float
 ) -> None:
     """Write the flow of one pair to files whose paths were checked.
 
@@ -211,7 +211,7 @@ def write_label_image(
     results: Iterable[SegmentationResult],
     inputs: Sequence[Path],
     out: StrPath,
-    look: LabelLook,
+    look: LabelStyle,
     *,
     labels_out: StrPath | None = None,
 ) -> Facts:
@@ -241,7 +241,7 @@ def write_label_video(
     results: Iterable[SegmentationResult],
     clip: Clip,
     out: StrPath,
-    look: LabelLook,
+    look: LabelStyle,
     *,
     labels_out: StrPath | None = None,
     names: Sequence[str] | None = None,
@@ -315,7 +315,7 @@ def write_objects(
     results: Iterable[SegmentationResult],
     clip: Clip,
     out: StrPath,
-    look: LabelLook,
+    look: LabelStyle,
     *,
     tracks_out: Sequence[StrPath] = (),
     fps: float | None = None,
@@ -369,7 +369,7 @@ def write_tracks(
     results: Iterable[TrackResult],
     clip: Clip,
     out: StrPath | None,
-    look: TrackLook,
+    look: TrackStyle,
     *,
     tracks_out: StrPath | None = None,
     progress: Progress = no_progress,
@@ -417,7 +417,7 @@ def tracked_frame(result: TrackResult) -> TrackedFrame:
     return TrackedFrame(result.origin.frame, result.tracks, result.confidence, ~result.visible)
 
 
-def draw_tracks(result: TrackResult, trail: Sequence[TrackedFrame], look: TrackLook) -> Image.Image:
+def draw_tracks(result: TrackResult, trail: Sequence[TrackedFrame], look: TrackStyle) -> Image.Image:
     """Draw one frame's result with a caption; `trail` ends with its points."""
     caption = [f"frame {result.origin.frame}, {result.origin.time:.2f} s"]
     if "options" in result._about:

@@ -19,7 +19,7 @@ from midway_hub.media.outputs import check_places
 from midway_hub.media.video.writer import check_video_ending, write_video
 from midway_hub.tracking.tracks import TrackedFrame, Tracks, checked_tracks_file
 from midway_hub.visualization.flow import common_length, step_above
-from midway_hub.visualization.tracks import DEFAULT_LOOK, TrackLook
+from midway_hub.visualization.tracks import DEFAULT_LOOK, TrackStyle
 
 KEPT_SECONDS = 30.0  # duration that `Recent` keeps
 MAX_KEPT_FRAMES = 600
@@ -92,7 +92,7 @@ def aligned(steps: Sequence[Watched], ids: Sequence[int]) -> list[TrackedFrame]:
 
 
 def _draw_tracks(
-    panels: Sequence[Image.Image], trails: Iterable[tuple[Watched, ...]], view: View, look: TrackLook
+    panels: Sequence[Image.Image], trails: Iterable[tuple[Watched, ...]], view: View, look: TrackStyle
 ) -> np.ndarray:
     """Draw each watcher's tracks on its panel, and join the panels side by side. `trails` ends with this frame."""
     drawn = []
@@ -169,7 +169,7 @@ class Recent:
         return [view.watched for view, _ in list(self._buffer)[-1 - trail :]]
 
     def save(
-        self, folder: Path, *, name: str, look: TrackLook = DEFAULT_LOOK, progress: Progress = no_progress
+        self, folder: Path, *, name: str, look: TrackStyle = DEFAULT_LOOK, progress: Progress = no_progress
     ) -> list[Path]:
         """Write `live.mp4`, and each watcher's tracks as `live_tracks.npz` and `live_tracks.json`.
 
@@ -217,7 +217,7 @@ def write_live(
     *,
     tracks_out: str | Path | None = None,
     seconds: float | None = None,
-    look: TrackLook = DEFAULT_LOOK,
+    look: TrackStyle = DEFAULT_LOOK,
     goes_on: Callable[[], bool] = lambda: True,
     progress: Progress = no_progress,
 ) -> dict[str, Any]:

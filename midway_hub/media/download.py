@@ -305,10 +305,10 @@ def _copy_body(
 def _check_type(head: bytes, kind: str, shown: str, accept: Sequence[str]) -> None:
     """Refuse content whose first bytes show another type, and text that the server calls another type."""
     wanted = "expected " + " or ".join(each.rstrip("/") for each in accept)
-    found = signature_of(head)
-    if found is not None:
-        if not found.kind.startswith(tuple(accept)):
-            raise FetchError(f"the content of {shown} is {found.kind}; {wanted}")
+    signature = signature_of(head)
+    if signature is not None:
+        if not signature.kind.startswith(tuple(accept)):
+            raise FetchError(f"the content of {shown} is {signature.kind}; {wanted}")
         return
     is_page = head.lstrip()[:14].lower().startswith((b"<!doctype html", b"<html"))
     is_text = all(byte >= 32 or byte in b"\t\n\f\r" for byte in head)
@@ -380,13 +380,13 @@ class _Copy:
 def _adopt(incoming: Path, folder: Path, url: str) -> str:
     """Give a download its name; a copy that is the same to the byte stays, with its time."""
     with incoming.open("rb") as file:
-        found = signature_of(file.read(HEAD_BYTES))
+        signature = signature_of(file.read(HEAD_BYTES))
     name = UNSAFE.sub("_", PurePosixPath(unquote(urlsplit(url).path)).name) or "download"
     named = kind_of(name)
-    if found is None and named is None:
+    if signature is None and named is None:
         raise FetchError(f"{without_secrets(url)} is neither an image nor a video; use a direct link to the file")
-    right = found is None or named == (kind_of(name + found.suffix) or "image")
-    name = fitting(name, "" if right or found is None else found.suffix, folder)
+    right = signature is None or named == (kind_of(name + signature.suffix) or "image")
+    name = fitting(name, "" if right or signature is None else signature.suffix, folder)
     if not (folder / name).is_file() or not filecmp.cmp(incoming, folder / name, shallow=False):
         incoming.replace(folder / name)
     return name
@@ -439,9 +439,9 @@ _PACKET, _SYNC = 188, 0x47
 
 def signature_of(head: bytes) -> Signature | None:
     """Tell a picture or a video by its first `HEAD_BYTES` bytes, or all that it has; None for anything else."""
-    for start, found in _STARTS.items():
+    for start, signature in _STARTS.items():
         if head.startswith(start):
-            return found
+            return signature
     if head[:2] in _PORTABLE and head[2:3].isspace():
         return _PORTABLE[head[:2]]
     if head[:2] == b"BM" and head[6:10] == bytes(4):  # two reserved numbers
@@ -455,7 +455,7 @@ def signature_of(head: bytes) -> Signature | None:
     if head[:4] == b"\x1a\x45\xdf\xa3":
         return WEBM if b"webm" in head[:64] else MATROSKA
     for lead in (0, 4):  # Blu-ray discs and cameras write four bytes before each packet
-        places = range(lead, len(head), _PACKET + lead)
-        if len(places) > 1 and all(head[place] == _SYNC for place in places):
+        offsets = range(lead, len(head), _PACKET + lead)
+        if len(offsets) > 1 and all(head[offset] == _SYNC for offset in offsets):
             return TRANSPORT
     return None

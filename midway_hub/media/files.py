@@ -40,8 +40,8 @@ def parse_json(raw: bytes, place: Path | str, remedy: str = "", keys: Iterable[s
 def need_keys(value: Any, path: Path | str, remedy: str, keys: Iterable[str] = ()) -> dict[str, Any]:
     """Return what a file holds, if that is a mapping with these keys; a DamagedFileError says that it is none."""
     if not isinstance(value, dict):
-        seen = "nothing" if value is None else f"a {type(value).__name__}"
-        raise damaged(path, f"it contains {seen} instead of a mapping", remedy)
+        actual = "nothing" if value is None else f"a {type(value).__name__}"
+        raise damaged(path, f"it contains {actual} instead of a mapping", remedy)
     missing = [key for key in keys if key not in value]
     if missing:
         raise damaged(path, f"it has no {' and no '.join(map(repr, missing))}", remedy)
@@ -269,13 +269,13 @@ def delete_oldest(files: Iterable[Path], room: int, *, spare: Callable[[Path], b
 
     Those that `spare` names stay.
     """
-    seen = []
+    entries = []
     for path in files:
         with suppress(OSError):  # another process may have deleted it
-            found = path.stat()
-            seen.append((found.st_mtime_ns, found.st_size, path))
-    held = sum(size for _, size, _ in seen)
-    for _, size, path in sorted(seen):
+            status = path.stat()
+            entries.append((status.st_mtime_ns, status.st_size, path))
+    held = sum(size for _, size, _ in entries)
+    for _, size, path in sorted(entries):
         if held <= room:
             break
         if not spare(path):
@@ -290,17 +290,17 @@ def delete_oldest(files: Iterable[Path], room: int, *, spare: Callable[[Path], b
 def differences(old: Any, new: Any, key: str = "") -> dict[str, tuple[Any, Any]]:
     """Return the dotted keys whose values differ, each with the old and the new one (None where there is none)."""
     if isinstance(old, Mapping) and isinstance(new, Mapping):
-        found: dict[str, tuple[Any, Any]] = {}
+        differing: dict[str, tuple[Any, Any]] = {}
         for name in [*old, *(name for name in new if name not in old)]:
-            found |= differences(old.get(name), new.get(name), f"{key}.{name}" if key else str(name))
-        return found
+            differing |= differences(old.get(name), new.get(name), f"{key}.{name}" if key else str(name))
+        return differing
     return {} if old == new else {key: (old, new)}
 
 
 def changes(record: Mapping[str, Any], request: Mapping[str, Any]) -> str:
     """Say how a request differs from the record of an earlier one, key by key; empty where they are the same."""
-    found = differences(record, json.loads(json.dumps(request))).items()
-    return some_of([f"{key} was {shown(old, 70)}, now {shown(new, 70)}" for key, (old, new) in found], 8, "; ")
+    differing = differences(record, json.loads(json.dumps(request))).items()
+    return some_of([f"{key} was {shown(old, 70)}, now {shown(new, 70)}" for key, (old, new) in differing], 8, "; ")
 
 
 # Values from files of strangers, written so that they fit into a message.

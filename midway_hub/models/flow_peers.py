@@ -229,8 +229,8 @@ class PtlFlow:
         # ptlflow's models take frames as OpenCV reads them, blue first.
         inputs = adapter.prepare_inputs([np.ascontiguousarray(frame[..., ::-1]) for frame in (first, second)])
         moved = {name: value.to(self._device) if torch.is_tensor(value) else value for name, value in inputs.items()}
-        found = adapter.unscale(self.network(moved))
-        return np.ascontiguousarray(found["flows"][0, 0].float().cpu().numpy())
+        predictions = adapter.unscale(self.network(moved))
+        return np.ascontiguousarray(predictions["flows"][0, 0].float().cpu().numpy())
 
 
 def raft_weights(size: str, text: str, *, download: bool = False) -> Path | None:

@@ -95,8 +95,8 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
         if output_format not in ("grid", "tokens"):
             raise ValueError(f"output_format must be 'grid' or 'tokens', got {output_format!r}")
         if isinstance(images, EncodedFrame):
-            found = self._frame(images, "images").tokens(network, blocks)
-            return self._features([found[block] for block in blocks], images.pixels, output_format)
+            by_block = self._frame(images, "images").tokens(network, blocks)
+            return self._features([by_block[block] for block in blocks], images.pixels, output_format)
         images = self._checked(images, "images", axes=(4, 5))
         encoder = self.encoder(network)
         tokens = encoder.tokens(images if encoder.reads_clips else images.flatten(0, -4), blocks)

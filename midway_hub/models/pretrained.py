@@ -234,8 +234,8 @@ class MidwayPreTrainedModel(PreTrainedModel):
         sources = load_options.head_sources(heads)
         device = None if device is None else checked_device(device)
         precision = load_options.requested_precision(dtype, torch_dtype)
-        place = device or (choose_device() if kwargs.get("device_map") else torch.device("cpu"))
-        dtype = best_precision(place) if precision == "best" else precision
+        target_device = device or (choose_device() if kwargs.get("device_map") else torch.device("cpu"))
+        dtype = best_precision(target_device) if precision == "best" else precision
         output_loading_info = kwargs.pop("output_loading_info", False)
         access = {
             "cache_dir": cache_dir,
@@ -281,7 +281,9 @@ class MidwayPreTrainedModel(PreTrainedModel):
             commit=resolved.commit,
             sha256=resolved.sha256,
             dtype=model.dtype,
-            precision=explain_precision(place) if precision == "best" else str(model.dtype).removeprefix("torch."),
+            precision=explain_precision(target_device)
+            if precision == "best"
+            else str(model.dtype).removeprefix("torch."),
             missing=tuple(sorted(info["missing_keys"])),
             unexpected=tuple(sorted(info["unexpected_keys"])),
             seconds=time.perf_counter() - started,

@@ -161,11 +161,11 @@ def _candidate_cues(
     """Describe candidates (P, K, 2) by their resemblance to the templates and by their distances to each other."""
     count, candidates = valid.shape
     flat = positions.flatten(0, 1)
-    found = patches(motion.target, flat, RADIUS, warps.flatten(0, 1)).unflatten(0, (count, candidates))
+    sampled = patches(motion.target, flat, RADIUS, warps.flatten(0, 1)).unflatten(0, (count, candidates))
 
     templates = crop(points.templates, RADIUS)
-    similarity = compare(found[:, :, None], templates[:, None])
-    centres = crop(found, 1).flatten(2)[:, :, None] - crop(templates, 1).flatten(2)[:, None]
+    similarity = compare(sampled[:, :, None], templates[:, None])
+    centres = crop(sampled, 1).flatten(2)[:, :, None] - crop(templates, 1).flatten(2)[:, None]
     resemblance = [
         _sharpened(similarity.whole),
         _sharpened(similarity.half),

@@ -182,8 +182,10 @@ def _encode_frame(
     resized = F.interpolate(picture[None], size, mode="bilinear", align_corners=False)
     features = encode(Normalisation(protocol.image_mean, protocol.image_std)(resized))
     if not isinstance(features, Tensor) or features.ndim != 4 or len(features) != 1:
-        seen = tuple(features.shape) if isinstance(features, Tensor) else type(features).__name__
-        raise ValueError(f"encode must turn frames (1, 3, {size[0]}, {size[1]}) into features (1, D, h, w), got {seen}")
+        actual = tuple(features.shape) if isinstance(features, Tensor) else type(features).__name__
+        raise ValueError(
+            f"encode must turn frames (1, 3, {size[0]}, {size[1]}) into features (1, D, h, w), got {actual}"
+        )
     return EncodedFrame(features[0], own, size)
 
 
@@ -354,12 +356,12 @@ def _checked_labels(labels: np.ndarray) -> tuple[Tensor, list[int]]:
     labels = np.asarray(labels)
     if labels.ndim != 2 or labels.dtype.kind not in "iu":
         raise ValueError(f"labels must be integers of shape (height, width), got {labels.dtype} {labels.shape}")
-    found = np.unique(labels)
-    if not found.size or found[0] < 0 or found[-1] > IGNORE:
+    present = np.unique(labels)
+    if not present.size or present[0] < 0 or present[-1] > IGNORE:
         raise ValueError(
-            f"labels must be from 0 to 254, or 255 for unknown, got {found[[0, -1]] if found.size else 'none'}"
+            f"labels must be from 0 to 254, or 255 for unknown, got {present[[0, -1]] if present.size else 'none'}"
         )
-    ids = [int(label) for label in found if label != IGNORE]
+    ids = [int(label) for label in present if label != IGNORE]
     if not ids:
         raise ValueError(f"the first frame's labels are all {IGNORE} (unknown); label at least one pixel")
     return torch.from_numpy(labels.astype(np.uint8)), ids
@@ -441,7 +443,7 @@ def read_keypoints(soft: Tensor, *, patches: int) -> Tensor:
     width = soft.shape[2]
     weights, where = soft.flatten(1).topk(min(patches, soft.flatten(1).shape[1]), dim=1)
     total = weights.sum(dim=1)
-    x, y = (((places * weights).sum(dim=1) / total) for places in (where % width, where // width))
+    x, y = (((coordinates * weights).sum(dim=1) / total) for coordinates in (where % width, where // width))
     return torch.stack([x, y], dim=1).masked_fill((total <= 0)[:, None], torch.nan)
 
 
@@ -493,9 +495,9 @@ def _backward_features(net: MidwayNetwork, layer: int) -> FrameEncoder:
 
     def encode(frames: Tensor) -> Tensor:
         tokens = net.encoder("teacher").tokens(frames.to(net.dtype), blocks)
-        found = net.dynamics.backward_features(dict(zip(blocks, tokens, strict=True)))[level]
+        refined = net.dynamics.backward_features(dict(zip(blocks, tokens, strict=True)))[level]
         patch = net.config.patch_size
-        return found[:, 1:].transpose(1, 2).unflatten(2, (frames.shape[-2] // patch, frames.shape[-1] // patch))
+        return refined[:, 1:].transpose(1, 2).unflatten(2, (frames.shape[-2] // patch, frames.shape[-1] // patch))
 
     return _of_frames(net, encode)
 

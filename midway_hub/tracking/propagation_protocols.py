@@ -188,10 +188,10 @@ def find_protocol(name: str, *, dataset: str | None = None) -> PropagationProtoc
 
     That is `davis`, `vip` or `jhmdb`; by default it is as for DAVIS.
     """
-    found = PROTOCOLS.get(f"{name}/{dataset}") or PROTOCOLS.get(name)
-    if found is None:
+    protocol = PROTOCOLS.get(f"{name}/{dataset}") or PROTOCOLS.get(name)
+    if protocol is None:
         raise ValueError(f"unknown propagation protocol {name!r}; choose from {', '.join(PROTOCOLS)}")
-    return found
+    return protocol
 
 
 # Objects over frames, in colours that are told apart.

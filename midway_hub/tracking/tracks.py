@@ -45,8 +45,8 @@ class Tracks:
         shape = self.positions.shape
         fits = len(shape) == 3 and shape[2] == 2 and self.frames.shape == shape[:1]
         if not (fits and self.confidence.shape == self.lost.shape == shape[:2]):
-            seen = [array.shape for array in (self.positions, self.confidence, self.lost, self.frames)]
-            raise ValueError(f"tracks must be (T, P, 2), (T, P), (T, P) and (T,), got {seen}")
+            shapes = [array.shape for array in (self.positions, self.confidence, self.lost, self.frames)]
+            raise ValueError(f"tracks must be (T, P, 2), (T, P), (T, P) and (T,), got {shapes}")
 
     @classmethod
     def collect(cls, steps: Iterable[TrackedFrame], *, every: int = 1, about: Mapping[str, Any] | None = None) -> Self:

@@ -24,7 +24,7 @@ RECENT_PAIRS = 5  # whose median motion sets the scale
 
 
 @dataclass(frozen=True)
-class FlowLook:
+class FlowStyle:
     """How flow is drawn.
 
     Attributes:
@@ -89,7 +89,7 @@ def _wheel(largest: float, size: tuple[int, int]) -> Image.Image | None:
     return flow_wheel(largest, size=side) if side >= MIN_WHEEL else None
 
 
-DEFAULT_LOOK = FlowLook()
+DEFAULT_LOOK = FlowStyle()
 
 
 class ColourScale:
@@ -169,3 +169,6 @@ def step_above(length: float) -> float:
         return 1.0
     decade = 10.0 ** math.floor(math.log10(length))
     return next(step * decade for step in SCALE_STEPS if step * decade >= length)
+
+
+FlowLook = FlowStyle  # the name in earlier releases

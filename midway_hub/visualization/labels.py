@@ -95,7 +95,7 @@ MOVING = MovingObjects(("background", "moving"), ((0, 0, 0), MOVING_COLOUR))
 
 
 @dataclass(frozen=True)
-class LabelLook:
+class LabelStyle:
     """How classes are drawn.
 
     Attributes:
@@ -130,13 +130,13 @@ class LabelLook:
         return Image.fromarray(np.concatenate([frame, np.asarray(drawn)], axis=1)) if self.beside else drawn
 
 
-DEFAULT_LOOK = LabelLook()
+DEFAULT_LOOK = LabelStyle()
 
 
 class LabelPainter:
     """Draws consecutive frames. The legend lists the largest classes of recent ones, so that it does not flicker."""
 
-    def __init__(self, look: LabelLook) -> None:
+    def __init__(self, look: LabelStyle) -> None:
         self._look = look
         self._areas = np.zeros(256)
 
@@ -168,3 +168,6 @@ def overlay_moving(frame: np.ndarray, moving: np.ndarray, opacity: float = MOVIN
         inner = inner & beyond[:-2, 1:-1] & beyond[2:, 1:-1] & beyond[1:-1, :-2] & beyond[1:-1, 2:]
     tinted[moving & ~inner] = OUTLINE_COLOUR
     return Image.fromarray(tinted.round().astype(np.uint8))
+
+
+LabelLook = LabelStyle  # the name in earlier releases

@@ -37,7 +37,7 @@ def point_colours(count: int) -> list[Colour]:
 
 
 @dataclass(frozen=True)
-class TrackLook:
+class TrackStyle:
     """How tracks are drawn."""
 
     trail: int = 24  # length of a point's trail in frames
@@ -76,7 +76,7 @@ class TrackLook:
         return _with_caption(drawn.convert("RGB"), caption, int(now.lost.sum()), len(now.lost))
 
 
-DEFAULT_LOOK = TrackLook()
+DEFAULT_LOOK = TrackStyle()
 
 
 def _draw_trail(pen: ImageDraw.ImageDraw, way: Sequence[TrackedFrame], point: int, colour: Colour, unit: float) -> None:
@@ -114,10 +114,10 @@ def _draw_numbers(
         (x, y), opacity = _on_layer(now.positions[point]), round(255 * (LOST_OPACITY if now.lost[point] else 1))
         lighter = tuple((part + 255) // 2 for part in colour)  # dark colours could not be read on the dark edge
         right, below = x < pen.im.size[0] - 20 * unit, y < 12 * unit
-        place = (x + (5 if right else -5) * unit, y + (3 if below else -3) * unit)
+        position = (x + (5 if right else -5) * unit, y + (3 if below else -3) * unit)
         anchor = ("l" if right else "r") + ("a" if below else "d")
         edge: dict[str, Any] = {"stroke_width": round(unit), "stroke_fill": (*INK, opacity)}
-        pen.text(place, str(point + 1), fill=(*lighter, opacity), font=font, anchor=anchor, **edge)
+        pen.text(position, str(point + 1), fill=(*lighter, opacity), font=font, anchor=anchor, **edge)
 
 
 def _on_layer(position: np.ndarray) -> tuple[float, float]:
@@ -144,3 +144,6 @@ def _with_caption(picture: Image.Image, caption: Sequence[str], lost: int, count
             pen.line([left, middle - side * reach, left + 2 * reach, middle + side * reach], fill=GREY, width=2)
         pen.text((left + size, middle), LOST_MEANS, fill=INK, font=font, anchor="lm")
     return sheet
+
+
+TrackLook = TrackStyle  # the name in earlier releases

@@ -9,7 +9,7 @@ from PIL import Image
 from tiny_networks import make_tiny_net
 from video_clips import HEIGHT, WIDTH, write_clip
 
-from midway_hub.inference import TrackLook, point_colours
+from midway_hub.inference import TrackStyle, point_colours
 from midway_hub.media.video import open_video
 from midway_hub.tracking.points import grid_points, track_points
 from midway_hub.tracking.tracks import TrackedFrame, Tracks
@@ -201,7 +201,7 @@ def way(*positions, lost=(False, False)) -> list[TrackedFrame]:
 
 
 def drawn(tracked, **look) -> np.ndarray:
-    return np.asarray(TrackLook(**look).picture(np.full((120, 160, 3), 128, np.uint8), tracked, ["frame 0"]))
+    return np.asarray(TrackStyle(**look).picture(np.full((120, 160, 3), 128, np.uint8), tracked, ["frame 0"]))
 
 
 def test_a_point_is_a_disc_of_its_colour_where_it_is():
@@ -227,7 +227,7 @@ def test_a_lost_point_is_a_faint_cross_without_a_trail():
 
 
 def test_all_pictures_of_a_video_have_one_size():
-    look, frame = TrackLook(), np.zeros((37, 53, 3), np.uint8)
+    look, frame = TrackStyle(), np.zeros((37, 53, 3), np.uint8)
     pictures = [look.picture(frame, way((9, 9)), [f"frame {number}", "x" * 99]) for number in (1, 10_000)]
     assert len({picture.size for picture in pictures}) == 1
     assert pictures[0].width == 53

@@ -19,7 +19,7 @@ from midway_hub.media.video import open_video
 from midway_hub.media.video.pyav_reader import PyAVReader
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.samples import sample_clip
-from midway_hub.visualization.flow import ColourScale, FlowLook, moving_length, step_above
+from midway_hub.visualization.flow import ColourScale, FlowStyle, moving_length, step_above
 
 HEAD = {"layer_dims": [8, 8, 8, 8], "feature_dim": 8, "last_dim": 4}
 
@@ -211,7 +211,7 @@ def test_a_picture_of_a_pair_may_have_its_frame_beside_it(tmp_path, net):
     for number in (0, 1):
         Image.fromarray(numbered_frame(number)).save(tmp_path / f"{number}.png")
     pair = [tmp_path / "0.png", tmp_path / "1.png"]
-    write_pair_flow(net, pair, tmp_path / "out.png", look=FlowLook(beside=True))
+    write_pair_flow(net, pair, tmp_path / "out.png", look=FlowStyle(beside=True))
     with Image.open(tmp_path / "out.png") as picture:
         assert picture.size == (2 * WIDTH, HEIGHT)
         assert np.array_equal(np.asarray(picture)[:, :WIDTH], numbered_frame(0))
@@ -219,14 +219,14 @@ def test_a_picture_of_a_pair_may_have_its_frame_beside_it(tmp_path, net):
 
 def test_the_legend_stands_to_the_right_of_the_flow_and_hides_nothing():
     flow, frame = np.random.default_rng(0).normal(0, 3, (240, 320, 2)), np.zeros((240, 320, 3), np.uint8)
-    alone, explained = (np.asarray(FlowLook(legend=legend).picture(flow, 5, frame)) for legend in (False, True))
+    alone, explained = (np.asarray(FlowStyle(legend=legend).picture(flow, 5, frame)) for legend in (False, True))
     assert alone.shape == (240, 320, 3)
     assert explained.shape == (240, 320 + 72, 3)
     assert np.array_equal(explained[:, :320], alone)
 
 
 def test_pictures_that_no_player_shows_are_reduced():
-    look, flow = FlowLook(beside=True, legend=False), np.zeros((300, 2000, 2), np.float32)
+    look, flow = FlowStyle(beside=True, legend=False), np.zeros((300, 2000, 2), np.float32)
     assert look.picture(flow, 1, np.zeros((300, 2000, 3), np.uint8)).size == (2000, 150)
 
 

@@ -26,7 +26,7 @@ from midway_hub.media.outputs import PICTURE_SUFFIXES, folder_of_one_run
 from midway_hub.media.sources import RECORD, FlowSource, Source
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.visualization.flow import DEFAULT_LOOK, ColourScale, FlowLook, common_scale
+from midway_hub.visualization.flow import DEFAULT_LOOK, ColourScale, FlowStyle, common_scale
 
 logger = logging.getLogger("midway_hub")
 
@@ -89,7 +89,7 @@ def run_flow_job(
     reading: Reading,
     *,
     formats: Sequence[str] = ("flo",),
-    look: FlowLook = DEFAULT_LOOK,
+    look: FlowStyle = DEFAULT_LOOK,
     overwrite: bool = False,
     rank: int | None = None,
     world_size: int | None = None,
@@ -177,7 +177,7 @@ class FlowJob:
     folder: Path
     suffixes: Mapping[str, bool]  # whether each extension is an array
     reading: Reading
-    look: FlowLook
+    look: FlowStyle
     overwrite: bool
     options: FlowOptions
     result: FlowFolder  # counts pairs as they are written, also those of a clip that fails later

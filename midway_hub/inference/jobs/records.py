@@ -9,7 +9,7 @@ from typing import Any
 from midway_hub.media.files import changes, differences, read_json, some_of, write_json
 from midway_hub.media.finding import entries
 
-LOOK = "look"  # the part of a request that concerns images alone: a run that draws none has no such part
+LOOK = "look"  # key of a record's drawing options; absent if the run writes no images
 ADVICE = "use another folder, or replace everything with --overwrite (overwrite=True)"
 OPTION_NAMES = {"both": "bidirectional"}  # command-line options whose key in a record differs
 

@@ -16,7 +16,7 @@ from midway_hub.media.clip import Reading
 from midway_hub.media.outputs import output_folder
 from midway_hub.media.sources import Source
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.visualization.labels import DEFAULT_LOOK, LabelLook
+from midway_hub.visualization.labels import DEFAULT_LOOK, LabelStyle
 
 RECORD = "classes.json"
 SUFFIXES = {"image": ".png", "video": ".mp4"}
@@ -65,7 +65,7 @@ def run_segmentation_job(
     reading: Reading,
     *,
     labels_out: str | Path | None = None,
-    look: LabelLook = DEFAULT_LOOK,
+    look: LabelStyle = DEFAULT_LOOK,
     overwrite: bool = False,
     rank: int | None = None,
     world_size: int | None = None,
@@ -140,7 +140,7 @@ class LabelJob:
     maps: Path | None
     options: SegmentOptions
     reading: Reading
-    look: LabelLook
+    look: LabelStyle
     overwrite: bool
 
     def plan(self) -> list[LabelTask]:

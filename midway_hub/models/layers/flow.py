@@ -102,8 +102,8 @@ def upsample_convex(flow: Tensor, weights: Tensor, factor: int) -> Tensor:
     shares = weights.float().contiguous().unflatten(1, (9, 1, factor**2)).softmax(1)
     padded = F.pad(factor * flow.float().contiguous(), (1, 1, 1, 1), mode="replicate")[:, :, None]
     fine = padded.new_zeros(())
-    for place, share in enumerate(shares.unbind(1)):  # one by one: all nine at once are too much for a CPU's cache
-        y, x = divmod(place, 3)
+    for index, share in enumerate(shares.unbind(1)):  # one by one: all nine at once are too much for a CPU's cache
+        y, x = divmod(index, 3)
         fine = torch.addcmul(fine, share, padded[..., y : y + height, x : x + width])
     return F.pixel_shuffle(fine.flatten(1, 2), factor)
 

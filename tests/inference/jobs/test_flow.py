@@ -17,7 +17,7 @@ from midway_hub.inference.compat import flow_between, write_flow_folder
 from midway_hub.media.flow import read_flow
 from midway_hub.media.video import open_video
 from midway_hub.models.network import MissingHeadError
-from midway_hub.visualization.flow import FlowLook
+from midway_hub.visualization.flow import FlowStyle
 
 
 @pytest.fixture(scope="module")
@@ -286,13 +286,13 @@ def test_the_scale_of_pictures_goes_on_after_an_interruption(tmp_path, net, clip
     write_flow_folder(net, sources, tmp_path / "out", formats=["png"])
     assert json.loads((tmp_path / "out" / "colours.json").read_text()) == {"00000": 1.0, "00001": 2.0, "00002": 3.0}
     drawn = []
-    draw = FlowLook.picture
+    draw = FlowStyle.picture
 
     def noting(self, flow, largest, frame):
         drawn.append(largest)
         return draw(self, flow, largest, frame)
 
-    monkeypatch.setattr(FlowLook, "picture", noting)
+    monkeypatch.setattr(FlowStyle, "picture", noting)
     (tmp_path / "out" / "00004.png").unlink()
     write_flow_folder(net, sources, tmp_path / "out", formats=["png"])
     assert drawn == [3.0]
