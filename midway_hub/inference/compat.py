@@ -31,6 +31,7 @@ from midway_hub.media.clip import Reading, VideoClip
 from midway_hub.media.outputs import check_places
 from midway_hub.media.sources import FlowSource, Source
 from midway_hub.models.auto import best_or_fallback
+from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.heads.flow import Tile
 from midway_hub.models.motion_segmenter import MotionSegmenter
 from midway_hub.models.network import MidwayNetwork
@@ -168,7 +169,7 @@ def write_video_flow(
 
 
 def write_flow_folder(
-    net: Estimator,
+    net: MidwayNetwork | FlowPeer,
     sources: Sequence[FlowSource],
     out: StrPath,
     *,
