@@ -20,6 +20,7 @@ def _forget_old_modules():
             del sys.modules[name]
 
 
+@pytest.mark.whole
 def test_every_old_module_is_found_and_warns():
     for name, homes in HOMES.items():
         for home in homes:

@@ -25,6 +25,7 @@ def test_large_frames_are_reduced_and_small_ones_kept(own, size):
 
 
 @pytest.mark.parametrize(("speed", "gap", "far"), [(8, 1, (3, 3)), (0, 2, (4, 4))])
+@pytest.mark.whole
 def test_neighbouring_frames_are_shown_unless_motion_is_too_slow_to_see(pico, tmp_path, speed, gap, far):
     write_video(tmp_path / "clip.mp4", textures([speed * n for n in range(30)]), fps=10)
     clip = VideoClip(tmp_path / "clip.mp4", "clip")

@@ -349,6 +349,7 @@ def test_pca_says_what_is_wrong(tmp_path, model, images, clip):
 # -- trajectories ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.whole
 def test_trajectories_are_those_of_the_videos_latents(tmp_path, model, clip):
     net = model(make_deep_net(**NARROW))
     facts = facts_of("trajectories", clip, "--size", 32, "--every", 2, "-o", tmp_path / "out.png")

@@ -65,6 +65,7 @@ def test_a_pair_keeps_16_bits(paths):
 
 
 @pytest.mark.parametrize("clip", ["frames", "stack.tif"])
+@pytest.mark.whole
 def test_perturb_and_trajectories_take_a_clip(clip):
     assert facts_of(f"perturb {clip} --pair 0,3 --at 5,5 --draws 1 -o p.png -m net --stretch")["width"] == 48
     assert len(facts_of(f"trajectories {clip} -o t.png -m net --stretch")["moments"]) == FRAMES - 1

@@ -106,6 +106,7 @@ def test_download_of_the_bundled_checkpoint_says_where_it_is():
     assert Path(facts["directory"], "model.safetensors").is_file()
 
 
+@pytest.mark.whole
 def test_verify_passes_on_the_bundled_checkpoint():
     ran = cli("verify", "midway_pico_untrained", "--json")
     assert ran.returncode == 0

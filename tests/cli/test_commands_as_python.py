@@ -118,6 +118,7 @@ def test_propagate(call, inputs, tmp_path):
 
 
 @pytest.mark.parametrize("method", [{"model": "midway_pico_untrained"}, {"steps": 1}])
+@pytest.mark.whole
 def test_segment_motion(call, tmp_path, method):
     result = call("segment_motion", "clip.mp4", flags="-o a", flow="dis", size=32, **method, **PART)
     assert result.mask("moving").shape == (3, HEIGHT, WIDTH)

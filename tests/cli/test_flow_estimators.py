@@ -257,25 +257,18 @@ def test_a_list_with_frames_too_small_for_dis_goes_on_with_the_others(folder, tm
 @pytest.mark.whole
 @pytest.mark.parametrize("suffix", ["", ".gif"])
 def test_fast_halves_the_frames_of_videos_too(folder, tmp_path, suffix, monkeypatch):
-    from midway_hub import MidwayNetwork
+    from midway_hub.models.flow_inference import FlowEstimator
 
     write_clip(tmp_path / "clip.mp4", 4)
     seen = []
-    real = MidwayNetwork.flow_stream
+    prepare = FlowEstimator.frame
 
-    def watched(net, **options):
-        stream = real(net, **options)
-        push = stream.push
+    def watched(estimator, pixels):
+        if (setting := (min(pixels.shape[-2:]), estimator.updates)) not in seen:
+            seen.append(setting)
+        return prepare(estimator, pixels)
 
-        def first_push(frame):
-            seen.append((min(frame.shape[-2:]), options["updates"]))
-            stream.push = push
-            return push(frame)
-
-        stream.push = first_push
-        return stream
-
-    monkeypatch.setattr(MidwayNetwork, "flow_stream", watched)
+    monkeypatch.setattr(FlowEstimator, "frame", watched)
     for name, options in {"own": (), "half": ("--fast",), "updates": ("--fast", "--updates", "3")}.items():
         code, _, err = run(tmp_path / "clip.mp4", "-o", tmp_path / f"{name}{suffix}", "-m", folder / "net", *options)
         assert code == 0, err

@@ -19,6 +19,7 @@ OTHERS = [name for name in offline_flow_models() if name != FLOW_MODEL]
 
 
 @pytest.mark.parametrize("other", OTHERS)
+@pytest.mark.whole
 def test_a_folder_goes_on_with_the_checkpoint_that_began_it(tmp_path, other):
     frames = write_user_files(tmp_path) / "frames"
 

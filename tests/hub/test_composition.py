@@ -45,6 +45,7 @@ def cli(*arguments):
     return result.stdout
 
 
+@pytest.mark.whole
 def test_composition_equals_base_with_heads(attached):
     net = MidwayNetwork.from_pretrained("mine", local_files_only=True)
     torch.testing.assert_close(golden_outputs(net), golden_outputs(attached))
@@ -99,6 +100,7 @@ def test_training_starts_from_a_composition(tmp_path):
     assert MidwayNetwork.from_pretrained(export.parent).config.embed_dim == 64
 
 
+@pytest.mark.whole
 def test_files_are_linked_and_lone_head_refused(tmp_path, monkeypatch):
     weights = tmp_path / "weights"
     monkeypatch.setattr(registry, "files", lambda package: weights)

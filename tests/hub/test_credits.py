@@ -77,6 +77,7 @@ def test_card_describes_heads_and_encoder(tmp_path):
 
 
 @pytest.mark.parametrize("card", [None, f'{MARKER}\n# A run\n\nfrom_pretrained("path/to/this/folder")\n'])
+@pytest.mark.whole
 def test_pushed_card_gives_credit(hub, process, tmp_path, card):
     folder = write(tmp_path, TINY | ({"README.md": card.encode()} if card else {}))
     write_credits(folder, [AUTHORS])

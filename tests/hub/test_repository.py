@@ -18,6 +18,7 @@ from midway_hub.hub import connection
 from midway_hub.hub.connection import _charge_wait, limited_waits
 
 
+@pytest.mark.whole
 def test_first_load_downloads_and_hashes(hub: Hub, cache: Cache) -> None:
     commit = hub.put("org/tiny", TINY)
     resolved = cache.resolve("org/tiny")
@@ -339,6 +340,7 @@ def test_truncated_download_fails_then_recovers(hub: Hub, cache: Cache) -> None:
     assert Path(cache.resolve("org/tiny")["directory"], WEIGHTS).read_bytes() == TINY[WEIGHTS]
 
 
+@pytest.mark.whole
 def test_dropped_connection_is_resumed(hub: Hub, cache: Cache) -> None:
     hub.put("org/tiny", TINY)
     hub.faults.drop_once[WEIGHTS] = 900

@@ -135,6 +135,7 @@ def test_single_file_and_shards_round_trip(hub: Hub, cache: Cache) -> None:
     assert (whole["missing"], whole["unexpected"]) == ([], [])
 
 
+@pytest.mark.whole
 def test_push_keeps_the_registered_licence(hub: Hub, cache: Cache) -> None:
     cache.process.call("push_network", "authors/net", token="hf_me")
     entry = {

@@ -52,6 +52,7 @@ def test_tolerance_admits_exact_arithmetic_but_not_rounded_weights(monkeypatch, 
 
 
 @pytest.mark.parametrize(("share", "passes"), [(5e-4, True), (2e-3, False), (torch.nan, False), (torch.inf, False)])
+@pytest.mark.whole
 def test_tolerance_is_relative_to_the_largest_entry(saved, share, passes):
     stored = load_file(saved / GOLDEN)
     cls = stored["96x160.cls"][0]

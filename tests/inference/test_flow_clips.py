@@ -252,14 +252,13 @@ def test_frames_are_seen_at_the_size_that_suits_the_head(head, frame, options, s
 
 
 @pytest.mark.whole
-def test_the_command_and_the_function_give_one_flow_of_a_pair(tmp_path, pico, monkeypatch):
+def test_the_command_and_the_function_give_one_flow_of_a_pair(tmp_path):
     frames = [frame.resize((256, 144)) for frame in sample_frames(213, 215)]
     for number, frame in enumerate(frames):
         frame.save(tmp_path / f"{number}.png")
-    monkeypatch.setattr("midway_hub.cli.options.load_network", lambda model, **options: pico)
     pair = [str(tmp_path / f"{number}.png") for number in (0, 1)]
     assert run_cli("flow", *pair, "-o", tmp_path / "out.npy", "--json").exit_code == 0
-    np.testing.assert_allclose(mh.flow(*frames, model=pico).flow, np.load(tmp_path / "out.npy"), atol=1e-3)
+    np.testing.assert_allclose(mh.flow(*frames).flow, np.load(tmp_path / "out.npy"), atol=1e-3)
 
 
 def sample_frames(*numbers):
@@ -324,7 +323,7 @@ def test_the_note_is_a_field_of_json_and_a_line_of_stderr(tmp_path, lost, pico, 
     monkeypatch.setattr("midway_hub.cli.options.load_network", lambda model, **options: lost)
     for number, frame in enumerate(shifted(60)):
         frame.save(tmp_path / f"{number}.png")
-    command = ["flow", str(tmp_path / "0.png"), str(tmp_path / "1.png"), "-o", str(tmp_path / "out.flo")]
+    command = ["flow", tmp_path / "0.png", tmp_path / "1.png", "-m", "patched", "-o", tmp_path / "out.flo"]
     facts = json.loads(run_cli(*command, "--json").stdout)
     assert facts["reach"] == 20.0
     assert facts["note"].startswith("motion was probably too large in this pair")

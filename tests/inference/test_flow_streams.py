@@ -102,7 +102,7 @@ next(flows)
 """
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 def test_a_program_that_ends_in_the_middle_of_a_clip_exits_quietly():
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     ended = subprocess.run(

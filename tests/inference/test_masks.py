@@ -70,6 +70,7 @@ QUICK = {"model": "midway_pico", "progress": False}
 
 
 @pytest.mark.parametrize(("source", "backward"), [(list, False), (list, True), (iter, True)])
+@pytest.mark.whole
 def test_objects_start_in_their_own_frames(source, backward):
     late = mh.Prompt(mask=LABELS[3] == 2, frame=3, id=2)
     results = mh.propagate(

@@ -26,6 +26,7 @@ def moving_square(count, step=3):
     return frames
 
 
+@pytest.mark.whole
 def test_square_is_found_in_frames_without_flow(monkeypatch):
     monkeypatch.setattr(moving_section, "FITTED_FRAMES", 3)
     frames = moving_square(7)
@@ -35,6 +36,7 @@ def test_square_is_found_in_frames_without_flow(monkeypatch):
 
 
 @pytest.mark.parametrize(("keyframes", "reliable", "passes"), [(1, True, 7), (4, True, 3), (4, False, 7)])
+@pytest.mark.whole
 def test_flow_carries_masks_between_keyframes(monkeypatch, keyframes, reliable, passes):
     monkeypatch.setattr(moving_section, "FITTED_FRAMES", 3)
     monkeypatch.setattr(moving_section.Background, "fit", lambda frames: None)
@@ -55,6 +57,7 @@ def noisy(frames):
     return (frames + np.random.default_rng(0).normal(0, 2, frames.shape)).clip(0, 255).astype(np.uint8)
 
 
+@pytest.mark.whole
 def test_repeated_frames_get_the_same_masks():
     frames = moving_square(4)
     masks = moving_masks(frames)
@@ -69,6 +72,7 @@ def test_autocast_changes_nothing():
 
 
 @pytest.mark.parametrize("change", ["noise", "light", "lamp", "pan"])
+@pytest.mark.whole
 def test_nothing_moves_under(change):
     frames, _ = disc_frames([{}] * 5)
     frames[:, :30] = (130, 170, 220)
@@ -82,6 +86,7 @@ def test_nothing_moves_under(change):
     assert not moving_masks(noisy(changed[change])).any()
 
 
+@pytest.mark.whole
 def test_brief_event_under_a_shaking_camera():
     frames, labels = disc_frames([{1: (20 * n - 180, 50)} if 11 <= n < 14 else {} for n in range(30)])
     corners = np.random.default_rng(0).integers(0, 7, (30, 2))
@@ -92,6 +97,8 @@ def test_brief_event_under_a_shaking_camera():
 
 
 @pytest.mark.parametrize("length", [25, None])
+@pytest.mark.whole
+@pytest.mark.matrix(keep=1)
 def test_iterator_is_read_in_sections(monkeypatch, length):
     monkeypatch.setattr(moving_task, "STREAM_SECTION", 24)
     monkeypatch.setattr(moving_section, "PROBES", 2)

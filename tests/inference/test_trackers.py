@@ -42,6 +42,7 @@ def test_points_are_corrected_and_removed():
     assert tracker.step(FRAMES[3]).tracks.shape == (0, 2)
 
 
+@pytest.mark.whole
 def test_object_tracker_equals_propagate_with_a_reused_bgr_buffer():
     tracker = mh.ObjectTracker("midway_pico", bgr=True)
     assert [tracker.add(mask=LABELS[0] == label) for label in (1, 2)] == [1, 2]
@@ -97,6 +98,7 @@ def test_mask_does_not_spread_to_a_twin(model):
 
 
 @pytest.mark.parametrize("model", MODELS)
+@pytest.mark.whole
 def test_hidden_object_is_absent_and_found_again(model):
     frames, labels = disc_frames([{1: (20 + 10 * n, 30), 3: (40, 75)} for n in range(12)])
     frames[:, :, 56:106] = 200
@@ -115,6 +117,7 @@ def test_object_leaves_and_returns(model):
 
 
 @pytest.mark.parametrize("distance", [31, 90])
+@pytest.mark.whole
 def test_separate_things_in_one_mask_stay(distance):
     frames, labels = disc_frames([{1: (30, 30 + 4 * n), 3: (30 + distance + 4 * n, 30)} for n in range(4)])
     assert overlap(follow(frames, labels[0] > 0, "midway_pico")[-1], labels[-1] > 0) > 0.8

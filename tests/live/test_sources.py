@@ -29,6 +29,7 @@ def threads_of(name):
     return [thread for thread in threading.enumerate() if name in thread.name]
 
 
+@pytest.mark.whole
 def test_video_plays_in_real_time(film):
     source, taken = play_video(film), []
     started = time.monotonic()

@@ -331,6 +331,7 @@ def test_noise_is_no_cut_so_points_stay_on_their_own_spots(net):
     assert tracks.confidence.min() > 0.7
 
 
+@pytest.mark.whole
 def test_still_points_stay_despite_noise():
     class Noisy(Scene):
         def frame(self, number):

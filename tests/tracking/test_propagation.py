@@ -708,6 +708,7 @@ def test_soft_masks_are_one_object_each(
 
 
 @pytest.mark.parametrize("own", ["00001.png", "extra.PNG"])
+@pytest.mark.whole
 def test_a_folder_with_maps_of_another_run_is_refused_and_keeps_them(model, first, clip, tmp_path, own):
     out = tmp_path / "out"
     options = (clip, "--labels", first, "-o", out, "--size", 64, "--every", 2)

@@ -196,6 +196,7 @@ def test_progress_counts_files_and_frames(tiny_net, clip, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["udacity_highway_720p.mp4", "derived_vfr_cockatoo.mp4", "rotation_90.mov"])
+@pytest.mark.whole
 def test_real_clips_give_the_same_whatever_the_reader_and_batch(deep_net, sample_videos, tmp_path, name):
     pytest.importorskip("decord")
     options = {"every": 9, "layers": [5], **SMALL}

@@ -153,6 +153,7 @@ def test_a_reader_cannot_be_pickled(reader):
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 @pytest.mark.parametrize("name", READERS)
+@pytest.mark.whole
 def test_a_reader_handed_to_a_forked_child_is_an_error_there_and_nothing_hangs(clip, name):
     """In a process of its own, because forking this one with its many threads is another matter."""
     if not available_readers()[name][0].isdigit():

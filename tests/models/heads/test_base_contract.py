@@ -196,6 +196,7 @@ def test_the_flow_command_writes_the_networks_flow(kind, saved, clip, tmp_path):
     ids=["adapt-flow", "fit-video", "segment-motion"],
 )
 @pytest.mark.parametrize("kind", [kind for task, kind in HEADS if task == "flow"])
+@pytest.mark.matrix(keep=8)
 def test_a_command_that_learns_from_flow_runs_or_says_that_untrained_flow_is_no_use(
     kind, line, refusal, saved, clip, tmp_path
 ):

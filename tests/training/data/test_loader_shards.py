@@ -92,6 +92,7 @@ def test_two_shard_cache_is_enough(batches, server, tmp_path):
     assert sum(path.stat().st_size for path in (tmp_path / "small").iterdir()) <= 2.2 * largest
 
 
+@pytest.mark.whole
 def test_shards_are_prefetched(batches, server):
     made = batches()
     for number, _ in enumerate(made.iterate(0, 8)):

@@ -104,6 +104,7 @@ def test_video_frames_match_their_indices(clips):
 
 
 @pytest.mark.parametrize("name", ["derived_rot90_udacity.mov", "derived_vfr_cockatoo.mp4", "pancake.mkv"])
+@pytest.mark.whole
 def test_real_video_frames_match_the_reader(sample_videos, name):
     source = VideoSource(sample_videos / name, GapSettings(seconds=(0.3, 0.6)))
     pairs = source.clips(0, 3, draw())
@@ -153,6 +154,7 @@ def test_truncated_video_is_rejected_permanently(sample_videos):
     assert caught.value.reason.count("derived_truncated") == 0
 
 
+@pytest.mark.whole
 def test_damaged_frame_rejects_only_this_draw(sample_videos):
     source = VideoSource(sample_videos / "corrupted_720p.mp4", FRAMES)
     failed = []
@@ -310,6 +312,7 @@ def all_pairs(source, seeds=40):
         ([0, 5, 10, 20, 25], (1, 1), 1, {(0, 5), (5, 10), (20, 25)}),
     ],
 )
+@pytest.mark.whole
 def test_missing_frame_leaves_a_hole(tmp_path, caplog, numbers, gap, missing, pairs):
     write_frames(tmp_path, numbers)
     source = FrameSource(tmp_path, GapSettings(frames=gap), every_pair=True)

@@ -61,6 +61,7 @@ def test_batches_independent_of_start():
     assert [draws(b) for b in resumed] == [draws(b) for b in whole[4:]]
 
 
+@pytest.mark.whole
 def test_batches_independent_of_workers():
     alone, with_workers = (list(make(workers=workers).iterate(0, 4)) for workers in (0, 2))
     assert [draws(b) for b in alone] == [draws(b) for b in with_workers]

@@ -54,6 +54,7 @@ def test_single_slurm_task_uses_all_gpus(monkeypatch):
 
 @pytest.mark.whole
 @pytest.mark.parametrize("tasks", [{"SLURM_NTASKS": "1"}, {"SLURM_NTASKS": "2", "SLURM_NTASKS_PER_NODE": "2"}])
+@pytest.mark.matrix(keep=1)
 def test_batch_script_without_srun_starts_ranks(job, tasks):
     job = replace(job, engine={"devices": 2, "process_timeout_minutes": 3})
     ran = run_python(*engine_job.command(job), env={**BATCH_SCRIPT, **tasks, "PYTHONPATH": MODULES})

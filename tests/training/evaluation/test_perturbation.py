@@ -44,6 +44,7 @@ def test_only_moving_visible_points_count(root):
     assert np.array_equal(pairs[0].other_frames, pairs[1].frames)
 
 
+@pytest.mark.whole
 def test_masks_are_optional(root, tmp_path):
     pairs = perturbation.PerturbationPairs(open_tracks(root), tmp_path)
     result = perturbation.evaluate_perturbation(pairs, {"toy": MidwayNetwork.from_pretrained("midway_pico")}, limit=1)

@@ -565,6 +565,7 @@ def test_command_scores_match_reference_loops(tmp_path, mode):
     np.testing.assert_allclose([measured[name] for name in names], expected, rtol=1e-6)
 
 
+@pytest.mark.whole
 def test_command_runs_all_default_trackers(tmp_path):
     ran = run("evaluate", "tapvid", "--dataset", "world", "-m", "midway_pico", *TINY_WORLDS, "--draws", 1, "--limit", 1)
     assert ran.exit_code == 0, ran.stderr

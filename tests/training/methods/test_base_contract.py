@@ -120,6 +120,7 @@ def says(net, images):
 
 
 @pytest.mark.parametrize("name", RUNS)
+@pytest.mark.whole
 def test_parameters_and_ema_modules_are_updated(name):
     method, before, after = steps(tiny(name, "steps=8", "method.warmup_epochs=0", *_unfrozen(name)), 3)
     still = [

@@ -264,6 +264,7 @@ def test_unknown_dtype_is_rejected(a_run, tmp_path):
         export_run(a_run[0], tmp_path / "out", build=build, dtype="int8")
 
 
+@pytest.mark.whole
 def test_markup_in_names_is_escaped(newest, tmp_path):
     markup = "`<i>a</i>"
     run = write_run(tmp_path / "run", config={**CONFIG, "recipe": markup, "start": {"weights": "`<i>b"}})

@@ -35,6 +35,7 @@ def roll_out(network, out, seed=0):
     return rollouts.roll_out(network, clip, other, 64, np.random.default_rng(seed))
 
 
+@pytest.mark.whole
 def test_training_lowers_the_loss(trained):
     _, out = trained
     torch.manual_seed(0)

@@ -192,6 +192,7 @@ def test_mixing_all_shards_is_uniform():
 
 
 @pytest.mark.parametrize("ranges", [True, False])
+@pytest.mark.whole
 def test_http_shards_match_local_shards(shards, opened, ranges):
     local = opened(shards)
     with serving(shards, ranges=ranges) as server:

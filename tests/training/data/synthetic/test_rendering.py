@@ -143,6 +143,7 @@ def test_forward_backward_flow_consistency():
     assert (home > 0.5).float().mean() < 0.02  # between two layers, interpolation mixes their flows
 
 
+@pytest.mark.whole
 def test_occlusion_and_classes_match_float64_reference():
     scenes, pairs = Worlds(WORLD, SEEDS, CPU), render_pairs(WORLD, SEEDS)
     first, second = (scenes.moment(time).to_pixel for time in (0, 1))
