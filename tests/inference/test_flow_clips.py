@@ -181,8 +181,7 @@ def test_a_video_whose_motion_grows_says_from_where_on_its_colours_stand_for_wha
 
 
 @pytest.mark.parametrize("name", ["--max-flow", "--scale"])
-def test_the_scale_may_be_fixed(tmp_path, net, clip, monkeypatch, name):
-    monkeypatch.setattr("midway_hub.cli.options.load_network", lambda model, **options: net)
+def test_the_scale_may_be_fixed(tmp_path, clip, name):
     ran = run_cli("flow", clip, "-o", tmp_path / "out.mp4", name, "7", "--json")
     facts = json.loads(ran.stdout)
     assert facts["colours_full_at"] == 7
