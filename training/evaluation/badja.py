@@ -12,7 +12,7 @@ from typing import Any, Unpack
 import numpy as np
 from PIL import Image
 
-from midway_hub.inference import TrackLook
+from midway_hub.inference import TrackStyle
 from midway_hub.media.labels import read_binary_mask
 from midway_hub.media.picture_files import read_picture
 from midway_hub.tracking.tracks import TrackedFrame
@@ -178,7 +178,7 @@ def evaluate_badja(
             confidence=np.ones(len(points), np.float32),
             lost=occluded[:, -1],
         )
-        return metrics, TrackLook().picture(video.frames[-1], [last_frame], [method, f"PCK {metrics['pck']:.0f}"])
+        return metrics, TrackStyle().picture(video.frames[-1], [last_frame], [method, f"PCK {metrics['pck']:.0f}"])
 
     def aggregate(records_by_method: Lines) -> BadjaEvaluation:
         results = [

@@ -11,7 +11,7 @@ from typing import Any, Literal, Protocol, Unpack, get_args
 import numpy as np
 from PIL import Image
 
-from midway_hub.inference import TrackLook
+from midway_hub.inference import TrackStyle
 from midway_hub.media.drawing import strip
 from midway_hub.tracking.tracks import TrackedFrame
 from midway_hub.training.data.clip import SampleError
@@ -499,7 +499,7 @@ def draw_preview(
             lost = occluded[selected] | (before_query & (not queries.both_ways))
 
             history = [TrackedFrame(t, scaled[:, t], confidence, lost[:, t]) for t in range(number + 1)]
-            panels.append((title, TrackLook().picture(enlarged, history, [f"frame {number}"])))
+            panels.append((title, TrackStyle().picture(enlarged, history, [f"frame {number}"])))
     return strip(panels, width=PANEL_WIDTH)
 
 

@@ -2,6 +2,9 @@
 
 The network predicts dense flow from one image and the flow at a few guidance points ("guides"). Each flow component is
 quantised into bins, so the loss is a cross-entropy.
+
+Differences from the paper: Any flow provider replaces LiteFlowNet. Occluded pixels are neither guidance nor targets.
+The encoder is a ViT or ResNet, not AlexNet. BatchNorm sees one micro-batch, and is synchronised between processes.
 """
 
 import math

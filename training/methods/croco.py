@@ -1,4 +1,8 @@
-"""CroCo v2: reconstruct a masked frame, given a second frame (Weinzaepfel et al., NeurIPS 2022 and ICCV 2023)."""
+"""CroCo v2: reconstruct a masked frame, given a second frame (Weinzaepfel et al., NeurIPS 2022 and ICCV 2023).
+
+Differences from the paper: The encoder keeps an unused CLS token. The Midway paper does not say how a pair is cropped;
+we crop each frame independently, as CroCo does.
+"""
 
 from collections.abc import Mapping
 from typing import Any, ClassVar

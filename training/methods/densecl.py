@@ -2,6 +2,9 @@
 
 MoCo v2 with a second contrastive loss between the cells of two views' feature maps. In the names of modules and
 losses, `whole` is the global branch and `cells` is the dense branch.
+
+Differences from the paper: A CNN's BatchNorm is shuffled between processes, as in the paper. In a single process, batch
+statistics can leak which query and key match: use several processes or a ViT.
 """
 
 import copy

@@ -5,6 +5,10 @@ sees frames in which everything but one object is masked, as well as local views
 the unmasked frame.
 
 Shapes: B clips, T frames per clip, K objects, L local views per frame, N patches, P prototypes of the DINO head.
+
+Differences from the paper: Clips are resized to 300×300 before cropping, as in the released code;
+`views.clip_size=null` keeps more detail. Start frames are sampled, not enumerated. The mask threshold is the mean over
+a micro-batch.
 """
 
 import copy

@@ -6,6 +6,11 @@ There are two variants:
   frame embeddings. Its exact architecture is unpublished; the sizes are derived from the reported 13.0 M parameters and
   68.9 GMAC.
 - `dynamo_window` is the original method, on windows of frames and without DINO.
+
+Differences from the paper: The latents of `dynamo` are wide enough to pass on much of the target, which the forward
+model can then copy. `method.latent_dim=4` makes them a bottleneck, with about as many parameters. In `dynamo_window`, a
+ViT's CLS token replaces a ResNet's pooled features. One optimizer with three clipping groups replaces three optimizers.
+Covariances are computed per micro-batch.
 """
 
 from __future__ import annotations

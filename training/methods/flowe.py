@@ -3,6 +3,9 @@
 Each frame gets its own affine transform before it is encoded. The transforms are undone on the feature maps, the
 teacher's map of the other frame is warped by the flow, and the two maps are compared pixel by pixel. The `FlowAligned`
 classes are shared with PooDLe.
+
+Differences from the paper: Flow targets must lie inside the crop; the released port of FlowE pads with zeros instead.
+BatchNorm sees one micro-batch, and is synchronised between processes.
 """
 
 import copy

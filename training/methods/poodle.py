@@ -2,6 +2,9 @@
 
 The dense loss is FlowE's, on the output of a spatial decoder. The pooled loss is BYOL between sub-crops of the two
 frames that are paired by optical flow.
+
+Differences from the paper: As in `flowe`, flow targets must lie inside the crop. Where flow is unknown, a subcrop is
+paired with the same position in the other frame. BatchNorm sees one micro-batch, and is synchronised between processes.
 """
 
 import copy

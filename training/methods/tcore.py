@@ -9,6 +9,10 @@
 | auxiliary (past and future) frames | the group of views `others` |
 
 Shapes: B clips, L local views, N patches per view, M masked patches in the batch, K prototypes of the DINO head.
+
+Differences from the paper: Past and future frames are centre crops with an aspect ratio from 3/4 to 4/3, as in the
+released code. The matching module's biases have no weight decay; in the released code, its attention biases do. Masked
+views and KoLeo's neighbours are chosen per micro-batch.
 """
 
 import copy

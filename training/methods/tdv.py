@@ -2,6 +2,9 @@
 
 A motion encoder computes the motion features from the RGB difference of the two frames. The targets come from a moving
 average of the frame encoder.
+
+Differences from the paper: Defaults are those of the released command. Samples are pairs, because the loss does not
+need 16-frame clips. The patch centre is first updated from the CLS tokens, per micro-batch.
 """
 
 import copy

@@ -1,4 +1,8 @@
-"""Motion segmentation without labels (Guess What Moves): single-frame masks are trained to explain optical flow."""
+"""Motion segmentation without labels (Guess What Moves): single-frame masks are trained to explain optical flow.
+
+It differs from that paper in four ways: a light decoder instead of MaskFormer, normalised cuts without a neighbour
+graph, a linearly decaying learning rate, and uniformly drawn frame gaps.
+"""
 
 from collections.abc import Mapping
 from itertools import permutations

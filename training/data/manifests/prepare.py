@@ -1,4 +1,9 @@
-"""Turn a manifest into a folder of training data, from a local copy of COCO or from the files' sources."""
+"""Turn a manifest into a folder of training data, from a local copy of COCO or from the files' sources.
+
+Our copies were re-encoded, so images and clips are checked by a perceptual fingerprint instead of a checksum; label
+maps, which come over plain HTTP like COCO's images, by their size and the archive's CRC. All but two clips are pinned
+to a commit.
+"""
 
 import io
 import logging
