@@ -1,6 +1,7 @@
 """Fixtures shared by all tests."""
 
 import signal
+import threading
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from pathlib import Path
@@ -69,6 +70,17 @@ def _isolated() -> Iterator[None]:
     yield
     while processes.RUNNING:
         processes.RUNNING.pop().kill()
+
+
+@pytest.fixture
+def threads():
+    """Give torch two threads, and yield a function that sets another number."""
+    set_threads = torch.set_num_threads  # a test may patch it
+    before = torch.get_num_threads()
+    set_threads(2)
+    yield set_threads
+    set_threads(before)
+    assert [thread for thread in threading.enumerate() if thread.name == "worker"] == []
 
 
 @pytest.fixture

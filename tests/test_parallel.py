@@ -47,16 +47,6 @@ def test_an_error_is_raised_where_its_item_would_come():
     assert seen == [0, 1, 2]
 
 
-@pytest.fixture
-def threads():
-    """Give torch two threads, and yield a function that sets another number."""
-    before = torch.get_num_threads()
-    torch.set_num_threads(2)
-    yield torch.set_num_threads
-    torch.set_num_threads(before)
-    assert [thread for thread in threading.enumerate() if thread.name == "worker"] == []
-
-
 @pytest.fixture(scope="module")
 def frames():
     with mh.open_video(mh.sample_clip()) as video:

@@ -151,7 +151,7 @@ def test_two_processes_at_once_write_what_one_writes(net, run, videos, tmp_path)
 
 @pytest.mark.parametrize("workers", [1, 2])
 @pytest.mark.parametrize("interrupted", [False, True])
-def test_flow_leaves_no_thread_and_changes_no_setting(tmp_path, monkeypatch, workers, interrupted):
+def test_flow_leaves_no_thread_and_changes_no_setting(threads, tmp_path, monkeypatch, workers, interrupted):
     def progress(step, done, total):
         if interrupted and done == 2:
             raise KeyboardInterrupt

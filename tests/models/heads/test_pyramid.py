@@ -82,7 +82,7 @@ def test_encoder_and_dynamics_are_those_of_midway_pico(net):
 
 
 @pytest.mark.parametrize("count", [0, 1, 2, 5, 18])
-def test_pairs_that_are_computed_side_by_side_come_in_order_with_their_frames(net, pair, count):
+def test_pairs_that_are_computed_side_by_side_come_in_order_with_their_frames(threads, net, pair, count):
     frames = [pair.first[200:264, left : left + 64] for left in 300 + np.cumsum(np.arange(count) % 5)]
     for found, frame, wanted in zip(
         predict_ahead(net, ImageClip(dict(enumerate(frames)))),
@@ -94,6 +94,6 @@ def test_pairs_that_are_computed_side_by_side_come_in_order_with_their_frames(ne
         np.testing.assert_allclose(found.flow, wanted.flow, atol=0.05)
 
 
-def test_among_them_a_frame_of_another_size_is_named_by_its_place_in_the_clip(net, pair):
+def test_among_them_a_frame_of_another_size_is_named_by_its_place_in_the_clip(threads, net, pair):
     with pytest.raises(ValueError, match="frame 6 is 64×72, the first 64×64"):
-        list(predict_ahead(net, ImageClip(dict(enumerate([pair.first[:64, :width] for width in [64] * 6 + [72]])))))
+        list(predict_ahead(net, ImageClip(dict(enumerate([pair.first[:64, :width] for width in [64] * 6 + [72] * 2])))))
