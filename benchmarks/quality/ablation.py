@@ -10,6 +10,7 @@ it with `--seeds 0` and with `--seeds 1`, and afterwards without the option for 
 import argparse
 import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import torch
@@ -30,6 +31,7 @@ VARIANTS = {
     "one_level": ["model.levels=[4]"],
     "no_refinement": ["model.refinement=false"],
 }
+WARMUP_STEPS = 3
 TIMED_STEPS = 20
 
 
@@ -38,18 +40,26 @@ def configure(features: Path, variant: str, *overrides: str) -> RunConfig:
     return load_config("dynamics_dino_s16", [*data, *VARIANTS[variant], *overrides])
 
 
-def seconds_per_step(config: RunConfig) -> float:
-    """Measure the CPU time of a training step. Every variant gets the same windows."""
+def time_steps(config: RunConfig) -> Iterator[float]:
+    """Yield the CPU time of each training step. Every variant gets the same windows."""
     parts = build_parts(config)
     optimizer = parts.method.make_optimizer()
     start = time.process_time()
-    for step, batch in enumerate(parts.batches.iterate(0, TIMED_STEPS)):
+    for step, batch in enumerate(parts.batches.iterate(0, WARMUP_STEPS + TIMED_STEPS)):
         torch.manual_seed(step)
         output = parts.method.network(parts.batches.finish(batch, torch.device("cpu")))
         optimizer.zero_grad()
         sum(output.losses.values()).backward()
         optimizer.step()
-    return (time.process_time() - start) / TIMED_STEPS
+        yield time.process_time() - start
+        start = time.process_time()
+
+
+def seconds_per_step(features: Path) -> dict[str, float]:
+    """Time the variants in turns, so that a change in the machine's speed affects them alike."""
+    rounds = list(zip(*(time_steps(configure(features, name)) for name in VARIANTS), strict=True))
+    means = torch.tensor(rounds[WARMUP_STEPS:]).mean(dim=0)
+    return dict(zip(VARIANTS, means.tolist(), strict=True))
 
 
 def main() -> None:
@@ -68,7 +78,7 @@ def main() -> None:
     options.out.mkdir(parents=True, exist_ok=True)
     with WeakFileLock(timings.with_suffix(".lock")):
         if not timings.is_file():
-            write_json(timings, {name: seconds_per_step(configure(options.features, name)) for name in VARIANTS})
+            write_json(timings, seconds_per_step(options.features))
 
     rows = []
     for variant, seconds in read_json(timings).items():
