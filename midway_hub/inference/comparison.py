@@ -12,7 +12,7 @@ from PIL import Image
 from midway_hub._progress import Progress, no_progress
 from midway_hub.inference.flow import CHECKPOINT_OPTIONS, DEFAULT_OPTIONS, FlowOptions, predict
 from midway_hub.inference.inputs import first_frames
-from midway_hub.inference.loading import Estimator
+from midway_hub.inference.loading import Estimator, is_network
 from midway_hub.inference.results import FlowResult
 from midway_hub.inference.writers import Facts, Tally, joined_notes
 from midway_hub.media.clip import Clip, Frame
@@ -21,13 +21,12 @@ from midway_hub.media.flow import flow_picture
 from midway_hub.media.flow.pictures import vector_lengths
 from midway_hub.media.outputs import check_places, checked_picture, save_picture
 from midway_hub.media.video.writer import check_video_ending
-from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.visualization.flow import ColourScale, common_scale
 
 
 def supported_options(net: Estimator) -> Sequence[str]:
     """Return the options that an estimator has, by their names in the flow heads."""
-    if isinstance(net, FlowPeer):
+    if not is_network(net):
         return ()
     net.require_flow_head()
     return ("size", *net.flow_head.options)

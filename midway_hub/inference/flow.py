@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from midway_hub._parallel import ahead, parallel_map, with_workers
-from midway_hub.inference.loading import Estimator, FlowNetwork, model_name
+from midway_hub.inference.loading import Estimator, FlowNetwork, is_network, model_name
 from midway_hub.inference.reliability import is_unreliable
 from midway_hub.inference.results import FlowResult
 from midway_hub.inference.sizes import Size, of_one_clip, of_one_size, short_side
@@ -53,7 +53,7 @@ class FlowOptions:
 
     def check(self, net: Estimator) -> None:
         """Raise a ValueError if an option does not apply to an estimator, and a MissingHeadError without a head."""
-        if not isinstance(net, FlowPeer):
+        if is_network(net):
             net.require_flow_head()
             check_options(net.flow_head, tile=self.tile, overlap=self.overlap, updates=self.iterations)
         elif self.given:
@@ -113,9 +113,7 @@ def predict_ahead(net: Estimator, clip: Clip, options: FlowOptions = DEFAULT_OPT
 
 
 def _suits_workers(net: Estimator, options: FlowOptions) -> bool:
-    return (
-        not isinstance(net, FlowPeer) and net.device.type == "cpu" and net.flow_head.pairs_are_independent(options.tile)
-    )
+    return is_network(net) and net.device.type == "cpu" and net.flow_head.pairs_are_independent(options.tile)
 
 
 def estimate_flow(
@@ -138,9 +136,9 @@ def estimate_flow(
         MissingHeadError: The network has no flow head.
     """
     options.check(net)
-    if isinstance(net, FlowPeer):
-        return _peer_flow(net, frames, options.bidirectional)
-    return _network_flow(net, frames, options)
+    if is_network(net):
+        return _network_flow(net, frames, options)
+    return _peer_flow(net, frames, options.bidirectional)
 
 
 def _network_flow(net: FlowNetwork, frames: Iterable[Any], options: FlowOptions) -> Iterator[FlowEstimate]:

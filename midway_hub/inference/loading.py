@@ -25,6 +25,8 @@ from midway_hub.models.precision import best_precision, checked_precision
 from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL, get_entry, is_name
 
 if TYPE_CHECKING:
+    from typing_extensions import TypeIs
+
     from midway_hub.models.network import MidwayNetwork
 
 CACHED_MODELS = 4
@@ -135,9 +137,14 @@ def check_head_options(*, head: object, examples: object, save_head: object) -> 
         raise ValueError(f"saving a head to {save_head} needs labelled images; add --examples FOLDER (examples=FOLDER)")
 
 
+def is_network(net: Estimator) -> TypeIs[FlowNetwork]:
+    """Tell our networks from baselines, which may be any callable, without importing `MidwayNetwork`."""
+    return hasattr(net, "require_flow_head")
+
+
 def model_name(net: Estimator) -> str:
     """Return what to call a model that is already loaded."""
-    if isinstance(net, PixelFlow | FlowPeer):
+    if not is_network(net) or isinstance(net, PixelFlow):
         return net.name
     return "built in memory" if net.load_report is None else net.load_report.name
 

@@ -22,7 +22,7 @@ from midway_hub._parallel import with_workers
 from midway_hub._progress import Progress, no_progress
 from midway_hub.inference.flow import estimate_flow
 from midway_hub.inference.keyframes import carry_between, keyframe_interval
-from midway_hub.inference.loading import Device, Estimator, Model, get_model
+from midway_hub.inference.loading import Device, Estimator, Model, get_model, is_network
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.sizes import Size, check_size, of_one_clip, short_side
 from midway_hub.inference.writers import OVERLAY, Facts, joined_notes, numbered_files, write_label_video
@@ -31,7 +31,6 @@ from midway_hub.media.files import no_empty_folder
 from midway_hub.media.outputs import check_places, save_picture
 from midway_hub.models.cache import warn_caller
 from midway_hub.models.devices import choose_device
-from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.motion_segmenter import MotionSegmenter, is_segmenter
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.moving_section import FLOW_SIDE, MovingSection
@@ -175,7 +174,7 @@ class SectionSegmentation(MotionSegmentation):
         self._current = next(self._sections, None)  # now, so that a clip without motion is refused at once
 
     def masks(self) -> Iterator[tuple[Frame, np.ndarray]]:
-        if isinstance(self._estimator, FlowPeer):  # a baseline may not be safe to call from several threads
+        if not is_network(self._estimator):  # a baseline may not be safe to call from several threads
             return self._masks()
         return with_workers(self._masks(), self._clip, self._device)
 

@@ -4,7 +4,7 @@ import copy
 import threading
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -29,7 +29,6 @@ PEERS = (*FLOW_BASELINES, f"{PTLFLOW}NAME")
 """What `make_peer` takes; RAFT and ptlflow's models also as NAME=FILE, with weights of one's own."""
 
 
-@runtime_checkable
 class FlowPeer(Protocol):
     """Something that estimates optical flow between two frames; `name` is for tables, `settings` for records
     (JSON-able)."""

@@ -89,6 +89,11 @@ def test_the_caller_may_reuse_its_buffer(model, dtype):
         np.testing.assert_allclose([stream.push(frame).flow for frame in camera(dtype)][1:], wanted, atol=0.01)
 
 
+def test_any_callable_is_a_baseline():
+    estimates = clip_flow(lambda first, second: np.full((2, *first.shape[:2]), 3, np.float32), FRAMES)
+    assert [estimate.flow.mean() for estimate in estimates] == [3, 3]
+
+
 UNFINISHED = """
 import numpy as np
 from midway_hub import MidwayNetwork, MotionStream
