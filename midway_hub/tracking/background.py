@@ -4,7 +4,7 @@ Frames are (3, H, W), uint8 or in [0, 1]. An alignment is an affine map (2, 3) f
 those of a frame, as for `F.affine_grid`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Self
 
@@ -42,6 +42,11 @@ MIN_OUTLINE = 0.9  # contrast of an object's outline in the frame, relative to t
 MAX_CORRELATION = 0.8  # of its texture with the background's; more is a change of light
 MAX_HOLE = 0.01  # share of the frame up to which holes are filled
 
+# A large region needs no outline if it is passing: it differs from both an earlier and a later frame
+PASSING_FRAMES = 8  # distance to these frames
+MIN_PASSING_AREA = 0.01  # share of the frame
+MIN_PASSING_SHARE = 0.5  # of the region's pixels
+
 
 @dataclass(frozen=True)
 class Background:
@@ -49,7 +54,8 @@ class Background:
 
     colours: Tensor  # (1, 3, H, W), opponent colours
     tolerance: Tensor  # (1, 3, H, W)
-    alignments: Sequence[Tensor]  # of the frames that it was fitted to
+    frames: Sequence[Tensor]  # that it was fitted to
+    alignments: Sequence[Tensor]  # one for each frame
 
     @classmethod
     def fit(cls, frames: Sequence[Tensor]) -> Self | None:
@@ -80,18 +86,26 @@ class Background:
         exposed = torch.stack([*parallel_map(lambda sample: match_exposure(sample, rough), samples)])
         colours = _median(exposed)
         deviation = _blur(_median((exposed - colours).abs_()), 5)
-        return cls(colours, DEVIATIONS * deviation + torch.tensor(MIN_TOLERANCE)[:, None, None], alignments)
+        return cls(colours, DEVIATIONS * deviation + torch.tensor(MIN_TOLERANCE)[:, None, None], frames, alignments)
 
-    def subtract(self, frame: Tensor, position: int) -> np.ndarray:
+    def subtract(self, position: int) -> np.ndarray:
         """Return the objects (H, W) bool in the frame that `fit` got at a position."""
-        colours = _colours(frame)
+        colours = _colours(self.frames[position])
         inverse = torch.linalg.inv(torch.cat([self.alignments[position], torch.eye(3)[2:]]))[:2]
         expected = match_exposure(_warp(self.colours, inverse), colours)
         is_known = _warp(torch.ones_like(colours[:, :1]), inverse, outside="zeros") > 0.5
-        scaled = (colours - expected) / _warp(self.tolerance, inverse) * is_known
-        difference = np.linalg.norm(scaled[0].numpy(), axis=0)
+        tolerance = _warp(self.tolerance, inverse)
+
+        def difference_from(image: Tensor) -> np.ndarray:
+            return np.linalg.norm(((colours - image) / tolerance * is_known)[0].numpy(), axis=0)
+
+        def changed(offset: int) -> np.ndarray:
+            other = min(max(position + offset, 0), len(self.frames) - 1)
+            aligned = _warp(_warp(_colours(self.frames[other]), self.alignments[other]), inverse)
+            return difference_from(match_exposure(aligned, colours)) > WEAK
 
         # Hysteresis: keep the regions of weak differences that have enough strong ones
+        difference = difference_from(expected)
         is_weak = difference > np.maximum(WEAK, BLUR_SHARE * ndimage.maximum_filter(difference, 3))
         regions, count = ndimage.label(ndimage.uniform_filter(is_weak.astype(np.float32), 3) > 0.5)
         strong = np.bincount(regions[difference > STRONG], minlength=count + 1)
@@ -102,11 +116,16 @@ class Background:
 
         holes, _ = ndimage.label(~ndimage.grey_closing(mask, 5))
         mask = (holes == 0) | (np.bincount(holes.ravel()) < MAX_HOLE * mask.size)[holes]
-        return _without_ghosts(mask, colours, expected)
+        return _without_ghosts(mask, colours, expected, changed)
 
 
-def _without_ghosts(mask: np.ndarray, colours: Tensor, background: Tensor) -> np.ndarray:
-    """Remove the regions that are a change of light, or the gap that a part of the background has left."""
+def _without_ghosts(
+    mask: np.ndarray, colours: Tensor, background: Tensor, changed: Callable[[int], np.ndarray]
+) -> np.ndarray:
+    """Remove the regions that are a change of light, or the gap that a part of the background has left.
+
+    `changed` returns the pixels (H, W) that differ in the frame at an offset from this one.
+    """
     regions, count = ndimage.label(mask)
 
     def total(values: np.ndarray, where: np.ndarray) -> np.ndarray:
@@ -121,11 +140,19 @@ def _without_ghosts(mask: np.ndarray, colours: Tensor, background: Tensor) -> np
     inside = ndimage.minimum_filter(mask, 7)
     norms = np.sqrt(total(energy_now, inside) * total(energy_before, inside))
     has_own_texture = total((now * before).sum(0), inside) <= MAX_CORRELATION * norms
-    return (has_outline & has_own_texture)[regions]
+    is_object = has_outline & has_own_texture
+
+    # A plain subject in front of much texture has as weak an outline as a gap, but a gap stays in place
+    areas = total(mask, mask)
+    is_doubtful = has_own_texture & ~has_outline & (areas > MIN_PASSING_AREA * mask.size)
+    if is_doubtful.any():
+        passing = total(changed(-PASSING_FRAMES) & changed(PASSING_FRAMES), mask)
+        is_object |= is_doubtful & (passing > MIN_PASSING_SHARE * areas)
+    return is_object[regions]
 
 
 def _median(images: Tensor) -> Tensor:
-    """Return `images.median(0).values`, for which NumPy's vectorised sort is several times faster."""
+    """Return `images.median(0).values`, for which NumPy's vectorised sort is faster."""
     return torch.from_numpy(np.sort(images.numpy(), axis=0)[(len(images) - 1) // 2].copy())
 
 

@@ -93,7 +93,7 @@ class MovingSection:
             return None
 
         def subtract(position: int) -> Tensor:
-            return torch.from_numpy(background.subtract(self._frames[position], position))[None, None].float()
+            return torch.from_numpy(background.subtract(position))[None, None].float()
 
         moving = explained = 0
         for position, cues in self._cues_of(self.distinct, PROBES).items():
