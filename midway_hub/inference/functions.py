@@ -4,7 +4,6 @@ Each imports its own task, so that `flow` starts without transformers and timm.
 """
 
 import logging
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import chain
@@ -13,6 +12,7 @@ from typing import Any, Literal, TypeVar, Unpack, overload
 import numpy as np
 
 import midway_hub
+from midway_hub._iterators import with_keys
 from midway_hub._progress import Progress
 from midway_hub.inference import flow as flow_task
 from midway_hub.inference import keywords
@@ -638,16 +638,9 @@ def _with_origins(
     sequences: Iterable[Iterable[Frame]], compute: Callable[[Iterable[Frame]], Iterable[np.ndarray]], model: str
 ) -> Iterator[ArrayResult]:
     """Yield the rows that are computed from every sequence of frames, the n-th with the origin of the n-th frame."""
-    origins: deque[FrameOrigin] = deque()
-
-    def record(frame: Frame) -> Frame:
-        origins.append(frame.origin)
-        return frame
-
     for frames in sequences:
-        origins.clear()
-        for row in compute(map(record, frames)):
-            yield ArrayResult.of(row, [origins.popleft()], model)
+        for origin, row in with_keys(((frame.origin, frame) for frame in frames), compute):
+            yield ArrayResult.of(row, [origin], model)
 
 
 def _stacked(rows: Iterable[ArrayResult], clip: Clip, *, single: bool) -> ArrayResult:

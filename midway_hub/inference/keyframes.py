@@ -6,7 +6,6 @@ not explain a pair, as at a cut, both of its frames become keyframes. `benchmark
 """
 
 import math
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -18,6 +17,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from midway_hub._iterators import with_keys
 from midway_hub._memory import release_free_memory
 from midway_hub._parallel import parallel_map
 from midway_hub.inference.labels import Labelling, SegmentOptions, restore_labelling, segment_frame
@@ -196,23 +196,12 @@ def _interpolated(
         between: Makes the result of another frame from those of the keyframes around it.
         can_bridge: Given a keyframe's result and steps from it, whether the frames inside that span can be made so.
     """
-    spans: deque[list[_Step]] = deque()
-    waiting: deque[Tensor] = deque()
     start: Any = None
+    images = of_one_size(map(load_frame, frames))
+    steps = with_keys(((image, image) for image in images), partial(_steps, device=device))
+    spans = _spans(steps, interval, lambda span: can_bridge(start, span))
 
-    def images() -> Iterator[Tensor]:
-        for image in of_one_size(map(load_frame, frames)):
-            waiting.append(image)
-            yield image
-
-    def keyframes() -> Iterator[Tensor]:
-        steps = ((waiting.popleft(), step) for step in _steps(images(), device))
-        for frame, span in _spans(steps, interval, lambda span: can_bridge(start, span)):
-            spans.append(span)
-            yield frame
-
-    for end in compute(keyframes()):
-        span = spans.popleft()
+    for span, end in with_keys(((span, keyframe) for keyframe, span in spans), compute):
         for position in range(1, len(span) - 1):
             yield between(start, end, partial(_blend, steps=span, position=position))
         yield end

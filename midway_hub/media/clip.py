@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 from abc import ABC, abstractmethod
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar
 
 import numpy as np
 
+from midway_hub._iterators import with_keys
 from midway_hub.media.video import FrameReader, VideoError, as_uint8, open_video
 from midway_hub.media.video.images import FOLDER_FPS, ImageFilesReader, ImageReader
 from midway_hub.media.video.writer import write_video
@@ -371,14 +371,7 @@ def with_frames(
     frames: Iterable[Frame], compute: Callable[[Iterator[Pixels]], Iterable[T]]
 ) -> Iterator[tuple[Frame, T]]:
     """Pair every output of `compute` with its frame: the n-th with the n-th, however far `compute` reads ahead."""
-    waiting: deque[Frame] = deque()
-
-    def pixels() -> Iterator[Pixels]:
-        for frame in frames:
-            waiting.append(frame)
-            yield frame.pixels
-
-    return ((waiting.popleft(), output) for output in compute(pixels()))
+    return with_keys(((frame, frame.pixels) for frame in frames), compute)
 
 
 def size_of(pixels: Pixels) -> tuple[int, int]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import os
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -15,6 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from midway_hub._iterators import with_keys
 from midway_hub.media.clip import FrameSequence, VideoClip, check_integer
 from midway_hub.media.files import shown
 from midway_hub.models.network import MidwayNetwork
@@ -364,15 +364,8 @@ def _loaded_ahead(
     tracker: FlowTracker, frames: Iterator[tuple[int, Any]], queries: PointQueries
 ) -> Iterator[tuple[int, Any]]:
     """Pass on numbered frames, from the first query on through `load_ahead`."""
-    numbers: deque[int] = deque()
-
-    def images(first: tuple[int, Any]) -> Iterator[Any]:
-        for number, frame in chain([first], frames):
-            numbers.append(number)
-            yield frame
-
     for number, frame in frames:
         if number in queries.frames:
-            yield from ((numbers.popleft(), loaded) for loaded in tracker.load_ahead(images((number, frame))))
+            yield from with_keys(chain([(number, frame)], frames), tracker.load_ahead)
             return
         yield number, frame
