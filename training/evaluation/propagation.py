@@ -55,6 +55,7 @@ from midway_hub.training.evaluation.segmentation import SegmentationMeter, Segme
 
 TIMM_PREFIX = "timm:"
 METHOD_NAME = "encoder"  # under which the encoder's results are stored in the evaluation's folder
+TRACKER_NAME = "object tracker"  # in place of a protocol's name
 
 logger = logging.getLogger("midway_hub")
 
@@ -356,6 +357,12 @@ def evaluate_propagation(
     """
     fitted = fitted_protocol(protocol, encoder.encode)
     out = options.get("out")
+    if encoder.tracker is None:
+        description = asdict(fitted)
+        shared = {"propagation": description}
+    else:
+        description = {"name": TRACKER_NAME, **encoder.tracker.image_processor.normalisation.to_dict()}
+        shared = {}
 
     def measure(method: str, sequence: LabelledSequence, preview: bool) -> tuple[dict[str, Any], Image.Image | None]:
         folder = None if out is None else out / "predictions" / sequence.name
@@ -375,14 +382,13 @@ def evaluate_propagation(
             task=dataset.task,
             sequences=len(records),
             of=len(dataset),
-            propagation=asdict(fitted),
+            propagation=description,
             numbers=_pool_scores(dataset.task, records),
             encoder=encoder.name,
             settings=dict(encoder.settings),
         )
 
     methods = {METHOD_NAME: encoder.settings}
-    shared = {"propagation": asdict(fitted)}
     return evaluate("propagation", dataset, methods, measure, aggregate, protocol=shared, **options)
 
 
@@ -417,7 +423,7 @@ def propagation_table(result: PropagationEvaluation) -> Rows:
         header = ["mIoU", "pixel accuracy"]
         values = [shown(scores.miou), shown(scores.accuracy)]
 
-    method = "object tracker" if result.settings.get("tracker") else f"protocol {result.propagation['name']}"
+    method = TRACKER_NAME if result.settings.get("tracker") else f"protocol {result.propagation['name']}"
     title = f"{result.dataset}, {part(result.sequences, result.of, 'videos')}, {method}"
     return Rows(title, ["features", *header, "frames"], [[result.encoder, *values, _format_preprocessing(result)]])
 

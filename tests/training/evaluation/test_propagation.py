@@ -618,3 +618,16 @@ def test_frames_are_sorted_numerically(tmp_path, form):
 def test_video_list_with_byte_order_mark(tmp_path, start, end):
     (tmp_path / "val.txt").write_bytes(start + end.join([b"bike-packing", b" judo ", b""]))
     assert read_names(tmp_path / "val.txt") == ["bike-packing", "judo"]
+
+
+def test_tracker_records_no_protocol(net, davis, tmp_path):
+    model = tmp_path / "model"
+    net.save_pretrained(model)
+    arguments = ("--dataset", "davis", "--root", davis, "-m", model, "--limit", "1", "-o", tmp_path / "out")
+    code, out, err = command(*arguments, "--tracker", "--json")
+    assert code == 0, err
+    assert json.loads(out)["propagation"]["name"] == "object tracker"
+    assert not any("top_k" in file.read_text() for file in (tmp_path / "out").glob("*.json"))
+
+    assert command(*arguments, "--tracker")[0] == 0
+    assert command(*arguments)[0] == 1  # the scores of a protocol are not added to the tracker's
