@@ -91,8 +91,8 @@ def cache_features(
 ) -> None:
     """Precompute a frozen encoder's features, to train dynamics without decoding videos.
 
-    The recipe must use the method latent_dynamics. torchrun splits the work among processes, and running the command
-    again resumes it.
+    The recipe must use the method latent_dynamics or projected_dynamics. torchrun splits the work among processes, and
+    running the command again resumes it.
 
     Example: cache-features latent_dynamics data.source=videos data.path=VIDEOS -o features
 
