@@ -8,6 +8,7 @@ it with `--seeds 0` and with `--seeds 1`, and afterwards without the option for 
 """
 
 import argparse
+import logging
 import sys
 import time
 from collections.abc import Iterator
@@ -70,6 +71,8 @@ def main() -> None:
     parser.add_argument("--minutes", type=float, default=30, help="CPU time of each run")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1])
     options = parser.parse_args()
+    logging.basicConfig(format="%(asctime)s %(message)s", datefmt="%H:%M:%S")
+    logging.getLogger("midway_hub").setLevel(logging.INFO)  # the progress of training
     torch.set_num_threads(1)
     pairs = perturbation.PerturbationPairs(open_tracks(options.davis), options.davis)
 
