@@ -16,9 +16,11 @@ from functools import cache, partial
 from typing import Any, TypeVar
 
 import torch
+from torch import nn
 from torch.overrides import TorchFunctionMode
 
 from midway_hub.media.clip import Clip
+from midway_hub.models.layers.recording import is_recording_hook
 
 MAX_WORKERS = 4  # more would mostly wait for Python's global interpreter lock
 MIN_FRAMES = 8  # of a clip; fewer do not keep the workers busy
@@ -30,16 +32,19 @@ R = TypeVar("R")
 _current = threading.local()  # `pool`: the one that this thread works for; `in_task`: whether it is running a task
 
 
-def with_workers(results: Iterable[T], clip: Clip, device: torch.device) -> Generator[T]:
+def with_workers(
+    results: Iterable[T], clip: Clip, device: torch.device, networks: Iterable[object] = ()
+) -> Generator[T]:
     """Pass on lazily computed results, with torch's threads divided among workers for every `parallel_map` in them.
 
     The calling thread is one of the workers, and its settings are its own again whenever it receives a result. The
-    others end when the generator is closed. There are none for an iterator, which may be live and is not read ahead.
+    others end when the generator is closed. There are none for an iterator, which may be live and is not read ahead,
+    and none while the caller observes one of the `networks` that compute the results.
     """
     threads = math.ceil(torch.get_num_threads() / MAX_WORKERS)
     workers = torch.get_num_threads() // threads
     can_divide = workers > 1 and device.type == "cpu" and not torch.is_autocast_enabled("cpu") and _openmp() is not None
-    if not can_divide or (clip.count or 0) < MIN_FRAMES or math.prod(clip.size) > MAX_PIXELS:
+    if not can_divide or (clip.count or 0) < MIN_FRAMES or math.prod(clip.size) > MAX_PIXELS or is_observed(networks):
         yield from results
         return
 
@@ -55,6 +60,20 @@ def with_workers(results: Iterable[T], clip: Clip, device: torch.device) -> Gene
             yield result
     finally:
         pool.close()
+
+
+def is_observed(networks: Iterable[object]) -> bool:
+    """Return whether forward hooks, torch modes or the profiler are active, which expect one thread and one frame.
+
+    torch has no public way to ask for any of these.
+    """
+    if torch._C._len_torch_function_stack() or torch._C._len_torch_dispatch_stack():
+        return True
+    hooks = [*nn.modules.module._global_forward_hooks.values(), *nn.modules.module._global_forward_pre_hooks.values()]
+    for network in networks:
+        for module in network.modules() if isinstance(network, nn.Module) else ():
+            hooks += [*module._forward_hooks.values(), *module._forward_pre_hooks.values()]
+    return torch.autograd._profiler_enabled() or not all(map(is_recording_hook, hooks))
 
 
 def parallel_map(function: Callable[[T], R], items: Iterable[T], *, ahead: int = 2) -> Iterator[R]:

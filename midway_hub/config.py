@@ -199,6 +199,9 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
             kwargs.update(_label_maps(self.segmentation_head["classes"]))
         super().__init__(**kwargs)
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update({**_DEFAULTS, **state})  # a pickle of an earlier release lacks the newer fields
+
     @classmethod
     def get_config_dict(
         cls, pretrained_model_name_or_path: str | os.PathLike[str], **kwargs: Any

@@ -154,7 +154,7 @@ def sides_by_motion(flow: Tensor, masks: Tensor) -> Sides:
     and the k-th is the same object in all.
     """
     count = masks.shape[1]
-    ways = torch.tensor([(False, *way) for way in product((False, True), repeat=count - 1) if any(way)])
+    ways = torch.tensor([(False, *way) for way in product((False, True), repeat=count - 1) if any(way)], device="cpu")
     left = [
         unexplained(flow, torch.stack([masks[:, way].sum(dim=1), masks[:, ~way].sum(dim=1)], dim=1)).mean()
         for way in ways
@@ -305,18 +305,18 @@ class Moves:
         count = len(frames)
         check_length(count)
         chosen, found, sources = chosen_frames(count), [], []
-        scale = torch.tensor(size[::-1]).view(2, 1, 1)
+        scale = torch.tensor(size[::-1], device="cpu").view(2, 1, 1)
         for done, number in enumerate(chosen):
             for other in (number + gap for gap in GAPS if 0 <= number + gap < count):
                 vectors = torch.from_numpy(flow(number, other)).float()
                 resized = F.interpolate(vectors[None], size=size, mode="bilinear")[0]
-                found.append(resized * scale / torch.tensor(vectors.shape[:0:-1]).view(2, 1, 1))
+                found.append(resized * scale / torch.tensor(vectors.shape[:0:-1], device="cpu").view(2, 1, 1))
                 sources.append(done)
             progress(done + 1, len(chosen))
         flows = torch.stack(found)
         check_motion(flows)
         images = seen_frames(net, [frames[number] for number in chosen], size)
-        return cls(images, torch.tensor(sources), flows.to(images.device))
+        return cls(images, torch.tensor(sources, device="cpu"), flows.to(images.device))
 
 
 @torch.no_grad()

@@ -8,6 +8,7 @@ import time
 import numpy as np
 import pytest
 import torch
+from torch.utils.flop_counter import FlopCounterMode
 
 import midway_hub as mh
 from midway_hub._parallel import ahead, interruptible, parallel_map, with_workers
@@ -162,3 +163,21 @@ def test_head_alone_equals_its_checkpoint(frames, size):
     whole = mh.flow(frames[:2], size=size, model=FLOW_MODEL)
     np.testing.assert_allclose(alone.flow, whole.flow, atol=1e-4)
     assert (alone.model, alone.max_displacement) == (whole.model, whole.max_displacement)
+
+
+@pytest.mark.parametrize("register", ["register_forward_hook", "register_forward_pre_hook"])
+def test_hooks_see_the_current_frame(threads, frames, register):
+    net = mh.MidwayNetwork.from_pretrained("midway_pico")
+    calls = []
+    getattr(net.encoder().blocks[0], register)(lambda *_: calls.append(threading.get_ident()))
+    counts = [len(calls) for _ in mh.segment(frames, model=net, size=32, stream=True)]
+    assert counts == [*range(1, len(frames) + 1)]
+    assert set(calls) == {threading.get_ident()}
+
+
+@pytest.mark.parametrize(
+    "mode", [lambda: FlopCounterMode(display=False), lambda: torch.device("cpu"), torch.autograd.profiler.profile]
+)
+def test_no_workers_in_torch_modes(threads, mode):
+    with mode():
+        assert set(mapped(lambda _: torch.get_num_threads(), range(8))) == {2}

@@ -91,7 +91,7 @@ def random_directions(draws: int, dim: int, *, seed: int) -> Tensor:
     """
     generator = torch.Generator().manual_seed(seed)
     counts = [min(dim, draws - start) for start in range(0, draws, dim)]
-    drawn = (torch.randn(dim, count, generator=generator, dtype=torch.float64) for count in counts)
+    drawn = (torch.randn(dim, count, generator=generator, dtype=torch.float64, device="cpu") for count in counts)
     return torch.cat([torch.linalg.qr(each).Q.T for each in drawn])
 
 
@@ -140,7 +140,7 @@ def jacobian_heatmaps(
         motion,
         index,
         tokens,
-        torch.eye(dim),
+        torch.eye(dim, dtype=torch.float32, device="cpu"),
         lambda along, length: torch.stack([along, length.square()], dim=-1),
         chunk,
         progress,

@@ -209,18 +209,21 @@ def propagate(
         ),
     ] = None,
     features: Annotated[
-        str,
+        str | None,
         Option(
             help="Features to match: teacher, student, or backward (refined by the dynamics).",
+            show_default="teacher",
             rich_help_panel=PROTOCOL_PANEL,
         ),
-    ] = "teacher",
+    ] = None,
     layer: Annotated[
-        int,
+        int | None,
         Option(
-            help="Encoder block from 0, or level of backward features; -1 is the last.", rich_help_panel=PROTOCOL_PANEL
+            help="Encoder block from 0, or level of backward features; -1 is the last.",
+            show_default="-1",
+            rich_help_panel=PROTOCOL_PANEL,
         ),
-    ] = -1,
+    ] = None,
     fps: Annotated[
         float | None,
         Option(help="Frame rate of the output.", show_default="the video's, or 24", rich_help_panel=opt.OUTPUT_PANEL),

@@ -102,7 +102,7 @@ def predict(net: Estimator, frames: Iterable[Frame], options: FlowOptions = DEFA
         for frame, estimate in with_frames(of_one_clip(frames), lambda pixels: estimate_flow(net, pixels, options))
     )
     if isinstance(frames, Clip) and _suits_workers(net, options):
-        return with_workers(results, frames, torch.device("cpu"))
+        return with_workers(results, frames, torch.device("cpu"), [net])
     return results
 
 

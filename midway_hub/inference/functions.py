@@ -333,8 +333,8 @@ def propagate(
     binary_masks: bool = False,
     keyframes: int | None = None,
     protocol: str | None = None,
-    features: FeatureSource = "teacher",
-    layer: int = -1,
+    features: FeatureSource | None = None,
+    layer: int | None = None,
     device: Device = None,
     dtype: Dtype = None,
     offline: bool = False,
@@ -372,8 +372,9 @@ def propagate(
             to the other frames by optical flow. 1 is the published protocol. Default: 4 for a video or a folder of
             frames, but 1 for a list, an array and for a tiny encoder.
         protocol: The settings of label propagation: `"dino"`, which the other options imply, or `"cropmae"`.
-        features: What is matched: `"teacher"`, `"student"`, or `"backward"` (refined by the dynamics).
-        layer: Encoder block from 0, or level of backward features; -1 is the last.
+            If it is named, the values of an 8-bit label map are the ids, exactly as stored.
+        features: What is matched: `"teacher"` (the default), `"student"`, or `"backward"` (refined by the dynamics).
+        layer: Encoder block from 0, or level of backward features; default: -1, the last.
 
     Returns:
         A result whose `labels` (T, H, W) are the ids, with `boxes`, `areas` and `visible` of every object.

@@ -85,8 +85,8 @@ class Propagate(Network, total=False):
     binary_masks: bool
     keyframes: int | None
     protocol: str | None
-    features: FeatureSource
-    layer: int
+    features: FeatureSource | None
+    layer: int | None
 
 
 class SegmentMotion(Common, total=False):

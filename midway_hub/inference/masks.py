@@ -20,7 +20,7 @@ from midway_hub.inference.trackers import ObjectTracker
 from midway_hub.inference.tracking import query_positions
 from midway_hub.media.clip import Clip, Frame, FrameSequence, check_integer, with_frames
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.segmentation.labels.prompts import ObjectMask
+from midway_hub.segmentation.labels.prompts import ObjectMask, read_stored_ids
 from midway_hub.tracking.object_detection import is_scattered
 from midway_hub.tracking.object_prompts import Prompt, checked_mask, load_sam
 from midway_hub.tracking.propagation import Encoder, FeatureSource, network_features
@@ -44,8 +44,8 @@ class PropagateOptions:
     mask: Any = None
     binary_masks: bool = False
     protocol: str | None = None
-    features: FeatureSource = "teacher"
-    layer: int = -1
+    features: FeatureSource | None = None
+    layer: int | None = None
     size: Size = None
     keyframes: int | None = None
     box: Any = None
@@ -64,7 +64,8 @@ class PropagateOptions:
     @cached_property
     def all_prompts(self) -> list[Prompt]:
         """The prompts of all fields; the errors are those of `read_prompts`."""
-        return read_prompts(self.mask, self.box, self.points, self.prompts, binary=self.binary_masks)
+        stored = None if self.protocol is None or self.binary_masks else read_stored_ids(self.mask)
+        return read_prompts(stored or self.mask, self.box, self.points, self.prompts, binary=self.binary_masks)
 
     def protocol_mask(self, clip: Clip) -> ObjectMask | None:
         """Return the mask of the first frame if a protocol propagates it, and None if the tracker runs.
@@ -72,7 +73,7 @@ class PropagateOptions:
         Raises:
             ValueError: An option of the protocols is set, but there are other prompts.
         """
-        requested = [name for name in PROTOCOL_OPTIONS if getattr(self, name) != getattr(PropagateOptions, name)]
+        requested = [name for name in PROTOCOL_OPTIONS if getattr(self, name) is not None]
         first, *others = self.all_prompts
         frame = self.query_frame if first.frame is None else first.frame
         if first.mask is not None and first.id is None and frame in (None, clip.numbers[0]) and not others:
@@ -114,7 +115,11 @@ def predict_propagated(
         ValueError: A prompt is malformed, or does not fit the clip.
     """
     if (mask := options.protocol_mask(clip)) is not None:
-        encode = network_features(net, options.features, layer=options.layer)
+        encode = network_features(
+            net,
+            "teacher" if options.features is None else options.features,
+            layer=-1 if options.layer is None else options.layer,
+        )
         protocol = options.resolve_protocol(net, clip)
         options = replace(options, mask=mask, keyframes=options.resolve_keyframes(net, clip))
         return propagate_mask(encode, clip, options, protocol, device=net.device, model=model_name(net))

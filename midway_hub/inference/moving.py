@@ -155,7 +155,7 @@ class SectionSegmentation(MotionSegmentation):
         self._estimator = estimator
         self._clip = clip
         self._size = clip.size
-        self._device = net.device
+        self._net = net
         side = short_side(options.size, default=ENCODER_SIDE) or min(self._size)
         self._reduced_size = motion_masks.seen_size(self._size, min(max(side, FLOW_SIDE), *self._size), 1)
         input_size = motion_masks.seen_size(self._size, side, net.config.patch_size)
@@ -176,7 +176,7 @@ class SectionSegmentation(MotionSegmentation):
     def masks(self) -> Iterator[tuple[Frame, np.ndarray]]:
         if not is_network(self._estimator):  # a baseline may not be safe to call from several threads
             return self._masks()
-        return with_workers(self._masks(), self._clip, self._device)
+        return with_workers(self._masks(), self._clip, self._net.device, [self._net, self._estimator])
 
     def _masks(self) -> Iterator[tuple[Frame, np.ndarray]]:
         while self._current is not None:

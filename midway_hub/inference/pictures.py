@@ -110,8 +110,10 @@ def query_points(
         returned = again.flatten(1).argmax(dim=1).tolist()
         large = processor.undo(heat.cpu()[None].expand(2, -1, -1, -1), inputs.geometry)[0]
         for answers, token, peak, end, grid, pixels in zip(by_point, tokens, peaks, returned, heat, large, strict=True):
-            (x, y), (peak_x, peak_y) = places.to_points(places.centres(torch.tensor([token, peak]))).tolist()
-            start, stop = places.centres(torch.tensor([token, end]))
+            (x, y), (peak_x, peak_y) = places.to_points(
+                places.centres(torch.tensor([token, peak], device="cpu"))
+            ).tolist()
+            start, stop = places.centres(torch.tensor([token, end], device="cpu"))
             confidence = math.exp(-float(torch.linalg.vector_norm(stop - start)))  # the distance is in patches
             shift = (peak_x - x, peak_y - y)
             answers.append(Response(asked, pixels.numpy(), float(grid.max()), (peak_x, peak_y), shift, confidence))

@@ -1,8 +1,10 @@
 """What the tasks return: NumPy arrays that know their frames, and that can be drawn and saved."""
 
+import copyreg
 import io
 import operator
 import os
+import pkgutil
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -349,7 +351,7 @@ class SegmentationResult(Result):
         Raises:
             ValueError: There is no such class.
         """
-        numbers = [number for number, each in self.names.items() if name in (each, number)]
+        numbers = [number for number, each in enumerate(self._head.classes) if name in (each, number)]
         if not numbers:
             raise ValueError(f"there is no class {name!r}; choose from: {', '.join(self.names.values())}")
         if isinstance(self.labels, list):
@@ -419,7 +421,18 @@ class TrackResult(Result):
         Tracks.collect(map(writers.tracked_frame, self), about=about).save(out)
 
 
-class ArrayResult(np.ndarray):
+class _ArrayResultType(type):
+    """Lets pickle find the class `ArrayResult`, whose `__module__` is NumPy's. joblib pickles it to hash an array."""
+
+
+def _reduce_array_type(cls: type) -> Any:
+    return (pkgutil.resolve_name, (f"{__name__}:ArrayResult",)) if cls is ArrayResult else cls.__qualname__
+
+
+copyreg.pickle(_ArrayResultType, _reduce_array_type)
+
+
+class ArrayResult(np.ndarray, metaclass=_ArrayResultType):
     """Embeddings or motion latents: a NumPy array that knows its frames.
 
     Copies, pickles and selections of frames keep the attributes. Arithmetic returns plain arrays.

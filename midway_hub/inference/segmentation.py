@@ -34,7 +34,7 @@ def predict(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Iterator
             _source=frame,
             _has_time_axis=False,
         )
-        for frame, (labels, confidence) in with_workers(labellings, clip, net.device)
+        for frame, (labels, confidence) in with_workers(labellings, clip, net.device, [net])
     )
 
 

@@ -73,7 +73,7 @@ def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterato
 
     steps: Iterator[tuple[Frame, TrackedFrame]] = with_frames(clip, track)
     if tracker.method == "flow" and flow_network(net, tracker.keyframes).flow_head.pairs_are_independent():
-        steps = with_workers(steps, clip, net.device)
+        steps = with_workers(steps, clip, net.device, [net, options.encoder])
 
     about = {
         "video": clip.files[0].name if clip.files else None,

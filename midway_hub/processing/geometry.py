@@ -150,7 +150,7 @@ def _pad_edges(images: Tensor, padding: tuple[int, int, int, int]) -> Tensor:
 def _resized_pixel(placement: Placement, axis: int) -> Tensor:
     """Which pixel of the resized frame holds the centre of each pixel of the source, along one axis."""
     source, resized = placement.source[axis], placement.resized[axis]
-    return (2 * torch.arange(source) + 1) * resized // (2 * source)
+    return (2 * torch.arange(source, device="cpu") + 1) * resized // (2 * source)
 
 
 def _seen(placement: Placement, axis: int) -> Tensor:

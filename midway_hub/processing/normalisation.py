@@ -49,7 +49,7 @@ class Normalisation:
 
     def _statistics(self, like: Tensor) -> Tensor:
         """Return mean and standard deviation, (2, 3, 1, 1); `new_tensor` would make the host wait for a GPU."""
-        values = torch.tensor([self.mean, self.std], dtype=like.dtype)
+        values = torch.tensor([self.mean, self.std], dtype=like.dtype, device="cpu")
         return values.to(like.device, non_blocking=like.is_cuda).view(2, 3, 1, 1)
 
     @property

@@ -74,7 +74,7 @@ class Background:
         alignments = []
         outliers = []
         for alignment, outlier_share in parallel_map(align, frames):
-            if outlier_share > MAX_OUTLIERS or (alignment - torch.eye(2, 3)).abs().max() > 2 * MAX_SHAKE:
+            if outlier_share > MAX_OUTLIERS or (alignment - _identity()).abs().max() > 2 * MAX_SHAKE:
                 return None
             alignments.append(alignment)
             outliers.append(outlier_share)
@@ -86,12 +86,19 @@ class Background:
         exposed = torch.stack([*parallel_map(lambda sample: match_exposure(sample, rough), samples)])
         colours = _median(exposed)
         deviation = _blur(_median((exposed - colours).abs_()), 5)
-        return cls(colours, DEVIATIONS * deviation + torch.tensor(MIN_TOLERANCE)[:, None, None], frames, alignments)
+        return cls(
+            colours,
+            DEVIATIONS * deviation + deviation.new_tensor(MIN_TOLERANCE)[:, None, None],
+            frames,
+            alignments,
+        )
 
     def subtract(self, position: int) -> np.ndarray:
         """Return the objects (H, W) bool in the frame that `fit` got at a position."""
         colours = _colours(self.frames[position])
-        inverse = torch.linalg.inv(torch.cat([self.alignments[position], torch.eye(3)[2:]]))[:2]
+        inverse = torch.linalg.inv(
+            torch.cat([self.alignments[position], torch.eye(3, dtype=torch.float32, device="cpu")[2:]])
+        )[:2]
         expected = match_exposure(_warp(self.colours, inverse), colours)
         is_known = _warp(torch.ones_like(colours[:, :1]), inverse, outside="zeros") > 0.5
         tolerance = _warp(self.tolerance, inverse)
@@ -162,7 +169,7 @@ def _blur(image: Tensor, side: int) -> Tensor:
 
 def _colours(frame: Tensor) -> Tensor:
     image = resize_image(frame, (frame.shape[1], frame.shape[2]))
-    return _blur(torch.einsum("kc,bchw->bkhw", torch.tensor(OPPONENT_COLOURS), image), 3)
+    return _blur(torch.einsum("kc,bchw->bkhw", image.new_tensor(OPPONENT_COLOURS), image), 3)
 
 
 def match_exposure(source: Tensor, target: Tensor) -> Tensor:
@@ -180,7 +187,7 @@ def match_exposure(source: Tensor, target: Tensor) -> Tensor:
 def reweighted_fit(inputs: Tensor, targets: Tensor, errors: Tensor) -> Tensor:
     """Do one step of iteratively reweighted least squares: rows with errors far above the median hardly count."""
     weighted = inputs.T / (1 + (errors / (3 * errors.median() + 1e-3)).square()).square()
-    ridge = 1e-5 * len(inputs) * torch.eye(inputs.shape[1])
+    ridge = 1e-5 * len(inputs) * torch.eye(inputs.shape[1], dtype=torch.float32, device="cpu")
     return torch.linalg.solve(weighted @ inputs + ridge, weighted @ targets)
 
 
@@ -194,7 +201,7 @@ def _grey(frame: Tensor) -> Tensor:
 
 
 def _warp(image: Tensor, alignment: Tensor, outside: str = "border") -> Tensor:
-    if torch.equal(alignment, torch.eye(2, 3)):
+    if torch.equal(alignment, _identity()):
         return image
     grid = F.affine_grid(alignment[None], list(image.shape), align_corners=False)
     return F.grid_sample(image, grid, padding_mode=outside, align_corners=False)
@@ -216,19 +223,20 @@ def _better(reference: Tensor, grey: Tensor, plain: Tensor, moved: Tensor) -> Te
 def _shift(reference: Tensor, grey: Tensor) -> Tensor:
     """Align a frame to whole pixels, by phase correlation."""
     height, width = grey.shape[2:]
-    window = (torch.hann_window(height)[:, None] * torch.hann_window(width)).sqrt()
+    down, across = (torch.hann_window(side, dtype=grey.dtype, device=grey.device) for side in (height, width))
+    window = (down[:, None] * across).sqrt()
     spectrum = torch.fft.rfft2(grey * window) * torch.fft.rfft2(reference * window).conj()
     correlation = torch.fft.irfft2(spectrum / (spectrum.abs() + 1e-6), (height, width))
     row, column = divmod(int(correlation.argmax()), width)
-    shifted = torch.eye(2, 3)
-    shifted[:, 2] = (torch.tensor([2 * column / width, 2 * row / height]) + 1) % 2 - 1
-    return _better(reference, grey, torch.eye(2, 3), shifted)
+    shifted = _identity()
+    shifted[:, 2] = (shifted.new_tensor([2 * column / width, 2 * row / height]) + 1) % 2 - 1
+    return _better(reference, grey, _identity(), shifted)
 
 
 def _align(reference: Tensor, grey: Tensor) -> Tensor:
     """Refine `_shift` by Gauss-Newton steps."""
     height, width = grey.shape[2:]
-    coordinates = F.affine_grid(torch.eye(2, 3)[None], list(grey.shape), align_corners=False).view(-1, 2)
+    coordinates = F.affine_grid(_identity()[None], list(grey.shape), align_corners=False).view(-1, 2)
     down, across = torch.gradient(reference[0, 0], spacing=(2 / height, 2 / width))
     terms = F.pad(coordinates, (0, 1), value=1.0)
     jacobian = torch.cat([across.reshape(-1, 1) * terms, down.reshape(-1, 1) * terms], 1)
@@ -238,3 +246,8 @@ def _align(reference: Tensor, grey: Tensor) -> Tensor:
         differences = _differences(reference, grey, refined)
         refined = refined + reweighted_fit(jacobian, differences, differences.abs()).view(2, 3)
     return _better(reference, grey, shifted, refined)
+
+
+def _identity() -> Tensor:
+    """Return the alignment (2, 3) that leaves a frame where it is."""
+    return torch.eye(2, 3, dtype=torch.float32, device="cpu")

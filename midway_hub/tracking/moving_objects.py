@@ -130,7 +130,7 @@ class Appearance:
         features = F.normalize(F.normalize(layers - layers.mean((2, 3), keepdim=True), dim=1).flatten(0, 1), dim=0)
 
         size = (TARGET_CELLS * features.shape[1], TARGET_CELLS * features.shape[2])
-        classes = torch.ones(1, *size)
+        classes = torch.ones(1, *size, dtype=torch.float32, device="cpu")
         if net.has_segmentation_head:
             classes = resized(net.segment(frame).logits, size)[0].softmax(0).cpu()
         colours = resized(pixels.float().cpu(), (2 * size[0], 2 * size[1]))
@@ -153,7 +153,9 @@ class MovingObjectModel:
         # Ridge regression from the features of a patch to the saliency inside it
         features = torch.cat([frame.features.flatten(1) for frame in frames], dim=1)
         targets = F.pixel_unshuffle(saliency, TARGET_CELLS).permute(0, 2, 3, 1).flatten(0, 2)
-        gram = features @ features.T + RIDGE * len(targets) * torch.eye(len(features))
+        gram = features @ features.T + RIDGE * len(targets) * torch.eye(
+            len(features), dtype=torch.float32, device="cpu"
+        )
         feature_weights = torch.linalg.solve(gram, features @ targets)
 
         # The classes have sharper outlines than patches, but do not tell a moving car from a parked one.

@@ -87,7 +87,7 @@ class MovingSection:
     def _by_subtraction(self) -> Iterator[Tensor] | None:
         """Return the masks of the distinct frames; None if they miss what the flow shows."""
         if len(self.distinct) == 1:
-            return iter([torch.zeros(1, 1, 1, 1)])
+            return iter([torch.zeros(1, 1, 1, 1, dtype=torch.float32, device="cpu")])
         background = Background.fit(self._frames)
         if background is None:
             return None
@@ -116,7 +116,7 @@ class MovingSection:
         for positions in np.array_split(self.distinct, math.ceil(len(self.distinct) / MODEL_FRAMES)):
             cues = self._cues_of(positions.tolist(), FITTED_FRAMES)
             if not any(each.saliency.any() for each in cues.values()):
-                yield from [torch.zeros(1, 1, 1, 1)] * len(positions)
+                yield from [torch.zeros(1, 1, 1, 1, dtype=torch.float32, device="cpu")] * len(positions)
                 continue
             yield from self._by_keyframes(positions.tolist(), *self._fit(cues))
 

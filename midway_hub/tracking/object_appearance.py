@@ -91,7 +91,7 @@ class Sample:
         shares = F.avg_pool2d(mask, CELLS)
         nearness = F.max_pool2d(shares, 3, stride=1, padding=1)
         background = (1 - mask) * (F.interpolate(nearness, view.size, mode="bilinear") + FAR_WEIGHT)
-        kept = torch.arange(len(targets))
+        kept = torch.arange(len(targets), device="cpu")
         if unknown is not None:
             background = background * (1 - unknown)
             kept = kept[((F.avg_pool2d(unknown, CELLS) < 0.5) | (shares > 0)).flatten()]
@@ -104,15 +104,22 @@ class Sample:
             kept = kept[priority[kept].topk(SAMPLE_PATCHES).indices]
 
         histograms = [view.colour_bins.bincount(weights.flatten(), COLOUR_BINS**3) for weights in (mask, background)]
-        ridge = torch.full((len(kept),), PROMPT_RIDGE if is_prompt else TRACKED_RIDGE)
+        ridge = torch.full(
+            (len(kept),), PROMPT_RIDGE if is_prompt else TRACKED_RIDGE, dtype=torch.float32, device="cpu"
+        )
         return cls(view.features[kept], targets[kept], ridge, torch.stack(histograms))
 
     @classmethod
     def of_background(cls, features: Tensor) -> Self:
         """Label some patches (N, blocks, D) as background."""
         features = features[:: 1 + len(features) // LOOK_ALIKE_PATCHES].clone()
-        targets = torch.zeros(len(features), TARGET_CELLS**2)
-        return cls(features, targets, torch.full((len(features),), TRACKED_RIDGE), torch.zeros(2, COLOUR_BINS**3))
+        targets = torch.zeros(len(features), TARGET_CELLS**2, dtype=torch.float32, device="cpu")
+        return cls(
+            features,
+            targets,
+            torch.full((len(features),), TRACKED_RIDGE, dtype=torch.float32, device="cpu"),
+            torch.zeros(2, COLOUR_BINS**3, dtype=torch.float32, device="cpu"),
+        )
 
 
 @dataclass(frozen=True)

@@ -186,12 +186,14 @@ class PromptSegmenter:
         inputs = {}
         if prompt.box is not None:
             corners = prompt.box.reshape(2, 2).clip(0, limits) * SAM_SIDE / limits
-            inputs["input_boxes"] = torch.tensor(corners.ravel()).float()
+            inputs["input_boxes"] = torch.tensor(corners.ravel(), device="cpu").float()
         clicks = {label: each for label, each in ((1, prompt.points), (0, prompt.exclude)) if each is not None}
         labels = [label for label, points in clicks.items() for _ in points]
         if clicks:
-            inputs["input_points"] = torch.tensor(np.concatenate([*clicks.values()]) * SAM_SIDE / limits).float()
-            inputs["input_labels"] = torch.tensor(labels)
+            inputs["input_points"] = torch.tensor(
+                np.concatenate([*clicks.values()]) * SAM_SIDE / limits, device="cpu"
+            ).float()
+            inputs["input_labels"] = torch.tensor(labels, device="cpu")
 
         # One click is ambiguous, so take the best of several masks
         output = load_sam(self._device, self._offline)(

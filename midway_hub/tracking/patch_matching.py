@@ -76,7 +76,7 @@ def patches(frame: Tensor, positions: Tensor, radius: int, warp: Tensor | None =
     """Cut patches (P, C, n, n), n = 2 * radius + 1, out of a frame, whose border is repeated."""
     count, side = len(positions), 2 * radius + 1
     if warp is None:
-        warp = torch.eye(2, device=frame.device).expand(count, 2, 2)
+        warp = torch.eye(2, device=frame.device, dtype=torch.float32).expand(count, 2, 2)
     affine = torch.cat([positions[..., None] + 0.5, warp], 2)
     affine *= frame.new_tensor([[2 / frame.shape[-1]], [2 / frame.shape[-2]]])
     affine[..., 0] -= 1
@@ -168,7 +168,7 @@ def align(frame: Tensor, template: Tensor, positions: Tensor, warp: Tensor) -> M
     products = (basis[:, :, None] * basis[:, None]).flatten(1)
     prior = frame.new_tensor([POSITION_PRIOR, WARP_PRIOR, WARP_PRIOR] * 2)
     window = _window(RADIUS, frame.device).weights
-    identity = torch.eye(2, device=frame.device)
+    identity = torch.eye(2, device=frame.device, dtype=torch.float32)
 
     moved, warped = positions, warp
     total = frame.new_zeros(len(positions), 6)
@@ -224,7 +224,7 @@ class _Window:
 
 @cache
 def _window(radius: int, device: torch.device) -> _Window:
-    span = torch.arange(-radius, radius + 1, dtype=torch.float32)
+    span = torch.arange(-radius, radius + 1, dtype=torch.float32, device="cpu")
     y, x = torch.cartesian_prod(span, span).T
     weights = ((x * x + y * y) / (-2 * (WINDOW_WIDTH * radius) ** 2)).softmax(0)
     halves = torch.stack([x <= radius, x <= 1, x >= -1, y <= 1, y >= -1], 1) * weights[:, None]

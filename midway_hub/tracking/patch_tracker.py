@@ -59,12 +59,14 @@ class PatchPlaces:
         """Convert patch coordinates (P, 2) to pixels, float32, clamped to the frame."""
         height, width = self.size
         points = (places + 0.5) / self._patches_per_pixel() - 0.5
-        return points.clamp_min(0).minimum(torch.tensor([width - 1, height - 1])).float().numpy()
+        return points.clamp_min(0).minimum(torch.tensor([width - 1, height - 1], device="cpu")).float().numpy()
 
     def within(self, places: Tensor) -> Tensor:
         """Clamp patch coordinates (P, 2) to the grid."""
         height, width = self.grid
-        return places.clamp_min(-0.5).minimum(torch.tensor([width - 0.5, height - 0.5], dtype=places.dtype))
+        return places.clamp_min(-0.5).minimum(
+            torch.tensor([width - 0.5, height - 0.5], dtype=places.dtype, device="cpu")
+        )
 
     def tokens(self, places: Tensor) -> Tensor:
         """Return the row-major indices (P,) int64 of the patches that contain patch coordinates (P, 2)."""
@@ -79,7 +81,7 @@ class PatchPlaces:
 
     def boxes(self, tokens: Sequence[int]) -> list[tuple[float, float, float, float]]:
         """Return left, top, right and bottom of patches in pixels of the video."""
-        centres = self.centres(torch.tensor(tokens))
+        centres = self.centres(torch.tensor(tokens, device="cpu"))
         top_left, bottom_right = (self.to_points(centres + offset).tolist() for offset in (-0.5, 0.5))
         return [(left, top, right, bottom) for (left, top), (right, bottom) in zip(top_left, bottom_right, strict=True)]
 
@@ -87,7 +89,10 @@ class PatchPlaces:
         """Return the number of patches per pixel of the video, along x and y."""
         height, width = self.placement.source
         resized_height, resized_width = self.placement.resized
-        return torch.tensor([resized_width / width, resized_height / height], dtype=torch.float64) / self.patch_size
+        return (
+            torch.tensor([resized_width / width, resized_height / height], dtype=torch.float64, device="cpu")
+            / self.patch_size
+        )
 
 
 # Matching patches
@@ -172,7 +177,7 @@ def _parabola_peak(scores: Tensor, patches: Tensor, grid: tuple[int, int]) -> tu
     inside = []
     for coordinate, length, step in ((patches % width, width, 1), (patches // width, height, width)):  # x, then y
         has_both = (coordinate > 0) & (coordinate < length - 1)
-        neighbours = patches[:, None] + step * torch.tensor([-1, 0, 1])
+        neighbours = patches[:, None] + step * torch.tensor([-1, 0, 1], device="cpu")
         before, centre, after = scores.gather(1, neighbours.where(has_both[:, None], 0)).unbind(1)
         curvature = 2 * centre - before - after
         peaks.append(torch.where(curvature > 0, (after - before) / (2 * curvature), 0).clamp(-0.5, 0.5))
@@ -230,18 +235,20 @@ class Tracker:
         self.positions = places.of_points(points)  # (P, 2) in patch coordinates
         self.number = 0  # index of the current frame
         self.previous = first
-        self.confidence = torch.ones(len(points))
-        self.lost = torch.zeros(len(points), dtype=torch.bool)
-        self.last_seen = torch.zeros(len(points), dtype=torch.long)  # last frame in which each point was visible
+        self.confidence = torch.ones(len(points), dtype=torch.float32, device="cpu")
+        self.lost = torch.zeros(len(points), dtype=torch.bool, device="cpu")
+        self.last_seen = torch.zeros(
+            len(points), dtype=torch.long, device="cpu"
+        )  # last frame in which each point was visible
         self.last_seen_features: dict[int, Tensor] = {}  # by frame number, for the lost points
 
     def join(self, points: np.ndarray) -> None:
         """Append points (P, 2), in pixels of the current frame."""
         count = len(points)
         self.positions = torch.cat([self.positions, self.places.of_points(points)])
-        self.confidence = torch.cat([self.confidence, torch.ones(count)])
-        self.lost = torch.cat([self.lost, torch.zeros(count, dtype=torch.bool)])
-        self.last_seen = torch.cat([self.last_seen, torch.full((count,), self.number)])
+        self.confidence = torch.cat([self.confidence, torch.ones(count, dtype=torch.float32, device="cpu")])
+        self.lost = torch.cat([self.lost, torch.zeros(count, dtype=torch.bool, device="cpu")])
+        self.last_seen = torch.cat([self.last_seen, torch.full((count,), self.number, device="cpu")])
 
     def keep(self, kept: Tensor) -> None:
         """Keep only the points where the mask `kept` (P,) is True."""

@@ -72,7 +72,7 @@ class Points:
             adrift=frame.new_zeros(count, dtype=torch.bool),
             confidence=frame.new_ones(count),
             templates=patches(frame, positions, RADIUS + 1)[:, None].repeat(1, 3, 1, 1, 1),
-            warp=torch.eye(2, device=frame.device).repeat(count, 1, 1),
+            warp=torch.eye(2, device=frame.device, dtype=torch.float32).repeat(count, 1, 1),
             descriptor=descriptor,
             memory=frame.new_zeros(count, memory_dim),
         )
@@ -138,7 +138,9 @@ def propose(points: Points, motion: FrameMotion, features: FeatureMap) -> Candid
     if points.lost.any():
         template = query[points.lost]
         guess = search(frame, crop(template, RADIUS - 1), features.best_match(points.descriptor[points.lost]))
-        match = align(frame, template, guess, torch.eye(2, device=frame.device).repeat(len(guess), 1, 1))
+        match = align(
+            frame, template, guess, torch.eye(2, device=frame.device, dtype=torch.float32).repeat(len(guess), 1, 1)
+        )
         anywhere[points.lost], anywhere_warp[points.lost] = match.positions, match.warp
     located = features.locate(points.descriptor, start) if features.is_pretrained else start
 
@@ -213,7 +215,7 @@ def _point_cues(
         _length(around).amax(1),
         divergence.mean(1).asinh(),
         divergence.amin(1).asinh(),
-        (points.warp - torch.eye(2, device=covered.device)).flatten(1).norm(dim=1),
+        (points.warp - torch.eye(2, device=covered.device, dtype=torch.float32)).flatten(1).norm(dim=1),
         features.peaks(points.descriptor) if features.is_pretrained else 0 * followed[:, 0],
     ]
     energies = gradient_energies(points.templates[:, [QUERY, LATEST]].flatten(0, 1)).view(len(points), 4)

@@ -85,7 +85,7 @@ class FeatureMap:
         wanted = (
             (self._distances(positions, self._centres(1)).square() / (-2 * PEAK_WIDTH**2)).clamp_min(MIN_LOGIT).exp()
         )
-        gram = cells @ cells.T + RIDGE * torch.eye(len(cells), device=cells.device)
+        gram = cells @ cells.T + RIDGE * torch.eye(len(cells), device=cells.device, dtype=torch.float32)
         filters = wanted @ torch.linalg.inv(gram) @ cells
         return filters / (filters * self.at(positions)).sum(1, keepdim=True).clamp_min(1e-3)
 

@@ -147,7 +147,7 @@ class BasePointTracker:
             ValueError: There is no such point.
         """
         if id in self._tracked:
-            self._backend.keep(torch.tensor(self._tracked) != id)
+            self._backend.keep(torch.tensor(self._tracked, device="cpu") != id)
             self._tracked.remove(id)
         elif self._pending.pop(id, None) is None:
             raise ValueError(f"there is no point {id!r}; the ids are {shown(self.ids)}")

@@ -25,7 +25,7 @@ def as_image(pixels: Pixels) -> Tensor:
 def resize_image(image: Tensor, size: tuple[int, int]) -> Tensor:
     """Return an image (C, H, W), uint8 or in [0, 1], as (1, C, *size) float32 in [0, 1]."""
     resized = F.interpolate(image[None], size, mode="bilinear", antialias=True).contiguous()
-    return resized / 255 if resized.dtype == torch.uint8 else resized
+    return resized.float() / 255 if resized.dtype == torch.uint8 else resized
 
 
 def box_of(mask: np.ndarray) -> np.ndarray | None:
@@ -114,8 +114,10 @@ class Region:
 
     def resampled(self, window: Window, size: tuple[int, int]) -> Tensor:
         """Return the maps (1, C, *size) over another window."""
-        rows = window.top + (torch.arange(size[0]) + 0.5) * window.size[0] / size[0]
-        columns = window.left + (torch.arange(size[1]) + 0.5) * window.size[1] / size[1]
+        rows = window.top + (torch.arange(size[0], dtype=torch.float32, device="cpu") + 0.5) * window.size[0] / size[0]
+        columns = (
+            window.left + (torch.arange(size[1], dtype=torch.float32, device="cpu") + 0.5) * window.size[1] / size[1]
+        )
         y = 2 * (rows - self.window.top) / self.window.size[0] - 1
         x = 2 * (columns - self.window.left) / self.window.size[1] - 1
         grid = torch.stack(torch.meshgrid(x, y, indexing="xy"), -1)[None]

@@ -110,6 +110,29 @@ def test_class_maps_and_protocol_options_select_label_propagation():
 
     assert not uses_protocol(LABELS[0])
     assert uses_protocol(LABELS[0], keyframes=1)
+    assert uses_protocol(LABELS[0], features="teacher")
+    assert uses_protocol(LABELS[0], layer=-1)
     assert uses_protocol(LABELS[0] > 0)
     assert uses_protocol(LABELS[0] + 1)
     assert uses_protocol(np.indices((96, 160))[1] // 16)
+
+
+def test_named_protocol_keeps_stored_ids(tmp_path):
+    indexed = Image.fromarray(LABELS[0])
+    indexed.putpalette([128, 128, 128, 0, 0, 0, 255, 0, 0])  # object 1 is black
+    indexed.save(tmp_path / "mask.png")
+    large = np.uint8([0, 1, 80])[LABELS[0]]
+    large[:12, -12:] = 255
+    cells = np.pad(np.arange(1, 65, dtype=np.uint8).reshape(8, 8).repeat(3, 0).repeat(3, 1), 20)
+
+    cases = [([tmp_path / "mask.png"], LABELS[0]), (indexed, LABELS[0]), (large, large), (cells, cells)]
+    for mask, expected in [*cases, (np.uint8(255) * (LABELS[0] == 1), LABELS[0] == 1)]:
+        (prompt,) = PropagateOptions(mask, protocol="dino").all_prompts
+        np.testing.assert_array_equal(prompt.mask.labels, expected)
+
+
+def test_skipped_id_has_an_empty_mask():
+    result = mh.propagate(DISCS[:2], np.uint8([0, 1, 3])[LABELS[0]], protocol="dino", size=32, **QUICK)
+    assert [result.mask(each).any() for each in (1, 2, "object 2", 3)] == [True, False, False, True]
+    with pytest.raises(ValueError, match="4"):
+        result.mask(4)

@@ -128,6 +128,12 @@ def test_embeddings_keep_origins(net, video):
         assert [origin.frame for origin in embeddings[index].origins] == frames
 
 
+@pytest.mark.parametrize("dumps", [pickle.dumps, pickle._dumps], ids=["C", "Python, as in joblib"])
+def test_class_of_embeddings_pickles(net, dumps):
+    kind = type(mh.embed(FRAMES[:2], model=net, size=32))
+    assert pickle.loads(dumps(kind)) is kind
+
+
 def test_embeddings_become_tensors(net):
     embeddings = mh.embed(FRAMES[:2], model=net, size=32)
     assert torch.equal(torch.utils.data.default_convert(embeddings), torch.utils.data.default_collate([*embeddings]))

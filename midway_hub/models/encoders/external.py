@@ -90,7 +90,7 @@ class ExternalEncoder(nn.Module):
     @torch.no_grad()
     def _width(self, config: FrozenEncoderConfig) -> int:
         """Try it on a frame of 2×3 patches."""
-        frame = torch.zeros(1, 3, 2 * self.patch_size, 3 * self.patch_size)
+        frame = torch.zeros(1, 3, 2 * self.patch_size, 3 * self.patch_size, dtype=torch.float32)
         try:
             return self.tokens(frame, (0, self.depth - 1))[-1].shape[-1]
         except (RuntimeError, ValueError, AssertionError, TypeError, IndexError) as error:

@@ -79,7 +79,7 @@ def load_external(
 
     # Libraries do not compare downloads with their checksums, and fail on damaged ones in many ways, or not at all.
     try:
-        with cache_alone(alone):
+        with cache_alone(alone), torch.device("cpu"):
             found = load(config, access)
     finally:
         if repository is not None:
@@ -166,7 +166,7 @@ def load_timm(name: str, *, pretrained: bool = True, cache_dir: str | Path | Non
 
 def _of_timm(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> ExternalEncoder:
     with _plainly(config, access):
-        module: Any = load_timm(config.name, pretrained=config.trained, cache_dir=access["cache_dir"])
+        module: Any = load_timm(config.name, pretrained=config.trained, cache_dir=access["cache_dir"]).float()
     size = getattr(getattr(module, "patch_embed", None), "patch_size", None)
     has_patches = isinstance(size, tuple) and len(size) == 2 and size[0] == size[1]
     if not isinstance(getattr(module, "blocks", None), nn.ModuleList | nn.Sequential) or not has_patches:

@@ -31,6 +31,11 @@ def recorded(modules: Mapping[int, nn.Module]) -> Iterator[dict[int, Tensor]]:
         _thread.recording = outer
 
 
+def is_recording_hook(hook: object) -> bool:
+    """Return whether a forward hook is that of `make_recordable`, rather than a user's."""
+    return hook is _record
+
+
 def _record(module: nn.Module, inputs: Any, output: Any) -> None:
     modules, outputs = getattr(_thread, "recording", None) or ({}, {})
     for key, wanted in modules.items():

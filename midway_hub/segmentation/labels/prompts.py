@@ -4,6 +4,7 @@ import json
 import logging
 import os
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -13,8 +14,8 @@ from PIL import Image
 from torch import Tensor
 
 from midway_hub.media.files import refuse_irregular
-from midway_hub.media.labels import LossyFormatError
-from midway_hub.media.picture_files import opened_picture
+from midway_hub.media.labels import LossyFormatError, object_numbers, read_label_map
+from midway_hub.media.picture_files import opened_picture, upright
 from midway_hub.models.heads import IGNORE
 from midway_hub.segmentation.labels import labelme
 from midway_hub.segmentation.labels.class_files import Colour, is_background, is_class
@@ -107,6 +108,34 @@ def read_objects(mask: Any, *, binary: bool = False) -> ObjectMask:
     else:
         logger.info("Reading %s as %s.", name, objects.description)
     return replace(objects, source=name)
+
+
+def read_stored_ids(mask: Any) -> ObjectMask | None:
+    """Read one 8-bit label map as benchmarks do: its values are the ids, whatever they look like, and 255 is ignored.
+
+    Returns:
+        None for any other mask, such as one in colours or in black and white. `read_objects` reads or refuses these.
+    """
+    if isinstance(mask, list | tuple) and len(mask) == 1:
+        (mask,) = mask
+    name = os.fspath(mask) if isinstance(mask, str | os.PathLike) else ObjectMask.source
+    try:
+        if isinstance(mask, str | os.PathLike):
+            values = read_label_map(Path(mask).expanduser())
+        else:
+            values = _channels_last(upright(mask, name) if isinstance(mask, Image.Image) else mask, name)
+        if values.ndim != 2 or not np.isin(values, np.arange(IGNORE + 1)).all():
+            return None
+        labels = values.astype(np.uint8)
+        object_numbers(labels, name)
+    except (OSError, TypeError, ValueError):
+        return None
+
+    # The usual reading also has the palette's colours
+    with suppress(ValueError):
+        if np.array_equal((objects := _read(mask, name, binary=False)).labels, labels):
+            return replace(objects, source=name)
+    return ObjectMask(labels, "object ids", source=name)
 
 
 def foreground_mask(mask: Any) -> np.ndarray:
