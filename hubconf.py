@@ -27,13 +27,13 @@ def _entry(name, summary, checkpoint=None):
     """Make the entry of a registered checkpoint."""
 
     def entry(pretrained=True, **kwargs):
-        from midway_hub import MidwayConfig, MidwayNetwork
-        from midway_hub.registry import RegisteredName, get_entry, head_configs
+        from midway_hub import MidwayNetwork
+        from midway_hub.models.untrained import untrained_network
+        from midway_hub.registry import RegisteredName, get_entry
 
         if pretrained:
             return MidwayNetwork.from_pretrained(RegisteredName(checkpoint or name), **kwargs)
-        registered = get_entry(checkpoint or name)
-        return MidwayNetwork(MidwayConfig(**{**registered.architecture, **head_configs(registered), **kwargs}))
+        return untrained_network(get_entry(checkpoint or name), kwargs)
 
     entry.__name__ = entry.__qualname__ = name
     entry.__doc__ = _DOC.format(name=name, summary=summary)

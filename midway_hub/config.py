@@ -48,6 +48,13 @@ RULES: dict[str, Rule] = {
     "num_registers": between(0, 1024),
     "projection_dim": ("a positive integer, or None", lambda value: value is None or WIDTH[1](value)),
     "position_dim": between(0, 1024),
+    "encoder_image_size": ("a positive integer, or None", lambda value: value is None or WIDTH[1](value)),
+    "encoder_mlp_ratio": (
+        f"from 1 to {LARGEST_RATIO}, or None",
+        lambda value: value is None or (is_number(value) and 1 <= value <= LARGEST_RATIO),
+    ),
+    "encoder_source": ("an encoder's name, or None", lambda value: isinstance(value, str | None)),
+    "position_resizing": one_of("dino", "bicubic", "antialiased"),
     "positions": one_of("learned", "rope"),
     "predictor": one_of("attention", *WARP_PREDICTORS),
     "target_network": one_of(*TARGET_NETWORKS),
@@ -82,6 +89,11 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         num_heads: Number of attention heads in each encoder block.
         positions: `"learned"` position embeddings, or `"rope"` for rotary embeddings (CroCo v2), which need no
             interpolation at other frame sizes.
+        position_resizing: How the encoder's learned positions are resized: `"dino"`, as in the authors' code;
+            `"bicubic"`, as in transformers; or `"antialiased"`, as in timm.
+        encoder_image_size: `image_size` of the encoder, if it differs from that of the dynamics.
+        encoder_mlp_ratio: `mlp_ratio` of the encoder, likewise.
+        encoder_source: The published encoder that the built-in one was initialised from, which model cards credit.
         num_registers: Number of register tokens (T-CoRe, after Darcet et al. 2024). They are not included in the
             returned features.
         layer_scale: Initial value of LayerScale in the encoder blocks; None disables it.
@@ -97,7 +109,7 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         midway_depth: Number of self-attention blocks in each level's midway path.
         midway_heads: Number of attention heads in each midway block.
         backward_heads: Number of attention heads in each backward layer.
-        predictor: `"attention"`, the paper's dynamics; `"warp"`, warping dynamics for a frozen encoder; or
+        predictor: `"attention"`, the paper's dynamics; `"warp"`, warping dynamics for a pretrained encoder; or
             `"subpatch_warp"`, which also resolves steps smaller than a patch.
         predictor_depth: Number of self-attention blocks in each level's forward predictor; all but the first are gated.
         predictor_heads: Number of attention heads in each predictor block.
@@ -107,11 +119,11 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
             independently, from the initial motion tokens and both frames' tokens of the last encoder block. (This is
             our reading of the paper's Table 3, row 9.)
         gating: Whether gating units scale the residuals of the forward predictor (paper Table 3).
-        projection_dim: For narrow dynamics on an external encoder: the number C of channels that its features are
+        projection_dim: For narrow dynamics on a pretrained encoder: the number C of channels that its features are
             projected to, and that are predicted. None: the dynamics have the encoder's width, as in the paper.
         position_dim: With `projection_dim`: width of the position embedding that is appended to these channels.
         encoder: An external encoder that replaces the built-in one for both frames, as a name or as
-            `FrozenEncoderConfig` arguments. It is frozen, and its weights are not saved with the network. `embed_dim`,
+            `FrozenEncoderConfig` arguments. It is frozen, and its weights are saved only if they change. `embed_dim`,
             `depth` and `patch_size` must match it.
         target_network: `"ema"` keeps two encoders (student for source frames, teacher for target frames and plain
             features); `"shared"` keeps one, as finetuned checkpoints do.
@@ -145,6 +157,10 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         depth: int = 12,
         num_heads: int = 6,
         positions: str = "learned",
+        position_resizing: str = "dino",
+        encoder_image_size: int | None = None,
+        encoder_mlp_ratio: float | None = None,
+        encoder_source: str | None = None,
         num_registers: int = 0,
         layer_scale: float | None = None,
         mlp_ratio: float = 4.0,
@@ -200,7 +216,7 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         super().__init__(**kwargs)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update({**_DEFAULTS, **state})  # a pickle of an earlier release lacks the newer fields
+        self.__dict__.update({**_DEFAULTS, **state})  # a pickle of an earlier release lacks the newer fields
 
     @classmethod
     def get_config_dict(
@@ -232,6 +248,11 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
     def grid_size(self) -> int:
         """Number of patches along one side of the position embedding grid."""
         return self.image_size // self.patch_size
+
+    @property
+    def encoder_grid_size(self) -> int:
+        """Number of patches along one side of the encoder's position embedding grid."""
+        return (self.encoder_image_size or self.image_size) // self.patch_size
 
     @property
     def dynamics_dim(self) -> int:
@@ -298,8 +319,9 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
             ValueError: A value is out of range, or the components are incompatible.
         """
         check(self, RULES)
-        if self.image_size % self.patch_size:
-            raise ValueError(f"image_size {self.image_size} is not a multiple of patch_size {self.patch_size}")
+        for name in ("image_size", "encoder_image_size"):
+            if (getattr(self, name) or 0) % self.patch_size:
+                raise ValueError(f"{name} {getattr(self, name)} is not a multiple of patch_size {self.patch_size}")
         if self.projection_dim is not None or self.position_dim:
             self._check_projection()
         dynamics_width = "embed_dim" if self.projection_dim is None else "dynamics_dim"
@@ -340,8 +362,8 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
                 f"set both projection_dim (at most {self.embed_dim}) and position_dim, or neither; got "
                 f"{self.projection_dim} and {self.position_dim}"
             )
-        if not self.encoder or self.predictor != "attention":
-            raise ValueError(f"projection_dim {self.projection_dim} needs a frozen encoder and predictor 'attention'")
+        if self.predictor != "attention":
+            raise ValueError(f"projection_dim {self.projection_dim} needs predictor 'attention'")
         for task, head in self.head_configs.items():
             if "dynamics" in head.requires:
                 raise ValueError(
@@ -351,10 +373,9 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
 
     def _check_warp(self) -> None:
         is_lattice = (self.num_motion_tokens**0.5).is_integer()
-        if not self.encoder or self.motion_dim != 4 or not is_lattice or self.gating:
+        if self.motion_dim != 4 or not is_lattice or self.gating:
             raise ValueError(
-                f"predictor {self.predictor!r} needs a frozen encoder, motion_dim 4, a square num_motion_tokens and "
-                "gating false"
+                f"predictor {self.predictor!r} needs motion_dim 4, a square num_motion_tokens and gating false"
             )
 
     def _set_by_alias(self, alias: str, value: Any) -> None:

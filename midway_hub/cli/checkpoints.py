@@ -136,13 +136,14 @@ def _encoder(config: MidwayConfig) -> str:
 
     patches = f"patches of {config.patch_size}×{config.patch_size} pixels"
     if config.encoder is None:
+        side = config.encoder_grid_size * config.patch_size
         return (
             f"width {config.embed_dim}, {config.depth} blocks of {config.num_heads} heads, {patches}, "
-            f"position embeddings for {config.image_size}×{config.image_size} pixels"
+            f"position embeddings for {side}×{side} pixels"
         )
     frozen = FrozenEncoderConfig.of(config.encoder)
     sizes = f"width {config.embed_dim}, {config.depth} blocks, {patches}"
-    return f"{frozen}, frozen, not in this folder: {sizes}, sha256 {frozen.sha256}"
+    return f"{frozen}, frozen, stored only if it was finetuned: {sizes}, sha256 {frozen.sha256}"
 
 
 def _heads(config: MidwayConfig) -> dict[str, str]:

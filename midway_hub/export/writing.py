@@ -16,7 +16,6 @@ from torch.export import Dim, ExportedProgram
 from midway_hub._progress import Progress, no_progress
 from midway_hub.export.runtime import KEY, About, format_of, load
 from midway_hub.media.files import publish, whole_file
-from midway_hub.models.encoders.frozen import FrozenEncoder
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.windows import pad_to, round_up
 
@@ -56,8 +55,6 @@ class PartOfNetwork(nn.Module):
         if part == "motion" and not net.config.dynamics:
             raise ValueError("this checkpoint is an encoder without dynamics, so the motion part cannot be exported")
         self.net = net
-        if isinstance(net.student, FrozenEncoder):  # the weights of an unregistered module are stored once per use
-            self.encoder = net.student.loaded()
         self.part = part
         self.frames = 2 if part in ("motion", "flow") else 1
         latents = tuple(f"{what}_{level}" for what in ("latents", "predicted") for level in net.config.levels)

@@ -15,7 +15,7 @@ import huggingface_hub
 
 from midway_hub._moved import moved_names
 from midway_hub.hub.connection import WeightsNotFoundError
-from midway_hub.hub.credits import Origin, licence_of, merged, read_credits, registered_origin
+from midway_hub.hub.credits import Origin, encoder_origin, licence_of, merged, read_credits, registered_origin
 from midway_hub.hub.markdown import markdown_block, markdown_code, markdown_table, markdown_text
 from midway_hub.hub.repository import Repository, commit_of
 from midway_hub.hub.resolution import open_local
@@ -99,7 +99,7 @@ def generated_card(directory: Path, *, base: str | None = None) -> str:
         lines.append(f"Converted from {file} (sha256 {sha256}); `{CONVERSION}` lists the key mapping.")
     sections = [
         card_header(license=licence_of(origins), tags=_TAGS),
-        *(_head_sections(config) if config.get("model_type") == HEAD_TYPE else _network_sections(config)),
+        *(_head_sections(config) if config.get("model_type") == HEAD_TYPE else _network_sections(config, directory)),
         "\n\n".join(["## Origin", *lines]) if lines else "",
     ]
     return _join_sections(sections)
@@ -110,7 +110,7 @@ def credit_lines(origins: Iterable[Origin]) -> list[str]:
     return [made_from(origin.name, origin.licence, origin.citation) for origin in origins if origin.licence]
 
 
-def _network_sections(config: dict[str, Any]) -> list[str]:
+def _network_sections(config: dict[str, Any], directory: Path) -> list[str]:
     keys = [key for key in _ARCHITECTURE if key in config and not (config.get("encoder") and key in _OWN_ENCODER_ONLY)]
     architecture = [(markdown_code(key), markdown_code(config[key])) for key in keys]
     return [
@@ -120,7 +120,7 @@ def _network_sections(config: dict[str, Any]) -> list[str]:
         markdown_block(_LOAD_NETWORK, "python"),
         "## Architecture",
         markdown_table(("setting", "value"), [*architecture, *_describe_heads(config).items()]),
-        encoder_note(config),
+        encoder_note(config, directory),
     ]
 
 
@@ -157,11 +157,16 @@ def is_handwritten(card: Path) -> bool:
     return card.is_file() and MARKER not in card.read_text(encoding="utf-8", errors="replace")
 
 
-def encoder_note(config: dict[str, Any]) -> str:
+def encoder_note(config: dict[str, Any], directory: Path | None = None) -> str:
     """Return the card's section about the external encoder in a `config.json`; empty if there is none."""
     if not config.get("encoder"):
         return ""
     encoder = FrozenEncoderConfig.of(config["encoder"])
+    if directory is not None and encoder_origin(encoder.source) in read_credits(directory):
+        return (
+            f"## Encoder\n\nThe encoder was finetuned from {markdown_code(encoder)}. Its weights are included, and "
+            "remain subject to its publisher's licence."
+        )
     text = (
         "## Encoder\n\n"
         f"This network uses the frozen encoder {markdown_code(encoder)}. Its weights (sha256 `{encoder.sha256}`) are "

@@ -109,6 +109,7 @@ def resolve_part(
     resolved = Resolved(
         directory=folder,
         source=f"Hub repo {location.repo_id}",
+        kind="Hub repo",
         name=location.repo_id,
         commit=commit_of(folder),
         sha256={},

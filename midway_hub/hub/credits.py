@@ -20,7 +20,7 @@ from midway_hub.hub.repository import Repository
 from midway_hub.hub.resolution import Registered, Resolved, locate
 from midway_hub.hub.weight_files import CARD, CONVERSION, CREDITS, read_note
 from midway_hub.media.files import write_json
-from midway_hub.registry import get_entry, of_file, of_repository
+from midway_hub.registry import ENCODERS, get_entry, is_encoder, of_file, of_repository
 
 OUR_LICENCE = "apache-2.0"
 
@@ -35,6 +35,27 @@ class Origin:
     citation: str | None = None  # whom to credit, if known
 
 
+ENCODER_ORIGINS = {
+    "timm:vit_small_patch16_224.dino": Origin(
+        name="DINO ViT-S/16",
+        repo_id="timm/vit_small_patch16_224.dino",
+        licence="Apache-2.0",
+        citation="Caron et al., Emerging Properties in Self-Supervised Vision Transformers, ICCV 2021.",
+    ),
+    "transformers:facebook/dinov2-small": Origin(
+        name="DINOv2-small",
+        repo_id="facebook/dinov2-small",
+        licence="Apache-2.0",
+        citation="Oquab et al., DINOv2: Learning Robust Visual Features without Supervision, 2023.",
+    ),
+}
+
+
+def encoder_origin(source: str) -> Origin:
+    """Return the origin of an external encoder such as `timm:NAME`; of most, only the name is known."""
+    return ENCODER_ORIGINS.get(ENCODERS.get(source, source), Origin(source))
+
+
 def origin_of(
     name_or_path: str | os.PathLike[str],
     *,
@@ -46,6 +67,8 @@ def origin_of(
 
     Arguments are those of `resolve`.
     """
+    if is_encoder(name_or_path):
+        return encoder_origin(str(name_or_path))
     location = locate(name_or_path, revision, cache_dir, token=token)
     if isinstance(location, Registered):
         return registered_origin(location.entry.name)
@@ -78,7 +101,7 @@ def origins_of(resolved: Resolved, name_or_path: str | os.PathLike[str]) -> tupl
         resolved: The checkpoint's files.
         name_or_path: What they were resolved from.
     """
-    if resolved.source.startswith("registry name"):
+    if resolved.kind == "registry name":
         entry = get_entry(resolved.name)
         own = registered_origin(entry.name)
         parts = [entry.base, *(str(head.name) for head in entry.heads)] if entry.base else []

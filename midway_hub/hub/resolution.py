@@ -97,6 +97,8 @@ class Resolved:
     shapes: dict[str, Shape] = field(default_factory=dict, repr=False)  # shape of every tensor by its name
     heads: dict[str, dict[str, Any]] = field(default_factory=dict)  # of a composition: as `LoadReport.heads`
     variant: str | None = None  # which of the folder's weights, such as `fp16` for `model.fp16.safetensors`
+    kind: str = ""  # as in `LoadReport`
+    location: str = ""  # what `from_pretrained` takes to load them, if that is not `name`
 
     def hashed(self, root: Path) -> Resolved:
         """Return a copy with `sha256` filled in; digests are cached in `root`, the result of `own_cache`."""
@@ -281,6 +283,8 @@ def open_local(path: Path, root: Path, variant: str | None = None) -> Resolved:
         return Resolved(
             directory=folder,
             source=f"{kind} {path}",
+            kind=kind,
+            location=str(path),
             name=path.name,
             commit=None,
             sha256={},
@@ -373,7 +377,13 @@ class Bundled:
             raise CorruptWeightsError(f"{error} {advice}") from error
 
         resolved = Resolved(
-            directory=directory, source=f"registry name {name}", name=name, commit=None, sha256={}, shapes=shapes
+            directory=directory,
+            source=f"registry name {name}",
+            kind="registry name",
+            name=name,
+            commit=None,
+            sha256={},
+            shapes=shapes,
         ).hashed(self.root)
         actual = resolved.sha256[WEIGHTS]
         if self.entry.sha256 not in (None, actual):
@@ -439,6 +449,7 @@ class Published:
         return Resolved(
             directory=folder,
             source=f"registry name {name}",
+            kind="registry name",
             name=name,
             commit=commit,
             sha256={},

@@ -100,9 +100,9 @@ def verify(name_or_path: str | Path, **kwargs: Any) -> list[Check]:
     net = MidwayNetwork.from_pretrained(name_or_path, **kwargs)
     report = net.load_report
     assert report is not None  # from_pretrained sets it
-    if report.source.startswith("Hub repo"):  # loading does not need the golden outputs
+    if report.kind == "Hub repo":  # loading does not need the golden outputs
         access = {name: kwargs[name] for name in ("cache_dir", "local_files_only", "token") if name in kwargs}
-        repository = Repository(report.source.removeprefix("Hub repo "), report.commit, **access)
+        repository = Repository(report.name, report.commit, **access)
         with suppress(WeightsNotFoundError):  # not published, or not cached while offline
             repository.fetch(Path(kwargs.get("subfolder") or "", GOLDEN).as_posix())
     with _without_tf32():

@@ -10,6 +10,8 @@ from transformers.backbone_utils import BackboneMixin
 from transformers.modeling_outputs import BackboneOutput
 
 from midway_hub.config import MidwayConfig
+from midway_hub.models.encoders.external import ExternalEncoder
+from midway_hub.models.encoders.importing import is_importable, with_builtin_encoder
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.pretrained import MidwayPreTrainedModel
 
@@ -24,7 +26,8 @@ class MidwayBackbone(BackboneMixin, MidwayPreTrainedModel):
         config: The architecture, with the blocks to return.
 
     Raises:
-        ValueError: The stem is among `out_features`, or the checkpoint uses an external encoder.
+        ValueError: The stem is among `out_features`, or the checkpoint uses an external encoder other than
+            DINO ViT-S/16 and DINOv2-small.
     """
 
     has_attentions = False
@@ -41,6 +44,8 @@ class MidwayBackbone(BackboneMixin, MidwayPreTrainedModel):
         return super()._from_config(config, **kwargs)
 
     def __init__(self, config: MidwayConfig) -> None:
+        if is_importable(config):
+            config = with_builtin_encoder(config)
         super().__init__(config)
         if "stem" in self.out_features:
             raise ValueError("the stem has no feature map; out_features start at 'stage1' and out_indices at 1")
@@ -53,6 +58,10 @@ class MidwayBackbone(BackboneMixin, MidwayPreTrainedModel):
         encoder = MidwayEncoder(config, drop_path_rate=config.drop_path_rate)
         setattr(self, "student" if config.target_network == "shared" else "teacher", encoder)
         self.post_init()
+
+    def _weights_loaded(self, encoder: ExternalEncoder | None) -> None:
+        if encoder is not None:
+            self.encoder.load_state_dict(encoder.module.state_dict())
 
     @property
     def encoder(self) -> MidwayEncoder:

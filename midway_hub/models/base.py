@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Self
 
@@ -12,13 +12,14 @@ from torch import nn
 
 from midway_hub import registry
 from midway_hub.config import MidwayConfig, PairDecoderConfig
+from midway_hub.models.cache import warn_caller
 from midway_hub.models.compilation import compile_blocks
 from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.models.dynamics.projected import ProjectedDynamics
 from midway_hub.models.dynamics.warp import WarpDynamics
-from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.external import ExternalEncoder
 from midway_hub.models.encoders.frozen import FrozenEncoder, config_for_encoder
+from midway_hub.models.encoders.importing import ImportedEncoder, imported, with_builtin_encoder
 from midway_hub.models.encoders.libraries import load_external
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.frames import EncodedFrame, Frames, Network
@@ -157,27 +158,68 @@ class MidwayBase(MidwayPreTrainedModel):
             raise ValueError(f"network must be 'student' or 'teacher', got {network!r}")
         return self.student if self.config.has_one_encoder else getattr(self, network)
 
-    def parameters(self, recurse: bool = True) -> Iterator[nn.Parameter]:
-        """Yield all weights, including an external encoder's. `named_parameters` and `state_dict` leave those out."""
-        if recurse and isinstance(self.student, FrozenEncoder):
-            yield from self.student.parameters()
-        yield from super().parameters(recurse)
+    def unfreeze_encoder(self, blocks: int | None = None) -> Self:
+        """Make the encoder trainable, in place. Call it before creating the optimizer or wrapping the network.
 
-    def num_parameters(self, only_trainable: bool = False, exclude_embeddings: bool = False) -> int:
-        """Count weights as transformers does, including an external encoder's."""
-        count = super().num_parameters(only_trainable, exclude_embeddings)
-        if isinstance(self.student, FrozenEncoder) and not only_trainable:
-            count += sum(parameter.numel() for parameter in self.student.parameters())
-        return count
+        DINO ViT-S/16 and DINOv2-small become an ordinary part of the checkpoint, which then loads without their
+        download. Of a student and a teacher, the teacher is kept for both frames. A warning names the heads that were
+        trained on the present features.
+
+        Args:
+            blocks: Train only this many of the last blocks, and the final norm; default: the whole encoder.
+
+        Returns:
+            This network.
+
+        Raises:
+            ValueError: `blocks` is not between 1 and the encoder's depth.
+        """
+        self._unfreeze_encoder(blocks)
+        if tasks := [task for task, head in self.heads.items() if head.config.requires]:
+            warn_caller(
+                f"Training the encoder changes the features that these heads were trained on: {', '.join(tasks)}. "
+                f"Train them too, or remove them, as in net.remove_head({tasks[0]!r}).",
+                UserWarning,
+            )
+        return self
+
+    def _unfreeze_encoder(self, blocks: int | None = None) -> None:
+        if blocks is not None and (type(blocks) is not int or not 1 <= blocks <= self.config.depth):
+            raise ValueError(f"blocks must be from 1 to {self.config.depth}, or None for all; got {blocks!r}")
+
+        # Keep one encoder; if possible, the built-in one
+        config = copy.deepcopy(self.config)
+        encoder = self.encoder()
+        if isinstance(encoder, FrozenEncoder):
+            external = imported(encoder.loaded())  # a pickle of an earlier release has the library's model
+            external.is_unfrozen = True
+            if isinstance(external, ImportedEncoder):
+                config.encoder = external.config.to_dict()
+                config = with_builtin_encoder(config)
+                encoder = external.module
+        elif not config.has_one_encoder:
+            del self.teacher
+        if self.config.target_network == "ema":
+            config.target_network = "shared"
+            if config.dynamics:
+                self.dynamics.target_gradient = True
+        self.config = config
+        self.student = encoder.train(self.training)
+
+        encoder.requires_grad_(blocks is None)
+        for module in () if blocks is None else (*encoder.blocks[-blocks:], encoder.norm):
+            module.requires_grad_(True)
 
     def requires_grad_(self, requires_grad: bool = True) -> Self:
-        """Switch gradients on or off as torch does; an external encoder stays frozen."""
+        """Switch gradients on or off as torch does; a frozen encoder warns, and needs `unfreeze_encoder`."""
         for part in self.children():
             part.requires_grad_(requires_grad)
         return self
 
     def with_shared_encoder(self, network: Network = "teacher") -> Self:
-        """Return a fully trainable copy with one encoder for both frames: the form that finetuning uses.
+        """Return a trainable copy with one encoder for both frames: the form that finetuning uses.
+
+        A frozen external encoder stays frozen, with a warning; see `unfreeze_encoder`.
 
         Args:
             network: The encoder to keep.
@@ -188,9 +230,10 @@ class MidwayBase(MidwayPreTrainedModel):
 
         state = {key: value for key, value in self.state_dict().items() if not key.startswith(("student.", "teacher."))}
         state.update({f"student.{key}": value for key, value in self.encoder(network).state_dict().items()})
-        shared.load_state_dict(state)
         if isinstance(shared.student, FrozenEncoder) and isinstance(self.student, FrozenEncoder):
             shared.student.hold(copy.deepcopy(self.student.loaded()))
+            shared.student.warn_if_frozen()
+        shared.load_state_dict(state)
         shared.image_processor = self.image_processor
         shared.origins = self.origins
         return shared.train(self.training)
@@ -217,8 +260,8 @@ class MidwayBase(MidwayPreTrainedModel):
         """Compile the encoder and dynamics blocks in place with `torch.compile`, on the first forward pass.
 
         Compilation can take minutes, and is repeated when the frame size changes. It is meant for long GPU runs and
-        gains little on a CPU. Parameter names, copying and saving are unaffected. Heads and external encoders are not
-        compiled.
+        gains little on a CPU. Parameter names, copying and saving are unaffected. Heads and the models of other
+        libraries are not compiled.
 
         Args:
             **options: Passed on to `torch.compile`.
@@ -234,10 +277,6 @@ class MidwayBase(MidwayPreTrainedModel):
         assert isinstance(net.student, FrozenEncoder)
         net.student.hold(encoder)
         return net
-
-    @classmethod
-    def _external_encoder(cls, config: MidwayConfig, access: Mapping[str, Any]) -> ExternalEncoder | None:
-        return None if config.encoder is None else load_external(FrozenEncoderConfig.of(config.encoder), **access)
 
     def _weights_loaded(self, encoder: ExternalEncoder | None) -> None:
         self.freeze_ema()

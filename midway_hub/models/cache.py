@@ -71,8 +71,8 @@ class ModelCache:
         return net, get_entry(name).name
 
 
-def warn_caller(message: str) -> None:
-    """Issue a `FallbackWarning` from the line that called into this package."""
+def warn_caller(message: str, category: type[Warning] | None = None) -> None:
+    """Issue a warning, by default a `FallbackWarning`, from the line that called into this package."""
     from midway_hub.hub.connection import FallbackWarning
 
     level = 1
@@ -80,4 +80,4 @@ def warn_caller(message: str) -> None:
     while frame is not None and frame.f_globals.get("__name__", "").startswith("midway_hub."):
         level += 1
         frame = frame.f_back
-    warnings.warn(message, FallbackWarning, stacklevel=level)
+    warnings.warn(message, category or FallbackWarning, stacklevel=level)

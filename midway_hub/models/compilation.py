@@ -10,6 +10,8 @@ import torch
 from torch import nn
 from transformers import PreTrainedModel
 
+from midway_hub.models.encoders.frozen import builtin_encoder
+
 
 def compile_blocks(net: PreTrainedModel, **options: Any) -> None:
     """Have the blocks of encoders and dynamics translated when they first run; see `MidwayNetwork.compile`.
@@ -23,7 +25,7 @@ def compile_blocks(net: PreTrainedModel, **options: Any) -> None:
 def blocks(net: PreTrainedModel) -> Iterator[nn.Module]:
     """Yield the transformer blocks of encoders and dynamics; not those of another library's encoder."""
     for name in ("student", "teacher"):
-        yield from getattr(getattr(net, name, None), "blocks", ())
+        yield from getattr(builtin_encoder(getattr(net, name, None)), "blocks", ())
     if net.config.dynamics and net.config.predictor == "attention":
         for level in net.dynamics.levels.values():
             yield from chain(level.midway, level.backward, level.backward_ema, level.predictor, level.gates)

@@ -28,7 +28,7 @@ from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
 TIMM = "timm"
 ENCODER = (
     *("image_size", "patch_size", "num_channels", "embed_dim", "depth", "num_heads", "positions", "num_registers"),
-    *("layer_scale", "mlp_ratio"),
+    *("layer_scale", "mlp_ratio", "position_resizing", "encoder_image_size", "encoder_mlp_ratio", "encoder_source"),
 )
 """Numbers of a `MidwayConfig` that its encoder is made of."""
 
@@ -287,6 +287,7 @@ def _trained_encoder(source: str, revision: str | None) -> tuple[nn.Module, dict
     from midway_hub.models.network import MidwayNetwork  # which takes its time to import
 
     net = MidwayNetwork.from_pretrained(source, revision=revision)
+    net._unfreeze_encoder()
     if net.config.encoder is not None:
         raise ValueError(
             f"{source} uses the external encoder {FrozenEncoderConfig.of(net.config.encoder)}; pass that encoder "

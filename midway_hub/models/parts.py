@@ -63,7 +63,7 @@ class Trunk:
         config = MidwayConfig.from_pretrained(checkpoint.directory)
         default = Normalisation.of_transformers(config.encoder) if config.encoder else Normalisation()
         processor = read_processor(beside(checkpoint.directory, source), normalisation=default)
-        return cls(config, _map_tensors(checkpoint), processor.normalisation)
+        return cls(config, map_tensors(checkpoint), processor.normalisation)
 
     def head_normalisation(self, task: str) -> Normalisation:
         """Return the normalisation that the network's head was trained with."""
@@ -197,7 +197,7 @@ def _read_saved_head(source: HeadSource, task: str, config: Mapping[str, Any], f
         source=source,
         task=task,
         config=stored,
-        weights=_below(_map_tensors(files), f"{task}_head."),
+        weights=_below(map_tensors(files), f"{task}_head."),
         normalisation=normalisation,
         reads=reads,
     )
@@ -282,9 +282,11 @@ def _build(stored: StoredHead, network: MidwayConfig) -> Head:
     return head
 
 
-def _map_tensors(files: Resolved) -> dict[str, Tensor]:
+def map_tensors(files: Resolved) -> dict[str, Tensor]:
     """Map a folder's tensors into memory; only those that are used are read."""
-    return {key: tensor for path in weight_files(files.directory) for key, tensor in load_file(path).items()}
+    return {
+        key: tensor for path in weight_files(files.directory, files.variant) for key, tensor in load_file(path).items()
+    }
 
 
 def _below(tensors: Mapping[str, Tensor], prefix: str) -> dict[str, Tensor]:

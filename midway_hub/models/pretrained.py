@@ -24,7 +24,7 @@ from midway_hub._moved import moved_names
 from midway_hub.config import MidwayConfig
 from midway_hub.hub.checkpoints import resolve_part
 from midway_hub.hub.composition import record_head
-from midway_hub.hub.credits import Origin, merged, origins_of, write_credits
+from midway_hub.hub.credits import Origin, encoder_origin, merged, origins_of, write_credits
 from midway_hub.hub.upload import push_saved
 from midway_hub.hub.weight_files import PREPROCESSOR, replacing_checkpoint, weight_names
 from midway_hub.media.files import some_of
@@ -32,12 +32,13 @@ from midway_hub.models import load_options
 from midway_hub.models.devices import checked_device, choose_device
 from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.models.encoders.config import FrozenEncoderConfig
+from midway_hub.models.encoders.libraries import load_external
 from midway_hub.models.encoders.vit import REGISTER_STD, MidwayEncoder
 from midway_hub.models.global_state import TRANSFORMERS_LOCK, quiet_loading, without_bars
 from midway_hub.models.layers.initialisation import SelfInitialising, SkipMetaInitialisation
-from midway_hub.models.parts import Trunk, attach, read_heads, write_head
+from midway_hub.models.parts import Trunk, attach, map_tensors, read_heads, write_head
 from midway_hub.models.precision import best_precision, explain_precision
-from midway_hub.models.weight_checks import StoredWeights, check_against_stored
+from midway_hub.models.weight_checks import EXTERNAL, StoredWeights, WeightsMismatchError, check_against_stored
 from midway_hub.processing import MidwayImageProcessor, Normalisation, read_processor
 from midway_hub.processing.validation import check_frames, check_weights
 from midway_hub.registry import HeadSource
@@ -71,6 +72,8 @@ class LoadReport:
         unexpected: Keys the file has and the network lacks (likewise).
         seconds: Time from the call to the network being ready.
         heads: Attached heads by task: their `source`, `commit`, `sha256`, and the `settings` that were overridden.
+        kind: `registry name`, `Hub repo`, `directory`, `file` or `encoder`.
+        name: The name or path, as `from_pretrained` takes it.
     """
 
     source: str
@@ -83,11 +86,13 @@ class LoadReport:
     unexpected: tuple[str, ...]
     seconds: float
     heads: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    kind: str = ""
+    name: str = ""
 
-    @property
-    def name(self) -> str:
-        """The name or path in `source`, as `from_pretrained` takes it."""
-        return re.sub(r"^(registry name|Hub repo|directory|file|encoder) ", "", self.source)
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        # Pickles of earlier releases have the kind and the name only in `source`
+        parts = re.match(r"(?P<kind>registry name|Hub repo|\w+) (?P<name>.*)", state["source"], re.DOTALL)
+        vars(self).update({"heads": {}, **(parts.groupdict() if parts else {}), **state})
 
 
 class MidwayPreTrainedModel(PreTrainedModel):
@@ -149,6 +154,9 @@ class MidwayPreTrainedModel(PreTrainedModel):
         check_against_stored(self)
         with TRANSFORMERS_LOCK:
             super().post_init()
+        self._choose_attention()
+
+    def _choose_attention(self) -> None:
         fused = self.config._attn_implementation != "eager"
         for module in self.modules():
             if hasattr(module, "fused_attn"):
@@ -288,6 +296,8 @@ class MidwayPreTrainedModel(PreTrainedModel):
             unexpected=tuple(sorted(info["unexpected_keys"])),
             seconds=time.perf_counter() - started,
             heads=resolved.heads,
+            kind=resolved.kind,
+            name=resolved.location or resolved.name,
         )
         return cast("Self", (model, info)) if output_loading_info else model
 
@@ -308,7 +318,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
         config.check_numbers()
         file = hub.beside(resolved.directory, name_or_path)
         processor = read_processor(file, patch_size=config.patch_size) if file else default_processor(config)
-        encoder = cls._external_encoder(config, access)  # first, so that a missing download fails at once
+        encoder = _load_encoder(config, resolved, access)  # first, so that a missing download fails at once
 
         shapes = load_options.renamed(resolved.shapes, kwargs.get("key_mapping"))
         stored = StoredWeights(shapes, resolved.source, strict, any_shapes=ignore_mismatched_sizes)
@@ -327,8 +337,12 @@ class MidwayPreTrainedModel(PreTrainedModel):
         if mismatched := sorted(key for key, *_ in info["mismatched_keys"]):
             logger.warning("newly initialised, because their stored shapes differ: %s", some_of(mismatched))
 
+        for kind in ("missing_keys", "unexpected_keys") if encoder is not None else ():
+            info[kind] = {key for key in info[kind] if not key.startswith("student.")}
+
         align(model)
         model._weights_loaded(encoder)
+        model._choose_attention()
         model.image_processor = processor
         model.origins = origins_of(resolved, name_or_path)
         return model, info
@@ -466,10 +480,17 @@ class MidwayPreTrainedModel(PreTrainedModel):
 
         if self._image_processor is not None or not (directory / PREPROCESSOR).is_file():
             self.image_processor.save_pretrained(directory)
-        write_credits(directory, self.origins)
+        write_credits(directory, merged(self.origins, self._encoder_origins()))
         if push_to_hub:
             repo_id = upload.pop("repo_id", None) or directory.resolve().name
             push_saved(self, directory, repo_id, token=token, variant=variant, **upload)
+
+    def _encoder_origins(self) -> list[Origin]:
+        """Credit the publisher of the encoder, if this network stores weights that derive from it."""
+        source = self.config.encoder_source
+        if self.config.encoder is not None:
+            source = self.config.encoder["source"] if self.student.is_stored() else None
+        return [] if source is None else [encoder_origin(source)]
 
     def push_to_hub(self, repo_id: str, **kwargs: Any) -> str:
         """Upload weights, configuration, processor and a model card that credits `origins`, in one commit.
@@ -535,8 +556,9 @@ class MidwayPreTrainedModel(PreTrainedModel):
     def _head_hint(self, task: str) -> str:
         """Say what to type to get a head that this network lacks."""
         names = registry.list_models(task=task)
-        source = None if self.load_report is None else self.load_report.source
-        composed = [name for name in names if source == f"registry name {registry.get_entry(name).base}"]
+        report = self.load_report
+        own_name = report.name if report is not None and report.kind == "registry name" else ""
+        composed = [name for name in names if registry.get_entry(name).base == own_name]
         if task == "flow":
             line = f'You can also add one with net.attach_head("{registry.FLOW_MODEL}")'
             suggestion = composed[0] if composed else registry.FLOW_MODEL
@@ -556,11 +578,6 @@ class MidwayPreTrainedModel(PreTrainedModel):
             f"{suggestion}. Checkpoints with a {task} head: {', '.join(names)}"
         )
 
-    @classmethod
-    def _external_encoder(cls, config: MidwayConfig, access: Mapping[str, Any]) -> ExternalEncoder | None:
-        """Load the external encoder that a configuration names, if this class can use one."""
-        return None
-
     def _weights_loaded(self, encoder: ExternalEncoder | None) -> None:
         """Finish a network whose stored weights transformers has loaded."""
 
@@ -573,6 +590,24 @@ def default_processor(config: MidwayConfig) -> MidwayImageProcessor:
     return MidwayImageProcessor(multiple=config.patch_size, image_mean=own.image_mean, image_std=own.image_std)
 
 
+def _load_encoder(config: MidwayConfig, files: hub.Resolved, access: Mapping[str, Any]) -> ExternalEncoder | None:
+    """Load the external encoder that a configuration names, with the checkpoint's weights for it if there are any."""
+    if config.encoder is None:
+        return None
+    encoder = load_external(FrozenEncoderConfig.of(config.encoder), **access)
+    if keys := [key for key in files.shapes if key.startswith(EXTERNAL)]:
+        encoder.record_weights()
+        tensors = map_tensors(files)
+        try:
+            encoder.load_state_dict({key.removeprefix(EXTERNAL): tensors[key] for key in keys})
+        except RuntimeError as error:
+            raise WeightsMismatchError(
+                f"the encoder's weights from {files.source} do not fit {encoder.config}. Merge adapters before "
+                f"saving, and load with the version of {encoder.config.library} that saved them. {error}"
+            ) from error
+    return encoder
+
+
 def _encoder_provenance(config: MidwayConfig) -> hub.Resolved:
     """Say where a network came from that is an external encoder alone, and has no files of its own."""
     assert config.encoder is not None
@@ -580,6 +615,8 @@ def _encoder_provenance(config: MidwayConfig) -> hub.Resolved:
     return hub.Resolved(
         directory=Path(),
         source=f"encoder {encoder}",
+        kind="encoder",
+        location=str(encoder),
         name=encoder.name,
         commit=encoder.revision if encoder.trained else None,
         sha256={"encoder": str(encoder.sha256)},

@@ -1,8 +1,10 @@
 """`MidwayForSemanticSegmentation`: a checkpoint's segmentation head behind the interface of transformers."""
 
+import torch.nn.functional as F
 from torch import Tensor
 from transformers.modeling_outputs import SemanticSegmenterOutput
 
+from midway_hub.models.heads import IGNORE
 from midway_hub.models.network import MidwayNetwork
 
 
@@ -18,6 +20,7 @@ class MidwayForSemanticSegmentation(MidwayNetwork):
         self,
         pixel_values: Tensor,
         *,
+        labels: Tensor | None = None,
         output_hidden_states: bool | None = None,
         output_attentions: bool | None = None,
         return_dict: bool | None = None,
@@ -26,19 +29,32 @@ class MidwayForSemanticSegmentation(MidwayNetwork):
 
         Args:
             pixel_values: (B, 3, H, W), normalised; any H and W.
+            labels: (B, H, W) class ids, with 255 for pixels to ignore.
             output_hidden_states: As for `MidwayNetwork.forward`; H and W must then be multiples of the patch size.
             output_attentions: As for `MidwayNetwork.forward`.
             return_dict: As for `MidwayNetwork.forward`.
 
         Returns:
-            `logits` (B, K, H, W), whose classes `config.id2label` names.
+            `logits` (B, K, H, W), whose classes `config.id2label` names; with `labels`, also their mean
+            cross-entropy as `loss`.
 
         Raises:
             MissingHeadError: The checkpoint has no segmentation head.
-            ValueError: The images are invalid.
+            ValueError: The images are invalid, or the labels have another size.
         """
         blocks = self._hidden_blocks(output_hidden_states, output_attentions)
         hidden_states = self.encode(pixel_values, layers=blocks, output_format="tokens").layers if blocks else None
         logits = self.segment(pixel_values).logits
-        output = SemanticSegmenterOutput(logits=logits, hidden_states=hidden_states)  # type: ignore[arg-type]
+        loss = None if labels is None else _cross_entropy(logits, labels)
+        output = SemanticSegmenterOutput(loss=loss, logits=logits, hidden_states=hidden_states)  # type: ignore[arg-type]
         return self._as_requested(output, return_dict)
+
+
+def _cross_entropy(logits: Tensor, labels: Tensor) -> Tensor:
+    """Average over the labelled pixels; 0 if there are none."""
+    if labels.shape != logits[:, 0].shape:
+        raise ValueError(
+            f"labels must have the shape {tuple(logits[:, 0].shape)} of the images, got {tuple(labels.shape)}"
+        )
+    total = F.cross_entropy(logits, labels.long(), ignore_index=IGNORE, reduction="sum")
+    return total / (labels != IGNORE).sum().clamp(min=1)

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -16,6 +16,7 @@ from midway_hub.config import MidwayConfig
 from midway_hub.hub.weight_files import Shape, count_blocks
 
 SHOWN_KEYS = 12
+EXTERNAL = "student.external."  # prefix of the keys of an external encoder that was saved because it had changed
 
 BLOCKS = {
     "depth": r"(?:student|teacher)\.blocks\.",
@@ -41,6 +42,7 @@ class StoredWeights:
     source: str
     strict: bool
     any_shapes: bool = False
+    has_external_encoder: bool = False  # its weights are loaded and checked separately
 
     @contextmanager
     def expected(self, config: MidwayConfig) -> Iterator[None]:
@@ -52,7 +54,7 @@ class StoredWeights:
             held, said = count_blocks(self.shapes, prefix), getattr(config, name)
             if held not in (0, said):
                 raise _mismatch(self.source, [f"  {name} is {said}, but the file has {held} blocks"])
-        before = _loading.set(self)
+        before = _loading.set(replace(self, has_external_encoder=config.encoder is not None))
         try:
             yield
         finally:
@@ -66,6 +68,9 @@ class StoredWeights:
         """
         wanted = {key: tuple(value.shape) for key, value in model.state_dict().items()}
         ignored = type(model)._keys_to_ignore_on_load_unexpected or ()
+        if self.has_external_encoder:
+            wanted = {key: shape for key, shape in wanted.items() if not key.startswith("student.")}
+            ignored = [*ignored, f"^{re.escape(EXTERNAL)}"]
         extra = {key for key in self.shapes.keys() - wanted.keys() if not any(re.search(each, key) for each in ignored)}
         shared = self.shapes.keys() & wanted.keys()
         compared = () if self.any_shapes else shared

@@ -5,23 +5,28 @@ This module runs the flow head. `online_tracker` handles cuts, and `point_filter
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
-from functools import cache, partial
+from functools import partial
 from itertools import chain, pairwise
 from typing import Any
 
 import numpy as np
 import torch
 import torch.nn.functional as F
+from safetensors.torch import load_file
 from torch import Tensor
 
 from midway_hub._parallel import interruptible, parallel_map
+from midway_hub.hub.weight_files import WEIGHTS
 from midway_hub.models.flow_inference import FlowEstimator, FlowStream
 from midway_hub.models.frames import Encode, EncodedFrame, Frames, Network, Tokens
+from midway_hub.models.heads.base import head_config
+from midway_hub.models.heads.flow import FlowHead
 from midway_hub.models.layers.modes import full_precision
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.pixel_flow import PixelFlow, pixel_flow
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.processing.geometry import place
-from midway_hub.registry import FLOW_MODEL, is_name
+from midway_hub.registry import BEST_MODEL, bundled_folder, config_of, get_entry
 from midway_hub.tracking.online_tracker import OnlineTracker
 from midway_hub.tracking.point_features import encoder_input, feature_blocks, network_input, pretrained_encoder
 from midway_hub.tracking.tracks import TrackedFrame
@@ -45,7 +50,7 @@ class StreamingFlow:
 
     def __init__(
         self,
-        net: MidwayNetwork,
+        net: MidwayNetwork | PixelFlow,
         *,
         scale: float = 1.0,
         max_updates: int | None = None,
@@ -119,17 +124,22 @@ def _resized_tokens(encoded: EncodedFrame, pixels: Tensor, network: Network) -> 
     return resized
 
 
-def flow_network(net: MidwayNetwork, keyframes: int | None) -> MidwayNetwork:
+def flow_network(net: MidwayNetwork, keyframes: int | None) -> MidwayNetwork | PixelFlow:
     """Return the network whose head estimates a tracker's flow; one that reads the encoder needs it on every frame."""
-    report = net.load_report
-    is_published = report is not None and is_name(report.name) and "flow" not in report.heads
-    wants_keyframes = (is_published and net.flow_head.takes_resized_tokens) if keyframes is None else keyframes > 1
-    return _default_flow_network(net.device) if net.flow_head.layers and wants_keyframes else net
+    if not net.flow_head.layers:
+        return net
+    wants_keyframes = _is_default_head(net.flow_head) if keyframes is None else keyframes > 1
+    return pixel_flow(net.device) if wants_keyframes else net
 
 
-@cache
-def _default_flow_network(device: torch.device) -> MidwayNetwork:
-    return MidwayNetwork.from_pretrained(FLOW_MODEL, device=device)
+def _is_default_head(head: FlowHead) -> bool:
+    """Return whether a head has the settings and weights of the default model's, rather than a user's own."""
+    entry = get_entry(BEST_MODEL)
+    if head.config != head_config("flow", config_of(entry)["flow_head"]):
+        return False
+    published = load_file(bundled_folder(entry) / WEIGHTS)
+    weights = head.state_dict(prefix="flow_head.")
+    return all(key in published and torch.equal(value, published[key].to(value)) for key, value in weights.items())
 
 
 @dataclass(frozen=True)

@@ -13,6 +13,7 @@ from midway_hub.models.layers.correlation import unit
 from midway_hub.models.layers.flow import inverted, resize_flow, warp
 from midway_hub.models.layers.flow import sample as sample_grid
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.pixel_flow import PixelFlow
 from midway_hub.processing import IMAGENET
 from midway_hub.tracking.patch_matching import MIN_LOGIT, NOISE, cell_centres, sample
 
@@ -171,11 +172,11 @@ def encoder_input(encoder: MidwayNetwork, frame: Tensor) -> Tensor:
     return network_input(encoder, frame, (height, width))
 
 
-def network_input(net: MidwayNetwork, frame: Tensor, size: tuple[int, int]) -> Tensor:
+def network_input(net: MidwayNetwork | PixelFlow, frame: Tensor, size: tuple[int, int]) -> Tensor:
     """Resize a frame (1, 3, H, W) with ImageNet's normalisation, and normalise it as a network needs it."""
     if frame.shape[-2:] != size:
         frame = F.interpolate(frame, size, mode="bilinear", antialias=True)
-    normalisation = net.image_processor.normalisation
+    normalisation = IMAGENET if isinstance(net, PixelFlow) else net.image_processor.normalisation
     if normalisation != IMAGENET:
         frame = normalisation(IMAGENET.undo(frame))
     return frame.to(net.device)

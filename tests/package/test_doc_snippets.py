@@ -25,7 +25,7 @@ WALKTHROUGHS = {"extending.md", "training.md", "finetuning.md", "data.md"}
 """Pages whose blocks build on each other. On all others, each block must run by itself."""
 SLOW = {"checkpoints.md", "training.md", "finetuning.md", "data.md", "evaluation.md"}
 
-FIRST_SNIPPET = next(block for block in blocks_of(ROOT / "README.md") if block.runs)
+README_SNIPPETS = [block for block in blocks_of(ROOT / "README.md") if block.runs][:2]
 
 TWO_STEPS = ["steps=2", "data.workers=0"]
 SHORTENED = {
@@ -56,7 +56,7 @@ def cases():
             yield pytest.param(blocks, marks=mark, id=page.stem)
             continue
         for block in blocks:
-            if block.runs and block != FIRST_SNIPPET:
+            if block.runs and block not in README_SNIPPETS:
                 yield pytest.param([block], marks=mark, id=f"{page.stem}: {block.heading} ({block.language})")
 
 
@@ -110,10 +110,10 @@ def test_a_snippet_runs(blocks, folder):
 
 
 @pytest.mark.whole
-def test_first_snippet_returns_the_stated_shapes(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    code, calls = re.subn(r"(?m)^(mh\..+?) +# (\(.+?\)).*", r"assert \1.shape == \2", FIRST_SNIPPET.code)
-    assert calls == 5
+@pytest.mark.parametrize("block", README_SNIPPETS, ids=["network", "tasks"])
+def test_readme_states_the_shapes(block, folder):
+    code, calls = re.subn(r"(?m)^((?:mh|net)\..+?) +# (\(.+?\)).*", r"assert \1.shape == \2", block.code)
+    assert calls >= 4
     exec(code, {"H": 272, "W": 640, "N": 40})  # a grid of 10 by 4 points
 
 

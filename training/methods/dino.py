@@ -114,6 +114,8 @@ class DinoNetwork(nn.Module):
         """
         settings = self.settings
         global_views, local_views = require_views(batch, "globals", "locals")
+        side = local_views.shape[-1] - local_views.shape[-1] % self.model.config.patch_size
+        local_views = local_views[..., :side, :side]  # the usual 96 pixels do not suit DINOv2's patches of 14
 
         # Targets: the teacher's centred and sharpened distributions for the global views
         with torch.no_grad():

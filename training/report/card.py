@@ -126,7 +126,7 @@ def write_card(
         f"# {markdown_text(name)}",
         _run_summary(record, step, best) if chain is None else _chain_summary(chain),
         _loading_section(config.get("model_type")),
-        encoder_note(config),
+        encoder_note(config, folder),
         "## Architecture\n\n" + markdown_table(("property", "value"), architecture),
         f"## Reproducing\n\n{markdown_block(command)}",
         *(_run_sections(record, step, "##") if chain is None else _chain_sections(chain)),

@@ -13,6 +13,7 @@ from midway_hub.media.files import read_json, write_text
 from midway_hub.models.heads.base import HeadConfig
 from midway_hub.models.heads.dpt import FlowHeadConfig
 from midway_hub.processing import read_processor
+from midway_hub.registry import is_encoder
 from midway_hub.training.data.segmentation.cached import CachedExamples
 from midway_hub.training.engine.processes import processes_wanted
 from midway_hub.training.engine.protocol import Derived, Plan, RunLength, Trainable
@@ -165,7 +166,7 @@ def explain_initial_weights(config: AnyConfig) -> Iterator[Derived]:
     """Yield which weights and head settings a run takes from its checkpoint, as far as is known without a download."""
     start = config.start
     which, head = head_of(config)
-    if start.weights is None:
+    if start.weights is None or is_encoder(start.weights):
         return
 
     # Read the checkpoint's configuration, if it is available locally

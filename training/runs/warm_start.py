@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
+import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,19 +17,25 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from midway_hub import MidwayNetwork, hub, load_encoder
+from midway_hub import MidwayConfig, MidwayNetwork, hub, load_encoder
 from midway_hub.hub.verify import weights_digest
 from midway_hub.media.files import read_json, write_json
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
+from midway_hub.models.encoders.frozen import FrozenEncoder
+from midway_hub.models.encoders.importing import is_importable
 from midway_hub.models.layers.positions import resize_position_embedding
 from midway_hub.processing import IMAGENET, Normalisation
+from midway_hub.registry import is_encoder
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.engine.protocol import Derived
 from midway_hub.training.methods import METHODS, Method
 from midway_hub.training.methods.backbone import BackboneMethod
+from midway_hub.training.methods.latent_dynamics import FrozenEncoderMethod
 from midway_hub.training.runs.pretraining_config import RunConfig
 from midway_hub.training.tasks.base import ContinuedSettings, WeightMatch, format_shape
+
+_log = logging.getLogger("midway_hub")
 
 START = "start.json"  # file in the run directory that stores the `WarmStart`
 
@@ -41,6 +48,10 @@ ENCODER = (
     "depth",
     "num_heads",
     "positions",
+    "position_resizing",
+    "encoder_image_size",
+    "encoder_mlp_ratio",
+    "encoder_source",
     "num_registers",
     "layer_scale",
     "mlp_ratio",
@@ -146,6 +157,8 @@ def warm_start(
     if begun is None:
         # Build the method with the checkpoint's architecture, and load the weights
         checkpoint = open_checkpoint(config.start, local_files_only=local_files_only)
+        if isinstance(checkpoint.network, MidwayNetwork):
+            _adapt_to_method(checkpoint.network, config)
         architecture = architecture_from(checkpoint, config)
         method = make(architecture)
         match = load_weights(method, checkpoint, config.start)
@@ -183,7 +196,7 @@ def open_checkpoint(start: ContinuedSettings, *, local_files_only: bool = False)
     name = str(start.weights)
     revision = {} if start.revision is None else {"revision": start.revision}
     network = load_encoder(name, local_files_only=local_files_only, **revision)
-    heads_file = hub.resolve_heads(name, local_files_only=local_files_only, **revision)
+    heads_file = None if is_encoder(name) else hub.resolve_heads(name, local_files_only=local_files_only, **revision)
 
     # Record exactly which weights these are
     report = network.load_report if isinstance(network, MidwayNetwork) else None
@@ -199,6 +212,35 @@ def open_checkpoint(start: ContinuedSettings, *, local_files_only: bool = False)
 
     heads = {} if heads_file is None else load_file(heads_file)
     return Checkpoint(name=name, network=network, heads=heads, identity=identity)
+
+
+def _adapt_to_method(network: MidwayNetwork, config: RunConfig) -> None:
+    """Unfreeze the encoder for a method that trains it, and drop dynamics that it cannot train; in place.
+
+    Raises:
+        ConfigError: The network has a finetuned model of another library, which a method would load as published.
+    """
+    trains_encoder = not issubclass(config.method_class, FrozenEncoderMethod)
+    is_finetuned = isinstance(network.student, FrozenEncoder) and network.student.is_stored()
+    if is_importable(network.config) and (trains_encoder or is_finetuned):
+        network._unfreeze_encoder()
+    elif is_finetuned:
+        raise ConfigError(
+            f"start.weights={config.start.weights} has a finetuned {network.student.config}; save that model with its "
+            "own library, and pass its folder as model.encoder"
+        )
+
+    own = network.config
+    if trains_encoder and own.encoder is None and (own.has_warp_dynamics or own.projection_dim is not None):
+        _log.warning(
+            "method %s cannot train the dynamics of %s; only its encoder is used",
+            config.method.name,
+            config.start.weights,
+        )
+        del network.dynamics
+        paper = MidwayConfig()
+        own.update({"dynamics": False, "encoder_mlp_ratio": own.encoder_mlp_ratio or own.mlp_ratio})
+        own.update({name: getattr(paper, name) for name in (*DYNAMICS, "predictor", "mlp_ratio")})
 
 
 def architecture_from(checkpoint: Checkpoint, config: RunConfig) -> dict[str, Any]:
@@ -356,6 +398,8 @@ def _adapt_state(source: MidwayNetwork | ConvNetwork, target: nn.Module) -> dict
     old_grid = source.config.grid_size
     new_grid = target.config.grid_size
     for name in list(state):
+        if name.endswith("pos_embed") and source.config.encoder_image_size is not None:
+            continue  # this encoder has a grid of its own
         if name.endswith(("pos_embed", "dynamics.position_embedding", "token_positions", "position_mean")):
             per_frame = state[name][0].unflatten(0, (-1, 1 + old_grid**2))
             state[name] = resize_position_embedding(per_frame, old_grid, (new_grid, new_grid)).flatten(0, 1)[None]

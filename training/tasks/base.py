@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import torch
-from pydantic import Field, GetCoreSchemaHandler, field_validator
+from pydantic import Field, GetCoreSchemaHandler, PositiveInt, StrictBool, field_validator, model_validator
 from pydantic_core import core_schema
 from torch import Tensor, nn
 from torch.optim import AdamW, Optimizer
@@ -35,6 +35,7 @@ MANAGED_MODEL_KEYS = {
     "pair_decoder": "the croco method builds it from method.decoder",
     "flow_head": "flow finetuning builds it from task.head",
     "segmentation_head": "segmentation training builds it from task.head",
+    "encoder_source": "it comes from start.weights",
     "head_normalisation": "it is set by attach_head",
 }
 """Keyword arguments of `MidwayConfig` that `model` must not set, each with the explanation for the error."""
@@ -150,6 +151,11 @@ class StartSettings(WeightsSettings):
     freeze_encoder: bool = False
     """Freeze the encoder; train the head and the dynamics."""
 
+    unfreeze_encoder: StrictBool | PositiveInt = False
+    """Train an external encoder such as DINOv2, which otherwise stays frozen: true for all of it, or the number of
+    last blocks. A number also limits the training of a built-in encoder.
+    """
+
     target_path: Literal["shared", "frozen"] = "shared"
     """`frozen`: no gradient flows through the target frame, and the dynamics layers that embed and refine it are
     frozen, as in the authors' finetuning. `shared` trains the target path like the source path.
@@ -160,6 +166,13 @@ class StartSettings(WeightsSettings):
 
     drop_path: float = Field(0.0, ge=0, lt=1)
     """Stochastic depth of the last encoder block in training; it grows linearly from 0 at the first."""
+
+    @model_validator(mode="after")
+    def _check_freezing(self) -> StartSettings:
+        for key in ("freeze", "freeze_encoder"):
+            if self.unfreeze_encoder and getattr(self, key):
+                raise ValueError(f"unfreeze_encoder={self.unfreeze_encoder} contradicts {key}; add start.{key}=false")
+        return self
 
 
 # The network that a task trains
@@ -191,10 +204,12 @@ def starting_network(
         initialise_dynamics(pretrained, start.initial)
     else:
         pretrained = MidwayNetwork.from_pretrained(start.weights, revision=start.revision).train()
-        if pretrained.config.target_network == "ema":
+        if not pretrained.config.has_one_encoder:
             pretrained = pretrained.with_shared_encoder(start.encoder)
     if start.head is not None:
         pretrained.attach_head(start.head, task=which.removesuffix("_head"))
+    if start.unfreeze_encoder:
+        pretrained._unfreeze_encoder()
 
     # Build the network with the task's head
     config = config_with_head(pretrained.config, start, head, which, named)
@@ -203,15 +218,22 @@ def starting_network(
     network = MidwayNetwork(config)
     if start.dynamics == "reinitialised":
         initialise_dynamics(network, start.initial)
+    if isinstance(network.student, FrozenEncoder) and isinstance(pretrained.student, FrozenEncoder):
+        network.student.hold(pretrained.student.loaded())
+        if head.requires and not (start.freeze or start.freeze_encoder or start.unfreeze_encoder):
+            _log.warning(
+                "the encoder %s stays frozen; start.unfreeze_encoder=true trains it, and start.freeze_encoder=true "
+                "confirms that it should not be trained",
+                network.student.config.source,
+            )
+        elif not start.unfreeze_encoder:
+            _log.info("encoder: %s (frozen)", network.student.config)
 
     # Copy the weights that fit
     match = match_weights(pretrained, network, start, which)
     weights = pretrained.state_dict()
     network.load_state_dict({name: weights[match.copied.get(name, name)] for name in match.kept}, strict=False)
     network.image_processor = pretrained.image_processor
-    if isinstance(network.student, FrozenEncoder) and isinstance(pretrained.student, FrozenEncoder):
-        network.student.hold(pretrained.student.loaded())
-        _log.info("encoder: %s (frozen)", network.student.config)
     if start.weights is not None:
         for part, summary in match.summarise().items():
             _log.info("%s: %s", part, summary)
@@ -223,8 +245,11 @@ def set_trainable(network: MidwayNetwork, start: StartSettings, which: HeadName)
     """Enable gradients only for the head `which` and the parts that `start` does not freeze; returns `network`."""
     if network.config.dynamics:
         network.dynamics.target_gradient = start.target_path == "shared"
-    network.requires_grad_(not start.freeze)
-    network.student.requires_grad_(not (start.freeze or start.freeze_encoder))
+    is_encoder_frozen = start.freeze_encoder or network.config.encoder is not None
+    for part in network.children():
+        part.requires_grad_(not (start.freeze or (part is network.student and is_encoder_frozen)))
+    if start.unfreeze_encoder:
+        network._unfreeze_encoder(None if start.unfreeze_encoder is True else start.unfreeze_encoder)
     for task, head in network.heads.items():
         head.requires_grad_(which == f"{task}_head")
     return network
@@ -297,7 +322,7 @@ def config_with_head(
 def changed_parts(config: MidwayConfig, start: StartSettings, head: HeadConfig) -> frozenset[str]:
     """Return which of `encoder`, `dynamics` and `decoder` a run changes: it trains only what its head reads."""
     changed = frozenset() if start.freeze else head.requires
-    if start.freeze_encoder or config.encoder is not None:
+    if start.freeze_encoder or (config.encoder is not None and not start.unfreeze_encoder):
         changed -= {"encoder"}
     if start.dynamics == "reinitialised":
         changed |= {"dynamics"}

@@ -8,6 +8,8 @@ from typing import ClassVar, Literal, TypeAlias
 
 from pydantic import Field, model_validator
 
+from midway_hub import hub
+from midway_hub.hub.weight_files import CONFIG, read_object
 from midway_hub.segmentation.crops import CROP
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.configuration.text import ConfigError
@@ -228,7 +230,24 @@ def _explain_plan(
     # Weights
     yield Derived("starts from", start.weights or "an untrained network", "start.weights")
     yield Derived("dynamics", start.dynamics, "start.dynamics")
-    if start.freeze_encoder and not start.freeze:
-        yield Derived("trains", "everything but the encoder", "start.freeze_encoder=True")
-    else:
-        yield Derived("trains", "the head" if start.freeze else "everything", f"start.freeze={start.freeze}")
+    yield _trained_parts(start)
+
+
+def _trained_parts(start: StartSettings) -> Derived:
+    if start.freeze:
+        return Derived("trains", "the head", "start.freeze=True")
+    if start.freeze_encoder:
+        return Derived("trains", "everything but the encoder", "start.freeze_encoder=True")
+
+    blocks = start.unfreeze_encoder
+    reason = f"start.unfreeze_encoder={blocks}"
+    if not isinstance(blocks, bool):
+        return Derived("trains", f"everything from the encoder's last {blocks} blocks on", reason)
+    if not blocks and start.weights is not None:
+        try:
+            files = hub.resolve(start.weights, revision=start.revision, local_files_only=True)
+        except (OSError, ValueError):  # it is not downloaded yet; or the run will report what is wrong with it
+            return Derived("trains", "everything but an external encoder", reason)
+        if read_object(files.directory / CONFIG).get("encoder"):
+            return Derived("trains", "everything but the encoder", reason)
+    return Derived("trains", "everything", "start.freeze=False")

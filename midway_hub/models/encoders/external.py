@@ -15,10 +15,12 @@ from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.layers.recording import make_recordable, recorded
 
 CLS = ("cls_token", "class_embedding")  # what libraries call the CLS token that their models learn
+PRECISIONS = (torch.float32, torch.float16, torch.bfloat16)  # rounding weights to one of these does not change them
+CHECKSUM_STRIDE = 101  # a prime, so that the sampled values fall into every channel
 
 
 class ExternalEncoder(nn.Module):
-    """A vision transformer of another library: frozen, in eval mode, read block by block.
+    """A vision transformer of another library, read block by block; frozen and in eval mode until it is unfrozen.
 
     Args:
         module: The model, called with images.
@@ -29,6 +31,9 @@ class ExternalEncoder(nn.Module):
         span: Frames that a token spans.
         **options: Keywords of every call.
     """
+
+    is_unfrozen = False
+    _published: dict[str, list[list[int]]] | None = None  # checksums of each parameter, one per precision
 
     def __init__(
         self,
@@ -50,17 +55,55 @@ class ExternalEncoder(nn.Module):
         # In tuples, so that torch does not register them a second time.
         self._blocks = tuple(blocks)
         self._norm = (norm,)
-        make_recordable(self._blocks)
+        self.config = config
+        self._inspect()
 
-        own = dict(module.named_parameters())
-        self._has_cls = any(name.endswith(CLS) for name in own)
-        self.embed_dim = self._width(config)
-        read = (value for name, value in own.items() if not name.endswith("mask_token"))
-        self.config = replace(config, sha256=values_digest(read))
+        # Else `post_init` of a transformers model that contains this one would draw new weights.
+        for part in self.modules():
+            part._is_hf_initialized = True
+
+    def _inspect(self) -> None:
+        """Prepare the library's model for reading, and find its width and the hash of its weights."""
+        make_recordable(self._blocks)
+        parameters = dict(self.module.named_parameters())
+        self._has_cls = any(name.endswith(CLS) for name in parameters)
+        self.embed_dim = self._width(self.config)
+        used = (value for name, value in parameters.items() if not name.endswith("mask_token"))
+        self.config = replace(self.config, sha256=values_digest(used))
+
+    @property
+    def blocks(self) -> Sequence[nn.Module]:
+        """The transformer blocks."""
+        return self._blocks
+
+    @property
+    def norm(self) -> nn.Module:
+        """The norm after the last block."""
+        return self._norm[0]
 
     def train(self, mode: bool = True) -> ExternalEncoder:
-        """Stay in eval mode."""
-        return super().train(False)
+        """Switch the mode as torch does, but stay in eval mode while frozen."""
+        return super().train(mode and self.is_unfrozen)
+
+    def record_weights(self) -> None:
+        """Remember the weights as the publisher's, for `has_changed`; later calls do nothing."""
+        if self._published is None:
+            self._published = {
+                name: [_checksum(parameter.to(dtype)) for dtype in PRECISIONS]
+                for name, parameter in self.named_parameters()
+            }
+
+    def has_changed(self) -> bool:
+        """Return whether the weights differ from the publisher's by more than their precision.
+
+        It compares values: torch's version counters miss writes to `.data`, which is how LoRA is merged.
+        """
+        assert self._published is not None
+        parameters = dict(self.named_parameters())
+        return parameters.keys() != self._published.keys() or any(
+            not parameter.is_meta and _checksum(parameter) not in self._published[name]
+            for name, parameter in parameters.items()
+        )
 
     def tokens(self, images: Tensor, layers: Sequence[int]) -> tuple[Tensor, ...]:
         """Encode images; see `MidwayEncoder.tokens`. Where there is no CLS token, the mean of the patches is in its
@@ -77,7 +120,7 @@ class ExternalEncoder(nn.Module):
             for layer, tokens in found.items():
                 by_frame = tokens.unflatten(1, (-1, patches)).repeat_interleave(self.span, dim=1)
                 found[layer] = by_frame[:, : clips.shape[1]].flatten(0, 1)
-        return tuple(self._with_cls(self._norm[0](found[layer]), patches) for layer in layers)
+        return tuple(self._with_cls(self.norm(found[layer]), patches) for layer in layers)
 
     def _with_cls(self, tokens: Tensor, patches: int) -> Tensor:
         """Return (B, 1+N, D) of (B, P+N, D), whose first P are a CLS token, registers, both or nothing."""
@@ -98,6 +141,12 @@ class ExternalEncoder(nn.Module):
                 f"{config} does not return patch tokens for arbitrary frame sizes, which the dynamics need: "
                 f"{first_line(error)}. Use another encoder"
             ) from error
+
+
+def _checksum(tensor: Tensor) -> list[int]:
+    """Sum the bits of all values, and of a sample that shows their order. It is exact and fast on any device."""
+    bits = tensor.detach().float().flatten().view(torch.int32)
+    return [int(bits.sum()), int(bits[::CHECKSUM_STRIDE].sum())]
 
 
 @torch.no_grad()

@@ -1,35 +1,35 @@
-"""An external encoder as the frozen encoder of a network, whose checkpoint names it and does not store it."""
+"""An external encoder as the frozen encoder of a network, whose checkpoint stores it only if it has changed."""
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Self
 
 import torch
 from torch import Tensor, nn
 
 from midway_hub.config import MidwayConfig
+from midway_hub.models.cache import warn_caller
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.external import ExternalEncoder, check_same_weights
+from midway_hub.models.encoders.importing import ImportedEncoder
 from midway_hub.models.encoders.libraries import load_external
+from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.processing.validation import check_size
 
 SHARES = (0.75, 0.5, 0.25)  # shares of the depth that the paper predicts at: blocks 8, 5 and 2 of 12
 FRAME = 224  # side in pixels, or near it, that dynamics have places for where nothing else is said
 HEADS = ("backward_heads", "predictor_heads")
 
-logger = logging.getLogger("midway_hub")
-
 
 class FrozenEncoder(nn.Module):
-    """An external encoder that a network reads and never trains.
+    """An external encoder as a submodule without gradients; `MidwayNetwork.unfreeze_encoder` makes it trainable.
 
-    It is loaded on first use, and follows the network's device and precision. Its weights are among `parameters()`,
-    without gradients, and not in `state_dict()`. It is no submodule, so that modules which wrap the network (EMA,
-    DDP, a task's loss) leave it alone.
+    Its weights are left out of `state_dict()` while they are the publisher's. In a network that was built from a
+    configuration, they are loaded on first use.
     """
 
+    external: ExternalEncoder | None
     cls_token: Tensor
 
     def __init__(self, config: MidwayConfig) -> None:
@@ -39,7 +39,16 @@ class FrozenEncoder(nn.Module):
         self._network = config
         # Empty: it tells, as that of other encoders does, where the network is and in which precision.
         self.register_buffer("cls_token", torch.zeros(1, 1, 0), persistent=False)
-        self._held: list[ExternalEncoder] = []  # in a list, where torch does not look for weights
+        self.register_module("external", None)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        held = state.pop("_held", None)  # earlier releases kept the encoder in a list
+        super().__setstate__(state)
+        if held is not None:
+            self.register_module("external", None)
+            for encoder in held:
+                encoder.record_weights()
+                self.external = encoder
 
     def hold(self, encoder: ExternalEncoder) -> None:
         """Take an encoder that is loaded already, if it is the one that the network was trained on."""
@@ -49,13 +58,39 @@ class FrozenEncoder(nn.Module):
                 raise ValueError(
                     f"{name} is {getattr(self._network, name)}, but the encoder {encoder.config} has {value}"
                 )
-        self._held = [encoder.to(self.cls_token.device, self.cls_token.dtype)]
+        encoder.record_weights()
+        with torch.inference_mode(False):
+            self.external = encoder.to(self.cls_token.device, self.cls_token.dtype)
 
     def loaded(self, **access: Any) -> ExternalEncoder:
         """Return the encoder, loaded by now; arguments and errors are those of `load_external`."""
-        if not self._held:
+        if self.external is None:
             self.hold(load_external(self.config, **access))
-        return self._held[0]
+        assert self.external is not None
+        return self.external
+
+    @property
+    def blocks(self) -> Sequence[nn.Module]:
+        """The transformer blocks."""
+        return self.loaded().blocks
+
+    @property
+    def norm(self) -> nn.Module:
+        """The norm after the last block."""
+        return self.loaded().norm
+
+    @property
+    def num_features(self) -> int:
+        """Width D of the tokens."""
+        return self._network.embed_dim
+
+    def forward(self, images: Tensor) -> Tensor:
+        """Return the CLS token (B, D) of normalised images (B, 3, H, W), like a timm model without a classifier."""
+        return self.forward_features(images)[:, 0]
+
+    def forward_features(self, images: Tensor) -> Tensor:
+        """Return the last block's tokens (B, 1+N, D), CLS first."""
+        return self.tokens(images, (self._network.depth - 1,))[0]
 
     def tokens(self, images: Tensor, layers: Sequence[int]) -> tuple[Tensor, ...]:
         """Encode images; see `MidwayEncoder.tokens`."""
@@ -68,26 +103,54 @@ class FrozenEncoder(nn.Module):
         """Whether its tokens span frames, so that a clip (B, T, 3, H, W) is better read whole."""
         return self.loaded().span > 1
 
-    def parameters(self, recurse: bool = True) -> Iterator[nn.Parameter]:
-        """Yield the encoder's weights, once it is loaded."""
-        for encoder in self._held:
-            yield from encoder.parameters(recurse)
+    @property
+    def is_unfrozen(self) -> bool:
+        """Whether `unfreeze_encoder` has been called."""
+        return self.external is not None and self.external.is_unfrozen
 
     def requires_grad_(self, requires_grad: bool = True) -> Self:
-        """Stay frozen."""
-        for encoder in self._held:
-            encoder.requires_grad_(False)
-        return self
+        """Switch gradients off; or on, once the encoder has been unfrozen. Until then, warn and change nothing."""
+        if requires_grad and not self.is_unfrozen:
+            self.warn_if_frozen()
+            return self
+        return super().requires_grad_(requires_grad)
 
-    def _save_to_state_dict(self, *args: Any, **kwargs: Any) -> None:
-        if any(parameter.requires_grad for parameter in self.parameters()):
-            logger.warning("%s was unfrozen, but its weights are not saved in the network's state_dict", self.config)
-        super()._save_to_state_dict(*args, **kwargs)
+    def warn_if_frozen(self) -> None:
+        """Tell a caller who asked for a trainable network that this part of it is not."""
+        if not any(parameter.requires_grad for parameter in self.parameters()):
+            warn_caller(
+                f"The encoder {self.config.source} stays frozen; call net.unfreeze_encoder() to train it.", UserWarning
+            )
 
-    def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> FrozenEncoder:
-        for encoder in self._held:
-            encoder._apply(fn)
-        return super()._apply(fn, recurse)
+    def is_stored(self) -> bool:
+        """Return whether `state_dict()` has the weights: they are being trained, or differ from the publisher's."""
+        if self.external is None:
+            return False
+        is_traced = torch.compiler.is_compiling() or torch.jit.is_tracing()  # a graph needs all of its weights
+        is_trained = any(parameter.requires_grad for parameter in self.parameters())
+        return is_traced or is_trained or self.external.has_changed()
+
+    def state_dict(self, *args: Any, destination: Any = None, **kwargs: Any) -> dict[str, Any]:
+        """Return the weights as torch does if `is_stored`, and otherwise none."""
+        if self.is_stored():
+            return super().state_dict(*args, destination=destination, **kwargs)
+        return {} if destination is None else destination
+
+    def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *args: Any, **kwargs: Any) -> None:
+        if any(key.startswith(prefix) for key in state_dict):
+            if isinstance(self.loaded(), ImportedEncoder):  # it also takes the keys that it has after unfreezing
+                for name in self.loaded().module.state_dict():
+                    if prefix + name in state_dict:
+                        state_dict[f"{prefix}external.module.{name}"] = state_dict.pop(prefix + name)
+        elif self.external is not None and not self.external.has_changed():  # then its keys are not missing
+            state_dict.update(super().state_dict(prefix=prefix, keep_vars=True))
+        super()._load_from_state_dict(state_dict, prefix, *args, **kwargs)
+
+
+def builtin_encoder(encoder: nn.Module | None) -> MidwayEncoder | None:
+    """Return the `MidwayEncoder` that runs a network's encoder; None if that is another library's model."""
+    module = encoder.loaded().module if isinstance(encoder, FrozenEncoder) else encoder
+    return module if isinstance(module, MidwayEncoder) else None
 
 
 def own_numbers(encoder: ExternalEncoder) -> dict[str, int]:

@@ -18,6 +18,7 @@ import torch
 from huggingface_hub import constants, try_to_load_from_cache
 from torch import Tensor, nn
 
+import midway_hub
 from midway_hub.hub.connection import (
     WeightsError,
     WeightsUnavailableError,
@@ -29,9 +30,9 @@ from midway_hub.hub.credits import origin_of_repository
 from midway_hub.hub.repository import Repository, commit_of
 from midway_hub.hub.resolution import lies_here, looks_like_path, missing_path
 from midway_hub.hub.weight_files import CONFIG, own_cache, read_note, write_note
-from midway_hub.models.backbone import MidwayBackbone
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.external import ExternalEncoder, check_same_weights, first_line
+from midway_hub.models.encoders.importing import imported
 from midway_hub.models.global_state import quiet_loading
 from midway_hub.processing import IMAGENET, Normalisation
 
@@ -45,6 +46,7 @@ VIDEO_GRID = 1024  # patches per side that V-JEPA 2's positions are numbered for
 logger = logging.getLogger("midway_hub")
 
 
+@torch.inference_mode(False)
 def load_external(
     source: FrozenEncoderConfig | str,
     *,
@@ -89,7 +91,7 @@ def load_external(
         logger.warning("%s has random weights; use it for testing only", config)
     elif _is_published(config) and not alone:
         _tell_licence(found, cache_dir, token)
-    return found
+    return imported(found)
 
 
 def _repository(config: FrozenEncoderConfig, cache_dir: str | Path | None) -> Repository | None:
@@ -232,7 +234,7 @@ def _of_transformers(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> 
 
 
 def _of_midway(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> ExternalEncoder:
-    net = MidwayBackbone.from_pretrained(config.name, revision=config.revision, **access)
+    net = midway_hub.MidwayBackbone.from_pretrained(config.name, revision=config.revision, **access)
     encoder = net.encoder
     said = net.image_processor.normalisation
     commit = net.load_report.commit if net.load_report else None

@@ -6,6 +6,7 @@ from itertools import islice
 
 import torch
 import torch.nn.functional as F
+from timm.layers.pos_embed import resample_abs_pos_embed
 from timm.models.vision_transformer import Block, VisionTransformer
 from torch import Tensor, nn
 
@@ -21,17 +22,18 @@ class MidwayEncoder(VisionTransformer):
     """ViT whose tokens after any block can be read, each through the final LayerNorm (paper section 3.1)."""
 
     reads_clips = False
+    position_resizing = "dino"  # for pickles of earlier releases
 
     def __init__(self, config: MidwayConfig, *, drop_path_rate: float = 0.0) -> None:
         super().__init__(
-            img_size=config.image_size,
+            img_size=config.encoder_image_size or config.image_size,
             patch_size=config.patch_size,
             in_chans=config.num_channels,
             num_classes=0,
             embed_dim=config.embed_dim,
             depth=config.depth,
             num_heads=config.num_heads,
-            mlp_ratio=config.mlp_ratio,
+            mlp_ratio=config.encoder_mlp_ratio or config.mlp_ratio,
             drop_path_rate=drop_path_rate,
             dynamic_img_size=True,
             norm_layer=partial(nn.LayerNorm, eps=1e-6),
@@ -42,7 +44,8 @@ class MidwayEncoder(VisionTransformer):
             weight_init="skip" if torch.get_default_device().type == "meta" else "",
         )
         self.patch_embed.img_size = None  # timm checks sizes only with it, and puts them into words that fix an export
-        self.stored_grid = config.grid_size
+        self.stored_grid = config.encoder_grid_size
+        self.position_resizing = config.position_resizing
         self.rope = config.positions == "rope"
         if config.num_registers:
             self.reg_token = nn.Parameter(torch.empty(1, config.num_registers, config.embed_dim))
@@ -53,8 +56,15 @@ class MidwayEncoder(VisionTransformer):
         grid = (x.shape[1], x.shape[2])
         x = torch.cat([self.cls_token.expand(x.shape[0], -1, -1), x.flatten(1, 2)], dim=1)
         if not self.rope:
-            x = self.pos_drop(x + resize_position_embedding(self.pos_embed, self.stored_grid, grid))
+            x = self.pos_drop(x + self.position_embedding(grid))
         return x if self.reg_token is None else self.with_registers(x)
+
+    def position_embedding(self, grid: tuple[int, int]) -> Tensor:
+        """Return the learned positions (1, 1+N, D) for a patch grid (h, w)."""
+        if self.position_resizing == "dino":
+            return resize_position_embedding(self.pos_embed, self.stored_grid, grid)
+        antialias = self.position_resizing == "antialiased"
+        return resample_abs_pos_embed(self.pos_embed, [*grid], [self.stored_grid] * 2, antialias=antialias)
 
     def with_registers(self, x: Tensor) -> Tensor:
         """Put the register tokens behind the CLS token of tokens (B, 1+N, D)."""

@@ -252,3 +252,26 @@ def test_datasets_are_listed_by_name():
     listed = json.loads(command("datasets", "--json")[1])
     assert "sintel/subval/clean" in listed["flow"]
     assert "ade20k/val" in listed["segmentation"]
+
+
+@pytest.mark.whole
+@pytest.mark.parametrize("weights", ["midway_dino_s16", "timm:test_vit@untrained"])
+def test_unfreezing_the_last_block(weights, tmp_path):
+    start = (f"start.weights={weights}", "start.freeze=false", "start.unfreeze_encoder=1")
+    options = (*start, "~task.head", "task.head={name: linear, layers: [-1]}", "steps=2", *SMALL)
+    code, _, err = command("segmentation", "segmentation_synthetic_small", *options, "--run-dir", tmp_path)
+    assert code == 0, err
+    code, _, err = command("resume", tmp_path, "steps=3")
+    assert code == 0, err
+
+    before, after = (MidwayNetwork.from_pretrained(each).encoder().blocks for each in (weights, tmp_path / "export"))
+    same = [torch.equal(old.mlp.fc1.weight, new.mlp.fc1.weight) for old, new in zip(before, after, strict=True)]
+    assert same == [True] * (len(same) - 1) + [False]
+    assert "not included" not in (tmp_path / "export" / "README.md").read_text()
+
+
+def test_plan_says_that_the_encoder_stays_frozen():
+    recipe = ("segmentation", "segmentation_synthetic_small", "start.weights=midway_dinov2_v2", "--dry-run")
+    assert "start.unfreeze_encoder=False" in command(*recipe, "start.freeze=false")[1]
+    code, _, err = command(*recipe, "start.freeze=true", "start.unfreeze_encoder=true")
+    assert (code, "start.freeze=false" in err) == (1, True)

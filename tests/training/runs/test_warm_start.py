@@ -289,3 +289,19 @@ def test_replay_needs_data_and_two_visits(tmp_path):
         build_parts(smoke("replay.share=0.5", "replay.source=videos", f"replay.path={tmp_path / 'none'}"))
     with pytest.raises(ConfigError, match=r"at least 2 videos per micro-batch.*data\.visits_per_step"):
         build_parts(smoke("replay.share=0.5", "data.visits_per_step=1"))
+
+
+@pytest.mark.whole
+@pytest.mark.parametrize("weights", ["timm:vit_small_patch16_224.dino", "midway_dino_s16", "midway_dinov2_v2"])
+def test_midway_trains_a_published_encoder(weights):
+    narrow = ("model={levels: [2], midway_depth: 1, predictor_depth: 1}", "method.head={hidden: 8, prototypes: 8}")
+    network = method_of(load_config("midway_from_dino", ["data.path=.", f"start.weights={weights}", *narrow])).network
+    side = 2 * network.model.patch_size
+    views = torch.randn(1, 4, 3, side, side)
+    expected = MidwayNetwork.from_pretrained(weights).encode(views).last
+    torch.testing.assert_close(network.model.encode(views).last, expected, atol=1e-4, rtol=1e-4)
+    assert (network.model.config.predictor, network.model.config.mlp_ratio) == ("attention", 4)
+
+    output = network({"globals": views, "locals": torch.randn(1, 2, 3, 32, 32), "dense": views[:, :2]})
+    sum(output.losses.values()).backward()
+    assert network.model.student.pos_embed.grad.any()

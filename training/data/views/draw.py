@@ -40,7 +40,7 @@ class DinoViews(Views):
     """Side of a global view in pixels; there are two per frame."""
 
     local_size: ViewSize = 96
-    """Side of a local view in pixels."""
+    """Side of a local view in pixels; DINO and Midway crop it to whole patches."""
 
     local_count: Annotated[int, Field(ge=1, le=64)] = 8
     """Number of local views per frame."""

@@ -1,0 +1,70 @@
+"""The architecture of a checkpoint with random weights: `pretrained=False` of torch.hub."""
+
+import logging
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from torch import Tensor
+
+from midway_hub.config import MidwayConfig
+from midway_hub.models.encoders.config import FrozenEncoderConfig
+from midway_hub.models.encoders.importing import is_importable, with_builtin_encoder
+from midway_hub.models.encoders.libraries import load_external
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.registry import RegistryEntry, config_of, head_configs
+
+logger = logging.getLogger("midway_hub")
+
+
+def untrained_network(entry: RegistryEntry, overrides: Mapping[str, Any]) -> MidwayNetwork:
+    """Build a registered checkpoint without downloading anything; `overrides` are keywords of `MidwayConfig`.
+
+    It can load the `state_dict` of the trained network, and one without heads, as earlier releases built it.
+    """
+    stored = config_of(entry)
+    keywords = {**entry.architecture, **head_configs(entry)}
+    if stored.get("encoder"):
+        keywords["encoder"] = stored["encoder"]
+    config = MidwayConfig(**{**keywords, **overrides})
+
+    # Add the heads that still fit the architecture
+    added = []
+    for task, head in MidwayConfig(**stored).head_configs.items():
+        if task not in config.head_configs and f"{task}_head" not in overrides:
+            try:
+                head.check_network(config.feature_info)
+            except ValueError:
+                continue
+            config = config.with_head(task, head)
+            added.append(task)
+
+    published = None
+    if config.encoder and is_importable(config):
+        published = FrozenEncoderConfig.of(config.encoder)
+        config = with_builtin_encoder(config)
+        config.encoder_source = None
+    net = MidwayNetwork(config)
+    net.register_load_state_dict_pre_hook(partial(_complete_state, published, added))
+    return net
+
+
+def _complete_state(
+    published: FrozenEncoderConfig | None,
+    heads: list[str],
+    net: MidwayNetwork,
+    state: dict[str, Tensor],
+    prefix: str,
+    *_: Any,
+) -> None:
+    """Accept the state of a whole network that leaves out its frozen encoder, or all of `heads`."""
+    parts = {key.removeprefix(prefix).split(".")[0] for key in state if key.startswith(prefix)}
+    if "dynamics" not in parts:
+        return
+    if published is not None and "student" not in parts:
+        state.update(load_external(published).module.state_dict(prefix=f"{prefix}student."))
+        net.config.encoder_source = published.source
+    if parts.isdisjoint(f"{task}_head" for task in heads):
+        for task in net.heads.keys() & heads:
+            logger.warning("the state_dict has no %s head; it keeps its initial weights", task)
+            state.update(net.heads[task].state_dict(prefix=f"{prefix}{task}_head."))
