@@ -16,6 +16,8 @@ from midway_hub import _moved, _transformers
 from midway_hub._version import __version__
 
 if TYPE_CHECKING:
+    from midway_hub.actions.functions import classify, embed_clip
+    from midway_hub.actions.result import ClassificationResult
     from midway_hub.config import MidwayConfig
     from midway_hub.inference import load_features, load_motion
     from midway_hub.inference.functions import embed, flow, motion, propagate, segment, segment_motion, track
@@ -34,6 +36,8 @@ if TYPE_CHECKING:
     from midway_hub.tracking.object_prompts import Prompt
 
 _NAMES = {
+    "actions.functions": "classify embed_clip",
+    "actions.result": "ClassificationResult",
     "config": "MidwayConfig",
     "inference": "MotionStream load_features load_motion",
     "inference.functions": "embed flow motion propagate segment segment_motion track",
@@ -54,6 +58,7 @@ _HOME = {name: module for module, names in _NAMES.items() for name in names.spli
 
 __all__ = [
     "ArrayResult",
+    "ClassificationResult",
     "ClipOutput",
     "Features",
     "FlowOutput",
@@ -72,7 +77,9 @@ __all__ = [
     "SegmentationResult",
     "TrackResult",
     "__version__",
+    "classify",
     "embed",
+    "embed_clip",
     "flow",
     "list_models",
     "load_encoder",

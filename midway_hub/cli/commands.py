@@ -14,6 +14,7 @@ from typer.core import TyperGroup
 from midway_hub import _console as console
 from midway_hub._version import __version__
 from midway_hub.cli import (
+    actions,
     adaptation,
     analysis,
     checkpoints,
@@ -32,7 +33,13 @@ TRAINING_GROUP = "Training (same as python -m midway_hub.training)"
 GROUPS: dict[str, tuple[Callable[..., None], ...]] = {
     "Start here": (web.demo, web.app),
     "Main tasks": (flow.flow, segmentation.segment, tracking.track, features.embed, features.motion),
-    "More video tasks": (features.features, segmentation.propagate, segmentation.segment_motion, live.live),
+    "More video tasks": (
+        features.features,
+        segmentation.propagate,
+        segmentation.segment_motion,
+        actions.classify,
+        live.live,
+    ),
     "Video search": (retrieval.index, retrieval.search, retrieval.curate),
     "Model analysis": (analysis.pca, analysis.perturb, analysis.trajectories, analysis.audit),
     "Checkpoints and setup": (
@@ -49,7 +56,7 @@ GROUPS: dict[str, tuple[Callable[..., None], ...]] = {
     "Experimental": (adaptation.adapt_flow, adaptation.fit_video),
 }
 EVERYDAY = {
-    "Tasks": ("demo", "app", "flow", "segment", "track", "propagate", "segment-motion", "embed", "motion"),
+    "Tasks": ("demo", "app", "flow", "segment", "track", "propagate", "segment-motion", "classify", "embed", "motion"),
     "Checkpoints": ("list", "info", "download", "train"),
 }
 """The commands that `--help` lists, by panel."""

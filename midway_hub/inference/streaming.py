@@ -23,11 +23,15 @@ class FramePairs:
         net: A network with dynamics, in eval mode.
         gap: Frames from the first of a pair to its second.
         both_ways: Also infer the motion of every pair reversed.
+
+    Attributes:
+        tokens: The teacher's tokens by block, of all frames in the latest pairs.
     """
 
     def __init__(self, net: MidwayNetwork, gap: int = 1, *, both_ways: bool = False) -> None:
         self.net, self.gap, self.both_ways = net, gap, both_ways
         self._before: tuple[dict[int, Tensor], ...] = ()
+        self.tokens: dict[int, Tensor] = {}
 
     def push(self, frames: Tensor) -> tuple[Features, Motion | None]:
         """Take the next frames, (n, 3, H, W), normalised.
@@ -46,6 +50,7 @@ class FramePairs:
                 {level: torch.cat([before[level], tokens]) for level, tokens in now.items()}
                 for before, now in zip(self._before, (source, target), strict=True)
             )
+        self.tokens = target
         pairs = max(0, len(source[net.config.depth - 1]) - self.gap)
         motion = None
         if pairs:

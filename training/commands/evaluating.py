@@ -397,6 +397,66 @@ def objects(
     results.show(result, [objects_table(result)])
 
 
+@command(app)
+def actions(
+    root: Annotated[
+        list[Path], typer.Option(help="A folder with clips in train/CLASS/ and test/CLASS/. Can be repeated.")
+    ],
+    model: Annotated[
+        list[str] | None, typer.Option("--model", "-m", help="A checkpoint. Can be repeated.", show_default=BEST_MODEL)
+    ] = None,
+    baselines: Annotated[
+        str,
+        typer.Option(
+            help="Comma-separated: dis (pooled flow), and encoders such as vjepa2_large (mean embedding)."
+        ),
+    ] = "",
+    out: Annotated[
+        Path | None, typer.Option("--out", "-o", help="Folder for results.json and the embeddings; resumes from it.")
+    ] = None,
+    device: Device = None,
+    as_json: Json = False,
+) -> None:
+    """Evaluate action recognition from 1, 3 and all examples per class: accuracy, and CPU time.
+
+    Examples: evaluate actions --root /data/gestures --baselines dinov2_small,dis -o results/actions
+    """
+    from midway_hub.media.files import write_json
+    from midway_hub.models.devices import choose_device
+    from midway_hub.training.evaluation.actions import ActionSet, ClipMethod, evaluate_actions
+
+    datasets = [ActionSet.open(folder) for folder in root]
+    methods = [
+        ClipMethod.load(name, choose_device(device)) for name in (*(model or [BEST_MODEL]), *words_of(baselines))
+    ]
+    with console.step_bars() as bars:
+        results = [
+            {
+                "dataset": str(dataset.root),
+                "method": method.name,
+                **evaluate_actions(method, dataset, out=out, progress=bars),
+            }
+            for dataset in datasets
+            for method in methods
+        ]
+    if out is not None:
+        write_json(out / "results.json", {"results": results})
+    if as_json:
+        console.print_json({"results": results})
+        return
+    rows = [
+        (
+            Path(row["dataset"]).name,
+            row["method"],
+            *(f"{value:.0f}" for value in row["accuracy"].values()),
+            f"{row['cpu_seconds']:.2f}",
+        )
+        for row in results
+    ]
+    columns = ("dataset", "method", *results[0]["accuracy"], "CPU seconds per clip")
+    console.table("Accuracy in %, by examples per class", columns, rows)
+
+
 # -- motion segmentation -----------------------------------------------------------------------------------------------
 
 

@@ -1,0 +1,1 @@
+"""Clip embeddings (`descriptor`, `embedding`), and action recognition from a few examples (`classifier`)."""

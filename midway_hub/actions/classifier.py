@@ -1,0 +1,157 @@
+"""A fitted classifier of clips, and its safetensors file."""
+
+import json
+import os
+from collections.abc import Callable
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Self
+
+import numpy as np
+from safetensors import SafetensorError
+from safetensors.numpy import load, save
+from scipy.special import softmax
+
+from midway_hub.actions.descriptor import DESCRIPTOR
+from midway_hub.actions.embedding import ClipEncoder
+from midway_hub.actions.examples import embed_examples
+from midway_hub.actions.ridge import RidgeFit, fit_ridge
+from midway_hub.inference.feature_files import read_metadata
+from midway_hub.inference.loading import model_name
+from midway_hub.inference.sizes import Size, short_side
+from midway_hub.media.clip import Reading
+from midway_hub.media.files import need_folder, whole_file
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.parts import Trunk
+
+SHOWN_CONFUSIONS = 3
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class ClipClassifier:
+    """A linear classifier on clip embeddings; `midway_hub.classify` fits one, and takes one as `classifier`.
+
+    Attributes:
+        names: The classes.
+        fit: The weights, and the counts of the cross-validation.
+        model: Name or path of the network that it was fitted on.
+        size: Side of the frames for that network.
+        reads: Hashes of that network's encoder and dynamics.
+    """
+
+    names: list[str]
+    fit: RidgeFit
+    model: str
+    size: Size
+    reads: dict[str, list[str]]
+
+    @classmethod
+    def from_examples(
+        cls, encoder: ClipEncoder, examples: dict[str, list[Path]], reading: Reading, report: Callable[[int, int], None]
+    ) -> Self:
+        """Fit it to the result of `find_examples`; the other arguments and the errors are those of `embed_examples`."""
+        name = model_name(encoder.net)
+        is_local = encoder.net.load_report is not None and encoder.net.load_report.kind in ("directory", "file")
+        return cls(
+            names=[*examples],
+            fit=fit_ridge(*embed_examples(encoder, examples, reading, report), encoder.appearance_dim),
+            model=str(Path(name).resolve()) if is_local else name,
+            size=short_side(encoder.size) or "original",
+            reads=_hashes(encoder.net),
+        )
+
+    @classmethod
+    def load(cls, path: str | os.PathLike[str]) -> Self:
+        """Read a file that `save` wrote.
+
+        Raises:
+            FileNotFoundError: There is no such file.
+            ValueError: It is damaged, or is not a classifier.
+        """
+        file = Path(path).expanduser()
+        if not file.is_file():
+            raise FileNotFoundError(
+                f"there is no classifier {file}; write one with --save-classifier (save_classifier=)"
+            )
+        try:
+            fields = json.loads(read_metadata(file)[DESCRIPTOR])
+            return cls(fit=RidgeFit(**load(file.read_bytes())), **fields)
+        except (KeyError, TypeError, ValueError, SafetensorError) as error:
+            raise ValueError(f"{file} is damaged or not a clip classifier; fit it again from its examples") from error
+
+    def save(self, path: str | os.PathLike[str]) -> Path:
+        """Write it as a .safetensors file, and return the path; the errors are those of `check_path`."""
+        file = self.check_path(path)
+        fields = asdict(self)
+        arrays = {name: np.ascontiguousarray(array) for name, array in fields.pop("fit").items()}
+        with whole_file(file) as partial:
+            partial.write_bytes(save(arrays, {DESCRIPTOR: json.dumps(fields)}))
+        return file
+
+    @staticmethod
+    def check_path(path: str | os.PathLike[str]) -> Path:
+        """Return the path to save to.
+
+        Raises:
+            OSError: Its folder does not exist, or it is a file with other weights.
+            ValueError: It has another extension.
+        """
+        file = Path(path).expanduser()
+        if file.suffix != ".safetensors":
+            raise ValueError(f"a classifier is saved as a .safetensors file, got {file}")
+        need_folder(file)
+        if file.exists() and DESCRIPTOR not in read_metadata(file):
+            raise FileExistsError(f"{file} contains other weights, which would be lost; choose another name")
+        return file
+
+    def encoder(self, net: MidwayNetwork, size: Size) -> ClipEncoder:
+        """Return the encoder of its inputs; a ValueError refuses weights or a size that it was not fitted on."""
+        if size is not None and size != self.size:
+            raise ValueError(f"the classifier was fitted at size {self.size}, got {size}; leave the size out")
+        if any(set(hashes).isdisjoint(self.reads.get(part, ())) for part, hashes in _hashes(net).items()):
+            raise ValueError(
+                f"the classifier was fitted on other weights ({self.model}) than those of {model_name(net)}; pass "
+                "that model, or fit it again"
+            )
+        return ClipEncoder(net, self.size)
+
+    def probabilities(self, embeddings: np.ndarray) -> np.ndarray:
+        """Map results of `embed_clip` (..., C) to probabilities (..., K), in the order of `names`."""
+        return softmax(self.fit.logits(np.asarray(embeddings)), axis=-1)
+
+    @property
+    def accuracy(self) -> float | None:
+        """Leave-one-out accuracy on the examples, from 0 to 1; None if no class has two."""
+        return _accuracy(self.fit.confusion)
+
+    def summary(self) -> str:
+        """Describe the cross-validated accuracy, and the classes that were confused most often."""
+        confusion = self.fit.confusion
+        if self.accuracy is None:
+            return "Cross-validation needs two examples of a class; the accuracy is unknown."
+        lines = [
+            f"Cross-validated accuracy on {confusion.sum()} examples: {self.accuracy:.0%}; "
+            f"{_accuracy(self.fit.scene_confusion):.0%} if similar-looking clips are held out together."
+        ]
+        mistakes = sorted(
+            (pair for pair in np.argwhere(confusion) if pair[0] != pair[1]), key=lambda pair: -confusion[*pair]
+        )
+        shown = [
+            f"{self.names[true]} as {self.names[predicted]} ({confusion[true, predicted]})"
+            for true, predicted in mistakes[:SHOWN_CONFUSIONS]
+        ]
+        lines.append(f"Confused: {', '.join(shown) or 'none'}.")
+        if single := [name for name, row in zip(self.names, confusion, strict=True) if not row.any()]:
+            lines.append(f"Not validated, with one example: {', '.join(single)}.")
+        return "\n".join(lines)
+
+    def __repr__(self) -> str:
+        return f"ClipClassifier(names={self.names}, model={self.model!r})"
+
+
+def _hashes(net: MidwayNetwork) -> dict[str, list[str]]:
+    return Trunk.of_network(net).hashes("flow", ("encoder", "dynamics"))  # like flow, it reads both frames' encoders
+
+
+def _accuracy(confusion: np.ndarray) -> float | None:
+    return float(confusion.trace() / confusion.sum()) if confusion.any() else None

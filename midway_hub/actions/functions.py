@@ -1,0 +1,165 @@
+"""The top-level functions on whole clips."""
+
+import sys
+from functools import partial
+from pathlib import Path
+from typing import Any, get_args
+
+import numpy as np
+
+from midway_hub._progress import Progress
+from midway_hub.actions.classifier import ClipClassifier
+from midway_hub.actions.embedding import ClipEncoder, Part, check_window, list_videos, map_windows, open_video_clip
+from midway_hub.actions.examples import find_examples
+from midway_hub.actions.result import ClassificationResult
+from midway_hub.inference.collecting import reporter
+from midway_hub.inference.keywords import StrPath
+from midway_hub.inference.loading import Device, Dtype, Model, get_model
+from midway_hub.inference.results import ArrayResult
+from midway_hub.inference.sizes import Size
+from midway_hub.media.clip import Reading
+
+
+def embed_clip(
+    source: Any,
+    *,
+    window: float | None = None,
+    part: Part = "both",
+    model: Model = None,
+    size: Size = None,
+    device: Device = None,
+    dtype: Dtype = None,
+    offline: bool = False,
+    every: int = 1,
+    start: int = 0,
+    end: int | None = None,
+    reader: str = "auto",
+    stretch: bool = False,
+    bgr: bool = False,
+    skip_broken: bool = False,
+    progress: bool | Progress = True,
+) -> ArrayResult:
+    """Compute one vector that says what is in a clip and how it moves. Further arguments are those of `flow`.
+
+    It reads ten frames at equal intervals; of a clip longer than five seconds, ten per section, and takes the mean.
+
+    Args:
+        source: A clip; or a folder, pattern or list of videos. An iterator's frames are kept in memory.
+        window: Cut each video into windows of this many seconds. Frames in memory count as 24 per second.
+        part: `"appearance"`, `"motion"`, or `"both"` in this order.
+        model: A checkpoint with dynamics, or a loaded `MidwayNetwork`; default: as for `segment`.
+        size: Side in pixels of the square that frames are resized to; default: 224.
+        skip_broken: Leave out videos that cannot be read, with a warning that names each.
+
+    Returns:
+        (C,) float32 of unit length; (R, C) for several videos or with `window`. Its `origins` have the file and the
+        start time of every row.
+
+    Raises:
+        ValueError: The source is a still image, or the model has no dynamics; and as `flow`.
+
+    Examples:
+        >>> mh.embed_clip("videos/", part="appearance").shape
+        (12, 768)
+    """
+    if part not in get_args(Part):
+        raise ValueError(f"part must be one of {', '.join(get_args(Part))}, got {part!r}")
+    check_window(window)
+    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
+    videos = list_videos(source)
+    net, name = get_model(model, device, dtype=dtype, offline=offline)
+    embed = partial(ClipEncoder(net, size), part=part)
+
+    origins = []
+    rows = []
+    with reporter(progress) as report:
+        for clip, row in map_windows(embed, videos or [source], reading, window, partial(report, "embed_clip")):
+            origins.append(clip.origin(clip.numbers[0]))
+            rows.append(row)
+    return ArrayResult.of(np.stack(rows) if videos or window else rows[0], origins, name)
+
+
+def classify(
+    source: Any,
+    *,
+    examples: StrPath | None = None,
+    save_classifier: StrPath | None = None,
+    classifier: StrPath | ClipClassifier | None = None,
+    window: float | None = None,
+    model: Model = None,
+    size: Size = None,
+    device: Device = None,
+    dtype: Dtype = None,
+    offline: bool = False,
+    every: int = 1,
+    start: int = 0,
+    end: int | None = None,
+    reader: str = "auto",
+    stretch: bool = False,
+    bgr: bool = False,
+    progress: bool | Progress = True,
+) -> ClassificationResult:
+    """Recognise the action in a clip, from a few examples of each. Further arguments are those of `embed_clip`.
+
+    Among the examples, or among several videos, one that cannot be read is named in a warning and left out.
+
+    Args:
+        source: A clip; or a folder, pattern or list of videos.
+        examples: A folder with one subfolder of clips per class. Their embeddings are cached on disk. With
+            `progress=True`, the cross-validated accuracy is printed.
+        save_classifier: A .safetensors file to save the classifier to.
+        classifier: Such a file, or the `classifier` of an earlier result, in place of `examples`.
+        window: Classify windows of this many seconds, for a timeline. Use about the length of the examples.
+        model: Default: that of `classifier`, or else as for `segment`.
+
+    Returns:
+        A result with `label` and `probabilities`; for several videos or with `window`, one row for each.
+
+    Raises:
+        ValueError: There are fewer than two classes, a class has no readable clip, or the classifier was fitted on
+            another model; and as `embed_clip`.
+
+    Examples:
+        >>> mh.classify("clip.mp4", examples="gestures").label
+        'wave'
+    """
+    # Check the inputs before the examples are encoded
+    if (examples is None) == (classifier is None):
+        raise ValueError("pass either --examples FOLDER (examples=) or --classifier FILE (classifier=)")
+    check_window(window)
+    if save_classifier is not None:
+        ClipClassifier.check_path(save_classifier)
+    videos = list_videos(source)
+    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken=bool(videos))
+    if not videos and isinstance(source, str | Path):
+        open_video_clip(source, reading).close()
+    clips = {} if examples is None else find_examples(Path(examples).expanduser())
+    if classifier is not None:
+        classifier = classifier if isinstance(classifier, ClipClassifier) else ClipClassifier.load(classifier)
+        model = classifier.model if model is None else model
+    net, name = get_model(model, device, dtype=dtype, offline=offline)
+
+    if classifier is None:
+        with reporter(progress) as report:
+            classifier = ClipClassifier.from_examples(
+                ClipEncoder(net, size), clips, reading, partial(report, "examples")
+            )
+        if progress is True:
+            print(classifier.summary(), file=sys.stderr)  # noqa: T201
+    encoder = classifier.encoder(net, size)
+    if save_classifier is not None:
+        classifier.save(save_classifier)
+
+    windows = []
+    rows = []
+    with reporter(progress) as report:
+        for clip, embedding in map_windows(encoder, videos or [source], reading, window, partial(report, "classify")):
+            windows.append(clip)
+            rows.append(classifier.probabilities(embedding))
+    return ClassificationResult(
+        probabilities=np.stack(rows) if videos or window else rows[0],
+        classifier=classifier,
+        model=name,
+        _windows=windows,
+        _is_one_video=len(videos or [source]) == 1,
+    )

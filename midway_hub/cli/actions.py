@@ -1,0 +1,92 @@
+"""The command `classify`."""
+
+from pathlib import Path
+from typing import Annotated
+
+from typer import Argument, Option
+
+from midway_hub import _console as console
+from midway_hub.cli import options as opt
+from midway_hub.registry import DEFAULT_MODEL
+
+MAX_ROWS = 20  # of the printed table
+
+
+def classify(
+    inputs: Annotated[list[str], Argument(help="Videos, folders of videos or frames, or http(s) URLs.")],
+    examples: Annotated[Path | None, Option(help="A folder with one subfolder of example clips per class.")] = None,
+    save_classifier: Annotated[Path | None, Option(help="Save the classifier as this .safetensors file.")] = None,
+    classifier: Annotated[Path | None, Option(help="A saved classifier, in place of --examples.")] = None,
+    window: Annotated[
+        float | None,
+        Option(help="Make a timeline of windows of this length; use about that of the examples.", metavar="SECONDS"),
+    ] = None,
+    out: Annotated[
+        list[Path] | None,
+        opt.out_option("A .csv table, a .png chart or a captioned .mp4. Can be repeated.", default="classes.csv"),
+    ] = None,
+    model: opt.BestModel = None,
+    size: Annotated[str | None, opt.size_option(str(opt.INPUT_SIDE))] = None,
+    *,
+    frames: opt.FrameRange,
+    runtime: opt.FastRuntime,
+    as_json: opt.Json = False,
+) -> None:
+    """Recognise actions from a few example clips.
+
+    The examples are encoded once, and cached. Every clip gets one of their classes, so add one for "nothing happens".
+
+    Examples:
+      midway-hub classify clip.mp4 --examples actions/ --save-classifier actions.safetensors
+      midway-hub classify long.mp4 --classifier actions.safetensors --window 3 -o timeline.csv -o timeline.mp4
+    """
+    from midway_hub.actions import functions
+    from midway_hub.actions.classifier import ClipClassifier
+    from midway_hub.actions.embedding import list_videos
+    from midway_hub.actions.result import ClassificationResult
+    from midway_hub.media.outputs import check_places
+
+    opt.check_last_input(inputs)
+    files = opt.fetched(inputs)
+    source = files[0] if len(files) == 1 else files
+    videos = list_videos(source) or files[:1]
+    outputs = out or [Path("classes.csv")]
+    check_places([*files, *videos], [*outputs, save_classifier])
+    for path in outputs:
+        ClassificationResult.check_suffix(path, is_one_video=len(videos) == 1)
+
+    saved = None if classifier is None else ClipClassifier.load(classifier)
+    name, net = runtime.load_or_default(model or (saved.model if saved else None), fallback=DEFAULT_MODEL)
+    with console.step_bars() as bars:
+        result = functions.classify(
+            source,
+            examples=examples,
+            save_classifier=save_classifier,
+            classifier=saved,
+            window=window,
+            model=net,
+            size=opt.size_value(size),
+            progress=bars,
+            **vars(frames),
+        )
+    written = [str(result.save(path)) for path in outputs]
+
+    rows = result.rows()
+    if as_json:
+        console.print_json({"model": name, "out": written, "accuracy": result.classifier.accuracy, "rows": rows})
+        return
+    for line in result.classifier.summary().splitlines():
+        console.say(line)
+    cells = [
+        (
+            Path(row["file"]).name,
+            f"{row['start']:.1f}",
+            f"{row['end']:.1f}",
+            row["label"],
+            f"{max(row['probabilities'].values()):.0%}",
+        )
+        for row in rows[:MAX_ROWS]
+    ]
+    title = "Classes" if len(rows) <= MAX_ROWS else f"The first {MAX_ROWS} of {len(rows)} rows"
+    console.table(title, ("video", "from (s)", "to (s)", "class", "probability"), cells)
+    console.say(f"wrote {', '.join(written)}; model {name}")
