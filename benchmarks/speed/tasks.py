@@ -2,6 +2,7 @@
 
     python benchmarks/speed/tasks.py FIXED.mp4 MOVING.mp4 1080P.mp4
     python benchmarks/speed/tasks.py LONG.mp4 --frames 300 3000 --functions-only
+    python benchmarks/speed/tasks.py FIXED.mp4 --frames 40 --int8
 
 Functions run on one core, from the file to streamed results. Commands also load their model, draw and write; their
 imports are not timed. It needs Linux and two idle cores.
@@ -33,6 +34,8 @@ from midway_hub import _console as console
 from midway_hub.registry import FLOW_MODEL
 
 TASKS = ("flow", "track", "segment_motion", "segment", "propagate")
+INT8_TASKS = ("embed", "motion", "segment")
+ROUNDS = 3
 DIS_PAIRS = 10
 WARM_UP_FRAMES = 3
 PAIR_SIZE = (640, 480)
@@ -82,6 +85,29 @@ def time_function(task: str, video: Path, end: int) -> list[str]:
     dis = (dis_before + dis_after) / 2 / (len(frames) - 1)
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20
     return [f"{per_frame / dis:.1f}", f"{1 / per_frame:.1f}", f"{peak:.2f}"]
+
+
+def time_precision(task: str, variant: str, video: Path, end: int) -> tuple[float, float]:
+    """Return the CPU seconds and the peak GiB of a task in a precision, or of `embed` with timm's DINOv2-small."""
+    # Random weights take as long as trained ones
+    options = {"model": "timm:vit_small_patch14_dinov2@untrained"} if variant == "timm" else {"dtype": variant}
+    function = partial(getattr(mh, task), video, stream=True, progress=False, **options)
+    list(function(end=WARM_UP_FRAMES))
+    elapsed = seconds(lambda: sum(1 for _ in function(end=end)), time.process_time)
+    return elapsed, resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20
+
+
+def compare_precisions(video: Path, end: int) -> None:
+    rows = []
+    for task in INT8_TASKS:
+        console.say(f"timing {task}")
+        variants = ["float32", "int8", *(["timm"] if task == "embed" else [])]
+        runs = np.array(
+            [[on_cores(1, time_precision, task, each, video, end) for each in variants] for _ in range(ROUNDS)]
+        )
+        for variant, (duration, memory) in zip(variants[1:], np.median(runs[:, 1:] / runs[:, :1], 0), strict=True):
+            rows.append([task, variant, f"{1 / duration:.2f}", f"{memory:.2f}"])
+    console.table(f"{video.name}, relative to float32", ["task", "variant", "speed", "peak memory"], rows)
 
 
 def time_command(task: str, video: Path, end: int) -> float:
@@ -140,7 +166,12 @@ def main() -> None:
     parser.add_argument("--tasks", choices=TASKS, nargs="+", default=TASKS)
     parser.add_argument("--frames", type=int, nargs="+", default=[150], help="the most frames to use of each video")
     parser.add_argument("--functions-only", action="store_true", help="leave out whatever needs two cores")
+    parser.add_argument("--int8", action="store_true", help="compare int8 with float32 and timm instead")
     options = parser.parse_args()
+    if options.int8:
+        for video, end in product(options.videos, options.frames):
+            compare_precisions(video, end)
+        return
 
     header = ["task", "time over DIS", "frames/s", "peak GiB", "command: two cores over one"]
     with tempfile.TemporaryDirectory() as folder, chdir(folder):

@@ -93,7 +93,10 @@ Device = Annotated[str | None, Option(help="cpu, cuda, cuda:1 or mps.", show_def
 Offline = Annotated[bool, Option("--offline", help="Use cached files only; do not download anything.")]
 CacheDir = Annotated[Path | None, Option(help="Folder for downloads.", show_default="the Hugging Face cache")]
 Revision = Annotated[str | None, Option(help="Branch, tag or commit of the Hub repository.")]
-Dtype = Annotated[str, Option(help="float32, bfloat16, float16, or best (the fastest on this device).")]
+Dtype = Annotated[
+    str,
+    Option(help="float32, bfloat16, float16, int8 (a faster encoder on a CPU), or best (the fastest on this device)."),
+]
 Compile = Annotated[bool, Option("--compile", help="Use torch.compile. Takes minutes; pays off in long runs on a GPU.")]
 Batch = Annotated[int, Option(max=MAX_BATCH, help="Batch size in frames.", rich_help_panel=MODEL_PANEL)]
 FlowEstimator = Annotated[
@@ -177,10 +180,16 @@ class Runtime:
 
 
 @dataclass(frozen=True)
-class FastRuntime(Runtime):
-    """A `Runtime` with a choice of precision and compilation."""
+class PrecisionRuntime(Runtime):
+    """A `Runtime` with a choice of precision."""
 
     dtype: Dtype = "float32"
+
+
+@dataclass(frozen=True)
+class FastRuntime(PrecisionRuntime):
+    """A `Runtime` with a choice of precision and compilation."""
+
     compiled: Compile = False
 
 

@@ -327,7 +327,7 @@ def segment_motion(
     size: Annotated[str | None, opt.size_option("238; 128 for a segmenter")] = None,
     *,
     frames: opt.FrameRange,
-    runtime: opt.Runtime,
+    runtime: opt.PrecisionRuntime,
     as_json: opt.Json = False,
 ) -> None:
     """Segment the moving objects in a video, without labels.
@@ -344,8 +344,8 @@ def segment_motion(
     options = MovingOptions(steps, lr, seed, opt.size_value(size), keyframes)
     with VideoClip.open(opt.fetched([video])[0], frames.reading()) as clip:
         with console.download_lines():
-            net, name = get_motion_model(model, options, runtime.device, offline=runtime.offline, warn=console.warning)
-        estimator = runtime.estimator(flow)
+            net, name = get_motion_model(model, options, **vars(runtime), warn=console.warning)
+        estimator = opt.load_estimator(flow, device=runtime.device, offline=runtime.offline)
         with console.step_bars() as bars:
             facts = write_moving_objects(net, estimator, clip, out, options, bars)
     show({"model": name, "flow_model": flow, **facts}, as_json=as_json)

@@ -190,7 +190,7 @@ def describe_network(network: MidwayNetwork) -> dict[str, Any]:
         "sha256": weights_digest(network),
         **({"heads": dict(report.heads)} if report is not None and report.heads else {}),
         **({} if network.config.encoder is None else {"encoder": network.config.encoder}),
-        "dtype": str(network.dtype).removeprefix("torch."),
+        "dtype": getattr(network, "precision", str(network.dtype).removeprefix("torch.")),
         "device": str(network.device),
         **network.image_processor.normalisation.to_dict(),
     }

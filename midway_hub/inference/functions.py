@@ -86,7 +86,8 @@ def flow(
         tile: Process frames in tiles of a (height, width), as for `MidwayNetwork.flow`.
         overlap: Overlap of neighbouring tiles, as a fraction of their size.
         device: Such as `"cpu"` or `"cuda:1"`; default: the fastest available.
-        dtype: `"float32"` (the default), `"bfloat16"`, `"float16"`, or `"best"` for the fastest on the device.
+        dtype: `"float32"` (the default), `"bfloat16"`, `"float16"`, or `"best"` for the fastest of these on the
+            device. `"int8"` quantises the encoder on a CPU, and needs the extra `export`.
         offline: Use cached models only.
         every: Use every k-th frame of a clip.
         start: Number of the first frame to use, from 0.
@@ -431,6 +432,7 @@ def segment_motion(
     lr: float | None = None,
     seed: int = 0,
     device: Device = None,
+    dtype: Dtype = None,
     offline: bool = False,
     every: int = 1,
     start: int = 0,
@@ -476,7 +478,7 @@ def segment_motion(
     reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
     clip = open_clip(source, reading, stream=stream and not moving.uses_segmenter(model, options))
     estimator, _ = get_estimator(flow, device, offline=offline)
-    net, name = moving.get_motion_model(model, options, device, offline=offline)
+    net, name = moving.get_motion_model(model, options, device, dtype=dtype, offline=offline)
     with reporter(progress) as report:
         fitted = moving.fit_segmentation(net, estimator, clip, options, report)
     results = _reported(fitted.predict(name), clip, "segment_motion", progress)

@@ -89,9 +89,7 @@ class Propagate(Network, total=False):
     layer: int | None
 
 
-class SegmentMotion(Common, total=False):
-    model: Model
-    size: Size
+class SegmentMotion(Network, total=False):
     flow: Model | FlowPeer
     keyframes: int | None
     steps: int | None

@@ -67,7 +67,7 @@ def get_model(
             `from_pretrained`.
     """
     if isinstance(model, midway_hub.MidwayNetwork):
-        _check_loaded(model, device, _precision(dtype, model.device, task) if dtype else model.dtype)
+        _check_loaded(model, device, _precision(dtype, model.device, task) if dtype else None)
         return model, model_name(model)
     if model is not None and not isinstance(model, str | os.PathLike):
         raise TypeError(f"model must be a name, a path or a MidwayNetwork, got {type(model).__name__}")
@@ -187,10 +187,12 @@ def _version(path: Path) -> str:
 _networks = ModelCache(CACHED_MODELS, _version)
 
 
-def _check_loaded(net: MidwayNetwork, device: Device, dtype: torch.dtype) -> None:
+def _check_loaded(net: MidwayNetwork, device: Device, dtype: torch.dtype | None) -> None:
     if net.training:
         raise ValueError("the network is in training mode, where results are random; call net.eval() first")
-    if dtype != net.dtype:
+    if dtype is not None and (dtype == torch.int8) != (net.precision == "int8"):
+        raise ValueError(f"dtype is {dtype}, but the network is in {net.precision}; pass it to from_pretrained")
+    if dtype not in (None, torch.int8, net.dtype):
         raise ValueError(f"dtype is {dtype}, but the network is in {net.dtype}; call net.to({dtype})")
     if device is None:
         return

@@ -22,7 +22,7 @@ from midway_hub._parallel import with_workers
 from midway_hub._progress import Progress, no_progress
 from midway_hub.inference.flow import estimate_flow
 from midway_hub.inference.keyframes import carry_between, keyframe_interval
-from midway_hub.inference.loading import Device, Estimator, Model, get_model, is_network
+from midway_hub.inference.loading import Device, Dtype, Estimator, Model, get_model, is_network
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.sizes import Size, check_size, of_one_clip, short_side
 from midway_hub.inference.writers import OVERLAY, Facts, joined_notes, numbered_files, write_label_video
@@ -71,6 +71,7 @@ def get_motion_model(
     options: MovingOptions,
     device: Device = None,
     *,
+    dtype: Dtype = None,
     offline: bool = False,
     warn: Callable[[str], None] = warn_caller,
 ) -> tuple[MidwayNetwork | MotionSegmenter, str]:
@@ -80,7 +81,9 @@ def get_motion_model(
         ValueError: They ask to train a loaded network.
     """
     if not uses_segmenter(model, options):
-        return get_model(model, device, offline=offline, warn=warn)
+        return get_model(model, device, dtype=dtype, offline=offline, warn=warn)
+    if dtype not in (None, "float32", torch.float32):
+        raise ValueError(f"a segmenter is trained in float32, got dtype={dtype!r}; leave it out")
     if isinstance(model, MidwayNetwork):
         raise ValueError("steps and lr train a segmenter on a checkpoint; pass its name or path, not a loaded network")
     name = os.fspath(model or motion_masks.BUNDLED)

@@ -7,11 +7,16 @@ import os
 import secrets
 import shutil
 import stat
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
+
+IS_WINDOWS = os.name == "nt"  # where a file that is open or mapped cannot be replaced, renamed or deleted
+
+_seek_lock = threading.Lock()
 
 
 class DamagedFileError(ValueError):
@@ -93,6 +98,18 @@ def refuse_irregular(path: str | os.PathLike[str]) -> None:
         )
 
 
+def read_at(file: IO[bytes], size: int, offset: int) -> bytes:
+    """Read bytes at an offset, from a file that threads or forked processes may share."""
+    if hasattr(os, "pread"):
+        return os.pread(file.fileno(), size, offset)
+    with _seek_lock:
+        position = file.tell()
+        file.seek(offset)
+        data = file.read(size)
+        file.seek(position)
+    return data
+
+
 def safetensors_header(arrays: Mapping[str, tuple[str, Iterable[int], int]], metadata: Mapping[str, str]) -> bytes:
     """Return what begins a safetensors file, whose library would want all arrays in memory at once.
 
@@ -166,7 +183,9 @@ def explain_full_disk(folder: Path) -> Iterator[None]:
 
 def sync(path: Path) -> None:
     """Flush a file, or the names in a folder, to the disk."""
-    descriptor = os.open(path, os.O_RDONLY)
+    if IS_WINDOWS and (path.is_dir() or not os.access(path, os.W_OK)):  # it flushes only what is open for writing
+        return
+    descriptor = os.open(path, os.O_RDWR if IS_WINDOWS else os.O_RDONLY)
     try:
         os.fsync(descriptor)
     finally:
@@ -279,7 +298,8 @@ def delete_oldest(files: Iterable[Path], room: int, *, spare: Callable[[Path], b
         if held <= room:
             break
         if not spare(path):
-            path.unlink(missing_ok=True)
+            with suppress(PermissionError) if IS_WINDOWS else nullcontext():  # it is open; a later call deletes it
+                path.unlink(missing_ok=True)
             held -= size
     return held
 

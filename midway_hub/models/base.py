@@ -187,6 +187,9 @@ class MidwayBase(MidwayPreTrainedModel):
         if blocks is not None and (type(blocks) is not int or not 1 <= blocks <= self.config.depth):
             raise ValueError(f"blocks must be from 1 to {self.config.depth}, or None for all; got {blocks!r}")
 
+        if self.precision == "int8":
+            raise ValueError("an int8 encoder cannot be trained; load the network with dtype='float32'")
+
         # Keep one encoder; if possible, the built-in one
         config = copy.deepcopy(self.config)
         encoder = self.encoder()

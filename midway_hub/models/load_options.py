@@ -98,8 +98,8 @@ def read_configuration(directory: Path, kwargs: dict[str, Any]) -> tuple[MidwayC
 
 
 def requested_precision(dtype: torch.dtype | str | None, torch_dtype: torch.dtype | str | None) -> str:
-    """The precision that either of two names asks for: one of torch's, "auto" or "best"."""
-    words = {"auto": "auto", "stored": "auto", "best": "best"}
+    """The precision that either of two names asks for: one of torch's, "auto", "best" or "int8"."""
+    words = {"auto": "auto", "stored": "auto", "best": "best", "int8": "int8", "torch.int8": "int8"}
     asked = {
         words.get(str(value)) or checked_precision(value, name=name)
         for name, value in (("dtype", dtype), ("torch_dtype", torch_dtype))

@@ -6,7 +6,7 @@ import torch
 
 CPU_FACTS = Path("/proc/cpuinfo")
 CPU_BFLOAT16 = {"avx512_bf16", "amx_bf16", "bf16"}  # x86's and Arm's bfloat16 instructions, as Linux lists them
-RUN_IN = ("float32", "bfloat16", "float16", "best")
+RUN_IN = ("float32", "bfloat16", "float16", "int8", "best")
 """Precisions that commands and evaluations run networks in; `best` is `best_precision`."""
 
 

@@ -27,11 +27,12 @@ from midway_hub.hub.composition import record_head
 from midway_hub.hub.credits import Origin, encoder_origin, merged, origins_of, write_credits
 from midway_hub.hub.upload import push_saved
 from midway_hub.hub.weight_files import PREPROCESSOR, replacing_checkpoint, weight_names
-from midway_hub.media.files import some_of
+from midway_hub.media.files import IS_WINDOWS, some_of
 from midway_hub.models import load_options
 from midway_hub.models.devices import checked_device, choose_device
 from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.models.encoders.config import FrozenEncoderConfig
+from midway_hub.models.encoders.frozen import builtin_encoder
 from midway_hub.models.encoders.libraries import load_external
 from midway_hub.models.encoders.vit import REGISTER_STD, MidwayEncoder
 from midway_hub.models.global_state import TRANSFORMERS_LOCK, quiet_loading, without_bars
@@ -121,6 +122,24 @@ class MidwayPreTrainedModel(PreTrainedModel):
     def dtype(self) -> torch.dtype:
         """The dtype of the network's weights."""
         return self._token.dtype
+
+    @property
+    def precision(self) -> str:
+        """The name of `dtype`, or `"int8"` if the encoder is quantised."""
+        is_quantised = any(isinstance(module, MidwayEncoder) and module.int8 for module in self.modules())
+        return "int8" if is_quantised else str(self.dtype).removeprefix("torch.")
+
+    def _quantise(self) -> None:
+        for name in ("student", "teacher"):
+            if hasattr(self, name):
+                encoder = builtin_encoder(getattr(self, name))
+                if encoder is None or encoder.rope:
+                    source = self.config.encoder["source"] if self.config.encoder else "one with rotary positions"
+                    raise ValueError(
+                        f"int8 is available for Midway encoders, DINO ViT-S/16 and DINOv2-small, got {source}; use "
+                        "float32"
+                    )
+                encoder.quantise()
 
     @property
     def _token(self) -> Tensor:
@@ -218,7 +237,8 @@ class MidwayPreTrainedModel(PreTrainedModel):
             local_files_only: Use only local and cached files.
             dtype: Precision of the weights, such as `torch.bfloat16` or `"bfloat16"`; default float32. `"auto"` (or
                 `"stored"`) keeps the checkpoint's precision, as in transformers; `"best"` picks the fastest for the
-                device, and `load_report.precision` gives the reason.
+                device, and `load_report.precision` gives the reason. `"int8"` quantises the encoder for inference
+                on a CPU; everything else stays in float32.
             device: Where to put the network; default: CPU.
             strict: Whether missing or unexpected keys are an error; otherwise they are listed in `load_report`.
             torch_dtype: Older name of `dtype`.
@@ -244,6 +264,10 @@ class MidwayPreTrainedModel(PreTrainedModel):
         precision = load_options.requested_precision(dtype, torch_dtype)
         target_device = device or (choose_device() if kwargs.get("device_map") else torch.device("cpu"))
         dtype = best_precision(target_device) if precision == "best" else precision
+        if precision == "int8":
+            if target_device.type != "cpu":
+                raise ValueError(f"int8 runs only on the CPU, not on {target_device}; use dtype best, or device cpu")
+            dtype = torch.float32
         output_loading_info = kwargs.pop("output_loading_info", False)
         access = {
             "cache_dir": cache_dir,
@@ -282,6 +306,8 @@ class MidwayPreTrainedModel(PreTrainedModel):
             resolved = model._attach(head, resolve_part(head.name, **access), resolved)
         if device is not None:
             model = model.to(device)
+        if precision == "int8":
+            model._quantise()
 
         model.load_report = LoadReport(
             source=resolved.source,
@@ -289,9 +315,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
             commit=resolved.commit,
             sha256=resolved.sha256,
             dtype=model.dtype,
-            precision=explain_precision(target_device)
-            if precision == "best"
-            else str(model.dtype).removeprefix("torch."),
+            precision=explain_precision(target_device) if precision == "best" else model.precision,
             missing=tuple(sorted(info["missing_keys"])),
             unexpected=tuple(sorted(info["unexpected_keys"])),
             seconds=time.perf_counter() - started,
@@ -629,7 +653,9 @@ def align(model: PreTrainedModel) -> None:
 
     The bits stay. Kernels for vectors take the ends of a row that starts askew one by one and round them differently,
     so that the same weights would give other results when loaded than when made.
+
+    On Windows all are moved, because a mapped file could not be saved over.
     """
     for tensor in (*model.parameters(), *model.buffers()):
-        if tensor.device.type == "cpu" and tensor.data_ptr() % ALIGNMENT:
+        if tensor.device.type == "cpu" and (IS_WINDOWS or tensor.data_ptr() % ALIGNMENT):
             tensor.data = tensor.data.clone()

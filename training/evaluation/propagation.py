@@ -104,6 +104,8 @@ def load_encoder(
             return conv_encoder(network, name=name, layer=layer)
         return network_encoder(network, name=name, features=features, layer=layer)
 
+    if precision == torch.int8:
+        raise ValueError(f"int8 is not available for {name}; use float32")
     torch_device = checked_device(device)
     module = load_timm(name.removeprefix(TIMM_PREFIX))
     return timm_encoder(module.to(torch_device, precision).eval(), name=name, layer=layer)

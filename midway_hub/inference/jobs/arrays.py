@@ -190,8 +190,26 @@ class ArrayJob:
                 f"{len(conflicts)} of {len(tasks)} outputs exist and were created with other settings:\n{listed}\n"
                 "Use another folder, or replace them with --overwrite (overwrite=True)"
             )
+        if self._file is None:
+            self._check_precision({task.output for task in tasks})
         remove_leftovers(self.folder)
         return tasks
+
+    def _check_precision(self, replaced: set[Path]) -> None:
+        """Refuse to mix int8 results with others in a folder. Since none is mixed, one further file tells."""
+        precision = self._settings.net.precision
+        for file in self.folder.rglob("*"):
+            if file in replaced or file.suffix[1:] not in FORMATS:
+                continue
+            try:
+                stored = read_metadata(file)["dtype"]
+            except (OSError, ValueError, KeyError):  # not one of our outputs
+                continue
+            if (stored == "int8") != (precision == "int8"):
+                raise OutputExistsError(
+                    f"{file} was computed in {stored}, not {precision}; use that dtype, or another folder"
+                )
+            return
 
     def is_finished(self, task: ArrayTask) -> bool:
         return task.finished

@@ -27,7 +27,7 @@ def network_digest(net: MidwayNetwork) -> str:
 
 def network_request(net: MidwayNetwork) -> dict[str, str]:
     """Return the network's part of a request: its weights and their precision."""
-    return {"network_sha256": network_digest(net), "dtype": str(net.dtype).removeprefix("torch.")}
+    return {"network_sha256": network_digest(net), "dtype": net.precision}
 
 
 def head_request(net: MidwayNetwork, task: str) -> dict[str, Any]:

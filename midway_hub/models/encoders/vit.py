@@ -11,6 +11,7 @@ from timm.models.vision_transformer import Block, VisionTransformer
 from torch import Tensor, nn
 
 from midway_hub.config import MidwayConfig
+from midway_hub.models.encoders.int8 import Int8Blocks
 from midway_hub.models.layers.positions import resize_position_embedding
 from midway_hub.models.layers.rope import RopeBlock, grid_places, rotation
 from midway_hub.processing.validation import check_size
@@ -22,6 +23,7 @@ class MidwayEncoder(VisionTransformer):
     """ViT whose tokens after any block can be read, each through the final LayerNorm (paper section 3.1)."""
 
     reads_clips = False
+    int8: Int8Blocks | None = None  # runs in place of the blocks
     position_resizing = "dino"  # for pickles of earlier releases
 
     def __init__(self, config: MidwayConfig, *, drop_path_rate: float = 0.0) -> None:
@@ -51,6 +53,12 @@ class MidwayEncoder(VisionTransformer):
             self.reg_token = nn.Parameter(torch.empty(1, config.num_registers, config.embed_dim))
             nn.init.normal_(self.reg_token, std=REGISTER_STD)
         self.gradient_checkpointing = False  # set by transformers' gradient_checkpointing_enable()
+
+    def quantise(self) -> None:
+        """Freeze the encoder, and let `tokens` run its blocks in int8. The float32 weights stay, for saving."""
+        self.requires_grad_(False)
+        self.int8 = Int8Blocks(self.blocks)
+        self.register_load_state_dict_post_hook(_quantise_again)
 
     def _pos_embed(self, x: Tensor) -> Tensor:
         grid = (x.shape[1], x.shape[2])
@@ -111,10 +119,17 @@ class MidwayEncoder(VisionTransformer):
         turned = (self.angles(places),) if self.rope and places is not None else ()
         found: dict[int, Tensor] = {}
         for index, block in enumerate(islice(self.blocks, max(layers) + 1)):
-            if self.gradient_checkpointing and torch.is_grad_enabled():
+            if self.int8 is not None:
+                x = self.int8(index, x)
+            elif self.gradient_checkpointing and torch.is_grad_enabled():
                 x = self._gradient_checkpointing_func(block, x, *turned)
             else:
                 x = block(x, *turned)
             if index in layers:
                 found[index] = self.without_registers(self.norm(x))
         return tuple(found[index] for index in layers)
+
+
+def _quantise_again(encoder: MidwayEncoder, incompatible_keys: object) -> None:
+    if encoder.int8 is not None:
+        encoder.int8 = Int8Blocks(encoder.blocks)

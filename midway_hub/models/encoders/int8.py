@@ -1,0 +1,127 @@
+"""The blocks of a `MidwayEncoder` in ONNX Runtime, with dynamic int8 quantisation of their linear layers.
+
+The graph is written directly, which takes a second and leaves the number of tokens free, so nothing is cached on disk.
+"""
+
+import threading
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from midway_hub.plugins import how_to_install
+
+MAX_WEIGHT = 64  # without VNNI, x86 adds pairs of products in 16 bits, which larger weights would overflow
+CONTRIB = "com.microsoft"  # domain of ONNX Runtime's own operators
+GELU_DIP = 0.17  # GELU is never below minus this
+
+_lock = threading.Lock()
+
+
+class Int8Blocks:
+    """A quantised copy of timm's transformer blocks, for inference on a CPU. Threads can share it.
+
+    Raises:
+        ImportError: ONNX Runtime is not installed.
+    """
+
+    def __init__(self, blocks: Sequence[nn.Module]) -> None:
+        try:
+            import onnx  # noqa: F401
+            import onnxruntime  # noqa: F401
+        except ImportError as error:
+            raise ImportError(f"int8 needs ONNX Runtime: {how_to_install('onnxruntime')}") from error
+        self._models = [_block_model(block) for block in blocks]
+        self._sessions: dict[int, list[Any]] = {}
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {"_models": self._models, "_sessions": {}}
+
+    def __call__(self, index: int, tokens: Tensor) -> Tensor:
+        """Apply a block to tokens (B, L, D). Frames run one by one, so that none affects another's quantisation."""
+        is_traced = torch.jit.is_tracing() or torch.compiler.is_exporting()
+        if tokens.device.type != "cpu" or tokens.dtype != torch.float32 or tokens.requires_grad or is_traced:
+            raise ValueError(
+                "an int8 encoder runs only on the CPU, and cannot be cast, differentiated or exported; load the "
+                "network with dtype='float32'"
+            )
+        session = self._session(index)
+        outputs = [session.run(None, {"tokens": frame[None]})[0] for frame in tokens.numpy()]
+        return torch.from_numpy(np.concatenate(outputs))
+
+    def _session(self, index: int) -> Any:
+        """Return a session with as many threads as torch has in the calling thread."""
+        import onnxruntime
+
+        threads = torch.get_num_threads()
+        with _lock:
+            if threads not in self._sessions:
+                options = onnxruntime.SessionOptions()
+                options.intra_op_num_threads = threads
+                options.enable_cpu_mem_arena = False  # each block would keep its own
+                options.add_session_config_entry("session.force_spinning_stop", "1")  # leave the cores to the next
+                self._sessions[threads] = [
+                    onnxruntime.InferenceSession(model, options, ["CPUExecutionProvider"]) for model in self._models
+                ]
+        return self._sessions[threads][index]
+
+
+class _Graph:
+    """An ONNX graph under construction; its methods add nodes, and return the name of their output."""
+
+    def __init__(self) -> None:
+        self.nodes: list[Any] = []
+        self.constants: list[Any] = []
+
+    def add(self, operator: str, *inputs: str | Tensor, **attributes: Any) -> str:
+        from onnx import helper, numpy_helper
+
+        names = []
+        for value in inputs:
+            if not isinstance(value, str):
+                self.constants.append(numpy_helper.from_array(value.numpy(force=True), f"c{len(self.constants)}"))
+            names.append(value if isinstance(value, str) else self.constants[-1].name)
+        output = f"x{len(self.nodes)}"
+        self.nodes.append(helper.make_node(operator, names, [output], **attributes))
+        return output
+
+    def linear(self, x: str, weight: Tensor, bias: Tensor, *, per_token: bool = False) -> str:
+        """Quantise the weights per output channel, and the input per frame or, if it has outliers, per token."""
+        scale = weight.abs().amax(1).clamp_min(1e-12) / MAX_WEIGHT
+        quantised = (weight.T / scale).round().to(torch.int8)
+        if not per_token:
+            return self.add("DynamicQuantizeMatMul", x, quantised, scale, "", bias, domain=CONTRIB)
+        peak = self.add("Max", self.add("ReduceMax", x, axes=[-1]), weight.new_tensor(GELU_DIP))
+        product = self.add("DynamicQuantizeMatMul", self.add("Div", x, peak), quantised, scale, domain=CONTRIB)
+        return self.add("Add", self.add("Mul", product, peak), bias)
+
+
+@torch.no_grad()
+@torch.autocast("cpu", enabled=False)
+def _block_model(block: Any) -> bytes:
+    """Serialise a block, with the biases of its norms and its LayerScale folded into the linear layers."""
+    from onnx import TensorProto, helper
+
+    graph = _Graph()
+
+    def normalised(x: str, norm: nn.LayerNorm, linear: nn.Linear) -> tuple[str, Tensor, Tensor]:
+        return graph.add("LayerNormalization", x, norm.weight, epsilon=norm.eps), linear.weight, linear(norm.bias)
+
+    def scaled(linear: nn.Linear, layer_scale: nn.Module) -> tuple[Tensor, Tensor]:
+        gamma = getattr(layer_scale, "gamma", torch.ones_like(linear.bias))
+        return gamma[:, None] * linear.weight, gamma * linear.bias
+
+    x, weight, bias = normalised("tokens", block.norm1, block.attn.qkv)
+    qkv = [graph.linear(x, *part) for part in zip(weight.chunk(3), bias.chunk(3), strict=True)]
+    attended = graph.add("MultiHeadAttention", *qkv, num_heads=block.attn.num_heads, domain=CONTRIB)
+    x = graph.add("Add", "tokens", graph.linear(attended, *scaled(block.attn.proj, block.ls1)))
+    hidden = graph.add("Gelu", graph.linear(*normalised(x, block.norm2, block.mlp.fc1)), domain=CONTRIB)
+    x = graph.add("Add", x, graph.linear(hidden, *scaled(block.mlp.fc2, block.ls2), per_token=True))
+
+    shape: list[int | str] = [1, "length", block.attn.proj.out_features]
+    inputs, outputs = ([helper.make_tensor_value_info(name, TensorProto.FLOAT, shape)] for name in ("tokens", x))
+    opsets = [helper.make_opsetid("", 17), helper.make_opsetid(CONTRIB, 1)]
+    proto = helper.make_graph(graph.nodes, "block", inputs, outputs, graph.constants)
+    return helper.make_model(proto, opset_imports=opsets, ir_version=8).SerializeToString()
