@@ -71,10 +71,26 @@ draw_pca() {
   keep pca.mp4
 }
 
-draw_trajectories() {
-  excerpt 187 242 walk
-  midway-hub trajectories walk.mp4 -m midway_dinov2_v2 --size 168 --every 2 -o trajectories.png
-  keep trajectories.png
+draw_latents() {
+  python - <<'PY'
+import numpy as np
+from matplotlib.figure import Figure
+
+import midway_hub as mh
+
+with mh.open_video(mh.sample_clip()) as video:
+    frames = video.get_frames([196, 199])
+height, width = frames.shape[1:3]
+pixels = mh.motion(*frames)[:, :2] * height / 16  # a patch is a sixteenth of the short side
+y, x = (np.indices((16, 16)).reshape(2, -1) + 0.5) / 16
+figure = Figure((width / 100, height / 100), dpi=150)
+axes = figure.add_axes((0, 0, 1, 1))
+axes.imshow(frames[0])
+axes.quiver(x * width, y * height, *pixels.T, angles="xy", scale_units="xy", scale=1, color="yellow", width=0.003)
+axes.axis("off")
+figure.savefig("latents.png")
+PY
+  keep latents.png
 }
 
 # The README's animation: segmentation, flow and tracks side by side.
@@ -83,7 +99,7 @@ draw_first() {
   cp demo/overview.gif "$here/first.gif"
 }
 
-[ $# -gt 0 ] || set -- first flow segmentation tracks correspondence pca trajectories
+[ $# -gt 0 ] || set -- first flow segmentation tracks correspondence pca latents
 for name in "$@"; do
   "draw_$name"
 done

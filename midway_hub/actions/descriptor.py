@@ -31,7 +31,7 @@ WEIGHTS = {
     "parts": 3.4,
     "heights": 3.5,
     "directions": 2.5,
-    "camera": 3.0,
+    "camera": 2.0,
     "rhythm": 10.0,
     "pose": 1.4,
     "movers": 1.4,
@@ -90,12 +90,15 @@ def extract_frames(
 
 
 @torch.autocast("cpu", enabled=False)
-def describe(frames: Sequence[FrameFeatures], *, with_latents: bool) -> tuple[Tensor, Tensor]:
+def describe(
+    frames: Sequence[FrameFeatures], *, with_latents: bool, camera_emphasis: float = 1.0
+) -> tuple[Tensor, Tensor]:
     """Pool at least two consecutive frames.
 
     Args:
         frames: From `extract_frames`.
         with_latents: Append statistics of the latents to the motion, for dynamics with learned tokens.
+        camera_emphasis: A further factor on the motion of the camera.
 
     Returns:
         The appearance (2·D,) of the scene and of what moves in it, and the motion; both of unit length.
@@ -113,7 +116,7 @@ def describe(frames: Sequence[FrameFeatures], *, with_latents: bool) -> tuple[Te
     scene = torch.stack([frame.cls for frame in frames]).mean(0)
 
     blocks = flow_statistics(flow, weights[:-1], (height, width)) | _pose_statistics(subject)
-    blocks["camera"] = (camera / FAST_CAMERA).tanh()
+    blocks["camera"] = camera_emphasis * (camera / FAST_CAMERA).tanh()
 
     # Which of the subject's parts move sideways, down and up
     typical = (weights * patches).sum((0, 1)) / weights.sum()

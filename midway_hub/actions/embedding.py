@@ -75,7 +75,7 @@ class ClipEncoder:
 def square_processor(net: MidwayNetwork, side: int) -> MidwayImageProcessor:
     """Return a processor that resizes frames to a square of whole patches, so that all videos cost the same."""
     side = max(1, round(side / net.patch_size)) * net.patch_size
-    normalisation = net.image_processor.normalisation.to_dict()
+    normalisation: dict[str, Any] = net.image_processor.normalisation.to_dict()
     return MidwayImageProcessor(fit="resize", size=(side, side), multiple=net.patch_size, **normalisation)
 
 

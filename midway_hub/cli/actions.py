@@ -43,6 +43,7 @@ def classify(
     from midway_hub.actions import functions
     from midway_hub.actions.classifier import ClipClassifier
     from midway_hub.actions.embedding import list_videos
+    from midway_hub.actions.examples import find_examples
     from midway_hub.actions.result import ClassificationResult
     from midway_hub.media.outputs import check_places
 
@@ -51,7 +52,8 @@ def classify(
     source = files[0] if len(files) == 1 else files
     videos = list_videos(source) or files[:1]
     outputs = out or [Path("classes.csv")]
-    check_places([*files, *videos], [*outputs, save_classifier])
+    clips = [] if examples is None else [path for paths in find_examples(examples).values() for path in paths]
+    check_places([*files, *videos, *clips], [*outputs, save_classifier])
     for path in outputs:
         ClassificationResult.check_suffix(path, is_one_video=len(videos) == 1)
 

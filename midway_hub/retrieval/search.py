@@ -6,7 +6,7 @@ import json
 import math
 import os
 import re
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,16 +19,16 @@ from PIL import Image, ImageOps
 from torch import Tensor
 
 from midway_hub._progress import duration
+from midway_hub.actions.descriptor import DESCRIPTOR, FrameFeatures, describe, extract_frames
 from midway_hub.inference.feature_files import read_metadata
 from midway_hub.inference.features import Rows
 from midway_hub.inference.jobs.arrays import Frames, Settings, output_of, run
 from midway_hub.inference.jobs.provenance import network_digest
-from midway_hub.inference.jobs.records import claim_folder
+from midway_hub.inference.jobs.records import claim_folder, recorded_request
 from midway_hub.inference.jobs.runner import Extraction, Progress
-from midway_hub.inference.streaming import FramePairs
 from midway_hub.media.clip import Reading
 from midway_hub.media.drawing import PAPER, captioned_sheet, stacked, strip
-from midway_hub.media.files import damaged, no_empty_folder, read_json, whole_file
+from midway_hub.media.files import IS_WINDOWS, damaged, no_empty_folder, read_json, whole_file
 from midway_hub.media.outputs import output_folder
 from midway_hub.media.sources import LeftOut, Source, Sources, StrPath, find_motion_sources, find_sources
 from midway_hub.media.video import VideoError, open_video
@@ -40,6 +40,7 @@ from midway_hub.processing.validation import need_finite
 STILL = 0.006
 """Strength of motion below which a window counts as still, tuned with `midway_pico`: noise and flicker give less, a few
 percent of moving pixels more."""
+CAMERA_EMPHASIS = 3.0  # a pan or a zoom distracts from an action's class, but is something that people search for
 TOO_SHORT = "too short: motion needs two frames {:g} s apart; index with a smaller --frame-interval to include it"
 
 
@@ -49,6 +50,11 @@ class Described(NamedTuple):
     motion: Tensor  # (2, K), the mean motion of its first and second half, see `describe_frames`
     looks: Tensor  # (D,), the mean CLS token
     strength: float  # mean norm of `motion`: 0 where nothing changes
+    clip: Tensor | None = None  # (1, C), the motion vector of `embed_clip`; None without dynamics
+
+    def indexed_motion(self, uses_clip: bool) -> Tensor:
+        """Return the motion as an index stores it; indexes of earlier releases do not use `clip`."""
+        return self.clip if uses_clip and self.clip is not None else self.motion
 
 
 @dataclass(frozen=True)
@@ -90,10 +96,12 @@ class WindowJob:
 
     settings: Settings
     windows: WindowSettings
+    uses_clip: bool = False  # whether `Described.clip` is stored as the motion
 
     @property
     def request(self) -> dict[str, Any]:
-        return {"kind": "moments", "length": self.windows.length, "step": self.windows.step}
+        descriptor = {"descriptor": DESCRIPTOR} if self.uses_clip else {}
+        return {"kind": "moments", "length": self.windows.length, "step": self.windows.step, **descriptor}
 
     def count(self, frames: Frames) -> int:
         if len(frames) < 2:
@@ -101,54 +109,43 @@ class WindowJob:
         return len(self.windows.spans(len(frames)))
 
     def rows(self, frames: Frames) -> Iterator[Rows]:
-        spans, gone = self.windows.spans(len(frames)), 0
-        looks: list[Tensor] = []
-        moves: list[Tensor] = []
-        for seen, moved in describe_frames(self.settings.net, frames.batches(self.settings.batch)):
-            looks += seen
-            moves += moved
-            ready = [span for span in spans if span[1] < gone + len(looks)]
-            if not ready:
-                continue
-            found = [pooled(looks[a - gone : b + 1 - gone], moves[a - gone : b - gone]) for a, b in ready]
-            yield {
-                "motion": torch.stack([each.motion for each in found]).half().numpy(),
-                "looks": torch.stack([each.looks for each in found]).numpy(),
-                "strength": np.array([each.strength for each in found], dtype=np.float32),
-                "seconds": frames.timestamps[np.array(ready)],
-            }
-            spans = spans[len(ready) :]
-            past = spans[0][0] - gone if spans else len(looks)  # no later window contains these
-            looks, moves, gone = looks[past:], moves[past:], gone + past
+        net = self.settings.net
+        starts = {last: first for first, last in self.windows.spans(len(frames))}
+        recent: deque[FrameFeatures] = deque(maxlen=self.windows.pairs + 1)
+        for last, frame in enumerate(extract_frames(net, frames.batches(self.settings.batch), with_latents=True)):
+            recent.append(frame)
+            if last in starts:
+                window = _describe_window(net, [*recent])
+                yield {
+                    "motion": window.indexed_motion(self.uses_clip)[None].half().numpy(),
+                    "looks": window.looks[None].numpy(),
+                    "strength": np.array([window.strength], dtype=np.float32),
+                    "seconds": frames.timestamps[None, [starts[last], last]],
+                }
 
 
-@torch.inference_mode()
+def _describe_window(net: MidwayNetwork, frames: Sequence[FrameFeatures]) -> Described:
+    window = pooled(*_looks_and_moves(frames))
+    if not net.config.dynamics:
+        return window
+    _, motion = describe(frames, with_latents=not net.config.has_warp_dynamics, camera_emphasis=CAMERA_EMPHASIS)
+    return window._replace(clip=motion[None])
+
+
+def _looks_and_moves(frames: Sequence[FrameFeatures]) -> tuple[Tensor, Tensor]:
+    moves = [frame.latents.flatten() for frame in frames[1:] if frame.latents is not None]
+    return torch.stack([frame.cls for frame in frames]), torch.stack(moves) if moves else torch.zeros(
+        len(frames) - 1, 1
+    )
+
+
 def describe_frames(net: MidwayNetwork, batches: Iterable[Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
-    """Compute the appearance of frames, and the motion between neighbours.
+    """Yield the arguments of `pooled` for consecutive frames, given as normalised batches (n, 3, H, W).
 
-    Motion latents also encode appearance, and that part is the same for a pair and the reversed pair. Half the
-    difference of the two is motion; it is divided by the norm of their mean.
-
-    Args:
-        batches: (n, 3, H, W) each, normalised consecutive frames.
-
-    Yields:
-        The CLS tokens (n, D) of a batch, and the motion (p, K) of the pairs that end in it, K = M·Dm at the finest
-        level: zero between equal frames, negated for reversed ones. Both on the CPU in float32. Of an encoder alone,
-        motion is zero, with K = 1.
+    They are the CLS tokens (T, D), and the flattened `FrameFeatures.latents` (T-1, K): zero between equal frames, and
+    negated for reversed ones. Without dynamics, K is 1 and the motion is zero.
     """
-    pairs, first = FramePairs(net, both_ways=True), 1
-    for frames in batches:
-        if not net.config.dynamics:
-            yield net.encode(frames).cls.float().cpu(), torch.zeros(len(frames) - first, 1)
-            first = 0
-            continue
-        features, motion = pairs.push(frames)
-        moved = torch.zeros(0, net.config.num_motion_tokens * net.config.motion_dim)
-        if motion is not None:
-            there, back = motion.latents[-1].flatten(1).float().cpu().chunk(2)
-            moved = (there - back) / torch.linalg.vector_norm(there + back, dim=1, keepdim=True).clamp_min(1e-6)
-        yield features.cls.float().cpu(), moved
+    yield _looks_and_moves([*extract_frames(net, batches, with_latents=True)])
 
 
 def pooled(looks: Sequence[Tensor] | Tensor, moves: Sequence[Tensor] | Tensor) -> Described:
@@ -183,7 +180,7 @@ def describe_moment(
         frames = torch.from_numpy(opened.get_frames(numbers, full_depth=True)).movedim(-1, 1)
         start, end = opened.timestamps[[numbers[0], numbers[-1]]].tolist()
     parts = (processor(part)["pixel_values"].to(net.device) for part in frames.split(8))
-    found = pooled(*(torch.cat(each) for each in zip(*describe_frames(net, parts), strict=True)))
+    found = _describe_window(net, [*extract_frames(net, parts, with_latents=True)])
     need_finite(found.looks, "the embedding of the query")
     return found, start, end
 
@@ -219,7 +216,7 @@ class MomentIndex:
     video: Tensor  # (W,) int64, index of each window's video
     seconds: Tensor  # (W, 2) float64, start and end
     strength: Tensor  # (W,) of the motion, as in `Described`
-    motion: Tensor  # (W, 2·A), both halves' motion along `motion_axes`, of norm 1, or zero where nothing moves
+    motion: Tensor  # (W, A), or (W, 2·A) of both halves: along `motion_axes`, of norm 1, or zero where nothing moves
     looks: Tensor  # (W, C), CLS tokens relative to `looks_centre`, along `looks_axes`, of norm 1
     motion_axes: Tensor  # (K, A)
     looks_axes: Tensor  # (D, C)
@@ -249,6 +246,8 @@ class MomentIndex:
             videos = tuple(about.pop("videos"))
             with safe_open(path, framework="pt") as file:
                 tensors = {name: file.get_tensor(name) for name in COLUMNS}
+            if IS_WINDOWS:  # a mapped table could not be extended
+                tensors = {name: tensor.clone() for name, tensor in tensors.items()}
         except (ValueError, KeyError) as error:
             raise damaged(path, str(error), REMEDY) from None
         return cls(videos=videos, about=about, **tensors)
@@ -268,7 +267,8 @@ class MomentIndex:
                     "nothing moves in the query clip at that time; choose another time, or use --by appearance "
                     "(by='looks' in Python)"
                 )
-            motion = self.motion @ _project_motion(wanted.motion, self.motion_axes)
+            query = wanted.indexed_motion("descriptor" in self.about.get("request", {}))
+            motion = self.motion @ _project_motion(query, self.motion_axes)
             if by == "motion":
                 return motion
         looks = self.looks @ _project_looks(wanted.looks, self.looks_centre, self.looks_axes)
@@ -318,6 +318,7 @@ def unit(vectors: Tensor) -> Tensor:
 MOTION_AXES, LOOKS_AXES = 32, 128
 """Maximum dimensions of a half window's motion, and of a window's appearance: millions of them fit into memory."""
 WHITENING = 0.1  # share of the strongest axis's variance that is added before whitening the motion
+CLIP_WHITENING = 0.5  # the same for `Described.clip`, whose parts are balanced already
 
 
 def build_index(
@@ -349,7 +350,9 @@ def build_index(
     windows, folder = windows or WindowSettings(), Path(output)
     processor = processor or usual_processor(net)
     settings = Settings(net, Reading(reader=reader, stretch=stretch), batch, processor, "safetensors", windows.apart)
-    job, sources = WindowJob(settings, windows), _by_place(inputs)
+    recorded = {} if overwrite else recorded_request(folder, RECORD)  # an existing index keeps its descriptor
+    job = WindowJob(settings, windows, uses_clip=net.config.dynamics and (not recorded or "descriptor" in recorded))
+    sources = _by_place(inputs)
     with no_empty_folder(folder):
         made_of = {source.name: str(source.paths[0]) for source in sources.items}
         claim_folder(output_folder(folder), RECORD, made_of, {**settings.request, **job.request}, overwrite=overwrite)
@@ -385,8 +388,9 @@ def _write_table(folder: Path, model: str) -> None:
     parts = [places[path] for path in videos]
     seconds, strengths = ([*_columns(parts, name)] for name in ("seconds", "strength"))
     count = sum(map(len, seconds))
-    variances, motion_axes = _principal(_moments(parts, "motion")[1], 2 * count, MOTION_AXES)
-    motion_axes = (motion_axes * (variances + WHITENING * variances[-1]).clamp_min(1e-12).rsqrt()).float()
+    halves, whitening = (1, CLIP_WHITENING) if "descriptor" in record["request"] else (2, WHITENING)
+    variances, motion_axes = _principal(_moments(parts, "motion")[1], halves * count, 2 * MOTION_AXES // halves)
+    motion_axes = (motion_axes * (variances + whitening * variances[-1]).clamp_min(1e-12).rsqrt()).float()
     centre, products = _moments(parts, "looks")
     if count == 1:
         centre = torch.zeros_like(centre)  # else nothing of it would be left

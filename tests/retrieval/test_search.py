@@ -1,6 +1,7 @@
 """Moments of videos by motion and looks: what is found, how an index grows, what is kept of many."""
 
 import json
+import shutil
 import signal
 from pathlib import Path
 
@@ -374,3 +375,19 @@ def test_a_time_is_read_as_people_write_it(tmp_path):
     assert clip_and_time("a.mp4@1:02:03.5") == ("a.mp4", 3723.5)
     (tmp_path / "a@5").touch()
     assert clip_and_time(str(tmp_path / "a@5")) == (str(tmp_path / "a@5"), None)
+
+
+def test_earlier_index_keeps_its_descriptor(net, tmp_path):
+    clips = [write_clip(tmp_path / f"{count}.mp4", count, rate=2) for count in (4, 5)]
+    folder = tmp_path / "index"
+    build_index(net, clips[0], folder)
+    record = json.loads((folder / "index.json").read_text())
+    del record["request"]["descriptor"]
+    (folder / "index.json").write_text(json.dumps(record))
+    shutil.rmtree(folder / "videos")
+
+    build_index(net, clips, folder)
+    index = MomentIndex.open(folder)
+    assert len(index.motion_axes) == net.config.num_motion_tokens * net.config.motion_dim
+    query, _, _ = describe_moment(net, clips[1], windows=WindowSettings(), processor=usual_processor(net))
+    assert index.scores(query, "both")[1] == pytest.approx(1, abs=1e-3)

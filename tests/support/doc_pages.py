@@ -60,11 +60,14 @@ def write_example_files(folder: Path) -> None:
     """Write the files that the guide's snippets name, with frames of 160×96 pixels."""
     with open_video(sample_clip()) as video:
         walk, street = (video.get_frames(range(first, first + FRAMES))[:, 40:232:2, :320:2] for first in (200, 140))
-    for name in ("videos", "labelled/images", "labelled/labels"):
+    for name in ("videos", "labelled/images", "labelled/labels", "actions/forward", "actions/backward"):
         (folder / name).mkdir(parents=True)
 
     write_video(folder / "videos/walk.mp4", walk, fps=FPS)
     write_video(folder / "videos/street.mp4", street, fps=FPS)
+    write_video(folder / "actions/forward/walk.mp4", walk[:2], fps=FPS)
+    write_video(folder / "actions/backward/walk.mp4", walk[1::-1], fps=FPS)
+    np.savetxt(folder / "steering.csv", np.arange(FRAMES - 1))
     shutil.copy(folder / "videos/walk.mp4", folder / "clip.mp4")
     for name, frame in {"a.png": walk[0], "b.png": walk[2], "street.jpg": street[0]}.items():
         Image.fromarray(frame).save(folder / name)
