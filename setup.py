@@ -1,16 +1,16 @@
-"""Refuses to build an incomplete package; everything else is in pyproject.toml."""
+"""Finds the packages, also in a checkout without symbolic links; everything else is in pyproject.toml."""
 
 from pathlib import Path
 
-from setuptools import setup
+from setuptools import find_namespace_packages, setup
 
-LINKED_FOLDERS = ("midway_hub/training", "midway_hub/model_cards")
+packages = find_namespace_packages(include=["midway_hub", "midway_hub.*"])
+package_dir = {}
 
-for name in LINKED_FOLDERS:
-    if not (Path(__file__).parent / name).is_dir():
-        raise SystemExit(
-            f"{name} must be a symbolic link to a folder, but this checkout was made without symbolic links. Clone "
-            "again with `git clone -c core.symlinks=true` (on Windows, in Developer Mode), or install from a wheel."
-        )
+# These are links to the folders beside the package. Git for Windows checks a link out as a text file.
+for name in ("training", "model_cards"):
+    if not Path("midway_hub", name).is_dir():
+        packages += [f"midway_hub.{package}" for package in find_namespace_packages(include=[name, f"{name}.*"])]
+        package_dir[f"midway_hub.{name}"] = name
 
-setup()
+setup(packages=packages, package_dir=package_dir)

@@ -10,6 +10,7 @@ Names are loaded on first use: `import midway_hub` imports neither torch nor tra
 import gc
 import sys
 from importlib import import_module
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from midway_hub import _moved, _transformers
@@ -122,6 +123,10 @@ def _import(module: str) -> Any:
 def __dir__() -> list[str]:
     return sorted({*globals(), *_HOME})
 
+
+# A checkout without symbolic links has a file in place of the links to `training` and `model_cards`.
+if Path(__file__).with_name("training").is_file():
+    __path__.append(str(Path(__file__).parents[1]))
 
 _transformers.register_when_loaded()
 _moved.serve_old_names()

@@ -21,6 +21,16 @@ jobs:
       - uses: actions/setup-python@v5
         with: {python-version: "${{ matrix.python }}"}
       - run: PYTHON=python .ci/run
+  windows:  # the portable tests, on the installed package
+    runs-on: windows-latest
+    timeout-minutes: 60
+    steps:
+      - run: git config --global core.symlinks false
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with: {python-version: "3.11"}
+      - run: pip install ".[train,peers,export]" pytest
+      - run: pytest -m portable -o pythonpath=tests/support tests/package/test_portable.py tests/package/test_doc_snippets.py
   all:  # the slow tests too, with the newest dependencies
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-latest

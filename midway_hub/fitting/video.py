@@ -507,7 +507,8 @@ def fit_frames(
     with whole_file(folder / WEIGHTS) as partial:
         save_file({name: value.detach().cpu().contiguous() for name, value in fit.field.state_dict().items()}, partial)
     (folder / STATE).unlink()  # far larger than the field
-    shutil.rmtree(folder / FLOW)
+    del fit  # it maps these files
+    shutil.rmtree(folder / FLOW, ignore_errors=True)
     return summary
 
 

@@ -1,6 +1,5 @@
 """Gathering per-frame results: with progress, and only if they fit in memory."""
 
-import os
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -8,6 +7,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import numpy as np
+import psutil
 
 from midway_hub._progress import Lines, Progress, no_progress
 
@@ -48,7 +48,7 @@ class Stack:
         """Add a row; a MemoryError refuses a result that is too large, with a `count` already at the first."""
         position = len(self._rows)
         needed = array.nbytes * (self._count or 2 * (position + 1))  # without a count, stacking copies the rows
-        if self._memory is not None and needed > MEMORY_SHARE * self._memory:
+        if needed > MEMORY_SHARE * self._memory:
             raise MemoryError(
                 f"the result needs {needed / GB:.3g} GB, too much for the {self._memory / GB:.3g} GB of memory here; "
                 "pass stream=True to get it frame by frame, or every=K for fewer frames"
@@ -70,12 +70,10 @@ class Stack:
         return np.stack(self._rows) if self._stacked is None else self._stacked
 
 
-def total_memory() -> int | None:
-    """Return the bytes of main memory of the machine or of its container; None if they are unknown."""
-    limits = []
-    with suppress(AttributeError, ValueError, OSError):  # Windows has no sysconf
-        limits.append(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
+def total_memory() -> int:
+    """Return the bytes of main memory of the machine or of its container."""
+    limits = [psutil.virtual_memory().total]
     for file in CONTAINER_LIMITS:
         with suppress(OSError, ValueError):  # no container, or "max"
             limits.append(int(file.read_text(encoding="ascii")))
-    return min(limits, default=None)
+    return min(limits)

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import IO, Any, Literal, Self, get_args
 
 import numpy as np
+import psutil
 
 from midway_hub.media.files import publish, safetensors_header, whole_file
 from midway_hub.media.finding import files_below
@@ -170,15 +171,7 @@ def remove_leftovers(folder: Path) -> None:
 
 
 def _lives(pid: int, process: str) -> bool:
-    if pid == os.getpid():
-        return process == _PROCESS
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return False
-    except OSError:  # somebody else's, but alive
-        return True
-    return True
+    return process == _PROCESS if pid == os.getpid() else psutil.pid_exists(pid)
 
 
 @contextlib.contextmanager

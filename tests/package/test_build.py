@@ -1,17 +1,24 @@
-import shutil
 import subprocess
 import sys
+import zipfile
 
+import pytest
 from locations import ROOT
+from processes import run_python
 
 
-def test_a_checkout_without_symbolic_links_fails_to_build(tmp_path):
-    shutil.copy(ROOT / "setup.py", tmp_path)
-    (tmp_path / "midway_hub").mkdir()
-    for name in ("training", "model_cards"):
-        (tmp_path / "midway_hub" / name).write_text(f"../{name}")  # what git writes in place of a link
+@pytest.mark.whole
+def test_checkout_of_git_for_windows(tmp_path):
+    git = ["git", "-c", "core.symlinks=false", "-c", "core.autocrlf=true"]
+    subprocess.run([*git, "checkout-index", "--all", f"--prefix={tmp_path}/"], cwd=ROOT, check=True)
+    assert (tmp_path / "midway_hub/training").is_file()
+
+    load = "import torch; torch.hub.load('.', 'midway_pico', source='local'); import midway_hub.training as t; print(t)"
+    done = run_python("-c", load, cwd=tmp_path, bare=True)
+    assert str(tmp_path / "training") in done.stdout, done.stderr
+
     build = "from setuptools.build_meta import build_wheel; build_wheel('dist')"
-    done = subprocess.run([sys.executable, "-c", build], cwd=tmp_path, capture_output=True, text=True)
-    assert done.returncode == 1
-    assert "midway_hub/training" in done.stderr
-    assert not list(tmp_path.rglob("*.whl"))
+    subprocess.run([sys.executable, "-c", build], cwd=tmp_path, capture_output=True, check=True)
+    names = zipfile.ZipFile(next(tmp_path.glob("dist/*.whl"))).namelist()
+    linked = subprocess.check_output(["git", "ls-files", "training", "model_cards"], cwd=ROOT, text=True).split()
+    assert {f"midway_hub/{name}" for name in linked} <= set(names)

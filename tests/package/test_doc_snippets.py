@@ -35,6 +35,7 @@ SHORTENED = {
     "midway-hub propagate": ["--size", "112"],
     "midway-hub track": ["--size", "96"],
     "midway-hub segment": ["--size", "96"],
+    "midway-hub classify": ["--size", "56"],
     "midway-hub embed": ["--size", "56"],
     "midway-hub features": ["--size", "56"],
     "midway-hub index": ["--size", "112"],
@@ -57,7 +58,8 @@ def cases():
             continue
         for block in blocks:
             if block.runs and block not in README_SNIPPETS:
-                yield pytest.param([block], marks=mark, id=f"{page.stem}: {block.heading} ({block.language})")
+                marks = [mark, pytest.mark.portable] if page.name == "guide.md" else mark
+                yield pytest.param([block], marks=marks, id=f"{page.stem}: {block.heading} ({block.language})")
 
 
 @pytest.fixture(scope="module")
@@ -70,7 +72,7 @@ def example_files(tmp_path_factory):
 @pytest.fixture
 def folder(example_files, tmp_path, monkeypatch):
     """A working directory with the example files. torch.hub loads this clone, and registrations are undone."""
-    monkeypatch.chdir(shutil.copytree(example_files, tmp_path / "work"))
+    monkeypatch.chdir(shutil.copytree(example_files, tmp_path / "mes vidéos"))
     load = partial(torch.hub.load, str(ROOT), source="local")
     monkeypatch.setattr(torch.hub, "load", lambda repository, *args, **kwargs: load(*args, **kwargs))
     heads.head_classes("flow")  # imports the built-in heads, which must stay registered
@@ -110,6 +112,7 @@ def test_a_snippet_runs(blocks, folder):
 
 
 @pytest.mark.whole
+@pytest.mark.portable
 @pytest.mark.parametrize("block", README_SNIPPETS, ids=["network", "tasks"])
 def test_readme_states_the_shapes(block, folder):
     code, calls = re.subn(r"(?m)^((?:mh|net)\..+?) +# (\(.+?\)).*", r"assert \1.shape == \2", block.code)

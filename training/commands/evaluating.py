@@ -407,9 +407,7 @@ def actions(
     ] = None,
     baselines: Annotated[
         str,
-        typer.Option(
-            help="Comma-separated: dis (pooled flow), and encoders such as vjepa2_large (mean embedding)."
-        ),
+        typer.Option(help="Comma-separated: dis (pooled flow), and encoders such as vjepa2_large (mean embedding)."),
     ] = "",
     out: Annotated[
         Path | None, typer.Option("--out", "-o", help="Folder for results.json and the embeddings; resumes from it.")

@@ -247,7 +247,7 @@ class FeatureSource:
 
     def fingerprint(self) -> dict[str, Any]:
         """Return the number of videos, a hash of the shards' names and sizes, and how the features were computed."""
-        files = [(str(shard.relative_to(self.path)), str(shard)) for shards in self._shards for shard in shards]
+        files = [(shard.relative_to(self.path).as_posix(), str(shard)) for shards in self._shards for shard in shards]
         metadata = json.loads(json.dumps(asdict(self.facts)))  # converts tuples to lists
         encoding = {name: metadata[name] for name in ("encoder", "encoder_sha256", "blocks", "size", "dtype")}
         return {"kind": "features", "items": len(self), "hash": hash_files(files), **encoding}

@@ -22,6 +22,7 @@ from pydantic import Field, model_validator
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
+from midway_hub.media.files import IS_WINDOWS
 from midway_hub.training.configuration.settings import Oddities, Settings
 from midway_hub.training.data.clip import ClipSource, ShardedSource
 from midway_hub.training.data.dataset import (
@@ -133,7 +134,7 @@ def start_worker(worker: int) -> None:
     fail before it could save a checkpoint. A SIGTERM from the training process itself still ends the worker at once.
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+    signal.signal(signal.Signals["SIGBREAK" if IS_WINDOWS else "SIGUSR1"], signal.SIG_IGN)
 
     # Accept SIGTERM only from the parent. Without sigwaitinfo the sender is unknown, and any SIGTERM ends the worker.
     if hasattr(signal, "sigwaitinfo"):

@@ -158,11 +158,11 @@ class Checkpoints:
         rank_files = sorted(folder.glob("rank_*.safetensors"), key=lambda path: int(path.stem.removeprefix("rank_")))
         return Checkpoint(
             step=step,
-            network=safetensors.torch.load_file(folder / "network.safetensors"),
+            network=safetensors.torch.load((folder / "network.safetensors").read_bytes()),
             optimizer=torch.load(folder / "optimizer.pt", map_location="cpu", weights_only=True),
             engine=read_json(folder / "engine.json", "remove this checkpoint to resume from the previous one"),
-            ranks=[safetensors.torch.load_file(path) for path in rank_files],
-            best=safetensors.torch.load_file(best_file) if best_file.exists() else {},
+            ranks=[safetensors.torch.load(path.read_bytes()) for path in rank_files],
+            best=safetensors.torch.load(best_file.read_bytes()) if best_file.exists() else {},
         )
 
 

@@ -27,6 +27,7 @@ from lightning_fabric.plugins import MixedPrecision
 from lightning_fabric.plugins.environments import LightningEnvironment, SLURMEnvironment
 from lightning_fabric.strategies import DDPStrategy
 
+from midway_hub.media.files import IS_WINDOWS
 from midway_hub.models.devices import checked_device
 from midway_hub.models.precision import native_bfloat16
 from midway_hub.training.engine.numerics import configure_numerics
@@ -35,7 +36,7 @@ from midway_hub.training.engine.settings import EngineSettings
 T = TypeVar("T")
 
 EXIT_CODE = 75  # of an interrupted run that can be resumed
-SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1)
+SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.Signals["SIGBREAK" if IS_WINDOWS else "SIGUSR1"])
 _SLOW_TIMEOUT = timedelta(days=2)
 
 _log = logging.getLogger("midway_hub")
@@ -166,6 +167,10 @@ def _started_processes() -> int:
 def _check_launch(devices: int, nodes: int) -> None:
     """Reject a launch that would train on fewer devices than requested, or wait for processes that never start."""
     required = devices * nodes
+    if IS_WINDOWS and required > 1:
+        raise ValueError(
+            f"training in {required} processes is not supported on Windows; set engine.devices=1, or use WSL"
+        )
     started = _started_processes()
     if required in (1, started):
         return

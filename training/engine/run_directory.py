@@ -10,7 +10,6 @@ lock              locked while a job is running here
 """
 
 import errno
-import fcntl
 import json
 import logging
 import os
@@ -25,9 +24,11 @@ from pathlib import Path
 from typing import Any, Literal
 
 import torch
+from filelock import FileLock, Timeout
 
 from midway_hub.doctor import versions_of
 from midway_hub.media.files import (
+    IS_WINDOWS,
     DamagedFileError,
     damaged,
     differences,
@@ -204,12 +205,14 @@ class Lock:
     """A file lock that is released when its process ends for any reason, so a leftover lock file is harmless.
 
     It is a POSIX record lock, which child processes do not inherit: loader workers that outlive a killed job do not
-    hold it. It works across the nodes of a cluster if the file system supports locks.
+    hold it. It works across the nodes of a cluster if the file system supports locks. Windows has neither
+    these nor forked workers, and uses filelock.
     """
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._descriptor: int | None = None
+        self._windows_lock = FileLock(path, blocking=False) if IS_WINDOWS else None
 
     def acquire(self) -> None:
         """Acquire the lock without waiting. On a file system without locks, only log a warning.
@@ -217,6 +220,15 @@ class Lock:
         Raises:
             RunDirectoryInUseError: Another process holds the lock. The message names the process and its host.
         """
+        if self._windows_lock is not None:
+            try:
+                self._windows_lock.acquire()
+            except Timeout as error:
+                raise RunDirectoryInUseError(self._in_use_message(b"")) from error
+            return
+
+        import fcntl
+
         descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o644)
         try:
             fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -241,6 +253,8 @@ class Lock:
             os.pwrite(self._descriptor, json.dumps(owner).encode(), 0)
 
     def release(self) -> None:
+        if self._windows_lock is not None:
+            self._windows_lock.release()
         if self._descriptor is not None:
             if not os.fstat(self._descriptor).st_size:  # this process created the file but never signed it
                 self._path.unlink()

@@ -1,8 +1,6 @@
 """Profile data loading and the training step, forecast a run's time, memory and disk use, and suggest speed-ups."""
 
 import math
-import os
-import resource
 import shutil
 import sys
 import time
@@ -13,11 +11,13 @@ from pathlib import Path
 from typing import Any, Literal
 
 import numpy as np
+import psutil
 import torch
 from torch import Tensor
 from torch.utils.benchmark import Timer
 
 from midway_hub._console import text_table
+from midway_hub.inference.collecting import total_memory
 from midway_hub.training.data.clip import Clip, ClipSource, SampleError, ShardedSource, order_of
 from midway_hub.training.data.flow_provider import FlowAsked
 from midway_hub.training.data.needs import Needs
@@ -288,7 +288,6 @@ MAX_CPU_BATCH = 4  # pairs per timed micro-batch on a CPU, where the time per pa
 
 _SEED = 20_251_005
 _DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
-_MEMORY_LIMITS = (Path("/sys/fs/cgroup/memory.max"), Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"))
 
 
 class NothingToMeasureError(RuntimeError):
@@ -408,11 +407,8 @@ def describe_machine(device: torch.device, run_dir: str | Path = ".") -> Machine
         properties = torch.cuda.get_device_properties(device)
         name = properties.name
         memory = properties.total_memory
-    elif device.type == "cpu" and "SC_PHYS_PAGES" in os.sysconf_names:
-        # A container's cgroup limit may be lower than the installed memory
-        limits = [file.read_text(encoding="utf-8").strip() for file in _MEMORY_LIMITS if file.is_file()]
-        installed = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-        memory = min([installed, *(int(limit) for limit in limits if limit.isdigit())])
+    elif device.type == "cpu":
+        memory = total_memory()
     return Machine(device=name, cores=usable_cores(), memory=memory, free_disk=shutil.disk_usage(existing).free)
 
 
@@ -625,6 +621,11 @@ def _peak_memory(device: torch.device) -> int:
     """Return this process's peak memory in bytes: allocated by torch on a GPU, otherwise the resident set size."""
     if device.type == "cuda":
         return torch.cuda.max_memory_allocated(device)
+    if sys.platform == "win32":
+        return psutil.Process().memory_info().peak_wset
+
+    import resource
+
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     return peak if sys.platform == "darwin" else 1024 * peak  # macOS reports bytes, Linux KiB
 

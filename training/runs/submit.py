@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+from midway_hub.media.files import IS_WINDOWS
 from midway_hub.plugins import how_to_install
 from midway_hub.training.engine.processes import EXIT_CODE
 
@@ -107,6 +108,8 @@ def submit(
         SubmitError: submitit or Slurm is not installed.
         ValueError: The cluster is unknown, or Slurm would misread the path of the run directory.
     """
+    if IS_WINDOWS:
+        raise SubmitError("jobs cannot be submitted from Windows; run this on a login node of the cluster")
     submitit = _import_submitit()
     if cluster not in ("slurm", "local"):
         raise ValueError(f"cluster must be 'slurm' or 'local', got {cluster!r}")

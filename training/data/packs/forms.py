@@ -19,6 +19,7 @@ from typing import IO, Any
 
 import numpy as np
 
+from midway_hub.media.files import read_at
 from midway_hub.media.video import FrameReader
 from midway_hub.training.data.packs import layout
 
@@ -240,7 +241,7 @@ def _read_packets(file: IO[bytes], rows: np.ndarray) -> list[bytes]:
     """Read the encoded bytes of consecutive frames in one system call, and verify their checksums."""
     start = int(rows["offset"][0])
     end = int(rows["offset"][-1]) + int(rows["length"][-1])
-    data = os.pread(file.fileno(), end - start, start)
+    data = read_at(file, end - start, start)
 
     packets = []
     for _, _, offset, length, crc32 in rows.tolist():

@@ -14,12 +14,13 @@ import re
 import tarfile
 import tempfile
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import starmap
 from pathlib import Path, PurePosixPath
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
+from midway_hub.media.files import read_at
 from midway_hub.media.finding import IMAGE_SUFFIXES, VIDEO_SUFFIXES, is_hidden, natural_key, series_of
 from midway_hub.training.data.shards.addresses import PARQUET, is_url, redacted, short_name
 from midway_hub.training.data.shards.remote import (
@@ -165,7 +166,7 @@ def _suffix(name: str) -> str:
 
 def read_member(file: IO[bytes], member: Member) -> bytes:
     """Return the bytes of a member. The result is shorter if the file was truncated after it was listed."""
-    return os.pread(file.fileno(), member.size, member.offset)
+    return read_at(file, member.size, member.offset)
 
 
 @contextmanager
@@ -175,10 +176,15 @@ def member_as_file(file: IO[bytes], member: Member) -> Iterator[Path]:
     On Linux the file is anonymous, so a killed process leaves nothing behind.
     """
     anonymous = Path("/proc/self/fd").is_dir()
-    with (tempfile.TemporaryFile if anonymous else tempfile.NamedTemporaryFile)(prefix="midway-hub-") as temporary:
+    with ExitStack() as stack:
+        if anonymous:
+            temporary = stack.enter_context(tempfile.TemporaryFile(prefix="midway-hub-"))
+        else:  # on Windows, nobody else could open a NamedTemporaryFile
+            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="midway-hub-", ignore_cleanup_errors=True))
+            temporary = stack.enter_context(Path(folder, "member").open("w+b"))
         end = member.offset + member.size
         for start in range(member.offset, end, BLOCK):
-            temporary.write(os.pread(file.fileno(), min(BLOCK, end - start), start))
+            temporary.write(read_at(file, min(BLOCK, end - start), start))
         temporary.flush()
         yield Path(f"/proc/self/fd/{temporary.fileno()}" if anonymous else temporary.name)
 

@@ -356,7 +356,8 @@ class ShardCache:
                 os.fsync(file.fileno())
                 # Rename under the lock, or a concurrent eviction could miss the file under both names
                 with FileLock(self.folder / "lock"):
-                    partial.replace(self._path(key, COMPLETE))
+                    file.close()  # Windows cannot rename an open file
+                    file = partial.replace(self._path(key, COMPLETE)).open("r+b")
             except BaseException:
                 file.close()
                 partial.unlink(missing_ok=True)
