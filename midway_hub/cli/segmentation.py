@@ -191,6 +191,9 @@ def propagate(
     binary_masks: Annotated[
         bool, Option("--binary-masks", help="Read --mask as one object, white on black, with soft edges.")
     ] = False,
+    tracker: Annotated[
+        bool, Option("--tracker", help="Track each object, even if --mask looks like a map of classes.")
+    ] = False,
     keyframes: Annotated[
         int | None,
         Option(
@@ -256,6 +259,7 @@ def propagate(
     options = PropagateOptions(
         mask=mask,
         binary_masks=binary_masks,
+        tracker=tracker,
         protocol=protocol,
         features=features,  # type: ignore[arg-type]
         layer=layer,
@@ -325,6 +329,9 @@ def segment_motion(
     ] = None,
     seed: Annotated[int, Option(help="Its random seed.", rich_help_panel=SEGMENTER_PANEL)] = 0,
     size: Annotated[str | None, opt.size_option("238; 128 for a segmenter")] = None,
+    method: Annotated[
+        str | None, Option(help="background (subtraction, for a fixed camera) or features.", show_default="automatic")
+    ] = None,
     *,
     frames: opt.FrameRange,
     runtime: opt.PrecisionRuntime,
@@ -341,7 +348,7 @@ def segment_motion(
     from midway_hub.inference.moving import MovingOptions, get_motion_model, write_moving_objects
     from midway_hub.media.clip import VideoClip
 
-    options = MovingOptions(steps, lr, seed, opt.size_value(size), keyframes)
+    options = MovingOptions(steps, lr, seed, opt.size_value(size), keyframes, method)
     with VideoClip.open(opt.fetched([video])[0], frames.reading()) as clip:
         with console.download_lines():
             net, name = get_motion_model(model, options, **vars(runtime), warn=console.warning)

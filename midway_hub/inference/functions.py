@@ -332,6 +332,7 @@ def propagate(
     model: Model = None,
     size: Size = None,
     binary_masks: bool = False,
+    tracker: bool = False,
     keyframes: int | None = None,
     protocol: str | None = None,
     features: FeatureSource | None = None,
@@ -358,7 +359,7 @@ def propagate(
     Args:
         source: A clip.
         mask: Objects as ids, greys or colours on black: a file, a PIL image, an array, the result of one frame, or a
-            list with one mask per object. Beside small ids, 255 marks pixels to ignore.
+            list or stack of one mask per object. Beside small ids, 255 marks pixels to ignore.
         box: x0, y0, x1, y1 in pixels around an object, or (N, 4) around several.
         points: x and y of a click on a further object, or (K, 2) of several clicks on it. Like `box` and `mask`, it
             also takes the command's text, such as `"2=120,80@30"`, or a list of such texts.
@@ -369,6 +370,7 @@ def propagate(
         size: Short side of the frames for the encoder in pixels, or `"original"`; the tracker magnifies small objects
             further. Default: about 290, and 480 for a protocol.
         binary_masks: Read the mask as one object, white on black, even if it has soft edges.
+        tracker: Use the tracker even for a mask that looks like a map of classes.
         keyframes: Run the encoder on every N-th frame, at cuts and while an object changes quickly, and carry the masks
             to the other frames by optical flow. 1 is the published protocol. Default: 4 for a video or a folder of
             frames, but 1 for a list, an array and for a tiny encoder.
@@ -393,6 +395,7 @@ def propagate(
     options = masks.PropagateOptions(
         mask=mask,
         binary_masks=binary_masks,
+        tracker=tracker,
         protocol=protocol,
         features=features,
         layer=layer,
@@ -427,6 +430,7 @@ def segment_motion(
     model: Model = None,
     size: Size = None,
     keyframes: int | None = None,
+    method: str | None = None,
     flow: Model | FlowPeer = None,
     steps: int | None = None,
     lr: float | None = None,
@@ -456,6 +460,7 @@ def segment_motion(
         size: Short side of the network's input in pixels, or `"original"`; default: 238, and 128 for a segmenter.
         keyframes: With a moving camera, run the encoder on at least every N-th frame, and carry the masks to the others
             by optical flow; 1 runs it on every frame. Default: about every fourth frame of the video.
+        method: `"background"` subtraction for a fixed camera, or `"features"`; default: chosen for every section.
         flow: The flow estimator, as `model` of `flow`.
         steps: Steps of a segmenter's adaptation; default: 100. With `steps` or `lr`, the default model is the bundled
             segmenter, and any other checkpoint becomes a segmenter that is trained on this video alone.
@@ -474,7 +479,7 @@ def segment_motion(
     """
     from midway_hub.inference import moving
 
-    options = moving.MovingOptions(steps, lr, seed, size, keyframes)
+    options = moving.MovingOptions(steps, lr, seed, size, keyframes, method)
     reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
     clip = open_clip(source, reading, stream=stream and not moving.uses_segmenter(model, options))
     estimator, _ = get_estimator(flow, device, offline=offline)

@@ -83,6 +83,7 @@ class Propagate(Network, total=False):
     query_frame: int | None
     backward: bool
     binary_masks: bool
+    tracker: bool
     keyframes: int | None
     protocol: str | None
     features: FeatureSource | None
@@ -90,6 +91,7 @@ class Propagate(Network, total=False):
 
 
 class SegmentMotion(Network, total=False):
+    method: str | None
     flow: Model | FlowPeer
     keyframes: int | None
     steps: int | None

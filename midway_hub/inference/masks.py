@@ -1,5 +1,6 @@
 """Masks of objects in a clip, from prompts: by the object tracker, or by a published protocol of label propagation."""
 
+import logging
 import zlib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
@@ -36,6 +37,8 @@ from midway_hub.visualization.labels import Objects
 PROTOCOL_OPTIONS = ("protocol", "keyframes", "features", "layer")
 MAX_TRACKED = 8  # objects in one mask; the tracker's time grows with their number, and a protocol's does not
 
+logger = logging.getLogger("midway_hub")
+
 
 @dataclass(frozen=True)
 class PropagateOptions:
@@ -54,12 +57,20 @@ class PropagateOptions:
     query_frame: int | None = None
     backward: bool = False
     offline: bool = False
+    tracker: bool = False
 
     def __post_init__(self) -> None:
         if self.keyframes is not None:
             check_integer("keyframes", self.keyframes, minimum=1)
         if self.protocol is not None:
             find_protocol(self.protocol)
+        if self.tracker and self.protocol_options:
+            raise ValueError(f"{self.protocol_options[0]} selects label propagation; leave it out, or tracker")
+
+    @property
+    def protocol_options(self) -> list[str]:
+        """The options that are set and select label propagation."""
+        return [name for name in PROTOCOL_OPTIONS if getattr(self, name) is not None]
 
     @cached_property
     def all_prompts(self) -> list[Prompt]:
@@ -73,7 +84,9 @@ class PropagateOptions:
         Raises:
             ValueError: An option of the protocols is set, but there are other prompts.
         """
-        requested = [name for name in PROTOCOL_OPTIONS if getattr(self, name) is not None]
+        if self.tracker:
+            return None
+        requested = self.protocol_options
         first, *others = self.all_prompts
         frame = self.query_frame if first.frame is None else first.frame
         if first.mask is not None and first.id is None and frame in (None, clip.numbers[0]) and not others:
@@ -115,6 +128,13 @@ def predict_propagated(
         ValueError: A prompt is malformed, or does not fit the clip.
     """
     if (mask := options.protocol_mask(clip)) is not None:
+        if not options.protocol_options:
+            logger.warning(
+                "Using label propagation, which spreads to look-alikes, because %s has more than %d ids, no background "
+                "or scattered regions. --tracker (tracker=True) follows each object; --protocol dino confirms this.",
+                mask.source,
+                MAX_TRACKED,
+            )
         encode = network_features(
             net,
             "teacher" if options.features is None else options.features,

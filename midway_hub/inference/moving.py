@@ -57,6 +57,11 @@ class MovingOptions:
     seed: int = 0
     size: Size = None
     keyframes: int | None = None
+    method: str | None = None
+
+    def __post_init__(self) -> None:
+        if self.method not in (None, "background", "features"):
+            raise ValueError(f"method must be background or features, got {self.method!r}")
 
 
 def uses_segmenter(model: Model, options: MovingOptions) -> bool:
@@ -82,6 +87,8 @@ def get_motion_model(
     """
     if not uses_segmenter(model, options):
         return get_model(model, device, dtype=dtype, offline=offline, warn=warn)
+    if options.method is not None:
+        raise ValueError(f"method={options.method!r} does not apply to a segmenter; leave it out")
     if dtype not in (None, "float32", torch.float32):
         raise ValueError(f"a segmenter is trained in float32, got dtype={dtype!r}; leave it out")
     if isinstance(model, MidwayNetwork):
@@ -170,6 +177,7 @@ class SectionSegmentation(MotionSegmentation):
             interval=keyframe_interval(net, options.keyframes, every=clip.every),
             carry=partial(carry_between, device=net.device),
             progress=progress,
+            method=options.method,
         )
         self._explained: dict[int, dict[str, np.ndarray]] = {}
 

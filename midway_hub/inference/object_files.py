@@ -1,6 +1,7 @@
 """Objects in the formats of other tools: CSV, MOTChallenge's text files, and COCO's JSON."""
 
 import json
+import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -33,11 +34,12 @@ class ObjectFile:
         self._records: list[Any] = []
         self._images: list[dict[str, Any]] = []
         self._names: dict[int, str] = {}
+        self._root: str | None = None
 
     def add(self, frame: Frame, labels: np.ndarray, ids: Sequence[int], names: Mapping[int, str]) -> None:
         """Add the objects of a label map (H, W)."""
         origin = frame.origin
-        name = origin.file.name if frame.stem and origin.file else f"{frame.name()}.jpg"
+        name = self._file_name(frame)
         height, width = labels.shape
         self._images.append({"id": origin.frame + 1, "file_name": name, "height": height, "width": width})
 
@@ -67,6 +69,18 @@ class ObjectFile:
                     "iscrowd": 0,
                 }
                 self._records.append(annotation)
+
+    def _file_name(self, frame: Frame) -> str:
+        """Return an image's path from the folder that contains all images; for a video's frame, its number."""
+        file = frame.origin.file
+        if file is None or not (frame.stem or len(frame.files) > 1):
+            return f"{frame.name()}.jpg"
+        if self._root is None:
+            try:
+                self._root = os.path.commonpath([each.parent for each in (file, *frame.files) if not each.is_dir()])
+            except ValueError:  # they are on several drives
+                self._root = ""
+        return (file.relative_to(self._root) if self._root and file.is_relative_to(self._root) else file).as_posix()
 
     def write(self) -> None:
         """Write the file atomically."""

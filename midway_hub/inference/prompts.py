@@ -1,5 +1,6 @@
 """The prompts of `propagate`, from its arguments and from the text that its command takes."""
 
+import logging
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -16,6 +17,8 @@ from midway_hub.visualization.labels import Objects
 
 PROMPT_TEXT = re.compile(r"\s*(?:(?P<id>\d+)\s*=)?(?P<value>.*?)(?:@\s*(?P<frame>\d+))?\s*", re.DOTALL)
 EXCLUDED = "not"  # before a click
+
+logger = logging.getLogger("midway_hub")
 
 Schedule = dict[int, dict[int, Prompt]]
 """Prompts by frame number and object id."""
@@ -71,6 +74,20 @@ def schedule_prompts(prompts: Sequence[Prompt], default_frame: int) -> tuple[Sch
         numbered = replace(prompt, id=object_id, frame=frame)
         in_frame = schedule.setdefault(frame, {})
         in_frame[object_id] = _merged(in_frame[object_id], numbered) if object_id in in_frame else numbered
+    for in_frame in schedule.values():
+        for prompt in in_frame.values():
+            prompt.check_complete()
+
+    # A mask of one object has no id of its own, but its pixels are 1
+    for prompt in prompts:
+        frame = default_frame if prompt.frame is None else prompt.frame
+        is_plain_mask = prompt.mask is not None and prompt.id is None and prompt.mask.ids == [1]
+        if is_plain_mask and any(1 in schedule[earlier] for earlier in schedule if earlier < frame):
+            logger.warning(
+                "The mask in frame %d corrects object 1. Pass id=1 (1=FILE) to confirm that, or another id for a new "
+                "object.",
+                frame,
+            )
     ids = sorted({int(object_id) for in_frame in schedule.values() for object_id in in_frame})
     return schedule, Objects.of(ids, names, colours)
 

@@ -1,5 +1,6 @@
 """The trackers that a program drives frame by frame. Their algorithms are in `midway_hub.tracking`."""
 
+import logging
 from dataclasses import asdict
 from typing import Any
 
@@ -21,6 +22,8 @@ from midway_hub.tracking.point_options import Method, TrackOptions, WhenLost
 from midway_hub.tracking.points import BasePointTracker, make_backend
 from midway_hub.tracking.regions import as_image
 from midway_hub.visualization.labels import Objects
+
+logger = logging.getLogger("midway_hub")
 
 
 class PointTracker(BasePointTracker):
@@ -72,7 +75,12 @@ class PointTracker(BasePointTracker):
             visible=~tracked.lost,
             confidence=tracked.confidence,
             model=self._model,
-            _about={"height": size[0], "width": size[1], "options": asdict(self._options)},
+            _about={
+                "height": size[0],
+                "width": size[1],
+                "options": asdict(self._options),
+                "points": [key + 1 for key in self.ids],
+            },
             _source=loaded,
             _has_time_axis=False,
         )
@@ -89,6 +97,8 @@ class ObjectTracker:
         >>> for frame in camera:
         ...     print(tracker.step(frame).mask(dog).sum())
     """
+
+    _previous: torch.Tensor | None = None  # the frame of the last step
 
     def __init__(
         self,
@@ -137,6 +147,7 @@ class ObjectTracker:
             ValueError: The prompt is malformed or outside the frames, or there are 254 objects already.
         """
         prompt = Prompt(box=box, points=points, exclude=exclude, mask=mask, id=id)
+        prompt.check_complete()
         if self._frame_size is not None:
             prompt.check_inside(self._frame_size)
         if mask is None:
@@ -184,12 +195,24 @@ class ObjectTracker:
         """Return the label map of a frame, and learn from it."""
         segment = PromptSegmenter(scene.frame, self._net.device, offline=self._offline)
         prompted = {object_id: segment(prompt) for object_id, prompt in self._pending.items()}
+        if self._tracks and self._previous is not None and not scene.continues(self._previous):
+            for track in self._tracks.values():
+                track.cut(scene, self._previous)
+        self._previous = scene.frame
         claims = {key: track.detect(scene) for key, track in self._tracks.items() if key not in prompted}
 
         # A pixel belongs to one object. Prompts come first, and small ones before those that may contain them.
         labels = resolve_overlaps({key: each for key, each in claims.items() if each is not None}, scene.size)
+        areas = {key: np.count_nonzero(labels == key) for key in claims if prompted}
+        areas |= {key: np.count_nonzero(mask) for key, mask in prompted.items()}
         for object_id in sorted(prompted, key=lambda key: -prompted[key].sum()):
             labels[prompted[object_id]] = object_id
+        for object_id, area in areas.items():
+            if np.count_nonzero(labels == object_id) < area / 2:
+                logger.warning(
+                    "Another prompt takes most of object %d. If it is the same object, pass id=%d (%d=...).",
+                    *[object_id] * 3,
+                )
 
         for object_id, claim in claims.items():
             self._tracks[object_id].update(scene, claim and without_others(claim, labels, object_id))

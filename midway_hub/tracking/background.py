@@ -93,6 +93,14 @@ class Background:
             alignments,
         )
 
+    @property
+    def camera_travels(self) -> bool:
+        """Whether the frames drift more than they shake. Parallax then makes near edges differ from the median."""
+        shifts = torch.stack(self.alignments)[:, :, 2].numpy() * ALIGNMENT_SIDE / 2  # about in pixels of the alignment
+        times = np.arange(len(shifts))
+        drift = times[:, None] * np.polyfit(times, shifts, 1)[0]
+        return bool(np.abs(drift[-1] - drift[0]).max() > 1 and drift.var(0).sum() > (shifts - drift).var(0).sum())
+
     def subtract(self, position: int) -> np.ndarray:
         """Return the objects (H, W) bool in the frame that `fit` got at a position."""
         colours = _colours(self.frames[position])

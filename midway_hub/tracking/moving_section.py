@@ -41,6 +41,7 @@ class MovingSection:
         interval: The most frames from one encoded frame to the next.
         carry: Maps some frames and the masks of the first and the last to the masks between them; None if it fails.
         progress: Called for the steps `flow` and `learning`.
+        method: As for `midway_hub.segment_motion`.
 
     Attributes:
         distinct: The positions of the frames that do not repeat the one before.
@@ -56,7 +57,9 @@ class MovingSection:
         interval: int,
         carry: Callable[[Iterable[Tensor], Tensor, Tensor], list[Tensor] | None],
         progress: Progress,
+        method: str | None = None,
     ) -> None:
+        self._method = method
         self._frames = frames
         self._net = net
         self._input_size = input_size
@@ -88,13 +91,17 @@ class MovingSection:
         """Return the masks of the distinct frames; None if they miss what the flow shows."""
         if len(self.distinct) == 1:
             return iter([torch.zeros(1, 1, 1, 1, dtype=torch.float32, device="cpu")])
-        background = Background.fit(self._frames)
-        if background is None:
+        background = None if self._method == "features" else Background.fit(self._frames)
+        if background is None and self._method == "background":
+            raise ValueError("method 'background' needs a fixed camera, but this one moves or cuts; use 'features'")
+        if background is None or (self._method is None and background.camera_travels):
             return None
 
         def subtract(position: int) -> Tensor:
             return torch.from_numpy(background.subtract(position))[None, None].float()
 
+        if self._method == "background":
+            return parallel_map(subtract, self.distinct)
         moving = explained = 0
         for position, cues in self._cues_of(self.distinct, PROBES).items():
             cells = cues.confirmed & (cues.saliency > 0.5)

@@ -1,5 +1,6 @@
 """Prompts, which say what to follow: a mask, or a box and clicks, which SAM 2.1 turns into a mask."""
 
+import logging
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from typing import Any
@@ -27,6 +28,8 @@ SAM_SIDE = 1024  # pixels of its square input
 BOX_SLACK = 0.1  # by which a mask may exceed its box, relative to the box's sides
 MIN_PART = 0.05  # area of a part of a mask, relative to the largest; smaller ones are specks
 
+logger = logging.getLogger("midway_hub")
+
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Prompt:
@@ -38,7 +41,8 @@ class Prompt:
         exclude: The same for clicks on what does not belong to it.
         mask: Any mask that `propagate` takes.
         frame: The frame's number in the whole video; default: `propagate`'s `query_frame`.
-        id: From 1 to 254. A later prompt with the same id corrects the object. Default: a new object.
+        id: From 1 to 254. A later prompt with the same id corrects the object. Default: a new object; but a
+            mask keeps the ids of its pixels, which is 1 for a boolean one.
 
     Raises:
         ValueError: A value is malformed, or the mask has no objects.
@@ -53,7 +57,8 @@ class Prompt:
 
     def __post_init__(self) -> None:
         given = [name for name in ("box", "points", "exclude", "mask") if getattr(self, name) is not None]
-        if given in ([], ["exclude"]) or ("mask" in given and len(given) > 1):
+        is_incomplete = not given or (given == ["exclude"] and self.id is None)  # with an id, it may join another
+        if is_incomplete or ("mask" in given and len(given) > 1):
             raise ValueError(f"a prompt needs either a mask, or a box or points; got {' and '.join(given) or 'none'}")
         if self.frame is not None:
             check_integer("frame", self.frame, minimum=0)
@@ -64,6 +69,11 @@ class Prompt:
         for name in given:
             check: Any = {"box": _checked_box, "mask": checked_mask}.get(name, _checked_clicks)
             object.__setattr__(self, name, check(getattr(self, name)))
+
+    def check_complete(self) -> None:
+        """Raise a ValueError if it only excludes, and so selects nothing."""
+        if self.mask is None and self.box is None and self.points is None:
+            raise ValueError(f"object {self.id} has only clicks to exclude; add a box or points in the same frame")
 
     def check_inside(self, size: tuple[int, int]) -> None:
         """Raise a ValueError unless it fits a frame of a height and width. A box may be partly outside."""
@@ -161,6 +171,11 @@ class PromptSegmenter:
         if prompt.mask is not None:
             return prompt.mask.foreground
 
+        for values in (prompt.box, prompt.points):
+            if values is not None and 0 < values.max() <= 1:
+                logger.warning(
+                    "%s is read as pixels; multiply fractions by the frame's width and height.", values.tolist()
+                )
         mask = self._predict(prompt)
         if prompt.box is not None:
             mask &= self._filled(prompt.box, BOX_SLACK)

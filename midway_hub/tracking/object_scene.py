@@ -6,6 +6,7 @@ from torch import Tensor
 
 from midway_hub.models.layers.flow import warp
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.tracking.frame_motion import FrameMotion
 from midway_hub.tracking.object_appearance import View
 from midway_hub.tracking.regions import Region, Window
 
@@ -17,6 +18,7 @@ LARGE_WINDOW = 2.3  # its patches, relative to those of a small one
 WHOLE_FRAME = 5.0  # the same for a mask that is scattered over the frame
 FLOW_CELLS = 64  # of 16×16 pixels in the input of the flow
 MATCH_TOLERANCE = 0.3  # difference of normalised pixels at which trust in the flow falls by a factor of e
+SAME_SHOT = 0.8  # correlation of two thumbnails above which no flow is needed to rule out a cut
 
 
 class Scene:
@@ -57,12 +59,26 @@ class Scene:
             normalise = self._flow_net.image_processor.normalisation
             now = normalise(target.crop(self.frame, size))
             before = normalise(source.crop(earlier, size))
-            stream = self._flow_net.flow_stream(updates=1)
-            stream.push(now.to(self._flow_net.device))
-            output = stream.push(before.to(self._flow_net.device), polished=False)
-            assert output is not None
-            flow = output.flow.cpu()
+            flow = self._flow(now, before)
             error = (warp(before, flow, outside="border") - now).abs().mean(1, keepdim=True)
             self._flows[key] = flow, (F.avg_pool2d(error, 3, stride=1, padding=1) / -MATCH_TOLERANCE).exp()
         flow, trust = self._flows[key]
         return Region(target, torch.cat([warp(mask.resampled(source, size), flow, outside="border"), trust], 1))
+
+    def continues(self, earlier: Tensor) -> bool:
+        """Return whether this frame is of the same shot as an earlier one, by the test that the point tracker uses."""
+        size = self.whole.grid(FLOW_CELLS, 16)
+        normalise = self._flow_net.image_processor.normalisation
+        before, now = (normalise(self.whole.crop(frame, size)) for frame in (earlier, self.frame))
+        thumbnails = F.avg_pool2d(torch.cat([before, now]), 4)
+        thumbnails = (thumbnails - thumbnails.mean((2, 3), keepdim=True)).flatten(1)
+        if torch.cosine_similarity(*thumbnails, dim=0) > SAME_SHOT:
+            return True
+        return not FrameMotion.measure(before, now, self._flow(before, now)).is_cut
+
+    def _flow(self, source: Tensor, target: Tensor) -> Tensor:
+        stream = self._flow_net.flow_stream(updates=1)
+        stream.push(source.to(self._flow_net.device))
+        output = stream.push(target.to(self._flow_net.device), polished=False)
+        assert output is not None
+        return output.flow.cpu()

@@ -58,6 +58,8 @@ MEMORY_INTERVAL = 12  # samples between those that are kept for longer
 class ObjectTrack:
     """The state of one object. `prompt` starts it; every later frame needs `detect`, then `update`."""
 
+    _own_shot: Tensor | None = None  # while another shot is shown, the last frame of the object's own
+
     def __init__(self) -> None:
         self._prompts: deque[Sample] = deque(maxlen=MAX_PROMPT_SAMPLES)
         self._look_alikes: deque[Sample] = deque(maxlen=MAX_LOOK_ALIKES)
@@ -82,6 +84,7 @@ class ObjectTrack:
         self._usual_likeness = 0.0
         self._rival_likeness = 0.0  # the highest of any look-alike
         self._num_samples = self._frames_hidden = 0
+        self._own_shot = None
         self._is_scattered = not is_one_thing and is_scattered(mask)
 
         # The frames before a correction may show another object
@@ -97,6 +100,18 @@ class ObjectTrack:
         self._prompts.append(Sample.of(view, self._mask.maps, is_prompt=True, unknown=ignored))
         self._histograms = self._prompts[-1].histograms
         self._prompts.extend(self._surroundings(scene))
+
+    def cut(self, scene: Scene, previous: Tensor) -> None:
+        """Note that `scene` begins another shot than the previous frame, before `detect`."""
+        if self._own_shot is None:
+            self._own_shot = previous
+            self._frames_hidden += 1
+        elif scene.continues(self._own_shot):
+            if self._frame is self._own_shot:  # it was visible up to the cut
+                self._frames_hidden = 0
+            self._own_shot = None
+        self._detection = None
+        self._rejected.clear()
 
     def detect(self, scene: Scene) -> Region | None:
         """Return the object's mask in the next frame, and how strongly it claims each cell; None if it is hidden."""
@@ -133,6 +148,7 @@ class ObjectTrack:
         self._frame = scene.frame
         self._mask = mask
         self._frames_hidden = 0
+        self._own_shot = None
         self._rejected.clear()
 
         # What remains of a mostly hidden object would teach the model to ignore the rest
@@ -250,6 +266,11 @@ class ObjectTrack:
 
         detection = self._segment(scene, model, cells[blobs == blobs.flat[values.argmax()]].mean(0), None)
         if detection.region.area < MIN_FOUND_AREA * shape.area or detection.score < MIN_PART_SCORE:
+            return None
+        if self._own_shot is not None:  # in another shot, only its appearance identifies it
+            if self._likeness(detection) >= MIN_RETURN_LIKENESS * (self._usual_likeness or MIN_RETURN_LIKENESS):
+                return detection
+            self._rejected.append(detection.region)
             return None
         if self._has_left(scene) and not self._has_returned(scene, detection):
             return None

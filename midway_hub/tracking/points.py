@@ -37,6 +37,8 @@ def checked_points(
         array = np.array(points.detach().cpu().double().numpy() if isinstance(points, Tensor) else points, np.float64)
     except (TypeError, ValueError):
         array = np.empty(0)
+    if array.shape[1:] == (1, 2):  # as OpenCV returns them
+        array = array[:, 0]
     if allow_single:
         array = np.atleast_2d(array)
     if array.ndim != 2 or array.shape[1] != 2 or not len(array):

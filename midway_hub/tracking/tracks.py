@@ -38,7 +38,8 @@ class Tracks:
     confidence: np.ndarray  # (T, P) float32 from 0 to 1
     lost: np.ndarray  # (T, P) bool
     frames: np.ndarray  # (T,) int64, numbers of the frames in the video
-    # JSON-serialisable metadata, such as the video, its frame rate, the model and the options
+    # JSON-serialisable metadata, such as the video, its frame rate, the model and the options; `points` has the
+    # points' numbers if some may have been removed
     about: Mapping[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -105,12 +106,13 @@ class Tracks:
     def _rows(self) -> Iterator[tuple[object, ...]]:
         """Yield the rows of the CSV file."""
         fps = self.about.get("fps")
+        numbers = self.about.get("points") or range(1, self.lost.shape[1] + 1)
         times = self.about.get("seconds") or [round(frame / fps, 9) if fps else None for frame in self.frames.tolist()]
         for index, (frame, time) in enumerate(zip(self.frames.tolist(), times, strict=True)):
             positions = self.positions[index].astype(np.float64).round(4).tolist()
             confidence = self.confidence[index].astype(np.float64).round(4).tolist()
             for point, (x, y) in enumerate(positions):
-                yield frame, time, point + 1, x, y, int(not self.lost[index, point]), confidence[point]
+                yield frame, time, numbers[point], x, y, int(not self.lost[index, point]), confidence[point]
 
     @classmethod
     def _of_csv(cls, path: Path) -> Self:
@@ -120,7 +122,8 @@ class Tracks:
         if not len(rows) == len(np.unique(rows[:, :2], axis=0)) == len(frames) * len(points):
             raise ValueError(f"{path} must have one row for each of its {len(frames)} frames and {len(points)} points")
         cells = rows[np.lexsort((rows[:, 1], rows[:, 0]))].reshape(len(frames), len(points), -1).astype(np.float32)
-        return cls(cells[..., 2:4], cells[..., 5], cells[..., 4] == 0, frames.astype(np.int64))
+        about = {} if points.tolist() == [*range(1, len(points) + 1)] else {"points": points.astype(int).tolist()}
+        return cls(cells[..., 2:4], cells[..., 5], cells[..., 4] == 0, frames.astype(np.int64), about)
 
     @classmethod
     def load(cls, path: str | Path) -> Self:

@@ -10,6 +10,7 @@ from PIL import Image
 import midway_hub as mh
 from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.masks import PropagateOptions, propagate_mask
+from midway_hub.inference.prompts import schedule_prompts
 from midway_hub.media.video.writer import write_video
 from midway_hub.tracking.propagation_protocols import PROTOCOLS, FrameSize
 
@@ -136,3 +137,45 @@ def test_skipped_id_has_an_empty_mask():
     assert [result.mask(each).any() for each in (1, 2, "object 2", 3)] == [True, False, False, True]
     with pytest.raises(ValueError, match="4"):
         result.mask(4)
+
+
+@pytest.mark.parametrize("count", [2, 3, 4, 5])
+@pytest.mark.parametrize("dtype", [bool, np.float32])
+def test_stack_has_one_object_per_mask(count, dtype):
+    labels = np.arange(count + 1).repeat(10)[None].repeat(20, 0)
+    stack = (labels == np.arange(1, count + 1)[:, None, None]).astype(dtype)
+    for mask in (stack, stack[:, None]):
+        np.testing.assert_array_equal(mh.Prompt(mask=mask).mask.labels, labels)
+
+
+def test_class_map_names_its_algorithm(caplog):
+    mh.propagate(DISCS, LABELS[0] + 1, stream=True, **QUICK)
+    assert "--tracker" in caplog.text
+    assert PropagateOptions(LABELS[0] + 1, tracker=True).protocol_mask(open_clip(DISCS)) is None
+    with pytest.raises(ValueError, match="keyframes"):
+        PropagateOptions(LABELS[0], tracker=True, keyframes=1)
+
+
+@pytest.mark.parametrize(("later", "object_id", "warns"), [(2, None, True), (2, 2, False), (1, 2, True)])
+def test_taking_over_an_object_warns(later, object_id, warns, caplog):
+    prompt = mh.Prompt(mask=LABELS[1] == later, frame=1, id=object_id)
+    mh.propagate(DISCS[:2], LABELS[0] == 1, prompts=[prompt], **QUICK)
+    assert ("id=1" in caplog.text) == warns
+
+
+def test_excluding_click_joins_a_box():
+    schedule, _ = schedule_prompts(PropagateOptions(box="1=2,2,30,40", points="1=not 5,6").all_prompts, 0)
+    assert (schedule[0][1].box.tolist(), schedule[0][1].exclude.tolist()) == ([2, 2, 30, 40], [[5, 6]])
+    with pytest.raises(ValueError, match="object 2"):
+        mh.propagate(DISCS, box="1=2,2,30,40", points="2=not 5,6", **QUICK)
+
+
+@pytest.mark.whole
+def test_object_is_absent_in_other_shots():
+    with mh.open_video(mh.sample_clip()) as video:
+        frames = video.get_frames([225, 226, 100, 245, 227])
+    bicycle = np.zeros(frames.shape[1:3], bool)
+    bicycle[60:200, 300:520] = True
+    result = mh.propagate(frames, bicycle, size=160, progress=False)
+    assert result.visible[:, 0].tolist() == [True, True, False, False, True]
+    assert overlap(result.mask(1)[-1], bicycle) > 0.6

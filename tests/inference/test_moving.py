@@ -142,3 +142,15 @@ def test_default_model_finds_the_goat_despite_parallax(shared):
     truth = np.asarray(Image.open(davis / "Annotations/480p/goat/00002.png").convert("L")) > 127
     moving = result[2].mask("moving")
     assert (moving & truth).sum() / (moving | truth).sum() > 0.6
+
+
+@pytest.mark.whole
+def test_slowly_travelling_camera_marks_nothing():
+    shot = {"start": 216, "end": 242, "every": 5, "progress": False}  # after the walker has left
+    assert not mh.segment_motion(mh.sample_clip(), **shot).labels.any()
+
+
+@pytest.mark.parametrize("method", ["background", "median"])
+def test_method_that_cannot_run(method):
+    with pytest.raises(ValueError, match=method):
+        mh.segment_motion(mh.sample_clip(), every=50, method=method, model="midway_pico", progress=False)

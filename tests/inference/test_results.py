@@ -12,6 +12,7 @@ from tiny_networks import make_minimal_net
 
 import midway_hub as mh
 from midway_hub.media.video.writer import write_video
+from midway_hub.tracking.tracks import Tracks
 
 FRAMES = np.random.default_rng(0).integers(0, 256, (6, 32, 48, 3), dtype=np.uint8)
 HEAD = {"classes": ("road", "sky", "tree"), "palette": ((90, 90, 90), (0, 0, 255), (0, 255, 0))}
@@ -164,3 +165,21 @@ def test_tracks_file_names_the_model(tmp_path):
     for model in (name, mh.MidwayNetwork.from_pretrained(name)):
         file = mh.track(FRAMES[:2], [(9, 9)], model=model, size=32).save(tmp_path / "tracks.json")
         assert json.loads(file.read_text())["about"]["model"] == name
+
+
+def test_coco_names_tell_folders_apart(net, tmp_path):
+    names = ["left/0.png", "right/0.png"]
+    for name in names:
+        (tmp_path / name).parent.mkdir()
+        Image.fromarray(FRAMES[0]).save(tmp_path / name)
+    file = mh.segment([tmp_path / name for name in names], model=net, size=32).save(tmp_path / "coco.json")
+    assert [image["file_name"] for image in json.loads(file.read_text())["images"]] == names
+
+
+def test_saved_points_keep_their_numbers(tmp_path):
+    tracker = mh.PointTracker("midway_pico_flow_v2", size=64)
+    first, _ = tracker.add(np.float32([[[5, 5]], [[20, 10]]]))
+    tracker.remove(first)
+    result = tracker.step(FRAMES[0])
+    for name in ("tracks.csv", "tracks.json", "tracks.npz"):
+        assert Tracks.load(result.save(tmp_path / name)).about["points"] == [2]

@@ -86,7 +86,7 @@ def read_objects(mask: Any, *, binary: bool = False) -> ObjectMask:
 
     Args:
         mask: An image file, a `.npy` file, labelme's JSON, a PIL image, an array or a tensor with or without a channel
-            axis, or the segmentation of one frame. In a list of several, each is one object.
+            axis, or the segmentation of one frame. In a list or a stack (N, H, W), each is one object.
         binary: Read it as one object.
 
     Raises:
@@ -181,10 +181,19 @@ def _read(mask: Any, name: str, *, binary: bool) -> ObjectMask:
         doubt = "" if is_background(mask.names[0]) else f"Class 0, {mask.names[0]}, is the background; use .mask(NAME)."
         return ObjectMask(mask[0].labels, "the labels of a result", dict(enumerate(mask.palette)), mask.names, doubt)
 
+    # The first of three axes counts objects, unless it can be the channels of an image with more than two values
+    planes = _planes(mask)
+    may_be_colours = planes is not None and len(planes) in CHANNELS and planes.dtype != bool
+    if planes is not None and (not may_be_colours or np.isin(planes, (0, 1)).all()):
+        doubt = "If these are colour channels, pass (H, W, C); a list of masks confirms it." if may_be_colours else ""
+        return replace(_join([*planes]), doubt=doubt)
+
     values = _channels_last(mask, name)
     if values.ndim == 3:
         levels = np.rint(values * float(WHITE)) if values.max() <= 1 else values
-        return _read(Image.fromarray(levels.clip(0, WHITE).astype(np.uint8)), name, binary=binary)
+        objects = _read(Image.fromarray(levels.clip(0, WHITE).astype(np.uint8)), name, binary=binary)
+        doubt = "If it is one mask per object, pass a list; (H, W, C) confirms colours." if may_be_colours else ""
+        return replace(objects, doubt=f"{objects.doubt} {doubt}".strip())
     if (values != np.rint(values)).any():
         return _threshold(values, "probabilities")
     return _interpret(mask_of_array(values, name), name, binary=binary)
@@ -194,11 +203,22 @@ def _is_row(item: Any) -> bool:
     return isinstance(item, list | tuple | int | float) or getattr(item, "ndim", 2) < 2
 
 
+def _as_array(mask: Any) -> np.ndarray:
+    if isinstance(mask, Tensor):
+        return (mask.float() if mask.is_floating_point() else mask).numpy(force=True)  # NumPy has no bfloat16
+    return np.asarray(mask)
+
+
+def _planes(mask: Any) -> np.ndarray | None:
+    """Return a stack (N, H, W) or (N, 1, H, W) of planes that differ as (N, H, W); None for anything else."""
+    values = _as_array(mask).squeeze()
+    is_stack = values.ndim == 3 and values.shape[2] > max(CHANNELS) and (values != values[:1]).any()
+    return values if is_stack else None
+
+
 def _channels_last(mask: Any, name: str) -> np.ndarray:
     """Return an array or a tensor as (H, W), or as (H, W, C) if it has channels that differ."""
-    if isinstance(mask, Tensor):
-        mask = (mask.float() if mask.is_floating_point() else mask).numpy(force=True)  # NumPy has no bfloat16
-    values = np.asarray(mask)
+    values = _as_array(mask)
     shape = values.shape
     while values.ndim > 2 and len(values) == 1:
         values = values[0]

@@ -59,7 +59,9 @@ def test_clean_masks(name, tmp_path, caplog):
     for form in forms(image, tmp_path):
         assert np.array_equal(read_objects(form).labels, expected)
         assert np.array_equal(read_objects(form, binary=True).labels, expected > 0)
-    assert "WARNING" not in caplog.text
+        could_be_a_stack = getattr(form, "ndim", 0) > 2 and form.shape[-3] in (3, 4)
+        assert could_be_a_stack or "WARNING" not in caplog.text
+        caplog.clear()
 
 
 @pytest.mark.parametrize("name", AMBIGUOUS)
