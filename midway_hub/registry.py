@@ -371,6 +371,9 @@ ENCODERS = {
 }
 """Short names of encoders of other libraries, each fetched from its own publisher under its own licence."""
 
+SAM = "facebook/sam2.1-hiera-tiny"  # turns boxes and clicks into masks
+SAM_REVISION = "de431c4043854a71d8101e17995dfe596bf101a5"
+
 _TIMM_NAME = re.compile(r"[a-z0-9]+_\w*patch\d+")  # how timm names vision transformers
 
 

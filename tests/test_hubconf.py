@@ -17,6 +17,7 @@ from transformers import AutoConfig
 
 from midway_hub import MidwayImageProcessor, MidwayNetwork
 from midway_hub.hub import UnknownModelError
+from midway_hub.hub.completed import completed_repository
 from midway_hub.hub.verify import weights_digest
 from midway_hub.models.network import MissingHeadError
 from midway_hub.registry import COMPLETED, get_entry, list_models
@@ -122,3 +123,9 @@ def test_missing_dependencies_are_named(monkeypatch):
     monkeypatch.setitem(sys.modules, "requests", None)
     with pytest.raises(RuntimeError, match="Missing dependencies: requests"):
         load("midway_pico")
+
+
+def test_no_repository_without_an_organisation(monkeypatch):
+    monkeypatch.delenv("MIDWAY_HUB_ORGANISATION", raising=False)
+    with pytest.raises(UnknownModelError, match="midway_vits_seg"):
+        completed_repository("midway_vits_seg")

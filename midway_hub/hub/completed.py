@@ -6,8 +6,9 @@ from pathlib import Path
 
 from midway_hub.hub.weight_files import own_cache
 from midway_hub.media.files import whole_folder
+from midway_hub.registry import UnknownModelError, suggest
 
-ORGANISATION = "org"  # this project's on the Hub; the variable MIDWAY_HUB_ORGANISATION replaces it
+ORGANISATION = ""  # this project's on the Hub, once it has one; the variable MIDWAY_HUB_ORGANISATION replaces it
 
 
 def completed_folder(name: str, cache_dir: str | os.PathLike[str] | None = None) -> Path:
@@ -16,8 +17,15 @@ def completed_folder(name: str, cache_dir: str | os.PathLike[str] | None = None)
 
 
 def completed_repository(name: str) -> str:
-    """Return the Hub repository that such a name is loaded from if there is no local folder."""
-    return f"{os.environ.get('MIDWAY_HUB_ORGANISATION') or ORGANISATION}/{name}"
+    """Return the Hub repository that such a name is loaded from if there is no local folder.
+
+    Raises:
+        UnknownModelError: No organisation is set. Whoever owned a placeholder account would choose the weights.
+    """
+    organisation = os.environ.get("MIDWAY_HUB_ORGANISATION") or ORGANISATION
+    if not organisation:
+        raise UnknownModelError(f"{name} has not been made on this machine. {suggest(name)}")
+    return f"{organisation}/{name}"
 
 
 def install_completed(name: str, checkpoint: Path) -> Path:

@@ -13,7 +13,7 @@ def prefetch(name: str, *, revision: str | None = None, cache_dir: Path | None =
 
     Args:
         name: Anything that `--model` takes: a checkpoint, an external encoder, a flow baseline or a motion segmenter.
-            Or a head.
+            Or a head, or the repository of SAM 2.1.
         revision: Branch, tag or commit of the Hub repository.
         cache_dir: Where downloads are kept; default: the Hugging Face cache.
 
@@ -24,6 +24,15 @@ def prefetch(name: str, *, revision: str | None = None, cache_dir: Path | None =
         OSError: A file could not be downloaded, or is damaged.
         ValueError: The name is unknown, or an option does not apply to this kind of model.
     """
+    if name.removeprefix("transformers:") == registry.SAM:
+        if revision is not None or cache_dir is not None:
+            raise ValueError(
+                f"{name} is pinned, and read from the default cache (HF_HOME); omit --revision and --cache-dir."
+            )
+        from midway_hub.tracking.object_prompts import sam_folder
+
+        return _summary(f"Hub repo {registry.SAM}", Path(sam_folder()), registry.SAM_REVISION, {})
+
     if registry.is_encoder(name):
         return _prefetch_encoder(f"{name}@{revision}" if revision else name, cache_dir)
 

@@ -149,7 +149,15 @@ def download_file(url: str, path: Path, *, max_bytes: int, timeout: float, accep
     path.parent.mkdir(parents=True, exist_ok=True)
     with partial.open("ab") as file:
         file.seek(file.truncate(max(0, file.tell() - 1)))  # a range that starts at the end of a file is an error
-        _transfer(url, file, max_bytes=max_bytes, timeout=timeout, accept=accept, watch=download_watcher(path.name))
+        watch = download_watcher(path.name)
+        while True:  # a server may answer with only a part of the range
+            start = file.tell()
+            headers, _ = _transfer(url, file, max_bytes=max_bytes, timeout=timeout, accept=accept, watch=watch)
+            total = headers.get("content-range", "").rpartition("/")[2]
+            if not total.isdecimal() or file.tell() >= int(total):
+                break
+            if file.tell() <= start:
+                raise FetchError(f"{without_secrets(url)} stopped after {start} of {total} bytes; try again")
     partial.replace(path)
 
 

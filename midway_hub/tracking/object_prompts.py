@@ -17,13 +17,13 @@ from midway_hub.media.clip import check_integer
 from midway_hub.media.files import shown
 from midway_hub.models.global_state import quiet_loading
 from midway_hub.processing import IMAGENET
+from midway_hub.registry import SAM, SAM_REVISION
 from midway_hub.segmentation.labels.prompts import MAX_OBJECTS, ObjectMask, read_objects
 from midway_hub.tracking.object_detection import nearby_parts
 from midway_hub.tracking.points import checked_points
 from midway_hub.tracking.regions import Window, box_extent
 from midway_hub.tracking.tracks import checked_inside
 
-SAM = "facebook/sam2.1-hiera-tiny"
 SAM_SIDE = 1024  # pixels of its square input
 BOX_SLACK = 0.1  # by which a mask may exceed its box, relative to the box's sides
 MIN_PART = 0.05  # area of a part of a mask, relative to the largest; smaller ones are specks
@@ -123,7 +123,7 @@ def sam_folder(*, offline: bool = False) -> str:
     Raises:
         WeightsError: It could not be obtained.
     """
-    repository = Repository(SAM, local_files_only=offline)
+    repository = Repository(SAM, SAM_REVISION, local_files_only=offline)
     try:
         repository.fetch("config.json")
         return str(repository.fetch("model.safetensors").parent)

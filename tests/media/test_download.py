@@ -21,7 +21,7 @@ import torch
 from locations import ROOT
 from PIL import Image
 
-from midway_hub.media.download import FetchError, asked_to_wait, fetch
+from midway_hub.media.download import FetchError, asked_to_wait, download_file, fetch
 from midway_hub.processing import MidwayImageProcessor, load_frame
 
 BODY = bytes(range(256)) * 40
@@ -344,3 +344,24 @@ def test_a_picture_of_too_many_pixels_is_refused(
     monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", limit)
     with pytest.raises(ValueError, match=r"huge\.png\).*(more than PIL\.Image\.MAX_IMAGE_PIXELS|exceeds limit)"):
         load_frame(f"{site}/huge.png")
+
+
+def test_short_ranges_are_continued(tmp_path):
+    class ShortRanges(BaseHTTPRequestHandler):
+        def do_GET(self):
+            start = int(self.headers["Range"].removeprefix("bytes=").rstrip("-"))
+            part = BODY[start : start + 4000]
+            self.send_response_only(206)
+            self.send_header("Content-Length", len(part))
+            self.send_header("Content-Range", f"bytes {start}-{start + len(part) - 1}/{len(BODY)}")
+            self.end_headers()
+            self.wfile.write(part)
+
+    (tmp_path / "file.part").write_bytes(BODY[:1000])
+    with ThreadingHTTPServer(("127.0.0.1", 0), ShortRanges) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        download_file(
+            f"http://127.0.0.1:{server.server_port}", tmp_path / "file", max_bytes=10**6, timeout=10, accept=("image/",)
+        )
+        server.shutdown()
+    assert (tmp_path / "file").read_bytes() == BODY

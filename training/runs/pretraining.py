@@ -163,7 +163,7 @@ class Pretraining(TrainingRun[RunConfig]):
         if accuracy is not None:
             baseline = metrics["dense/majority/accuracy"]
             findings.append(f"linear probe accuracy on patches is {accuracy:.0%} (majority class: {baseline:.0%})")
-        return "; ".join(findings) or None
+        return f"on synthetic scenes, {'; '.join(findings)}" if findings else None
 
     @classmethod
     def forecast(cls, config: RunConfig) -> Plan:

@@ -333,6 +333,7 @@ def open_container(path: Path) -> Iterator[InputContainer]:
         options = {"protocol_whitelist": "file"}
         container = av.open(str(path.absolute()), container_options=options, **_lenient_metadata(av.__version__))
     except (av.FFmpegError, OSError) as error:
+        _check_file(path)
         missing, _ = check_container(path)
         hint = (
             f"; the file is truncated ({missing} bytes are missing): copy or download it again"
