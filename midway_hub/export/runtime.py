@@ -29,6 +29,7 @@ class About:
     std: tuple[float, ...]  # normalisation of pixels in [0, 1], per RGB channel
     size: tuple[int, int] | None = None  # height and width of its input; None: dynamic
     classes: tuple[str, ...] = ()  # names of the classes of a segmentation
+    origins: tuple[dict[str, Any], ...] = ()  # whose weights it derives from, as in a checkpoint's credits.json
 
     def to_json(self) -> str:
         """Serialise the metadata as JSON."""

@@ -4,6 +4,7 @@ import logging
 import warnings
 from collections.abc import Sequence
 from contextlib import ExitStack
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from torch.export import Dim, ExportedProgram
 
 from midway_hub._progress import Progress, no_progress
 from midway_hub.export.runtime import KEY, About, format_of, load
+from midway_hub.hub.credits import encoder_origin, merged
 from midway_hub.media.files import publish, whole_file
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.windows import pad_to, round_up
@@ -122,6 +124,7 @@ def export_part(
     patch = net.config.patch_size
     _check(net, part, size, form, int8=int8)
     numbers = net.image_processor.normalisation
+    encoder = net.config.encoder["source"] if net.config.encoder else net.config.encoder_source
     about = About(
         part=part,
         source=source,
@@ -132,6 +135,7 @@ def export_part(
         std=tuple(numbers.std),
         size=size,
         classes=tuple(net.segmentation_head.config.classes) if part == "segmentation" else (),
+        origins=tuple(map(asdict, merged(net.origins, [encoder_origin(encoder)] if encoder else []))),
     )
     files = [out, out.with_suffix(".bin")] if form == "openvino" else [out]
     with torch.no_grad(), warnings.catch_warnings(), whole_file(out) as partial, ExitStack() as cleanup:
