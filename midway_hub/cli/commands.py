@@ -57,7 +57,7 @@ GROUPS: dict[str, tuple[Callable[..., None], ...]] = {
 }
 EVERYDAY = {
     "Tasks": ("demo", "app", "flow", "segment", "track", "propagate", "segment-motion", "classify", "embed", "motion"),
-    "Checkpoints": ("list", "info", "download", "train"),
+    "Checkpoints": ("list", "download", "train"),
 }
 """The commands that `--help` lists, by panel."""
 

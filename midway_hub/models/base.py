@@ -11,8 +11,8 @@ import torch
 from torch import nn
 
 from midway_hub import registry
+from midway_hub._warnings import warn_user
 from midway_hub.config import MidwayConfig, PairDecoderConfig
-from midway_hub.models.cache import warn_caller
 from midway_hub.models.compilation import compile_blocks
 from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.models.dynamics.projected import ProjectedDynamics
@@ -176,10 +176,9 @@ class MidwayBase(MidwayPreTrainedModel):
         """
         self._unfreeze_encoder(blocks)
         if tasks := [task for task, head in self.heads.items() if head.config.requires]:
-            warn_caller(
+            warn_user(
                 f"Training the encoder changes the features that these heads were trained on: {', '.join(tasks)}. "
-                f"Train them too, or remove them, as in net.remove_head({tasks[0]!r}).",
-                UserWarning,
+                f"Train them too, or remove them, as in net.remove_head({tasks[0]!r})."
             )
         return self
 

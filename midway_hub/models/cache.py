@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import inspect
 import threading
 import time
-import warnings
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from pathlib import Path
@@ -14,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 import midway_hub
+from midway_hub._warnings import warn_user
 from midway_hub.registry import BEST_MODEL, get_entry, is_name
 
 if TYPE_CHECKING:
@@ -71,13 +70,8 @@ class ModelCache:
         return net, get_entry(name).name
 
 
-def warn_caller(message: str, category: type[Warning] | None = None) -> None:
-    """Issue a warning, by default a `FallbackWarning`, from the line that called into this package."""
+def warn_caller(message: str) -> None:
+    """Issue a `FallbackWarning` from the line that called into this package."""
     from midway_hub.hub.connection import FallbackWarning
 
-    level = 1
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_globals.get("__name__", "").startswith("midway_hub."):
-        level += 1
-        frame = frame.f_back
-    warnings.warn(message, category or FallbackWarning, stacklevel=level)
+    warn_user(message, FallbackWarning)

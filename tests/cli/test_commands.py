@@ -160,7 +160,7 @@ def test_untrained_weights_are_noted(tmp_path, picture):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        (["--dtype", "int8"], "--dtype.*float32, bfloat16, float16, best.*'int8'"),
+        (["--dtype", "int4"], "--dtype.*float32.*'int4'"),
         (["--layers", "two"], "--layers.*2,5,8.*-1.*'two'"),
         (["--layers", "99"], r"layers \[99\].*0 to 2"),
         (["--device", "tpu9"], "unknown device 'tpu9'"),

@@ -219,7 +219,7 @@ def test_the_older_name_of_the_precision_is_honoured(tmp_path, minimal_net):
         ({"dtype": torch.float16, "torch_dtype": torch.bfloat16}, "conflicts with .* torch_dtype=torch.bfloat16"),
         ({"dtype": "auto", "torch_dtype": "float32"}, "conflicts with .* torch_dtype=float32"),
         ({"dtype": "float99"}, r"dtype.*float32, float16, bfloat16, float64.*got 'float99'"),
-        ({"torch_dtype": torch.int8}, "torch_dtype must be one of"),
+        ({"torch_dtype": torch.int16}, "torch_dtype must be one of"),
         ({"dtype": 16}, "dtype must be one of .*, got 16"),
     ],
     ids=str,

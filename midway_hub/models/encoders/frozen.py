@@ -8,8 +8,8 @@ from typing import Any, Self
 import torch
 from torch import Tensor, nn
 
+from midway_hub._warnings import warn_user
 from midway_hub.config import MidwayConfig
-from midway_hub.models.cache import warn_caller
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.external import ExternalEncoder, check_same_weights
 from midway_hub.models.encoders.importing import ImportedEncoder
@@ -118,9 +118,7 @@ class FrozenEncoder(nn.Module):
     def warn_if_frozen(self) -> None:
         """Tell a caller who asked for a trainable network that this part of it is not."""
         if not any(parameter.requires_grad for parameter in self.parameters()):
-            warn_caller(
-                f"The encoder {self.config.source} stays frozen; call net.unfreeze_encoder() to train it.", UserWarning
-            )
+            warn_user(f"The encoder {self.config.source} stays frozen; call net.unfreeze_encoder() to train it.")
 
     def is_stored(self) -> bool:
         """Return whether `state_dict()` has the weights: they are being trained, or differ from the publisher's."""

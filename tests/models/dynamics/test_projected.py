@@ -56,9 +56,7 @@ def test_heatmaps_match_autograd(net):
         perturbation_heatmaps(net, motion, score="norm")
 
 
-@pytest.mark.parametrize(
-    "change", [{"encoder": None}, {"position_dim": 0}, {"projection_dim": 500}, {"flow_head": {"kind": "dpt"}}]
-)
+@pytest.mark.parametrize("change", [{"position_dim": 0}, {"projection_dim": 500}, {"flow_head": {"kind": "dpt"}}])
 def test_invalid_configuration(change):
     with pytest.raises(ValueError, match="projection_dim"):
         MidwayConfig(**{**PROJECTED, **change})

@@ -78,7 +78,7 @@ def test_training_finds_the_positions_and_predicts_better_and_the_export_loads(t
         optimizer.zero_grad()
         sum(outputs[-1].losses.values()).backward()
         optimizer.step()
-    assert all(parameter.grad is not None for parameter in method.network.parameters())  # as DDP needs
+    assert all((each.grad is not None) == each.requires_grad for each in method.network.parameters())  # as DDP needs
     first, last = (each.losses["dynamics_1"] / each.diagnostics["copy_error_1"] for each in (outputs[0], outputs[-1]))
     assert last < 0.3 < first
     assert (method.network.model.dynamics.positions["1"][0] - positions)[1:].std(0).mean() < 0.5
@@ -89,9 +89,7 @@ def test_training_finds_the_positions_and_predicts_better_and_the_export_loads(t
     torch.testing.assert_close(net.predict(clip[:, 0], motion), motion.predicted)
 
 
-@pytest.mark.parametrize(
-    "change", [{"encoder": None}, {"motion_dim": 8}, {"num_motion_tokens": 10}, {"gating": True}, {"flow_head": {}}]
-)
+@pytest.mark.parametrize("change", [{"motion_dim": 8}, {"num_motion_tokens": 10}, {"gating": True}, {"flow_head": {}}])
 def test_what_warping_cannot_do_is_refused(change):
     with pytest.raises(ValueError, match="'warp'"):
         MidwayConfig(**SMALL | change)

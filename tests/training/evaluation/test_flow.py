@@ -369,7 +369,7 @@ def test_matching_needs_no_flow_head():
         ((*WORLDS, "-m", "midway_pico_untrained"), "has no flow head"),
         ((*WORLDS, "--set", "noise=1"), "noise"),
         (("--dataset", "sintel/train/clean", "--root", ".", "--set", "noise"), "NAME=VALUE, got 'noise'"),
-        ((*WORLDS, "-m", "midway_pico_untrained", "--dtype", "int8"), "--dtype.*float32.*int8"),
+        ((*WORLDS, "-m", "midway_pico_untrained", "--dtype", "int4"), "--dtype.*float32.*int4"),
     ],
 )
 def test_command_reports_bad_arguments(arguments, message):
