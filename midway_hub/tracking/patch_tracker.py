@@ -237,9 +237,7 @@ class Tracker:
         self.previous = first
         self.confidence = torch.ones(len(points), dtype=torch.float32, device="cpu")
         self.lost = torch.zeros(len(points), dtype=torch.bool, device="cpu")
-        self.last_seen = torch.zeros(
-            len(points), dtype=torch.long, device="cpu"
-        )  # last frame in which each point was visible
+        self.last_seen = torch.zeros(len(points), dtype=torch.long, device="cpu")  # last frame in which it was visible
         self.last_seen_features: dict[int, Tensor] = {}  # by frame number, for the lost points
 
     def join(self, points: np.ndarray) -> None:

@@ -14,5 +14,5 @@ data:
 task:
   head: {name: guided, layers: [8, 11], hidden_dim: 256, dropout: 0.3, dilations: [4, 2, 1, 4, 2, 1]}
   mean_over: valid
-  optimization: {lr: 1.0e-3, body_scale: 0.1, layer_decay: 0.9, clip: 1.0, warmup_epochs: null, warmup_steps: 50}
+  optimization: {lr: 1.0e-3, body_scale: 0.02, layer_decay: 0.9, clip: 1.0, warmup_epochs: null, warmup_steps: 50}
 engine: {devices: 1, log_every: 50, checkpoint_every_steps: 100}
