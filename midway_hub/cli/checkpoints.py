@@ -143,7 +143,7 @@ def _encoder(config: MidwayConfig) -> str:
         )
     frozen = FrozenEncoderConfig.of(config.encoder)
     sizes = f"width {config.embed_dim}, {config.depth} blocks, {patches}"
-    return f"{frozen}, frozen, stored only if it was finetuned: {sizes}, sha256 {frozen.sha256}"
+    return f"{frozen}, frozen, not in this folder unless it was finetuned: {sizes}, sha256 {frozen.sha256}"
 
 
 def _heads(config: MidwayConfig) -> dict[str, str]:
