@@ -361,8 +361,9 @@ class MidwayPreTrainedModel(PreTrainedModel):
         if mismatched := sorted(key for key, *_ in info["mismatched_keys"]):
             logger.warning("newly initialised, because their stored shapes differ: %s", some_of(mismatched))
 
-        for kind in ("missing_keys", "unexpected_keys") if encoder is not None else ():
-            info[kind] = {key for key in info[kind] if not key.startswith("student.")}
+        if encoder is not None:  # `_load_encoder` has checked its keys
+            for kind in ("missing_keys", "unexpected_keys"):
+                info[kind] = {key for key in info[kind] if not key.startswith("student.")}
 
         align(model)
         model._weights_loaded(encoder)

@@ -133,10 +133,9 @@ def _describe_window(net: MidwayNetwork, frames: Sequence[FrameFeatures]) -> Des
 
 
 def _looks_and_moves(frames: Sequence[FrameFeatures]) -> tuple[Tensor, Tensor]:
-    moves = [frame.latents.flatten() for frame in frames[1:] if frame.latents is not None]
-    return torch.stack([frame.cls for frame in frames]), torch.stack(moves) if moves else torch.zeros(
-        len(frames) - 1, 1
-    )
+    latents = [frame.latents.flatten() for frame in frames[1:] if frame.latents is not None]
+    moves = torch.stack(latents) if latents else torch.zeros(len(frames) - 1, 1)
+    return torch.stack([frame.cls for frame in frames]), moves
 
 
 def describe_frames(net: MidwayNetwork, batches: Iterable[Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
