@@ -282,6 +282,8 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
             backward=self.backward,
             decoder_dim=None if self.pair_decoder is None else PairDecoderConfig.of(self.pair_decoder).dim,
             displacements=self.has_warp_dynamics,
+            projection_dim=self.projection_dim,
+            position_dim=self.position_dim,
         )
 
     @property
@@ -365,10 +367,10 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         if self.predictor != "attention":
             raise ValueError(f"projection_dim {self.projection_dim} needs predictor 'attention'")
         for task, head in self.head_configs.items():
-            if "dynamics" in head.requires:
+            if "dynamics" in head.requires and not head.reads_projected_dynamics:
                 raise ValueError(
                     f"this {task} head reads dynamics of the encoder's width, but projection_dim is "
-                    f"{self.projection_dim}; choose a head that uses only the encoder or pixels"
+                    f"{self.projection_dim}; choose the dpt head, or one that uses only the encoder or pixels"
                 )
 
     def _check_warp(self) -> None:

@@ -117,7 +117,8 @@ class MidwayBase(MidwayPreTrainedModel):
 
         built = head.feature_info
         if "dynamics" not in head.config.requires:
-            built = replace(built, levels=offered.levels, motion_dim=offered.motion_dim, backward=offered.backward)
+            fields = ("levels", "motion_dim", "backward", "projection_dim", "position_dim")
+            built = replace(built, **{name: getattr(offered, name) for name in fields})
         if "decoder" not in head.config.requires:
             built = replace(built, decoder_dim=offered.decoder_dim)
         if head.config.requires and built != offered:

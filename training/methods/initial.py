@@ -11,13 +11,14 @@ from midway_hub import MidwayNetwork
 from midway_hub.models.dynamics.attention import Dynamics, DynamicsLevel
 from midway_hub.models.layers.blocks import GatingUnit
 from midway_hub.training.configuration.settings import Settings
+from midway_hub.training.methods.local_attention import initialise_local_attention
 
 # Amplitudes of the codes that `compare_frames` writes into reserved channels of the midway path
 POSITION_AMPLITUDE = 2.0  # encodes a patch's position
 FRAME_AMPLITUDE = 3.0  # positive for source tokens, negative for target tokens
 MOTION_AMPLITUDE = 16.0  # marks the motion tokens
 
-DYNAMICS_KEYS = ("matching_std", "gate")  # the fields that `InitialSettings` adds to `EncoderInitial`
+DYNAMICS_KEYS = ("matching_std", "gate", "local_attention")  # the fields that `InitialSettings` adds to `EncoderInitial`
 
 
 class EncoderInitial(Settings):
@@ -58,6 +59,9 @@ class InitialSettings(EncoderInitial):
     features through; at -4 almost nothing passes, so predictions must come from other positions.
     """
 
+    local_attention: bool = False
+    """For projected dynamics: initialise them as the method `projected_dynamics` does, to match nearby patches."""
+
 
 @torch.no_grad()
 def initialise_encoder(network: MidwayNetwork, settings: EncoderInitial) -> None:
@@ -80,7 +84,9 @@ def initialise_dynamics(network: MidwayNetwork, settings: InitialSettings) -> No
     config = network.config
 
     # Midway path and its position embedding, which has one half for the source frame and one for the target
-    if settings.matching_std:
+    if settings.local_attention:
+        initialise_local_attention(network)
+    elif settings.matching_std:
         compare_frames(dynamics, config.grid_size, settings.matching_std)
         network.copy_source_to_target()
     elif settings.position_amplitude:

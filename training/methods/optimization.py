@@ -300,14 +300,17 @@ class Muon(AdamW):
                 update = weight.grad.lerp(momentum, beta).flatten(1)
 
                 # Orthogonalise the update: Newton-Schulz iterations move all its singular values towards 1.
-                update = update / (update.norm() + 1e-12)
+                # A tall matrix is transposed, which makes its Gram matrix smaller.
+                is_tall = len(update) > update.shape[1]
+                update = (update.T if is_tall else update) / (update.norm() + 1e-12)
                 for _ in range(5):
                     gram = update @ update.T
                     update = 3.4445 * update + (-4.775 * gram + 2.0315 * gram @ gram) @ update
+                update = update.T if is_tall else update
 
                 # Decoupled weight decay, then the update, scaled to the size of AdamW's
                 weight.mul_(1 - group["lr"] * group["weight_decay"])
-                weight.sub_(update.view(weight.shape), alpha=0.2 * max(update.shape) ** 0.5 * group["lr"])
+                weight.sub_(update.reshape(weight.shape), alpha=0.2 * max(update.shape) ** 0.5 * group["lr"])
 
                 # Hide the gradient, so that AdamW skips this weight.
                 muon_gradients[weight] = weight.grad

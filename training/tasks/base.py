@@ -143,7 +143,7 @@ class StartSettings(WeightsSettings):
     """Which of the checkpoint's two encoders to use for both frames."""
 
     dynamics: Literal["pretrained", "reinitialised"] = "pretrained"
-    """`reinitialised` keeps only the checkpoint's encoder: the paper's "enc. only"."""
+    """`reinitialised` keeps only the checkpoint's encoder, with its projection if any: the paper's "enc. only"."""
 
     freeze: bool = False
     """Train only the head; everything else is frozen and in eval mode."""
@@ -402,7 +402,8 @@ def match_weights(
     fresh = {}
     for name, tensor in new_state.items():
         part, *submodules = name.split(".")
-        if start.dynamics == "reinitialised" and part in reset_with_dynamics:
+        is_projection = name.startswith("dynamics.projections.")  # fitted to the encoder, and never trained
+        if start.dynamics == "reinitialised" and part in reset_with_dynamics and not is_projection:
             fresh[name] = "start.dynamics=reinitialised"
         elif name not in old_state:
             fresh[name] = "the checkpoint has none"

@@ -32,6 +32,8 @@ class FeatureInfo:
         backward: Whether the dynamics have backward layers.
         decoder_dim: Width of the pair decoder; None without one.
         displacements: Whether the dynamics warp features, so that a motion latent begins with a displacement.
+        projection_dim: Width of the predictions of projected dynamics; None if the dynamics have the encoder's width.
+        position_dim: Number of position channels that projected dynamics append to their tokens.
     """
 
     embed_dim: int
@@ -43,6 +45,8 @@ class FeatureInfo:
     backward: bool
     decoder_dim: int | None
     displacements: bool = False
+    projection_dim: int | None = None
+    position_dim: int = 0
 
     @property
     def dynamics_layers(self) -> tuple[int, ...]:

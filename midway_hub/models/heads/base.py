@@ -43,6 +43,11 @@ class HeadConfig(PartConfig):
         return frozenset()
 
     @property
+    def reads_projected_dynamics(self) -> bool:
+        """Whether a head that requires `dynamics` also accepts those with a `projection_dim`."""
+        return False
+
+    @property
     def min_batch_size(self) -> int:
         """The smallest batch that the head can be trained on."""
         return 1

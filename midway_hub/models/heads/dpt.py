@@ -55,6 +55,10 @@ class FlowHeadConfig(BaseFlowConfig):
     def requires(self) -> frozenset[str]:
         return frozenset({"encoder", self.reads})
 
+    @property
+    def reads_projected_dynamics(self) -> bool:
+        return True
+
     def describe(self) -> str:
         return f"{self.kind}, in windows of {self.tile[0]}×{self.tile[1]} pixels" if self.tiled else super().describe()
 
@@ -77,7 +81,9 @@ class DPTHead(FlowHead):
         if config.reads == "decoder" and network.decoder_dim is not None:
             widths = [width, *[network.decoder_dim] * 3]
         else:
-            widths = [width, network.motion_dim if config.midway_entry == "raw" else width, width, width]
+            predicted = network.projection_dim or width
+            context = network.motion_dim if config.midway_entry == "raw" else predicted + network.position_dim
+            widths = [width, context, predicted, predicted]
         self.dpt = DPT(
             widths,
             layer_dims=config.layer_dims,
