@@ -81,7 +81,8 @@ class Quarantine:
         if exceeds(num_rejected, self._num_items, self._max_rejected):
             raise TooManyRejectedError(
                 f"{num_rejected} of {self._num_items} items cannot be read, more than "
-                f"data.max_rejected={self._max_rejected:g} allows; fix or remove them, or raise the limit:\n"
+                f"data.max_rejected={self._max_rejected:g} allows; raise the limit, or fix or remove them (a run "
+                "that has a checkpoint then needs a new directory):\n"
                 f"{self.format_files()}"
             )
 

@@ -33,7 +33,7 @@ from midway_hub.inference.jobs.records import claim
 from midway_hub.media.files import fitting, no_empty_folder, read_json
 from midway_hub.media.video import FrameReader, VideoError, open_video
 from midway_hub.processing.validation import need_finite
-from midway_hub.training.data.clip import Clip, SampleError, choose_frames, make_clips, too_short
+from midway_hub.training.data.clip import Clip, SampleError, choose_frames, make_clips, no_clip_error
 from midway_hub.training.data.needs import PAIR, Frames, Needs
 from midway_hub.training.data.packs.forecast import HEADERS, Forecast, check_room, free_bytes, read_headers
 from midway_hub.training.data.packs.layout import PackSettings, frames_to_keep
@@ -49,7 +49,6 @@ SHARD_BYTES = 2**28  # approximate size of a shard, and so the most work that a 
 PREVIEW_PATCH_SIZE = 4  # pixels per patch side in the previews
 MAX_OPEN_SHARDS = 256  # per process
 MIN_VIDEOS_PER_PROCESS = 16  # with fewer videos, the work is distributed by shard instead of by video
-RUN_LENGTH = 8  # consecutive cached frames, where a video has more than `Writer.max_frames`
 REMEDY = "delete it and run the same cache-features command again to recompute it"
 
 Dtype = Literal["float16", "float32"]
@@ -177,8 +176,8 @@ class FeatureSource:
     """A `ClipSource` that reads a complete feature cache.
 
     Gaps are measured in the frame numbers and times of the original videos. If every frame was cached, the same
-    generator selects the same clips as with a `VideoSource`. `span` is the part of every video to sample from, as
-    fractions of its cached frames.
+    generator selects the same clips as with a `VideoSource`. `subset` limits sampling to some videos, and to
+    the given frame numbers of each.
 
     Raises:
         FileNotFoundError: The folder does not exist.
@@ -186,13 +185,15 @@ class FeatureSource:
     """
 
     def __init__(
-        self, path: Path, gap: GapSettings, *, frames: Frames = PAIR, span: tuple[float, float] = (0, 1)
+        self, path: Path, gap: GapSettings, *, frames: Frames = PAIR, subset: Mapping[str, Sequence[int]] | None = None
     ) -> None:
-        self.span = span
+        self.subset = subset
         self.path = path
         self.gap = gap
         self.frames = frames
         self.facts, self.videos = read_metadata(path)
+        if subset is not None:
+            self.videos = [video for video in self.videos if video in subset]
 
         shards_by_video = find_complete_shards(path, self.videos)
         missing = [video for video in self.videos if video not in shards_by_video]
@@ -204,7 +205,7 @@ class FeatureSource:
 
         self._shards = [shards_by_video[video] for video in self.videos]
         self._shard_lengths = [[_count_frames(shard) for shard in shards] for shards in self._shards]
-        if not any(map(sum, self._shard_lengths)):
+        if subset is None and not any(map(sum, self._shard_lengths)):
             raise FeaturesError(
                 f"{path} contains no frames: none of its {len(self.videos)} videos could be read; check the videos "
                 "and run cache-features again"
@@ -226,13 +227,13 @@ class FeatureSource:
             frame_indices = self._read_column(index, "frame_indices")
             timestamps = self._read_column(index, "timestamps")
             times = frame_indices if self.gap.unit == "frames" else timestamps
-            start, end = (round(fraction * len(times)) for fraction in self.span)
-            clip_rows = None
-            if start < end:
-                clip_rows = choose_frames(times[start:end], self.frames, self.gap.range, count, generator)
-            if clip_rows is None:
-                raise too_short(name, f"features of {end - start} frames", self.frames, self.gap)
-            clip_rows = [tuple(start + row for row in rows) for rows in clip_rows]
+            usable = np.flatnonzero(np.isin(frame_indices, frame_indices if self.subset is None else self.subset[name]))
+            chosen = None
+            if len(usable):
+                chosen = choose_frames(times[usable], self.frames, self.gap.range, count, generator)
+            if chosen is None:
+                raise no_clip_error(name, f"features of {len(usable)} frames", self.frames, self.gap, times[usable])
+            clip_rows = [tuple(rows) for rows in usable[np.array(chosen)].tolist()]
 
             # Read their previews and tokens
             all_rows = sorted({row for rows in clip_rows for row in rows})
@@ -316,7 +317,7 @@ class Writer:
         encode: Runs the encoder.
         batch: Frames per call of the encoder.
         reader: Name of the video reader.
-        max_frames: Frames to cache at most of one video, in evenly spaced runs.
+        chosen: The frame numbers to cache, by the name of the video; None: as `facts` says.
     """
 
     facts: FeatureFacts
@@ -324,12 +325,12 @@ class Writer:
     encode: Encode
     batch: int = 32
     reader: str = "auto"
-    max_frames: int | None = None
+    chosen: Mapping[str, Sequence[int]] | None = None
 
     @property
     def choice(self) -> PackSettings:
         """The temporal subsampling, in the form that `frames_to_keep` takes."""
-        return PackSettings(every=self.facts.every, fps=self.facts.fps, max_frames=self.max_frames, run=RUN_LENGTH)
+        return PackSettings(every=self.facts.every, fps=self.facts.fps)
 
     def numbers(self, video: FrameReader) -> np.ndarray:
         """Return the indices (n,) of the frames to cache."""
@@ -439,10 +440,9 @@ def forecast_features(
     )
 
 
-def need_room(
-    forecast: Forecast, folder: Path, advice: str = "keep fewer frames (--fps, --every) or blocks (model.levels)"
-) -> None:
+def need_room(forecast: Forecast, folder: Path) -> None:
     """Raise a FeaturesError if the features do not fit on the disk. Files already in the folder count as free space."""
+    advice = "keep fewer frames (--fps, --every) or blocks (model.levels)"
     check_room(folder, forecast.bytes, forecast.free, FeaturesError, advice)
 
 
@@ -461,7 +461,7 @@ def _write_video(
     """
     try:
         with open_video(path, reader=writer.reader) as video:
-            frame_indices = writer.numbers(video)
+            frame_indices = writer.numbers(video) if writer.chosen is None else np.array(writer.chosen[name])
             shard_frames = writer.facts.shard_frames
             num_shards = max(1, math.ceil(len(frame_indices) / shard_frames))
             for shard in filter(owns_shard, range(num_shards)):

@@ -84,7 +84,9 @@ class RunDirectory:
         try:
             # Run all checks before writing anything.
             old_config = self._check_config()
-            self._check_data(fingerprint)
+            starts_over = self._failed_without_checkpoint()  # for example on a bad file, which may be gone now
+            if not starts_over:
+                self._check_data(fingerprint)
             step, checkpoint_errors = self.checkpoints.find_last()
 
             # Take over the directory.
@@ -92,7 +94,7 @@ class RunDirectory:
             remove_partials(self.path)
             if old_config != self.config:
                 write_text(self._config_file, dump_yaml(self.config))
-            if not self._data_file.exists():
+            if starts_over or not self._data_file.exists():
                 write_json(self._data_file, {"fingerprint": fingerprint, "rejected": []})
 
             # Record damaged checkpoints, and drop the metrics of the steps that will be repeated.
@@ -131,6 +133,9 @@ class RunDirectory:
         for key, (old, new) in changes.items():
             _log.info("%s changed from %s to %s", key, old, new)
         return old_config
+
+    def _failed_without_checkpoint(self) -> bool:
+        return not checkpoint_steps(self.path) and RunRecord(self.path / "run.json").facts.get("state") == "failed"
 
     def _check_data(self, fingerprint: Mapping[str, Any]) -> None:
         if self._data_file.exists():

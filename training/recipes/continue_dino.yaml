@@ -15,6 +15,7 @@ data:
   visits_per_step: 4
   epoch_pairs: 80             # 20 steps
   workers: 0
+  max_rejected: 0.5           # unusable videos are named and skipped
 feature_cache: {fps: 8, max_frames: 1200, held_out: 0.2}
 views: {size: 224}
 engine: {devices: 1, log_every: 50, checkpoint_every_steps: 100}

@@ -1,7 +1,9 @@
-"""Pretraining on videos whose features the run caches itself, with the end of each video held out."""
+"""Pretraining on videos whose features the run caches itself, and its error on the footage that it holds out."""
 
 import logging
-from dataclasses import replace
+import shutil
+from collections.abc import Sequence
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -10,13 +12,18 @@ import torch
 from torch import Tensor
 
 from midway_hub._progress import told
+from midway_hub.media.files import read_json, write_json
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data import features
-from midway_hub.training.data.clip import SampleError
+from midway_hub.training.data.clip import Clip, SampleError
+from midway_hub.training.data.dataset import Quarantine, Rejection
 from midway_hub.training.data.examples import example_batches
-from midway_hub.training.data.sources.videos import find_videos
+from midway_hub.training.data.footage import Footage, choose_footage, footage_of_earlier_release
+from midway_hub.training.data.packs.forecast import check_room, free_bytes
+from midway_hub.training.data.sources.videos import find_videos, hash_files
 from midway_hub.training.data.views import normalise_views
+from midway_hub.training.engine.checkpoint import checkpoint_steps
 from midway_hub.training.evaluation.pretraining import prediction_error
 from midway_hub.training.methods import Method
 from midway_hub.training.methods.latent_dynamics import FRAMES, FrozenEncoderNetwork
@@ -26,21 +33,44 @@ from midway_hub.training.runs.pretraining_config import RunConfig
 logger = logging.getLogger("midway_hub")
 
 FEATURES = "features"  # subfolder of the run directory; if it is deleted, a resumed run computes it again
+FOOTAGE = "footage.json"  # file in the run directory with the chosen frames, and the videos that were skipped
+REMEDY = "start the run again in another directory"
 HELD_OUT_PAIRS = 96
-MIN_FRAMES_PER_VIDEO = 32  # if `max_frames` leaves fewer, some videos are left out instead
 BATCH_SIZE = 8  # frames per forward pass of the encoder
+MIN_CHANGE = 8  # grey levels by which a pixel of a preview has to change to count as moving; more than noise does
+MIN_MOVING_SHARE = 0.002  # of the pixels, in a pair that is not still: about half a patch of 14×14
 
 
 class CachedVideos(features.FeatureSource):
     """The training part of a run's cache. It has the videos' fingerprint, since the cache may be deleted."""
 
     def __init__(self, config: RunConfig, run_dir: Path, fingerprint: dict[str, Any]) -> None:
-        assert config.feature_cache is not None
-        super().__init__(run_dir / FEATURES, config.data.gap, span=(0, 1 - config.feature_cache.held_out))
+        super().__init__(run_dir / FEATURES, config.data.gap, subset=read_footage(run_dir).training)
         self._fingerprint = fingerprint
 
     def fingerprint(self) -> dict[str, Any]:
         return self._fingerprint
+
+
+class MovingPairs(features.FeatureSource):
+    """A feature cache without its still pairs, which copying predicts without any error."""
+
+    def clips(self, index: int, count: int, generator: np.random.Generator) -> list[Clip]:
+        def moves(clip: Clip) -> bool:
+            change = np.abs(clip.first.astype(np.int16) - clip.second).max(axis=-1)
+            return bool((change >= MIN_CHANGE).mean() >= MIN_MOVING_SHARE)
+
+        clips = list(filter(moves, super().clips(index, count, generator)))
+        if not clips:
+            raise SampleError(self.videos[index], "nothing moves in its held-out frames")
+        return clips
+
+
+def read_footage(run_dir: Path) -> Footage:
+    """Read which frames a run trains on and holds out."""
+    keys = ("training", "held_out", "rejected")
+    record = read_json(run_dir / FOOTAGE, REMEDY, keys=keys)
+    return Footage(**{key: record[key] for key in keys})
 
 
 def feature_writer(
@@ -87,44 +117,95 @@ def cache_videos(config: RunConfig, method: Method, run_dir: Path, device: torch
     """Compute the features that `feature_cache` asks for, except for those that the run directory has.
 
     Raises:
+        TooManyRejectedError: More videos are unusable than `data.max_rejected` allows, or all of them.
         FeaturesError: The directory has other features, or the disk has no room.
     """
-    settings = config.feature_cache
-    assert settings is not None
+    assert config.feature_cache is not None
     folder = run_dir / FEATURES
     videos = find_videos(Path(str(config.data.path)), config.data.pattern)
-    writer = feature_writer(config, method, device, batch=BATCH_SIZE, fps=settings.fps)
+    writer = feature_writer(config, method, device, batch=BATCH_SIZE, fps=config.feature_cache.fps)
 
-    # Share the limit between the videos
-    if settings.max_frames is not None:
-        count = min(len(videos), max(1, settings.max_frames // MIN_FRAMES_PER_VIDEO))
-        if count < len(videos):
-            logger.warning("using %d of %d videos; for more, raise feature_cache.max_frames", count, len(videos))
-        videos = [videos[number * len(videos) // count] for number in range(count)]
-        writer = replace(writer, max_frames=settings.max_frames // count)
-
-    forecast = features.forecast_features(videos, folder, writer)
-    features.need_room(forecast, folder, "lower feature_cache.max_frames")
+    _record_footage(config, videos, run_dir)
+    chosen = read_footage(run_dir).frames
+    total = sum(map(len, chosen.values()))
+    advice = "lower feature_cache.max_frames"
+    check_room(folder, total * writer.facts.frame_bytes, free_bytes(folder), features.FeaturesError, advice)
     done = 0
     with told(logger.info) as progress:
 
         def count_frames(frames: int) -> None:
             nonlocal done
             done += frames
-            progress.update("caching features", done, max(done, forecast.frames))
+            progress.update("caching features", done, total)
 
-        features.write_features(videos, folder, writer, progress=count_frames)
+        used = [(name, path) for name, path in videos if name in chosen]
+        features.write_features(used, folder, replace(writer, chosen=chosen), progress=count_frames)
+
+
+def _record_footage(config: RunConfig, videos: Sequence[tuple[str, str]], run_dir: Path) -> None:
+    """Choose the run's frames and record them. They can change, like its videos, until it has a checkpoint."""
+    assert config.feature_cache is not None
+    options: dict[str, Any] = {**config.feature_cache.model_dump(), "reader": config.data.reader}
+    file = run_dir / FOOTAGE
+    stored = read_json(file, REMEDY) if file.is_file() else None
+    has_begun = bool(checkpoint_steps(run_dir))
+    is_earlier = stored.get("earlier_release") if stored else has_begun or any((run_dir / FEATURES).glob("*"))
+
+    if is_earlier:
+        record = {**asdict(footage_of_earlier_release(videos, **options)), "earlier_release": True}
+    elif has_begun:
+        return
+    else:
+        footage = choose_footage(videos, config.data.gap, **options)
+        _report_unused(footage, len(videos), config.data.max_rejected)
+        record = {**asdict(footage), "videos_hash": hash_files(videos)}
+        if stored not in (None, record):
+            shutil.rmtree(run_dir / FEATURES, ignore_errors=True)
+    run_dir.mkdir(parents=True, exist_ok=True)
+    write_json(file, record)
+
+
+def _report_unused(footage: Footage, num_videos: int, max_rejected: float) -> None:
+    """Warn of the videos that are left out, or raise a TooManyRejectedError."""
+    quarantine = Quarantine(num_videos, max_rejected if footage.training else 0)
+    quarantine.add(Rejection(item, *entry) for item, entry in enumerate(footage.rejected.items()))
+    if footage.rejected:
+        logger.warning("skipping %d of %d videos:\n%s", len(footage.rejected), num_videos, quarantine.format_files())
+
+    num_used = len(footage.frames)
+    if num_used + len(footage.rejected) < num_videos:
+        logger.warning("using %d of %d videos; for more, raise feature_cache.max_frames", num_used, num_videos)
+
+
+def describe_held_out(run_dir: Path) -> str:
+    """Say what a run holds out, such as `the ends of 3 videos and 1 whole video`."""
+    footage = read_footage(run_dir)
+    num_split = len(footage.held_out.keys() & footage.training.keys())
+    num_whole = len(footage.held_out) - num_split
+    parts = []
+    if num_split:
+        parts.append(f"the ends of {num_split} videos" if num_split > 1 else "the end of 1 video")
+    if num_whole:
+        parts.append(f"{num_whole} whole videos" if num_whole > 1 else "1 whole video")
+    return " and ".join(parts)
 
 
 @torch.no_grad()
-def held_out_error(config: RunConfig, network: FrozenEncoderNetwork, run_dir: Path) -> float | None:
+def held_out_error(
+    config: RunConfig, network: FrozenEncoderNetwork, run_dir: Path, *, with_still: bool = False
+) -> float | None:
     """Return the prediction error on the held-out footage over that of copying the source, across all levels.
 
-    It is None, with a warning, if the held-out part of every video is too short for a pair.
+    Pairs in which nothing moves count only `with_still`. It is None, with a warning, if there is no pair.
     """
-    assert config.feature_cache is not None
-    share = config.feature_cache.held_out
-    source = features.FeatureSource(run_dir / FEATURES, config.data.gap, span=(1 - share, 1))
+    held_out = read_footage(run_dir).held_out
+    if not held_out:
+        assert config.feature_cache is not None
+        message = "nothing to measure on: feature_cache.held_out=%g needs a longer video, or a second one"
+        logger.warning(message, config.feature_cache.held_out)
+        return None
+    source_class = features.FeatureSource if with_still else MovingPairs
+    source = source_class(run_dir / FEATURES, config.data.gap, subset=held_out)
     dynamics = network.model.dynamics
 
     errors = []
@@ -137,7 +218,7 @@ def held_out_error(config: RunConfig, network: FrozenEncoderNetwork, run_dir: Pa
                 target = swap_frames(copies[level])
                 errors.append([prediction_error(each, target).mean().item() for each in (predicted, copies[level])])
     except SampleError as error:
-        logger.warning("nothing to measure on: feature_cache.held_out=%g leaves no pair of frames (%s)", share, error)
+        logger.warning("nothing to measure on: %s", error)
         return None
     prediction, copying = np.mean(errors, axis=0)
     return float(prediction / max(copying, 1e-12))

@@ -29,7 +29,7 @@ from midway_hub.training.evaluation.pretraining import Probe, ProbeSettings, hel
 from midway_hub.training.evaluation.pretraining import run_probes as measure
 from midway_hub.training.methods import Method, make_method
 from midway_hub.training.methods.backbone import synchronise_batch_norm
-from midway_hub.training.runs.cached_videos import CachedVideos, cache_videos, held_out_error
+from midway_hub.training.runs.cached_videos import CachedVideos, cache_videos, describe_held_out, held_out_error
 from midway_hub.training.runs.pretraining_config import RunConfig, make_plan, parse_config
 from midway_hub.training.runs.run import CLIP_LOADING_KEYS, SHARDS, VIDEO_INDEX, TrainingRun, last_values
 from midway_hub.training.runs.warm_start import START, WarmStart, warm_start
@@ -83,7 +83,8 @@ class Pretraining(TrainingRun[RunConfig]):
                 source = cast(ClipBatches, self.batches).source
                 count = min(STATISTICS_PAIRS, self.plan.run_length.steps * self.plan.run_length.batch_size)
                 parts.method.fit_statistics(example_batches(source, config.needs, count))
-            self._initial_error = self._held_out_error()
+            if config.feature_cache is not None and config.feature_cache.held_out:
+                self._initial_error = held_out_error(config, self.trainable.network, self.directory)
 
         if self.begun is not None:
             self.start = self.begun.identity
@@ -101,12 +102,6 @@ class Pretraining(TrainingRun[RunConfig]):
         method, _ = make_trainable(self.config, plan, begun=begun)
         cache_videos(self.config, method, self.directory, self.fabric.device)
 
-    def _held_out_error(self) -> float | None:
-        cache = self.config.feature_cache
-        if cache is None or not cache.held_out:
-            return None
-        return held_out_error(self.config, self.trainable.network, self.directory)
-
     def inspect_data(self) -> dict[str, Any]:
         config = self.config
         source = open_source(config)
@@ -120,7 +115,9 @@ class Pretraining(TrainingRun[RunConfig]):
         if self.begun is not None:
             self.begun.write(self.directory)
         if self._initial_error is not None:
-            write_json(self.directory / HELD_OUT, {"before": self._initial_error})
+            write_json(self.directory / HELD_OUT, {"before": self._initial_error, "with_still": False})
+        elif not self.resumes:  # a failed start may have left one, of other videos
+            (self.directory / HELD_OUT).unlink(missing_ok=True)
 
     def derived(self) -> Sequence[Derived]:
         return (*self.plan.derived, *(self.begun.told if self.begun is not None else ()))
@@ -139,9 +136,13 @@ class Pretraining(TrainingRun[RunConfig]):
 
     def learned(self) -> str | None:
         """Summarise the prediction error on held-out footage, or else the probes on held-out synthetic scenes."""
-        if (after := self._held_out_error()) is not None:
-            before = read_json(self.directory / HELD_OUT, keys=("before",))["before"]
-            return f"prediction error on held-out footage: {before:.3f} before, {after:.3f} after (copying a frame: 1)"
+        if (self.directory / HELD_OUT).is_file():
+            record = read_json(self.directory / HELD_OUT, keys=("before",))
+            with_still = record.get("with_still", True)  # as earlier releases measured
+            after = held_out_error(self.config, self.trainable.network, self.directory, with_still=with_still)
+            if after is not None:
+                errors = f"{record['before']:.3f} before, {after:.3f} after (copying a frame: 1)"
+                return f"prediction error on held-out footage, {describe_held_out(self.directory)}: {errors}"
 
         metrics = last_values(self.directory, "probe/")
 

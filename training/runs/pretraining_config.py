@@ -36,11 +36,11 @@ class FeatureCacheSettings(Settings):
     """Frames to cache per second of video; null: all."""
 
     max_frames: int | None = Field(None, ge=32)
-    """Frames to cache at most, shared equally between the videos. One takes about 0.6 MB for a ViT-S."""
+    """Frames to cache at most, in equal shares for the videos that are long enough. One takes 0.6 MB for a ViT-S."""
 
     held_out: float = Field(0.0, ge=0, le=0.5)
-    """Fraction at the end of every video that is not trained on. The run reports the prediction error there, before
-    and after training.
+    """Fraction at the end of every video that is not trained on; of videos that are too short for that, this fraction
+    is held out whole. The run reports the prediction error there, before and after training.
     """
 
 

@@ -2,6 +2,7 @@
 
 import re
 import shutil
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -10,9 +11,11 @@ from training_runs import command
 from video_clips import write_clip
 
 from midway_hub import MidwayNetwork
+from midway_hub.media.video.writer import write_video
 from midway_hub.training.configuration.text import ConfigError
+from midway_hub.training.data.dataset import TooManyRejectedError
 from midway_hub.training.data.features import FeatureSource
-from midway_hub.training.runs.cached_videos import cache_videos, held_out_error
+from midway_hub.training.runs.cached_videos import MovingPairs, cache_videos, held_out_error, read_footage
 from midway_hub.training.runs.pretraining import build_parts, pretrain
 from midway_hub.training.runs.pretraining_config import load_config
 
@@ -40,7 +43,8 @@ def sampled_frames(source):
 def test_held_out_frames_are_not_trained_on(tmp_path):
     config, parts = cached(tmp_path, "feature_cache.held_out=0.25")
     assert sampled_frames(parts.batches.source) == set(range(60))
-    assert sampled_frames(FeatureSource(tmp_path / "features", config.data.gap, span=(0.75, 1))) == set(range(60, 80))
+    held_out = FeatureSource(tmp_path / "features", config.data.gap, subset=read_footage(tmp_path).held_out)
+    assert sampled_frames(held_out) == set(range(60, 80))
 
 
 def test_max_frames(tmp_path, caplog):
@@ -51,9 +55,62 @@ def test_max_frames(tmp_path, caplog):
 
 
 def test_too_little_held_out(tmp_path, caplog):
-    config, parts = cached(tmp_path, "feature_cache.held_out=0.001")
+    config, parts = cached(tmp_path, "feature_cache.held_out=0.001", "data.pattern=a.mp4")
     assert held_out_error(config, parts.method.network, tmp_path) is None
     assert "held_out=0.001" in caplog.text
+
+
+@pytest.mark.parametrize("num_still", [7, 20])
+def test_still_frames_are_not_measured(tmp_path, num_still):
+    texture = np.random.default_rng(0).integers(0, 256, (32, 32, 3), dtype=np.uint8)
+    frames = [np.roll(texture, 4 * number, axis=1) for number in range(40 - num_still)] + [0 * texture] * num_still
+    write_video("ending.mp4", frames, fps=10)
+    config, parts = cached(tmp_path, "data.path=ending.mp4", "feature_cache.held_out=0.25")
+
+    error = held_out_error(config, parts.method.network, tmp_path)
+    if num_still == 20:
+        assert error is None
+    else:
+        assert error < held_out_error(config, parts.method.network, tmp_path, with_still=True)
+        moving = MovingPairs(tmp_path / "features", config.data.gap, subset=read_footage(tmp_path).held_out)
+        assert {clip.frames[0] for clip in moving.clips(0, 100, np.random.default_rng(0))} == {30, 31, 32}
+
+
+def test_unusable_video_stops_before_encoding(tmp_path, caplog):
+    Path("videos/empty.mp4").touch()
+    with pytest.raises(TooManyRejectedError, match=r"empty\.mp4.*0 bytes"):
+        cached(tmp_path / "run", "feature_cache={}")
+    assert not (tmp_path / "run").exists()
+
+    _, parts = cached(tmp_path / "run", "feature_cache={}", "data.max_rejected=0.4")
+    assert parts.batches.source.videos == ["a.mp4", "b.mp4"]
+    assert "empty.mp4" in caplog.text
+
+
+def test_videos_may_change_before_training(tmp_path):
+    cached(tmp_path, "feature_cache={}")
+    Path("videos/a.mp4").unlink()
+    assert cached(tmp_path, "feature_cache={}")[1].batches.source.videos == ["b.mp4"]
+
+
+def test_earlier_run_keeps_its_frames(tmp_path):
+    (tmp_path / "checkpoints/step_1").mkdir(parents=True)
+    _, parts = cached(tmp_path, "feature_cache={max_frames: 64, held_out: 0.25}")
+    assert sampled_frames(parts.batches.source) == {*range(8), *range(24, 32), *range(48, 56)}
+    assert read_footage(tmp_path).held_out["b.mp4"] == list(range(72, 80))
+
+
+@pytest.mark.whole
+def test_failed_start_accepts_other_videos():
+    Path("videos/cut.mp4").write_bytes(Path("videos/a.mp4").read_bytes()[:100])
+    line = ["pretrain", "small/projected_dynamics", *SMALL, "steps=2", "-o", "run"]
+    code, _, err = command(*line)
+    assert code == 1
+    assert "cut.mp4" in err
+
+    Path("videos/cut.mp4").unlink()
+    code, _, err = command(*line)
+    assert code == 0, err
 
 
 def test_cache_needs_videos():
@@ -70,6 +127,7 @@ def test_continued_run(tmp_path):
     assert code == 0, err
     errors = re.search(r"([\d.]+) before, ([\d.]+) after", out)
     assert errors[2] != errors[1]
+    assert "2 videos" in out
 
     # The projection is fitted once
     first, second = (

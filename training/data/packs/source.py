@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 import numpy as np
 
-from midway_hub.training.data.clip import Clip, SampleError, choose_frames, make_clips, too_short
+from midway_hub.training.data.clip import Clip, SampleError, choose_frames, make_clips, no_clip_error
 from midway_hub.training.data.needs import PAIR, Frames
 from midway_hub.training.data.packs.forms import DamagedFrameError, member_name, read_frame
 from midway_hub.training.data.packs.layout import (
@@ -125,7 +125,7 @@ class PackSource:
 
         if len(chosen) < count:
             kept = f"{len(rows)} frames in the pack, in runs of {video.run} (set by every, fps, max_frames and run)"
-            raise too_short(f"{self._folder.name}/{video.file}", kept, self.frames, self.gap)
+            raise no_clip_error(f"{self._folder.name}/{video.file}", kept, self.frames, self.gap, times[: video.run])
         return chosen
 
 

@@ -11,7 +11,14 @@ import numpy as np
 
 from midway_hub.media.finding import Series, count_endings, series_of
 from midway_hub.media.picture_files import read_picture
-from midway_hub.training.data.clip import TIME_TOLERANCE, Clip, SampleError, choose_frames, find_pair_ranges, too_short
+from midway_hub.training.data.clip import (
+    TIME_TOLERANCE,
+    Clip,
+    SampleError,
+    choose_frames,
+    find_pair_ranges,
+    no_clip_error,
+)
 from midway_hub.training.data.needs import PAIR, Frames
 from midway_hub.training.data.settings import GapSettings, TimeUnit
 from midway_hub.training.data.sources.videos import find_files, hash_files
@@ -228,7 +235,8 @@ def clips_of_frames(
         positions = positions[first:end]
     clip_offsets = choose_frames(positions, frames, clock.range, count, generator, first=None if first is None else 0)
     if clip_offsets is None:
-        raise too_short(name, f"{len(positions)} frames", frames, clock.gap)
+        times = positions * (clock.gap.range[1] / clock.range[1])  # in the unit of the gap
+        raise no_clip_error(name, f"{len(positions)} frames", frames, clock.gap, times)
 
     clips = []
     for offsets in clip_offsets:

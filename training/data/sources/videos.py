@@ -12,7 +12,7 @@ import numpy as np
 from midway_hub.media.finding import count_endings
 from midway_hub.media.sources import Source, find_sources
 from midway_hub.media.video import VideoError, available_readers, open_video
-from midway_hub.training.data.clip import Clip, SampleError, choose_frames, make_clips, too_short
+from midway_hub.training.data.clip import Clip, SampleError, choose_frames, make_clips, no_clip_error
 from midway_hub.training.data.needs import PAIR, Frames
 from midway_hub.training.data.settings import GapSettings
 
@@ -156,7 +156,7 @@ def clips_of_video(
         clip_indices = choose_frames(times, frames, gap.range, count, generator)
         if clip_indices is None:
             length = f"{len(video)} frames ({video.duration:.2f} s, {video.fps:.3g} fps)"
-            raise too_short(name, length, frames, gap)
+            raise no_clip_error(name, length, frames, gap, times)
 
         # Decode each of them once, in order
         indices = np.unique(np.ravel(clip_indices))
