@@ -38,7 +38,8 @@ def read_manifest(name: str) -> list[Row]:
 
     Returns:
         One row per file, with its `name`, `source`, `licence` and `fingerprint`. A clip also has its `path` at the
-        source, the `start` and length of the excerpt in `seconds`, and its `width` and `height` in pixels.
+        source, the `start` and length of the excerpt in `seconds`, its `width` and `height` in pixels, and its
+        `timeline`.
 
     Raises:
         ValueError: There is no such manifest.

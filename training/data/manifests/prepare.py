@@ -1,8 +1,7 @@
 """Turn a manifest into a folder of training data, from a local copy of COCO or from the files' sources.
 
 Our copies were re-encoded, so images and clips are checked by a perceptual fingerprint instead of a checksum; label
-maps, which come over plain HTTP like COCO's images, by their size and the archive's CRC. All but two clips are pinned
-to a commit.
+maps, which come over plain HTTP like COCO's images, by their size and the archive's CRC. Clips are pinned to a commit.
 """
 
 import io
@@ -21,10 +20,10 @@ from PIL import Image
 from midway_hub.media.download import FetchError, UnreachableError, cached_download, download_file, fetch
 from midway_hub.media.files import whole_file
 from midway_hub.media.picture_files import read_picture
-from midway_hub.media.video import open_video
+from midway_hub.media.video import VideoError, open_video
 from midway_hub.media.video.writer import write_video
 from midway_hub.training.data.manifests import Row, read_manifest, urls_of
-from midway_hub.training.data.manifests.fingerprints import check_fingerprint
+from midway_hub.training.data.manifests.fingerprints import check_fingerprint, check_timeline
 
 logger = logging.getLogger("midway_hub")
 
@@ -36,6 +35,7 @@ LABEL_MAPS_TIMEOUT = 7200.0  # seconds
 SPLITS = ("train2017", "val2017")
 FIRST_STUFF = 91  # smaller values of a COCO-Stuff label map are things
 UNLABELLED = 255
+MAX_MISSING_SECONDS = 0.5  # of a clip; the lengths in the manifest are rounded, and GIFs have no exact frame rate
 
 
 def prepare_manifest(
@@ -74,7 +74,7 @@ def prepare_manifest(
                 _write_clip(row, folder)
             else:
                 _write_photograph(row, folder)
-        except ValueError as error:  # this file is missing or damaged at its source; the others may be fine
+        except (ValueError, VideoError) as error:  # this file is missing or damaged; the others may be fine
             failures[row["name"]] = str(error)
         progress(done, len(rows))
     return failures
@@ -192,6 +192,11 @@ def _write_photograph(row: Row, folder: Path) -> None:
 def _write_clip(row: Row, folder: Path) -> None:
     path = folder / f"{row['name']}.mp4"
     if path.is_file():
+        try:  # earlier releases cut some clips at the wrong time
+            with open_video(path) as video:
+                _check_clip(video.get_frames(range(len(video))), video.fps, row)
+        except (ValueError, VideoError) as error:
+            raise ValueError(f"{error}; delete {path} to prepare it again") from error
         return
 
     size = (int(row["width"]), int(row["height"]))
@@ -201,10 +206,17 @@ def _write_clip(row: Row, folder: Path) -> None:
         if not indices:
             raise ValueError(f"{row['path']} ends before second {row['start']}")
         excerpt = video.get_frames(indices)
-        check_fingerprint(excerpt, row.get("fingerprint"))
+        _check_clip(excerpt, video.fps, row)
         frames = (Image.fromarray(frame).resize(size, Image.Resampling.LANCZOS) for frame in excerpt)
         folder.mkdir(parents=True, exist_ok=True)
         write_video(path, map(np.asarray, frames), fps=video.fps)
+
+
+def _check_clip(frames: np.ndarray, fps: float, row: Row) -> None:
+    if len(frames) / fps < float(row["seconds"]) - MAX_MISSING_SECONDS:
+        raise ValueError(f"it lasts {len(frames) / fps:.2f} seconds, expected {row['seconds']}")
+    check_fingerprint(frames, row.get("fingerprint"))
+    check_timeline(frames, row.get("timeline"))
 
 
 def _download(row: Row, get: Callable[[str], T]) -> T:

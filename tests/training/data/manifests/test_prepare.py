@@ -18,9 +18,10 @@ from video_clips import numbers_of, write_clip
 from midway_hub import open_video, sample_clip
 from midway_hub.hub.cards import card_of
 from midway_hub.media.download import FetchError, UnreachableError
+from midway_hub.media.video.writer import write_video
 from midway_hub.training.data import manifests
 from midway_hub.training.data.manifests import list_manifests, prepare, read_manifest, urls_of
-from midway_hub.training.data.manifests.fingerprints import check_fingerprint
+from midway_hub.training.data.manifests.fingerprints import check_fingerprint, timeline
 from midway_hub.training.data.manifests.fingerprints import fingerprint as fingerprint_of
 from midway_hub.training.data.manifests.prepare import prepare_manifest
 from midway_hub.training.runs.chain import _split_inputs, _stage_folders, read_chain
@@ -157,6 +158,7 @@ def test_manifests_match_the_cards():
     counts = {name: len({row["name"] for row in each}) for name, each in rows.items()}
     assert counts == {"clips": 33, "coco_stuff": 154, "coco_things": 300, "coco_held_out": 45, "photographs": 700}
     assert all(urls_of(row) and row["fingerprint"] for each in rows.values() for row in each)
+    assert all(row["timeline"] and "/HEAD/" not in row["path"] for row in rows["clips"])
 
     licences = Counter(row["licence"] for row in rows["coco_stuff"] + rows["coco_things"])
     order = ("BY", "BY-SA", "BY-ND", "BY-NC", "BY-NC-SA", "BY-NC-ND")
@@ -196,3 +198,29 @@ def test_fingerprint_survives_rescaling(tmp_path):
     check_fingerprint([frame], expected)
     with pytest.raises(ValueError, match=expected):
         check_fingerprint([other], expected)
+
+
+@pytest.mark.parametrize(("start", "is_accepted"), [(3, True), (3.1, True), (1, False), (5, False), (9, False)])
+def test_clip_cut_at_another_time(server, start, is_accepted):
+    """A fixed camera, past which a small square moves."""
+    frames = np.full((120, 48, 160, 3), 100, np.uint8)
+    for number, frame in enumerate(frames):
+        frame[16:32, number : number + 16] = 220
+    write_video(server.folder / "clip.mp4", frames, fps=10)
+    header = MANIFESTS["clips"].splitlines()[0]
+    row = f"walk\tgithub\tMIT\tclip.mp4\t{start}\t6\t80\t24\t{fingerprint_of(frames[30:90])}\t{timeline(frames[30:90])}"
+    (server.folder / "clips.tsv").write_text(f"{header}\tfingerprint\ttimeline\n{row}\n")
+
+    assert list(prepare_manifest("clips", Path("data"))) == ([] if is_accepted else ["walk"])
+    assert Path("data/clips/walk.mp4").exists() == is_accepted
+
+
+def test_clip_of_an_earlier_release_is_checked(server, real_data):
+    """The excerpts that were trained on pass; another moment of the same camera is reported, and kept."""
+    real = Path(manifests.__file__).with_name("clips.tsv").read_text().splitlines()
+    (server.folder / "clips.tsv").write_text("\n".join(real[:1] + [row for row in real if row.startswith("umi_cup")]))
+    Path("data/clips").mkdir(parents=True)
+    for name in ("umi_cup_1", "umi_cup_2"):
+        shutil.copy(real_data("clips/umi_cup_1.mp4"), f"data/clips/{name}.mp4")
+    assert list(prepare_manifest("clips", Path("data"))) == ["umi_cup_2"]
+    assert len(list(Path("data/clips").iterdir())) == 2
