@@ -13,7 +13,7 @@ from midway_hub.hub.cards import card_of
 from midway_hub.hub.checkpoints import resolve
 from midway_hub.hub.completed import completed_folder
 from midway_hub.hub.credits import origins_of, write_credits
-from midway_hub.hub.upload import checkpoint_files, commit_operations, hub_client
+from midway_hub.hub.upload import checkpoint_files, commit_operations, hub_client, name_repository
 from midway_hub.hub.weight_files import CARD, CREDITS, hash_file
 from midway_hub.registry import COMPLETED, RegisteredName, own_models
 
@@ -70,9 +70,11 @@ def publish(organisation: str, *, private: bool | None = None) -> Iterator[Publi
         if completed_folder(name).is_dir():
             repo_id = f"{organisation}/{name}"
             folder = resolve(completed_folder(name)).directory  # refuses damaged files
-            with hub_client(repo_id, None) as api:
+            with hub_client(repo_id, None) as api, tempfile.TemporaryDirectory() as temporary:
+                card = Path(temporary, CARD)
+                card.write_bytes(name_repository((folder / CARD).read_text(encoding="utf-8"), repo_id).encode())
                 api.create_repo(repo_id, private=private, exist_ok=True)
-                changed = _synchronise(api, repo_id, {**checkpoint_files(folder), CARD: folder / CARD})
+                changed = _synchronise(api, repo_id, {**checkpoint_files(folder), CARD: card})
             yield Publication(name=name, repo_id=repo_id, changed=changed)
 
 

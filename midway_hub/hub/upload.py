@@ -73,6 +73,12 @@ def push_to_hub(
         return push_saved(model, Path(folder), repo_id, base=base, **kwargs)
 
 
+def name_repository(card: str, repo_id: str) -> str:
+    """Make the code of a generated card load a repository, in place of a folder."""
+    card = card.replace("--model path/to/this/folder", f"--model {repo_id}")
+    return _PLACEHOLDER.sub(f'"{repo_id}"', card)
+
+
 def push_saved(model: PreTrainedModel, directory: Path, repo_id: str, **kwargs: Any) -> str:
     """Like `push_folder`, for a model that was just saved; the tags from its `add_model_tags` are added."""
     tags = [*(model.model_tags or ()), *_as_list(kwargs.pop("tags", None))]
@@ -136,7 +142,7 @@ def push_folder(
         folder = Path(temporary)
         card = local_card
         if not is_handwritten(directory / CARD):
-            card = _PLACEHOLDER.sub(f'"{repo_id}"', card)
+            card = name_repository(card, repo_id)
             if CARD in existing:
                 remote = Path(api.hf_hub_download(repo_id, CARD, revision=revision, cache_dir=folder / "cache"))
                 if is_handwritten(remote):

@@ -81,10 +81,10 @@ def test_completed_checkpoint_is_published(hub, tmp_path):
         with pytest.raises(RemoteError, match=f"lab/{name}.*train complete"):
             client.resolve(name)
         client.call("save_network", str(folder))
-        (folder / "README.md").write_text("# Completed")
+        (folder / "README.md").write_text('from_pretrained("path/to/this/folder")')
         checksums = client.resolve(name)["sha256"]
         client.call("command", "publish", "lab")
 
         shutil.rmtree(folder)
         assert client.resolve(name)["sha256"] == checksums
-    assert hub.repos[f"lab/{name}"].files()["README.md"] == b"# Completed"
+    assert hub.repos[f"lab/{name}"].files()["README.md"] == b'from_pretrained("lab/midway_vits_seg")'

@@ -155,7 +155,8 @@ def prepare_data(
     failed = prepare_manifests([path.parts[0] for path in inputs.values()], out, coco)
 
     scale = "cpu" if "cpu" in chain.scales() else None
-    console.say(f"To train: {command_line(chain, scale, [f'{key}={out / path}' for key, path in inputs.items()])}")
+    arguments = [f"{key}={out / path}" for key, path in inputs.items()]
+    console.say(f"To train: {command_line(chain.recipe, scale, arguments)}")
     if failed:
         raise typer.Exit(1)
 

@@ -195,7 +195,9 @@ def reproduce(
     name: Annotated[str, typer.Argument(help="Checkpoint to train, e.g. midway_pico, or a YAML file of kind chain.")],
     overrides: Overrides = None,
     out: Annotated[Path | None, typer.Option("--out", "-o", help="Output folder. Default: runs/NAME.")] = None,
-    scale: Annotated[str | None, typer.Option(help="Size of the run, e.g. cpu for two cores.")] = None,
+    scale: Annotated[
+        str | None, typer.Option(help="Size of the run: cpu for two cores, or smoke for two steps per stage.")
+    ] = None,
 ) -> None:
     """Run the stages that made a released checkpoint: pretraining, then its heads.
 
@@ -237,6 +239,8 @@ def complete(
     head of midway_pico_flow_v2 unless the checkpoint has one. The result is one checkpoint with a model card. If
     interrupted, run the same command to resume. Most of the images allow only non-commercial use.
 
+    The authors' checkpoints then also load by a name such as midway_vits_seg, unless overrides changed the training.
+
     Examples: complete midway_vits
 
     complete runs/continue_dino/export -o mine
@@ -248,7 +252,7 @@ def complete(
     path = Path(checkpoint).absolute()
     folder = out or Path("runs") / f"{path.parent.name if path.name == 'export' else path.stem}-complete"
     with console.download_lines():
-        completion = Completion(checkpoint, folder)
+        completion = Completion(checkpoint, folder, overrides or ())
 
     if not completion.started:
         given = {override.partition("=")[0] for override in overrides or ()}
@@ -256,7 +260,7 @@ def complete(
         if (missing := prepare_manifests(manifests, data, coco)) > MAX_MISSING_IMAGES:
             raise OSError(f"{missing} images could not be prepared; run the command again, or pass --coco FOLDER")
 
-    made = completion.run(data, overrides or (), partial(_report_stage, folder))
+    made = completion.run(data, partial(_report_stage, folder))
     if made is None:  # not the first process
         return
     scores = last_values(folder / "segmentation", "evaluation/segmentation/")

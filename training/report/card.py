@@ -14,7 +14,7 @@ from midway_hub.hub.credits import read_credits
 from midway_hub.hub.markdown import markdown_block, markdown_code, markdown_table, markdown_text
 from midway_hub.media.files import differences
 from midway_hub.training.recipes.configuration import Configuration
-from midway_hub.training.report.record import RunRecord, flatten
+from midway_hub.training.report.record import RunRecord, flatten, without_folder
 
 LoadRecipe = Callable[[str, Sequence[str]], Configuration]
 """Loads the configuration for one kind of run from a recipe name and dotted overrides."""
@@ -247,9 +247,8 @@ def reproduction_command(record: RunRecord, load: LoadRecipe | None = None) -> s
     command refers to the run's `config.yaml` instead.
     """
     command = ["python", "-m", "midway_hub.training", record.config.get("kind", "pretrain")]
-    recipe = record.recipe
     try:
-        recipe_config = load(recipe, ()).to_dict() if load else None
+        recipe_config = load(record.config.get("recipe") or record.recipe, ()).to_dict() if load else None
     except (ValueError, OSError):
         recipe_config = None
     if recipe_config is None:
@@ -259,11 +258,11 @@ def reproduction_command(record: RunRecord, load: LoadRecipe | None = None) -> s
     overridable = settings.keys() - {"recipe", "description"}
     changed = [key for key in differences(recipe_config, record.config) if key in overridable]
     overrides = [f"{key}={_format_override(key, settings[key])}" for key in changed]
-    return shlex.join([*command, recipe, *overrides])
+    return shlex.join([*command, record.recipe, *overrides])
 
 
 def _format_override(key: str, value: Any) -> str:
     if not isinstance(value, str):
         return json.dumps(value)
     is_path = key.endswith(("path", "images", "labels", "root")) or ".roots." in key
-    return "PATH" if is_path else value
+    return "PATH" if is_path else without_folder(value)

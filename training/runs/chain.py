@@ -29,7 +29,7 @@ from midway_hub.training.recipes import kind_of, list_recipes, read_recipe
 from midway_hub.training.recipes.configuration import validate
 from midway_hub.training.report.card import ChainFacts, StageFacts
 from midway_hub.training.report.export import join_heads
-from midway_hub.training.report.record import read_run
+from midway_hub.training.report.record import read_run, without_folder
 from midway_hub.training.runs.pretraining import Pretraining
 from midway_hub.training.runs.run import KINDS, kind
 from midway_hub.training.runs.stages import ClipsStage, StageFolder, TrainingStage
@@ -244,10 +244,10 @@ def read_chain(name: str) -> Chain:
     return validate(Chain, read_recipe(name, kind="chain"), "the chain cannot be run")
 
 
-def command_line(chain: Chain, scale: str | None, arguments: Sequence[str]) -> str:
+def command_line(recipe: str, scale: str | None, arguments: Sequence[str]) -> str:
     """Return the shell command that runs a chain at a scale, with inputs and overrides."""
     options = ["--scale", scale] if scale else []
-    return shlex.join(["python", "-m", "midway_hub.training", "reproduce", chain.recipe, *options, *arguments])
+    return shlex.join(["python", "-m", "midway_hub.training", "reproduce", recipe, *options, *arguments])
 
 
 def reproduce(
@@ -341,7 +341,7 @@ def reproduce(
         dtype=chain.dtype,
         licence=chain.license,
         name=name or Path(chain.recipe).stem,
-        command=command or command_line(chain, scale, overrides),
+        command=command or command_line(without_folder(chain.recipe), scale, [*map(without_folder, overrides)]),
         finish=with_joined_heads,
         chain=_card_facts(chain, folders, paths),
     )
@@ -453,7 +453,7 @@ def _card_facts(chain: Chain, folders: Mapping[str, StageFolder], paths: Mapping
             stages.append(StageFacts(stage.name, stage.recipe, folder.config.description, "", None))
         elif isinstance(folder, TrainingStage):
             config = folder.training.config
-            start = f"stage {stage.start}" if stage.start else config.start.weights or "random weights"
+            start = f"stage {stage.start}" if stage.start else without_folder(config.start.weights or "random weights")
             stages.append(StageFacts(stage.name, stage.recipe, config.description, start, read_run(folder.folder)))
-    inputs = [(name, str(path), chain.inputs[name].description) for name, path in paths.items()]
-    return ChainFacts(chain.recipe, chain.description, stages, inputs, chain.notes)
+    inputs = [(name, without_folder(str(path)), chain.inputs[name].description) for name, path in paths.items()]
+    return ChainFacts(without_folder(chain.recipe), chain.description, stages, inputs, chain.notes)

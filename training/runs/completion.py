@@ -11,10 +11,12 @@ from midway_hub.hub.weight_files import CONVERSION, hash_file, is_pickle, read_n
 from midway_hub.media.files import differences, read_json, write_json
 from midway_hub.registry import COMPLETED, get_entry, is_name, of_file
 from midway_hub.training.engine.settings import refuse_changes
+from midway_hub.training.report.record import without_folder
 from midway_hub.training.runs.chain import Stage, read_chain, reproduce
 
 CONVERTED = "converted"  # subfolder for the conversion of a .pth file
 SOURCE = "source.json"  # checksums of the weights that the folder was started with
+NEUTRAL_KEYS = ("engine.", "data.workers=", "data.prefetch=")  # overrides of how it runs, and not of what it learns
 MIDDLE_LAYER = 0.75  # the head reads the block at this fraction of the encoder's depth, and the last
 
 
@@ -24,18 +26,21 @@ class Completion:
     Args:
         checkpoint: As for `from_pretrained`, or one of the authors' .pth files. It is fetched or converted at once.
         out: Folder for the run; `export` in it is the result.
+        overrides: As for `reproduce`.
 
     Attributes:
         chain: The chain, for this checkpoint.
-        name: For one of the authors' checkpoints, the name that its completion goes by; otherwise None.
+        name: For one of the authors' checkpoints, the name that its completion goes by. It is None for others, and if
+            the overrides change the result.
 
     Raises:
         ConfigurationChangedError: `out` was started with other weights.
         OSError, ValueError: The checkpoint could not be loaded.
     """
 
-    def __init__(self, checkpoint: str, out: Path) -> None:
+    def __init__(self, checkpoint: str, out: Path, overrides: Sequence[str] = ()) -> None:
         self._checkpoint = checkpoint
+        self._overrides = overrides
         self._out = out
         weights = get_entry(checkpoint).name if is_name(checkpoint) else checkpoint
         if is_pickle(weights):
@@ -51,11 +56,12 @@ class Completion:
 
         converted_from = read_note(resolved.directory / CONVERSION).get("source", {}).get("file")
         released = weights if is_name(weights) else of_file(str(converted_from))
-        self.name = next((name for name, base in COMPLETED.items() if base == released), None)
+        is_trial = not all(override.startswith(NEUTRAL_KEYS) for override in overrides)
+        self.name = None if is_trial else next((name for name, base in COMPLETED.items() if base == released), None)
 
         depth = MidwayConfig.from_pretrained(resolved.directory).depth
         layers = sorted({round(MIDDLE_LAYER * depth) - 1, depth - 1})
-        self._overrides = [f"start.weights={weights}", f"task.head.layers={layers}"]
+        self._start = [f"start.weights={weights}", f"task.head.layers={layers}"]
         licence = hub.origin_of(weights).licence
         self.chain = read_chain("complete").model_copy(update={"license": licence and licence.lower()})
 
@@ -64,16 +70,17 @@ class Completion:
         """Whether training has begun, after which its data must not change."""
         return (self._out / self.chain.stages[0].name / "data.json").is_file()
 
-    def run(self, data: Path, overrides: Sequence[str], progress: Callable[[Stage, str], None]) -> Path | None:
+    def run(self, data: Path, progress: Callable[[Stage, str], None]) -> Path | None:
         """Train and export, or resume; `data` is the output of `prepare-data`. See `reproduce` for the rest."""
         inputs = [f"{key}={data / str(entry.prepared)}" for key, entry in self.chain.inputs.items()]
+        arguments = map(without_folder, [self._checkpoint, *self._overrides])
         return reproduce(
             self.chain,
             self._out,
-            overrides=[*inputs, *self._overrides, *overrides],
+            overrides=[*inputs, *self._start, *self._overrides],
             progress=progress,
             name=self.name or self._out.absolute().name,
-            command=shlex.join(["python", "-m", "midway_hub.training", "complete", self._checkpoint, *overrides]),
+            command=shlex.join(["python", "-m", "midway_hub.training", "complete", *arguments]),
         )
 
     def _claim_folder(self, checksums: list[str]) -> None:

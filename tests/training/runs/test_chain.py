@@ -64,7 +64,7 @@ def test_a_chain_ends_in_a_verified_network_with_both_heads(chain, tmp_path):
     net = MidwayNetwork.from_pretrained(tmp_path / "out" / "export")
     assert net.has_flow_head
     assert net.has_segmentation_head
-    assert f"reproduce {chain} --scale tiny" in (tmp_path / "out" / "export" / "README.md").read_text()
+    assert f"reproduce PATH/{Path(chain).name} --scale tiny" in (tmp_path / "out" / "export" / "README.md").read_text()
     again = command("reproduce", chain, "--scale", "tiny", "--out", tmp_path / "out")[1]
     assert again.count("kept") == 3
     made = (tmp_path / "out" / "classes" / "run.json").stat().st_mtime_ns

@@ -19,6 +19,8 @@ from midway_hub.hub.completed import completed_folder
 from midway_hub.hub.convert import convert_checkpoint
 from midway_hub.registry import get_entry
 from midway_hub.training.data import manifests
+from midway_hub.training.runs import completion
+from midway_hub.training.runs.chain import read_chain
 
 pytestmark = pytest.mark.whole
 
@@ -40,20 +42,27 @@ def _coco(tmp_path, monkeypatch):
         Image.fromarray(156 * np.tri(50, 70, dtype=np.uint8)).save(f"coco/annotations/train2017/{name}.png")
 
 
-def complete(checkpoint):
-    return command("complete", checkpoint, "--coco", "coco", "-o", "out", *SHORT)
+def complete(checkpoint, overrides=SHORT):
+    return command("complete", checkpoint, "--coco", "coco", "-o", "out", *overrides)
 
 
-def test_authors_checkpoint():
-    file = Path(get_entry("midway_vits").filename)
+def test_authors_checkpoint(tmp_path, monkeypatch):
+    file = tmp_path / get_entry("midway_vits").filename
     build_authors_checkpoint(file, embed_dim=48, motion_dim=24, dynamics_depth=2)
     code, out, err = complete(file)
     assert code == 0, err
     assert "mIoU" in out
-    assert "kept" in complete(file)[1]
+    assert not completed_folder("midway_vits_seg").exists()  # a trial
+
+    # If these settings are the recipe's, the same result takes the name
+    chain = read_chain("complete")
+    stages = tuple(stage.model_copy(update={"overrides": SHORT}) for stage in chain.stages)
+    monkeypatch.setattr(completion, "read_chain", lambda name: chain.model_copy(update={"stages": stages}))
+    assert "kept" in complete(file, ["engine.progress=false"])[1]
 
     card = ModelCard.load("out/export/README.md")
     assert card.data.license == "cc-by-4.0"
+    assert tmp_path.name not in card.text.replace("\\", "")
     assert all(text in card.text for text in ("Hoang", "Apache-2.0", "non-commercial", "segmentation/miou |"))
 
     original = mh.MidwayNetwork.from_pretrained("out/converted").state_dict()
