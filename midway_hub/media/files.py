@@ -183,11 +183,18 @@ def explain_full_disk(folder: Path) -> Iterator[None]:
 
 def sync(path: Path) -> None:
     """Flush a file, or the names in a folder, to the disk."""
-    if IS_WINDOWS and (path.is_dir() or not os.access(path, os.W_OK)):  # it flushes only what is open for writing
-        return
-    descriptor = os.open(path, os.O_RDWR if IS_WINDOWS else os.O_RDONLY)
+    is_writable = path.is_file() and os.access(path, os.W_OK)
+    try:
+        descriptor = os.open(path, os.O_RDWR if is_writable else os.O_RDONLY)
+    except PermissionError:
+        if path.is_dir():  # Windows cannot open a folder
+            return
+        raise
     try:
         os.fsync(descriptor)
+    except OSError as error:
+        if is_writable or error.errno != errno.EBADF:  # Windows flushes only what is open for writing
+            raise
     finally:
         os.close(descriptor)
 
