@@ -135,7 +135,8 @@ def main() -> None:
             for name, estimator in {"no motion": ZeroMotion(), **estimators}.items()
         }
         for name, values in errors.items():
-            cells = [f"{value / zero:.3f} ({value:.2f})" for value, zero in zip(values, errors["no motion"], strict=True)]
+            ratios = np.divide(values, errors["no motion"])
+            cells = [f"{ratio:.3f} ({value:.2f})" for ratio, value in zip(ratios, values, strict=True)]
             rows.append([str(seed), name, *cells])
         draw(estimators, options.davis, options.out / f"flow_{seed}.jpg")
 

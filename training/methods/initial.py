@@ -18,7 +18,7 @@ POSITION_AMPLITUDE = 2.0  # encodes a patch's position
 FRAME_AMPLITUDE = 3.0  # positive for source tokens, negative for target tokens
 MOTION_AMPLITUDE = 16.0  # marks the motion tokens
 
-DYNAMICS_KEYS = ("matching_std", "gate", "local_attention")  # the fields that `InitialSettings` adds to `EncoderInitial`
+DYNAMICS_KEYS = ("matching_std", "gate", "local_attention")  # what `InitialSettings` adds to `EncoderInitial`
 
 
 class EncoderInitial(Settings):

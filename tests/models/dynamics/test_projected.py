@@ -56,7 +56,23 @@ def test_heatmaps_match_autograd(net):
         perturbation_heatmaps(net, motion, score="norm")
 
 
-@pytest.mark.parametrize("change", [{"position_dim": 0}, {"projection_dim": 500}, {"flow_head": {"kind": "dpt"}}])
+@pytest.mark.parametrize("entry", ["raw", "projected"])
+def test_dpt_head(entry, tmp_path):
+    head = {"layer_dims": [4] * 4, "feature_dim": 4, "last_dim": 4, "midway_entry": entry}
+    net = MidwayNetwork(MidwayConfig(**{**PROJECTED, "motion_dim": 12}, flow_head=head)).eval()
+    source, target = torch.randn(2, 1, 3, 24, 40)
+    flow = net.flow(source, target).flow
+    assert flow.shape == (1, 2, 24, 40)
+
+    flow.sum().backward()
+    assert net.dynamics.motion_tokens.grad.any()
+    net.save_pretrained(tmp_path)
+    torch.testing.assert_close(MidwayNetwork.from_pretrained(tmp_path).flow(source, target).flow, flow)
+
+
+@pytest.mark.parametrize(
+    "change", [{"position_dim": 0}, {"projection_dim": 500}, {"flow_head": {"kind": "correlation", "dynamics": True}}]
+)
 def test_invalid_configuration(change):
     with pytest.raises(ValueError, match="projection_dim"):
         MidwayConfig(**{**PROJECTED, **change})

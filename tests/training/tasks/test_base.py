@@ -11,6 +11,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from network_copies import copy_network
+from tiny_networks import make_projected_net
 from tiny_networks import make_tiny_net as make_net
 
 from midway_hub.models.heads import IGNORE
@@ -557,3 +558,15 @@ def test_export_matches_the_trained_network(tmp_path):
 def test_plan_names_the_trained_parts(override, trained):
     plan = make_task_plan(load_task_config("flow", "flow_synthetic_small", [override]), items=100, world_size=1)
     assert {each.name: each.value for each in plan.derived}["trains"] == trained
+
+
+@pytest.mark.parametrize("local_attention", [False, True])
+def test_new_dynamics_keep_the_projection(tmp_path, local_attention):
+    pretrained = make_projected_net()
+    pretrained.save_pretrained(tmp_path)
+    start = StartSettings(weights=str(tmp_path), dynamics="reinitialised", initial={"local_attention": local_attention})
+    dynamics = starting_network(start, FLOW_HEAD, which="flow_head", seed=0).dynamics
+
+    torch.testing.assert_close(dynamics.projections.state_dict(), pretrained.dynamics.projections.state_dict())
+    assert not torch.equal(dynamics.motion_proj.weight, pretrained.dynamics.motion_proj.weight)
+    assert torch.equal(dynamics.motion_proj.weight, torch.eye(16)) == local_attention
