@@ -61,6 +61,7 @@ nav:
   - Train:
       - Pretraining: docs/training.md
       - Finetuning: docs/finetuning.md
+      - The paper's recipe: docs/paper.md
       - Training data: docs/data.md
       - Baselines: docs/baselines.md
       - Evaluation: docs/evaluation.md

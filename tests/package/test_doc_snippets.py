@@ -52,7 +52,7 @@ SHORTENED = {
 def cases():
     for page in PAGES:
         mark = pytest.mark.slow if page.name in SLOW else pytest.mark.whole
-        blocks = blocks_of(page)
+        blocks = [] if page.name == "paper.md" else blocks_of(page)  # it has a test of its own
         if page.name in WALKTHROUGHS:
             yield pytest.param(blocks, marks=mark, id=page.stem)
             continue

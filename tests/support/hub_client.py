@@ -203,6 +203,12 @@ def load_encoder(source: str, **kwargs: Any) -> None:
     load_external(source, **kwargs)
 
 
+def run_code(code: str, folder: str) -> None:
+    """Run a snippet of the documentation in a folder."""
+    with contextlib.chdir(folder):
+        exec(code, {})
+
+
 def prefetch(name: str, cache_dir: str) -> dict[str, Any]:
     """Do what `midway-hub download` does."""
     from midway_hub.hub.prefetch import prefetch
