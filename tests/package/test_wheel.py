@@ -1,14 +1,22 @@
 """The wheel holds all that an installed package needs, and works without the repository."""
 
 import os
+import shutil
 import subprocess
 import sys
+import threading
 import zipfile
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
+import numpy as np
 import pytest
 from locations import ROOT
+from PIL import Image
 
+from midway_hub import open_video, sample_clip
+from midway_hub.training.data.manifests.fingerprints import fingerprint, timeline
 from midway_hub.training.recipes import list_recipes
 
 pytestmark = pytest.mark.slow
@@ -34,8 +42,10 @@ def installed(wheel, tmp_path_factory) -> Path:
     return target
 
 
-def run(installed: Path, tmp_path: Path, code: str) -> str:
-    environment = {**os.environ, "PYTHONPATH": str(installed), "HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path / "hf")}
+def run(installed: Path, tmp_path: Path, code: str, *, offline: bool = True) -> str:
+    environment = {**os.environ, "PYTHONPATH": str(installed), "HF_ASSETS_CACHE": str(tmp_path / "assets")}
+    if offline:
+        environment |= {"HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path / "hf")}
     ran = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, env=environment, capture_output=True, text=True)
     assert ran.returncode == 0, ran.stderr
     return ran.stdout.strip()
@@ -75,6 +85,61 @@ print(midway_hub.__file__)
 def test_importing_the_installed_package_stays_light(installed, tmp_path):
     heavy = ("transformers", "timm", "torchvision", "torch")
     assert run(installed, tmp_path, f"import sys, midway_hub; print([m for m in {heavy} if m in sys.modules])") == "[]"
+
+
+REGENERATE = """
+import pathlib
+import midway_hub
+from midway_hub.training.__main__ import app
+from midway_hub.training.data import manifests
+from midway_hub.training.data.manifests import prepare
+
+manifests.FOLDER = pathlib.Path("served")
+manifests.SOURCES = dict.fromkeys(manifests.SOURCES, ["{url}/{{name}}.jpg"]) | {{"github": ["{url}/{{path}}"]}}
+prepare.LABEL_MAPS_URL = "{url}/maps.zip"
+for name in ("midway_pico_flow_v2", "midway_dinov2_v2", "midway_dino_s16"):
+    assert not app(["prepare-data", name], standalone_mode=False)
+    assert not app(["reproduce", name, "--scale", "smoke"], standalone_mode=False)
+    made, released = (midway_hub.MidwayNetwork.from_pretrained(source) for source in (f"runs/{{name}}/export", name))
+    assert {{key: value.shape for key, value in made.state_dict().items()}} == {{
+        key: value.shape for key, value in released.state_dict().items()
+    }}, name
+print(midway_hub.__file__)
+"""
+
+
+def write_sources(folder: Path) -> None:
+    """Write manifests of two images and a clip, and their files."""
+    (folder / "maps/train2017").mkdir(parents=True)
+    with open_video(sample_clip()) as video:
+        frames = video.get_frames(range(140, 190))
+    labels = np.full(frames.shape[1:3], 156, np.uint8)  # sky
+    labels[80:200, 200:320] = 0  # a person
+    for number in range(2):
+        Image.fromarray(frames[number]).save(folder / f"{number}.jpg")
+        Image.fromarray(labels).save(folder / f"maps/train2017/{number}.png")
+    shutil.make_archive(folder / "maps", "zip", folder / "maps")
+    shutil.copy(sample_clip(), folder / "clip.mp4")
+
+    for name in ("coco_stuff", "coco_things", "coco_held_out", "photographs"):
+        source = "open_images" if name == "photographs" else "coco"
+        rows = [f"{number}\t{source}\tCC-BY-2.0\t{fingerprint(frames[[number]])}\n" for number in range(2)]
+        (folder / f"{name}.tsv").write_text("".join(["name\tsource\tlicence\tfingerprint\n", *rows]))
+    (folder / "clips.tsv").write_text(
+        "name\tsource\tlicence\tpath\tstart\tseconds\twidth\theight\tfingerprint\ttimeline\n"
+        f"street\tgithub\tMIT\tclip.mp4\t5.6\t2\t320\t136\t{fingerprint(frames)}\t{timeline(frames)}\n"
+    )
+
+
+def test_recommended_checkpoints_are_regenerated(installed, tmp_path):
+    write_sources(tmp_path / "served")
+    handler = partial(SimpleHTTPRequestHandler, directory=tmp_path / "served")
+    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        code = REGENERATE.format(url=f"http://127.0.0.1:{server.server_port}")
+        output = run(installed, tmp_path, code, offline=False)
+        server.shutdown()
+    assert output.splitlines()[-1].startswith(str(installed))
 
 
 def test_lint_sees_across_the_folders(tmp_path):

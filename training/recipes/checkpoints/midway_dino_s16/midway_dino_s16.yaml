@@ -31,10 +31,12 @@ stages:
     kind: clips
     recipe: mixed_clips
     overrides: [count=495]
+    scales: {smoke: [count=2]}
     inputs: {videos: videos, photographs: photographs}
-  - {name: dynamics, kind: pretrain, recipe: dynamics_dino_s16, inputs: {clips: data.path}}
+  - {name: dynamics, kind: pretrain, recipe: dynamics_dino_s16, inputs: {clips: data.path}, scales: {smoke: [steps=2]}}
   - name: segmentation
     kind: segmentation
     recipe: segmentation_frozen
     start: dynamics
     inputs: {stuff: data.root, things: data.cache.partial, held_out: evaluation.root}
+    scales: {smoke: [steps=2, data.cache.limit=2, evaluation.every_steps=2, evaluation.limit=2]}

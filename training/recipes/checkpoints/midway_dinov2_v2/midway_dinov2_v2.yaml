@@ -26,25 +26,28 @@ inputs:
     default: data/coco/annotations/train2017
     prepared: coco_stuff/labels
 stages:
-  - {name: clips, kind: clips, recipe: mixed_clips, inputs: {videos: videos}}
+  - {name: clips, kind: clips, recipe: mixed_clips, inputs: {videos: videos}, scales: {smoke: [count=2]}}
   - name: dynamics
     kind: pretrain
     recipe: midway_dinov2_small
     overrides: [data.source=videos, model.predictor=subpatch_warp]
     inputs: {clips: data.path}
+    scales: {smoke: [steps=2]}
   - name: small
     kind: flow
     recipe: all_pairs_small
     inputs: &collages {photographs: data.collages.photographs, things: data.collages.things}
-  - {name: large, kind: flow, recipe: all_pairs_large, start: small, inputs: *collages}
+    scales: &smoke {smoke: [steps=2, evaluation.every_steps=0]}
+  - {name: large, kind: flow, recipe: all_pairs_large, start: small, inputs: *collages, scales: *smoke}
   - name: flow
     kind: flow
     recipe: all_pairs_features
     start: dynamics
     inputs: {<<: *collages, large: start.head}
+    scales: *smoke
   - name: segmentation
     kind: segmentation
     recipe: segmentation_coco
     start: flow
     inputs: {images: data.options.images, labels: data.options.labels, things: data.cache.partial}
-    scales: {cpu: [data.cache.limit=500]}
+    scales: {cpu: [data.cache.limit=500], smoke: [steps=2, data.cache.limit=2]}

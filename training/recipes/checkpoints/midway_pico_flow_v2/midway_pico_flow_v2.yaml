@@ -17,4 +17,5 @@ stages:
     kind: flow
     recipe: all_pairs_small
     inputs: &collages {photographs: data.collages.photographs, things: data.collages.things}
-  - {name: large, kind: flow, recipe: all_pairs_large, start: small, inputs: *collages}
+    scales: &smoke {smoke: [steps=2, evaluation.every_steps=0]}
+  - {name: large, kind: flow, recipe: all_pairs_large, start: small, inputs: *collages, scales: *smoke}
