@@ -3,13 +3,13 @@
 import signal
 import threading
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import processes
 import pytest
 import torch
-from locations import SHARED
+from locations import REAL_DATA
 from tiny_networks import make_deep_net, make_minimal_net, make_tiny_net
 
 pytest_plugins = ["hub_fixtures", "speedups"]
@@ -49,17 +49,21 @@ def pytest_terminal_summary(terminalreporter) -> None:
 
 
 @pytest.fixture(scope="session")
-def shared() -> Path:
-    """The folder of shared reference material; a clone without it skips the tests that read it."""
-    if not SHARED.is_dir():
-        pytest.skip("the shared reference material is not beside this clone")
-    return SHARED
+def real_data() -> Callable[[str], Path]:
+    """A function that returns a path in the folder of real data, and skips the test if it does not exist."""
+
+    def find(name: str = "") -> Path:
+        if not (REAL_DATA / name).exists():
+            pytest.skip(f"needs MIDWAY_HUB_TEST_DATA/{name}")
+        return REAL_DATA / name
+
+    return find
 
 
 @pytest.fixture(scope="session")
-def sample_videos(shared: Path) -> Path:
+def sample_videos(real_data) -> Path:
     """Real videos of several codecs, some of them broken on purpose."""
-    return shared / "data" / "videos"
+    return real_data("videos")
 
 
 @pytest.fixture(autouse=True)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 from huggingface_hub import ModelCard
-from locations import ROOT
+from locations import ROOT, SHARED
 
 from midway_hub import registry
 from midway_hub.config import MidwayConfig
@@ -88,8 +88,9 @@ def test_authors_numbers_are_attributed(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", RELEASED)
-def test_reported_numbers_match_the_paper(name: str, shared: Path) -> None:
-    paper = (shared / "spec" / "results.md").read_text(encoding="utf-8")
+@pytest.mark.skipif(not (SHARED / "spec").is_dir(), reason="needs a transcript of the paper's tables")
+def test_reported_numbers_match_the_paper(name: str) -> None:
+    paper = (SHARED / "spec" / "results.md").read_text(encoding="utf-8")
     for task, value, _ in rows_below(cards.card_of(name), "## Reported by"):
         assert value.replace(" ", "") in paper, task
 

@@ -3,6 +3,7 @@
 import json
 import shutil
 
+import pretend_gpu
 import pytest
 import torch
 from processes import run_python
@@ -87,10 +88,10 @@ def test_changed_weight_fails_golden_outputs(saved):
 
 
 @pytest.mark.whole
-@pytest.mark.skipif(torch.version.cuda is None, reason="the simulated GPU needs a CUDA build of torch")
-def test_checks_run_on_the_chosen_device(shared):
+@pytest.mark.skipif(not pretend_gpu.is_supported(), reason=pretend_gpu.REQUIREMENTS)
+def test_checks_run_on_the_chosen_device():
     command = ["-m", "midway_hub.cli", "verify", "midway_pico", "--device", "cuda", "--json"]
-    ran = run_python(shared / "tools/pretend_gpu.py", *command)
+    ran = run_python(pretend_gpu.__file__, *command)
     assert ran.returncode == 0, ran.stderr
     checks, _ = json.JSONDecoder().raw_decode(ran.stdout)
     assert checks[-1]["passed"]

@@ -136,8 +136,8 @@ def test_loaded_network_is_not_trained():
 
 
 @pytest.mark.whole
-def test_default_model_finds_the_goat_despite_parallax(shared):
-    davis = shared / "data/real/davis32"
+def test_default_model_finds_the_goat_despite_parallax(real_data):
+    davis = real_data("real/davis32")
     result = mh.segment_motion(davis / "JPEGImages/480p/goat", end=4, progress=False)
     truth = np.asarray(Image.open(davis / "Annotations/480p/goat/00002.png").convert("L")) > 127
     moving = result[2].mask("moving")

@@ -146,8 +146,8 @@ def test_memory_is_bounded(monkeypatch):
 
 
 @pytest.mark.whole
-def test_box_and_click_select_runners(shared, cached_sam):
-    folder = shared / "data/real/long/objects/jogging"
+def test_box_and_click_select_runners(real_data, cached_sam):
+    folder = real_data("real/long/objects/jogging")
     truth = np.loadtxt(folder / "boxes.csv", delimiter=",", skiprows=1)
     result = mh.propagate(folder / "clip.mp4", box=truth[0], points=(122, 160), end=4, offline=True, progress=False)
     np.testing.assert_allclose(result.boxes[:, 0], truth[:4], atol=12)

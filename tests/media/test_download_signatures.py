@@ -56,9 +56,9 @@ def test_videos_of_ffmpeg_are_told(tmp_path, container, codec, kind):
     assert signature_of((tmp_path / "clip.bin").read_bytes()[:HEAD_BYTES]).kind == kind
 
 
-def test_real_pictures_and_videos_are_what_their_endings_say(shared):
+def test_real_pictures_and_videos_are_what_their_endings_say(real_data):
     seen = 0
-    for path in sorted((shared / "data").rglob("*")):
+    for path in sorted(real_data().rglob("*")):
         kinds = {"image": IMAGE_SUFFIXES, "video": VIDEO_SUFFIXES}
         wanted = next((kind for kind, suffixes in kinds.items() if path.suffix.lower() in suffixes), None)
         if wanted is not None and path.is_file():

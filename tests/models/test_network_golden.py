@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 import torch
 from authors_checkpoint import build_authors_checkpoint, named_input
+from locations import TESTS
 
 from midway_hub import MidwayNetwork
 from midway_hub.hub.convert import convert_checkpoint
@@ -12,8 +13,8 @@ TOKENS = [0, 1, 15, 97, 100, 196]
 
 
 @pytest.fixture(scope="module")
-def golden(shared):
-    return np.load(shared / "golden" / "midway_vits_golden.npz")
+def golden():
+    return np.load(TESTS / "data" / "golden" / "midway_vits_golden.npz")
 
 
 @pytest.fixture(scope="module")

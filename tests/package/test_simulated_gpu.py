@@ -3,11 +3,11 @@
 import json
 
 import gpu_scenarios
+import pretend_gpu
 import pytest
-import torch
 from processes import run_python
 
-pytestmark = pytest.mark.whole
+pytestmark = [pytest.mark.whole, pytest.mark.skipif(not pretend_gpu.is_supported(), reason=pretend_gpu.REQUIREMENTS)]
 
 FLOAT64 = "MPS framework doesn't support float64"
 ASKS_FOR_MPS = ("step paper", "step paper, augmented on the device", "numerics")
@@ -19,13 +19,9 @@ NONDETERMINISTIC = ("grid_sampler_2d_backward", "adaptive_avg_pool2d_backward", 
 
 
 @pytest.fixture(scope="module")
-def results(shared, tmp_path_factory):
-    if not (shared / "tools" / "pretend_gpu.py").is_file():
-        pytest.skip("the simulated device is not in the shared material")
-    if torch.version.cuda is None or torch.cuda.is_available() or not torch.__version__.startswith("2.14."):
-        pytest.skip("the simulated device needs a CUDA build of torch 2.14 and no real GPU")
+def results(tmp_path_factory):
     work = tmp_path_factory.mktemp("simulated")
-    process = run_python(gpu_scenarios.__file__, shared / "tools", work)
+    process = run_python(gpu_scenarios.__file__, work)
     assert process.returncode == 0, process.stderr[-3000:]
     return json.loads((work / "results.json").read_text())
 
@@ -53,3 +49,9 @@ def test_only_the_documented_methods_use_nondeterministic_kernels(results):
         )
     }
     assert found == {"flowe", "poodle", "unsupervised flow"}
+
+
+@pytest.mark.slow
+def test_simulation_catches_planted_mistakes():
+    process = run_python(pretend_gpu.__file__, "--self-test")
+    assert process.returncode == 0, process.stderr

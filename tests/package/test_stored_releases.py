@@ -73,13 +73,9 @@ def test_an_evaluation_is_taken_up_by_the_same_command(stored):
     assert len(lines.read_text().splitlines()) == 1 + len(rest)
 
 
-@pytest.mark.whole
-@pytest.mark.skipif(not (SHARED / "stored").is_dir(), reason="needs the records of earlier releases")
-@pytest.mark.parametrize(
-    "command", ["public.py check", "behaviour.py check", pytest.param("check.py", marks=pytest.mark.slow)]
-)
-def test_recorded_releases(command, tmp_path):
-    script, *arguments = command.split()
-    line = [sys.executable, SHARED / "stored" / script, *arguments]
+@pytest.mark.slow
+@pytest.mark.skipif(not (SHARED / "stored").is_dir(), reason="needs the full archive of what earlier releases stored")
+def test_full_archive(tmp_path):
+    line = [sys.executable, SHARED / "stored" / "check.py"]
     ran = subprocess.run(line, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr

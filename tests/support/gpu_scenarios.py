@@ -1,6 +1,6 @@
 """What runs on a simulated CUDA device. The simulation cannot be undone, so this is a program of its own:
 
-    python gpu_scenarios.py FOLDER_OF_PRETEND_GPU WORK_FOLDER [SCENARIO ...]
+    python gpu_scenarios.py WORK_FOLDER [SCENARIO ...]
 
 It writes `results.json`: by scenario, the exception, what CUDA or MPS would have refused, and the synchronisations of
 a training step. Refusals are recorded instead of raised, so one pass covers both kinds of device.
@@ -18,6 +18,7 @@ import numpy as np
 import torch
 from commands import invoke
 from PIL import Image
+from pretend_gpu import pretend_gpu
 from safetensors.torch import load_file
 from tiny_networks import make_tiny_net
 from training_runs import without_plots
@@ -202,11 +203,8 @@ def write_inputs():
     make_tiny_net(depth=2, levels=(0,), patch_size=8).save_pretrained("tiny")
 
 
-def main(tools, work, *names):
+def main(work, *names):
     global SEEN
-    sys.path.insert(0, tools)
-    from pretend_gpu import pretend_gpu
-
     results = {}
     with contextlib.chdir(work), without_plots(), pretend_gpu(like_mps=True, strict=False) as SEEN:
         write_inputs()

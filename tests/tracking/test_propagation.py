@@ -346,9 +346,9 @@ def test_frames_come_to_the_encoder_at_the_protocols_size_and_normalised():
     np.testing.assert_allclose(seen[0][0, :, 0, 0], expected, rtol=1e-4)
 
 
-def test_resizing_is_opencvs_bilinear_one(shared):
+def test_resizing_is_opencvs_bilinear_one(real_data):
     cv2 = pytest.importorskip("cv2")
-    file = shared / "data/davis/JPEGImages/480p/judo/00000.jpg"
+    file = real_data("davis/JPEGImages/480p/judo/00000.jpg")
     seen, labels = [], half_and_half(480, 854)
     protocol = replace(CROPMAE, size=FrameSize("exact", (240, 432)))
     list(propagate_labels(lambda x: seen.append(x) or by_place(x), [file], labels, protocol))
@@ -730,9 +730,9 @@ def test_a_shorter_run_into_the_folder_of_a_longer_one_is_refused(model, first, 
     assert "(00002.png, 00006.png)" in " ".join(ran.stderr.split())
 
 
-def test_real_frames_with_a_real_mask_keep_the_object_in_place(shared):
+def test_real_frames_with_a_real_mask_keep_the_object_in_place(real_data):
     """From one frame of DAVIS to the next the wrestler hardly moves, so that the patches' pixels already follow him."""
-    folder = shared / "data/davis"
+    folder = real_data("davis")
     labels = read_label_map(folder / "Annotations/480p/judo/00000.png")
     frames = sorted((folder / "JPEGImages/480p/judo").iterdir())[:3]
     overlap = []

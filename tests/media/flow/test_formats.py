@@ -207,19 +207,19 @@ def test_torchvision_reads_what_we_write(tmp_path, flow, valid):
     assert (theirs.transpose(1, 2, 0)[valid] == flow[valid]).all()
 
 
-def test_real_files_have_the_sizes_that_their_manifest_states(shared):
+def test_real_files_have_the_sizes_that_their_manifest_states(real_data):
     listed = []
-    with (shared / "data" / "MANIFEST.tsv").open(newline="") as manifest:
+    with real_data("MANIFEST.tsv").open(newline="") as manifest:
         for row in csv.DictReader(manifest, delimiter="\t"):
-            path = shared / "data" / row["file"]
+            path = real_data(row["file"])
             if row["kind"] == "flow" and ("flow." in path.name or "derived" in path.name):
                 listed.append(path.name)
                 assert read_flow(path).valid.shape == (int(row["height"]), int(row["width"])), path
     assert len(listed) == 7
 
 
-def test_real_files_of_the_same_flow_agree(shared):
-    folder = shared / "data" / "flow" / "chairs_0"
+def test_real_files_of_the_same_flow_agree(real_data):
+    folder = real_data("flow") / "chairs_0"
     dense = read_flow(folder / "00001_flow.flo")
     sparse = read_flow(folder / "derived_kitti_sparse.png")
     assert dense.valid.all()
@@ -228,9 +228,9 @@ def test_real_files_of_the_same_flow_agree(shared):
     assert (read_flow(folder / "derived_tophalf.pfm").flow == dense.flow[:192]).all()
 
 
-def test_torchvision_reads_the_real_files_alike(shared):
+def test_torchvision_reads_the_real_files_alike(real_data):
     readers = pytest.importorskip("torchvision.datasets._optical_flow")
-    folder = shared / "data" / "flow"
+    folder = real_data("flow")
     flo, png = folder / "chairs_1" / "00002_flow.flo", folder / "mmflow_sparse_flow.png"
     assert (readers._read_flo(str(flo)).transpose(1, 2, 0) == read_flow(flo).flow).all()
     theirs, known = readers._read_16bits_png_with_flow_and_valid_mask(str(png))

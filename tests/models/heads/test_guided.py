@@ -40,23 +40,23 @@ def test_the_encoder_sees_at_most_max_patches(size, encoded):
 
 
 @pytest.mark.whole
-def test_midway_dinov2_segments_real_photographs(shared):
+def test_midway_dinov2_segments_real_photographs(real_data):
     net = AutoModel.from_pretrained(resolve(BEST_MODEL).directory)
     assert isinstance(net, MidwayNetwork)
     assert net.segmentation_head.config.classes == COCO_STUFF.names
 
-    folder = shared / "data/real/coco/val"
+    folder = real_data("real/coco/val")
     dataset = build_segmentation_dataset("folder", folder, classes="coco_stuff", encoding="coco_stuff")
     samples = [dataset[index] for index in range(4)]
     correct = [(labels_of(net, each.image) == each.labels)[each.labels != 255] for each in samples]
     assert np.concatenate(correct).mean() > 0.65
 
 
-def test_the_groups_are_those_of_coco_stuff(shared):
-    rows = [line.split("\t") for line in (shared / "data/real/coco/classes.tsv").read_text().splitlines()[1:]]
+def test_the_groups_are_those_of_coco_stuff(real_data):
+    rows = [line.split("\t") for line in real_data("real/coco/classes.tsv").read_text().splitlines()[1:]]
     groups = list(dict.fromkeys(group for _, _, group in rows))
     dataset = build_segmentation_dataset(
-        "folder", shared / "data/real/coco/val", classes="coco_stuff", encoding="coco_stuff"
+        "folder", real_data("real/coco/val"), classes="coco_stuff", encoding="coco_stuff"
     )
     labelled = {value: label for value, label in dataset.encoding.meaning.items() if label != 255}
     assert labelled == {int(value): groups.index(group) for value, _, group in rows}

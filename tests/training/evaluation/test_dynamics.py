@@ -378,12 +378,12 @@ def test_progress_counts_pairs():
 
 
 @pytest.fixture
-def chairs(shared, tmp_path):
+def chairs(real_data, tmp_path):
     """The two real pairs of FlyingChairs, laid out as the data set is."""
     root = tmp_path / "chairs"
     (root / "data").mkdir(parents=True)
     for folder in ("chairs_0", "chairs_1"):
-        for file in (shared / "data" / "flow" / folder).glob("0000*"):
+        for file in (real_data("flow") / folder).glob("0000*"):
             (root / "data" / file.name).symlink_to(file)
     (root / "FlyingChairs_train_val.txt").write_text("1\n1\n")
     return root

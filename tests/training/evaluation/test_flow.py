@@ -252,11 +252,11 @@ def test_spring_and_kitti_ground_truth(tmp_path):
 
 
 @pytest.mark.whole
-def test_dis_beats_zero_flow_on_chairs(shared, tmp_path):
+def test_dis_beats_zero_flow_on_chairs(real_data, tmp_path):
     pytest.importorskip("cv2")
     (tmp_path / "data").mkdir()
     for folder in ("chairs_0", "chairs_1"):
-        for file in (shared / "data" / "flow" / folder).glob("0000*"):
+        for file in (real_data("flow") / folder).glob("0000*"):
             (tmp_path / "data" / file.name).symlink_to(file)
     (tmp_path / "FlyingChairs_train_val.txt").write_text("1\n1\n")
     data = build_flow_dataset("chairs/train", tmp_path)

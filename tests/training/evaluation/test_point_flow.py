@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 import torch
 from commands import run_training
-from locations import SHARED
 from PIL import Image
 from tiny_networks import make_tiny_net
 
@@ -119,7 +118,6 @@ def test_other_latents_are_refused():
         LatentFlow(make_tiny_net())
 
 
-@pytest.mark.skipif(not (SHARED / "data/real/davis32").is_dir(), reason="needs the shared data")
-def test_zero_flow_on_a_real_video():
-    result = evaluate_point_flow(open_tracks(SHARED / "data/real/davis32"), [ZeroMotion()], limit=1)
+def test_zero_flow_on_a_real_video(real_data):
+    result = evaluate_point_flow(open_tracks(real_data("real/davis32")), [ZeroMotion()], limit=1)
     assert result.estimators["zero"].videos == {"bike-packing": pytest.approx([4.91, 16.22, 27.70], abs=0.01)}

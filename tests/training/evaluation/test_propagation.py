@@ -588,9 +588,9 @@ def test_command_rejects_invalid_options(model, davis, changed, wanted):
     assert wanted in " ".join(err.split())
 
 
-def test_command_on_real_davis_frames(model, shared, tmp_path):
+def test_command_on_real_davis_frames(model, real_data, tmp_path):
     """Frames and first mask of a video of DAVIS; its other masks are not there, so the first one stands in for them."""
-    source, root = shared / "data/davis", tmp_path / "DAVIS"
+    source, root = real_data("davis"), tmp_path / "DAVIS"
     first = np.array(Image.open(source / "Annotations/480p/judo/00000.png"))
     (root / "JPEGImages/480p").mkdir(parents=True)
     (root / "JPEGImages/480p/judo").symlink_to(source / "JPEGImages/480p/judo")

@@ -38,9 +38,9 @@ def blobs(seed, size=(48, 64)):
 
 
 @pytest.fixture(scope="module")
-def davis_masks(shared):
+def davis_masks(real_data):
     """Real masks of DAVIS' frames, and what a shifted, grown or holed prediction of them would be."""
-    folder = shared / "data/davis/Annotations/480p"
+    folder = real_data("davis/Annotations/480p")
     pairs = []
     for name, label in (("bike", 1), ("bike", 2), ("judo", 1)):
         truth = np.array(Image.open(folder / name / "00000.png")) == label

@@ -269,11 +269,11 @@ def test_command_on_labelled_folder(checkpoint, tmp_path):
     assert json.loads(out)["pictures"] == 2
 
 
-def test_command_on_real_camvid(shared, tmp_path):
+def test_command_on_real_camvid(real_data, tmp_path):
     camvid = class_list("camvid")
     make_net(camvid.names, camvid.palette).save_pretrained(tmp_path / "net")
     code, out, err = command(
-        *("--dataset", "folder", "--root", shared / "data/segmentation/camvid", "-s", "classes=camvid"),
+        *("--dataset", "folder", "--root", real_data("segmentation/camvid"), "-s", "classes=camvid"),
         *("-s", "ignore=[11]", "-m", tmp_path / "net", "--scale", "160x120", "--limit", 2, "--pictures", 1),
         *("-o", tmp_path / "out"),
     )

@@ -136,11 +136,11 @@ def test_pairs_match_torchvision(name, options, theirs, arguments, trees, monkey
     same_as_torchvision(build_flow_dataset(name, root, **options), reference)
 
 
-def test_real_chairs_match_torchvision(shared, tmp_path):
+def test_real_chairs_match_torchvision(real_data, tmp_path):
     root = tmp_path / "FlyingChairs"
     (root / "data").mkdir(parents=True)
     for folder in ("chairs_0", "chairs_1"):
-        for file in (shared / "data" / "flow" / folder).glob("0000*"):
+        for file in (real_data("flow") / folder).glob("0000*"):
             (root / "data" / file.name).symlink_to(file)
     (root / "FlyingChairs_train_val.txt").write_text("1\n1\n")
     ours = build_flow_dataset("chairs/train", root)
@@ -148,8 +148,8 @@ def test_real_chairs_match_torchvision(shared, tmp_path):
     same_as_torchvision(ours, torchvision_datasets.FlyingChairs(tmp_path))
 
 
-def test_real_sparse_flow_matches_dense(shared, tmp_path):
-    folder = shared / "data" / "flow" / "chairs_0"
+def test_real_sparse_flow_matches_dense(real_data, tmp_path):
+    folder = real_data("flow") / "chairs_0"
     files = PairFiles("00001_img1.ppm", "00001_img2.ppm", "derived_kitti_sparse.png", name="sparse")
     dense = PairList("dense", folder, [files._replace(flow="00001_flow.flo")])[0]
     sparse = PairList("sparse", folder, [files], form=FileForm(sparse=True))[0]

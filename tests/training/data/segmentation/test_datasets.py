@@ -289,9 +289,9 @@ def test_scenes_need_seeds():
         WorldSegmentation(WORLD, [])
 
 
-def test_real_ade20k_labels(shared):
+def test_real_ade20k_labels(real_data):
     dataset = build_segmentation_dataset(
-        "ade20k/val", shared / "data/segmentation/ade20k", images="images", labels="labels"
+        "ade20k/val", real_data("segmentation/ade20k"), images="images", labels="labels"
     )
     sample = dataset[0]
     assert (sample.name, sample.image.shape, sample.labels.shape) == ("ADE_val_00000001", (512, 683, 3), (512, 683))
@@ -301,14 +301,14 @@ def test_real_ade20k_labels(shared):
     assert shown == {"wall", "building", "sky", "tree", "road", "grass", "plant"}
 
 
-def test_real_bdd100k_labels(shared):
-    raw = read_label_map(shared / "data/segmentation/bdd100k/labels/sem_seg_0.png")
+def test_real_bdd100k_labels(real_data):
+    raw = read_label_map(real_data("segmentation/bdd100k/labels/sem_seg_0.png"))
     assert raw.shape == (720, 1280)
     assert np.unique(raw).tolist() == [0, 1, 2, 5, 6, 7, 8, 9, 10, 13, 14]
 
 
-def test_real_camvid_labels(shared):
-    dataset = build_segmentation_dataset("folder", shared / "data/segmentation/camvid", classes="camvid", ignore=[11])
+def test_real_camvid_labels(real_data):
+    dataset = build_segmentation_dataset("folder", real_data("segmentation/camvid"), classes="camvid", ignore=[11])
     sky, road = (dataset.classes.index(name) for name in ("sky", "road"))
     for index in range(5):
         labels = dataset[index].labels
@@ -316,7 +316,7 @@ def test_real_camvid_labels(shared):
         assert np.nonzero(labels == sky)[0].mean() < 120 < 240 < np.nonzero(labels == road)[0].mean()
 
 
-def test_real_camvid_requires_ignoring_void(shared):
-    dataset = build_segmentation_dataset("folder", shared / "data/segmentation/camvid", classes="camvid")
+def test_real_camvid_requires_ignoring_void(real_data):
+    dataset = build_segmentation_dataset("folder", real_data("segmentation/camvid"), classes="camvid")
     with pytest.raises(SampleError, match=r"1 invalid label: 11 at 7,980 pixels; .*if 11 is void, ignore=\[11\]"):
         dataset[0]

@@ -163,16 +163,16 @@ def test_synthetic_scenes_are_counted():
     assert [item.pixels for item in found.values] == np.bincount(labels.ravel(), minlength=9).tolist()
 
 
-def test_real_ade20k_needs_its_encoding(shared):
-    root = shared / "data/segmentation/ade20k"
+def test_real_ade20k_needs_its_encoding(real_data):
+    root = real_data("segmentation/ade20k")
     right = build_segmentation_dataset("ade20k/val", root, images="images", labels="labels")
     wrong = build_segmentation_dataset("ade20k/val", root, images="images", labels="labels", encoding="train_ids")
     assert [warning for warning in label_histogram(right).warnings if "with no pixel" not in warning] == []
     assert about(label_histogram(wrong), "0 is read as 'wall'")
 
 
-def test_real_camvid_reports_void(shared):
-    root = shared / "data/segmentation/camvid"
+def test_real_camvid_reports_void(real_data):
+    root = real_data("segmentation/camvid")
     found = label_histogram(build_segmentation_dataset("folder", root, classes="camvid"))
     assert about(found, "(11)", "if 11 is void, ignore=[11]")
     fine = label_histogram(build_segmentation_dataset("folder", root, classes="camvid", ignore=[11]))

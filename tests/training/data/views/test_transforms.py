@@ -100,9 +100,9 @@ def pairs():
 
 
 @pytest.fixture(scope="module")
-def photographs(shared):
+def photographs(real_data):
     """Frame pairs of 320×480 cut from real photographs."""
-    images = shared / "data" / "images"
+    images = real_data("images")
     names = [("highway_1.jpg", "highway_2.jpg"), ("motorcycle_left.png", "motorcycle_right.png")]
     return [
         Clip.of_pair(
