@@ -114,7 +114,8 @@ def write_sources(folder: Path) -> None:
     with open_video(sample_clip()) as video:
         frames = video.get_frames(range(140, 190))
     labels = np.full(frames.shape[1:3], 156, np.uint8)  # sky
-    labels[80:200, 200:320] = 0  # a person
+    rows, columns = np.indices(labels.shape)
+    labels[np.hypot(rows - 140, columns - 260) < 60] = 0  # a person
     for number in range(2):
         Image.fromarray(frames[number]).save(folder / f"{number}.jpg")
         Image.fromarray(labels).save(folder / f"maps/train2017/{number}.png")
