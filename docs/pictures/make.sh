@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Draws the documentation's pictures from the sample clip, with the default models.
+# Draws the documentation's pictures from the sample clip, with the default models unless one is named.
 #   docs/pictures/make.sh                 all of them
 #   docs/pictures/make.sh flow tracks     only these
 # It needs `midway-hub`: from `make demo`, or on the PATH.
@@ -9,18 +9,23 @@ export PATH="$here/../../.venv/bin:$PATH"
 work=$(mktemp -d) && trap 'rm -rf "$work"' EXIT
 cd "$work"
 
-# excerpt FIRST STOP NAME: frames of one shot of the sample clip, as NAME.mp4
+# excerpt FIRST STOP NAME [SCALE]: frames of one shot of the sample clip, as NAME.mp4
 excerpt() {
-  python - "$@" <<'PY'
+  python - "$1" "$2" "$3" "${4:-1}" <<'PY'
 import sys
+
+import numpy as np
+from PIL import Image
 
 from midway_hub import open_video
 from midway_hub.media.video.writer import write_video
 from midway_hub.samples import sample_clip
 
-first, stop, name = sys.argv[1:]
+first, stop, name, scale = sys.argv[1:]
 with open_video(sample_clip()) as video:
-    write_video(f"{name}.mp4", video.get_frames(range(int(first), int(stop))), fps=video.fps, crf=10)
+    size = (int(scale) * video.width, int(scale) * video.height)
+    frames = [np.array(Image.fromarray(frame).resize(size)) for frame in video.get_frames(range(int(first), int(stop)))]
+    write_video(f"{name}.mp4", frames, fps=video.fps, crf=10)
 PY
 }
 
@@ -48,7 +53,7 @@ draw_flow() {
 }
 
 draw_segmentation() {
-  excerpt 187 189 walk
+  excerpt 188 189 walk 2  # at the original size, the legend has no room for all classes
   midway-hub segment walk.mp4 --side-by-side -o segmentation.mp4
   keep segmentation.mp4
 }
@@ -59,9 +64,15 @@ draw_tracks() {
   keep tracks.mp4
 }
 
+draw_objects() {
+  excerpt 31 42 street
+  midway-hub propagate street.mp4 --box 175,0,398,272 -o objects.mp4
+  keep objects.mp4
+}
+
 draw_correspondence() {
   excerpt 35 42 street
-  midway-hub perturb street.mp4 --pair 0,5 --at 370,35 --at 372,170 -o correspondence.png
+  midway-hub perturb street.mp4 --pair 0,5 --at 370,35 --at 372,170 -m midway_dino_s16 -o correspondence.png
   keep correspondence.png
 }
 
@@ -99,7 +110,7 @@ draw_first() {
   cp demo/overview.gif "$here/first.gif"
 }
 
-[ $# -gt 0 ] || set -- first flow segmentation tracks correspondence pca latents
+[ $# -gt 0 ] || set -- first flow segmentation tracks objects correspondence pca latents
 for name in "$@"; do
   "draw_$name"
 done
