@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 
 from midway_hub.training.data.needs import Frames
-
-if TYPE_CHECKING:
-    from midway_hub.training.data.settings import GapSettings
 
 TIME_TOLERANCE = 5e-7  # seconds; absorbs the rounding of timestamps, and is far shorter than any frame
 
@@ -131,7 +128,17 @@ class SampleError(RuntimeError):
         return f"{self.file}: {self.reason}"
 
 
-def no_clip_error(name: str, kept: str, frames: Frames, gap: GapSettings, times: np.ndarray) -> SampleError:
+class Gap(Protocol):
+    """The minimum and maximum gap between two frames, and its unit; see `GapSettings`."""
+
+    @property
+    def range(self) -> tuple[float, float]: ...
+
+    @property
+    def unit(self) -> str: ...
+
+
+def no_clip_error(name: str, kept: str, frames: Frames, gap: Gap, times: np.ndarray) -> SampleError:
     """Build the error for a video that has no clip, because it is too short or its frames are too far apart.
 
     Args:
@@ -143,7 +150,7 @@ def no_clip_error(name: str, kept: str, frames: Frames, gap: GapSettings, times:
     """
     if frames.kind == "pair" and len(times) > 1 and times[-1] - times[0] >= gap.range[1]:
         spacing = f"{np.median(np.diff(times)):.3g} {gap.unit}"
-        reason = f"no two frames are {gap} apart: it has {kept}, one every {spacing}; change data.gap"
+        reason = f"no two frames have a gap of {gap}: it has {kept}, one every {spacing}; change data.gap"
         return SampleError(name, reason, always=True)
     required = f"a gap of {gap}" if frames.kind == "pair" else f"{frames.count} frames that are {gap} apart"
     return SampleError(name, f"too short for {required}: it has {kept}", always=True)

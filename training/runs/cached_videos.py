@@ -38,7 +38,7 @@ REMEDY = "start the run again in another directory"
 HELD_OUT_PAIRS = 96
 BATCH_SIZE = 8  # frames per forward pass of the encoder
 MIN_CHANGE = 8  # grey levels by which a pixel of a preview has to change to count as moving; more than noise does
-MIN_MOVING_SHARE = 0.002  # of the pixels, in a pair that is not still: about half a patch of 14×14
+MIN_MOVING_SHARE = 0.002  # of the pixels, in a pair that is not still: 0.4 of a patch, in a grid of 14×14
 
 
 class CachedVideos(features.FeatureSource):
