@@ -26,7 +26,14 @@ from midway_hub.media.files import changes, no_empty_folder
 from midway_hub.media.finding import entries
 from midway_hub.media.sources import StrPath, find_sources
 from midway_hub.media.video import VideoError, open_video
-from midway_hub.training.data.packs.forecast import Forecast, check_room, forecast_files, free_bytes, usable_cores
+from midway_hub.training.data.packs.forecast import (
+    Forecast,
+    check_room,
+    forecast_files,
+    free_bytes,
+    read_headers,
+    usable_cores,
+)
 from midway_hub.training.data.packs.forms import WRITERS, ShardWriter, decode_resized
 from midway_hub.training.data.packs.layout import (
     INFO_FILE,
@@ -139,13 +146,10 @@ def pack(
                 shards_kept += step.kept
                 if progress:
                     progress(done)
-                if len(done.rejected) > settings.max_rejected * done.files_total + 1e-9:
-                    listed = "\n".join(f"  {video.file}: {video.reason}" for video in done.rejected[:_MAX_LISTED])
-                    raise PackError(
-                        f"{len(done.rejected)} of {done.files_total} videos cannot be read, more than "
-                        f"max_rejected={settings.max_rejected:g} allows; fix or remove them, or raise the limit, and "
-                        f"run again:\n{listed}"
-                    )
+                if step.rejected:
+                    reasons = [f"{video.file}: {video.reason}" for video in done.rejected]
+                    advice = "raise the limit to resume, or fix or remove them and choose another folder"
+                    _check_rejected(reasons, len(files), settings, advice)
 
     return PackReport(
         folder=folder.path,
@@ -209,6 +213,16 @@ def _lock_folder(folder: PackFolder) -> Iterator[None]:
         raise PackError(f"{folder.path} is a file, not a folder; choose another output") from None
 
 
+def _check_rejected(reasons: Sequence[str], num_videos: int, settings: PackSettings, advice: str) -> None:
+    """Raise a PackError that lists the unreadable videos, if there are more than `max_rejected` allows."""
+    if len(reasons) > settings.max_rejected * num_videos + 1e-9:
+        listed = "\n".join(f"  {reason}" for reason in reasons[:_MAX_LISTED])
+        raise PackError(
+            f"{len(reasons)} of {num_videos} videos cannot be read, more than "
+            f"max_rejected={settings.max_rejected:g} allows; {advice}:\n{listed}"
+        )
+
+
 def _load_or_plan(folder: PackFolder, files: list[tuple[str, str]], settings: PackSettings) -> PackInfo:
     """Read the folder's `pack.json` if it has one; otherwise plan a new pack and write it."""
     video_sizes = [(name, Path(path).stat().st_size) for name, path in files]
@@ -231,6 +245,8 @@ def _load_or_plan(folder: PackFolder, files: list[tuple[str, str]], settings: Pa
         listed = ", ".join(other_files[:_MAX_LISTED])
         raise PackError(f"{folder.path} is not a pack and is not empty ({listed}); choose another folder")
     expected = forecast_files(files, folder.path, settings)
+    _, unreadable = read_headers([path for _, path in files], settings)
+    _check_rejected(unreadable, len(files), settings, "fix or remove them, or raise the limit")
     logger.info("packing %s", expected.text)
     check_room(folder.path, expected.bytes, expected.free, PackError, _SHRINK_ADVICE)
 

@@ -142,6 +142,17 @@ def test_max_rejected_stops_packing(damaged_clip, tmp_path):
     assert pack(damaged_clip, tmp_path / "pack", PackSettings(max_rejected=0.4, **ALONE)).shards_kept == 1
 
 
+def test_empty_file_stops_before_packing(tmp_path):
+    (tmp_path / "videos").mkdir()
+    write_clip(tmp_path / "videos" / "good.mp4", 4)
+    (tmp_path / "videos" / "empty.mp4").touch()
+    with pytest.raises(PackError, match=r"empty\.mp4.*0 bytes"):
+        pack(tmp_path / "videos", tmp_path / "pack", PackSettings(**ALONE))
+
+    (tmp_path / "videos" / "empty.mp4").unlink()
+    assert pack(tmp_path / "videos", tmp_path / "pack", PackSettings(**ALONE)).videos == 1
+
+
 def test_single_frame_video_is_rejected(tmp_path):
     (tmp_path / "videos").mkdir()
     write_clip(tmp_path / "videos" / "short.mp4", 1)
