@@ -60,7 +60,7 @@ def extract_frames(
     have no coordinates, so their displacements come from matching the encoder's features.
     """
     warps = net.config.has_warp_dynamics
-    pairs = FramePairs(net, both_ways=with_latents or not warps)
+    pairs = FramePairs(net, both_ways=with_latents or not warps, latents_only=True)
     for pixels in batches:
         features, motion = pairs.push(pixels) if net.config.dynamics else (net.encode(pixels), None)
         frames = [*map(FrameFeatures, features.cls.float().cpu(), features.last.float().cpu().movedim(1, -1))]

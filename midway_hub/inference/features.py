@@ -99,7 +99,7 @@ def predict_features(net: MidwayNetwork, batches: Iterable[Tensor], options: Fea
 
 def predict_motion(net: MidwayNetwork, batches: Iterable[Tensor]) -> Iterator[Rows]:
     """Yield the latents `latents_level_{l}`, finest first, of the pairs of consecutive frames that end in a batch."""
-    pairs = FramePairs(net)
+    pairs = FramePairs(net, latents_only=True)
     for pixels in batches:
         with torch.inference_mode():
             _, motion = pairs.push(pixels)

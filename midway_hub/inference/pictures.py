@@ -427,7 +427,7 @@ def write_trajectories(
             raise ValueError(f"{video} gives {total + 1} frames; a trajectory needs at least 3")
         if total > MOST_MOMENTS:
             raise ValueError(f"{video} has {total} frame pairs, more than {MOST_MOMENTS}; use fewer with --every")
-        pairs, parts = FramePairs(net), list[list[Tensor]]()
+        pairs, parts = FramePairs(net, latents_only=True), list[list[Tensor]]()
         for frame in clip:
             motion = pairs.push(processor(frame.pixels)["pixel_values"].to(net.device))[1]
             if motion is not None:  # the first frame has none

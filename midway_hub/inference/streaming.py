@@ -7,6 +7,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from midway_hub._parallel import is_observed
 from midway_hub.inference.flow import FlowInput, restore_flow
 from midway_hub.inference.labels import restore_labels
 from midway_hub.inference.sizes import check_size
@@ -23,15 +24,21 @@ class FramePairs:
         net: A network with dynamics, in eval mode.
         gap: Frames from the first of a pair to its second.
         both_ways: Also infer the motion of every pair reversed.
+        latents_only: The motion may lack features and predictions, which halves the cost of warping dynamics.
 
     Attributes:
-        tokens: The teacher's tokens by block, of all frames in the latest pairs.
+        tokens: The teacher's tokens by block, of all frames in the latest pairs; or the descriptors that warping
+            dynamics make of them, with `latents_only`.
     """
 
-    def __init__(self, net: MidwayNetwork, gap: int = 1, *, both_ways: bool = False) -> None:
+    def __init__(
+        self, net: MidwayNetwork, gap: int = 1, *, both_ways: bool = False, latents_only: bool = False
+    ) -> None:
         self.net, self.gap, self.both_ways = net, gap, both_ways
-        self._before: tuple[dict[int, Tensor], ...] = ()
-        self.tokens: dict[int, Tensor] = {}
+        # A hook on the dynamics expects their `forward`
+        self._keeps_descriptors = latents_only and net.config.has_warp_dynamics and not is_observed([net])
+        self._before: tuple[dict[Any, Tensor], ...] = ()
+        self.tokens: dict[Any, Tensor] = {}
 
     def push(self, frames: Tensor) -> tuple[Features, Motion | None]:
         """Take the next frames, (n, 3, H, W), normalised.
@@ -42,30 +49,46 @@ class FramePairs:
         """
         net, patch = self.net, self.net.config.patch_size
         grid = (frames.shape[-2] // patch, frames.shape[-1] // patch)
-        target = net.dynamics_tokens(frames, "teacher")
-        source = target if net.config.has_one_encoder else net.dynamics_tokens(frames, "student")
-        last = target[net.config.depth - 1]
+        tokens = net.dynamics_tokens(frames, "teacher")
+        last = tokens[net.config.depth - 1]
+        target = self._inputs(tokens, grid)
+        source = target if net.config.has_one_encoder else self._inputs(net.dynamics_tokens(frames, "student"), grid)
         if self._before:
             source, target = (
-                {level: torch.cat([before[level], tokens]) for level, tokens in now.items()}
+                {key: torch.cat([before[key], values]) for key, values in now.items()}
                 for before, now in zip(self._before, (source, target), strict=True)
             )
         self.tokens = target
-        pairs = max(0, len(source[net.config.depth - 1]) - self.gap)
+        pairs = max(0, len(next(iter(source.values()))) - self.gap)
         motion = None
         if pairs:
             first, second = slice(pairs), slice(self.gap, None)
             ways = [(first, second), (second, first)] if self.both_ways else [(first, second)]
             sources, targets = (
-                {level: torch.cat([tokens[part] for part in parts]) for level, tokens in side.items()}
+                {key: torch.cat([values[part] for part in parts]) for key, values in side.items()}
                 for side, parts in zip((source, target), zip(*ways, strict=True), strict=True)
             )
-            motion = net.dynamics(sources, targets, grid)
-        self._before = tuple(
-            {level: tokens[-self.gap :] for level, tokens in side.items()} for side in (source, target)
-        )
+            motion = self._motion(sources, targets, grid)
+        self._before = tuple({key: values[-self.gap :] for key, values in side.items()} for side in (source, target))
         patches = last[:, 1:].transpose(1, 2).unflatten(2, grid)
         return Features(last=patches, cls=last[:, 0], layers=(), grid=grid), motion
+
+    def _inputs(self, tokens: dict[int, Tensor], grid: tuple[int, int]) -> dict[Any, Tensor]:
+        dynamics = self.net.dynamics
+        return dynamics.descriptors(dynamics.contents(tokens, grid), grid) if self._keeps_descriptors else tokens
+
+    def _motion(self, sources: dict[Any, Tensor], targets: dict[Any, Tensor], grid: tuple[int, int]) -> Motion:
+        if not self._keeps_descriptors:
+            return self.net.dynamics(sources, targets, grid)
+        return Motion(
+            levels=tuple(self.net.config.levels),
+            grid=grid,
+            latents=self.net.dynamics.match(sources, targets, grid),
+            source=(),
+            target=(),
+            predicted=(),
+            target_context=torch.empty(0),
+        )
 
 
 @dataclass(frozen=True)

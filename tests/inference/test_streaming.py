@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
-from tiny_networks import make_tiny_net
+from tiny_networks import WARPING, make_tiny_net
 
 from midway_hub import MidwayImageProcessor, MotionStream
 from midway_hub.inference.compat import flow_between
@@ -53,10 +53,17 @@ def test_every_frame_is_encoded_once_by_each_network(target_network, passes):
     assert counted == passes
 
 
-@pytest.mark.parametrize("target_network", ["ema", "shared"])
-def test_pairs_both_ways_are_those_of_either_way(target_network):
-    net, pixels = make_tiny_net(target_network=target_network), torch.randn(5, 3, 32, 48)
-    pairs, there, back = FramePairs(net, 2, both_ways=True), [], []
+def test_hook_on_warping_dynamics_sees_predictions():
+    net, outputs = make_tiny_net(**WARPING), []
+    net.dynamics.register_forward_hook(lambda module, inputs, output: outputs.append(output))
+    FramePairs(net, latents_only=True).push(torch.randn(2, 3, 32, 48))
+    assert len(outputs[0].predicted) == len(net.config.levels)
+
+
+@pytest.mark.parametrize("options", [{"target_network": "ema"}, {"target_network": "shared"}, WARPING])
+def test_pairs_both_ways_are_those_of_either_way(options):
+    net, pixels = make_tiny_net(**options), torch.randn(5, 3, 32, 48)
+    pairs, there, back = FramePairs(net, 2, both_ways=True, latents_only=True), [], []
     with torch.no_grad():
         for batch in pixels.split((1, 3, 1)):  # the first holds fewer frames than the gap
             motion = pairs.push(batch)[1]

@@ -220,7 +220,8 @@ def _frames_at(video: FrameReader, seconds: np.ndarray) -> np.ndarray:
 def _described(settings: Settings, gap: int, video: FrameReader, numbers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Return latents (T, M·Dm) and features (T, D) of an episode's frames, as float32."""
     latents, features = [], []
-    pairs, wanted = FramePairs(settings.net, gap), np.append(numbers, np.repeat(numbers[-1], gap))
+    pairs = FramePairs(settings.net, gap, latents_only=True)
+    wanted = np.append(numbers, np.repeat(numbers[-1], gap))
     for start in range(0, len(wanted), settings.batch):
         frames = torch.from_numpy(video.get_frames(wanted[start : start + settings.batch]))
         seen, motion = pairs.push(settings.processor(frames.to(settings.net.device).movedim(-1, 1))["pixel_values"])

@@ -43,10 +43,8 @@ class SubpatchRefinement(nn.Module):
         quarters, group = self.describe(features).float().mT.unflatten(2, grid).split([4 * MATCH, GROUP], 1)
         return unit(F.pixel_shuffle(quarters, 2)), unit(group)
 
-    def forward(self, source: Tensor, target: Tensor, motion: Tensor, grid: tuple[int, int]) -> Tensor:
-        """Map both frames' normalised features (B, N, C) and the patches' motion (B, N, 4) to refined motion."""
-        queries, group = self.descriptors(source, grid)
-        keys, _ = self.descriptors(target, grid)
+    def forward(self, queries: Tensor, keys: Tensor, group: Tensor, motion: Tensor) -> Tensor:
+        """Refine the patches' motion (B, N, 4), given the `descriptors` of both frames' quarters and of the source."""
         correlations = Correlations(queries, keys, levels=1, radius=RADIUS)
 
         # How likely two patches are to belong to one object, (B, N, N), and how far apart they are
@@ -54,7 +52,7 @@ class SubpatchRefinement(nn.Module):
         centres = places(group).flatten(2)
         distances = (centres[:, :, :, None] - centres[:, :, None]).square().sum(1).sqrt()
 
-        flow, appearance = motion.float().mT.unflatten(2, grid).split(2, 1)
+        flow, appearance = motion.float().mT.unflatten(2, group.shape[2:]).split(2, 1)
         for step in self.steps:
             ends = places(queries) + 2 * F.interpolate(flow.detach(), scale_factor=2)
             flow = step(flow, appearance.detach(), F.avg_pool2d(correlations(ends), 2), similarity, distances)

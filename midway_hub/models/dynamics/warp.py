@@ -131,24 +131,39 @@ class WarpDynamics(SelfInitialising):
         features = torch.cat([F.layer_norm(each, each.shape[-1:]) for each in contents], 2)
         return self.subpatch.descriptors(features, grid)[0]
 
-    def latents(self, source: Tokens, target: Tokens, grid: Grid) -> tuple[Tensor, ...]:
-        """Infer motion tokens (B, M, 4) of every level from the `contents` of both frames."""
-        pairs = {block: torch.stack([source[block], target[block]]) for block in (self.top, *map(int, self.levels))}
-        pairs = {block: F.layer_norm(both, both.shape[-1:]) for block, both in pairs.items()}
+    def descriptors(self, contents: Tokens, grid: Grid) -> dict[str, Tensor]:
+        """Reduce the `contents` of frames to what `match` compares, whether they are sources or targets.
 
-        # From the top down, each level adds its block's descriptors and votes again
-        descriptors = self.describe[str(self.top)](pairs[self.top])
-        motion = torch.zeros_like(descriptors[0])
-        motions = []
-        for name, level in self.levels.items():
-            descriptors = descriptors + self.describe[name](pairs[int(name)])
-            motion = level(*descriptors, motion[..., :2].detach(), grid)
-            motions.append(motion)
+        Returns:
+            (B, N, C) under the name of each level; and the refinement's `quarters` and `group`, if there is one.
+        """
+        normalised = {block: F.layer_norm(content, content.shape[-1:]) for block, content in contents.items()}
+
+        # From the top down, each level adds its block's descriptors
+        total = self.describe[str(self.top)](normalised[self.top])
+        descriptors = {}
+        for name in self.levels:
+            total = descriptors[name] = total + self.describe[name](normalised[int(name)])
 
         if self.subpatch is not None:
-            features = torch.cat([pairs[block] for block in self.subpatch_blocks], 3)
-            motions[-1] = self.subpatch(*features, motion, grid)
+            features = torch.cat([normalised[block] for block in self.subpatch_blocks], 2)
+            descriptors["quarters"], descriptors["group"] = self.subpatch.descriptors(features, grid)
+        return descriptors
+
+    def match(self, source: Mapping[str, Tensor], target: Mapping[str, Tensor], grid: Grid) -> tuple[Tensor, ...]:
+        """Infer motion tokens (B, M, 4) of every level from the `descriptors` of both frames."""
+        motions: list[Tensor] = []
+        for name, level in self.levels.items():
+            above = motions[-1].detach() if motions else torch.zeros_like(source[name])
+            motions.append(level(source[name], target[name], above[..., :2], grid))
+
+        if self.subpatch is not None:
+            motions[-1] = self.subpatch(source["quarters"], target["quarters"], source["group"], motions[-1])
         return tuple(_resampled(motion, grid, self.lattice) for motion in motions)
+
+    def latents(self, source: Tokens, target: Tokens, grid: Grid) -> tuple[Tensor, ...]:
+        """Infer motion tokens (B, M, 4) of every level from the `contents` of both frames."""
+        return self.match(self.descriptors(source, grid), self.descriptors(target, grid), grid)
 
     def transport(self, latents: Tensor, grid: Grid) -> Tensor:
         """Return the share (B, N, N) of each source patch that motion tokens carry to each target patch."""
@@ -162,7 +177,9 @@ class WarpDynamics(SelfInitialising):
         return ((peak * down)[..., None] * across[:, :, None]).flatten(2)
 
     def predict(self, source: Tokens, latents: tuple[Tensor, ...], grid: Grid) -> tuple[Tensor, ...]:
-        contents = self.contents(source, grid)
+        return self._warped(source, self.contents(source, grid), latents, grid)
+
+    def _warped(self, source: Tokens, contents: Tokens, latents: tuple[Tensor, ...], grid: Grid) -> tuple[Tensor, ...]:
         return tuple(
             source[level] + F.pad(self.transport(motion, grid).mT @ contents[level] - contents[level], (0, 0, 1, 0))
             for level, motion in zip(map(int, self.levels), latents, strict=True)
@@ -173,14 +190,15 @@ class WarpDynamics(SelfInitialising):
 
     def forward(self, source: Tokens, target: Tokens, grid: Grid) -> Motion:
         levels = tuple(map(int, self.levels))
-        latents = self.latents(self.contents(source, grid), self.contents(target, grid), grid)
+        contents = self.contents(source, grid)
+        latents = self.latents(contents, self.contents(target, grid), grid)
         return Motion(
             levels=levels,
             grid=grid,
             latents=latents,
             source=tuple(source[level] for level in levels),
             target=tuple(target[level] for level in levels),
-            predicted=self.predict(source, latents, grid),
+            predicted=self._warped(source, contents, latents, grid),
             target_context=target[self.top],
         )
 

@@ -30,5 +30,7 @@ def test_half_a_patch_is_found(refinement, truth, voted):
     moved = quarters.roll((int(2 * truth[1]), int(2 * truth[0])), (2, 3))
     motion = torch.tensor([*voted, 0.3, -0.7]).expand(1, GRID[0] * GRID[1], 4)
 
-    refined = refinement(features(quarters), features(moved), motion, GRID).view(*GRID, 4)[1:, :-2]
+    queries, group = refinement.descriptors(features(quarters), GRID)
+    keys, _ = refinement.descriptors(features(moved), GRID)
+    refined = refinement(queries, keys, group, motion).view(*GRID, 4)[1:, :-2]
     torch.testing.assert_close(refined, torch.tensor([*truth, 0.3, -0.7]).expand_as(refined), atol=0.01, rtol=0)
