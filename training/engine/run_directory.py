@@ -45,6 +45,7 @@ from midway_hub.training.engine.protocol import Run
 from midway_hub.training.engine.settings import refuse_changes
 
 CONFIG = "config.yaml"
+LOCK = "lock"
 _PACKAGES = ("midway-hub", "torch", "lightning-fabric", "numpy", "transformers", "timm", "safetensors")
 _MAX_INCIDENTS = 1000  # listed in `run.json`; further ones are only counted
 _LOCK_HELD_ERRNOS = {errno.EACCES, errno.EAGAIN}
@@ -67,7 +68,7 @@ class RunDirectory:
         self.metrics = self.path / "metrics.jsonl"
         self._config_file = self.path / CONFIG
         self._data_file = self.path / "data.json"
-        self._lock = Lock(self.path / "lock")
+        self._lock = Lock(self.path / LOCK)
         self.checkpoints = Checkpoints(run, self.config)
 
     def open(self, fingerprint: Mapping[str, Any]) -> int:

@@ -24,6 +24,7 @@ from midway_hub.training.data.packs.forecast import check_room, free_bytes
 from midway_hub.training.data.sources.videos import find_videos, hash_files
 from midway_hub.training.data.views import normalise_views
 from midway_hub.training.engine.checkpoint import checkpoint_steps
+from midway_hub.training.engine.run_directory import LOCK, Lock
 from midway_hub.training.evaluation.pretraining import prediction_error
 from midway_hub.training.methods import Method
 from midway_hub.training.methods.latent_dynamics import FRAMES, FrozenEncoderNetwork
@@ -119,6 +120,7 @@ def cache_videos(config: RunConfig, method: Method, run_dir: Path, device: torch
     Raises:
         TooManyRejectedError: More videos are unusable than `data.max_rejected` allows, or all of them.
         FeaturesError: The directory has other features, or the disk has no room.
+        RunDirectoryInUseError: The videos have changed, but another process is training on their features.
     """
     assert config.feature_cache is not None
     folder = run_dir / FEATURES
@@ -160,9 +162,18 @@ def _record_footage(config: RunConfig, videos: Sequence[tuple[str, str]], run_di
         _report_unused(footage, len(videos), config.data.max_rejected)
         record = {**asdict(footage), "videos_hash": hash_files(videos)}
         if stored not in (None, record):
-            shutil.rmtree(run_dir / FEATURES, ignore_errors=True)
+            _delete_features(run_dir)
     run_dir.mkdir(parents=True, exist_ok=True)
     write_json(file, record)
+
+
+def _delete_features(run_dir: Path) -> None:
+    lock = Lock(run_dir / LOCK)  # a job that has not saved a checkpoint yet may be reading them
+    lock.acquire()
+    try:
+        shutil.rmtree(run_dir / FEATURES, ignore_errors=True)
+    finally:
+        lock.release()
 
 
 def _report_unused(footage: Footage, num_videos: int, max_rejected: float) -> None:

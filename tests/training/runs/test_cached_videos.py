@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from processes import Python
 from training_runs import command
 from video_clips import write_clip
 
@@ -15,6 +16,7 @@ from midway_hub.media.video.writer import write_video
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data.dataset import TooManyRejectedError
 from midway_hub.training.data.features import FeatureSource
+from midway_hub.training.engine.run_directory import RunDirectoryInUseError
 from midway_hub.training.runs.cached_videos import MovingPairs, cache_videos, held_out_error, read_footage
 from midway_hub.training.runs.pretraining import build_parts, pretrain
 from midway_hub.training.runs.pretraining_config import load_config
@@ -91,6 +93,19 @@ def test_videos_may_change_before_training(tmp_path):
     cached(tmp_path, "feature_cache={}")
     Path("videos/a.mp4").unlink()
     assert cached(tmp_path, "feature_cache={}")[1].batches.source.videos == ["b.mp4"]
+
+
+def test_features_in_use_are_kept(tmp_path):
+    cached(tmp_path, "feature_cache={}")
+    files = sorted(Path("features").iterdir())
+    lock = "import fcntl; file = open('lock', 'w'); fcntl.lockf(file, fcntl.LOCK_EX)"
+    job = Python("-c", f"{lock}; print('locked', flush=True); import time; time.sleep(600)")
+    job.wait_until(lambda: job.stdout)
+
+    Path("videos/a.mp4").unlink()
+    with pytest.raises(RunDirectoryInUseError):
+        cached(tmp_path, "feature_cache={}")
+    assert sorted(Path("features").iterdir()) == files
 
 
 def test_earlier_run_keeps_its_frames(tmp_path):
