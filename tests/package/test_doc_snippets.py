@@ -1,6 +1,7 @@
 """The snippets of the documentation run: Python blocks and blocks marked `bash run`, in this process, on tiny files."""
 
 import re
+import runpy
 import shutil
 from contextlib import ExitStack
 from functools import partial
@@ -126,7 +127,6 @@ def test_every_snippet_of_the_guide_is_run():
 
 def test_the_guide_makes_all_files_that_its_snippets_read(example_files, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    (block,) = [block for block in blocks_of(DOCS / "guide.md") if block.heading == "Example files"]
-    run_block(block, {})
+    runpy.run_path(str(ROOT / "examples/make_files.py"))
     made, supplied = ({path.relative_to(root) for path in root.rglob("*")} for root in (tmp_path, example_files))
     assert made >= supplied
