@@ -60,8 +60,10 @@ def golden_outputs(net: MidwayNetwork) -> dict[str, Tensor]:
     patch = net.config.patch_size
     for height, width in (tuple(-(-side // patch) * patch for side in size) for size in SIZES):
         size = f"{height}x{width}"
-        source = named_input(f"source_{size}", (1, 3, height, width)).to(net.device)
-        target = named_input(f"target_{size}", (1, 3, height, width)).to(net.device)
+        source, target = (
+            net.encode_frame(named_input(f"{role}_{size}", (1, 3, height, width)).to(net.device))
+            for role in ("source", "target")
+        )
         features = net.encode(source, output_format="tokens")
         outputs[f"{size}.cls"] = features.cls
         outputs[f"{size}.patches"] = features.last[:, [1, -1]]

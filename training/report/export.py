@@ -111,7 +111,7 @@ def export_run(
         command = command or reproduction_command(record, load)
         name = name or out.name
         write_card(folder, record, step=step, licence=licence, name=name, command=command, best=best_info, chain=chain)
-        _verify_export(folder)
+        _verify_export(folder, is_midway=isinstance(trained, MidwayNetwork))
         need_empty(out)
     _log.info("exported step %d of %s to %s", step, record.directory, out)
     return out
@@ -199,14 +199,16 @@ def _golden_features(network: Any) -> Tensor:
     return network.float().encode(image).last.contiguous()
 
 
-def _verify_export(folder: Path) -> None:
+def _verify_export(folder: Path, *, is_midway: bool) -> None:
     """Load an exported network, and raise an ExportError if it fails its checks or differs from its golden outputs."""
-    loaded = load_encoder(folder)
-    if isinstance(loaded, MidwayNetwork):
+    if is_midway:
         failed = [f"{check.name}: {check.detail}" for check in verify_network(folder) if check.passed is False]
         if failed:
             raise ExportError(f"the exported network failed verification: {'; '.join(failed)}")
-    elif not torch.allclose(_golden_features(loaded), load_file(folder / GOLDEN)["features"], rtol=1e-3, atol=1e-4):
+        return
+
+    features = _golden_features(load_encoder(folder))
+    if not torch.allclose(features, load_file(folder / GOLDEN)["features"], rtol=1e-3, atol=1e-4):
         raise ExportError("the exported encoder's features differ from those of the trained one")
 
 
