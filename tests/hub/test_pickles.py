@@ -282,6 +282,8 @@ def test_random_damage_raises_only_conversion_errors(tmp_path: Path) -> None:
 
 
 def script() -> bytes:
+    if not hasattr(torch.jit, "save"):
+        pytest.skip("this torch has no TorchScript")
     buffer = io.BytesIO()
     torch.jit.save(torch.jit.script(torch.nn.Identity()), buffer)
     return buffer.getvalue()

@@ -99,6 +99,7 @@ def test_export_through_python_bytecode_takes_any_size(net):
 
 @pytest.mark.parametrize(("what", "inputs"), [(encode, 1), (infer_motion, 2), (predict_flow, 2), (predict_classes, 1)])
 @pytest.mark.whole
+@pytest.mark.skipif(not hasattr(torch.jit, "trace"), reason="this torch has no TorchScript")
 def test_a_traced_network_takes_any_size(net, what, inputs):
     module = Doing(net, what)
     with warnings.catch_warnings(), torch.no_grad():
