@@ -18,7 +18,7 @@ READY := $(VENV)/.ready
 
 .PHONY: demo test test-all test-lowest bench docs lint wheel clean
 
-# What midway_hub itself needs; then what its developers need besides.
+# What midway_hub itself needs; then what its developers need besides, of which little is ever imported.
 $(DEMO): pyproject.toml
 	$(PYTHON) -c 'import sys; assert sys.version_info >= (3, 11), f"Python 3.11 or newer is needed, this is {sys.version}"'
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
@@ -26,7 +26,7 @@ $(DEMO): pyproject.toml
 	touch $@
 
 $(READY): $(DEMO)
-	$(INSTALL) -e '.[dev]'
+	$(INSTALL) --no-compile -e '.[dev]'
 	touch $@
 
 demo: $(DEMO)  ## segmentation, flow and tracks of the sample clip: midway-demo/index.html

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import typer
 from commands import invoke
+from processes import Python
 
 from midway_hub import _console as console
 from midway_hub.samples import sample_clip
@@ -45,27 +46,19 @@ def test_an_interruption_outside_a_command_is_one_line_and_code_130(capsys):
 
 
 @pytest.mark.whole
-@pytest.mark.parametrize(
-    "command",
-    [
-        [str(Path(sys.executable).with_name("midway-hub")), "trajectories", SAMPLE, "-o", "x.png", "--size", "320"],
-        [
-            sys.executable,
-            "-m",
-            "midway_hub.training",
-            "evaluate",
-            "dynamics",
-            "--dataset",
-            "world",
-            "--worlds",
-            "9999",
-            "-m",
-            "midway_pico",
-        ],
-    ],
-    ids=["midway-hub", "training"],
-)
-def test_ctrl_c_ends_a_command_without_a_traceback(tmp_path, command):
+def test_ctrl_c_ends_a_training_command_without_a_traceback(tmp_path):
+    line = "-m midway_hub.training evaluate dynamics --dataset world --worlds 9999 -m midway_pico"
+    process = Python(*line.split(), cwd=tmp_path)
+    process.wait_until(lambda: " elapsed" in process.stderr)
+    process.send_signal(signal.SIGINT)
+    assert process.wait() in (130, -signal.SIGINT), process.stderr
+    assert "interrupted" in process.stderr
+    assert "Traceback" not in process.stdout + process.stderr
+
+
+@pytest.mark.whole
+def test_ctrl_c_ends_a_command_without_a_traceback(tmp_path):
+    command = [Path(sys.executable).with_name("midway-hub"), "flow", SAMPLE, "-o", "x.mp4"]
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     started = subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=tmp_path, env=environment

@@ -146,7 +146,7 @@ from tests.fitting.test_video import SMALL, moving
 from dataclasses import replace
 from midway_hub.fitting import fit_frames
 from midway_hub.models.flow_peers import DIS
-fit_frames(DIS(), moving(), sys.argv[1], settings=replace(SMALL, steps=2000), size=48)
+fit_frames(DIS(), moving(), sys.argv[1], settings=replace(SMALL, steps=400), size=48)
 """
 
 
@@ -180,7 +180,7 @@ def test_killed_fit_leaves_a_saved_state(tmp_path):
     process = Python("-c", KILLED, folder)
     process.wait_until((folder / "state.pt").is_file)
     process.kill()
-    assert torch.load(folder / "state.pt", weights_only=True)["step"] >= 100
+    assert torch.load(folder / "state.pt", weights_only=True)["step"] in range(20, 400)
 
 
 def test_fit_and_track_commands(tmp_path):

@@ -100,9 +100,14 @@ def test_reading_without_pread(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "recipe", ["smoke data.workers=1", "continue_dino data.path=videos views.size=64 feature_cache.max_frames=40"]
+    "recipe",
+    [
+        "smoke data.workers=1 data.world.textures.tiles=4",
+        "continue_dino data.path=videos views.size=64 feature_cache.max_frames=40",
+    ],
 )
-def test_pretraining_resumes(folder, recipe):
+def test_pretraining_resumes(folder, monkeypatch, recipe):
+    monkeypatch.setattr("midway_hub.training.runs.cached_videos.HELD_OUT_PAIRS", 8)
     write_clip(folder / "videos/été 日本.mp4", 40, rate=8)
     succeed(run_training("pretrain", *recipe.split(), "steps=2", "--run-dir", folder / "run"))
     before = mh.MidwayNetwork.from_pretrained("run/export")
@@ -113,6 +118,7 @@ def test_pretraining_resumes(folder, recipe):
     )
 
 
+@pytest.mark.skipif(sys.platform != "win32", reason="the engine's tests cover the POSIX lock")
 def test_run_directory_is_locked():
     from midway_hub.training.engine.run_directory import Lock
 

@@ -4,8 +4,6 @@ import copy
 import io
 import math
 import pickle
-import subprocess
-import sys
 from pathlib import Path
 
 import numpy as np
@@ -13,6 +11,7 @@ import pytest
 import torch
 from locations import ROOT
 from PIL import Image
+from processes import run_python
 from torch.nn import functional as F
 from transformers import AutoImageProcessor, PreTrainedConfig
 
@@ -530,11 +529,11 @@ def test_auto_image_processor_finds_it_whatever_the_backend(tmp_path: Path, back
 @pytest.mark.whole
 def test_our_code_does_not_import_torchvision() -> None:
     code = (
-        "import sys; sys.modules['torchvision'] = None\n"
+        "import sys; sys.modules.update({name: None for name in sys.modules if name.startswith('torchvision')})\n"
         "import numpy as np; from midway_hub.processing import MidwayImageProcessor\n"
         "print(tuple(MidwayImageProcessor(fit='resize', size=32)(np.zeros((9, 9, 3))).pixel_values.shape))"
     )
-    run = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=False)
+    run = run_python("-c", code, cwd=ROOT, bare=True)
     assert run.stdout.strip() == "(1, 3, 32, 32)", run.stderr
 
 

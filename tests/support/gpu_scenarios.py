@@ -215,7 +215,7 @@ def main(work, *names):
                 result = {"waits": SCENARIOS[name](), "error": None}
             except Exception:
                 result = {"waits": None, "error": traceback.format_exc()}
-            results[name] = {**result, "refused": list(SEEN.faults), "operations": list(SEEN.ops)}
+            results[name] = {**result, "refused": list(SEEN.faults), "operations": [*map(str, SEEN.ops)]}
         Path("results.json").write_text(json.dumps(results, indent=1))
 
 

@@ -15,17 +15,16 @@ import os
 import runpy
 import sys
 import warnings
-from collections import Counter, defaultdict
+from collections import Counter
 from contextlib import ExitStack, contextmanager
 from types import SimpleNamespace
 from unittest.mock import patch
 
 import torch
-from torch.utils._pytree import tree_leaves, tree_map
 
 aten, CPU, GPU = torch.ops.aten, torch.device("cpu"), torch.device("cuda", 0)
 # What happened, by line of the program. `strict=False` only notes faults, so that one run finds all of them.
-seen = SimpleNamespace(strict=True, like_mps=False, pid=None, faults=Counter(), waits=Counter(), ops=defaultdict(set))
+seen = SimpleNamespace(strict=True, like_mps=False, pid=None, faults=Counter(), waits=Counter(), ops=set())
 INDEXING = {aten.index, aten.index_put, aten.index_put_, aten._index_put_impl_}  # CUDA takes indices from the CPU
 WAITING = {aten._local_scalar_dense, aten.nonzero, aten.masked_select, aten.equal, aten._unique2, aten.bincount}
 REQUIREMENTS = "the simulated device needs a CUDA build of torch 2.14 on Linux, and no real GPU"
@@ -57,7 +56,7 @@ class OnGpu(torch.Tensor):
 
     def __new__(cls, held):
         layout = {"strides": held.stride(), "storage_offset": held.storage_offset(), "dtype": held.dtype}
-        with torch.inference_mode(held.is_inference()):  # views of ordinary tensors stay ordinary
+        with torch._C._InferenceMode(held.is_inference()):  # views of ordinary tensors stay ordinary
             self = torch.Tensor._make_wrapper_subclass(cls, held.shape, device=GPU, **layout)
         self.held = held
         return self
@@ -103,9 +102,20 @@ class OnGpu(torch.Tensor):
         self.held = value.held
 
 
-def check(op, args, kwargs, on_gpu):
+def map_tensors(function, value):
+    """Apply a function to the tensors in an operation's arguments or results; torch's `tree_map` is much slower."""
+    if isinstance(value, torch.Tensor):
+        return function(value)
+    if type(value) in (list, tuple):
+        return type(value)([map_tensors(function, item) for item in value])
+    if type(value) is dict:
+        return {key: map_tensors(function, item) for key, item in value.items()}
+    return value
+
+
+def check(op, args, kwargs, tensors, on_gpu):
     """Refuse what CUDA refuses of one operation, and note where the host would wait for the device."""
-    kind, tensors = op.overloadpacket, [t for t in tree_leaves((args, kwargs)) if isinstance(t, torch.Tensor)]
+    kind = op.overloadpacket
     if seen.pid not in (None, os.getpid()):
         refuse("Cannot re-initialize CUDA in forked subprocess")
     seen.pid = seen.pid or os.getpid()
@@ -130,7 +140,7 @@ def check(op, args, kwargs, on_gpu):
         seen.waits[line()] += 1
     if kwargs.get("generator") is not None and not isinstance(kwargs["generator"], OnGpuGenerator):
         refuse(f"{op}: expected a 'cuda' device type for generator but found 'cpu'")
-    seen.ops[str(op)].add(line())
+    seen.ops.add(op)
 
 
 def compute(op, args, kwargs):
@@ -140,9 +150,16 @@ def compute(op, args, kwargs):
             return attention(*args, **kwargs) if op is SDPA else op.decompose(*args, **kwargs)
     on_gpu = torch.device(kwargs.get("device") or GPU).type == "cuda"
     on_gpu &= op is not aten.copy_.default or isinstance(args[0], OnGpu)
-    check(op, args, kwargs, on_gpu)
-    given = {id(t.held if isinstance(t, OnGpu) else t): t for t in tree_leaves((args, kwargs)) if torch.is_tensor(t)}
-    args, kwargs = tree_map(lambda t: t.held if isinstance(t, OnGpu) else t, (args, kwargs))
+    given = {}  # the tensors among the arguments, by the identity of what they hold
+
+    def unwrap(tensor):
+        held = tensor.held if isinstance(tensor, OnGpu) else tensor
+        given[id(held)] = tensor
+        return held
+
+    unwrapped = map_tensors(unwrap, (args, kwargs))
+    check(op, args, kwargs, given.values(), on_gpu)
+    args, kwargs = unwrapped
     if on_gpu and kwargs.get("device") is not None:
         kwargs = {**kwargs, "device": CPU, "pin_memory": None}
     if op in (aten._softmax.default, aten._log_softmax.default) and args[2]:  # half in, float out: CUDA's alone
@@ -151,9 +168,7 @@ def compute(op, args, kwargs):
         return OnGpu(op(*args[:3], args[0].dtype).to(args[3]))
 
     def placed(result):
-        if not torch.is_tensor(result):
-            return result
-        if op._schema.is_mutable and id(result) in given:  # in place, or `out=`
+        if id(result) in given and op._schema.is_mutable:  # in place, or `out=`
             tensor = given[id(result)]
             if (tensor.shape, tensor.stride()) != (result.shape, result.stride()):
                 torch.Tensor.data.__set__(tensor, OnGpu(result))
@@ -163,7 +178,7 @@ def compute(op, args, kwargs):
         return OnGpu(result) if on_gpu else result
 
     with torch._C._SetExcludeDispatchKeyGuard(torch._C.DispatchKey.ADInplaceOrView, False):
-        return tree_map(placed, op(*args, **kwargs))
+        return map_tensors(placed, op(*args, **kwargs))
 
 
 SDPA = aten.scaled_dot_product_attention.default

@@ -18,6 +18,7 @@ def test_conv_encoder_trains_and_exports(name, tmp_path):
     from midway_hub.training.runs.pretraining import pretrain
 
     small = ["steps=2", "data.workers=0", "data.visits_per_step=2", "data.pairs_per_visit=2", "engine.progress=false"]
+    small += ["data.world.textures.tiles=4"]
     skip = {"cmp": ["method.decoder=demo"], "densecl": ["method.queue=64"]}.get(name, [])
     recipe = tmp_path / "mine.yaml"
     values = load_config(f"small/{name}", [*small, *skip]).to_dict() | {"model": {"timm": "resnet10t"}}

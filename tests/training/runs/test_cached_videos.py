@@ -27,6 +27,7 @@ SMALL = ("data.source=videos", "data.path=videos", "data.gap.frames=[1,3]", "dat
 @pytest.fixture(autouse=True)
 def _videos(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("midway_hub.training.runs.cached_videos.HELD_OUT_PAIRS", 24)
     (tmp_path / "videos").mkdir()
     for name in "ab":
         write_clip(tmp_path / "videos" / f"{name}.mp4", 80)
@@ -95,6 +96,7 @@ def test_videos_may_change_before_training(tmp_path):
     assert cached(tmp_path, "feature_cache={}")[1].batches.source.videos == ["b.mp4"]
 
 
+@pytest.mark.whole
 def test_features_in_use_are_kept(tmp_path):
     cached(tmp_path, "feature_cache={}")
     files = sorted(Path("features").iterdir())

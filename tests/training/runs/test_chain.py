@@ -22,7 +22,11 @@ from midway_hub.training.recipes import list_recipes
 from midway_hub.training.recipes.configuration import ConfigError
 from midway_hub.training.runs.chain import Chain, _stage_folders, read_chain, reproduce
 
-TINY = ("engine.checkpoint_every_steps=1", "data.workers=0", "data.world={size: [32, 32], textures: {tiles: 4}}")
+TINY = (
+    "engine.checkpoint_every_steps=1",
+    "data.workers=0",
+    "data.world={size: [32, 32], textures: {tiles: 4, tile_size: 64}}",
+)
 CHAIN = {
     "kind": "chain",
     "stages": [

@@ -2,17 +2,14 @@
 
 import hashlib
 import json
-import os
 import pickle
-import subprocess
-import sys
 from itertools import pairwise
 
 import numpy as np
 import pytest
 import torch
-from locations import MODULES
 from PIL import Image
+from processes import run_python
 
 from midway_hub.training.data.clip import Clip, ClipSource
 from midway_hub.training.data.synthetic import (
@@ -97,13 +94,8 @@ def test_render_moments_matches_render_pairs():
 
 @pytest.mark.whole
 def test_scenes_are_reproducible_across_processes():
-    code = (
-        "import sys; sys.path[:0] = sys.argv[1:]; import tests.training.data.synthetic.test_scenes as t;"
-        "import torch; torch.set_num_threads(1); print(t.digest(t.WORLD, [3, 8]))"
-    )
-    folders = MODULES.split(os.pathsep)
-    said = subprocess.run([sys.executable, "-c", code, *folders], capture_output=True, text=True, check=True).stdout
-    assert said.strip() == digest(WORLD, [3, 8])
+    code = "import tests.training.data.synthetic.test_scenes as t; print(t.digest(t.WORLD, [3, 8]))"
+    assert run_python("-c", code).stdout.strip() == digest(WORLD, [3, 8])
 
 
 @pytest.mark.gpu
