@@ -54,7 +54,7 @@ FINETUNING = (
 OWN_SETTINGS = {
     "densecl": f"{NETWORK} method.queue=64",
     "latent_dynamics": "model.levels=[1]",
-    "projected_dynamics": "",
+    "projected_dynamics": "steps=2",  # its projection is fitted on as many pairs as the run has
 }
 TEXTURED_FRAMES = (140, 141, 142)  # of the sample clip
 

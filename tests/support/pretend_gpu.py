@@ -7,7 +7,7 @@
 Its tensors are a wrapper subclass that says `cuda:0` and carries CUDA's dispatch keys. So code takes its CUDA branches,
 and torch itself applies CUDA's autocast lists and refuses `.numpy()`. Needs a CUDA build of torch, and no driver.
 It says nothing of speed, memory, kernels' own rounding and limits, streams, NCCL or torch.compile.
-Written against torch 2.14 and its private hooks. It cannot be undone entirely: give it a process of its own.
+It uses torch's private hooks. It cannot be undone entirely: give it a process of its own.
 """
 
 import ctypes
@@ -27,11 +27,11 @@ aten, CPU, GPU = torch.ops.aten, torch.device("cpu"), torch.device("cuda", 0)
 seen = SimpleNamespace(strict=True, like_mps=False, pid=None, faults=Counter(), waits=Counter(), ops=set())
 INDEXING = {aten.index, aten.index_put, aten.index_put_, aten._index_put_impl_}  # CUDA takes indices from the CPU
 WAITING = {aten._local_scalar_dense, aten.nonzero, aten.masked_select, aten.equal, aten._unique2, aten.bincount}
-REQUIREMENTS = "the simulated device needs a CUDA build of torch 2.14 on Linux, and no real GPU"
+REQUIREMENTS = "the simulated device needs a CUDA build of torch 2.14 to 2.16 on Linux, and no real GPU"
 
 
 def is_supported():
-    is_cuda_build = torch.version.cuda is not None and torch.__version__.startswith("2.14.")
+    is_cuda_build = torch.version.cuda is not None and "2.14" <= torch.__version__ < "2.17"
     return is_cuda_build and sys.platform == "linux" and not torch.cuda.is_available()
 
 
