@@ -10,6 +10,30 @@ VIT = {"embed_dim": 48, "depth": 3, "num_heads": 4, "image_size": 32, "patch_siz
 LINE = RunLength(steps=20, steps_per_epoch=10, batch_size=4, visits_per_step=4)
 HEAD = {"hidden": 24, "bottleneck": 16, "prototypes": 32}
 
+TINY_RUN = (
+    "model.levels=[1]",
+    "model.motion_dim=16",
+    "data.workers=0",
+    "data.visits_per_step=2",
+    "data.pairs_per_visit=2",
+    "data.world.size=[48,64]",
+    "data.world.textures.tiles=4",
+    "data.world.textures.tile_size=64",
+    "engine.log_every=1",
+    "engine.progress=false",
+)
+TINY_ENCODER = ("model.embed_dim=48", "model.depth=3", "model.num_heads=4")
+OWN_OVERRIDES = {
+    "densecl": (*TINY_ENCODER, "method.queue=64"),
+    "latent_dynamics": (),  # this and the next train no encoder
+    "projected_dynamics": ("model.projection_dim=6",),
+}
+
+
+def tiny_overrides(name):
+    """Return the overrides with which a step of the recipe `small/NAME` takes a moment."""
+    return (*TINY_RUN, *OWN_OVERRIDES.get(name, TINY_ENCODER))
+
 
 def make(name, *, compat=None, run_length=LINE, model=None, views=None, **settings):
     torch.manual_seed(0)

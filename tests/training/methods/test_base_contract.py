@@ -9,6 +9,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from safetensors.torch import load_file
+from small_methods import tiny_overrides
 from torch import nn
 
 from midway_hub import load_encoder
@@ -26,28 +27,11 @@ from midway_hub.training.runs.pretraining_config import RunConfig, load_config, 
 NAMES = sorted(METHODS)
 RUNS = [pytest.param(name, marks=[] if name in ("midway", "cmp") else pytest.mark.whole) for name in NAMES]
 """All methods; `make test` takes steps of one that trains on pairs and of one that trains on feature maps."""
-TINY = (
-    "model.levels=[1]",
-    "model.motion_dim=16",
-    "data.workers=0",
-    "data.visits_per_step=2",
-    "data.pairs_per_visit=2",
-    "data.world.size=[48,64]",
-    "data.world.textures.tiles=4",
-    "data.world.textures.tile_size=64",
-    "engine.log_every=1",
-    "engine.progress=false",
-)
-ENCODER = ("model.embed_dim=48", "model.depth=3", "model.num_heads=4")
-FROZEN = ("latent_dynamics", "projected_dynamics")
-"""Methods that train no encoder."""
-OWN = {"densecl": ["method.queue=64"], "projected_dynamics": ["model.projection_dim=6"]}
 CPU = torch.device("cpu")
 
 
 def tiny(name, *overrides) -> RunConfig:
-    encoder = () if name in FROZEN else ENCODER
-    return load_config(f"small/{name}", [*TINY, *encoder, *OWN.get(name, ()), "steps=4", *overrides])
+    return load_config(f"small/{name}", [*tiny_overrides(name), "steps=4", *overrides])
 
 
 def steps(config, count, **options):
@@ -269,7 +253,7 @@ def middle():
 
 @pytest.mark.whole
 def test_custom_method_needs_only_registration(middle, tmp_path):
-    values = load_config("small/croco", [*TINY, *ENCODER, "steps=3"]).to_dict()
+    values = load_config("small/croco", [*tiny_overrides("croco"), "steps=3"]).to_dict()
     values |= {"method": {"name": "middle", "base_lr": 0.05, "warmup_epochs": 0}, "views": {"size": 32}, "compat": {}}
     config = parse_config(values)
     outcome = pretrain(config, tmp_path / "run")

@@ -3,26 +3,20 @@
 import pytest
 import torch
 from safetensors.torch import load_file
+from small_methods import tiny_overrides
 from training_runs import finish, start
 
 from midway_hub.training.methods import METHODS
 
 pytestmark = pytest.mark.slow
 NAMES = sorted(METHODS)
-TINY = (
-    *("model.levels=[1]", "model.motion_dim=16"),
-    *("data.visits_per_step=2", "data.pairs_per_visit=2", "data.world.size=[48,64]"),
-    *("data.world.textures.tiles=4", "data.world.textures.tile_size=64", "engine.log_every=1", "engine.progress=false"),
-)
-ENCODER = ("model.embed_dim=48", "model.depth=3", "model.num_heads=4")
-OWN = {"densecl": [*ENCODER, "method.queue=64"], "latent_dynamics": []}  # which stands on a frozen encoder
 MEET_IN_A_BATCH = ("dora", "tcore", "poodle", "cmp")
 """Methods whose samples meet within a micro-batch (thresholds, masks), or whose network draws (sub-crops, guides), each
 process for itself: two are not one."""
 
 
 def arguments(name, *overrides):
-    return ("pretrain", f"small/{name}", *TINY, *OWN.get(name, ENCODER), *overrides)
+    return ("pretrain", f"small/{name}", *tiny_overrides(name), *overrides)
 
 
 def weights(run_dir, step):
@@ -46,11 +40,11 @@ def test_killed_run_resumes_exactly(name, workers, tmp_path):
 @pytest.mark.parametrize("name", [name for name in NAMES if name not in MEET_IN_A_BATCH])
 def test_two_processes_match_one(name, tmp_path):
     own = {"croco": ["method.mask_ratio=0.5"]}.get(name, [])
-    line = arguments(name, "steps=3", "method.warmup_epochs=0", "data.workers=0", *own)
+    line = arguments(name, "steps=3", "method.warmup_epochs=0", *own)
     finish(tmp_path / "one", *line)
     finish(tmp_path / "two", *line, processes=2)
     one, two = weights(tmp_path / "one", 3), weights(tmp_path / "two", 3)
     states = [key for key in one if any(word in key for word in ("centre", "queue", "running_mean"))]
-    assert states or name in ("croco", "dynamo_window", "latent_dynamics")
+    assert states or name in ("croco", "dynamo_window", "latent_dynamics", "projected_dynamics")
     for key in states:
         torch.testing.assert_close(one[key].float(), two[key].float(), rtol=5e-2, atol=5e-3)
