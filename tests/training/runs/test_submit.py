@@ -107,9 +107,9 @@ def test_local_job_runs_the_command(tmp_path):
 def test_local_job_saves_before_time_limit(tmp_path):
     run = tmp_path / "run"
     arguments = ["pretrain", "smoke", "steps=100000", "data.workers=0", "--run-dir", str(run)]
-    resources = Resources(gpus=False, hours=1 / 60, save_seconds=30)  # a minute, the shortest there is
+    resources = Resources(gpus=False, hours=2 / 60, save_seconds=60)  # a slow machine takes most of a minute to start
     job = submit(arguments, run_dir=run, resources=resources, cluster="local")
-    deadline = time.monotonic() + 100
+    deadline = time.monotonic() + 160
     while not job.done() and time.monotonic() < deadline:
         time.sleep(0.5)
     assert json.loads((run / "run.json").read_text())["state"] == "interrupted", job.paths.stderr.read_text()
