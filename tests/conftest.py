@@ -1,5 +1,6 @@
 """Fixtures shared by all tests."""
 
+import os
 import signal
 import threading
 from collections import Counter, defaultdict
@@ -13,6 +14,8 @@ from locations import REAL_DATA
 from tiny_networks import make_deep_net, make_minimal_net, make_tiny_net
 
 pytest_plugins = ["hub_fixtures", "speedups"]
+
+os.environ["CI"] = "true"  # else importing OpenVINO sends usage statistics
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # So shells start what runs in the background, and the processes that tests interrupt would inherit it.
