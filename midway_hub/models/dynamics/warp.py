@@ -126,10 +126,12 @@ class WarpDynamics(SelfInitialising):
 
     def subpatch_descriptors(self, tokens: Tokens, grid: Grid) -> Tensor:
         """Return the descriptors (B, C, 2h, 2w) that the refinement matches, for a loss on them."""
+        contents = {block: self._content(tokens, block, grid) for block in self.subpatch_blocks}
+        return self._describe_quarters(_normalised(contents), grid)[0]
+
+    def _describe_quarters(self, normalised: Tokens, grid: Grid) -> tuple[Tensor, Tensor]:
         assert self.subpatch is not None
-        contents = [self._content(tokens, block, grid) for block in self.subpatch_blocks]
-        features = torch.cat([F.layer_norm(each, each.shape[-1:]) for each in contents], 2)
-        return self.subpatch.descriptors(features, grid)[0]
+        return self.subpatch.descriptors(torch.cat([normalised[block] for block in self.subpatch_blocks], 2), grid)
 
     def descriptors(self, contents: Tokens, grid: Grid) -> dict[str, Tensor]:
         """Reduce the `contents` of frames to what `match` compares, whether they are sources or targets.
@@ -137,7 +139,7 @@ class WarpDynamics(SelfInitialising):
         Returns:
             (B, N, C) under the name of each level; and the refinement's `quarters` and `group`, if there is one.
         """
-        normalised = {block: F.layer_norm(content, content.shape[-1:]) for block, content in contents.items()}
+        normalised = _normalised(contents)
 
         # From the top down, each level adds its block's descriptors
         total = self.describe[str(self.top)](normalised[self.top])
@@ -146,8 +148,7 @@ class WarpDynamics(SelfInitialising):
             total = descriptors[name] = total + self.describe[name](normalised[int(name)])
 
         if self.subpatch is not None:
-            features = torch.cat([normalised[block] for block in self.subpatch_blocks], 2)
-            descriptors["quarters"], descriptors["group"] = self.subpatch.descriptors(features, grid)
+            descriptors["quarters"], descriptors["group"] = self._describe_quarters(normalised, grid)
         return descriptors
 
     def match(self, source: Mapping[str, Tensor], target: Mapping[str, Tensor], grid: Grid) -> tuple[Tensor, ...]:
@@ -206,6 +207,10 @@ class WarpDynamics(SelfInitialising):
 def _distances(points: Tensor, others: Tensor) -> Tensor:
     """Return the distances (..., n, m) of points (..., n, 2) from others (m, 2), in any precision."""
     return ((points[..., :1] - others[:, 0]).square() + (points[..., 1:] - others[:, 1]).square()).sqrt()
+
+
+def _normalised(contents: Tokens) -> dict[int, Tensor]:
+    return {block: F.layer_norm(content, content.shape[-1:]) for block, content in contents.items()}
 
 
 def _resampled(values: Tensor, grid: Grid, wanted: Grid) -> Tensor:
