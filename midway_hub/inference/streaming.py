@@ -24,7 +24,7 @@ class FramePairs:
         net: A network with dynamics, in eval mode.
         gap: Frames from the first of a pair to its second.
         both_ways: Also infer the motion of every pair reversed.
-        latents_only: The motion may lack features and predictions, which halves the cost of warping dynamics.
+        latents_only: The motion may lack features and predictions, which spares warping dynamics their predictor.
 
     Attributes:
         tokens: The teacher's tokens by block, of all frames in the latest pairs; or the descriptors that warping

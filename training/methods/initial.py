@@ -60,7 +60,9 @@ class InitialSettings(EncoderInitial):
     """
 
     local_attention: bool = False
-    """For projected dynamics: initialise them as the method `projected_dynamics` does, to match nearby patches."""
+    """For projected dynamics: initialise them as the method `projected_dynamics` does, to match nearby patches.
+    `matching_std` is then ignored.
+    """
 
 
 @torch.no_grad()
