@@ -3,6 +3,8 @@ PYTHON ?= python3
 # Two processes with a thread each: what two cores carry best. Reordering by the number of tests would put the
 # longest files last, where one process waits for the other.
 PYTEST_ARGS ?= -q -n 2 --dist loadfile --no-loadscope-reorder
+# Where a test asks for more threads, they must not spin while the other process has their core.
+THREADS := OMP_NUM_THREADS=1 OMP_WAIT_POLICY=PASSIVE
 # Marks of tests that `make test` does without; pyproject.toml says what they mean.
 LEAVE_OUT ?= slow or whole
 # Each leans on another dependency: timm, transformers, onnx, typer, submitit, datasets, huggingface_hub, fabric.
@@ -33,17 +35,17 @@ demo: $(DEMO)  ## segmentation, flow and tracks of the sample clip: midway-demo/
 	$(BIN)/midway-hub demo --out midway-demo
 
 test: lint  ## lint, types, and every test that is done in a moment
-	OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m 'not ($(LEAVE_OUT))' $(PYTEST_ARGS)
+	$(THREADS) $(BIN)/python -m pytest -m 'not ($(LEAVE_OUT))' $(PYTEST_ARGS)
 
 test-all: lint  ## everything
-	OMP_NUM_THREADS=1 $(BIN)/python -m pytest $(PYTEST_ARGS)
+	$(THREADS) $(BIN)/python -m pytest $(PYTEST_ARGS)
 
 test-lowest:  ## a part of the tests with the oldest dependencies that pyproject.toml admits, in .venv-lowest
 	test -x $(LOWEST)/bin/python || $(PYTHON) -m venv $(LOWEST)
 	$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check uv
 	$(LOWEST)/bin/uv pip install --quiet --python $(LOWEST) --resolution lowest-direct \
 	  -e '.[train,flow,parquet,slurm,tensorboard,export,remote]' 'pytest>=8'
-	OMP_NUM_THREADS=1 $(LOWEST)/bin/python -m pytest -q -m 'not (slow or whole)' $(LOWEST_TESTS)
+	$(THREADS) $(LOWEST)/bin/python -m pytest -q -m 'not (slow or whole)' $(LOWEST_TESTS)
 
 bench: $(READY)  ## speed beside peers, into benchmarks/results/machines; AGAINST=REV adds an earlier build
 	$(BIN)/python benchmarks/speed/everything.py $(if $(AGAINST),--against $(AGAINST))

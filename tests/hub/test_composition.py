@@ -94,7 +94,8 @@ def test_results_of_other_settings_are_distinguished(tmp_path):
 @pytest.mark.whole
 def test_training_starts_from_a_composition(tmp_path):
     settings = ["steps=1", "start.weights=mine", "data.batch_size=2", "data.workers=0", "evaluation.limit=2"]
-    cli("train", "flow", "small/flow", *settings, "--run-dir", tmp_path / "run")
+    scenes = "data.world={size: [32, 48], textures: {tiles: 4, tile_size: 64}}"
+    cli("train", "flow", "small/flow", *settings, scenes, "--run-dir", tmp_path / "run")
     assert json.loads((tmp_path / "run" / "origin.json").read_text())["name"] == "mine"
     (export,) = (tmp_path / "run").glob("*/config.json")
     assert MidwayNetwork.from_pretrained(export.parent).config.embed_dim == 64

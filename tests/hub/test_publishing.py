@@ -10,8 +10,10 @@ from hub_client import Client, RemoteError
 from hub_server import Repo
 from huggingface_hub import ModelCard, hf_hub_download
 
+from midway_hub.hub import resolve
 from midway_hub.hub.completed import completed_folder
 from midway_hub.hub.publishing import hub_card, publish
+from midway_hub.hub.weight_files import GOLDEN
 from midway_hub.registry import config_of, get_entry, list_models, own_models
 
 
@@ -67,10 +69,11 @@ def test_publish(hub, process):
     assert hub.repos["org/midway_pico_flow"].files() == files
 
     serve_encoders(hub)
-    for name in own_models():
-        checks = process.call("command", "verify", f"org/{name}")["value"]
-        assert {check["name"]: check["passed"] for check in checks}["golden outputs"], name
+    for name in own_models():  # test_verify.py checks the bundled copies against these golden outputs
         assert process.call("auto_model_is_same", f"org/{name}", name)["value"], name
+        assert hub.repos[f"org/{name}"].files()[GOLDEN] == (resolve(name).directory / GOLDEN).read_bytes(), name
+    checks = process.call("command", "verify", "org/midway_pico_flow")["value"]
+    assert {check["name"]: check["passed"] for check in checks}["golden outputs"]
 
 
 @pytest.mark.whole

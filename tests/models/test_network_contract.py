@@ -99,6 +99,7 @@ def test_parameter_counts_agree(net):
     assert net.num_parameters() == sum(parameter.numel() for parameter in parameters)
 
 
+@pytest.mark.loading
 def test_auto_classes(name, net, frames, images, expected):
     assert AutoConfig.from_pretrained(name).hidden_size == net.num_features
     assert_close(AutoImageProcessor.from_pretrained(name)(list(frames))["pixel_values"], images)
@@ -132,17 +133,13 @@ def test_torch_hub_without_weights(name, net, frames, images, expected):
     assert_close(outputs(untrained, processor(list(frames))["pixel_values"]), expected)
 
 
-def test_copies(net, images, expected, tmp_path):
+def test_copies(net, frames, images, expected, tmp_path):
     net.save_pretrained(tmp_path)
-    for other in (copy.deepcopy(net), pickle.loads(pickle.dumps(net)), MidwayNetwork.from_pretrained(tmp_path)):
+    saved = MidwayNetwork.from_pretrained(tmp_path)
+    for other in (copy.deepcopy(net), pickle.loads(pickle.dumps(net)), saved):
         assert other.state_dict().keys() == net.state_dict().keys()
         assert_close(outputs(other, images), expected)
-
-
-def test_saved_copy_tracks_alike(name, net, frames, tmp_path):
-    net.save_pretrained(tmp_path)
-    tracks = [mh.track(frames, grid=2, size="original", model=model).tracks for model in (net, tmp_path)]
-    assert_close(*tracks)
+    assert_close(*(mh.track(frames, grid=2, size="original", model=model).tracks for model in (net, saved)))
 
 
 def test_hooks(net, images):

@@ -102,8 +102,8 @@ def test_reading_without_pread(monkeypatch):
 @pytest.mark.parametrize(
     "recipe",
     [
-        "smoke data.workers=1 data.world.textures.tiles=4",
-        "continue_dino data.path=videos views.size=64 feature_cache.max_frames=40",
+        "smoke data.workers=1 data.visits_per_step=1 data.world.size=[64,64] data.world.textures.tiles=4",
+        "continue_dino data.path=videos data.visits_per_step=1 views.size=64 feature_cache.max_frames=40",
     ],
 )
 def test_pretraining_resumes(folder, monkeypatch, recipe):

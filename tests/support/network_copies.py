@@ -1,17 +1,23 @@
 """Copies of networks, which take a tenth of the time of building or loading them again."""
 
+import contextlib
 import copy
+import functools
 import hashlib
 from collections import OrderedDict
 from pathlib import Path
 from unittest.mock import patch
 
+import torch
+from huggingface_hub import constants
 from torch import nn
 
 IMMUTABLE = {bool, int, float, str, type(None)}
 CONTAINERS = {dict, OrderedDict, set}
 MAX_BYTES = 20_000_000  # of the files of a network that is kept
 USUAL_OPTIONS = {"variant": None, "use_safetensors": True, "output_loading_info": True, "ignore_mismatched_sizes": True}
+PUBLISHED = ("vit_small_patch16_224.dino", "facebook/dinov2-small", "midway_pico")
+"""Encoders that many tests load, and whose files no test changes."""
 
 _loaded = {}
 
@@ -41,11 +47,31 @@ def copy_network(net):
     return memo[id(net)]
 
 
+@contextlib.contextmanager
 def loading_once():
-    """Return a context in which transformers builds a network once per content of its files, and then gives copies.
+    """Have transformers and timm build each network and published encoder once, and then give copies.
 
     This package's part of loading still runs every time: it finds and checks the files, and attaches the heads.
     """
+    from midway_hub.models.encoders import libraries
+
+    names = ("_of_timm", "_of_transformers", "_of_midway")
+    loaders = {name: functools.partial(_encoder_once, getattr(libraries, name)) for name in names}
+    with _networks_once(), patch.multiple(libraries, **loaders):
+        yield
+
+
+def _encoder_once(load, config, access):
+    if config.name not in PUBLISHED:
+        return load(config, access)
+    key = repr((config, access, constants.HF_HUB_CACHE, constants.HF_HUB_OFFLINE, constants.ENDPOINT))
+    if key not in _loaded:
+        with torch.random.fork_rng(devices=[]):  # a copy draws no random numbers, so the first load must not either
+            _loaded[key] = load(config, access)
+    return copy_network(_loaded[key])
+
+
+def _networks_once():
     from transformers import PreTrainedModel
 
     from midway_hub import MidwayNetwork

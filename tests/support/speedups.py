@@ -38,6 +38,13 @@ def pytest_collection_finish() -> None:
     gc.enable()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _survivors_are_frozen() -> None:
+    """Keep what earlier modules imported and cached out of the collections that every data loader starts."""
+    gc.collect()
+    gc.freeze()
+
+
 def pytest_sessionfinish() -> None:
     gc.collect()
     gc.freeze()  # pytest and Python would search the survivors several more times before they exit
@@ -45,8 +52,8 @@ def pytest_sessionfinish() -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
-    """Let the quick tests share loaded networks and not wait for the disk. The later tiers do both as users do."""
-    if item.get_closest_marker("whole") or item.get_closest_marker("slow"):
+    """Let tests share loaded networks and not wait for the disk. The `slow` ones do both as users do."""
+    if item.get_closest_marker("slow"):
         return (yield)
 
     shares = "midway_hub.models.network" in sys.modules and not item.get_closest_marker("loading")

@@ -16,7 +16,7 @@ from midway_hub.media.video.writer import write_video
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data.dataset import TooManyRejectedError
 from midway_hub.training.data.features import FeatureSource
-from midway_hub.training.engine.run_directory import RunDirectoryInUseError
+from midway_hub.training.engine.run_directory import Lock, RunDirectoryInUseError
 from midway_hub.training.runs.cached_videos import MovingPairs, cache_videos, held_out_error, read_footage
 from midway_hub.training.runs.pretraining import build_parts, pretrain
 from midway_hub.training.runs.pretraining_config import load_config
@@ -100,7 +100,7 @@ def test_videos_may_change_before_training(tmp_path):
 def test_features_in_use_are_kept(tmp_path):
     cached(tmp_path, "feature_cache={}")
     files = sorted(Path("features").iterdir())
-    lock = "import fcntl; file = open('lock', 'w'); fcntl.lockf(file, fcntl.LOCK_EX)"
+    lock = f"import pathlib; from {Lock.__module__} import Lock; lock = Lock(pathlib.Path('lock')); lock.acquire()"
     job = Python("-c", f"{lock}; print('locked', flush=True); import time; time.sleep(600)")
     job.wait_until(lambda: job.stdout)
 
@@ -120,7 +120,7 @@ def test_earlier_run_keeps_its_frames(tmp_path):
 @pytest.mark.whole
 def test_failed_start_accepts_other_videos():
     Path("videos/cut.mp4").write_bytes(Path("videos/a.mp4").read_bytes()[:100])
-    line = ["pretrain", "small/projected_dynamics", *SMALL, "steps=2", "-o", "run"]
+    line = ["pretrain", "small/projected_dynamics", *SMALL, "steps=2", "data.world.textures.tiles=4", "-o", "run"]
     code, _, err = command(*line)
     assert code == 1
     assert "cut.mp4" in err
