@@ -52,8 +52,11 @@ def pytest_sessionfinish() -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
-    """Let tests share loaded networks and not wait for the disk. The `slow` ones do both as users do."""
-    if item.get_closest_marker("slow"):
+    """Let tests share loaded networks and not wait for the disk.
+
+    The `slow` ones do both as users do, and so do the `portable` ones: Windows flushes and maps files differently.
+    """
+    if item.get_closest_marker("slow") or item.get_closest_marker("portable"):
         return (yield)
 
     shares = "midway_hub.models.network" in sys.modules and not item.get_closest_marker("loading")
