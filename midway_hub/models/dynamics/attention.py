@@ -131,35 +131,54 @@ class Dynamics(nn.Module):
         grid: tuple[int, int],
         signs: Tensor | None = None,
     ) -> Motion:
-        """Do as `forward`; `signs` (B, 1, D) multiply both frames' tokens where they enter the midway path."""
+        """Run the top-down pass of the paper's Figure 2; the comments give its symbols.
+
+        The arguments are those of `forward`. `signs` (B, 1, D), an augmentation, multiply both frames' tokens where
+        they enter the midway path.
+        """
         source_position, target_position = self._positions(grid)
-        stream = backward_source = source[self.top]
-        context = backward_target = target[self.top]
-        initial, above = self.motion_tokens.expand(stream.shape[0], -1, -1), None
+
+        # The last encoder block starts the backward features v_t and v_t+1, and is what the first level compares.
+        backward_source = midway_source = source[self.top]
+        backward_target = midway_target = target[self.top]
+        initial_latents = self.motion_tokens.expand(midway_source.shape[0], -1, -1)
+        num_latents = initial_latents.shape[1]
+        higher_latents = None
+
         latents, sources, targets, predictions = [], [], [], []
         target_context = None
-        for name, level in self.levels.items():
-            embedded_source = self.source_embed(stream if signs is None else stream * signs)
+        for block, level in self.levels.items():
+            # Midway path (inverse dynamics): the motion latents m attend to both frames, and refine those from above.
+            embedded_source = self.source_embed(midway_source if signs is None else midway_source * signs)
             with self._target_context():
-                embedded_target = self.target_embed(context if signs is None else context * signs)
-            entering = initial if above is None else above
-            mixed = level.exchange(
+                embedded_target = self.target_embed(midway_target if signs is None else midway_target * signs)
+            entering = initial_latents if higher_latents is None else higher_latents
+            tokens = level.exchange(
                 torch.cat([entering, embedded_source + source_position, embedded_target + target_position], 1)
             )
-            update = mixed[:, : initial.shape[1]]
-            motion = update if above is None else update + above
+            motion = tokens[:, :num_latents] if higher_latents is None else tokens[:, :num_latents] + higher_latents
             if target_context is None:
-                target_context = mixed[:, initial.shape[1] + stream.shape[1] :]
-            backward_source = level.refine_source(source[int(name)], backward_source)
+                target_context = tokens[:, num_latents + midway_source.shape[1] :]
+
+            # Backward layers: this level's encoder features z attend to the backward features v of the level above.
+            backward_source = level.refine_source(source[int(block)], backward_source)
             with self._target_context():
-                backward_target = level.refine_target(target[int(name)], backward_target)
+                backward_target = level.refine_target(target[int(block)], backward_target)
+
+            # Forward predictor: the target's features ẑ_t+1, from the source's v_t and the motion latents m.
             prediction = level.predict(self.motion_proj(motion), backward_source)
+
+            # The next level compares the prediction with the target, so it infers only the motion that remains.
             if self.refinement:
-                above, stream, context = motion, prediction, backward_target
+                higher_latents = motion
+                midway_source = prediction
+                midway_target = backward_target
+
             latents.append(motion)
             sources.append(backward_source)
             targets.append(backward_target)
             predictions.append(prediction)
+
         return Motion(
             levels=tuple(map(int, self.levels)),
             grid=grid,
