@@ -49,6 +49,7 @@ validation: {links: {not_found: warn, anchors: warn, unrecognized_links: warn, a
 nav:
   - Home: index.md
   - Use:
+      - The network: docs/network.md
       - Installation: docs/installation.md
       - Guide: docs/guide.md
       - Inputs and outputs: docs/files.md

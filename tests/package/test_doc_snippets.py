@@ -14,7 +14,7 @@ from commands import invoke
 from doc_pages import DOCS, PAGES, Block, blocks_of, commands_of, write_example_datasets, write_example_files
 from locations import ROOT
 
-from midway_hub import registry
+from midway_hub import MidwayNetwork, registry
 from midway_hub.cli import app
 from midway_hub.models.heads import base as heads
 from midway_hub.training.__main__ import app as training_app
@@ -53,7 +53,7 @@ SHORTENED = {
 def cases():
     for page in PAGES:
         mark = pytest.mark.slow if page.name in SLOW else pytest.mark.whole
-        blocks = [] if page.name == "paper.md" else blocks_of(page)  # it has a test of its own
+        blocks = [] if page.name in ("paper.md", "network.md") else blocks_of(page)  # these have tests of their own
         if page.name in WALKTHROUGHS:
             yield pytest.param(blocks, marks=mark, id=page.stem)
             continue
@@ -119,6 +119,30 @@ def test_readme_states_the_shapes(block, folder):
     code, calls = re.subn(r"(?m)^((?:mh|net)\..+?) +# (\(.+?\)).*", r"assert \1.shape == \2", block.code)
     assert calls >= 4
     exec(code, {"H": 272, "W": 640, "N": 40})  # a grid of 10 by 4 points
+
+
+@pytest.mark.whole
+@pytest.mark.filterwarnings("ignore:Training the encoder")
+def test_network_page_shows_the_outputs(folder, capsys):
+    blocks = blocks_of(DOCS / "network.md")
+    names: dict = {}
+    for code, output in zip(blocks[::2], blocks[1::2], strict=True):
+        run_block(code, names)
+        assert capsys.readouterr().out.strip() == output.code.strip(), code.heading
+
+
+@pytest.mark.whole
+@pytest.mark.parametrize("name", ["midway_dinov2_v2", "midway_dino_s16", "midway_pico_flow_v2", "midway_vits_bdd100k"])
+def test_card_calls_its_model(name, folder):
+    from midway_hub.models.untrained import untrained_network
+
+    (block,) = (block for block in blocks_of(ROOT / f"model_cards/{name}.md") if block.heading == "Usage")
+    entry = registry.get_entry(name)
+    net = MidwayNetwork.from_pretrained(name) if entry.bundled or entry.base else untrained_network(entry, {}).eval()
+    code, calls = re.subn(r"(?m)^(net\..+?) +# (\(.+?\)).*", r"assert \1.shape == \2", block.code)
+    assert calls
+    with torch.no_grad():
+        exec(code, {"net": net})
 
 
 def test_every_snippet_of_the_guide_is_run():
