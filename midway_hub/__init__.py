@@ -17,6 +17,7 @@ from midway_hub import _moved, _transformers
 from midway_hub._version import __version__
 
 if TYPE_CHECKING:
+    from midway_hub._legacy.optimizer_states import migrate_optimizer_state
     from midway_hub.actions.functions import classify, embed_clip
     from midway_hub.actions.result import ClassificationResult
     from midway_hub.config import MidwayConfig
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from midway_hub.tracking.object_prompts import Prompt
 
 _NAMES = {
+    "_legacy.optimizer_states": "migrate_optimizer_state",
     "actions.functions": "classify embed_clip",
     "actions.result": "ClassificationResult",
     "config": "MidwayConfig",
@@ -86,6 +88,7 @@ __all__ = [
     "load_encoder",
     "load_features",
     "load_motion",
+    "migrate_optimizer_state",
     "motion",
     "open_video",
     "propagate",

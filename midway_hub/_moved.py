@@ -308,6 +308,8 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     },
     "models.dynamics": {"models.dynamics.attention": "Dynamics DynamicsLevel"},
     "models.encoders": {"models.auto": "load_encoder", "models.encoders.conv": "ConvConfig ConvNetwork"},
+    "models.encoders.frozen": {"_legacy.frozen_encoder": "FrozenEncoder builtin_encoder"},
+    "models.encoders.importing": {"_legacy.frozen_encoder": "ImportedEncoder", "models.encoders.vit": "RENAMES"},
     "models.heads": {
         "config": "PairDecoderConfig",
         "models.encoders.config": "FOLDER_OF_TIMMS FrozenEncoderConfig MAKERS UNTRAINED",

@@ -20,8 +20,6 @@ from transformers import (
 
 from midway_hub import MidwayBackbone, MidwayConfig, MidwayImageProcessor, MidwayNetwork
 
-pytestmark = pytest.mark.loading
-
 SMALL_DYNAMICS = {"levels": (8,), "predictor_depth": 1}
 
 

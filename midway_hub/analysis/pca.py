@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from midway_hub.config import normalise_layers
-from midway_hub.models.encoders.frozen import builtin_encoder
+from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.layers.rope import grid_places, rotated
 from midway_hub.models.network import MidwayNetwork, Network
 from midway_hub.processing.validation import need_finite
@@ -92,11 +92,11 @@ def cls_attention(net: MidwayNetwork, images: Tensor, *, block: int = -1, networ
         ValueError: As `MidwayNetwork.encode`; there is no such block, or its attention is not finite.
     """
     (index,) = normalise_layers([block], net.config.depth)
-    encoder = builtin_encoder(net.encoder(network))
-    if encoder is None:
+    encoder = net.encoder(network)
+    if not isinstance(encoder, MidwayEncoder):
         raise ValueError(
             f"attention maps are available only for Midway encoders, DINO ViT-S/16 and DINOv2-small, "
-            f"got {net.encoder().config}"
+            f"got {encoder.config}"
         )
     grid = net.encode(images, layers=(0,), network=network).grid  # checks the images
 

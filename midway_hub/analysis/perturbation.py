@@ -266,7 +266,7 @@ def without_gates(net: MidwayNetwork) -> MidwayNetwork:
         raise ValueError("this checkpoint has only an encoder; gating units are part of the dynamics")
     config = copy.deepcopy(net.config)
     config.gating = False
-    ungated = MidwayNetwork(config)
+    ungated = MidwayNetwork(config, copy.deepcopy(net.student) if config.encoder else None)
     kept = {
         key: value for key, value in net.state_dict().items() if not (key.startswith("dynamics.") and ".gates." in key)
     }

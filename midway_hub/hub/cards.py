@@ -162,14 +162,15 @@ def encoder_note(config: dict[str, Any], directory: Path | None = None) -> str:
     if not config.get("encoder"):
         return ""
     encoder = FrozenEncoderConfig.of(config["encoder"])
+    name = encoder.without_folder()
     if directory is not None and encoder_origin(encoder.source) in read_credits(directory):
         return (
-            f"## Encoder\n\nThe encoder was finetuned from {markdown_code(encoder)}. Its weights are included, and "
+            f"## Encoder\n\nThe encoder was finetuned from {markdown_code(name)}. Its weights are included, and "
             "remain subject to its publisher's licence."
         )
     text = (
         "## Encoder\n\n"
-        f"This network uses the frozen encoder {markdown_code(encoder)}. Its weights (sha256 `{encoder.sha256}`) are "
+        f"This network uses the frozen encoder {markdown_code(name)}. Its weights (sha256 `{encoder.sha256}`) are "
         "not included: they are loaded from their original source, under their own licence, and verified against this "
         "checksum."
     )

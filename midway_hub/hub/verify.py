@@ -19,6 +19,7 @@ from midway_hub.hub.repository import Repository
 from midway_hub.hub.weight_files import GOLDEN
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.states import stored_form
 
 SIZES = ((224, 224), (96, 160))  # heights and widths in pixels, rounded up to whole patches
 
@@ -200,9 +201,13 @@ def describe_network(network: MidwayNetwork) -> dict[str, Any]:
 
 @torch.no_grad()
 def weights_digest(module: nn.Module, about: str = "") -> str:
-    """Return the sha256 of the text `about` and a module's state dict; it does not depend on the device."""
+    """Return the sha256 of the text `about` and a module's weights; it does not depend on the device.
+
+    Of a network, it covers the weights that `save_pretrained` writes, so not those of an unchanged published encoder.
+    """
+    state = stored_form(module)[1] if isinstance(module, MidwayNetwork) else module.state_dict()
     digest = hashlib.sha256(about.encode())
-    for name, value in sorted(module.state_dict().items()):
+    for name, value in sorted(state.items()):
         digest.update(f"{name} {tuple(value.shape)} {value.dtype}".encode())
         digest.update(value.detach().cpu().contiguous().flatten().view(torch.uint8).numpy().tobytes())
     return digest.hexdigest()

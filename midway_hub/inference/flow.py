@@ -88,6 +88,7 @@ class FlowEstimate:
 
 def predict(net: Estimator, frames: Iterable[Frame], options: FlowOptions = DEFAULT_OPTIONS) -> Generator[FlowResult]:
     """Yield the flow of every pair of consecutive frames; the errors are those of `estimate_flow`."""
+    name = model_name(net)
     results = (
         FlowResult(
             flow=estimate.flow,
@@ -95,7 +96,7 @@ def predict(net: Estimator, frames: Iterable[Frame], options: FlowOptions = DEFA
             backward=estimate.backward,
             occluded=estimate.occluded,
             max_displacement=estimate.reach,
-            model=model_name(net),
+            model=name,
             _source=frame,
             _has_time_axis=False,
         )

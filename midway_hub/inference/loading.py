@@ -52,7 +52,8 @@ def get_model(
     """Return a network and its name.
 
     Args:
-        model: A name or path as for `from_pretrained`, a loaded network, or None for the default.
+        model: A name or path as for `from_pretrained`, a loaded network (also inside a `PeftModel`), or None for the
+            default.
         device: Where to run; default: the fastest available, or where a loaded network is.
         dtype: The precision, or `"best"`; default: float32, or that of a loaded network.
         offline: Use cached files only.
@@ -66,11 +67,13 @@ def get_model(
         ValueError: A loaded network is in training mode, on another device or in another precision; and as
             `from_pretrained`.
     """
+    model = _without_peft(model)
     if isinstance(model, midway_hub.MidwayNetwork):
         _check_loaded(model, device, _precision(dtype, model.device, task) if dtype else None)
         return model, model_name(model)
     if model is not None and not isinstance(model, str | os.PathLike):
-        raise TypeError(f"model must be a name, a path or a MidwayNetwork, got {type(model).__name__}")
+        hint = "; pass the network inside it, model.module" if hasattr(model, "module") else ""
+        raise TypeError(f"model must be a name, a path or a MidwayNetwork, got {type(model).__name__}{hint}")
 
     networks = _networks if keep else ModelCache(1, _version)
     device = choose_device(device)
@@ -143,10 +146,17 @@ def is_network(net: Estimator) -> TypeIs[FlowNetwork]:
 
 
 def model_name(net: Estimator) -> str:
-    """Return what to call a model that is already loaded."""
+    """Return what to call a model that is already loaded. It reads from the device, so call it once per task."""
     if not is_network(net) or isinstance(net, PixelFlow):
         return net.name
-    return "built in memory" if net.load_report is None else net.load_report.name
+    if net.load_report is None:
+        return "built in memory"
+    return f"{net.load_report.name} (finetuned)" if net._is_finetuned() else net.load_report.name
+
+
+def _without_peft(model: Any) -> Any:
+    """Return the network inside a `PeftModel`, whose layers have the adapters; anything else as it is."""
+    return model.get_base_model() if hasattr(model, "get_base_model") else model
 
 
 @lru_cache(maxsize=1)

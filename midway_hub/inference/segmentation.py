@@ -25,11 +25,12 @@ def predict(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Iterator
     classes = Classes(head.classes, head.palette)
     options = replace(options, keyframes=clip_keyframes(net, clip, options.keyframes))
     labellings = with_frames(clip, lambda pixels: segment_frames(net, pixels, options))
+    name = model_name(net)
     return (
         SegmentationResult(
             labels=labels,
             confidence=confidence,
-            model=model_name(net),
+            model=name,
             _head=classes,
             _source=frame,
             _has_time_axis=False,

@@ -75,6 +75,7 @@ def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterato
     if tracker.method == "flow" and flow_network(net, tracker.keyframes).flow_head.pairs_are_independent():
         steps = with_workers(steps, clip, net.device, [net, options.encoder])
 
+    name = model_name(net)
     about = {
         "video": clip.files[0].name if clip.files else None,
         "height": height,
@@ -84,14 +85,14 @@ def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterato
         "options": asdict(tracker),
         "query_frames": query_frames.tolist(),
         "backward": options.backward,
-        "model": model_name(net),
+        "model": name,
     }
     return (
         TrackResult(
             tracks=step.positions,
             visible=~step.lost,
             confidence=step.confidence,
-            model=model_name(net),
+            model=name,
             _about=about,
             _source=frame,
             _has_time_axis=False,

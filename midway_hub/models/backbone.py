@@ -10,7 +10,7 @@ from transformers.backbone_utils import BackboneMixin
 from transformers.modeling_outputs import BackboneOutput
 
 from midway_hub.config import MidwayConfig
-from midway_hub.models.encoders.external import ExternalEncoder
+from midway_hub.models.encoders.frozen import AnyEncoder
 from midway_hub.models.encoders.importing import is_importable, with_builtin_encoder
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.pretrained import MidwayPreTrainedModel
@@ -59,9 +59,9 @@ class MidwayBackbone(BackboneMixin, MidwayPreTrainedModel):
         setattr(self, "student" if config.target_network == "shared" else "teacher", encoder)
         self.post_init()
 
-    def _weights_loaded(self, encoder: ExternalEncoder | None) -> None:
+    def _weights_loaded(self, encoder: AnyEncoder | None) -> None:
         if encoder is not None:
-            self.encoder.load_state_dict(encoder.module.state_dict())
+            self.encoder.load_state_dict(encoder.state_dict())
 
     @property
     def encoder(self) -> MidwayEncoder:

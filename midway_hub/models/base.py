@@ -17,9 +17,7 @@ from midway_hub.models.compilation import compile_blocks
 from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.models.dynamics.projected import ProjectedDynamics
 from midway_hub.models.dynamics.warp import WarpDynamics
-from midway_hub.models.encoders.external import ExternalEncoder
-from midway_hub.models.encoders.frozen import FrozenEncoder, config_for_encoder
-from midway_hub.models.encoders.importing import ImportedEncoder, imported, with_builtin_encoder
+from midway_hub.models.encoders.frozen import AnyEncoder, UnloadedEncoder, config_for_encoder, published_encoder
 from midway_hub.models.encoders.libraries import load_external
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.frames import EncodedFrame, Frames, Network
@@ -28,6 +26,8 @@ from midway_hub.models.heads.flow import FlowHead
 from midway_hub.models.heads.segmentation import SegmentationHead
 from midway_hub.models.pair_decoder import PairDecoder
 from midway_hub.models.pretrained import MidwayPreTrainedModel
+from midway_hub.models.states import complete_encoders
+from midway_hub.models.weight_checks import is_being_loaded
 from midway_hub.processing.validation import check_size
 
 
@@ -38,20 +38,23 @@ class MissingHeadError(RuntimeError):
 class MidwayBase(MidwayPreTrainedModel):
     """The modules of a `MidwayNetwork`, without the methods that run them."""
 
-    student: MidwayEncoder | FrozenEncoder
+    student: AnyEncoder
     dynamics: Any
     flow_head: FlowHead
     segmentation_head: SegmentationHead
+    kept_teacher = False  # whether `unfreeze_encoder` has replaced the student with the teacher
 
     if TYPE_CHECKING:  # at run time, transformers would take the annotation for `config_class`
         config: MidwayConfig
 
-    def __init__(self, config: MidwayConfig) -> None:
+    def __init__(self, config: MidwayConfig, encoder: AnyEncoder | None = None) -> None:
         super().__init__(config)
         if config.encoder is None:
             self.student = MidwayEncoder(config, drop_path_rate=config.drop_path_rate)
+        elif is_being_loaded():
+            self.add_module("student", UnloadedEncoder())
         else:
-            self.student = FrozenEncoder(config)
+            self.student = published_encoder(config, encoder)
         if not config.has_one_encoder:
             self.teacher = MidwayEncoder(config)
         if config.has_warp_dynamics:
@@ -146,7 +149,7 @@ class MidwayBase(MidwayPreTrainedModel):
 
     # Encoders
 
-    def encoder(self, network: Network = "teacher") -> MidwayEncoder | FrozenEncoder:
+    def encoder(self, network: Network = "teacher") -> AnyEncoder:
         """Return an encoder.
 
         Args:
@@ -162,9 +165,9 @@ class MidwayBase(MidwayPreTrainedModel):
     def unfreeze_encoder(self, blocks: int | None = None) -> Self:
         """Make the encoder trainable, in place. Call it before creating the optimizer or wrapping the network.
 
-        DINO ViT-S/16 and DINOv2-small become an ordinary part of the checkpoint, which then loads without their
-        download. Of a student and a teacher, the teacher is kept for both frames. A warning names the heads that were
-        trained on the present features.
+        It sets `requires_grad`, and no parameter changes its name. Only a network with a student and a teacher loses a
+        part: the teacher becomes the one encoder of both frames. A warning names the heads that were trained on the
+        present features.
 
         Args:
             blocks: Train only this many of the last blocks, and the final norm; default: the whole encoder.
@@ -190,34 +193,37 @@ class MidwayBase(MidwayPreTrainedModel):
         if self.precision == "int8":
             raise ValueError("an int8 encoder cannot be trained; load the network with dtype='float32'")
 
-        # Keep one encoder; if possible, the built-in one
-        config = copy.deepcopy(self.config)
+        # Gradients reach the encoder through both frames.
         encoder = self.encoder()
-        if isinstance(encoder, FrozenEncoder):
-            external = imported(encoder.loaded())  # a pickle of an earlier release has the library's model
-            external.is_unfrozen = True
-            if isinstance(external, ImportedEncoder):
-                config.encoder = external.config.to_dict()
-                config = with_builtin_encoder(config)
-                encoder = external.module
-        elif not config.has_one_encoder:
+        if not self.config.has_one_encoder:
             del self.teacher
-        if self.config.target_network == "ema":
-            config.target_network = "shared"
-            if config.dynamics:
-                self.dynamics.target_gradient = True
-        self.config = config
-        self.student = encoder.train(self.training)
+            self.student = encoder
+            self.config = copy.deepcopy(self.config)
+            self.config.target_network = "shared"
+            self.kept_teacher = True
+        if self.config.dynamics and (self.kept_teacher or self.config.target_network == "ema"):
+            self.dynamics.target_gradient = True
 
         encoder.requires_grad_(blocks is None)
         for module in () if blocks is None else (*encoder.blocks[-blocks:], encoder.norm):
             module.requires_grad_(True)
+        encoder.is_unfrozen = True
+        encoder.train(self.training)
 
     def requires_grad_(self, requires_grad: bool = True) -> Self:
-        """Switch gradients on or off as torch does; a frozen encoder warns, and needs `unfreeze_encoder`."""
+        """Switch gradients on or off as torch does; a published encoder warns, and needs `unfreeze_encoder`."""
         for part in self.children():
-            part.requires_grad_(requires_grad)
+            if part is self.student and requires_grad and self.config.encoder and not self.student.is_unfrozen:
+                self._warn_if_encoder_frozen()
+            else:
+                part.requires_grad_(requires_grad)
         return self
+
+    def _warn_if_encoder_frozen(self) -> None:
+        if not any(parameter.requires_grad for parameter in self.student.parameters()):
+            warn_user(
+                f"The encoder {self.student.config.source} stays frozen; call net.unfreeze_encoder() to train it."
+            )
 
     def with_shared_encoder(self, network: Network = "teacher") -> Self:
         """Return a trainable copy with one encoder for both frames: the form that finetuning uses.
@@ -229,13 +235,15 @@ class MidwayBase(MidwayPreTrainedModel):
         """
         config = copy.deepcopy(self.config)
         config.target_network = "shared"
-        shared = type(self)(config).to(device=self.device, dtype=self.dtype)
+        if config.encoder is None:
+            shared = type(self)(config)
+        else:
+            shared = type(self)(config, copy.deepcopy(self.student))
+            shared._warn_if_encoder_frozen()
+        shared.to(device=self.device, dtype=self.dtype)
 
         state = {key: value for key, value in self.state_dict().items() if not key.startswith(("student.", "teacher."))}
         state.update({f"student.{key}": value for key, value in self.encoder(network).state_dict().items()})
-        if isinstance(shared.student, FrozenEncoder) and isinstance(self.student, FrozenEncoder):
-            shared.student.hold(copy.deepcopy(self.student.loaded()))
-            shared.student.warn_if_frozen()
         shared.load_state_dict(state)
         shared.image_processor = self.image_processor
         shared.origins = self.origins
@@ -276,15 +284,16 @@ class MidwayBase(MidwayPreTrainedModel):
     @classmethod
     def _of_encoder(cls, source: str, keywords: Mapping[str, Any], access: Mapping[str, Any]) -> Self:
         encoder = load_external(source, **access)
-        net = cls(config_for_encoder(encoder, {"dynamics": False, **keywords}))
-        assert isinstance(net.student, FrozenEncoder)
-        net.student.hold(encoder)
-        return net
+        return cls(config_for_encoder(encoder, {"dynamics": False, **keywords}), encoder)
 
-    def _weights_loaded(self, encoder: ExternalEncoder | None) -> None:
+    def _weights_loaded(self, encoder: AnyEncoder | None) -> None:
         self.freeze_ema()
-        if isinstance(self.student, FrozenEncoder) and encoder is not None:
-            self.student.hold(encoder)
+        if encoder is not None:
+            self.student = published_encoder(self.config, encoder).to(self.device, self.dtype)
+
+    def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *args: Any, **kwargs: Any) -> None:
+        complete_encoders(self, state_dict, prefix)
+        super()._load_from_state_dict(state_dict, prefix, *args, **kwargs)
 
     def _frame(self, frames: Frames, name: str, *, any_size: bool = False) -> EncodedFrame:
         """Check a user's frames, and wrap them unless they are encoded already."""

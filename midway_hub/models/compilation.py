@@ -10,7 +10,7 @@ import torch
 from torch import nn
 from transformers import PreTrainedModel
 
-from midway_hub.models.encoders.frozen import builtin_encoder
+from midway_hub.models.encoders.vit import MidwayEncoder
 
 
 def compile_blocks(net: PreTrainedModel, **options: Any) -> None:
@@ -24,8 +24,9 @@ def compile_blocks(net: PreTrainedModel, **options: Any) -> None:
 
 def blocks(net: PreTrainedModel) -> Iterator[nn.Module]:
     """Yield the transformer blocks of encoders and dynamics; not those of another library's encoder."""
-    for name in ("student", "teacher"):
-        yield from getattr(builtin_encoder(getattr(net, name, None)), "blocks", ())
+    for encoder in net.children():
+        if isinstance(encoder, MidwayEncoder):
+            yield from encoder.blocks
     if net.config.dynamics and net.config.predictor == "attention":
         for level in net.dynamics.levels.values():
             yield from chain(level.midway, level.backward, level.backward_ema, level.predictor, level.gates)

@@ -91,7 +91,7 @@ class EncodedFrame:
     def pair_tokens(self, network: Network, layers: Sequence[int]) -> dict[int, Tensor]:
         """Return `tokens` for the dynamics and flow heads: no gradient flows through an EMA teacher."""
         tokens = self.tokens(network, layers)
-        if network == "teacher" and self.net.config.target_network == "ema":
+        if network == "teacher" and not self.net.config.has_one_encoder:
             return {layer: values.detach() if values.requires_grad else values for layer, values in tokens.items()}
         return tokens
 

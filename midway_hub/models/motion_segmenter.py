@@ -14,6 +14,7 @@ from transformers import PreTrainedConfig, PreTrainedModel
 from midway_hub.config import MidwayConfig, normalise_layers
 from midway_hub.hub.weight_files import replacing_checkpoint, stored_type
 from midway_hub.models.encoders.config import FrozenEncoderConfig
+from midway_hub.models.encoders.importing import is_importable, with_builtin_encoder
 from midway_hub.models.encoders.libraries import check_timm_name, load_timm
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.global_state import quiet_loading, without_bars
@@ -287,11 +288,8 @@ def _trained_encoder(source: str, revision: str | None) -> tuple[nn.Module, dict
     from midway_hub.models.network import MidwayNetwork  # which takes its time to import
 
     net = MidwayNetwork.from_pretrained(source, revision=revision)
-    net._unfreeze_encoder()
-    if net.config.encoder is not None:
-        raise ValueError(
-            f"{source} uses the external encoder {FrozenEncoderConfig.of(net.config.encoder)}; pass that encoder "
-            "instead"
-        )
-    keywords = {name: getattr(net.config, name) for name in ENCODER}
+    config = with_builtin_encoder(net.config) if is_importable(net.config) else net.config
+    if config.encoder is not None:
+        raise ValueError(f"{source} uses the external encoder {net.student.config}; pass that encoder instead")
+    keywords = {name: getattr(config, name) for name in ENCODER}
     return net.encoder("teacher"), keywords, net.image_processor.normalisation

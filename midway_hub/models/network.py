@@ -32,7 +32,9 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
     them. The result of `encode_frame` can be passed in their place, so that several calls share one encoder pass.
 
     Args:
-        config: The architecture. Weights are random; `from_pretrained` loads trained ones.
+        config: The architecture. Weights are random, except those of the published encoder that `config.encoder`
+            names, which is downloaded. `from_pretrained` loads trained weights.
+        encoder: That encoder, if it is loaded already.
     """
 
     def encode_frame(

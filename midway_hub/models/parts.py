@@ -27,6 +27,7 @@ from midway_hub.hub.resolution import Resolved, beside
 from midway_hub.hub.weight_files import CONFIG, HEAD_TYPE, INDEX, WEIGHTS, read_object, stored_type, weight_files
 from midway_hub.media.files import some_of, whole_file, write_json
 from midway_hub.models.heads.base import Head, build_head, head_config
+from midway_hub.models.states import below, stored_form
 from midway_hub.processing import MidwayImageProcessor, Normalisation, read_processor
 from midway_hub.registry import HEAD_TASKS, HeadSource
 
@@ -55,7 +56,7 @@ class Trunk:
 
     @classmethod
     def of_network(cls, net: MidwayNetwork) -> Trunk:
-        return cls(net.config, net.state_dict(), net.image_processor.normalisation)
+        return cls(*stored_form(net), net.image_processor.normalisation)
 
     @classmethod
     def of_checkpoint(cls, checkpoint: Resolved, source: str | Path | None = None) -> Trunk:
@@ -107,7 +108,7 @@ class Trunk:
 
     def _hash(self, prefix: str, settings: Sequence[Any]) -> list[str]:
         digests = [hashlib.sha256(json.dumps(settings, sort_keys=True).encode()) for _ in HASHED_IN]
-        for name, tensor in sorted(_below(self.tensors, prefix).items()):
+        for name, tensor in sorted(below(self.tensors, prefix).items()):
             values = tensor.detach().cpu().flatten()
             for digest, dtype in zip(digests, HASHED_IN, strict=True):
                 digest.update(f"{name} {tuple(tensor.shape)}".encode())
@@ -175,7 +176,7 @@ def read_heads(source: HeadSource, files: Resolved) -> list[StoredHead]:
             source=source,
             task=task,
             config=config[f"{task}_head"],
-            weights=_below(trunk.tensors, f"{task}_head."),
+            weights=below(trunk.tensors, f"{task}_head."),
             normalisation=trunk.head_normalisation(task),
             reads=trunk.hashes(task, head_config(task, config[f"{task}_head"]).requires),
         )
@@ -197,7 +198,7 @@ def _read_saved_head(source: HeadSource, task: str, config: Mapping[str, Any], f
         source=source,
         task=task,
         config=stored,
-        weights=_below(map_tensors(files), f"{task}_head."),
+        weights=below(map_tensors(files), f"{task}_head."),
         normalisation=normalisation,
         reads=reads,
     )
@@ -287,7 +288,3 @@ def map_tensors(files: Resolved) -> dict[str, Tensor]:
     return {
         key: tensor for path in weight_files(files.directory, files.variant) for key, tensor in load_file(path).items()
     }
-
-
-def _below(tensors: Mapping[str, Tensor], prefix: str) -> dict[str, Tensor]:
-    return {key.removeprefix(prefix): tensor for key, tensor in tensors.items() if key.startswith(prefix)}

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
 import torch
@@ -32,20 +33,23 @@ from midway_hub.models import load_options
 from midway_hub.models.devices import checked_device, choose_device
 from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.models.encoders.config import FrozenEncoderConfig
-from midway_hub.models.encoders.frozen import builtin_encoder
+from midway_hub.models.encoders.frozen import AnyEncoder
+from midway_hub.models.encoders.importing import imported
 from midway_hub.models.encoders.libraries import load_external
+from midway_hub.models.encoders.published import PRECISIONS, PublishedMixin
 from midway_hub.models.encoders.vit import REGISTER_STD, MidwayEncoder
 from midway_hub.models.global_state import TRANSFORMERS_LOCK, quiet_loading, without_bars
 from midway_hub.models.layers.initialisation import SelfInitialising, SkipMetaInitialisation
+from midway_hub.models.layers.sampling import sample_weights
 from midway_hub.models.parts import Trunk, attach, map_tensors, read_heads, write_head
 from midway_hub.models.precision import best_precision, explain_precision
-from midway_hub.models.weight_checks import EXTERNAL, StoredWeights, WeightsMismatchError, check_against_stored
+from midway_hub.models.states import below, stored_form
+from midway_hub.models.weight_checks import StoredWeights, WeightsMismatchError, check_against_stored
 from midway_hub.processing import MidwayImageProcessor, Normalisation, read_processor
 from midway_hub.processing.validation import check_frames, check_weights
 from midway_hub.registry import HeadSource
 
 if TYPE_CHECKING:
-    from midway_hub.models.encoders.external import ExternalEncoder
     from midway_hub.models.network import MidwayNetwork
 
 __getattr__ = moved_names(__name__)
@@ -55,6 +59,7 @@ logger = logging.getLogger("midway_hub")
 Output = TypeVar("Output", bound=ModelOutput)
 
 UPLOAD_OPTIONS = ("repo_id", "private", "revision", "commit_message", "commit_description", "create_pr", "tags", "base")
+SAMPLED = 16  # values of each tensor that are kept at loading, to tell whether it has been trained since
 ALIGNMENT = 64  # bytes that the start of a tensor's memory is a multiple of, as torch's own allocator has it
 
 
@@ -71,7 +76,7 @@ class LoadReport:
         precision: The precision as text; for `dtype="best"`, with the reason for the choice and its effect on accuracy.
         missing: Keys the network has and the file lacks (empty unless `strict=False`).
         unexpected: Keys the file has and the network lacks (likewise).
-        seconds: Time from the call to the network being ready.
+        seconds: Time from the call to the network being ready; 0 in a copy.
         heads: Attached heads by task: their `source`, `commit`, `sha256`, and the `settings` that were overridden.
         kind: `registry name`, `Hub repo`, `directory`, `file` or `encoder`.
         name: The name or path, as `from_pretrained` takes it.
@@ -85,10 +90,13 @@ class LoadReport:
     precision: str
     missing: tuple[str, ...]
     unexpected: tuple[str, ...]
-    seconds: float
+    seconds: float = field(compare=False)
     heads: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     kind: str = ""
     name: str = ""
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "seconds": 0.0}  # so that caches which hash a pickle, as `datasets.map` does, are reused
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         # Pickles of earlier releases have the kind and the name only in `source`
@@ -112,10 +120,11 @@ class MidwayPreTrainedModel(PreTrainedModel):
     load_report: LoadReport | None = None
     origins: tuple[Origin, ...] = ()
     _image_processor: MidwayImageProcessor | None = None
+    _loaded_samples: Mapping[str, Tensor] = MappingProxyType({})  # of the weights as they were loaded, by submodule
 
     @property
     def device(self) -> torch.device:
-        """The network's device, even if all of its weights belong to an external encoder."""
+        """The network's device."""
         return self._token.device
 
     @property
@@ -130,16 +139,24 @@ class MidwayPreTrainedModel(PreTrainedModel):
         return "int8" if is_quantised else str(self.dtype).removeprefix("torch.")
 
     def _quantise(self) -> None:
-        for name in ("student", "teacher"):
-            if hasattr(self, name):
-                encoder = builtin_encoder(getattr(self, name))
-                if encoder is None or encoder.rope:
-                    source = self.config.encoder["source"] if self.config.encoder else "one with rotary positions"
-                    raise ValueError(
-                        f"int8 is available for Midway encoders, DINO ViT-S/16 and DINOv2-small, got {source}; use "
-                        "float32"
-                    )
-                encoder.quantise()
+        for encoder in (part for part in self.children() if isinstance(part, PublishedMixin)):
+            if not isinstance(encoder, MidwayEncoder) or encoder.rope:
+                source = self.config.encoder["source"] if self.config.encoder else "one with rotary positions"
+                raise ValueError(
+                    f"int8 is available for Midway encoders, DINO ViT-S/16 and DINOv2-small, got {source}; use float32"
+                )
+            encoder.quantise()
+
+    def _is_finetuned(self) -> bool:
+        """Return whether a sample of the weights differs from the loaded ones by more than their precision."""
+        samples = self._loaded_samples
+        for name, part in self.named_children():
+            loaded = samples.get("teacher" if name == "student" and getattr(self, "kept_teacher", False) else name)
+            if loaded is not None:
+                sample = sample_weights(part, SAMPLED)
+                if not any(torch.equal(sample, loaded.to(dtype).float()) for dtype in PRECISIONS):
+                    return True
+        return False
 
     @property
     def _token(self) -> Tensor:
@@ -191,6 +208,11 @@ class MidwayPreTrainedModel(PreTrainedModel):
             if isinstance(part, SelfInitialising) and part.holds(module):
                 part.initialise_module(module)
                 return
+        if isinstance(module, PublishedMixin) and module.published is not None:
+            # It was built on the meta device, inside a model that is being loaded from a file which may lack it.
+            if not any(getattr(parameter, "_is_hf_initialized", False) for parameter in module.parameters()):
+                module.load_state_dict(module.published_state())
+            return
         std = self.config.initializer_range
         if isinstance(module, nn.Linear | nn.Conv2d):
             nn.init.trunc_normal_(module.weight, std=std)
@@ -309,6 +331,8 @@ class MidwayPreTrainedModel(PreTrainedModel):
         if precision == "int8":
             model._quantise()
 
+        if model.device.type != "meta":
+            model._loaded_samples = {name: sample_weights(part, SAMPLED) for name, part in model.named_children()}
         model.load_report = LoadReport(
             source=resolved.source,
             directory=resolved.directory,
@@ -444,6 +468,8 @@ class MidwayPreTrainedModel(PreTrainedModel):
         heads = read_heads(source, files)
         attach(net, heads, Trunk.of_network(net))
         self.origins = merged(self.origins, origins_of(files, source.name))
+        attached = {f"{head.task}_head": sample_weights(net.heads[head.task], SAMPLED) for head in heads}
+        self._loaded_samples = {**self._loaded_samples, **attached}
         for head in heads if provenance is not None else ():
             provenance = record_head(provenance, head.task, files, source.settings)
         return provenance
@@ -474,7 +500,8 @@ class MidwayPreTrainedModel(PreTrainedModel):
         """Write weights, configuration, preprocessing (`preprocessor_config.json`) and origins (`credits.json`).
 
         Attached heads are written with the rest, and the weights of an earlier save are replaced. An existing
-        `preprocessor_config.json` is kept if the network has no processor of its own.
+        `preprocessor_config.json` is kept if the network has no processor of its own. A published encoder is left out
+        while its weights are unchanged.
 
         Args:
             save_directory: The folder; it is created if necessary.
@@ -492,30 +519,29 @@ class MidwayPreTrainedModel(PreTrainedModel):
         """
         directory = Path(save_directory).expanduser()
         upload = {name: kwargs.pop(name) for name in UPLOAD_OPTIONS if name in kwargs}
-        options = {"state_dict": state_dict, "max_shard_size": max_shard_size, "variant": variant, **kwargs}
+        config, tensors = stored_form(self, state_dict)
+        options = {"state_dict": dict(tensors), "max_shard_size": max_shard_size, "variant": variant, **kwargs}
+        if self.config.encoder is not None:
+            options.setdefault("save_original_format", False)  # else transformers renames the keys of its own models
 
         # With a distributed checkpoint, every process writes its own part of one folder.
         in_place = not is_main_process or kwargs.get("distributed_checkpoint")
         with nullcontext(directory) if in_place else replacing_checkpoint(directory, variant) as folder, without_bars():
             super().save_pretrained(folder, is_main_process=is_main_process, **options)
-            if is_main_process and not self.state_dict():  # transformers writes no file for an external encoder alone
+            if is_main_process and not tensors:  # transformers writes no file for a published encoder alone
                 save_file({}, folder / weight_names(variant)[0], metadata={"format": "pt"})
+            if is_main_process and config is not self.config:
+                config.update({"dtype": self.config.dtype, "architectures": self.config.architectures})
+                config.save_pretrained(folder)
         if not is_main_process:
             return
 
         if self._image_processor is not None or not (directory / PREPROCESSOR).is_file():
             self.image_processor.save_pretrained(directory)
-        write_credits(directory, merged(self.origins, self._encoder_origins()))
+        write_credits(directory, merged(self.origins, _encoder_origins(config, tensors)))
         if push_to_hub:
             repo_id = upload.pop("repo_id", None) or directory.resolve().name
             push_saved(self, directory, repo_id, token=token, variant=variant, **upload)
-
-    def _encoder_origins(self) -> list[Origin]:
-        """Credit the publisher of the encoder, if this network stores weights that derive from it."""
-        source = self.config.encoder_source
-        if self.config.encoder is not None:
-            source = self.config.encoder["source"] if self.student.is_stored() else None
-        return [] if source is None else [encoder_origin(source)]
 
     def push_to_hub(self, repo_id: str, **kwargs: Any) -> str:
         """Upload weights, configuration, processor and a model card that credits `origins`, in one commit.
@@ -603,7 +629,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
             f"{suggestion}. Checkpoints with a {task} head: {', '.join(names)}"
         )
 
-    def _weights_loaded(self, encoder: ExternalEncoder | None) -> None:
+    def _weights_loaded(self, encoder: AnyEncoder | None) -> None:
         """Finish a network whose stored weights transformers has loaded."""
 
 
@@ -615,22 +641,28 @@ def default_processor(config: MidwayConfig) -> MidwayImageProcessor:
     return MidwayImageProcessor(multiple=config.patch_size, image_mean=own.image_mean, image_std=own.image_std)
 
 
-def _load_encoder(config: MidwayConfig, files: hub.Resolved, access: Mapping[str, Any]) -> ExternalEncoder | None:
+def _load_encoder(config: MidwayConfig, files: hub.Resolved, access: Mapping[str, Any]) -> AnyEncoder | None:
     """Load the external encoder that a configuration names, with the checkpoint's weights for it if there are any."""
     if config.encoder is None:
         return None
-    encoder = load_external(FrozenEncoderConfig.of(config.encoder), **access)
-    if keys := [key for key in files.shapes if key.startswith(EXTERNAL)]:
-        encoder.record_weights()
-        tensors = map_tensors(files)
+    encoder = imported(load_external(FrozenEncoderConfig.of(config.encoder), **access))
+    if any(key.startswith("student.") for key in files.shapes):
         try:
-            encoder.load_state_dict({key.removeprefix(EXTERNAL): tensors[key] for key in keys})
+            encoder.load_state_dict(below(map_tensors(files), "student."))
         except RuntimeError as error:
             raise WeightsMismatchError(
                 f"the encoder's weights from {files.source} do not fit {encoder.config}. Merge adapters before "
                 f"saving, and load with the version of {encoder.config.library} that saved them. {error}"
             ) from error
     return encoder
+
+
+def _encoder_origins(config: MidwayConfig, tensors: Mapping[str, Tensor]) -> list[Origin]:
+    """Credit the publisher of the encoder, if a checkpoint stores weights that derive from it."""
+    source = config.encoder_source
+    if config.encoder is not None:
+        source = config.encoder["source"] if below(tensors, "student.") else None
+    return [] if source is None else [encoder_origin(source)]
 
 
 def _encoder_provenance(config: MidwayConfig) -> hub.Resolved:

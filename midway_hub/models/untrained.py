@@ -9,9 +9,10 @@ from torch import Tensor
 
 from midway_hub.config import MidwayConfig
 from midway_hub.models.encoders.config import FrozenEncoderConfig
-from midway_hub.models.encoders.importing import is_importable, with_builtin_encoder
-from midway_hub.models.encoders.libraries import load_external
+from midway_hub.models.encoders.frozen import load_published
+from midway_hub.models.encoders.importing import is_importable, published_weights, with_builtin_encoder
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.states import below
 from midway_hub.registry import RegistryEntry, config_of, head_configs
 
 logger = logging.getLogger("midway_hub")
@@ -61,9 +62,13 @@ def _complete_state(
     parts = {key.removeprefix(prefix).split(".")[0] for key in state if key.startswith(prefix)}
     if "dynamics" not in parts:
         return
-    if published is not None and "student" not in parts:
-        state.update(load_external(published).module.state_dict(prefix=f"{prefix}student."))
-        net.config.encoder_source = published.source
+    if published is not None:
+        if "student" not in parts:
+            state.update(load_published(published).state_dict(prefix=f"{prefix}student."))
+        if published_weights(published).matches(below(state, f"{prefix}student.")):
+            net.config.encoder_source = published.source
+            if not net.student.is_unfrozen:
+                net.student.requires_grad_(False)  # as in the network that the state comes from
     if parts.isdisjoint(f"{task}_head" for task in heads):
         for task in net.heads.keys() & heads:
             logger.warning("the state_dict has no %s head; it keeps its initial weights", task)

@@ -16,7 +16,6 @@ from midway_hub.config import MidwayConfig
 from midway_hub.hub.weight_files import Shape, count_blocks
 
 SHOWN_KEYS = 12
-EXTERNAL = "student.external."  # prefix of the keys of an external encoder that was saved because it had changed
 
 BLOCKS = {
     "depth": r"(?:student|teacher)\.blocks\.",
@@ -70,7 +69,7 @@ class StoredWeights:
         ignored = type(model)._keys_to_ignore_on_load_unexpected or ()
         if self.has_external_encoder:
             wanted = {key: shape for key, shape in wanted.items() if not key.startswith("student.")}
-            ignored = [*ignored, f"^{re.escape(EXTERNAL)}"]
+            ignored = [*ignored, r"^student\."]
         extra = {key for key in self.shapes.keys() - wanted.keys() if not any(re.search(each, key) for each in ignored)}
         shared = self.shapes.keys() & wanted.keys()
         compared = () if self.any_shapes else shared
@@ -80,6 +79,11 @@ class StoredWeights:
 
 
 _loading: ContextVar[StoredWeights | None] = ContextVar("weights that are being loaded", default=None)
+
+
+def is_being_loaded() -> bool:
+    """Return whether a network that is built now will be checked against stored weights, and filled with them."""
+    return _loading.get() is not None
 
 
 def check_against_stored(model: PreTrainedModel) -> None:

@@ -1,20 +1,22 @@
 """Training an external encoder, in every way that users do, and saving the result."""
 
 import copy
-import pickle
 import warnings
 
 import pytest
 import timm
 import torch
 from processes import Python, torchrun_environments
+from safetensors.torch import load_file
 from torch import nn
 from torch.testing import assert_close
 from transformers import AutoModel, AutoModelForSemanticSegmentation
 
+import midway_hub as mh
 from midway_hub import MidwayNetwork
 from midway_hub.hub.cards import generated_card
 from midway_hub.models.pixel_flow import PixelFlow
+from midway_hub.models.states import stored_form
 from midway_hub.tracking.flow_tracking import flow_network
 
 DEFAULT = "midway_dinov2_v2"
@@ -80,23 +82,19 @@ def test_staying_frozen_warns(small, call):
 def test_invalid_blocks(small, blocks):
     with pytest.raises(ValueError, match=str(blocks)):
         small.unfreeze_encoder(blocks)
-    assert not small.state_dict()
+    assert not any(parameter.requires_grad for parameter in small.parameters())
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float64])
 def test_precision_is_no_change(small, dtype):
-    assert not small.to(dtype).state_dict()
-    assert not small.float().state_dict()
+    assert not stored_form(small.to(dtype))[1]
+    assert not stored_form(small.float())[1]
 
 
 def test_any_change_is_stored(small):
-    other = copy.deepcopy(small)
-    weight = small.student.loaded().module.patch_embed.proj.weight
-    weight.data = weight.data.flip(1)  # the same values in another order
-    other.load_state_dict(small.state_dict())
-    assert_close(list(other.parameters()), list(small.parameters()), atol=0, rtol=0)
-    with pytest.raises(RuntimeError, match="patch_embed"):
-        small.load_state_dict({})
+    weight = small.student.module.patch_embed.proj.weight.data.view(-1)
+    weight[[1, 2]] = weight[[2, 1]]  # the same values in another order
+    assert len(stored_form(small)[1]) == len(small.state_dict())
 
 
 def test_other_libraries_finetune(small, tmp_path):
@@ -113,27 +111,51 @@ def test_other_libraries_finetune(small, tmp_path):
 
 def test_initialising_keeps_the_encoder(small):
     small.post_init()
-    assert not small.state_dict()
+    assert small.student.has_published_weights()
 
 
-def test_earlier_pickle(small):
+def test_overwriting_frozen_weights_warns(small):
+    model = nn.Sequential(small, nn.Linear(2, 2))
+    with warnings.catch_warnings(action="error"):
+        model.apply(lambda module: None)
+    with pytest.warns(UserWarning, match="test_vit"):
+        model.apply(lambda module: isinstance(module, nn.Linear) and nn.init.normal_(module.weight))
+
+
+def test_training_unasked_warns_once(small):
     images = torch.randn(1, 3, 32, 32)
-    expected = small.encode(images).last
-    external = small.student._modules.pop("external")
-    del external._published, vars(small.load_report)["name"]
-    small.student._held = [external]
+    nn.Sequential(small).requires_grad_(True)
+    with pytest.warns(UserWarning, match="unfreeze_encoder"):
+        small(images)
+    with warnings.catch_warnings(action="error"):
+        small(images)
 
-    loaded = pickle.loads(pickle.dumps(small))
-    assert_close(loaded.encode(images).last, expected)
-    assert dict(loaded.named_parameters())
-    assert (loaded.state_dict(), loaded.load_report.name) == ({}, "timm:test_vit@untrained")
+
+def test_name_follows_the_weights():
+    from peft import LoraConfig, get_peft_model
+
+    def name(model):
+        return mh.flow(*torch.zeros(2, 32, 32, 3, dtype=torch.uint8).numpy(), model=model).model
+
+    net = MidwayNetwork.from_pretrained("midway_pico").unfreeze_encoder()
+    assert name(net) == name(copy.deepcopy(net).double()) == "midway_pico"
+    assert name(get_peft_model(copy.deepcopy(net), LoraConfig(target_modules=["qkv"])).eval()) != "midway_pico"
+    train(net, torch.randn(1, 3, 32, 32))
+    assert name(net) == "midway_pico (finetuned)"
+
+
+def test_two_loads_have_one_hash():
+    from datasets.fingerprint import Hasher
+
+    assert Hasher.hash(MidwayNetwork.from_pretrained("midway_pico")) == Hasher.hash(
+        MidwayNetwork.from_pretrained("midway_pico")
+    )
 
 
 @pytest.mark.whole
 def test_unfreezing_names_stale_heads(net, published):
     with pytest.warns(UserWarning, match="flow, segmentation"):
         net.unfreeze_encoder()
-    assert (net.config.encoder, published.config.encoder["source"]) == (None, net.config.encoder_source)
 
     train(net)
     frozen = copy.deepcopy(published)
@@ -144,7 +166,8 @@ def test_unfreezing_names_stale_heads(net, published):
 @pytest.mark.whole
 def test_unfreezing_each_parameter(net, published, tmp_path):
     nn.Sequential(net).requires_grad_(True)
-    train(net)
+    with pytest.warns(UserWarning, match="unfreeze_encoder"):
+        train(net)
     net.save_pretrained(tmp_path)
     assert_saved(tmp_path, net, published)
 
@@ -197,6 +220,104 @@ def test_ddp(published, tmp_path):
         process.wait()
         assert process.poll() == 0, process.stderr
     assert_saved(tmp_path / "0", MidwayNetwork.from_pretrained(tmp_path / "1"), published)
+
+
+FSDP = f"""
+import torch
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from midway_hub import MidwayNetwork
+
+torch.distributed.init_process_group("gloo")
+rank = torch.distributed.get_rank()
+mesh = init_device_mesh("cpu", (2,))
+batches = torch.randn(2, 1, 3, 28, 28, generator=torch.Generator().manual_seed(rank))
+
+
+def build():
+    net = MidwayNetwork.from_pretrained("{DEFAULT}").requires_grad_(False).unfreeze_encoder(2)
+    for module in (*net.encoder().blocks, net):
+        fully_shard(module, mesh=mesh)
+    return net, torch.optim.Adam([each for each in net.parameters() if each.requires_grad], lr=1e-4)
+
+
+def step(net, optimizer, images):
+    net(images).last_hidden_state[..., 0].mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+def training_state(net, optimizer):
+    return dict(zip(["model", "optimizer"], get_state_dict(net, optimizer)))
+
+
+def save(net, folder):
+    state = get_model_state_dict(net, options=StateDictOptions(full_state_dict=True))
+    net.save_pretrained(folder, is_main_process=rank == 0, state_dict=state)
+
+
+net, optimizer = build()
+save(net, "unchanged")
+step(net, optimizer, batches[0])
+dcp.save(training_state(net, optimizer), checkpoint_id="checkpoint")
+step(net, optimizer, batches[1])
+save(net, "uninterrupted")
+
+net, optimizer = build()
+state = training_state(net, optimizer)
+dcp.load(state, checkpoint_id="checkpoint")
+set_state_dict(net, optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"])
+step(net, optimizer, batches[1])
+save(net, "resumed")
+torch.distributed.destroy_process_group()
+"""
+
+
+@pytest.mark.whole
+def test_fsdp_saves_and_resumes(published, tmp_path):
+    for process in [Python("-c", FSDP, env=env, cwd=tmp_path) for env in torchrun_environments(2)]:
+        process.wait()
+        assert process.poll() == 0, process.stderr
+    weights = {name: load_file(tmp_path / name / "model.safetensors") for name in ("resumed", "uninterrupted")}
+    assert_close(*weights.values(), atol=0, rtol=0)
+    assert_saved(tmp_path / "resumed", MidwayNetwork.from_pretrained(tmp_path / "uninterrupted"), published)
+    assert load_file(tmp_path / "unchanged/model.safetensors").keys() == stored_form(published)[1].keys()
+
+
+@pytest.mark.whole
+@pytest.mark.filterwarnings("ignore:All weights of the pretrained encoder")
+def test_lightning_backbone_finetuning(net, published, tmp_path):
+    import pytorch_lightning as lightning
+    from pytorch_lightning.callbacks import BackboneFinetuning, ModelCheckpoint
+
+    class Classifier(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.backbone = net.encoder()
+            self.head = nn.Linear(net.num_features, 2)
+
+        def training_step(self, batch):
+            return nn.functional.cross_entropy(self.head(self.backbone(batch[0])), batch[1])
+
+        test_step = training_step
+
+        def configure_optimizers(self):
+            return torch.optim.Adam(self.head.parameters(), lr=1e-3)
+
+    batches = torch.utils.data.DataLoader([(IMAGES[0], 0), (IMAGES[1], 1)], batch_size=2)
+    callbacks = [BackboneFinetuning(1), ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1, save_weights_only=True)]
+    quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
+    trainer = lightning.Trainer(accelerator="cpu", max_epochs=2, callbacks=callbacks, **quiet)
+    model = Classifier()
+    trainer.fit(model, batches)
+    net.save_pretrained(tmp_path / "tuned")
+    assert_saved(tmp_path / "tuned", net, published)
+
+    trainer.test(model, batches, ckpt_path=tmp_path / "epoch=0.ckpt")  # when only the head had been trained
+    assert net.encoder().has_published_weights()
 
 
 @pytest.mark.whole

@@ -3,7 +3,6 @@
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
-import pytest
 import torch
 from hub_client import small_network
 from transformers import AutoModel, PreTrainedModel
@@ -15,7 +14,6 @@ def global_state():
     return torch.linspace, torch.nn.init.normal_, PreTrainedModel.tie_weights, torch.get_default_dtype()
 
 
-@pytest.mark.loading
 def test_threads_restore_global_state(tmp_path):
     net = small_network()
     net.save_pretrained(tmp_path)

@@ -99,7 +99,6 @@ def test_parameter_counts_agree(net):
     assert net.num_parameters() == sum(parameter.numel() for parameter in parameters)
 
 
-@pytest.mark.loading
 def test_auto_classes(name, net, frames, images, expected):
     assert AutoConfig.from_pretrained(name).hidden_size == net.num_features
     assert_close(AutoImageProcessor.from_pretrained(name)(list(frames))["pixel_values"], images)

@@ -20,8 +20,6 @@ from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.hub import push_folder, resolve
 from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
 
-pytestmark = pytest.mark.loading
-
 load = MidwayNetwork.from_pretrained
 
 

@@ -16,8 +16,6 @@ from midway_hub.doctor import examine
 from midway_hub.models import devices, precision
 from midway_hub.models.pretrained import contradictions
 
-pytestmark = pytest.mark.loading
-
 
 @pytest.mark.parametrize("target_network", ["ema", "shared"])
 def test_saved_weights_come_back_equal(tmp_path, target_network):

@@ -1,12 +1,7 @@
-"""The quick tests rely on a copy being the network that building or loading would give."""
+"""The quick tests rely on a copy being the network that building would give."""
 
-import pytest
 import torch
-from network_copies import copy_network, loading_once
-
-from midway_hub import MidwayNetwork
-
-pytestmark = pytest.mark.loading
+from network_copies import copy_network
 
 
 def assert_equal_and_independent(copy, net):
@@ -23,21 +18,3 @@ def assert_equal_and_independent(copy, net):
 
 def test_copy_equals_the_original(minimal_net):
     assert_equal_and_independent(copy_network(minimal_net), minimal_net)
-
-
-def test_changes_to_a_loaded_network_do_not_reach_the_next(minimal_net, tmp_path):
-    minimal_net.save_pretrained(tmp_path)
-    expected = MidwayNetwork.from_pretrained(tmp_path)
-    with loading_once():
-        for _ in range(3):
-            net = MidwayNetwork.from_pretrained(tmp_path)
-            assert_equal_and_independent(net, expected)
-            torch.nn.init.zeros_(net.student.pos_embed)
-
-
-def test_changed_files_are_loaded_again(minimal_net, tmp_path):
-    with loading_once():
-        for value in (1, 2):
-            torch.nn.init.constant_(minimal_net.student.pos_embed, value)
-            minimal_net.save_pretrained(tmp_path)
-            assert (MidwayNetwork.from_pretrained(tmp_path).student.pos_embed == value).all()

@@ -13,7 +13,6 @@ from collections.abc import Iterator
 import pytest
 import torch
 import typer.testing
-from network_copies import loading_once
 from training_runs import without_plots
 
 M_TRIM_THRESHOLD = -1  # parameters of glibc's mallopt
@@ -52,15 +51,11 @@ def pytest_sessionfinish() -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
-    """Let tests share loaded networks and not wait for the disk.
-
-    The `slow` ones do both as users do, and so do the `portable` ones: Windows flushes and maps files differently.
-    """
+    """Let tests not wait for the disk, except the `slow` and the `portable` ones: Windows flushes differently."""
     if item.get_closest_marker("slow") or item.get_closest_marker("portable"):
         return (yield)
 
-    shares = "midway_hub.models.network" in sys.modules and not item.get_closest_marker("loading")
-    with pytest.MonkeyPatch.context() as patch, loading_once() if shares else contextlib.nullcontext():
+    with pytest.MonkeyPatch.context() as patch:
         patch.setenv("HF_DEACTIVATE_ASYNC_LOAD", "1")  # its threads cost a quarter of a tiny network's loading time
         patch.setattr(os, "fsync", os.fstat)  # which still refuses a closed file
         return (yield)

@@ -28,6 +28,7 @@ import torch
 from torch import Tensor, nn
 
 from midway_hub.media.files import differences, read_json, remove_partials, whole_folder
+from midway_hub.models.states import without_published_weights
 from midway_hub.training.engine.protocol import Keep, Run
 from midway_hub.training.engine.settings import refuse_changes
 
@@ -47,7 +48,7 @@ class Checkpoint:
 
     Attributes:
         step: Number of completed optimizer steps.
-        network: State dict of the network.
+        network: State dict of the network, without a published encoder whose weights are unchanged.
         optimizer: State dict of the optimizer.
         engine: JSON-serializable state of the training loop.
         ranks: RNG state and running metric sums, one dict per process.
@@ -242,7 +243,8 @@ class Best:
                 return
 
         self.facts = {"step": step, "value": value, **self._criterion()}
-        self.network = {name: tensor.detach().to("cpu", copy=True) for name, tensor in network.state_dict().items()}
+        state = without_published_weights(network)
+        self.network = {name: tensor.detach().to("cpu", copy=True) for name, tensor in state.items()}
         _log.info("step %d is the best so far: %s %.5g", step, self._keep.name, value)
 
     def load(self, facts: Mapping[str, Any] | None, network: dict[str, Tensor]) -> None:

@@ -12,6 +12,7 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
+from midway_hub.models.states import without_published_weights
 from midway_hub.training.engine.checkpoint import Best, Checkpoint
 from midway_hub.training.engine.processes import EXIT_CODE, Cancelled, Collectives, Interrupt
 from midway_hub.training.engine.protocol import Probe, Run, Trainable
@@ -272,7 +273,7 @@ class _Loop:
             self.directory.checkpoints.save(
                 Checkpoint(
                     step=self.steps_done,
-                    network=self.run.trainable.network.state_dict(),
+                    network=without_published_weights(self.run.trainable.network),
                     optimizer=stepper.optimizer.state_dict(),
                     engine={"guard": self.guard.counts, "scaler": scaler, "best": best_metadata, **pending},
                     ranks=rank_states,

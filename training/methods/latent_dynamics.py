@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.external import ExternalEncoder
-from midway_hub.models.encoders.frozen import FrozenEncoder, config_for_encoder
+from midway_hub.models.encoders.frozen import config_for_encoder
 from midway_hub.models.encoders.libraries import load_external
 from midway_hub.processing import IMAGENET
 from midway_hub.processing.validation import check_size
@@ -87,9 +87,7 @@ class FrozenEncoderNetwork(nn.Module):
         super().__init__()
         patch_size = config.patch_size
         check_size(*size, name="views.size", multiple=patch_size)
-        self.model = MidwayNetwork(config)
-        assert isinstance(self.model.student, FrozenEncoder)
-        self.model.student.hold(encoder)
+        self.model = MidwayNetwork(config, encoder)
 
         self.blocks = (*config.levels, config.depth - 1)
         self.grid = (size[0] // patch_size, size[1] // patch_size)
@@ -144,7 +142,7 @@ class LatentDynamicsNetwork(FrozenEncoderNetwork):
 
     Args:
         config: Architecture of the dynamics, with a reference to the encoder.
-        encoder: The loaded encoder. Its weights are not part of the state dict.
+        encoder: The loaded encoder. Checkpoints leave its weights out.
         settings: The method's hyperparameters.
         size: Height and width of the input frames, in pixels.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import Any, ClassVar, Literal
 
 import torch
@@ -13,6 +14,7 @@ from torch import Tensor, nn
 from torch.optim import SGD, AdamW, Optimizer
 
 from midway_hub import MidwayNetwork
+from midway_hub.models.encoders.external import ExternalEncoder
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.engine.protocol import RunLength
 
@@ -426,10 +428,11 @@ def layer_groups(model: MidwayNetwork, others: nn.Module | None, settings: Optim
 
     groups: dict[str, dict] = {}
     last = model.config.depth + 1
+    external_layers = _external_layers(model.student) if isinstance(model.student, ExternalEncoder) else {}
     for name, parameter in named_parameters:
         if not parameter.requires_grad:
             continue
-        layer = layer_of(name, last)
+        layer = external_layers.get(parameter, layer_of(name, last))
         is_matrix = parameter.ndim >= 2
         is_scaled_body = settings.body_scale != 1 and name.split(".")[0] in BODY
 
@@ -439,6 +442,42 @@ def layer_groups(model: MidwayNetwork, others: nn.Module | None, settings: Optim
         group = groups.setdefault(key, {"name": key, "params": [], "weight_decay": decay, "scale": scale})
         group["params"].append(parameter)
     return list(groups.values())
+
+
+def _external_layers(encoder: ExternalEncoder) -> dict[nn.Parameter, int]:
+    """Number the parameters of another library's model as `layer_of` does, whatever their names are."""
+    layers = {parameter: index + 1 for index, block in enumerate(encoder.blocks) for parameter in block.parameters()}
+    embeddings = takewhile(lambda parameter: parameter not in layers, encoder.parameters())
+    return dict.fromkeys(embeddings, 0) | layers
+
+
+def regroup_state(model: nn.Module, optimizer: Optimizer, state: dict[str, Any]) -> dict[str, Any]:
+    """Split the stored optimizer groups of an earlier release, which had another library's encoder in the last layer.
+
+    It is a hook for `Optimizer.register_load_state_dict_pre_hook`; `model` has all of the optimizer's parameters.
+    """
+    groups = optimizer.state_dict()["param_groups"]
+    if len(state["param_groups"]) >= len(groups):
+        return state
+
+    # A stored group has the parameters of all layers with its weight decay and body scale, in the model's order.
+    def kind(group: Mapping[str, Any]) -> str:
+        return group["name"].split("_", 2)[2]
+
+    stored = {kind(group): group for group in state["param_groups"]}
+    if len(stored) != len(state["param_groups"]) or stored.keys() != set(map(kind, groups)):
+        return state  # of another network, which torch reports
+    old_indices = {name: iter(group["params"]) for name, group in stored.items()}
+    new_indices = {
+        parameter: (kind(group), index)
+        for group, live in zip(groups, optimizer.param_groups, strict=True)
+        for parameter, index in zip(live["params"], group["params"], strict=True)
+    }
+    moments = {}
+    for name, index in (new_indices[parameter] for parameter in model.parameters() if parameter in new_indices):
+        if entry := state["state"].get(next(old_indices[name])):
+            moments[index] = entry
+    return {"state": moments, "param_groups": groups}
 
 
 def layer_of(name: str, last: int) -> int:

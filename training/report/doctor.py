@@ -18,6 +18,7 @@ from torch.utils.benchmark import Timer
 
 from midway_hub._console import text_table
 from midway_hub.inference.collecting import total_memory
+from midway_hub.models.states import without_published_weights
 from midway_hub.training.data.clip import Clip, ClipSource, SampleError, ShardedSource, order_of
 from midway_hub.training.data.flow_provider import FlowAsked
 from midway_hub.training.data.needs import Needs
@@ -607,7 +608,7 @@ def measure_step(
     # A checkpoint contains the network's state and the optimizer's tensors
     optimizer_state = (value for state in optimizer.state.values() for value in state.values())
     optimizer_tensors = (value for value in optimizer_state if isinstance(value, Tensor))
-    saved_tensors = [*trainable.network.state_dict().values(), *optimizer_tensors]
+    saved_tensors = [*without_published_weights(trainable.network).values(), *optimizer_tensors]
     return StepCost(
         batch=batch,
         seconds=seconds / batch,

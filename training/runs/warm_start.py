@@ -22,9 +22,9 @@ from midway_hub.hub.verify import weights_digest
 from midway_hub.media.files import read_json, write_json
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
-from midway_hub.models.encoders.frozen import FrozenEncoder
-from midway_hub.models.encoders.importing import is_importable
+from midway_hub.models.encoders.importing import is_importable, with_builtin_encoder
 from midway_hub.models.layers.positions import resize_position_embedding
+from midway_hub.models.states import without_published_weights
 from midway_hub.processing import IMAGENET, Normalisation
 from midway_hub.registry import is_encoder
 from midway_hub.training.configuration.text import ConfigError
@@ -215,15 +215,16 @@ def open_checkpoint(start: ContinuedSettings, *, local_files_only: bool = False)
 
 
 def _adapt_to_method(network: MidwayNetwork, config: RunConfig) -> None:
-    """Unfreeze the encoder for a method that trains it, and drop dynamics that it cannot train; in place.
+    """Make an encoder that is or was trained the network's own, and drop dynamics that cannot be trained; in place.
 
     Raises:
         ConfigError: The network has a finetuned model of another library, which a method would load as published.
     """
     trains_encoder = not issubclass(config.method_class, FrozenEncoderMethod)
-    is_finetuned = isinstance(network.student, FrozenEncoder) and network.student.is_stored()
+    is_finetuned = network.config.encoder is not None and not network.student.has_published_weights()
     if is_importable(network.config) and (trains_encoder or is_finetuned):
-        network._unfreeze_encoder()
+        network.config = with_builtin_encoder(network.config)
+        network.student.published = None
     elif is_finetuned:
         raise ConfigError(
             f"start.weights={config.start.weights} has a finetuned {network.student.config}; save that model with its "
@@ -325,11 +326,10 @@ def _explain_warm_start(
     for part, summary in match.summarise(prefix).items():
         yield Derived(f"weights of the {part}", summary, "start.weights: each part is loaded completely or not at all")
 
-    # What is dropped; a frozen encoder is used although it is not in the method's state dict
+    # What is dropped
     method_parts = {name.split(".")[0] for name in method.readable.state_dict()}
     checkpoint_parts = {name.split(".")[0] for name in checkpoint.network.state_dict()}
-    frozen_parts = {"student"} if getattr(method.readable.config, "encoder", None) else set()
-    dropped = sorted(checkpoint_parts - method_parts - {"teacher"} - frozen_parts)
+    dropped = sorted(checkpoint_parts - method_parts - {"teacher"})
     if dropped:
         names = ", ".join(name.replace("_", " ") for name in dropped)
         yield Derived("left out of the checkpoint", names, f"method {method.name} does not train it")
@@ -356,7 +356,7 @@ def load_weights(method: Method, checkpoint: Checkpoint, start: ContinuedSetting
         ConfigError: A head of the checkpoint has different sizes than the method's.
     """
     prefix = method.encoder_names()[0]
-    state = method.network.state_dict()
+    state = without_published_weights(method.network)
 
     # Collect the checkpoint's tensors under the method's names
     pretrained = {prefix + name: value for name, value in _adapt_state(checkpoint.network, method.readable).items()}

@@ -7,6 +7,7 @@ import dataclasses
 import logging
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -18,13 +19,13 @@ from torch.optim import AdamW, Optimizer
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.media.files import some_of
-from midway_hub.models.encoders.frozen import FrozenEncoder
+from midway_hub.models.encoders.external import ExternalEncoder
 from midway_hub.models.heads.base import DEFAULT_KINDS, KIND_KEYS, Head, HeadConfig, head_classes
 from midway_hub.models.heads.flow import BaseFlowConfig
 from midway_hub.training.configuration.settings import KeywordsOf, Settings, from_home
 from midway_hub.training.engine.protocol import RunLength, StepOutput, Trainable
 from midway_hub.training.methods.initial import InitialSettings, initialise_dynamics, initialise_encoder
-from midway_hub.training.methods.optimization import Muon, OptimizationSettings, layer_groups
+from midway_hub.training.methods.optimization import Muon, OptimizationSettings, layer_groups, regroup_state
 
 _log = logging.getLogger("midway_hub")
 
@@ -208,18 +209,20 @@ def starting_network(
             pretrained = pretrained.with_shared_encoder(start.encoder)
     if start.head is not None:
         pretrained.attach_head(start.head, task=which.removesuffix("_head"))
-    if start.unfreeze_encoder:
-        pretrained._unfreeze_encoder()
+    if start.unfreeze_encoder and start.drop_path and isinstance(pretrained.student, ExternalEncoder):
+        raise ValueError(
+            f"start.drop_path={start.drop_path} cannot be applied to {pretrained.student.config}, a model of another "
+            "library; set start.drop_path=0"
+        )
 
     # Build the network with the task's head
     config = config_with_head(pretrained.config, start, head, which, named)
     for task in pretrained.heads.keys() - config.head_configs.keys():
         _log.warning("dropping the checkpoint's %s_head: training changes the features that it reads", task)
-    network = MidwayNetwork(config)
+    network = MidwayNetwork(config, pretrained.student if config.encoder else None)
     if start.dynamics == "reinitialised":
         initialise_dynamics(network, start.initial)
-    if isinstance(network.student, FrozenEncoder) and isinstance(pretrained.student, FrozenEncoder):
-        network.student.hold(pretrained.student.loaded())
+    if config.encoder is not None:
         if head.requires and not (start.freeze or start.freeze_encoder or start.unfreeze_encoder):
             _log.warning(
                 "the encoder %s stays frozen; start.unfreeze_encoder=true trains it, and start.freeze_encoder=true "
@@ -500,7 +503,9 @@ class Task(Trainable):
     def make_optimizer(self) -> Optimizer:
         groups = layer_groups(self.network.model, self.auxiliary_module(), self.optimization)
         optimizer_class = Muon if self.optimization.optimizer == "muon" else AdamW
-        return optimizer_class(groups, lr=self.optimization.lr, betas=self.optimization.betas)
+        optimizer = optimizer_class(groups, lr=self.optimization.lr, betas=self.optimization.betas)
+        optimizer.register_load_state_dict_pre_hook(partial(regroup_state, self.network))
+        return optimizer
 
     def schedule(self, optimizer: Optimizer, step: int) -> dict[str, float]:
         lr = self.optimization.learning_rate(step, self.run_length)

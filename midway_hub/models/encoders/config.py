@@ -3,7 +3,7 @@
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
-from pathlib import Path
+from pathlib import Path, PureWindowsPath
 from typing import Any, ClassVar, Self
 
 from midway_hub.media.files import shown
@@ -67,6 +67,11 @@ class FrozenEncoderConfig(PartConfig):
     @property
     def trained(self) -> bool:
         return self.revision != UNTRAINED
+
+    def without_folder(self) -> str:
+        """Return its name for publication: of an absolute path, only the last part is shown."""
+        path = PureWindowsPath(self.name.removeprefix(FOLDER_OF_TIMMS))  # which reads the paths of both systems
+        return f"{self.library}:PATH/{path.name}" if path.root else str(self)
 
     def __str__(self) -> str:
         return self.source + (f"@{self.revision}" if self.revision else "")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import hashlib
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
@@ -12,15 +13,16 @@ from torch import Tensor, nn
 
 from midway_hub.hub.connection import CorruptWeightsError
 from midway_hub.models.encoders.config import FrozenEncoderConfig
+from midway_hub.models.encoders.published import PublishedMixin
+from midway_hub.models.global_state import quiet_loading
 from midway_hub.models.layers.recording import make_recordable, recorded
+from midway_hub.processing.validation import check_size
 
 CLS = ("cls_token", "class_embedding")  # what libraries call the CLS token that their models learn
-PRECISIONS = (torch.float32, torch.float16, torch.bfloat16)  # rounding weights to one of these does not change them
-CHECKSUM_STRIDE = 101  # a prime, so that the sampled values fall into every channel
 
 
-class ExternalEncoder(nn.Module):
-    """A vision transformer of another library, read block by block; frozen and in eval mode until it is unfrozen.
+class ExternalEncoder(PublishedMixin):
+    """A vision transformer of another library, read block by block. It starts frozen and in eval mode.
 
     Args:
         module: The model, called with images.
@@ -31,9 +33,6 @@ class ExternalEncoder(nn.Module):
         span: Frames that a token spans.
         **options: Keywords of every call.
     """
-
-    is_unfrozen = False
-    _published: dict[str, list[list[int]]] | None = None  # checksums of each parameter, one per precision
 
     def __init__(
         self,
@@ -55,21 +54,15 @@ class ExternalEncoder(nn.Module):
         # In tuples, so that torch does not register them a second time.
         self._blocks = tuple(blocks)
         self._norm = (norm,)
-        self.config = config
-        self._inspect()
-
-        # Else `post_init` of a transformers model that contains this one would draw new weights.
-        for part in self.modules():
-            part._is_hf_initialized = True
-
-    def _inspect(self) -> None:
-        """Prepare the library's model for reading, and find its width and the hash of its weights."""
+        # Empty: it shows the encoder's device and precision, as the CLS token of a `MidwayEncoder` does.
+        self.register_buffer("cls_token", torch.zeros(1, 1, 0), persistent=False)
         make_recordable(self._blocks)
-        parameters = dict(self.module.named_parameters())
+
+        parameters = dict(module.named_parameters())
         self._has_cls = any(name.endswith(CLS) for name in parameters)
-        self.embed_dim = self._width(self.config)
+        self.embed_dim = self._width(config)
         used = (value for name, value in parameters.items() if not name.endswith("mask_token"))
-        self.config = replace(self.config, sha256=values_digest(used))
+        self.config = replace(config, sha256=values_digest(used))
 
     @property
     def blocks(self) -> Sequence[nn.Module]:
@@ -81,29 +74,42 @@ class ExternalEncoder(nn.Module):
         """The norm after the last block."""
         return self._norm[0]
 
-    def train(self, mode: bool = True) -> ExternalEncoder:
-        """Switch the mode as torch does, but stay in eval mode while frozen."""
-        return super().train(mode and self.is_unfrozen)
+    @property
+    def num_features(self) -> int:
+        """Width D of the tokens."""
+        return self.embed_dim
 
-    def record_weights(self) -> None:
-        """Remember the weights as the publisher's, for `has_changed`; later calls do nothing."""
-        if self._published is None:
-            self._published = {
-                name: [_checksum(parameter.to(dtype)) for dtype in PRECISIONS]
-                for name, parameter in self.named_parameters()
-            }
+    @property
+    def reads_clips(self) -> bool:
+        """Whether its tokens span frames, so that a clip (B, T, 3, H, W) is better read whole."""
+        return self.span > 1
 
-    def has_changed(self) -> bool:
-        """Return whether the weights differ from the publisher's by more than their precision.
+    @property
+    def gradient_checkpointing(self) -> bool:
+        """Set by transformers' `gradient_checkpointing_enable`, which reaches its own models but not those of timm."""
+        return any(getattr(part, "grad_checkpointing", False) for part in self.module.modules())
 
-        It compares values: torch's version counters miss writes to `.data`, which is how LoRA is merged.
-        """
-        assert self._published is not None
-        parameters = dict(self.named_parameters())
-        return parameters.keys() != self._published.keys() or any(
-            not parameter.is_meta and _checksum(parameter) not in self._published[name]
-            for name, parameter in parameters.items()
-        )
+    @gradient_checkpointing.setter
+    def gradient_checkpointing(self, enable: bool) -> None:
+        for part in self.module.modules():
+            if hasattr(part, "set_grad_checkpointing"):
+                part.set_grad_checkpointing(enable)
+
+    def set_grad_checkpointing(self, enable: bool = True) -> None:
+        """Switch gradient checkpointing on or off, as timm's models do."""
+        self.gradient_checkpointing = enable
+        if getattr(self.module, "supports_gradient_checkpointing", False):
+            (self.module.gradient_checkpointing_enable if enable else self.module.gradient_checkpointing_disable)()
+        elif enable and not self.gradient_checkpointing:
+            raise ValueError(f"{self.config} has no such switch; call net.gradient_checkpointing_enable() instead")
+
+    def forward(self, images: Tensor) -> Tensor:
+        """Return the CLS token (B, D) of normalised images (B, 3, H, W), like a timm model without a classifier."""
+        return self.forward_features(images)[:, 0]
+
+    def forward_features(self, images: Tensor) -> Tensor:
+        """Return the last block's tokens (B, 1+N, D), CLS first."""
+        return self.tokens(images, (self.depth - 1,))[0]
 
     def tokens(self, images: Tensor, layers: Sequence[int]) -> tuple[Tensor, ...]:
         """Encode images; see `MidwayEncoder.tokens`. Where there is no CLS token, the mean of the patches is in its
@@ -112,6 +118,8 @@ class ExternalEncoder(nn.Module):
         Where a token spans frames, images may be clips (B, T, 3, H, W), and each of the B·T frames gets the tokens that
         span it; an image is a clip that stands still.
         """
+        check_size(images.shape[-2], images.shape[-1], name="images", multiple=self.patch_size)
+        self._warn_if_trained_unasked()
         patches = (images.shape[-2] // self.patch_size) * (images.shape[-1] // self.patch_size)
         clips = images if self.span == 1 or images.ndim == 5 else images[:, None]
         with recorded({layer: self._blocks[layer] for layer in layers}) as found:
@@ -121,6 +129,21 @@ class ExternalEncoder(nn.Module):
                 by_frame = tokens.unflatten(1, (-1, patches)).repeat_interleave(self.span, dim=1)
                 found[layer] = by_frame[:, : clips.shape[1]].flatten(0, 1)
         return tuple(self._with_cls(self.norm(found[layer]), patches) for layer in layers)
+
+    def _unwrapped(self, state: dict[str, Tensor]) -> dict[str, Tensor]:
+        """Let transformers rename the keys of its model if they are those of its files, or of another version."""
+        is_adapter = len(state) != len(self.state_dict()) or any("lora_" in key for key in state)
+        if is_adapter or state.keys() == self.state_dict().keys() or not hasattr(self.module, "from_pretrained"):
+            return state
+        weights = {key.removeprefix("module."): value for key, value in state.items()}
+        with quiet_loading():
+            renamed, info = type(self.module).from_pretrained(
+                None, config=copy.deepcopy(self.module.config), state_dict=weights, output_loading_info=True
+            )
+        if info["unexpected_keys"]:
+            return state
+        renamed_state = renamed.state_dict(prefix="module.")
+        return {key: renamed_state[key] for key in self.state_dict()}
 
     def _with_cls(self, tokens: Tensor, patches: int) -> Tensor:
         """Return (B, 1+N, D) of (B, P+N, D), whose first P are a CLS token, registers, both or nothing."""
@@ -141,12 +164,6 @@ class ExternalEncoder(nn.Module):
                 f"{config} does not return patch tokens for arbitrary frame sizes, which the dynamics need: "
                 f"{first_line(error)}. Use another encoder"
             ) from error
-
-
-def _checksum(tensor: Tensor) -> list[int]:
-    """Sum the bits of all values, and of a sample that shows their order. It is exact and fast on any device."""
-    bits = tensor.detach().float().flatten().view(torch.int32)
-    return [int(bits.sum()), int(bits[::CHECKSUM_STRIDE].sum())]
 
 
 @torch.no_grad()

@@ -1,17 +1,20 @@
 """The weights of DINO and DINOv2 in a `MidwayEncoder`, so that they run the code of the authors' checkpoints."""
 
 import copy
-import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 import torch
-from torch import Tensor, nn
 
+from midway_hub._moved import moved_names
 from midway_hub.config import MidwayConfig
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.external import ExternalEncoder
-from midway_hub.models.encoders.vit import MidwayEncoder
+from midway_hub.models.encoders.published import PublishedWeights
+from midway_hub.models.encoders.vit import MidwayEncoder, timm_keys
+from midway_hub.models.layers.initialisation import SkipMetaInitialisation
+
+__getattr__ = moved_names(__name__)
 
 VIT_SMALL = {
     "num_channels": 3,
@@ -42,49 +45,51 @@ ARCHITECTURES: Mapping[str | None, Mapping[str, Any]] = {
 }
 """Keywords of `MidwayConfig` that reproduce a published encoder, by the hash of its weights."""
 
-RENAMES = {
-    r"^embeddings\.cls_token": "cls_token",
-    r"^embeddings\.position_embeddings": "pos_embed",
-    r"^embeddings\.patch_embeddings\.projection": "patch_embed.proj",
-    r"^encoder\.layer\.": "blocks.",
-    r"attention\.(attention\.query|q_proj)": "attn.q",
-    r"attention\.(attention\.key|k_proj)": "attn.k",
-    r"attention\.(attention\.value|v_proj)": "attn.v",
-    r"attention\.(output\.dense|o_proj)": "attn.proj",
-    r"layer_scale(\d)\.lambda1": r"ls\1.gamma",
-    r"^layernorm": "norm",
+CHECKSUMS = {
+    "timm:vit_small_patch16_224.dino": ("9b5cbe8fe7c04dfb", "6dad00f04d7fae42", "8e894ff233370c6e"),
+    "transformers:facebook/dinov2-small": ("6e4cc3b5f380a51f", "703ad27eae5a5214", "e943608d01bbe04e"),
 }
-"""From the names in transformers, which differ between its versions, to timm's."""
+"""Their `PublishedWeights.checksums`, so that they are recognised without being downloaded."""
 
 
-class ImportedEncoder(ExternalEncoder):
-    """A published encoder whose `module` is a `MidwayEncoder`."""
-
-    module: MidwayEncoder
-
-    def tokens(self, images: Tensor, layers: Sequence[int]) -> tuple[Tensor, ...]:
-        """Encode images; see `MidwayEncoder.tokens`."""
-        return self.module.tokens(images, layers)
-
-    def _inspect(self) -> None:
-        self.embed_dim = self.module.embed_dim  # the hash stays that of the publisher's tensors
-
-
-def imported(encoder: ExternalEncoder) -> ExternalEncoder:
-    """Return an encoder as an `ImportedEncoder` if it is one of `ARCHITECTURES`, and otherwise unchanged."""
-    architecture = ARCHITECTURES.get(encoder.config.sha256)
-    if architecture is None or isinstance(encoder, ImportedEncoder) or encoder.config.library == "midway":
+@torch.inference_mode(False)
+def imported(encoder: ExternalEncoder | MidwayEncoder) -> ExternalEncoder | MidwayEncoder:
+    """Record a newly loaded encoder's weights as published, and move them to a `MidwayEncoder` if one can run them."""
+    if encoder.published is not None:
         return encoder
-    with torch.device("meta"):
-        vit = MidwayEncoder(MidwayConfig(**architecture))
-    vit.load_state_dict(_timm_weights(encoder.module), assign=True)
-    return ImportedEncoder(vit, vit.blocks, vit.norm, patch_size=encoder.patch_size, config=encoder.config)
+    if not _is_known(encoder.config):
+        encoder.published = PublishedWeights.of(encoder.config, encoder.state_dict())
+        return encoder
+
+    vit = empty_encoder(encoder.config)
+    weights = timm_keys(encoder.state_dict())
+    vit.load_state_dict({name: tensor.clone() for name, tensor in weights.items()}, assign=True)  # they map a file
+    return vit
+
+
+def empty_encoder(source: FrozenEncoderConfig) -> MidwayEncoder:
+    """Build a frozen encoder of `ARCHITECTURES` on the meta device."""
+    with torch.device("meta"), SkipMetaInitialisation():
+        vit = MidwayEncoder(MidwayConfig(**ARCHITECTURES[source.sha256]))
+    vit.config = source
+    vit.published = published_weights(source)
+    return vit.requires_grad_(False).eval()
+
+
+def published_weights(source: FrozenEncoderConfig) -> PublishedWeights:
+    """Return the record of an encoder of `ARCHITECTURES`."""
+    return PublishedWeights(source, CHECKSUMS[ARCHITECTURES[source.sha256]["encoder_source"]])
+
+
+def known_source(name: str | None) -> FrozenEncoderConfig | None:
+    """Return the encoder of `ARCHITECTURES` that a configuration's `encoder_source` names, if it is one."""
+    hashes = {architecture["encoder_source"]: sha256 for sha256, architecture in ARCHITECTURES.items()}
+    return FrozenEncoderConfig(source=str(name), sha256=hashes[name]) if name in hashes else None
 
 
 def is_importable(config: MidwayConfig) -> bool:
     """Return whether a network has an external encoder that the built-in one can replace."""
-    encoder = config.encoder and FrozenEncoderConfig.of(config.encoder)
-    return bool(encoder and encoder.sha256 in ARCHITECTURES and encoder.library != "midway")
+    return config.encoder is not None and _is_known(FrozenEncoderConfig.of(config.encoder))
 
 
 def with_builtin_encoder(config: MidwayConfig) -> MidwayConfig:
@@ -95,15 +100,5 @@ def with_builtin_encoder(config: MidwayConfig) -> MidwayConfig:
     return builtin
 
 
-def _timm_weights(module: nn.Module) -> dict[str, Tensor]:
-    weights = {}
-    for name, tensor in module.state_dict().items():
-        for pattern, replacement in RENAMES.items():
-            name = re.sub(pattern, replacement, name)
-        weights[name] = tensor.clone()  # the library's tensors map the downloaded file
-    weights.pop("embeddings.mask_token", None)
-
-    for name in [name for name in weights if ".attn.q." in name]:
-        parts = [weights.pop(name.replace(".q.", f".{part}.")) for part in "qkv"]
-        weights[name.replace(".q.", ".qkv.")] = torch.cat(parts)
-    return weights
+def _is_known(source: FrozenEncoderConfig) -> bool:
+    return source.sha256 in ARCHITECTURES and source.library != "midway"

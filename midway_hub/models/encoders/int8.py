@@ -5,23 +5,41 @@ The graph is written directly, which takes a second and leaves the number of tok
 
 import threading
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
+from midway_hub._warnings import warn_user
+from midway_hub.models.layers.sampling import sample_weights
 from midway_hub.plugins import how_to_install
 
 MAX_WEIGHT = 64  # without VNNI, x86 adds pairs of products in 16 bits, which larger weights would overflow
 CONTRIB = "com.microsoft"  # domain of ONNX Runtime's own operators
 GELU_DIP = 0.17  # GELU is never below minus this
 
+SAMPLED = 2048  # values of each tensor that are compared in every call; comparing all would cost a tenth of the time
+LAYERS = ("attn.qkv", "attn.proj", "mlp.fc1", "mlp.fc2")  # the linear layers of a block
+
 _lock = threading.Lock()
+
+
+@dataclass
+class _QuantisedBlock:
+    """A block's ONNX model, and what shows whether its weights have changed since."""
+
+    model: bytes
+    versions: list[int]
+    sample: Tensor  # for writes to `.data`, such as merging LoRA, which torch's version counters miss
+    sessions: dict[int, Any] = field(default_factory=dict)  # by number of threads
 
 
 class Int8Blocks:
     """A quantised copy of timm's transformer blocks, for inference on a CPU. Threads can share it.
+
+    A block is quantised again when its weights change. While it has an adapter or a hook, it runs in float32.
 
     Raises:
         ImportError: ONNX Runtime is not installed.
@@ -33,13 +51,15 @@ class Int8Blocks:
             import onnxruntime  # noqa: F401
         except ImportError as error:
             raise ImportError(f"int8 needs ONNX Runtime: {how_to_install('onnxruntime')}") from error
-        self._models = [_block_model(block) for block in blocks]
-        self._sessions: dict[int, list[Any]] = {}
+        self._blocks = {index: _quantised(block) for index, block in enumerate(blocks)}
 
     def __getstate__(self) -> dict[str, Any]:
-        return {"_models": self._models, "_sessions": {}}
+        return {"_blocks": {}}
 
-    def __call__(self, index: int, tokens: Tensor) -> Tensor:
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self._blocks = {}  # a copy quantises its own weights on first use
+
+    def __call__(self, index: int, block: nn.Module, tokens: Tensor) -> Tensor:
         """Apply a block to tokens (B, L, D). Frames run one by one, so that none affects another's quantisation."""
         is_traced = torch.jit.is_tracing() or torch.compiler.is_exporting()
         if tokens.device.type != "cpu" or tokens.dtype != torch.float32 or tokens.requires_grad or is_traced:
@@ -47,25 +67,48 @@ class Int8Blocks:
                 "an int8 encoder runs only on the CPU, and cannot be cast, differentiated or exported; load the "
                 "network with dtype='float32'"
             )
-        session = self._session(index)
+        if _is_modified(block):
+            warn_user("Blocks with an adapter or a hook run in float32, not in int8. Merge or remove these for speed.")
+            return block(tokens)
+        session = self._session(index, block)
         outputs = [session.run(None, {"tokens": frame[None]})[0] for frame in tokens.numpy()]
         return torch.from_numpy(np.concatenate(outputs))
 
-    def _session(self, index: int) -> Any:
+    def _session(self, index: int, block: nn.Module) -> Any:
         """Return a session with as many threads as torch has in the calling thread."""
         import onnxruntime
 
         threads = torch.get_num_threads()
         with _lock:
-            if threads not in self._sessions:
+            quantised = self._blocks.get(index)
+            if (
+                quantised is None
+                or quantised.versions != _versions(block)
+                or not torch.equal(quantised.sample, sample_weights(block, SAMPLED))
+            ):
+                quantised = self._blocks[index] = _quantised(block)
+            if threads not in quantised.sessions:
                 options = onnxruntime.SessionOptions()
                 options.intra_op_num_threads = threads
                 options.enable_cpu_mem_arena = False  # each block would keep its own
                 options.add_session_config_entry("session.force_spinning_stop", "1")  # leave the cores to the next
-                self._sessions[threads] = [
-                    onnxruntime.InferenceSession(model, options, ["CPUExecutionProvider"]) for model in self._models
-                ]
-        return self._sessions[threads][index]
+                providers = ["CPUExecutionProvider"]
+                quantised.sessions[threads] = onnxruntime.InferenceSession(quantised.model, options, providers)
+            return quantised.sessions[threads]
+
+
+def _quantised(block: nn.Module) -> _QuantisedBlock:
+    return _QuantisedBlock(_block_model(block), _versions(block), sample_weights(block, SAMPLED))
+
+
+def _versions(block: nn.Module) -> list[int]:
+    return [0 if parameter.is_inference() else parameter._version for parameter in block.parameters()]
+
+
+def _is_modified(block: nn.Module) -> bool:
+    """Return whether a block does more than its ONNX model would."""
+    has_hooks = any(module._forward_hooks or module._forward_pre_hooks for module in block.modules())
+    return has_hooks or any(type(block.get_submodule(name)) is not nn.Linear for name in LAYERS)
 
 
 class _Graph:

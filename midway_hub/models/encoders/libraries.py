@@ -32,7 +32,6 @@ from midway_hub.hub.resolution import lies_here, looks_like_path, missing_path
 from midway_hub.hub.weight_files import CONFIG, own_cache, read_note, write_note
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.external import ExternalEncoder, check_same_weights, first_line
-from midway_hub.models.encoders.importing import imported
 from midway_hub.models.global_state import quiet_loading
 from midway_hub.processing import IMAGENET, Normalisation
 
@@ -91,7 +90,7 @@ def load_external(
         logger.warning("%s has random weights; use it for testing only", config)
     elif _is_published(config) and not alone:
         _tell_licence(found, cache_dir, token)
-    return imported(found)
+    return found
 
 
 def _repository(config: FrozenEncoderConfig, cache_dir: str | Path | None) -> Repository | None:

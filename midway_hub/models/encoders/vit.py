@@ -1,25 +1,45 @@
 """The package's encoder: timm's VisionTransformer, readable after any block and at any size."""
 
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import islice
+from typing import Any
 
 import torch
 import torch.nn.functional as F
+from timm.layers import DropPath
 from timm.layers.pos_embed import resample_abs_pos_embed
 from timm.models.vision_transformer import Block, VisionTransformer
 from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
 
 from midway_hub.config import MidwayConfig
 from midway_hub.models.encoders.int8 import Int8Blocks
+from midway_hub.models.encoders.published import PublishedMixin
 from midway_hub.models.layers.positions import resize_position_embedding
 from midway_hub.models.layers.rope import RopeBlock, grid_places, rotation
 from midway_hub.processing.validation import check_size
 
 REGISTER_STD = 1e-6  # of the normal that register tokens start from, as in DINOv2
 
+RENAMES = {
+    r"^module\.": "",
+    r"^embeddings\.cls_token": "cls_token",
+    r"^embeddings\.position_embeddings": "pos_embed",
+    r"^embeddings\.patch_embeddings\.projection": "patch_embed.proj",
+    r"^encoder\.layer\.": "blocks.",
+    r"attention\.(attention\.query|q_proj)": "attn.q",
+    r"attention\.(attention\.key|k_proj)": "attn.k",
+    r"attention\.(attention\.value|v_proj)": "attn.v",
+    r"attention\.(output\.dense|o_proj)": "attn.proj",
+    r"layer_scale(\d)\.lambda1": r"ls\1.gamma",
+    r"^layernorm": "norm",
+}
+"""From the names in an `ExternalEncoder` of transformers, which differ between its versions, to timm's."""
 
-class MidwayEncoder(VisionTransformer):
+
+class MidwayEncoder(PublishedMixin, VisionTransformer):
     """ViT whose tokens after any block can be read, each through the final LayerNorm (paper section 3.1)."""
 
     reads_clips = False
@@ -52,13 +72,35 @@ class MidwayEncoder(VisionTransformer):
         if config.num_registers:
             self.reg_token = nn.Parameter(torch.empty(1, config.num_registers, config.embed_dim))
             nn.init.normal_(self.reg_token, std=REGISTER_STD)
-        self.gradient_checkpointing = False  # set by transformers' gradient_checkpointing_enable()
+
+    @property
+    def patch_size(self) -> int:
+        """Side of a patch in pixels."""
+        return self.patch_embed.patch_size[0]
+
+    @property
+    def gradient_checkpointing(self) -> bool:
+        """The name in transformers of timm's `grad_checkpointing`, so that the switches of both libraries work."""
+        return self.grad_checkpointing
+
+    @gradient_checkpointing.setter
+    def gradient_checkpointing(self, enable: bool) -> None:
+        self.grad_checkpointing = enable
+
+    def set_drop_path(self, rate: float) -> None:
+        """Set stochastic depth, which grows linearly from 0 at the first block to `rate` at the last."""
+        for index, block in enumerate(self.blocks):
+            share = rate * index / max(1, len(self.blocks) - 1)
+            for name in ("drop_path1", "drop_path2"):
+                setattr(block, name, (DropPath(share) if share else nn.Identity()).train(self.training))
 
     def quantise(self) -> None:
-        """Freeze the encoder, and let `tokens` run its blocks in int8. The float32 weights stay, for saving."""
+        """Freeze the encoder, and run its blocks in int8. The float32 weights stay, and the int8 copy follows them."""
         self.requires_grad_(False)
         self.int8 = Int8Blocks(self.blocks)
-        self.register_load_state_dict_post_hook(_quantise_again)
+
+    def _unwrapped(self, state: dict[str, Tensor]) -> dict[str, Tensor]:
+        return timm_keys(state)
 
     def _pos_embed(self, x: Tensor) -> Tensor:
         grid = (x.shape[1], x.shape[2])
@@ -101,10 +143,17 @@ class MidwayEncoder(VisionTransformer):
             ValueError: H or W is not a multiple of the patch size.
         """
         if not torch.jit.is_tracing():
-            check_size(images.shape[-2], images.shape[-1], name="images", multiple=self.patch_embed.patch_size[0])
-        patches = self.patch_embed(images)
-        places = grid_places((patches.shape[1], patches.shape[2]), patches.device) if self.rope else None
-        return self.through(self._pos_embed(patches), layers, places)
+            check_size(images.shape[-2], images.shape[-1], name="images", multiple=self.patch_size)
+        x, places = self._embed(images)
+        return self.through(x, layers, places)
+
+    def forward_features(self, x: Tensor, attn_mask: Tensor | None = None, is_causal: bool = False) -> Tensor:
+        """Return the last block's tokens (B, 1+R+N, D) of images, with any registers, as timm's models do."""
+        masking: dict[str, Any] = {} if attn_mask is None else {"attn_mask": attn_mask}
+        if is_causal:
+            masking["is_causal"] = True
+        x, places = self._embed(x)
+        return self._run_blocks(x, [len(self.blocks) - 1], places, masking)[0]
 
     def through(self, x: Tensor, layers: Sequence[int], places: Tensor | None = None) -> tuple[Tensor, ...]:
         """Send tokens through the blocks.
@@ -116,20 +165,49 @@ class MidwayEncoder(VisionTransformer):
         Returns:
             As `tokens`: without registers.
         """
-        turned = (self.angles(places),) if self.rope and places is not None else ()
-        found: dict[int, Tensor] = {}
+        return tuple(self.without_registers(tokens) for tokens in self._run_blocks(x, layers, places, {}))
+
+    def _embed(self, images: Tensor) -> tuple[Tensor, Tensor | None]:
+        """Return the tokens that enter the first block, and the patches' coordinates if RoPE needs them."""
+        patches = self.patch_embed(images)
+        places = grid_places((patches.shape[1], patches.shape[2]), patches.device) if self.rope else None
+        return self._pos_embed(patches), places
+
+    def _run_blocks(
+        self, x: Tensor, layers: Sequence[int], places: Tensor | None, masking: Mapping[str, Any]
+    ) -> list[Tensor]:
+        """Return the normalised output of each of `layers`; `masking` has the arguments of timm's attention."""
+        self._warn_if_trained_unasked()
+        angles = (self.angles(places),) if self.rope and places is not None else ()
+        recompute = getattr(self, "_gradient_checkpointing_func", partial(checkpoint, use_reentrant=False))
+
+        outputs: dict[int, Tensor] = {}
         for index, block in enumerate(islice(self.blocks, max(layers) + 1)):
-            if self.int8 is not None:
-                x = self.int8(index, x)
-            elif self.gradient_checkpointing and torch.is_grad_enabled():
-                x = self._gradient_checkpointing_func(block, x, *turned)
+            if self.int8 is not None and not masking:
+                x = self.int8(index, block, x)
+            elif self.grad_checkpointing and torch.is_grad_enabled():
+                x = recompute(partial(block, **masking), x, *angles)
             else:
-                x = block(x, *turned)
+                x = block(x, *angles, **masking)
             if index in layers:
-                found[index] = self.without_registers(self.norm(x))
-        return tuple(found[index] for index in layers)
+                outputs[index] = self.norm(x)
+        return [outputs[index] for index in layers]
+
+
+def timm_keys(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Rename the state of an `ExternalEncoder` to timm's keys, and join the weights of queries, keys and values."""
+    renamed = {}
+    for name, tensor in state.items():
+        for pattern, replacement in RENAMES.items():
+            name = re.sub(pattern, replacement, name)
+        renamed[name] = tensor
+    renamed.pop("embeddings.mask_token", None)
+
+    for name in [name for name in renamed if name.endswith((".attn.q.weight", ".attn.q.bias"))]:
+        parts = [renamed.pop(name.replace(".q.", f".{part}.")) for part in "qkv"]
+        renamed[name.replace(".q.", ".qkv.")] = torch.cat(parts)
+    return renamed
 
 
 def _quantise_again(encoder: MidwayEncoder, incompatible_keys: object) -> None:
-    if encoder.int8 is not None:
-        encoder.int8 = Int8Blocks(encoder.blocks)
+    """Do nothing; pickles of an earlier release name this function as a hook."""

@@ -67,9 +67,7 @@ def on(encoder, **keywords):
     """A small untrained network on an encoder."""
     found = load_foreign(encoder)
     small = {"motion_dim": 16, "midway_heads": 2, "midway_depth": 1, "predictor_depth": 2, "num_motion_tokens": 3}
-    net = MidwayNetwork(standing_on(found, small | keywords, side=64))
-    net.student.hold(found)
-    return net.eval()
+    return MidwayNetwork(standing_on(found, small | keywords, side=64), found).eval()
 
 
 @pytest.fixture(scope="module")
@@ -166,6 +164,12 @@ def test_a_saved_network_names_its_encoder_and_holds_none_of_it(saved, folders):
     card = write_model_card(saved).read_text()
     assert said["sha256"] in card
     assert "under their own licence" in " ".join(card.split())
+
+
+def test_card_hides_a_local_folder(saved, folders):
+    card = write_model_card(saved).read_text()
+    assert "PATH/dinov2" in card
+    assert str(folders) not in card
 
 
 def test_what_others_could_not_load_is_not_published(saved):

@@ -1,3 +1,4 @@
+import copy
 import pickle
 import sys
 
@@ -35,7 +36,41 @@ def test_close_to_float32(name, frames):
 
 def test_frames_of_a_batch_are_independent(toy):
     tokens = torch.randn(2, 7, toy.num_features) * torch.tensor([1, 50])[:, None, None]
-    torch.testing.assert_close(toy.encoder().int8(0, tokens)[:1], toy.encoder().int8(0, tokens[:1]))
+    encoder = toy.encoder()
+    torch.testing.assert_close(encoder.through(tokens, [0])[0][:1], encoder.through(tokens[:1], [0])[0])
+
+
+@pytest.mark.parametrize("write", [lambda weight: weight.data.neg_(), lambda weight: weight[3, 5].add_(50)])
+def test_follows_changed_weights(toy, write):
+    images = torch.randn(1, 3, 16, 24)
+    before = toy.encode(images).last
+    write(toy.encoder().blocks[0].mlp.fc2.weight)
+    after = toy.encode(images).last
+    assert not torch.equal(after, before)
+    torch.testing.assert_close(after, copy.deepcopy(toy).encode(images).last)
+
+
+def test_follows_adapters_and_hooks(toy):
+    from peft import LoraConfig, get_peft_model
+
+    images = torch.randn(1, 3, 16, 24)
+    before = toy.encode(images).last
+    adapted = get_peft_model(toy, LoraConfig(target_modules=["qkv"], init_lora_weights=False, lora_alpha=64))
+    with torch.no_grad(), pytest.warns(UserWarning, match="int8"):
+        expected = adapted.encode(images).last
+    merged = adapted.merge_and_unload().encode(images).last
+    assert (merged - expected).norm() < 0.3 * (before - expected).norm()
+
+    calls = []
+    toy.encoder().blocks[-1].mlp.register_forward_hook(lambda *_: calls.append(1))
+    with pytest.warns(UserWarning, match="int8"):
+        toy.encode(images)
+    assert calls == [1]
+
+
+def test_calling_the_encoder_is_quantised_too(toy):
+    images = torch.randn(1, 3, 16, 24)
+    torch.testing.assert_close(toy.encoder()(images), toy.encode(images).cls, atol=0, rtol=0)
 
 
 def test_copies_and_new_weights(toy):

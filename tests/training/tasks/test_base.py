@@ -14,12 +14,20 @@ from network_copies import copy_network
 from tiny_networks import make_projected_net
 from tiny_networks import make_tiny_net as make_net
 
+from midway_hub import MidwayNetwork
 from midway_hub.models.heads import IGNORE
 from midway_hub.models.heads.dpt import FlowHeadConfig
 from midway_hub.models.heads.pyramid import PyramidHeadConfig
 from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.methods.losses import prediction_loss
-from midway_hub.training.methods.optimization import OptimizationSettings, layer_groups, layer_of
+from midway_hub.training.methods.optimization import (
+    MATRICES,
+    VECTORS,
+    OptimizationSettings,
+    layer_groups,
+    layer_of,
+    regroup_state,
+)
 from midway_hub.training.recipes import list_recipes
 from midway_hub.training.recipes.configuration import ConfigError
 from midway_hub.training.runs.finetuning import FlowFinetuning
@@ -570,3 +578,24 @@ def test_new_dynamics_keep_the_projection(tmp_path, local_attention):
     torch.testing.assert_close(dynamics.projections.state_dict(), pretrained.dynamics.projections.state_dict())
     assert not torch.equal(dynamics.motion_proj.weight, pretrained.dynamics.motion_proj.weight)
     assert torch.equal(dynamics.motion_proj.weight, torch.eye(16)) == local_attention
+
+
+def test_layer_decay_of_another_library():
+    net = MidwayNetwork.from_pretrained("timm:test_vit@untrained").unfreeze_encoder()
+    groups = layer_groups(net, None, OptimizationSettings(layer_decay=0.5))
+    scales = {parameter: group["scale"] for group in groups for parameter in group["params"]}
+    vit = net.student.module
+    parameters = [vit.pos_embed, vit.blocks[0].mlp.fc1.weight, vit.blocks[-1].norm1.bias, vit.norm.weight]
+    assert [scales[parameter] for parameter in parameters] == [0.5**7, 0.5**6, 0.5, 1]
+
+    # An earlier release had all of them in the last layer.
+    old = torch.optim.AdamW(
+        {"name": f"layer_7_{name}", "params": [each for each in net.parameters() if (each.ndim >= 2) == is_matrix]}
+        for name, is_matrix in [(MATRICES, True), (VECTORS, False)]
+    )
+    net.encode(torch.randn(1, 3, 32, 32)).last[:, 0].sum().backward()
+    old.step()
+    new = torch.optim.AdamW(groups)
+    new.load_state_dict(regroup_state(net, new, old.state_dict()))
+    for parameter in net.parameters():
+        torch.testing.assert_close(new.state[parameter], old.state[parameter])

@@ -1,0 +1,146 @@
+"""The record of where an encoder was published, and what follows from it for training and loading."""
+
+from __future__ import annotations
+
+import hashlib
+import zlib
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from importlib import import_module
+from typing import Any, Self
+
+import torch
+from torch import Tensor, nn
+
+from midway_hub._warnings import warn_user
+from midway_hub.models.encoders.config import FrozenEncoderConfig
+
+PRECISIONS = (torch.float32, torch.float16, torch.bfloat16)  # rounding weights to one of these does not change them
+WRAPPED = "external."  # prefix of the keys of earlier releases, whose encoder was inside a wrapper
+
+
+@dataclass(frozen=True)
+class PublishedWeights:
+    """Identifies the weights that an encoder was published with.
+
+    Attributes:
+        config: Their source, revision and hash.
+        checksums: The `checksum` of their state dict in each of `PRECISIONS`.
+    """
+
+    config: FrozenEncoderConfig
+    checksums: tuple[str, ...]
+
+    @classmethod
+    def of(cls, config: FrozenEncoderConfig, state: Mapping[str, Tensor]) -> Self:
+        return cls(config, tuple(checksum(state, dtype) for dtype in PRECISIONS))
+
+    def matches(self, state: Mapping[str, Tensor]) -> bool:
+        """Return whether a state dict has these weights. Sharded tensors and those without values never match."""
+        has_values = all(type(tensor) in (Tensor, nn.Parameter) and not tensor.is_meta for tensor in state.values())
+        return has_values and checksum(state) in self.checksums
+
+
+def checksum(state: Mapping[str, Tensor], dtype: torch.dtype | None = None) -> str:
+    """Hash the names and bits of a state dict, as float32, after rounding to `dtype` if that is given."""
+    digest = hashlib.sha256()
+    for name, tensor in sorted(state.items()):
+        values = tensor.detach().to("cpu", dtype).float().contiguous().numpy()
+        digest.update(f"{name} {zlib.crc32(values.data)}".encode())  # several times as fast as sha256 of the values
+    return digest.hexdigest()[:16]
+
+
+class PublishedMixin(nn.Module):
+    """Base class of encoders, whose weights may be a publisher's. Otherwise it changes nothing.
+
+    Attributes:
+        published: The weights that it was downloaded with; None if they are a checkpoint's own.
+        is_unfrozen: Whether training it was asked for, with `MidwayNetwork.unfreeze_encoder`.
+    """
+
+    published: PublishedWeights | None = None
+    is_unfrozen = False
+    config: FrozenEncoderConfig  # that of `published`, if it has one
+
+    def has_published_weights(self) -> bool:
+        """Return whether its weights are still the publisher's. This reads all of them."""
+        return self.published is not None and self.published.matches(self.state_dict())
+
+    def published_state(self) -> dict[str, Tensor]:
+        """Return the publisher's weights, which are loaded again if the encoder no longer has them."""
+        assert self.published is not None
+        if self.has_published_weights():
+            return self.state_dict()
+        frozen = import_module("midway_hub.models.encoders.frozen")  # it imports the subclasses
+        return frozen.load_published(self.published.config).state_dict()
+
+    def train(self, mode: bool = True) -> Self:
+        """Switch the mode as torch does; a published encoder stays in eval mode while none of it is trained."""
+        return super().train(mode and not self._is_frozen())
+
+    def apply(self, fn: Callable[[nn.Module], None]) -> Self:
+        """Apply a function as torch does, and warn if it overwrites frozen weights, as initialising a model would."""
+        was_intact = self._is_frozen() and self.has_published_weights()
+        super().apply(fn)
+        if was_intact and not self.has_published_weights():
+            warn_user(
+                f"apply() has overwritten the weights of the frozen encoder {self.config.source}. To initialise only "
+                "your own layers, call apply() on them."
+            )
+        return self
+
+    def _is_frozen(self) -> bool:
+        return self.published is not None and not any(parameter.requires_grad for parameter in self.parameters())
+
+    def _warn_if_trained_unasked(self) -> None:
+        """Warn once if all weights get gradients, as after `requires_grad_(True)` on a model around the network."""
+        if self.published is None or self.is_unfrozen or not torch.is_grad_enabled() or torch.compiler.is_compiling():
+            return
+        if all(parameter.requires_grad for parameter in self.parameters()) and not self._is_frozen():
+            self.is_unfrozen = True
+            warn_user(
+                f"All weights of the pretrained encoder {self.config.source} require gradients, so an optimizer will "
+                "change them. Call net.unfreeze_encoder() if that is intended, or net.encoder().requires_grad_(False)."
+            )
+
+    def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *args: Any, **kwargs: Any) -> None:
+        """Also accept the keys of earlier releases, and a state without the encoder, which means the publisher's."""
+        keys = [key for key in state_dict if key.startswith(prefix)]
+        state = {key.removeprefix(prefix): state_dict.pop(key) for key in keys}
+        if not state and self.published is not None:
+            if not self.has_published_weights() and not self.cls_token.is_meta:
+                warn_user(f"The state dict has no encoder, so the weights of {self.config.source} are restored.")
+            state = self.published_state()
+        elif state and all(key.startswith(WRAPPED) for key in state):
+            state = self._unwrapped({key.removeprefix(WRAPPED): value for key, value in state.items()})
+
+        aliases = self._adapter_aliases()
+        state_dict.update({prefix + aliases.get(key, key): value for key, value in state.items()})
+        super()._load_from_state_dict(state_dict, prefix, *args, **kwargs)
+
+    def _adapter_aliases(self) -> dict[str, str]:
+        """Map `X.weight` to `X.base_layer.weight`, and `X.lora_A.weight` to `X.lora_A.NAME.weight`, in PEFT's layers.
+
+        PEFT inserts an adapter's name only into the keys that it knows. Of several adapters, the newest is loaded.
+        """
+        aliases = {}
+        for name, layer in self.named_modules():
+            for key, _ in layer.named_parameters(prefix=name) if hasattr(layer, "base_layer") else ():
+                *path, owner, last = key.split(".")
+                aliases[".".join([*path, last if last in ("weight", "bias") else owner])] = key
+        return aliases
+
+    def _unwrapped(self, state: dict[str, Tensor]) -> dict[str, Tensor]:
+        """Rename the state of an `ExternalEncoder` with the same weights to this encoder's keys."""
+        return state
+
+    # The interface of `FrozenEncoder`, which programs of earlier releases use on a network's encoder
+
+    def hold(self, encoder: nn.Module) -> None:
+        import_module("midway_hub._legacy.frozen_encoder").hold(self, encoder)
+
+    def loaded(self, **access: Any) -> Any:
+        return import_module("midway_hub._legacy.frozen_encoder").as_external(self)
+
+    def is_stored(self) -> bool:
+        return not (self._is_frozen() and self.has_published_weights())

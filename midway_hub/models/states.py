@@ -1,0 +1,76 @@
+"""What files store of a network's state dict, and how a stored state is completed when it is loaded.
+
+`state_dict()` always has every weight. Files leave out an encoder whose weights are the publisher's.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping
+from typing import Any
+
+from torch import Tensor, nn
+
+from midway_hub.config import MidwayConfig
+from midway_hub.models.encoders.frozen import load_published
+from midway_hub.models.encoders.importing import known_source, with_builtin_encoder
+from midway_hub.models.encoders.published import WRAPPED, PublishedMixin
+from midway_hub.models.encoders.vit import MidwayEncoder
+
+
+def without_published_weights(module: nn.Module, state: Mapping[str, Tensor] | None = None) -> dict[str, Tensor]:
+    """Return a module's state dict, or `state`, without the encoders that still have their publisher's weights."""
+    kept = dict(module.state_dict() if state is None else state)
+    for name, part in module.named_modules():
+        if isinstance(part, PublishedMixin) and part.published is not None:
+            prefix = f"{name}." if name else ""
+            if part.published.matches(below(kept, prefix)):
+                kept = {key: value for key, value in kept.items() if not key.startswith(prefix)}
+    return kept
+
+
+def stored_form(net: Any, state: Mapping[str, Tensor] | None = None) -> tuple[MidwayConfig, dict[str, Tensor]]:
+    """Return the configuration and the tensors that `save_pretrained` writes for a network, or for its `state`.
+
+    A finetuned DINO ViT-S/16 or DINOv2-small becomes the checkpoint's own encoder, and needs no download. Hashes of a
+    network are taken of this form, so that they do not change when it is saved and loaded.
+    """
+    config = net.config
+    state = without_published_weights(net, state)
+    if config.encoder is None or not below(state, "student."):
+        return config, state
+    if isinstance(net.student, MidwayEncoder):
+        config = copy.deepcopy(config)
+        config.encoder = net.student.config.to_dict()  # which has the hash, even if the configuration has only a name
+        return with_builtin_encoder(config), state
+    stored_prefix = f"student.{WRAPPED}module."  # the format of files, which is that of every release
+    return config, {key.replace("student.module.", stored_prefix, 1): value for key, value in state.items()}
+
+
+def complete_encoders(net: Any, state: dict[str, Tensor], prefix: str) -> None:
+    """Adapt a state dict of another stage of finetuning to a network's encoders, in place."""
+    student = below(state, f"{prefix}student.")
+    teacher = below(state, f"{prefix}teacher.")
+    config = net.config
+
+    # A state without dynamics, or without heads if there are none, is a part that is loaded with `strict=False`.
+    parts = ["dynamics"] if config.dynamics else [name for name, _ in net.named_children() if name.endswith("_head")]
+    is_whole = all(prefix + key in state for part in parts for key in getattr(net, part).state_dict(prefix=f"{part}."))
+
+    if teacher and net.kept_teacher:
+        for key in [key for key in state if key.startswith((f"{prefix}student.", f"{prefix}teacher."))]:
+            del state[key]
+        student = teacher
+    elif not config.has_one_encoder:
+        if not teacher and (is_whole or any("lora_" in key for key in student)):
+            state.update({f"{prefix}teacher.{key}": value for key, value in student.items()})
+    elif not student and config.encoder is not None and not is_whole:
+        student = net.student.state_dict()  # else the encoder would restore the publisher's weights
+    elif is_whole and config.dynamics and (source := known_source(config.encoder_source)) and not student:
+        student = load_published(source).state_dict()
+    state.update({f"{prefix}student.{key}": value for key, value in student.items()})
+
+
+def below(state: Mapping[str, Tensor], prefix: str) -> dict[str, Tensor]:
+    """Return the tensors whose keys start with a prefix, without it."""
+    return {key.removeprefix(prefix): tensor for key, tensor in state.items() if key.startswith(prefix)}

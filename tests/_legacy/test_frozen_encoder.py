@@ -1,0 +1,134 @@
+"""States, adapters, pickles and optimizer states that earlier releases wrote; their code comes from git's history."""
+
+import copy
+import io
+import os
+import subprocess
+import sys
+import tarfile
+
+import earlier_release
+import pytest
+import torch
+import transformers
+from earlier_release import features, step
+from locations import ROOT
+from torch import nn
+from torch.testing import assert_close
+
+from midway_hub import MidwayNetwork, migrate_optimizer_state
+from midway_hub.models.encoders.frozen import FrozenEncoder
+
+pytestmark = pytest.mark.filterwarnings("ignore:(All weights|The queries|The state dict has no)")
+
+CLOSE = {"atol": 2e-3, "rtol": 1e-3}
+RELEASES = [
+    pytest.param((commit, name), marks=pytest.mark.whole if in_ci else pytest.mark.slow, id=f"{commit}-{name}")
+    for commit in ("0e031f6", "fa807db2")
+    for name in ("midway_dinov2_v2", "midway_dino_s16", "timm:test_vit@untrained", "transformers")
+    for in_ci in [name == "midway_dinov2_v2"]
+]
+
+
+@pytest.fixture(scope="module", params=RELEASES)
+def stored(request, tmp_path_factory):
+    """The folder that a release has written, and today's network of the same name."""
+    commit, name = request.param
+    folder = tmp_path_factory.mktemp("release")
+    archive = subprocess.run(
+        ["git", "archive", commit, "midway_hub", "training", "model_cards"], cwd=ROOT, capture_output=True
+    )
+    if archive.returncode:
+        pytest.skip("needs the history of the repository")
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
+        files.extractall(folder / "code", filter="data")
+
+    if name == "transformers":
+        sizes = {"hidden_size": 32, "num_hidden_layers": 3, "num_attention_heads": 2, "patch_size": 14}
+        transformers.Dinov2Model(transformers.Dinov2Config(**sizes, image_size=28)).save_pretrained(folder / "encoder")
+        name = f"transformers:{folder / 'encoder'}"
+    environment = {**os.environ, "PYTHONPATH": str(folder / "code")}
+    subprocess.run([sys.executable, earlier_release.__file__, folder, name], env=environment, cwd=folder, check=True)
+    return folder, MidwayNetwork.from_pretrained(name)
+
+
+def read(path):
+    return torch.load(path, weights_only=False)
+
+
+@pytest.mark.parametrize("stage", ["frozen", "trained"])
+def test_pickle_is_plain_and_keeps_its_weights(stored, stage, tmp_path):
+    folder, today = stored
+    old = read(folder / f"{stage}.pt")
+    net = old["net"]
+    assert type(net.student) is type(today.student)
+    assert [name for name, _ in net.named_parameters()] == [name for name, _ in today.named_parameters()]
+    assert {parameter.requires_grad for parameter in net.student.parameters()} == {stage == "trained"}
+    assert net.student.has_published_weights() == (stage == "frozen")
+
+    net.requires_grad_(False).save_pretrained(tmp_path)
+    assert_close(features(MidwayNetwork.from_pretrained(tmp_path)), old["features"], **CLOSE)
+
+
+def test_states_load(stored):
+    folder, today = stored
+    net = copy.deepcopy(today)
+    trained = read(folder / "trained.pt")
+    if (folder / "saved").exists():  # before, the encoder was in no state dict
+        net.load_state_dict(trained["state"])
+        assert_close(features(net), trained["features"], **CLOSE)
+        assert_close(features(MidwayNetwork.from_pretrained(folder / "saved")), trained["features"], **CLOSE)
+
+    net.load_state_dict(trained["net"].state_dict())
+    frozen = read(folder / "frozen.pt")
+    net.load_state_dict(frozen["state"])
+    assert_close(features(net), frozen["features"], **CLOSE)
+
+
+def test_adapter_loads(stored):
+    from peft import PeftModel
+
+    folder, today = stored
+    if not (folder / "adapter").exists():
+        pytest.skip("this release could not adapt its encoder")
+    adapted = PeftModel.from_pretrained(copy.deepcopy(today), folder / "adapter")
+    assert_close(features(adapted), read(folder / "adapter.pt"), **CLOSE)
+
+
+def test_optimizer_of_the_network_resumes(stored):
+    folder, _ = stored
+    old = read(folder / "trained.pt")
+    net = old["net"]
+    optimizer = torch.optim.SGD(net.parameters(), lr=1)
+    optimizer.load_state_dict(migrate_optimizer_state(old["optimizer"], optimizer, net))
+    step(net, optimizer)
+    expected = read(folder / "resumed.pt")
+    assert (features(net) - expected).norm() < 0.02 * (old["features"] - expected).norm()
+
+
+def test_optimizer_of_a_probe_resumes(stored):
+    folder, today = stored
+    old = read(folder / "probe.pt")
+    probe = nn.Sequential(copy.deepcopy(today), nn.Linear(2, 2))
+    probe.load_state_dict(old["state"])
+    optimizer = torch.optim.Adam(probe.parameters())
+    optimizer.load_state_dict(migrate_optimizer_state(old["optimizer"], optimizer, probe))
+    assert set(optimizer.state) == set(probe[1].parameters())
+    assert optimizer.state[probe[1].bias]["exp_avg"].tolist() == pytest.approx([0.1, 0.1])
+
+
+def test_optimizer_of_other_parameters_is_refused():
+    net = MidwayNetwork.from_pretrained("timm:test_vit@untrained")
+    state = torch.optim.SGD(nn.Linear(2, 2).parameters()).state_dict()
+    with pytest.raises(ValueError, match="group of 2 parameters"):
+        migrate_optimizer_state(state, torch.optim.SGD(net.parameters()), net)
+
+
+def test_wrapper_interface():
+    net = MidwayNetwork.from_pretrained("timm:test_vit@untrained")
+    encoder = FrozenEncoder(net.config)
+    assert type(encoder) is type(net.student)
+    nn.init.zeros_(encoder.norm.weight)
+    assert encoder.is_stored()
+    encoder.hold(net.student.loaded())
+    assert not encoder.is_stored()
