@@ -332,6 +332,7 @@ def propagate(
     model: Model = None,
     size: Size = None,
     binary_masks: bool = False,
+    mask_planes: Literal["colours", "objects"] | None = None,
     tracker: bool = False,
     keyframes: int | None = None,
     protocol: str | None = None,
@@ -370,6 +371,8 @@ def propagate(
         size: Short side of the frames for the encoder in pixels, or `"original"`; the tracker magnifies small objects
             further. Default: about 290, and 480 for a protocol.
         binary_masks: Read the mask as one object, white on black, even if it has soft edges.
+        mask_planes: Whether a `mask` of shape (3, H, W) or (4, H, W) has `"colours"` or one plane for each of its
+            `"objects"`. Default: as its values suggest, with a warning.
         tracker: Use the tracker even for a mask that looks like a map of classes.
         keyframes: Run the encoder on every N-th frame, at cuts and while an object changes quickly, and carry the masks
             to the other frames by optical flow. 1 is the published protocol. Default: 4 for a video or a folder of
@@ -395,6 +398,7 @@ def propagate(
     options = masks.PropagateOptions(
         mask=mask,
         binary_masks=binary_masks,
+        mask_planes=mask_planes,
         tracker=tracker,
         protocol=protocol,
         features=features,

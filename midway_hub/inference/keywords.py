@@ -5,7 +5,7 @@ Overloads tell what `stream` returns. They would otherwise have to repeat every 
 
 import os
 from collections.abc import Sequence
-from typing import Any, TypedDict
+from typing import Any, Literal, TypedDict
 
 import midway_hub
 from midway_hub._progress import Progress
@@ -83,6 +83,7 @@ class Propagate(Network, total=False):
     query_frame: int | None
     backward: bool
     binary_masks: bool
+    mask_planes: Literal["colours", "objects"] | None
     tracker: bool
     keyframes: int | None
     protocol: str | None

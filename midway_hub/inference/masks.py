@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import chain, islice
-from typing import Any
+from typing import Any, get_args
 
 import numpy as np
 import torch
@@ -21,7 +21,7 @@ from midway_hub.inference.trackers import ObjectTracker
 from midway_hub.inference.tracking import query_positions
 from midway_hub.media.clip import Clip, Frame, FrameSequence, check_integer, with_frames
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.segmentation.labels.prompts import ObjectMask, read_stored_ids
+from midway_hub.segmentation.labels.prompts import ObjectMask, Planes, read_stored_ids
 from midway_hub.tracking.object_detection import is_scattered
 from midway_hub.tracking.object_prompts import Prompt, checked_mask, load_sam
 from midway_hub.tracking.propagation import Encoder, FeatureSource, network_features
@@ -35,6 +35,7 @@ from midway_hub.tracking.propagation_protocols import (
 from midway_hub.visualization.labels import Objects
 
 PROTOCOL_OPTIONS = ("protocol", "keyframes", "features", "layer")
+PROTOCOL_DEFAULTS = {"features": "teacher", "layer": -1}  # beside other prompts, these values do not ask for a protocol
 MAX_TRACKED = 8  # objects in one mask; the tracker's time grows with their number, and a protocol's does not
 
 logger = logging.getLogger("midway_hub")
@@ -58,42 +59,52 @@ class PropagateOptions:
     backward: bool = False
     offline: bool = False
     tracker: bool = False
+    mask_planes: Planes | None = None
 
     def __post_init__(self) -> None:
         if self.keyframes is not None:
             check_integer("keyframes", self.keyframes, minimum=1)
         if self.protocol is not None:
             find_protocol(self.protocol)
-        if self.tracker and self.protocol_options:
-            raise ValueError(f"{self.protocol_options[0]} selects label propagation; leave it out, or tracker")
+        if self.mask_planes not in (None, *get_args(Planes)):
+            raise ValueError(f"mask_planes must be one of {', '.join(get_args(Planes))}, got {self.mask_planes!r}")
+        if self.tracker and self._changed_protocol_options:
+            name = self._changed_protocol_options[0]
+            raise ValueError(f"{name} selects label propagation; leave it out, or tracker")
 
     @property
     def protocol_options(self) -> list[str]:
         """The options that are set and select label propagation."""
         return [name for name in PROTOCOL_OPTIONS if getattr(self, name) is not None]
 
+    @property
+    def _changed_protocol_options(self) -> list[str]:
+        """Those of `protocol_options` that differ from their defaults, and which the tracker therefore refuses."""
+        return [name for name in self.protocol_options if getattr(self, name) != PROTOCOL_DEFAULTS.get(name)]
+
     @cached_property
     def all_prompts(self) -> list[Prompt]:
         """The prompts of all fields; the errors are those of `read_prompts`."""
         stored = None if self.protocol is None or self.binary_masks else read_stored_ids(self.mask)
-        return read_prompts(stored or self.mask, self.box, self.points, self.prompts, binary=self.binary_masks)
+        return read_prompts(
+            stored or self.mask, self.box, self.points, self.prompts, binary=self.binary_masks, planes=self.mask_planes
+        )
 
     def protocol_mask(self, clip: Clip) -> ObjectMask | None:
         """Return the mask of the first frame if a protocol propagates it, and None if the tracker runs.
 
         Raises:
-            ValueError: An option of the protocols is set, but there are other prompts.
+            ValueError: An option of the protocols differs from its default, but there are other prompts.
         """
         if self.tracker:
             return None
-        requested = self.protocol_options
         first, *others = self.all_prompts
         frame = self.query_frame if first.frame is None else first.frame
         if first.mask is not None and first.id is None and frame in (None, clip.numbers[0]) and not others:
-            return first.mask if requested or _is_class_map(first.mask) else None
-        if requested:
+            return first.mask if self.protocol_options or _is_class_map(first.mask) else None
+        if changed := self._changed_protocol_options:
             raise ValueError(
-                f"{requested[0]}={getattr(self, requested[0])!r} applies to the published protocols, which take only "
+                f"{changed[0]}={getattr(self, changed[0])!r} applies to the published protocols, which take only "
                 "the mask of the first frame; leave it out to use other prompts"
             )
         return None

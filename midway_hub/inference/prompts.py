@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from midway_hub.models.heads import IGNORE
-from midway_hub.segmentation.labels.prompts import ObjectMask
+from midway_hub.segmentation.labels.prompts import ObjectMask, Planes
 from midway_hub.tracking.object_prompts import Prompt, checked_mask
 from midway_hub.visualization.labels import Objects
 
@@ -24,14 +24,16 @@ Schedule = dict[int, dict[int, Prompt]]
 """Prompts by frame number and object id."""
 
 
-def read_prompts(mask: Any, box: Any, points: Any, prompts: Any = None, *, binary: bool = False) -> list[Prompt]:
+def read_prompts(
+    mask: Any, box: Any, points: Any, prompts: Any = None, *, binary: bool = False, planes: Planes | None = None
+) -> list[Prompt]:
     """Gather the prompts of `midway_hub.propagate`, which describes the arguments.
 
     Raises:
         TypeError: One of `prompts` is neither a `Prompt` nor a dict of its fields.
         ValueError: There is none, or one is malformed.
     """
-    gathered = [*_mask_prompts(mask, binary=binary), *_box_prompts(box), *_click_prompts(points)]
+    gathered = [*_mask_prompts(mask, binary=binary, planes=planes), *_box_prompts(box), *_click_prompts(points)]
     for prompt in [prompts] if isinstance(prompts, Prompt | Mapping) else prompts or ():
         if not isinstance(prompt, Prompt | Mapping):
             raise TypeError(f"prompts must be a list of midway_hub.Prompt, got a {type(prompt).__name__} in it")
@@ -113,16 +115,16 @@ def _numbers(text: str, whole: str) -> list[float]:
         ) from None
 
 
-def _mask_prompts(mask: Any, *, binary: bool) -> Iterator[Prompt]:
+def _mask_prompts(mask: Any, *, binary: bool, planes: Planes | None) -> Iterator[Prompt]:
     plain = []
     for each in mask if isinstance(mask, list | tuple) else [] if mask is None else [mask]:
         source, fields = split_mask_path(each) if isinstance(each, str | os.PathLike) else (each, {})
         if fields:
-            yield Prompt(mask=checked_mask(source, binary=binary), **fields)
+            yield Prompt(mask=checked_mask(source, binary=binary, planes=planes), **fields)
         else:
             plain.append(each)
     if plain:
-        yield Prompt(mask=checked_mask(plain if isinstance(mask, list | tuple) else mask, binary=binary))
+        yield Prompt(mask=checked_mask(plain if isinstance(mask, list | tuple) else mask, binary=binary, planes=planes))
 
 
 def _box_prompts(box: Any) -> Iterator[Prompt]:

@@ -18,7 +18,7 @@ from midway_hub.media.files import shown
 from midway_hub.models.global_state import quiet_loading
 from midway_hub.processing import IMAGENET
 from midway_hub.registry import SAM, SAM_REVISION
-from midway_hub.segmentation.labels.prompts import MAX_OBJECTS, ObjectMask, read_objects
+from midway_hub.segmentation.labels.prompts import MAX_OBJECTS, ObjectMask, Planes, read_objects
 from midway_hub.tracking.object_detection import nearby_parts
 from midway_hub.tracking.points import checked_points
 from midway_hub.tracking.regions import Window, box_extent
@@ -90,9 +90,9 @@ class Prompt:
                 checked_inside(clicks, size)
 
 
-def checked_mask(mask: Any, *, binary: bool = False) -> ObjectMask:
+def checked_mask(mask: Any, *, binary: bool = False, planes: Planes | None = None) -> ObjectMask:
     """Do as `read_objects`, but raise a ValueError if there are none."""
-    objects = read_objects(mask, binary=binary)
+    objects = read_objects(mask, binary=binary, planes=planes)
     if not objects.ids:
         raise ValueError(
             f"{objects.source} has no objects when read as {objects.description}; paint them on black, or pass an "

@@ -118,6 +118,14 @@ def test_class_maps_and_protocol_options_select_label_propagation():
     assert uses_protocol(np.indices((96, 160))[1] // 16)
 
 
+@pytest.mark.parametrize("prompt", [{"box": (2, 2, 30, 40)}, {"query_frame": 1}, {"tracker": True}])
+def test_default_keywords_allow_the_tracker(prompt):
+    clip = open_clip(DISCS)
+    assert PropagateOptions(LABELS[0], features="teacher", layer=-1, **prompt).protocol_mask(clip) is None
+    with pytest.raises(ValueError, match="layer"):
+        PropagateOptions(LABELS[0], layer=0, **prompt).protocol_mask(clip)
+
+
 def test_named_protocol_keeps_stored_ids(tmp_path):
     indexed = Image.fromarray(LABELS[0])
     indexed.putpalette([128, 128, 128, 0, 0, 0, 255, 0, 0])  # object 1 is black
@@ -146,6 +154,19 @@ def test_stack_has_one_object_per_mask(count, dtype):
     stack = (labels == np.arange(1, count + 1)[:, None, None]).astype(dtype)
     for mask in (stack, stack[:, None]):
         np.testing.assert_array_equal(mh.Prompt(mask=mask).mask.labels, labels)
+
+
+def test_mask_planes_states_the_reading(caplog):
+    mask = np.zeros((3, *LABELS[0].shape), np.float32)
+    mask[0, :20] = mask[1, 10:30] = mask[2, 40:50] = 1
+    for planes, count in (("colours", 4), ("objects", 3)):
+        result = next(mh.propagate(DISCS, mask, mask_planes=planes, protocol="dino", size=32, stream=True, **QUICK))
+        assert result.labels.max() == count
+    assert "mask_planes" not in caplog.text
+    with pytest.raises(ValueError, match="rgb"):
+        mh.propagate(DISCS, mask, mask_planes="rgb", **QUICK)
+    with pytest.raises(ValueError, match=r"\(2, 96"):
+        mh.propagate(DISCS, mask[:2], mask_planes="colours", **QUICK)
 
 
 def test_class_map_names_its_algorithm(caplog):

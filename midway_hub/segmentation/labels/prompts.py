@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 from PIL import Image
@@ -42,6 +42,9 @@ MIN_INNER_STEPS = 0.3  # share of a soft mask's changes of value that do not tou
 MIN_PAINTED_SHARE = 0.5  # of the pixels of a colour mask that have the pure colours; a photograph has fewer
 CHANNELS = (1, 3, 4)
 BINARY_OPTION = "propagate's binary_masks=True (--binary-masks)"
+
+Planes = Literal["colours", "objects"]
+"""What the first axis of a mask (3, H, W) or (4, H, W) counts."""
 
 logger = logging.getLogger("midway_hub")
 
@@ -81,13 +84,14 @@ class ObjectMask:
         return np.unique(self.labels[self.foreground]).tolist()
 
 
-def read_objects(mask: Any, *, binary: bool = False) -> ObjectMask:
+def read_objects(mask: Any, *, binary: bool = False, planes: Planes | None = None) -> ObjectMask:
     """Read a mask as a viewer shows it, and log how; with a warning if it is ambiguous.
 
     Args:
         mask: An image file, a `.npy` file, labelme's JSON, a PIL image, an array or a tensor with or without a channel
             axis, or the segmentation of one frame. In a list or a stack (N, H, W), each is one object.
         binary: Read it as one object.
+        planes: How to read an array of three or four planes; default: as its values suggest.
 
     Raises:
         OSError: A file cannot be opened.
@@ -96,10 +100,10 @@ def read_objects(mask: Any, *, binary: bool = False) -> ObjectMask:
     if isinstance(mask, ObjectMask):
         return mask
     if isinstance(mask, list | tuple) and mask and not any(map(_is_row, mask)):
-        return read_objects(mask[0], binary=binary) if len(mask) == 1 else _join(mask)
+        return read_objects(mask[0], binary=binary, planes=planes) if len(mask) == 1 else _join(mask)
 
     name = os.fspath(mask) if isinstance(mask, str | os.PathLike) else ObjectMask.source
-    objects = _read(mask, name, binary=binary)
+    objects = _read(mask, name, binary=binary, planes=planes)
     if binary:
         doubt = f"Pixels of the value {IGNORE} are left out." if IGNORE in objects.labels else ""
         objects = replace(_one_object(objects.foreground, "one object"), doubt=doubt)
@@ -154,13 +158,13 @@ def object_ids(mask: Any, *, binary: bool = False) -> np.ndarray:
 # Decoding
 
 
-def _read(mask: Any, name: str, *, binary: bool) -> ObjectMask:
+def _read(mask: Any, name: str, *, binary: bool, planes: Planes | None = None) -> ObjectMask:
     if isinstance(mask, str | os.PathLike):
         path = Path(mask).expanduser()
         if path.suffix.lower() == ".json":
             return _read_labelme(path)
         if path.suffix.lower() == ".npy":
-            return _read(read_array(path), name, binary=binary)
+            return _read(read_array(path), name, binary=binary, planes=planes)
         try:
             return _interpret(read_mask(path), name, binary=binary)
         except LossyFormatError:
@@ -181,22 +185,43 @@ def _read(mask: Any, name: str, *, binary: bool) -> ObjectMask:
         doubt = "" if is_background(mask.names[0]) else f"Class 0, {mask.names[0]}, is the background; use .mask(NAME)."
         return ObjectMask(mask[0].labels, "the labels of a result", dict(enumerate(mask.palette)), mask.names, doubt)
 
-    # The first of three axes counts objects, unless it can be the channels of an image with more than two values
-    planes = _planes(mask)
-    may_be_colours = planes is not None and len(planes) in CHANNELS and planes.dtype != bool
-    if planes is not None and (not may_be_colours or np.isin(planes, (0, 1)).all()):
-        doubt = "If these are colour channels, pass (H, W, C); a list of masks confirms it." if may_be_colours else ""
-        return replace(_join([*planes]), doubt=doubt)
+    if (stack := _as_stack(mask)) is not None:
+        return _read_stack(stack, name, binary=binary, planes=planes)
 
     values = _channels_last(mask, name)
     if values.ndim == 3:
         levels = np.rint(values * float(WHITE)) if values.max() <= 1 else values
-        objects = _read(Image.fromarray(levels.clip(0, WHITE).astype(np.uint8)), name, binary=binary)
-        doubt = "If it is one mask per object, pass a list; (H, W, C) confirms colours." if may_be_colours else ""
-        return replace(objects, doubt=f"{objects.doubt} {doubt}".strip())
+        return _read(Image.fromarray(levels.clip(0, WHITE).astype(np.uint8)), name, binary=binary)
     if (values != np.rint(values)).any():
         return _threshold(values, "probabilities")
     return _interpret(mask_of_array(values, name), name, binary=binary)
+
+
+def _read_stack(stack: np.ndarray, name: str, *, binary: bool, planes: Planes | None) -> ObjectMask:
+    """Read an array (N, H, W) as one mask per object, or as the channels of an image."""
+    if planes == "colours" and len(stack) not in CHANNELS:
+        raise ValueError(f"mask_planes='colours' needs three or four planes, but {name} has shape {stack.shape}")
+    is_ambiguous = planes is None and len(stack) in CHANNELS and stack.dtype != bool
+    if planes == "colours" or (is_ambiguous and _looks_like_colours(stack)):
+        objects = _read(np.moveaxis(stack, 0, 2), name, binary=binary)
+        doubt = "If it is one mask per object, pass a list, or mask_planes='objects'; 'colours' confirms it."
+    else:
+        objects = _join([*stack])
+        doubt = "If these are colour channels, pass (H, W, C), or mask_planes='colours'; 'objects' confirms it."
+    return replace(objects, doubt=f"{objects.doubt} {doubt}".strip()) if is_ambiguous else objects
+
+
+def _looks_like_colours(stack: np.ndarray) -> bool:
+    """Return whether three or four planes are more likely RGB or RGBA than one mask per object."""
+    if not np.isin(stack, (0, 1)).all():
+        return True
+    overlaps = bool((stack.sum(0) > 1).any())  # mixed colours, such as yellow
+    if len(stack) == 3:
+        return overlaps or not stack.any(axis=(1, 2)).all()
+
+    # An alpha channel hides nothing but one background colour
+    hidden = stack[:3, stack[3] == 0]
+    return overlaps and bool((hidden == hidden[:, :1]).all())
 
 
 def _is_row(item: Any) -> bool:
@@ -209,7 +234,7 @@ def _as_array(mask: Any) -> np.ndarray:
     return np.asarray(mask)
 
 
-def _planes(mask: Any) -> np.ndarray | None:
+def _as_stack(mask: Any) -> np.ndarray | None:
     """Return a stack (N, H, W) or (N, 1, H, W) of planes that differ as (N, H, W); None for anything else."""
     values = _as_array(mask).squeeze()
     is_stack = values.ndim == 3 and values.shape[2] > max(CHANNELS) and (values != values[:1]).any()

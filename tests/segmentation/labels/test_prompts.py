@@ -98,6 +98,23 @@ def test_one_object_per_mask():
         read_objects([LEFT, RIGHT[:5]])
 
 
+@pytest.mark.parametrize(
+    "colours",
+    [
+        [(0, 0, 0), (0, 1, 0), (1, 0, 0)],
+        [(0, 0, 0), (0, 1, 1), (1, 1, 0)],
+        [(0, 0, 0, 1), (0, 1, 0, 1), (1, 1, 0, 1)],
+        [(0, 0, 0, 0), (0, 1, 0, 1), (1, 1, 0, 1)],
+    ],
+)
+def test_pure_colours_with_channels_first(colours):
+    assert np.array_equal(read_objects(torch.tensor(np.float32(colours)[IDS]).movedim(2, 0)).labels, IDS)
+
+
+def test_four_overlapping_masks_are_not_rgba():
+    assert read_objects(np.float32([LEFT, RIGHT, ROWS < 20, COLUMNS > 90])).ids == [1, 2, 3, 4]
+
+
 def test_labelme(tmp_path):
     shapes = [
         {"label": "dog", "group_id": group, "shape_type": "rectangle", "points": [[x, 0], [x + 1, 1]]}
