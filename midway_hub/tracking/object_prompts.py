@@ -1,6 +1,5 @@
 """Prompts, which say what to follow: a mask, or a box and clicks, which SAM 2.1 turns into a mask."""
 
-import logging
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from typing import Any
@@ -22,13 +21,11 @@ from midway_hub.segmentation.labels.prompts import MAX_OBJECTS, ObjectMask, Plan
 from midway_hub.tracking.object_detection import nearby_parts
 from midway_hub.tracking.points import checked_points
 from midway_hub.tracking.regions import Window, box_extent
-from midway_hub.tracking.tracks import checked_inside
+from midway_hub.tracking.tracks import checked_inside, warn_of_fractions
 
 SAM_SIDE = 1024  # pixels of its square input
 BOX_SLACK = 0.1  # by which a mask may exceed its box, relative to the box's sides
 MIN_PART = 0.05  # area of a part of a mask, relative to the largest; smaller ones are specks
-
-logger = logging.getLogger("midway_hub")
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -172,10 +169,8 @@ class PromptSegmenter:
             return prompt.mask.foreground
 
         for values in (prompt.box, prompt.points):
-            if values is not None and 0 < values.max() <= 1:
-                logger.warning(
-                    "%s is read as pixels; multiply fractions by the frame's width and height.", values.tolist()
-                )
+            if values is not None:
+                warn_of_fractions(values)
         mask = self._predict(prompt)
         if prompt.box is not None:
             mask &= self._filled(prompt.box, BOX_SLACK)

@@ -22,7 +22,7 @@ from midway_hub.processing import load_frame
 from midway_hub.tracking.flow_tracking import FlowTracker
 from midway_hub.tracking.patch_tracker import PatchTracker
 from midway_hub.tracking.point_options import MAX_POINTS, MAX_SIZE, NO_FRAMES, TrackOptions
-from midway_hub.tracking.tracks import TrackedFrame, checked_inside
+from midway_hub.tracking.tracks import TrackedFrame, checked_inside, warn_of_fractions
 
 
 def checked_points(
@@ -178,7 +178,9 @@ class BasePointTracker:
 
     def _set_frame_size(self, size: tuple[int, int]) -> None:
         """Refuse the points that are outside frames of a height and width, now and in `add`."""
-        checked_inside(np.array([*self._pending.values()]), size)
+        new_points = np.array([*self._pending.values()])
+        checked_inside(new_points, size)
+        warn_of_fractions(new_points)
         self._frame_size = size
 
 
@@ -236,6 +238,7 @@ def track_points(
         raise ValueError(f"size must be from 1 to {MAX_SIZE} pixels, got {size}")
     query_points = checked_points(points)
     _check_count(len(query_points))
+    warn_of_fractions(query_points)
     queries = PointQueries(query_points, checked_query_frames(query_frames, len(query_points)))
     return track_queries(partial(make_backend, net, resolved, size, encoder), frames, queries, backward=backward)
 

@@ -1,6 +1,7 @@
 """Point tracks of a single frame and of a whole video, and their file formats."""
 
 import json
+import logging
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -9,13 +10,15 @@ from typing import Any, Self
 import numpy as np
 
 from midway_hub.media.csv_numbers import read_table
-from midway_hub.media.files import refuse_irregular, whole_file
+from midway_hub.media.files import refuse_irregular, shown, whole_file
 from midway_hub.media.tables import write_csv
 from midway_hub.processing.validation import need_finite
 
 FORMAT = "midway-hub tracks 1"
 COLUMNS = {"positions": np.float32, "confidence": np.float32, "lost": np.bool_}
 CSV_HEADER = ("frame", "time", "point", "x", "y", "visible", "confidence")
+
+logger = logging.getLogger("midway_hub")
 
 
 @dataclass(frozen=True)
@@ -168,6 +171,14 @@ def checked_inside(points: np.ndarray, size: tuple[int, int]) -> None:
                 f"point {number}, ({x:g}, {y:g}), lies outside the frame of {width}×{height} pixels; x must be "
                 f"from 0 to {width - 1}, y from 0 to {height - 1}"
             )
+
+
+def warn_of_fractions(coordinates: np.ndarray) -> None:
+    """Warn if all coordinates lie in the first pixel, as fractions of the frame's width and height do."""
+    if coordinates.size and coordinates.min() >= 0 and 0 < coordinates.max() <= 1:
+        logger.warning(
+            "%s is read as pixels; multiply fractions by the frame's width and height.", shown(coordinates.tolist())
+        )
 
 
 def _check_format(header: Mapping[str, Any]) -> None:

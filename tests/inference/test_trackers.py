@@ -153,3 +153,14 @@ def test_box_and_click_select_runners(real_data, cached_sam):
     np.testing.assert_allclose(result.boxes[:, 0], truth[:4], atol=12)
     assert result.labels[0, 160, 122] == 2
     assert (result.boxes[:, 1, 2] < truth[:4, 0]).all()
+
+
+@pytest.mark.parametrize(("points", "warnings"), [([(0.25, 0.5), (1, 0)], 2), ([(0.25, 0.5), (30, 30)], 0)])
+def test_fractions_of_the_frame_warn(points, warnings, caplog):
+    options = {"model": "midway_pico", "method": "similarity", "size": 32}
+    mh.track(FRAMES[:2], points, progress=False, **options)
+    tracker = mh.PointTracker(**options)
+    tracker.add(points)
+    for frame in FRAMES[:2]:
+        tracker.step(frame)
+    assert caplog.text.count("[0.25, 0.5]") == warnings
