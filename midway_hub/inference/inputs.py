@@ -43,6 +43,9 @@ from midway_hub.processing.frames import decode_frame
 
 URL_PREFIXES = ("http://", "https://")
 STACK_AXES = 4  # of an array of frames: (T, H, W, C) or (T, C, H, W)
+GREY = 1  # channels
+RGB = 3
+RGBA = 4
 PAIR = 2  # frames
 SIDECAR_SUFFIXES = (".aae", ".csv", ".json", ".txt", ".xml", ".xmp")  # metadata, of which every image may have a file
 LISTED_SIDECARS = 5
@@ -194,6 +197,8 @@ def open_clip(source: Any, reading: Reading = ALL_FRAMES, *, stream: bool = Fals
         return _borrow_reader(source, reading)
     if isinstance(source, np.ndarray | Tensor) and source.ndim > STACK_AXES:
         raise ValueError(f"expected an image or one clip, got shape {tuple(source.shape)}; pass clips one by one")
+    if isinstance(source, np.ndarray | Tensor) and source.ndim == STACK_AXES:
+        _check_time_axis(source)
     if isinstance(source, np.ndarray | Tensor | Image.Image) and not _is_several(source):
         return SingleImage(source, reading)
     if isinstance(source, Mapping | set) or not (isinstance(source, Iterable) or hasattr(source, "__getitem__")):
@@ -282,6 +287,20 @@ def first_frames(clip: Clip, task: str) -> Clip:
         name = clip.files[0] if clip.files else "the clip"
         raise ValueError(f"{name} has too few frames: {task} needs two, got one{stride}")
     return clip.part(slice(-1))
+
+
+def _check_time_axis(frames: np.ndarray | Tensor) -> None:
+    """Refuse a stack of frames that is (C, T, H, W), as video models take it, and warn if it may be."""
+    shape = tuple(frames.shape)
+    if shape[0] not in (GREY, RGB) or shape[-1] in (GREY, RGB, RGBA):
+        return
+    is_tensor = isinstance(frames, Tensor)
+    expected = "(T, C, H, W)" if is_tensor else "(T, H, W, C)"
+    advice = f"If it is (C, T, H, W), pass clip.{'transpose(0, 1)' if is_tensor else 'transpose(1, 2, 3, 0)'}"
+    if shape[1] not in ((GREY, RGB, RGBA) if is_tensor else (RGB,)):
+        raise ValueError(f"expected a clip {expected} with 1, 3 or 4 channels, got shape {shape}. {advice}")
+    if shape[:2] == (RGB, RGBA):
+        logger.warning("A clip of shape %s is read as %s, with RGBA frames. %s.", shape, expected, advice)
 
 
 def _is_several(source: Any) -> bool:

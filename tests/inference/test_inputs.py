@@ -315,3 +315,14 @@ def test_points_as_in_the_command(tmp_path, monkeypatch, points):
     (tmp_path / "points.csv").write_text("x,y\n1,2\n")
     coordinates, frames = query_points(points, SIZE, frame=1)
     assert (coordinates.tolist(), frames.tolist()) == ([[1, 2], [3, 4]], [1, 2])
+
+
+def test_channels_before_time(caplog):
+    clip = torch.from_numpy(FRAMES).permute(3, 0, 1, 2)
+    for source in (clip, clip[:1], clip.numpy(), clip[:, :4].numpy()):
+        with pytest.raises(ValueError, match=r"\(C, T, H, W\)"):
+            open_clip(source)
+    assert open_clip(clip[:, :3]).count == 3
+    assert not caplog.text
+    assert open_clip(clip[:, :4]).count == 3
+    assert "(3, 4, 32, 48)" in caplog.text
