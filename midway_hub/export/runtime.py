@@ -10,6 +10,8 @@ from typing import Any, Self
 
 import numpy as np
 
+from midway_hub._telemetry import disable_telemetry
+
 KEY = "midway_hub"  # key of the record in a file's metadata
 FORMATS = {"onnx": ".onnx", "openvino": ".xml", "torch-export": ".pt2"}
 
@@ -144,6 +146,7 @@ def load(path: str | Path, *, exact: bool = True) -> ExportedPart:
     name = format_of(path)
     if not path.is_file():
         raise FileNotFoundError(f"there is no file {path}")
+    disable_telemetry()
     about, run = {"onnx": _onnx, "openvino": _openvino, "torch-export": _torch}[name](path, exact)
     return ExportedPart(About.from_json(about, path), run)
 

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from torch.export import Dim, ExportedProgram
 
 from midway_hub._progress import Progress, no_progress
+from midway_hub._telemetry import disable_telemetry
 from midway_hub.export.runtime import KEY, About, format_of, load
 from midway_hub.hub.credits import encoder_origin, merged
 from midway_hub.media.files import publish, whole_file
@@ -123,6 +124,7 @@ def export_part(
     module = PartOfNetwork(net, part)
     patch = net.config.patch_size
     _check(net, part, size, form, int8=int8)
+    disable_telemetry()  # torch's exporter may import ONNX Runtime too
     numbers = net.image_processor.normalisation
     encoder = net.config.encoder["source"] if net.config.encoder else net.config.encoder_source
     about = About(
