@@ -185,7 +185,8 @@ def sync(path: Path) -> None:
     """Flush a file, or the names in a folder, to the disk."""
     is_writable = path.is_file() and os.access(path, os.W_OK)
     try:
-        descriptor = os.open(path, os.O_RDWR if is_writable else os.O_RDONLY)
+        # In text mode, Windows deletes a last byte of 0x1A from a file that is opened for writing
+        descriptor = os.open(path, (os.O_RDWR if is_writable else os.O_RDONLY) | getattr(os, "O_BINARY", 0))
     except PermissionError:
         if path.is_dir():  # Windows cannot open a folder
             return
