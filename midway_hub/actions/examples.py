@@ -4,9 +4,9 @@ import hashlib
 import json
 import logging
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -16,9 +16,10 @@ from midway_hub.hub.weight_files import own_cache
 from midway_hub.inference.jobs.provenance import network_request
 from midway_hub.inference.jobs.records import fingerprint_files
 from midway_hub.media.clip import Clip, Reading
-from midway_hub.media.files import some_of, whole_file
+from midway_hub.media.files import some_of
 from midway_hub.media.finding import is_hidden, kind_of, natural_path_key
 from midway_hub.media.sources import find_motion_sources
+from midway_hub.reuse import cached, files_identity, network_identity
 
 LAYOUT = "one subfolder of clips per class, such as wave/1.mp4 and jump/1.mp4"
 
@@ -78,7 +79,8 @@ def embed_examples(
     ]
     labels = {path.absolute(): label for label, paths in enumerate(examples.values()) for path in paths}
     whole_clips = Reading(reader=reading.reader, stretch=reading.stretch, skip_broken=True)
-    rows = [*map_windows(partial(_cached, encoder, json.dumps(settings)), [*labels], whole_clips, None, report)]
+    embed = partial(_cached, encoder, json.dumps(settings), network_identity(net))
+    rows = [*map_windows(embed, [*labels], whole_clips, None, report)]
 
     # The files of a folder of frames may be its images alone
     row_labels = [labels.get(clip.files[0], labels.get(clip.files[0].parent)) for clip, _ in rows]
@@ -88,15 +90,7 @@ def embed_examples(
     return np.stack([embedding for _, embedding in rows]), np.array(row_labels)
 
 
-def _cached(encoder: ClipEncoder, settings: str, clip: Clip) -> np.ndarray:
+def _cached(encoder: ClipEncoder, settings: str, network: dict[str, Any], clip: Clip) -> np.ndarray:
     key = json.dumps([settings, str(clip.files[0].resolve()), fingerprint_files(clip.files)])
     file = own_cache(None) / "clip_embeddings" / f"{hashlib.sha256(key.encode()).hexdigest()}.npy"
-    with suppress(OSError, ValueError, EOFError):  # not cached, or damaged
-        return np.load(file)
-
-    embedding = encoder(clip)
-    with suppress(OSError):  # a read-only cache
-        file.parent.mkdir(parents=True, exist_ok=True)
-        with whole_file(file) as temporary, temporary.open("wb") as stream:
-            np.save(stream, embedding)
-    return embedding
+    return cached(file, {"network": network, "files": files_identity(clip.files)}, partial(encoder, clip))

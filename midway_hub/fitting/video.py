@@ -20,13 +20,14 @@ from midway_hub._progress import Progress, no_progress
 from midway_hub.fitting import field as fields
 from midway_hub.fitting.field import DEPTH, FieldConfig, MotionField, Points, Ray, Sampler, to_pixels, to_unit
 from midway_hub.media.clip import Reading, VideoClip, as_pixels
-from midway_hub.media.files import changes, damaged, need_folder, read_json, whole_file, write_json
+from midway_hub.media.files import damaged, need_folder, read_json, whole_file
 from midway_hub.media.outputs import check_places
 from midway_hub.media.video import as_uint8
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.layers.flow import warp
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.reuse import IDENTITY, claim, network_identity, settings_changes
 from midway_hub.tracking.points import checked_points, grid_points
 from midway_hub.tracking.tracks import TrackedFrame, Tracks, checked_inside, checked_tracks_file
 from midway_hub.visualization.tracks import DEFAULT_LOOK, TrackStyle
@@ -461,7 +462,9 @@ def fit_frames(
         "flow": _describe_estimator(flow),
         "pixels": hashlib.sha256(pixels.numpy().tobytes()).hexdigest(),
     }
-    _write_or_check_record(folder, settings, record)
+    identity = {"network": network_identity(flow)} if isinstance(flow, MidwayNetwork) else {}
+    request = {"settings": asdict(settings), **record, IDENTITY: identity}
+    claim(folder / RECORD, request, advice=f"use the original options, or {REFIT_ADVICE}", compare=_fit_changes)
     summary = {
         "out": str(folder),
         "frames": len(frames),
@@ -512,20 +515,11 @@ def fit_frames(
     return summary
 
 
-def _write_or_check_record(folder: Path, settings: FitSettings, about: dict[str, Any]) -> None:
-    """Write the record of a new fit, or check that the folder's existing record has the same settings and inputs."""
-    if not (folder / RECORD).is_file():
-        write_json(folder / RECORD, {"settings": asdict(settings), **about})
-        return
-
-    stored = read_json(folder / RECORD, REFIT_ADVICE)
-    requested = asdict(settings) | about
-    stored = stored.get("settings", {}) | stored
-    if differences := changes({name: stored.get(name) for name in requested}, requested):
-        raise ValueError(
-            f"{folder} was fitted with different settings: {differences}. Use another folder, or the original options "
-            "to resume"
-        )
+def _fit_changes(stored: dict[str, Any], request: dict[str, Any]) -> str:
+    """Compare the settings and inputs that a request has; a record may have further entries."""
+    before = stored.get("settings", {}) | stored
+    now = request["settings"] | {name: value for name, value in request.items() if name != "settings"}
+    return settings_changes({name: before.get(name) for name in now}, now)
 
 
 def is_fitted_with(folder: Path, flow: MidwayNetwork | FlowPeer) -> bool:

@@ -35,6 +35,7 @@ from midway_hub.media.video import VideoError, open_video
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.processing.validation import need_finite
+from midway_hub.reuse import IDENTITY, describe_mismatch, network_identity
 
 # -- windows of a video ------------------------------------------------------------------------------------------------
 STILL = 0.006
@@ -477,6 +478,11 @@ def search(
             f"the index was built with different weights ({index.about['model']} at the time); pass the original "
             "checkpoint with --model, or rebuild the index"
         )
+    # A query may have another precision, and is normalised by the index's processor
+    network = {key: value for key, value in network_identity(net).items() if key in ("config", "adapters")}
+    if difference := describe_mismatch({IDENTITY: asked.get(IDENTITY, {})}, {IDENTITY: {"network": network}}):
+        raise ValueError(f"the index was built with another network: {difference}; pass that one, or rebuild the index")
+
     windows = WindowSettings(asked["length"], asked["step"], asked["apart"])
     processor = MidwayImageProcessor.from_dict(asked["processor"])
     path = Path(clip).resolve()

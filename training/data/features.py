@@ -29,10 +29,10 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from midway_hub.inference.feature_files import Spool, StorageError, remove_leftovers
-from midway_hub.inference.jobs.records import claim
 from midway_hub.media.files import fitting, no_empty_folder, read_json
 from midway_hub.media.video import FrameReader, VideoError, open_video
 from midway_hub.processing.validation import need_finite
+from midway_hub.reuse import IDENTITY, claim, files_identity
 from midway_hub.training.data.clip import Clip, SampleError, choose_frames, make_clips, no_clip_error
 from midway_hub.training.data.needs import PAIR, Frames, Needs
 from midway_hub.training.data.packs.forecast import HEADERS, Forecast, check_room, free_bytes, read_headers
@@ -142,7 +142,10 @@ def claim_features(folder: Path, facts: FeatureFacts, videos: Sequence[tuple[str
     if (folder / METADATA_FILE).is_file():
         facts = replace(facts, encoder=read_metadata(folder)[0].encoder)
     inputs = {"videos": [name for name, _ in videos], "videos_hash": hash_files(videos)}
-    claim(folder, METADATA_FILE, {"facts": asdict(facts), **inputs}, FeaturesError)
+    identity = {"files": {name: files_identity([path]) for name, path in videos}}
+    request = {"facts": asdict(facts), **inputs, IDENTITY: identity}
+    advice = "choose another folder, or delete that one"
+    claim(folder / METADATA_FILE, request, error=FeaturesError, advice=advice, exclusive=True)
 
 
 def shard_path(folder: Path, video: str, number: int, count: int) -> Path:

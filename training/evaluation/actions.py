@@ -24,8 +24,8 @@ from midway_hub.actions.ridge import fit_ridge
 from midway_hub.inference.jobs.provenance import network_request
 from midway_hub.inference.jobs.records import fingerprint_files
 from midway_hub.media.clip import ALL_FRAMES, Clip
-from midway_hub.media.files import read_json, write_json
 from midway_hub.models.flow_peers import FlowPeer, is_peer, make_peer
+from midway_hub.reuse import cached, files_identity, network_identity
 
 SHOTS = (1, 3)  # examples per class, besides all of them
 DRAWS = 50  # random choices of these
@@ -40,6 +40,7 @@ class ClipMethod:
     embed: Callable[[Clip], np.ndarray]
     identity: Any  # what its embeddings depend on, as plain data
     appearance_dim: int = 0  # as for `fit_ridge`
+    network: dict[str, Any] | None = None  # the `network_identity`, if it has a network
 
     @classmethod
     def load(cls, name: str, device: torch.device) -> "ClipMethod":
@@ -48,9 +49,9 @@ class ClipMethod:
             return cls(name, partial(_pooled_flow, make_peer(name, device=device)), [DESCRIPTOR, name])
         net = MidwayNetwork.from_pretrained(name, device=device)
         if not net.config.dynamics:
-            return cls(name, partial(_mean_embedding, net), network_request(net))
+            return cls(name, partial(_mean_embedding, net), network_request(net), network=network_identity(net))
         encoder = ClipEncoder(net)
-        return cls(name, encoder, [DESCRIPTOR, network_request(net)], encoder.appearance_dim)
+        return cls(name, encoder, [DESCRIPTOR, network_request(net)], encoder.appearance_dim, network_identity(net))
 
 
 @torch.inference_mode()
@@ -130,12 +131,12 @@ def evaluate_actions(
 def _embed(method: ClipMethod, path: Path, out: Path | None) -> dict[str, Any]:
     started = time.process_time()
     with open_video_clip(path, ALL_FRAMES) as clip:
+
+        def compute() -> dict[str, Any]:
+            return {"embedding": method.embed(clip).tolist(), "seconds": time.process_time() - started}
+
+        if out is None:
+            return compute()
         key = json.dumps([method.identity, str(path.resolve()), fingerprint_files(clip.files)])
-        file = None if out is None else out / "embeddings" / f"{hashlib.sha256(key.encode()).hexdigest()}.json"
-        if file is not None and file.is_file():
-            return read_json(file, "delete it", keys=("embedding", "seconds"))
-        record = {"embedding": method.embed(clip).tolist(), "seconds": time.process_time() - started}
-    if file is not None:
-        file.parent.mkdir(parents=True, exist_ok=True)
-        write_json(file, record)
-    return record
+        file = out / "embeddings" / f"{hashlib.sha256(key.encode()).hexdigest()}.json"
+        return cached(file, {"network": method.network, "files": files_identity(clip.files)}, compute)

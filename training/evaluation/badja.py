@@ -98,7 +98,7 @@ class BadjaVideos:
 
         # Read the frames, and the animal's area from the masks of DAVIS
         frames = [read_picture(folder / f"{number:05d}.jpg", "frame") for number in range(numbers[0], numbers[-1] + 1)]
-        mask_dir = folder.parents[2] / "Annotations" / folder.parent.name / folder.name
+        mask_dir = _mask_folder(folder)
         areas = np.array([read_binary_mask(mask_dir / f"{number:05d}.png").sum() for number in numbers])
 
         # Scale the joints to the size of the frames
@@ -108,12 +108,21 @@ class BadjaVideos:
             name=file.stem, frames=frames, annotated=numbers - numbers[0], joints=joints, visible=visible, areas=areas
         )
 
+    def item_files(self, index: int) -> list[Path]:
+        """Return the annotations of a video, and the folders of its frames and masks."""
+        file, folder = self._sequences[index]
+        return [file, folder, _mask_folder(folder)]
+
     def missing(self) -> list[str]:
         return []
 
     def fingerprint(self) -> Mapping[str, Any]:
         files = hash_files((f"{folder.parent.name}/{file.name}", str(file)) for file, folder in self._sequences)
         return {"name": self.name, "videos": len(self), "files": files}
+
+
+def _mask_folder(frame_folder: Path) -> Path:
+    return frame_folder.parents[2] / "Annotations" / frame_folder.parent.name / frame_folder.name
 
 
 def pck(video: JointVideo, tracks: np.ndarray) -> float:

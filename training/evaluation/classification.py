@@ -5,6 +5,7 @@ import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal, get_args
 
@@ -14,12 +15,12 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub import MidwayImageProcessor, MidwayNetwork
-from midway_hub.hub.verify import describe_network
-from midway_hub.media.files import whole_file, write_json
+from midway_hub.media.files import write_json
 from midway_hub.media.finding import SPLITS, files_below, find_splits, folders, kind_of, split_folder
 from midway_hub.processing import load_frame
+from midway_hub.reuse import IDENTITY, cached, files_identity, without_identity
 from midway_hub.training.engine.run_directory import versions
-from midway_hub.training.evaluation.loop import RESULTS, Progress, Rows, plain, shown
+from midway_hub.training.evaluation.loop import RESULTS, Progress, Rows, network_settings, plain, shown
 from midway_hub.training.evaluation.pretraining import knn_predict
 
 Pooling = Literal["cls", "mean", "both"]
@@ -178,7 +179,7 @@ def network_encoder(
         pooled = {"cls": [output.cls.float()], "mean": [patch_mean], "both": [output.cls.float(), patch_mean]}
         return torch.cat(pooled[kind], dim=1).cpu()
 
-    settings = {"features": kind, "processor": processor.to_dict(), **describe_network(network)}
+    settings = {"features": kind, "processor": processor.to_dict(), **network_settings(network)}
     return FeatureExtractor(name=f"{name} {kind}", encode=encode, settings=settings)
 
 
@@ -202,25 +203,25 @@ def extract_features(
     Raises:
         ValueError: An image cannot be read, or its features are not finite. The message names the file.
     """
-    chunks: list[Tensor] = []
+
+    def encode_chunk(paths: Sequence[Path], start: int) -> np.ndarray:
+        batches = []
+        for features in _encode_batches(encoder, paths, batch):
+            batches.append(features)
+            progress("pictures", start + sum(map(len, batches)), len(pictures))
+        return torch.cat(batches).numpy()
+
+    chunks = []
     for start in range(0, len(pictures), CHUNK_SIZE):
         paths = pictures[start : start + CHUNK_SIZE]
-        cache_file = None if keep is None else keep / f"{_cache_key(encoder, paths)}.npy"
-        if cache_file is not None and cache_file.is_file():
-            chunks.append(torch.from_numpy(np.load(cache_file, allow_pickle=False)))
+        compute = partial(encode_chunk, paths, start)
+        if keep is None:
+            chunks.append(compute())
         else:
-            batches = []
-            for features in _encode_batches(encoder, paths, batch):
-                batches.append(features)
-                progress("pictures", start + sum(map(len, batches)), len(pictures))
-            chunks.append(torch.cat(batches))
-
-            if cache_file is not None:
-                cache_file.parent.mkdir(parents=True, exist_ok=True)
-                with whole_file(cache_file) as temporary:
-                    np.save(temporary, chunks[-1].numpy(), allow_pickle=False)
+            identity = {**encoder.settings.get(IDENTITY, {}), "files": files_identity(paths)}
+            chunks.append(cached(keep / f"{_cache_key(encoder, paths)}.npy", identity, compute))
         progress("pictures", start + len(paths), len(pictures))
-    return torch.cat(chunks)
+    return torch.from_numpy(np.concatenate(chunks))
 
 
 def _encode_batches(encoder: FeatureExtractor, paths: Sequence[Path], batch_size: int) -> Iterator[Tensor]:
@@ -242,7 +243,7 @@ def _cache_key(encoder: FeatureExtractor, paths: Sequence[Path]) -> str:
     for path in paths:
         stat = path.stat()
         files.append((str(path), stat.st_size, stat.st_mtime_ns))
-    settings = {key: value for key, value in encoder.settings.items() if key != "device"}
+    settings = {key: value for key, value in without_identity(encoder.settings).items() if key != "device"}
     return hashlib.sha256(json.dumps([settings, files], sort_keys=True, default=str).encode()).hexdigest()[:32]
 
 

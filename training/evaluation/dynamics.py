@@ -28,14 +28,13 @@ from midway_hub.analysis.coarse_flow import (
     truth_at_patches,
 )
 from midway_hub.analysis.perturbation import perturbation_heatmaps, without_gates
-from midway_hub.hub.verify import describe_network
 from midway_hub.media.drawing import INK, PAPER, strip
 from midway_hub.media.flow import flow_picture, flow_wheel
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.processing.geometry import Geometry
 from midway_hub.processing.validation import need_finite
 from midway_hub.training.data.flow.files import FlowDataset, FlowSample
-from midway_hub.training.evaluation.loop import Lines, Options, Rows, by_name, evaluate, part, shown
+from midway_hub.training.evaluation.loop import Lines, Options, Rows, by_name, evaluate, network_settings, part, shown
 
 RULES: tuple[Rule, ...] = get_args(Rule)
 REGIONS = ("all", "confident", "moving")
@@ -92,7 +91,7 @@ class Matching:
         self.name = f"{model}: matching"
         self.patch_size = network.config.patch_size
         self.image_processor = network.image_processor
-        self.settings = {"kind": "nearest-feature matching", "features": "last block", **describe_network(network)}
+        self.settings = {"kind": "nearest-feature matching", "features": "last block", **network_settings(network)}
 
     @torch.no_grad()
     def __call__(self, source: Tensor, target: Tensor) -> dict[str, CoarseEstimate]:
@@ -137,7 +136,7 @@ class Perturbation:
             "gates": gate_state if network.config.gating else "none",
             "draws": draws,
             "seed": seed,
-            **describe_network(network),
+            **network_settings(network),
         }
         self.network = network if gates or not network.config.gating else without_gates(network)
 

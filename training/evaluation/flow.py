@@ -13,7 +13,6 @@ from PIL import Image
 
 from midway_hub import MidwayNetwork
 from midway_hub.analysis.coarse_flow import coarse_flow, matching_heatmaps
-from midway_hub.hub.verify import describe_network
 from midway_hub.media.drawing import strip
 from midway_hub.media.flow import error_picture, flow_picture
 from midway_hub.models.flow_inference import DEFAULT_OVERLAP
@@ -32,6 +31,7 @@ from midway_hub.training.evaluation.loop import (
     evaluate,
     first_items,
     inputs_of,
+    network_settings,
     part,
     shown,
 )
@@ -91,7 +91,7 @@ class NetworkFlow:
             "tile": None if self.tile is None else list(self.tile),
             "overlap": self.overlap,
             "short_side": None,
-            **describe_network(network),
+            **network_settings(network),
         }
 
     @torch.no_grad()
@@ -107,7 +107,7 @@ class FeatureMatching:
         self.network = network
         self.name = name
         description = {"kind": "nearest-feature matching", "features": "last block", "short_side": None}
-        self.settings = description | describe_network(network)
+        self.settings = description | network_settings(network)
 
     @torch.no_grad()
     def __call__(self, first: np.ndarray, second: np.ndarray) -> np.ndarray:
@@ -141,7 +141,7 @@ class LatentFlow:
             )
         self.network = network
         self.name = name
-        self.settings = {"kind": "motion latents", "short_side": LATENT_SIDE, **describe_network(network)}
+        self.settings = {"kind": "motion latents", "short_side": LATENT_SIDE, **network_settings(network)}
 
     @torch.no_grad()
     def __call__(self, first: np.ndarray, second: np.ndarray) -> np.ndarray:

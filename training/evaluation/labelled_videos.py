@@ -101,6 +101,11 @@ class SequenceSet:
     def __getitem__(self, index: int) -> LabelledSequence:
         return self.sequences[index]
 
+    def item_files(self, index: int) -> list[Path]:
+        """Return the files that an item is read from."""
+        video = self.sequences[index]
+        return [*video.frames, *video.labels.values()]
+
     def missing(self) -> list[str]:
         """List the missing files and folders, without opening any file."""
         missing_labels = [str(path) for video in self.sequences for path in video.labels.values() if not path.is_file()]

@@ -5,6 +5,7 @@ import logging
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, is_dataclass
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Protocol, TypedDict, TypeVar, Unpack
 
@@ -13,9 +14,11 @@ from PIL import Image
 from torch import Tensor
 
 from midway_hub import MidwayNetwork
-from midway_hub.media.files import changes, damaged, fitting, need_keys, read_json, write_json, write_text
+from midway_hub.hub.verify import describe_network
+from midway_hub.media.files import damaged, fitting, need_keys, read_json, write_json, write_text
 from midway_hub.processing import IMAGENET
 from midway_hub.processing.arrays import frame_tensor
+from midway_hub.reuse import IDENTITY, claim, files_identity, network_identity, settings_changes
 from midway_hub.training.data.settings import comparable
 from midway_hub.training.data.views.transforms import normalise
 from midway_hub.training.engine.run_directory import versions
@@ -42,7 +45,11 @@ logger = logging.getLogger("midway_hub")
 
 
 class Dataset(Protocol[T_co]):
-    """An evaluation dataset. Every item has a `name`, and its files are opened on access."""
+    """An evaluation dataset. Every item has a `name`, and its files are opened on access.
+
+    A dataset that reads files also has a method `item_files(index)`, which returns the files and folders of images that
+    an item depends on. An evaluation is not resumed after their contents have changed.
+    """
 
     @property
     def name(self) -> str: ...
@@ -134,7 +141,7 @@ def evaluate(
 
     Raises:
         FileNotFoundError: Files of the dataset are missing.
-        ValueError: There is nothing to evaluate, or the folder contains results of another configuration.
+        ValueError: There is nothing to evaluate, or the folder contains results of other settings or files.
     """
     layout = LAYOUTS[task]
     out = options.get("out")
@@ -143,7 +150,8 @@ def evaluate(
 
     # Open the output folder, which loads the results of an earlier run.
     shared = {"task": task, "version": layout.version, "dataset": dataset.name, "data": dataset.fingerprint()}
-    record = EvaluationRecord(out, layout.file, protocol={**shared, **(protocol or {})}, measured=methods)
+    files = {} if out is None else _item_identities(dataset, indices)
+    record = EvaluationRecord(out, layout.file, protocol={**shared, **(protocol or {})}, measured=methods, files=files)
     folder = out or Path()
     preview_indices: set[int] = set()
     if out is not None:
@@ -175,6 +183,11 @@ def evaluate(
     result = gather({method: [record[method, index] for index in indices] for method in methods})
     record.finish(plain(result))
     return result
+
+
+def network_settings(network: MidwayNetwork) -> dict[str, Any]:
+    """Return a network's part of a method's settings: its description for reports, and its identity for resuming."""
+    return {**describe_network(network), IDENTITY: {"network": network_identity(network)}}
 
 
 def by_name(methods: Sequence[T], what: str) -> dict[str, T]:
@@ -227,6 +240,14 @@ def select_items(dataset: Dataset[Any], limit: int | None = None) -> list[int]:
     return spread(len(dataset), limit)
 
 
+def _item_identities(dataset: Dataset[Any], indices: Sequence[int]) -> dict[int, str]:
+    """Return the `files_identity` of each item, if the dataset lists its files."""
+    if not hasattr(dataset, "item_files"):
+        return {}
+    identify = cache(files_identity)  # many items may come from one large file
+    return {index: identify(tuple(dataset.item_files(index))) for index in indices}
+
+
 def spread(count: int, wanted: int | None) -> list[int]:
     """Return `wanted` evenly spaced indices from `range(count)`, or all of them if `wanted` is None or too large."""
     if wanted is None or wanted >= count:
@@ -275,13 +296,21 @@ class EvaluationRecord:
         items: Name of the JSONL file, such as `per_pair.jsonl`.
         protocol: Settings that all results in the folder share: task, data, version.
         measured: Settings by method name. A later run may add other methods to the folder.
+        files: The `files_identity` of the items to evaluate, by index.
 
     Raises:
-        RecordMismatchError: The folder has another protocol, or other settings for a method of the same name.
+        RecordMismatchError: The folder has another protocol, other settings for a method of the same name, or results
+            of an item whose files have changed.
     """
 
     def __init__(
-        self, folder: Path | None, items: str, *, protocol: Mapping[str, Any], measured: Mapping[str, Mapping[str, Any]]
+        self,
+        folder: Path | None,
+        items: str,
+        *,
+        protocol: Mapping[str, Any],
+        measured: Mapping[str, Mapping[str, Any]],
+        files: Mapping[int, str] | None = None,
     ) -> None:
         self.folder = folder
         self.protocol = plain(protocol)
@@ -289,9 +318,9 @@ class EvaluationRecord:
         self._lines_file = None if folder is None else folder / items
         self._lines: dict[tuple[str, int], dict[str, Any]] = {}
         if folder is not None:
-            self._merge_configuration(folder / CONFIGURATION)
-            (folder / "pictures").mkdir(exist_ok=True)
             self._lines = {(line["measured"], line["index"]): line for line in self._read_lines(folder / items)}
+            self._claim(folder / CONFIGURATION, files or {})
+            (folder / "pictures").mkdir(exist_ok=True)
 
     def __contains__(self, key: tuple[str, int]) -> bool:
         return key in self._lines
@@ -313,25 +342,17 @@ class EvaluationRecord:
             document = {"protocol": self.protocol, "versions": versions(), **results}
             write_json(self.folder / RESULTS, plain(document))
 
-    def _merge_configuration(self, file: Path) -> None:
-        """Check the configuration against the stored one, and store the union of both."""
-        stored: dict[str, Any] = {"protocol": self.protocol, "measured": {}}
-        if file.is_file():
-            stored = read_json(file, _RESTART_ADVICE, keys=stored)
-            need_keys(stored["measured"], file, _RESTART_ADVICE)
-
-        # Compare the protocol, and the methods that occur in both configurations.
-        common = {name: settings for name, settings in self.measured.items() if name in stored["measured"]}
-        previous = {"protocol": stored["protocol"], **{name: stored["measured"][name] for name in common}}
-        current = {"protocol": self.protocol, **common}
-        differences = changes(comparable(_fill_newer_keys(previous, current)), comparable(current))
-        if differences:
-            raise RecordMismatchError(
-                f"{file.parent} contains an evaluation with different settings: {differences}; use another folder"
-            )
-
-        file.parent.mkdir(parents=True, exist_ok=True)
-        write_json(file, {"protocol": self.protocol, "measured": {**stored["measured"], **self.measured}})
+    def _claim(self, file: Path, files: Mapping[int, str]) -> None:
+        evaluated = {index for _, index in self._lines}
+        identity = {"files": {f"item {index}": digest for index, digest in files.items()}}
+        claim(
+            file,
+            {"protocol": self.protocol, "measured": self.measured, IDENTITY: identity},
+            error=RecordMismatchError,
+            advice=_RESTART_ADVICE,
+            compare=partial(_configuration_changes, file),
+            unprocessed=[f"item {index}" for index in files if index not in evaluated],
+        )
 
     @staticmethod
     def _read_lines(file: Path) -> Iterator[dict[str, Any]]:
@@ -354,6 +375,16 @@ def stored_protocol(folder: Path) -> dict[str, Any]:
     """Return the protocol stored in an output folder, or an empty dict if there is none."""
     file = folder / CONFIGURATION
     return read_json(file, _RESTART_ADVICE, keys=("protocol",))["protocol"] if file.is_file() else {}
+
+
+def _configuration_changes(file: Path, stored: dict[str, Any], request: dict[str, Any]) -> str:
+    """Compare the protocol, and the methods that occur in both configurations."""
+    need_keys(stored, file, _RESTART_ADVICE, ("protocol", "measured"))
+    need_keys(stored["measured"], file, _RESTART_ADVICE)
+    common = [name for name in request["measured"] if name in stored["measured"]]
+    previous = {"protocol": stored["protocol"], **{name: stored["measured"][name] for name in common}}
+    current = {"protocol": request["protocol"], **{name: request["measured"][name] for name in common}}
+    return settings_changes(comparable(_fill_newer_keys(previous, current)), comparable(current))
 
 
 def _fill_newer_keys(stored: Any, current: Any) -> Any:

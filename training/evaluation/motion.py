@@ -11,20 +11,22 @@ import torch
 from PIL import Image
 
 from midway_hub import motion_masks
-from midway_hub.hub.verify import describe_network, weights_digest
+from midway_hub.hub.verify import weights_digest
 from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.moving import MovingOptions, SectionSegmentation
 from midway_hub.media.drawing import strip
 from midway_hub.models.heads import IGNORE
 from midway_hub.models.motion_segmenter import MotionSegmenter
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.reuse import IDENTITY, network_identity
 from midway_hub.tracking.moving_objects import otsu_threshold
 from midway_hub.training.data.flow_provider import FlowProvider
 from midway_hub.training.data.synthetic import WorldSettings
 from midway_hub.training.data.synthetic.scenes import Worlds, correspondence
 from midway_hub.training.data.synthetic.settings import PLANES
+from midway_hub.training.data.synthetic.surfaces import find_photographs
 from midway_hub.training.evaluation.labelled_videos import MOVING, SequenceSet
-from midway_hub.training.evaluation.loop import Dataset, Lines, Options, Rows, by_name, evaluate, part
+from midway_hub.training.evaluation.loop import Dataset, Lines, Options, Rows, by_name, evaluate, network_settings, part
 from midway_hub.training.evaluation.propagation_scores import region_similarity
 
 FRAME_RATE = 2  # frames per unit of time of a synthetic scene, as in training
@@ -106,6 +108,10 @@ class WorldVideos:
 
     def __getitem__(self, index: int) -> SyntheticVideo:
         return SyntheticVideo(self.settings, int(self.seeds[index]), self.frames)
+
+    def item_files(self, index: int) -> list[Path]:
+        """Return the photographs that any item may show."""
+        return find_photographs(self.settings.textures.photographs)
 
     def missing(self) -> list[str]:
         return []
@@ -204,6 +210,7 @@ class SegmenterMasks:
         self.settings = {
             "kind": "motion segmenter",
             "sha256": weights_digest(net),
+            IDENTITY: {"network": network_identity(net)},
             "short_side": short_side,
             "merge": merge,
             "adaptation": {"steps": steps, "lr": lr} if steps else None,
@@ -251,8 +258,8 @@ class RegressedMasks:
         self.settings = {
             "kind": "background subtraction, or regression from features to motion saliency",
             "short_side": short_side,
-            "flow": describe_network(estimator),
-            **describe_network(net),
+            "flow": network_settings(estimator),
+            **network_settings(net),
         }
 
     def __call__(self, video: MovingVideo, flow: motion_masks.FlowBetween) -> Iterator[tuple[int, np.ndarray]]:

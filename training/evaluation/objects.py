@@ -13,7 +13,6 @@ import torch.nn.functional as F
 from PIL import Image, ImageDraw
 
 from midway_hub import MidwayNetwork, propagate
-from midway_hub.hub.verify import describe_network
 from midway_hub.inference.keyframes import PROPAGATION_INTERVAL
 from midway_hub.media.clip import VideoClip
 from midway_hub.media.csv_numbers import read_table
@@ -23,7 +22,7 @@ from midway_hub.models.global_state import quiet_loading
 from midway_hub.tracking.object_prompts import SAM, SAM_SIDE, load_sam, sam_folder, sam_input
 from midway_hub.tracking.regions import as_image, box_extent, box_of
 from midway_hub.training.data.sources.videos import hash_files
-from midway_hub.training.evaluation.loop import Lines, Options, Rows, by_name, evaluate, part
+from midway_hub.training.evaluation.loop import Lines, Options, Rows, by_name, evaluate, network_settings, part
 
 VIDEO = "clip.mp4"
 BOXES = "boxes.csv"
@@ -66,6 +65,10 @@ class BoxVideos:
             raise ValueError(f"{folder} needs several frames with a box each, got {len(frames)} and {len(boxes)}")
         return BoxVideo(folder.name, frames, boxes)
 
+    def item_files(self, index: int) -> list[Path]:
+        """Return the files that an item is read from."""
+        return [self._folders[index] / name for name in (VIDEO, BOXES)]
+
     def missing(self) -> list[str]:
         return [str(folder / VIDEO) for folder in self._folders if not (folder / VIDEO).is_file()]
 
@@ -96,7 +99,7 @@ def make_tracker(name: str, net: MidwayNetwork) -> BoxTracker:
     if name in ("tracker", "dino"):
         load_sam(net.device, False)
         track = _by_tracker if name == "tracker" else _by_protocol
-        return BoxTracker(name, {"first_mask": SAM, **describe_network(net)}, partial(track, net))
+        return BoxTracker(name, {"first_mask": SAM, **network_settings(net)}, partial(track, net))
     if name == "csrt":
         try:
             from cv2 import TrackerCSRT, __version__, setNumThreads  # type: ignore[attr-defined]

@@ -20,13 +20,12 @@ from torch import Tensor
 
 from midway_hub import MidwayNetwork
 from midway_hub.analysis.perturbation import heatmaps_to_pixels, perturbation_heatmaps
-from midway_hub.hub.verify import describe_network
 from midway_hub.media.drawing import mark_ring, overlay_heat, stacked, strip
 from midway_hub.media.finding import files_in
 from midway_hub.media.labels import read_binary_mask
 from midway_hub.models.frames import EncodedFrame
 from midway_hub.outputs import Motion
-from midway_hub.training.evaluation.loop import Lines, Options, Rows, evaluate, inputs_of, part, shown
+from midway_hub.training.evaluation.loop import Lines, Options, Rows, evaluate, inputs_of, network_settings, part, shown
 from midway_hub.training.evaluation.pretraining import prediction_error
 from midway_hub.training.evaluation.tapvid import PointVideo, PointVideos
 from midway_hub.training.methods.local_attention import initialise_local_attention
@@ -86,6 +85,14 @@ class PerturbationPairs:
             points=[self._moving_points(video, start) for start in STARTS[: len(frames) - 1]],
             other_frames=_protocol_frames(self._videos[(index + 1) % len(self)])[:2] if len(self) > 1 else [],
         )
+
+    def item_files(self, index: int) -> list[Path]:
+        """Return the files of a video and of the next one, and the folder of its masks."""
+        if not hasattr(self._videos, "item_files"):
+            return []
+        files = [*self._videos.item_files(index), *self._videos.item_files((index + 1) % len(self))]
+        masks = [self._masks / path.name for path in self._videos.item_files(index) if path.is_dir()]
+        return [*dict.fromkeys(files), *masks]
 
     def missing(self) -> list[str]:
         return self._videos.missing()
@@ -162,7 +169,7 @@ def evaluate_perturbation(
         scores = {name: _scores([line["sums"] for line in measured]) for name, measured in lines.items()}
         return PerturbationEvaluation(videos=len(next(iter(lines.values()))), of=len(pairs), networks=scores)
 
-    settings = {name: describe_network(net) for name, net in networks.items()}
+    settings = {name: network_settings(net) for name, net in networks.items()}
     return evaluate("perturbation", pairs, settings, measure, gather, **options)
 
 

@@ -13,7 +13,7 @@ from PIL import Image
 from torch import Tensor, nn
 
 from midway_hub import MidwayNetwork, propagate
-from midway_hub.hub.verify import describe_network, weights_digest
+from midway_hub.hub.verify import weights_digest
 from midway_hub.inference.keyframes import propagate_by_keyframes
 from midway_hub.media.clip import check_integer
 from midway_hub.media.drawing import strip
@@ -25,6 +25,7 @@ from midway_hub.models.encoders.conv import ConvNetwork
 from midway_hub.models.encoders.libraries import ANY_SIZE, load_timm
 from midway_hub.models.precision import best_precision, checked_precision
 from midway_hub.processing.processor import normalisation
+from midway_hub.reuse import IDENTITY, network_identity
 from midway_hub.segmentation.labels.prompts import ObjectMask
 from midway_hub.tracking.propagation import (
     Encoder,
@@ -42,7 +43,7 @@ from midway_hub.tracking.propagation_protocols import (
 )
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.evaluation.labelled_videos import VIP_CLASSES, LabelledSequence, SequenceSet, joint_positions
-from midway_hub.training.evaluation.loop import Lines, Options, Rows, evaluate, part, shown
+from midway_hub.training.evaluation.loop import Lines, Options, Rows, evaluate, network_settings, part, shown
 from midway_hub.training.evaluation.propagation_scores import (
     DavisScores,
     PoseScores,
@@ -116,7 +117,7 @@ def network_encoder(
 ) -> MeasuredEncoder:
     """Wrap one layer of a `MidwayNetwork` for evaluation."""
     encode = network_features(network, features, layer=layer)
-    settings = {"features": features, "layer": layer, "frames": encode.described(), **describe_network(network)}
+    settings = {"features": features, "layer": layer, "frames": encode.described(), **network_settings(network)}
     return MeasuredEncoder(name=f"{name} {features} {layer}", encode=encode, settings=settings, device=network.device)
 
 
@@ -194,6 +195,7 @@ def _wrap_module(module: nn.Module, encode: FrameEncoder, name: str, *, layer: i
         "frames": encode.described(),
         "weights": name,
         "sha256": weights_digest(module),
+        IDENTITY: {"network": network_identity(module)},
         "dtype": str(parameter.dtype).removeprefix("torch."),
         "device": str(parameter.device),
         **encode.normalisation.to_dict(),

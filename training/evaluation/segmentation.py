@@ -13,7 +13,6 @@ import torch.nn.functional as F
 from PIL import Image
 
 from midway_hub import MidwayNetwork
-from midway_hub.hub.verify import describe_network
 from midway_hub.media.drawing import PAPER, strip
 from midway_hub.media.files import some_of
 from midway_hub.media.labels import Palette, class_legend, overlay_labels
@@ -28,6 +27,7 @@ from midway_hub.training.evaluation.loop import (
     evaluate,
     first_items,
     inputs_of,
+    network_settings,
     part,
     shown,
 )
@@ -254,7 +254,7 @@ def evaluate_segmentation(
         "layers": list(head.layers),
         "slide": None if window is None else list(window),
         "scale": None if pipeline is None else list(pipeline.scale),
-        **describe_network(network),
+        **network_settings(network),
     }
 
     def measure(name: str, sample: LabelledImage, draw: bool) -> tuple[dict[str, Any], Image.Image | None]:

@@ -108,6 +108,10 @@ class PickledVideos:
             raise SampleError(name, "its points or occluded are not arrays of numbers", always=True)
         return PointVideo(name, _as_frames(entry["video"], name), points, occluded.astype(bool))
 
+    def item_files(self, index: int) -> list[Path]:
+        """Return the pickle that contains a video."""
+        return [self._videos[index][0]]
+
     def missing(self) -> list[str]:
         return []
 
@@ -219,6 +223,10 @@ class FolderVideos:
         frames = [read_picture(file) for file in files_in(self._folders[name], (".jpg",))]
         return PointVideo(name, frames, points, occluded)
 
+    def item_files(self, index: int) -> list[Path]:
+        """Return the tracks file, and the folder of a video's frames."""
+        return [self._file, list(self._folders.values())[index]]
+
     def missing(self) -> list[str]:
         return [str(folder) for folder in self._folders.values() if not folder.is_dir()]
 
@@ -269,6 +277,10 @@ class WorldVideos:
         frames = np.ascontiguousarray(clip.frames.permute(0, 2, 3, 1).numpy())  # (T, H, W, 3), used as a sequence
         points = to_normalised(clip.points, self.settings.size).astype(np.float32)
         return PointVideo(f"world {seed}", frames, points, clip.occluded)  # type: ignore[arg-type]
+
+    def item_files(self, index: int) -> list[Path]:
+        """Return the photographs that any item may show."""
+        return self._pairs.item_files(index)
 
     def missing(self) -> list[str]:
         return []

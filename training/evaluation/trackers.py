@@ -16,7 +16,6 @@ import torch
 
 from midway_hub import MidwayNetwork
 from midway_hub.fitting import FitSettings, FittedVideo, fit_frames
-from midway_hub.hub.verify import describe_network
 from midway_hub.inference.flow import FlowOptions, estimate_flow
 from midway_hub.models.flow_peers import make_peer
 from midway_hub.models.layers.flow import occluded
@@ -27,6 +26,7 @@ from midway_hub.tracking.point_features import FeatureMap
 from midway_hub.tracking.point_options import TrackOptions
 from midway_hub.tracking.points import PointQueries, track_points, track_queries
 from midway_hub.tracking.tracks import TrackedFrame, Tracks
+from midway_hub.training.evaluation.loop import network_settings
 from midway_hub.training.evaluation.tapvid import PredictedTracks, Queries
 
 MovePoints = Callable[[int, int, np.ndarray], tuple[np.ndarray, np.ndarray]]
@@ -108,7 +108,7 @@ class NetworkTracker:
             "kind": "tracks by " + ("features" if options.method == "similarity" else "dynamics"),
             "short_side": short_side,
             **{key: value for key, value in asdict(options).items() if key != "keyframes"},  # only flow has them
-            **describe_network(network),
+            **network_settings(network),
         }
 
     def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> PredictedTracks:
@@ -146,9 +146,9 @@ class PointTracks:
         self.settings: dict[str, Any] = {
             "kind": "flow, alignment and features, weighted by a network",
             "short_side": short_side,
-            "features": None if encoder is None else describe_network(encoder),
+            "features": None if encoder is None else network_settings(encoder),
             **({"keyframes": interval} if interval > 1 else {}),
-            **describe_network(network),
+            **network_settings(network),
         }
 
     def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> PredictedTracks:
@@ -170,7 +170,7 @@ class FeatureMatching:
     def __init__(self, encoder: MidwayNetwork, *, name: str) -> None:
         self.encoder = encoder
         self.name = name
-        self.settings: dict[str, Any] = {"kind": "nearest feature of the query", **describe_network(encoder)}
+        self.settings: dict[str, Any] = {"kind": "nearest feature of the query", **network_settings(encoder)}
 
     @torch.inference_mode()
     def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> PredictedTracks:
@@ -204,7 +204,7 @@ class FlowTracker:
         network.require_flow_head()
         self.network = network
         self.name = name
-        self.settings: dict[str, Any] = {"kind": "chained flow", **describe_network(network)}
+        self.settings: dict[str, Any] = {"kind": "chained flow", **network_settings(network)}
 
     def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> PredictedTracks:
         """Track the queries; see `PointTracker`."""
@@ -295,7 +295,7 @@ class FitTracker:
             "kind": "a field fitted to the video",
             "size": size,
             **asdict(settings),
-            **describe_network(network),
+            **network_settings(network),
         }
 
     def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> PredictedTracks:

@@ -16,15 +16,16 @@ from pydantic import Field, field_validator, model_validator
 
 from midway_hub.config import MidwayConfig
 from midway_hub.hub.verify import save_golden
-from midway_hub.media.files import differences, need_empty, read_json, write_json
+from midway_hub.media.files import need_empty, write_json
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import HEAD_TASKS, get_entry
+from midway_hub.reuse import IDENTITY, claim, files_identity
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.configuration.text import ConfigError, overridden
 from midway_hub.training.data.manifests import list_manifests
 from midway_hub.training.data.mixed_clips import MixedClipsConfig
 from midway_hub.training.engine.processes import is_first_process, processes_wanted
-from midway_hub.training.engine.settings import ConfigurationChangedError, refuse_changes
+from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.recipes import kind_of, list_recipes, read_recipe
 from midway_hub.training.recipes.configuration import validate
 from midway_hub.training.report.card import ChainFacts, StageFacts
@@ -299,7 +300,7 @@ def reproduce(
     _check_inputs(chain, remaining, paths)
     _check_processes({stage.name: folders[stage.name] for stage in remaining})
     _check_stages(chain, folders)
-    _check_export(chain, out, remaining)
+    _check_export(chain, out, folders, remaining)
 
     # Run the stages that are not finished
     last = folders[chain.stages[-1].name]
@@ -334,7 +335,7 @@ def reproduce(
                 network.attach_head(head)
         return network
 
-    write_json(out / EXPORT_RECORD, _export_settings(chain))
+    write_json(out / EXPORT_RECORD, _export_request(chain, folders))
     return last.training.export(
         last.folder,
         out / FINAL,
@@ -426,22 +427,26 @@ def _check_stages(chain: Chain, folders: Mapping[str, StageFolder]) -> None:
         folder.check(with_data=not set(data) & set(pending))
 
 
-def _check_export(chain: Chain, out: Path, remaining: Sequence[Stage]) -> None:
+def _check_export(chain: Chain, out: Path, folders: Mapping[str, StageFolder], remaining: Sequence[Stage]) -> None:
     """Refuse a checkpoint that other stages or other settings made."""
     if not (out / FINAL).exists():
         return
-    remedy = f"Delete {out / FINAL} to export again, or choose another --out"
+    remedy = f"delete {out / FINAL} to export again, or choose another --out"
     if remaining:
-        raise ConfigurationChangedError(f"{out / FINAL} is older than stage {remaining[0].name}. {remedy}")
+        raise ConfigurationChangedError(f"{out / FINAL} is older than stage {remaining[0].name}; {remedy}")
     if (out / EXPORT_RECORD).is_file():  # earlier releases wrote none
-        changes = differences(read_json(out / EXPORT_RECORD, remedy), _export_settings(chain))
-        refuse_changes(changes, what="export", where=out, remedy=remedy)
+        claim(out / EXPORT_RECORD, _export_request(chain, folders), error=ConfigurationChangedError, advice=remedy)
 
 
-def _export_settings(chain: Chain) -> dict[str, Any]:
+def _export_request(chain: Chain, folders: Mapping[str, StageFolder]) -> dict[str, Any]:
     settings = chain.model_dump(mode="json", include={"join", "join_settings", "dtype", "license"})
     settings |= chain.model_dump(mode="json", include={"heads", "attach_to_start"}, exclude_defaults=True)
-    return {"last_stage": chain.stages[-1].name, **settings}
+    last = chain.stages[-1].name
+    weights = {
+        f"stage {name}": files_identity(sorted(folders[name].output.glob("*.safetensors")))
+        for name in (*chain.join, last)
+    }
+    return {"last_stage": last, **settings, IDENTITY: {"files": weights}}
 
 
 def _card_facts(chain: Chain, folders: Mapping[str, StageFolder], paths: Mapping[str, Path]) -> ChainFacts:

@@ -4,13 +4,15 @@ import os
 import shlex
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
 from midway_hub import MidwayConfig, hub
 from midway_hub.hub.convert import convert_checkpoint
 from midway_hub.hub.weight_files import CONVERSION, hash_file, is_pickle, read_note
-from midway_hub.media.files import differences, read_json, write_json
+from midway_hub.media.files import write_json
 from midway_hub.registry import COMPLETED, get_entry, is_name, of_file
-from midway_hub.training.engine.settings import refuse_changes
+from midway_hub.reuse import IDENTITY, claim, config_identity
+from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.report.record import without_folder
 from midway_hub.training.runs.chain import Stage, read_chain, reproduce
 
@@ -45,14 +47,15 @@ class Completion:
         weights = get_entry(checkpoint).name if is_name(checkpoint) else checkpoint
         if is_pickle(weights):
             file = Path(weights).expanduser()
-            self._claim_folder([hash_file(file)])
+            self._claim_folder({"sha256": [hash_file(file)]})
             if not (out / CONVERTED / CONVERSION).is_file():
                 convert_checkpoint(file, out / CONVERTED, overwrite=True)
             weights = os.path.join(os.curdir, out, CONVERTED)  # noqa: PTH118  # without ./, it could be a repository
             resolved = hub.resolve(weights)
         else:
             resolved = hub.resolve(weights)
-            self._claim_folder(sorted(resolved.sha256.values()))
+            identity = {"config": config_identity(MidwayConfig.from_pretrained(resolved.directory))}
+            self._claim_folder({"sha256": sorted(resolved.sha256.values()), IDENTITY: identity})
 
         converted_from = read_note(resolved.directory / CONVERSION).get("source", {}).get("file")
         released = weights if is_name(weights) else of_file(str(converted_from))
@@ -83,11 +86,8 @@ class Completion:
             command=shlex.join(["python", "-m", "midway_hub.training", "complete", *arguments]),
         )
 
-    def _claim_folder(self, checksums: list[str]) -> None:
-        record = {"sha256": checksums}
-        has_results = any(path.is_dir() for path in self._out.glob("*"))
-        if has_results and (self._out / SOURCE).is_file():
-            changes = differences(read_json(self._out / SOURCE), record)
-            refuse_changes(changes, what="checkpoint", where=self._out, remedy="Choose another --out")
-        self._out.mkdir(parents=True, exist_ok=True)
-        write_json(self._out / SOURCE, record)
+    def _claim_folder(self, request: dict[str, Any]) -> None:
+        record = self._out / SOURCE
+        if record.is_file() and not any(path.is_dir() for path in self._out.glob("*")):  # no results to keep
+            write_json(record, request)
+        claim(record, request, error=ConfigurationChangedError, advice="pass that checkpoint, or choose another --out")

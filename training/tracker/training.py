@@ -7,20 +7,20 @@ A decision changes all later candidates, so the network must learn on the states
 import logging
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
 
 import torch
 from safetensors.torch import load_file, save_file
 
 from midway_hub._progress import Progress, no_progress
 from midway_hub.media.clip import check_integer
-from midway_hub.media.files import differences, read_json, whole_file, write_json
+from midway_hub.media.files import whole_file
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import BEST_MODEL, FLOW_MODEL
+from midway_hub.reuse import IDENTITY, claim, files_identity, network_identity
 from midway_hub.tracking.point_network import PointNetwork
 from midway_hub.training.data.collages.materials import Materials
 from midway_hub.training.data.sampler import generator
-from midway_hub.training.engine.settings import refuse_changes
+from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.tracker.clips import StoredClip, write_clip
 from midway_hub.training.tracker.rollouts import Rollout, losses, roll_out
 
@@ -60,12 +60,19 @@ def train_tracker(
     """Render clips, train the network on the CPU, and return the file of its weights. The same call resumes.
 
     Raises:
-        ConfigurationChangedError: `out` was made with other settings or photographs.
+        ConfigurationChangedError: `out` was made with other settings, photographs or networks.
     """
-    _claim(out, {"settings": asdict(settings), "data": materials.fingerprint()})
+    flow_net = MidwayNetwork.from_pretrained(FLOW_MODEL)
+    encoder = MidwayNetwork.from_pretrained(settings.encoder)
+    identity = {
+        "network": {"flow": network_identity(flow_net), "encoder": network_identity(encoder)},
+        "files": {name: files_identity(files) for name, files in materials.files.items()},
+    }
+    request = {"settings": asdict(settings), "data": materials.fingerprint(), IDENTITY: identity}
+    claim(out / RECORD, request, error=ConfigurationChangedError, advice="restore them, or choose another --out")
     if (out / WEIGHTS).is_file():
         return out / WEIGHTS
-    files = _write_clips(materials, out / CLIPS, settings, progress)
+    files = _write_clips(materials, flow_net, encoder, out / CLIPS, settings.clips, progress)
 
     with torch.random.fork_rng(devices=()):
         torch.manual_seed(0)
@@ -96,20 +103,12 @@ def train_tracker(
     return out / WEIGHTS
 
 
-def _claim(out: Path, record: dict[str, Any]) -> None:
-    """Record the settings and data of a new folder, or refuse one that has others."""
-    remedy = "Restore these values, or choose another --out"
-    if (out / RECORD).is_file():
-        refuse_changes(differences(read_json(out / RECORD, remedy), record), what="training", where=out, remedy=remedy)
-    (out / CLIPS).mkdir(parents=True, exist_ok=True)
-    write_json(out / RECORD, record)
-
-
-def _write_clips(materials: Materials, folder: Path, settings: TrackerSettings, progress: Progress) -> list[Path]:
+def _write_clips(
+    materials: Materials, flow_net: MidwayNetwork, encoder: MidwayNetwork, folder: Path, count: int, progress: Progress
+) -> list[Path]:
     """Write the clips that are missing, and return the files of all."""
-    flow_net = MidwayNetwork.from_pretrained(FLOW_MODEL)
-    encoder = MidwayNetwork.from_pretrained(settings.encoder)
-    files = [folder / f"{number}.safetensors" for number in range(settings.clips)]
+    folder.mkdir(exist_ok=True)
+    files = [folder / f"{number}.safetensors" for number in range(count)]
     for number, file in enumerate(files):
         if not file.is_file():
             write_clip(file, number, materials, flow_net, None if number % 2 else encoder)

@@ -26,6 +26,7 @@ from midway_hub.media.video import READERS
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.processing.validation import need_finite
+from midway_hub.reuse import IDENTITY, describe_mismatch, files_identity, network_identity
 
 LAYOUT = 1  # goes up when the arrays of an output change their meaning
 SHOWN_CONFLICTS = 5
@@ -66,6 +67,7 @@ class Settings:
             **reading,
             "reader_asked": self.reading.reader,
             "processor": self.processor.to_dict(),
+            IDENTITY: {"network": network_identity(self.net)},
         }
 
     @property
@@ -174,7 +176,8 @@ class ArrayJob:
         shared = {**self._settings.request, **self._extractor.request}
         tasks, conflicts = [], []
         for source in self._sources:
-            request = {**shared, "source": _describe_files(source)}
+            identity = {**shared[IDENTITY], "files": {"": files_identity(source.paths)}}
+            request = {**shared, "source": _describe_files(source), IDENTITY: identity}
             output = self._file or output_of(source.name, self.folder, self._settings.format)
             # A file that the user names is replaced, as by every other command.
             resumable = self._file is None and output.exists()
@@ -254,7 +257,7 @@ def _describe_files(source: Source) -> list[dict[str, int | str]]:
 def _difference(output: Path, request: Mapping[str, Any]) -> str:
     """Say how an existing output differs from a request; empty if it is intact and was made by the same."""
     try:
-        return changes(json.loads(read_metadata(output)["request"]), request)
+        return describe_mismatch(json.loads(read_metadata(output)["request"]), request, changes)
     except (ValueError, KeyError) as error:
         return f"it is damaged, or was not written by this command ({error})"
 

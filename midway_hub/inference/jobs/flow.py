@@ -26,6 +26,7 @@ from midway_hub.media.outputs import PICTURE_SUFFIXES, folder_of_one_run
 from midway_hub.media.sources import RECORD, FlowSource, Source
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.reuse import files_identity, network_identity
 from midway_hub.visualization.flow import DEFAULT_LOOK, ColourScale, FlowStyle, common_scale
 
 logger = logging.getLogger("midway_hub")
@@ -188,7 +189,10 @@ class FlowJob:
             if output.resolve() in {parent.resolve() for parent in {file.parent for file in source.files}}:
                 raise ValueError(f"the output would overwrite the input folder {output}; choose another folder")
         made_of = {source.name: fingerprint_files(source.files) for source in self.sources}
-        claim_folder(self.folder, RECORD, made_of, self._request(), overwrite=self.overwrite)
+        identity = {"files": {source.name: files_identity(source.files) for source in self.sources}}
+        if isinstance(self.net, MidwayNetwork):
+            identity["network"] = network_identity(self.net)
+        claim_folder(self.folder, RECORD, made_of, self._request(), overwrite=self.overwrite, identity=identity)
 
         tasks = []
         for source in self.sources:

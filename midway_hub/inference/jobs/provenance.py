@@ -12,6 +12,7 @@ from typing import Any
 from midway_hub.hub.verify import weights_digest
 from midway_hub.media.clip import Reading
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.reuse import without_identity
 
 
 def network_digest(net: MidwayNetwork) -> str:
@@ -45,7 +46,7 @@ def reading_request(reading: Reading) -> dict[str, Any]:
 def as_metadata(request: Mapping[str, Any], **more: Any) -> dict[str, str]:
     """Turn a request, its fingerprint and further facts into a file's metadata; what is not text becomes JSON."""
     fingerprint = hashlib.sha256(json.dumps(request, sort_keys=True).encode()).hexdigest()
-    facts = {**request, **more, "fingerprint": fingerprint, "request": dict(request)}
+    facts = {**without_identity(request), **more, "fingerprint": fingerprint, "request": dict(request)}
     texts = {name: fact if isinstance(fact, str) else json.dumps(fact) for name, fact in facts.items()}
     # Paths may contain bytes that are not UTF-8.
     return {name: text.encode(errors="backslashreplace").decode() for name, text in texts.items()}

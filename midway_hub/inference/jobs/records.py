@@ -1,13 +1,14 @@
-"""The record of what a folder was made from, which lets a later run continue it."""
+"""The record of a job's output folder, which lets a later run continue it."""
 
 import hashlib
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from midway_hub.media.files import changes, differences, read_json, some_of, write_json
-from midway_hub.media.finding import entries
+from midway_hub.media.files import changes, differences, need_keys, read_json, some_of, write_json
+from midway_hub.reuse import IDENTITY, claim
 
 LOOK = "look"  # key of a record's drawing options; absent if the run writes no images
 ADVICE = "use another folder, or replace everything with --overwrite (overwrite=True)"
@@ -19,28 +20,42 @@ class OutputExistsError(FileExistsError):
 
 
 def claim_folder(
-    folder: Path, record: str, made_of: Mapping[str, str], request: Mapping[str, Any], *, overwrite: bool
+    folder: Path,
+    record: str,
+    made_of: Mapping[str, str],
+    request: Mapping[str, Any],
+    *,
+    overwrite: bool,
+    identity: Mapping[str, Any] | None = None,
 ) -> None:
-    """Record the inputs and settings of a folder in its file `record`; refuse a folder with other results.
+    """Record the inputs and settings of a job's folder in its file `record`; refuse a folder with other results.
 
-    `made_of` is a fingerprint of the inputs by name; `request`, as plain data, is what the files depend on beside that.
+    Args:
+        made_of: A fingerprint of each input, by name. A later run may add inputs.
+        request: What the files depend on besides these, as plain data.
+        identity: As `midway_hub.reuse` describes it.
 
     Raises:
         OutputExistsError: Its files were created with other settings, from other inputs, or by another program.
     """
-    held = None if overwrite else read_record(folder, record, OutputExistsError, ADVICE, keys=("request", "sources"))
-    if held is not None:
-        before, known = held["request"], held["sources"]
-        drawn = {LOOK: before.get(LOOK, request.get(LOOK))}
-        problems = [_describe_changes(before | drawn, {**drawn, **request})]
-        changed = [name for name, found in made_of.items() if known.get(name, found) != found]
-        if changed:
-            problems.append(f"the files of {some_of([name or 'its source' for name in changed])} have changed")
-        if any(problems):
-            raise OutputExistsError(f"cannot resume {folder}: {'; '.join(filter(None, problems))}; {ADVICE}")
-        request = {**before, **request}
-        made_of = {**known, **made_of}
-    write_json(folder / record, {"request": dict(request), "sources": dict(made_of)})
+    file = folder / record
+    contents = {"request": dict(request), "sources": dict(made_of), IDENTITY: dict(identity or {})}
+    if overwrite:
+        write_json(file, contents)
+    else:
+        compare = partial(_job_changes, file)
+        claim(file, contents, error=OutputExistsError, advice=ADVICE, compare=compare, exclusive=True)
+
+
+def _job_changes(file: Path, stored: dict[str, Any], requested: dict[str, Any]) -> str:
+    """Compare the options, and the inputs that both have. Drawing options count only if both runs write images."""
+    need_keys(stored, file, ADVICE, ("request", "sources"))
+    drawn = {LOOK: stored["request"].get(LOOK, requested["request"].get(LOOK))}
+    problems = [_describe_changes(stored["request"] | drawn, drawn | requested["request"])]
+    changed = [name for name, digest in requested["sources"].items() if stored["sources"].get(name, digest) != digest]
+    if changed:
+        problems.append(f"the files of {some_of([name or 'its source' for name in changed])} have changed")
+    return "; ".join(filter(None, problems))
 
 
 def recorded_request(folder: Path, record: str) -> dict[str, Any]:
@@ -64,28 +79,6 @@ def _describe_changes(record: Mapping[str, Any], request: Mapping[str, Any]) -> 
         if name == "keyframes":
             return f"it was created with --keyframes {old or 1}, not {new or 1}"
     return f"it was created with other settings: {changed}"
-
-
-def claim(folder: Path, record: str, request: Mapping[str, Any], error: type[Exception] = ValueError) -> None:
-    """Do as `claim_folder` for a cache that processes share: its record is the request, and is written once."""
-    folder.mkdir(parents=True, exist_ok=True)
-    advice = "choose another folder, or delete that one"
-    if read_record(folder, record, error, advice) is None:
-        write_json(folder / record, request)
-    if found := changes(read_json(folder / record, advice), request):
-        raise error(f"{folder} was created with other settings: {found}; {advice}")
-
-
-def read_record(
-    folder: Path, record: str, error: type[Exception], advice: str, keys: Iterable[str] = ()
-) -> dict[str, Any] | None:
-    """Read how the files in a folder were made; None for an empty one. One with files and no record is refused."""
-    others = entries(folder)  # listed first: another process writes its record before its files
-    if (folder / record).exists():
-        return read_json(folder / record, f"the settings of the files in this folder are unknown; {advice}", keys=keys)
-    if others:
-        raise error(f"{folder} contains {others[0].name} but no {record}, so this command did not create it; {advice}")
-    return None
 
 
 def fingerprint_files(files: Iterable[Path]) -> str:

@@ -16,6 +16,7 @@ from midway_hub.media.clip import Reading
 from midway_hub.media.outputs import output_folder
 from midway_hub.media.sources import Source
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.reuse import files_identity, network_identity
 from midway_hub.visualization.labels import DEFAULT_LOOK, LabelStyle
 
 RECORD = "classes.json"
@@ -157,7 +158,9 @@ class LabelJob:
         if self.options.keyframes != 1:  # earlier releases have no such key
             request["keyframes"] = self.options.keyframes
         made_of = {source.name: fingerprint_files(source.paths) for source in self.sources}
-        claim_folder(self.folder, RECORD, made_of, request, overwrite=self.overwrite)
+        files = {source.name: files_identity(source.paths) for source in self.sources}
+        identity = {"network": network_identity(self.net), "files": files}
+        claim_folder(self.folder, RECORD, made_of, request, overwrite=self.overwrite, identity=identity)
         if self.maps is not None:
             output_folder(self.maps)
         return tasks

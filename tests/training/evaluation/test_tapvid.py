@@ -413,7 +413,7 @@ def exact_flows(clip):
 def test_chained_exact_flow_matches_true_tracks(monkeypatch, both_ways):
     clip, truth = render_clip(SMALL, 4, 6), render_tracks(SMALL, 4, 6, points=40)
     monkeypatch.setattr(trackers, "estimate_flow", lambda net, frames, options: exact_flows(clip))
-    monkeypatch.setattr(trackers, "describe_network", lambda network: {})
+    monkeypatch.setattr(trackers, "network_settings", lambda network: {})
     seen = np.flatnonzero(~truth.occluded[:, 2])
     queries = Queries(np.full(len(seen), 2), truth.points[seen, 2], both_ways)
     found, hidden = trackers.FlowTracker(SimpleNamespace(require_flow_head=lambda: None), name="flow")(

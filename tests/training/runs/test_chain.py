@@ -226,6 +226,15 @@ def test_same_command_keeps_every_stage(finished):
 
 
 @pytest.mark.whole
+def test_export_of_other_weights_is_refused(finished):
+    network = MidwayNetwork.from_pretrained("out/classes/export")
+    next(network.segmentation_head.parameters()).data.add_(1)
+    network.save_pretrained("out/classes/export")
+    with pytest.raises(ConfigurationChangedError, match="stage classes"):
+        states_of(with_data(), "out")
+
+
+@pytest.mark.whole
 def test_data_may_be_deleted_afterwards(finished_once, monkeypatch):
     monkeypatch.chdir(finished_once)
     Path("videos").rename("elsewhere")

@@ -88,6 +88,11 @@ def test_own_checkpoint():
     assert (net.flow_head.config.kind, net.has_segmentation_head) == ("affine", True)
     assert not completed_folder("midway_vits_seg").exists()
 
+    make_tiny_net(position_resizing="bicubic").attach_head("affine_flow_head").save_pretrained("mine")
+    code, _, err = complete("mine")
+    assert code == 1
+    assert "position_resizing" in err
+
     make_tiny_net().save_pretrained("mine")
     code, _, err = complete("mine")
     assert code == 1

@@ -1,5 +1,6 @@
 """Collages as training examples, and as a dataset for evaluation."""
 
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -68,6 +69,10 @@ class CollageFlow:
         example = self._examples.example(index, seeded_generator(0, "held-out collage", index))
         first, second, flow = (np.moveaxis(example[name], 0, 2).copy() for name in ("source", "target", "flow"))
         return FlowSample(first, second, flow, example["valid"], name=f"collage {index}", occluded=example["occluded"])
+
+    def item_files(self, index: int) -> list[Path]:
+        """Return the photographs and labels that any item may use."""
+        return [file for files in self._examples.materials.files.values() for file in files]
 
     def missing(self) -> list[str]:
         return []

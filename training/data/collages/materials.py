@@ -58,12 +58,16 @@ class Materials:
             f"must have a label other than {BACKGROUND}"
         )
 
+    @property
+    def files(self) -> dict[str, tuple[Path, ...]]:
+        """The files of the `photographs` and of the `labels`."""
+        return {"photographs": self._photographs, "labels": tuple(file for _, file in self._labelled)}
+
     def fingerprint(self) -> dict[str, Any]:
         """Identify the files, wherever they are."""
-        labels = [file for _, file in self._labelled]
         return {
             name: {"count": len(files), "files": hash_files((file.name, str(file)) for file in files)}
-            for name, files in (("photographs", self._photographs), ("labels", labels))
+            for name, files in self.files.items()
         }
 
 

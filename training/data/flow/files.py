@@ -214,6 +214,10 @@ class PairList:
             sparse=form.sparse,
         )
 
+    def item_files(self, index: int) -> list[Path]:
+        """Return the files that an item is read from."""
+        return [self.root / file for file in self.files(index).files()]
+
     def missing(self) -> list[str]:
         # List each folder once instead of testing every file
         names_in = cache(lambda folder: frozenset(entry.name for entry in entries(self.root / folder)))

@@ -130,6 +130,11 @@ class MixedFlow:
         dataset, pair_index = self.locate(index)
         return dataset[pair_index]
 
+    def item_files(self, index: int) -> list[Path]:
+        """Return the files that an item is read from."""
+        dataset, pair_index = self.locate(index)
+        return dataset.item_files(pair_index) if hasattr(dataset, "item_files") else []
+
     def missing(self) -> list[str]:
         return list(dict.fromkeys(file for dataset, _ in self.parts for file in dataset.missing()))
 

@@ -15,13 +15,13 @@ from torch import Tensor
 
 from midway_hub import MidwayNetwork
 from midway_hub.hub.verify import describe_network
-from midway_hub.inference.jobs.records import claim
 from midway_hub.media.files import delete_oldest, remove_partials, whole_file
 from midway_hub.media.finding import kind_of
 from midway_hub.media.flow import FLOW_SUFFIXES, FlowField, FlowFileError, read_flow
 from midway_hub.models.devices import checked_device
 from midway_hub.models.flow_inference import DEFAULT_OVERLAP
 from midway_hub.models.flow_peers import RAFT, FlowPeer, padded_frames
+from midway_hub.reuse import IDENTITY, claim, network_identity
 from midway_hub.training.data.transfer import to_device
 from midway_hub.training.data.views.transforms import normalise
 
@@ -280,7 +280,9 @@ class CachedFlow:
         self._key = json.dumps(record, sort_keys=True, indent=2) + "\n"
         self._bytes_since_scan = limit_bytes  # forces a scan at the first write, as the folder may already be full
         self._has_warned = False
-        claim(folder, RECORD_FILE, record)
+        if isinstance(provider, MidwayFlow):
+            record[IDENTITY] = {"network": network_identity(provider.network)}
+        claim(folder / RECORD_FILE, record, advice="choose another folder, or delete that one", exclusive=True)
 
     def __call__(self, first: Tensor, second: Tensor, *, names: Names | None = None) -> Tensor:
         """Return the flow; see `FlowProvider`."""

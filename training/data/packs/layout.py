@@ -192,6 +192,7 @@ class PackInfo(_Record):
     videos_per_shard: int  # each shard takes this many consecutive entries of `videos`
     bytes_expected: int  # estimated size of the whole pack
     versions: dict[str, str]  # of the packages that wrote it
+    identity: dict[str, Any] = {}  # of the videos' contents; earlier releases wrote none
 
     @property
     def shards(self) -> int:

@@ -22,10 +22,11 @@ import numpy as np
 from filelock import FileLock, Timeout
 
 from midway_hub._version import __version__
-from midway_hub.media.files import changes, no_empty_folder
+from midway_hub.media.files import no_empty_folder
 from midway_hub.media.finding import entries
 from midway_hub.media.sources import StrPath, find_sources
 from midway_hub.media.video import VideoError, open_video
+from midway_hub.reuse import IDENTITY, claim, files_identity, settings_changes
 from midway_hub.training.data.packs.forecast import (
     Forecast,
     check_room,
@@ -226,17 +227,21 @@ def _check_rejected(reasons: Sequence[str], num_videos: int, settings: PackSetti
 def _load_or_plan(folder: PackFolder, files: list[tuple[str, str]], settings: PackSettings) -> PackInfo:
     """Read the folder's `pack.json` if it has one; otherwise plan a new pack and write it."""
     video_sizes = [(name, Path(path).stat().st_size) for name, path in files]
+    identity = {"files": {name: files_identity([path]) for name, path in files}}
 
-    # Resuming requires the same settings and videos
+    # Resuming requires the same settings and videos, in any order
     if (folder.path / INFO_FILE).exists():
         info = folder.info()
-        stored = info.settings | {"videos": dict(info.videos)}
-        requested = settings.content() | {"videos": dict(video_sizes)}
-        if changed := changes(stored, requested):
-            raise PackError(
-                f"{folder.path} contains a pack with different settings or videos: {changed}. Resume with the "
-                "original ones, or choose another folder"
-            )
+        claim(
+            folder.path / INFO_FILE,
+            {"settings": settings.content(), IDENTITY: identity},
+            error=PackError,
+            advice="use the original settings and videos, or choose another folder",
+            compare=lambda stored, request: settings_changes(
+                stored["settings"] | {"videos": dict(stored["videos"])},
+                request["settings"] | {"videos": dict(video_sizes)},
+            ),
+        )
         check_room(folder.path, info.bytes_expected, free_bytes(folder.path), PackError, _SHRINK_ADVICE)
         return info
 
@@ -260,6 +265,7 @@ def _load_or_plan(folder: PackFolder, files: list[tuple[str, str]], settings: Pa
         videos_per_shard=max(1, min(limit_by_size, limit_by_count)),
         bytes_expected=expected.bytes,
         versions={"midway_hub": __version__, **{name: metadata.version(name) for name in ("av", "pillow")}},
+        identity=identity,
     )
     folder.write(INFO_FILE, info.to_bytes())
     return info

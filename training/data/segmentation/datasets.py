@@ -189,6 +189,10 @@ class LabelledFolder:
         """Read a label map without converting or validating its values, (H, W) or (H, W, 3) uint8."""
         return read_label_map(self.files[index].labels, coloured=self.encoding.coloured)
 
+    def item_files(self, index: int) -> list[Path]:
+        """Return the files that an item is read from."""
+        return [Path(self.files[index].image), Path(self.files[index].labels)]
+
     def missing(self) -> list[str]:
         return [path for item in self.files for path in (item.image, item.labels) if not Path(path).is_file()]
 
@@ -246,6 +250,11 @@ class ExportedFolder:
         except (OSError, ValueError) as error:
             raise SampleError(str(sample.annotation), str(error), always=True) from error
         return LabelledImage(image, self._label_table[labels], self._relative(sample.image.with_suffix("")))
+
+    def item_files(self, index: int) -> list[Path]:
+        """Return the files that an item is read from."""
+        sample = self.folder.samples[index]
+        return [sample.image, sample.annotation]
 
     def missing(self) -> list[str]:
         return [str(path) for path in self._files() if not path.is_file()]

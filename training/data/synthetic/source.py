@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import permutations
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -127,6 +129,14 @@ class SceneSet:
 
     def __len__(self) -> int:
         return len(self.seeds)
+
+    @cached_property
+    def _photographs(self) -> list[Path]:
+        return find_photographs(self.settings.textures.photographs)
+
+    def item_files(self, index: int) -> list[Path]:
+        """Return the photographs that any item may show."""
+        return self._photographs
 
     def missing(self) -> list[str]:
         return []
