@@ -16,6 +16,7 @@ from midway_hub.media.outputs import PICTURE_SUFFIXES, check_places, output_suff
 from midway_hub.media.tables import write_csv
 from midway_hub.media.video.writer import VIDEO_ENDINGS
 from midway_hub.visualization.actions import draw_caption, draw_probabilities
+from midway_hub.visualization.names import drawable_names
 
 SHOWN_FRAMES = 6
 
@@ -82,7 +83,8 @@ class ClassificationResult:
             clip = self._windows[int(row)]
             frames.append(clip.frame(int(row % 1 * len(clip.numbers))).rgb)
         unit = "seconds" if self._is_one_video else "row"
-        return draw_probabilities(frames, np.atleast_2d(self.probabilities), self.classifier.names, edges, unit)
+        names = drawable_names(self.classifier.names)
+        return draw_probabilities(frames, np.atleast_2d(self.probabilities), names, edges, unit)
 
     def save(self, path: str | os.PathLike[str]) -> Path:
         """Write a .csv table, `plot()` as an image, or one video with captions (.mp4 .webm .gif); returns the path.
@@ -115,9 +117,11 @@ class ClassificationResult:
         return output_suffix(path)
 
     def _captioned(self, video: Clip) -> Iterator[np.ndarray]:
-        rows = (row for row, clip in zip(self.rows(), self._windows, strict=True) for _ in clip.numbers)
-        for frame, row in zip(video, rows, strict=True):
-            yield draw_caption(frame.rgb, f"{row['label']} {max(row['probabilities'].values()):.0%}")
+        names = drawable_names(self.classifier.names)
+        windows = zip(np.atleast_2d(self.probabilities), self._windows, strict=True)
+        captions = (f"{names[row.argmax()]} {row.max():.0%}" for row, clip in windows for _ in clip.numbers)
+        for frame, caption in zip(video, captions, strict=True):
+            yield draw_caption(frame.rgb, caption)
 
     def __repr__(self) -> str:
         return f"ClassificationResult(label={self.label!r}, model={self.model!r})"

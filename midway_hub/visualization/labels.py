@@ -13,6 +13,7 @@ from midway_hub.media.drawing import inset
 from midway_hub.media.labels import LINE, Palette, are_of_worlds, class_legend, label_map, overlay_labels
 from midway_hub.models.heads import IGNORE
 from midway_hub.tracking.propagation_protocols import object_legend_names, object_palette
+from midway_hub.visualization.names import drawable_names
 
 LISTED = 16  # classes that a legend or a result lists at most
 MIN_FONT_SIZE = 10  # pixels
@@ -139,6 +140,7 @@ class LabelPainter:
     def __init__(self, look: LabelStyle) -> None:
         self._look = look
         self._areas = np.zeros(256)
+        self._names: dict[tuple[str, ...], list[str]] = {}  # so that a video warns of missing fonts once
 
     def draw(self, frame: np.ndarray, labels: np.ndarray, classes: Classes) -> Image.Image:
         """Draw the labels (H, W) uint8 of the next frame (H, W, 3) uint8."""
@@ -148,7 +150,12 @@ class LabelPainter:
         font_size, lines = legend_layout(labels.shape)
         room = max(1, lines - are_of_worlds(classes.classes))  # such a legend has a heading
         listed = sorted(sorted(present, key=lambda label: -self._areas[label])[:room])
-        legend = class_legend(classes.classes, classes.palette, listed, font_size=font_size) if listed else None
+        legend = None
+        if listed and self._look.legend:
+            key = tuple(classes.classes)
+            if key not in self._names:
+                self._names[key] = drawable_names(key)
+            legend = class_legend(self._names[key], classes.palette, listed, font_size=font_size)
         return self._look.compose(frame, classes.overlay(frame, labels, self._look.opacity), legend)
 
 
