@@ -2,6 +2,9 @@
 
 Examples of one class are often filmed in one place. Leaving out single clips would then reward recognising the place,
 so the weight is chosen by leaving out clips that look alike together.
+
+The mean of a class with few examples is noisy, so ridge regression shrinks its scores, and it would rarely be
+predicted. The fit therefore treats the means of all classes as being as uncertain as that of the smallest.
 """
 
 from dataclasses import dataclass
@@ -39,9 +42,10 @@ def fit_ridge(embeddings: np.ndarray, labels: np.ndarray, appearance_dim: int) -
         labels: (n,) from 0 to K - 1, each at least once.
         appearance_dim: Number of leading values that describe appearance; 0 treats all values alike.
     """
-    mean = embeddings.mean(0, dtype=float)
-    centred = embeddings - mean
     targets = np.eye(labels.max() + 1)[labels]
+    class_sizes = targets.sum(0)
+    mean = np.average(embeddings, axis=0, weights=1 / class_sizes[labels])
+    centred = embeddings - mean
     blocks = np.split(centred, [appearance_dim], axis=1)
     variances = np.array([np.square(block).sum(1).mean() + 1e-6 for block in blocks])
     kernels = [block @ block.T / variance for block, variance in zip(blocks, variances, strict=True)]
@@ -53,14 +57,16 @@ def fit_ridge(embeddings: np.ndarray, labels: np.ndarray, appearance_dim: int) -
     folds = _scene_folds(blocks[0] if appearance_dim else centred, labels)
     fold_labels = np.concatenate([labels[fold] for fold in folds])
     shares = APPEARANCE_SHARES if appearance_dim else (0.0,)
-    scores = {share: np.concatenate([_held_out(kernel(share), targets, fold) for fold in folds]) for share in shares}
+    scores = {share: _held_out(kernel(share), targets, folds) for share in shares}
     share = min(shares, key=lambda share: _calibrate(scores[share], fold_labels)[0])
 
     # Fit on all examples; leave-one-out scores follow in closed form
-    inverse = np.linalg.inv(_regularised(kernel(share), targets))
+    chosen = kernel(share)
+    inverse = np.linalg.inv(_regularised(chosen, targets, _mean_uncertainty(chosen, targets)))
     dual = inverse @ targets
-    has_others = np.bincount(labels)[labels] > 1
-    single_scores = (targets - dual / inverse.diagonal()[:, None])[has_others]
+    has_others = class_sizes[labels] > 1
+    own_influence = np.einsum("ij,ji->i", chosen, inverse) / inverse.diagonal()
+    single_scores = (chosen @ dual - own_influence[:, None] * dual)[has_others]
 
     _, sharpness = _calibrate(scores[share], fold_labels)
     scales = np.repeat([share, 1 - share] / variances, [block.shape[1] for block in blocks])
@@ -82,14 +88,35 @@ def _scene_folds(appearance: np.ndarray, labels: np.ndarray) -> list[np.ndarray]
     return [clusters == choice[labels] for choice in (*choices, *(1 - choices))]
 
 
-def _regularised(kernel: np.ndarray, targets: np.ndarray) -> np.ndarray:
+def _mean_uncertainty(kernel: np.ndarray, targets: np.ndarray) -> np.ndarray:
+    """Return the variance (K,) that each class's mean lacks to be as uncertain as that of the smallest class."""
+    sizes = targets.sum(0)
+    if sizes.min() == sizes.max():
+        return np.zeros(len(sizes))
+
+    # Noise is what the other examples leave unexplained of one, apart from the error of its class's mean
+    regularised = _regularised(kernel, targets, np.zeros(len(sizes)))
+    penalties = regularised.diagonal() - kernel.diagonal()
+    own_sizes = targets @ sizes
+    noise = (1 - 1 / own_sizes) / np.linalg.inv(regularised).diagonal() - penalties
+    return max(noise[own_sizes > 1].mean(), 0) * (1 / sizes.min() - 1 / sizes)
+
+
+def _regularised(kernel: np.ndarray, targets: np.ndarray, uncertainty: np.ndarray) -> np.ndarray:
     class_sizes = targets @ targets.sum(0)
-    return kernel + PENALTY * np.diag(class_sizes / class_sizes.mean())
+    regularised = kernel + targets * uncertainty @ targets.T
+    regularised[np.diag_indices(len(kernel))] += PENALTY * class_sizes / class_sizes.mean()
+    return regularised
 
 
-def _held_out(kernel: np.ndarray, targets: np.ndarray, fold: np.ndarray) -> np.ndarray:
-    dual = np.linalg.solve(_regularised(kernel[~fold][:, ~fold], targets[~fold]), targets[~fold])
-    return kernel[fold][:, ~fold] @ dual
+def _held_out(kernel: np.ndarray, targets: np.ndarray, folds: list[np.ndarray]) -> np.ndarray:
+    """Return the scores of the examples in each fold, from a fit to the others."""
+    uncertainty = _mean_uncertainty(kernel, targets)
+    scores = []
+    for fold in folds:
+        regularised = _regularised(kernel[np.ix_(~fold, ~fold)], targets[~fold], uncertainty)
+        scores.append(kernel[np.ix_(fold, ~fold)] @ np.linalg.solve(regularised, targets[~fold]))
+    return np.concatenate(scores)
 
 
 def _calibrate(scores: np.ndarray, labels: np.ndarray) -> tuple[float, float]:

@@ -35,3 +35,20 @@ def test_single_examples(labels, validated):
     fit = fit_ridge(embeddings, np.array(labels), 12)
     assert fit.logits(embeddings).argmax(1).tolist() == labels
     assert fit.confusion.sum(1).tolist() == validated
+
+
+@pytest.mark.parametrize("decay", [0, 0.5])
+def test_small_classes_are_predicted(decay):
+    generator = np.random.default_rng(0)
+    scales = np.arange(1, 401) ** -float(decay)
+    means = 0.5 * generator.normal(size=(3, 400))
+    labels = np.repeat([0, 1, 2], [1, 10, 10])
+    truth = np.repeat([0, 1, 2], 100)
+    train, test = ((means[each] + generator.normal(size=(len(each), 400))) * scales for each in (labels, truth))
+    is_right = fit_ridge(train, labels, 0).logits(test).argmax(1) == truth
+    assert is_right.reshape(3, 100).mean(1).min() > 0.6
+
+
+def test_unequal_classes_validate_noise_at_chance():
+    labels = np.repeat([0, 1, 2], [3, 20, 20])
+    assert fit_ridge(np.random.default_rng(0).normal(size=(43, 500)), labels, 100).confusion.trace() < 26
