@@ -1,5 +1,6 @@
 """Completing a checkpoint with heads for segmentation and flow: the chain `complete`, set up for one network."""
 
+import logging
 import os
 import shlex
 from collections.abc import Callable, Sequence
@@ -18,8 +19,11 @@ from midway_hub.training.runs.chain import Stage, read_chain, reproduce
 
 CONVERTED = "converted"  # subfolder for the conversion of a .pth file
 SOURCE = "source.json"  # checksums of the weights that the folder was started with
+TRIAL = "overrides.json"  # in an export whose training was changed; `publish` refuses such a checkpoint
 NEUTRAL_KEYS = ("engine.", "data.workers=", "data.prefetch=")  # overrides of how it runs, and not of what it learns
 MIDDLE_LAYER = 0.75  # the head reads the block at this fraction of the encoder's depth, and the last
+
+logger = logging.getLogger("midway_hub")
 
 
 class Completion:
@@ -32,8 +36,7 @@ class Completion:
 
     Attributes:
         chain: The chain, for this checkpoint.
-        name: For one of the authors' checkpoints, the name that its completion goes by. It is None for others, and if
-            the overrides change the result.
+        name: For one of the authors' checkpoints, the name that its completion goes by; otherwise None.
 
     Raises:
         ConfigurationChangedError: `out` was started with other weights.
@@ -59,8 +62,7 @@ class Completion:
 
         converted_from = read_note(resolved.directory / CONVERSION).get("source", {}).get("file")
         released = weights if is_name(weights) else of_file(str(converted_from))
-        is_trial = not all(override.startswith(NEUTRAL_KEYS) for override in overrides)
-        self.name = None if is_trial else next((name for name, base in COMPLETED.items() if base == released), None)
+        self.name = next((name for name, base in COMPLETED.items() if base == released), None)
 
         depth = MidwayConfig.from_pretrained(resolved.directory).depth
         layers = sorted({round(MIDDLE_LAYER * depth) - 1, depth - 1})
@@ -77,7 +79,7 @@ class Completion:
         """Train and export, or resume; `data` is the output of `prepare-data`. See `reproduce` for the rest."""
         inputs = [f"{key}={data / str(entry.prepared)}" for key, entry in self.chain.inputs.items()]
         arguments = map(without_folder, [self._checkpoint, *self._overrides])
-        return reproduce(
+        export = reproduce(
             self.chain,
             self._out,
             overrides=[*inputs, *self._start, *self._overrides],
@@ -85,6 +87,19 @@ class Completion:
             name=self.name or self._out.absolute().name,
             command=shlex.join(["python", "-m", "midway_hub.training", "complete", *arguments]),
         )
+
+        changes = [without_folder(override) for override in self._overrides if not override.startswith(NEUTRAL_KEYS)]
+        if export is not None and self.name is not None:
+            if changes:
+                write_json(export / TRIAL, {"overrides": changes})
+                logger.warning(
+                    "%s was trained with %s, so it differs from the recipe's result and cannot be published",
+                    self.name,
+                    " ".join(changes),
+                )
+            else:  # the stages were found to have the recipe's settings
+                (export / TRIAL).unlink(missing_ok=True)
+        return export
 
     def _claim_folder(self, request: dict[str, Any]) -> None:
         record = self._out / SOURCE

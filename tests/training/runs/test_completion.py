@@ -52,13 +52,15 @@ def test_authors_checkpoint(tmp_path, monkeypatch):
     code, out, err = complete(file)
     assert code == 0, err
     assert "mIoU" in out
-    assert not completed_folder("midway_vits_seg").exists()  # a trial
+    assert "steps=2" in err
+    assert "steps=2" in (completed_folder("midway_vits_seg") / completion.TRIAL).read_text()
 
-    # If these settings are the recipe's, the same result takes the name
+    # If these settings are the recipe's, the same result is no trial
     chain = read_chain("complete")
     stages = tuple(stage.model_copy(update={"overrides": SHORT}) for stage in chain.stages)
     monkeypatch.setattr(completion, "read_chain", lambda name: chain.model_copy(update={"stages": stages}))
     assert "kept" in complete(file, ["engine.progress=false"])[1]
+    assert not (completed_folder("midway_vits_seg") / completion.TRIAL).exists()
 
     card = ModelCard.load("out/export/README.md")
     assert card.data.license == "cc-by-4.0"
