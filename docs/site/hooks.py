@@ -19,6 +19,10 @@ REFERENCE = {
     "Tasks": tuple(
         f"midway_hub.{name}" for name in ("flow", "segment", "track", "propagate", "segment_motion", "embed", "motion")
     ),
+    "Actions": (
+        *("midway_hub.classify", "midway_hub.embed_clip", "midway_hub.ClassificationResult"),
+        "midway_hub.actions.classifier.ClipClassifier",
+    ),
     "Results": tuple(
         f"midway_hub.{name}"
         for name in ("FlowResult", "SegmentationResult", "TrackResult", "ArrayResult", "FrameOrigin")

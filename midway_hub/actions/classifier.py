@@ -12,10 +12,13 @@ from safetensors import SafetensorError
 from safetensors.numpy import load, save
 from scipy.special import softmax
 
+from midway_hub.actions.collection import ClipCollection
+from midway_hub.actions.copies import find_originals
 from midway_hub.actions.descriptor import DESCRIPTOR
 from midway_hub.actions.embedding import ClipEncoder
 from midway_hub.actions.examples import embed_examples
 from midway_hub.actions.ridge import RidgeFit, fit_ridge
+from midway_hub.inference.collecting import total_memory
 from midway_hub.inference.feature_files import read_metadata
 from midway_hub.inference.loading import model_name
 from midway_hub.inference.sizes import Size, short_side
@@ -25,6 +28,8 @@ from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.parts import Trunk
 
 SHOWN_CONFUSIONS = 3
+MIN_VALIDATED = 3  # examples of a class; with two, the accuracy says only whether they resemble each other
+BYTES_PER_PAIR = 64  # of examples, in the matrices of `fit_ridge`
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -47,14 +52,26 @@ class ClipClassifier:
 
     @classmethod
     def from_examples(
-        cls, encoder: ClipEncoder, examples: dict[str, list[Path]], reading: Reading, report: Callable[[int, int], None]
+        cls, encoder: ClipEncoder, examples: ClipCollection, reading: Reading, report: Callable[[int, int], None]
     ) -> Self:
-        """Fit it to the result of `find_examples`; the other arguments and the errors are those of `embed_examples`."""
+        """Fit it to the result of `read_examples`; the other arguments are those of `embed_examples`.
+
+        Raises:
+            MemoryError: There are too many examples.
+            ValueError: No clip of a class can be read.
+        """
+        _check_memory(len(examples.entries))
+        entries, rows = zip(*embed_examples(encoder, examples, reading, report), strict=True)
+        embeddings = np.stack(rows)
+        numbers = {label: number for number, label in enumerate(examples.classes)}
+        labels = np.array([numbers[entry.label] for entry in entries])
+        originals = find_originals(entries, embeddings)
+
         name = model_name(encoder.net)
         is_local = encoder.net.load_report is not None and encoder.net.load_report.kind in ("directory", "file")
         return cls(
-            names=[*examples],
-            fit=fit_ridge(*embed_examples(encoder, examples, reading, report), encoder.appearance_dim),
+            names=[*numbers],
+            fit=fit_ridge(embeddings[originals], labels[originals], encoder.appearance_dim),
             model=str(Path(name).resolve()) if is_local else name,
             size=short_side(encoder.size) or "original",
             reads=_hashes(encoder.net),
@@ -121,17 +138,23 @@ class ClipClassifier:
 
     @property
     def accuracy(self) -> float | None:
-        """Leave-one-out accuracy on the examples, from 0 to 1; None if no class has two."""
-        return _accuracy(self.fit.confusion)
+        """Leave-one-out accuracy from 0 to 1, averaged over the classes with three examples; None unless two have."""
+        return _accuracy(self.fit.confusion, self._is_validated)
+
+    @property
+    def _is_validated(self) -> np.ndarray:
+        """(K,) bool, the classes with enough examples for an accuracy."""
+        return self.fit.confusion.sum(1) >= MIN_VALIDATED
 
     def summary(self) -> str:
         """Describe the cross-validated accuracy, and the classes that were confused most often."""
-        confusion = self.fit.confusion
+        confusion = self.fit.confusion * self._is_validated[:, None]
         if self.accuracy is None:
-            return "Cross-validation needs two examples of a class; the accuracy is unknown."
+            return f"The accuracy is unknown: cross-validation needs {MIN_VALIDATED} different examples per class."
         lines = [
             f"Cross-validated accuracy on {confusion.sum()} examples: {self.accuracy:.0%}; "
-            f"{_accuracy(self.fit.scene_confusion):.0%} if similar-looking clips are held out together."
+            f"{_accuracy(self.fit.scene_confusion, self._is_validated):.0%} if similar-looking clips are held out "
+            "together."
         ]
         mistakes = sorted(
             (pair for pair in np.argwhere(confusion) if pair[0] != pair[1]), key=lambda pair: -confusion[*pair]
@@ -141,8 +164,8 @@ class ClipClassifier:
             for true, predicted in mistakes[:SHOWN_CONFUSIONS]
         ]
         lines.append(f"Confused: {', '.join(shown) or 'none'}.")
-        if single := [name for name, row in zip(self.names, confusion, strict=True) if not row.any()]:
-            lines.append(f"Not validated, with one example: {', '.join(single)}.")
+        if small := [name for name, row in zip(self.names, confusion, strict=True) if not row.any()]:
+            lines.append(f"Not validated, with fewer than {MIN_VALIDATED} examples: {', '.join(small)}.")
         return "\n".join(lines)
 
     def __repr__(self) -> str:
@@ -153,5 +176,17 @@ def _hashes(net: MidwayNetwork) -> dict[str, list[str]]:
     return Trunk.of_network(net).hashes("flow", ("encoder", "dynamics"))  # like flow, it reads both frames' encoders
 
 
-def _accuracy(confusion: np.ndarray) -> float | None:
-    return float(confusion.trace() / confusion.sum()) if confusion.any() else None
+def _accuracy(confusion: np.ndarray, classes: np.ndarray) -> float | None:
+    """Return the mean accuracy of some classes (K,) bool; None for fewer than two."""
+    if classes.sum() < 2:
+        return None
+    return float((confusion.diagonal()[classes] / confusion.sum(1)[classes]).mean())
+
+
+def _check_memory(count: int) -> None:
+    """Refuse more examples than can be fitted, before hours are spent on encoding them."""
+    if (needed := BYTES_PER_PAIR * count**2) > total_memory():
+        raise MemoryError(
+            f"fitting {count} examples needs {needed / 1e9:.3g} GB, more than the {total_memory() / 1e9:.3g} GB of "
+            "memory here; pass fewer per class, or fit a classifier of your own to the results of embed_clip"
+        )

@@ -1,6 +1,5 @@
-"""From videos to clip embeddings: finding the clips, cutting windows, and sampling their frames."""
+"""From videos to clip embeddings: opening the clips, cutting windows, and sampling their frames."""
 
-import glob
 import logging
 import math
 import os
@@ -14,19 +13,19 @@ from typing import Any, Literal, TypeVar
 import numpy as np
 import torch
 
+from midway_hub.actions.collection import ClipEntry
 from midway_hub.actions.descriptor import PAIRS, describe, extract_frames
 from midway_hub.inference.features import Batches
-from midway_hub.inference.inputs import STACK_AXES, URL_PREFIXES, open_clip
+from midway_hub.inference.inputs import open_clip, open_frame_folder
 from midway_hub.inference.sizes import Size, of_one_clip, short_side
-from midway_hub.media.clip import Clip, Frame, Reading
-from midway_hub.media.finding import LIST_SUFFIX, kind_of, natural_path_key
-from midway_hub.media.sources import find_motion_sources
+from midway_hub.media.clip import Clip, Frame, Reading, VideoClip
 from midway_hub.media.video import VideoError
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.processing.validation import need_finite
 
 MAX_SECONDS = 5.0  # that the sampled frames span; a longer clip is the mean of several sections
+TIME_TOLERANCE = 0.5  # seconds by which a trimmed video may differ from its annotation
 
 Part = Literal["both", "appearance", "motion"]
 T = TypeVar("T")
@@ -101,8 +100,9 @@ def split_windows(clip: Clip, seconds: float | None) -> list[Clip]:
 
 
 def open_video_clip(source: Any, reading: Reading) -> Clip:
-    """Do as `open_clip`; a ValueError refuses a still image."""
-    clip = open_clip(source, reading)
+    """Do as `open_clip`, but skip a folder's stray images with a warning; a ValueError refuses a still image."""
+    is_folder = isinstance(source, str | os.PathLike) and Path(source).expanduser().is_dir()
+    clip = open_frame_folder(Path(source).expanduser(), reading) if is_folder else open_clip(source, reading)
     name = clip.files[0] if clip.files else "the input"
     if len(clip.numbers) < 2:
         clip.close()
@@ -112,68 +112,66 @@ def open_video_clip(source: Any, reading: Reading) -> Clip:
     return clip
 
 
-def list_videos(source: Any) -> Sequence[Any] | None:
-    """Return the videos of a folder, pattern, list or batch; None for one clip, such as a list of frames."""
-    if isinstance(source, list | tuple):
-        if not any(map(_is_video, source)):
-            return None
-        return [video for each in source for video in list_videos(each) or [each]]
-    if not isinstance(source, str | os.PathLike):
-        return [*source] if getattr(source, "ndim", 0) > STACK_AXES else None
-    if str(source).startswith(URL_PREFIXES):
-        return None
+def cut_segment(clip: Clip, seconds: tuple[float, float] | None) -> Clip:
+    """Return the frames between two times, or all of them if the video was evidently trimmed to these times already.
 
-    path = Path(source).expanduser()
-    if path.is_dir() or path.suffix == LIST_SUFFIX:
-        videos = [each.paths[0] for each in find_motion_sources(path).items]
-        return None if videos == [path] else videos
-    matches = [] if path.exists() else glob.glob(str(path), recursive=True)  # noqa: PTH207  # it may be absolute
-    return [Path(name) for name in sorted(matches, key=natural_path_key) if kind_of(Path(name)) == "video"] or None
-
-
-def _is_video(item: Any) -> bool:
-    if isinstance(item, str | os.PathLike):
-        return kind_of(Path(item)) == "video" or Path(item).expanduser().is_dir()
-    return isinstance(item, list | tuple) or getattr(item, "ndim", 0) == STACK_AXES
+    Raises:
+        ValueError: There are fewer than two frames between them.
+    """
+    if seconds is None:
+        return clip
+    start, end = seconds
+    duration = clip.time(clip.length if isinstance(clip, VideoClip) else clip.numbers[-1] + 1)
+    if duration + TIME_TOLERANCE < end and duration <= end - start + TIME_TOLERANCE:
+        return clip
+    first, last = np.searchsorted([*map(clip.time, clip.numbers)], np.subtract(seconds, 1e-6)).tolist()
+    if last - first < 2:
+        raise ValueError(
+            f"{clip.files[0]} lasts {duration:.3g} seconds, and has no two frames from {start:g} to {end:g}"
+        )
+    return clip.part(slice(first, last))
 
 
 def map_windows(
     function: Callable[[Clip], T],
-    videos: Sequence[Any],
+    entries: Sequence[ClipEntry],
     reading: Reading,
     window: float | None,
     report: Callable[[int, int], None],
-) -> Iterator[tuple[Clip, T]]:
-    """Apply a function to every window of every video; one video is open at a time.
+) -> Iterator[tuple[ClipEntry, Clip, T]]:
+    """Apply a function to every window of every clip; one video is open at a time.
 
     Args:
         function: Computes the result of a window.
-        videos: Anything that `open_clip` takes.
-        reading: With `skip_broken`, a video among several that cannot be read is named in a warning and left out.
-        window: Its length in seconds; None for whole videos.
-        report: Called with the finished and the total number of videos, or of windows if there is one video.
+        entries: The clips.
+        reading: With `skip_broken`, a clip among several that cannot be read is named in a warning and left out.
+        window: Its length in seconds; None for whole clips.
+        report: Called with the finished and the total number of clips, or of windows if there is one clip.
+
+    Yields:
+        The entry, the window, and its result.
 
     Raises:
-        ValueError: `window` is shorter than two frames, or no video can be read.
+        ValueError: `window` is shorter than two frames, or no clip can be read.
     """
     failures = 0
-    for number, video in enumerate(videos):
+    for number, entry in enumerate(entries):
         try:
-            with open_video_clip(video, reading) as clip:
+            with open_video_clip(entry.source, reading) as clip:
                 if window is not None and round(window * clip.fps) < 2:
                     raise ValueError(f"window={window} is shorter than two frames, {2 / clip.fps:.3g} seconds")
-                windows = split_windows(clip, window)
+                windows = split_windows(cut_segment(clip, entry.seconds), window)
                 for index, each in enumerate(windows):
-                    report(*((index, len(windows)) if len(videos) == 1 else (number, len(videos))))
-                    yield each, function(each)
+                    report(*((index, len(windows)) if len(entries) == 1 else (number, len(entries))))
+                    yield entry, each, function(each)
         except (OSError, ValueError, VideoError) as error:
-            if not reading.skip_broken or len(videos) == 1:
+            if not reading.skip_broken or len(entries) == 1:
                 raise
-            logger.warning("skipped %s: %s", video if isinstance(video, str | Path) else f"clip {number}", error)
+            logger.warning("skipped %s: %s", entry.path or f"clip {number}", error)
             failures += 1
-    if failures == len(videos):
-        raise ValueError(f"none of the {len(videos)} videos could be used")
-    total = len(windows) if len(videos) == 1 else len(videos)
+    if failures == len(entries):
+        raise ValueError(f"none of the {len(entries)} videos could be used")
+    total = len(windows) if len(entries) == 1 else len(entries)
     report(total, total)
 
 

@@ -1,24 +1,28 @@
-"""Example clips: a folder with one subfolder per class, whose embeddings are cached on disk."""
+"""Example clips: their classes, and their embeddings, which are cached on disk."""
 
 import hashlib
 import json
 import logging
-from collections.abc import Callable
+import os
+import re
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from midway_hub.actions.collection import MAX_NAMED, ClipCollection, ClipEntry, read_collection
 from midway_hub.actions.descriptor import DESCRIPTOR
 from midway_hub.actions.embedding import ClipEncoder, map_windows
 from midway_hub.hub.weight_files import own_cache
 from midway_hub.inference.jobs.provenance import network_request
 from midway_hub.inference.jobs.records import fingerprint_files
-from midway_hub.media.clip import Clip, Reading
+from midway_hub.media.clip import Clip, Reading, VideoClip
+from midway_hub.media.clip_lists import LABEL_COLUMNS
 from midway_hub.media.files import some_of
-from midway_hub.media.finding import is_hidden, kind_of, natural_path_key
-from midway_hub.media.sources import find_motion_sources
+from midway_hub.media.finding import SPLITS, entries, kind_of, natural_path_key
 from midway_hub.reuse import cached, files_identity, network_identity
 
 LAYOUT = "one subfolder of clips per class, such as wave/1.mp4 and jump/1.mp4"
@@ -26,45 +30,116 @@ LAYOUT = "one subfolder of clips per class, such as wave/1.mp4 and jump/1.mp4"
 logger = logging.getLogger("midway_hub")
 
 
+def read_examples(source: Any) -> ClipCollection:
+    """List labelled clips, from a folder of classes or from anything that `read_collection` takes.
+
+    A path without a label gets the name of its folder. Clips that have no class are named in a warning and left out.
+
+    Raises:
+        FileNotFoundError: There is no such folder or list.
+        ValueError: There are fewer than two classes; and as `find_examples` and `read_collection`.
+    """
+    path = Path(source).expanduser() if isinstance(source, str | os.PathLike) else None
+    if path is not None and path.is_dir():
+        return ClipCollection([ClipEntry(clip, name) for name, clips in find_examples(path).items() for clip in clips])
+    clips = read_collection(source, skip_missing=True)
+    name = "the examples" if path is None else str(path)
+    if clips.is_single and path is not None and not path.exists():
+        raise FileNotFoundError(f"there is no folder or list {path}; the examples need labels, or {LAYOUT}")
+
+    examples = [replace(entry, label=_class_of(entry)) for entry in clips.entries]
+    labelled = ClipCollection([entry for entry in examples if entry.label])
+    if len(labelled.classes) < 2:
+        raise ValueError(
+            f"expected at least two classes, but found {labelled.classes} in {name}; write a label after each path, "
+            f"name a table's column one of {', '.join(LABEL_COLUMNS)}, or use {LAYOUT}"
+        )
+    if all(entry.label is None for entry in clips.entries) and _are_splits(labelled.classes):
+        raise ValueError(f"the folders {labelled.classes} of {name} are splits, not classes; give each clip a label")
+    if unlabelled := [str(entry.path or "a clip in memory") for entry in examples if not entry.label]:
+        logger.warning("skipped, because they have no label in %s: %s", name, some_of(unlabelled, MAX_NAMED))
+    return labelled
+
+
+def _class_of(entry: ClipEntry) -> str:
+    if entry.label is None:
+        return entry.path.absolute().parent.name if entry.path else ""
+    return entry.label
+
+
 def find_examples(folder: Path) -> dict[str, list[Path]]:
-    """Return the videos and folders of frames of every class, by its name.
+    """Return the videos and folders of frames of every class, by the name of its subfolder.
 
     Raises:
         FileNotFoundError: There is no such folder.
-        ValueError: There are fewer than two classes, or a class has no clips.
+        ValueError: The subfolders are a dataset's splits, there are fewer than two classes, or a class has no clips.
     """
     if not folder.is_dir():
         raise FileNotFoundError(f"there is no folder {folder}; the examples need {LAYOUT}")
-    entries = [
-        folder / name
-        for name in sorted((path.name for path in folder.iterdir()), key=natural_path_key)
-        if not is_hidden(name)
-    ]
-    classes = [path for path in entries if path.is_dir()]
-    if len(classes) < 2:
-        raise ValueError(
-            f"expected at least two classes, but {folder} has {[path.name for path in classes]}; use {LAYOUT}"
-        )
-    if loose := [path.name for path in entries if path.is_file() and kind_of(path) == "video"]:
-        logger.warning("skipped, because they are in no subfolder of %s: %s", folder, some_of(loose))
+    paths = [folder / name for name in sorted((entry.name for entry in entries(folder)), key=natural_path_key)]
+    classes = [path for path in paths if path.is_dir()]
 
     examples = {}
+    errors = {}
     for path in classes:
         try:
-            examples[path.name] = [source.paths[0] for source in find_motion_sources(path).items]
-        except (FileNotFoundError, ValueError) as error:
-            raise ValueError(
-                f"the class {path.name!r} has no clips; add some, or remove its folder. {error}"
-            ) from error
-        if examples[path.name] == [path]:
-            raise ValueError(f"{path} contains still images; add videos, or one subfolder of frames per clip")
+            examples[path.name] = read_collection(path).paths
+        except ValueError as error:
+            errors[path.name] = error
+    _refuse_splits(folder, examples)
+
+    if len(classes) < 2:
+        advice = (
+            f"pass {classes[0]} if it contains the classes, or use" if classes else "pass a list with labels, or use"
+        )
+        raise ValueError(
+            f"expected at least two classes, but {folder} has {[path.name for path in classes]}; {advice} {LAYOUT}"
+        )
+    for name, reason in errors.items():
+        raise ValueError(f"the class {name!r} has no clips; add some, or remove its folder. {reason}")
+    for name, clips in examples.items():
+        if clips == [folder / name]:
+            raise ValueError(f"{folder / name} contains still images; add videos, or one subfolder of frames per clip")
+    if loose := [path.name for path in paths if path.is_file() and kind_of(path) == "video"]:
+        logger.warning("skipped, because they are in no subfolder of %s: %s", folder, some_of(loose, MAX_NAMED))
     return examples
 
 
+def _refuse_splits(folder: Path, examples: Mapping[str, Sequence[Path]]) -> None:
+    """Raise a ValueError for the root of a dataset. A class may be called `train`, if it has no classes inside."""
+    splits = sorted(filter(_split_of, examples), key=lambda name: _split_of(name) != "train")
+    with_classes = [name for name in splits if len({clip.parent for clip in examples[name]} - {folder / name}) > 1]
+    if with_classes:
+        raise ValueError(
+            f"{folder} contains splits ({', '.join(splits)}), not classes; pass one, such as {folder / with_classes[0]}"
+        )
+    if _are_splits(examples):
+        raise ValueError(
+            f"{folder} contains splits ({', '.join(splits)}), not classes; pass a list with the labels of the clips in "
+            f"{folder / splits[0]}, or sort them into {LAYOUT}"
+        )
+
+
+def _are_splits(names: Collection[str]) -> bool:
+    splits = set(map(_split_of, names))
+    return len(splits) > 1 and None not in splits
+
+
+def _split_of(name: str) -> str | None:
+    """Return which split a name such as `Train`, `val_256` or `test1` stands for."""
+    return SPLITS.get(re.split(r"[\W\d_]", name.lower())[0])
+
+
 def embed_examples(
-    encoder: ClipEncoder, examples: dict[str, list[Path]], reading: Reading, report: Callable[[int, int], None]
-) -> tuple[np.ndarray, np.ndarray]:
-    """Return the embeddings (n, C) and class numbers (n,) of the readable examples; the others are named in warnings.
+    encoder: ClipEncoder, examples: Any, reading: Reading, report: Callable[[int, int], None]
+) -> list[tuple[ClipEntry, np.ndarray]]:
+    """Return the readable examples with their embeddings (C,); the others are named in warnings.
+
+    Args:
+        encoder: Computes the embeddings that are not cached.
+        examples: Labelled clips, as for `read_collection`.
+        reading: How they are decoded. Its range of frames does not apply to them.
+        report: Called with the finished and the total number of clips.
 
     Raises:
         ValueError: No clip of a class can be read.
@@ -77,20 +152,24 @@ def embed_examples(
         str(encoder.size),
         reading.stretch,
     ]
-    labels = {path.absolute(): label for label, paths in enumerate(examples.values()) for path in paths}
-    whole_clips = Reading(reader=reading.reader, stretch=reading.stretch, skip_broken=True)
+    clips = read_collection(examples)
+    whole_clips = Reading(reader=reading.reader, stretch=reading.stretch, bgr=reading.bgr, skip_broken=True)
     embed = partial(_cached, encoder, json.dumps(settings), network_identity(net))
-    rows = [*map_windows(embed, [*labels], whole_clips, None, report)]
+    rows = [(entry, embedding) for entry, _, embedding in map_windows(embed, clips.entries, whole_clips, None, report)]
 
-    # The files of a folder of frames may be its images alone
-    row_labels = [labels.get(clip.files[0], labels.get(clip.files[0].parent)) for clip, _ in rows]
-    for label, name in enumerate(examples):
-        if label not in row_labels:
-            raise ValueError(f"no clip of the class {name!r} can be read; add one, or remove its folder")
-    return np.stack([embedding for _, embedding in rows]), np.array(row_labels)
+    if unreadable := set(clips.classes) - {entry.label for entry, _ in rows}:
+        raise ValueError(f"no clip of the class {min(unreadable)!r} can be read; add one, or remove the class")
+    return rows
 
 
 def _cached(encoder: ClipEncoder, settings: str, network: dict[str, Any], clip: Clip) -> np.ndarray:
-    key = json.dumps([settings, str(clip.files[0].resolve()), fingerprint_files(clip.files)])
-    file = own_cache(None) / "clip_embeddings" / f"{hashlib.sha256(key.encode()).hexdigest()}.npy"
-    return cached(file, {"network": network, "files": files_identity(clip.files)}, partial(encoder, clip))
+    if not all(clip.origin(number).file for number in clip.numbers):  # frames in memory
+        return encoder(clip)
+    files = [file for file in clip.files if not file.is_dir()]
+    request: list[Any] = [settings, str(files[0].resolve()), fingerprint_files(files)]
+    length = clip.length if isinstance(clip, VideoClip) else len(files)
+    if len(clip.numbers) < length:
+        request += [clip.numbers[0], clip.numbers[-1]]
+
+    file = own_cache(None) / "clip_embeddings" / f"{hashlib.sha256(json.dumps(request).encode()).hexdigest()}.npy"
+    return cached(file, {"network": network, "files": files_identity(files)}, partial(encoder, clip))

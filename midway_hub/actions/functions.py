@@ -1,5 +1,6 @@
 """The top-level functions on whole clips."""
 
+import os
 import sys
 from functools import partial
 from pathlib import Path
@@ -9,8 +10,9 @@ import numpy as np
 
 from midway_hub._progress import Progress
 from midway_hub.actions.classifier import ClipClassifier
-from midway_hub.actions.embedding import ClipEncoder, Part, check_window, list_videos, map_windows, open_video_clip
-from midway_hub.actions.examples import find_examples
+from midway_hub.actions.collection import read_collection
+from midway_hub.actions.embedding import ClipEncoder, Part, check_window, map_windows, open_video_clip
+from midway_hub.actions.examples import read_examples
 from midway_hub.actions.result import ClassificationResult
 from midway_hub.inference.collecting import reporter
 from midway_hub.inference.keywords import StrPath
@@ -44,16 +46,17 @@ def embed_clip(
     It reads ten frames at equal intervals; of a clip longer than five seconds, ten per section, and takes the mean.
 
     Args:
-        source: A clip; or a folder, pattern or list of videos. An iterator's frames are kept in memory.
+        source: A clip, or several: a folder, a pattern, a list file, a table, a dict or any iterable of clips. An
+            iterator's frames are kept in memory.
         window: Cut each video into windows of this many seconds. Frames in memory count as 24 per second.
         part: `"appearance"`, `"motion"`, or `"both"` in this order.
         model: A checkpoint with dynamics, or a loaded `MidwayNetwork`; default: as for `segment`.
         size: Side in pixels of the square that frames are resized to; default: 224.
-        skip_broken: Leave out videos that cannot be read, with a warning that names each.
+        skip_broken: Leave out videos that are missing or cannot be read, with a warning that names each.
 
     Returns:
-        (C,) float32 of unit length; (R, C) for several videos or with `window`. Its `origins` have the file and the
-        start time of every row.
+        (C,) float32 of unit length; (R, C) for several videos, in the order of the input, or with `window`. Its
+        `origins` have the file and the start time of every row.
 
     Raises:
         ValueError: The source is a still image, or the model has no dynamics; and as `flow`.
@@ -66,23 +69,23 @@ def embed_clip(
         raise ValueError(f"part must be one of {', '.join(get_args(Part))}, got {part!r}")
     check_window(window)
     reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
-    videos = list_videos(source)
+    clips = read_collection(source, skip_missing=skip_broken)
     net, name = get_model(model, device, dtype=dtype, offline=offline)
     embed = partial(ClipEncoder(net, size), part=part)
 
     origins = []
     rows = []
     with reporter(progress) as report:
-        for clip, row in map_windows(embed, videos or [source], reading, window, partial(report, "embed_clip")):
+        for _, clip, row in map_windows(embed, clips.entries, reading, window, partial(report, "embed_clip")):
             origins.append(clip.origin(clip.numbers[0]))
             rows.append(row)
-    return ArrayResult.of(np.stack(rows) if videos or window else rows[0], origins, name)
+    return ArrayResult.of(rows[0] if clips.is_single and not window else np.stack(rows), origins, name)
 
 
 def classify(
     source: Any,
     *,
-    examples: StrPath | None = None,
+    examples: Any = None,
     save_classifier: StrPath | None = None,
     classifier: StrPath | ClipClassifier | None = None,
     window: float | None = None,
@@ -101,12 +104,14 @@ def classify(
 ) -> ClassificationResult:
     """Recognise the action in a clip, from a few examples of each. Further arguments are those of `embed_clip`.
 
-    Among the examples, or among several videos, one that cannot be read is named in a warning and left out.
+    Among the examples, or among several videos, one that is missing or unreadable is named in a warning and left out.
 
     Args:
-        source: A clip; or a folder, pattern or list of videos.
-        examples: A folder with one subfolder of clips per class. Their embeddings are cached on disk. With
-            `progress=True`, the cross-validated accuracy is printed.
+        source: A clip, or several, as for `embed_clip`.
+        examples: A folder with one subfolder of clips per class, a list file or a table with labels, a dict from
+            classes to clips or from clips to classes, or pairs of a clip and its class. A path without a label has the
+            class of its folder. The embeddings of files are cached on disk. With `progress=True`, the cross-validated
+            accuracy is printed.
         save_classifier: A .safetensors file to save the classifier to.
         classifier: Such a file, or the `classifier` of an earlier result, in place of `examples`.
         window: Classify windows of this many seconds, for a timeline. Use about the length of the examples.
@@ -129,23 +134,25 @@ def classify(
     check_window(window)
     if save_classifier is not None:
         ClipClassifier.check_path(save_classifier)
-    videos = list_videos(source)
-    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken=bool(videos))
-    if not videos and isinstance(source, str | Path):
-        open_video_clip(source, reading).close()
-    clips = {} if examples is None else find_examples(Path(examples).expanduser())
+    clips = read_collection(source, skip_missing=True)
+    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken=not clips.is_single)
+    first = clips.entries[0].source
+    if clips.is_single and isinstance(first, str | os.PathLike) and not Path(first).expanduser().is_dir():
+        open_video_clip(first, reading).close()
+    labelled = None if examples is None else read_examples(examples)
     if classifier is not None:
         classifier = classifier if isinstance(classifier, ClipClassifier) else ClipClassifier.load(classifier)
         model = classifier.model if model is None else model
     net, name = get_model(model, device, dtype=dtype, offline=offline)
 
-    if classifier is None:
+    if labelled is not None:
         with reporter(progress) as report:
             classifier = ClipClassifier.from_examples(
-                ClipEncoder(net, size), clips, reading, partial(report, "examples")
+                ClipEncoder(net, size), labelled, reading, partial(report, "examples")
             )
         if progress is True:
             print(classifier.summary(), file=sys.stderr)  # noqa: T201
+    assert classifier is not None
     encoder = classifier.encoder(net, size)
     if save_classifier is not None:
         classifier.save(save_classifier)
@@ -153,13 +160,13 @@ def classify(
     windows = []
     rows = []
     with reporter(progress) as report:
-        for clip, embedding in map_windows(encoder, videos or [source], reading, window, partial(report, "classify")):
+        for _, clip, embedding in map_windows(encoder, clips.entries, reading, window, partial(report, "classify")):
             windows.append(clip)
             rows.append(classifier.probabilities(embedding))
     return ClassificationResult(
-        probabilities=np.stack(rows) if videos or window else rows[0],
+        probabilities=rows[0] if clips.is_single and not window else np.stack(rows),
         classifier=classifier,
         model=name,
         _windows=windows,
-        _is_one_video=len(videos or [source]) == 1,
+        _is_one_video=len(clips.entries) == 1,
     )

@@ -13,8 +13,11 @@ MAX_ROWS = 20  # of the printed table
 
 
 def classify(
-    inputs: Annotated[list[str], Argument(help="Videos, folders of videos or frames, or http(s) URLs.")],
-    examples: Annotated[Path | None, Option(help="A folder with one subfolder of example clips per class.")] = None,
+    inputs: Annotated[list[str], Argument(help="Videos, folders of videos or frames, lists, or http(s) URLs.")],
+    examples: Annotated[
+        Path | None,
+        Option(help="A folder with one subfolder of example clips per class, or a .csv or .txt list with labels."),
+    ] = None,
     save_classifier: Annotated[Path | None, Option(help="Save the classifier as this .safetensors file.")] = None,
     classifier: Annotated[Path | None, Option(help="A saved classifier, in place of --examples.")] = None,
     window: Annotated[
@@ -42,27 +45,27 @@ def classify(
     """
     from midway_hub.actions import functions
     from midway_hub.actions.classifier import ClipClassifier
-    from midway_hub.actions.embedding import list_videos
-    from midway_hub.actions.examples import find_examples
+    from midway_hub.actions.collection import read_collection
+    from midway_hub.actions.examples import read_examples
     from midway_hub.actions.result import ClassificationResult
     from midway_hub.media.outputs import check_places
 
     opt.check_last_input(inputs)
     files = opt.fetched(inputs)
-    source = files[0] if len(files) == 1 else files
-    videos = list_videos(source) or files[:1]
+    clips = read_collection(files[0] if len(files) == 1 else files, skip_missing=True)
     outputs = out or [Path("classes.csv")]
-    clips = [] if examples is None else [path for paths in find_examples(examples).values() for path in paths]
-    check_places([*files, *videos, *clips], [*outputs, save_classifier])
+    labelled = None if examples is None else read_examples(examples)
+    example_files = [] if examples is None or labelled is None else [examples.expanduser(), *labelled.paths]
+    check_places([*files, *clips.paths, *example_files], [*outputs, save_classifier])
     for path in outputs:
-        ClassificationResult.check_suffix(path, is_one_video=len(videos) == 1)
+        ClassificationResult.check_suffix(path, is_one_video=len(clips.entries) == 1)
 
     saved = None if classifier is None else ClipClassifier.load(classifier)
     name, net = runtime.load_or_default(model or (saved.model if saved else None), fallback=DEFAULT_MODEL)
     with console.step_bars() as bars:
         result = functions.classify(
-            source,
-            examples=examples,
+            clips,
+            examples=labelled,
             save_classifier=save_classifier,
             classifier=saved,
             window=window,

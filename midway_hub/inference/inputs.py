@@ -32,11 +32,12 @@ from midway_hub.media.clip import (
     size_of,
 )
 from midway_hub.media.files import some_of
-from midway_hub.media.finding import files_in, is_hidden, kind_of, natural_path_key
+from midway_hub.media.finding import files_in, is_hidden, kind_of, natural_path_key, select_frames
 from midway_hub.media.sources import Source, find_sources, missing_file
 from midway_hub.media.video import FrameReader, VideoError, open_images, open_video
 from midway_hub.media.video.depth import RANGE_SAMPLES, evenly_spaced, to_unit_range, value_range, warn_if_narrow
 from midway_hub.media.video.images import ImageFilesReader, numbered_pictures
+from midway_hub.media.video.reader import FrameValueError
 from midway_hub.media.video.timing import IMAGE_TIMING, Timing, decord_timing, read_opencv_capture
 from midway_hub.processing.arrays import is_grey_stack, pixels_from_array
 from midway_hub.processing.frames import decode_frame
@@ -218,6 +219,26 @@ def open_clip(source: Any, reading: Reading = ALL_FRAMES, *, stream: bool = Fals
     if not images:
         raise ValueError(f"expected at least one frame, got an empty {type(source).__name__}")
     return ImageClip(images, reading, timing)
+
+
+def open_frame_folder(folder: Path, reading: Reading) -> Clip:
+    """Open the frames in a folder as a clip. A warning names its other images, such as a preview or optical flow.
+
+    Raises:
+        ValueError: The images are not the frames of one clip; and as `open_clip`.
+    """
+    try:
+        frames = select_frames(folder)
+    except ValueError as error:
+        raise FrameValueError(f"the images in folder {folder} are not the frames of one video: {error}") from None
+    if others := sorted(path.name for path in set(files_in(folder)) - set(frames)):
+        logger.warning("%s: skipped the images that are not its frames: %s", folder, some_of(others))
+
+    if not (others or reading.skip_broken):
+        return VideoClip.open(folder, reading)
+    clip = open_clip(frames, reading)
+    clip.files = (folder.absolute(), *clip.files)  # results name a clip by its first file
+    return clip
 
 
 def read_frame(image: Any, number: int, *, bgr: bool = False) -> Frame:

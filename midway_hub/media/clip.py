@@ -315,6 +315,11 @@ class VideoClip(Clip):
         """(count,) float64 seconds since frame 0."""
         return self._timestamps[np.array(self.numbers)]
 
+    @property
+    def length(self) -> int:
+        """The number of frames of the whole video, whichever are selected."""
+        return len(self._timestamps) - 1
+
     def time(self, number: int) -> float:
         return float(self._timestamps[min(number, len(self._timestamps) - 1)])
 

@@ -248,10 +248,10 @@ def read_lines(file: Path) -> list[str]:
 def _paths_of(folder: Path, text: str, columns: int) -> Iterator[str]:
     """Part a line into paths, each as it is there; none for a comment."""
     parts = [text]
-    if columns > 1 and _existing(folder, text) is None:
+    if columns > 1 and existing_path(folder, text) is None:
         parts = text.split("\t") if "\t" in text.strip() else _words(folder, text, columns)
     for part in filter(str.strip, parts):
-        found = _existing(folder, part)
+        found = existing_path(folder, part)
         if found is None and part.lstrip().startswith(COMMENT):
             return
         yield _bare(part) if found is None else found
@@ -263,19 +263,26 @@ def _words(folder: Path, text: str, columns: int) -> list[str]:
     while spans:
         start, end = spans[0]
         if len(words) + len(spans) > columns:
-            end = next((last for _, last in reversed(spans) if _existing(folder, text[start:last]) is not None), end)
+            end = next(
+                (last for _, last in reversed(spans) if existing_path(folder, text[start:last]) is not None), end
+            )
         words.append(text[start:end])
         spans = [span for span in spans if span[0] >= end]
     return words
 
 
-def _existing(folder: Path, text: str) -> str | None:
-    """Return the first reading of a path that exists, from the letter on."""
+def existing_path(folder: Path, text: str) -> str | None:
+    """Return the first spelling of a list's path that exists in a folder, starting with the literal one."""
     bare = _bare(text)
     own = _bare(_ESCAPE.sub("", bare).replace("\\", "/"))
     path = _bare(_REMARK.split(own)[0])
     readings = (text, bare, own, path, *(unicodedata.normalize(form, path) for form in ("NFC", "NFD")))
     return next((each for each in dict.fromkeys(readings) if each and os.access(folder / each, os.F_OK)), None)
+
+
+def listed_path(folder: Path, text: str) -> str:
+    """Do as `existing_path`, but return a path that does not exist without what surrounds it."""
+    return existing_path(folder, text) or _bare(text)
 
 
 def _bare(text: str) -> str:
@@ -298,6 +305,7 @@ DATE = re.compile(r"(?<!\d)(?:19|20)\d\d[-_.]?(?:0[1-9]|1[0-2])[-_.]?(?:0[1-9]|[
 _YEAR_LAST = re.compile(r"(?<!\d)\d\d?([-_.])\d\d?\1(?:19|20)\d\d(?!\d)")
 _DIGITS = str.maketrans("123456789", "0" * 9)
 LEAST_FRAMES = 3  # files named unlike all others that are fewer than this are strays, no video
+DERIVED_IMAGES = re.compile(r"(?<![a-z])(flow|mask|depth|preview|thumb)|^[xyuv]_", re.IGNORECASE)
 EPOCH_DIGITS = 9
 """Digits from which a number followed by others after `_` or `-` is taken for seconds and their fraction."""
 
@@ -385,6 +393,23 @@ def one_series(names: Iterable[str]) -> Series:
         forms = ", ".join(f"{item.form} ({len(item.names)})" for item in found[:4])
         raise ValueError(f"the files are frames of {len(found)} videos: {forms}; put each video in its own folder")
     return found[0]
+
+
+def select_frames(folder: Path) -> list[Path]:
+    """Return the frames of the clip in a folder, without stray images, and without its flow, masks or previews.
+
+    Raises:
+        ValueError: The images are not the frames of one clip; and as `series_of`.
+    """
+    names = [path.name for path in files_in(folder)]
+    if not names:
+        raise ValueError("there are no images")
+    series, _ = series_of(names)
+    candidates = [each for each in series if not DERIVED_IMAGES.search(each.form)] or series
+    if len(candidates) > 1:
+        forms = ", ".join(each.form for each in candidates[:4])
+        raise ValueError(f"the files are frames of {len(candidates)} videos: {forms}; put each video in its own folder")
+    return [folder / name for name in candidates[0].names]
 
 
 def _of_one_form(names: list[str], rows: list[list[str]], texts: list[str]) -> list[Series]:

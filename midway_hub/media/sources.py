@@ -1,22 +1,27 @@
 """Find the images, videos, frames and pairs among the inputs, and name the output of each."""
 
+import logging
 import os
 import sys
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal, TypeVar
 
 from midway_hub.media import finding
-from midway_hub.media.files import refuse_irregular
+from midway_hub.media.clip_lists import is_clip_list, read_clip_list
+from midway_hub.media.files import refuse_irregular, some_of
 from midway_hub.media.video.images import numbered_pictures
 
 RECORD = "flow.json"  # marks folders that flow was written into: a search for clips skips them
 SHOWN_SUFFIXES = 7  # extensions per kind of file that an error lists
+SHOWN_FOLDERS = 20  # in one warning
 
 Kind = Literal["image", "video", "pair"]
 StrPath = str | os.PathLike[str]
+
+logger = logging.getLogger("midway_hub")
 
 
 @dataclass(frozen=True)
@@ -101,7 +106,7 @@ def find_sources(inputs: StrPath | Sequence[StrPath], *, kinds: Sequence[Kind] =
     names elsewhere keep their own name, preceded by their folders where names repeat.
 
     Args:
-        inputs: Files, folders (searched recursively) and `.txt` lists with one path per line.
+        inputs: Files, folders (searched recursively) and lists with one path per line, as for `read_clip_list`.
         kinds: What to look for.
 
     Returns:
@@ -146,9 +151,9 @@ def _find(paths: Sequence[Path], kinds: Sequence[Kind], *, frame_folders: bool) 
     comments = 0
     for path in paths:
         if path.is_dir():
-            found, others = _in_folder(path, kinds, frame_folders=frame_folders)
-            left_out += others
-        elif _is_list(path):
+            found, others = find_in_folder(path, kinds, list_frames=numbered_pictures if frame_folders else None)
+            left_out.update(other.suffix.lower() for other in others)
+        elif is_clip_list(path) and path.exists():
             found, skipped = _in_list(path, kinds, frame_folders=frame_folders)
             comments += skipped
         else:
@@ -157,35 +162,56 @@ def _find(paths: Sequence[Path], kinds: Sequence[Kind], *, frame_folders: bool) 
     return Sources(_without_collisions(items), LeftOut(left_out, comments))
 
 
-def _in_folder(folder: Path, kinds: Sequence[Kind], *, frame_folders: bool) -> tuple[list[Source], Counter[str]]:
-    """Find the sources below a folder, and count the other files by extension."""
+def find_in_folder(
+    folder: Path, kinds: Sequence[Kind], *, list_frames: Callable[[Path], Sequence[Path]] | None = None
+) -> tuple[list[Source], list[Path]]:
+    """Find the sources below a folder.
+
+    Args:
+        folder: It is searched recursively.
+        kinds: What to look for.
+        list_frames: Returns the frames in a folder, or raises a ValueError. With it, a folder of frames is one video,
+            and a warning names the folders whose images are not used.
+
+    Returns:
+        The files and then the folders of frames, each in natural order; and the files that belong to none of them.
+
+    Raises:
+        ValueError: There are no sources.
+    """
     files = [(name, path, finding.kind_of(path)) for name, path in _files(folder)]
     clips: list[Path] = []
-    if frame_folders:
+    if list_frames is not None:
         with_videos = {path.parent for _, path, kind in files if kind == "video" or path.name == RECORD}
         with_images = dict.fromkeys(path.parent for _, path, kind in files if kind == "image")
-        clips = [place for place in with_images if place not in with_videos and _has_numbered_frames(place)]
+        clips = [each for each in with_images if each not in with_videos and _has_frames(each, list_frames)]
+        if mixed := [str(each) for each in with_images if each in with_videos]:
+            logger.warning("skipped the images beside videos or flow files in %s", some_of(mixed, SHOWN_FOLDERS))
     found = [Source((path,), name, kind) for name, path, kind in files if kind and kind in kinds]
     found += [Source((clip,), _clip_name(clip, folder), "video") for clip in clips]
 
     in_clips = set(clips)
-    others = Counter(
-        path.suffix.lower()
-        for _, path, kind in files
-        if kind not in kinds and not (kind == "image" and path.parent in in_clips)
-    )
+    others = [
+        path for _, path, kind in files if kind not in kinds and not (kind == "image" and path.parent in in_clips)
+    ]
     if not found:
-        wanted = _wanted(kinds) + (" and no numbered frames of one clip" if frame_folders else "")
-        held = f"; it contains {finding.count_endings(others)}" if others else f"; expected {_usual_suffixes(kinds)}"
+        wanted = _wanted(kinds) + (" and no numbered frames of one clip" if list_frames else "")
+        endings = finding.count_endings(Counter(path.suffix.lower() for path in others))
+        held = f"; it contains {endings}" if others else f"; expected {_usual_suffixes(kinds)}"
         raise ValueError(f"folder {folder} contains no {wanted} ({len(files)} other files){held}")
     return found, others
 
 
-def _has_numbered_frames(folder: Path) -> bool:
+def _has_frames(folder: Path, list_frames: Callable[[Path], Sequence[Path]]) -> bool:
+    """Return whether the images in a folder are a clip, and warn if they are not."""
     try:
-        return len(numbered_pictures(folder)) > 1
-    except ValueError:
+        frames = list_frames(folder)
+    except ValueError as error:
+        logger.warning("skipped the images in %s: %s", folder, error)
         return False
+    if len(frames) == 1:
+        logger.warning("skipped %s: a single image is not a clip", frames[0])
+    return len(frames) > 1
 
 
 def _clip_name(clip: Path, folder: Path) -> str:
@@ -286,16 +312,18 @@ def _clips_below(folder: Path) -> list[FlowSource]:
 
 def _in_list(listing: Path, kinds: Sequence[Kind], *, frame_folders: bool) -> tuple[list[Source], int]:
     """Find the files in a list, and how many of its lines are comments."""
-    lines, comments = finding.read_list(listing, until_missing=True)
+    lines, comments = read_clip_list(listing)
+    if any(line.seconds for line in lines):
+        logger.warning("%s: ignored the start and end times; whole videos are read", listing)
     found = []
-    for number, (text,) in lines:
-        written, path = Path(text), listing.parent / text
+    for line in lines:
+        written, path = Path(line.path), listing.parent / line.path
         below = not written.is_absolute() and ".." not in written.parts and path == listing.parent / written
         name = written.as_posix() if below else path.name
         if frame_folders and path.is_dir():
             found.append(Source((path,), name, "video"))
         else:
-            found.append(_file(path, name, kinds, where=f"{listing}, line {number}: "))
+            found.append(_file(path, name, kinds, where=f"{listing}, line {line.line}: "))
     if not found:
         passed = f" ({comments} lines are comments)" if comments else ""
         raise ValueError(f"list {listing} is empty: expected one path per line, relative to its folder{passed}")

@@ -9,7 +9,9 @@ from commands import run_cli, run_training
 from PIL import Image
 
 import midway_hub as mh
-from midway_hub.actions.embedding import ClipEncoder, split_windows
+from midway_hub.actions.classifier import ClipClassifier
+from midway_hub.actions.embedding import ClipEncoder, cut_segment, split_windows
+from midway_hub.actions.ridge import RidgeFit
 from midway_hub.inference.inputs import open_clip
 from midway_hub.media.video import VideoError
 from midway_hub.media.video.writer import write_video
@@ -45,7 +47,7 @@ def test_timeline_in_another_scene(model, capsys):
     result = mh.classify("both.mp4", examples="train", window=1, model=model, size=84)
     assert (result.label, result.times.tolist()) == (["down", "=up"], [[0, 1], [1, 2]])
     np.testing.assert_allclose(result.probabilities.sum(1), 1, rtol=1e-5)
-    assert "100%" in capsys.readouterr().err
+    assert result.classifier.summary() in capsys.readouterr().err
 
 
 @pytest.mark.whole
@@ -125,6 +127,69 @@ def test_class_without_clips(content):
         mh.classify("both.mp4", examples="train", **TOY)
 
 
+def test_row_i_belongs_to_input_i(falling, caplog):
+    Path("frames/flow").mkdir(parents=True)
+    for number, frame in enumerate(falling[2]):
+        for name in (f"img_{number}.png", f"flow_x_{number}.png", f"flow/{number}.png", "preview.png"):
+            Image.fromarray(frame).save(f"frames/{name}")
+    Path("list.txt").write_text("train/down/1.mp4\nframes\ntrain/down/1.mp4\n")
+    rows = mh.embed_clip("list.txt", **TOY)
+    expected = mh.embed_clip(["train/down/1.mp4", falling[2]], **TOY)
+    np.testing.assert_allclose(rows, expected[[0, 1, 0]], atol=1e-6)
+    assert all(name in caplog.text for name in ("flow_x_0.png", "preview.png", str(Path("frames/flow"))))
+    result = mh.classify("list.txt", examples="train", **TOY)
+    assert [Path(row["file"]).name for row in result.rows()] == ["1.mp4", "frames", "1.mp4"]
+
+
+def test_examples_from_a_table_with_times(falling):
+    Path("table.csv").write_text("path,label,time_start,time_end\nboth.mp4,down,0,1\nboth.mp4,up,1,2\n")
+    in_memory = {"down": [falling[2]], "up": [falling[2, ::-1]]}
+    for examples in ("table.csv", in_memory):
+        assert mh.classify("both.mp4", examples=examples, window=1, **TOY).label == ["down", "up"]
+    assert mh.classify("table.csv", examples=in_memory, **TOY).times.tolist() == [[0, 1], [1, 2]]
+
+
+@pytest.mark.parametrize(("seconds", "numbers"), [((0.5, 1.5), range(2, 6)), ((30, 32), range(8)), ((0, 9), range(8))])
+def test_trimmed_videos_are_not_cut_again(seconds, numbers):
+    with open_clip("both.mp4") as clip:
+        assert cut_segment(clip, seconds).numbers == numbers
+        with pytest.raises(ValueError, match="30"):
+            cut_segment(clip, (30, 31))
+
+
+def test_copies_give_no_accuracy(caplog):
+    for name in ("down", "=up"):
+        shutil.copy(f"train/{name}/0.mp4", f"train/{name}/copy.mp4")
+    classifier = mh.classify("both.mp4", examples="train", **TOY).classifier
+    assert (classifier.accuracy, classifier.fit.confusion.sum()) == (None, 4)
+    assert "%" not in classifier.summary()
+    assert caplog.text.count("copy.mp4") == 2
+
+
+def test_accuracy_is_a_mean_over_classes_with_three_examples():
+    confusion = np.array([[9, 0, 0], [3, 0, 0], [0, 0, 2]])
+    fit = RidgeFit(np.zeros((3, 1)), np.zeros(3), confusion, confusion)
+    classifier = ClipClassifier(["many", "three", "two"], fit, "", 48, {})
+    assert classifier.accuracy == 0.5
+    assert "two" in classifier.summary().splitlines()[-1]
+
+
+def test_too_many_examples(monkeypatch):
+    monkeypatch.setattr("midway_hub.actions.classifier.total_memory", lambda: 100)
+    with pytest.raises(MemoryError, match="4 examples"):
+        mh.classify("both.mp4", examples="train", **TOY)
+
+
+def test_names_without_a_font_are_numbered(caplog):
+    unknown = "\U000e0fff"  # unassigned, so that no font has it
+    charts = [
+        mh.classify("both.mp4", examples={"auf ü": "train/=up", name: "train/down"}, **TOY).plot()
+        for name in (unknown, "class 1")
+    ]
+    assert charts[0] == charts[1]
+    assert f"class 1 = {unknown}" in caplog.text
+
+
 def test_invalid_inputs():
     Image.new("RGB", (32, 32)).save("still.png")
     with pytest.raises(ValueError, match=r"still\.png"):
@@ -146,6 +211,15 @@ def test_command_writes_a_timeline():
     with mh.open_video("t.mp4") as video:
         assert (len(video), video.fps) == (8, 4)
     assert run_cli(*line.split(), "-o", "train/down/0.mp4").exit_code == 1
+
+
+def test_command_keeps_its_list_of_examples():
+    text = "path,label\ntrain/down/0.mp4,down\ntrain/=up/0.mp4,up\n"
+    Path("classes.csv").write_text(text)
+    line = "classify train/down/0.mp4 --examples classes.csv -m midway_pico --size 48 --json"
+    assert run_cli(*line.split()).exit_code == 1
+    assert Path("classes.csv").read_text() == text
+    assert json.loads(run_cli(*line.split(), "-o", "out.csv").stdout)["rows"][0]["label"] == "down"
 
 
 @pytest.mark.whole

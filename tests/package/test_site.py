@@ -41,9 +41,11 @@ def test_the_reference_shows_signatures_and_examples(site):
     assert "MidwayNetwork.from_pretrained" in text
 
 
-def test_the_reference_has_the_five_functions_and_fit_examples(site):
+def test_the_reference_has_the_tasks(site):
     tasks = (site / "reference" / "tasks.html").read_text()
     assert all(f'id="midway_hub.{name}"' in tasks for name in ("flow", "segment", "track", "embed", "motion"))
+    actions = (site / "reference" / "actions.html").read_text()
+    assert all(f'id="midway_hub.{name}"' in actions for name in ("classify", "embed_clip"))
     fitting = (site / "reference" / "fitting_a_segmentation_head.html").read_text()
     assert 'id="midway_hub.segmentation.fit_examples"' in fitting
 

@@ -1,0 +1,92 @@
+"""Lists of clips, as people, spreadsheets and datasets write them."""
+
+from pathlib import Path
+
+import pytest
+
+from midway_hub.inference import find_motion_sources
+from midway_hub.media.clip_lists import read_clip_list
+
+KINETICS = "label,youtube_id,time_start,time_end,split\n"
+
+
+@pytest.fixture(autouse=True)
+def root(tmp_path, monkeypatch):
+    (tmp_path / "root").mkdir()
+    monkeypatch.chdir(tmp_path / "root")
+
+
+def write(name, text="", encoding="utf-8"):
+    Path(name).parent.mkdir(parents=True, exist_ok=True)
+    Path(name).write_bytes(text.encode(encoding))
+    return Path(name)
+
+
+def read(listing):
+    clips, _ = read_clip_list(listing)
+    return [((listing.parent / clip.path).absolute().relative_to(Path.cwd()).as_posix(), clip.label) for clip in clips]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "path,label\nmy clips/a 1.mp4,café au lait\nmy clips/b 2,7\n",
+        'Video list\r\n\r\nLabel;Notes;File Name;\r\n"café au lait";;my clips\\a 1.mp4;\r\n;;;\r\n7;x;my clips/b 2;',
+        "my clips/a 1.mp4,café au lait\nmy clips/b 2,7\n",
+        '# clips\n"my clips/a 1.mp4"\t"café au lait"\nmy clips/b 2\t7\n',
+        "my clips/a 1.mp4 café au lait  # good\nmy clips/b 2 120 7\n",
+    ],
+)
+def test_forms_of_a_labelled_list(text, encoding):
+    write("my clips/a 1.mp4")
+    write("my clips/b 2/1.png")
+    assert read(write("list.csv", text, encoding)) == [("my clips/a 1.mp4", "café au lait"), ("my clips/b 2", "7")]
+
+
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [("a.mp4 1 5", "1 5"), ("a.mp4,wave,train", "wave,train"), (f"{KINETICS}wave,x,9,3,val", "9 and 3")],
+)
+def test_malformed_lines(text, value):
+    with pytest.raises(ValueError, match=f"line .*{value}"):
+        read_clip_list(write("list.txt", text))
+
+
+def test_ucf101(caplog):
+    clips = [("UCF-101/Archery/v_1.avi", "Archery"), ("UCF-101/Biking/v_2.avi", "Biking")]
+    for name, _ in clips:
+        write(name)
+    index = write("lists/classInd.txt", "1 Archery\r\n2 Biking\r\n")
+    train = write("lists/trainlist01.txt", "Archery/v_1.avi 1\r\nBiking/v_2.avi 2\r\n")
+    test = write("lists/testlist01.txt", "Archery/v_1.avi\r\nBiking/v_2.avi\r\n")
+    assert read(train) == clips
+    assert read(test) == [(name, None) for name, _ in clips]
+    assert read(index) == [(f"UCF-101/{label}", label) for _, label in clips]
+    assert [source.name for source in find_motion_sources(train).items] == ["v_1.avi", "v_2.avi"]
+    assert not caplog.text
+
+    from_zero = write("lists/other.txt", "Biking/v_2.avi 1\n")
+    assert read(from_zero) == [("UCF-101/Biking/v_2.avi", "1")]
+    assert "classInd.txt" in caplog.text
+
+
+def test_kinetics():
+    write("train/air drumming/--abc_000017_000027.mp4")
+    write("train/xyz.mkv")
+    rows = "air drumming,--abc,17,27,train\nzumba,xyz,5,15,train\nzumba,gone,0,10,train\n"
+    listing = write("annotations/train.csv", KINETICS + rows)
+    assert read(listing) == [
+        ("train/air drumming/--abc_000017_000027.mp4", "air drumming"),
+        ("train/xyz.mkv", "zumba"),
+        ("annotations/gone_000000_000010.mp4", "zumba"),
+    ]
+    assert [clip.seconds for clip in read_clip_list(listing)[0]][:2] == [None, (5, 15)]
+
+
+def test_clips_in_a_subfolder():
+    write("train/1.mp4")
+    write("test/1.mp4")
+    assert read(write("train.csv", "video_id,tag\n1,wave\n")) == [("train/1.mp4", "wave")]
+    with pytest.raises(ValueError, match=r"test, .*train"):
+        read_clip_list(write("labels.csv", "1.mp4,wave\n"))
