@@ -3,6 +3,7 @@
 import csv
 import logging
 import re
+from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -10,7 +11,7 @@ from pathlib import Path
 from midway_hub.media import finding
 from midway_hub.media.clip_roots import locate_paths, locate_youtube_clips
 from midway_hub.media.csv_numbers import DELIMITERS, HEADER_LINES, Row, Table, column_name
-from midway_hub.media.files import shown
+from midway_hub.media.files import refuse_irregular, shown
 
 TABLE_SUFFIXES = (".csv", ".tsv")
 LIST_SUFFIXES = (finding.LIST_SUFFIX, *TABLE_SUFFIXES)
@@ -121,7 +122,12 @@ def clips_of_table(table: Table, listing: Path) -> list[ListedClip]:
 
     times = _times(table)
     clips = [
-        ListedClip(line, cells[path_column], no_label if label_column is None else cells[label_column], times.get(line))
+        ListedClip(
+            line=line,
+            path=cells[path_column],
+            label=no_label if label_column is None else " ".join(cells[label_column].split()),
+            seconds=times.get(line),
+        )
         for line, cells in table.rows
     ]
     if empty := [clip.line for clip in clips if not clip.path]:
@@ -138,10 +144,16 @@ def clips_of_table(table: Table, listing: Path) -> list[ListedClip]:
 
 
 def _text_lines(listing: Path) -> list[str]:
+    refuse_irregular(listing)
+    data = listing.read_bytes()
+    is_utf16 = data.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) or data[1:2] == b"\0" or b"\n\0" in data
+    if b"\0" in data and not is_utf16:
+        line = data.count(b"\n", 0, data.index(b"\0")) + 1
+        raise ValueError(f"{listing}, line {line}: there is a NUL character; save the list as UTF-8 text")
     try:
         return finding.read_lines(listing)
     except ValueError:
-        if listing.suffix.lower() not in TABLE_SUFFIXES or b"\0" in listing.read_bytes():
+        if listing.suffix.lower() not in TABLE_SUFFIXES or is_utf16:
             raise
     logger.warning("%s is read as Windows-1252; if names look wrong, save it as CSV (UTF-8)", listing)
     return listing.read_text(encoding="cp1252", errors="replace").split("\n")
@@ -182,7 +194,7 @@ def _find_table(lines: Sequence[str], listing: Path) -> Table | None:
 
 
 def _rows(lines: Sequence[str], delimiter: str, listing: Path) -> list[Row]:
-    reader = csv.reader(lines, delimiter=delimiter, skipinitialspace=True)
+    reader = csv.reader((f"{text}\n" for text in lines), delimiter=delimiter, skipinitialspace=True)
     try:
         rows = [(reader.line_num, [cell.strip().strip("\x1a") for cell in row]) for row in reader]
     except csv.Error as error:

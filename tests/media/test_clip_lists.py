@@ -53,6 +53,13 @@ def test_malformed_lines(text, value):
         read_clip_list(write("list.txt", text))
 
 
+def test_spaces_in_labels_are_alike():
+    clips, _ = read_clip_list(write("list.csv", 'path,label\na.mp4,high\xa0five\nb.mp4,"high\nfive"\n'))
+    assert [clip.label for clip in clips] == ["high five"] * 2
+    with pytest.raises(ValueError, match="line 2"):
+        read_clip_list(write("list.csv", "path,label\na.mp4,wave\0\n"))
+
+
 def test_ucf101(caplog):
     clips = [("UCF-101/Archery/v_1.avi", "Archery"), ("UCF-101/Biking/v_2.avi", "Biking")]
     for name, _ in clips:
