@@ -32,17 +32,21 @@ from midway_hub.media.clip import (
     size_of,
 )
 from midway_hub.media.files import some_of
-from midway_hub.media.finding import files_in, is_hidden, kind_of, natural_path_key
+from midway_hub.media.finding import files_in, is_hidden, kind_of, natural_path_key, select_frames
 from midway_hub.media.sources import Source, find_sources, missing_file
 from midway_hub.media.video import FrameReader, VideoError, open_images, open_video
 from midway_hub.media.video.depth import RANGE_SAMPLES, evenly_spaced, to_unit_range, value_range, warn_if_narrow
 from midway_hub.media.video.images import ImageFilesReader, numbered_pictures
+from midway_hub.media.video.reader import FrameValueError
 from midway_hub.media.video.timing import IMAGE_TIMING, Timing, decord_timing, read_opencv_capture
 from midway_hub.processing.arrays import is_grey_stack, pixels_from_array
 from midway_hub.processing.frames import decode_frame
 
 URL_PREFIXES = ("http://", "https://")
 STACK_AXES = 4  # of an array of frames: (T, H, W, C) or (T, C, H, W)
+GREY = 1  # channels
+RGB = 3
+RGBA = 4
 PAIR = 2  # frames
 SIDECAR_SUFFIXES = (".aae", ".csv", ".json", ".txt", ".xml", ".xmp")  # metadata, of which every image may have a file
 LISTED_SIDECARS = 5
@@ -194,6 +198,8 @@ def open_clip(source: Any, reading: Reading = ALL_FRAMES, *, stream: bool = Fals
         return _borrow_reader(source, reading)
     if isinstance(source, np.ndarray | Tensor) and source.ndim > STACK_AXES:
         raise ValueError(f"expected an image or one clip, got shape {tuple(source.shape)}; pass clips one by one")
+    if isinstance(source, np.ndarray | Tensor) and source.ndim == STACK_AXES:
+        _check_time_axis(source)
     if isinstance(source, np.ndarray | Tensor | Image.Image) and not _is_several(source):
         return SingleImage(source, reading)
     if isinstance(source, Mapping | set) or not (isinstance(source, Iterable) or hasattr(source, "__getitem__")):
@@ -213,6 +219,26 @@ def open_clip(source: Any, reading: Reading = ALL_FRAMES, *, stream: bool = Fals
     if not images:
         raise ValueError(f"expected at least one frame, got an empty {type(source).__name__}")
     return ImageClip(images, reading, timing)
+
+
+def open_frame_folder(folder: Path, reading: Reading) -> Clip:
+    """Open the frames in a folder as a clip. A warning names its other images, such as a preview or optical flow.
+
+    Raises:
+        ValueError: The images are not the frames of one clip; and as `open_clip`.
+    """
+    try:
+        frames = select_frames(folder)
+    except ValueError as error:
+        raise FrameValueError(f"the images in folder {folder} are not the frames of one video: {error}") from None
+    if others := sorted(path.name for path in set(files_in(folder)) - set(frames)):
+        logger.warning("%s: skipped the images that are not its frames: %s", folder, some_of(others))
+
+    if not (others or reading.skip_broken):
+        return VideoClip.open(folder, reading)
+    clip = open_clip(frames, reading)
+    clip.files = (folder.absolute(), *clip.files)  # results name a clip by its first file
+    return clip
 
 
 def read_frame(image: Any, number: int, *, bgr: bool = False) -> Frame:
@@ -282,6 +308,20 @@ def first_frames(clip: Clip, task: str) -> Clip:
         name = clip.files[0] if clip.files else "the clip"
         raise ValueError(f"{name} has too few frames: {task} needs two, got one{stride}")
     return clip.part(slice(-1))
+
+
+def _check_time_axis(frames: np.ndarray | Tensor) -> None:
+    """Refuse a stack of frames that is (C, T, H, W), as video models take it, and warn if it may be."""
+    shape = tuple(frames.shape)
+    if shape[0] not in (GREY, RGB) or shape[-1] in (GREY, RGB, RGBA):
+        return
+    is_tensor = isinstance(frames, Tensor)
+    expected = "(T, C, H, W)" if is_tensor else "(T, H, W, C)"
+    advice = f"If it is (C, T, H, W), pass clip.{'transpose(0, 1)' if is_tensor else 'transpose(1, 2, 3, 0)'}"
+    if shape[1] not in ((GREY, RGB, RGBA) if is_tensor else (RGB,)):
+        raise ValueError(f"expected a clip {expected} with 1, 3 or 4 channels, got shape {shape}. {advice}")
+    if shape[:2] == (RGB, RGBA):
+        logger.warning("A clip of shape %s is read as %s, with RGBA frames. %s.", shape, expected, advice)
 
 
 def _is_several(source: Any) -> bool:

@@ -1,23 +1,29 @@
 """Completing a checkpoint with heads for segmentation and flow: the chain `complete`, set up for one network."""
 
+import logging
 import os
 import shlex
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
 from midway_hub import MidwayConfig, hub
 from midway_hub.hub.convert import convert_checkpoint
 from midway_hub.hub.weight_files import CONVERSION, hash_file, is_pickle, read_note
-from midway_hub.media.files import differences, read_json, write_json
+from midway_hub.media.files import write_json
 from midway_hub.registry import COMPLETED, get_entry, is_name, of_file
-from midway_hub.training.engine.settings import refuse_changes
+from midway_hub.reuse import IDENTITY, claim, config_identity
+from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.report.record import without_folder
 from midway_hub.training.runs.chain import Stage, read_chain, reproduce
 
 CONVERTED = "converted"  # subfolder for the conversion of a .pth file
 SOURCE = "source.json"  # checksums of the weights that the folder was started with
+TRIAL = "overrides.json"  # in an export whose training was changed; `publish` refuses such a checkpoint
 NEUTRAL_KEYS = ("engine.", "data.workers=", "data.prefetch=")  # overrides of how it runs, and not of what it learns
 MIDDLE_LAYER = 0.75  # the head reads the block at this fraction of the encoder's depth, and the last
+
+logger = logging.getLogger("midway_hub")
 
 
 class Completion:
@@ -30,8 +36,7 @@ class Completion:
 
     Attributes:
         chain: The chain, for this checkpoint.
-        name: For one of the authors' checkpoints, the name that its completion goes by. It is None for others, and if
-            the overrides change the result.
+        name: For one of the authors' checkpoints, the name that its completion goes by; otherwise None.
 
     Raises:
         ConfigurationChangedError: `out` was started with other weights.
@@ -45,19 +50,19 @@ class Completion:
         weights = get_entry(checkpoint).name if is_name(checkpoint) else checkpoint
         if is_pickle(weights):
             file = Path(weights).expanduser()
-            self._claim_folder([hash_file(file)])
+            self._claim_folder({"sha256": [hash_file(file)]})
             if not (out / CONVERTED / CONVERSION).is_file():
                 convert_checkpoint(file, out / CONVERTED, overwrite=True)
             weights = os.path.join(os.curdir, out, CONVERTED)  # noqa: PTH118  # without ./, it could be a repository
             resolved = hub.resolve(weights)
         else:
             resolved = hub.resolve(weights)
-            self._claim_folder(sorted(resolved.sha256.values()))
+            identity = {"config": config_identity(MidwayConfig.from_pretrained(resolved.directory))}
+            self._claim_folder({"sha256": sorted(resolved.sha256.values()), IDENTITY: identity})
 
         converted_from = read_note(resolved.directory / CONVERSION).get("source", {}).get("file")
         released = weights if is_name(weights) else of_file(str(converted_from))
-        is_trial = not all(override.startswith(NEUTRAL_KEYS) for override in overrides)
-        self.name = None if is_trial else next((name for name, base in COMPLETED.items() if base == released), None)
+        self.name = next((name for name, base in COMPLETED.items() if base == released), None)
 
         depth = MidwayConfig.from_pretrained(resolved.directory).depth
         layers = sorted({round(MIDDLE_LAYER * depth) - 1, depth - 1})
@@ -74,7 +79,7 @@ class Completion:
         """Train and export, or resume; `data` is the output of `prepare-data`. See `reproduce` for the rest."""
         inputs = [f"{key}={data / str(entry.prepared)}" for key, entry in self.chain.inputs.items()]
         arguments = map(without_folder, [self._checkpoint, *self._overrides])
-        return reproduce(
+        export = reproduce(
             self.chain,
             self._out,
             overrides=[*inputs, *self._start, *self._overrides],
@@ -83,11 +88,21 @@ class Completion:
             command=shlex.join(["python", "-m", "midway_hub.training", "complete", *arguments]),
         )
 
-    def _claim_folder(self, checksums: list[str]) -> None:
-        record = {"sha256": checksums}
-        has_results = any(path.is_dir() for path in self._out.glob("*"))
-        if has_results and (self._out / SOURCE).is_file():
-            changes = differences(read_json(self._out / SOURCE), record)
-            refuse_changes(changes, what="checkpoint", where=self._out, remedy="Choose another --out")
-        self._out.mkdir(parents=True, exist_ok=True)
-        write_json(self._out / SOURCE, record)
+        changes = [without_folder(override) for override in self._overrides if not override.startswith(NEUTRAL_KEYS)]
+        if export is not None and self.name is not None:
+            if changes:
+                write_json(export / TRIAL, {"overrides": changes})
+                logger.warning(
+                    "%s was trained with %s, so it differs from the recipe's result and cannot be published",
+                    self.name,
+                    " ".join(changes),
+                )
+            else:  # the stages were found to have the recipe's settings
+                (export / TRIAL).unlink(missing_ok=True)
+        return export
+
+    def _claim_folder(self, request: dict[str, Any]) -> None:
+        record = self._out / SOURCE
+        if record.is_file() and not any(path.is_dir() for path in self._out.glob("*")):  # no results to keep
+            write_json(record, request)
+        claim(record, request, error=ConfigurationChangedError, advice="pass that checkpoint, or choose another --out")

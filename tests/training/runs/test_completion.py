@@ -52,13 +52,15 @@ def test_authors_checkpoint(tmp_path, monkeypatch):
     code, out, err = complete(file)
     assert code == 0, err
     assert "mIoU" in out
-    assert not completed_folder("midway_vits_seg").exists()  # a trial
+    assert "steps=2" in err
+    assert "steps=2" in (completed_folder("midway_vits_seg") / completion.TRIAL).read_text()
 
-    # If these settings are the recipe's, the same result takes the name
+    # If these settings are the recipe's, the same result is no trial
     chain = read_chain("complete")
     stages = tuple(stage.model_copy(update={"overrides": SHORT}) for stage in chain.stages)
     monkeypatch.setattr(completion, "read_chain", lambda name: chain.model_copy(update={"stages": stages}))
     assert "kept" in complete(file, ["engine.progress=false"])[1]
+    assert not (completed_folder("midway_vits_seg") / completion.TRIAL).exists()
 
     card = ModelCard.load("out/export/README.md")
     assert card.data.license == "cc-by-4.0"
@@ -87,6 +89,11 @@ def test_own_checkpoint():
     net = mh.MidwayNetwork.from_pretrained("out/export")
     assert (net.flow_head.config.kind, net.has_segmentation_head) == ("affine", True)
     assert not completed_folder("midway_vits_seg").exists()
+
+    make_tiny_net(position_resizing="bicubic").attach_head("affine_flow_head").save_pretrained("mine")
+    code, _, err = complete("mine")
+    assert code == 1
+    assert "position_resizing" in err
 
     make_tiny_net().save_pretrained("mine")
     code, _, err = complete("mine")
