@@ -15,6 +15,7 @@ import inspect
 import json
 import os
 import stat
+import zlib
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -118,16 +119,16 @@ def _hash_contents(path: Path) -> bytes:
 
     suffix = path.suffix.lower()
     blocks = RAW_SAMPLED_BLOCKS if suffix in RAW_SUFFIXES else SAMPLED_BLOCKS
-    digest = hashlib.sha256(str(status.st_size).encode())
+    checksum = 0  # CRC-32 is enough to notice an edit, and much faster than SHA-256
     with path.open("rb", buffering=0) as file:
         if suffix in UNSAMPLED_SUFFIXES or status.st_size <= blocks * BLOCK_BYTES:
             while chunk := file.read(RAW_SAMPLED_BLOCKS * BLOCK_BYTES):
-                digest.update(chunk)
+                checksum = zlib.crc32(chunk, checksum)
         else:
             for block in range(blocks):
                 file.seek(block * (status.st_size - BLOCK_BYTES) // (blocks - 1))
-                digest.update(file.read(BLOCK_BYTES))
-    return digest.digest()
+                checksum = zlib.crc32(file.read(BLOCK_BYTES), checksum)
+    return f"{status.st_size} {checksum}".encode()
 
 
 def _short_hash(value: Any) -> str:

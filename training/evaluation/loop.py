@@ -1,5 +1,6 @@
 """The resumable evaluation loop that the tasks share, its output folder, and helpers for result tables."""
 
+import hashlib
 import json
 import logging
 import math
@@ -18,7 +19,7 @@ from midway_hub.hub.verify import describe_network
 from midway_hub.media.files import damaged, fitting, need_keys, read_json, write_json, write_text
 from midway_hub.processing import IMAGENET
 from midway_hub.processing.arrays import frame_tensor
-from midway_hub.reuse import IDENTITY, claim, files_identity, network_identity, settings_changes
+from midway_hub.reuse import HASH_DIGITS, IDENTITY, claim, files_identity, network_identity, settings_changes
 from midway_hub.training.data.settings import comparable
 from midway_hub.training.data.views.transforms import normalise
 from midway_hub.training.engine.run_directory import versions
@@ -241,11 +242,12 @@ def select_items(dataset: Dataset[Any], limit: int | None = None) -> list[int]:
 
 
 def _item_identities(dataset: Dataset[Any], indices: Sequence[int]) -> dict[int, str]:
-    """Return the `files_identity` of each item, if the dataset lists its files."""
+    """Return a hash of the files of each item, if the dataset lists its files."""
     if not hasattr(dataset, "item_files"):
         return {}
-    identify = cache(files_identity)  # many items may come from one large file
-    return {index: identify(tuple(dataset.item_files(index))) for index in indices}
+    identify = cache(lambda path: files_identity([path]))  # many items may share one large file
+    joined = {index: "".join(map(identify, dataset.item_files(index))) for index in indices}
+    return {index: hashlib.sha256(text.encode()).hexdigest()[:HASH_DIGITS] for index, text in joined.items()}
 
 
 def spread(count: int, wanted: int | None) -> list[int]:
@@ -296,7 +298,7 @@ class EvaluationRecord:
         items: Name of the JSONL file, such as `per_pair.jsonl`.
         protocol: Settings that all results in the folder share: task, data, version.
         measured: Settings by method name. A later run may add other methods to the folder.
-        files: The `files_identity` of the items to evaluate, by index.
+        files: A hash of the files of each item to evaluate, by index.
 
     Raises:
         RecordMismatchError: The folder has another protocol, other settings for a method of the same name, or results

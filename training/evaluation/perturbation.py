@@ -90,9 +90,12 @@ class PerturbationPairs:
         """Return the files of a video and of the next one, and the folder of its masks."""
         if not hasattr(self._videos, "item_files"):
             return []
-        files = [*self._videos.item_files(index), *self._videos.item_files((index + 1) % len(self))]
-        masks = [self._masks / path.name for path in self._videos.item_files(index) if path.is_dir()]
-        return [*dict.fromkeys(files), *masks]
+        files = self._videos.item_files(index)
+        masks = []
+        if self._masks.is_dir():  # a folder of frames has the video's name; a pickle has to be read for it
+            name = next((path.name for path in files if path.is_dir()), None) or self._videos[index].name
+            masks = [self._masks / name]
+        return [*files, *self._videos.item_files((index + 1) % len(self)), *masks]
 
     def missing(self) -> list[str]:
         return self._videos.missing()
