@@ -60,10 +60,11 @@ def network_identity(net: nn.Module) -> dict[str, Any]:
     # Imported here, so that processes that only check files start without torch
     from midway_hub.hub.verify import weights_digest
     from midway_hub.models.network import MidwayNetwork
+    from midway_hub.models.states import stored_form
 
     identity: dict[str, Any] = {"weights": weights_digest(net)[:HASH_DIGITS], "adapters": _active_adapters(net)}
     if isinstance(net, MidwayNetwork):
-        identity["config"] = config_identity(net.config)
+        identity["config"] = config_identity(stored_form(net)[0])
         identity["normalisation"] = net.image_processor.normalisation.to_dict()
         identity["precision"] = net.precision
     return identity

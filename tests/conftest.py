@@ -13,9 +13,12 @@ import torch
 from locations import REAL_DATA
 from tiny_networks import make_deep_net, make_minimal_net, make_tiny_net
 
+from midway_hub._telemetry import disable_telemetry
+
 pytest_plugins = ["hub_fixtures", "speedups"]
 
-os.environ["CI"] = "true"  # else importing OpenVINO sends usage statistics
+disable_telemetry()  # tests import ONNX Runtime and OpenVINO themselves
+os.environ["CI"] = "true"  # which older releases of OpenVINO read instead
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # So shells start what runs in the background, and the processes that tests interrupt would inherit it.

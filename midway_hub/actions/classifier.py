@@ -5,14 +5,14 @@ import os
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 import numpy as np
 from safetensors import SafetensorError
 from safetensors.numpy import load, save
 from scipy.special import softmax
 
-from midway_hub.actions.collection import ClipCollection
+from midway_hub.actions.collection import read_collection
 from midway_hub.actions.copies import find_originals
 from midway_hub.actions.descriptor import DESCRIPTOR
 from midway_hub.actions.embedding import ClipEncoder
@@ -52,14 +52,15 @@ class ClipClassifier:
 
     @classmethod
     def from_examples(
-        cls, encoder: ClipEncoder, examples: ClipCollection, reading: Reading, report: Callable[[int, int], None]
+        cls, encoder: ClipEncoder, examples: Any, reading: Reading, report: Callable[[int, int], None]
     ) -> Self:
-        """Fit it to the result of `read_examples`; the other arguments are those of `embed_examples`.
+        """Fit it to labelled clips; the arguments are those of `embed_examples`.
 
         Raises:
             MemoryError: There are too many examples.
             ValueError: No clip of a class can be read.
         """
+        examples = read_collection(examples)
         _check_memory(len(examples.entries))
         entries, rows = zip(*embed_examples(encoder, examples, reading, report), strict=True)
         embeddings = np.stack(rows)

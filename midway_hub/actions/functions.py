@@ -16,7 +16,7 @@ from midway_hub.actions.examples import read_examples
 from midway_hub.actions.result import ClassificationResult
 from midway_hub.inference.collecting import reporter
 from midway_hub.inference.keywords import StrPath
-from midway_hub.inference.loading import Device, Dtype, Model, get_model
+from midway_hub.inference.loading import FINETUNED, Device, Dtype, Model, get_model
 from midway_hub.inference.results import ArrayResult
 from midway_hub.inference.sizes import Size
 from midway_hub.media.clip import Reading
@@ -142,6 +142,10 @@ def classify(
     labelled = None if examples is None else read_examples(examples)
     if classifier is not None:
         classifier = classifier if isinstance(classifier, ClipClassifier) else ClipClassifier.load(classifier)
+        if model is None and classifier.model.endswith(FINETUNED):
+            raise ValueError(
+                f"the classifier was fitted on {classifier.model}; pass that network or its folder as model"
+            )
         model = classifier.model if model is None else model
     net, name = get_model(model, device, dtype=dtype, offline=offline)
 

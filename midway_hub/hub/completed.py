@@ -9,6 +9,7 @@ from midway_hub.media.files import whole_folder
 from midway_hub.registry import UnknownModelError, suggest
 
 ORGANISATION = ""  # this project's on the Hub, once it has one; the variable MIDWAY_HUB_ORGANISATION replaces it
+TRIAL = "overrides.json"  # in a completed checkpoint whose training was changed; `publish` refuses it
 
 
 def completed_folder(name: str, cache_dir: str | os.PathLike[str] | None = None) -> Path:

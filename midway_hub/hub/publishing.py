@@ -11,7 +11,7 @@ from huggingface_hub import HfApi, RepoFile, constants
 from midway_hub._version import __version__
 from midway_hub.hub.cards import card_of
 from midway_hub.hub.checkpoints import resolve
-from midway_hub.hub.completed import completed_folder
+from midway_hub.hub.completed import TRIAL, completed_folder
 from midway_hub.hub.credits import origins_of, write_credits
 from midway_hub.hub.upload import checkpoint_files, commit_operations, hub_client, name_repository
 from midway_hub.hub.weight_files import CARD, CREDITS, hash_file
@@ -47,11 +47,17 @@ def publish(organisation: str, *, private: bool | None = None) -> Iterator[Publi
         Each checkpoint, once its repository is up to date.
 
     Raises:
-        ValueError: `organisation` is not a plain name.
+        ValueError: `organisation` is not a plain name, or a checkpoint was completed with overrides of its training.
         OSError: A file of the package is damaged, the Hub cannot be reached, or the token has no write access.
     """
     if not re.fullmatch(r"\w[\w.-]*", organisation):
         raise ValueError(f"expected the name of an organisation on the Hub, such as my-org; got {organisation!r}")
+    for name in COMPLETED:
+        if (trial := completed_folder(name) / TRIAL).is_file():
+            raise ValueError(
+                f"{name} was trained with the overrides in {trial}, so it is not the recipe's result; complete it "
+                "again without them, or delete that folder"
+            )
 
     for name in own_models():
         repo_id = f"{organisation}/{name}"

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from midway_hub.models.network import MidwayNetwork
 
 CACHED_MODELS = 4
+FINETUNED = " (finetuned)"  # follows the name of a network whose weights have changed since it was loaded
 
 Model = Union[str, os.PathLike[str], "midway_hub.MidwayNetwork", None]
 FlowNetwork = Union["midway_hub.MidwayNetwork", PixelFlow]
@@ -151,7 +152,7 @@ def model_name(net: Estimator) -> str:
         return net.name
     if net.load_report is None:
         return "built in memory"
-    return f"{net.load_report.name} (finetuned)" if net._is_finetuned() else net.load_report.name
+    return net.load_report.name + FINETUNED if net._is_finetuned() else net.load_report.name
 
 
 def _without_peft(model: Any) -> Any:

@@ -163,8 +163,9 @@ def predict_propagated(
         prompt.check_inside(clip.size)
     if any(prompt.mask is None for prompt in options.all_prompts):
         load_sam(net.device, options.offline)
+    name = model_name(net)
     return (
-        SegmentationResult(labels=labels, model=model_name(net), _head=objects, _source=frame, _has_time_axis=False)
+        SegmentationResult(labels=labels, model=name, _head=objects, _source=frame, _has_time_axis=False)
         for frame, labels in _track_objects(net, clip, schedule, options, progress)
     )
 

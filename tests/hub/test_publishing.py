@@ -11,7 +11,7 @@ from hub_server import Repo
 from huggingface_hub import ModelCard, hf_hub_download
 
 from midway_hub.hub import resolve
-from midway_hub.hub.completed import completed_folder
+from midway_hub.hub.completed import TRIAL, completed_folder
 from midway_hub.hub.publishing import hub_card, publish
 from midway_hub.hub.weight_files import GOLDEN
 from midway_hub.registry import config_of, get_entry, list_models, own_models
@@ -74,6 +74,14 @@ def test_publish(hub, process):
         assert hub.repos[f"org/{name}"].files()[GOLDEN] == (resolve(name).directory / GOLDEN).read_bytes(), name
     checks = process.call("command", "verify", "org/midway_pico_flow")["value"]
     assert {check["name"]: check["passed"] for check in checks}["golden outputs"]
+
+
+def test_trial_is_refused_before_any_upload(tmp_path, monkeypatch):
+    monkeypatch.setattr("midway_hub.hub.publishing.completed_folder", lambda name: tmp_path / name)
+    (tmp_path / "midway_vitb_seg").mkdir()
+    (tmp_path / "midway_vitb_seg" / TRIAL).write_text("{}")
+    with pytest.raises(ValueError, match="midway_vitb_seg"):
+        next(publish("lab"))
 
 
 @pytest.mark.whole

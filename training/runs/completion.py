@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from midway_hub import MidwayConfig, hub
+from midway_hub.hub.completed import TRIAL
 from midway_hub.hub.convert import convert_checkpoint
 from midway_hub.hub.weight_files import CONVERSION, hash_file, is_pickle, read_note
 from midway_hub.media.files import write_json
@@ -19,7 +20,6 @@ from midway_hub.training.runs.chain import Stage, read_chain, reproduce
 
 CONVERTED = "converted"  # subfolder for the conversion of a .pth file
 SOURCE = "source.json"  # checksums of the weights that the folder was started with
-TRIAL = "overrides.json"  # in an export whose training was changed; `publish` refuses such a checkpoint
 NEUTRAL_KEYS = ("engine.", "data.workers=", "data.prefetch=")  # overrides of how it runs, and not of what it learns
 MIDDLE_LAYER = 0.75  # the head reads the block at this fraction of the encoder's depth, and the last
 

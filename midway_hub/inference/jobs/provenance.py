@@ -12,12 +12,13 @@ from typing import Any
 from midway_hub.hub.verify import weights_digest
 from midway_hub.media.clip import Reading
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.states import stored_form
 from midway_hub.reuse import without_identity
 
 
 def network_digest(net: MidwayNetwork) -> str:
     """Return the sha256 of a network's weights in memory, and of the settings that their shapes do not show."""
-    config = net.config
+    config, _ = stored_form(net)
     settings = [config.num_heads, config.midway_heads, config.backward_heads, config.predictor_heads]
     if net.has_flow_head and net.flow_head.config_in_digest:
         settings.append(config.flow_head)

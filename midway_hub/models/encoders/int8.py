@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from midway_hub._telemetry import disable_telemetry
 from midway_hub._warnings import warn_user
 from midway_hub.models.layers.sampling import sample_weights
 from midway_hub.plugins import how_to_install
@@ -46,6 +47,7 @@ class Int8Blocks:
     """
 
     def __init__(self, blocks: Sequence[nn.Module]) -> None:
+        disable_telemetry()
         try:
             import onnx  # noqa: F401
             import onnxruntime  # noqa: F401
@@ -76,6 +78,7 @@ class Int8Blocks:
 
     def _session(self, index: int, block: nn.Module) -> Any:
         """Return a session with as many threads as torch has in the calling thread."""
+        disable_telemetry()  # an unpickled network was not constructed in this process
         import onnxruntime
 
         threads = torch.get_num_threads()
