@@ -174,8 +174,8 @@ def _read_listed(listed: Sequence[ListedClip], folder: Path, name: str, skip_mis
     """Read the lines of a list file or a table, whose paths are relative to a folder."""
     if not listed:
         raise ValueError(f"{name} lists no clips; expected one path per line, which a label may follow")
-    present = []
-    missing = []
+    present: list[ListedClip] = []
+    missing: list[ListedClip] = []
     for clip in listed:
         (present if os.access(folder / clip.path, os.F_OK) else missing).append(clip)
     if not present:
