@@ -32,6 +32,13 @@ def test_opts_out_before_the_import(file, library, variable, tmp_path, monkeypat
         load(tmp_path / file)
 
 
+def test_int8_opts_out():
+    from midway_hub.models.encoders.int8 import Int8Blocks
+
+    Int8Blocks([])
+    assert os.environ["ORT_DISABLE_TELEMETRY"] == "1"
+
+
 def test_users_choice_is_kept():
     os.environ["ORT_DISABLE_TELEMETRY"] = "0"
     disable_telemetry()

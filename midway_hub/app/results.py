@@ -16,6 +16,7 @@ from midway_hub.media.clip import Frame, FrameOrigin
 from midway_hub.media.drawing import stacked, strip
 from midway_hub.media.labels import class_legend, label_map, most_common, overlay_labels
 from midway_hub.registry import list_models
+from midway_hub.visualization.names import drawable_names
 
 # Choices of the flow tab and of the tracks tab.
 HEAD = "flow head"
@@ -170,7 +171,7 @@ def segmentation(session: Session, progress: Progress, opacity: float) -> str:
         labels = np.asarray(result.labels)
         shown = most_common(labels, MAX_CLASSES)
         overlay = overlay_labels(frame, labels, result.palette, opacity=opacity)
-        legend = class_legend([*result.names.values()], result.palette, shown)
+        legend = class_legend(drawable_names([*result.names.values()]), result.palette, shown)
         files = {
             "Image": _save(stacked([overlay, legend]), folder / "segmentation.png"),
             "Label map": _save(label_map(labels, result.palette), folder / "labels.png"),

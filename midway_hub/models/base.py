@@ -133,6 +133,7 @@ class MidwayBase(MidwayPreTrainedModel):
         head.feature_info = offered
         self.add_module(f"{head.task}_head", head.to(self.device, self.dtype).train(self.training))
         self.config = config
+        self._loaded_samples = {key: each for key, each in self._loaded_samples.items() if key != f"{head.task}_head"}
 
     def remove_head(self, task: str) -> None:
         """Remove a head and its configuration.

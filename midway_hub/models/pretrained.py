@@ -331,8 +331,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
         if precision == "int8":
             model._quantise()
 
-        if model.device.type != "meta":
-            model._loaded_samples = {name: sample_weights(part, SAMPLED) for name, part in model.named_children()}
+        model._loaded_samples = {name: sample_weights(part, SAMPLED) for name, part in model.named_children()}
         model.load_report = LoadReport(
             source=resolved.source,
             directory=resolved.directory,

@@ -229,3 +229,15 @@ def test_evaluation_resumes():
     first, again = (json.loads(run_training(*line.split()).stdout) for _ in range(2))
     assert first["results"][0]["accuracy"]["all"] == 100
     assert again == first
+
+
+def test_classifier_of_a_finetuned_network_needs_that_network():
+    net = mh.MidwayNetwork.from_pretrained("midway_pico")
+    net.encoder().norm.bias.data += 0.1
+    classifier = mh.classify("both.mp4", examples="train", **TOY | {"model": net}).classifier
+    for model in (None, "midway_pico"):
+        with pytest.raises(ValueError, match=r"midway_pico \(finetuned\)"):
+            mh.classify("both.mp4", classifier=classifier, **TOY | {"model": model})
+
+    net.save_pretrained("tuned")
+    assert mh.classify("both.mp4", classifier=classifier, **TOY | {"model": "tuned"}).label in classifier.names

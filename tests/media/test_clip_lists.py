@@ -61,6 +61,7 @@ def test_spaces_in_labels_are_alike():
 
 
 def test_ucf101(caplog):
+    caplog.set_level("WARNING", logger="midway_hub")
     clips = [("UCF-101/Archery/v_1.avi", "Archery"), ("UCF-101/Biking/v_2.avi", "Biking")]
     for name, _ in clips:
         write(name)

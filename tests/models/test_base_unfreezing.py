@@ -140,6 +140,8 @@ def test_name_follows_the_weights():
     net = MidwayNetwork.from_pretrained("midway_pico").unfreeze_encoder()
     assert name(net) == name(copy.deepcopy(net).double()) == "midway_pico"
     assert name(get_peft_model(copy.deepcopy(net), LoraConfig(target_modules=["qkv"])).eval()) != "midway_pico"
+    net.set_head(MidwayNetwork.from_pretrained("midway_pico_fast").flow_head)
+    assert name(net) == "midway_pico"
     train(net, torch.randn(1, 3, 32, 32))
     assert name(net) == "midway_pico (finetuned)"
 

@@ -239,7 +239,7 @@ def complete(
     head of midway_pico_flow_v2 unless the checkpoint has one. The result is one checkpoint with a model card. If
     interrupted, run the same command to resume. Most of the images allow only non-commercial use.
 
-    The authors' checkpoints then also load by a name such as midway_vits_seg, unless overrides changed the training.
+    The authors' checkpoints then also load by a name such as midway_vits_seg.
 
     Examples: complete midway_vits
 

@@ -31,6 +31,7 @@ from midway_hub.training.evaluation.loop import (
     part,
     shown,
 )
+from midway_hub.visualization.names import drawable_names
 
 if TYPE_CHECKING:
     from midway_hub.training.data.segmentation.pipeline import SegmentationPipeline
@@ -349,7 +350,7 @@ def segmentation_strip(
     # The legend goes to the right of the panels, and lists only the classes that occur.
     occurring = sorted({*np.unique(sample.labels).tolist(), *np.unique(labels).tolist()} - {IGNORE})
     row = strip(panels, width=width)
-    legend = class_legend(classes, palette, occurring)
+    legend = class_legend(drawable_names(classes), palette, occurring)
     canvas = Image.new("RGB", (row.width + legend.width, max(row.height, legend.height)), PAPER)
     canvas.paste(row, (0, 0))
     canvas.paste(legend, (row.width, 0))

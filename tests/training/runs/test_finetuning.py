@@ -270,6 +270,14 @@ def test_unfreezing_the_last_block(weights, tmp_path):
     assert "not included" not in (tmp_path / "export" / "README.md").read_text()
 
 
+@pytest.mark.whole
+def test_drop_path_of_another_library_is_refused(tmp_path):
+    start = ("start.weights=timm:test_vit@untrained", "start.freeze=false", "start.unfreeze_encoder=true")
+    options = (*start, "start.drop_path=0.1", "~task.head", "task.head={name: linear, layers: [-1]}", "steps=2", *SMALL)
+    code, _, err = command("segmentation", "segmentation_synthetic_small", *options, "--run-dir", tmp_path)
+    assert (code, "start.drop_path=0.1" in err) == (1, True)
+
+
 def test_plan_says_that_the_encoder_stays_frozen():
     recipe = ("segmentation", "segmentation_synthetic_small", "start.weights=midway_dinov2_v2", "--dry-run")
     assert "start.unfreeze_encoder=False" in command(*recipe, "start.freeze=false")[1]
