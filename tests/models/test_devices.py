@@ -93,7 +93,7 @@ def test_an_external_encoder_lists_its_parameters_and_stays_frozen(external):
     expected = sum(parameter.numel() for parameter in net.student.loaded().module.parameters())
     assert net.num_parameters() == sum(parameter.numel() for parameter in net.encoder().parameters()) == expected > 0
     assert not any(parameter.requires_grad for parameter in net.parameters())
-    assert not net.state_dict()
+    assert net.state_dict().keys() == dict(net.named_parameters()).keys()
 
 
 def test_a_network_with_an_external_encoder_is_exported(external):

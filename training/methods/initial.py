@@ -68,6 +68,8 @@ class InitialSettings(EncoderInitial):
 @torch.no_grad()
 def initialise_encoder(network: MidwayNetwork, settings: EncoderInitial) -> None:
     """Initialise the student's patch and position embeddings in place, and copy the student to the teacher."""
+    if network.config.encoder is not None:  # a published encoder keeps its weights
+        return
     if settings.patch_embedding == "convolution":
         network.student.patch_embed.proj.reset_parameters()
 

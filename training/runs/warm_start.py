@@ -385,7 +385,7 @@ def load_weights(method: Method, checkpoint: Checkpoint, start: ContinuedSetting
 @torch.no_grad()
 def _adapt_state(source: MidwayNetwork | ConvNetwork, target: nn.Module) -> dict[str, Tensor]:
     """Return the state dict of `source`, adapted to `target`, a network of the same architecture."""
-    state = dict(source.state_dict())
+    state = without_published_weights(source)
     if not isinstance(source, MidwayNetwork) or not isinstance(target, MidwayNetwork):
         return state
 

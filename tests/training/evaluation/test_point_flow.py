@@ -104,7 +104,7 @@ def test_video_without_frames_is_named(root):
 
 
 def test_latents_are_converted_to_pixels(monkeypatch):
-    net = MidwayNetwork(MidwayConfig(**WARP, gating=False)).eval()
+    net = MidwayNetwork(MidwayConfig(**WARP | {"encoder": None}, gating=False)).eval()
     latents = torch.tensor([1.0, -0.5, 0, 0]).expand(1, 4, 4)
     monkeypatch.setattr(net, "infer_motion", lambda source, target: SimpleNamespace(latents=(latents,)))
     frame = np.zeros((112, 224, 3), np.uint8)  # is doubled, so a patch of 16 pixels is 8 of the frame's

@@ -14,6 +14,7 @@ from midway_hub import MidwayConfig, MidwayNetwork, load_encoder
 from midway_hub.hub.convert import convert_checkpoint
 from midway_hub.hub.weight_files import HEADS
 from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
+from midway_hub.models.states import without_published_weights
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.registry import bundled_folder, get_entry
 from midway_hub.training.configuration.text import ConfigError
@@ -81,7 +82,7 @@ def test_every_method_continues_from_released_weights(name):
 def test_every_method_loads_its_own_heads(name, tmp_path):
     before = method_of(small(name, "seed=1"))
     with torch.no_grad():
-        for value in before.network.state_dict().values():
+        for value in without_published_weights(before.network).values():
             value += 0.01 if value.is_floating_point() else 0
     after = method_of(small(name, save(before, tmp_path / "weights")))
     there, here = before.network.state_dict(), after.network.state_dict()
