@@ -11,6 +11,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from midway_hub._warnings import warn_user
 from midway_hub.config import MidwayConfig
 from midway_hub.models.encoders.frozen import load_published
 from midway_hub.models.encoders.importing import known_source, with_builtin_encoder
@@ -53,9 +54,9 @@ def complete_encoders(net: Any, state: dict[str, Tensor], prefix: str) -> None:
     teacher = below(state, f"{prefix}teacher.")
     config = net.config
 
-    # A state without dynamics, or without heads if there are none, is a part that is loaded with `strict=False`.
-    parts = ["dynamics"] if config.dynamics else [name for name, _ in net.named_children() if name.endswith("_head")]
-    is_whole = all(prefix + key in state for part in parts for key in getattr(net, part).state_dict(prefix=f"{part}."))
+    # A state that lacks more than encoders is a part of the network, which is loaded with `strict=False`.
+    others = (key for key, _ in net.named_parameters() if not key.startswith(("student.", "teacher.")))
+    is_whole = all(prefix + key in state for key in others)
 
     if teacher and net.kept_teacher:
         for key in [key for key in state if key.startswith((f"{prefix}student.", f"{prefix}teacher."))]:
@@ -67,6 +68,7 @@ def complete_encoders(net: Any, state: dict[str, Tensor], prefix: str) -> None:
     elif not student and config.encoder is not None and not is_whole:
         student = net.student.state_dict()  # else the encoder would restore the publisher's weights
     elif is_whole and config.dynamics and (source := known_source(config.encoder_source)) and not student:
+        warn_user(f"The state dict has no encoder, so the weights of {source.source} are restored.")
         student = load_published(source).state_dict()
     state.update({f"{prefix}student.{key}": value for key, value in student.items()})
 

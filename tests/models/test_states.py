@@ -2,7 +2,6 @@
 
 import copy
 import itertools
-import warnings
 
 import pytest
 import torch
@@ -129,7 +128,7 @@ def test_saving(stages, tmp_path):
         assert weights_digest(loaded) == weights_digest(expected)
         assert len({str(Trunk.of_network(net).hashes("flow", ["encoder"])) for net in (loaded, expected)}) == 1
 
-    with warnings.catch_warnings(action="ignore"):
+    with pytest.warns(UserWarning, match="restored"):
         loaded.load_state_dict(without_published_weights(stages["frozen"]))
     assert_close(features(loaded), features(stages["frozen"]))
 
@@ -151,9 +150,10 @@ def test_gradient_checkpointing_saves_memory(published, switch):
 @pytest.mark.whole
 @pytest.mark.parametrize("published", RECOMMENDED[1:], indirect=True)
 class TestWithDynamics:
-    def test_loading_one_part_keeps_the_encoder(self, stages):
+    @pytest.mark.parametrize("part", ["flow_head", "dynamics"])
+    def test_loading_one_part_keeps_the_encoder(self, stages, part):
         net = copy.deepcopy(stages["trained"])
-        net.load_state_dict(net.flow_head.state_dict(prefix="flow_head."), strict=False)
+        net.load_state_dict(getattr(net, part).state_dict(prefix=f"{part}."), strict=False)
         assert_close(features(net), features(stages["trained"]))
 
     def test_clips_train_the_encoder(self, stages):
