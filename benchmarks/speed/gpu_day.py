@@ -90,6 +90,28 @@ def flow(options: Options) -> Result:
     return {"size": size, **timed({name: partial(each, *pair) for name, each in estimators.items()}, options, PEER)}
 
 
+def tasks(options: Options) -> Result:
+    """The tasks that `task_counts.py` counts, from the file to results on the host, after a shorter run to warm up."""
+    from video_tasks import FRAMES, TASKS, run_lengths
+
+    from midway_hub.samples import sample_clip
+
+    video = options.clip or sample_clip()
+    result: Result = {"video": video.name}
+    for name, build in TASKS.items():
+        run = build(video, options.device)
+        short, long = run_lengths(video, FRAMES if options.gpu else 1)
+        run(short)
+        if options.gpu:
+            torch.cuda.reset_peak_memory_stats()
+        start = time.perf_counter()
+        frames = run(long)
+        result[name] = {"frames": frames, "ms per frame": 1000 * (time.perf_counter() - start) / frames}
+        if options.gpu:
+            result[name]["peak MiB"] = torch.cuda.max_memory_allocated() / 2**20
+    return result
+
+
 def batch_norm(options: Options) -> Result:
     """Two processes on one device with half a batch each, against one with all; a single one synchronises nothing."""
     with tempfile.TemporaryDirectory() as folder:
@@ -141,6 +163,7 @@ PARTS: dict[str, Callable[[Options], Result]] = {
     "encode": encode,
     "step": step,
     "flow": flow,
+    "tasks": tasks,
     "batch_norm": batch_norm,
     "compiled": partial(step, other="compiled"),
     "training": training,
@@ -167,6 +190,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda")
     parser.add_argument("--videos", type=Path, help="a few short ones to train on; default: the bundled clip")
+    parser.add_argument("--clip", type=Path, help="the video on which the tasks are timed; default: the bundled clip")
     parser.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS))
     parser.add_argument("--seconds", type=float, default=510, help="after which the running part is told to stop")
     parser.add_argument("--out", type=Path, help="default: runs/gpu_day/DEVICE")

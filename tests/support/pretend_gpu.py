@@ -6,6 +6,7 @@
 
 Its tensors are a wrapper subclass that says `cuda:0` and carries CUDA's dispatch keys. So code takes its CUDA branches,
 and torch itself applies CUDA's autocast lists and refuses `.numpy()`. Needs a CUDA build of torch, and no driver.
+It counts kernels, waits for the device, floating point operations and transferred bytes: see `counted`.
 It says nothing of speed, memory, kernels' own rounding and limits, streams, NCCL or torch.compile.
 It uses torch's private hooks. It cannot be undone entirely: give it a process of its own.
 """
@@ -17,16 +18,21 @@ import sys
 import warnings
 from collections import Counter
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
 from types import SimpleNamespace
 from unittest.mock import patch
 
 import torch
+from torch.utils.flop_counter import flop_registry, sdpa_flop_count
 
 aten, CPU, GPU = torch.ops.aten, torch.device("cpu"), torch.device("cuda", 0)
 # What happened, by line of the program. `strict=False` only notes faults, so that one run finds all of them.
-seen = SimpleNamespace(strict=True, like_mps=False, pid=None, faults=Counter(), waits=Counter(), ops=set())
+seen = SimpleNamespace(strict=True, like_mps=False, pid=None, faults=Counter(), waits=Counter(), ops=set(), cost=None)
 INDEXING = {aten.index, aten.index_put, aten.index_put_, aten._index_put_impl_}  # CUDA takes indices from the CPU
 WAITING = {aten._local_scalar_dense, aten.nonzero, aten.masked_select, aten.equal, aten._unique2, aten.bincount}
+COPIES = (aten._to_copy, aten.copy_)
+ALLOCATIONS = {aten.empty, aten.empty_like, aten.empty_strided, aten.new_empty}
+UNMARKED_VIEWS = {aten._unsafe_view, aten.detach_, aten.lift_fresh}
 REQUIREMENTS = "the simulated device needs a CUDA build of torch 2.14 to 2.16 on Linux, and no real GPU"
 
 
@@ -120,7 +126,7 @@ def check(op, args, kwargs, tensors, on_gpu):
         refuse("Cannot re-initialize CUDA in forked subprocess")
     seen.pid = seen.pid or os.getpid()
     on_cpu = [t for t in tensors if not isinstance(t, OnGpu) and t.device == CPU]
-    if kind in (aten._to_copy, aten.copy_):
+    if kind in COPIES:
         if not on_gpu or (on_cpu and not (kwargs.get("non_blocking") or args[2:] == (True,))):
             seen.waits[line()] += 1  # a blocking copy in either direction synchronises the stream
     elif kind in INDEXING:
@@ -143,11 +149,64 @@ def check(op, args, kwargs, tensors, on_gpu):
     seen.ops.add(op)
 
 
+@dataclass
+class Cost:
+    """What a piece of code asked of the device.
+
+    Attributes:
+        kernels: By line, the operations that are neither views nor allocations. cuDNN may launch several for one.
+        waits: By line, how often the host waited for the device.
+        flop: Floating point operations of matrix products, convolutions and attention; a multiply-add is two.
+        transferred: Bytes copied between the host and the device, in both directions.
+    """
+
+    kernels: Counter = field(default_factory=Counter)
+    waits: Counter = field(default_factory=Counter)
+    flop: int = 0
+    transferred: int = 0
+
+    def add(self, op, args, kwargs, result):
+        """Count one operation."""
+        kind = op.overloadpacket
+        if op.is_view or torch.Tag.inplace_view in op.tags or kind in UNMARKED_VIEWS or kind in ALLOCATIONS:
+            return
+        self.kernels[line()] += 1
+        if kind in COPIES:
+            source = args[1] if kind is aten.copy_ else args[0]
+            if source.device != result.device:
+                self.transferred += source.nbytes
+        elif kind is aten._scaled_dot_product_flash_attention_for_cpu:
+            query, key, value = args[:3]
+            self.flop += sdpa_flop_count(query.shape, key.shape, value.shape)
+        elif kind in flop_registry:
+            self.flop += flop_registry[kind](*args, **kwargs, out_val=result)
+
+
+@contextmanager
+def counted():
+    """Within `pretend_gpu`, yield a `Cost`, which is complete when the block ends."""
+    earlier_waits = seen.waits.copy()
+    cost = seen.cost = Cost()
+    try:
+        yield cost
+    finally:
+        seen.cost = None
+        cost.waits = seen.waits - earlier_waits
+
+
 def compute(op, args, kwargs):
-    """Run an operation on what the tensors hold, and put the results where CUDA would."""
+    """Run and count an operation; of a composite one, its parts."""
     if torch.is_inference_mode_enabled() and op.has_kernel_for_dispatch_key("CompositeImplicitAutograd"):
         with torch._C._SetExcludeDispatchKeyGuard(torch._C.DispatchKey.ADInplaceOrView, True):
             return attention(*args, **kwargs) if op is SDPA else op.decompose(*args, **kwargs)
+    result = execute(op, args, kwargs)
+    if seen.cost is not None:
+        seen.cost.add(op, args, kwargs, result)
+    return result
+
+
+def execute(op, args, kwargs):
+    """Run an operation on what the tensors hold, and put the results where CUDA would."""
     on_gpu = torch.device(kwargs.get("device") or GPU).type == "cuda"
     on_gpu &= op is not aten.copy_.default or isinstance(args[0], OnGpu)
     given = {}  # the tensors among the arguments, by the identity of what they hold
