@@ -39,7 +39,7 @@ class ClipClassifier:
     Attributes:
         names: The classes.
         fit: The weights, and the counts of the cross-validation.
-        model: Name or path of the network that it was fitted on.
+        model: Name or path of the network that it was fitted on. A path is where that network was loaded from.
         size: Side of the frames for that network.
         reads: Hashes of that network's encoder and dynamics.
     """
@@ -68,12 +68,10 @@ class ClipClassifier:
         labels = np.array([numbers[entry.label] for entry in entries])
         originals = find_originals(entries, embeddings)
 
-        name = model_name(encoder.net)
-        is_local = encoder.net.load_report is not None and encoder.net.load_report.kind in ("directory", "file")
         return cls(
             names=[*numbers],
             fit=fit_ridge(embeddings[originals], labels[originals], encoder.appearance_dim),
-            model=str(Path(name).resolve()) if is_local else name,
+            model=_source_of(encoder.net),
             size=short_side(encoder.size) or "original",
             reads=_hashes(encoder.net),
         )
@@ -127,9 +125,15 @@ class ClipClassifier:
         if size is not None and size != self.size:
             raise ValueError(f"the classifier was fitted at size {self.size}, got {size}; leave the size out")
         if any(set(hashes).isdisjoint(self.reads.get(part, ())) for part, hashes in _hashes(net).items()):
+            name = model_name(net)
+            if name == self.model:
+                raise ValueError(
+                    f"the classifier was fitted on other weights than those now in {name}; pass the network that it "
+                    "was fitted on as model, or fit it again"
+                )
             raise ValueError(
-                f"the classifier was fitted on other weights ({self.model}) than those of {model_name(net)}; pass "
-                "that model, or fit it again"
+                f"the classifier was fitted on other weights ({self.model}) than those of {name}; pass that model, or "
+                "fit it again"
             )
         return ClipEncoder(net, self.size)
 
@@ -171,6 +175,14 @@ class ClipClassifier:
 
     def __repr__(self) -> str:
         return f"ClipClassifier(names={self.names}, model={self.model!r})"
+
+
+def _source_of(net: MidwayNetwork) -> str:
+    """Return the path that a network was loaded from, where it may be saved again after training; else its name."""
+    report = net.load_report
+    if report is not None and report.kind in ("directory", "file"):
+        return str(Path(report.name).resolve())
+    return model_name(net)
 
 
 def _hashes(net: MidwayNetwork) -> dict[str, list[str]]:

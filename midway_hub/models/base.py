@@ -54,7 +54,7 @@ class MidwayBase(MidwayPreTrainedModel):
         elif is_being_loaded():
             self.add_module("student", UnloadedEncoder())
         else:
-            self.student = published_encoder(config, encoder)
+            self.student = published_encoder(config, vars(self).pop("_given_encoder", encoder))
         if not config.has_one_encoder:
             self.teacher = MidwayEncoder(config)
         if config.has_warp_dynamics:
@@ -239,7 +239,7 @@ class MidwayBase(MidwayPreTrainedModel):
         if config.encoder is None:
             shared = type(self)(config)
         else:
-            shared = type(self)(config, copy.deepcopy(self.student))
+            shared = self._build_with_encoder(config, copy.deepcopy(self.student))
             shared._warn_if_encoder_frozen()
         shared.to(device=self.device, dtype=self.dtype)
 
@@ -285,7 +285,15 @@ class MidwayBase(MidwayPreTrainedModel):
     @classmethod
     def _of_encoder(cls, source: str, keywords: Mapping[str, Any], access: Mapping[str, Any]) -> Self:
         encoder = load_external(source, **access)
-        return cls(config_for_encoder(encoder, {"dynamics": False, **keywords}), encoder)
+        return cls._build_with_encoder(config_for_encoder(encoder, {"dynamics": False, **keywords}), encoder)
+
+    @classmethod
+    def _build_with_encoder(cls, config: MidwayConfig, encoder: AnyEncoder) -> Self:
+        """Return `cls(config, encoder)`, also for a subclass whose `__init__` takes only `config`."""
+        net = cls.__new__(cls)
+        vars(net)["_given_encoder"] = encoder
+        cls.__init__(net, config)
+        return net
 
     def _weights_loaded(self, encoder: AnyEncoder | None) -> None:
         self.freeze_ema()

@@ -65,7 +65,7 @@ def _complete_state(
     if published is not None:
         if "student" not in parts:
             state.update(load_published(published).state_dict(prefix=f"{prefix}student."))
-        if published_weights(published).matches(below(state, f"{prefix}student.")):
+        if "student" not in parts or published_weights(published).matches(below(state, f"{prefix}student.")):
             net.config.encoder_source = published.source
             if not net.student.is_unfrozen:
                 net.student.requires_grad_(False)  # as in the network that the state comes from

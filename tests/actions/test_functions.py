@@ -1,5 +1,6 @@
 import csv
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -241,3 +242,16 @@ def test_classifier_of_a_finetuned_network_needs_that_network():
 
     net.save_pretrained("tuned")
     assert mh.classify("both.mp4", classifier=classifier, **TOY | {"model": "tuned"}).label in classifier.names
+
+
+def test_classifier_finds_a_network_saved_again_after_training():
+    mh.MidwayNetwork.from_pretrained("midway_pico").save_pretrained("net")
+    net = mh.MidwayNetwork.from_pretrained("net")
+    net.encoder().norm.bias.data += 0.1
+    classifier = mh.classify("both.mp4", examples="train", **TOY | {"model": net}).classifier
+    assert classifier.model == str(Path("net").resolve())
+    with pytest.raises(ValueError, match=re.escape(classifier.model)):
+        mh.classify("both.mp4", classifier=classifier, progress=False)
+
+    net.save_pretrained("net")
+    assert mh.classify("both.mp4", classifier=classifier, progress=False).label in classifier.names

@@ -2,6 +2,7 @@
 
 import copy
 import warnings
+from unittest.mock import patch
 
 import pytest
 import timm
@@ -15,6 +16,7 @@ from transformers import AutoModel, AutoModelForSemanticSegmentation
 import midway_hub as mh
 from midway_hub import MidwayNetwork
 from midway_hub.hub.cards import generated_card
+from midway_hub.models.encoders.published import PublishedWeights
 from midway_hub.models.pixel_flow import PixelFlow
 from midway_hub.models.states import stored_form
 from midway_hub.tracking.flow_tracking import flow_network
@@ -76,6 +78,39 @@ def test_staying_frozen_warns(small, call):
     assert caught[0].filename == __file__
     with warnings.catch_warnings(action="error"):
         assert all(parameter.requires_grad for parameter in call(small.unfreeze_encoder()).parameters())
+
+
+@pytest.mark.filterwarnings("ignore:The encoder")
+def test_subclass_that_takes_only_a_config(monkeypatch):
+    class Classifier(MidwayNetwork):
+        def __init__(self, config):
+            super().__init__(config)
+            self.classifier = nn.Linear(config.embed_dim, 2)
+
+    monkeypatch.delattr("midway_hub.models.encoders.frozen.load_published")  # the encoder at hand is used
+    net = Classifier.from_pretrained("timm:test_vit@untrained")
+    shared = net.with_shared_encoder()
+    assert type(shared) is Classifier
+    assert shared.student is not net.student
+    assert_close(shared.state_dict(), net.state_dict(), rtol=0, atol=0)
+
+
+def test_published_encoder_refuses_partial_patches(net):
+    images = torch.zeros(1, 3, 28, 45)
+    with pytest.raises(ValueError, match="45"):
+        net.encoder()(images)
+    assert net.unfreeze_encoder().encoder()(images).shape == (1, 384)  # it then crops, as timm's models do
+
+
+@pytest.mark.filterwarnings("ignore:The state dict has no encoder")
+@pytest.mark.parametrize("change", [0, 1])
+def test_restoring_an_encoder_checksums_it_once(small, change):
+    expected = copy.deepcopy(small.student.state_dict())
+    small.student.norm.bias.data += change
+    with patch.object(PublishedWeights, "matches", autospec=True, side_effect=PublishedWeights.matches) as matches:
+        small.student.load_state_dict({})
+    assert matches.call_count == 1
+    assert_close(small.student.state_dict(), expected, rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("blocks", [0, -1, 7, 1.5, True])

@@ -1,10 +1,12 @@
 """The base class of pretraining methods, and their registry."""
 
+import copy
 import difflib
 from abc import abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, ClassVar, TypeVar
 
+import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -412,7 +414,11 @@ def copy_for_export(trained: MidwayNetwork) -> MidwayNetwork:
         The copy, in eval mode, on the CPU in float32, without drop path.
     """
     config = MidwayConfig.from_dict({**trained.config.to_dict(), "drop_path_rate": 0.0})
-    exported = MidwayNetwork(config)
+    encoder = None
+    if config.encoder is not None:  # copied, since its source may be slow to load or no longer reachable
+        encoder = copy.deepcopy(trained.student).to("cpu", torch.float32).requires_grad_(False)
+        encoder.is_unfrozen = False
+    exported = MidwayNetwork(config, encoder)
     exported.load_state_dict(trained.state_dict())
     return exported.eval()
 

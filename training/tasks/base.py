@@ -24,6 +24,7 @@ from midway_hub.models.heads.base import DEFAULT_KINDS, KIND_KEYS, Head, HeadCon
 from midway_hub.models.heads.flow import BaseFlowConfig
 from midway_hub.training.configuration.settings import KeywordsOf, Settings, from_home
 from midway_hub.training.engine.protocol import RunLength, StepOutput, Trainable
+from midway_hub.training.methods.base import copy_for_export
 from midway_hub.training.methods.initial import InitialSettings, initialise_dynamics, initialise_encoder
 from midway_hub.training.methods.optimization import Muon, OptimizationSettings, layer_groups, regroup_state
 
@@ -522,14 +523,9 @@ class Task(Trainable):
 
     def export(self) -> MidwayNetwork:
         """Return the network with its head, in eval mode, on the CPU in fp32, without drop path."""
-        model = self.network.model
-        config = copy.deepcopy(model.config)
-        config.drop_path_rate = 0.0
-
-        exported = MidwayNetwork(config)
-        exported.load_state_dict(model.state_dict())
-        exported.image_processor = model.image_processor
-        return exported.eval()
+        exported = copy_for_export(self.network.model)
+        exported.image_processor = self.network.model.image_processor
+        return exported
 
 
 def freeze_unused_parameters(network: TaskNetwork) -> None:

@@ -21,7 +21,7 @@ MAX_WEIGHT = 64  # without VNNI, x86 adds pairs of products in 16 bits, which la
 CONTRIB = "com.microsoft"  # domain of ONNX Runtime's own operators
 GELU_DIP = 0.17  # GELU is never below minus this
 
-SAMPLED = 2048  # values of each tensor that are compared in every call; comparing all would cost a tenth of the time
+SAMPLED = 2048  # values of each tensor that are compared in every call
 LAYERS = ("attn.qkv", "attn.proj", "mlp.fc1", "mlp.fc2")  # the linear layers of a block
 
 _lock = threading.Lock()

@@ -68,9 +68,10 @@ class PublishedMixin(nn.Module):
 
     def published_state(self) -> dict[str, Tensor]:
         """Return the publisher's weights, which are loaded again if the encoder no longer has them."""
+        return self.state_dict() if self.has_published_weights() else self._reload_published_state()
+
+    def _reload_published_state(self) -> dict[str, Tensor]:
         assert self.published is not None
-        if self.has_published_weights():
-            return self.state_dict()
         frozen = import_module("midway_hub.models.encoders.frozen")  # it imports the subclasses
         return frozen.load_published(self.published.config).state_dict()
 
@@ -107,10 +108,12 @@ class PublishedMixin(nn.Module):
         """Also accept the keys of earlier releases, and a state without the encoder, which means the publisher's."""
         keys = [key for key in state_dict if key.startswith(prefix)]
         state = {key.removeprefix(prefix): state_dict.pop(key) for key in keys}
-        if not state and self.published is not None:
-            if not self.has_published_weights() and not self.cls_token.is_meta:
+        if not state and self.has_published_weights():
+            state = self.state_dict()
+        elif not state and self.published is not None:
+            if not self.cls_token.is_meta:
                 warn_user(f"The state dict has no encoder, so the weights of {self.config.source} are restored.")
-            state = self.published_state()
+            state = self._reload_published_state()
         elif state and all(key.startswith(WRAPPED) for key in state):
             state = self._unwrapped({key.removeprefix(WRAPPED): value for key, value in state.items()})
 

@@ -142,13 +142,19 @@ class MidwayEncoder(PublishedMixin, VisionTransformer):
         Raises:
             ValueError: H or W is not a multiple of the patch size.
         """
-        if not torch.jit.is_tracing():
-            check_size(images.shape[-2], images.shape[-1], name="images", multiple=self.patch_size)
+        self._check_size(images)
         x, places = self._embed(images)
         return self.through(x, layers, places)
 
     def forward_features(self, x: Tensor, attn_mask: Tensor | None = None, is_causal: bool = False) -> Tensor:
-        """Return the last block's tokens (B, 1+R+N, D) of images, with any registers, as timm's models do."""
+        """Return the last block's tokens (B, 1+R+N, D) of images, with any registers, as timm's models do.
+
+        Raises:
+            ValueError: The encoder is a frozen published one, and H or W is not a multiple of the patch size. Other
+                encoders ignore the remaining rows and columns.
+        """
+        if self.published is not None and not self.is_unfrozen:
+            self._check_size(x)
         masking: dict[str, Any] = {} if attn_mask is None else {"attn_mask": attn_mask}
         if is_causal:
             masking["is_causal"] = True
@@ -166,6 +172,10 @@ class MidwayEncoder(PublishedMixin, VisionTransformer):
             As `tokens`: without registers.
         """
         return tuple(self.without_registers(tokens) for tokens in self._run_blocks(x, layers, places, {}))
+
+    def _check_size(self, images: Tensor) -> None:
+        if not torch.jit.is_tracing():
+            check_size(images.shape[-2], images.shape[-1], name="images", multiple=self.patch_size)
 
     def _embed(self, images: Tensor) -> tuple[Tensor, Tensor | None]:
         """Return the tokens that enter the first block, and the patches' coordinates if RoPE needs them."""

@@ -555,6 +555,20 @@ def test_export_matches_the_trained_network(tmp_path):
     np.testing.assert_allclose(found, expected, atol=1e-6)
 
 
+def test_export_copies_a_published_encoder(monkeypatch):
+    start = StartSettings(weights="timm:test_vit@untrained", unfreeze_encoder=True)
+    settings = SegmentationSettings(head={"name": "linear", "features": "encoder"})
+    network = starting_network(start, head_config(settings, CLASSES, PALETTE), which="segmentation_head", seed=0)
+    network.student.norm.bias.data += 1
+    monkeypatch.delattr("midway_hub.models.encoders.frozen.load_published")
+
+    exported = SegmentationTask(network, settings, LINE).export()
+    torch.testing.assert_close(exported.state_dict(), network.state_dict(), rtol=0, atol=0)
+    assert not any(parameter.requires_grad for parameter in exported.student.parameters())
+    assert network.student.norm.bias.requires_grad
+    assert network.student.training
+
+
 @pytest.mark.parametrize(
     ("override", "trained"),
     [
