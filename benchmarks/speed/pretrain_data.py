@@ -8,7 +8,8 @@ Packs are meant to be at least 15 times as fast as decord. Without CLIP, the sam
 for `--seconds` and encoded with a key frame every 250 frames.
 
 With --augment also how fast the views of `paper/bdd_vits` are made: pair by pair on a CPU core, and batched on the
-device.
+device. And how many loader cores keep one A100 at the paper's pace: 300 epochs of 70,000 pairs in 66 hours on two.
+That counts decoding and augmentation, and leaves out storage, collation and the training process itself.
 """
 
 import argparse
@@ -25,7 +26,7 @@ import torch
 
 from midway_hub.media.video import available_readers, open_video
 from midway_hub.samples import sample_clip
-from midway_hub.training.data.clip import Clip, ClipSource
+from midway_hub.training.data.clip import ClipSource
 from midway_hub.training.data.packs import PackSettings, PackSource, pack
 from midway_hub.training.data.settings import GapSettings
 from midway_hub.training.data.sources.videos import VideoSource
@@ -35,6 +36,8 @@ GAP = GapSettings(frames=(15, 30))
 PAIRS = 5
 WANTED = 15
 KEY_FRAMES = 250
+PAPER_PACE = 300 * 70_000 / (66 * 3600) / 2  # pairs per second and A100 (paper Table 10)
+VIEWS = ViewSettings().needs()
 
 
 def main() -> None:
@@ -54,6 +57,7 @@ def main() -> None:
         print_rates(rates)
         if args.augment:
             augment(sources["jpeg pack"], args.batch)
+            print_loader_cores(sources, rates)
 
 
 def make_clip(path: Path, seconds: float) -> Path:
@@ -120,10 +124,9 @@ def print_rates(rates: dict[str, float]) -> None:
 
 def augment(source: ClipSource, batch: int) -> None:
     """Print the pairs per second of making views on a CPU core and on the device."""
-    settings, groups = ViewSettings(), ("globals", "locals", "dense")
     pairs = source.clips(0, batch, np.random.default_rng(0))
     size = pairs[0].first.shape[:2]
-    draws = [draw_views(settings, groups, size, np.random.default_rng(number)) for number in range(batch)]
+    draws = [draw_views(VIEWS, size, np.random.default_rng(number)) for number in range(batch)]
     device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
 
     def one_by_one() -> None:
@@ -131,9 +134,8 @@ def augment(source: ClipSource, batch: int) -> None:
             apply_views(pair, draw)
 
     def batched() -> None:
-        normalise_views(
-            apply_views_batched(as_tensor(pairs, "first", device), as_tensor(pairs, "second", device), draws)
-        )
+        frames = torch.from_numpy(np.stack([pair.pictures for pair in pairs])).to(device)
+        normalise_views(apply_views_batched(frames.permute(0, 1, 4, 2, 3), draws))
         if device.type == "cuda":
             torch.cuda.synchronize()
 
@@ -144,9 +146,25 @@ def augment(source: ClipSource, batch: int) -> None:
     print(f"{'':8}{together:.1f} pairs/s on {name}, {batch} at a time ({together / alone:.1f} times)")
 
 
-def as_tensor(pairs: list[Clip], frame: str, device: torch.device) -> torch.Tensor:
-    stacked = np.stack([getattr(pair, frame) for pair in pairs])
-    return torch.from_numpy(stacked).to(device).permute(0, 3, 1, 2)
+def print_loader_cores(sources: dict[str, ClipSource], rates: dict[str, float]) -> None:
+    """Print the cores that reach `PAPER_PACE`, given the `rates` of decoding in pairs per second of CPU time."""
+    print(f"\nloader cores for one A100 at the paper's {PAPER_PACE:.1f} pairs/s")
+    print(f"{'source':20}{'decoding, ms':>14}{'views, ms':>11}{'data.augment=cpu':>18}{'=device':>9}")
+    for name, source in sources.items():
+        decoding = 1 / rates[name]
+        views = view_seconds(source)
+        cores = f"{PAPER_PACE * (decoding + views):18.1f}{PAPER_PACE * decoding:9.1f}"
+        print(f"{name:20}{1000 * decoding:14.1f}{1000 * views:11.1f}{cores}")
+
+
+def view_seconds(source: ClipSource, rounds: int = 4) -> float:
+    """Return the mean CPU seconds in which a worker draws and makes the views of one of the source's pairs."""
+    generator = np.random.default_rng(0)
+    pairs = source.clips(0, PAIRS, generator) * rounds
+    started = time.process_time()
+    for pair in pairs:
+        apply_views(pair, draw_views(VIEWS, pair.first.shape[:2], generator))
+    return (time.process_time() - started) / len(pairs)
 
 
 def best_of(work: Callable[[], None], clock: Callable[[], float], turns: int = 4) -> float:
