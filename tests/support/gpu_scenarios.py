@@ -51,6 +51,7 @@ FINETUNING = (
     f"{SCENES} data.batch_size=2 start.model.depth=2 start.model.levels=[0] start.model.midway_depth=1 "
     "start.model.predictor_depth=1"
 )
+UNTRAINED = f"{FINETUNING} start.weights=null start.model.embed_dim=48 start.model.num_heads=4 data.source=world"
 OWN_SETTINGS = {
     "densecl": f"{NETWORK} method.queue=64",
     "latent_dynamics": "model.levels=[1]",
@@ -104,7 +105,7 @@ def prepare_step(recipe, overrides):
     training.open()
     stepper = OptimizerStep(training)
     stepper.wrap(False)
-    return stepper, Feed(training.batches, 0, 1)
+    return stepper, Feed(training.batches, 0, training.plan.run_length.steps)
 
 
 def step(recipe, overrides):
@@ -172,6 +173,8 @@ STEPS = {
     **{name: (f"small/{name}", f"{SCENES} {PAIRS} {OWN_SETTINGS.get(name, NETWORK)}") for name in sorted(METHODS)},
     "paper": ("paper/bdd_vits", PAPER),
     "paper, augmented on the device": ("paper/bdd_vits", f"{PAPER} data.augment=device"),
+    "flow": ("paper/flow_vits", f"{UNTRAINED} data.parts=[] data.crop=[64,64]"),
+    "segmentation": ("paper/segmentation_bdd_linear_vits", f"{UNTRAINED} data.dataset=null"),
     "unsupervised flow": ("small/flow_unsupervised", f"{FINETUNING} task.unsupervised.occlusion_from=0"),
 }
 SCENARIOS = {

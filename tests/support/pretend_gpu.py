@@ -23,7 +23,7 @@ from types import SimpleNamespace
 from unittest.mock import patch
 
 import torch
-from torch.utils.flop_counter import flop_registry, sdpa_flop_count
+from torch.utils.flop_counter import flop_registry, sdpa_backward_flop_count, sdpa_flop_count
 
 aten, CPU, GPU = torch.ops.aten, torch.device("cpu"), torch.device("cuda", 0)
 # What happened, by line of the program. `strict=False` only notes faults, so that one run finds all of them.
@@ -31,6 +31,10 @@ seen = SimpleNamespace(strict=True, like_mps=False, pid=None, faults=Counter(), 
 INDEXING = {aten.index, aten.index_put, aten.index_put_, aten._index_put_impl_}  # CUDA takes indices from the CPU
 WAITING = {aten._local_scalar_dense, aten.nonzero, aten.masked_select, aten.equal, aten._unique2, aten.bincount}
 COPIES = (aten._to_copy, aten.copy_)
+FUSED_ATTENTION = aten._scaled_dot_product_flash_attention_for_cpu
+FUSED_ATTENTION_BACKWARD = aten._scaled_dot_product_flash_attention_for_cpu_backward
+PRODUCTS = {aten.mm, aten.addmm, aten.bmm, aten.convolution, aten.convolution_backward}
+PRODUCTS |= {FUSED_ATTENTION, FUSED_ATTENTION_BACKWARD}
 ALLOCATIONS = {aten.empty, aten.empty_like, aten.empty_strided, aten.new_empty}
 UNMARKED_VIEWS = {aten._unsafe_view, aten.detach_, aten.lift_fresh}
 REQUIREMENTS = "the simulated device needs a CUDA build of torch 2.14 to 2.16 on Linux, and no real GPU"
@@ -175,9 +179,12 @@ class Cost:
             source = args[1] if kind is aten.copy_ else args[0]
             if source.device != result.device:
                 self.transferred += source.nbytes
-        elif kind is aten._scaled_dot_product_flash_attention_for_cpu:
+        elif kind is FUSED_ATTENTION:
             query, key, value = args[:3]
             self.flop += sdpa_flop_count(query.shape, key.shape, value.shape)
+        elif kind is FUSED_ATTENTION_BACKWARD:
+            gradient, query, key, value = args[:4]
+            self.flop += sdpa_backward_flop_count(gradient.shape, query.shape, key.shape, value.shape)
         elif kind in flop_registry:
             self.flop += flop_registry[kind](*args, **kwargs, out_val=result)
 
@@ -225,6 +232,8 @@ def execute(op, args, kwargs):
         args = (args[0].float(), args[1], False)
     if op in (aten._softmax_backward_data.default, aten._log_softmax_backward_data.default):
         return OnGpu(op(*args[:3], args[0].dtype).to(args[3]))
+    if op.overloadpacket in PRODUCTS and not op._schema.is_mutable and is_float16(*args[:2]):
+        return map_tensors(OnGpu, accumulate_in_float32(op, args, kwargs))
 
     def placed(result):
         if id(result) in given and op._schema.is_mutable:  # in place, or `out=`
@@ -240,6 +249,19 @@ def execute(op, args, kwargs):
         return map_tensors(placed, op(*args, **kwargs))
 
 
+def is_float16(*tensors):
+    return all(tensor.dtype == torch.float16 for tensor in tensors)
+
+
+def accumulate_in_float32(op, args, kwargs):
+    """Compute a product of float16 tensors as a GPU does. Most CPUs emulate float16 very slowly."""
+    result = op(*map_tensors(lambda tensor: tensor.float() if is_float16(tensor) else tensor, args), **kwargs)
+    if op.overloadpacket is FUSED_ATTENTION:
+        output, logsumexp = result
+        return output.half(), logsumexp
+    return map_tensors(torch.Tensor.half, result)
+
+
 SDPA = aten.scaled_dot_product_attention.default
 
 
@@ -249,7 +271,7 @@ def attention(query, key, value, attn_mask=None, dropout_p=0.0, is_causal=False,
         raise RuntimeError("Expected query, key, and value to have the same dtype")
     plain = attn_mask is None and not dropout_p and not enable_gqa and query.shape[-1] == value.shape[-1]
     if plain and query.ndim == 4 and torch.backends.cuda.flash_sdp_enabled():
-        return aten._scaled_dot_product_flash_attention_for_cpu(query, key, value, 0.0, is_causal, scale=scale)[0]
+        return FUSED_ATTENTION(query, key, value, 0.0, is_causal, scale=scale)[0]
     if attn_mask is not None and attn_mask.dtype == torch.bool:
         attn_mask = torch.where(attn_mask, 0.0, -torch.inf).to(query.dtype)
     options = {"scale": scale, "enable_gqa": enable_gqa}
@@ -331,6 +353,7 @@ def pretend_gpu(*, like_mps=False, strict=True):
             "torch._C._cuda_clearCublasWorkspaces": nothing,
             "torch.optim.Optimizer._accelerator_graph_capture_health_check": nothing,
             "torch.optim.optimizer._foreach_supported_types": [torch.Tensor, torch.nn.Parameter, OnGpu],
+            "torch.utils._foreach_utils._foreach_supported_types": [torch.Tensor, OnGpu],  # as for gradient norms
             "torch.__future__._swap_module_params_on_conversion": True,  # `net.to(...)` keeps Parameters, as on CUDA
         }.items():
             undo.enter_context(patch(name, stand_in, create=True))

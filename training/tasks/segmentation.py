@@ -9,8 +9,10 @@ from pydantic import Field
 from torch import Tensor, nn
 
 from midway_hub import MidwayNetwork
+from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.heads import IGNORE
 from midway_hub.models.heads.segmentation import AuxiliaryHead, SegmentationHeadConfig
+from midway_hub.models.segmentation_inference import head_features
 from midway_hub.segmentation.crops import crop_loss
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.engine.protocol import RunLength, StepOutput
@@ -114,9 +116,12 @@ class SegmentationNetwork(TaskNetwork):
             logits = head(batch["features"].float().chunk(len(head.config.layers), dim=1))
             return StepOutput({"segmentation": crop_loss(logits, labels, batch["weights"], self.first_unlisted)})
 
+        # `segmentation_features` would wait for the device to check the values; the engine catches a non-finite loss
+        features = head_features(EncodedFrame(self.model, batch["image"].to(self.model.dtype)))
+
         # Main loss, at the resolution of the labels
         pixels = self.model.head_pixels("segmentation", batch["image"])
-        feature_maps = head.pyramid(self.model.segmentation_features(batch["image"]), pixels)
+        feature_maps = head.pyramid(features, pixels)
         logits = _resize_to_labels(head.decode(feature_maps), labels)
         losses = {"segmentation": self._cross_entropy(logits, labels)}
 
