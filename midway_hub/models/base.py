@@ -54,7 +54,7 @@ class MidwayBase(MidwayPreTrainedModel):
         elif is_being_loaded():
             self.add_module("student", UnloadedEncoder())
         else:
-            self.student = published_encoder(config, vars(self).pop("_given_encoder", encoder))
+            self.student = published_encoder(config, self.__dict__.pop("_given_encoder", encoder))
         if not config.has_one_encoder:
             self.teacher = MidwayEncoder(config)
         if config.has_warp_dynamics:
@@ -291,7 +291,7 @@ class MidwayBase(MidwayPreTrainedModel):
     def _build_with_encoder(cls, config: MidwayConfig, encoder: AnyEncoder) -> Self:
         """Return `cls(config, encoder)`, also for a subclass whose `__init__` takes only `config`."""
         net = cls.__new__(cls)
-        vars(net)["_given_encoder"] = encoder
+        net.__dict__["_given_encoder"] = encoder
         cls.__init__(net, config)
         return net
 

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from commands import invoke
 from PIL import Image
-from pretend_gpu import pretend_gpu
+from pretend_gpu import counted, pretend_gpu
 from safetensors.torch import load_file
 from tiny_networks import make_tiny_net
 from training_runs import without_plots
@@ -96,6 +96,18 @@ def analysis():
         features = net.encode(pixels).last
         assert PcaBasis.fit(features).colours(features[0]).dtype == torch.float32
         assert motion_path(torch.rand(3, 2, 4).cuda()).points.shape == (3, 2)
+
+
+@torch.inference_mode()
+def counting():
+    """Two copies and a product are counted; views and allocations are free."""
+    with counted() as cost:
+        matrix = torch.ones(2, 3).cuda()
+        torch.empty_like(matrix)
+        (matrix @ matrix.T).cpu()
+    assert (cost.kernels.total(), cost.waits.total()) == (3, 2)
+    assert cost.flop == 2 * 2 * 3 * 2
+    assert cost.transferred == 4 * (6 + 4)
 
 
 def prepare_step(recipe, overrides):
@@ -180,6 +192,7 @@ STEPS = {
 SCENARIOS = {
     **{f"inference {name}": partial(inference, name) for name in ("midway_pico", "midway_pico_fast")},
     "analysis": analysis,
+    "counting": counting,
     **{f"command {name}": partial(run, hub_commands, f"{line} --device cuda") for name, line in COMMANDS.items()},
     **{
         f"evaluate {name}": partial(run, training_commands, f"evaluate {line} {EVALUATE_ON} -o out/evaluate_{name}")
