@@ -16,12 +16,10 @@ PRETRAINING = "data.source=synthetic data.visits_per_step={batch} data.pairs_per
 FINETUNING = "start.weights=null data.source=world data.batch_size={batch}"
 STEPS = {
     "pretraining": ("paper/bdd_vits", PRETRAINING),
-    "pretraining_device": ("paper/bdd_vits", f"{PRETRAINING} data.augment=device"),
     "flow": ("paper/flow_vits", f"{FINETUNING} data.parts=[] data.world.size=[224,224]"),
     "segmentation": ("paper/segmentation_bdd_linear_vits", f"{FINETUNING} data.dataset=null data.world.size=[512,512]"),
 }
 """Recipes, and the overrides that let them run without a dataset or a checkpoint."""
-NOTES = {"pretraining_device": " with `data.augment=device`"}
 
 
 def count_step(recipe: str, overrides: str) -> Cost:
@@ -52,7 +50,7 @@ def main() -> None:
         for name in options.steps:
             recipe, overrides = STEPS[name]
             cost = count_step(recipe, overrides.format(batch=options.batch))
-            print_row(f"`{recipe}`{NOTES.get(name, '')}", cost, 1)
+            print_row(f"`{recipe}`", cost, 1)
             if options.lines:
                 print_lines(cost, 1)
 
