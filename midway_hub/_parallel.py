@@ -67,13 +67,17 @@ def is_observed(networks: Iterable[object]) -> bool:
 
     torch has no public way to ask for any of these.
     """
-    if torch._C._len_torch_function_stack() or torch._C._len_torch_dispatch_stack():
-        return True
+    has_modes = torch._C._len_torch_function_stack() or torch._C._len_torch_dispatch_stack()
+    return bool(has_modes) or torch.autograd._profiler_enabled() or has_hooks(networks)
+
+
+def has_hooks(networks: Iterable[object]) -> bool:
+    """Return whether the caller has registered forward hooks on any of the networks, or on all modules."""
     hooks = [*nn.modules.module._global_forward_hooks.values(), *nn.modules.module._global_forward_pre_hooks.values()]
     for network in networks:
         for module in network.modules() if isinstance(network, nn.Module) else ():
             hooks += [*module._forward_hooks.values(), *module._forward_pre_hooks.values()]
-    return torch.autograd._profiler_enabled() or not all(map(is_recording_hook, hooks))
+    return not all(map(is_recording_hook, hooks))
 
 
 def parallel_map(function: Callable[[T], R], items: Iterable[T], *, ahead: int = 2) -> Iterator[R]:
@@ -111,18 +115,26 @@ def interruptible() -> AbstractContextManager[object]:
     return nullcontext() if pool is None else _StopWhenClosed(pool)
 
 
-def ahead(items: Iterable[T], count: int = 2) -> Generator[T]:
-    """Produce items in a background thread, up to `count` ahead; the thread ends when the generator is closed."""
+def ahead(items: Iterable[T], count: int | Callable[[T], int] = 2) -> Generator[T]:
+    """Produce items in a background thread, which ends when the generator is closed.
+
+    Args:
+        items: If it is a generator, it is closed too.
+        count: How many items are produced in advance; or a function that tells this, given the latest item.
+    """
     coming = iter(items)
-    end = object()
+    end: Any = object()
     thread = ThreadPoolExecutor(1, thread_name_prefix="ahead")
     try:
-        waiting = deque(thread.submit(next, coming, end) for _ in range(count))
+        waiting = deque([thread.submit(next, coming, end)])
         while (item := waiting.popleft().result()) is not end:
-            waiting.append(thread.submit(next, coming, end))
-            yield item  # type: ignore[misc]  # `end` is none of them
+            missing = (count(item) if callable(count) else count) - len(waiting)
+            waiting.extend(thread.submit(next, coming, end) for _ in range(missing))
+            yield item
     finally:
         thread.shutdown(cancel_futures=True)
+        if isinstance(coming, Generator):
+            coming.close()
 
 
 class _Pool:

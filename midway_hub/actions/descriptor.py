@@ -8,12 +8,18 @@ Shapes: T frames, P = T - 1 pairs, a grid of h × w = N patches, and D channels.
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
+from itertools import repeat
+from typing import cast
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub.inference.streaming import FramePairs
+from midway_hub._batching import Batcher, Marked, Row, mark_first
+from midway_hub._iterators import with_keys
+from midway_hub.inference.features import input_sizes
+from midway_hub.inference.streaming import MotionEncoder, MotionFrames
 from midway_hub.models.layers.rope import grid_places
 from midway_hub.models.network import MidwayNetwork
 
@@ -50,28 +56,31 @@ class FrameFeatures:
     latents: Tensor | None = None  # (M, Dm), the part of the finest latents that changes sign if time is reversed
 
 
-@torch.inference_mode()
-def extract_frames(
-    net: MidwayNetwork, batches: Iterable[Tensor], *, with_latents: bool = False
+def frame_features(
+    net: MidwayNetwork, batcher: Batcher, images: Iterable[Marked[Tensor]], *, with_latents: bool = False
 ) -> Iterator[FrameFeatures]:
-    """Encode consecutive frames, given as normalised batches (n, 3, H, W).
+    """Encode the frames of clips, given as model inputs (3, H, W).
 
     The latents of warping dynamics are displacements, and are returned as `latents` only on request. Learned tokens
     have no coordinates, so their displacements come from matching the encoder's features.
     """
     warps = net.config.has_warp_dynamics
-    pairs = FramePairs(net, both_ways=with_latents or not warps, latents_only=True)
-    for pixels in batches:
-        features, motion = pairs.push(pixels) if net.config.dynamics else (net.encode(pixels), None)
-        frames = [*map(FrameFeatures, features.cls.float().cpu(), features.last.float().cpu().movedim(1, -1))]
-        if motion is None:
-            yield from frames
-            continue
+    encoder = MotionEncoder(net, both_ways=with_latents or not warps, latents_only=True)
+
+    @torch.inference_mode()
+    def encode(batch: list[Tensor]) -> tuple[list[FrameFeatures], MotionFrames | None]:
+        pixels = torch.stack(batch)
+        features, encoded = encoder.encode(pixels) if net.config.dynamics else (net.encode(pixels), None)
+        return [*map(FrameFeatures, features.cls.float().cpu(), features.last.float().cpu().movedim(1, -1))], encoded
+
+    @torch.inference_mode()
+    def infer(sources: MotionFrames, targets: MotionFrames) -> Iterable[tuple[Tensor, Tensor | None]]:
+        motion = encoder.motion(sources, targets)
 
         # Latents also contain appearance, which is the same for the reversed pair
         forward = motion.latents[-1].float().cpu()
-        latents = None
-        if pairs.both_ways:
+        latents: Iterable[Tensor | None] = repeat(None)
+        if encoder.both_ways:
             forward, backward = forward.chunk(2)
             latents = (forward - backward) / (forward + backward).norm(dim=(1, 2), keepdim=True).clamp_min(1e-6)
 
@@ -79,14 +88,29 @@ def extract_frames(
             lattice = forward[..., :2].mT.unflatten(2, net.dynamics.lattice)
             displacements = F.interpolate(lattice, motion.grid, mode="bilinear").flatten(2).mT
         else:
-            tokens = pairs.tokens[motion.levels[len(motion.levels) // 2]]
-            displacements = _match(tokens[:, 1:].float(), motion.grid).float().cpu()
+            level = motion.levels[len(motion.levels) // 2]
+            first, second = (each.target[level][:, 1:].float() for each in (sources, targets))
+            displacements = _match(first, second, motion.grid).float().cpu()
+        return list(zip(displacements, latents, strict=False))
 
-        yield from frames[: -len(forward)]
-        for index, frame in enumerate(frames[-len(forward) :]):
-            yield replace(
-                frame, displacements=displacements[index], latents=None if latents is None else latents[index]
-            )
+    encoded = (
+        (row.batch[0][row.position], (is_first, cast("Row[MotionFrames]", row._replace(batch=row.batch[1]))))
+        for is_first, row in batcher.map_rows(encode, images, input_sizes)
+    )
+    if not net.config.dynamics:
+        return (frame for frame, _ in encoded)
+    return (
+        frame if pair is None else replace(frame, displacements=pair[0], latents=pair[1])
+        for frame, pair in with_keys(encoded, partial(batcher.map_pairs, infer))
+    )
+
+
+def extract_frames(
+    net: MidwayNetwork, batches: Iterable[Tensor], *, with_latents: bool = False
+) -> Iterator[FrameFeatures]:
+    """Do as `frame_features` for one clip that is given as normalised batches (n, 3, H, W)."""
+    images = mark_first(image for batch in batches for image in batch)
+    return frame_features(net, Batcher(net.device), images, with_latents=with_latents)
 
 
 @torch.autocast("cpu", enabled=False)
@@ -96,7 +120,7 @@ def describe(
     """Pool at least two consecutive frames.
 
     Args:
-        frames: From `extract_frames`.
+        frames: From `frame_features`.
         with_latents: Append statistics of the latents to the motion, for dynamics with learned tokens.
         camera_emphasis: A further factor on the motion of the camera.
 
@@ -186,16 +210,16 @@ def _subject_weights(patches: Tensor, flow: Tensor) -> Tensor:
     return (weights / (totals + totals.mean() / 10))[..., None]  # a frame without the subject counts for little
 
 
-def _match(patches: Tensor, grid: tuple[int, int]) -> Tensor:
-    """Return the displacements (P, N, 2) of patches (T, N, D) to their soft matches in the next frame."""
-    features = F.normalize(patches - patches.mean(1, keepdim=True), dim=2)
-    coordinates = grid_places(grid, patches.device).flip(1).to(patches)
+def _match(sources: Tensor, targets: Tensor, grid: tuple[int, int]) -> Tensor:
+    """Return the displacements (P, N, 2) of the source frames' patches (P, N, D) to their soft matches."""
+    queries, keys = (F.normalize(patches - patches.mean(1, keepdim=True), dim=2) for patches in (sources, targets))
+    coordinates = grid_places(grid, sources.device).flip(1).to(sources)
     prior = -MATCH_INERTIA * torch.cdist(coordinates, coordinates)
 
-    def matches(targets: Tensor) -> Tensor:
-        return (MATCH_SHARPNESS * features[:-1] @ targets.mT + prior).softmax(2) @ coordinates
+    def matches(features: Tensor) -> Tensor:
+        return (MATCH_SHARPNESS * queries @ features.mT + prior).softmax(2) @ coordinates
 
-    return matches(features[1:]) - matches(features[:-1])  # the latter is the bias of soft matching
+    return matches(keys) - matches(queries)  # the latter is the bias of soft matching
 
 
 def _speeds(flow: Tensor) -> Tensor:

@@ -3,22 +3,24 @@
 import logging
 import math
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import chain, pairwise
 from numbers import Real
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, cast
 
 import numpy as np
 import torch
+from torch import Tensor
 
+from midway_hub._batching import Batcher, Marked, check_batch
 from midway_hub.actions.collection import ClipEntry
-from midway_hub.actions.descriptor import PAIRS, describe, extract_frames
-from midway_hub.inference.features import Batches
+from midway_hub.actions.descriptor import PAIRS, FrameFeatures, describe, frame_features
 from midway_hub.inference.inputs import open_clip, open_frame_folder
 from midway_hub.inference.sizes import Size, of_one_clip, short_side
-from midway_hub.media.clip import Clip, Frame, Reading, VideoClip
+from midway_hub.media.clip import Clip, Frame, Reading, VideoClip, size_of
 from midway_hub.media.video import VideoError
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
@@ -28,9 +30,18 @@ MAX_SECONDS = 5.0  # that the sampled frames span; a longer clip is the mean of 
 TIME_TOLERANCE = 0.5  # seconds by which a trimmed video may differ from its annotation
 
 Part = Literal["both", "appearance", "motion"]
-T = TypeVar("T")
 
 logger = logging.getLogger("midway_hub")
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Sample(Frame):
+    """A frame that was sampled from a section of a window."""
+
+    window: Clip
+    starts_section: bool
+    ends_section: bool
+    ends_window: bool
 
 
 @dataclass(frozen=True)
@@ -40,35 +51,87 @@ class ClipEncoder:
     Attributes:
         net: The network, in eval mode.
         size: Side of the square that frames are resized to, as for `midway_hub.embed_clip`.
+        batch: Frames per forward pass; default: as many as suit the device.
     """
 
     net: MidwayNetwork
     size: Size = None
+    batch: int | None = None
 
     def __post_init__(self) -> None:
         self.net._require_dynamics()
         short_side(self.size)
+        check_batch(self.batch)
 
     @property
     def appearance_dim(self) -> int:
         """Number of leading values of an embedding that describe appearance; the others describe motion."""
         return 2 * self.net.config.embed_dim
 
-    def __call__(self, clip: Clip, part: Part = "both") -> np.ndarray:
-        """Return the embedding of a clip, of unit length."""
-        batches = Batches(square_processor(self.net, short_side(self.size) or min(clip.size)), self.net.device)
-        duration = clip.times[-1]
-        sections = split_windows(clip, duration / math.ceil(duration / MAX_SECONDS))
-        total = 0
-        for section in sections:
-            frames = extract_frames(self.net, batches.of(of_one_clip(sample_frames(section)), None))
-            total = total + torch.cat(describe([*frames], with_latents=not self.net.config.has_warp_dynamics))
+    def embed_videos(
+        self, videos: Iterable[Iterable[Clip]], part: Part = "both", *, read_ahead: bool = True
+    ) -> Generator[Iterator[tuple[Clip, np.ndarray]]]:
+        """Embed the windows of many videos, with batches that span them; see `Batcher.map_clips`.
 
-        appearance, motion = np.split(np.asarray(total), [self.appearance_dim])
+        Args:
+            videos: For each, its windows, such as `read_windows` yields them.
+            part: As for `midway_hub.embed_clip`.
+            read_ahead: As for `Batcher`.
+
+        Yields:
+            For every video, an iterator of its windows with their embeddings (C,) of unit length.
+        """
+        net = self.net
+        batcher = Batcher(net.device, self.batch, read_ahead=read_ahead)
+
+        def resize(images: Tensor) -> Tensor:
+            return square_processor(net, short_side(self.size) or min(size_of(images)))(images)["pixel_values"]
+
+        def encode(frames: Iterable[Marked[Frame]]) -> Iterator[FrameFeatures]:
+            sections = ((cast(_Sample, frame).starts_section, frame) for _, frame in frames)
+            return frame_features(net, batcher, batcher.load(resize, sections))
+
+        with closing(batcher.map_clips(encode, map(_samples_of, videos))) as encoded:
+            for frames in encoded:
+                yield self._pooled(cast(Iterator[tuple[_Sample, FrameFeatures]], frames), part)
+
+    def _pooled(self, frames: Iterable[tuple[_Sample, FrameFeatures]], part: Part) -> Iterator[tuple[Clip, np.ndarray]]:
+        """Describe every section, and yield the mean of each window."""
+        section = []
+        total: Any = 0
+        for sample, features in frames:
+            section.append(features)
+            if sample.ends_section:
+                total = total + torch.cat(describe(section, with_latents=not self.net.config.has_warp_dynamics))
+                section = []
+            if sample.ends_window:
+                yield sample.window, self._normalised(np.asarray(total), part)
+                total = 0
+
+    def _normalised(self, total: np.ndarray, part: Part) -> np.ndarray:
+        appearance, motion = np.split(total, [self.appearance_dim])
         chosen = {"both": (appearance, motion), "appearance": (appearance,), "motion": (motion,)}[part]
         embedding = np.concatenate([each / max(float(np.linalg.norm(each)), 1e-2) for each in chosen])
         need_finite(embedding, "the embedding")
         return embedding / math.sqrt(len(chosen))
+
+
+def _samples_of(windows: Iterable[Clip]) -> Iterator[_Sample]:
+    """Divide every window into sections, and read some frames of each."""
+    for window in windows:
+        duration = window.times[-1]
+        sections = split_windows(window, duration / math.ceil(duration / MAX_SECONDS))
+        for section in sections:
+            frames = list(of_one_clip(sample_frames(section)))
+            for frame in frames:
+                yield _Sample(
+                    frame.origin,
+                    frame.content,
+                    window=window,
+                    starts_section=frame is frames[0],
+                    ends_section=frame is frames[-1],
+                    ends_window=frame is frames[-1] and section is sections[-1],
+                )
 
 
 def square_processor(net: MidwayNetwork, side: int) -> MidwayImageProcessor:
@@ -132,46 +195,75 @@ def cut_segment(clip: Clip, seconds: tuple[float, float] | None) -> Clip:
     return clip.part(slice(first, last))
 
 
+def read_windows(entry: ClipEntry, reading: Reading, window: float | None) -> Generator[list[Clip]]:
+    """Open a clip, yield the list of its windows once, and close it; `map_windows` describes the errors."""
+    with open_video_clip(entry.source, reading) as clip:
+        if window is not None and round(window * clip.fps) < 2:
+            raise ValueError(f"window={window} is shorter than two frames, {2 / clip.fps:.3g} seconds")
+        yield split_windows(cut_segment(clip, entry.seconds), window)
+
+
 def map_windows(
-    function: Callable[[Clip], T],
+    encoder: ClipEncoder,
     entries: Sequence[ClipEntry],
     reading: Reading,
     window: float | None,
     report: Callable[[int, int], None],
-) -> Iterator[tuple[ClipEntry, Clip, T]]:
-    """Apply a function to every window of every clip; one video is open at a time.
+    *,
+    part: Part = "both",
+    look_up: Callable[[Clip], np.ndarray | None] = lambda clip: None,
+) -> Iterator[tuple[ClipEntry, Clip, np.ndarray]]:
+    """Embed every window of every clip. One video is open at a time, and is decoded while the device works.
 
     Args:
-        function: Computes the result of a window.
+        encoder: Computes the embeddings.
         entries: The clips.
         reading: With `skip_broken`, a clip among several that cannot be read is named in a warning and left out.
         window: Its length in seconds; None for whole clips.
         report: Called with the finished and the total number of clips, or of windows if there is one clip.
+        part: As for `midway_hub.embed_clip`.
+        look_up: Returns the embedding of a whole clip if it is known already.
 
     Yields:
-        The entry, the window, and its result.
+        The entry, the window, and its embedding.
 
     Raises:
         ValueError: `window` is shorter than two frames, or no clip can be read.
     """
+    is_single = len(entries) == 1
+    total = len(entries)
+    known: dict[int, list[tuple[Clip, np.ndarray]]] = {}
+
+    def unknown_windows(number: int) -> Iterator[Clip]:
+        nonlocal total
+        for windows in read_windows(entries[number], reading, window):
+            total = len(windows) if is_single else total
+            if window is None and (embedding := look_up(windows[0])) is not None:
+                known[number] = [(windows[0], embedding)]
+            else:
+                yield from windows
+
+    done = 0
     failures = 0
-    for number, entry in enumerate(entries):
-        try:
-            with open_video_clip(entry.source, reading) as clip:
-                if window is not None and round(window * clip.fps) < 2:
-                    raise ValueError(f"window={window} is shorter than two frames, {2 / clip.fps:.3g} seconds")
-                windows = split_windows(cut_segment(clip, entry.seconds), window)
-                for index, each in enumerate(windows):
-                    report(*((index, len(windows)) if len(entries) == 1 else (number, len(entries))))
-                    yield entry, each, function(each)
-        except (OSError, ValueError, VideoError) as error:
-            if not reading.skip_broken or len(entries) == 1:
-                raise
-            logger.warning("skipped %s: %s", entry.path or f"clip {number}", error)
-            failures += 1
+    from_files = all(isinstance(entry.source, str | os.PathLike) for entry in entries)
+    videos = encoder.embed_videos(map(unknown_windows, range(len(entries))), part, read_ahead=from_files)
+    with closing(videos):
+        for number, (entry, embedded) in enumerate(zip(entries, videos, strict=True)):
+            try:
+                report(done, total)
+                for clip, embedding in chain(embedded, known.pop(number, ())):
+                    yield entry, clip, embedding
+                    if is_single and done + 1 < total:
+                        done += 1
+                        report(done, total)
+            except (OSError, ValueError, VideoError) as error:
+                if not reading.skip_broken or is_single:
+                    raise
+                logger.warning("skipped %s: %s", entry.path or f"clip {number}", error)
+                failures += 1
+            done += 1
     if failures == len(entries):
         raise ValueError(f"none of the {len(entries)} videos could be used")
-    total = len(windows) if len(entries) == 1 else len(entries)
     report(total, total)
 
 

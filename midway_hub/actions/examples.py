@@ -7,7 +7,6 @@ import os
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -154,22 +153,44 @@ def embed_examples(
     ]
     clips = read_collection(examples)
     whole_clips = Reading(reader=reading.reader, stretch=reading.stretch, bgr=reading.bgr, skip_broken=True)
-    embed = partial(_cached, encoder, json.dumps(settings), network_identity(net))
-    rows = [(entry, embedding) for entry, _, embedding in map_windows(embed, clips.entries, whole_clips, None, report)]
+    cache = _EmbeddingCache(json.dumps(settings), network_identity(net))
+    rows = []
+    for entry, clip, embedding in map_windows(encoder, clips.entries, whole_clips, None, report, look_up=cache.look_up):
+        cache.store(clip, embedding)
+        rows.append((entry, embedding))
 
     if unreadable := set(clips.classes) - {entry.label for entry, _ in rows}:
         raise ValueError(f"no clip of the class {min(unreadable)!r} can be read; add one, or remove the class")
     return rows
 
 
-def _cached(encoder: ClipEncoder, settings: str, network: dict[str, Any], clip: Clip) -> np.ndarray:
-    if not all(clip.origin(number).file for number in clip.numbers):  # frames in memory
-        return encoder(clip)
-    files = [file for file in clip.files if not file.is_dir()]
-    request: list[Any] = [settings, str(files[0].resolve()), fingerprint_files(files)]
-    length = clip.length if isinstance(clip, VideoClip) else len(files)
-    if len(clip.numbers) < length:
-        request += [clip.numbers[0], clip.numbers[-1]]
+class _EmbeddingCache:
+    """The embeddings on disk that one network has computed with the same settings."""
 
-    file = own_cache(None) / "clip_embeddings" / f"{hashlib.sha256(json.dumps(request).encode()).hexdigest()}.npy"
-    return cached(file, {"network": network, "files": files_identity(files)}, partial(encoder, clip))
+    def __init__(self, settings: str, network: dict[str, Any]) -> None:
+        self._settings = settings
+        self._network = network
+        self._missing: dict[Clip, tuple[Path, dict[str, Any]]] = {}
+
+    def look_up(self, clip: Clip) -> np.ndarray | None:
+        """Return the embedding of a clip; None if it has to be computed."""
+        if not all(clip.origin(number).file for number in clip.numbers):  # frames in memory
+            return None
+        files = [file for file in clip.files if not file.is_dir()]
+        request: list[Any] = [self._settings, str(files[0].resolve()), fingerprint_files(files)]
+        length = clip.length if isinstance(clip, VideoClip) else len(files)
+        if len(clip.numbers) < length:
+            request += [clip.numbers[0], clip.numbers[-1]]
+
+        file = own_cache(None) / "clip_embeddings" / f"{hashlib.sha256(json.dumps(request).encode()).hexdigest()}.npy"
+        identity = {"network": self._network, "files": files_identity(files)}
+        try:
+            return cached(file, identity, lambda: {}[clip])
+        except KeyError:
+            self._missing[clip] = (file, identity)
+            return None
+
+    def store(self, clip: Clip, embedding: np.ndarray) -> None:
+        """Keep the embedding of a clip that `look_up` did not find."""
+        if clip in self._missing:
+            cached(*self._missing.pop(clip), lambda: embedding)

@@ -2,6 +2,7 @@
 
 import os
 import sys
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, get_args
@@ -29,6 +30,7 @@ def embed_clip(
     part: Part = "both",
     model: Model = None,
     size: Size = None,
+    batch: int | None = None,
     device: Device = None,
     dtype: Dtype = None,
     offline: bool = False,
@@ -71,12 +73,13 @@ def embed_clip(
     reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
     clips = read_collection(source, skip_missing=skip_broken)
     net, name = get_model(model, device, dtype=dtype, offline=offline)
-    embed = partial(ClipEncoder(net, size), part=part)
+    encoder = ClipEncoder(net, size, batch)
 
     origins = []
     rows = []
     with reporter(progress) as report:
-        for _, clip, row in map_windows(embed, clips.entries, reading, window, partial(report, "embed_clip")):
+        embedded = map_windows(encoder, clips.entries, reading, window, partial(report, "embed_clip"), part=part)
+        for _, clip, row in embedded:
             origins.append(clip.origin(clip.numbers[0]))
             rows.append(row)
     return ArrayResult.of(rows[0] if clips.is_single and not window else np.stack(rows), origins, name)
@@ -91,6 +94,7 @@ def classify(
     window: float | None = None,
     model: Model = None,
     size: Size = None,
+    batch: int | None = None,
     device: Device = None,
     dtype: Dtype = None,
     offline: bool = False,
@@ -152,12 +156,12 @@ def classify(
     if labelled is not None:
         with reporter(progress) as report:
             classifier = ClipClassifier.from_examples(
-                ClipEncoder(net, size), labelled, reading, partial(report, "examples")
+                ClipEncoder(net, size, batch), labelled, reading, partial(report, "examples")
             )
         if progress is True:
             print(classifier.summary(), file=sys.stderr)  # noqa: T201
     assert classifier is not None
-    encoder = classifier.encoder(net, size)
+    encoder = replace(classifier.encoder(net, size), batch=batch)
     if save_classifier is not None:
         classifier.save(save_classifier)
 

@@ -13,10 +13,11 @@ from typing import Any
 import numpy as np
 import torch
 
+from midway_hub._batching import Batcher, mark_first
 from midway_hub._progress import Progress, no_progress
 from midway_hub.inference import flow, masks, moving, tracking, writers
 from midway_hub.inference.comparison import Comparison, supported_options
-from midway_hub.inference.features import Batches, FeatureOptions, main_rows, predict_features, predict_motion
+from midway_hub.inference.features import FeatureOptions, features_of_frames, main_rows, motion_of_frames
 from midway_hub.inference.flow import FlowEstimate, FlowOptions
 from midway_hub.inference.inputs import first_frames, open_clip
 from midway_hub.inference.jobs.flow import FlowFolder, run_flow_job
@@ -237,16 +238,17 @@ def clip_embeddings(
     net: MidwayNetwork, frames: Iterable[Any], processor: MidwayImageProcessor, *, batch: int = 8
 ) -> Iterator[np.ndarray]:
     """Yield the CLS token (D,) of every frame; see `midway_hub.embed`."""
-    batches = Batches(processor, net.device).of(open_clip(iter(frames), stream=True), batch)
-    return main_rows(predict_features(net, batches, FeatureOptions()), "the embedding")
+    marked = mark_first(open_clip(iter(frames), stream=True))
+    rows = features_of_frames(net, processor, FeatureOptions(), Batcher(net.device, batch), marked)
+    return main_rows(rows, "the embedding")
 
 
 def clip_motion(
     net: MidwayNetwork, frames: Iterable[Any], processor: MidwayImageProcessor, *, batch: int = 8
 ) -> Iterator[np.ndarray]:
     """Yield the finest motion latents (M, Dm) of every pair; see `midway_hub.motion`."""
-    batches = Batches(processor, net.device).of(of_one_clip(open_clip(iter(frames), stream=True)), batch)
-    return main_rows(predict_motion(net, batches), "the motion")
+    marked = mark_first(of_one_clip(open_clip(iter(frames), stream=True)))
+    return main_rows(filter(None, motion_of_frames(net, processor, Batcher(net.device, batch), marked)), "the motion")
 
 
 # Segmentation

@@ -1,28 +1,32 @@
 """Optical flow by a Midway checkpoint or another estimator."""
 
 import math
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import closing
 from dataclasses import dataclass, replace
-from itertools import chain, pairwise
+from functools import cache, partial
+from itertools import pairwise
 from typing import Any, Literal
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub._parallel import ahead, parallel_map, with_workers
+from midway_hub._batching import Batcher, Marked, Row, check_batch, download, gather, mark_first, upload
+from midway_hub._parallel import ahead, with_workers
+from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.loading import Estimator, FlowNetwork, is_network, model_name
-from midway_hub.inference.reliability import is_unreliable
+from midway_hub.inference.reliability import unreliable_pairs
 from midway_hub.inference.results import FlowResult
-from midway_hub.inference.sizes import Size, of_one_clip, of_one_size, short_side
-from midway_hub.media.clip import Clip, Frame, as_pixels, check_integer, size_of, with_frames
-from midway_hub.models.flow_inference import FlowEstimator, FlowStream, check_options
+from midway_hub.inference.sizes import Size, of_one_clip, short_side
+from midway_hub.media.clip import Clip, Frame, as_pixels, check_integer, size_of
+from midway_hub.models.flow_inference import FlowEstimator, FlowFrames, FlowStream, check_options
 from midway_hub.models.flow_peers import FlowPeer
-from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.heads.flow import Tile
 from midway_hub.models.layers.flow import occluded
 from midway_hub.models.pixel_flow import PixelFlow
 from midway_hub.processing import IMAGENET, load_frame
+from midway_hub.processing.arrays import pixels_from_array
 from midway_hub.processing.geometry import Placement, from_model, place, to_model
 
 MIN_HALF_SIDE = 64  # pixels
@@ -39,8 +43,10 @@ class FlowOptions:
     bidirectional: bool = False
     tile: Tile = "default"
     overlap: float | None = None
+    batch: int | None = None
 
     def __post_init__(self) -> None:
+        check_batch(self.batch)
         if self.size != "half":
             short_side(self.size)
         if self.iterations is not None:
@@ -88,41 +94,41 @@ class FlowEstimate:
 
 def predict(net: Estimator, frames: Iterable[Frame], options: FlowOptions = DEFAULT_OPTIONS) -> Generator[FlowResult]:
     """Yield the flow of every pair of consecutive frames; the errors are those of `estimate_flow`."""
-    name = model_name(net)
-    results = (
-        FlowResult(
-            flow=estimate.flow,
-            reliable=np.array(not estimate.out_of_reach),
-            backward=estimate.backward,
-            occluded=estimate.occluded,
-            max_displacement=estimate.reach,
-            model=name,
-            _source=frame,
-            _has_time_axis=False,
-        )
-        for frame, estimate in with_frames(of_one_clip(frames), lambda pixels: estimate_flow(net, pixels, options))
-    )
+    options.check(net)
+    batcher = Batcher.for_frames(frames, _device(net), options.batch, [net])
+    results = _results(model_name(net), batcher.map_clip(_stages(net, options, batcher), of_one_clip(frames)))
     if isinstance(frames, Clip) and _suits_workers(net, options):
-        return with_workers(results, frames, torch.device("cpu"), [net])
+        return with_workers(results, frames, batcher.device, [net])
     return results
 
 
 def predict_ahead(net: Estimator, clip: Clip, options: FlowOptions = DEFAULT_OPTIONS) -> Generator[FlowResult]:
-    """Do as `predict`, and compute the next pairs while the caller writes one, with any estimator on any device."""
+    """Do as `predict`, and compute the next batch while the caller writes one, with any estimator on any device."""
     results = predict(net, clip, options)
-    return results if _suits_workers(net, options) else ahead(results)
+    if _suits_workers(net, options):
+        return results
+    return ahead(results, max(2, Batcher(_device(net), options.batch).size(clip.size)))
 
 
-def _suits_workers(net: Estimator, options: FlowOptions) -> bool:
-    return is_network(net) and net.device.type == "cpu" and net.flow_head.pairs_are_independent(options.tile)
+def predict_clips(
+    net: Estimator, clips: Iterable[Iterable[Frame]], options: FlowOptions = DEFAULT_OPTIONS, *, read_ahead: bool = True
+) -> Generator[Iterator[FlowResult]]:
+    """Do as `predict` for many clips or pairs, with batches that span them; see `Batcher.map_clips`."""
+    options.check(net)
+    name = model_name(net)
+    batcher = Batcher(_device(net), options.batch, networks=[net], read_ahead=read_ahead)
+    with closing(batcher.map_clips(_stages(net, options, batcher), map(of_one_clip, clips))) as estimated:
+        for estimates in estimated:
+            yield _results(name, estimates)
 
 
 def estimate_flow(
     net: Estimator, frames: Iterable[Any], options: FlowOptions = DEFAULT_OPTIONS
 ) -> Iterator[FlowEstimate]:
-    """Estimate the flow between consecutive frames as they arrive; only one pair is in memory.
+    """Estimate the flow between consecutive frames, at constant memory.
 
-    Heads with a warm start begin from the previous pair's flow. Baselines take frames at their original size.
+    Unless `options.batch` says otherwise, an iterator gets each estimate before its next frame is read. Heads with a
+    warm start begin from the previous pair's flow. Baselines take frames at their original size.
 
     Args:
         net: A network with a flow head, or another estimator such as `make_peer("dis")`.
@@ -137,69 +143,151 @@ def estimate_flow(
         MissingHeadError: The network has no flow head.
     """
     options.check(net)
+    batcher = Batcher.for_frames(frames, _device(net), options.batch, [net])
+    estimates = batcher.map_clip(_stages(net, options, batcher), of_one_clip(open_clip(iter(frames), stream=True)))
+    return (estimate for _, estimate in estimates if estimate is not None)
+
+
+def estimate_pairs(
+    net: Estimator, pairs: Iterable[tuple[Any, Any]], options: FlowOptions = DEFAULT_OPTIONS
+) -> Iterator[FlowEstimate]:
+    """Do as `estimate_flow` for pairs that are unrelated, in batches."""
+    options.check(net)
+    frames = (marked for pair in pairs for marked in mark_first(open_clip(pair)))
+    estimates = _stages(net, options, Batcher(_device(net), options.batch, networks=[net]))(frames)
+    return (estimate for estimate in estimates if estimate is not None)
+
+
+def _device(net: Estimator) -> torch.device:
+    """Return where an estimator takes its frames."""
+    return net.device if is_network(net) else torch.device("cpu")
+
+
+def _suits_workers(net: Estimator, options: FlowOptions) -> bool:
+    return is_network(net) and net.device.type == "cpu" and net.flow_head.pairs_are_independent(options.tile)
+
+
+def _results(model: str, estimates: Iterable[tuple[Frame, FlowEstimate | None]]) -> Generator[FlowResult]:
+    """Turn the estimate that leads to each frame of a clip into the result of the frame before it."""
+    for (source, _), (_, estimate) in pairwise(estimates):
+        assert estimate is not None
+        yield FlowResult(
+            flow=estimate.flow,
+            reliable=np.array(not estimate.out_of_reach),
+            backward=estimate.backward,
+            occluded=estimate.occluded,
+            max_displacement=estimate.reach,
+            model=model,
+            _source=source,
+            _has_time_axis=False,
+        )
+
+
+def _stages(
+    net: Estimator, options: FlowOptions, batcher: Batcher
+) -> Callable[[Iterable[Marked[Frame]]], Iterator[FlowEstimate | None]]:
+    """Return the function from frames to the flow that leads to each; it gives None for the first frame of a clip."""
     if is_network(net):
-        return _network_flow(net, frames, options)
-    return _peer_flow(net, frames, options.bidirectional)
+        return _NetworkFlow(net, options, batcher)
+    return partial(_peer_flow, net, options.bidirectional)
 
 
-def _network_flow(net: FlowNetwork, frames: Iterable[Any], options: FlowOptions) -> Iterator[FlowEstimate]:
-    images = of_one_size(map(load_frame, frames))
-    first = next(images, None)
-    if first is None:
-        return
-    model_input = FlowInput(net, size_of(first), options.size, options.tile)
-    estimator = FlowEstimator(
-        net, tile=options.tile, overlap=options.overlap, updates=options.iterations, both=options.bidirectional
-    )
+@dataclass(frozen=True)
+class _Prepared:
+    """A batch of frames of one size, ready to be paired."""
+
+    frames: FlowFrames
+    model_input: "FlowInput"
+
+
+class _NetworkFlow:
+    """The stages of flow by one of our networks: what frames need alone, and then what pairs need."""
+
+    def __init__(self, net: FlowNetwork, options: FlowOptions, batcher: Batcher) -> None:
+        self._batcher = batcher
+        self._estimator = FlowEstimator(
+            net, tile=options.tile, overlap=options.overlap, updates=options.iterations, both=options.bidirectional
+        )
+        self._is_recurrent = not net.flow_head.pairs_are_independent(options.tile)
+        self._input_for = cache(partial(FlowInput, net, size=options.size, tile=options.tile))
+
+    def __call__(self, frames: Iterable[Marked[Frame]]) -> Iterator[FlowEstimate | None]:
+        rows = self._batcher.map_rows(self._prepare, frames, self._sizes)
+        return self._one_by_one(rows) if self._is_recurrent else self._batcher.map_pairs(self._estimate, rows)
+
+    def _sizes(self, frame: Frame) -> list[tuple[int, int]]:
+        placement = self._input_for(size_of(frame.pixels)).placement
+        return [placement.source, placement.resized]
 
     # Inference mode must not span a `yield`, or a suspended generator raises when the interpreter exits.
     @torch.inference_mode()
-    def prepare(image: Tensor) -> EncodedFrame:
-        return estimator.frame(model_input(image))
-
-    def finish(source: EncodedFrame, target: EncodedFrame, flow: Tensor, backward: Tensor | None) -> FlowEstimate:
-        estimate = FlowEstimate(
-            restore_flow(flow, model_input.placement),
-            model_input.reach,
-            is_unreliable(source.pixels, target.pixels, flow),
-        )
-        return estimate if backward is None else with_backward(estimate, restore_flow(backward, model_input.placement))
+    def _prepare(self, frames: list[Frame]) -> _Prepared:
+        images = pixels_from_array(upload([frame.pixels for frame in frames], self._batcher.device), "frames")
+        model_input = self._input_for(size_of(images))
+        return _Prepared(self._estimator.frames(model_input(images)), model_input)
 
     @torch.inference_mode()
-    def estimate_pair(pair: tuple[EncodedFrame, EncodedFrame]) -> FlowEstimate:
-        source, target = pair
-        backward = estimator.flow(target, source) if options.bidirectional else None
-        return finish(source, target, estimator.flow(source, target), backward)
+    def _estimate(self, sources: _Prepared, targets: _Prepared) -> list[FlowEstimate]:
+        source, target = (self._estimator.encoded(each.frames) for each in (sources, targets))
+        backward = self._estimator.flow(target, source) if self._estimator.both else None
+        return _finished(sources, targets, self._estimator.flow(source, target), backward)
 
-    prepared = parallel_map(prepare, chain([first], images), ahead=1)
-    if net.flow_head.pairs_are_independent(options.tile):
-        yield from parallel_map(estimate_pair, pairwise(prepared))
-        return
+    def _one_by_one(self, rows: Iterable[Marked[Row[_Prepared]]]) -> Iterator[FlowEstimate | None]:
+        """Estimate pairs that start from the flow or the windows of the pair before."""
+        source = None
+        for is_first, row in rows:
+            if is_first:
+                stream = FlowStream(self._estimator, warm_start=True)
+            target = gather([row])
+            estimate = None
+            with torch.inference_mode():
+                output = stream.push(self._estimator.encoded(target.frames))
+                if output is not None and source is not None:
+                    (estimate,) = _finished(source, target, output.flow, output.backward)
+            source = target
+            yield estimate
 
-    push = torch.inference_mode()(FlowStream(estimator, warm_start=True).push)
-    source = next(prepared)
-    push(source)
-    for target in prepared:
-        output = push(target)
-        assert output is not None
-        yield finish(source, target, output.flow, output.backward)
+
+def _finished(sources: _Prepared, targets: _Prepared, flow: Tensor, backward: Tensor | None) -> list[FlowEstimate]:
+    """Judge the flow (B, 2, h, w) of the model input, and bring it to the frames' size and to the host."""
+    model_input = targets.model_input
+    unreliable = unreliable_pairs(sources.frames.pixels, targets.frames.pixels, flow)
+    flow = restore_flow(flow, model_input.placement)
+    estimates = [
+        FlowEstimate(each, model_input.reach, flag) for each, flag in zip(download(flow), unreliable, strict=True)
+    ]
+    if backward is None:
+        return estimates
+    return _with_backward(estimates, flow, restore_flow(backward, model_input.placement))
+
+
+def _peer_flow(peer: FlowPeer, both: bool, frames: Iterable[Marked[Frame]]) -> Iterator[FlowEstimate | None]:
+    """Estimate flow pair by pair, which is all that a baseline offers."""
+    source = torch.empty(0)
+    first = np.empty(0)
+    for is_first, frame in frames:
+        target = load_frame(frame.pixels).cpu()
+        second = as_pixels(target)
+        estimate = None
+        if not is_first:
+            flow = torch.from_numpy(peer(first, second))[None]
+            (unreliable,) = unreliable_pairs(source[None], target[None], flow)
+            estimate = FlowEstimate(flow=flow[0].movedim(0, -1).numpy(), reach=None, out_of_reach=unreliable)
+            if both:
+                backward = torch.from_numpy(peer(second, first))[None]
+                (estimate,) = _with_backward([estimate], flow.movedim(1, -1), backward.movedim(1, -1))
         source = target
+        first = second
+        yield estimate
 
 
-def _peer_flow(peer: FlowPeer, frames: Iterable[Any], both: bool) -> Iterator[FlowEstimate]:
-    # A copy, since the caller may reuse its buffer for the next frame.
-    loaded = of_one_size(load_frame(frame).to("cpu", copy=True) for frame in frames)
-    for (source, first), (target, second) in pairwise((frame, as_pixels(frame)) for frame in loaded):
-        flow = peer(first, second)
-        unreliable = is_unreliable(source[None], target[None], torch.from_numpy(flow)[None])
-        estimate = FlowEstimate(flow=np.moveaxis(flow, 0, -1), reach=None, out_of_reach=unreliable)
-        yield with_backward(estimate, np.moveaxis(peer(second, first), 0, -1)) if both else estimate
-
-
-def with_backward(estimate: FlowEstimate, backward: np.ndarray) -> FlowEstimate:
-    """Add the backward flow (H, W, 2) to an estimate, and the occlusions that follow from both."""
-    forward, back = (torch.from_numpy(flow).movedim(-1, 0)[None] for flow in (estimate.flow, backward))
-    return replace(estimate, backward=backward, occluded=occluded(forward, back)[0].numpy())
+def _with_backward(estimates: list[FlowEstimate], flow: Tensor, backward: Tensor) -> list[FlowEstimate]:
+    """Add the backward flow to estimates, and the occlusions that follow from both flows (B, H, W, 2)."""
+    occlusions = occluded(flow.movedim(-1, 1), backward.movedim(-1, 1))
+    return [
+        replace(estimate, backward=back, occluded=mask)
+        for estimate, back, mask in zip(estimates, download(backward), download(occlusions), strict=True)
+    ]
 
 
 # Sizes
@@ -220,16 +308,16 @@ class FlowInput:
         self._resample = "bicubic" if isinstance(net, PixelFlow) else net.image_processor.resample
         self.reach = max_displacement(net, tile, side) * min(frame) / side
 
-    def __call__(self, image: Tensor) -> Tensor:
-        """Map a frame (3, H, W) in [0, 1] to (1, 3, h, w), normalised."""
-        return self._normalise(to_model(image, self.placement, self._model_size, self._resample)[None])
+    def __call__(self, images: Tensor) -> Tensor:
+        """Map frames (B, 3, H, W) in [0, 1] to (B, 3, h, w), normalised."""
+        return self._normalise(to_model(images, self.placement, self._model_size, self._resample))
 
 
-def restore_flow(flow: Tensor, placement: Placement) -> np.ndarray:
-    """Bring the flow (1, 2, h, w) of a model input back to the frame's original size, (H, W, 2) float32."""
+def restore_flow(flow: Tensor, placement: Placement) -> Tensor:
+    """Bring the flow (B, 2, h, w) of a model input back to the frames' original size, (B, H, W, 2) float32."""
     down, across = np.divide(placement.source, placement.resized).tolist()
-    x, y = from_model(flow[0], placement, size_of(flow), "bilinear", math.nan)
-    return torch.stack([across * x, down * y], -1).cpu().numpy()
+    x, y = from_model(flow, placement, size_of(flow), "bilinear", math.nan).unbind(1)
+    return torch.stack([across * x, down * y], -1)
 
 
 def flow_size(net: FlowNetwork, frame: tuple[int, int], size: FlowSize = None, tile: Tile = "default") -> int:

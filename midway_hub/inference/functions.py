@@ -4,15 +4,16 @@ Each imports its own task, so that `flow` starts without transformers and timm.
 """
 
 import logging
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import chain
+from functools import partial
+from itertools import chain, pairwise
 from typing import Any, Literal, TypeVar, Unpack, overload
 
 import numpy as np
 
 import midway_hub
-from midway_hub._iterators import with_keys
+from midway_hub._batching import Batcher
 from midway_hub._progress import Progress
 from midway_hub.inference import flow as flow_task
 from midway_hub.inference import keywords
@@ -23,9 +24,10 @@ from midway_hub.inference.labels import SegmentOptions, Slide
 from midway_hub.inference.loading import Device, Dtype, Model, check_head_options, get_estimator, get_model, with_head
 from midway_hub.inference.results import ArrayResult, FlowResult, Result, SegmentationResult, TrackResult
 from midway_hub.inference.sizes import Size, of_one_clip
-from midway_hub.media.clip import Clip, Frame, FrameOrigin, Reading, check_integer
+from midway_hub.media.clip import Clip, Frame, FrameOrigin, Reading
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.heads.flow import Tile
+from midway_hub.processing.validation import need_finite
 from midway_hub.registry import FLOW_MODEL
 from midway_hub.tracking.point_options import Method, TrackOptions, WhenLost
 from midway_hub.tracking.propagation_protocols import FeatureSource
@@ -54,6 +56,7 @@ def flow(
     bidirectional: bool = False,
     tile: Tile = "default",
     overlap: float | None = None,
+    batch: int | None = None,
     device: Device = None,
     dtype: Dtype = None,
     offline: bool = False,
@@ -69,7 +72,7 @@ def flow(
 ) -> FlowResult | Iterator[FlowResult]:
     """Estimate the optical flow between two images, or between consecutive frames of a video.
 
-    All top-level functions take their `source`, and the arguments from `device` on, as they are described here.
+    All top-level functions take their `source`, and the arguments from `batch` on, as they are described here.
 
     Args:
         source: The first image, a batch of first images, or a clip. An image is a path, a URL, bytes, a file object, a
@@ -85,6 +88,8 @@ def flow(
         bidirectional: Also estimate the backward flow and the occlusions.
         tile: Process frames in tiles of a (height, width), as for `MidwayNetwork.flow`.
         overlap: Overlap of neighbouring tiles, as a fraction of their size.
+        batch: Frames per forward pass. Default: up to 8 on a CPU and 32 on a GPU, fewer large ones, and 1 for an
+            iterator with `stream=True`. It is halved if memory runs out, and changes results only by rounding.
         device: Such as `"cpu"` or `"cuda:1"`; default: the fastest available.
         dtype: `"float32"` (the default), `"bfloat16"`, `"float16"`, or `"best"` for the fastest of these on the
             device. `"int8"` quantises the encoder on a CPU, and needs the extra `export`.
@@ -112,13 +117,16 @@ def flow(
         >>> mh.flow("a.png", "b.png").flow.shape
         (480, 640, 2)
     """
-    options = flow_task.FlowOptions(size, iterations, bidirectional, tile, overlap)
+    options = flow_task.FlowOptions(size, iterations, bidirectional, tile, overlap, batch)
     reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
     firsts, sequences = open_pairs(source, target, reading, task="flow", stream=stream)
     net, name = get_estimator(model, device, dtype=dtype, offline=offline)
     options.check(net)
 
-    pairs = chain.from_iterable(flow_task.predict(net, frames, options) for frames in sequences)
+    if target is None:
+        pairs: Iterable[FlowResult] = flow_task.predict(net, next(iter(sequences)), options)
+    else:
+        pairs = chain.from_iterable(flow_task.predict_clips(net, sequences, options, read_ahead=bool(firsts.files)))
     results = _named(_reported(pairs, firsts, "flow", progress), name)
     if stream:
         return results
@@ -151,6 +159,7 @@ def segment(
     keyframes: int | None = None,
     slide: Slide = "default",
     confidence: bool = False,
+    batch: int | None = None,
     device: Device = None,
     dtype: Dtype = None,
     offline: bool = False,
@@ -194,7 +203,7 @@ def segment(
     """
     from midway_hub.inference import segmentation
 
-    options = SegmentOptions(size, slide, keyframes, confidence)
+    options = SegmentOptions(size, slide, keyframes, confidence, batch)
     check_head_options(head=head, examples=examples, save_head=save_head)
     clip = open_clip(
         source, Reading(every, start, end, reader, stretch, bgr, skip_broken), stream=stream, collection=True
@@ -237,6 +246,7 @@ def track(
     top_k: int = TrackOptions.top,
     draws: int = TrackOptions.draws,
     seed: int = TrackOptions.seed,
+    batch: int | None = None,
     device: Device = None,
     dtype: Dtype = None,
     offline: bool = False,
@@ -338,6 +348,7 @@ def propagate(
     protocol: str | None = None,
     features: FeatureSource | None = None,
     layer: int | None = None,
+    batch: int | None = None,
     device: Device = None,
     dtype: Dtype = None,
     offline: bool = False,
@@ -439,6 +450,7 @@ def segment_motion(
     steps: int | None = None,
     lr: float | None = None,
     seed: int = 0,
+    batch: int | None = None,
     device: Device = None,
     dtype: Dtype = None,
     offline: bool = False,
@@ -483,7 +495,7 @@ def segment_motion(
     """
     from midway_hub.inference import moving
 
-    options = moving.MovingOptions(steps, lr, seed, size, keyframes, method)
+    options = moving.MovingOptions(steps, lr, seed, size, keyframes, method, batch)
     reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
     clip = open_clip(source, reading, stream=stream and not moving.uses_segmenter(model, options))
     estimator, _ = get_estimator(flow, device, offline=offline)
@@ -495,9 +507,9 @@ def segment_motion(
 
 
 @overload
-def embed(source: Any, *, stream: Literal[False] = False, **options: Unpack[keywords.Batched]) -> ArrayResult: ...
+def embed(source: Any, *, stream: Literal[False] = False, **options: Unpack[keywords.Network]) -> ArrayResult: ...
 @overload
-def embed(source: Any, *, stream: Literal[True], **options: Unpack[keywords.Batched]) -> Iterator[ArrayResult]: ...
+def embed(source: Any, *, stream: Literal[True], **options: Unpack[keywords.Network]) -> Iterator[ArrayResult]: ...
 def embed(
     source: Any,
     *,
@@ -523,7 +535,6 @@ def embed(
         source: An image, several images or a clip, as for `segment`.
         model: A checkpoint, an encoder such as `"dinov2_base"`, or a loaded `MidwayNetwork`; default: as for `segment`.
         size: Short side of the network's input in pixels, or `"original"`; default: 224.
-        batch: Frames per forward pass; default: 8, or fewer large ones.
 
     Returns:
         (T, D) float32, or (D,) for one image; not normalised to unit length. The array has `origins` and `save`.
@@ -532,29 +543,25 @@ def embed(
         >>> mh.embed("clip.mp4").shape
         (250, 384)
     """
-    from midway_hub.inference import features as feature_task
+    from midway_hub.inference.features import FeatureOptions, feature_processor, features_of_frames
 
     reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
     clip = open_clip(source, reading, stream=True, collection=True)  # no frame is kept
     net, name = get_model(model, device, dtype=dtype, offline=offline)
-    batches = feature_task.Batches(feature_task.feature_processor(net, size), net.device)
-    batch = _batch_size(batch, clip, stream)
-
-    def compute(frames: Iterable[Frame]) -> Iterator[np.ndarray]:
-        features = feature_task.predict_features(net, batches.of(frames, batch), feature_task.FeatureOptions())
-        return feature_task.main_rows(features, "the embedding")
-
-    rows = _reported(_with_origins([clip], compute, name), clip, "embed", progress)
+    batcher = _batcher(net, batch, clip, stream)
+    compute = partial(features_of_frames, net, feature_processor(net, size), FeatureOptions(), batcher)
+    embeddings = (_row(frame, rows, "the embedding", name) for frame, rows in batcher.map_clip(compute, clip))
+    rows = _reported(embeddings, clip, "embed", progress)
     return rows if stream else _stacked(rows, clip, single=isinstance(clip, SingleImage))
 
 
 @overload
 def motion(
-    source: Any, target: Any = None, *, stream: Literal[False] = False, **options: Unpack[keywords.Batched]
+    source: Any, target: Any = None, *, stream: Literal[False] = False, **options: Unpack[keywords.Network]
 ) -> ArrayResult: ...
 @overload
 def motion(
-    source: Any, target: Any = None, *, stream: Literal[True], **options: Unpack[keywords.Batched]
+    source: Any, target: Any = None, *, stream: Literal[True], **options: Unpack[keywords.Network]
 ) -> Iterator[ArrayResult]: ...
 def motion(
     source: Any,
@@ -585,7 +592,6 @@ def motion(
         target: The second image; for a batch, a list or stack of as many.
         model: A checkpoint with dynamics, or a loaded `MidwayNetwork`; default: as for `segment`.
         size: Short side of the network's input in pixels, or `"original"`; default: 224.
-        batch: Frames per forward pass; default: 8, or fewer large ones.
 
     Returns:
         (T-1, M, D) float32 for M motion tokens of width D, or (M, D) for two images. It has `origins` and `save`.
@@ -597,19 +603,19 @@ def motion(
         >>> mh.motion("clip.mp4").shape
         (249, 256, 4)
     """
-    from midway_hub.inference import features as feature_task
+    from midway_hub.inference.features import feature_processor, motion_of_frames
 
     reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
     firsts, sequences = open_pairs(source, target, reading, task="motion", stream=True)  # no frame is kept
     net, name = get_model(model, device, dtype=dtype, offline=offline)
-    batches = feature_task.Batches(feature_task.feature_processor(net, size), net.device)
-    batch = _batch_size(batch, firsts, stream)
-
-    def compute(frames: Iterable[Frame]) -> Iterator[np.ndarray]:
-        latents = feature_task.predict_motion(net, batches.of(of_one_clip(frames), batch))
-        return feature_task.main_rows(latents, "the motion")
-
-    rows = _reported(_with_origins(sequences, compute, name), firsts, "motion", progress)
+    batcher = _batcher(net, batch, firsts, stream)
+    compute = partial(motion_of_frames, net, feature_processor(net, size), batcher)
+    latents = (
+        _row(frame, rows, "the motion", name)
+        for results in batcher.map_clips(compute, map(of_one_clip, sequences))
+        for (frame, _), (_, rows) in pairwise(results)
+    )
+    rows = _reported(latents, firsts, "motion", progress)
     return rows if stream else _stacked(rows, firsts, single=is_one_pair(source, target))
 
 
@@ -638,21 +644,17 @@ def _collected(results: Iterable[R], clip: Clip, *, single: bool = False) -> R:
     return replace(result, **arrays, _source=clip, _has_time_axis=True)
 
 
-def _batch_size(batch: int | None, clip: Clip, stream: bool) -> int | None:
-    """Check the option `batch`. The frames of a streamed iterator may be live, and do not wait for later ones."""
-    if batch is None:
-        return 1 if stream and clip.count is None else None
-    check_integer("batch", batch, minimum=1)
-    return batch
+def _batcher(net: "midway_hub.MidwayNetwork", batch: int | None, clip: Clip, stream: bool) -> Batcher:
+    """Return the batcher of a task that keeps no frames. Without `stream`, nobody waits for an iterator's results."""
+    return Batcher.for_frames(clip, net.device, batch) if stream or clip.count else Batcher(net.device, batch)
 
 
-def _with_origins(
-    sequences: Iterable[Iterable[Frame]], compute: Callable[[Iterable[Frame]], Iterable[np.ndarray]], model: str
-) -> Iterator[ArrayResult]:
-    """Yield the rows that are computed from every sequence of frames, the n-th with the origin of the n-th frame."""
-    for frames in sequences:
-        for origin, row in with_keys(((frame.origin, frame) for frame in frames), compute):
-            yield ArrayResult.of(row, [origin], model)
+def _row(frame: Frame, arrays: Mapping[str, np.ndarray] | None, what: str, model: str) -> ArrayResult:
+    """Return the one row of the main array; a ValueError that calls it `what` refuses NaN and infinity."""
+    assert arrays is not None
+    (row,) = next(iter(arrays.values()))
+    need_finite(row, what)
+    return ArrayResult.of(row.copy(), [frame.origin], model)  # a view may keep all tokens of the frame in memory
 
 
 def _stacked(rows: Iterable[ArrayResult], clip: Clip, *, single: bool) -> ArrayResult:

@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import chain, pairwise
+from itertools import groupby
 from typing import Any, TypeVar
 
 import numpy as np
@@ -17,20 +17,27 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from midway_hub._batching import Batcher, Marked, mark_first, to_device, upload
 from midway_hub._iterators import with_keys
 from midway_hub._memory import release_free_memory
-from midway_hub._parallel import parallel_map
-from midway_hub.inference.labels import Labelling, SegmentOptions, restore_labelling, segment_frame
-from midway_hub.inference.reliability import is_unreliable
-from midway_hub.inference.sizes import of_one_size
-from midway_hub.media.clip import Clip, VideoClip, check_integer
-from midway_hub.models.flow_inference import FlowEstimator
-from midway_hub.models.frames import EncodedFrame
+from midway_hub.inference.inputs import open_clip
+from midway_hub.inference.labels import (
+    Labelling,
+    SegmentOptions,
+    restore_labellings,
+    segment_batch,
+    segmentation_sizes,
+)
+from midway_hub.inference.reliability import unreliable_pairs
+from midway_hub.inference.sizes import of_one_clip
+from midway_hub.media.clip import Clip, Frame, VideoClip, check_integer, size_of
+from midway_hub.models.flow_inference import FlowEstimator, FlowFrames
 from midway_hub.models.layers.conv import channels_last
-from midway_hub.models.layers.flow import inverted, resize_flow, resized, warp
+from midway_hub.models.layers.flow import constant, inverted, resize_flow, resized, warp
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.pixel_flow import pixel_flow
 from midway_hub.processing import IMAGENET, Geometry, load_frame
+from midway_hub.processing.arrays import pixels_from_array
 from midway_hub.tracking.propagation import Encoder, SoftLabels, propagate_labels, propagate_soft_labels
 from midway_hub.tracking.propagation_protocols import PropagationProtocol
 
@@ -41,9 +48,6 @@ FLOW_SIDE = 128  # short side in pixels at which flow is estimated
 SCORE_SIDE = 192  # short side in pixels at which scores are carried, at most; about twice that of the heads
 MATCH_TOLERANCE = 0.2  # difference of normalised pixels at which a keyframe's weight falls by a factor of e
 MAX_OBJECT_ERROR = 0.45  # mean difference of normalised pixels along the flow from which it has lost an object
-
-Blend = Callable[[Tensor, Tensor], Tensor]
-"""Maps the scores (1, K, h, w) of two keyframes to those of a frame between them."""
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -79,7 +83,7 @@ def clip_keyframes(net: MidwayNetwork, clip: Clip, keyframes: int | None, defaul
 
 
 def segment_frames(net: MidwayNetwork, frames: Iterable[Any], options: SegmentOptions) -> Iterator[Labelling]:
-    """Segment consecutive frames at constant memory. Labels are yielded when the next keyframe has been read.
+    """Segment consecutive frames at constant memory. Labels come once their batch of keyframes has been read.
 
     Args:
         net: A network with a segmentation head. The flow comes from the bundled fast head, whatever the network.
@@ -91,13 +95,10 @@ def segment_frames(net: MidwayNetwork, frames: Iterable[Any], options: SegmentOp
         ValueError: At once, `keyframes` is invalid. While iterating, frames differ in size.
         MissingHeadError: The network has no segmentation head.
     """
-    net.require_segmentation_head()
-    interval = keyframe_interval(net, options.keyframes)
-    if interval == 1:
-        return parallel_map(lambda frame: segment_frame(net, frame, options)[0], map(load_frame, frames))
-    segmenter = _Segmenter(net, options)
-    results = _interpolated(frames, interval, net.device, partial(parallel_map, segmenter.keyframe), segmenter.between)
-    return (result.labelling if isinstance(result, _Keyframe) else result for result in results)
+    batcher = Batcher.for_frames(frames, net.device, options.batch, [net])
+    segmenter = Segmenter(net, options, batcher)
+    clip = segmenter.checked(open_clip(iter(frames), stream=True))
+    return (labelling for _, labelling in batcher.map_clip(segmenter, clip))
 
 
 @dataclass(frozen=True)
@@ -114,37 +115,65 @@ class _Keyframe:
 
     labelling: Labelling
     scores: Tensor  # (1, K, h, w) probabilities
-    present: Tensor  # (K,) bool, the classes that win anywhere
+    present: Tensor  # (K,) bool on the CPU, the classes that win anywhere
     geometry: Geometry
 
 
-class _Segmenter:
-    """Runs the network on keyframes, and turns carried scores into labels of the same kind."""
+class Segmenter:
+    """The stages of segmentation, for `Batcher.map_clips`; `segment_frames` describes the arguments and the errors."""
 
-    def __init__(self, net: MidwayNetwork, options: SegmentOptions) -> None:
+    def __init__(self, net: MidwayNetwork, options: SegmentOptions, batcher: Batcher) -> None:
+        net.require_segmentation_head()
         self._net = net
         self._options = options
+        self._batcher = batcher
+        self._interval = keyframe_interval(net, options.keyframes)
+
+    def checked(self, frames: Iterable[Frame]) -> Iterable[Frame]:
+        """Pass on the frames of a clip. Those that flow links must be of one size."""
+        return frames if self._interval == 1 else of_one_clip(frames)
+
+    def __call__(self, frames: Iterable[Marked[Frame]]) -> Iterator[Labelling]:
+        """Yield the classes of every frame."""
+        if self._interval == 1:
+            return self._batcher.map(self._label, (frame for _, frame in frames), self._sizes)
+        keyframes = partial(self._batcher.map, self._keyframes, sizes=self._sizes)
+        results = _interpolated(frames, self._interval, self._batcher, keyframes, self._between)
+        return (result.labelling if isinstance(result, _Keyframe) else result for result in results)
+
+    def _sizes(self, frame: Frame) -> list[tuple[int, int]]:
+        return segmentation_sizes(self._net, size_of(frame.pixels), self._options.size)
+
+    def _upload(self, frames: list[Frame]) -> Tensor:
+        return upload([frame.pixels for frame in frames], self._net.device)
+
+    def _label(self, frames: list[Frame]) -> list[Labelling]:
+        return segment_batch(self._net, self._upload(frames), self._options)[0]
 
     @torch.inference_mode()
-    def keyframe(self, frame: Tensor) -> _Keyframe:
+    def _keyframes(self, frames: list[Frame]) -> list[_Keyframe]:
         release_free_memory()  # memory peaks in the encoder
-        labelling, output, geometry = segment_frame(self._net, frame, self._options)
+        labellings, output, geometry = segment_batch(self._net, self._upload(frames), self._options)
         size = _reduced(geometry.model_size, SCORE_SIDE)
-        return _Keyframe(
-            labelling=labelling,
-            scores=F.interpolate(output.logits, size, mode="bilinear").softmax(1),  # smooth, so no antialiasing
-            present=output.labels.flatten().bincount(minlength=len(output.classes)) > 0,
-            geometry=geometry,
-        )
+        scores = F.interpolate(output.logits, size, mode="bilinear").softmax(1)  # smooth, so no antialiasing
+        present = scores.new_zeros(scores.shape[:2], dtype=torch.bool).scatter_(1, output.labels.flatten(1), True)
+        rows = zip(labellings, scores.split(1), present.cpu(), strict=True)
+        return [_Keyframe(*row, geometry=geometry[:1]) for row in rows]
 
-    @torch.inference_mode()
-    def between(self, start: _Keyframe, end: _Keyframe, blend: Blend) -> Labelling:
-        """Return the labels of a frame between two keyframes."""
-        classes = (start.present | end.present).nonzero()[:, 0]
-        scores = blend(start.scores[:, classes], end.scores[:, classes])
-        scores = F.interpolate(channels_last(scores), start.geometry.model_size, mode="bilinear")
-        probabilities = scores if self._options.confidence else None
-        return restore_labelling(classes[scores.max(1).indices], probabilities, self._net, start.geometry)
+    def _between(self, start: _Keyframe, end: _Keyframe, span: Sequence[_Step]) -> Iterator[Labelling]:
+        """Yield the labels of the frames between two keyframes."""
+        geometry = start.geometry
+
+        @torch.inference_mode()
+        def carry(positions: list[int]) -> list[Labelling]:
+            classes = to_device((start.present | end.present).nonzero()[:, 0], self._net.device)
+            scores = _blend(start.scores[:, classes], end.scores[:, classes], span, positions)
+            scores = F.interpolate(channels_last(scores), geometry.model_size, mode="bilinear")
+            probabilities = scores if self._options.confidence else None
+            of_batch = replace(geometry, placements=geometry.placements * len(positions))
+            return restore_labellings(classes[scores.max(1).indices], probabilities, self._net, of_batch)
+
+        return self._batcher.map(carry, range(1, len(span) - 1), lambda _: [*geometry.sizes, geometry.model_size])
 
 
 def propagate_by_keyframes(
@@ -155,74 +184,85 @@ def propagate_by_keyframes(
     *,
     interval: int,
     device: torch.device | str = "cpu",
+    batcher: Batcher | None = None,
 ) -> Iterator[np.ndarray]:
     """Do as `propagate_labels` on keyframes, at most `interval` apart; an interval of 1 is the protocol itself.
 
     Keyframes are closer together at cuts, and while the flow loses an object, as when a body turns quickly.
+    The `batcher` estimates the flow; the default is that of `Batcher.for_frames`.
     """
     if interval == 1:
         return propagate_labels(encode, frames, first_labels, protocol, device=device)
 
-    def between(start: SoftLabels, end: SoftLabels, blend: Blend) -> SoftLabels:
-        size = _reduced(start.size, SCORE_SIDE)
-        return replace(end, maps=blend(start.scores(size), end.scores(size))[0], normalise=False)
+    def propagate(keyframes: Iterable[Frame]) -> Iterable[SoftLabels]:
+        images = (load_frame(frame.pixels) for frame in keyframes)
+        return propagate_soft_labels(encode, images, first_labels=first_labels, protocol=protocol, device=device)
 
-    propagate = partial(propagate_soft_labels, encode, first_labels=first_labels, protocol=protocol, device=device)
-    results = _interpolated(frames, interval, torch.device(device), propagate, between, _follows_objects)
-    return (soft.labels() for soft in results)
+    def between(start: SoftLabels, end: SoftLabels, span: Sequence[_Step]) -> Iterator[SoftLabels]:
+        size = _reduced(start.size, SCORE_SIDE)
+        for position in range(1, len(span) - 1):
+            yield replace(end, maps=_blend(start.scores(size), end.scores(size), span, [position])[0], normalise=False)
+
+    batcher = batcher or Batcher.for_frames(frames, torch.device(device))
+    marked = mark_first(of_one_clip(open_clip(iter(frames), stream=True)))
+    return (soft.labels() for soft in _interpolated(marked, interval, batcher, propagate, between, _follows_objects))
 
 
 def _follows_objects(start: SoftLabels, span: Sequence[_Step]) -> bool:
     """Return whether the flow leads every object of a keyframe to pixels like its own at the end of a span."""
     source = span[0].pixels
-    flow = _chained([step.flow for step in span[1:] if step.flow is not None])
+    flow = _chained(_flows_of(span), 1)
     errors = (warp(span[-1].pixels, flow, outside="border") - source).abs().mean(1).flatten()
     objects = start.scores((source.shape[-2], source.shape[-1])).argmax(1).flatten()
     return bool((objects.bincount(errors) <= MAX_OBJECT_ERROR * objects.bincount()).all())
 
 
 def _interpolated(
-    frames: Iterable[Any],
+    frames: Iterable[Marked[Frame]],
     interval: int,
-    device: torch.device,
-    compute: Callable[[Iterator[Tensor]], Iterable[K]],
-    between: Callable[[K, K, Blend], T],
+    batcher: Batcher,
+    compute: Callable[[Iterator[Frame]], Iterable[K]],
+    between: Callable[[K, K, Sequence[_Step]], Iterable[T]],
     can_bridge: Callable[[K, Sequence[_Step]], bool] = lambda start, span: True,
 ) -> Iterator[K | T]:
     """Yield a result per frame.
 
     Args:
         compute: Maps the keyframes to their results. With `can_bridge`, it must not read ahead.
-        between: Makes the result of another frame from those of the keyframes around it.
+        between: Given the results of two keyframes and the steps from one to the other, makes those between them.
         can_bridge: Given a keyframe's result and steps from it, whether the frames inside that span can be made so.
     """
     start: Any = None
-    images = of_one_size(map(load_frame, frames))
-    steps = with_keys(((image, image) for image in images), partial(_steps, device=device))
+    steps = with_keys(((marked[1], marked) for marked in frames), partial(_steps, batcher))
     spans = _spans(steps, interval, lambda span: can_bridge(start, span))
 
     for span, end in with_keys(((span, keyframe) for keyframe, span in spans), compute):
-        for position in range(1, len(span) - 1):
-            yield between(start, end, partial(_blend, steps=span, position=position))
+        if len(span) > 2:
+            yield from between(start, end, span)
         yield end
         start = end
 
 
 def _spans(
-    steps: Iterable[tuple[Tensor, _Step]], interval: int, can_bridge: Callable[[Sequence[_Step]], bool]
-) -> Iterator[tuple[Tensor, list[_Step]]]:
+    steps: Iterable[tuple[Frame, _Step]], interval: int, can_bridge: Callable[[Sequence[_Step]], bool]
+) -> Iterator[tuple[Frame, list[_Step]]]:
     """Yield every keyframe with the steps from the previous keyframe to it; after a cut, with its own step alone."""
     span: list[_Step] = []
-    latest = torch.empty(0)  # the frame of the span's last step
-    for frame, step in steps:
-        if len(span) > 1 and (step.flow is None or not can_bridge([*span, step])):
+    latest: Any = None  # the frame of the span's last step
+    try:
+        for frame, step in steps:
+            if len(span) > 1 and (step.flow is None or not can_bridge([*span, step])):
+                yield latest, span
+                span = span[-1:]
+            span = [step] if step.flow is None else [*span, step]
+            latest = frame
+            if step.flow is None or len(span) > interval:
+                yield latest, span
+                span = [step]
+    except Exception:  # of a later frame, or of the next clip
+        if len(span) > 1:
             yield latest, span
-            span = span[-1:]
-        span = [step] if step.flow is None else [*span, step]
-        latest = frame.clone()  # the caller may reuse its buffer
-        if step.flow is None or len(span) > interval:
-            yield latest, span
-            span = [step]
+        raise
     if len(span) > 1:
         yield latest, span
 
@@ -230,62 +270,94 @@ def _spans(
 # -- flow --------------------------------------------------------------------------------------------------------------
 
 
-def _steps(frames: Iterable[Tensor], device: torch.device) -> Iterator[_Step]:
-    """Yield the step that leads to every frame (3, H, W)."""
-    estimator = FlowEstimator(pixel_flow(device))
+def _steps(batcher: Batcher, frames: Iterable[Marked[Frame]]) -> Iterator[_Step]:
+    """Yield the step that leads to every frame."""
+    estimator = FlowEstimator(pixel_flow(batcher.device))
+
+    def reduce(images: Tensor) -> Tensor:
+        return IMAGENET(resized(pixels_from_array(images, "frames"), _reduced(size_of(images), FLOW_SIDE)))
 
     @torch.inference_mode()
-    def prepare(frame: Tensor) -> EncodedFrame:
-        return estimator.frame(IMAGENET(resized(frame[None].to(device), _reduced(frame.shape[-2:], FLOW_SIDE))))
+    def prepare(images: list[Tensor]) -> FlowFrames:
+        return estimator.frames(torch.stack(images))
 
     @torch.inference_mode()
-    def step(pair: tuple[Any, Any]) -> _Step:
-        source, target = pair
-        flow = None if source is None else estimator.flow(source, target)
-        is_linked = flow is not None and not is_unreliable(source.pixels, target.pixels, flow)
-        return _Step(target.pixels, flow if is_linked else None)
+    def link(sources: FlowFrames, targets: FlowFrames) -> list[Tensor | None]:
+        flows = estimator.flow(estimator.encoded(sources), estimator.encoded(targets))
+        unreliable = unreliable_pairs(sources.pixels, targets.pixels, flows)
+        return [None if is_cut else flow for flow, is_cut in zip(flows.split(1), unreliable, strict=True)]
 
-    return parallel_map(step, pairwise(chain([None], map(prepare, frames))), ahead=1)
+    def flows_to(images: Iterable[Marked[Tensor]]) -> Iterator[Tensor | None]:
+        return batcher.map_pairs(link, batcher.map_rows(prepare, images, lambda image: [size_of(image)]))
+
+    reduced = batcher.load(reduce, frames)
+    return (_Step(image[None], flow) for image, flow in with_keys(((each[1], each) for each in reduced), flows_to))
 
 
-def carry_between(frames: Iterable[Tensor], start: Tensor, end: Tensor, device: torch.device) -> list[Tensor] | None:
-    """Carry maps (1, K, h, w) from the first and the last of some frames (3, H, W) to those between them.
+def carry_between(
+    batcher: Batcher, spans: Iterable[tuple[Sequence[Tensor], Tensor, Tensor]]
+) -> Iterator[list[Tensor] | None]:
+    """Carry maps from the first and the last of some frames to those between them.
+
+    Args:
+        batcher: Estimates the flow, in batches of several spans.
+        spans: At least three frames (3, H, W) in [0, 1], and the maps (1, K, h, w) of the first and of the last.
+
+    Yields:
+        For every span, one map per inner frame; None if the flow does not link all frames.
+    """
+    frames = (
+        ((number, start, end), marked)
+        for number, (images, start, end) in enumerate(spans)
+        for marked in mark_first(open_clip(images))
+    )
+    for _, group in groupby(with_keys(frames, partial(_steps, batcher)), lambda keyed: keyed[0][0]):
+        keys, steps = zip(*group, strict=True)
+        _, start, end = keys[0]
+        if any(step.flow is None for step in steps[1:]):
+            yield None
+            continue
+        ends = (to_device(maps, batcher.device) for maps in (start, end))
+        yield list(_blend(*ends, steps=steps, positions=range(1, len(steps) - 1)).to(start.device).split(1))
+
+
+def _blend(start: Tensor, end: Tensor, steps: Sequence[_Step], positions: Sequence[int]) -> Tensor:
+    """Carry the scores (1, K, h, w) of the first and the last step to n consecutive `positions`, and blend them.
 
     Returns:
-        One map per inner frame; None if the flow does not link all frames.
+        (n, K, h, w).
     """
-    steps = list(_steps(frames, device))
-    if any(step.flow is None for step in steps[1:]):
-        return None
-    inner = range(1, len(steps) - 1)
-    return [_blend(start.to(device), end.to(device), steps, position).to(start.device) for position in inner]
+    count = len(positions)
+    flows = _flows_of(steps)
+    to_start = _chained(inverted(flows[: positions[-1]]).flip(0), count).flip(0)
+    to_end = _chained(flows[positions[0] :], count)
 
-
-def _blend(start: Tensor, end: Tensor, steps: Sequence[_Step], position: int) -> Tensor:
-    """Carry the scores (1, K, h, w) of the first and the last step to the one at `position`, and blend them."""
-    flows = [step.flow for step in steps[1:] if step.flow is not None]
-    to_start = _chained([inverted(flow) for flow in reversed(flows[:position])])
-    to_end = _chained(flows[position:])
+    def fetch(maps: Tensor, flow: Tensor) -> Tensor:
+        return warp(maps.expand(count, -1, -1, -1), resize_flow(flow, size_of(maps)), outside="border")
 
     # The nearer keyframe counts more, unless its pixels differ, as where they are occluded.
-    pixels = steps[position].pixels
-    start_error = (warp(steps[0].pixels, to_start, outside="border") - pixels).abs().mean(1, keepdim=True)
-    end_error = (warp(steps[-1].pixels, to_end, outside="border") - pixels).abs().mean(1, keepdim=True)
-    nearness = math.log(position / (len(flows) - position))
-    end_weight = (nearness + (start_error - end_error) / MATCH_TOLERANCE).sigmoid()
+    pixels = torch.cat([steps[position].pixels for position in positions])
+    start_error = (fetch(steps[0].pixels, to_start) - pixels).abs().mean(1, keepdim=True)
+    end_error = (fetch(steps[-1].pixels, to_end) - pixels).abs().mean(1, keepdim=True)
+    nearness = constant([math.log(position / (len(flows) - position)) for position in positions], pixels)
+    end_weight = (nearness.view(-1, 1, 1, 1) + (start_error - end_error) / MATCH_TOLERANCE).sigmoid()
 
-    size = (start.shape[-2], start.shape[-1])
-    from_start = warp(start, resize_flow(to_start, size), outside="border")
-    from_end = warp(end, resize_flow(to_end, size), outside="border")
-    return from_start.lerp(from_end, resized(end_weight, size))
+    return fetch(start, to_start).lerp(fetch(end, to_end), resized(end_weight, size_of(start)))
 
 
-def _chained(flows: Sequence[Tensor]) -> Tensor:
-    """Follow flows (1, 2, h, w) one after the other; return the flow from the first frame to the last."""
-    total = flows[0]
-    for flow in flows[1:]:
-        total = total + warp(flow, total, outside="border")
-    return total
+def _flows_of(span: Sequence[_Step]) -> Tensor:
+    """Return the flows (L, 2, h, w) between the L + 1 steps of a span."""
+    return torch.cat([step.flow for step in span[1:] if step.flow is not None])
+
+
+def _chained(flows: Tensor, count: int) -> Tensor:
+    """Follow flows (L, 2, h, w) one after the other; return those from the first `count` frames to the last frame."""
+    totals = flows[:count].clone()
+    for offset in range(1, len(flows)):
+        following = flows[offset : offset + count]
+        unfinished = totals[: len(following)]
+        unfinished += warp(following, unfinished, outside="border")
+    return totals
 
 
 def _reduced(size: Sequence[int], short_side: int) -> tuple[int, int]:

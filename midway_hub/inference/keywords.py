@@ -22,6 +22,7 @@ StrPath = str | os.PathLike[str]
 
 
 class Common(TypedDict, total=False):
+    batch: int | None
     device: Device
     offline: bool
     every: int
@@ -98,7 +99,3 @@ class SegmentMotion(Network, total=False):
     steps: int | None
     lr: float | None
     seed: int
-
-
-class Batched(Network, total=False):
-    batch: int | None

@@ -1,14 +1,15 @@
-"""Segmentation of single frames."""
+"""Segmentation of frames, each by itself."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple, cast
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from midway_hub._batching import check_batch, download
 from midway_hub._parallel import interruptible
 from midway_hub.inference.sizes import Size, short_side
 from midway_hub.media.clip import size_of
@@ -32,8 +33,10 @@ class SegmentOptions:
     slide: Slide = "default"
     keyframes: int | None = None
     confidence: bool = False
+    batch: int | None = None
 
     def __post_init__(self) -> None:
+        check_batch(self.batch)
         short_side(self.size)
 
 
@@ -44,24 +47,35 @@ class Labelling(NamedTuple):
     confidence: np.ndarray | None  # (H, W) float32, the probability of each pixel's class, if it was asked for
 
 
+def segmentation_sizes(net: MidwayNetwork, frame: tuple[int, int], size: Size) -> list[tuple[int, int]]:
+    """Return the (height, width) of a frame, and about that of its model input."""
+    scale = (_input_side(net, frame, size) or min(frame)) / min(frame)
+    return [frame, (round(scale * frame[0]), round(scale * frame[1]))]
+
+
+def _input_side(net: MidwayNetwork, frame: tuple[int, int], size: Size) -> int | None:
+    """Return the short side in pixels that a frame is resized to; None if it keeps its size."""
+    if size is None and caps_size(net) and min(frame) > MAX_DEFAULT_SIDE:
+        return MAX_DEFAULT_SIDE
+    return short_side(size, default=None)
+
+
 @torch.inference_mode()
-def segment_frame(
-    net: MidwayNetwork, frame: Tensor, options: SegmentOptions
-) -> tuple[Labelling, SegmentationOutput, Geometry]:
-    """Segment a frame (3, H, W) in [0, 1].
+def segment_batch(
+    net: MidwayNetwork, frames: Tensor, options: SegmentOptions
+) -> tuple[list[Labelling], SegmentationOutput, Geometry]:
+    """Segment frames (B, 3, H, W) on the network's device, uint8 or in [0, 1].
 
     Returns:
-        Its classes; and the network's output at the size of its input, with the frame's place in that.
+        The classes of each; and the network's output at the size of its input, with the frames' place in that.
     """
-    side = short_side(options.size, default=None)
-    if options.size is None and caps_size(net) and min(size_of(frame)) > MAX_DEFAULT_SIDE:
-        side = MAX_DEFAULT_SIDE
-    inputs = net.image_processor.with_short_side(side, multiple=1)([frame])  # the network pads
+    side = _input_side(net, size_of(frames), options.size)
+    inputs = net.image_processor.with_short_side(side, multiple=1)(frames)  # the network pads
     with interruptible():
-        output = net.segment(inputs["pixel_values"].to(net.device), slide=options.slide)
+        output = net.segment(inputs["pixel_values"], slide=options.slide)
 
     probabilities = output.logits.float().softmax(1) if options.confidence else None
-    return restore_labelling(output.labels, probabilities, net, inputs.geometry), output, inputs.geometry
+    return restore_labellings(output.labels, probabilities, net, inputs.geometry), output, inputs.geometry
 
 
 def caps_size(net: MidwayNetwork) -> bool:
@@ -69,17 +83,17 @@ def caps_size(net: MidwayNetwork) -> bool:
     return net.segmentation_head.max_patches is not None
 
 
-def restore_labelling(
+def restore_labellings(
     labels: Tensor, probabilities: Tensor | None, net: MidwayNetwork, geometry: Geometry
-) -> Labelling:
-    """Bring the labels (1, h, w) and class probabilities (1, K, h, w) of a model input back to the original size."""
-    processor = net.image_processor
-    confidence = None
-    if probabilities is not None:
-        confidence = processor.undo(probabilities.amax(1), geometry, mode="nearest", fill=0)[0].float().cpu().numpy()
-    return Labelling(restore_labels(labels, processor, geometry), confidence)
+) -> list[Labelling]:
+    """Bring the labels (B, h, w) and class probabilities (B, K, h, w) of a model input back to the original size."""
+    restored = restore_labels(labels, net.image_processor, geometry)
+    if probabilities is None:
+        return [Labelling(each, None) for each in restored]
+    confidence = net.image_processor.undo(probabilities.amax(1), geometry, mode="nearest", fill=0)
+    return [*map(Labelling, restored, download(cast(Tensor, confidence).float()))]
 
 
-def restore_labels(labels: Tensor, processor: MidwayImageProcessor, geometry: Geometry) -> np.ndarray:
-    """Bring the labels (1, h, w) of a model input back to the frame's original size, (H, W) uint8."""
-    return processor.undo(labels.to(torch.uint8), geometry, mode="nearest", fill=UNLABELLED)[0].cpu().numpy()
+def restore_labels(labels: Tensor, processor: MidwayImageProcessor, geometry: Geometry) -> list[np.ndarray]:
+    """Bring the labels (B, h, w) of frames of one size back to that size, each (H, W) uint8."""
+    return download(cast(Tensor, processor.undo(labels.to(torch.uint8), geometry, mode="nearest", fill=UNLABELLED)))

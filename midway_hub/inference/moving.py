@@ -18,9 +18,10 @@ from PIL import Image
 from torch import Tensor
 
 from midway_hub import motion_masks
+from midway_hub._batching import Batcher, check_batch
 from midway_hub._parallel import with_workers
 from midway_hub._progress import Progress, no_progress
-from midway_hub.inference.flow import estimate_flow
+from midway_hub.inference.flow import FlowOptions, estimate_flow, estimate_pairs
 from midway_hub.inference.keyframes import carry_between, keyframe_interval
 from midway_hub.inference.loading import Device, Dtype, Estimator, Model, get_model, is_network
 from midway_hub.inference.results import SegmentationResult
@@ -58,8 +59,10 @@ class MovingOptions:
     size: Size = None
     keyframes: int | None = None
     method: str | None = None
+    batch: int | None = None
 
     def __post_init__(self) -> None:
+        check_batch(self.batch)
         if self.method not in (None, "background", "features"):
             raise ValueError(f"method must be background or features, got {self.method!r}")
 
@@ -166,6 +169,7 @@ class SectionSegmentation(MotionSegmentation):
         self._clip = clip
         self._size = clip.size
         self._net = net
+        self._flow_options = FlowOptions(batch=options.batch)
         side = short_side(options.size, default=ENCODER_SIDE) or min(self._size)
         self._reduced_size = motion_masks.seen_size(self._size, min(max(side, FLOW_SIDE), *self._size), 1)
         input_size = motion_masks.seen_size(self._size, side, net.config.patch_size)
@@ -173,9 +177,9 @@ class SectionSegmentation(MotionSegmentation):
             MovingSection,
             net=net,
             input_size=input_size,
-            estimate_flow=self._flow,
+            estimate_flows=self._flows,
             interval=keyframe_interval(net, options.keyframes, every=clip.every),
-            carry=partial(carry_between, device=net.device),
+            carry=partial(carry_between, Batcher(net.device, options.batch)),
             progress=progress,
             method=options.method,
         )
@@ -236,11 +240,13 @@ class SectionSegmentation(MotionSegmentation):
         check_size(frame.origin.frame, image.shape[1:], self._size)
         return F.interpolate(image[None], self._reduced_size, mode="bilinear", antialias=True)[0]
 
-    def _flow(self, source: Tensor, target: Tensor) -> Tensor:
-        (estimate,) = estimate_flow(self._estimator, [source, target])
-        if not np.isfinite(estimate.flow).any():
-            raise motion_masks.NothingMovesError("the estimated flow is NaN everywhere; choose another one with --flow")
-        return torch.from_numpy(estimate.flow).movedim(-1, 0)
+    def _flows(self, pairs: Iterable[tuple[Tensor, Tensor]]) -> Iterator[Tensor]:
+        for estimate in estimate_pairs(self._estimator, pairs, self._flow_options):
+            if not np.isfinite(estimate.flow).any():
+                raise motion_masks.NothingMovesError(
+                    "the estimated flow is NaN everywhere; choose another one with --flow"
+                )
+            yield torch.from_numpy(estimate.flow).movedim(-1, 0)
 
 
 class AdaptedSegmentation(MotionSegmentation):

@@ -1,18 +1,20 @@
 """Semantic segmentation of images and clips."""
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
+from midway_hub._batching import Batcher
 from midway_hub._parallel import with_workers
 from midway_hub._progress import Progress
 from midway_hub.inference.inputs import open_source
-from midway_hub.inference.keyframes import clip_keyframes, segment_frames
-from midway_hub.inference.labels import SegmentOptions
+from midway_hub.inference.keyframes import Segmenter, clip_keyframes
+from midway_hub.inference.labels import Labelling, SegmentOptions
 from midway_hub.inference.loading import model_name
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.writers import Facts, write_label_image, write_label_video
-from midway_hub.media.clip import Clip, Reading, with_frames
+from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.sources import Source
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.visualization.labels import Classes, LabelStyle
@@ -20,23 +22,34 @@ from midway_hub.visualization.labels import Classes, LabelStyle
 
 def predict(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Iterator[SegmentationResult]:
     """Yield the segmentation of every frame; the errors are those of `segment_frames`."""
-    net.require_segmentation_head()
+    options = replace(options, keyframes=clip_keyframes(net, clip, options.keyframes))
+    batcher = Batcher.for_frames(clip, net.device, options.batch, [net])
+    segmenter = Segmenter(net, options, batcher)
+    labellings = batcher.map_clip(segmenter, segmenter.checked(clip))
+    return _results(net, model_name(net), with_workers(labellings, clip, net.device, [net]))
+
+
+def predict_clips(
+    net: MidwayNetwork, clips: Iterable[Iterable[Frame]], options: SegmentOptions
+) -> Generator[Iterator[SegmentationResult]]:
+    """Do as `segment_frames` for many clips or images, with batches that span them; see `Batcher.map_clips`."""
+    batcher = Batcher(net.device, options.batch, networks=[net], read_ahead=True)
+    segmenter = Segmenter(net, options, batcher)
+    name = model_name(net)
+    with closing(batcher.map_clips(segmenter, map(segmenter.checked, clips))) as segmented:
+        for labellings in segmented:
+            yield _results(net, name, labellings)
+
+
+def _results(
+    net: MidwayNetwork, name: str, labellings: Iterable[tuple[Frame, Labelling]]
+) -> Iterator[SegmentationResult]:
     head = net.segmentation_head.config
     classes = Classes(head.classes, head.palette)
-    options = replace(options, keyframes=clip_keyframes(net, clip, options.keyframes))
-    labellings = with_frames(clip, lambda pixels: segment_frames(net, pixels, options))
-    name = model_name(net)
-    return (
-        SegmentationResult(
-            labels=labels,
-            confidence=confidence,
-            model=name,
-            _head=classes,
-            _source=frame,
-            _has_time_axis=False,
+    for frame, (labels, confidence) in labellings:
+        yield SegmentationResult(
+            labels=labels, confidence=confidence, model=name, _head=classes, _source=frame, _has_time_axis=False
         )
-        for frame, (labels, confidence) in with_workers(labellings, clip, net.device, [net])
-    )
 
 
 def write_segmentation(

@@ -7,6 +7,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from midway_hub._batching import Row, gather
 from midway_hub._parallel import is_observed
 from midway_hub.inference.flow import FlowInput, restore_flow
 from midway_hub.inference.labels import restore_labels
@@ -17,78 +18,97 @@ from midway_hub.outputs import Features, Motion
 from midway_hub.processing import Geometry, MidwayImageProcessor, load_frame
 
 
-class FramePairs:
-    """Infers the motion between frames that come in batches; every frame is encoded once by each network.
+@dataclass(frozen=True)
+class MotionFrames:
+    """A batch of encoded frames, whose rows can be regrouped into the sources and the targets of pairs.
+
+    Attributes:
+        grid: Height and width in patches.
+        source: What the dynamics read of a source frame: tokens by block, or the descriptors of warping dynamics.
+        target: The same of a target frame.
+    """
+
+    grid: tuple[int, int]
+    source: dict[Any, Tensor]
+    target: dict[Any, Tensor]
+
+
+class MotionEncoder:
+    """Infers motion in two steps, so that every frame is encoded once by each network.
 
     Args:
         net: A network with dynamics, in eval mode.
-        gap: Frames from the first of a pair to its second.
         both_ways: Also infer the motion of every pair reversed.
         latents_only: The motion may lack features and predictions, which spares warping dynamics their predictor.
-
-    Attributes:
-        tokens: The teacher's tokens by block, of all frames in the latest pairs; or the descriptors that warping
-            dynamics make of them, with `latents_only`.
     """
 
-    def __init__(
-        self, net: MidwayNetwork, gap: int = 1, *, both_ways: bool = False, latents_only: bool = False
-    ) -> None:
-        self.net, self.gap, self.both_ways = net, gap, both_ways
+    def __init__(self, net: MidwayNetwork, *, both_ways: bool = False, latents_only: bool = False) -> None:
+        self.net = net
+        self.both_ways = both_ways
         # A hook on the dynamics expects their `forward`
         self._keeps_descriptors = latents_only and net.config.has_warp_dynamics and not is_observed([net])
-        self._before: tuple[dict[Any, Tensor], ...] = ()
-        self.tokens: dict[Any, Tensor] = {}
 
-    def push(self, frames: Tensor) -> tuple[Features, Motion | None]:
-        """Take the next frames, (n, 3, H, W), normalised.
-
-        Returns:
-            The teacher's features of them; and the motion of the pairs that end in them, in order, then of as many
-            reversed if that is asked for: None where there are none yet.
-        """
-        net, patch = self.net, self.net.config.patch_size
-        grid = (frames.shape[-2] // patch, frames.shape[-1] // patch)
+    def encode(self, frames: Tensor) -> tuple[Features, MotionFrames]:
+        """Return the teacher's features of normalised frames (n, 3, H, W), and what `motion` needs of them."""
+        net = self.net
+        grid = (frames.shape[-2] // net.patch_size, frames.shape[-1] // net.patch_size)
         tokens = net.dynamics_tokens(frames, "teacher")
-        last = tokens[net.config.depth - 1]
         target = self._inputs(tokens, grid)
         source = target if net.config.has_one_encoder else self._inputs(net.dynamics_tokens(frames, "student"), grid)
-        if self._before:
-            source, target = (
-                {key: torch.cat([before[key], values]) for key, values in now.items()}
-                for before, now in zip(self._before, (source, target), strict=True)
-            )
-        self.tokens = target
-        pairs = max(0, len(next(iter(source.values()))) - self.gap)
-        motion = None
-        if pairs:
-            first, second = slice(pairs), slice(self.gap, None)
-            ways = [(first, second), (second, first)] if self.both_ways else [(first, second)]
-            sources, targets = (
-                {key: torch.cat([values[part] for part in parts]) for key, values in side.items()}
-                for side, parts in zip((source, target), zip(*ways, strict=True), strict=True)
-            )
-            motion = self._motion(sources, targets, grid)
-        self._before = tuple({key: values[-self.gap :] for key, values in side.items()} for side in (source, target))
+
+        last = tokens[net.config.depth - 1]
         patches = last[:, 1:].transpose(1, 2).unflatten(2, grid)
-        return Features(last=patches, cls=last[:, 0], layers=(), grid=grid), motion
+        return Features(last=patches, cls=last[:, 0], layers=(), grid=grid), MotionFrames(grid, source, target)
 
-    def _inputs(self, tokens: dict[int, Tensor], grid: tuple[int, int]) -> dict[Any, Tensor]:
-        dynamics = self.net.dynamics
-        return dynamics.descriptors(dynamics.contents(tokens, grid), grid) if self._keeps_descriptors else tokens
-
-    def _motion(self, sources: dict[Any, Tensor], targets: dict[Any, Tensor], grid: tuple[int, int]) -> Motion:
+    def motion(self, first: MotionFrames, second: MotionFrames) -> Motion:
+        """Return the motion of every pair, in order, and then of as many reversed if that is asked for."""
+        sources = first.source
+        targets = second.target
+        if self.both_ways:
+            sources = {key: torch.cat([values, second.source[key]]) for key, values in sources.items()}
+            targets = {key: torch.cat([values, first.target[key]]) for key, values in targets.items()}
         if not self._keeps_descriptors:
-            return self.net.dynamics(sources, targets, grid)
+            return self.net.dynamics(sources, targets, first.grid)
         return Motion(
             levels=tuple(self.net.config.levels),
-            grid=grid,
-            latents=self.net.dynamics.match(sources, targets, grid),
+            grid=first.grid,
+            latents=self.net.dynamics.match(sources, targets, first.grid),
             source=(),
             target=(),
             predicted=(),
             target_context=torch.empty(0),
         )
+
+    def _inputs(self, tokens: dict[int, Tensor], grid: tuple[int, int]) -> dict[Any, Tensor]:
+        dynamics = self.net.dynamics
+        return dynamics.descriptors(dynamics.contents(tokens, grid), grid) if self._keeps_descriptors else tokens
+
+
+class FramePairs(MotionEncoder):
+    """Infers the motion between the frames of one clip, which come in batches.
+
+    Args:
+        gap: Frames from the first of a pair to its second. `MotionEncoder` describes the other arguments.
+    """
+
+    def __init__(
+        self, net: MidwayNetwork, gap: int = 1, *, both_ways: bool = False, latents_only: bool = False
+    ) -> None:
+        super().__init__(net, both_ways=both_ways, latents_only=latents_only)
+        self.gap = gap
+        self._before: list[Row[MotionFrames]] = []
+
+    def push(self, frames: Tensor) -> tuple[Features, Motion | None]:
+        """Take the next frames, (n, 3, H, W), normalised.
+
+        Returns:
+            The teacher's features of them, and the `motion` of the pairs that end in them; None if there are none yet.
+        """
+        features, encoded = self.encode(frames)
+        rows = self._before + [Row(encoded, position, len(frames), ()) for position in range(len(frames))]
+        motion = self.motion(gather(rows[: -self.gap]), gather(rows[self.gap :])) if len(rows) > self.gap else None
+        self._before = rows[-self.gap :]
+        return features, motion
 
 
 @dataclass(frozen=True)
@@ -191,7 +211,7 @@ class MotionStream:
             motion = net.infer_motion(self._previous, encoded)
         labels = None
         if self.segmentation:
-            labels = restore_labels(net.segment(encoded).labels, self.processor, inputs.geometry)
+            (labels,) = restore_labels(net.segment(encoded).labels, self.processor, inputs.geometry)
         flow = self._push_flow(image, encoded, inputs.geometry)
 
         output = StreamOutput(number=self.number, features=features, motion=motion, flow=flow, labels=labels)
@@ -209,5 +229,5 @@ class MotionStream:
         else:
             model_input = FlowInput(self.net, geometry.sizes[0])
             placement = model_input.placement
-            output = self._flows.push(model_input(image).to(self.net.device))
-        return None if output is None else restore_flow(output.flow, placement)
+            output = self._flows.push(model_input(image[None]).to(self.net.device))
+        return None if output is None else restore_flow(output.flow, placement)[0].cpu().numpy()

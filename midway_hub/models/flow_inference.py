@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, replace
 from functools import cache
 from typing import TYPE_CHECKING, Any, cast
@@ -138,6 +138,19 @@ def estimate_pair(
 # Inference
 
 
+@dataclass(frozen=True)
+class FlowFrames:
+    """A batch of frames as plain data, whose rows can be regrouped into the sources and the targets of pairs.
+
+    Attributes:
+        pixels: (B, 3, H, W), normalised.
+        prepared: What the head has computed of them; `EncodedFrame.prepared`.
+    """
+
+    pixels: Tensor
+    prepared: Mapping[Hashable, PreparedFrame]
+
+
 class FlowEstimator:
     """Estimates flow between frames of any size. The options are those of `MidwayNetwork.flow`."""
 
@@ -173,6 +186,20 @@ class FlowEstimator:
         frame = EncodedFrame(self.net, pixels.to(self.net.device, self.net.dtype), encode=encode)
         if self.window is None and shares_frames(self.net):
             self.prepared(frame, "student")
+        return frame
+
+    def frames(self, pixels: Tensor) -> FlowFrames:
+        """Do as `frame` for a batch that is regrouped before it is paired."""
+        frame = self.frame(pixels)
+        if self.window is None and self.both:  # every frame is then a source and a target, of two pairs each
+            self.prepared(frame, "student")
+            self.prepared(frame, "teacher")
+        return FlowFrames(frame.pixels, frame.prepared)
+
+    def encoded(self, frames: FlowFrames) -> EncodedFrame:
+        """Return the result of `frames`, or rows of such results, as an argument for `flow`."""
+        frame = EncodedFrame(self.net, frames.pixels)
+        frame.prepared.update(frames.prepared)
         return frame
 
     def flow(self, source: EncodedFrame, target: EncodedFrame, *, polished: bool = True) -> Tensor:

@@ -110,15 +110,15 @@ def from_model(dense: Tensor, placement: Placement, model_size: Size, mode: str,
         bottom, right = placement.resized[0] - top - height, placement.resized[1] - left - width
         out = _interpolate(_pad_edges(out, (left, right, top, bottom)), placement.source, mode)
     if placement.cropped:
-        seen = _seen(placement, 0)[:, None] & _seen(placement, 1)
-        out = out.masked_fill(~seen.to(out.device), fill)
+        seen = _seen(placement, 0, out.device)[:, None] & _seen(placement, 1, out.device)
+        out = out.masked_fill(~seen, fill)
     return out
 
 
 def nearest_from_model(dense: Tensor, placement: Placement, model_size: Size) -> Tensor:
     """Do as `from_model` by nearest neighbours; pixels that were cropped away repeat the edge."""
-    rows, columns = (_nearest(placement, axis, dense.shape[axis - 2], model_size[axis]) for axis in (0, 1))
-    return dense.index_select(-2, rows.to(dense.device)).index_select(-1, columns.to(dense.device))
+    rows, columns = (_nearest(placement, axis, dense, model_size[axis]) for axis in (0, 1))
+    return dense.index_select(-2, rows).index_select(-1, columns)
 
 
 def by(size: Size) -> str:
@@ -147,17 +147,17 @@ def _pad_edges(images: Tensor, padding: tuple[int, int, int, int]) -> Tensor:
     return planes.reshape(*images.shape[:-2], *planes.shape[-2:])
 
 
-def _resized_pixel(placement: Placement, axis: int) -> Tensor:
+def _resized_pixel(placement: Placement, axis: int, device: torch.device) -> Tensor:
     """Which pixel of the resized frame holds the centre of each pixel of the source, along one axis."""
     source, resized = placement.source[axis], placement.resized[axis]
-    return (2 * torch.arange(source, device="cpu") + 1) * resized // (2 * source)
+    return (2 * torch.arange(source, device=device) + 1) * resized // (2 * source)
 
 
-def _seen(placement: Placement, axis: int) -> Tensor:
-    pixel = _resized_pixel(placement, axis) - placement.offset[axis]
+def _seen(placement: Placement, axis: int, device: torch.device) -> Tensor:
+    pixel = _resized_pixel(placement, axis, device) - placement.offset[axis]
     return (pixel >= 0) & (pixel < placement.kept[axis])
 
 
-def _nearest(placement: Placement, axis: int, cells: int, model_length: int) -> Tensor:
-    pixel = _resized_pixel(placement, axis) - placement.offset[axis]
-    return pixel.clamp(0, placement.kept[axis] - 1) * cells // model_length
+def _nearest(placement: Placement, axis: int, dense: Tensor, model_length: int) -> Tensor:
+    pixel = _resized_pixel(placement, axis, dense.device) - placement.offset[axis]
+    return pixel.clamp(0, placement.kept[axis] - 1) * dense.shape[axis - 2] // model_length

@@ -16,6 +16,7 @@ from torch import Tensor
 from transformers.image_processing_utils import BaseImageProcessor, BatchFeature
 
 from midway_hub.outputs import FlowOutput
+from midway_hub.processing.arrays import pixels_from_array
 from midway_hub.processing.frames import load_clips, load_frames, nesting, stack
 from midway_hub.processing.geometry import (
     FITS,
@@ -227,6 +228,8 @@ class MidwayImageProcessor(BaseImageProcessor):
             raise ValueError(f"return_tensors must be 'pt' (torch tensors), got {return_tensors!r}")
         if (images is None) == (clips is None):
             raise ValueError(f"pass either images or clips, got {'neither' if images is None else 'both'}")
+        if isinstance(images, Tensor) and nesting(images, "images") == 1:
+            return self._preprocess_stack(pixels_from_array(images, "images"))
         if images is not None:
             name, load = "images", load_clips if nesting(images, "images") > 1 else load_frames
             items = load(images, name=name)
@@ -401,6 +404,12 @@ class MidwayImageProcessor(BaseImageProcessor):
         mean, std = (", ".join(f"{value:g}" for value in values) for values in (self.image_mean, self.image_std))
         sentences.append(f"Pixels in [0, 1] minus ({mean}), divided by ({std}), per RGB channel, are the model input.")
         return " ".join(sentences)
+
+    def _preprocess_stack(self, frames: Tensor) -> MidwayInputs:
+        """Fit frames (B, 3, H, W) in [0, 1] all at once."""
+        geometry = self._geometry([(int(frames.shape[-2]), int(frames.shape[-1]))] * len(frames), "images")
+        fitted = to_model(frames, geometry.placements[0], geometry.model_size, self.resample)
+        return MidwayInputs({"pixel_values": self.normalisation(fitted)}, geometry=geometry)
 
     def _geometry(self, sizes: list[Size], name: str) -> Geometry:
         placed = [place(size, self.fit, self._target(), self.multiple) for size in sizes]

@@ -5,7 +5,7 @@ Subtraction is exact to the pixel and needs no encoder. But it needs a fixed cam
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import pairwise
+from itertools import islice, pairwise
 
 import numpy as np
 import torch
@@ -31,15 +31,18 @@ MAX_LINGERING = 0.25  # share of their area that is then covered in most frames
 MODEL_FRAMES = 48  # that one `MovingObjectModel` serves
 FITTED_FRAMES = 13  # of these, with flow
 
+Span = tuple[Sequence[Tensor], Tensor, Tensor]
+"""Consecutive frames, and the masks of the first and of the last."""
+
 
 class MovingSection:
     """Consecutive frames (3, H, W), uint8 or in [0, 1], and what moves in them.
 
     Args:
         input_size: Height and width at which the network encodes them.
-        estimate_flow: Maps two frames (3, h, w) in [0, 1] to their flow (2, h, w).
+        estimate_flows: Maps pairs of frames (3, h, w) in [0, 1] to their flows (2, h, w).
         interval: The most frames from one encoded frame to the next.
-        carry: Maps some frames and the masks of the first and the last to the masks between them; None if it fails.
+        carry: Maps spans to the masks between their first and their last frame; to None where it fails.
         progress: Called for the steps `flow` and `learning`.
         method: As for `midway_hub.segment_motion`.
 
@@ -53,9 +56,9 @@ class MovingSection:
         frames: Sequence[Tensor],
         net: MidwayNetwork,
         input_size: tuple[int, int],
-        estimate_flow: Callable[[Tensor, Tensor], Tensor],
+        estimate_flows: Callable[[Iterable[tuple[Tensor, Tensor]]], Iterator[Tensor]],
         interval: int,
-        carry: Callable[[Iterable[Tensor], Tensor, Tensor], list[Tensor] | None],
+        carry: Callable[[Iterable[Span]], Iterator[list[Tensor] | None]],
         progress: Progress,
         method: str | None = None,
     ) -> None:
@@ -63,7 +66,7 @@ class MovingSection:
         self._frames = frames
         self._net = net
         self._input_size = input_size
-        self._estimate_flow = estimate_flow
+        self._estimate_flows = estimate_flows
         self._interval = interval
         self._carry = carry
         self._progress = progress
@@ -135,18 +138,20 @@ class MovingSection:
         def mask_at(index: int) -> tuple[int, Tensor]:
             return index, model.soft_mask(appearances.get(positions[index]) or self._encode(positions[index]))
 
-        def masks_after(span: tuple[tuple[int, Tensor], tuple[int, Tensor]]) -> list[Tensor]:
-            (start, first), (end, last) = span
-            frames = (resize_image(self._frames[each], self._flow_size)[0] for each in positions[start : end + 1])
-            inner = self._carry(frames, first, last) if end - start > 1 else None
-            return [*(inner or (mask_at(index)[1] for index in range(start + 1, end))), last]
-
         fitted = [*map(positions.index, appearances), len(positions)]
         indices = [index for start, end in pairwise(fitted) for index in range(start, end, self._interval)]
         keyframes = list(parallel_map(mask_at, indices))
+        carried = self._carry(
+            ([self._flow_frame(each) for each in positions[start : end + 1]], first, last)
+            for (start, first), (end, last) in pairwise(keyframes)
+            if end - start > 1
+        )
+
         yield keyframes[0][1]
-        for masks in parallel_map(masks_after, pairwise(keyframes)):
-            yield from masks
+        for (start, _), (end, last) in pairwise(keyframes):
+            if end - start > 1:
+                yield from next(carried) or (mask for _, mask in parallel_map(mask_at, range(start + 1, end)))
+            yield last
 
     def _fit(self, cues: dict[int, MotionCues]) -> tuple[MovingObjectModel, dict[int, Appearance]]:
         """Encode the frames at some positions, and fit a model to their cues."""
@@ -164,20 +169,21 @@ class MovingSection:
     def _cues_of(self, positions: Sequence[int], count: int) -> dict[int, MotionCues]:
         """Estimate the flow of up to `count` evenly spaced frames among some."""
         chosen = [positions[index] for index in evenly_spaced(len(positions), count)]
-        for index, cues in enumerate(parallel_map(self._cues_at, chosen)):
-            self.cues[chosen[index]] = cues
-            self._progress("flow", index + 1, len(chosen))
+        missing = [position for position in chosen if position not in self.cues]
+        images = [[*map(self._flow_frame, (position, *self._neighbours(position)))] for position in missing]
+        flows = self._estimate_flows((frame, neighbour) for frame, *neighbours in images for neighbour in neighbours)
+        arguments = (
+            (frame, torch.stack(neighbours), torch.stack([*islice(flows, len(neighbours))]))
+            for frame, *neighbours in images
+        )
+        for index, cues in enumerate(parallel_map(lambda each: MotionCues.of(*each), arguments)):
+            self.cues[missing[index]] = cues
+            self._progress("flow", index + 1, len(missing))
         return {position: self.cues[position] for position in chosen}
 
-    def _cues_at(self, position: int) -> MotionCues:
-        if position in self.cues:
-            return self.cues[position]
-        frame, *neighbours = (
-            resize_image(self._frames[each], self._flow_size)[0].clamp(0, 1)
-            for each in (position, *self._neighbours(position))
-        )
-        flows = torch.stack([self._estimate_flow(frame, neighbour) for neighbour in neighbours])
-        return MotionCues.of(frame, torch.stack(neighbours), flows)
+    def _flow_frame(self, position: int) -> Tensor:
+        """Return a frame (3, h, w) in [0, 1] at the size of the flow."""
+        return resize_image(self._frames[position], self._flow_size)[0].clamp(0, 1)
 
     def _neighbours(self, position: int) -> Iterator[int]:
         """Yield the nearest frame that clearly differs on either side, as compressed repeats and slow motion do not."""
