@@ -174,7 +174,7 @@ class Batcher:
     ) -> Generator[Iterator[tuple[Frame, R]]]:
         """Run a task on the frames of all clips as on one stream, and hand the results back clip by clip.
 
-        An error of reading or computing is raised by the iterator of the clip that caused it, and the other clips go on.
+        An error of reading or computing is raised by the iterator of the clip that caused it; the other clips go on.
 
         Args:
             compute: Maps frames to one result each. After an error it is called anew, from the start of the next clip.
