@@ -10,7 +10,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass, fields, is_dataclass, replace
 from functools import partial
 from itertools import chain, groupby
@@ -378,12 +378,13 @@ class _ClipStream:
                     yield from self._ends()
 
                 try:
-                    for result in compute(self._feed(list(self._pending))):
-                        yield from self._ends()
-                        marked = self._pending.popleft()
-                        assert not isinstance(marked, _End)
-                        yield marked[1], result
-                        yield from self._ends()
+                    with _closed_after(compute(self._feed(self._pending.copy()))) as results:
+                        for result in results:
+                            yield from self._ends()
+                            marked = self._pending.popleft()
+                            assert not isinstance(marked, _End)
+                            yield marked[1], result
+                            yield from self._ends()
                 except Exception as error:
                     yield from self._ends()
                     if not self._pending:  # no clip is to blame
@@ -398,18 +399,16 @@ class _ClipStream:
         for number, frames in enumerate(clips):
             failure = None
             try:
-                for marked in mark_first(frames):
-                    yield marked
-                    if number <= self.abandoned:
-                        break
+                with _closed_after(frames):
+                    for marked in mark_first(frames):
+                        yield marked
+                        if number <= self.abandoned:
+                            break
             except Exception as error:
                 failure = error
-            finally:
-                if isinstance(frames, Generator):
-                    frames.close()
             yield _End(failure)
 
-    def _feed(self, repeated: list[Marked[Frame] | _End]) -> Iterator[Marked[Frame]]:
+    def _feed(self, repeated: deque[Marked[Frame] | _End]) -> Iterator[Marked[Frame]]:
         """Yield the frames that a failed task had read already, and then the others."""
         yield from (event for event in repeated if not isinstance(event, _End))
         repeated.clear()
@@ -432,6 +431,11 @@ class _ClipStream:
             if isinstance(self._pending.popleft(), _End):
                 return
         deque(_through_end(self._events), maxlen=0)
+
+
+def _closed_after(items: Iterable[T]) -> AbstractContextManager[Iterable[T]]:
+    """Close a generator at the end of the context, so that its files and threads do not wait for the collector."""
+    return closing(items) if isinstance(items, Generator) else nullcontext(items)
 
 
 def _through_end(events: Iterable[T]) -> Iterator[T]:

@@ -7,19 +7,21 @@ its independent steps with `parallel_map`, which is a plain `map` unless `with_w
 import atexit
 import ctypes
 import math
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache, partial
+from itertools import chain, groupby, islice
 from typing import Any, TypeVar
 
 import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
 
-from midway_hub.media.clip import Clip
+from midway_hub.media.clip import Clip, Frame, size_of
 from midway_hub.models.layers.recording import is_recording_hook
 
 MAX_WORKERS = 4  # more would mostly wait for Python's global interpreter lock
@@ -41,10 +43,30 @@ def with_workers(
     others end when the generator is closed. There are none for an iterator, which may be live and is not read ahead,
     and none while the caller observes one of the `networks` that compute the results.
     """
+    if (clip.count or 0) < MIN_FRAMES or math.prod(clip.size) > MAX_PIXELS:
+        yield from results
+    else:
+        yield from _in_pool(results, device, networks)
+
+
+def map_with_workers(
+    compute: Callable[[Iterator[tuple[bool, Frame]]], Iterable[T]],
+    device: torch.device,
+    networks: Sequence[object],
+    frames: Iterable[tuple[bool, Frame]],
+) -> Generator[T]:
+    """Do as `with_workers` for the frames of many clips, as `Batcher.map_clips` passes them to `compute`."""
+    for is_large, alike in groupby(frames, lambda marked: math.prod(size_of(marked[1].pixels)) > MAX_PIXELS):
+        first = list(islice(alike, 0 if is_large else MIN_FRAMES))
+        results = compute(chain(first, alike))  # noqa: B031  # it goes on where `islice` stopped
+        yield from _in_pool(results, device, networks) if len(first) == MIN_FRAMES else results
+
+
+def _in_pool(results: Iterable[T], device: torch.device, networks: Iterable[object]) -> Generator[T]:
     threads = math.ceil(torch.get_num_threads() / MAX_WORKERS)
     workers = torch.get_num_threads() // threads
     can_divide = workers > 1 and device.type == "cpu" and not torch.is_autocast_enabled("cpu") and _openmp() is not None
-    if not can_divide or (clip.count or 0) < MIN_FRAMES or math.prod(clip.size) > MAX_PIXELS or is_observed(networks):
+    if not can_divide or is_observed(networks):
         yield from results
         return
 
@@ -124,6 +146,7 @@ def ahead(items: Iterable[T], count: int | Callable[[T], int] = 2) -> Generator[
     """
     coming = iter(items)
     end: Any = object()
+    is_finalizing = sys.is_finalizing  # by then the thread has ended, and this module's names may be gone
     thread = ThreadPoolExecutor(1, thread_name_prefix="ahead")
     try:
         waiting = deque([thread.submit(next, coming, end)])
@@ -132,9 +155,10 @@ def ahead(items: Iterable[T], count: int | Callable[[T], int] = 2) -> Generator[
             waiting.extend(thread.submit(next, coming, end) for _ in range(missing))
             yield item
     finally:
-        thread.shutdown(cancel_futures=True)
-        if isinstance(coming, Generator):
-            coming.close()
+        if not is_finalizing():
+            thread.shutdown(cancel_futures=True)
+            if isinstance(coming, Generator):
+                coming.close()
 
 
 class _Pool:

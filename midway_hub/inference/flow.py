@@ -5,15 +5,15 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import cache, partial
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import Any, Literal
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub._batching import Batcher, Marked, Row, check_batch, download, gather, mark_first, upload
-from midway_hub._parallel import ahead, with_workers
+from midway_hub._batching import Batcher, Marked, Row, check_batch, download, gather, upload
+from midway_hub._parallel import ahead, map_with_workers, with_workers
 from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.loading import Estimator, FlowNetwork, is_network, model_name
 from midway_hub.inference.reliability import unreliable_pairs
@@ -111,15 +111,32 @@ def predict_ahead(net: Estimator, clip: Clip, options: FlowOptions = DEFAULT_OPT
 
 
 def predict_clips(
-    net: Estimator, clips: Iterable[Iterable[Frame]], options: FlowOptions = DEFAULT_OPTIONS, *, read_ahead: bool = True
+    net: Estimator, clips: Iterable[Iterable[Frame]], options: FlowOptions = DEFAULT_OPTIONS
 ) -> Generator[Iterator[FlowResult]]:
-    """Do as `predict` for many clips or pairs, with batches that span them; see `Batcher.map_clips`."""
+    """Do as `predict_ahead` for many clips or pairs of files, with batches that span them; see `Batcher.map_clips`."""
     options.check(net)
     name = model_name(net)
-    batcher = Batcher(_device(net), options.batch, networks=[net], read_ahead=read_ahead)
-    with closing(batcher.map_clips(_stages(net, options, batcher), map(of_one_clip, clips))) as estimated:
+    batcher = Batcher(_device(net), options.batch, networks=[net], read_ahead=True)
+    stages = _stages(net, options, batcher)
+
+    def compute(frames: Iterator[Marked[Frame]]) -> Iterator[FlowEstimate | None]:
+        if _suits_workers(net, options):
+            return map_with_workers(stages, batcher.device, [net], frames)
+        return ahead(stages(frames), lambda estimate: 1 if estimate is None else batcher.size(size_of(estimate.flow)))
+
+    with closing(batcher.map_clips(compute, map(of_one_clip, clips))) as estimated:
         for estimates in estimated:
             yield _results(name, estimates)
+
+
+def predict_pairs(
+    net: Estimator, pairs: Iterable[Iterable[Frame]], options: FlowOptions = DEFAULT_OPTIONS
+) -> Iterator[FlowResult]:
+    """Do as `predict` for pairs of frames that are unrelated, in batches."""
+    options.check(net)
+    batcher = Batcher(_device(net), options.batch, networks=[net])
+    estimated = batcher.map_clips(_stages(net, options, batcher), map(of_one_clip, pairs))
+    return chain.from_iterable(map(partial(_results, model_name(net)), estimated))
 
 
 def estimate_flow(
@@ -146,16 +163,6 @@ def estimate_flow(
     batcher = Batcher.for_frames(frames, _device(net), options.batch, [net])
     estimates = batcher.map_clip(_stages(net, options, batcher), of_one_clip(open_clip(iter(frames), stream=True)))
     return (estimate for _, estimate in estimates if estimate is not None)
-
-
-def estimate_pairs(
-    net: Estimator, pairs: Iterable[tuple[Any, Any]], options: FlowOptions = DEFAULT_OPTIONS
-) -> Iterator[FlowEstimate]:
-    """Do as `estimate_flow` for pairs that are unrelated, in batches."""
-    options.check(net)
-    frames = (marked for pair in pairs for marked in mark_first(open_clip(pair)))
-    estimates = _stages(net, options, Batcher(_device(net), options.batch, networks=[net]))(frames)
-    return (estimate for estimate in estimates if estimate is not None)
 
 
 def _device(net: Estimator) -> torch.device:

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import chain, pairwise
+from itertools import pairwise
 from typing import Any, Literal, TypeVar, Unpack, overload
 
 import numpy as np
@@ -126,7 +126,7 @@ def flow(
     if target is None:
         pairs: Iterable[FlowResult] = flow_task.predict(net, next(iter(sequences)), options)
     else:
-        pairs = chain.from_iterable(flow_task.predict_clips(net, sequences, options, read_ahead=bool(firsts.files)))
+        pairs = flow_task.predict_pairs(net, sequences, options)
     results = _named(_reported(pairs, firsts, "flow", progress), name)
     if stream:
         return results

@@ -21,7 +21,8 @@ from midway_hub import motion_masks
 from midway_hub._batching import Batcher, check_batch
 from midway_hub._parallel import with_workers
 from midway_hub._progress import Progress, no_progress
-from midway_hub.inference.flow import FlowOptions, estimate_flow, estimate_pairs
+from midway_hub.inference.flow import FlowOptions, estimate_flow, predict_pairs
+from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.keyframes import carry_between, keyframe_interval
 from midway_hub.inference.loading import Device, Dtype, Estimator, Model, get_model, is_network
 from midway_hub.inference.results import SegmentationResult
@@ -241,7 +242,7 @@ class SectionSegmentation(MotionSegmentation):
         return F.interpolate(image[None], self._reduced_size, mode="bilinear", antialias=True)[0]
 
     def _flows(self, pairs: Iterable[tuple[Tensor, Tensor]]) -> Iterator[Tensor]:
-        for estimate in estimate_pairs(self._estimator, pairs, self._flow_options):
+        for estimate in predict_pairs(self._estimator, map(open_clip, pairs), self._flow_options):
             if not np.isfinite(estimate.flow).any():
                 raise motion_masks.NothingMovesError(
                     "the estimated flow is NaN everywhere; choose another one with --flow"

@@ -3,10 +3,11 @@
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from midway_hub._batching import Batcher
-from midway_hub._parallel import with_workers
+from midway_hub._parallel import map_with_workers, with_workers
 from midway_hub._progress import Progress
 from midway_hub.inference.inputs import open_source
 from midway_hub.inference.keyframes import Segmenter, clip_keyframes
@@ -36,7 +37,8 @@ def predict_clips(
     batcher = Batcher(net.device, options.batch, networks=[net], read_ahead=True)
     segmenter = Segmenter(net, options, batcher)
     name = model_name(net)
-    with closing(batcher.map_clips(segmenter, map(segmenter.checked, clips))) as segmented:
+    compute = partial(map_with_workers, segmenter, net.device, [net])
+    with closing(batcher.map_clips(compute, map(segmenter.checked, clips))) as segmented:
         for labellings in segmented:
             yield _results(net, name, labellings)
 

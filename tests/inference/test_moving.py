@@ -40,7 +40,9 @@ def test_square_is_found_in_frames_without_flow(monkeypatch):
 def test_flow_carries_masks_between_keyframes(monkeypatch, keyframes, reliable, passes):
     monkeypatch.setattr(moving_section, "FITTED_FRAMES", 3)
     monkeypatch.setattr(moving_section.Background, "fit", lambda frames: None)
-    monkeypatch.setattr("midway_hub.inference.keyframes.is_unreliable", lambda *pair: not reliable)
+    monkeypatch.setattr(
+        "midway_hub.inference.keyframes.unreliable_pairs", lambda *pairs: [not reliable] * len(pairs[0])
+    )
     frames = moving_square(7)
     with patch.object(moving_section.Appearance, "of", wraps=moving_section.Appearance.of) as encode:
         moving = mh.segment_motion(frames, model="midway_pico", size=64, keyframes=keyframes).mask("moving")
