@@ -68,6 +68,11 @@ class ClipEncoder:
         """Number of leading values of an embedding that describe appearance; the others describe motion."""
         return 2 * self.net.config.embed_dim
 
+    def __call__(self, clip: Clip, part: Part = "both") -> np.ndarray:
+        """Return the embedding of one clip, of unit length."""
+        (embedding,) = (row for rows in self.embed_videos([[clip]], part, read_ahead=False) for _, row in rows)
+        return embedding
+
     def embed_videos(
         self, videos: Iterable[Iterable[Clip]], part: Part = "both", *, read_ahead: bool = True
     ) -> Generator[Iterator[tuple[Clip, np.ndarray]]]:

@@ -317,8 +317,8 @@ def carry_between(
         if any(step.flow is None for step in steps[1:]):
             yield None
             continue
-        ends = (to_device(maps, batcher.device) for maps in (start, end))
-        yield list(_blend(*ends, steps=steps, positions=range(1, len(steps) - 1)).to(start.device).split(1))
+        maps = _blend(to_device(start, batcher.device), to_device(end, batcher.device), steps, range(1, len(steps) - 1))
+        yield list(maps.to(start.device).split(1))
 
 
 def _blend(start: Tensor, end: Tensor, steps: Sequence[_Step], positions: Sequence[int]) -> Tensor:

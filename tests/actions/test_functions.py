@@ -10,7 +10,7 @@ from PIL import Image
 
 import midway_hub as mh
 from midway_hub.actions.classifier import ClipClassifier
-from midway_hub.actions.embedding import ClipEncoder, cut_segment, split_windows
+from midway_hub.actions.embedding import cut_segment, sample_frames, split_windows
 from midway_hub.actions.ridge import RidgeFit
 from midway_hub.inference.inputs import open_clip
 from midway_hub.media.video import VideoError
@@ -83,9 +83,8 @@ def test_windows_cover_the_clip(count, lengths):
 def test_examples_are_encoded_once(monkeypatch, falling):
     mh.classify("both.mp4", examples="train", **TOY)
     encoded = []
-    encode = ClipEncoder.__call__
     monkeypatch.setattr(
-        ClipEncoder, "__call__", lambda self, clip: encoded.append(clip.path.name) or encode(self, clip)
+        "midway_hub.actions.embedding.sample_frames", lambda clip: encoded.append(clip.path.name) or sample_frames(clip)
     )
     write_video("train/down/1.mp4", falling[2], fps=4)
     mh.classify("both.mp4", examples="train", **TOY)

@@ -25,12 +25,12 @@ def pan(count, seed=0):
 
 @pytest.fixture
 def net():
-    """A network that labels every pixel with its strongest colour, and counts its calls."""
+    """A network that labels every pixel with its strongest colour, and counts the frames that it sees."""
     net = make_minimal_net(target_network="shared", segmentation_head=HEAD)
     net.calls = 0
 
     def segment(pixels, slide):
-        net.calls += 1
+        net.calls += len(pixels)
         logits = 10 * net.image_processor.normalisation.undo(pixels)
         return SegmentationOutput(logits=logits, labels=logits.argmax(1), **HEAD)
 

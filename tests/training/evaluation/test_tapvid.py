@@ -14,7 +14,8 @@ from PIL import Image
 from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayNetwork
-from midway_hub.inference.flow import FlowEstimate, with_backward
+from midway_hub.inference.flow import FlowEstimate
+from midway_hub.models.layers.flow import occluded
 from midway_hub.tracking.point_options import TrackOptions
 from midway_hub.tracking.points import track_points
 from midway_hub.training.data.clip import SampleError
@@ -406,7 +407,8 @@ def test_default_tracker_accepts_any_query_frame(both_ways):
 def exact_flows(clip):
     for number in range(len(clip.flow)):
         flow, back = (field[number].movedim(0, -1).numpy() for field in (clip.flow, clip.backward_flow))
-        yield with_backward(FlowEstimate(flow, None, False), back)
+        hidden = occluded(clip.flow[number][None], clip.backward_flow[number][None])[0].numpy()
+        yield FlowEstimate(flow, None, False, backward=back, occluded=hidden)
 
 
 @pytest.mark.parametrize("both_ways", [False, True])
