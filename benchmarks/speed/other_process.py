@@ -25,6 +25,10 @@ class OtherProcess:
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env={**os.environ, **environment}
         )
 
+    @property
+    def pid(self) -> int:
+        return self._child.pid
+
     def prepare(self, name: str) -> bool:
         """Build a case and run it once to warm up; return whether that worked."""
         return self._request(name)

@@ -40,6 +40,12 @@ def test_a_step_synchronises_with_the_device_once(results, name):
     assert sum(waits.values()) == SYNCHRONISATIONS.get(name, 1), waits
 
 
+@pytest.mark.parametrize(("name", "limit"), [("flow", 3), ("segment", 4), ("embed", 2), ("motion", 4)])
+def test_a_task_waits_per_batch_and_not_per_frame(results, name, limit):
+    waits = results[f"waits of {name}"]["waits"]
+    assert 0 < sum(waits.values()) <= limit, waits
+
+
 def test_only_the_documented_methods_use_nondeterministic_kernels(results):
     found = {
         name

@@ -23,6 +23,7 @@ from safetensors.torch import load_file
 from tiny_networks import make_tiny_net
 from training_runs import without_plots
 
+import midway_hub
 from midway_hub import MidwayNetwork, open_video
 from midway_hub.analysis.coarse_flow import coarse_flow, flow_scores
 from midway_hub.analysis.pca import PcaBasis, motion_path
@@ -95,6 +96,18 @@ def analysis():
         features = net.encode(pixels).last
         assert PcaBasis.fit(features).colours(features[0]).dtype == torch.float32
         assert motion_path(torch.rand(3, 2, 4).cuda()).points.shape == (3, 2)
+
+
+def task_waits(task, options):
+    """Return the waits that 8 more frames cause, which are one more batch."""
+    with open_video(sample_clip()) as video:
+        clip = video.get_frames(range(60, 77))[:, ::8, ::10].copy()
+    waits = []
+    for count in (2, 9, 17):  # the first run loads the model
+        SEEN.waits.clear()
+        getattr(midway_hub, task)(clip[:count], device="cuda", batch=8, progress=False, **options)
+        waits.append(SEEN.waits.copy())
+    return dict(waits[2] - waits[1])
 
 
 def prepare_step(recipe, overrides):
@@ -174,7 +187,14 @@ STEPS = {
     "paper, augmented on the device": ("paper/bdd_vits", f"{PAPER} data.augment=device"),
     "unsupervised flow": ("small/flow_unsupervised", f"{FINETUNING} task.unsupervised.occlusion_from=0"),
 }
+BATCHED_TASKS = {
+    "flow": {},
+    "segment": {"model": "midway_pico", "keyframes": 4},
+    "embed": {"model": "midway_pico", "size": 32},
+    "motion": {"model": "midway_pico", "size": 32},
+}
 SCENARIOS = {
+    **{f"waits of {name}": partial(task_waits, name, options) for name, options in BATCHED_TASKS.items()},
     **{f"inference {name}": partial(inference, name) for name in ("midway_pico", "midway_pico_fast")},
     "analysis": analysis,
     **{f"command {name}": partial(run, hub_commands, f"{line} --device cuda") for name, line in COMMANDS.items()},
