@@ -199,7 +199,8 @@ class FlowEstimator:
     def encoded(self, frames: FlowFrames) -> EncodedFrame:
         """Return the result of `frames`, or rows of such results, as an argument for `flow`."""
         frame = EncodedFrame(self.net, frames.pixels)
-        frame.prepared.update(frames.prepared)
+        for key, prepared in frames.prepared.items():
+            frame.prepared[key] = replace(prepared, motion=MotionCache())  # all rows of a batch would share one
         return frame
 
     def flow(self, source: EncodedFrame, target: EncodedFrame, *, polished: bool = True) -> Tensor:
