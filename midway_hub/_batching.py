@@ -304,7 +304,6 @@ class Row(NamedTuple, Generic[B]):
     sizes: Sequence[Size]  # as for `Batcher.map`
 
 
-@torch.inference_mode()
 def gather(rows: Sequence[Row[B]]) -> B:
     """Return rows as one batch of the same structure. Consecutive rows of one batch are not copied."""
     batches = []
