@@ -7,19 +7,21 @@ its independent steps with `parallel_map`, which is a plain `map` unless `with_w
 import atexit
 import ctypes
 import math
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache, partial
+from itertools import chain, groupby, islice
 from typing import Any, TypeVar
 
 import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
 
-from midway_hub.media.clip import Clip
+from midway_hub.media.clip import Clip, Frame, size_of
 from midway_hub.models.layers.recording import is_recording_hook
 
 MAX_WORKERS = 4  # more would mostly wait for Python's global interpreter lock
@@ -41,10 +43,30 @@ def with_workers(
     others end when the generator is closed. There are none for an iterator, which may be live and is not read ahead,
     and none while the caller observes one of the `networks` that compute the results.
     """
+    if (clip.count or 0) < MIN_FRAMES or math.prod(clip.size) > MAX_PIXELS:
+        yield from results
+    else:
+        yield from _in_pool(results, device, networks)
+
+
+def map_with_workers(
+    compute: Callable[[Iterator[tuple[bool, Frame]]], Iterable[T]],
+    device: torch.device,
+    networks: Sequence[object],
+    frames: Iterable[tuple[bool, Frame]],
+) -> Generator[T]:
+    """Do as `with_workers` for the frames of many clips, as `Batcher.map_clips` passes them to `compute`."""
+    for is_large, alike in groupby(frames, lambda marked: math.prod(size_of(marked[1].pixels)) > MAX_PIXELS):
+        first = list(islice(alike, 0 if is_large else MIN_FRAMES))
+        results = compute(chain(first, alike))  # noqa: B031  # it goes on where `islice` stopped
+        yield from _in_pool(results, device, networks) if len(first) == MIN_FRAMES else results
+
+
+def _in_pool(results: Iterable[T], device: torch.device, networks: Iterable[object]) -> Generator[T]:
     threads = math.ceil(torch.get_num_threads() / MAX_WORKERS)
     workers = torch.get_num_threads() // threads
     can_divide = workers > 1 and device.type == "cpu" and not torch.is_autocast_enabled("cpu") and _openmp() is not None
-    if not can_divide or (clip.count or 0) < MIN_FRAMES or math.prod(clip.size) > MAX_PIXELS or is_observed(networks):
+    if not can_divide or is_observed(networks):
         yield from results
         return
 
@@ -67,13 +89,17 @@ def is_observed(networks: Iterable[object]) -> bool:
 
     torch has no public way to ask for any of these.
     """
-    if torch._C._len_torch_function_stack() or torch._C._len_torch_dispatch_stack():
-        return True
+    has_modes = torch._C._len_torch_function_stack() or torch._C._len_torch_dispatch_stack()
+    return bool(has_modes) or torch.autograd._profiler_enabled() or has_hooks(networks)
+
+
+def has_hooks(networks: Iterable[object]) -> bool:
+    """Return whether the caller has registered forward hooks on any of the networks, or on all modules."""
     hooks = [*nn.modules.module._global_forward_hooks.values(), *nn.modules.module._global_forward_pre_hooks.values()]
     for network in networks:
         for module in network.modules() if isinstance(network, nn.Module) else ():
             hooks += [*module._forward_hooks.values(), *module._forward_pre_hooks.values()]
-    return torch.autograd._profiler_enabled() or not all(map(is_recording_hook, hooks))
+    return not all(map(is_recording_hook, hooks))
 
 
 def parallel_map(function: Callable[[T], R], items: Iterable[T], *, ahead: int = 2) -> Iterator[R]:
@@ -111,18 +137,28 @@ def interruptible() -> AbstractContextManager[object]:
     return nullcontext() if pool is None else _StopWhenClosed(pool)
 
 
-def ahead(items: Iterable[T], count: int = 2) -> Generator[T]:
-    """Produce items in a background thread, up to `count` ahead; the thread ends when the generator is closed."""
+def ahead(items: Iterable[T], count: int | Callable[[T], int] = 2) -> Generator[T]:
+    """Produce items in a background thread, which ends when the generator is closed.
+
+    Args:
+        items: If it is a generator, it is closed too.
+        count: How many items are produced in advance; or a function that tells this, given the latest item.
+    """
     coming = iter(items)
-    end = object()
+    end: Any = object()
+    is_finalizing = sys.is_finalizing  # by then the thread has ended, and this module's names may be gone
     thread = ThreadPoolExecutor(1, thread_name_prefix="ahead")
     try:
-        waiting = deque(thread.submit(next, coming, end) for _ in range(count))
+        waiting = deque([thread.submit(next, coming, end)])
         while (item := waiting.popleft().result()) is not end:
-            waiting.append(thread.submit(next, coming, end))
-            yield item  # type: ignore[misc]  # `end` is none of them
+            missing = (count(item) if callable(count) else count) - len(waiting)
+            waiting.extend(thread.submit(next, coming, end) for _ in range(missing))
+            yield item
     finally:
-        thread.shutdown(cancel_futures=True)
+        if not is_finalizing():
+            thread.shutdown(cancel_futures=True)
+            if isinstance(coming, Generator):
+                coming.close()
 
 
 class _Pool:

@@ -23,6 +23,7 @@ from safetensors.torch import load_file
 from tiny_networks import make_tiny_net
 from training_runs import without_plots
 
+import midway_hub
 from midway_hub import MidwayNetwork, open_video
 from midway_hub.analysis.coarse_flow import coarse_flow, flow_scores
 from midway_hub.analysis.pca import PcaBasis, motion_path
@@ -110,6 +111,18 @@ def counting():
     assert cost.transferred == 4 * (6 + 4)
 
 
+def task_waits(task, options):
+    """Return the waits that 8 more frames cause, which are one more batch."""
+    with open_video(sample_clip()) as video:
+        clip = video.get_frames(range(60, 77))[:, ::8, ::10].copy()
+    waits = []
+    for count in (2, 9, 17):  # the first run loads the model
+        SEEN.waits.clear()
+        getattr(midway_hub, task)(clip[:count], device="cuda", batch=8, progress=False, **options)
+        waits.append(SEEN.waits.copy())
+    return dict(waits[2] - waits[1])
+
+
 def prepare_step(recipe, overrides):
     kind_of_run = kind(kind_of(recipe))
     training = kind_of_run(kind_of_run.load(recipe, f"{ENGINE} {overrides}".split()), Path("unused"))
@@ -189,7 +202,14 @@ STEPS = {
     "segmentation": ("paper/segmentation_bdd_linear_vits", f"{UNTRAINED} data.dataset=null"),
     "unsupervised flow": ("small/flow_unsupervised", f"{FINETUNING} task.unsupervised.occlusion_from=0"),
 }
+BATCHED_TASKS = {
+    "flow": {},
+    "segment": {"model": "midway_pico", "keyframes": 4},
+    "embed": {"model": "midway_pico", "size": 32},
+    "motion": {"model": "midway_pico", "size": 32},
+}
 SCENARIOS = {
+    **{f"waits of {name}": partial(task_waits, name, options) for name, options in BATCHED_TASKS.items()},
     **{f"inference {name}": partial(inference, name) for name in ("midway_pico", "midway_pico_fast")},
     "analysis": analysis,
     "counting": counting,
