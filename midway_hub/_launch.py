@@ -67,11 +67,14 @@ def current_launch() -> Launch:
 
 
 def current_allocation() -> Allocation | None:
-    """Return the Slurm allocation that this process is in, or None outside Slurm."""
-    if "SLURM_JOB_ID" not in os.environ and "SLURM_NTASKS" not in os.environ:
+    """Return the tasks of the Slurm job that this process is in.
+
+    It is None outside Slurm, in an interactive job, and for a process whose RANK was set by something else.
+    """
+    is_interactive = os.environ.get("SLURM_JOB_NAME") in ("bash", "interactive")
+    if "SLURM_NTASKS" not in os.environ or is_interactive or "RANK" in os.environ:
         return None
-    nodes = whole_number("SLURM_NNODES", 1)
-    return Allocation(nodes=nodes, tasks=whole_number("SLURM_NTASKS", nodes))
+    return Allocation(nodes=whole_number("SLURM_NNODES", 1), tasks=whole_number("SLURM_NTASKS", 1))
 
 
 def whole_number(variable: str, default: int) -> int:

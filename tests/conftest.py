@@ -15,7 +15,7 @@ from tiny_networks import make_deep_net, make_minimal_net, make_tiny_net
 
 from midway_hub._telemetry import disable_telemetry
 
-pytest_plugins = ["hub_fixtures", "speedups"]
+pytest_plugins = ["hub_fixtures", "slurm", "speedups"]
 
 disable_telemetry()  # tests import ONNX Runtime and OpenVINO themselves
 os.environ["CI"] = "true"  # which older releases of OpenVINO read instead

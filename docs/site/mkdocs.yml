@@ -61,6 +61,7 @@ nav:
       - Benchmarks: docs/numbers.md
   - Train:
       - Pretraining: docs/training.md
+      - Many GPUs: docs/clusters.md
       - Finetuning: docs/finetuning.md
       - The paper's recipe: docs/paper.md
       - Training data: docs/data.md

@@ -1,4 +1,4 @@
-"""A real Slurm with the nodes n1 and n2, for `slow` tests: `from slurm import slurm, slurm_folder`.
+"""A real Slurm with the nodes n1 and n2, for `slow` tests: the fixture `slurm`.
 
 It runs in a private network namespace, so jobs cannot download anything. Its GPUs can be requested, but torch sees
 none. CONTRIBUTING.md says what it needs.

@@ -9,6 +9,7 @@ import typer
 from midway_hub import _console as console
 from midway_hub.training.commands._common import Json, Options, Overrides, Recipe, command, parsed_options
 from midway_hub.training.commands._preparing import Coco, prepare_manifests
+from midway_hub.training.engine.requeue import exit_on_signal
 
 app = typer.Typer()
 
@@ -72,6 +73,7 @@ def check_pack(
 
 
 @command(app, panel="Data")
+@exit_on_signal()
 def cache_features(
     recipe: Recipe,
     overrides: Overrides = None,
@@ -91,8 +93,8 @@ def cache_features(
 ) -> None:
     """Precompute a frozen encoder's features, to train dynamics without decoding videos.
 
-    The recipe must use the method latent_dynamics or projected_dynamics. torchrun splits the work among processes, and
-    running the command again resumes it.
+    The recipe must use the method latent_dynamics or projected_dynamics. torchrun and srun split the work among
+    processes, and running the command again resumes it.
 
     Example: cache-features latent_dynamics data.source=videos data.path=VIDEOS -o features
 

@@ -10,7 +10,9 @@ import typer
 
 from midway_hub import _console as console
 from midway_hub.training.commands._common import Json, Overrides, PositionalOut, Recipe, RunDir, command
+from midway_hub.training.commands._launching import fail_with_other_nodes, resume_command, suggesting_a_command
 from midway_hub.training.commands._preparing import Coco, prepare_manifests
+from midway_hub.training.engine.requeue import EXIT_CODE, exit_on_signal
 
 if TYPE_CHECKING:
     from midway_hub.training.engine.protocol import Plan
@@ -95,6 +97,7 @@ def _command_name(kind: str) -> str:
 def _trains(kind: str, text: str) -> None:
     """Add the command that starts runs of a kind, or resumes them."""
 
+    @exit_on_signal()
     def start(
         recipe: Recipe,
         overrides: Overrides = None,
@@ -115,8 +118,10 @@ def _trains(kind: str, text: str) -> None:
         config = run_class.load(recipe, overrides or ())
         if dry_run:
             _show_plan(run_class.forecast(config), as_json=as_json)
-        else:
-            _run_and_report(run_class(config, run_dir or Path("runs") / recipe.replace("/", "-").removesuffix(".yaml")))
+            return
+        run = run_class(config, run_dir or Path("runs") / recipe.replace("/", "-").removesuffix(".yaml"))
+        with suggesting_a_command(run, _command_name(kind), recipe, overrides or ()):
+            _run_and_report(run)
 
     start.__doc__ = text
     registered = command(app, panel="Train", name=_command_name(kind))(start)
@@ -174,6 +179,7 @@ _trains(
 
 
 @command(app, panel="Train")
+@exit_on_signal()
 def resume(run_dir: RunDir, overrides: Overrides = None) -> None:
     """Resume a run from its last checkpoint.
 
@@ -183,14 +189,19 @@ def resume(run_dir: RunDir, overrides: Overrides = None) -> None:
     from midway_hub.training.recipes.configuration import lengthened
     from midway_hub.training.runs.run import kind, kind_of_run
 
-    run = kind(kind_of_run(run_dir))
-    config = run.load_stored(run_dir, overrides or ())
-    if longer := lengthened(run.load_stored(run_dir), config):
+    if not run_dir.is_dir():
+        fail_with_other_nodes(run_dir)
+    run_class = kind(kind_of_run(run_dir))
+    config = run_class.load_stored(run_dir, overrides or ())
+    if longer := lengthened(run_class.load_stored(run_dir), config):
         console.say(longer)
-    _run_and_report(run(config, run_dir, longer=longer is not None))
+    run = run_class(config, run_dir, longer=longer is not None)
+    with suggesting_a_command(run, "resume", str(run_dir), overrides or ()):
+        _run_and_report(run)
 
 
 @command(more, panel="More")
+@exit_on_signal()
 def reproduce(
     name: Annotated[str, typer.Argument(help="Checkpoint to train, e.g. midway_pico, or a YAML file of kind chain.")],
     overrides: Overrides = None,
@@ -222,6 +233,7 @@ def reproduce(
 
 
 @command(app, panel="Train")
+@exit_on_signal()
 def complete(
     checkpoint: Annotated[
         str, typer.Argument(help="A name such as midway_vits, a run's export, a Hub repo, or the authors' .pth file.")
@@ -272,8 +284,6 @@ def complete(
 
 
 def _report_stage(folder: Path, stage: Stage, state: str) -> None:
-    from midway_hub.training.engine.processes import EXIT_CODE
-
     console.say(f"{stage.name}: {state} ({stage.kind} {stage.recipe}, {folder / stage.name})")
     if state == "interrupted":  # only the first process is told; an error code of another would end it unsaved
         raise typer.Exit(EXIT_CODE)
@@ -324,7 +334,7 @@ def _run_and_report(run: TrainingRun) -> None:
                 console.say(f"  {name:8} {text}")
         console.say(f"  weights  {run.directory / 'export'}\n  report   {run.directory / 'report.html'}")
     else:
-        console.say(f"  resume with: python -m midway_hub.training resume {run.directory}")
+        console.say(f"  resume with: {resume_command(run)}")
     if outcome.exit_code:
         raise typer.Exit(outcome.exit_code)
 

@@ -132,8 +132,12 @@ def read_metadata(folder: Path) -> tuple[FeatureFacts, list[str]]:
         raise FeaturesError(f"{file} is damaged: {error}; {REMEDY}") from error
 
 
-def claim_features(folder: Path, facts: FeatureFacts, videos: Sequence[tuple[str, str]]) -> None:
+def claim_features(
+    folder: Path, facts: FeatureFacts, videos: Sequence[tuple[str, str]], *, checked: slice = slice(None)
+) -> None:
     """Write the metadata of a new cache for `videos` (name, path), or check that an existing cache matches it.
+
+    Only the contents of `videos[checked]` are read, to detect whether they have changed.
 
     Raises:
         FeaturesError: The folder contains other features, or other files.
@@ -142,7 +146,7 @@ def claim_features(folder: Path, facts: FeatureFacts, videos: Sequence[tuple[str
     if (folder / METADATA_FILE).is_file():
         facts = replace(facts, encoder=read_metadata(folder)[0].encoder)
     inputs = {"videos": [name for name, _ in videos], "videos_hash": hash_files(videos)}
-    identity = {"files": {name: files_identity([path]) for name, path in videos}}
+    identity = {"files": {name: files_identity([path]) for name, path in videos[checked]}}
     request = {"facts": asdict(facts), **inputs, IDENTITY: identity}
     advice = "choose another folder, or delete that one"
     claim(folder / METADATA_FILE, request, error=FeaturesError, advice=advice, exclusive=True)
@@ -387,11 +391,13 @@ def write_features(
         FeaturesError: The folder contains other data, or the features overflow float16.
         StorageError: A shard cannot be written. Those written before remain valid.
     """
+    # The first process checks and records every video. The others check only those that they write.
+    split_by_shard = len(videos) < MIN_VIDEOS_PER_PROCESS * world_size
+    checked = slice(None) if rank == 0 or split_by_shard else slice(rank, None, world_size)
     with no_empty_folder(folder):
-        claim_features(folder, writer.facts, videos)
+        claim_features(folder, writer.facts, videos, checked=checked)
     remove_leftovers(folder)
     complete = find_complete_shards(folder, [name for name, _ in videos])
-    split_by_shard = len(videos) < MIN_VIDEOS_PER_PROCESS * world_size
 
     num_frames = 0
     num_bytes = 0

@@ -152,6 +152,17 @@ class Checkpoints:
         remove_partials(self.folder)
         return step, errors
 
+    def read_manifest(self, step: int) -> dict[str, Any] | None:
+        """Return the manifest of a checkpoint that `find_last` has already verified; None if the step has none."""
+        return read_json(self.path(step) / MANIFEST) if step in self.steps() else None
+
+    def matches(self, step: int, manifest: Mapping[str, Any]) -> bool:
+        """Return whether this node has an intact checkpoint with the files that another node's manifest lists."""
+        try:
+            return verify(self.path(step))["files"] == manifest["files"]
+        except CheckpointError:
+            return False
+
     def load(self, step: int) -> Checkpoint:
         """Load a checkpoint that `find_last` has already verified."""
         folder = self.path(step)

@@ -16,7 +16,7 @@ from midway_hub.models.states import without_published_weights
 from midway_hub.training.engine.checkpoint import Best, Checkpoint
 from midway_hub.training.engine.processes import EXIT_CODE, Cancelled, Collectives, Interrupt
 from midway_hub.training.engine.protocol import Probe, Run, Trainable
-from midway_hub.training.engine.run_directory import RunDirectory, device_name
+from midway_hub.training.engine.run_directory import RunDirectory, check_shared, device_name
 from midway_hub.training.engine.run_log import RunLog, check_writers
 from midway_hub.training.engine.step import Feed, Guard, OptimizerStep, RandomState, Step, preserved, seed_all
 
@@ -40,7 +40,7 @@ class Outcome:
     exit_code: int
 
 
-def train(run: Run) -> Outcome:
+def train(run: Run, interrupt: Interrupt | None = None) -> Outcome:
     """Train from the beginning, or resume from the last intact checkpoint in the run directory.
 
     Every process must call this. Resuming is bit-exact with the same hardware, package versions and number of
@@ -49,8 +49,13 @@ def train(run: Run) -> Outcome:
     On SIGTERM or Ctrl+C, the current step is completed and saved; an evaluation is cancelled and repeated on resume.
     After SIGKILL, resuming discards partial checkpoints and the metrics logged after the last intact one.
 
+    Args:
+        run: The run, with its data and network.
+        interrupt: An entered `Interrupt`, if the caller has more to finish after a signal. Default: a new one.
+
     Raises:
         RunDirectoryInUseError: Another job is running in the directory.
+        RunDirectoryNotSharedError: A process cannot read the checkpoint that rank 0 resumes from.
         ConfigurationChangedError: The directory contains a run with a different configuration or dataset.
         CheckpointError: The directory has checkpoints, and all are damaged.
         NonFiniteError: Too many steps had a non-finite loss or gradient.
@@ -59,25 +64,34 @@ def train(run: Run) -> Outcome:
     """
     check_writers(run.engine)
     with contextlib.ExitStack() as cleanup:
+        interrupt = interrupt or cleanup.enter_context(Interrupt())
         collectives = cleanup.enter_context(contextlib.closing(Collectives(run.fabric, run.engine)))
 
         # Rank 0 locks the run directory and finds the step to resume from.
         directory = RunDirectory(run)
-        fingerprint = run.batches.fingerprint()
-        steps_done = collectives.on_rank_zero(lambda: directory.open(fingerprint), slow=True)
+        steps_done = collectives.on_rank_zero(lambda: directory.open(run.batches.fingerprint()), slow=True)
         cleanup.callback(directory.close)
+        has_checkpoint = _check_checkpoint(directory, collectives, steps_done)
         collectives.on_rank_zero(run.on_open, slow=True)
 
         # Train, and record any failure in `run.json`.
-        interrupt = cleanup.enter_context(Interrupt())
         loop = _Loop(run, directory, collectives, steps_done)
         try:
-            return loop.start(interrupt, cleanup)
+            return loop.start(interrupt, cleanup, has_checkpoint=has_checkpoint)
         except BaseException as error:
             if run.fabric.is_global_zero:
                 with contextlib.suppress(OSError):
                     directory.record.end("failed", loop.steps_done, f"{type(error).__name__}: {error}")
             raise
+
+
+def _check_checkpoint(directory: RunDirectory, collectives: Collectives, step: int) -> bool:
+    """Return whether rank 0 has a checkpoint at `step`, after checking that all ranks have the same one."""
+    checkpoints = directory.checkpoints
+    manifest = collectives.on_rank_zero(lambda: checkpoints.read_manifest(step))
+    if manifest is not None:
+        check_shared(collectives, directory.path, collectives.rank == 0 or checkpoints.matches(step, manifest))
+    return manifest is not None
 
 
 class _Loop:
@@ -99,7 +113,7 @@ class _Loop:
         self.best = Best(run.keep) if run.keep else None
         self.probes_pending = False
 
-    def start(self, interrupt: Interrupt, cleanup: contextlib.ExitStack) -> Outcome:
+    def start(self, interrupt: Interrupt, cleanup: contextlib.ExitStack, *, has_checkpoint: bool) -> Outcome:
         """Restore the state after `steps_done` steps, and train until the run finishes or is interrupted."""
         run = self.run
         settings = run.engine
@@ -108,7 +122,7 @@ class _Loop:
         # Build the optimizer and load the last checkpoint.
         self.stepper = OptimizerStep(run)
         self.guard = Guard(settings, scaled=self.stepper.scaler is not None)
-        checkpoint = checkpoints.load(self.steps_done) if self.steps_done in checkpoints.steps() else None
+        checkpoint = checkpoints.load(self.steps_done) if has_checkpoint else None
         self.saved_step = None if checkpoint is None else self.steps_done
         self.saved_time = time.monotonic()
         if checkpoint is not None:
@@ -119,11 +133,12 @@ class _Loop:
         # Wrap the network only after loading, so that all processes start from the same weights.
         self.stepper.wrap(settings.compile)
 
-        # Open the log and the data.
+        # Open the log and the data. They are closed before the export.
+        training = cleanup.enter_context(contextlib.ExitStack())
         devices = self.collectives.gather(device_name(run.fabric.device))
-        self.collectives.on_rank_zero(lambda: self._open_log(devices, cleanup))
+        self.collectives.on_rank_zero(lambda: self._open_log(devices, training))
         feed = Feed(run.batches, self.steps_done * settings.accumulate, run.run_length.steps * settings.accumulate)
-        cleanup.callback(feed.close)
+        training.callback(feed.close)
 
         # Restore the RNGs last, because the setup above may draw random numbers.
         self._load_random_state(checkpoint)
@@ -132,7 +147,9 @@ class _Loop:
         # Save pretrained starting weights as step 0, so that resuming does not need their source.
         if run.start is not None and not self.steps_done:
             self._save_checkpoint()
-        return self._end(self._train(feed, interrupt))
+        with training:
+            state = self._train(feed, interrupt)
+        return self._end(state)
 
     def _train(self, feed: Feed, interrupt: Interrupt) -> Literal["finished", "interrupted"]:
         settings = self.run.engine
@@ -185,6 +202,8 @@ class _Loop:
         metadata = {"steps": run.run_length.steps, "seed": run.seed, "world_size": len(devices), "devices": devices}
         metadata |= {} if run.start is None else {"start": dict(run.start)}
         self.directory.record.start(step=self.steps_done, **metadata)
+        if self.steps_done:
+            _log.info("resuming from step %d of %d", self.steps_done, run.run_length.steps)
         self.log = RunLog(run, self.directory, self.steps_done)
         cleanup.callback(self.log.close)
 
@@ -241,12 +260,15 @@ class _Loop:
         self.guard.raise_if_diverged(f"Step {step} had NaN or infinity in {summary}; see {self.directory.incidents}")
 
     def _end(self, state: Literal["finished", "interrupted"]) -> Outcome:
+        checkpoint = self.directory.checkpoints.path(self.steps_done)
+        if state == "finished":
+            self.collectives.on_rank_zero(lambda: self.run.on_finish(checkpoint), slow=True)
         self.collectives.on_rank_zero(lambda: self.directory.record.end(state, self.steps_done))
         exit_code = EXIT_CODE if state == "interrupted" and self.run.fabric.is_global_zero else 0
         return Outcome(
             state=state,
             step=self.steps_done,
-            checkpoint=self.directory.checkpoints.path(self.steps_done),
+            checkpoint=checkpoint,
             exit_code=exit_code,
         )
 

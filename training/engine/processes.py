@@ -1,21 +1,18 @@
 """Launch the processes of a run, communicate between them, and handle signals.
 
-Exit code 75 (`EX_TEMPFAIL`, "try again") means that the run was interrupted and saved. To requeue it under Slurm:
-
-    #SBATCH --signal=USR1@180
-    srun python -m midway_hub.training pretrain ... || { [ $? -eq 75 ] && scontrol requeue $SLURM_JOB_ID; }
-
+A run that was interrupted and saved exits with code 75, on which a batch script requeues it; see docs/clusters.md.
 torchrun exits with code 1 whenever a worker's code is not 0. There, check for `state: interrupted` in `run.json`.
 """
 
 from __future__ import annotations
 
+import inspect
 import logging
 import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from datetime import timedelta
 from types import FrameType
 from typing import Any, Literal, TypeVar
@@ -24,19 +21,21 @@ import torch
 import torch.distributed as dist
 from lightning_fabric import Fabric
 from lightning_fabric.plugins import MixedPrecision
-from lightning_fabric.plugins.environments import LightningEnvironment, SLURMEnvironment
 from lightning_fabric.strategies import DDPStrategy
+from torch.nn.parallel import DistributedDataParallel
 
-from midway_hub.media.files import IS_WINDOWS
-from midway_hub.models.devices import checked_device
+from midway_hub._launch import current_allocation, current_launch, whole_number
+from midway_hub.models.devices import checked_device, choose_device
 from midway_hub.models.precision import native_bfloat16
-from midway_hub.training.engine.numerics import configure_numerics
+from midway_hub.training.engine import cluster
+from midway_hub.training.engine.numerics import configure_numerics, preserved_numerics
+from midway_hub.training.engine.requeue import EXIT_CODE as EXIT_CODE
+from midway_hub.training.engine.requeue import SCHEDULER_SIGNALS, exit_while_blocked
 from midway_hub.training.engine.settings import EngineSettings
 
 T = TypeVar("T")
 
-EXIT_CODE = 75  # of an interrupted run that can be resumed
-SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.Signals["SIGBREAK" if IS_WINDOWS else "SIGUSR1"])
+SIGNALS = (signal.SIGINT, *SCHEDULER_SIGNALS)
 _SLOW_TIMEOUT = timedelta(days=2)
 
 _log = logging.getLogger("midway_hub")
@@ -64,14 +63,14 @@ def make_fabric(settings: EngineSettings) -> Fabric:
     processes. They run the same command line and also return from this function, each with its `fabric.global_rank`.
 
     Raises:
-        ValueError: The device is unavailable or incompatible with the settings, or torchrun or srun started a different
-            number of processes than the settings require.
+        LaunchError: The processes that were started do not match the settings.
+        ValueError: The device is unavailable or incompatible with the settings.
     """
     # Choose and check the hardware.
     accelerator = choose_accelerator(settings)
     checked_device(accelerator)
-    devices, nodes = _devices_and_nodes(settings, accelerator)
-    _check_launch(devices, nodes)
+    devices, nodes = cluster.devices_and_nodes(settings, accelerator)
+    cluster.check_launch(devices, nodes, accelerator)
     settings.check_accelerator(accelerator)
     configure_numerics(settings, accelerator)
 
@@ -81,27 +80,46 @@ def make_fabric(settings: EngineSettings) -> Fabric:
             "this CPU has no bfloat16 support, so bf16 is many times slower than fp32; use engine.precision=auto"
         )
 
-    strategy: Any = "auto"
-    if settings.strategy == "ddp" or devices * nodes > 1:
-        # Methods accumulate statistics in buffers over micro-batches and reduce them themselves, so do not broadcast.
-        strategy = DDPStrategy(timeout=timedelta(minutes=settings.process_timeout_minutes), broadcast_buffers=False)
+    if current_allocation() is not None and current_launch().launcher == "none":
+        _log.warning(
+            "this batch script runs without srun, so Slurm may end the run before it has saved a checkpoint; put "
+            "`srun` before the command"
+        )
 
-    plugins: list[Any] = []
+    plugins: list[Any] = [cluster.cluster_environment()]
     mixed_precision = {"fp16": "16-mixed", "bf16": "bf16-mixed"}.get(precision)
     if mixed_precision:
         plugins.append(Autocast(mixed_precision, accelerator))  # type: ignore[arg-type]
-    if _under_slurm() and _started_processes() == 1:
-        plugins.append(LightningEnvironment())  # otherwise Fabric assumes that Slurm starts the other processes
+    if settings.strategy != "ddp" and devices * nodes == 1:
+        fabric = Fabric(accelerator=accelerator, devices=1, plugins=plugins)
+        fabric.launch()
+        return fabric
 
+    # A process of torchrun or srun may see no GPU but its own, so Lightning must not look for those of the others.
+    own_devices = None
+    if launch := cluster.external_launch():
+        own_device = choose_device(None if accelerator == "cuda" else accelerator)
+        own_devices = [own_device] * max(devices, launch.local_rank + 1)  # Lightning indexes them by local rank
+
+    # Connect the processes.
+    timeout = timedelta(minutes=settings.process_timeout_minutes)
     fabric = Fabric(
         accelerator=accelerator,
-        devices=devices,
+        devices=1 if launch else devices,
         num_nodes=nodes,
-        strategy=strategy,
-        plugins=plugins or None,
+        strategy=DDPStrategy(parallel_devices=own_devices, timeout=timeout, **_without_buffer_broadcast()),
+        plugins=plugins,
     )
-    fabric.launch()
+    with exit_while_blocked():
+        cluster.connect_restartable_workers(fabric.device, timeout)
+        fabric.launch()
     return fabric
+
+
+def _without_buffer_broadcast() -> dict[str, Any]:
+    """Return DDP's option to leave buffers alone: methods accumulate statistics in them, and reduce them themselves."""
+    has_new_name = "forward_sync_buffers" in inspect.signature(DistributedDataParallel).parameters
+    return {"forward_sync_buffers" if has_new_name else "broadcast_buffers": False}
 
 
 def choose_accelerator(settings: EngineSettings) -> str:
@@ -122,76 +140,33 @@ def choose_precision(settings: EngineSettings, accelerator: str) -> Literal["fp3
 
 def processes_wanted(settings: EngineSettings) -> int:
     """Return the world size of a run: the number of processes on all nodes."""
-    devices, nodes = _devices_and_nodes(settings, choose_accelerator(settings))
+    devices, nodes = cluster.devices_and_nodes(settings, choose_accelerator(settings))
     return devices * nodes
-
-
-def _devices_and_nodes(settings: EngineSettings, accelerator: str) -> tuple[int, int]:
-    """Return the number of devices per node and the number of nodes.
-
-    Explicit settings take precedence, then what torchrun or Slurm started. The default is every GPU of this node.
-    """
-    devices = torch.cuda.device_count() if accelerator == "cuda" else 1
-    nodes = 1
-    if _under_torchrun():
-        devices = int(os.environ["LOCAL_WORLD_SIZE"])
-        nodes = int(os.environ["WORLD_SIZE"]) // devices
-    elif _under_slurm():
-        nodes = int(os.environ.get("SLURM_NNODES", "1"))
-        tasks = int(os.environ["SLURM_NTASKS"])
-        if tasks > 1:  # a single task uses every GPU that it was given
-            devices = tasks // nodes
-    return (
-        devices if settings.devices == "auto" else settings.devices,
-        nodes if settings.nodes == "auto" else settings.nodes,
-    )
-
-
-def _under_torchrun() -> bool:
-    return dist.is_available() and dist.is_torchelastic_launched()
-
-
-def _under_slurm() -> bool:
-    return "SLURM_NTASKS" in os.environ and not _under_torchrun() and SLURMEnvironment.detect()
-
-
-def _started_processes() -> int:
-    """Return how many processes torchrun or srun started. A batch script is one, however many tasks its job has."""
-    if _under_torchrun():
-        return int(os.environ["WORLD_SIZE"])
-    if _under_slurm() and not {"SLURM_STEP_ID", "SLURM_STEPID", "SLURM_STEP_NUM_TASKS"}.isdisjoint(os.environ):
-        return int(os.environ.get("SLURM_STEP_NUM_TASKS", os.environ["SLURM_NTASKS"]))
-    return 1
-
-
-def _check_launch(devices: int, nodes: int) -> None:
-    """Reject a launch that would train on fewer devices than requested, or wait for processes that never start."""
-    required = devices * nodes
-    if IS_WINDOWS and required > 1:
-        raise ValueError(
-            f"training in {required} processes is not supported on Windows; set engine.devices=1, or use WSL"
-        )
-    started = _started_processes()
-    if required in (1, started):
-        return
-
-    request = f"engine.devices={devices} and engine.nodes={nodes} need {required} processes"
-    if _under_torchrun():
-        raise ValueError(f"{request}, but torchrun started {started}; use --nnodes {nodes} --nproc-per-node {devices}")
-    if _under_slurm() and (started > 1 or nodes > 1):
-        raise ValueError(
-            f"{request}, but Slurm started {started}; use `srun --nodes={nodes} --ntasks-per-node={devices} python ...`"
-        )
 
 
 def is_first_process(settings: EngineSettings) -> bool:
     """Return whether this process has rank 0, even before the process group is initialized."""
     if dist.is_available() and dist.is_initialized():
         return dist.get_rank() == 0
+    if launch := cluster.external_launch():
+        return launch.rank == 0
     if processes_wanted(settings) == 1:
         return True
-    ranks = (os.environ[name] for name in ("RANK", "LOCAL_RANK", "SLURM_PROCID") if name in os.environ)
-    return next(ranks, "0") == "0"
+    return whole_number("RANK", current_launch().local_rank) == 0  # Lightning sets only the local rank
+
+
+def on_first_process(settings: EngineSettings, task: Callable[[], T]) -> T | None:
+    """Run a task outside a training run, on rank 0 only. The other processes wait for it, and fail if it does.
+
+    Returns:
+        Its result; None in a process that rank 0 started after it had run the task.
+    """
+    if cluster.external_launch() or (dist.is_available() and dist.is_initialized()):
+        with preserved_numerics():
+            fabric = make_fabric(settings)
+        with closing(Collectives(fabric, settings)) as collectives:
+            return collectives.on_rank_zero(task, slow=True)
+    return task() if is_first_process(settings) else None
 
 
 class Collectives:

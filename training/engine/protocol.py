@@ -266,3 +266,6 @@ class Run:
 
     def on_open(self) -> None:
         """Write files that are only available at startup. Called on rank 0 once the run directory is locked."""
+
+    def on_finish(self, checkpoint: Path) -> None:
+        """Write the results of the last checkpoint. Called on rank 0 before the run is recorded as finished."""

@@ -41,6 +41,7 @@ from midway_hub.media.files import (
 )
 from midway_hub.training.configuration.text import YamlError, dump_yaml, read_yaml
 from midway_hub.training.engine.checkpoint import MANIFEST, Checkpoints, checkpoint_steps
+from midway_hub.training.engine.processes import Collectives
 from midway_hub.training.engine.protocol import Run
 from midway_hub.training.engine.settings import refuse_changes
 
@@ -55,6 +56,31 @@ _log = logging.getLogger("midway_hub")
 
 class RunDirectoryInUseError(RuntimeError):
     """Another job has locked the run directory."""
+
+
+class RunDirectoryNotSharedError(RuntimeError):
+    """A process cannot read the checkpoint that the run resumes from."""
+
+
+def check_shared(collectives: Collectives, directory: Path, view: object) -> None:
+    """Check that all processes see the same in the run directory. Every process must call this.
+
+    Args:
+        collectives: Connects the processes.
+        directory: The run directory, for the error message.
+        view: What this process has found there.
+
+    Raises:
+        RunDirectoryNotSharedError: On every rank, if a view differs from that of rank 0.
+    """
+    views = collectives.gather((socket.gethostname(), view))
+    first_host, first_view = views[0]
+    others = [f"rank {rank} on {host}" for rank, (host, other_view) in enumerate(views) if other_view != first_view]
+    if others:
+        raise RunDirectoryNotSharedError(
+            f"the checkpoints in {directory} differ between rank 0 on {first_host} and {', '.join(others[:8])}; put "
+            f"the run directory on a file system that all nodes share, or copy it from {first_host} to the others"
+        )
 
 
 class RunDirectory:

@@ -2,7 +2,7 @@
 
 import logging
 import shutil
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -45,12 +45,12 @@ MIN_MOVING_SHARE = 0.002  # of the pixels, in a pair that is not still: 0.4 of a
 class CachedVideos(features.FeatureSource):
     """The training part of a run's cache. It has the videos' fingerprint, since the cache may be deleted."""
 
-    def __init__(self, config: RunConfig, run_dir: Path, fingerprint: dict[str, Any]) -> None:
+    def __init__(self, config: RunConfig, run_dir: Path, fingerprint: Callable[[], dict[str, Any]]) -> None:
         super().__init__(run_dir / FEATURES, config.data.gap, subset=read_footage(run_dir).training)
         self._fingerprint = fingerprint
 
     def fingerprint(self) -> dict[str, Any]:
-        return self._fingerprint
+        return self._fingerprint()
 
 
 class MovingPairs(features.FeatureSource):

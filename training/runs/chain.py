@@ -24,7 +24,8 @@ from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.configuration.text import ConfigError, overridden
 from midway_hub.training.data.manifests import list_manifests
 from midway_hub.training.data.mixed_clips import MixedClipsConfig
-from midway_hub.training.engine.processes import is_first_process, processes_wanted
+from midway_hub.training.engine.processes import is_first_process, on_first_process, processes_wanted
+from midway_hub.training.engine.run_directory import RunDirectoryNotSharedError
 from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.recipes import kind_of, list_recipes, read_recipe
 from midway_hub.training.recipes.configuration import validate
@@ -299,7 +300,7 @@ def reproduce(
     remaining = [stage for stage in chain.stages if not folders[stage.name].finished]
     _check_inputs(chain, remaining, paths)
     _check_processes({stage.name: folders[stage.name] for stage in remaining})
-    _check_stages(chain, folders)
+    _check_on_first_process(chain, out, folders, remaining)
     _check_export(chain, out, folders, remaining)
 
     # Run the stages that are not finished
@@ -307,12 +308,23 @@ def reproduce(
     assert isinstance(last, TrainingStage)
     is_first = is_first_process(last.training.engine)
     report = progress if is_first else lambda stage, state: None
+    signalled = False
     for stage in chain.stages:
+        folder = folders[stage.name]
         if stage not in remaining:
             report(stage, "kept")
             continue
+        if signalled:  # too late to interrupt the previous stage
+            report(stage, "interrupted")
+            return None
+
         report(stage, "started")
-        state = folders[stage.name].run()
+        if isinstance(folder, TrainingStage):
+            state = folder.run()
+            signalled = folder.training.signalled
+        else:
+            on_first_process(last.training.engine, folder.run)
+            state = "finished"
         report(stage, state)
         if state != "finished":
             return None
@@ -411,6 +423,24 @@ def _check_processes(folders: Mapping[str, StageFolder]) -> None:
             raise ConfigError(
                 f"stage {earlier} uses {before} processes and stage {later} uses {after}; set engine.devices for all"
             )
+
+
+def _check_on_first_process(
+    chain: Chain, out: Path, folders: Mapping[str, StageFolder], remaining: Sequence[Stage]
+) -> None:
+    """Check the stages, which opens all their data, once for all processes. These must find the same stages to run."""
+    names = [stage.name for stage in remaining]
+    candidates = (folders[name] for name in (*names, chain.stages[-1].name))
+    engine = next(folder.training.engine for folder in candidates if isinstance(folder, TrainingStage))
+
+    def check() -> list[str]:
+        _check_stages(chain, folders)
+        return names
+
+    if on_first_process(engine, check) not in (None, names):
+        raise RunDirectoryNotSharedError(
+            f"the finished stages in {out} differ between the nodes; put it on a file system that all nodes share"
+        )
 
 
 def _check_stages(chain: Chain, folders: Mapping[str, StageFolder]) -> None:

@@ -282,7 +282,7 @@ def build_parts(
     plan = make_plan(config, items=len(source), world_size=world_size)
     method, begun = make_trainable(config, plan, begun=begun)
     if config.feature_cache is not None and directory is not None:
-        source = CachedVideos(config, directory, source.fingerprint())
+        source = CachedVideos(config, directory, source.fingerprint)
     if config.data.source == "features":
         if plan.replayed_visits:
             raise ConfigError("replay needs frames, which data.source=features does not provide; set replay.share=0")

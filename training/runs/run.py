@@ -16,9 +16,9 @@ from midway_hub.training.data.settings import comparable
 from midway_hub.training.engine.checkpoint import BEST
 from midway_hub.training.engine.loop import Outcome, train
 from midway_hub.training.engine.numerics import preserved_numerics
-from midway_hub.training.engine.processes import Collectives, make_fabric
+from midway_hub.training.engine.processes import Collectives, Interrupt, make_fabric
 from midway_hub.training.engine.protocol import Derived, Plan, Run, Trainable
-from midway_hub.training.engine.run_directory import stored_config
+from midway_hub.training.engine.run_directory import check_shared, stored_config
 from midway_hub.training.recipes.configuration import (
     LENGTH,
     Configuration,
@@ -81,6 +81,7 @@ class TrainingRun(Run, Generic[C]):
         resumes: Whether the directory contains a checkpoint.
         plan: Run length, batch sizes and other derived values; set by `open`.
         outcome: How the run ended; set by `run` in every process.
+        signalled: Whether any process received a signal; a run finishes despite one in its last step or its export.
     """
 
     kind: ClassVar[str]
@@ -91,6 +92,7 @@ class TrainingRun(Run, Generic[C]):
     config: C
     plan: Plan
     outcome: Outcome
+    signalled: bool = False
 
     def __init__(self, config: C, directory: Path, *, longer: bool = False) -> None:
         # An unreadable stored configuration is reported later, when the directory is opened
@@ -173,7 +175,7 @@ class TrainingRun(Run, Generic[C]):
         }
 
     def run(self) -> Outcome | None:
-        """Train, resuming from the last complete checkpoint if any, then write the report and export; see `train`.
+        """Train, resuming from the last complete checkpoint if any, then write the export and report; see `train`.
 
         No process returns before the weights are written.
 
@@ -183,25 +185,30 @@ class TrainingRun(Run, Generic[C]):
         Raises:
             ConfigError: The configuration does not suit the data or the processes.
             OSError: The data or the initial weights could not be loaded. A resumed run does not load the latter.
+            RunDirectoryNotSharedError: The run resumes, and its nodes do not have the same checkpoints.
         """
         with preserved_numerics():
             self.fabric = make_fabric(self.engine)
-            self.open()
-            self.run_length = self.plan.run_length
-            self.outcome = train(self)
-
-        if self.outcome.state == "finished":
             with contextlib.closing(Collectives(self.fabric, self.engine)) as collectives:
-                collectives.on_rank_zero(self._write_results, slow=True)
+                check_shared(collectives, self.directory, self.resumes)
+                self.open()
+                self.run_length = self.plan.run_length
+
+                # The report shows the state that the run ends in, so it comes after the export
+                with Interrupt() as interrupt:
+                    self.outcome = train(self, interrupt)
+                    if self.outcome.state == "finished":
+                        collectives.on_rank_zero(lambda: write_report(self.directory), slow=True)
+                    self.signalled = any(collectives.gather(interrupt.requested is not None))
         return self.outcome if self.fabric.is_global_zero else None
 
-    def _write_results(self) -> None:
-        _log.info("training finished; writing the report and the export")
-        write_report(self.directory)
+    def on_finish(self, checkpoint: Path) -> None:
+        """Export the weights, unless an earlier job has."""
+        _log.info("training finished; writing the export and the report")
         if (self.directory / "export").exists():
             return
 
-        has_best = self.keep is not None and (self.outcome.checkpoint / BEST).exists()
+        has_best = self.keep is not None and (checkpoint / BEST).exists()
         if self.keep is not None and not has_best:
             _log.warning(
                 "%s was never evaluated; exporting the last weights instead of the best",

@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import math
 import os
+import shlex
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from midway_hub.media.files import IS_WINDOWS
+from midway_hub.media.files import IS_WINDOWS, read_json, write_json
 from midway_hub.plugins import how_to_install
-from midway_hub.training.engine.processes import EXIT_CODE
+from midway_hub.training.engine.requeue import EXIT_CODE
 
 if TYPE_CHECKING:
     from submitit import Job
 
 Cluster = Literal["slurm", "local"]
+
+RESOURCES = "slurm/resources.json"  # file in the run directory with what its last job requested
+_KILLED_BY_SIGUSR1 = 138  # the exit code that srun reports for it, on Linux
 
 
 class SubmitError(RuntimeError):
@@ -121,7 +126,23 @@ def submit(
             "this machine with --cluster local"
         ) from error
     executor.update_parameters(**executor_parameters(resources))
-    return executor.submit(TrainingJob(tuple(arguments)))
+    job = executor.submit(TrainingJob(tuple(arguments)))
+    write_json(Path(run_dir, RESOURCES), asdict(resources))
+    return job
+
+
+def submit_options(run_dir: Path, *, nodes: int, processes: int, gpus: bool) -> str:
+    """Return the options of the `submit` command for a run, with the other resources of its last job, if any."""
+    resources = Resources(gpus=gpus)
+    with suppress(OSError, ValueError, TypeError):
+        resources = Resources(**read_json(run_dir / RESOURCES))
+
+    options = ["--run-dir", str(run_dir)]
+    defaults = asdict(Resources())
+    for name, value in asdict(replace(resources, nodes=nodes, processes=processes)).items():
+        if name != "name" and value != defaults[name]:
+            options += ["--no-gpus"] if name == "gpus" else [f"--{name.replace('_', '-')}", str(value)]
+    return shlex.join(options)
 
 
 def sbatch_script(run_dir: str | Path, resources: Resources) -> str:
@@ -147,13 +168,14 @@ def sbatch_script(run_dir: str | Path, resources: Resources) -> str:
 def executor_parameters(resources: Resources) -> dict[str, Any]:
     """Return the parameters for submitit's `AutoExecutor`.
 
-    On Slurm, there is one task per process, because Lightning Fabric needs `ntasks-per-node` to equal its number of
-    devices. Each task sees all GPUs of its node and uses the one of its local rank. Locally, there is a single task,
-    which launches the other processes.
+    On Slurm, there is one task per process. Each task sees all GPUs of its node and uses the one of its local rank.
+    Locally, there is a single task, which launches the other processes.
 
-    SIGUSR1 makes the run save a checkpoint and exit with `EXIT_CODE`, on which the script requeues the job.
+    SIGUSR1 makes the run save a checkpoint and exit with `EXIT_CODE`, on which the script requeues the job. It also
+    does so if the signal killed a task that had yet to install its handler.
     """
-    requeue_command = f'if [ "$code" -eq {EXIT_CODE} ]; then scontrol requeue "$SLURM_JOB_ID"; fi'
+    interrupted = f'[ "$code" -eq {EXIT_CODE} ] || [ "$code" -eq {_KILLED_BY_SIGUSR1} ]'
+    requeue_command = f'if {interrupted}; then scontrol requeue "$SLURM_JOB_ID"; fi'
     parameters = {
         "name": resources.name,
         "nodes": resources.nodes,

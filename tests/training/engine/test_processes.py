@@ -35,7 +35,11 @@ def job(tmp_path):
         ({**FOUR_TASKS, "SLURM_STEP_ID": "0"}, {"devices": 2}, "need 2 processes.*started 4"),
         ({**FOUR_TASKS, "SLURM_STEP_NUM_TASKS": "2"}, {"devices": 4}, "need 4 processes.*started 2"),
         ({**FOUR_TASKS, "SLURM_NNODES": "2", "SLURM_NTASKS": "8"}, {}, "need 8 processes.*started 1.*srun"),
+        ({**FOUR_TASKS, "SLURM_STEP_NUM_TASKS": "3", "SLURM_NNODES": "2"}, {}, "started 3.*2 nodes"),
+        ({**FOUR_TASKS, "SLURM_STEP_ID": "0", "SLURM_JOB_NAME": "interactive"}, {"devices": 1}, "engine.devices=4"),
         ({"TORCHELASTIC_RUN_ID": "x", "WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2"}, {"devices": 4}, "started 2"),
+        ({"TORCHELASTIC_RUN_ID": "x", "WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2"}, {"devices": 1}, "engine.devices=2"),
+        ({}, {"nodes": 2}, "need 2 processes.*started 1.*submit"),
     ],
 )
 def test_launch_size_mismatch_is_rejected(monkeypatch, environment, settings, message):
@@ -43,6 +47,36 @@ def test_launch_size_mismatch_is_rejected(monkeypatch, environment, settings, me
         monkeypatch.setenv(name, value)
     with pytest.raises(ValueError, match=message):
         make_fabric(EngineSettings(accelerator="cpu", **settings))
+
+
+@pytest.mark.parametrize(
+    ("environment", "processes"),
+    [
+        ({}, 1),
+        (FOUR_TASKS, 4),
+        ({**FOUR_TASKS, "SLURM_JOB_NAME": "interactive"}, 1),
+        ({**FOUR_TASKS, "SLURM_STEP_NUM_TASKS": "2"}, 2),
+        ({**FOUR_TASKS, "SLURM_STEP_NUM_TASKS": "4", "RANK": "0", "WORLD_SIZE": "1"}, 1),
+        ({**FOUR_TASKS, "TORCHELASTIC_RUN_ID": "x", "LOCAL_WORLD_SIZE": "3", "WORLD_SIZE": "9"}, 9),
+    ],
+)
+def test_world_size_follows_the_launcher(monkeypatch, environment, processes):
+    for name, value in environment.items():
+        monkeypatch.setenv(name, value)
+    assert processes_wanted(EngineSettings(accelerator="cpu")) == processes
+
+
+@pytest.mark.parametrize(("visible_gpus", "index"), [(4, 2), (1, 0)], ids=["gpus-per-node", "gpus-per-task"])
+def test_srun_task_trains_on_its_gpu(monkeypatch, visible_gpus, index):
+    for name, value in {**FOUR_TASKS, "SLURM_STEP_ID": "0", "SLURM_PROCID": "2", "SLURM_LOCALID": "2"}.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: visible_gpus)
+    monkeypatch.setattr("midway_hub.training.engine.processes.checked_device", torch.device)
+    monkeypatch.setattr("lightning_fabric.Fabric.launch", lambda fabric: None)
+    with preserved_numerics():
+        fabric = make_fabric(EngineSettings(accelerator="cuda"))
+    assert (fabric.device, fabric.global_rank, fabric.world_size) == (torch.device("cuda", index), 2, 4)
 
 
 def test_single_slurm_task_uses_all_gpus(monkeypatch):

@@ -429,20 +429,6 @@ def test_loader_workers_ignore_signals():
     assert os.waitstatus_to_exitcode(os.waitpid(worker, 0)[1]) == 7
 
 
-def test_world_size_follows_the_launcher(monkeypatch):
-    from midway_hub.training.engine.processes import _devices_and_nodes
-
-    settings = EngineSettings(accelerator="cpu")
-    assert _devices_and_nodes(settings, "cpu") == (1, 1)
-    for name, value in {"SLURM_NTASKS": "8", "SLURM_NNODES": "2", "SLURM_JOB_NAME": "train"}.items():
-        monkeypatch.setenv(name, value)
-    monkeypatch.setenv("SLURM_NTASKS_PER_NODE", "4")
-    assert _devices_and_nodes(settings, "cpu") == (4, 2)
-    for name, value in {"TORCHELASTIC_RUN_ID": "x", "LOCAL_WORLD_SIZE": "3", "WORLD_SIZE": "9"}.items():
-        monkeypatch.setenv(name, value)
-    assert _devices_and_nodes(settings, "cpu") == (3, 3)
-
-
 @pytest.mark.parametrize(("flags", "chosen", "warned"), [("avx2", "fp32", True), ("avx2 avx512_bf16", "bf16", False)])
 def test_auto_precision_follows_cpu_support(tmp_path, monkeypatch, caplog, flags, chosen, warned):
     (tmp_path / "cpuinfo").write_text(f"flags\t\t: {flags}\n")
