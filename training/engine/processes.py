@@ -180,8 +180,11 @@ class Collectives:
         self.rank = fabric.global_rank
         self.size = fabric.world_size
         timeout = timedelta(minutes=settings.process_timeout_minutes)
-        self._group = dist.new_group(backend="gloo", timeout=timeout) if self.size > 1 else None
-        self._slow_group = dist.new_group(backend="gloo", timeout=_SLOW_TIMEOUT) if self.size > 1 else None
+        self._group = self._slow_group = None
+        if self.size > 1:
+            with exit_while_blocked():
+                self._group = dist.new_group(backend="gloo", timeout=timeout)
+                self._slow_group = dist.new_group(backend="gloo", timeout=_SLOW_TIMEOUT)
 
     def close(self) -> None:
         """Destroy the process groups and their threads.
@@ -222,6 +225,10 @@ class Collectives:
         if error_message is not None:
             raise RankZeroError(f"rank 0 failed: {error_message}")
         return result
+
+    def barrier(self) -> None:
+        """Wait for all processes."""
+        self.gather(None)
 
     def gather(self, value: T) -> list[T]:
         """All-gather: return the values of all processes, ordered by rank, on every rank."""

@@ -369,6 +369,7 @@ class RunRecord:
 
     def end(self, state: Literal["finished", "interrupted", "failed"], step: int, error: str | None = None) -> None:
         """Record how the run ended."""
+        self.facts.pop("error", None)  # of an earlier job whose export failed
         self.facts |= {"state": state, "ended": _now()} | ({"error": error} if error else {})
         self.heartbeat(step)
 

@@ -194,10 +194,13 @@ class TrainingRun(Run, Generic[C]):
                 self.open()
                 self.run_length = self.plan.run_length
 
-                # The report shows the state that the run ends in, so it comes after the export
+                # A signal ends a process during start-up, and is deferred afterwards. All processes switch together, so
+                # that none waits for another that has ended.
+                collectives.barrier()
                 with Interrupt() as interrupt:
+                    collectives.barrier()
                     self.outcome = train(self, interrupt)
-                    if self.outcome.state == "finished":
+                    if self.outcome.state == "finished":  # after the export, since the report shows the final state
                         collectives.on_rank_zero(lambda: write_report(self.directory), slow=True)
                     self.signalled = any(collectives.gather(interrupt.requested is not None))
         return self.outcome if self.fabric.is_global_zero else None

@@ -179,6 +179,15 @@ def test_two_processes_write_the_same_cache(clips, tmp_path, monkeypatch):
     assert contents(tmp_path / "two") == contents(tmp_path / "one")
 
 
+def test_later_ranks_read_only_their_videos(clips, tmp_path, monkeypatch):
+    read = []
+    monkeypatch.setattr(store, "MIN_VIDEOS_PER_PROCESS", 1)
+    monkeypatch.setattr(store, "files_identity", lambda paths: read.extend(paths) or "hash")
+    cache = FeatureCache(config("videos", clips, "views.size=32"), tmp_path / "features", device="cpu", every=16)
+    store.write_features(cache.videos, cache.folder, cache.writer, rank=1, world_size=2)
+    assert read == [cache.videos[1][1]]
+
+
 @pytest.mark.whole
 def test_unreadable_video_is_reported_and_skipped(clips, tmp_path):
     (tmp_path / "clips").mkdir()

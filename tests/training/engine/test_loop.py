@@ -4,6 +4,7 @@ import json
 import os
 import random
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -15,6 +16,7 @@ import pytest
 import torch
 from engine_job import Job, Started, command, no_process_stays, run, wait_for_step  # noqa: F401
 from locations import MODULES
+from processes import Python, torchrun_environments
 
 ENGINE = {"checkpoint_every_steps": 4, "log_every": 3, "heartbeat_seconds": 1e-6}
 
@@ -106,6 +108,49 @@ def test_signal_to_one_rank_stops_all(tmp_path):
     assert started.wait() == [75, 0]
     assert Started(job, 2).wait() == [0, 0]
     assert final_state(job) == whole_run(tmp_path, 2)
+
+
+@pytest.mark.whole
+@pytest.mark.parametrize("second_node", ["copy", "empty", "incomplete"])
+@pytest.mark.matrix(keep=2)
+def test_resume_needs_the_checkpoint_on_every_node(tmp_path, second_node):
+    expected = whole_run(tmp_path, 2)
+    jobs = [job_in(tmp_path / name) for name in ("first", "second")]
+    shutil.copytree(tmp_path / "whole", jobs[0].folder)
+    shutil.rmtree(jobs[0].last_checkpoint)
+    if second_node != "empty":
+        shutil.copytree(jobs[0].folder, jobs[1].folder)
+    if second_node == "incomplete":
+        for file in jobs[1].folder.glob("checkpoints/*/rank_0.safetensors"):
+            file.unlink()
+
+    nodes = [
+        Python(*command(job), env=environment | {"PYTHONPATH": MODULES})
+        for job, environment in zip(jobs, torchrun_environments(2), strict=True)
+    ]
+    codes = [node.wait() for node in nodes]
+    if second_node == "copy":
+        assert codes == [0, 0], nodes[0].stderr
+        assert final_state(jobs[0]) == expected
+    else:
+        assert codes == [1, 1]
+        assert all("RunDirectoryNotSharedError" in node.stderr for node in nodes)
+        assert not jobs[0].last_checkpoint.exists()
+
+
+def test_failed_export_is_not_recorded_as_finished(tmp_path, monkeypatch):
+    def fail(run, checkpoint):
+        raise OSError("no export")
+
+    job = job_in(tmp_path / "run")
+    with monkeypatch.context() as patched:
+        patched.setattr("engine_job.TinyRun.on_finish", fail)
+        with pytest.raises(OSError, match="no export"):
+            run(job)
+    assert job.record()["state"] == "failed"
+    run(job)
+    assert job.record()["state"] == "finished"
+    assert "error" not in job.record()
 
 
 @pytest.mark.whole

@@ -4,6 +4,7 @@ import contextlib
 import json
 import shlex
 import shutil
+import signal
 import sys
 from pathlib import Path
 
@@ -77,6 +78,15 @@ def test_a_chain_ends_in_a_verified_network_with_both_heads(chain, tmp_path):
     flow = MidwayNetwork.from_pretrained(tmp_path / "out" / "flow" / "export").state_dict()
     kept = {name: value.half() for name, value in flow.items()}
     assert all(torch.equal(net.state_dict()[name].half(), value) for name, value in kept.items())
+
+
+@pytest.mark.whole
+def test_signal_during_an_export_stops_before_the_next_stage(chain, tmp_path, monkeypatch):
+    monkeypatch.setattr("midway_hub.training.runs.run.write_report", lambda _: signal.raise_signal(signal.SIGUSR1))
+    code, _, err = command("reproduce", chain, "--scale", "tiny", "--out", tmp_path / "out")
+    assert code == 75, err
+    assert (tmp_path / "out" / "first" / "export").is_dir()
+    assert not (tmp_path / "out" / "flow").exists()
 
 
 def test_an_unknown_scale_names_those_there_are(chain, tmp_path):

@@ -3,6 +3,7 @@
 import json
 import re
 import shlex
+import time
 from pathlib import Path
 
 import pytest
@@ -40,6 +41,7 @@ MOMENTS = {
     "interpreter": {"event": "import", "text": "typer", "rank": "1"},
     "imports": {"event": "import", "text": "lightning_fabric", "rank": "1"},
     "caching": {"event": "os.rename", "text": "features/.midway-hub", "rank": "0"},
+    "opening": {"event": "open", "text": "footage.json", "rank": "1"},
     "training": {"event": "os.mkdir", "text": "step_20", "rank": "0"},
     "export": {"event": "os.mkdir", "text": ".export", "rank": "0"},
 }
@@ -93,6 +95,8 @@ def test_signal_at_any_moment(slurm, arguments, uninterrupted, tmp_path, moment)
     job = submit_manual_script(slurm, TWO_NODES, arguments, moment)
     if moment == "export":
         assert record(tmp_path / "run")["state"] == "running"
+    if moment in ("interpreter", "imports", "opening"):
+        time.sleep(20)  # so that the other rank is waiting for this one
     job.signal("USR1")
     (tmp_path / "signalled").touch()
 
@@ -108,6 +112,7 @@ def test_scancel_saves(slurm, arguments, tmp_path):
     job = submit_manual_script(slurm, ("--nodes=1", "--ntasks-per-node=2"), arguments, "training")
     slurm.run("scancel", job.id)
     job.wait_until(lambda: "SIGTERM" in job.output)
+    time.sleep(10)  # a slow step, which outlasts the batch script
     (tmp_path / "signalled").touch()
 
     assert (job.wait(), job.field("Restarts")) == ("CANCELLED", "0")

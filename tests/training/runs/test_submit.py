@@ -8,10 +8,10 @@ import sys
 import time
 
 import pytest
-from lightning_fabric.plugins.environments import SLURMEnvironment
 from processes import run_python
 from training_runs import command
 
+from midway_hub.training.engine.cluster import LaunchError, check_launch
 from midway_hub.training.runs.submit import Resources, SubmitError, executor_parameters, sbatch_script, submit
 
 pytest.importorskip("submitit")
@@ -63,21 +63,16 @@ def test_script_without_gpus_requests_none(tmp_path):
     assert "gpus-per-node" not in flags(sbatch_script(tmp_path, Resources(gpus=False)))
 
 
-def test_tasks_match_fabric_environment(tmp_path, monkeypatch):
+def test_tasks_pass_the_launch_check(tmp_path, monkeypatch):
     asked = flags(sbatch_script(tmp_path, BIG))
-    monkeypatch.setenv("SLURM_NTASKS", str(int(asked["nodes"]) * int(asked["ntasks-per-node"])))
-    monkeypatch.setenv("SLURM_NTASKS_PER_NODE", asked["ntasks-per-node"])
-    monkeypatch.setenv("SLURM_NNODES", asked["nodes"])
-    monkeypatch.setenv("SLURM_JOB_NAME", asked["job-name"])
-    assert SLURMEnvironment.detect()
-    environment = SLURMEnvironment()
-    environment.validate_settings(num_devices=BIG.processes, num_nodes=BIG.nodes)
-    assert environment.world_size() == 16
-    with pytest.raises(ValueError, match="does not match"):
-        environment.validate_settings(num_devices=4, num_nodes=2)
+    monkeypatch.setenv("SLURM_STEP_NUM_TASKS", str(int(asked["nodes"]) * int(asked["ntasks-per-node"])))
+    monkeypatch.setenv("SLURM_STEP_NUM_NODES", asked["nodes"])
+    check_launch(BIG.processes, BIG.nodes, "cpu")
+    with pytest.raises(LaunchError, match="started 16"):
+        check_launch(4, 2, "cpu")
 
 
-@pytest.mark.parametrize(("code", "requeued"), [(75, "requeue 4711"), (0, None), (1, None)])
+@pytest.mark.parametrize(("code", "requeued"), [(75, "requeue 4711"), (138, "requeue 4711"), (0, None), (1, None)])
 def test_only_saved_runs_are_requeued(tmp_path, code, requeued):
     script = sbatch_script(tmp_path / "run", Resources(gpus=False))
     assert run_script(script, tmp_path, exit_code=code) == (code, requeued)
