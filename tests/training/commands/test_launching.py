@@ -6,10 +6,13 @@ import pytest
 from processes import Python, torchrun_environments
 from training_runs import command
 
+from midway_hub.training.configuration.text import dump_yaml
 from midway_hub.training.engine.run_directory import CONFIG
+from midway_hub.training.runs.pretraining_config import load_config
 
 
 def suggested(errors: str) -> list[str]:
+    assert "-m midway_hub.training" in errors
     return shlex.split(next(line for line in errors.splitlines() if "-m midway_hub.training" in line))
 
 
@@ -28,7 +31,7 @@ def test_colliding_workers_get_the_right_command(tmp_path, monkeypatch):
 def test_resume_of_two_nodes_suggests_submit(tmp_path, monkeypatch):
     for name in ("MASTER_ADDR", "MASTER_PORT", "NODE_RANK"):
         monkeypatch.delenv(name, raising=False)
-    (tmp_path / CONFIG).write_text(command("recipes", "--show", "smoke")[1].replace("kind: pretrain", "recipe: smoke"))
+    (tmp_path / CONFIG).write_text(dump_yaml(load_config("smoke").to_dict()))
     code, _, errors = command("resume", tmp_path, "engine.nodes=2", "engine.devices=4")
     assert code == 1
     assert suggested(errors)[3:] == [

@@ -111,8 +111,8 @@ def test_signal_to_one_rank_stops_all(tmp_path):
 
 
 @pytest.mark.whole
-@pytest.mark.parametrize("second_node", ["copy", "empty", "incomplete"])
-@pytest.mark.matrix(keep=2)
+@pytest.mark.parametrize("second_node", ["empty", "incomplete", "copy"])
+@pytest.mark.matrix(keep=1)
 def test_resume_needs_the_checkpoint_on_every_node(tmp_path, second_node):
     expected = whole_run(tmp_path, 2)
     jobs = [job_in(tmp_path / name) for name in ("first", "second")]

@@ -80,7 +80,7 @@ def test_a_chain_ends_in_a_verified_network_with_both_heads(chain, tmp_path):
     assert all(torch.equal(net.state_dict()[name].half(), value) for name, value in kept.items())
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 def test_signal_during_an_export_stops_before_the_next_stage(chain, tmp_path, monkeypatch):
     monkeypatch.setattr("midway_hub.training.runs.run.write_report", lambda _: signal.raise_signal(signal.SIGUSR1))
     code, _, err = command("reproduce", chain, "--scale", "tiny", "--out", tmp_path / "out")
