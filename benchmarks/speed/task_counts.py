@@ -14,7 +14,11 @@ from pathlib import Path
 from counts import REQUIREMENTS, Cost, counted, is_supported, pretend_gpu, print_header, print_lines, print_row
 from video_tasks import BASELINE_BATCH, BASELINES, FRAMES, TASKS, Run, run_lengths
 
-LABELS = {**BASELINES, "flow_dinov2": "`flow` with `midway_dinov2_v2`"}
+LABELS = {
+    **BASELINES,
+    "flow_dinov2": "`flow` with `midway_dinov2_v2`",
+    "segment_motion": "`segment_motion` by features",
+}
 WARM_UP_FRAMES = 2
 
 

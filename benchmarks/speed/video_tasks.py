@@ -120,7 +120,7 @@ TASKS: dict[str, Callable[[Path, str], Run]] = {
     "segment": partial(task, "segment"),
     "track": partial(task, "track"),
     "propagate": propagate,
-    "segment_motion": partial(task, "segment_motion"),
+    "segment_motion": partial(task, "segment_motion", method="features"),  # subtraction hardly uses the device
     "dinov2": dinov2,
     "embed": partial(task, "embed"),
     "motion": partial(task, "motion"),

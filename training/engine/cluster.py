@@ -1,9 +1,11 @@
 """Fit the devices and nodes of a run to the processes that torchrun or srun started, and connect these processes."""
 
 import os
+import re
 import time
 import uuid
 from datetime import timedelta
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -71,8 +73,10 @@ def devices_and_nodes(settings: EngineSettings, accelerator: str) -> tuple[int, 
     )
 
 
-def check_launch(devices: int, nodes: int, accelerator: str) -> None:
-    """Refuse a launch whose processes would train independently, or wait for processes that never start.
+def check_launch(devices: int, nodes: int, accelerator: str, directory: Path | None = None) -> None:
+    """Refuse a launch whose processes would collide in one run directory, or wait for processes that never start.
+
+    A run of one process is allowed among other tasks if its `directory` is named after its rank, as in a sweep.
 
     Raises:
         LaunchError: Another number of processes was started, or nothing starts those on the other nodes.
@@ -86,7 +90,8 @@ def check_launch(devices: int, nodes: int, accelerator: str) -> None:
 
     request = f"engine.devices={devices} and engine.nodes={nodes} need {required} process{'es' * (required > 1)}"
     if launch := external_launch():
-        if launch.world_size != required:
+        is_sweep = required == 1 and directory is not None and _is_named_after(directory, launch.rank)
+        if launch.world_size != required and not is_sweep:
             raise _mismatch_error(request, launch)
         _check_gpus(launch, devices, accelerator)
     elif nodes > 1 and (current_allocation() or not _started_on_every_node()):
@@ -98,6 +103,11 @@ def check_launch(devices: int, nodes: int, accelerator: str) -> None:
             devices=devices,
             nodes=nodes,
         )
+
+
+def _is_named_after(directory: Path, rank: int) -> bool:
+    """Return whether the last number in a directory's name is a rank."""
+    return [int(number) for number in re.findall(r"\d+", directory.name)][-1:] == [rank]
 
 
 def _mismatch_error(request: str, launch: Launch) -> LaunchError:
@@ -113,8 +123,7 @@ def _mismatch_error(request: str, launch: Launch) -> LaunchError:
     if launch.world_size % nodes:
         remedy = f"start the same number on each of the {nodes} nodes"
     message = f"{request}, but {launch.launcher} started {launch.world_size}; {remedy}"
-    if launch.launcher == "srun":
-        message += ". For an independent run in each task, set RANK=0 and WORLD_SIZE=1"
+    message += ". For an independent run in each process, end each --run-dir with its rank"
     return LaunchError(message, launcher=launcher, devices=devices, nodes=nodes)
 
 

@@ -14,6 +14,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from datetime import timedelta
+from pathlib import Path
 from types import FrameType
 from typing import Any, Literal, TypeVar
 
@@ -56,11 +57,12 @@ class Autocast(MixedPrecision):
         return data
 
 
-def make_fabric(settings: EngineSettings) -> Fabric:
+def make_fabric(settings: EngineSettings, directory: Path | None = None) -> Fabric:
     """Choose devices and precision, and start the processes.
 
     Under torchrun or srun, the processes already exist. Otherwise, with several devices, this starts the other
     processes. They run the same command line and also return from this function, each with its `fabric.global_rank`.
+    The run's `directory` tells a sweep from a wrong launch; see `check_launch`.
 
     Raises:
         LaunchError: The processes that were started do not match the settings.
@@ -70,7 +72,7 @@ def make_fabric(settings: EngineSettings) -> Fabric:
     accelerator = choose_accelerator(settings)
     checked_device(accelerator)
     devices, nodes = cluster.devices_and_nodes(settings, accelerator)
-    cluster.check_launch(devices, nodes, accelerator)
+    cluster.check_launch(devices, nodes, accelerator, directory)
     settings.check_accelerator(accelerator)
     configure_numerics(settings, accelerator)
 
@@ -148,10 +150,10 @@ def is_first_process(settings: EngineSettings) -> bool:
     """Return whether this process has rank 0, even before the process group is initialized."""
     if dist.is_available() and dist.is_initialized():
         return dist.get_rank() == 0
-    if launch := cluster.external_launch():
-        return launch.rank == 0
     if processes_wanted(settings) == 1:
         return True
+    if launch := cluster.external_launch():
+        return launch.rank == 0
     return whole_number("RANK", current_launch().local_rank) == 0  # Lightning sets only the local rank
 
 

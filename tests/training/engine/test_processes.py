@@ -49,6 +49,16 @@ def test_launch_size_mismatch_is_rejected(monkeypatch, environment, settings, me
         make_fabric(EngineSettings(accelerator="cpu", **settings))
 
 
+def test_tasks_of_a_sweep_train_independently(monkeypatch, tmp_path):
+    for name, value in {**FOUR_TASKS, "SLURM_STEP_ID": "0", "SLURM_PROCID": "2", "SLURM_LOCALID": "2"}.items():
+        monkeypatch.setenv(name, value)
+    settings = EngineSettings(accelerator="cpu", devices=1)
+    fabric = make_fabric(settings, tmp_path / "v1_seed02")
+    assert (fabric.world_size, fabric.is_global_zero) == (1, True)
+    with pytest.raises(ValueError, match="started 4"):
+        make_fabric(settings, tmp_path / "v2_seed1")
+
+
 @pytest.mark.parametrize(
     ("environment", "processes"),
     [
