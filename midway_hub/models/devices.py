@@ -1,21 +1,24 @@
 """The device that networks run on."""
 
-import os
-
 import torch
 
+from midway_hub._launch import current_launch
+from midway_hub._launch import whole_number as whole_number
 from midway_hub._moved import moved_names
 
 __getattr__ = moved_names(__name__)
 
 
 def choose_device(device: str | torch.device | None = None) -> torch.device:
-    """Return a device that was asked for, see `checked_device`; by default with CUDA the GPU numbered LOCAL_RANK, which
-    torchrun sets, else MPS, else the CPU."""
+    """Return the requested device, see `checked_device`. The default is a CUDA GPU, else MPS, else the CPU.
+
+    The processes that torchrun or srun started on a node take its GPUs in turn. With `srun --gpus-per-task=1`, each
+    sees only its own.
+    """
     if device is not None:
         return checked_device(device)
     if torch.cuda.is_available():
-        return torch.device("cuda", whole_number("LOCAL_RANK", 0) % torch.cuda.device_count())
+        return torch.device("cuda", current_launch().local_rank % torch.cuda.device_count())
     return torch.device("mps" if torch.backends.mps.is_available() else "cpu")
 
 
@@ -39,12 +42,3 @@ def checked_device(device: str | torch.device | int) -> torch.device:
     if (chosen.index or 0) >= counts.get(chosen.type, 0):
         raise ValueError(f"device {str(device)!r} is not available on this machine; {advice}")
     return torch.device("cpu") if chosen.type == "cpu" else chosen
-
-
-def whole_number(variable: str, default: int) -> int:
-    """Read an environment variable that holds a whole number."""
-    text = os.environ.get(variable, str(default))
-    try:
-        return int(text)
-    except ValueError:
-        raise ValueError(f"environment variable {variable} must be an integer, got {text!r}") from None
